@@ -39,7 +39,6 @@ async fn a_failed_fsync_ends_the_process_and_loses_nothing_acknowledged() {
             let dropped = unsynced.drop_writes(Loss::All, &mut rng);
             let others: Vec<usize> = (0..NODES).filter(|i| *i != target).collect();
             traffic.wait_acknowledged(&others, 20, &cluster).await;
-            traffic.unsynced_writes_lost(target);
             cluster.start().await;
             traffic.node_up(target);
             println!("{file}, on the leader: {on_leader}, {} writes lost", dropped.writes);

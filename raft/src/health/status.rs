@@ -13,6 +13,7 @@ use crate::transport::disk_history::DiskState;
 use crate::types::{TypeConfig, member_to_wire};
 use openraft::{RaftMetrics, ServerState};
 use prefixd_proto::node as wire;
+use prefixd_storage::Vote;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -34,6 +35,7 @@ impl Health {
             _ => disk.promise.iter().flat_map(Promise::as_members).map(|member| member_to_wire(&member)).collect(),
         };
         let log = self.storage.log.store().state();
+        let (term, leader) = metrics.as_ref().map_or((0, None), |metrics| saved_term_and_leader(metrics, log.vote));
         wire::PeerStatusResponse {
             node_name: context.config.node_name.clone(),
             node_id: disk.node_id,
@@ -42,8 +44,8 @@ impl Health {
             peer_names,
             wall_us: wall_us(),
             members,
-            leader: metrics.as_ref().and_then(|m| m.current_leader),
-            term: metrics.as_ref().map_or(0, |m| m.current_term),
+            leader,
+            term,
             last_log_index: log.last.map(|pos| pos.index),
             committed_index: log.committed.map(|pos| pos.index),
             applied_index: summary.applied.map(|pos| pos.index),
@@ -128,9 +130,10 @@ impl Health {
             ..NodeStatus::default()
         };
         if let Some(metrics) = metrics {
-            status.term = metrics.current_term;
+            let (term, leader) = saved_term_and_leader(&metrics, log.vote);
+            status.term = term;
             status.role = role(metrics.state);
-            status.leader = context.reachable_leader();
+            status.leader = leader.filter(|_| leader == context.reachable_leader());
             status.members = list_members(&metrics, &context.dialer);
             status.quorum_margin = self.quorum_margin(&metrics);
             if let Some(committed) = &metrics.local_committed {
@@ -155,6 +158,13 @@ impl Health {
     }
 }
 
+/// Latest term that is on the disk, and its leader if it is known. openraft also reports a term whose vote it failed to save. That
+/// term is lost when the log is opened again, so the term of the node would seem to decrease.
+fn saved_term_and_leader(metrics: &RaftMetrics<TypeConfig>, saved: Option<Vote>) -> (u64, Option<u64>) {
+    let saved_term = saved.map_or(0, |vote| vote.term);
+    if metrics.current_term <= saved_term { (metrics.current_term, metrics.current_leader) } else { (saved_term, None) }
+}
+
 fn role(state: ServerState) -> Role {
     match state {
         ServerState::Learner => Role::Learner,
@@ -162,5 +172,21 @@ fn role(state: ServerState) -> Role {
         ServerState::Candidate => Role::Candidate,
         ServerState::Leader => Role::Leader,
         ServerState::Shutdown => Role::Unassigned,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_term_and_its_leader_are_shown_once_the_vote_is_saved() {
+        let mut metrics = RaftMetrics::new_initial(1);
+        (metrics.current_term, metrics.current_leader) = (3, Some(7));
+        let vote = |term| Some(Vote { term, voted_for: Some(7), committed: true });
+        assert_eq!(saved_term_and_leader(&metrics, None), (0, None));
+        assert_eq!(saved_term_and_leader(&metrics, vote(2)), (2, None));
+        assert_eq!(saved_term_and_leader(&metrics, vote(3)), (3, Some(7)));
+        assert_eq!(saved_term_and_leader(&metrics, vote(4)), (3, Some(7)), "the leader is not that of term 4");
     }
 }

@@ -107,15 +107,6 @@ impl InvariantChecker {
         assert!(violations.is_empty(), "{} violations:\n{}", violations.len(), violations.join("\n"));
     }
 
-    /// Must be called before a node starts again that has lost its unsynced writes. It may have shown a term that was never
-    /// saved, but not one in which it led.
-    pub fn unsynced_writes_lost(&self, node: usize) {
-        let reported = &mut *self.reported.lock().unwrap();
-        let Some(id) = reported.statuses.get(&node).map(|status| status.node_id) else { return };
-        let led = reported.leaders.iter().filter(|(_, (leader, _))| *leader == id).map(|((_, term), _)| *term);
-        reported.terms.insert(id, led.max().unwrap_or(0));
-    }
-
     /// Stops, asserts that there was no violation and no panic, and returns how much was checked.
     pub async fn finish(mut self) -> String {
         self.stop.store(true, Ordering::SeqCst);

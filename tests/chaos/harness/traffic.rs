@@ -67,11 +67,6 @@ impl Traffic {
         self.readable.set(node, false);
     }
 
-    /// Must be called before a node starts again that has lost its unsynced writes.
-    pub fn unsynced_writes_lost(&self, node: usize) {
-        self.checker.iter().for_each(|checker| checker.unsynced_writes_lost(node));
-    }
-
     /// Must be called after a node is ready again: from now on its lookups must not fail.
     pub fn node_up(&self, node: usize) {
         self.writable.set(node, true);

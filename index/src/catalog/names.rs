@@ -124,13 +124,18 @@ pub(crate) struct ReplicaSlot {
     pub(crate) name: Arc<str>,
 }
 
+/// Replicas of a domain that doesn't exist.
+pub(crate) static NO_SLOTS: ReplicaSlots =
+    ReplicaSlots { sorted: Vec::new(), orders: Vec::new(), hidden: BTreeMap::new() };
+
 /// Order of an empty slot.
 const NO_REPLICA: u32 = u32::MAX;
 
 impl ReplicaSlots {
-    /// Number of replicas.
-    pub(crate) fn len(&self) -> usize {
-        self.sorted.len()
+    /// Replicas by order.
+    #[inline]
+    pub(crate) fn sorted(&self) -> &[ReplicaSlot] {
+        &self.sorted
     }
 
     /// Order of the replica in each slot. Greater than any valid order if the slot is empty.
@@ -166,6 +171,7 @@ impl ReplicaSlots {
     }
 
     /// Replica in a slot.
+    #[inline]
     pub(crate) fn get(&self, slot: u32) -> Option<&ReplicaSlot> {
         self.by_order(self.order(slot)?)
     }

@@ -6,13 +6,12 @@ use crate::catalog::tables::{NameKind, Tables};
 use crate::fingerprint;
 use crate::lookup::config::LookupRules;
 use crate::lookup::explanation::{Explanation, InputKind, LookupInput, ReplicaMatch, RunEnd};
-use crate::lookup::match_counts::MatchCounts;
 use crate::lookup::reason::Gate;
 use crate::lookup::request::{LookupRequest, Prompt};
 use crate::lookup::resolve::{LookupKeys, salt_root};
 use crate::lookup::scoring::{self, Freshness};
 use crate::lookup::scratch::LookupScratch;
-use crate::lookup::search::{Search, Steps, WeightRule, list_tokens};
+use crate::lookup::search::{Search, Steps, WeightRule};
 use crate::store::chain_lookup::{self, ChainProbe, Match};
 use crate::store::reported_tier;
 use std::collections::BTreeMap;
@@ -62,17 +61,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
     fn replica_matches(&self, steps: &Steps<'_, '_, B>, rules: &LookupRules, gate: Option<Gate>) -> Vec<ReplicaMatch> {
         let (Some(names), Some((probe, freshness))) = (steps.names, steps.probe) else { return Vec::new() };
         let (keys, slots) = (&steps.resolved.keys, steps.slots);
-        let ranked: BTreeMap<u32, i32> = steps.ranking.admitted().map(|(order, row)| (order, row.tokens())).collect();
-        let (mut match_counts, mut all_tokens) = (MatchCounts::default(), Vec::new());
-        ranked.values().for_each(|&tokens| match_counts.add(tokens, 1));
-        list_tokens(steps.ranking, &mut all_tokens);
-        let weights = WeightRule {
-            rules,
-            match_counts: &match_counts,
-            all_tokens: &all_tokens,
-            is_chain: !matches!(keys, LookupKeys::Exact(_)),
-            total: names.scope.serving_count.get() as usize,
-        };
+        let weights = WeightRule::new(rules, keys, names, steps.ranking);
         let mut holders = BlockHolders {
             tables: self.tables,
             probe: ChainProbe { oldest_us: 0, ..*probe },
@@ -81,10 +70,9 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         };
         let expired = holders.of_block(0).iter().filter(|found| freshness.expired_us(found.seen_us).is_some());
         let expired: Vec<Match> = expired.map(|found| Match { depth: 0, tokens: 0, ..*found }).collect();
-        let found = steps.matches.iter().chain(&expired).filter_map(|found| {
+        let found = steps.ranking.matches.iter().chain(&expired).filter_map(|found| {
             let replica = slots.get_any(found.slot)?;
-            let order = slots.orders().get(found.slot as usize);
-            let tokens = order.and_then(|order| ranked.get(order)).copied().unwrap_or_else(|| run_tokens(keys, found));
+            let tokens = found.tokens;
             let gate = match found.depth {
                 0 => Some(Gate::NoMatch),
                 _ if slots.is_hidden(found.slot) => Some(Gate::InactiveReplica),
@@ -92,7 +80,8 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
                 _ if !weights.admits(tokens) => Some(Gate::MinimumMatchedTokens),
                 _ => gate,
             };
-            Some((found.slot, self.replica_match(found, replica, tokens, freshness, weights.power(tokens), gate)))
+            let power = weights.power(steps.ranking.count_at_least(tokens));
+            Some((found.slot, self.replica_match(found, replica, tokens, freshness, power, gate)))
         });
         let mut replicas: Vec<(u32, ReplicaMatch)> = found.collect();
         replicas.sort_by(|(_, a), (_, b)| {
@@ -174,17 +163,6 @@ fn input<B>(keys: &LookupKeys<'_, B>, request: &LookupRequest<'_, B>) -> LookupI
         }
     };
     LookupInput { kind, blocks, tokens }
-}
-
-/// Tokens of a run according to the request, or for a single hash according to the replica.
-fn run_tokens<B>(keys: &LookupKeys<'_, B>, run: &Match) -> i32 {
-    match *keys {
-        LookupKeys::Chain { counts, .. } => {
-            counts.iter().take(run.depth as usize).fold(0, |sum, &count| sum.saturating_add(count))
-        }
-        LookupKeys::Blocks { block_tokens, .. } => block_tokens.saturating_mul(run.depth as i32),
-        LookupKeys::Exact(_) => run.tokens,
-    }
 }
 
 /// Replicas that hold the blocks of a request, expired entries included. Remembers those of the blocks that were read last.

@@ -16,7 +16,8 @@ pub(crate) fn for_each<B: AsRef<[u8]>>(
     scratch: &mut LookupScratch,
     mut each: impl FnMut(&Arc<str>, u32),
 ) {
-    let LookupScratch { matches, scope_cache, hint, .. } = scratch;
+    let LookupScratch { ranking, scope_cache, hint, .. } = scratch;
+    let matches = &mut ranking.matches;
     let hashes = request.block_hashes;
     chain_lookup::prefetch_hashes(hashes, true);
     let Some(names) = scope_cache.find(tables, request) else { return };

@@ -7,9 +7,9 @@
 //!    from its tokens. Some requests are answered here, for example with POLICY_REQUIRES_CHAIN.
 //! 3. `scope_cache`: find the names in the catalog: (tenant, model), hash scheme, adapter.
 //! 4. `store::chain_lookup`: find how many leading blocks each replica holds.
-//! 5. `search`, `scoring`, `match_counts`: score each match by its tokens, freshness, the replica's pressure, and how
+//! 5. `search`, `scoring`: score each match by its tokens, freshness, the replica's pressure, and how
 //!    few other replicas match as well.
-//! 6. `sort`: order the replicas, best first.
+//! 6. `ranking`, `sort`: order the replicas, best first.
 //! 7. `thresholds`: the answer is PREFIX_MATCH if enough tokens match and the best score is high enough.
 //! 8. `fallback`: otherwise the answer is TENANT_HOT (replicas with a good hit rate, only if nothing matched a single
 //!    hash), UNKNOWN_TENANT, UNKNOWN_MODEL or UNKNOWN_HASH_SCHEME, AFFINITY_HINT (`affinity`), or NO_HINT.
@@ -25,9 +25,10 @@ pub(crate) mod config;
 pub(crate) mod explain;
 pub(crate) mod explanation;
 pub(crate) mod fallback;
-pub(crate) mod match_counts;
 pub(crate) mod matches;
+pub(crate) mod ranking;
 pub(crate) mod reason;
+pub(crate) mod replica_set;
 pub(crate) mod request;
 pub(crate) mod resolve;
 pub(crate) mod response;

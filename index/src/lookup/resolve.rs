@@ -85,6 +85,7 @@ pub(crate) fn needs_prompt_tokens<B>(request: &LookupRequest<'_, B>, rules: &Loo
 
 /// Determines the keys to look up, or the gate that refuses the request before the index is read.
 /// `block_size` returns the number of tokens of a block, `fingerprints` is a reusable buffer for computed hashes.
+#[inline(always)]
 pub(crate) fn resolve<'a, B>(
     request: &LookupRequest<'a, B>,
     rules: &LookupRules,

@@ -2,9 +2,11 @@
 
 use crate::catalog::names::{ReplicaSlot, ReplicaSlots};
 use crate::command::EntryAccesses;
+use crate::lookup::ranking::Ranking;
 use crate::lookup::reason::{Gate, Reason};
 use crate::lookup::request::{LookupAnswer, ReplicaScore};
-use crate::lookup::sort::{RankedMatch, Ranking};
+use crate::lookup::scoring::Freshness;
+use crate::store::chain_lookup::Match;
 use crate::store::reported_tier;
 use std::sync::Arc;
 
@@ -13,24 +15,24 @@ use std::sync::Arc;
 pub(crate) struct RankedMatches<'i> {
     pub(crate) ranking: &'i Ranking,
     pub(crate) slots: &'i ReplicaSlots,
+    pub(crate) freshness: Freshness,
 }
 
 impl<'i> RankedMatches<'i> {
     /// Ranked matches with replica and score, best first.
-    pub(crate) fn iter(self) -> impl Iterator<Item = (&'i RankedMatch, &'i ReplicaSlot, f32)> {
-        let Self { ranking, slots } = self;
-        ranking.sort_keys().iter().filter_map(move |&key| {
-            let (row, order, score) = ranking.get(key)?;
-            Some((row, slots.by_order(order)?, score))
-        })
+    #[inline]
+    pub(crate) fn iter(self) -> impl Iterator<Item = (&'i Match, &'i ReplicaSlot, f32)> {
+        let replicas = self.slots.sorted();
+        self.ranking.iter().map(move |(key, row)| (row, &replicas[key.order() as usize], key.score()))
     }
 
+    #[inline]
     fn scores(self) -> impl Iterator<Item = ScoreRef<'i>> {
-        self.iter().map(|(row, slot, score)| ScoreRef {
+        self.iter().map(move |(row, slot, score)| ScoreRef {
             replica: &slot.name,
             score,
-            matched_tokens: row.tokens(),
-            hit_prob: row.fresh,
+            matched_tokens: row.tokens,
+            hit_prob: self.freshness.of_live(row.seen_us),
             tier: reported_tier(row.coldness),
         })
     }
@@ -87,7 +89,7 @@ impl AnswerRef<'_> {
     /// Number of recommended replicas.
     pub fn len(&self) -> usize {
         match self.scores {
-            Scores::Ranked(ranked) => ranked.ranking.sort_keys().len(),
+            Scores::Ranked(ranked) => ranked.ranking.iter().len(),
             Scores::Listed(scores) => scores.len(),
         }
     }
@@ -103,14 +105,20 @@ impl AnswerRef<'_> {
     }
 
     /// Scores, best first.
+    #[inline]
     pub fn scores<'a>(&'a self) -> impl Iterator<Item = ScoreRef<'a>> {
-        // One of the two parts is always empty.
-        let (ranked, listed) = match self.scores {
-            Scores::Ranked(ranked) => (Some(ranked), &[][..]),
-            Scores::Listed(scores) => (None, scores),
+        // One of the two parts is always empty. `Iterator::chain` makes the caller's loop slower.
+        let (mut ranked, mut listed) = match self.scores {
+            Scores::Ranked(ranked) => (Some(ranked.scores()), [].iter()),
+            Scores::Listed(scores) => (None, scores.iter()),
         };
-        let ranked = ranked.into_iter().flat_map(RankedMatches::scores);
-        ranked.chain(listed.iter().map(ScoreRef::from))
+        std::iter::from_fn(
+            #[inline(always)]
+            move || match &mut ranked {
+                Some(ranked) => ranked.next(),
+                None => listed.next().map(ScoreRef::from),
+            },
+        )
     }
 
     /// Copies the answer.

@@ -31,6 +31,7 @@ pub(crate) struct ScopeCache {
 
 impl ScopeCache {
     /// Finds the scope of a request; `None` if it doesn't exist.
+    #[inline]
     pub(crate) fn find<B>(&mut self, tables: &Tables, request: &LookupRequest<'_, B>) -> Option<&ResolvedNames> {
         let version = tables.names_version();
         if (self.tables, self.version) != (tables.id, version) {

@@ -1,14 +1,12 @@
 //! Buffers that a thread reuses for its lookups.
 
+use crate::lookup::ranking::Ranking;
 use crate::lookup::scope_cache::ScopeCache;
-use crate::lookup::sort::Ranking;
-use crate::store::chain_lookup::Match;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Buffers that a thread reuses for its lookups.
 pub struct LookupScratch {
     pub(crate) fingerprints: Vec<[u8; 8]>,
-    pub(crate) matches: Vec<Match>,
     pub(crate) ranking: Ranking,
     pub(crate) tokens: Vec<i32>,
     pub(crate) scope_cache: ScopeCache,
@@ -23,7 +21,6 @@ impl Default for LookupScratch {
     fn default() -> Self {
         Self {
             fingerprints: Vec::new(),
-            matches: Vec::new(),
             ranking: Ranking::default(),
             tokens: Vec::new(),
             scope_cache: ScopeCache::default(),

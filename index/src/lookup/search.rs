@@ -1,6 +1,6 @@
 //! Runs one lookup: combines the steps that [`crate::lookup`] lists.
 
-use crate::catalog::names::{Replica, ReplicaSlots};
+use crate::catalog::names::{NO_SLOTS, Replica, ReplicaSlots};
 use crate::catalog::pressure_cell::PressureReading;
 use crate::catalog::settings::LookupSettings;
 use crate::catalog::tables::Tables;
@@ -9,7 +9,7 @@ use crate::delta::PackedHashes;
 use crate::limits::{MAX_ACCESSES, RESERVED_TENANT};
 use crate::lookup::config::LookupRules;
 use crate::lookup::config::RankConfig;
-use crate::lookup::match_counts::MatchCounts;
+use crate::lookup::ranking::Ranking;
 use crate::lookup::reason::{Gate, Reason};
 use crate::lookup::request::{LookupRequest, ReplicaScore};
 use crate::lookup::resolve::{LookupKeys, ResolvedKeys, resolve};
@@ -17,15 +17,14 @@ use crate::lookup::response::{AnswerRef, RankedMatches, Scores};
 use crate::lookup::scope_cache::{ResolvedNames, resolve_names};
 use crate::lookup::scoring::Freshness;
 use crate::lookup::scratch::LookupScratch;
-use crate::lookup::sort::{self, MatchWeight, Ranking};
 use crate::lookup::{scoring, thresholds};
 use crate::store::chain_lookup::{self, ChainProbe, Match};
 use crate::store::work_limit::WorkLimit;
 
 /// Result of the search, before the fallback to an affinity pick.
 enum SearchResult {
-    /// The recommended replicas are in the ranking.
-    PrefixMatch,
+    /// The recommended replicas are in the ranking, which used this freshness.
+    PrefixMatch(Freshness),
     /// Replicas with a good hit rate, and the gate that refused a prefix match.
     TenantHot(Vec<ReplicaScore>, Gate),
     Refused(Gate),
@@ -38,8 +37,7 @@ pub(crate) struct Steps<'i, 'a, B> {
     pub(crate) names: Option<&'i ResolvedNames>,
     pub(crate) probe: Option<&'i (ChainProbe, Freshness)>,
     pub(crate) slots: &'i ReplicaSlots,
-    /// Runs of all replicas. Valid only if the index was searched, like the ranking.
-    pub(crate) matches: &'i [Match],
+    /// Matches of all replicas. Valid only if the index was searched.
     pub(crate) ranking: &'i Ranking,
 }
 
@@ -71,9 +69,8 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         if self.request.tenant == RESERVED_TENANT {
             return take(&AnswerRef::early(Gate::ReservedTenant), None);
         }
-        chain_lookup::prefetch_hashes(self.request.block_hashes, true);
         let rules = LookupRules::of(self.settings.policies.policies.get(self.request.tenant), self.config);
-        let LookupScratch { fingerprints, matches, ranking, tokens, scope_cache, hint } = scratch;
+        let LookupScratch { fingerprints, ranking, tokens, scope_cache, hint } = scratch;
         let resolved = match resolve(self.request, &rules, || self.block_size(), fingerprints) {
             Ok(resolved) => resolved,
             Err(gate) => return take(&AnswerRef::early(gate), None),
@@ -87,18 +84,17 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         let _pin = self.tables.store.readers.pin(*hint);
         chain_lookup::prefetch_hashes(self.request.block_hashes, false);
         let held = names.map(|names| names.directory.slots.load());
-        let none = ReplicaSlots::default();
-        let slots: &ReplicaSlots = held.as_ref().map_or(&none, |held| held);
-        let mut buffers = Buffers { matches, ranking, tokens };
+        let slots: &ReplicaSlots = held.as_ref().map_or(&NO_SLOTS, |held| held);
+        let mut buffers = Buffers { ranking, tokens };
         let found = match thresholds::missing_name(self.request) {
             None => self.find(&resolved, &rules, names.map(|names| (names, probe.as_ref())), slots, &mut buffers),
             Some(gate) => SearchResult::Refused(gate),
         };
-        let Buffers { matches, ranking, .. } = &buffers;
-        let steps = Steps { resolved: &resolved, names, probe: probe.as_ref(), slots, matches, ranking };
+        let Buffers { ranking, .. } = &buffers;
+        let steps = Steps { resolved: &resolved, names, probe: probe.as_ref(), slots, ranking };
         let (reason, gate, scores) = match found {
-            SearchResult::PrefixMatch => {
-                let ranked = RankedMatches { ranking, slots };
+            SearchResult::PrefixMatch(freshness) => {
+                let ranked = RankedMatches { ranking, slots, freshness };
                 let (accesses, scores) = (self.accesses(&resolved.keys, ranked), Scores::Ranked(ranked));
                 let reason = Reason::PrefixMatch;
                 return take(&AnswerRef { reason, gate: None, adapter_echo: true, accesses, scores }, Some(&steps));
@@ -153,19 +149,20 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         if let Some((names, probe)) = names {
             let scope = &names.scope;
             if let Some((probe, freshness)) = probe {
-                let is_chain = !matches!(resolved.keys, LookupKeys::Exact(_));
-                let match_counts =
-                    buffers.find_matches(self.tables, (probe, freshness), &resolved.keys, slots, self.is_interrupted);
-                if match_counts.total() > 0 {
-                    self.rank(freshness, names, rules, slots, (is_chain, match_counts), buffers);
+                buffers.find_matches(self.tables, probe, &resolved.keys, slots, self.is_interrupted);
+                if buffers.ranking.match_count() > 0 {
+                    let weights = WeightRule::new(rules, &resolved.keys, names, buffers.ranking);
+                    self.rank(freshness, names, &weights, slots, buffers.ranking);
                     return match buffers.ranking.best() {
                         _ if resolved.too_short => SearchResult::Refused(Gate::MinimumPrefixTokens),
                         None => SearchResult::Refused(Gate::MinimumMatchedTokens),
-                        Some(best) if thresholds::meets_routing_floor(rules, best) => SearchResult::PrefixMatch,
+                        Some(best) if thresholds::meets_routing_floor(rules, best) => {
+                            SearchResult::PrefixMatch(*freshness)
+                        }
                         Some(_) => SearchResult::Refused(Gate::RoutingFloor),
                     };
                 }
-                gate = thresholds::no_match(&resolved.keys, buffers.matches, slots);
+                gate = thresholds::no_match(&resolved.keys, &buffers.ranking.matches, slots);
             }
             if resolved.too_short {
                 gate = Gate::MinimumPrefixTokens;
@@ -197,29 +194,22 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         &self,
         freshness: &Freshness,
         names: &ResolvedNames,
-        rules: &LookupRules,
+        weights: &WeightRule<'_>,
         slots: &ReplicaSlots,
-        (is_chain, match_counts): (bool, MatchCounts),
-        buffers: &mut Buffers<'_>,
+        ranking: &mut Ranking,
     ) {
-        let Buffers { ranking, tokens, .. } = buffers;
-        if !match_counts.is_complete() {
-            list_tokens(ranking, tokens);
-        }
-        let total = names.scope.serving_count.get() as usize;
-        let rule = WeightRule { rules, match_counts: &match_counts, all_tokens: tokens, is_chain, total };
-        let (have_stats, ttl_us) = (names.directory.reporting_count.get() > 0, freshness.ttl_us());
         let bias = scoring::slo_weight(self.config, self.request.ttft_ms);
-        ranking.rank(
-            |tokens| rule.weight(tokens),
-            move |row, order, power| {
-                let pressure = match have_stats {
-                    true => slots.by_order(order).map_or(1.0, |slot| self.pressure(&slot.replica, ttl_us)),
-                    false => 1.0,
-                };
-                sort::score_key(scoring::match_score(row.tokens(), row.fresh, pressure, bias, power))
-            },
-        );
+        let weight = |tokens, at_least| weights.admits(tokens).then(|| weights.power(at_least));
+        let freshness = *freshness;
+        let score = move |found: &Match, pressure, power| {
+            scoring::match_score(found.tokens, freshness.of_live(found.seen_us), pressure, bias, power)
+        };
+        let pressure =
+            |order| slots.by_order(order).map_or(1.0, |slot| self.pressure(&slot.replica, freshness.ttl_us()));
+        match names.directory.reporting_count.get() {
+            0 => ranking.rank(weight, move |found, _, power| score(found, 1.0, power)),
+            _ => ranking.rank(weight, move |found, order, power| score(found, pressure(order), power)),
+        }
     }
 
     /// Factor for a replica's pressure. Stats older than the TTL are ignored.
@@ -246,10 +236,10 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         }
         let mut blocks = 0;
         let ranked = ranked.iter().take_while(|(row, _, _)| {
-            blocks += row.depth() as usize;
+            blocks += row.depth as usize;
             blocks <= MAX_ACCESSES
         });
-        ranked.filter_map(|(row, slot, _)| self.accesses_of(keys, &slot.name, row.depth() as usize)).collect()
+        ranked.filter_map(|(row, slot, _)| self.accesses_of(keys, &slot.name, row.depth as usize)).collect()
     }
 
     /// Counts an access for each of the first `depth` blocks.
@@ -288,146 +278,99 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
     }
 }
 
-/// Lists the token counts of all matches, ascending.
-pub(crate) fn list_tokens(ranking: &Ranking, tokens: &mut Vec<i32>) {
-    tokens.clear();
-    tokens.extend(ranking.admitted().map(|(_, row)| row.tokens()));
-    tokens.sort_unstable();
-}
-
 /// Data that determine the weight of a match.
 pub(crate) struct WeightRule<'t> {
-    pub(crate) rules: &'t LookupRules,
-    pub(crate) match_counts: &'t MatchCounts,
-    /// Token counts of all matches, ascending; only filled if `match_counts` needs them.
-    pub(crate) all_tokens: &'t [i32],
+    rules: &'t LookupRules,
     pub(crate) is_chain: bool,
+    /// Number of replicas with a match.
+    matching: usize,
     /// Number of replicas that serve the scope.
-    pub(crate) total: usize,
+    serving: usize,
 }
 
-impl WeightRule<'_> {
-    /// Weight of a match with this many tokens. Called rarely, and not inlined to keep the calling loops small.
-    #[inline(never)]
-    fn weight(&self, tokens: i32) -> MatchWeight {
-        if !self.admits(tokens) {
-            return MatchWeight::Excluded;
-        }
-        match self.power(tokens) {
-            // The score is 0 whatever the other factors are, since NaN becomes 0.
-            0.0 => MatchWeight::Same(sort::score_key(0.0)),
-            power => MatchWeight::Each(power),
-        }
+impl<'t> WeightRule<'t> {
+    pub(crate) fn new<B>(
+        rules: &'t LookupRules,
+        keys: &LookupKeys<'_, B>,
+        names: &ResolvedNames,
+        ranking: &Ranking,
+    ) -> Self {
+        let is_chain = !matches!(keys, LookupKeys::Exact(_));
+        Self { rules, is_chain, matching: ranking.match_count(), serving: names.scope.serving_count.get() as usize }
     }
 
     /// True if so many tokens are enough to recommend a replica.
+    #[inline]
     pub(crate) fn admits(&self, tokens: i32) -> bool {
         thresholds::meets_matched_minimum(self.rules, tokens)
     }
 
-    /// Distinguishing power of a match with this many tokens.
+    /// Distinguishing power of a match. `at_least` is the number of matches with at least as many tokens.
     #[inline]
-    pub(crate) fn power(&self, tokens: i32) -> f32 {
-        let match_counts = self.match_counts;
-        let matching =
-            if self.is_chain { match_counts.at_least(tokens, self.all_tokens) } else { match_counts.total() as usize };
-        scoring::distinguishing_power(matching, self.total)
+    pub(crate) fn power(&self, at_least: usize) -> f32 {
+        scoring::distinguishing_power(if self.is_chain { at_least } else { self.matching }, self.serving)
     }
 }
 
 /// Reusable buffers of one lookup.
 struct Buffers<'b> {
-    matches: &'b mut Vec<Match>,
     ranking: &'b mut Ranking,
     tokens: &'b mut Vec<i32>,
 }
 
 impl Buffers<'_> {
-    /// Finds all matches, adds them to the ranking, and counts them.
+    /// Finds all matches and groups them for the ranking.
     fn find_matches<B: AsRef<[u8]>>(
         &mut self,
         tables: &Tables,
-        (probe, freshness): (&ChainProbe, &Freshness),
+        probe: &ChainProbe,
         keys: &LookupKeys<'_, B>,
         slots: &ReplicaSlots,
         is_interrupted: &dyn Fn() -> bool,
-    ) -> MatchCounts {
-        let (store, matches) = (&tables.store, &mut *self.matches);
+    ) {
+        let (store, matches) = (&tables.store, &mut self.ranking.matches);
         let mut limit = WorkLimit::new(is_interrupted);
         match *keys {
             LookupKeys::Chain { hashes, counts } => {
                 let reached = probe.chain(store, hashes, matches, &mut limit);
-                self.admit_chain(counts.get(..reached as usize).unwrap_or(counts), freshness, slots)
+                self.group_runs(counts.get(..reached as usize).unwrap_or(counts), slots);
             }
             LookupKeys::Blocks { hashes, block_tokens } => {
                 probe.chain(store, hashes, matches, &mut limit);
-                self.admit_equal_blocks(block_tokens, freshness, slots)
+                self.group_runs_of_equal_blocks(block_tokens, hashes.len(), slots);
             }
             LookupKeys::Exact(hash) => {
                 probe.exact(store, hash, matches);
-                self.admit_each(freshness, slots)
+                self.ranking.group(slots.orders(), i32::MIN, |found| found.tokens);
             }
         }
     }
 
-    /// Adds the matches of a chain. The tokens of a run are the saturating sum of its blocks' token counts.
-    fn admit_chain(&mut self, counts: &[i32], freshness: &Freshness, slots: &ReplicaSlots) -> MatchCounts {
+    /// Groups the runs that have any tokens. The tokens of a run are the saturating sum of its blocks' token counts.
+    fn group_runs(&mut self, counts: &[i32], slots: &ReplicaSlots) {
         let first = counts.first().copied().unwrap_or(0);
         // Fast path: usually all blocks have the same number of tokens.
-        if counts.iter().fold(0, |odd, count| odd | (count ^ first)) == 0 {
-            return self.admit_equal_blocks(first, freshness, slots);
+        if counts.is_empty() || counts[1..] == counts[..counts.len() - 1] {
+            return self.group_runs_of_equal_blocks(first, counts.len(), slots);
         }
-        let mut sums = std::mem::take(self.tokens);
+        let sums = &mut *self.tokens;
         sums.clear();
         let mut sum = 0i32;
         sums.extend(counts.iter().map(|&count| {
             sum = sum.saturating_add(count);
             sum
         }));
-        let match_counts = self.admit(freshness, slots, |depth| {
-            let last = (depth as usize).checked_sub(1);
-            last.and_then(|last| sums.get(last)).copied().unwrap_or(0)
+        self.ranking.group(slots.orders(), 1, |found| {
+            (found.depth as usize).checked_sub(1).and_then(|last| sums.get(last)).copied().unwrap_or(0)
         });
-        *self.tokens = sums;
-        match_counts
     }
 
-    /// Same as `admit_chain`, if all blocks have `tokens` tokens.
-    fn admit_equal_blocks(&mut self, tokens: i32, freshness: &Freshness, slots: &ReplicaSlots) -> MatchCounts {
-        // Can't overflow: a chain is far shorter than 2^31 blocks.
-        self.admit(freshness, slots, |depth| tokens.saturating_mul(i32::try_from(depth).unwrap_or(i32::MAX)))
-    }
-
-    /// Adds the matches of a chain that have any tokens. `tokens_of` returns the tokens of a run by its length in
-    /// blocks.
-    #[inline]
-    fn admit(&mut self, freshness: &Freshness, slots: &ReplicaSlots, tokens_of: impl Fn(u32) -> i32) -> MatchCounts {
-        let Self { matches, ranking, .. } = self;
-        let mut match_counts = MatchCounts::default();
-        ranking.begin(slots.len());
-        // Neighbouring matches usually have the same length, so they are added together.
-        let mut rest = &matches[..];
-        while let Some(Match { depth, .. }) = rest.first() {
-            let tokens = tokens_of(*depth);
-            let (alike, admitted) = match tokens > 0 {
-                true => ranking.admit(rest, tokens, freshness, slots.orders()),
-                false => (1, 0),
-            };
-            match_counts.add(tokens, admitted);
-            rest = rest.get(alike..).unwrap_or(&[]);
+    /// Same as `group_runs`, if the runs have up to `blocks` blocks of `block_tokens` tokens each.
+    fn group_runs_of_equal_blocks(&mut self, block_tokens: i32, blocks: usize, slots: &ReplicaSlots) {
+        // The casts are exact: a chain is far shorter than 2^31 blocks.
+        match block_tokens.checked_mul(blocks as i32) {
+            Some(_) => self.ranking.group(slots.orders(), 1, |found| block_tokens * found.depth as i32),
+            None => self.ranking.group(slots.orders(), 1, |found| block_tokens.saturating_mul(found.depth as i32)),
         }
-        match_counts
-    }
-
-    /// Adds the matches of a single hash, with their stored token counts.
-    fn admit_each(&mut self, freshness: &Freshness, slots: &ReplicaSlots) -> MatchCounts {
-        let Self { matches, ranking, .. } = self;
-        let mut match_counts = MatchCounts::default();
-        ranking.begin(slots.len());
-        for found in &**matches {
-            let (_, admitted) = ranking.admit(std::slice::from_ref(found), found.tokens, freshness, slots.orders());
-            match_counts.add(found.tokens, admitted);
-        }
-        match_counts
     }
 }

@@ -18,6 +18,7 @@ use crate::lookup::response::AnswerRef;
 use crate::lookup::scratch::LookupScratch;
 use crate::lookup::search::Search;
 use crate::policy::{PolicySet, PolicySource};
+use crate::store::chain_lookup;
 use crate::template::{Template, TemplateId};
 use std::sync::Arc;
 
@@ -68,6 +69,7 @@ impl View {
         is_interrupted: &dyn Fn() -> bool,
         take: impl FnOnce(&AnswerRef<'_>) -> R,
     ) -> R {
+        chain_lookup::prefetch_hashes(request.block_hashes, true);
         let settings = self.tables.settings.load();
         let search = Search { tables: &self.tables, settings: &settings, config, request, now_us, is_interrupted };
         search.answer(scratch, take)

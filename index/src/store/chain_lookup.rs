@@ -11,7 +11,7 @@
 use crate::store::memory;
 use crate::store::slab::{self, Slab};
 use crate::store::span::{self, HeldRange, SPAN_WORDS};
-use crate::store::table::{KeyLocation, SharedStore};
+use crate::store::table::SharedStore;
 use crate::store::work_limit::WorkLimit;
 use std::sync::atomic::AtomicU64;
 
@@ -40,34 +40,40 @@ pub(crate) struct Match {
 }
 
 impl ChainProbe {
-    fn find<'m>(&self, shared: &'m SharedStore, hash: &[u8]) -> Option<(Slab<'m>, u32)> {
-        self.find_hashed(shared, shared.table.hash(self.domain, hash), hash, 1)
-    }
-
-    /// Finds a hash that up to `most - 1` others of the chain may follow in the slab.
+    /// Finds the first of some hashes. Returns its slab and position, and how many of the hashes the slab has from there on.
     #[inline]
-    fn find_hashed<'m>(
+    fn find<'m, B: AsRef<[u8]>>(
         &self,
         shared: &'m SharedStore,
         table_hash: u64,
-        hash: &[u8],
-        most: usize,
-    ) -> Option<(Slab<'m>, u32)> {
-        let memory = &shared.memory;
-        let is_it = |at: KeyLocation| {
-            // Load the header and the hashes at the same time.
-            Slab::prefetch(memory, at, hash.len(), most);
+        hashes: &[B],
+    ) -> Option<(Slab<'m>, u32, u32)> {
+        let SharedStore { memory, table, .. } = shared;
+        let mut found = None;
+        table.find(memory, table_hash, |at| {
+            Slab::prefetch(memory, at, hashes.first().map_or(0, |hash| hash.as_ref().len()));
             let slab = slab::slab_at(memory, at);
-            slab.partition() == self.partition && slab.holds(at.position, hash)
-        };
-        let at = shared.table.find(memory, table_hash, is_it)?;
-        Some((slab::slab_at(memory, at), at.position))
+            if slab.partition() != self.partition {
+                return false;
+            }
+            slab.prefetch_spans();
+            // Assume that the whole rest of the slab matches, and prefetch the table bucket of the hash that follows then.
+            if let Some(likely) = hashes.get(slab.shape().used.saturating_sub(at.position) as usize) {
+                self.prefetch(shared, likely.as_ref());
+            }
+            let matching = slab.matching(at.position, hashes, |hash| hash.as_ref());
+            found = Some((slab, at.position, matching));
+            matching > 0
+        })?;
+        found
     }
 
     /// Finds all replicas that hold `hash`, with their stored token counts.
     pub(crate) fn exact(&self, shared: &SharedStore, hash: &[u8], matches: &mut Vec<Match>) {
         matches.clear();
-        let Some((slab, position)) = self.find(shared, hash) else { return };
+        let Some((slab, position, _)) = self.find(shared, shared.table.hash(self.domain, hash), &[hash]) else {
+            return;
+        };
         let spans = slab.spans().iter().map(span::read);
         let holding = spans.filter(|span| span.covers(position) && span.seen_us >= self.oldest_us);
         matches.extend(holding.map(|span| Match {
@@ -77,11 +83,14 @@ impl ChainProbe {
             depth: 1,
             seen_us: span.seen_us,
         }));
+        // Two spans of a replica can seem to overlap while the writer changes them.
+        matches.dedup_by_key(|found| found.slot);
     }
 
     /// Prefetches the table bucket of a hash.
+    #[inline]
     pub(crate) fn prefetch(&self, shared: &SharedStore, hash: &[u8]) {
-        shared.table.prefetch(&shared.memory, shared.table.hash(self.domain, hash));
+        shared.table.prefetch_search(&shared.memory, shared.table.hash(self.domain, hash));
     }
 
     /// Finds the longest leading run of a chain that each replica holds. `matches` gets the runs, ascending by
@@ -98,44 +107,26 @@ impl ChainProbe {
         let table_hash = |hash: &B| table.hash(self.domain, hash.as_ref());
         let (mut done, mut rest) = (0, limit.chain(hashes));
         let mut next = rest.first().map(table_hash);
-        while let (Some(table_hash_now), Some(first)) = (next, rest.first()) {
-            let Some((slab, position)) = self.find_hashed(shared, table_hash_now, first.as_ref(), rest.len()) else {
-                break;
-            };
-            slab.prefetch_spans();
-            // Assume that the whole rest of the slab matches, and prefetch the table bucket of the hash that follows
-            // then.
-            let behind = slab.prefetch_hashes(position, rest.len());
-            let likely = rest.get(behind).map(table_hash);
-            if let Some(likely) = likely {
-                table.prefetch(memory, likely);
-            }
-            let matching = slab.matching(position, rest, |hash| hash.as_ref());
+        while let Some((slab, position, matching)) = next.and_then(|next| self.find(shared, next, rest)) {
             let count = limit.without_repeats(slab.granule, position, matching);
-            if !limit.allows_spans(slab.spans().len()) {
+            let spans = slab.spans();
+            if !limit.allows_spans(spans.len()) {
                 break;
             }
             let Some(after) = rest.get(count as usize..).filter(|_| count > 0) else { break };
-            next = match likely.filter(|_| count as usize == behind) {
-                Some(likely) => Some(likely),
-                None => {
-                    let next = after.first().map(table_hash);
-                    next.iter().for_each(|next| table.prefetch(memory, *next));
-                    next
-                }
-            };
+            next = after.first().map(table_hash).inspect(|&next| table.prefetch_search(memory, next));
             let segment = Segment { position, end: position + count, done };
             // Prefetches the slab that comes next, while the spans of this one are read.
             let ahead = || {
                 if let (Some(table_hash), Some(hash)) = (next, after.first())
                     && let Some(at) = table.first_candidate(memory, table_hash)
                 {
-                    Slab::prefetch(memory, at, hash.as_ref().len(), after.len());
+                    Slab::prefetch(memory, at, hash.as_ref().len());
                 }
             };
             let reaches_end = match done {
-                0 => self.start_runs(&slab, segment, matches, ahead),
-                _ => self.extend_runs(&slab, segment, matches, ahead),
+                0 => self.start_runs(spans, segment, matches, ahead),
+                _ => self.extend_runs(spans, segment, matches, ahead),
             };
             done += count;
             if !reaches_end || count < matching {
@@ -152,29 +143,25 @@ impl ChainProbe {
     /// Starts a run for each replica that holds the first position, replacing the content of `matches`. Returns true
     /// if a run reaches the end of the segment.
     #[inline]
-    fn start_runs(&self, slab: &Slab<'_>, segment: Segment, matches: &mut Vec<Match>, ahead: impl Fn()) -> bool {
-        let (near, far) = split_spans(slab.spans());
-        let most = near.len() + far.len();
+    fn start_runs(&self, spans: &[SpanWords], segment: Segment, matches: &mut Vec<Match>, ahead: impl Fn()) -> bool {
+        let (near, far) = split_spans(spans);
         // Keep old elements: they are overwritten, so usually nothing needs to be initialised.
-        if matches.len() < most {
-            matches.resize(most, Match::default());
+        if matches.len() < spans.len() {
+            matches.resize(spans.len(), Match::default());
         }
-        let (mut begun, mut reaches_end) = start_runs_of(near, self.oldest_us, segment, (None, matches));
+        let mut begun = start_runs_of(near, self.oldest_us, segment, matches, 0);
         if !far.is_empty() {
             ahead();
-            if let Some((before, room)) = matches.split_at_mut_checked(begun) {
-                let (more, more_reach_end) = start_runs_of(far, self.oldest_us, segment, (before.last_mut(), room));
-                (begun, reaches_end) = (begun + more, reaches_end | more_reach_end);
-            }
+            begun = start_runs_of(far, self.oldest_us, segment, matches, begun);
         }
         matches.truncate(begun);
-        reaches_end
+        matches.iter().any(|found| found.depth == segment.end - segment.position)
     }
 
     /// Extends the runs that reach the segment. Returns true if one reaches its end.
     #[inline]
-    fn extend_runs(&self, slab: &Slab<'_>, segment: Segment, matches: &mut [Match], ahead: impl Fn()) -> bool {
-        let (near, far) = split_spans(slab.spans());
+    fn extend_runs(&self, spans: &[SpanWords], segment: Segment, matches: &mut [Match], ahead: impl Fn()) -> bool {
+        let (near, far) = split_spans(spans);
         let (reaches_end, rest) = extend_runs_of(near, self.oldest_us, segment, matches);
         if far.is_empty() || rest.is_empty() {
             return reaches_end;
@@ -187,42 +174,36 @@ impl ChainProbe {
 /// Splits the spans, so that the next slab can be prefetched in between.
 #[inline]
 fn split_spans(spans: &[SpanWords]) -> (&[SpanWords], &[SpanWords]) {
-    let lead = spans.len().div_ceil(2).clamp(MIN_SPLIT.min(spans.len()), SPANS_BEFORE_PREFETCH);
-    spans.split_at_checked(lead).unwrap_or((spans, &[]))
+    spans.split_at(spans.len().min(SPANS_BEFORE_PREFETCH))
 }
 
-/// [`ChainProbe::start_runs`] for a part of the spans. Takes the last match so far and the space for new ones; returns the
-/// number of new matches. A function of its own, so that the loop's variables stay in registers.
+/// [`ChainProbe::start_runs`] for a part of the spans. The first `begun` matches are from earlier spans; returns their new number. A
+/// function of its own, so that the loop's variables stay in registers.
 #[inline(never)]
-fn start_runs_of<'f>(
-    spans: &[SpanWords],
-    oldest_us: u64,
-    segment: Segment,
-    (mut last, room): (Option<&'f mut Match>, &'f mut [Match]),
-) -> (usize, bool) {
-    let most = room.len();
-    let mut room = room.iter_mut();
-    let mut reached = 0;
+fn start_runs_of(spans: &[SpanWords], oldest_us: u64, segment: Segment, matches: &mut [Match], begun: usize) -> usize {
+    let most = matches.len();
+    let (before, room) = matches.split_at_mut(begun);
+    let mut no_match = Match { slot: u32::MAX, ..Match::default() };
+    let (mut last, mut room) = (before.last_mut().unwrap_or(&mut no_match), room.iter_mut());
     for words in spans {
         let range = span::read_range(words);
         if range.seen_us < oldest_us || range.end <= segment.position {
             continue;
         }
-        if range.start <= segment.position {
+        // A replica gets one run, even if two of its spans seem to overlap while the writer changes them.
+        if range.slot == last.slot {
+            std::hint::cold_path();
+            if range.start < segment.end {
+                segment.extend(last, &range);
+            }
+        } else if range.start <= segment.position {
             let Some(found) = room.next() else { break };
-            let end = range.end.min(segment.end);
-            let (coldness, depth) = (span::coldness(range.tier), end - segment.position);
+            let (coldness, depth) = (span::coldness(range.tier), range.end.min(segment.end) - segment.position);
             *found = Match { slot: range.slot, coldness, tokens: 0, depth, seen_us: range.seen_us };
-            reached = reached.max(end);
-            last = Some(found);
-        } else if range.start < segment.end
-            && let Some(found) = last.as_mut().filter(|found| found.slot == range.slot)
-            && segment.extend(found, &range)
-        {
-            reached = segment.end;
+            last = found;
         }
     }
-    (most - room.len(), reached == segment.end)
+    most - room.len()
 }
 
 /// [`ChainProbe::extend_runs`] for a part of the spans. Also returns the runs that later spans may extend.
@@ -261,8 +242,6 @@ type SpanWords = [AtomicU64; SPAN_WORDS];
 
 /// Spans to read before the next slab is prefetched: by then its table bucket has probably arrived.
 const SPANS_BEFORE_PREFETCH: usize = 24;
-/// Below this number of spans a split isn't worthwhile.
-const MIN_SPLIT: usize = 4;
 
 /// Range of a slab's positions that match a part of the chain.
 #[derive(Copy, Clone)]
@@ -275,7 +254,7 @@ struct Segment {
 
 impl Segment {
     /// Extends a run by a span that continues it. Returns true if the run then reaches the end of the segment.
-    #[inline]
+    #[inline(always)]
     fn extend(&self, found: &mut Match, span: &HeldRange) -> bool {
         let start = span.start.max(self.position);
         if found.depth != self.done + start - self.position {
@@ -291,13 +270,17 @@ impl Segment {
 
 /// Prefetches the hashes of a request: the first cache lines, or the ones after them. Two calls, so that the caller
 /// can start work on the first hash in between.
+#[inline]
 pub(crate) fn prefetch_hashes<B>(hashes: &[B], are_first: bool) {
-    const FIRST_LINES: usize = 4;
-    const LINES: usize = 32;
-    let first = hashes.len().min(FIRST_LINES * memory::LINE_BYTES / size_of::<B>().max(1));
-    match are_first {
-        true => memory::prefetch(hashes.get(..first).unwrap_or(hashes), FIRST_LINES),
-        false => memory::prefetch(hashes.get(first..).unwrap_or(&[]), LINES - FIRST_LINES),
+    /// Cache lines of a part.
+    const LINES: usize = 8;
+    let part_len = (LINES * memory::LINE_BYTES).div_ceil(size_of::<B>().max(1));
+    let parts = if are_first { 0..1 } else { 1..4 };
+    // A short chain is prefetched repeatedly, which costs less than a branch.
+    for part in parts {
+        if let Some(first) = hashes.get((part * part_len).min(hashes.len().saturating_sub(part_len))) {
+            memory::prefetch::<LINES, B>(first);
+        }
     }
 }
 
@@ -328,5 +311,21 @@ pub(crate) fn for_each_span(shared: &SharedStore, mut each: impl FnMut(u64, u32,
                 }
             }
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::span::Span;
+
+    #[test]
+    fn overlapping_spans_of_a_replica_start_one_run() {
+        let words = |slot, end| Span::empty(slot).cut(0, end).encode(0).map(AtomicU64::new);
+        let spans = [words(1, 2), words(1, 4), words(2, 4)];
+        let mut matches = [Match::default(); 3];
+        let begun = start_runs_of(&spans, 0, Segment { position: 0, end: 4, done: 0 }, &mut matches, 0);
+        let runs: Vec<_> = matches[..begun].iter().map(|found| (found.slot, found.depth)).collect();
+        assert_eq!(runs, [(1, 2), (2, 4)]);
     }
 }

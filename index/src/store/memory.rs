@@ -37,7 +37,7 @@ pub(crate) type Line = [AtomicU64; GRANULE_WORDS];
 
 /// Region of shared words, in chunks of 2 MiB.
 pub(crate) struct Memory {
-    chunks: Box<[AtomicPtr<AtomicU64>]>,
+    chunks: Box<[AtomicPtr<AtomicU64>; MAX_CHUNKS]>,
 }
 
 /// Allocation for a chunk: twice its size, of which only the second half is used. An allocator may write to the
@@ -51,7 +51,7 @@ const BLOCK: Layout = match Layout::from_size_align(2 * CHUNK_BYTES, CHUNK_BYTES
 impl Memory {
     /// Creates a region without chunks.
     pub(crate) fn new() -> Self {
-        Self { chunks: (0..MAX_CHUNKS).map(|_| AtomicPtr::new(ptr::null_mut())).collect() }
+        Self { chunks: Box::new([const { AtomicPtr::new(ptr::null_mut()) }; MAX_CHUNKS]) }
     }
 
     /// Allocates a chunk of zeroed words and returns its first granule; `None` if it exists, is beyond the limit or
@@ -123,21 +123,21 @@ impl Memory {
     /// Prefetches a granule.
     #[inline]
     pub(crate) fn prefetch(&self, granule: u32) {
-        prefetch(std::slice::from_ref(self.line(granule)), 1);
+        self.prefetch_row::<1>(granule);
     }
 
     /// Prefetches consecutive granules.
     #[inline]
-    pub(crate) fn prefetch_row(&self, granule: u32, granules: usize) {
-        prefetch(self.words(granule, 0, granules * GRANULE_WORDS), granules);
+    pub(crate) fn prefetch_row<const GRANULES: usize>(&self, granule: u32) {
+        prefetch::<GRANULES, _>(self.line(granule));
     }
 }
 
-/// Prefetches the first `most` cache lines of a slice.
+/// Prefetches `LINES` cache lines from the address of a value on.
 #[inline]
-pub(crate) fn prefetch<T>(values: &[T], most: usize) {
-    let first: *const u8 = values.as_ptr().cast();
-    for line in 0..size_of_val(values).div_ceil(LINE_BYTES).min(most) {
+pub(crate) fn prefetch<const LINES: usize, T>(value: &T) {
+    let first: *const u8 = ptr::from_ref(value).cast();
+    for line in 0..LINES {
         let address = first.wrapping_add(line * LINE_BYTES);
         #[cfg(all(target_arch = "x86_64", not(miri)))]
         // SAFETY: a prefetch is a hint that never faults, whatever the address. It needs SSE, which every x86-64 has.
@@ -176,7 +176,7 @@ impl Memory {
 
 impl Drop for Memory {
     fn drop(&mut self) {
-        for place in &mut self.chunks {
+        for place in &mut *self.chunks {
             let words = *place.get_mut();
             if !words.is_null() {
                 // SAFETY: `words` is the second half of an allocation with layout `BLOCK` (invariant 1), so the
@@ -243,7 +243,7 @@ mod tests {
         assert_eq!(memory.words(CHUNK_GRANULES - 1, 6, 100).len(), 2, "a slice ends with its chunk");
         for granule in [0, 1, CHUNK_GRANULES, 2 * CHUNK_GRANULES, u32::MAX] {
             memory.prefetch(granule);
-            memory.prefetch_row(granule, 3);
+            memory.prefetch_row::<3>(granule);
             let _ = (memory.line(granule), memory.words(granule, usize::MAX / 2, usize::MAX).len());
         }
     }

@@ -28,10 +28,8 @@ const HASHES: usize = 7;
 
 /// Most positions of a slab: span ends are stored in a byte.
 const MAX_POSITIONS: u32 = 255;
-/// Most cache lines to prefetch at once.
-const MAX_PREFETCH: usize = 32;
-/// Most cache lines to prefetch before the slab's length is known.
-const MAX_GUESS: usize = 12;
+/// Cache lines of hashes or spans to prefetch. A fixed number needs no loop, whose end couldn't be predicted.
+const PREFETCH_LINES: usize = 9;
 /// Largest slab in granules, header included.
 const MAX_GRANULES: u32 = 64;
 
@@ -80,14 +78,6 @@ pub(crate) fn room(granules: u32, width: u32) -> u32 {
 /// Granules that a slab with this capacity takes.
 pub(crate) fn granules(positions: u32, width: u32) -> u32 {
     (HASHES as u32 + positions * words_of(width) as u32).div_ceil(GRANULE_WORDS as u32)
-}
-
-/// Granules in which `hashes` hashes of `each` words lie, from a position on: offset from the slab's first granule,
-/// and number.
-#[inline]
-fn row(position: u32, hashes: usize, each: usize) -> (u32, usize) {
-    let first = HASHES + position as usize * each;
-    ((first / GRANULE_WORDS) as u32, (first % GRANULE_WORDS + hashes * each).div_ceil(GRANULE_WORDS))
 }
 
 /// Read access to a slab.
@@ -153,29 +143,18 @@ impl<'m> Slab<'m> {
     /// Prefetches the first spans, unless they are in the header.
     #[inline]
     pub(crate) fn prefetch_spans(&self) {
-        let (granule, count) = self.spans_word();
+        let (granule, _) = self.spans_word();
         if granule != 0 {
-            self.memory.prefetch_row(granule, (count * SPAN_WORDS).div_ceil(GRANULE_WORDS).min(8));
+            self.memory.prefetch_row::<PREFETCH_LINES>(granule);
         }
     }
 
-    /// Prefetches the header and `hashes` hashes from a position on, before the slab has been read: `width` is a
-    /// guess.
+    /// Prefetches the header and the first hashes from a position on, before the slab has been read: `width` is a guess.
     #[inline]
-    pub(crate) fn prefetch(memory: &Memory, at: KeyLocation, width: usize, hashes: usize) {
+    pub(crate) fn prefetch(memory: &Memory, at: KeyLocation, width: usize) {
         memory.prefetch(at.granule);
-        let (granule, granules) = row(at.position, hashes, width.div_ceil(size_of::<u64>()));
-        memory.prefetch_row(at.granule + granule, granules.min(MAX_GUESS));
-    }
-
-    /// Prefetches the hashes from a position on, at most `most`. Returns how many the slab has.
-    #[inline]
-    pub(crate) fn prefetch_hashes(&self, position: u32, most: usize) -> usize {
-        let shape = self.shape();
-        let count = (shape.used.saturating_sub(position) as usize).min(most);
-        let (granule, granules) = row(position, count, words_of(shape.width));
-        self.memory.prefetch_row(self.granule + granule, granules.min(MAX_PREFETCH));
-        count
+        let first = HASHES + at.position as usize * width.div_ceil(size_of::<u64>());
+        memory.prefetch_row::<PREFETCH_LINES>(at.granule + (first / GRANULE_WORDS) as u32);
     }
 
     /// Words of the hashes from a position on, at most `count` hashes.

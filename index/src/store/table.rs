@@ -43,7 +43,7 @@ fn tag(hash: u64) -> u64 {
 /// Part of the table that readers use.
 pub(crate) struct Table {
     /// First granule and number of buckets of each shard; 0 if it is empty.
-    shards: Box<[AtomicU64]>,
+    shards: Box<[AtomicU64; SHARDS]>,
     seed: u64,
 }
 
@@ -70,7 +70,7 @@ impl Shard {
 
 impl Table {
     pub(crate) fn new(seed: u64) -> Self {
-        Self { shards: (0..SHARDS).map(|_| AtomicU64::new(0)).collect(), seed }
+        Self { shards: Box::new([const { AtomicU64::new(0) }; SHARDS]), seed }
     }
 
     /// Table hash of a block hash. It is seeded, because clients choose the block hashes.
@@ -98,13 +98,19 @@ impl Table {
         memory.prefetch(shard.granule + shard.home_bucket(tag(hash)));
     }
 
+    /// Prefetches the home bucket of a hash and the next one, where the search for an absent key often goes on.
+    #[inline]
+    pub(crate) fn prefetch_search(&self, memory: &Memory, hash: u64) {
+        let shard = self.shard(hash);
+        memory.prefetch_row::<2>(shard.granule + shard.home_bucket(tag(hash)));
+    }
+
     /// First slot with a matching tag in the home bucket: a guess, for prefetching.
     #[inline]
     pub(crate) fn first_candidate(&self, memory: &Memory, hash: u64) -> Option<KeyLocation> {
         let (shard, tag) = (self.shard(hash), tag(hash));
         let line = shard.bucket(memory, shard.home_bucket(tag));
-        let words = line[..SLOTS].iter().map(|word| word.load(Ordering::Relaxed));
-        words.filter(|&word| word & TAG_MASK == tag && word != 0).map(decode_slot).next()
+        candidates(line, tag).next()
     }
 
     /// Address of a key: the first one with a matching tag that `is_it` accepts.
@@ -119,11 +125,8 @@ impl Table {
         let mut bucket = shard.home_bucket(tag);
         for _ in 0..shard.buckets {
             let line = shard.bucket(memory, bucket);
-            for word in &line[..SLOTS] {
-                let word = word.load(Ordering::Acquire);
-                if word & TAG_MASK == tag && word != 0 && is_it(decode_slot(word)) {
-                    return Some(decode_slot(word));
-                }
+            if let Some(found) = candidates(line, tag).find(|&at| is_it(at)) {
+                return Some(found);
             }
             if line[OVERFLOW].load(Ordering::Acquire) == 0 {
                 return None;
@@ -148,6 +151,19 @@ impl Table {
     pub(crate) fn shards(&self) -> usize {
         self.shards.len()
     }
+}
+
+/// Addresses in the slots of a bucket that have a tag. Compares all slots at once, since a branch for each can't be predicted.
+#[inline]
+fn candidates(bucket: &Line, tag: u64) -> impl Iterator<Item = KeyLocation> {
+    let slots: [u64; SLOTS] = std::array::from_fn(|at| bucket[at].load(Ordering::Acquire));
+    let mut matching = slots.iter().rev().fold(0u32, |bits, slot| bits << 1 | u32::from(slot & TAG_MASK == tag));
+    let with_tag = std::iter::from_fn(move || {
+        let slot = *slots.get(matching.trailing_zeros() as usize)?;
+        matching &= matching - 1;
+        Some(slot)
+    });
+    with_tag.filter(|&slot| slot != 0).map(decode_slot)
 }
 
 fn fold(a: u64, b: u64) -> u64 {

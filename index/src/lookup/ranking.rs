@@ -1,0 +1,203 @@
+//! Ranks the matches of one lookup: best score first, equal scores by replica id.
+//!
+//! A score depends on how many replicas match at least as many tokens. Usually most replicas hold the same short prefix, such as a
+//! system prompt, and a few hold more. So the shortest matches are only counted, and only the longer ones are sorted by length.
+
+use crate::lookup::replica_set::ReplicaSet;
+use crate::lookup::sort::{self, SortKey};
+use crate::store::chain_lookup::Match;
+
+/// Ranking of one lookup's matches. Reuses its buffers. It names a replica by its order: its position among the sorted replica ids.
+#[derive(Default)]
+pub(crate) struct Ranking {
+    /// Matches as the store found them, at most one for each replica slot.
+    pub(crate) matches: Vec<Match>,
+    /// Position in `matches` by replica order. Valid only for the replicas in `shortest` and `longer`.
+    positions: Vec<u32>,
+    /// Number of replicas in `shortest` and `longer`.
+    match_count: usize,
+    /// Replicas whose matches have the fewest tokens.
+    shortest: ReplicaSet,
+    shortest_tokens: i32,
+    /// Tokens and replicas of the other matches, most tokens first.
+    longer: Vec<(i32, u32)>,
+    /// Ranked matches, best first.
+    sort_keys: Vec<SortKey>,
+    spare: Vec<SortKey>,
+}
+
+impl Ranking {
+    /// Sets the tokens of each match, and separates the shortest matches from the longer ones. `orders` has the replica order by
+    /// slot. Matches with fewer than `min_tokens` are left out.
+    #[inline]
+    pub(crate) fn group(&mut self, orders: &[u32], min_tokens: i32, tokens_of: impl Fn(&Match) -> i32) {
+        let Self { matches, positions, shortest, longer, .. } = self;
+        let mut shortest_tokens = i32::MAX;
+        for found in matches.iter_mut() {
+            found.tokens = tokens_of(found);
+            shortest_tokens = shortest_tokens.min(found.tokens);
+        }
+        shortest_tokens = shortest_tokens.max(min_tokens);
+        positions.resize(orders.len(), 0);
+        shortest.reset(orders.len());
+        longer.clear();
+        let (mut at, mut count) = (0, matches.len());
+        loop {
+            at = add_equal_matches(matches, at, shortest_tokens, orders, positions, shortest);
+            let Some(&Match { slot, tokens, .. }) = matches.get(at) else { break };
+            // A slot has no order if its replica is cleared, hidden, or newer than `orders`.
+            match orders.get(slot as usize).filter(|&&order| (order as usize) < orders.len() && tokens >= min_tokens) {
+                None => count -= 1,
+                Some(&order) => {
+                    positions[order as usize] = at as u32;
+                    longer.push((tokens, order));
+                }
+            }
+            at += 1;
+        }
+        longer.sort_unstable_by_key(|&(tokens, _)| std::cmp::Reverse(tokens));
+        (self.shortest_tokens, self.match_count) = (shortest_tokens, count);
+    }
+
+    /// Number of matches that weren't left out.
+    pub(crate) fn match_count(&self) -> usize {
+        self.match_count
+    }
+
+    /// Number of matches with at least this many tokens.
+    pub(crate) fn count_at_least(&self, tokens: i32) -> usize {
+        match tokens <= self.shortest_tokens {
+            true => self.match_count(),
+            false => self.longer.partition_point(|&(held, _)| held >= tokens),
+        }
+    }
+
+    /// Scores and sorts the matches. `weight_of` gets a number of tokens and [`Ranking::count_at_least`] of it; it returns a factor
+    /// of the scores of such matches, or `None` to leave them out. `score_of` gets a match, its replica order and that factor.
+    #[inline(never)]
+    pub(crate) fn rank(
+        &mut self,
+        weight_of: impl Fn(i32, usize) -> Option<f32>,
+        score_of: impl Fn(&Match, u32, f32) -> f32 + Copy,
+    ) {
+        let shortest_weight = weight_of(self.shortest_tokens, self.match_count());
+        let Self { matches, positions, shortest, longer, sort_keys, spare, .. } = self;
+        let (matches, positions) = (&matches[..], &positions[..]);
+        let key = move |order: u32, weight| {
+            SortKey::new(score_of(&matches[positions[order as usize] as usize], order, weight), order)
+        };
+        sort_keys.clear();
+        let mut at_least = 0;
+        for group in longer.chunk_by(|a, b| a.0 == b.0) {
+            at_least += group.len();
+            if let Some(weight) = weight_of(group[0].0, at_least) {
+                sort_keys.extend(group.iter().map(|&(_, order)| key(order, weight)));
+            }
+        }
+        if let Some(weight) = shortest_weight.filter(|&weight| weight != 0.0) {
+            shortest.append_to(sort_keys, move |order| key(order, weight));
+        }
+        sort::sort(sort_keys, spare);
+        // A prefix that all replicas hold has the weight 0, so its scores needn't be computed or compared.
+        if shortest_weight == Some(0.0) {
+            let are_last = sort_keys.last().is_none_or(|worst| worst.score() > 0.0);
+            shortest.append_to(sort_keys, |order| SortKey::new(0.0, order));
+            if !are_last {
+                // This sort merges sorted parts in linear time.
+                sort_keys.sort();
+            }
+        }
+    }
+
+    /// Best score.
+    pub(crate) fn best(&self) -> Option<f32> {
+        self.sort_keys.first().map(|key| key.score())
+    }
+
+    /// Ranked matches with their sort keys, best first.
+    #[inline]
+    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = (SortKey, &Match)> {
+        let (matches, positions) = (&self.matches[..], &self.positions[..]);
+        self.sort_keys.iter().map(move |&key| (key, &matches[positions[key.order() as usize] as usize]))
+    }
+}
+
+/// Adds the matches from position `first` on to a set, as long as they have `tokens` tokens and a replica order. Returns the position
+/// after them. Not inlined, so that the loop's variables stay in registers.
+#[inline(never)]
+fn add_equal_matches(
+    matches: &[Match],
+    first: usize,
+    tokens: i32,
+    orders: &[u32],
+    positions: &mut [u32],
+    set: &mut ReplicaSet,
+) -> usize {
+    let mut at = first;
+    set.extend(matches[first..].iter().map_while(|found| {
+        let order = *orders.get(found.slot as usize).filter(|_| found.tokens == tokens)?;
+        *positions.get_mut(order as usize)? = at as u32;
+        at += 1;
+        Some(order)
+    }));
+    at
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::TestRng;
+
+    /// Random replica orders, with some empty slots.
+    fn random_orders(rng: &mut TestRng, replicas: u32) -> Vec<u32> {
+        let mut orders: Vec<u32> = (0..replicas).chain([u32::MAX; 2]).collect();
+        for at in (1..orders.len()).rev() {
+            orders.swap(at, rng.below(at as u64 + 1) as usize);
+        }
+        orders
+    }
+
+    #[test]
+    fn ranks_by_score_then_by_replica_order() {
+        let mut rng = TestRng(47);
+        let mut ranking = Ranking::default();
+        for round in 0..600 {
+            let replicas = 1 + rng.below([4, 20, 65, 900][round % 4]) as u32;
+            let orders = random_orders(&mut rng, replicas);
+            let mut matches = Vec::new();
+            for slot in 0..replicas + 4 {
+                let depth = if rng.one_in([1, 5, 1_000][round / 4 % 3]) { rng.below(12) as u32 } else { 1 };
+                let found = Match { slot, coldness: slot, tokens: 0, depth, seen_us: rng.below(6) };
+                matches.extend((!rng.one_in(4)).then_some(found));
+            }
+            let tokens_of = |found: &Match| found.depth as i32 * 16;
+            let weight_of = |tokens, at_least| match tokens {
+                16 => [None, Some(0.0), Some(0.5)][round / 12 % 3],
+                32 => None,
+                _ => Some(1.0 / at_least as f32),
+            };
+            // Scores are negative, 0 or positive, and many are equal.
+            let score_of = |found: &Match, _, weight| (found.seen_us as f32 - 1.0) * weight + 0.0;
+            ranking.matches.clone_from(&matches);
+            ranking.group(&orders, 1, tokens_of);
+            ranking.rank(weight_of, score_of);
+
+            let with_order = |found: &Match| {
+                let order = *orders.get(found.slot as usize).filter(|&&order| order < replicas)?;
+                (found.depth > 0).then(|| (order, Match { tokens: tokens_of(found), ..*found }))
+            };
+            let counted: Vec<(u32, Match)> = matches.iter().filter_map(with_order).collect();
+            let at_least = |tokens| counted.iter().filter(|(_, found)| found.tokens >= tokens).count();
+            for tokens in (0..200).step_by(8) {
+                assert_eq!(ranking.count_at_least(tokens), at_least(tokens), "round {round}, {tokens} tokens");
+            }
+            let with_score = |&(order, found): &(u32, Match)| {
+                Some((score_of(&found, order, weight_of(found.tokens, at_least(found.tokens))?), order, found))
+            };
+            let mut expected: Vec<_> = counted.iter().filter_map(with_score).collect();
+            expected.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
+            let ranked: Vec<_> = ranking.iter().map(|(key, found)| (key.score(), key.order(), *found)).collect();
+            assert_eq!(ranked, expected, "round {round}");
+        }
+    }
+}

@@ -13,7 +13,7 @@ pub(crate) struct BlockHash(Repr);
 #[derive(Clone)]
 enum Repr {
     Inline { len: u8, bytes: [u8; INLINE_BYTES] },
-    SharedStore(Arc<[u8]>),
+    Shared(Arc<[u8]>),
 }
 
 impl BlockHash {
@@ -27,7 +27,7 @@ impl BlockHash {
                 }
                 Self(Repr::Inline { len, bytes })
             }
-            _ => Self(Repr::SharedStore(hash.into())),
+            _ => Self(Repr::Shared(hash.into())),
         }
     }
 
@@ -35,7 +35,7 @@ impl BlockHash {
     pub(crate) fn as_bytes(&self) -> &[u8] {
         match &self.0 {
             Repr::Inline { len, bytes } => bytes.get(..usize::from(*len)).unwrap_or(bytes),
-            Repr::SharedStore(bytes) => bytes,
+            Repr::Shared(bytes) => bytes,
         }
     }
 }

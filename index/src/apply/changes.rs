@@ -1,9 +1,8 @@
 //! Records what a log entry changes in the caches of replicas, for streams of events. It isn't part of the state.
 
 use crate::apply::write::EntryOwner;
-use crate::block_hash::BlockHash;
 use crate::catalog::names::{Partition, Replica};
-use crate::store::{Block, HashBytes};
+use crate::store::{Block, HashList};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -47,7 +46,7 @@ pub struct RecordedChanges {
 enum Recorded {
     Cleared,
     Updated,
-    Prefixes { partition: Arc<Partition>, hashes: Vec<BlockHash>, are_added: bool },
+    Prefixes { partition: Arc<Partition>, hashes: HashList, are_added: bool },
 }
 
 /// Result of all changes of a replica.
@@ -75,28 +74,17 @@ impl RecordedChanges {
 
     /// Records prefixes that a replica reported.
     pub(crate) fn added(&mut self, owner: &EntryOwner, blocks: &[Block<'_>]) {
-        let hashes: Vec<BlockHash> = blocks.iter().map(|(hash, _)| BlockHash::new(hash)).collect();
-        self.push_prefixes(&owner.replica, &owner.partition, hashes, true);
+        for blocks in blocks.chunk_by(|(a, _), (b, _)| a.len() == b.len()) {
+            self.push_prefixes(&owner.replica, &owner.partition, HashList::of_blocks(blocks), true);
+        }
     }
 
     /// Records prefixes that a replica no longer has.
-    pub(crate) fn removed(
-        &mut self,
-        replica: &Arc<Replica>,
-        partition: &Arc<Partition>,
-        hashes: impl Iterator<Item = HashBytes>,
-    ) {
-        let hashes: Vec<BlockHash> = hashes.map(|hash| BlockHash::new(&hash)).collect();
+    pub(crate) fn removed(&mut self, replica: &Arc<Replica>, partition: &Arc<Partition>, hashes: HashList) {
         self.push_prefixes(replica, partition, hashes, false);
     }
 
-    fn push_prefixes(
-        &mut self,
-        replica: &Arc<Replica>,
-        partition: &Arc<Partition>,
-        hashes: Vec<BlockHash>,
-        are_added: bool,
-    ) {
+    fn push_prefixes(&mut self, replica: &Arc<Replica>, partition: &Arc<Partition>, hashes: HashList, are_added: bool) {
         let len = hashes.len();
         self.push(replica, Recorded::Prefixes { partition: Arc::clone(partition), hashes, are_added }, len);
     }
@@ -129,7 +117,7 @@ impl RecordedChanges {
                 Recorded::Cleared => *result = ReplicaChanges { is_cleared: true, ..Default::default() },
                 Recorded::Updated => result.is_updated = true,
                 Recorded::Prefixes { partition, hashes, are_added } => {
-                    let key = |hash| (&*partition.scheme, &*partition.adapter, BlockHash::as_bytes(hash));
+                    let key = |hash| (&*partition.scheme, &*partition.adapter, hash);
                     result.prefixes.extend(hashes.iter().map(|hash| (key(hash), (*are_added, &**partition))));
                 }
             }

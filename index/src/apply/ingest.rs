@@ -308,6 +308,7 @@ impl Index {
         }
     }
 
+    #[inline]
     pub(crate) fn apply_event(
         &mut self,
         guard: &CatalogGuard<'_>,

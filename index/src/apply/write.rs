@@ -119,11 +119,10 @@ impl Index {
         let shared = Arc::clone(&replica.shared);
         let mut digest = EntryDigester::new(&replica.name_hash, &self.partitions[partition_number].name_hash);
         let wanted = replica.clear_number.is_none().then_some(&mut digest);
-        if wanted.is_some() {
-            let partition = &self.partitions[partition_number].shared;
-            let positions = ranges.iter().flat_map(|&(start, end)| start..end);
-            let hashes = positions.filter_map(|at| self.store.hash_of(slab, at));
-            self.changes.removed(&shared, partition, hashes);
+        if wanted.is_some()
+            && let Some(hashes) = self.store.hashes_in(slab, ranges)
+        {
+            self.changes.removed(&shared, &self.partitions[partition_number].shared, hashes);
         }
         let Some(edit) = self.store.remove(slab, shared.slot, ranges, wanted) else { return 0 };
         self.count_edit(number, partition_number, &edit, bytes);

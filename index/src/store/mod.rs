@@ -38,6 +38,7 @@ pub(crate) mod atomic_word;
 pub(crate) mod chain_lookup;
 mod epoch;
 mod free_ids;
+mod hash_list;
 mod insert;
 #[expect(
     unsafe_code,
@@ -61,6 +62,7 @@ mod tests;
 mod update;
 pub(crate) mod work_limit;
 
+pub(crate) use hash_list::HashList;
 pub(crate) use insert::{ChainTail, OwnerSlots};
 pub(crate) use preimages::{Preimages, SlabImage};
 pub(crate) use slab::HashBytes;
@@ -184,6 +186,11 @@ impl Store {
         self.slab(number).map(|slab| BlockHash::new(&slab.hash(position)))
     }
 
+    /// Hashes in these ranges of a slab's positions.
+    pub(crate) fn hashes_in(&self, number: u32, ranges: &[(u32, u32)]) -> Option<HashList> {
+        self.slab(number).map(|slab| HashList::of_slab(&slab, ranges))
+    }
+
     /// Width of a slab's hashes in bytes.
     pub(crate) fn width_of(&self, number: u32) -> u64 {
         self.slab(number).map_or(0, |slab| u64::from(slab.shape().width))
@@ -201,6 +208,7 @@ impl Store {
     }
 
     /// True if the slab has this hash at the position.
+    #[inline]
     pub(crate) fn is_at(&self, number: u32, position: u32, hash: &[u8]) -> bool {
         self.slab(number).is_some_and(|slab| slab.holds(position, hash))
     }
@@ -242,7 +250,7 @@ impl Store {
     /// First entry of a replica in a slab, in eviction order: fewest accesses (if `by_use`), oldest, most tokens,
     /// smallest hash.
     ///
-    /// Within a span that is the last position, because [`Store::put`] only joins entries whose token counts rise, or
+    /// Within a span that is the last position, because [`Store::insert`] only joins entries whose token counts rise, or
     /// are equal while their hashes fall.
     pub(crate) fn first_of(&self, number: u32, (domain, slot): (u64, u32), by_use: bool) -> Option<FirstEntry> {
         self.is_of(number, domain).then_some(())?;

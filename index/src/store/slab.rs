@@ -165,6 +165,7 @@ impl<'m> Slab<'m> {
     }
 
     /// Hash at a position.
+    #[inline]
     pub(crate) fn hash(&self, position: u32) -> HashBytes {
         let width = self.shape().width;
         let mut hash = HashBytes { bytes: [0; MAX_HASH_BYTES], width: width as usize };

@@ -12,7 +12,7 @@ use crate::store::pending_spans::{SpanWords, SpansCopy};
 use crate::store::slab::{self, SPANS, Slab};
 use crate::store::span::{self, SPAN_WORDS, Span};
 use crate::store::table::{KeyLocation, SharedStore};
-use crate::store::{MAX_RETIRED_GRANULES, Store};
+use crate::store::{HashList, MAX_RETIRED_GRANULES, Store};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -266,8 +266,8 @@ impl Store {
         let shared = Arc::clone(&self.shared);
         let SharedStore { memory, table, .. } = &*shared;
         self.hashes.clear();
-        for position in 0..shape.used {
-            let hash = table.hash(domain, &slab.hash(position));
+        for hash in HashList::of_slab(slab, &[(0, shape.used)]).iter() {
+            let hash = table.hash(domain, hash);
             table.prefetch(memory, hash);
             self.hashes.push(hash);
         }

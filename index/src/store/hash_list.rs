@@ -1,0 +1,65 @@
+//! Copies of many hashes in one allocation.
+
+use crate::store::slab::{self, Slab};
+use crate::store::span_list::Block;
+use std::sync::atomic::Ordering;
+
+/// Hashes of the same width. Each is padded to whole words, as in a slab, so that it is copied word by word.
+pub(crate) struct HashList {
+    width: u32,
+    words: Vec<[u8; 8]>,
+}
+
+impl HashList {
+    /// Copies the hashes of blocks, which must have the same width.
+    pub(crate) fn of_blocks(blocks: &[Block<'_>]) -> Self {
+        let width = blocks.first().map_or(0, |(hash, _)| hash.len() as u32);
+        let word = |bytes: &[u8]| slab::padded(bytes).to_le_bytes();
+        let mut words = Vec::with_capacity(blocks.len() * slab::words_of(width));
+        match slab::words_of(width) {
+            1 => words.extend(blocks.iter().map(|(hash, _)| word(hash))),
+            _ => blocks.iter().for_each(|(hash, _)| words.extend(hash.chunks(8).map(word))),
+        }
+        Self { width, words }
+    }
+
+    /// Copies the hashes in these ranges of a slab's positions.
+    pub(super) fn of_slab(slab: &Slab<'_>, ranges: &[(u32, u32)]) -> Self {
+        let width = slab.shape().width;
+        let parts = ranges.iter().map(|&(start, end)| slab.hash_words(start, end - start, width));
+        let mut words = Vec::with_capacity(parts.clone().map(<[_]>::len).sum());
+        for part in parts {
+            words.extend(part.iter().map(|word| word.load(Ordering::Relaxed).to_le_bytes()));
+        }
+        Self { width, words }
+    }
+
+    /// Number of hashes.
+    pub(crate) fn len(&self) -> usize {
+        self.iter().len()
+    }
+
+    /// Bytes of each hash.
+    #[inline]
+    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = &[u8]> {
+        let hashes = self.words.chunks_exact(slab::words_of(self.width).max(1));
+        hashes.map(|words| &words.as_flattened()[..self.width as usize])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::limits::MAX_HASH_BYTES;
+
+    #[test]
+    fn keeps_hashes_of_any_width() {
+        let bytes: Vec<u8> = (1..=255).collect();
+        for width in 1..=MAX_HASH_BYTES {
+            let blocks: Vec<Block<'_>> = bytes.windows(width).take(3).map(|hash| (hash, 16)).collect();
+            let list = HashList::of_blocks(&blocks);
+            assert_eq!(list.len(), 3);
+            assert!(list.iter().eq(blocks.iter().map(|(hash, _)| *hash)), "width {width}");
+        }
+    }
+}

@@ -160,6 +160,11 @@ fn no_match(response: &ExplainRouteResponse) -> String {
             duration(response.ttl_us)
         );
     }
+    if response.input == "prefix_hash" {
+        return "No replica holds this prefix_hash. Either no engine has seen the prefix, or the gateway hashes it in another way than \
+                the engines: compare the hash function, the length of the hash and where the prefix ends."
+            .into();
+    }
     format!(
         "No replica holds the first block. Either no engine has seen the prompt, or the gateway hashes it in another way than the \
          engines: compare the token ids, the chat template and the block size (here {block_tokens} tokens)."
@@ -242,7 +247,9 @@ mod tests {
         let elsewhere = |response: &mut ExplainRouteResponse| {
             response.known_elsewhere.push(HashPlace { hash_scheme: "vllm".into(), adapter_id: "sql".into() });
         };
+        let single_hash = ExplainRouteResponse { input: "prefix_hash".into(), blocks: 1, ..Default::default() };
         for (gate, response, part) in [
+            ("no_match", single_hash, "the length of the hash"),
             ("no_match", with(|response| response.matching_block_tokens = 64), "blocks of 16, but engines"),
             ("no_match", with(|response| response.registered_block_tokens = 64), "those of the engines have 64"),
             ("no_match", with(elsewhere), "\"vllm\" and \"sql\""),

@@ -87,7 +87,7 @@ pub struct NodeStatus {
     pub cluster_id: Option<u128>,
     /// Raft role.
     pub role: Role,
-    /// Latest term that the node has saved.
+    /// Current term, once it is saved; 0 while Raft isn't running.
     pub term: u64,
     /// The leader, if one is reachable.
     pub leader: Option<u64>,

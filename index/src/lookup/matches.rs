@@ -19,7 +19,7 @@ pub(crate) fn for_each<B: AsRef<[u8]>>(
     let LookupScratch { ranking, scope_cache, hint, .. } = scratch;
     let matches = &mut ranking.matches;
     let hashes = request.block_hashes;
-    chain_lookup::prefetch_hashes(hashes, true);
+    chain_lookup::prefetch_first_hashes(hashes);
     let Some(names) = scope_cache.find(tables, request) else { return };
     let (Some(partition), Some(first)) = (&names.partition, hashes.first()) else { return };
     let freshness = Freshness::new(now_us, tables.settings.load().ttl_us(request.tenant));
@@ -27,7 +27,7 @@ pub(crate) fn for_each<B: AsRef<[u8]>>(
     probe.prefetch(&tables.store, first.as_ref());
     // Pin before loading the replica slots: then none of them is reused for another replica meanwhile.
     let _pin = tables.store.readers.pin(*hint);
-    chain_lookup::prefetch_hashes(hashes, false);
+    chain_lookup::prefetch_later_hashes(hashes);
     let slots = names.directory.slots.load();
     probe.chain(&tables.store, hashes, matches, &mut WorkLimit::new(&|| false));
     for found in matches.iter() {

@@ -10,13 +10,13 @@ use crate::store::chain_lookup::Match;
 /// Ranking of one lookup's matches. Reuses its buffers. It names a replica by its order: its position among the sorted replica ids.
 #[derive(Default)]
 pub(crate) struct Ranking {
-    /// Matches as the store found them, at most one for each replica slot.
+    /// Matches, at most one for each replica slot. The store fills the list, and [`Ranking::group`] sets their tokens.
     pub(crate) matches: Vec<Match>,
     /// Position in `matches` by replica order. Valid only for the replicas in `shortest` and `longer`.
     positions: Vec<u32>,
     /// Number of replicas in `shortest` and `longer`.
     match_count: usize,
-    /// Replicas whose matches have the fewest tokens.
+    /// Replicas whose matches have the fewest tokens. Empty if all such matches were left out.
     shortest: ReplicaSet,
     shortest_tokens: i32,
     /// Tokens and replicas of the other matches, most tokens first.

@@ -23,17 +23,17 @@ impl<'i> RankedMatches<'i> {
     #[inline]
     pub(crate) fn iter(self) -> impl Iterator<Item = (&'i Match, &'i ReplicaSlot, f32)> {
         let replicas = self.slots.sorted();
-        self.ranking.iter().map(move |(key, row)| (row, &replicas[key.order() as usize], key.score()))
+        self.ranking.iter().map(move |(key, found)| (found, &replicas[key.order() as usize], key.score()))
     }
 
     #[inline]
     fn scores(self) -> impl Iterator<Item = ScoreRef<'i>> {
-        self.iter().map(move |(row, slot, score)| ScoreRef {
+        self.iter().map(move |(found, slot, score)| ScoreRef {
             replica: &slot.name,
             score,
-            matched_tokens: row.tokens,
-            hit_prob: self.freshness.of_live(row.seen_us),
-            tier: reported_tier(row.coldness),
+            matched_tokens: found.tokens,
+            hit_prob: self.freshness.of_live(found.seen_us),
+            tier: reported_tier(found.coldness),
         })
     }
 }

@@ -82,7 +82,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         }
         // Pin before loading the replica slots: then none of them is reused for another replica during the lookup.
         let _pin = self.tables.store.readers.pin(*hint);
-        chain_lookup::prefetch_hashes(self.request.block_hashes, false);
+        chain_lookup::prefetch_later_hashes(self.request.block_hashes);
         let held = names.map(|names| names.directory.slots.load());
         let slots: &ReplicaSlots = held.as_ref().map_or(&NO_SLOTS, |held| held);
         let mut buffers = Buffers { ranking, tokens };
@@ -235,11 +235,11 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             return Vec::new();
         }
         let mut blocks = 0;
-        let ranked = ranked.iter().take_while(|(row, _, _)| {
-            blocks += row.depth as usize;
+        let ranked = ranked.iter().take_while(|(found, _, _)| {
+            blocks += found.depth as usize;
             blocks <= MAX_ACCESSES
         });
-        ranked.filter_map(|(row, slot, _)| self.accesses_of(keys, &slot.name, row.depth as usize)).collect()
+        ranked.filter_map(|(found, slot, _)| self.accesses_of(keys, &slot.name, found.depth as usize)).collect()
     }
 
     /// Counts an access for each of the first `depth` blocks.

@@ -69,7 +69,7 @@ impl View {
         is_interrupted: &dyn Fn() -> bool,
         take: impl FnOnce(&AnswerRef<'_>) -> R,
     ) -> R {
-        chain_lookup::prefetch_hashes(request.block_hashes, true);
+        chain_lookup::prefetch_first_hashes(request.block_hashes);
         let settings = self.tables.settings.load();
         let search = Search { tables: &self.tables, settings: &settings, config, request, now_us, is_interrupted };
         search.answer(scratch, take)

@@ -13,6 +13,7 @@ use crate::store::slab::{self, Slab};
 use crate::store::span::{self, HeldRange, SPAN_WORDS};
 use crate::store::table::SharedStore;
 use crate::store::work_limit::WorkLimit;
+use std::ops::Range;
 use std::sync::atomic::AtomicU64;
 
 /// Scope of a lookup in the store.
@@ -31,7 +32,7 @@ pub(crate) struct Match {
     pub(crate) slot: u32,
     /// Coldest tier among the matched blocks, see [`span::coldness`].
     pub(crate) coldness: u32,
-    /// Tokens of the matched blocks.
+    /// Tokens of the matched blocks. [`ChainProbe::chain`] leaves them at 0, since they depend on the request.
     pub(crate) tokens: i32,
     /// Number of matched blocks.
     pub(crate) depth: u32,
@@ -268,15 +269,24 @@ impl Segment {
     }
 }
 
-/// Prefetches the hashes of a request: the first cache lines, or the ones after them. Two calls, so that the caller
-/// can start work on the first hash in between.
+/// Prefetches the first hashes of a request.
 #[inline]
-pub(crate) fn prefetch_hashes<B>(hashes: &[B], are_first: bool) {
-    /// Cache lines of a part.
+pub(crate) fn prefetch_first_hashes<B>(hashes: &[B]) {
+    prefetch_hashes(hashes, 0..1);
+}
+
+/// Prefetches the hashes that follow. Callers first prefetch the table bucket of the first hash, which is needed sooner.
+#[inline]
+pub(crate) fn prefetch_later_hashes<B>(hashes: &[B]) {
+    prefetch_hashes(hashes, 1..4);
+}
+
+/// Prefetches parts of a list of hashes. Each part has 8 cache lines.
+#[inline]
+fn prefetch_hashes<B>(hashes: &[B], parts: Range<usize>) {
     const LINES: usize = 8;
     let part_len = (LINES * memory::LINE_BYTES).div_ceil(size_of::<B>().max(1));
-    let parts = if are_first { 0..1 } else { 1..4 };
-    // A short chain is prefetched repeatedly, which costs less than a branch.
+    // The end of a short list is prefetched repeatedly, which costs less than a branch.
     for part in parts {
         if let Some(first) = hashes.get((part * part_len).min(hashes.len().saturating_sub(part_len))) {
             memory::prefetch::<LINES, B>(first);

@@ -7,6 +7,7 @@ use crate::harness::durations::Durations;
 use crate::harness::http::{metric, push_policies};
 use crate::harness::options::{is_long, number};
 use crate::harness::producer::Producer;
+use futures::future::join_all;
 use prefixd_proto::inferencecache as wire;
 use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
 use prost::Message;
@@ -29,9 +30,13 @@ const REPLICAS: usize = 500;
 const MAX_GROWTH_BYTES: u64 = (2 * (32 + 16) + 100) * MIB;
 /// CPU time for each byte of the attacker, compared with that of ordinary messages.
 const MAX_CPU_RATIO: f64 = 5.0;
+/// The same for [`crowded`]. The work depends on the number of blocks, and its blocks take 5 bytes instead of 19.
+const MAX_CROWDED_CPU_RATIO: f64 = MAX_CPU_RATIO * 19.0 / 5.0;
 /// Replicas that share the blocks of [`crowded`], and the blocks.
 const CROWDED_REPLICAS: u64 = 2_000;
 const CROWDED_BLOCKS: u16 = 91;
+/// Messages in one round of [`crowded`].
+const CROWDED_MESSAGES: u64 = 50;
 /// Time between two reports of the honest tenant.
 const REPORT_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -112,9 +117,10 @@ fn hostile(round: u64) -> Vec<Call> {
         adapter_id: format!("{round:01000}"),
         ..update("hostile", "r", (0..5_000).map(small).collect())
     };
+    // These soon reach the tenant's limit of replicas. They have their own tenant, so that the other reports are still applied.
     let stats = |r: usize| wire::CacheStateUpdate {
         stats: Some(wire::ReplicaStats::default()),
-        ..update("hostile", &format!("{round}-{r}"), Vec::new())
+        ..update("stats", &format!("{round}-{r}"), Vec::new())
     };
     let cleared = wire::CacheEvent {
         r#type: wire::cache_event::Type::AllCleared.into(),
@@ -129,22 +135,38 @@ fn hostile(round: u64) -> Vec<Call> {
         lookup("hostile", vec![bytes::Bytes::new(); 1 << 19]),
         Call::Report(vec![long_adapter]),
         Call::Report((0..500).map(stats).collect()),
-        Call::State(wire::GetCacheStateRequest { model_id: "model".into(), tenant_id: "hostile".into() }),
+        Call::State(wire::GetCacheStateRequest { model_id: "model".into(), tenant_id: "stats".into() }),
         Call::Event(cleared),
     ]
 }
 
 /// Small reports of blocks that many replicas hold, while the index is full: each entry that they add or evict changes a long list.
 fn crowded(round: u64) -> Vec<Call> {
-    const MESSAGES: u64 = 50;
     let hashes: Vec<bytes::Bytes> = (0..CROWDED_BLOCKS).map(|block| block.to_be_bytes().to_vec().into()).collect();
     let prefix =
         wire::PrefixEntry { block_token_counts: vec![0; hashes.len()], block_hashes: hashes, ..Default::default() };
     let report = |at: u64| {
-        let replica = (round * MESSAGES + at) % CROWDED_REPLICAS;
-        update("hostile", &format!("r{replica}"), vec![prefix.clone()])
+        let replica = (round * CROWDED_MESSAGES + at) % CROWDED_REPLICAS;
+        update("crowded", &format!("r{replica}"), vec![prefix.clone()])
     };
-    vec![Call::Report((0..MESSAGES).map(report).collect())]
+    vec![Call::Report((0..CROWDED_MESSAGES).map(report).collect())]
+}
+
+/// Sends [`crowded`] until the index is full. This also shows that the nodes apply these reports.
+async fn fill_index(cluster: &Cluster) {
+    const EVICTIONS: &str = r#"inferencecache_index_evictions_total{algorithm="lru",reason="cap"}"#;
+    let evictions = async || join_all(cluster.nodes.iter().map(|node| metric(node, EVICTIONS))).await;
+    let (before, mut client) = (evictions().await, cluster.nodes[0].client());
+    // Other replicas than those with which the phase begins.
+    let mut round = CROWDED_REPLICAS / CROWDED_MESSAGES / 2;
+    let report = async || {
+        round += 1;
+        for call in crowded(round) {
+            call.send(&mut client).await;
+        }
+        (evictions().await != before).then_some(()).ok_or("nothing was evicted")
+    };
+    cluster.wait("the index to be full", report).await;
 }
 
 /// Cost of a phase.
@@ -232,7 +254,8 @@ async fn a_hostile_tenant_costs_others_nothing() {
     let mut cluster = Cluster::new(NODES as u32, &flags);
     cluster.start().await;
     let quota = |tenant: &str| json!({"tenantID": tenant, "maxIndexEntries": QUOTA});
-    let policies = json!({"version": 7, "tenants": [quota("tenant-0"), quota("busy"), quota("hostile")]});
+    let quotas = ["tenant-0", "busy", "hostile", "crowded"].map(quota);
+    let policies = json!({"version": 7, "tenants": quotas});
     let push = async || push_policies(&cluster.nodes[0].host, &policies).await;
     cluster.wait("the quotas to be in force", push).await;
     let honest = Producer::new(0);
@@ -240,12 +263,17 @@ async fn a_hostile_tenant_costs_others_nothing() {
     let duration = Duration::from_secs(number("PREFIXD_CHAOS_SECONDS").unwrap_or(if is_long() { 300 } else { 10 }));
     let busy = run_phase(&cluster, &honest, ordinary, duration).await;
     let large = run_phase(&cluster, &honest, hostile, duration).await;
+    fill_index(&cluster).await;
     let many = run_phase(&cluster, &honest, crowded, duration).await;
     honest.assert_all_found(&cluster).await;
     cluster.assert_digests_equal().await;
     cluster.assert_no_panic();
-    let phases = [("a busy tenant", &busy), ("large messages", &large), ("blocks on many replicas", &many)];
-    for (name, phase) in phases {
+    let phases = [
+        ("a busy tenant", &busy, 1.0),
+        ("large messages", &large, MAX_CPU_RATIO),
+        ("blocks on many replicas", &many, MAX_CROWDED_CPU_RATIO),
+    ];
+    for (name, phase, _) in phases {
         println!(
             "CHAOS beside {name} | CPU {:.3} s/MiB | memory {} MiB | others' lookups {} | reports {}",
             phase.cpu_per_mib,
@@ -254,10 +282,10 @@ async fn a_hostile_tenant_costs_others_nothing() {
             phase.reports.summary(),
         );
     }
-    for (name, phase) in phases {
+    for (name, phase, max_ratio) in phases {
         let growth = phase.memory.saturating_sub(busy.memory);
         assert!(growth <= MAX_GROWTH_BYTES, "{name}: memory grew by {growth} bytes");
-        assert!(phase.cpu_per_mib <= busy.cpu_per_mib * MAX_CPU_RATIO, "{name}: the bytes are too expensive");
+        assert!(phase.cpu_per_mib <= busy.cpu_per_mib * max_ratio, "{name}: the bytes are too expensive");
     }
 }
 

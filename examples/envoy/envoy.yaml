@@ -40,6 +40,9 @@ static_resources:
               failure_mode_allow: true
               # With SKIP for the headers, Envoy would choose the engine before the picker's answer.
               processing_mode: { request_header_mode: SEND, request_body_mode: BUFFERED, response_header_mode: SKIP }
+              # The picker reads no other headers, and its choice doesn't change the route. Both settings save time.
+              forward_rules: { allowed_headers: { patterns: [{ exact: authorization }, { exact: content-length }] } }
+              route_cache_action: RETAIN
               metadata_options: { receiving_namespaces: { untyped: [envoy.lb] } }
           - name: envoy.filters.http.router
             typed_config: { "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router }

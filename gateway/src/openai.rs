@@ -2,8 +2,9 @@
 
 use crate::body_memory::HeldBytes;
 use serde::Deserialize;
-use serde_json::value::RawValue;
+use serde::de::{self, Deserializer, IgnoredAny, SeqAccess, Visitor};
 use serde_json::{Map, Value};
+use std::fmt;
 
 /// Body of a chat or completion request. Other fields are ignored.
 #[derive(Debug, Default, Deserialize)]
@@ -18,7 +19,6 @@ pub struct OpenAiRequest {
     #[serde(skip)]
     pub has_media: bool,
     /// Prompt of a completion.
-    #[serde(default, deserialize_with = "prompt")]
     pub prompt: Option<Prompt>,
     /// Tools of a chat.
     pub tools: Option<Value>,
@@ -36,17 +36,13 @@ pub struct OpenAiRequest {
     pub memory: Option<HeldBytes>,
 }
 
-/// Prompt of a completion request.
+/// Prompt of a completion request. If it has several, only the first one counts.
 #[derive(Debug)]
 pub enum Prompt {
     /// Text.
     Text(String),
     /// Token ids.
     TokenIds(Vec<u32>),
-    /// Several prompts. Only the first one counts.
-    Texts(Vec<String>),
-    /// Several prompts as token ids. Only the first one counts.
-    TokenIdLists(Vec<Vec<u32>>),
 }
 
 impl OpenAiRequest {
@@ -74,8 +70,7 @@ impl OpenAiRequest {
     pub fn text(&self) -> Option<&str> {
         match self.prompt.as_ref()? {
             Prompt::Text(text) => Some(text),
-            Prompt::Texts(texts) => texts.first().map(String::as_str),
-            Prompt::TokenIds(_) | Prompt::TokenIdLists(_) => None,
+            Prompt::TokenIds(_) => None,
         }
     }
 
@@ -83,23 +78,56 @@ impl OpenAiRequest {
     pub fn token_ids(&self) -> Option<&[u32]> {
         match self.prompt.as_ref()? {
             Prompt::TokenIds(ids) => Some(ids),
-            Prompt::TokenIdLists(lists) => lists.first().map(Vec::as_slice),
-            Prompt::Text(_) | Prompt::Texts(_) => None,
+            Prompt::Text(_) => None,
         }
     }
 }
 
-/// Reads a prompt of any type. Serde's own way needs 32 bytes for each token id.
-fn prompt<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Prompt>, D::Error> {
-    let Some(json) = Option::<&RawValue>::deserialize(deserializer)?.map(RawValue::get) else { return Ok(None) };
-    let token_ids = serde_json::from_str(json).map(Prompt::TokenIds);
-    let text = |_| serde_json::from_str(json).map(Prompt::Text);
-    let texts = |_| serde_json::from_str(json).map(Prompt::Texts);
-    let lists = |_| serde_json::from_str(json).map(Prompt::TokenIdLists);
-    let prompt = token_ids.or_else(text).or_else(texts).or_else(lists);
-    prompt
-        .map(Some)
-        .map_err(|_| serde::de::Error::custom("the prompt must be a text, a list of token ids, or a list of these"))
+impl<'de> Deserialize<'de> for Prompt {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(PromptVisitor)
+    }
+}
+
+/// Reads a prompt in one pass. An untagged enum would copy all token ids first.
+struct PromptVisitor;
+
+/// First element of a list, which tells whether the list is one prompt or several.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum FirstElement {
+    TokenId(u32),
+    Text(String),
+    TokenIds(Vec<u32>),
+}
+
+impl<'de> Visitor<'de> for PromptVisitor {
+    type Value = Prompt;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a text, a list of token ids, or a list of these")
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<Prompt, E> {
+        Ok(Prompt::Text(text.to_owned()))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Prompt, A::Error> {
+        let first = match list.next_element()? {
+            None => return Ok(Prompt::TokenIds(Vec::new())),
+            Some(FirstElement::TokenId(first)) => {
+                let mut ids = vec![first];
+                while let Some(id) = list.next_element()? {
+                    ids.push(id);
+                }
+                return Ok(Prompt::TokenIds(ids));
+            }
+            Some(FirstElement::Text(text)) => Prompt::Text(text),
+            Some(FirstElement::TokenIds(ids)) => Prompt::TokenIds(ids),
+        };
+        IgnoredAny.visit_seq(list)?;
+        Ok(first)
+    }
 }
 
 fn is_text(message: &Value) -> bool {
@@ -120,9 +148,18 @@ mod tests {
             (r#"{"prompt": ["a", "b"]}"#, None, Some("a")),
             (r#"{"prompt": [1, 2]}"#, Some(vec![1, 2]), None),
             (r#"{"prompt": [[3], [4, 5]]}"#, Some(vec![3]), None),
+            (r#"{"prompt": []}"#, Some(vec![]), None),
+            (r#"{"prompt": null}"#, None, None),
         ] {
             let request = OpenAiRequest::parse(body.as_bytes()).unwrap();
             assert_eq!((request.token_ids().map(<[u32]>::to_vec), request.text()), (ids, text), "{body}");
+        }
+    }
+
+    #[test]
+    fn rejects_other_prompts() {
+        for prompt in ["1", "[-1]", "[1, 4294967296]", r#"[1, "a"]"#, r#"[["a"]]"#, "[[[1]]]", r#"["a", "#] {
+            assert!(OpenAiRequest::parse(format!(r#"{{"prompt": {prompt}}}"#).as_bytes()).is_err(), "{prompt}");
         }
     }
 

@@ -5,6 +5,7 @@ use crate::openai::OpenAiRequest;
 use axum::body::Body;
 use bytes::Bytes;
 use http_body_util::BodyExt;
+use memchr::{memchr, memchr_iter, memchr2};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -101,18 +102,25 @@ impl RequestBody {
 }
 
 /// Highest possible number of values in a JSON text. Numbers of the `prompt` are counted too, although they take less memory.
-fn count_values(json: &[u8]) -> usize {
-    let (mut values, mut in_string, mut is_escaped) = (1, false, false);
-    for byte in json {
-        match byte {
-            _ if is_escaped => is_escaped = false,
-            b'\\' => is_escaped = in_string,
-            b'"' => in_string = !in_string,
-            b',' | b'[' | b'{' if !in_string => values += 1,
-            _ => {}
-        }
+fn count_values(mut json: &[u8]) -> usize {
+    let mut values = 1;
+    while !json.is_empty() {
+        let (before, string) = json.split_at(memchr(b'"', json).unwrap_or(json.len()));
+        values += b",[{".iter().map(|&separator| memchr_iter(separator, before).count()).sum::<usize>();
+        json = skip_string(string).unwrap_or_default();
     }
     values
+}
+
+/// Rest of a JSON text that begins with a string; `None` if the string doesn't end.
+fn skip_string(json: &[u8]) -> Option<&[u8]> {
+    let mut rest = json.get(1..)?;
+    loop {
+        match rest.get(memchr2(b'"', b'\\', rest)?..)? {
+            [b'"', after @ ..] => return Some(after),
+            escape => rest = escape.get(2..)?,
+        }
+    }
 }
 
 #[cfg(test)]
@@ -171,5 +179,7 @@ mod tests {
     #[test]
     fn text_is_no_value() {
         assert_eq!(count_values(br#"{"a": "[1,2,3]", "b\",": [1, 2]}"#), 5);
+        assert_eq!(count_values(br#"["\\", "", 1]"#), 4, "an escaped backslash");
+        assert_eq!(count_values(br#"[1, "a,b\"#), 3, "a string without an end");
     }
 }

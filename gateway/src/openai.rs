@@ -2,6 +2,7 @@
 
 use crate::body_memory::HeldBytes;
 use serde::Deserialize;
+use serde::de::value::SeqAccessDeserializer;
 use serde::de::{self, Deserializer, IgnoredAny, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 use std::fmt;
@@ -89,17 +90,8 @@ impl<'de> Deserialize<'de> for Prompt {
     }
 }
 
-/// Reads a prompt in one pass. An untagged enum would copy all token ids first.
+/// Reads a prompt in one pass. An untagged enum would first copy all of it, whatever it contains.
 struct PromptVisitor;
-
-/// First element of a list, which tells whether the list is one prompt or several.
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum FirstElement {
-    TokenId(u32),
-    Text(String),
-    TokenIds(Vec<u32>),
-}
 
 impl<'de> Visitor<'de> for PromptVisitor {
     type Value = Prompt;
@@ -113,20 +105,51 @@ impl<'de> Visitor<'de> for PromptVisitor {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Prompt, A::Error> {
-        let first = match list.next_element()? {
-            None => return Ok(Prompt::TokenIds(Vec::new())),
+        match list.next_element()? {
+            None => Ok(Prompt::TokenIds(Vec::new())),
+            Some(FirstElement::Prompt(first)) => IgnoredAny.visit_seq(list).map(|_| first),
             Some(FirstElement::TokenId(first)) => {
                 let mut ids = vec![first];
                 while let Some(id) = list.next_element()? {
                     ids.push(id);
                 }
-                return Ok(Prompt::TokenIds(ids));
+                Ok(Prompt::TokenIds(ids))
             }
-            Some(FirstElement::Text(text)) => Prompt::Text(text),
-            Some(FirstElement::TokenIds(ids)) => Prompt::TokenIds(ids),
-        };
-        IgnoredAny.visit_seq(list)?;
-        Ok(first)
+        }
+    }
+}
+
+/// First element of a list, which tells whether the list is one prompt or several.
+enum FirstElement {
+    TokenId(u32),
+    Prompt(Prompt),
+}
+
+impl<'de> Deserialize<'de> for FirstElement {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(FirstElementVisitor)
+    }
+}
+
+struct FirstElementVisitor;
+
+impl<'de> Visitor<'de> for FirstElementVisitor {
+    type Value = FirstElement;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a token id, a text, or a list of token ids")
+    }
+
+    fn visit_u64<E: de::Error>(self, id: u64) -> Result<FirstElement, E> {
+        u32::try_from(id).map(FirstElement::TokenId).map_err(E::custom)
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<FirstElement, E> {
+        PromptVisitor.visit_str(text).map(FirstElement::Prompt)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, ids: A) -> Result<FirstElement, A::Error> {
+        Vec::deserialize(SeqAccessDeserializer::new(ids)).map(|ids| FirstElement::Prompt(Prompt::TokenIds(ids)))
     }
 }
 
@@ -158,7 +181,9 @@ mod tests {
 
     #[test]
     fn rejects_other_prompts() {
-        for prompt in ["1", "[-1]", "[1, 4294967296]", r#"[1, "a"]"#, r#"[["a"]]"#, "[[[1]]]", r#"["a", "#] {
+        for prompt in
+            ["1", "[-1]", "[4294967296]", "[1, 4294967296]", r#"[1, "a"]"#, r#"[["a"]]"#, "[[[1]]]", r#"["a", "#]
+        {
             assert!(OpenAiRequest::parse(format!(r#"{{"prompt": {prompt}}}"#).as_bytes()).is_err(), "{prompt}");
         }
     }

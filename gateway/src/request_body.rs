@@ -17,6 +17,8 @@ const MAX_DISCARDED_BYTES: usize = 64 << 20;
 const MIN_SHARED_BYTES: usize = 4 << 10;
 /// Memory of a JSON value.
 const VALUE_BYTES: usize = 160;
+/// Values that an array or object counts as: its first element makes it allocate room for several.
+const CONTAINER_VALUES: usize = 3;
 /// Longest body that is parsed on a thread that serves connections.
 const MAX_INLINE_BYTES: usize = 64 << 10;
 
@@ -101,12 +103,13 @@ impl RequestBody {
     }
 }
 
-/// Highest possible number of values in a JSON text. Numbers of the `prompt` are counted too, although they take less memory.
+/// Number of values for which a JSON text needs memory. Numbers of the `prompt` are counted too, although they take less memory.
 fn count_values(mut json: &[u8]) -> usize {
     let mut values = 1;
     while !json.is_empty() {
         let (before, string) = json.split_at(memchr(b'"', json).unwrap_or(json.len()));
-        values += b",[{".iter().map(|&separator| memchr_iter(separator, before).count()).sum::<usize>();
+        let count = |byte| memchr_iter(byte, before).count();
+        values += count(b',') + CONTAINER_VALUES * (count(b'[') + count(b'{'));
         json = skip_string(string).unwrap_or_default();
     }
     values
@@ -178,8 +181,8 @@ mod tests {
 
     #[test]
     fn text_is_no_value() {
-        assert_eq!(count_values(br#"{"a": "[1,2,3]", "b\",": [1, 2]}"#), 5);
-        assert_eq!(count_values(br#"["\\", "", 1]"#), 4, "an escaped backslash");
-        assert_eq!(count_values(br#"[1, "a,b\"#), 3, "a string without an end");
+        assert_eq!(count_values(br#"{"a": "[1,2,3]", "b\",": [1, 2]}"#), 3 + 2 * CONTAINER_VALUES);
+        assert_eq!(count_values(br#"["\\", "", 1]"#), 3 + CONTAINER_VALUES, "an escaped backslash");
+        assert_eq!(count_values(br#"[1, "a,b\"#), 2 + CONTAINER_VALUES, "a string without an end");
     }
 }

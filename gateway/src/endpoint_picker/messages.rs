@@ -96,7 +96,7 @@ fn response(response: Response) -> ProcessingResponse {
     ProcessingResponse { response: Some(response), dynamic_metadata: None }
 }
 
-/// Headers of the choice. The gateway then chooses its route again.
+/// Headers of the choice. The gateway may then choose its route again.
 fn choice(route: &Route) -> CommonResponse {
     let set_headers = route.headers().into_iter().map(|(name, value)| set_header(name, &value)).collect();
     CommonResponse {

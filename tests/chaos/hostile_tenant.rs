@@ -243,7 +243,7 @@ async fn run_phase(cluster: &Cluster, honest: &Producer, calls: fn(u64) -> Vec<C
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hostile_tenant_costs_others_nothing() {
+async fn a_hostile_tenant_stays_within_its_limits() {
     let flags = [
         "--max-index-entries=50000",
         "--max-message-bytes=4MiB",

@@ -6,6 +6,8 @@
 mod cluster;
 #[path = "support/engine.rs"]
 mod engine;
+#[path = "../../tests/ports.rs"]
+mod ports;
 
 use clap::Parser;
 use cluster::{Cluster, Replica};
@@ -65,7 +67,7 @@ fn hashes(prompts: &[&[u32]]) -> BTreeSet<u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_index_follows_the_engine() {
-    let sockets = free_sockets().await;
+    let sockets = free_sockets();
     let sockets = [sockets[0].as_str(), sockets[1].as_str()];
     let url = serve_http(sockets, true).await;
     let (cluster, server) = Cluster::start().await;
@@ -120,7 +122,7 @@ async fn the_index_follows_the_engine() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn after_lost_events_only_what_is_certain_is_reported() {
-    let sockets = free_sockets().await;
+    let sockets = free_sockets();
     let sockets = [sockets[0].as_str(), sockets[1].as_str()];
     let url = serve_http(sockets, false).await;
     let (cluster, server) = Cluster::start().await;

@@ -12,7 +12,7 @@ fn parse(line: &[&str]) -> Result<Command, clap::Error> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn exits_with_2_for_a_missing_file_and_with_1_for_an_unreachable_node() {
-    let unreachable = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let unreachable = ports::reserve_addr().to_string();
     let args = ["--tenant", "t", "--model", "m", "--blocks", "0a", "--timeout-ms", "300", "--server", &unreachable];
     let report = [&["report", "--replica", "r"], &args[..]].concat();
     let lookup = [&["lookup"], &args[..]].concat();

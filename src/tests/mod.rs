@@ -15,6 +15,8 @@ mod node_tls;
 mod overview;
 mod page;
 mod policy_file;
+#[path = "../../tests/ports.rs"]
+mod ports;
 pub(crate) mod prompt_text;
 mod streams;
 mod templates;

@@ -46,12 +46,6 @@ impl Member {
     }
 }
 
-/// Local addresses with ports that are likely free.
-fn free_addrs<const N: usize>() -> [String; N] {
-    let listeners: [_; N] = std::array::from_fn(|_| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
-    listeners.map(|listener| listener.local_addr().unwrap().to_string())
-}
-
 /// Calls Status on the node port with this client certificate. Returns the name of the node.
 async fn node_name(addr: SocketAddr, ca: &TestCa, own: Option<&TestCertificate>) -> Result<String, String> {
     let channel = connect(addr, None, client_tls(&TestFiles::new(), &ca.pem(), own)).await?;
@@ -62,7 +56,7 @@ async fn node_name(addr: SocketAddr, ca: &TestCa, own: Option<&TestCertificate>)
 #[tokio::test]
 async fn three_nodes_form_a_cluster_over_mutual_tls_and_reject_other_clients() {
     let (ca, gateways) = (TestCa::new(), TestCa::new());
-    let addrs: [String; 3] = free_addrs();
+    let addrs: [String; 3] = std::array::from_fn(|_| ports::reserve_addr().to_string());
     let peers = addrs.iter().enumerate().map(|(i, addr)| format!("n{i}={addr}")).collect::<Vec<_>>().join(",");
     let mut members = Vec::new();
     for (i, addr) in addrs.iter().enumerate() {
@@ -118,7 +112,7 @@ async fn three_nodes_form_a_cluster_over_mutual_tls_and_reject_other_clients() {
 
 /// Starts two nodes, the second with this certificate. Returns true if they form a cluster.
 async fn form_a_cluster(ca: &TestCa, other_ca: &TestCa, second: &TestCertificate) -> bool {
-    let addrs: [String; 2] = free_addrs();
+    let addrs: [String; 2] = std::array::from_fn(|_| ports::reserve_addr().to_string());
     let peers = format!("n0={},n1={}", addrs[0], addrs[1]);
     let first = Member::start("n0", &peers, &addrs[0], ca, &ca.issue(&["127.0.0.1"])).await;
     let second = Member::start("n1", &peers, &addrs[1], other_ca, second).await;

@@ -38,7 +38,7 @@ async fn counts_the_tokens_and_reasons_of_lookups() {
 #[tokio::test(flavor = "multi_thread")]
 async fn top_asks_the_internal_port() {
     let server = Server::start().await;
-    let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let closed = ports::reserve_addr();
     // The public port has no overview.
     for (address, code) in [(server.bound.internal, 0), (server.bound.http, 1), (closed, 1)] {
         let line = ["prefixd", "top", "--once", "--internal", &address.to_string()];

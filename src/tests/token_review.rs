@@ -93,9 +93,7 @@ async fn allows_listed_users_with_the_right_audience() {
 #[tokio::test]
 async fn returns_503_when_the_api_server_is_unreachable_or_silent() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let urls = [&silent, &closed].map(|listener| format!("http://{}", listener.local_addr().unwrap()));
-    drop(closed);
+    let urls = [silent.local_addr().unwrap(), ports::reserve_addr()].map(|addr| format!("http://{addr}"));
     for url in &urls {
         let server = Server::start_with(&[
             ("token_review_url", url),

@@ -40,7 +40,7 @@ async fn suggests_the_right_port() {
     let error = ctl_error(node, &["member", "add", "n9", &grpc.to_string()]).await;
     let start = format!("{node} answered FailedPrecondition: no node answers at {grpc}: it does not know this call");
     assert!(error.starts_with(&start) && error.contains("by default)? Start it with an empty disk"), "{error}");
-    let unreachable = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let unreachable = ports::reserve_addr();
     let error = ctl_error(node, &["member", "add", "n9", &unreachable.to_string()]).await;
     let start =
         format!("no node answers at {unreachable}: it can't be reached: Connection refused (os error 111). Start it");

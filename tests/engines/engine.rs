@@ -1,11 +1,10 @@
 //! Inference engines: start, kill and ask them.
 
+use crate::ports::reserve_addr;
 use crate::requirements;
-use rand::RngExt;
 use serde_json::{Value, json};
 use std::fs::File;
 use std::io::{BufRead, BufReader, ErrorKind};
-use std::net::TcpListener;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -21,8 +20,6 @@ pub const CACHE_TOKENS: usize = 5120;
 /// Longest prompt with its answer.
 const MAX_PROMPT_TOKENS: usize = 2048;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(120);
-/// Ports below the range from which the system gives ports to outgoing connections.
-const PORTS: std::ops::Range<u16> = 12_000..30_000;
 
 /// Program that is tested.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -107,7 +104,7 @@ impl Engine {
 
     /// Starts an engine with another cache, and another speed if it is the mock engine.
     pub fn start_with(program: Program, name: &str, folder: &Path, cache_tokens: usize, mock_speedup: u32) -> Self {
-        let [port, events_port, replay_port] = free_ports();
+        let [port, events_port, replay_port] = std::array::from_fn(|_| reserve_addr().port());
         let (name, log, process) = (name.to_owned(), folder.join(format!("{name}.log")), None);
         let mut engine =
             Self { name, events_port, replay_port, program, cache_tokens, mock_speedup, port, log, process };
@@ -304,14 +301,4 @@ fn stream(url: &str, request: &Value) -> Result<(Answer, usize), ChatError> {
         true => Ok((answer, prompt_tokens)),
         false => Err(ChatError::Interrupted(ErrorKind::UnexpectedEof.into())),
     }
-}
-
-/// Ports that nobody listens on.
-pub fn free_ports<const N: usize>() -> [u16; N] {
-    // All are held until the last one is found, so that they differ.
-    let listeners: [TcpListener; N] = std::array::from_fn(|_| {
-        let mut attempts = (0..100).map(|_| rand::rng().random_range(PORTS));
-        attempts.find_map(|port| TcpListener::bind(("0.0.0.0", port)).ok()).expect("a free port")
-    });
-    listeners.map(|listener| listener.local_addr().unwrap().port())
 }

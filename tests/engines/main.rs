@@ -8,6 +8,8 @@
 #[expect(dead_code, reason = "the chaos tests use more of it")]
 #[path = "../chaos/harness/mod.rs"]
 mod harness;
+#[path = "../ports.rs"]
+mod ports;
 #[path = "../requirements.rs"]
 mod requirements;
 

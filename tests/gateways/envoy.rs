@@ -1,7 +1,8 @@
 //! Envoy as a process, with the configuration of `examples/envoy`.
 
-use crate::engine::{Engine, free_ports, last_lines};
+use crate::engine::{Engine, last_lines};
 use crate::harness::cluster::Cluster;
+use crate::ports::reserve_addr;
 use crate::requirements;
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -33,7 +34,7 @@ pub fn is_installed() -> bool {
 impl Envoy {
     /// Starts Envoy in front of these engines, and waits until it takes requests.
     pub async fn start(cluster: &Cluster, engines: &[Engine]) -> Self {
-        let [port, admin_port] = free_ports();
+        let [port, admin_port] = std::array::from_fn(|_| reserve_addr().port());
         let endpoint = |host: &str, port: u16| {
             format!("{{ endpoint: {{ address: {{ socket_address: {{ address: {host}, port_value: {port} }} }} }} }}")
         };

@@ -14,6 +14,8 @@ mod engine;
 #[expect(dead_code, reason = "the chaos tests use more of it")]
 #[path = "../chaos/harness/mod.rs"]
 mod harness;
+#[path = "../ports.rs"]
+mod ports;
 #[path = "../requirements.rs"]
 mod requirements;
 #[expect(dead_code, reason = "the tests with engines use more of it")]

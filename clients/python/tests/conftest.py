@@ -80,11 +80,11 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
 
 
 @pytest.fixture
-def own_node(tmp_path: Path) -> Iterator[Callable[..., Node]]:
+def own_node(tmp_path: Path, unused_address: str) -> Iterator[Callable[..., Node]]:
     """Starts nodes that a test may stop. Each continues with the data of the last one."""
     nodes: list[Node] = []
 
-    def start(grpc: str = "127.0.0.1:0") -> Node:
+    def start(grpc: str = unused_address) -> Node:
         nodes.append(start_node(tmp_path, grpc))
         return nodes[-1]
 
@@ -108,10 +108,12 @@ def fake_node() -> Iterator[Callable[..., FakeNode]]:
 
 
 @pytest.fixture
-def unused_address() -> str:
-    """An address without a server."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return f"127.0.0.1:{server.getsockname()[1]}"
+def unused_address() -> Iterator[str]:
+    """An address without a server. The kernel assigns its port to nobody else during the test."""
+    with socket.socket() as server:
+        server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        server.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{server.getsockname()[1]}"
 
 
 async def result(value: Any) -> Any:

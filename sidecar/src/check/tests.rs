@@ -1,3 +1,6 @@
+#[path = "../../../tests/ports.rs"]
+mod ports;
+
 use super::*;
 use crate::engine_metrics::Metrics;
 use crate::settings::Args;
@@ -33,17 +36,12 @@ async fn serve(pages: &[(&'static str, Value)]) -> String {
     url
 }
 
-/// Address of a port that nobody listens on.
-async fn closed_port() -> String {
-    TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string()
-}
-
 /// Checks an engine with these pages, and returns what is missing. There is no cluster.
 async fn missing(pages: &[(&'static str, Value)], flags: &[&str]) -> String {
     let url = serve(pages).await;
     let flags = ["sidecar", "--engine", &url].into_iter().chain(flags.iter().copied());
     let settings = Command::parse_from(flags).args.engines().unwrap().remove(0);
-    let mut config = ClientConfig::new([closed_port().await]);
+    let mut config = ClientConfig::new([ports::reserve_addr().to_string()]);
     config.attempts_max = 1;
     let mut findings = Findings::default();
     check_engine(&settings, &Client::new(config).unwrap(), &mut findings).await;
@@ -60,7 +58,7 @@ const METRICS: &str = "vllm:num_requests_running{engine=\"0\"} 0.0\n";
 async fn each_wrong_setting_of_an_engine_is_named_with_its_cure() {
     let vllm = r#"--kv-events-config '{"enable_kv_cache_events":true"#;
     let sglang = r#"--kv-events-config '{"publisher":"zmq""#;
-    let closed = format!("tcp://{}", closed_port().await);
+    let closed = format!("tcp://{}", ports::reserve_addr());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let open = format!("tcp://{}", listener.local_addr().unwrap());
     let source =

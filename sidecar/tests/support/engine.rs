@@ -38,9 +38,8 @@ pub async fn serve_http(sockets: [&str; 2], has_replay: bool) -> String {
 }
 
 /// Returns the addresses of two sockets that nobody uses.
-pub async fn free_sockets() -> [String; 2] {
-    let listeners = [TcpListener::bind("127.0.0.1:0").await.unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap()];
-    listeners.map(|listener| format!("tcp://{}", listener.local_addr().unwrap()))
+pub fn free_sockets() -> [String; 2] {
+    std::array::from_fn(|_| format!("tcp://{}", crate::ports::reserve_addr()))
 }
 
 /// Opens the sockets of an engine. Earlier ones with the same addresses close in the background.

@@ -2,6 +2,9 @@
 
 #![expect(clippy::unwrap_used, reason = "tests may panic")]
 
+#[path = "../../../../tests/ports.rs"]
+mod ports;
+
 use super::*;
 use prefixd_proto::inferencecache::inference_cache_server::{InferenceCache, InferenceCacheServer};
 use std::sync::Mutex;
@@ -153,12 +156,6 @@ async fn serve(name: &'static str, mood: Behavior) -> (Arc<FakeNode>, String, to
     (fake, address, task)
 }
 
-/// Returns an address without a server.
-async fn unused_address() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    listener.local_addr().unwrap().to_string()
-}
-
 fn client(endpoints: &[&String]) -> Client {
     let mut config = ClientConfig::new(endpoints.iter().map(|endpoint| endpoint.as_str()));
     config.read_deadline = Duration::from_secs(10);
@@ -195,7 +192,7 @@ async fn a_response_has_endpoint_attempts_and_headers() {
 #[tokio::test]
 async fn tries_an_unreachable_node_last_after_one_failure() {
     let (_, living, _task) = serve("a", Behavior::Accept).await;
-    let dead = unused_address().await;
+    let dead = ports::reserve_addr().to_string();
     let client = client(&[&dead, &living]);
     let mut attempts = Vec::new();
     for _ in 0..6 {
@@ -308,7 +305,7 @@ async fn errors_tell_timeouts_connections_and_rejections_apart() {
         message.contains("and 2 attempts: ") && message.contains("the deadline") && message.ends_with(&before),
         "{message}"
     );
-    let dead = unused_address().await;
+    let dead = ports::reserve_addr().to_string();
     let message = write_error(&dead).await;
     assert!(message.contains(&format!(": {dead} can't be reached: Connection refused")), "{message}");
     let (_, firm, _f) = serve("firm", Behavior::Fail(Code::PermissionDenied)).await;

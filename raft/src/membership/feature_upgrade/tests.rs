@@ -1,6 +1,9 @@
 //! Tests with three nodes, one of which acts as an older release: the feature level waits for its upgrade, rises by
 //! itself, and keeps older releases out afterwards.
 
+#[path = "../../../../tests/ports.rs"]
+mod ports;
+
 use crate::membership::admin_changes::ChangeRequest;
 use crate::suite::config;
 use crate::{BootstrapMode, Node, NodeConfig, Peer};
@@ -19,9 +22,8 @@ struct TestNode {
 }
 
 impl TestNode {
-    async fn start(&self, listener: Option<TcpListener>, feature_max: u32) -> Node {
+    async fn start(&self, feature_max: u32) -> Node {
         let began = Instant::now();
-        let mut listener = listener;
         loop {
             let config = NodeConfig {
                 node_name: self.peers[self.at].name.clone(),
@@ -31,8 +33,7 @@ impl TestNode {
                 ..config(self.dir.path())
             };
             // The previous node may still hold the port and the disk.
-            let bound = listener.take().map_or_else(|| TcpListener::bind(&self.peers[self.at].addr), Ok);
-            let why = match bound {
+            let why = match TcpListener::bind(&self.peers[self.at].addr) {
                 Ok(bound) => match Node::start(config, bound).await {
                     Ok(node) => return node,
                     Err(error) => error.to_string(),
@@ -87,17 +88,13 @@ async fn report_load(nodes: &[Node], running_requests: u32) -> Vec<Option<u32>> 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waits_for_the_oldest_member_and_never_lowers_the_level() {
-    let listeners: Vec<TcpListener> = (0..3).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-    let peers: Vec<Peer> = listeners
-        .iter()
-        .enumerate()
-        .map(|(i, l)| Peer { name: format!("n{i}"), addr: l.local_addr().unwrap().to_string() })
-        .collect();
+    let peers: Vec<Peer> =
+        (0..3).map(|i| Peer { name: format!("n{i}"), addr: ports::reserve_addr().to_string() }).collect();
     let places: Vec<TestNode> =
         (0..3).map(|at| TestNode { dir: tempfile::tempdir().unwrap(), peers: peers.clone(), at }).collect();
     let mut nodes = Vec::new();
-    for ((place, listener), max) in places.iter().zip(listeners).zip([3, 3, 1]) {
-        nodes.push(place.start(Some(listener), max).await);
+    for (place, max) in places.iter().zip([3, 3, 1]) {
+        nodes.push(place.start(max).await);
     }
     eventually("a cluster", || all_ready(&nodes)).await;
     nodes[1]
@@ -124,7 +121,7 @@ async fn waits_for_the_oldest_member_and_never_lowers_the_level() {
     // n2 restarts with a release that supports level 2. The level then rises by itself.
     // Dropped at once, because it holds the lock of its disk.
     nodes.remove(2).stop().await;
-    nodes.push(places[2].start(None, 2).await);
+    nodes.push(places[2].start(2).await);
     eventually("the level that all read", || nodes.iter().all(|node| level(node) == 2)).await;
     assert_eq!(report_load(&nodes, 5).await, [Some(5); 3]);
 
@@ -137,7 +134,7 @@ async fn waits_for_the_oldest_member_and_never_lowers_the_level() {
     assert!(answer.reason.contains("feature level 2, the joining release reads up to 1"), "{answer:?}");
     // Dropped at once, because it holds the lock of its disk.
     nodes.remove(2).stop().await;
-    nodes.push(places[2].start(None, 1).await);
+    nodes.push(places[2].start(1).await);
     let why = tokio::time::timeout(PATIENCE, nodes[2].failed()).await.unwrap();
     assert!(why.contains("feature level 2") && why.contains("reads up to 1"), "{why}");
     for node in &nodes {

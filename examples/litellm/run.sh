@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Starts a node, two simulated engines and LiteLLM's proxy, sends chats, and prints how many of their prompt tokens were cached.
-# Needs curl, Python, and `pip install 'litellm[proxy]'`; LITELLM names the program.
+# Needs curl, Python, and `pip install 'litellm[proxy]' ./clients/python`; LITELLM names the program.
 source "$(dirname "$0")/../common.sh"
 start_prefixd 19200
 

@@ -13,6 +13,7 @@ pub fn reserve_addr() -> SocketAddr {
     // Reserved on all addresses, because engines listen on all.
     socket.bind((Ipv4Addr::UNSPECIFIED, 0).into()).unwrap();
     let port = socket.local_addr().unwrap().port();
+    // The socket stays bound without listening, which keeps the port reserved.
     std::mem::forget(socket);
     (Ipv4Addr::LOCALHOST, port).into()
 }

@@ -11,7 +11,7 @@ mod ports;
 
 use clap::Parser;
 use cluster::{Cluster, Replica};
-use engine::{BLOCK, free_sockets, publish_events, serve_http};
+use engine::{BLOCK, publish_events, reserve_socket_addrs, serve_http};
 use prefixd_index::fingerprint;
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -67,7 +67,7 @@ fn hashes(prompts: &[&[u32]]) -> BTreeSet<u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_index_follows_the_engine() {
-    let sockets = free_sockets();
+    let sockets = reserve_socket_addrs();
     let sockets = [sockets[0].as_str(), sockets[1].as_str()];
     let url = serve_http(sockets, true).await;
     let (cluster, server) = Cluster::start().await;
@@ -122,7 +122,7 @@ async fn the_index_follows_the_engine() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn after_lost_events_only_what_is_certain_is_reported() {
-    let sockets = free_sockets();
+    let sockets = reserve_socket_addrs();
     let sockets = [sockets[0].as_str(), sockets[1].as_str()];
     let url = serve_http(sockets, false).await;
     let (cluster, server) = Cluster::start().await;

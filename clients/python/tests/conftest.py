@@ -81,11 +81,11 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
 
 @pytest.fixture
 def own_node(tmp_path: Path, unused_address: str) -> Iterator[Callable[..., Node]]:
-    """Starts nodes that a test may stop. Each continues with the data of the last one."""
+    """Starts nodes that a test may stop. Each has the gRPC address and the data of the last one."""
     nodes: list[Node] = []
 
-    def start(grpc: str = unused_address) -> Node:
-        nodes.append(start_node(tmp_path, grpc))
+    def start() -> Node:
+        nodes.append(start_node(tmp_path, unused_address))
         return nodes[-1]
 
     yield start

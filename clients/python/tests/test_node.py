@@ -139,7 +139,7 @@ def test_no_change_is_lost_while_the_node_is_away(own_node: Callable[..., Node])
         engine.remove(hashes[5:])
         with pytest.raises(prefixd.UnavailableError, match="not accepted all changes"):
             engine.flush(timeout=0.1)
-        own_node(node.grpc)
+        own_node()
         engine.flush()
         assert client.lookup_route("m", TOKENS).replicas[0].matched_tokens == 80
 

@@ -37,8 +37,8 @@ pub async fn serve_http(sockets: [&str; 2], has_replay: bool) -> String {
     format!("http://{address}")
 }
 
-/// Returns the addresses of two sockets that nobody uses.
-pub fn free_sockets() -> [String; 2] {
+/// Reserves the addresses of the ZeroMQ sockets for events and replay.
+pub fn reserve_socket_addrs() -> [String; 2] {
     std::array::from_fn(|_| format!("tcp://{}", crate::ports::reserve_addr()))
 }
 

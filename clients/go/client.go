@@ -14,8 +14,8 @@ import (
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/status"
 
-	"github.com/prefixd/prefixd/clients/go/engine"
-	"github.com/prefixd/prefixd/clients/go/inferencecache"
+	"prefixd.invalid/client/engine"
+	"prefixd.invalid/client/inferencecache"
 )
 
 const (

@@ -17,8 +17,8 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
-	"github.com/prefixd/prefixd/clients/go/engine"
-	"github.com/prefixd/prefixd/clients/go/inferencecache"
+	"prefixd.invalid/client/engine"
+	"prefixd.invalid/client/inferencecache"
 )
 
 // fakeNode is a node that answers as a test wants. It counts its calls.

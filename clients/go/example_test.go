@@ -9,9 +9,9 @@ import (
 	"strings"
 	"time"
 
-	prefixd "github.com/prefixd/prefixd/clients/go"
-	"github.com/prefixd/prefixd/clients/go/engine"
-	"github.com/prefixd/prefixd/clients/go/inferencecache"
+	prefixd "prefixd.invalid/client"
+	"prefixd.invalid/client/engine"
+	"prefixd.invalid/client/inferencecache"
 )
 
 func Example() {

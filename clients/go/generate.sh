@@ -10,7 +10,7 @@ GOBIN=$tools go install google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.2
 python3 -m venv "$tools/python"
 "$tools/python/bin/pip" install --quiet --disable-pip-version-check grpcio-tools==1.86.0
 
-module=github.com/prefixd/prefixd/clients/go
+module=prefixd.invalid/client
 options=module=$module,Mprefixd/engine/v1/engine.proto=$module/engine
 PATH=$tools:$PATH "$tools/python/bin/python" -m grpc_tools.protoc --proto_path=../../proto/proto \
     --go_out=. --go_opt="$options" --go-grpc_out=. --go-grpc_opt="$options" \

@@ -1,4 +1,4 @@
-module github.com/prefixd/prefixd/clients/go
+module prefixd.invalid/client
 
 go 1.26.0
 

@@ -7,7 +7,7 @@ import (
 
 	"github.com/zeebo/xxh3"
 
-	"github.com/prefixd/prefixd/clients/go/inferencecache"
+	"prefixd.invalid/client/inferencecache"
 )
 
 const hashSeed = 1337

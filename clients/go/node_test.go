@@ -16,8 +16,8 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/health/grpc_health_v1"
 
-	prefixd "github.com/prefixd/prefixd/clients/go"
-	"github.com/prefixd/prefixd/clients/go/inferencecache"
+	prefixd "prefixd.invalid/client"
+	"prefixd.invalid/client/inferencecache"
 )
 
 // TestMain starts a node for the examples, and gives them its address in the environment variable PREFIXD_SERVERS. The variable PREFIXD_BINARY

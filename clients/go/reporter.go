@@ -7,8 +7,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/prefixd/prefixd/clients/go/engine"
-	"github.com/prefixd/prefixd/clients/go/inferencecache"
+	"prefixd.invalid/client/engine"
+	"prefixd.invalid/client/inferencecache"
 )
 
 // Reporter reports the cache of one engine. The cluster applies its reports once and in order, however often they are sent: one that arrives late

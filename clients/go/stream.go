@@ -14,7 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/prefixd/prefixd/clients/go/inferencecache"
+	"prefixd.invalid/client/inferencecache"
 )
 
 // Stream receives messages from one node, and continues on another one when the connection breaks. It must not be used concurrently. It takes

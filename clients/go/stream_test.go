@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
-	"github.com/prefixd/prefixd/clients/go/inferencecache"
+	"prefixd.invalid/client/inferencecache"
 )
 
 type eventServer = grpc.ServerStreamingServer[inferencecache.CacheEvent]

@@ -2,7 +2,6 @@
 apiVersion: v2
 name: prefixd
 description: An index that tells LLM gateways which engine has the beginning of a prompt in its KV cache
-home: https://github.com/prefixd/prefixd
 type: application
 version: 0.1.0
 appVersion: 0.1.0

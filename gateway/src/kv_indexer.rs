@@ -1,5 +1,7 @@
 //! The KV indexer that SGLang's router can ask: which workers hold the first pages of a prompt. The router then chooses among them. The
 //! engines' sidecars must report the hashes of the router: `prefixd sidecar --hash-scheme sgl-router`.
+//!
+//! Experimental: it has never run against the real router.
 
 use crate::authorize::Authorize;
 use crate::cached_blocks;

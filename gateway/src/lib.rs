@@ -1,7 +1,7 @@
 //! Chooses the engine for a request, in the protocols that gateways speak.
 //!
-//! The fronts are `endpoint_picker` (Envoy and Gateway API), `route_api` (any proxy that can call a URL), `kv_indexer` (SGLang's router) and
-//! `dynamo_api`. The first two choose with `router`; the others return what each engine has cached.
+//! The fronts are `endpoint_picker` (Envoy and Gateway API), `route_api` (any proxy that can call a URL) and `kv_indexer`
+//! (SGLang's router). The first two choose with `router`; the last returns what each engine has cached.
 
 #![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
 
@@ -9,7 +9,6 @@ pub mod authorize;
 mod body_memory;
 mod cached_blocks;
 pub mod counters;
-pub mod dynamo_api;
 pub mod endpoint_picker;
 mod engine_client;
 pub mod fleet;

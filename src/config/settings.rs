@@ -221,12 +221,10 @@ settings! {
         endpoint_picker_health_addr: Option<SocketAddr> = "", parse::optional(parse::bind_addr);
         #[doc = "HTTP address for POST /v1/route, which takes a request of the OpenAI API and returns its engine. Off by default."]
         route_addr: Option<SocketAddr> = "", parse::optional(parse::bind_addr);
-        #[doc = "gRPC address for SGLang's router (--kv-indexer-endpoint). Off by default."]
+        #[doc = "gRPC address for SGLang's router (--kv-indexer-endpoint). Experimental: it has never run against the real router. Off by default."]
         kv_indexer_addr: Option<SocketAddr> = "", parse::optional(parse::bind_addr);
         #[doc = "Model of the requests on --kv-indexer-addr."]
         kv_indexer_model: Option<String> = "", parse::optional(parse::text);
-        #[doc = "HTTP address for Dynamo's select service (--remote-indexer-url). Off by default."]
-        dynamo_addr: Option<SocketAddr> = "", parse::optional(parse::bind_addr);
         #[doc = "Tenant of the requests on these addresses. HTTP requests can name another one: /t/TENANT/v1/route."]
         gateway_tenant: String = "default", parse::text;
         #[doc = "Engines without a sidecar as ip:port, separated by commas. They get the requests of tenants without registered engines."]

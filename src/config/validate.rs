@@ -80,7 +80,6 @@ fn gateway_addrs(settings: &Settings) -> impl Iterator<Item = (&'static str, Soc
         ("endpoint_picker_health_addr", settings.endpoint_picker_health_addr),
         ("route_addr", settings.route_addr),
         ("kv_indexer_addr", settings.kv_indexer_addr),
-        ("dynamo_addr", settings.dynamo_addr),
     ];
     addrs.into_iter().filter_map(|(key, addr)| Some((key, addr?)))
 }

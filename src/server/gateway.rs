@@ -12,11 +12,11 @@ use prefixd_credentials::{ALPN_GRPC, Identity, server_config};
 use prefixd_gateway::authorize::Authorize;
 use prefixd_gateway::endpoint_picker::EndpointPicker;
 use prefixd_gateway::kv_indexer::SglKvIndexer;
+use prefixd_gateway::route_api;
 use prefixd_gateway::router::{Router, RouterConfig};
 use prefixd_gateway::text::LocalModels;
 use prefixd_gateway::tokenizer_check::TokenizerState;
 use prefixd_gateway::tokens::TokenLimits;
-use prefixd_gateway::{dynamo_api, route_api};
 use prefixd_proto::ext_proc::external_processor_server::ExternalProcessorServer;
 use prefixd_proto::kv_indexer::kv_indexer_server::KvIndexerServer;
 use prefixd_raft::Node;
@@ -84,8 +84,8 @@ pub(crate) async fn start(
     servers: &mut JoinSet<Result<(), BoxError>>,
     (readiness, draining): (watch::Receiver<Readiness>, &CancellationToken),
 ) -> Result<Vec<PortRuntime>, BoxError> {
-    let FrontListeners { endpoint_picker, endpoint_picker_health, route, kv_indexer, dynamo } = listeners;
-    if [&endpoint_picker, &endpoint_picker_health, &route, &kv_indexer, &dynamo].iter().all(|port| port.is_none()) {
+    let FrontListeners { endpoint_picker, endpoint_picker_health, route, kv_indexer } = listeners;
+    if [&endpoint_picker, &endpoint_picker_health, &route, &kv_indexer].iter().all(|port| port.is_none()) {
         return Ok(Vec::new());
     }
     let settings = &config.settings;
@@ -129,12 +129,8 @@ pub(crate) async fn start(
         serve_grpc(listener, None, Routes::new(KvIndexerServer::new(indexer)))?;
     }
     let timeout = settings.http_timeout;
-    let http = [
-        (route, route_api::routes(Arc::clone(router), tenant, Arc::clone(&authorize), timeout)),
-        (dynamo, dynamo_api::routes(Arc::clone(router), tenant, authorize, timeout)),
-    ];
-    for (runtime, (listener, routes)) in runtimes.iter().cycle().zip(http) {
-        let Some(listener) = listener else { continue };
+    if let (Some(listener), Some(runtime)) = (route, runtimes.first()) {
+        let routes = route_api::routes(Arc::clone(router), tenant, authorize, timeout);
         // The limits of the public HTTP port close old connections in favor of new ones; clients of these ports keep theirs.
         let limits = HttpLimits { connections: ConnectionLimiter::new(max_connections), timeout };
         let (tls, draining) = (tls.clone(), draining.clone());

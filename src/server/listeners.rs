@@ -35,8 +35,6 @@ pub struct FrontListeners {
     pub route: Option<TcpListener>,
     /// gRPC for SGLang's router.
     pub kv_indexer: Option<TcpListener>,
-    /// HTTP for Dynamo's select service.
-    pub dynamo: Option<TcpListener>,
 }
 
 /// Addresses of all ports of a node; also the format of --addr-file.
@@ -62,9 +60,6 @@ pub struct BoundAddrs {
     /// gRPC for SGLang's router.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kv_indexer: Option<SocketAddr>,
-    /// HTTP for Dynamo's select service.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub dynamo: Option<SocketAddr>,
 }
 
 /// An error of binding the ports or writing their addresses.
@@ -105,7 +100,6 @@ impl Listeners {
         let health = bind_optional("--endpoint-picker-health-addr", settings.endpoint_picker_health_addr)?;
         let route = bind_optional("--route-addr", settings.route_addr)?;
         let kv_indexer = bind_optional("--kv-indexer-addr", settings.kv_indexer_addr)?;
-        let dynamo = bind_optional("--dynamo-addr", settings.dynamo_addr)?;
         let bound = BoundAddrs {
             grpc: grpc_addr,
             http: http_addr,
@@ -115,14 +109,12 @@ impl Listeners {
             endpoint_picker_health: health.1,
             route: route.1,
             kv_indexer: kv_indexer.1,
-            dynamo: dynamo.1,
         };
         let fronts = FrontListeners {
             endpoint_picker: picker.0,
             endpoint_picker_health: health.0,
             route: route.0,
             kv_indexer: kv_indexer.0,
-            dynamo: dynamo.0,
         };
         Ok(Self { grpc, http, internal, node, fronts, bound })
     }

@@ -387,8 +387,7 @@ fn print_addresses(config: &Config, bound: &BoundAddrs) {
     let gateways = [
         ("picker", bound.endpoint_picker, "for Envoy and the Gateway API: picks the engine of each request"),
         ("route", bound.route, "for other proxies: POST /v1/route"),
-        ("indexer", bound.kv_indexer, "for SGLang's router"),
-        ("dynamo", bound.dynamo, "for Dynamo's select service"),
+        ("indexer", bound.kv_indexer, "for SGLang's router (experimental)"),
     ];
     for (name, addr, purpose) in gateways {
         if let Some(addr) = addr {

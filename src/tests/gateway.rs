@@ -27,7 +27,7 @@ const TOKENS: std::ops::Range<u32> = 100..180;
 
 /// Starts a node with all ports for gateways, and two engines. `a` has the prompt with [`TOKENS`].
 async fn start(flags: &[(&str, &str)]) -> (Server, [String; 2]) {
-    let ports = ["endpoint_picker_addr", "endpoint_picker_health_addr", "route_addr", "kv_indexer_addr", "dynamo_addr"];
+    let ports = ["endpoint_picker_addr", "endpoint_picker_health_addr", "route_addr", "kv_indexer_addr"];
     let mut all: Vec<(&str, &str)> = ports.iter().map(|key| (*key, "127.0.0.1:0")).collect();
     all.extend([("gateway_tenant", "t"), ("kv_indexer_model", "m"), ("endpoint_picker_tls", "false")]);
     all.extend(flags);
@@ -287,38 +287,8 @@ async fn picks_endpoints_for_envoy() {
 }
 
 #[tokio::test]
-async fn answers_queries_of_dynamo_and_sglang() {
+async fn answers_queries_of_sglangs_router() {
     let (server, _) = start(&[]).await;
-    let dynamo = server.bound.dynamo.unwrap();
-    let content: Vec<i64> = TOKENS
-        .collect::<Vec<_>>()
-        .chunks(BLOCK as usize)
-        .map(|block| fingerprint::content_hash(block).cast_signed())
-        .collect();
-    let tokens: Vec<u32> = TOKENS.collect();
-    for (path, query) in [
-        ("/query", json!({"model_name": "m", "token_ids": tokens})),
-        ("/t/t/query", json!({"model_name": "m", "token_ids": tokens})),
-        ("/query_by_hash", json!({"model_name": "m", "block_hashes": content})),
-    ] {
-        let (status, answer) = post_json(dynamo, path, query.to_string()).await;
-        let scores: Vec<_> = answer["scores"].as_object().unwrap().values().map(|ranks| ranks["0"].clone()).collect();
-        assert_eq!((status, scores), (200, vec![json!(80)]), "{path} {answer}");
-    }
-    let query = json!({"model_name": "m", "block_hashes": content, "routing_group": "default"}).to_string();
-    let (status, answer) = post_json(dynamo, "/query_tiered_by_hash", query).await;
-    assert_eq!((status, &answer["block_size"]), (200, &json!(4)));
-    assert_eq!(answer["tiered"]["device"]["scores"][0][1], 20, "{answer}");
-    for (path, query, expected) in [
-        ("/query", json!({"model_name": "x", "token_ids": [1]}).to_string(), 404),
-        ("/query_tiered_by_hash", json!({"model_name": "x", "block_hashes": [1]}).to_string(), 200),
-        ("/query_by_hash", json!({"model_name": "m", "block_hashes": [1], "cache_salt": "s"}).to_string(), 400),
-        ("/query", "{".to_owned(), 400),
-        ("/query", " ".repeat(11 << 20), 413),
-    ] {
-        assert_eq!(post_json(dynamo, path, query.clone()).await.0, expected, "{path}");
-    }
-
     // Nothing was reported with the keys of the router.
     let url = format!("http://{}", server.bound.kv_indexer.unwrap());
     let mut indexer = KvIndexerClient::new(Endpoint::from_shared(url).unwrap().connect().await.unwrap());
@@ -349,14 +319,11 @@ async fn a_tokenizer_that_differs_from_the_engine_is_not_used() {
 #[tokio::test]
 async fn a_body_that_does_not_arrive_gets_status_408() {
     let (server, _) = start(&[("http_timeout", "100ms")]).await;
-    for (addr, path) in [(server.bound.route.unwrap(), "/v1/route"), (server.bound.dynamo.unwrap(), "/query")] {
-        let mut stream = tokio::net::TcpStream::connect(addr).await.unwrap();
-        let head = format!("POST {path} HTTP/1.1\r\nhost: x\r\ncontent-length: 100\r\n\r\n{{");
-        stream.write_all(head.as_bytes()).await.unwrap();
-        let mut status = [0; 12];
-        tokio::time::timeout(TIMEOUT, stream.read_exact(&mut status)).await.unwrap().unwrap();
-        assert_eq!(&status, b"HTTP/1.1 408", "{path}");
-    }
+    let mut stream = tokio::net::TcpStream::connect(server.bound.route.unwrap()).await.unwrap();
+    stream.write_all(b"POST /v1/route HTTP/1.1\r\nhost: x\r\ncontent-length: 100\r\n\r\n{").await.unwrap();
+    let mut status = [0; 12];
+    tokio::time::timeout(TIMEOUT, stream.read_exact(&mut status)).await.unwrap().unwrap();
+    assert_eq!(&status, b"HTTP/1.1 408");
     server.stop().await;
 }
 

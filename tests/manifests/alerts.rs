@@ -214,10 +214,9 @@ fn alerts_use_documented_metrics_and_link_to_the_runbook() {
                 report(format!("its description doesn't name {exporter}, which exports {name}"));
             }
         }
-        let place = word("annotations/runbook_url")
-            .strip_prefix("https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#");
+        let place = word("annotations/runbook").strip_prefix("deploy/statefulset/README.md#");
         if !place.is_some_and(|anchor| runbook.has_anchor(anchor)) {
-            report(format!("{:?} is not a section of the runbook", word("annotations/runbook_url")));
+            report(format!("{:?} is not a section of the runbook", word("annotations/runbook")));
         }
     }
     let own: Vec<_> =

@@ -13,9 +13,9 @@
 package engine
 
 import (
-	inferencecache "github.com/prefixd/prefixd/clients/go/inferencecache"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
+	inferencecache "prefixd.invalid/client/inferencecache"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"

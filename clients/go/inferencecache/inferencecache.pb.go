@@ -2362,7 +2362,7 @@ const file_inferencecache_v1alpha1_inferencecache_proto_rawDesc = "" +
 	"\x10ReportCacheState\x12).inferencecache.v1alpha1.CacheStateUpdate\x1a\x1c.inferencecache.v1alpha1.Ack(\x01\x12Q\n" +
 	"\fPublishEvent\x12#.inferencecache.v1alpha1.CacheEvent\x1a\x1c.inferencecache.v1alpha1.Ack\x12h\n" +
 	"\x11StreamCacheEvents\x12,.inferencecache.v1alpha1.StreamEventsRequest\x1a#.inferencecache.v1alpha1.CacheEvent0\x01\x12a\n" +
-	"\rStreamMetrics\x12-.inferencecache.v1alpha1.StreamMetricsRequest\x1a\x1f.inferencecache.v1alpha1.Metric0\x01B6Z4github.com/prefixd/prefixd/clients/go/inferencecacheb\x06proto3"
+	"\rStreamMetrics\x12-.inferencecache.v1alpha1.StreamMetricsRequest\x1a\x1f.inferencecache.v1alpha1.Metric0\x01B'Z%prefixd.invalid/client/inferencecacheb\x06proto3"
 
 var (
 	file_inferencecache_v1alpha1_inferencecache_proto_rawDescOnce sync.Once

@@ -1,4 +1,4 @@
-# Rendered by `kubectl kustomize overlays/gateway`, do not edit. Digests: sources 53998f31b073f83e, this file 915ad8970a943fe4
+# Rendered by `kubectl kustomize overlays/gateway`, do not edit. Digests: sources 4b2b3f53c019304c, this file 027a68cdcb24cbf7
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -498,7 +498,7 @@ spec:
       annotations:
         description: Writes fail with UNAVAILABLE. Lookups are still answered, from
           data that gets stale. No acknowledged write is lost.
-        runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#no-leader
+        runbook: deploy/statefulset/README.md#no-leader
         summary: prefixd in {{ $labels.namespace }} has no leader
       expr: max by (namespace) (prefixd_raft_leader_known) == 0
       for: 1m
@@ -508,7 +508,7 @@ spec:
       annotations:
         description: Each change delays writes by up to two election timeouts. Usual
           causes are a slow disk, too little CPU, or packet loss.
-        runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#leader-churn
+        runbook: deploy/statefulset/README.md#leader-churn
         summary: prefixd in {{ $labels.namespace }} changed its leader {{ $value |
           humanize }} times in 15 minutes
       expr: max by (namespace) (increase(prefixd_raft_leader_changes_total[15m]))
@@ -520,7 +520,7 @@ spec:
       annotations:
         description: A node is down, unreachable or still catching up. Writes stop
           if another one fails.
-        runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#quorum-margin
+        runbook: deploy/statefulset/README.md#quorum-margin
         summary: prefixd in {{ $labels.namespace }} can lose no further node
       expr: max by (namespace) (prefixd_raft_quorum_margin) < 1 and max by (namespace)
         (prefixd_raft_members{kind="voter"}) > 2
@@ -531,7 +531,7 @@ spec:
       annotations:
         description: Their digests at the same log index differ. This is a bug or
           corrupted memory. The node is unready and gets no requests; the others continue.
-        runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#digest-mismatch
+        runbook: deploy/statefulset/README.md#digest-mismatch
         summary: The state of prefixd node {{ $labels.pod }} differs from its leader
       expr: prefixd_audit_mismatches_total > 0
       labels:
@@ -540,7 +540,7 @@ spec:
       annotations:
         description: Above --max-lag (10,000) it becomes unready. A quorum can't use
           it until it has caught up.
-        runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#member-lags
+        runbook: deploy/statefulset/README.md#member-lags
         summary: prefixd member {{ $labels.member }} in {{ $labels.namespace }} is
           {{ $value | humanize }} log entries behind
       expr: max by (namespace, member) (prefixd_raft_member_lag_entries) > 5000
@@ -551,7 +551,7 @@ spec:
       annotations:
         description: Entries are committed faster than the node applies them, so its
           lookups return older data.
-        runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#member-lags
+        runbook: deploy/statefulset/README.md#member-lags
         summary: prefixd node {{ $labels.pod }} is {{ $value | humanize }} committed
           entries behind in applying them
       expr: prefixd_raft_apply_lag_entries > 1000
@@ -563,7 +563,7 @@ spec:
         description: 'unavailable: no leader, or no quorum in time. resource_exhausted:
           a queue is full, because engines report faster than the disks of a quorum
           can write.'
-        runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#writes-fail
+        runbook: deploy/statefulset/README.md#writes-fail
         summary: prefixd in {{ $labels.namespace }} rejects writes with {{ $labels.code
           }}
       expr: sum by (namespace, code) (rate(prefixd_ingest_failures_total[5m])) > 0
@@ -575,7 +575,7 @@ spec:
     - alert: PrefixdHitsFell
       annotations:
         description: Engines compute more of the prompts, so answers begin later.
-        runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#hits-fell
+        runbook: deploy/statefulset/README.md#hits-fell
         summary: Only {{ $value | humanizePercentage }} of the prompt tokens in {{
           $labels.namespace }} are cached, less than half of yesterday
       expr: sum by (namespace) (rate(prefixd_route_prompt_tokens_total{kind="cached"}[30m]))
@@ -590,7 +590,7 @@ spec:
       annotations:
         description: Hints end with the time to live of the entries. Requests are
           still answered, but with more prefill.
-        runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#reports-stopped
+        runbook: deploy/statefulset/README.md#reports-stopped
         summary: No engine reports its cache to prefixd in {{ $labels.namespace }}
           any more
       expr: sum by (namespace) (rate(prefixd_ingest_updates_total[10m])) == 0 and
@@ -604,7 +604,7 @@ spec:
     - alert: PrefixdNodeDown
       annotations:
         description: The process is down or starting, or port 8080 is blocked.
-        runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#node-down-or-not-ready
+        runbook: deploy/statefulset/README.md#node-down-or-not-ready
         summary: Prometheus can't reach prefixd node {{ $labels.pod }}
       expr: up{job="prefixd-nodes"} == 0
       for: 5m
@@ -614,7 +614,7 @@ spec:
       annotations:
         description: It gets no requests from clients. GET /readyz on the node returns
           the reason.
-        runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#node-down-or-not-ready
+        runbook: deploy/statefulset/README.md#node-down-or-not-ready
         summary: prefixd node {{ $labels.pod }} is running but not ready
       expr: prefixd_ready == 0
       for: 10m
@@ -624,7 +624,7 @@ spec:
       annotations:
         description: Every write waits for fsync on a quorum. Above 100 ms heartbeats
           get late as well, and leadership changes.
-        runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#slow-fsync
+        runbook: deploy/statefulset/README.md#slow-fsync
         summary: fsync takes {{ $value | humanizeDuration }} (p99) on prefixd node
           {{ $labels.pod }}
       expr: histogram_quantile(0.99, sum by (namespace, pod, le) (rate(prefixd_storage_fsync_seconds_bucket[5m])))
@@ -636,7 +636,7 @@ spec:
       annotations:
         description: The disk is stalled. The node can neither vote nor store entries.
           The others continue, but writes stop if another disk stalls.
-        runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#slow-fsync
+        runbook: deploy/statefulset/README.md#slow-fsync
         summary: A log write on prefixd node {{ $labels.pod }} has been pending for
           {{ $value | humanizeDuration }}
       expr: prefixd_storage_log_write_pending_seconds > 10
@@ -646,7 +646,7 @@ spec:
       annotations:
         description: It still answers lookups and can't lead. With two such nodes
           of three, all writes stop. It resumes by itself when there is space.
-        runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#disk-low
+        runbook: deploy/statefulset/README.md#disk-low
         summary: 'prefixd node {{ $labels.pod }} rejects writes: disk space is below
           the reserve'
       expr: sum by (namespace, pod) (prefixd_storage_disk_condition{condition!="ok"})
@@ -658,7 +658,7 @@ spec:
       annotations:
         description: That is less than twice the reserve. Below the reserve it rejects
           writes.
-        runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#disk-low
+        runbook: deploy/statefulset/README.md#disk-low
         summary: prefixd node {{ $labels.pod }} has {{ $value | humanize1024 }}B of
           disk space left
       expr: prefixd_storage_disk_free_bytes < 2 * prefixd_storage_disk_reserve_bytes
@@ -669,7 +669,7 @@ spec:
       annotations:
         description: Projected from the last six hours. The log is purged after snapshots,
           so steady growth means a growing index or failing snapshots.
-        runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#disk-low
+        runbook: deploy/statefulset/README.md#disk-low
         summary: The disk of prefixd node {{ $labels.pod }} will be full within a
           day
       expr: predict_linear(prefixd_storage_disk_free_bytes[6h], 86400) < 0
@@ -680,7 +680,7 @@ spec:
       annotations:
         description: More than twice --snapshot-log-entries were applied since then.
           The log grows, and a restart replays all of it.
-        runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#snapshot-old
+        runbook: deploy/statefulset/README.md#snapshot-old
         summary: prefixd node {{ $labels.pod }} took its last snapshot {{ $value |
           humanizeDuration }} ago
       expr: prefixd_storage_snapshot_age_seconds > 21600 and prefixd_raft_applied_index
@@ -692,7 +692,7 @@ spec:
       annotations:
         description: A snapshot on its disk failed verification. The node recovered
           without loss from an older one, its log or a peer. Replace the disk.
-        runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#snapshot-set-aside
+        runbook: deploy/statefulset/README.md#snapshot-set-aside
         summary: prefixd node {{ $labels.pod }} found a corrupted snapshot
       expr: prefixd_storage_snapshots_set_aside_total > 0
       labels:
@@ -702,7 +702,7 @@ spec:
         description: Nothing expires early. If this node became the leader, cluster
           time would drift towards its clock by up to 1%. A positive value means its
           clock is ahead.
-        runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#clock-skew
+        runbook: deploy/statefulset/README.md#clock-skew
         summary: The clock of prefixd node {{ $labels.pod }} is {{ $value | humanize
           }} seconds off cluster time
       expr: abs(prefixd_clock_skew_seconds) > 5
@@ -713,7 +713,7 @@ spec:
       annotations:
         description: It should have been renewed by now. After it expires new connections
           fail; between nodes this stops writes.
-        runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#certificate-expires
+        runbook: deploy/statefulset/README.md#certificate-expires
         summary: The {{ $labels.port }} certificate of prefixd node {{ $labels.pod
           }} expires in {{ $value | humanizeDuration }}
       expr: prefixd_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
@@ -724,7 +724,7 @@ spec:
       annotations:
         description: After it expires new connections fail; between nodes this stops
           writes.
-        runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#certificate-expires
+        runbook: deploy/statefulset/README.md#certificate-expires
         summary: The {{ $labels.port }} certificate of prefixd node {{ $labels.pod
           }} expires in {{ $value | humanizeDuration }}
       expr: prefixd_tls_certificate_expiry_timestamp_seconds - time() < 2 * 86400
@@ -735,7 +735,7 @@ spec:
         description: It keeps using the old content. Usual causes are a key that doesn't
           match its certificate, an expired certificate or an invalid file; the node's
           log has the reason.
-        runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#certificate-expires
+        runbook: deploy/statefulset/README.md#certificate-expires
         summary: prefixd node {{ $labels.pod }} could not reload {{ $labels.file }}
       expr: increase(prefixd_file_reloads_total{result="error"}[15m]) > 0
       labels:
@@ -746,7 +746,7 @@ spec:
       annotations:
         description: Backups did not run, failed, or failed verification. Without
           kube-state-metrics this alert never fires.
-        runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#backup-old
+        runbook: deploy/statefulset/README.md#backup-old
         summary: The last successful backup of prefixd in {{ $labels.namespace }}
           is {{ $value | humanizeDuration }} old
       expr: time() - max by (namespace, cronjob) (kube_cronjob_status_last_successful_time{cronjob="prefixd-backup"}

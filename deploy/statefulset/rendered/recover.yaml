@@ -1,4 +1,4 @@
-# Rendered by `kubectl kustomize jobs/recover`, do not edit. Digests: sources 53998f31b073f83e, this file 69beb2070f2e29a4
+# Rendered by `kubectl kustomize jobs/recover`, do not edit. Digests: sources 4b2b3f53c019304c, this file 69beb2070f2e29a4
 apiVersion: batch/v1
 kind: Job
 metadata:

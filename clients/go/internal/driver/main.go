@@ -11,9 +11,9 @@ import (
 	"os"
 	"slices"
 
-	prefixd "github.com/prefixd/prefixd/clients/go"
-	"github.com/prefixd/prefixd/clients/go/engine"
-	"github.com/prefixd/prefixd/clients/go/inferencecache"
+	prefixd "prefixd.invalid/client"
+	"prefixd.invalid/client/engine"
+	"prefixd.invalid/client/inferencecache"
 )
 
 type settings struct {

@@ -14,7 +14,7 @@ from prefixd.results import EngineChoice
 
 
 class RouteClient:
-    """Asks the nodes which engine should get a request of the OpenAI API. Needs `pip install 'prefixd[http]'`.
+    """Asks the nodes which engine should get a request of the OpenAI API. Needs `pip install './clients/python[http]'`.
 
     Unlike a lookup, the choice takes the load of the engines into account, and the nodes find out the token ids of the messages.
 

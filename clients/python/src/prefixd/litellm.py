@@ -1,4 +1,4 @@
-"""Callback for the LiteLLM proxy: sends each request to the engine that prefixd names. Needs `pip install 'prefixd[litellm]'`.
+"""Callback for the LiteLLM proxy: sends each request to the engine that prefixd names. Needs `pip install './clients/python[litellm]'`.
 
     litellm_settings:
       callbacks: prefixd.litellm.router

@@ -1,4 +1,6 @@
-"""Request router for Ray Serve: sends each request to a replica that has the beginning of its prompt. Needs `pip install 'prefixd[ray]'`.
+"""Request router for Ray Serve: sends each request to a replica that has the beginning of its prompt.
+
+Needs `pip install './clients/python[ray]'`.
 
     @serve.deployment(
         request_router_config=RequestRouterConfig(

@@ -1,4 +1,4 @@
-# `critical` should page somebody, `warning` can wait until the morning. runbook_url is the section of the runbook that says
+# `critical` should page somebody, `warning` can wait until the morning. runbook is the section of the runbook that says
 # what to do.
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
@@ -16,7 +16,7 @@ spec:
           annotations:
             summary: prefixd in {{ $labels.namespace }} has no leader
             description: Writes fail with UNAVAILABLE. Lookups are still answered, from data that gets stale. No acknowledged write is lost.
-            runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#no-leader
+            runbook: deploy/statefulset/README.md#no-leader
         - alert: PrefixdLeaderChurn
           expr: max by (namespace) (increase(prefixd_raft_leader_changes_total[15m])) > 5
           for: 5m
@@ -24,7 +24,7 @@ spec:
           annotations:
             summary: prefixd in {{ $labels.namespace }} changed its leader {{ $value | humanize }} times in 15 minutes
             description: Each change delays writes by up to two election timeouts. Usual causes are a slow disk, too little CPU, or packet loss.
-            runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#leader-churn
+            runbook: deploy/statefulset/README.md#leader-churn
         - alert: PrefixdQuorumMargin
           expr: max by (namespace) (prefixd_raft_quorum_margin) < 1 and max by (namespace) (prefixd_raft_members{kind="voter"}) > 2
           for: 5m
@@ -32,14 +32,14 @@ spec:
           annotations:
             summary: prefixd in {{ $labels.namespace }} can lose no further node
             description: A node is down, unreachable or still catching up. Writes stop if another one fails.
-            runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#quorum-margin
+            runbook: deploy/statefulset/README.md#quorum-margin
         - alert: PrefixdDigestMismatch
           expr: prefixd_audit_mismatches_total > 0
           labels: { severity: critical }
           annotations:
             summary: The state of prefixd node {{ $labels.pod }} differs from its leader
             description: Their digests at the same log index differ. This is a bug or corrupted memory. The node is unready and gets no requests; the others continue.
-            runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#digest-mismatch
+            runbook: deploy/statefulset/README.md#digest-mismatch
         - alert: PrefixdMemberLags
           expr: max by (namespace, member) (prefixd_raft_member_lag_entries) > 5000
           for: 5m
@@ -47,7 +47,7 @@ spec:
           annotations:
             summary: prefixd member {{ $labels.member }} in {{ $labels.namespace }} is {{ $value | humanize }} log entries behind
             description: Above --max-lag (10,000) it becomes unready. A quorum can't use it until it has caught up.
-            runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#member-lags
+            runbook: deploy/statefulset/README.md#member-lags
         - alert: PrefixdApplyLags
           expr: prefixd_raft_apply_lag_entries > 1000
           for: 5m
@@ -55,7 +55,7 @@ spec:
           annotations:
             summary: prefixd node {{ $labels.pod }} is {{ $value | humanize }} committed entries behind in applying them
             description: Entries are committed faster than the node applies them, so its lookups return older data.
-            runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#member-lags
+            runbook: deploy/statefulset/README.md#member-lags
         - alert: PrefixdWritesFail
           expr: sum by (namespace, code) (rate(prefixd_ingest_failures_total[5m])) > 0
           for: 10m
@@ -63,7 +63,7 @@ spec:
           annotations:
             summary: prefixd in {{ $labels.namespace }} rejects writes with {{ $labels.code }}
             description: 'unavailable: no leader, or no quorum in time. resource_exhausted: a queue is full, because engines report faster than the disks of a quorum can write.'
-            runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#writes-fail
+            runbook: deploy/statefulset/README.md#writes-fail
     - name: prefixd-routing
       rules:
         - alert: PrefixdHitsFell
@@ -77,7 +77,7 @@ spec:
           annotations:
             summary: Only {{ $value | humanizePercentage }} of the prompt tokens in {{ $labels.namespace }} are cached, less than half of yesterday
             description: Engines compute more of the prompts, so answers begin later.
-            runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#hits-fell
+            runbook: deploy/statefulset/README.md#hits-fell
         - alert: PrefixdReportsStopped
           expr: sum by (namespace) (rate(prefixd_ingest_updates_total[10m])) == 0 and sum by (namespace) (rate(prefixd_ingest_updates_total[10m] offset 30m)) > 0
           for: 5m
@@ -85,7 +85,7 @@ spec:
           annotations:
             summary: No engine reports its cache to prefixd in {{ $labels.namespace }} any more
             description: Hints end with the time to live of the entries. Requests are still answered, but with more prefill.
-            runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#reports-stopped
+            runbook: deploy/statefulset/README.md#reports-stopped
     - name: prefixd-node
       rules:
         - alert: PrefixdNodeDown
@@ -95,7 +95,7 @@ spec:
           annotations:
             summary: Prometheus can't reach prefixd node {{ $labels.pod }}
             description: The process is down or starting, or port 8080 is blocked.
-            runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#node-down-or-not-ready
+            runbook: deploy/statefulset/README.md#node-down-or-not-ready
         - alert: PrefixdNodeNotReady
           expr: prefixd_ready == 0
           for: 10m
@@ -103,7 +103,7 @@ spec:
           annotations:
             summary: prefixd node {{ $labels.pod }} is running but not ready
             description: It gets no requests from clients. GET /readyz on the node returns the reason.
-            runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#node-down-or-not-ready
+            runbook: deploy/statefulset/README.md#node-down-or-not-ready
         - alert: PrefixdSlowFsync
           expr: histogram_quantile(0.99, sum by (namespace, pod, le) (rate(prefixd_storage_fsync_seconds_bucket[5m]))) > 0.1
           for: 10m
@@ -111,14 +111,14 @@ spec:
           annotations:
             summary: fsync takes {{ $value | humanizeDuration }} (p99) on prefixd node {{ $labels.pod }}
             description: Every write waits for fsync on a quorum. Above 100 ms heartbeats get late as well, and leadership changes.
-            runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#slow-fsync
+            runbook: deploy/statefulset/README.md#slow-fsync
         - alert: PrefixdDiskStandsStill
           expr: prefixd_storage_log_write_pending_seconds > 10
           labels: { severity: warning }
           annotations:
             summary: A log write on prefixd node {{ $labels.pod }} has been pending for {{ $value | humanizeDuration }}
             description: The disk is stalled. The node can neither vote nor store entries. The others continue, but writes stop if another disk stalls.
-            runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#slow-fsync
+            runbook: deploy/statefulset/README.md#slow-fsync
         - alert: PrefixdDiskShort
           expr: sum by (namespace, pod) (prefixd_storage_disk_condition{condition!="ok"}) > 0
           for: 1m
@@ -126,7 +126,7 @@ spec:
           annotations:
             summary: 'prefixd node {{ $labels.pod }} rejects writes: disk space is below the reserve'
             description: It still answers lookups and can't lead. With two such nodes of three, all writes stop. It resumes by itself when there is space.
-            runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#disk-low
+            runbook: deploy/statefulset/README.md#disk-low
         - alert: PrefixdDiskLow
           expr: prefixd_storage_disk_free_bytes < 2 * prefixd_storage_disk_reserve_bytes
           for: 5m
@@ -134,7 +134,7 @@ spec:
           annotations:
             summary: prefixd node {{ $labels.pod }} has {{ $value | humanize1024 }}B of disk space left
             description: That is less than twice the reserve. Below the reserve it rejects writes.
-            runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#disk-low
+            runbook: deploy/statefulset/README.md#disk-low
         - alert: PrefixdDiskFills
           expr: predict_linear(prefixd_storage_disk_free_bytes[6h], 86400) < 0
           for: 1h
@@ -142,7 +142,7 @@ spec:
           annotations:
             summary: The disk of prefixd node {{ $labels.pod }} will be full within a day
             description: Projected from the last six hours. The log is purged after snapshots, so steady growth means a growing index or failing snapshots.
-            runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#disk-low
+            runbook: deploy/statefulset/README.md#disk-low
         - alert: PrefixdSnapshotOld
           expr: prefixd_storage_snapshot_age_seconds > 21600 and prefixd_raft_applied_index - prefixd_raft_snapshot_index > 40000
           for: 15m
@@ -150,14 +150,14 @@ spec:
           annotations:
             summary: prefixd node {{ $labels.pod }} took its last snapshot {{ $value | humanizeDuration }} ago
             description: More than twice --snapshot-log-entries were applied since then. The log grows, and a restart replays all of it.
-            runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#snapshot-old
+            runbook: deploy/statefulset/README.md#snapshot-old
         - alert: PrefixdSnapshotSetAside
           expr: prefixd_storage_snapshots_set_aside_total > 0
           labels: { severity: warning }
           annotations:
             summary: prefixd node {{ $labels.pod }} found a corrupted snapshot
             description: A snapshot on its disk failed verification. The node recovered without loss from an older one, its log or a peer. Replace the disk.
-            runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#snapshot-set-aside
+            runbook: deploy/statefulset/README.md#snapshot-set-aside
         - alert: PrefixdClockSkew
           expr: abs(prefixd_clock_skew_seconds) > 5
           for: 5m
@@ -165,7 +165,7 @@ spec:
           annotations:
             summary: The clock of prefixd node {{ $labels.pod }} is {{ $value | humanize }} seconds off cluster time
             description: Nothing expires early. If this node became the leader, cluster time would drift towards its clock by up to 1%. A positive value means its clock is ahead.
-            runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#clock-skew
+            runbook: deploy/statefulset/README.md#clock-skew
         - alert: PrefixdCertificateExpires
           expr: prefixd_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
           for: 1h
@@ -173,21 +173,21 @@ spec:
           annotations:
             summary: The {{ $labels.port }} certificate of prefixd node {{ $labels.pod }} expires in {{ $value | humanizeDuration }}
             description: It should have been renewed by now. After it expires new connections fail; between nodes this stops writes.
-            runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#certificate-expires
+            runbook: deploy/statefulset/README.md#certificate-expires
         - alert: PrefixdCertificateEnds
           expr: prefixd_tls_certificate_expiry_timestamp_seconds - time() < 2 * 86400
           labels: { severity: critical }
           annotations:
             summary: The {{ $labels.port }} certificate of prefixd node {{ $labels.pod }} expires in {{ $value | humanizeDuration }}
             description: After it expires new connections fail; between nodes this stops writes.
-            runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#certificate-expires
+            runbook: deploy/statefulset/README.md#certificate-expires
         - alert: PrefixdReloadFailed
           expr: increase(prefixd_file_reloads_total{result="error"}[15m]) > 0
           labels: { severity: warning }
           annotations:
             summary: prefixd node {{ $labels.pod }} could not reload {{ $labels.file }}
             description: It keeps using the old content. Usual causes are a key that doesn't match its certificate, an expired certificate or an invalid file; the node's log has the reason.
-            runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#certificate-expires
+            runbook: deploy/statefulset/README.md#certificate-expires
     - name: prefixd-backup
       rules:
         # Uses series of kube-state-metrics, since the pod of a backup ends before it could be scraped.
@@ -198,4 +198,4 @@ spec:
           annotations:
             summary: The last successful backup of prefixd in {{ $labels.namespace }} is {{ $value | humanizeDuration }} old
             description: Backups did not run, failed, or failed verification. Without kube-state-metrics this alert never fires.
-            runbook_url: https://github.com/prefixd/prefixd/blob/main/deploy/statefulset/README.md#backup-old
+            runbook: deploy/statefulset/README.md#backup-old

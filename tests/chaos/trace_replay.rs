@@ -9,16 +9,14 @@ async fn a_replay_gives_no_wrong_hint_and_beats_round_robin() {
     cluster.start().await;
     let servers: Vec<String> = cluster.nodes.iter().map(|node| format!("{}:9090", node.host)).collect();
     let trace = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/trace.jsonl.gz");
-    let simulation = ["--engines", "8", "--blocks-per-engine", "1000", "--speed", "0", "--json"];
     let server = format!("--server={}", servers.join(","));
-    let report = prefixd(&[&["replay", "--trace", trace, &server], &simulation[..]].concat()).await.json();
-    let policy = |name: &str| {
-        let policies = report["policies"].as_array().unwrap();
-        policies.iter().find(|policy| policy["name"] == name).unwrap_or_else(|| panic!("{name}: {report}")).clone()
-    };
-    assert_eq!(policy("prefixd")["wrong_hints"], 0, "{report}");
-    let ratio = |name: &str| policy(name)["block_hit_ratio"].as_f64().unwrap();
-    assert!(ratio("prefixd") > 1.5 * ratio("round-robin"), "{report}");
+    let report = prefixd(&["replay", "--trace", trace, &server, "--engines=8", "--load=0.75", "--json"]).await.json();
+    let (lookups, policies) = (&report["loads"][0]["lookups"], report["loads"][0]["policies"].as_array().unwrap());
+    assert_eq!(lookups["total"], report["requests"], "{report}");
+    assert_eq!([&lookups["wrong_hints"], &lookups["failed"], &lookups["report_errors"]], [0; 3], "{report}");
+    let cached =
+        |name: &str| policies.iter().find(|policy| policy["name"] == name).unwrap()["cached"].as_f64().unwrap();
+    assert!(cached("prefixd") > 1.5 * cached("round robin"), "{report}");
     cluster.assert_digests_equal().await;
     cluster.assert_no_panic();
 }

@@ -7,7 +7,7 @@
 //! conversation on one engine.
 //!
 //! All amounts are tokens, so the speed of the engines needn't be known. Time is an argument: the module has no clock.
-//! docs/ROUTING.md explains the terms, and `prefixd replay --timed` compares them with other ways of choosing.
+//! docs/ROUTING.md explains the terms, and `prefixd replay` compares them with other ways of choosing.
 
 mod engine_queue;
 mod input;

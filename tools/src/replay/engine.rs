@@ -1,7 +1,7 @@
 //! Simulated prefix cache of an engine. Like vLLM and SGLang, it evicts the least recently used leaf, i.e. a block that no
 //! cached block extends. Cached blocks therefore always form complete prefixes.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
 
 /// The cache of one engine.
 pub struct Engine {
@@ -12,7 +12,6 @@ pub struct Engine {
     cached: HashMap<u64, Block>,
     /// Blocks without a cached child, by last use; the next to evict is first.
     leaves: BTreeSet<(u64, u64)>,
-    ever_cached: HashSet<u64>,
 }
 
 struct Block {
@@ -32,37 +31,15 @@ pub struct Served {
     pub evicted: Vec<u64>,
 }
 
-/// Result of checking a hint against an engine's cache.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HintCheck {
-    /// All blocks are cached.
-    Correct,
-    /// All blocks were cached, and at least one has been evicted.
-    Stale,
-    /// At least one block was never cached.
-    Wrong,
-}
-
 impl Engine {
     /// Creates an empty cache for `capacity` blocks.
     pub fn new(capacity: usize) -> Self {
-        Self { capacity, tick: 0, cached: HashMap::new(), leaves: BTreeSet::new(), ever_cached: HashSet::new() }
+        Self { capacity, tick: 0, cached: HashMap::new(), leaves: BTreeSet::new() }
     }
 
     /// Returns the number of leading blocks of `chain` that are cached.
     pub fn cached_prefix(&self, chain: &[u64]) -> usize {
         chain.iter().take_while(|id| self.cached.contains_key(id)).count()
-    }
-
-    /// Checks a hint that says that `blocks` are cached.
-    pub fn check_hint(&self, blocks: &[u64]) -> HintCheck {
-        if blocks.iter().all(|id| self.cached.contains_key(id)) {
-            HintCheck::Correct
-        } else if blocks.iter().all(|id| self.ever_cached.contains(id)) {
-            HintCheck::Stale
-        } else {
-            HintCheck::Wrong
-        }
     }
 
     /// Serves a prompt: caches its blocks and evicts others if necessary, but never blocks of the same prompt.
@@ -104,7 +81,6 @@ impl Engine {
         }
         self.cached.insert(id, Block { parent, children: 0, last_used: self.tick });
         self.leaves.insert((self.tick, id));
-        self.ever_cached.insert(id);
     }
 
     /// Evicts the least recently used leaf other than `keep`, if there is one.
@@ -165,17 +141,6 @@ mod tests {
         assert_eq!(engine.serve(&[1, 2, 3, 4, 5]), served(0, 3, &[9]));
         assert_eq!(engine.cached_prefix(&[1, 2, 3, 4, 5]), 3);
         assert_eq!(Engine::new(0).serve(&[1]), served(0, 0, &[]));
-    }
-
-    #[test]
-    fn checks_hints_against_past_and_present_blocks() {
-        let mut engine = Engine::new(2);
-        engine.serve(&[1, 2]);
-        engine.serve(&[3]);
-        assert_eq!(engine.check_hint(&[1]), HintCheck::Correct);
-        assert_eq!(engine.check_hint(&[1, 2]), HintCheck::Stale);
-        assert_eq!(engine.check_hint(&[1, 2, 7]), HintCheck::Wrong);
-        assert_eq!(engine.check_hint(&[]), HintCheck::Correct);
     }
 
     /// The same cache as a plain list of (block, parent, last use).

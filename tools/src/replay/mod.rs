@@ -1,61 +1,29 @@
-//! `prefixd replay`: replays a request trace against simulated engines, and compares routing by prefixd with routing by
-//! perfect knowledge, round-robin and random choice.
-//!
-//! - [`trace`] reads the trace, [`engine`] simulates the cache of one engine, [`fleet`] all engines.
-//! - [`gateway`] chooses an engine from hints, [`live`] gets the hints from prefixd, [`baselines`] does without it.
-//! - [`sidecar`] reports the engines' caches to prefixd, [`results`] formats the results.
-//! - [`timed`] simulates the time to the first token instead.
+//! `prefixd replay`: simulates engines and gateways on a request trace, and prints the time to the first token of each policy.
 
-mod baselines;
 pub mod engine;
-mod fleet;
-mod gateway;
-mod live;
-mod results;
 mod sidecar;
 mod timed;
 mod trace;
 
-use crate::print;
 use crate::target::{Target, with_next_step_for_own_tenants};
+use crate::{print, table};
 use indicatif::{ProgressBar, ProgressStyle};
 use prefixd_client::Client;
 use prefixd_proto::inferencecache as pb;
-use results::{PolicyResult, Results};
-use serde::Serialize;
+use sidecar::Scope;
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
+use timed::{Cluster, Lookups, MODEL_8B, MODEL_70B, Options, PolicyResult, Results, SIMULATIONS_PER_LOAD};
 use tokio_util::sync::CancellationToken;
 
 /// The description in `--help`.
 pub const LONG_ABOUT: &str = "\
-Replays a request trace against simulated engines, with a running cluster deciding which engine gets each request. \
-Shows how many prompt blocks were cached on the chosen engine, compared with other ways of routing.
+Replays a request trace against simulated engines, and shows how long requests wait for their first token if prefixd chooses the \
+engine, and with other policies. Everything runs in virtual time, and needs no cluster.
 
-For each request, in the order of the trace:
-  1. A lookup asks prefixd which engines have the prompt's prefix.
-  2. The gateway chooses an engine.
-  3. The engine serves the request and caches its blocks.
-  4. The engine's changes are reported to prefixd.
-The same trace is then replayed without prefixd: with perfect knowledge of all caches, round-robin, and at random.
-
-Engines: each caches N blocks of 512 tokens and evicts the least recently used block that no other block extends.
-
-Gateway: engines that were never used come first, then the one with the best score. Hints for an engine are ignored \
-while it has more than --load-bound times the mean load (prompt tokens so far); without a usable hint, the least loaded \
-engine is chosen. AFFINITY_HINT counts as no hint unless --follow-affinity is set, because it balances the load worse. \
-Routing with perfect knowledge uses the same gateway.
-
-Speed: with --speed 0, a lookup waits until all earlier reports about its blocks are acknowledged. Otherwise requests \
-arrive at the times of the trace, and nothing waits.
-
-Results: a hint is stale if the engine has evicted the blocks, and wrong if it never had them. Wrong hints make the exit \
-code 1. The data belongs to a new tenant and is removed at the end.
-
-Time to the first token: with --timed, everything is simulated instead, in virtual time and without a cluster.
-  - Engines work in steps of up to 2,048 tokens: one token for each answer under way, and the rest for prompts in the order of \
+  - Engines work in steps of up to 2,048 tokens: one token for each answer in flight, and the rest for prompts in the order of \
 their arrival. Steps and KV cache are those of Llama 3.1 on H100s, calculated from data sheets.
   - Requests come at random to three gateways, which don't talk to each other. Their index is 30 ms to 1 s late, and engines \
 report their load once a second.
@@ -63,17 +31,22 @@ report their load once a second.
 engines there is one copy of the trace. The first 20% of the requests only fill the caches.
   - Load 1 is the highest rate that the engines keep up with if prefixd chooses: requests wait for their first token at most 1% of \
 the simulated time on average.
-  - The other policies are models of published cost functions. \"Tuned\" ones have the weights that were best on the Mooncake traces.
-If --server is given, prefixd's policy asks these nodes which engines have a prompt.
+  - The other policies are models of published cost functions, and don't predict how the real programs compare. \"Tuned\" ones have \
+the weights that were best on the Mooncake traces.
+
+With --server, the engines report to these nodes, and prefixd's policy asks them which engines have a prompt. A hint is stale if the \
+engine's cache has changed since, and wrong if the engine never had the blocks. The data belongs to a new tenant and is removed at the end.
 
 Trace format (of the Mooncake traces): one JSON object per line, {\"timestamp\": ms, \"input_length\": tokens, \
-\"output_length\": tokens, \"hash_ids\": [id, ...]}. Each id stands for a block of 512 tokens and all blocks before it.";
+\"output_length\": tokens, \"hash_ids\": [id, ...]}. Each id stands for a block of 512 tokens and all blocks before it.
+
+Exit code: 0 after a complete replay without a wrong hint; 1 otherwise; 2 for an invalid trace or invalid flags.";
 
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\
 Examples:
-  prefixd replay --trace examples/trace.jsonl.gz --engines 4 --blocks-per-engine 100
-  prefixd replay --trace examples/trace.jsonl.gz --engines 4 --timed --engine-model 8b";
+  prefixd replay --trace examples/trace.jsonl.gz --engines 4 --engine-model 8b
+  prefixd replay --trace examples/trace.jsonl.gz --engines 4 --load 0.75 --server 127.0.0.1:9090";
 
 /// Flags of `prefixd replay`.
 #[derive(Debug, clap::Args)]
@@ -81,169 +54,109 @@ pub struct Args {
     /// The trace, a .jsonl or .jsonl.gz file
     #[arg(long, value_name = "FILE")]
     trace: PathBuf,
-    #[command(flatten)]
-    target: Target,
-    /// Number of simulated engines
-    #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=1024))]
-    engines: u16,
-    /// Cache size of each engine, in blocks of 512 tokens
-    #[arg(long, value_name = "N", default_value_t = 4000)]
-    blocks_per_engine: usize,
-    /// Playback speed: 1 is real time, 0 is maximum
-    #[arg(long, value_name = "X", default_value_t = 0.0, value_parser = parse_speed)]
-    speed: f64,
     /// Replay only the first N requests
     #[arg(long, value_name = "N")]
     limit: Option<usize>,
-    /// Follow a hint for an engine unless its load exceeds this multiple of the mean; 0 to always follow it
-    #[arg(long, value_name = "RATIO", default_value_t = 1.25, value_parser = parse_load_bound)]
-    load_bound: f64,
-    /// Follow AFFINITY_HINT too
-    #[arg(long)]
-    follow_affinity: bool,
-    /// Seed for routing at random
+    /// Number of simulated engines
+    #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=1024))]
+    engines: u16,
+    /// Speed and memory of the engines: Llama 3.1 8B on one H100, or 70B on eight
+    #[arg(long, value_enum, default_value_t = EngineModel::Llama70b)]
+    engine_model: EngineModel,
+    /// Loads to simulate; 1 is the highest rate that the engines keep up with if prefixd chooses
+    #[arg(
+        long,
+        value_name = "LOAD[,LOAD...]",
+        default_value = "0.5,0.75,0.9",
+        value_delimiter = ',',
+        num_args = 1,
+        value_parser = parse_positive
+    )]
+    load: Vec<f64>,
+    /// Requests per second at load 1, instead of searching for that rate
+    #[arg(long, value_name = "N", value_parser = parse_positive)]
+    rate: Option<f64>,
+    /// Seed of random choices and delays
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Model id of the reports
-    #[arg(long, default_value = "replay")]
-    model: String,
     /// Print JSON
     #[arg(long)]
     json: bool,
+    /// Has no effect, because every replay is timed. Existing scripts pass it.
+    #[arg(long = "timed", hide = true)]
+    _timed: bool,
     #[command(flatten)]
-    timed: timed::Args,
+    target: Target,
 }
 
-fn parse_speed(text: &str) -> Result<f64, String> {
-    let value: f64 = text.parse().map_err(|_| "expected a number".to_owned())?;
-    if value.is_finite() && (value == 0.0 || value >= 1e-3) {
-        Ok(value)
-    } else {
-        Err("expected 0, or at least 0.001".into())
-    }
+/// Model that the engines run.
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+enum EngineModel {
+    #[value(name = "8b")]
+    Llama8b,
+    #[value(name = "70b")]
+    Llama70b,
 }
 
-fn parse_load_bound(text: &str) -> Result<f64, String> {
-    let value: f64 = text.parse().map_err(|_| "expected a number".to_owned())?;
-    if value.is_finite() && (value == 0.0 || value >= 1.0) {
-        Ok(value)
-    } else {
-        Err("expected 0, or at least 1".into())
-    }
+fn parse_positive(text: &str) -> Result<f64, String> {
+    let value = text.parse().ok().filter(|value: &f64| (0.01..=1e6).contains(value));
+    value.ok_or_else(|| "expected a number from 0.01 to 1000000".to_owned())
 }
 
-/// Runs the subcommand. Exit code: 0 after a complete replay without wrong hints, 1 for a failure, 2 for an invalid trace
-/// or invalid arguments.
+/// Runs the subcommand.
 pub async fn run(args: Args) -> ExitCode {
-    let requests = match trace::read(&args.trace, args.limit) {
-        Ok(requests) => requests,
-        Err(error) => {
-            eprintln!("prefixd replay: {}: {error}", args.trace.display());
-            return ExitCode::from(2);
-        }
-    };
-    if args.timed.timed && !args.target.is_given() {
-        return simulate_times(&args, &requests, None);
-    }
-    let client = match args.target.client() {
-        Ok(client) => client,
-        Err(error) => {
+    match replay(args).await {
+        Ok(()) => ExitCode::SUCCESS,
+        Err((code, error)) => {
             eprintln!("prefixd replay: {error}");
-            return ExitCode::from(2);
+            ExitCode::from(code)
         }
-    };
-    if args.timed.timed {
-        let Some(scope) = new_scope(&args, &client).await else { return ExitCode::FAILURE };
-        let stop = CancellationToken::new();
-        let on_signal = tokio::spawn(stop_on_signal(stop.clone()));
-        let cluster = timed::Cluster { client, scope, stop };
-        let exit_code = tokio::task::block_in_place(|| simulate_times(&args, &requests, Some(&cluster)));
-        on_signal.abort();
-        return exit_code;
     }
-    let config = fleet::Config {
-        engines: usize::from(args.engines),
-        blocks_per_engine: args.blocks_per_engine,
-        load_bound: args.load_bound,
-    };
-    let Some(prefixd) = replay_with_prefixd(&args, &client, &requests, config).await else {
-        return ExitCode::FAILURE;
-    };
-    let has_wrong_hints = prefixd.wrong_hints > 0;
-    let results = Results {
-        policies: vec![
-            prefixd,
-            baselines::perfect(&requests, config),
-            baselines::round_robin(&requests, config),
-            baselines::random(&requests, config, args.seed),
-        ],
-    };
-    print_results(args.json, &results, results.table());
-    if has_wrong_hints { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
-/// Simulates the time to the first token, and prints the results.
-fn simulate_times(args: &Args, requests: &[trace::Request], cluster: Option<&timed::Cluster>) -> ExitCode {
-    let progress = progress_bar(0, "simulations");
-    let setup = (usize::from(args.engines), args.seed);
-    let results = timed::run(&args.timed, requests, setup, cluster, &progress);
+async fn replay(args: Args) -> Result<(), (u8, String)> {
+    let trace =
+        trace::read(&args.trace, args.limit).map_err(|error| (2, format!("{}: {error}", args.trace.display())))?;
+    let cluster = match args.target.is_given() {
+        true => Some(connect(args.target.client().map_err(|error| (2, error))?).await.map_err(|error| (1, error))?),
+        false => None,
+    };
+    let model = match args.engine_model {
+        EngineModel::Llama8b => MODEL_8B,
+        EngineModel::Llama70b => MODEL_70B,
+    };
+    let options =
+        Options { engines: args.engines.into(), model, loads: args.load, full_rate: args.rate, seed: args.seed };
+    let progress = progress_bar(options.loads.len() * SIMULATIONS_PER_LOAD);
+    let on_start = |policy: &str, load| {
+        progress.set_message(format!("{policy} at load {load}"));
+        progress.inc(1);
+    };
+    let results = tokio::task::block_in_place(|| timed::run(&options, &trace, cluster.as_ref(), on_start));
     progress.finish_and_clear();
-    match results {
-        Ok(results) => {
-            print_results(args.json, &results, results.table());
-            ExitCode::SUCCESS
-        }
-        Err(error) => {
-            eprintln!("prefixd replay: {error}");
-            ExitCode::FAILURE
-        }
+    let results = results.map_err(|error| (1, error.to_string()))?;
+    match args.json {
+        true => print::line(&serde_json::json!(results).to_string()),
+        false => print::text(&to_text(&results)),
+    }
+    match results.wrong_hints() {
+        0 => Ok(()),
+        wrong => Err((1, format!("{wrong} hints named blocks that the engine never had"))),
     }
 }
 
-fn print_results(is_json: bool, results: &impl Serialize, table: String) {
-    if !is_json {
-        return print::text(&table);
-    }
-    match serde_json::to_string(results) {
-        Ok(json) => print::line(&json),
-        Err(error) => eprintln!("prefixd replay: {error}"),
-    }
-}
-
-/// Chooses a new tenant, and checks that the cluster accepts it. On failure, prints an error and returns `None`.
-async fn new_scope(args: &Args, client: &Client) -> Option<sidecar::Scope> {
-    let scope = sidecar::Scope {
+/// Chooses a new tenant, and checks that the cluster accepts it. Ctrl-C stops the replay from then on.
+async fn connect(client: Client) -> Result<Cluster, String> {
+    let scope = Scope {
         tenant_id: format!("replay-{:016x}", rand::random::<u64>()),
-        model_id: args.model.clone(),
+        model_id: "replay".into(),
         hash_scheme: "mooncake-512".into(),
     };
     let request = pb::GetCacheStateRequest { model_id: scope.model_id.clone(), tenant_id: scope.tenant_id.clone() };
-    if let Err(error) = client.cache_state(request).await {
-        eprintln!("prefixd replay: {}", with_next_step_for_own_tenants(&error));
-        return None;
-    }
-    Some(scope)
-}
-
-/// Replays the trace with prefixd. On failure, prints an error and returns `None`.
-async fn replay_with_prefixd(
-    args: &Args,
-    client: &Client,
-    requests: &[trace::Request],
-    fleet: fleet::Config,
-) -> Option<PolicyResult> {
-    let scope = new_scope(args, client).await?;
-    let options = live::Options { fleet, speed: args.speed, follow_affinity: args.follow_affinity, scope };
+    client.cache_state(request).await.map_err(|error| with_next_step_for_own_tenants(&error))?;
     let stop = CancellationToken::new();
-    let on_signal = tokio::spawn(stop_on_signal(stop.clone()));
-    let progress = progress_bar(requests.len(), "requests");
-    let result = live::replay(client, requests, &options, &stop, &progress).await;
-    progress.finish_and_clear();
-    on_signal.abort();
-    if result.is_none() && stop.is_cancelled() {
-        eprintln!("prefixd replay: interrupted; the data of tenant {} was removed", options.scope.tenant_id);
-    }
-    result
+    tokio::spawn(stop_on_signal(stop.clone()));
+    Ok(Cluster { client, scope, stop })
 }
 
 /// Stops the replay at the first Ctrl-C, and exits at the second.
@@ -260,14 +173,60 @@ async fn stop_on_signal(stop: CancellationToken) {
 }
 
 /// Returns a progress bar, hidden unless standard error is a terminal.
-fn progress_bar(length: usize, unit: &str) -> ProgressBar {
+fn progress_bar(simulations: usize) -> ProgressBar {
     if !std::io::stderr().is_terminal() {
         return ProgressBar::hidden();
     }
-    let bar = ProgressBar::new(length as u64);
-    let template = format!("{{bar:32}} {{pos}}/{{len}} {unit}, {{per_sec}}, {{eta}} left, {{msg}}");
-    match ProgressStyle::with_template(&template) {
-        Ok(style) => bar.with_style(style),
-        Err(_) => bar,
+    let style = ProgressStyle::with_template("{bar:32} {pos}/{len} simulations, {eta} left, {msg}");
+    let bar = ProgressBar::new(simulations as u64).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
+    bar.set_message("searching for the highest rate");
+    bar
+}
+
+/// Formats a table for each load.
+fn to_text(results: &Results) -> String {
+    let Results { requests, engines, seed, full_load_requests_per_s: rate, loads } = results;
+    let mut text = format!("{requests} requests, {engines} engines, seed {seed}. Load 1 is {rate:.2} requests/s.\n");
+    for result in loads {
+        text += &format!("\nload {}, {:.2} requests/s\n", result.load, result.requests_per_s);
+        let header = ["time to first token", "mean s", "p50 s", "p90 s", "p99 s", "cached", "busiest/mean"];
+        let mut rows = vec![header.map(str::to_owned)];
+        rows.extend(result.policies.iter().map(row));
+        text += &table::render(&rows);
+        if let Some(Lookups { total, failed, stale_hints, wrong_hints, report_errors }) = result.lookups {
+            text += &format!(
+                "prefixd: {total} lookups, {failed} failed; {stale_hints} stale and {wrong_hints} wrong hints; \
+                 {report_errors} reports or events failed\n"
+            );
+        }
+    }
+    text
+}
+
+fn row(policy: &PolicyResult) -> [String; 7] {
+    let seconds = |value: f64| if value < 10.0 { format!("{value:.2}") } else { format!("{value:.1}") };
+    [
+        policy.name.to_owned(),
+        seconds(policy.mean_s),
+        seconds(policy.p50_s),
+        seconds(policy.p90_s),
+        seconds(policy.p99_s),
+        format!("{:.0}%", 100.0 * policy.cached),
+        format!("{:.2}", policy.busiest_over_mean),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::input::parse_flags;
+
+    #[test]
+    fn loads_and_rates_must_be_positive_numbers() {
+        assert!(parse_flags::<Args>("--trace t --engine-model 8b --load 0.5,1 --rate 3").is_ok());
+        for flags in ["--load 0", "--rate nan", "--load 0.5,x"] {
+            let error = parse_flags::<Args>(&format!("--trace t {flags}")).unwrap_err();
+            assert!(error.contains("expected a number from 0.01"), "{flags}: {error}");
+        }
     }
 }

@@ -143,13 +143,6 @@ impl Sidecars {
         while blocks.iter().any(|id| self.pending.contains_key(id)) && self.wait_for_ack().await {}
     }
 
-    /// Processes the acknowledgements that have arrived, without waiting.
-    pub fn process_acks(&mut self) {
-        while let Ok(ack) = self.acks.try_recv() {
-            self.record(ack);
-        }
-    }
-
     /// Waits until all changes are acknowledged or have failed. Returns the number of failed reports and events.
     pub async fn finish(mut self) -> u64 {
         self.queues.clear();
@@ -178,6 +171,28 @@ impl Sidecars {
                 }
             }
         }
+    }
+}
+
+/// Removes the reported data: reports an empty cache for every engine.
+pub async fn clear(client: &Client, scope: &Scope, engines: usize) {
+    let failed = futures::stream::iter(0..engines)
+        .map(|engine| async move {
+            let event = pb::CacheEvent {
+                r#type: pb::cache_event::Type::AllCleared as i32,
+                replica_id: replica_id(engine),
+                model_id: scope.model_id.clone(),
+                tenant_id: scope.tenant_id.clone(),
+                ..Default::default()
+            };
+            client.publish(event).await.err()
+        })
+        .buffer_unordered(16)
+        .filter_map(std::future::ready)
+        .collect::<Vec<_>>()
+        .await;
+    if let Some(error) = failed.first() {
+        tracing::warn!(tenant = scope.tenant_id, %error, "could not remove the data of the replay");
     }
 }
 
@@ -272,7 +287,7 @@ where
         match attempt().await {
             Ok(_) => return true,
             Err(error) if attempts_left == 0 || !error.is_transient() => {
-                eprintln!("prefixd replay: a report failed: {error}");
+                tracing::warn!(%error, "a report of the replay failed");
                 return false;
             }
             Err(_) => tokio::time::sleep(RETRY_PAUSE).await,

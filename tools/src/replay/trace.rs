@@ -56,20 +56,6 @@ pub enum Error {
     Empty,
 }
 
-impl Request {
-    /// Returns the number of tokens in each block; all are full except possibly the last.
-    pub fn block_token_counts(&self) -> impl Iterator<Item = u64> + '_ {
-        let last = self.blocks.len().saturating_sub(1);
-        let rest = self.input_tokens.saturating_sub(BLOCK_TOKENS * last as u64);
-        (0..self.blocks.len()).map(move |i| if i == last { rest } else { BLOCK_TOKENS })
-    }
-
-    /// Returns the number of tokens in the first `blocks` blocks.
-    pub fn tokens_in(&self, blocks: usize) -> u64 {
-        (BLOCK_TOKENS * blocks as u64).min(self.input_tokens)
-    }
-}
-
 /// Reads at most `limit` requests of a plain or compressed file.
 ///
 /// # Errors
@@ -170,13 +156,6 @@ mod tests {
         assert_eq!(requests.len(), 2);
         assert_eq!(requests[1], Request { arrival_ms: 7, input_tokens: 1024, output_tokens: 5, blocks: vec![1, 3] });
         assert_eq!(read(&plain, Some(1)).unwrap().len(), 1);
-    }
-
-    #[test]
-    fn last_block_is_partial() {
-        let request = &parse(TWO.as_bytes(), None).unwrap()[0];
-        assert_eq!(request.block_token_counts().collect::<Vec<_>>(), [512, 488]);
-        assert_eq!([0, 1, 2].map(|blocks| request.tokens_in(blocks)), [0, 512, 1000]);
     }
 
     #[test]

@@ -1,10 +1,8 @@
-//! Results of the simulation, as tables and as JSON.
+//! Results of the simulation.
 
 use crate::replay::timed::nodes::Lookups;
 use crate::replay::timed::simulation::{Outcome, Setup};
-use crate::table;
 use serde::Serialize;
-use std::fmt::Write;
 
 /// Share of the requests that only fill the caches.
 const WARM_UP: f64 = 0.2;
@@ -90,41 +88,8 @@ impl PolicyResult {
 }
 
 impl Results {
-    /// Formats a table for each load.
-    pub fn table(&self) -> String {
-        let mut text = format!(
-            "{} requests, {} engines, seed {}. Load 1 is {:.2} requests/s.\n",
-            self.requests, self.engines, self.seed, self.full_load_requests_per_s
-        );
-        for result in &self.loads {
-            // Writing to a string can't fail.
-            let _ = writeln!(text, "\nload {}, {:.2} requests/s", result.load, result.requests_per_s);
-            let header = ["time to first token", "mean s", "p50 s", "p90 s", "p99 s", "cached", "busiest/mean"];
-            let mut rows = vec![header.map(str::to_owned)];
-            rows.extend(result.policies.iter().map(PolicyResult::row));
-            text.push_str(&table::render(&rows));
-            if let Some(Lookups { total, failed, different, report_errors }) = result.lookups {
-                let _ = writeln!(
-                    text,
-                    "prefixd: {total} lookups, {failed} failed, {different} outdated; {report_errors} reports or events failed"
-                );
-            }
-        }
-        text
-    }
-}
-
-impl PolicyResult {
-    fn row(&self) -> [String; 7] {
-        let seconds = |value: f64| if value < 10.0 { format!("{value:.2}") } else { format!("{value:.1}") };
-        [
-            self.name.to_owned(),
-            seconds(self.mean_s),
-            seconds(self.p50_s),
-            seconds(self.p90_s),
-            seconds(self.p99_s),
-            format!("{:.0}%", 100.0 * self.cached),
-            format!("{:.2}", self.busiest_over_mean),
-        ]
+    /// Number of hints of a running cluster for blocks that the engine never had.
+    pub fn wrong_hints(&self) -> u64 {
+        self.loads.iter().filter_map(|load| load.lookups).map(|lookups| lookups.wrong_hints).sum()
     }
 }

@@ -1,9 +1,10 @@
-//! Tests of the replay against a small index in this process, which can have faults.
+//! A small index in this process, which can have faults.
 
-use super::*;
 use bytes::Bytes;
 use pb::inference_cache_server::{InferenceCache, InferenceCacheServer};
+use prefixd_client::Client;
 use prefixd_client::ClientConfig;
+use prefixd_proto::inferencecache as pb;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
 use tokio_stream::wrappers::TcpListenerStream;
@@ -166,94 +167,4 @@ pub async fn serve(fault: Fault) -> (Index, Client) {
     let server = tonic::transport::Server::builder().add_service(InferenceCacheServer::new(index.clone()));
     tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
     (index, Client::new(ClientConfig::new([address])).unwrap())
-}
-
-/// Returns twelve interleaved conversations of five turns each, with the same system prompt.
-fn conversations() -> Vec<Request> {
-    let mut requests = Vec::new();
-    for turn in 1..=5u64 {
-        for i in 0..12u64 {
-            let conversation = (i * 7 + turn * 5) % 12 + 1;
-            let blocks: Vec<u64> = std::iter::once(0).chain((1..=turn * 2).map(|n| conversation * 1000 + n)).collect();
-            let input_tokens = 512 * blocks.len() as u64 - 100;
-            requests.push(Request { arrival_ms: requests.len() as u64, input_tokens, output_tokens: 1, blocks });
-        }
-    }
-    // The last block of a prompt is partial, so that the next turn replaces it.
-    for request in &mut requests {
-        let last = request.blocks.last_mut().unwrap();
-        *last += 500;
-    }
-    requests
-}
-
-fn options(speed: f64) -> Options {
-    let scope = Scope { tenant_id: "t".into(), model_id: "m".into(), hash_scheme: "s".into() };
-    let fleet = fleet::Config { engines: 3, blocks_per_engine: 30, load_bound: 1.25 };
-    Options { fleet, speed, follow_affinity: false, scope }
-}
-
-async fn replay_conversations(fault: Fault, speed: f64) -> (Index, PolicyResult) {
-    let (index, client) = serve(fault).await;
-    let result =
-        replay(&client, &conversations(), &options(speed), &CancellationToken::new(), &ProgressBar::hidden()).await;
-    (index, result.unwrap())
-}
-
-#[tokio::test]
-async fn correct_index_is_as_good_as_perfect_knowledge() {
-    let (index, result) = replay_conversations(Fault::None, 0.0).await;
-    let perfect = crate::replay::baselines::perfect(&conversations(), options(0.0).fleet);
-    assert!(perfect.block_hit_ratio > 0.3, "the trace has hits: {perfect:?}");
-    assert!(result.block_hit_ratio >= 0.95 * perfect.block_hit_ratio, "{result:?} {perfect:?}");
-    assert_eq!((result.wrong_hints, result.stale_hints, result.report_errors), (0, 0, Some(0)));
-    assert_eq!(result.reason_codes.values().sum::<u64>(), 60);
-    assert!(result.lookup_p99_us >= result.lookup_p50_us);
-    assert!(result.lookup_p50_us > Some(5), "no call over a socket is faster: {:?}", result.lookup_p50_us);
-    assert!(index.is_empty(), "cleared at the end");
-}
-
-#[tokio::test]
-async fn ignored_evictions_cause_stale_hints() {
-    let (_, result) = replay_conversations(Fault::IgnoresEvictions, 0.0).await;
-    assert!(result.stale_hints > 0, "{result:?}");
-    assert_eq!(result.wrong_hints, 0);
-}
-
-#[tokio::test]
-async fn invented_matches_are_wrong_hints() {
-    let (_, result) = replay_conversations(Fault::InventsMatches, 0.0).await;
-    assert_eq!(result.wrong_hints, 60);
-}
-
-#[tokio::test]
-async fn routes_by_load_if_lookups_fail() {
-    let (_, result) = replay_conversations(Fault::FailsLookups, 0.0).await;
-    assert_eq!(result.reason_codes, BTreeMap::from([(ERROR.to_owned(), 60)]));
-    assert_eq!(result.lookup_p50_us, None);
-    assert!(result.busiest_over_mean < 1.5, "{result:?}");
-}
-
-#[tokio::test]
-async fn follows_the_timestamps_at_a_given_speed() {
-    let (_, result) = replay_conversations(Fault::None, 10.0).await;
-    assert_eq!(result.wrong_hints, 0, "{result:?}");
-    assert!(result.elapsed_s.unwrap() >= 0.0059, "59 ms of trace, ten times as fast: {result:?}");
-}
-
-#[tokio::test]
-async fn stopped_replay_has_no_result_and_removes_its_data() {
-    let (index, client) = serve(Fault::None).await;
-    let stop = CancellationToken::new();
-    let slow = options(0.001);
-    let requests = conversations();
-    let progress = ProgressBar::hidden();
-    let (result, ()) = tokio::join!(replay(&client, &requests, &slow, &stop, &progress), async {
-        while index.is_empty() {
-            tokio::task::yield_now().await;
-        }
-        stop.cancel();
-    });
-    assert!(result.is_none());
-    assert!(index.is_empty());
 }

@@ -11,10 +11,8 @@ pub mod config;
 pub mod ctl;
 pub mod grpc;
 pub mod http;
-mod http_client;
 pub mod metrics;
 pub mod server;
-pub mod tls;
 
 #[cfg(test)]
 mod tests;

@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 const CRATES: [&str; 10] = [
     "index/src",
     "storage/src",
-    "credentials/src",
+    "net/src",
     "proto/src",
     "raft/src",
     "clients/rust/src",
@@ -88,7 +88,7 @@ const LAYERS: [(&str, &[&[&str]]); 3] = [
             &["server/policy_file", "metrics/policies", "metrics/sample"],
             &["auth"],
             &["advice"],
-            &["http/listen", "http_client", "server/health", "server/port_runtime", "server/reload", "tls"],
+            &["server/health"],
         ],
     ),
 ];

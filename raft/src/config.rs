@@ -2,40 +2,10 @@
 
 use prefixd_index::RankConfig;
 use prefixd_index::command::ClusterMeta;
+use prefixd_net::tls::NodeTls;
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
-
-/// Returns the current server configuration. Called for each connection, so that renewed certificates take effect.
-pub type ServerTls = Arc<dyn Fn() -> Arc<rustls::ServerConfig> + Send + Sync>;
-/// Returns the current client configuration. Called for each connection, so that renewed certificates take effect.
-pub type ClientTls = Arc<dyn Fn() -> Arc<rustls::ClientConfig> + Send + Sync>;
-
-/// TLS of a listening port.
-#[derive(Clone)]
-pub struct PortTls {
-    /// Current server configuration.
-    pub server: ServerTls,
-    /// Number of failed handshakes.
-    pub failures: Arc<AtomicU64>,
-}
-
-/// Mutual TLS between nodes.
-#[derive(Clone)]
-pub struct NodeTls {
-    /// For incoming connections.
-    pub port: PortTls,
-    /// For connections to peers.
-    pub client: ClientTls,
-}
-
-impl fmt::Debug for NodeTls {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("NodeTls")
-    }
-}
 
 /// Entry of the peer list.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -12,7 +12,7 @@
 //! - `context`: what the modules above share
 //! - `consensus`: the implementations of openraft's traits
 //! - `state`: the thread that owns the index, snapshots, and cluster time
-//! - `transport`: TLS, connection limits, channels to peers
+//! - `transport`: channels to peers
 
 mod config;
 mod consensus;
@@ -42,7 +42,6 @@ pub use node_status::{DiskCondition, Histogram, MemberStatus, NodeFigures, NodeS
 pub use recovery::assessment::{PeerLiveness, RecoveryAssessment};
 pub use recovery::{backup, recover};
 pub use state::change_history::{EntryChanges, LatestChanges};
-pub use transport::tls;
 pub use write::error::SubmitError;
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 use crate::auth::bearer;
 use crate::auth::token_review::{Audience, ReviewResult, TokenReviewer};
 use crate::auth::token_set::TokenSet;
-use crate::server::reload::Reloadable;
+use prefixd_net::reload::Reloadable;
 use std::sync::Arc;
 
 /// Reason why a call was rejected.

@@ -3,7 +3,7 @@
 //! Without a token file every caller may use every tenant.
 
 use crate::auth::{TokenHash, bearer, check_token, token_hash, token_lines};
-use crate::server::reload::Reloadable;
+use prefixd_net::reload::Reloadable;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -3,11 +3,11 @@
 //! audience. Allowed tokens are cached for a short time, rejected ones never.
 
 use crate::auth::{TokenHash, token_hash};
-use crate::http_client;
-use crate::server::reload::Reloadable;
 use http_body_util::Full;
 use hyper::body::Bytes;
 use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST};
+use prefixd_net::http_client;
+use prefixd_net::reload::Reloadable;
 use serde::Deserialize;
 use serde_json::json;
 use std::collections::HashMap;

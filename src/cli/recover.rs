@@ -3,10 +3,10 @@
 
 use crate::config::parse;
 use clap::Parser;
-use prefixd_credentials::{FlagFile, client_config_from_files};
+use prefixd_net::tls::ClientTls;
+use prefixd_net::{FlagFile, client_config_from_files};
 use prefixd_raft::RecoveryAssessment;
 use prefixd_raft::recover::{DiskSummary, Survey};
-use prefixd_raft::tls::ClientTls;
 use prefixd_raft::{Peer, StartError};
 use prefixd_tools::print;
 use serde_json::json;

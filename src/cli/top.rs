@@ -5,11 +5,11 @@ mod screen;
 
 use crate::config::parse;
 use crate::http::overview::Overview;
-use crate::http_client;
 use http_body_util::Full;
 use hyper::header::{AUTHORIZATION, HOST};
 use hyper::{Request, StatusCode};
-use prefixd_credentials::{FlagFile, client_config_from_files};
+use prefixd_net::http_client;
+use prefixd_net::{FlagFile, client_config_from_files};
 use prefixd_tools::print;
 use rustls::ClientConfig;
 use std::io::{self, ErrorKind, IsTerminal};

@@ -1,11 +1,11 @@
 //! Conversion of the settings to the configuration types of prefixd-raft and prefixd-index.
 
 use crate::config::Config;
-use crate::http::listen::HttpLimits;
 use prefixd_index::RankConfig;
 use prefixd_index::command::{ClusterMeta, TenantLimits};
 use prefixd_index::policy::Strategy;
-use prefixd_raft::tls::ConnectionLimiter;
+use prefixd_net::http_server::HttpLimits;
+use prefixd_net::tls::ConnectionLimiter;
 use prefixd_raft::{Limits, NodeConfig, Timing};
 use std::time::Duration;
 

@@ -2,10 +2,10 @@
 
 use crate::config::parse;
 use crate::ctl::CtlError;
-use prefixd_credentials::{FlagFile, client_config_from_files};
+use prefixd_net::tls::{self, ClientTls};
+use prefixd_net::{FlagFile, client_config_from_files};
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::call_failure::{CallFailure, ServerPort};
-use prefixd_raft::tls::{self, ClientTls};
 use std::error::Error;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;

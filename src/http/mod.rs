@@ -3,10 +3,8 @@
 //! them. What the controller may change is on a separate port ([`internal`]).
 
 pub mod internal;
-pub mod listen;
 pub mod overview;
 mod page;
-mod single_flight;
 
 use crate::server::health::{HealthSampler, Readiness};
 use axum::Router;
@@ -17,9 +15,9 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use bytes::Bytes;
 use overview::Overviews;
+use prefixd_net::single_flight::SingleFlight;
 use prometheus_client::encoding::{prometheus_text, text};
 use prometheus_client::registry::Registry;
-use single_flight::SingleFlight;
 use std::sync::{Arc, OnceLock};
 use tower_http::classify::{ServerErrorsAsFailures, SharedClassifier};
 use tower_http::trace::{

@@ -1,7 +1,7 @@
 //! Connections of the client ports, concurrent calls on the gRPC port, and what the limits rejected.
 
 use crate::metrics::sample::{counter, counters, gauge, gauges};
-use prefixd_raft::tls::ConnectionLimiter;
+use prefixd_net::tls::ConnectionLimiter;
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;
 use std::sync::OnceLock;

@@ -1,13 +1,13 @@
 //! All certificates and tokens of a node: opened before a port is bound, reloaded while the node runs. TLS is in
-//! [`crate::tls`], the verification of tokens in [`crate::auth`].
+//! [`prefixd_net::certificates`], the verification of tokens in [`crate::auth`].
 
 use crate::auth::token_review::{TokenReviewConfig, TokenReviewer};
 use crate::auth::token_set::TokenSet;
 use crate::auth::{HttpTokens, TenantTokens, tenants};
 use crate::config::{Config, Settings};
-use crate::server::reload::{Reload, Reloadable, reload_periodically};
-use crate::tls::{self, PortCertificates};
-use prefixd_credentials::{FileContent, FlagFile};
+use prefixd_net::certificates::{self, PortCertificates};
+use prefixd_net::reload::{Reload, Reloadable, reload_periodically};
+use prefixd_net::{FileContent, FlagFile};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -133,7 +133,7 @@ fn open_token_reviewer(
     let ca = settings.token_review_ca_file.as_ref().filter(|_| url.is_https);
     let own_token = settings.token_review_token_file.as_ref();
     let config = TokenReviewConfig {
-        ca: open("token-review-ca-file", ca, tls::client_config_from_ca, reloadable)?,
+        ca: open("token-review-ca-file", ca, certificates::client_config_from_ca, reloadable)?,
         own_token: open("token-review-token-file", own_token, parse_own_token, reloadable)?,
         policy_audience: settings.token_review_policy_audience.clone(),
         controller_audience: settings.token_review_controller_audience.clone(),

@@ -2,13 +2,9 @@
 
 use crate::auth::TenantTokens;
 use crate::config::Config;
-use crate::http::listen::{self, HttpLimits};
 use crate::server::credentials::Credentials;
 use crate::server::health::{Readiness, STOPPING};
 use crate::server::listeners::FrontListeners;
-use crate::server::port_runtime::PortRuntime;
-use crate::tls::PortCertificates;
-use prefixd_credentials::{ALPN_GRPC, Identity, server_config};
 use prefixd_gateway::authorize::Authorize;
 use prefixd_gateway::endpoint_picker::EndpointPicker;
 use prefixd_gateway::kv_indexer::SglKvIndexer;
@@ -17,10 +13,14 @@ use prefixd_gateway::router::{Router, RouterConfig};
 use prefixd_gateway::text::LocalModels;
 use prefixd_gateway::tokenizer_check::TokenizerState;
 use prefixd_gateway::tokens::TokenLimits;
+use prefixd_net::certificates::PortCertificates;
+use prefixd_net::http_server::{self, HttpLimits};
+use prefixd_net::port_runtime::PortRuntime;
+use prefixd_net::tls::{self, ConnectionLimiter, PortTls};
+use prefixd_net::{ALPN_GRPC, Identity, server_config};
 use prefixd_proto::ext_proc::external_processor_server::ExternalProcessorServer;
 use prefixd_proto::kv_indexer::kv_indexer_server::KvIndexerServer;
 use prefixd_raft::Node;
-use prefixd_raft::tls::{self, ConnectionLimiter, PortTls};
 use std::net::TcpListener;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -134,7 +134,7 @@ pub(crate) async fn start(
         // The limits of the public HTTP port close old connections in favor of new ones; clients of these ports keep theirs.
         let limits = HttpLimits { connections: ConnectionLimiter::new(max_connections), timeout };
         let (tls, draining) = (tls.clone(), draining.clone());
-        let server = async move { Ok(listen::serve(listener, tls, routes, limits, draining).await?) };
+        let server = async move { Ok(http_server::serve(listener, tls, routes, limits, draining).await?) };
         servers.spawn_on(server, runtime.handle());
     }
     Ok(runtimes)

@@ -7,7 +7,5 @@ pub mod health;
 pub mod listeners;
 pub mod local_models;
 pub mod policy_file;
-pub(crate) mod port_runtime;
-pub mod reload;
 pub mod run;
 pub mod telemetry;

@@ -2,7 +2,6 @@
 
 use crate::config::{Config, ServeArgs};
 use crate::grpc;
-use crate::http::listen::HttpLimits;
 use crate::http::overview::Overviews;
 use crate::http::{self, LoadedNode};
 use crate::metrics::{self, Metrics};
@@ -11,10 +10,11 @@ use crate::server::gateway;
 use crate::server::health::HealthSampler;
 use crate::server::listeners::{BoundAddrs, Listeners};
 use crate::server::local_models;
-use crate::server::port_runtime::PortRuntime;
 use crate::server::telemetry::Telemetry;
-use crate::tls::PortCertificates;
-use prefixd_raft::tls::{ConnectionLimiter, PortTls};
+use prefixd_net::certificates::PortCertificates;
+use prefixd_net::http_server::{self, HttpLimits};
+use prefixd_net::port_runtime::PortRuntime;
+use prefixd_net::tls::{ConnectionLimiter, PortTls};
 use prefixd_raft::{Node, NodeConfig};
 use prefixd_tools::print;
 use rustix::fs::{Access, access};
@@ -297,7 +297,7 @@ async fn serve_http(
     limits: HttpLimits,
     closing: CancellationToken,
 ) -> Result<(), BoxError> {
-    Ok(http::listen::serve(listener, tls, routes, limits, closing).await?)
+    Ok(http_server::serve(listener, tls, routes, limits, closing).await?)
 }
 
 /// SIGTERM and SIGINT.

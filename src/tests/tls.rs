@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::tests::certs::{TestCa, TestCertificate, TestFiles};
-use prefixd_credentials::FlagFile;
-use prefixd_raft::tls::{ClientTls, connector};
+use prefixd_net::FlagFile;
+use prefixd_net::tls::{ClientTls, connector};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,8 +14,7 @@ pub(super) fn client_tls(files: &TestFiles, ca: &str, own: Option<&TestCertifica
     let ca = source("tls-ca", files.write("dial-ca.crt", ca));
     let own = own.map(|own| files.pair("dial", own));
     let own = own.map(|(cert, key)| (source("tls-cert", cert), source("tls-key", key)));
-    let config =
-        prefixd_credentials::client_config_from_files(&ca, own.as_ref().map(|(cert, key)| (cert, key))).unwrap();
+    let config = prefixd_net::client_config_from_files(&ca, own.as_ref().map(|(cert, key)| (cert, key))).unwrap();
     Arc::new(move || config.clone())
 }
 
@@ -235,10 +234,13 @@ fn commands_report_an_invalid_certificate_file_with_its_flag() {
 /// Sends GET to the internal HTTP port over TLS. Returns the status line.
 async fn get_from_internal_port(addr: SocketAddr, path: &str, ca: &str) -> Result<String, String> {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    let mut stream =
-        prefixd_raft::tls::dial(&addr.to_string(), None, crate::tls::client_config_from_ca(ca.as_bytes())?)
-            .await
-            .map_err(|e| e.to_string())?;
+    let mut stream = prefixd_net::tls::dial(
+        &addr.to_string(),
+        None,
+        prefixd_net::certificates::client_config_from_ca(ca.as_bytes())?,
+    )
+    .await
+    .map_err(|e| e.to_string())?;
     let request =
         format!("GET {path} HTTP/1.1\r\nhost: x\r\nauthorization: Bearer sesame\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.map_err(|e| e.to_string())?;

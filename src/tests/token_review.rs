@@ -115,7 +115,7 @@ async fn returns_503_when_the_api_server_is_unreachable_or_silent() {
 async fn requires_an_api_server_certificate_from_the_configured_ca() {
     let (files, ca, other) = (TestFiles::new(), TestCa::new(), TestCa::new());
     let (cert, key) = files.pair("api", &ca.issue(&["127.0.0.1"]));
-    let port = crate::tls::PortCertificates::grpc(cert.into(), key.into(), None).unwrap();
+    let port = prefixd_net::certificates::PortCertificates::grpc(cert.into(), key.into(), None).unwrap();
     let mut tls = rustls::ServerConfig::clone(&(port.server_tls().server)());
     tls.alpn_protocols = Vec::new();
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(tls));

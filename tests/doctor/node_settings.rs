@@ -5,7 +5,7 @@ use crate::deployment::{assert_names, doctor, serve_engine_pages};
 use crate::harness::cluster::Cluster;
 use crate::harness::command_line::prefixd;
 use crate::harness::shim::{WallClock, library};
-use prefixd_credentials::{ALPN_GRPC, FlagFile, Identity, server_config};
+use prefixd_net::{ALPN_GRPC, FlagFile, Identity, server_config};
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;

@@ -10,18 +10,18 @@ use std::process::Command;
 const WORKSPACE: [(&str, &[&str]); 10] = [
     ("prefixd-index", &[]),
     ("prefixd-storage", &[]),
-    ("prefixd-credentials", &[]),
+    ("prefixd-net", &[]),
     ("prefixd-proto", &["prefixd-index"]),
-    ("prefixd-raft", &["prefixd-index", "prefixd-storage", "prefixd-proto"]),
+    ("prefixd-raft", &["prefixd-index", "prefixd-storage", "prefixd-proto", "prefixd-net"]),
     ("prefixd-client", &["prefixd-index", "prefixd-proto"]),
     ("prefixd-gateway", &["prefixd-index", "prefixd-proto"]),
-    ("prefixd-tools", &["prefixd-client", "prefixd-credentials", "prefixd-gateway", "prefixd-index", "prefixd-proto"]),
+    ("prefixd-tools", &["prefixd-client", "prefixd-net", "prefixd-gateway", "prefixd-index", "prefixd-proto"]),
     ("prefixd-sidecar", &["prefixd-client", "prefixd-index", "prefixd-proto", "prefixd-tools"]),
     (
         "prefixd",
         &[
             "prefixd-client",
-            "prefixd-credentials",
+            "prefixd-net",
             "prefixd-gateway",
             "prefixd-index",
             "prefixd-proto",
@@ -40,6 +40,7 @@ const RESTRICTED: [(&[&str], &[&str]); 11] = [
     (
         &["tonic", "prost"],
         &[
+            "prefixd-net",
             "prefixd-proto",
             "prefixd-raft",
             "prefixd-client",
@@ -50,18 +51,34 @@ const RESTRICTED: [(&[&str], &[&str]); 11] = [
         ],
     ),
     (&["figment", "prometheus-client", "opentelemetry"], &["prefixd"]),
-    (&["axum"], &["prefixd-gateway", "prefixd-sidecar", "prefixd"]),
+    (&["axum"], &["prefixd-net", "prefixd-gateway", "prefixd-sidecar", "prefixd"]),
     (&["clap"], &["prefixd-tools", "prefixd-sidecar", "prefixd"]),
     (&["rmp", "zeromq"], &["prefixd-sidecar"]),
     (&["minijinja", "minijinja-contrib", "tokenizers"], &["prefixd-gateway"]),
     (
         &["tokio", "futures", "rand"],
-        &["prefixd-raft", "prefixd-client", "prefixd-gateway", "prefixd-tools", "prefixd-sidecar", "prefixd"],
+        &[
+            "prefixd-net",
+            "prefixd-raft",
+            "prefixd-client",
+            "prefixd-gateway",
+            "prefixd-tools",
+            "prefixd-sidecar",
+            "prefixd",
+        ],
     ),
-    (&["rustls", "tokio-rustls"], &["prefixd-credentials", "prefixd-raft", "prefixd-client", "prefixd"]),
+    (&["rustls", "tokio-rustls"], &["prefixd-net", "prefixd-raft", "prefixd-client", "prefixd"]),
     (
         &["tracing"],
-        &["prefixd-storage", "prefixd-raft", "prefixd-client", "prefixd-gateway", "prefixd-sidecar", "prefixd"],
+        &[
+            "prefixd-net",
+            "prefixd-storage",
+            "prefixd-raft",
+            "prefixd-client",
+            "prefixd-gateway",
+            "prefixd-sidecar",
+            "prefixd",
+        ],
     ),
 ];
 

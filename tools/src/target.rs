@@ -1,7 +1,7 @@
 //! Flags that say which cluster a command connects to, and how; and what to do if it doesn't answer.
 
 use prefixd_client::{Client, ClientConfig, Error};
-use prefixd_credentials::{FlagFile, client_config_from_files};
+use prefixd_net::{FlagFile, client_config_from_files};
 use prefixd_proto::call_failure::CallFailure;
 use std::path::PathBuf;
 use std::time::Duration;

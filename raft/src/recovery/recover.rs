@@ -5,7 +5,7 @@
 //! new one is complete, and the next run or start does the rest. [`crate::recovery::assessment`] tells whether a
 //! recovery is advisable.
 
-use crate::config::{ClientTls, Peer, StartError};
+use crate::config::{Peer, StartError};
 use crate::entry_codec;
 use crate::member::Member;
 use crate::recovery::assessment::{PeerLiveness, RecoveryAssessment, assess};
@@ -15,6 +15,7 @@ use crate::state::snapshot_load::load_snapshot;
 use crate::transport::channels::Dialer;
 use crate::transport::peer_statuses::PeerStatuses;
 use crate::types::{MemberNode, Membership, Payload, cluster_id_from_wire, member_from_wire, wire_members};
+use prefixd_net::tls::ClientTls;
 use prefixd_storage::{DataDir, Identity, LogOptions, LogPos, LogStore, Promise, RedbLog, SnapshotStore, Vote};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

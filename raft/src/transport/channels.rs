@@ -3,11 +3,11 @@
 //! The peer list of this node overrides the address that a member announced. Host names are resolved for each
 //! connection. With mutual TLS, a peer's certificate must be valid for the host name in its address.
 
-use crate::config::{ClientTls, Peer};
+use crate::config::Peer;
 use crate::transport::address_book::AddressBook;
 use crate::transport::recent_addresses::RecentAddresses;
-use crate::transport::tls;
 use hyper_util::rt::TokioIo;
+use prefixd_net::tls::{self, ClientTls};
 use prefixd_proto::call_failure::{self, ServerPort};
 use prefixd_proto::node::node_client::NodeClient;
 use std::collections::HashMap;

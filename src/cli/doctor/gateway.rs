@@ -4,7 +4,8 @@ use super::json_post::post_json;
 use super::report::{Outcome, Problem};
 use super::setup::Setup;
 use hyper::StatusCode;
-use prefixd_credentials::{ALPN_GRPC, unverified_client_config};
+use prefixd_net::tls;
+use prefixd_net::{ALPN_GRPC, unverified_client_config};
 use prefixd_proto::call_failure::CallFailure;
 use prefixd_proto::ext_proc::external_processor_client::ExternalProcessorClient;
 use prefixd_proto::ext_proc::processing_request::Request as Part;
@@ -12,7 +13,6 @@ use prefixd_proto::ext_proc::processing_response::Response as Answer;
 use prefixd_proto::ext_proc::{
     BodySendMode, HeaderMap, HeaderMutation, HttpBody, HttpHeaders, ProcessingRequest, ProtocolConfiguration,
 };
-use prefixd_raft::tls;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;

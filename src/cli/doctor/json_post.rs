@@ -1,9 +1,9 @@
 //! HTTP requests with JSON.
 
-use crate::http_client::send;
 use hyper::body::Bytes;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
 use hyper::{Request, StatusCode, Uri};
+use prefixd_net::http_client::send;
 use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,9 +1,9 @@
 //! Metrics pages of nodes.
 
-use crate::http_client;
 use http_body_util::Full;
 use hyper::Request;
 use hyper::header::HOST;
+use prefixd_net::http_client;
 use prefixd_sidecar::Sample;
 use std::time::Duration;
 

@@ -7,11 +7,11 @@ use crate::advice::verdict::Verdict;
 use crate::ctl::CtlError;
 use crate::ctl::format::hex;
 use prefixd_client::{Client, ClientConfig, Error};
-use prefixd_credentials::{ALPN_GRPC, unverified_client_config};
+use prefixd_net::tls;
+use prefixd_net::{ALPN_GRPC, unverified_client_config};
 use prefixd_proto::admin::{ListMembersRequest, StatusRequest};
 use prefixd_proto::call_failure::{CallFailure, ServerPort};
 use prefixd_proto::inferencecache::GetCacheStateRequest;
-use prefixd_raft::tls;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tonic::{Code, Status};
 

@@ -11,14 +11,14 @@ use tokio::runtime::Handle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// A thread with a runtime. Dropping it stops the thread and drops all tasks on it.
-pub(crate) struct PortRuntime {
+pub struct PortRuntime {
     handle: Handle,
     _stop: DropGuard,
 }
 
 impl PortRuntime {
     /// Starts a thread.
-    pub(crate) fn start(name: &str) -> io::Result<Self> {
+    pub fn start(name: &str) -> io::Result<Self> {
         let stop = CancellationToken::new();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (handle, stopped) = (runtime.handle().clone(), stop.clone());
@@ -27,13 +27,13 @@ impl PortRuntime {
     }
 
     /// Starts one thread per available core.
-    pub(crate) fn start_per_core(name: &str) -> io::Result<Vec<Self>> {
+    pub fn start_per_core(name: &str) -> io::Result<Vec<Self>> {
         let threads = available_parallelism().map_or(1, usize::from);
         (0..threads).map(|n| Self::start(&format!("{name}-{n}"))).collect()
     }
 
     /// Returns the handle of the runtime.
-    pub(crate) fn handle(&self) -> &Handle {
+    pub fn handle(&self) -> &Handle {
         &self.handle
     }
 }

@@ -5,6 +5,7 @@
 //! Instead an old one is closed, see [`ConnectionLimiter::evicting_oldest`]. A connection whose response is computed
 //! but not yet read counts as idle.
 
+use crate::tls::{self, Connection, ConnectionLimiter, PortTls};
 use axum::Router;
 use axum::extract::Request;
 use hyper::body::Incoming;
@@ -12,7 +13,6 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
-use prefixd_raft::tls::{self, Connection, ConnectionLimiter, PortTls};
 use std::io;
 use std::net::TcpListener;
 use std::time::Duration;

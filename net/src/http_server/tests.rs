@@ -1,7 +1,7 @@
 //! Tests over real sockets, with routes that return large or late responses.
 
 use super::*;
-use crate::http::single_flight::SingleFlight;
+use crate::single_flight::SingleFlight;
 use axum::http::StatusCode;
 use axum::routing::get;
 use std::net::SocketAddr;

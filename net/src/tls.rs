@@ -3,16 +3,16 @@
 //! The TLS configurations are callbacks of the caller, so that renewed certificates take effect with the next
 //! connection. Handshakes are limited in number and time.
 
-pub use crate::config::{ClientTls, NodeTls, PortTls, ServerTls};
-use crate::transport::connection_limit::ConnectionPermit;
-pub use crate::transport::connection_limit::{ConnectionLimiter, ConnectionSlot, RequestGuard};
+use crate::connection_limit::ConnectionPermit;
+pub use crate::connection_limit::{ConnectionLimiter, ConnectionSlot, RequestGuard};
 use futures::future::select_all;
 use rustls::pki_types::ServerName;
+use std::fmt;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -34,6 +34,35 @@ const ACCEPTED_QUEUE: usize = 16;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Minimum interval between log lines about failed connections.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Returns the current server configuration. Called for each connection, so that renewed certificates take effect.
+pub type ServerTls = Arc<dyn Fn() -> Arc<rustls::ServerConfig> + Send + Sync>;
+/// Returns the current client configuration. Called for each connection, so that renewed certificates take effect.
+pub type ClientTls = Arc<dyn Fn() -> Arc<rustls::ClientConfig> + Send + Sync>;
+
+/// TLS of a listening port.
+#[derive(Clone)]
+pub struct PortTls {
+    /// Current server configuration.
+    pub server: ServerTls,
+    /// Number of failed handshakes.
+    pub failures: Arc<AtomicU64>,
+}
+
+/// Mutual TLS between nodes.
+#[derive(Clone)]
+pub struct NodeTls {
+    /// For incoming connections.
+    pub port: PortTls,
+    /// For connections to peers.
+    pub client: ClientTls,
+}
+
+impl fmt::Debug for NodeTls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("NodeTls")
+    }
+}
 
 /// An accepted connection.
 pub struct Connection {
@@ -242,7 +271,10 @@ pub async fn dial(
 }
 
 /// Starts TLS on a connection to `addr`, as [`dial`] does.
-pub(crate) async fn handshake(
+///
+/// # Errors
+/// The connection failed, or the server is not trusted.
+pub async fn handshake(
     tcp: TcpStream,
     addr: &str,
     name: Option<&str>,

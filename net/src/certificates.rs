@@ -1,9 +1,9 @@
 //! Certificates of the ports that use TLS: read from files, reloaded when they change. Connections are accepted and
-//! opened in prefixd_raft::tls.
+//! opened in crate::tls.
 
-use crate::server::reload::Reloadable;
-use prefixd_credentials::{ALPN_GRPC, ALPN_HTTP, FileContent, FlagFile, Identity, client_config, roots, server_config};
-use prefixd_raft::tls::{NodeTls, PortTls};
+use crate::reload::Reloadable;
+use crate::tls::{NodeTls, PortTls};
+use crate::{ALPN_GRPC, ALPN_HTTP, FileContent, FlagFile, Identity, client_config, roots, server_config};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! Values that are built from files (certificates, keys, tokens) and rebuilt when the files change. Invalid content is
 //! logged once, and the previous value stays in use.
 
+use crate::{FileContent, FlagFile};
 use arc_swap::ArcSwap;
-use prefixd_credentials::{FileContent, FlagFile};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

@@ -10,7 +10,7 @@ use tokio::sync::Semaphore;
 type Computation<T> = BoxFuture<'static, Result<T, String>>;
 
 /// Shares the results of one kind of computation.
-pub(super) struct SingleFlight<T: Clone> {
+pub struct SingleFlight<T: Clone> {
     /// Held while a computation runs.
     permit: Arc<Semaphore>,
     /// The computation that hasn't started yet, while a request waits for it.
@@ -25,12 +25,12 @@ impl<T: Clone> Clone for SingleFlight<T> {
 
 impl<T: Clone + Send + Sync + 'static> SingleFlight<T> {
     /// Creates a single flight with its own permit.
-    pub(super) fn new() -> Self {
+    pub fn new() -> Self {
         Self { permit: Arc::new(Semaphore::new(1)), next: Arc::default() }
     }
 
     /// Creates a single flight for another kind of computation that never runs at the same time as this one's.
-    pub(super) fn with_same_permit(&self) -> Self {
+    pub fn with_same_permit(&self) -> Self {
         Self { permit: self.permit.clone(), next: Arc::default() }
     }
 
@@ -39,7 +39,7 @@ impl<T: Clone + Send + Sync + 'static> SingleFlight<T> {
     ///
     /// # Errors
     /// The computation panicked.
-    pub(super) async fn run(&self, compute: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
+    pub async fn run(&self, compute: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
         self.join_next(compute).await
     }
 

@@ -1,0 +1,22 @@
+//! What all ports and clients share: listeners, TLS, certificates and tokens from files, limits for callers, and the HTTP
+//! server and client. It knows nothing of the index. Errors about a file name its flag and path, and never quote its content.
+
+#![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
+
+pub mod certificates;
+mod connection_limit;
+mod flag_file;
+pub mod http_client;
+pub mod http_server;
+mod pem;
+pub mod port_runtime;
+pub mod reload;
+pub mod single_flight;
+pub mod tls;
+mod tls_config;
+
+pub use flag_file::{FileContent, FlagFile};
+pub use pem::{Identity, roots};
+pub use tls_config::{
+    ALPN_GRPC, ALPN_HTTP, client_config, client_config_from_files, server_config, unverified_client_config,
+};

@@ -27,7 +27,7 @@ const CRATES: [&str; 10] = [
     "clients/rust/src",
     "tools/src",
     "sidecar/src",
-    "gateway/src",
+    "routing/src",
     "src",
 ];
 

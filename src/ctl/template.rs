@@ -2,10 +2,10 @@
 
 use crate::ctl::{input_file, with_timeout};
 use clap::Subcommand;
-use prefixd_gateway::text::check_prompt_template;
 use prefixd_index::limits::MAX_TEMPLATE_BYTES;
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::{ChangeTemplateRequest, ListTemplatesRequest, Template};
+use prefixd_routing::tokenize::local::check_prompt_template;
 use prefixd_tools::print::{self, pretty_json};
 use prefixd_tools::table;
 use serde_json::json;

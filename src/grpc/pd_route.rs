@@ -1,10 +1,10 @@
 //! LookupPDRoute: the engines for a request where prefill and decode are separate.
 
 use crate::grpc::GrpcContext;
-use prefixd_gateway::fleet::Endpoint;
-use prefixd_gateway::route::Reason;
-use prefixd_gateway::router::PromptRequest;
 use prefixd_proto::inferencecache::{LookupPdRouteRequest, LookupPdRouteResponse};
+use prefixd_routing::engines::registry::Endpoint;
+use prefixd_routing::router::PromptRequest;
+use prefixd_routing::router::route::Reason;
 
 impl GrpcContext {
     /// Chooses both engines. Without a registered engine, the answer is NO_HINT.

@@ -2,9 +2,9 @@
 
 use crate::grpc::GrpcContext;
 use crate::metrics::texts::Rendering;
-use prefixd_gateway::text::{Prompt, render_prompt};
 use prefixd_index::template::TemplateId;
 use prefixd_proto::inferencecache::{RenderTemplateRequest, RenderTemplateResponse};
+use prefixd_routing::tokenize::local::{Prompt, render_prompt};
 use sha2::{Digest, Sha256};
 
 impl GrpcContext {

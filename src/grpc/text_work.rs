@@ -3,9 +3,9 @@
 
 use crate::grpc::{GrpcContext, deadline};
 use crate::metrics::texts::Tokenization;
-use prefixd_gateway::text::{Chat, LocalModel, LocalModels};
 use prefixd_index::LookupRequest;
 use prefixd_index::limits::RESERVED_TENANT;
+use prefixd_routing::tokenize::local::{Chat, LocalModel, LocalModels};
 use serde_json::json;
 use std::sync::Arc;
 use std::thread::available_parallelism;

@@ -2,9 +2,9 @@
 
 use crate::metrics::MAX_LABEL_VALUES;
 use crate::metrics::sample::{counter, counters, gauges};
-use prefixd_gateway::router::Router;
 use prefixd_index::View;
 use prefixd_index::delta::Stats;
+use prefixd_routing::router::Router;
 use prometheus_client::encoding::DescriptorEncoder;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -1,12 +1,12 @@
 use super::*;
-use prefixd_gateway::router::{Router, RouterConfig};
-use prefixd_gateway::text::LocalModels;
-use prefixd_gateway::tokens::TokenLimits;
 use prefixd_index::command::{Batch, Command, StampedCommand};
 use prefixd_index::delta::{Delta, EntryGroup, Update};
 use prefixd_index::{Gate, Index, LookupRequest, LookupScratch, Prompt, RankConfig, Reason, View};
 use prefixd_proto::ingest::{DropCounts, DropReason};
 use prefixd_raft::{Histogram, MemberStatus};
+use prefixd_routing::router::{Router, RouterConfig};
+use prefixd_routing::tokenize::TokenLimits;
+use prefixd_routing::tokenize::local::LocalModels;
 use prometheus_client::encoding::prometheus_text;
 use std::collections::BTreeSet;
 use std::time::Duration;

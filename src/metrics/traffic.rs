@@ -2,8 +2,8 @@
 
 use crate::advice::lookup::gate_label;
 use crate::metrics::Metrics;
-use prefixd_gateway::route::{NoRoute, Reason};
 use prefixd_index::Gate;
+use prefixd_routing::router::route::{NoRoute, Reason};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, PoisonError};

@@ -5,14 +5,6 @@ use crate::config::Config;
 use crate::server::credentials::Credentials;
 use crate::server::health::{Readiness, STOPPING};
 use crate::server::listeners::FrontListeners;
-use prefixd_gateway::authorize::Authorize;
-use prefixd_gateway::endpoint_picker::EndpointPicker;
-use prefixd_gateway::kv_indexer::SglKvIndexer;
-use prefixd_gateway::route_api;
-use prefixd_gateway::router::{Router, RouterConfig};
-use prefixd_gateway::text::LocalModels;
-use prefixd_gateway::tokenizer_check::TokenizerState;
-use prefixd_gateway::tokens::TokenLimits;
 use prefixd_net::certificates::PortCertificates;
 use prefixd_net::http_server::{self, HttpLimits};
 use prefixd_net::port_runtime::PortRuntime;
@@ -21,6 +13,14 @@ use prefixd_net::{ALPN_GRPC, Identity, server_config};
 use prefixd_proto::ext_proc::external_processor_server::ExternalProcessorServer;
 use prefixd_proto::kv_indexer::kv_indexer_server::KvIndexerServer;
 use prefixd_raft::Node;
+use prefixd_routing::api::authorize::Authorize;
+use prefixd_routing::api::ext_proc::EndpointPicker;
+use prefixd_routing::api::route;
+use prefixd_routing::api::sglang::SglKvIndexer;
+use prefixd_routing::router::{Router, RouterConfig};
+use prefixd_routing::tokenize::TokenLimits;
+use prefixd_routing::tokenize::check::TokenizerState;
+use prefixd_routing::tokenize::local::LocalModels;
 use std::net::TcpListener;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -130,7 +130,7 @@ pub(crate) async fn start(
     }
     let timeout = settings.http_timeout;
     if let (Some(listener), Some(runtime)) = (route, runtimes.first()) {
-        let routes = route_api::routes(Arc::clone(router), tenant, authorize, timeout);
+        let routes = route::routes(Arc::clone(router), tenant, authorize, timeout);
         // The limits of the public HTTP port close old connections in favor of new ones; clients of these ports keep theirs.
         let limits = HttpLimits { connections: ConnectionLimiter::new(max_connections), timeout };
         let (tls, draining) = (tls.clone(), draining.clone());

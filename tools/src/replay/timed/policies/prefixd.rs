@@ -2,7 +2,7 @@
 
 use super::{Policy, View};
 use crate::replay::trace::BLOCK_TOKENS;
-use prefixd_gateway::pick::{Candidate, LoadReport, Picker, Prompt};
+use prefixd_routing::pick::{Candidate, LoadReport, Picker, Prompt};
 use rand::rngs::StdRng;
 use std::sync::Arc;
 

@@ -1,0 +1,53 @@
+//! Endpoint picker: Envoy and the gateways of the Kubernetes Gateway API ask it which engine gets a request (ext_proc). There is one
+//! stream for each HTTP request.
+//!
+//! The prompt is in the body, so the choice waits for it. Depending on the gateway's settings, the answer to the headers does too, and the
+//! body is sent back in pieces (full duplex); or the gateway waits for an answer to the headers before it sends the body in one message.
+//! After the request has been answered, the picker ends the stream: the gateway then handles the response alone.
+
+mod messages;
+mod session;
+
+use crate::api::authorize::Authorize;
+use crate::router::Router;
+use prefixd_proto::ext_proc::external_processor_server::ExternalProcessor;
+use prefixd_proto::ext_proc::{ProcessingRequest, ProcessingResponse};
+use session::Session;
+use std::sync::Arc;
+use tokio::sync::mpsc;
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::codegen::BoxStream;
+use tonic::{Request, Response, Status, Streaming};
+
+/// Service that chooses engines for the requests of one tenant.
+pub struct EndpointPicker {
+    router: Arc<Router>,
+    tenant: Arc<str>,
+    authorize: Authorize,
+}
+
+impl EndpointPicker {
+    /// Creates the service.
+    pub fn new(router: Arc<Router>, tenant: &str, authorize: Authorize) -> Self {
+        Self { router, tenant: tenant.into(), authorize }
+    }
+}
+
+#[tonic::async_trait]
+impl ExternalProcessor for EndpointPicker {
+    type ProcessStream = BoxStream<ProcessingResponse>;
+
+    async fn process(
+        &self,
+        request: Request<Streaming<ProcessingRequest>>,
+    ) -> Result<Response<Self::ProcessStream>, Status> {
+        (self.authorize)(request.metadata().as_ref(), &self.tenant)?;
+        let (responses, mut stream) = mpsc::channel(16);
+        let session = Session::new(Arc::clone(&self.router), Arc::clone(&self.tenant), responses);
+        tokio::spawn(session.run(request.into_inner()));
+        // The headers of the response wait for the first answer, so that both leave in one write.
+        let first = stream.recv().await;
+        Ok(Response::new(Box::pin(tokio_stream::iter(first).chain(ReceiverStream::new(stream)))))
+    }
+}

@@ -1,0 +1,188 @@
+//! Bodies of requests.
+
+use crate::request::memory::{BodyMemory, HeldBytes};
+use crate::request::openai::OpenAiRequest;
+use axum::body::Body;
+use bytes::Bytes;
+use http_body_util::BodyExt;
+use memchr::{memchr, memchr_iter, memchr2};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Longest body that is read for the choice.
+pub(crate) const MAX_BYTES: usize = 10 << 20;
+/// Longest body that is read to its end.
+const MAX_DISCARDED_BYTES: usize = 64 << 20;
+/// Pieces below this size are copied, since they would keep the gateway's whole message in memory.
+const MIN_SHARED_BYTES: usize = 4 << 10;
+/// Memory of a JSON value.
+const VALUE_BYTES: usize = 160;
+/// Values that an array or object counts as: its first element makes it allocate room for several.
+const CONTAINER_VALUES: usize = 3;
+/// Longest body that is parsed on a thread that serves connections.
+const MAX_INLINE_BYTES: usize = 64 << 10;
+
+/// Body of a request, as far as it was received. The pieces of a body that is too long, or for which there is no memory, are only kept to be
+/// sent on.
+#[derive(Debug)]
+pub struct RequestBody {
+    held: HeldBytes,
+    pieces: Vec<Bytes>,
+    bytes: usize,
+    is_readable: bool,
+}
+
+impl RequestBody {
+    /// Creates an empty body of a tenant's request.
+    pub(crate) fn new(memory: &BodyMemory, tenant: Arc<str>) -> Self {
+        let held = HeldBytes::new(memory.clone(), tenant);
+        Self { held, pieces: Vec::new(), bytes: 0, is_readable: true }
+    }
+
+    /// Receives a whole body, even if it is too long to be read, since some clients take an early answer for a failure. Returns `None` if it
+    /// takes longer than the timeout.
+    pub(crate) async fn receive(mut self, mut body: Body, timeout: Duration) -> Option<Self> {
+        let received = async {
+            while let Some(Ok(frame)) = body.frame().await {
+                let Ok(piece) = frame.into_data() else { continue };
+                if !self.push(piece) {
+                    self.take_pieces();
+                }
+                if self.bytes > MAX_DISCARDED_BYTES {
+                    break;
+                }
+            }
+        };
+        tokio::time::timeout(timeout, received).await.ok()?;
+        Some(self)
+    }
+
+    /// Adds a piece. Returns false if the body can't be read for the choice.
+    pub(crate) fn push(&mut self, piece: Bytes) -> bool {
+        self.bytes += piece.len();
+        self.is_readable &= self.held.grow(piece.len()) && self.bytes <= MAX_BYTES;
+        self.pieces.push(if piece.len() < MIN_SHARED_BYTES { Bytes::copy_from_slice(&piece) } else { piece });
+        self.is_readable
+    }
+
+    /// Removes all pieces.
+    pub(crate) fn take_pieces(&mut self) -> Vec<Bytes> {
+        self.held.release();
+        std::mem::take(&mut self.pieces)
+    }
+
+    /// Number of bytes that were received.
+    pub(crate) fn len(&self) -> usize {
+        self.bytes
+    }
+
+    /// Content of the body; `None` if it can't be read.
+    pub(crate) fn content(&self) -> Option<Bytes> {
+        self.is_readable.then(|| match self.pieces.as_slice() {
+            [whole] => whole.clone(),
+            pieces => pieces.concat().into(),
+        })
+    }
+
+    /// Parses the body. Returns `None` if it is no request of the OpenAI API, or can't be read.
+    pub(crate) async fn parse(&self) -> Option<Arc<OpenAiRequest>> {
+        let content = self.content()?;
+        let mut held = self.held.for_same_tenant();
+        let parse = move || {
+            if !held.grow(count_values(&content) * VALUE_BYTES) {
+                return None;
+            }
+            let mut request = OpenAiRequest::parse(&content).ok()?;
+            request.memory = Some(held);
+            Some(Arc::new(request))
+        };
+        match self.bytes <= MAX_INLINE_BYTES {
+            true => parse(),
+            false => tokio::task::spawn_blocking(parse).await.ok()?,
+        }
+    }
+}
+
+/// Number of values for which a JSON text needs memory. Numbers of the `prompt` are counted too, although they take less memory.
+fn count_values(mut json: &[u8]) -> usize {
+    let mut values = 1;
+    while !json.is_empty() {
+        let (before, string) = json.split_at(memchr(b'"', json).unwrap_or(json.len()));
+        let count = |byte| memchr_iter(byte, before).count();
+        values += count(b',') + CONTAINER_VALUES * (count(b'[') + count(b'{'));
+        json = skip_string(string).unwrap_or_default();
+    }
+    values
+}
+
+/// Rest of a JSON text that begins with a string; `None` if the string doesn't end.
+fn skip_string(json: &[u8]) -> Option<&[u8]> {
+    let mut rest = json.get(1..)?;
+    loop {
+        match rest.get(memchr2(b'"', b'\\', rest)?..)? {
+            [b'"', after @ ..] => return Some(after),
+            escape => rest = escape.get(2..)?,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn body(memory: &BodyMemory, pieces: &[&[u8]]) -> RequestBody {
+        body_of("a", memory, pieces)
+    }
+
+    fn body_of(tenant: &str, memory: &BodyMemory, pieces: &[&[u8]]) -> RequestBody {
+        let mut body = RequestBody::new(memory, tenant.into());
+        for piece in pieces {
+            body.push(Bytes::copy_from_slice(piece));
+        }
+        body
+    }
+
+    #[tokio::test]
+    async fn parses_bodies_in_pieces() {
+        let request = body(&BodyMemory::default(), &[b"{\"model\": ", b"\"m\"}"]).parse().await.unwrap();
+        assert_eq!(request.model, "m");
+    }
+
+    #[tokio::test]
+    async fn long_bodies_are_not_parsed() {
+        let long = format!("{{\"model\": \"{}\"}}", "m".repeat(MAX_BYTES));
+        assert!(body(&BodyMemory::default(), &[long.as_bytes()]).parse().await.is_none(), "in one piece");
+        let (first, second) = long.as_bytes().split_at(MAX_BYTES / 2);
+        assert!(body(&BodyMemory::default(), &[first, second]).parse().await.is_none(), "in two");
+    }
+
+    #[tokio::test]
+    async fn bodies_of_one_tenant_leave_memory_for_others() {
+        let memory = BodyMemory::default();
+        let held: Vec<_> = (0..32).map(|_| body(&memory, &[&vec![b' '; MAX_BYTES]])).collect();
+        let long: [&[u8]; 2] = [b"{\"model\": \"m\"}", &vec![b' '; MAX_BYTES * 3 / 4]];
+        assert!(body(&memory, &long).parse().await.is_none());
+        assert!(body_of("b", &memory, &long).parse().await.is_some());
+        drop(held);
+        assert!(body(&memory, &long).parse().await.is_some());
+        assert_eq!(memory.used(), 0);
+    }
+
+    #[tokio::test]
+    async fn many_small_values_need_memory_for_each() {
+        let memory = BodyMemory::default();
+        let values = |count: usize| format!("{{\"messages\": [{}{{}}]}}", "{},".repeat(count - 1));
+        assert!(body(&memory, &[values(1_000_000).as_bytes()]).parse().await.is_none(), "1,000,000 values");
+        let parsed = body(&memory, &[values(100_000).as_bytes()]).parse().await.unwrap();
+        assert!(memory.used() >= 100_000 * VALUE_BYTES);
+        drop(parsed);
+        assert_eq!(memory.used(), 0);
+    }
+
+    #[test]
+    fn text_is_no_value() {
+        assert_eq!(count_values(br#"{"a": "[1,2,3]", "b\",": [1, 2]}"#), 3 + 2 * CONTAINER_VALUES);
+        assert_eq!(count_values(br#"["\\", "", 1]"#), 3 + CONTAINER_VALUES, "an escaped backslash");
+        assert_eq!(count_values(br#"[1, "a,b\"#), 2 + CONTAINER_VALUES, "a string without an end");
+    }
+}

@@ -1,0 +1,88 @@
+//! Chat template of a model.
+
+use crate::tokenize::local::jinja::{self, Clock};
+use crate::tokenize::local::messages::{self, Message, Renderable};
+use crate::tokenize::local::{Chat, RenderError};
+use minijinja::Environment;
+use minijinja::value::{Serde, Value};
+use serde_json::json;
+
+/// Maximum work to render one chat: steps of the template, and one more for each 64 bytes of text.
+const MAX_STEPS: u64 = 10_000_000;
+const NAME: &str = "chat template";
+/// Text that marks the end of the message that the model continues. A template may remove the space.
+const END_MARK: &str = "<end of the last message> ";
+
+/// Chat template of a model, compiled.
+#[derive(Debug)]
+pub(super) struct ChatTemplate {
+    environment: Environment<'static>,
+    renderable: Renderable,
+}
+
+impl ChatTemplate {
+    /// Compiles a template. The special tokens are its variables, such as `bos_token`.
+    pub(super) fn new(
+        source: &str,
+        special_tokens: &[(String, String)],
+        clock: Clock,
+    ) -> Result<Self, minijinja::Error> {
+        let mut environment = jinja::environment();
+        jinja::add_clock(&mut environment, clock);
+        environment.set_fuel(Some(MAX_STEPS));
+        for (name, token) in special_tokens {
+            environment.add_global(name.clone(), token.clone());
+        }
+        environment.add_template_owned(NAME, jinja::converted(source))?;
+        let developer = source.contains("\"developer\"") || source.contains("'developer'");
+        let mut template = Self { environment, renderable: Renderable { texts: true, parts: true, developer } };
+        let text = "a text";
+        template.renderable = Renderable {
+            texts: template.renders(text, &json!(text)),
+            parts: template.renders(text, &json!([{ "type": "text", "text": text }])),
+            developer,
+        };
+        Ok(template)
+    }
+
+    /// True if the template renders the text of a content, and doesn't print a list.
+    fn renders(&self, text: &str, content: &serde_json::Value) -> bool {
+        let chat = Chat {
+            messages: &json!([{ "role": "user", "content": content }]),
+            tools: None,
+            add_generation_prompt: true,
+            continue_final_message: false,
+            template_arguments: None,
+        };
+        let is_list = |rendered: &str| ["'type'", "\"type\""].iter().any(|key| rendered.contains(key));
+        self.render(&chat).is_ok_and(|rendered| rendered.contains(text) && !is_list(&rendered))
+    }
+
+    /// Renders a chat.
+    pub(super) fn render(&self, chat: &Chat<'_>) -> Result<String, RenderError> {
+        let mut messages = messages::prepare(chat.messages, self.renderable)?;
+        if !chat.continue_final_message {
+            return self.render_messages(chat, &messages);
+        }
+        let last = messages.last_mut().and_then(|message| message.append(END_MARK));
+        last.ok_or_else(|| RenderError::Messages("the last message has no text to continue".into()))?;
+        let text = self.render_messages(chat, &messages)?;
+        let end = text.rfind(END_MARK.trim_end());
+        let end = end.ok_or_else(|| RenderError::Messages("the template doesn't render the last message".into()))?;
+        let (text, rest) = text.split_at(end);
+        Ok(if rest.starts_with(END_MARK) { text } else { jinja::trim_end(text) }.to_owned())
+    }
+
+    fn render_messages(&self, chat: &Chat<'_>, messages: &[Message<'_>]) -> Result<String, RenderError> {
+        let arguments = chat.template_arguments.into_iter().flatten();
+        let arguments = arguments.map(|(name, value)| (name.as_str(), Value::from(Serde(value))));
+        let variables = [
+            ("messages", Value::from(Serde(messages))),
+            ("tools", Value::from(Serde(chat.tools.map(messages::prepare_tools)))),
+            ("documents", Value::from(())),
+            ("add_generation_prompt", Value::from(chat.add_generation_prompt)),
+        ];
+        let variables = Value::from_pairs(arguments.chain(variables));
+        Ok(self.environment.get_template(NAME)?.render(variables)?)
+    }
+}

@@ -1,0 +1,124 @@
+//! Filter `tojson`, which writes what Python's `json.dumps` does.
+
+use crate::tokenize::local::jinja::python_text::{number, start_nested};
+use minijinja::value::{Kwargs, Value, ValueKind};
+use minijinja::{Error, ErrorKind, State};
+use std::fmt::Write;
+
+struct Writer<'s, 't, 'e> {
+    state: &'s State<'t, 'e>,
+    text: String,
+    indent: Option<usize>,
+    separators: [String; 2],
+    is_sorted: bool,
+    is_ascii: bool,
+}
+
+/// Filter `tojson`.
+pub(super) fn tojson(
+    state: &State<'_, '_>,
+    value: &Value,
+    ensure_ascii: Option<bool>,
+    arguments: Kwargs,
+) -> Result<String, Error> {
+    let indent = arguments.get::<Option<usize>>("indent")?;
+    let separators = match arguments.get::<Option<Value>>("separators")? {
+        Some(separators) => [0, 1].map(|index| separators.get_item_by_index(index).unwrap_or_default().to_string()),
+        None => [if indent.is_some() { "," } else { ", " }, ": "].map(str::to_owned),
+    };
+    let mut writer = Writer {
+        state,
+        text: String::new(),
+        indent,
+        separators,
+        is_sorted: arguments.get::<Option<bool>>("sort_keys")?.unwrap_or(false),
+        is_ascii: ensure_ascii.or(arguments.get("ensure_ascii")?).unwrap_or(false),
+    };
+    arguments.assert_all_used()?;
+    writer.write(value, 0)?;
+    Ok(writer.text)
+}
+
+impl Writer<'_, '_, '_> {
+    fn write(&mut self, value: &Value, depth: usize) -> Result<(), Error> {
+        start_nested(self.state, depth)?;
+        match value.kind() {
+            ValueKind::None => self.text.push_str("null"),
+            ValueKind::Bool => self.text.push_str(if value.is_true() { "true" } else { "false" }),
+            ValueKind::Number => self.text.push_str(&number(value)),
+            ValueKind::String => self.write_string(value.as_str().unwrap_or_default())?,
+            ValueKind::Seq | ValueKind::Iterable => self.write_items(value, ['[', ']'], depth, Self::write)?,
+            ValueKind::Map => self.write_items(value, ['{', '}'], depth, |writer, key, depth| {
+                writer.write_key(key)?;
+                writer.write(&value.get_item(key)?, depth)
+            })?,
+            kind => return Err(Error::new(ErrorKind::BadSerialization, format!("{kind} has no JSON"))),
+        }
+        Ok(())
+    }
+
+    /// Writes the items of a list, or the keys of a map with their values.
+    fn write_items(
+        &mut self,
+        items: &Value,
+        [open, close]: [char; 2],
+        depth: usize,
+        write: impl Fn(&mut Self, &Value, usize) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let mut items: Vec<Value> = items.try_iter()?.collect();
+        if self.is_sorted && open == '{' {
+            items.sort();
+        }
+        self.text.push(open);
+        for (index, item) in items.iter().enumerate() {
+            if index > 0 {
+                self.text.push_str(&self.separators[0]);
+            }
+            self.start_line(depth + 1);
+            write(self, item, depth + 1)?;
+        }
+        if !items.is_empty() {
+            self.start_line(depth);
+        }
+        self.text.push(close);
+        Ok(())
+    }
+
+    fn start_line(&mut self, depth: usize) {
+        if let Some(indent) = self.indent {
+            self.text.push('\n');
+            self.text.extend(std::iter::repeat_n(' ', indent.saturating_mul(depth)));
+        }
+    }
+
+    fn write_key(&mut self, key: &Value) -> Result<(), Error> {
+        match key.as_str() {
+            Some(text) => self.write_string(text)?,
+            None => {
+                self.text.push('"');
+                self.write(key, 0)?;
+                self.text.push('"');
+            }
+        }
+        self.text.push_str(&self.separators[1]);
+        Ok(())
+    }
+
+    fn write_string(&mut self, text: &str) -> Result<(), Error> {
+        let json = serde_json::to_string(text).map_err(|e| Error::new(ErrorKind::BadSerialization, e.to_string()))?;
+        if !self.is_ascii {
+            self.text.push_str(&json);
+            return Ok(());
+        }
+        for character in json.chars() {
+            if (' '..='~').contains(&character) {
+                self.text.push(character);
+            } else {
+                for unit in character.encode_utf16(&mut [0; 2]) {
+                    write!(self.text, "\\u{unit:04x}")?;
+                }
+            }
+        }
+        Ok(())
+    }
+}

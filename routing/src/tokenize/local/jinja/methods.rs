@@ -1,0 +1,65 @@
+//! Methods of texts in Python that `minijinja-contrib` doesn't have, or that treat other characters as spaces.
+
+use minijinja::value::{StringInput, Value};
+use minijinja::{Error, ErrorKind, State};
+use minijinja_contrib::pycompat;
+
+/// True for the characters that Python removes from the ends of texts.
+fn is_space(character: char) -> bool {
+    character.is_whitespace() || ('\u{1c}'..='\u{1f}').contains(&character)
+}
+
+/// Removes spaces from the end of a text.
+pub(in crate::tokenize::local) fn trim_end(text: &str) -> &str {
+    text.trim_end_matches(is_space)
+}
+
+/// Filter `trim`.
+pub(super) fn trim(text: StringInput<'_>, characters: Option<&str>) -> String {
+    let text = text.as_str();
+    match characters {
+        Some(characters) => text.trim_matches(|character| characters.contains(character)),
+        None => text.trim_matches(is_space),
+    }
+    .to_owned()
+}
+
+/// Calls a method.
+pub(super) fn call(state: &mut State, value: &Value, method: &str, arguments: &[Value]) -> Result<Value, Error> {
+    let own = value.as_str().and_then(|text| match arguments {
+        [] => without_argument(text, method),
+        [argument] => with_text(text, method, argument.as_str()?),
+        [separator, limit] if method == "rsplit" => rsplit(text, separator.as_str()?, limit.as_usize()?),
+        _ => None,
+    });
+    match own {
+        Some(result) => Ok(result),
+        None if method == "index" => Err(Error::new(ErrorKind::InvalidOperation, "substring not found")),
+        None => pycompat::unknown_method_callback(state, value, method, arguments),
+    }
+}
+
+fn without_argument(text: &str, method: &str) -> Option<Value> {
+    Some(match method {
+        "strip" => text.trim_matches(is_space).into(),
+        "lstrip" => text.trim_start_matches(is_space).into(),
+        "rstrip" => trim_end(text).into(),
+        "split" => text.split(is_space).filter(|part| !part.is_empty()).map(Value::from).collect(),
+        _ => return None,
+    })
+}
+
+fn with_text(text: &str, method: &str, argument: &str) -> Option<Value> {
+    Some(match method {
+        "index" => text.get(..text.find(argument)?)?.chars().count().into(),
+        "removeprefix" => text.strip_prefix(argument).unwrap_or(text).into(),
+        "removesuffix" => text.strip_suffix(argument).unwrap_or(text).into(),
+        _ => return None,
+    })
+}
+
+fn rsplit(text: &str, separator: &str, limit: usize) -> Option<Value> {
+    let mut parts: Vec<Value> = text.rsplitn(limit.checked_add(1)?, separator).map(Value::from).collect();
+    parts.reverse();
+    Some(parts.into())
+}

@@ -1,0 +1,27 @@
+//! Conversion of templates for minijinja.
+
+/// Converts the source of a template. The tag `generation` marks texts for training and otherwise does nothing, and `raw` doesn't
+/// remove the newline after it, as `trim_blocks` does for other tags.
+pub(in crate::tokenize::local) fn converted(source: &str) -> String {
+    let source = source.replace("\r\n", "\n").replace('\r', "\n");
+    let mut converted = String::with_capacity(source.len());
+    let mut rest = source.as_str();
+    while let Some((before, tag, after)) = next_tag(rest) {
+        converted.push_str(before);
+        match tag.trim_matches(['{', '%', '-', '+', '}']).trim() {
+            "generation" => converted.push_str(&tag.replace("generation", "if true")),
+            "endgeneration" => converted.push_str(&tag.replace("endgeneration", "endif")),
+            "raw" if after.starts_with('\n') => converted.extend([tag, "\n"]),
+            _ => converted.push_str(tag),
+        }
+        rest = after;
+    }
+    converted + rest
+}
+
+/// Splits a source into the text before its first tag, the tag, and the rest.
+fn next_tag(source: &str) -> Option<(&str, &str, &str)> {
+    let (before, tag) = source.split_at(source.find("{%")?);
+    let (tag, after) = tag.split_at(tag.find("%}")? + 2);
+    Some((before, tag, after))
+}

@@ -1,0 +1,199 @@
+//! Messages as chat templates get them from engines, which differ from those of the OpenAI API: contents are texts or lists of texts, as the
+//! template expects them, arguments of tool calls are objects, and templates that don't know the role `developer` get `system`.
+
+use crate::tokenize::local::RenderError;
+use serde::Serialize;
+use serde_json::{Value, json};
+use std::borrow::Cow;
+
+/// Message of a chat.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(super) struct Message<'a> {
+    role: &'a str,
+    content: Content<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tool_calls: Option<Vec<Value>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tool_call_id: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name: Option<&'a str>,
+    /// Text before the answer. Templates read it under three names.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reasoning: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reasoning_content: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    thinking: Option<&'a str>,
+}
+
+#[derive(Clone, Debug, Serialize)]
+#[serde(untagged)]
+enum Content<'a> {
+    Text(Cow<'a, str>),
+    Parts(Vec<Part<'a>>),
+}
+
+#[derive(Clone, Debug, Serialize)]
+struct Part<'a> {
+    r#type: &'static str,
+    text: Cow<'a, str>,
+}
+
+/// Messages that a template can render.
+#[derive(Copy, Clone, Debug)]
+pub(super) struct Renderable {
+    /// Contents that are texts.
+    pub(super) texts: bool,
+    /// Contents that are lists of parts.
+    pub(super) parts: bool,
+    /// The role `developer`.
+    pub(super) developer: bool,
+}
+
+/// Prepares the messages of a request.
+pub(super) fn prepare(messages: &Value, renderable: Renderable) -> Result<Vec<Message<'_>>, RenderError> {
+    let messages = messages.as_array().ok_or_else(|| RenderError::Messages("`messages` is not a list".into()))?;
+    let messages = messages.iter().enumerate().map(|(index, message)| {
+        let invalid = |reason: String| RenderError::Messages(format!("messages[{index}]{reason}"));
+        Message::new(message, renderable).map_err(invalid)
+    });
+    let mut messages = messages.collect::<Result<Vec<_>, _>>()?;
+    if !renderable.developer && messages.iter().any(|message| message.role == "developer") {
+        messages = join_system_messages(messages);
+    }
+    Ok(messages)
+}
+
+impl<'a> Message<'a> {
+    fn new(message: &'a Value, renderable: Renderable) -> Result<Self, String> {
+        let text = |key: &str| message.get(key).and_then(Value::as_str);
+        let role = text("role").ok_or(".role is not a text")?;
+        let content = message.get("content").unwrap_or(&Value::Null);
+        let has_parts = renderable.parts && (content.is_array() || !renderable.texts);
+        let texts = texts(content)?;
+        let content = match has_parts && role != "tool" {
+            true => Content::Parts(texts.into_iter().map(Part::new).collect()),
+            false => Content::Text(joined(texts)),
+        };
+        let reasoning = ["reasoning_content", "thinking", "reasoning"].into_iter().find_map(text);
+        Ok(Self {
+            role,
+            content,
+            tool_calls: tool_calls(message),
+            tool_call_id: text("tool_call_id"),
+            name: text("name"),
+            reasoning,
+            reasoning_content: reasoning,
+            thinking: reasoning,
+        })
+    }
+
+    /// Appends to the last text of the content; `None` if there is none.
+    pub(super) fn append(&mut self, end: &str) -> Option<()> {
+        let text = match &mut self.content {
+            Content::Text(text) => text,
+            Content::Parts(parts) => &mut parts.last_mut()?.text,
+        };
+        text.to_mut().push_str(end);
+        Some(())
+    }
+}
+
+impl Default for Content<'_> {
+    fn default() -> Self {
+        Self::Text("".into())
+    }
+}
+
+impl Content<'_> {
+    fn text(&self) -> String {
+        match self {
+            Self::Text(text) => text.to_string(),
+            Self::Parts(parts) => parts.iter().map(|part| &*part.text).collect::<Vec<_>>().join("\n"),
+        }
+    }
+}
+
+impl<'a> Part<'a> {
+    fn new(text: &'a str) -> Self {
+        Self { r#type: "text", text: text.into() }
+    }
+}
+
+/// Texts of a content, which is a text or a list of parts.
+fn texts(content: &Value) -> Result<Vec<&str>, String> {
+    match content {
+        Value::Null => Ok(Vec::new()),
+        Value::String(text) => Ok(vec![text]),
+        Value::Array(parts) => parts.iter().map(part_text).collect(),
+        _ => Err(".content is neither a text nor a list".into()),
+    }
+}
+
+fn part_text(part: &Value) -> Result<&str, String> {
+    if let Some(text) = part.as_str() {
+        return Ok(text);
+    }
+    let kind = part.get("type").and_then(Value::as_str).unwrap_or_default();
+    let key = match kind {
+        "text" | "input_text" | "output_text" => "text",
+        "refusal" | "thinking" => kind,
+        _ => return Err(format!(".content has a part of type {kind:?}, which only the engine can render")),
+    };
+    part.get(key).and_then(Value::as_str).ok_or_else(|| format!(".content has a part without {key:?}"))
+}
+
+fn joined(texts: Vec<&str>) -> Cow<'_, str> {
+    match texts[..] {
+        [text] => text.into(),
+        _ => texts.join("\n").into(),
+    }
+}
+
+/// Tool calls with arguments as objects, which requests have as texts.
+fn tool_calls(message: &Value) -> Option<Vec<Value>> {
+    let mut calls = message.get("tool_calls")?.as_array()?.clone();
+    for function in calls.iter_mut().filter_map(|call| call.get_mut("function")?.as_object_mut()) {
+        let arguments = match function.get_mut("arguments").map(Value::take) {
+            Some(Value::String(text)) => serde_json::from_str(&text).unwrap_or_else(|_| json!({})),
+            Some(arguments @ (Value::Object(_) | Value::Array(_))) => arguments,
+            _ => json!({}),
+        };
+        function.insert("arguments".into(), arguments);
+    }
+    Some(calls).filter(|calls| !calls.is_empty())
+}
+
+/// Tools as templates get them from vLLM: with all fields that the API has, in its order, and then others.
+pub(super) fn prepare_tools(tools: &Value) -> Value {
+    let tool = |tool: &Value| {
+        let mut tool = ordered(tool, &["type", "function"]);
+        if let Some(function) = tool.get_mut("function") {
+            *function = ordered(function, &["name", "description", "parameters"]);
+        }
+        tool
+    };
+    tools.as_array().map_or_else(|| tools.clone(), |tools| tools.iter().map(tool).collect())
+}
+
+fn ordered(object: &Value, first: &[&str]) -> Value {
+    let Some(fields) = object.as_object() else { return object.clone() };
+    let others = fields.keys().map(String::as_str).filter(|key| !first.contains(key));
+    let keys = first.iter().copied().chain(others);
+    keys.map(|key| (key.to_owned(), fields.get(key).cloned().unwrap_or_default())).collect()
+}
+
+/// Gives messages of the role `developer` the role `system`, and joins all system messages into one at the beginning.
+fn join_system_messages(mut messages: Vec<Message<'_>>) -> Vec<Message<'_>> {
+    for message in messages.iter_mut().filter(|message| message.role == "developer") {
+        message.role = "system";
+    }
+    if messages.iter().skip(1).all(|message| message.role != "system") {
+        return messages;
+    }
+    let (system, others): (Vec<_>, Vec<_>) = messages.into_iter().partition(|message| message.role == "system");
+    let texts: Vec<String> = system.iter().map(|message| message.content.text()).collect();
+    let texts: Vec<&str> = texts.iter().map(String::as_str).filter(|text| !text.is_empty()).collect();
+    let joined = Message { role: "system", content: Content::Text(texts.join("\n\n").into()), ..Message::default() };
+    std::iter::once(joined).chain(others).collect()
+}

@@ -1,0 +1,150 @@
+//! Prompt templates of tenants. Their text depends only on the template and the variables: there is no clock and nothing random.
+
+use crate::tokenize::local::RenderError;
+use crate::tokenize::local::jinja;
+use minijinja::value::{Object, Value};
+use minijinja::{Environment, UndefinedBehavior};
+use std::collections::HashMap;
+use std::io::{self, Write};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, LazyLock};
+
+/// Maximum work to render a prompt: steps of the template, and one more for each 64 bytes of text.
+const MAX_STEPS: u64 = 1_000_000;
+
+static ENVIRONMENT: LazyLock<Environment<'static>> = LazyLock::new(|| {
+    let mut environment = jinja::environment();
+    environment.set_undefined_behavior(UndefinedBehavior::Strict);
+    environment.set_fuel(Some(MAX_STEPS));
+    environment
+});
+
+/// Rendered prompt.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Prompt {
+    /// Text.
+    pub text: String,
+    /// Length of the part before the first place that depends on a variable, in bytes.
+    pub stable_bytes: usize,
+}
+
+/// Checks the syntax of a template.
+///
+/// # Errors
+/// What is wrong, with the line.
+pub fn check_prompt_template(template: &str) -> Result<(), RenderError> {
+    ENVIRONMENT.template_from_str(&jinja::converted(template))?;
+    Ok(())
+}
+
+/// Renders a template to at most `max_bytes`.
+///
+/// # Errors
+/// The template is invalid, uses a variable that is missing, needs too many steps, or its text is too long.
+pub fn render_prompt(
+    template: &str,
+    variables: HashMap<String, String>,
+    max_bytes: usize,
+) -> Result<Prompt, RenderError> {
+    let is_read = Arc::new(AtomicBool::new(false));
+    let variables = Value::from_object(Variables { values: variables, is_read: is_read.clone() });
+    let mut writer = PromptWriter { text: Vec::new(), stable_bytes: 0, is_read, max_bytes };
+    let template = jinja::converted(template);
+    let rendered = ENVIRONMENT.template_from_str(&template)?.render_captured_to(variables, &mut writer).map(drop);
+    if writer.text.len() > max_bytes {
+        return Err(RenderError::TooLong(max_bytes));
+    }
+    rendered?;
+    // Templates write only text.
+    let text = String::from_utf8_lossy(&writer.text).into_owned();
+    Ok(Prompt { text, stable_bytes: writer.stable_bytes })
+}
+
+/// Variables of a template. Remembers whether one was read.
+#[derive(Debug)]
+struct Variables {
+    values: HashMap<String, String>,
+    is_read: Arc<AtomicBool>,
+}
+
+impl Object for Variables {
+    fn get_value(self: &Arc<Self>, name: &Value) -> Option<Value> {
+        let name = name.as_str()?;
+        let value = self.values.get(name);
+        // Functions are looked up here first.
+        if value.is_some() || ENVIRONMENT.globals().all(|(function, _)| function != name) {
+            self.is_read.store(true, Relaxed);
+        }
+        value.map(|value| Value::from(value.as_str()))
+    }
+}
+
+/// Text of a prompt, as far as it is rendered.
+struct PromptWriter {
+    text: Vec<u8>,
+    stable_bytes: usize,
+    is_read: Arc<AtomicBool>,
+    max_bytes: usize,
+}
+
+impl Write for PromptWriter {
+    fn write(&mut self, text: &[u8]) -> io::Result<usize> {
+        self.text.extend_from_slice(text);
+        if !self.is_read.load(Relaxed) {
+            self.stable_bytes = self.text.len();
+        }
+        match self.text.len() <= self.max_bytes {
+            true => Ok(text.len()),
+            false => Err(io::ErrorKind::FileTooLarge.into()),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn render(template: &str, variables: &[(&str, &str)]) -> Result<Prompt, RenderError> {
+        let variables = variables.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
+        render_prompt(template, variables, 100)
+    }
+
+    #[test]
+    fn tells_how_much_of_the_text_is_the_same_for_all_variables() {
+        // (template, text, part before the first variable)
+        let rows = [
+            ("Be {{ 'brief' }}.\nAnswer {{ name }}.", "Be brief.\nAnswer Ann.", "Be brief.\nAnswer "),
+            ("{{ name }}", "Ann", ""),
+            ("{% if name == 'Ann' %}A{% endif %}b", "Ab", ""),
+            ("a{% for i in range(3) %}{{ i }}{% endfor %}{% if other is defined %}{% endif %}b", "a012b", "a012"),
+            ("{% set x = 'y' %}{{ x }} {% set x = name %}b{{ x }}", "y bAnn", "y "),
+            ("no variable", "no variable", "no variable"),
+        ];
+        for (template, text, stable) in rows {
+            let prompt = render(template, &[("name", "Ann")]).unwrap();
+            assert_eq!((prompt.text.as_str(), &prompt.text[..prompt.stable_bytes]), (text, stable), "{template}");
+        }
+    }
+
+    #[test]
+    fn refuses_what_it_cannot_render_completely() {
+        let rows = [
+            ("a {{ name }}", "undefined"),
+            ("{% if name %}a{% endif %}", "undefined"),
+            ("{{ strftime_now('%Y') }}", "unknown"),
+            ("{% for i in range(100000) %}{% for j in range(100000) %}{% endfor %}{% endfor %}", "fuel"),
+            ("{{ 'x' * 101 }}", "100 bytes"),
+            ("{{ ", "unexpected end"),
+            ("{% include 'other' %}", "not"),
+        ];
+        for (template, reason) in rows {
+            let error = render(template, &[]).unwrap_err().to_string();
+            assert!(error.contains(reason), "{template}: {error}");
+        }
+        assert!(check_prompt_template("{{ name }}").is_ok() && check_prompt_template("{% if %}").is_err());
+    }
+}

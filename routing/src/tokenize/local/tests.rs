@@ -1,0 +1,146 @@
+//! Compares texts and token ids with those of `transformers` 5.27.1 for the conversations in tests/tokenizers.
+
+use crate::tokenize::local::jinja::{self, Clock};
+use crate::tokenize::local::{Chat, LocalModels, RenderError};
+use chrono::NaiveDate;
+use flate2::read::GzDecoder;
+use minijinja::value::{Serde, Value as Jinja};
+use serde_json::{Map, Value, json};
+use std::path::Path;
+use std::time::Instant;
+
+#[path = "../../../../tests/requirements.rs"]
+mod requirements;
+
+/// Time at which the expected texts were made.
+const CLOCK: Clock = || NaiveDate::from_ymd_opt(2026, 12, 17).and_then(|date| date.and_hms_opt(9, 5, 3)).unwrap();
+
+fn chat(conversation: &Value) -> Chat<'_> {
+    let flag = |name: &str| conversation.get(name).and_then(Value::as_bool);
+    Chat {
+        messages: &conversation["messages"],
+        tools: conversation.get("tools"),
+        add_generation_prompt: flag("add_generation_prompt").unwrap_or(true),
+        continue_final_message: flag("continue_final_message").unwrap_or(false),
+        template_arguments: conversation.get("kwargs").and_then(Value::as_object),
+    }
+}
+
+#[test]
+fn texts_and_token_ids_are_those_of_transformers() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let models = root.join("../target/tokenizers/models");
+    if !models.exists() {
+        return requirements::skip("routing/tests/tokenizers/install.sh");
+    }
+    let started = Instant::now();
+    let models = LocalModels::load_with_clock(&models, CLOCK).unwrap();
+    println!("loaded {} models in {:?}", models.names().count(), started.elapsed());
+    let golden = std::fs::File::open(root.join("tests/tokenizers/golden.json.gz")).unwrap();
+    let golden: Value = serde_json::from_reader(GzDecoder::new(golden)).unwrap();
+    let conversations = golden["conversations"].as_array().unwrap();
+    let expected = golden["models"].as_object().unwrap();
+    assert_eq!(models.names().count(), expected.len());
+    for (name, cases) in expected {
+        let model = models.get(name).unwrap();
+        let (mut tokens, started) = (0, Instant::now());
+        for (conversation, case) in conversations.iter().zip(cases.as_array().unwrap()) {
+            let at = format!("{name}, {}", conversation["name"]);
+            let (chat, text) = (chat(conversation), case["text"].as_str());
+            if conversation["name"] == "content_parts" {
+                // Engines join the parts first, so that all templates can render them.
+                continue;
+            }
+            assert_eq!(model.render(&chat).ok().as_deref(), text, "{at}");
+            if text.is_some() {
+                let ids = model.chat_tokens(&chat).unwrap();
+                assert_eq!(json!(ids), case["ids"], "{at}");
+                tokens += ids.len();
+            }
+        }
+        println!("{name}: {tokens} tokens in {:?}", started.elapsed());
+    }
+}
+
+#[test]
+fn expressions_have_the_values_of_python() {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tokenizers/expressions.json");
+    let expressions: Map<String, Value> = serde_json::from_reader(std::fs::File::open(path).unwrap()).unwrap();
+    let mut environment = jinja::environment();
+    jinja::add_clock(&mut environment, CLOCK);
+    environment.set_fuel(Some(100_000));
+    let messages = json!([{ "role": "user", "content": "hé" }, { "role": "assistant", "content": "b" }]);
+    let variables = Jinja::from_pairs([("messages", Jinja::from(Serde(messages)))]);
+    let mut differences = Vec::new();
+    for (template, expected) in &expressions {
+        let rendered = environment.render_str(&jinja::converted(template), variables.clone());
+        if rendered.as_deref().ok() != expected.as_str() {
+            differences.push(format!("{template:?}: {rendered:?}, not {expected}"));
+        }
+    }
+    assert!(differences.is_empty(), "{differences:#?}");
+}
+
+#[test]
+fn names_the_file_that_cannot_be_loaded() {
+    let dir = tempfile::tempdir().unwrap();
+    let error = |dir: &Path| LocalModels::load(dir).map(drop).unwrap_err().to_string();
+    assert!(error(dir.path()).contains("neither a tokenizer.json"));
+    let folder = dir.path().join("vendor/model");
+    std::fs::create_dir_all(&folder).unwrap();
+    assert!(error(dir.path()).contains("vendor/model: there is neither"));
+    std::fs::write(folder.join("tokenizer.json"), "{}").unwrap();
+    assert!(error(dir.path()).contains("vendor/model/tokenizer.json: "));
+}
+
+/// Messages that a template gets for those of a request.
+fn prepared(template: &str, messages: &Value) -> Result<String, RenderError> {
+    let chat = Chat {
+        messages,
+        tools: None,
+        add_generation_prompt: true,
+        continue_final_message: false,
+        template_arguments: None,
+    };
+    crate::tokenize::local::chat_template::ChatTemplate::new(template, &[], CLOCK).unwrap().render(&chat)
+}
+
+#[test]
+fn messages_are_prepared_as_engines_do_it() {
+    let messages = json!([
+        { "role": "user", "content": [{ "type": "text", "text": "a" }, "b"], "name": null, "unknown": 1 },
+        { "role": "assistant", "content": null, "reasoning": "r", "tool_calls": [
+            { "id": "1", "type": "function", "function": { "name": "f", "arguments": "{\"z\": 1.0, \"a\": [null]}" } },
+            { "id": "2", "type": "function", "function": { "arguments": "{", "name": "g" } },
+        ] },
+        { "role": "developer", "content": "c" },
+        { "role": "system", "content": "d" },
+    ]);
+    let joined = r#"[{"role": "system", "content": "c\n\nd"}, {"role": "user", "content": "a\nb"}, {"role": "assistant", "content": "", "#;
+    let calls = r#""tool_calls": [{"id": "1", "type": "function", "function": {"name": "f", "arguments": {"z": 1.0, "a": [null]}}}, {"id": "2", "type": "function", "function": {"arguments": {}, "name": "g"}}], "#;
+    let reasoning = r#""reasoning": "r", "reasoning_content": "r", "thinking": "r"}]"#;
+    assert_eq!(prepared("{{ messages | tojson }}", &messages).unwrap(), format!("{joined}{calls}{reasoning}"));
+    let each = "{% for m in messages %}{{ m.role }} {% endfor %}{# 'developer' #}";
+    assert_eq!(prepared(each, &messages).unwrap(), "user assistant developer system ");
+    let tools = json!([{ "function": { "strict": true, "parameters": {}, "name": "f" }, "type": "function" }]);
+    let tools = crate::tokenize::local::messages::prepare_tools(&tools).to_string();
+    let fields = r#"{"name":"f","description":null,"parameters":{},"strict":true}"#;
+    assert_eq!(tools, format!(r#"[{{"type":"function","function":{fields}}}]"#));
+    let parts = "{% for m in messages %}{% for part in m.content %}<{{ part.text }}>{% endfor %}{% endfor %}";
+    assert_eq!(prepared(parts, &json!([{ "role": "user", "content": "a" }])).unwrap(), "<a>");
+}
+
+#[test]
+fn refuses_messages_that_only_the_engine_can_render() {
+    let rows = [
+        (json!({}), "not a list"),
+        (json!([{ "content": "a" }]), "messages[0].role"),
+        (json!([{ "role": "user", "content": 1 }]), "messages[0].content"),
+        (json!([{ "role": "user", "content": [{ "type": "image_url", "image_url": {} }] }]), "\"image_url\""),
+        (json!([{ "role": "user", "content": [{ "type": "text" }] }]), "without \"text\""),
+    ];
+    for (messages, reason) in rows {
+        let error = prepared("{{ messages }}", &messages).unwrap_err().to_string();
+        assert!(error.contains(reason), "{messages}: {error}");
+    }
+}

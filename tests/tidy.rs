@@ -11,7 +11,6 @@ mod manifests;
 mod page_commands;
 #[path = "tidy/pages.rs"]
 mod pages;
-mod requirements;
 
 use imports::{Files, cycles, imports, layer_violations};
 use std::fs;

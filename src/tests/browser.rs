@@ -6,9 +6,6 @@ use std::process::Stdio;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
-#[path = "../../tests/requirements.rs"]
-mod requirements;
-
 /// The protocol uses the file descriptors 3 and 4.
 const START: &str = "exec chromium --headless --no-sandbox --disable-gpu --disable-quic --no-first-run --disable-background-networking \
                      --disable-component-update --disable-sync --remote-debugging-pipe --user-data-dir=\"$0\" 3<&0 4>&1 </dev/null >/dev/null";
@@ -26,13 +23,13 @@ pub(super) struct Browser {
 }
 
 impl Browser {
-    /// Starts a browser, or skips the test if there is none.
-    pub(super) async fn start() -> Option<Self> {
+    /// Starts a browser.
+    pub(super) async fn start() -> Self {
         let path = std::env::var_os("PATH").unwrap_or_default();
-        if !std::env::split_paths(&path).any(|folder| folder.join("chromium").exists()) {
-            requirements::skip("the Debian package chromium");
-            return None;
-        }
+        assert!(
+            std::env::split_paths(&path).any(|folder| folder.join("chromium").exists()),
+            "chromium is not installed"
+        );
         let profile = tempfile::tempdir().unwrap();
         let mut process = Command::new("sh")
             .args(["-c", START])
@@ -53,7 +50,7 @@ impl Browser {
         for domain in ["Page.enable", "Runtime.enable", "Log.enable"] {
             browser.call(domain, json!({})).await;
         }
-        Some(browser)
+        browser
     }
 
     /// Calls a method of the protocol and returns its result.

@@ -45,8 +45,9 @@ fn engine(replica: &str) -> wire::CacheStateUpdate {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium (Debian package chromium)"]
 async fn shows_the_cluster_and_explains_a_lookup() {
-    let Some(mut browser) = Browser::start().await else { return };
+    let mut browser = Browser::start().await;
     let server = Server::start().await;
     let has_load = async || server.running.node.update_limit().feature_level >= 2;
     wait_until("reports may contain the load", has_load).await;
@@ -84,8 +85,9 @@ async fn shows_the_cluster_and_explains_a_lookup() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium (Debian package chromium)"]
 async fn asks_for_a_token_and_keeps_it_in_the_tab() {
-    let Some(mut browser) = Browser::start().await else { return };
+    let mut browser = Browser::start().await;
     let files = TestFiles::new();
     let (policy, controller) = (files.write("policy", "for-policies\n"), files.write("controller", "secret\n"));
     let server = Server::start_with(&[("policy_token_file", &policy), ("controller_token_file", &controller)]).await;
@@ -117,7 +119,14 @@ async fn the_public_port_shows_the_verdict_only() {
     let server = Server::start().await;
     let (status, text) = server.get("/").await;
     assert_eq!((status, text.lines().next()), (200, Some("No engine has reported its cache yet")), "{text}");
-    let Some(mut browser) = Browser::start().await else { return server.stop().await };
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium (Debian package chromium)"]
+async fn a_browser_shows_the_verdict_of_the_public_port() {
+    let server = Server::start().await;
+    let mut browser = Browser::start().await;
     browser.open(&format!("http://{}/", server.bound.http)).await;
     browser.wait_for("document.querySelector('h1').textContent === 'No engine has reported its cache yet'").await;
     assert_eq!(browser.problems, Vec::<String>::new());

@@ -8,7 +8,7 @@ const DIRECTORY: &str = "PREFIXD_SMALL_DISK";
 
 /// Runs a test, given by its full name, again in a mount namespace with a tmpfs of 16 MiB. Returns the directory in
 /// that inner run, and `None` in the outer one, which is then done. This needs no root where users may create
-/// namespaces; elsewhere the test is skipped, or fails if the environment variable CI is set.
+/// namespaces.
 pub(crate) fn mount(test: &str) -> Option<PathBuf> {
     if let Some(directory) = std::env::var_os(DIRECTORY) {
         return Some(directory.into());
@@ -27,11 +27,7 @@ pub(crate) fn mount(test: &str) -> Option<PathBuf> {
         Err(error) => format!("unshare: {error}"),
     };
     println!("{text}");
-    if text.contains("running ") {
-        assert!(text.contains("1 passed"), "{test} failed on a small file system");
-    } else {
-        assert!(std::env::var_os("CI").is_none(), "{test} must not be skipped in CI, and can't mount a tmpfs: {text}");
-        println!("SKIPPED {test}: can't mount a tmpfs");
-    }
+    assert!(text.contains("running "), "{test} needs permission to mount a tmpfs in a user namespace");
+    assert!(text.contains("1 passed"), "{test} failed on a small file system");
     None
 }

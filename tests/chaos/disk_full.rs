@@ -49,7 +49,7 @@ async fn wait_healthy(cluster: &Cluster, traffic: &Traffic) {
 async fn rejects_writes_below_the_disk_reserve_and_resumes() {
     let flags = ["--disk-reserve-bytes=24MiB", "--snapshot-log-entries=300", "--keep-log-entries=50"];
     let mut cluster = Cluster::new(NODES as u32, &flags);
-    let Some(disks) = SmallDisks::mount(&mut cluster, 96) else { return };
+    let disks = SmallDisks::mount(&mut cluster, 96);
     cluster.start().await;
     let traffic = Traffic::start(&cluster).allow_resource_exhausted();
     let (mut until_writes, total) = (Durations::default(), rounds(1, 10));
@@ -104,7 +104,7 @@ async fn survives_a_full_disk_without_a_restart() {
     // Without snapshots the log grows until the disk is full.
     let flags = ["--disk-reserve-bytes=0", "--snapshot-log-entries=1000000"];
     let mut cluster = Cluster::new(NODES as u32, &flags);
-    let Some(disks) = SmallDisks::mount(&mut cluster, 128) else { return };
+    let disks = SmallDisks::mount(&mut cluster, 128);
     cluster.start().await;
     let traffic = Traffic::start(&cluster).allow_resource_exhausted();
     let (mut until_writes, total) = (Durations::default(), rounds(1, 10));

@@ -3,7 +3,6 @@
 
 use crate::harness::addresses::AddressRange;
 use crate::harness::cluster::{WAIT_LIMIT, status_of};
-use crate::requirements::skip;
 use prefixd_proto::admin::StatusResponse;
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -113,7 +112,7 @@ async fn nodes_find_each_other_by_name_after_their_addresses_change() {
     };
     nodes.write_hosts();
     if let Err(missing) = check_hosts_mount(&nodes.hosts_path()) {
-        return skip(&missing);
+        panic!("this test needs {missing}");
     }
     (0..3).for_each(|i| nodes.start(i));
     let first = nodes.wait_ready().await;

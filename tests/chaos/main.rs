@@ -5,8 +5,6 @@
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test that cannot go on says so by panicking")]
 
 mod harness;
-#[path = "../requirements.rs"]
-mod requirements;
 
 mod address_change;
 mod backup_restore;

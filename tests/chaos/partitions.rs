@@ -7,7 +7,6 @@ use crate::harness::namespaces::{NamespaceNetwork, enter_namespaces};
 use crate::harness::network::Network;
 use crate::harness::options::{rounds, seeded_rng};
 use crate::harness::traffic::Traffic;
-use crate::requirements::skip;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use std::time::{Duration, Instant};
@@ -141,10 +140,7 @@ fn recovers_from_partitions_that_lose_packets() {
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
-        let network = match NamespaceNetwork::build() {
-            Ok(network) => network,
-            Err(error) => return skip(&format!("bridges between network namespaces (package iproute2): {error}")),
-        };
+        let network = NamespaceNetwork::build().expect("ip and bridge (package iproute2) connect the namespaces");
         let (seed, rng) = seeded_rng("5 lost packets");
         run_partitions("packets lost between namespaces", network.cluster(), &network, seed, rng).await;
     });

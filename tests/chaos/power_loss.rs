@@ -31,7 +31,7 @@ fn lose_power(cluster: &Cluster, disks: &[UnsyncedWrites], loss: Loss, rng: &mut
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_power_loss_loses_nothing_acknowledged() {
-    let Some(library) = library() else { return };
+    let library = library();
     let (seed, mut rng) = seeded_rng("3 power loss");
     let (mut cluster, disks) = cluster_with_unsynced_writes(library, "honest");
     cluster.start().await;
@@ -92,7 +92,7 @@ async fn lose_power_without_fsync(library: &Path, fsync: &str) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_power_loss_without_fsync_is_detected() {
-    let Some(library) = library() else { return };
+    let library = library();
     let lost = lose_power_without_fsync(library, "ignored").await;
     assert!(lost.iter().any(|mismatch| mismatch.contains("is Present, but")), "nothing was lost: {lost:?}");
     let first: String = lost[0].chars().take(60).collect();

@@ -198,7 +198,7 @@ impl Run {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn random_faults_break_no_invariant() {
-    let Some(library) = library() else { return };
+    let library = library();
     let (seed, rng) = seeded_rng("14 random faults");
     let duration = Duration::from_secs(number("PREFIXD_CHAOS_SECONDS").unwrap_or(if is_long() { 3_600 } else { 60 }));
     // Nothing may expire in a run of hours.

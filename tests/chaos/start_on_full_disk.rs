@@ -31,7 +31,7 @@ async fn serves_a_snapshot_from_a_full_disk_and_continues_without_a_restart() {
     let snapshots = format!("--snapshot-log-entries={SNAPSHOT_LOG_ENTRIES}");
     let flags = ["--disk-reserve-bytes=0", &snapshots, "--keep-log-entries=10"];
     let mut cluster = Cluster::new(NODES as u32, &flags);
-    let Some(disks) = SmallDisks::mount(&mut cluster, 64) else { return };
+    let disks = SmallDisks::mount(&mut cluster, 64);
     cluster.start().await;
     let producer = Producer::new(0);
     producer.report_all(&cluster, 0, 0..100).await;

@@ -2,7 +2,6 @@
 
 use crate::harness::addresses::AddressRange;
 use crate::harness::cluster::{Cluster, WAIT_LIMIT};
-use crate::requirements;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -16,11 +15,12 @@ pub const BLOCK_TOKENS: u32 = 16;
 /// Time between two lookups for the same prompt.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Command that drives a client.
-#[derive(Clone)]
-struct Program {
-    client: &'static str,
-    command: Vec<PathBuf>,
+/// Language of a client.
+#[derive(Clone, Copy, Debug)]
+pub enum Language {
+    Rust,
+    Go,
+    Python,
 }
 
 /// A running driver. It is killed when the value is dropped.
@@ -32,27 +32,30 @@ pub struct Driver {
     output: Lines<BufReader<ChildStdout>>,
 }
 
-/// Finds the drivers of all clients. One that is missing is skipped.
-fn programs() -> &'static [Program] {
-    static PROGRAMS: OnceLock<Vec<Program>> = OnceLock::new();
-    PROGRAMS.get_or_init(|| {
+impl Language {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Rust => "Rust",
+            Self::Go => "Go",
+            Self::Python => "Python",
+        }
+    }
+
+    /// Program and arguments of the driver.
+    fn command(self) -> Vec<PathBuf> {
+        static GO_DRIVER: OnceLock<PathBuf> = OnceLock::new();
         let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-        let python = vec![root.join("target/clients/python/bin/python"), root.join("clients/python/tests/driver.py")];
-        let programs = [
-            ("Go", build_go_driver(root), "Go"),
-            ("Rust", vec![rust_driver()], "`cargo build -p prefixd-client --example driver`"),
-            ("Python", python, "clients/python/check.sh"),
-        ];
-        let is_there = |command: &[PathBuf]| !command.is_empty() && command.iter().all(|file| file.exists());
-        let programs = programs.into_iter().filter_map(|(client, command, missing)| {
-            if is_there(&command) {
-                return Some(Program { client, command });
-            }
-            requirements::skip(&format!("{missing} for the {client} client"));
-            None
-        });
-        programs.collect()
-    })
+        let (command, made_by) = match self {
+            Self::Rust => (vec![rust_driver()], "cargo build -p prefixd-client --example driver"),
+            Self::Go => (vec![GO_DRIVER.get_or_init(|| build_go_driver(root)).clone()], "go build"),
+            Self::Python => (
+                vec![root.join("target/clients/python/bin/python"), root.join("clients/python/tests/driver.py")],
+                "clients/python/check.sh",
+            ),
+        };
+        assert!(command.iter().all(|file| file.exists()), "run {made_by} first");
+        command
+    }
 }
 
 /// Cargo builds the examples of a package with its tests.
@@ -61,27 +64,23 @@ fn rust_driver() -> PathBuf {
     test.ancestors().nth(2).unwrap().join("examples/driver")
 }
 
-fn build_go_driver(root: &Path) -> Vec<PathBuf> {
+fn build_go_driver(root: &Path) -> PathBuf {
     let driver = root.join("target/clients/go-driver");
     let mut command = std::process::Command::new("go");
     command.args(["build", "-o"]).arg(&driver).arg("./internal/driver").current_dir(root.join("clients/go"));
-    match command.status() {
-        Ok(status) => {
-            assert!(status.success(), "the driver of the Go client can't be built");
-            vec![driver]
-        }
-        Err(_) => Vec::new(),
-    }
+    assert!(command.status().expect("Go is installed").success(), "the driver of the Go client can't be built");
+    driver
 }
 
 impl Driver {
     /// Starts a driver for each client. Each has a tenant of its own.
-    pub async fn start_all(servers: &[String], block_tokens: u32) -> Vec<Self> {
-        futures::future::join_all(programs().iter().map(|program| Self::start(program, servers, block_tokens))).await
+    pub async fn start_all(languages: &[Language], servers: &[String], block_tokens: u32) -> Vec<Self> {
+        futures::future::join_all(languages.iter().map(|language| Self::start(*language, servers, block_tokens))).await
     }
 
-    async fn start(program: &Program, servers: &[String], block_tokens: u32) -> Self {
-        let (file, arguments) = program.command.split_first().unwrap();
+    async fn start(language: Language, servers: &[String], block_tokens: u32) -> Self {
+        let command = language.command();
+        let (file, arguments) = command.split_first().unwrap();
         let mut process = Command::new(file)
             .args(arguments)
             .stdin(Stdio::piped())
@@ -91,10 +90,10 @@ impl Driver {
             .unwrap();
         let input = process.stdin.take().unwrap();
         let output = BufReader::new(process.stdout.take().unwrap()).lines();
-        let mut driver = Self { client: program.client, _process: process, input, output };
+        let mut driver = Self { client: language.name(), _process: process, input, output };
         let settings = json!({
             "servers": servers,
-            "tenant": program.client,
+            "tenant": language.name(),
             "model": "m",
             "hash_scheme": "s",
             "block_tokens": block_tokens,

@@ -1,6 +1,6 @@
 //! Streams of events while each node is killed once.
 
-use crate::driver::{BLOCK_TOKENS, Driver, each, prompt, servers};
+use crate::driver::{BLOCK_TOKENS, Driver, Language, each, prompt, servers};
 use crate::harness::cluster::Cluster;
 use serde_json::json;
 
@@ -11,11 +11,10 @@ async fn expect_event(driver: &mut Driver, kind: &str, tokens: &[u32]) {
     driver.expect(json!({"op": "events", "count": 1}), json!({"events": [event]})).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn events_arrive_once_and_in_order_while_nodes_fail() {
+pub async fn events_arrive_once_and_in_order_while_nodes_fail(languages: &[Language]) {
     let mut cluster = Cluster::new(3, &[]);
     cluster.start().await;
-    let mut drivers = Driver::start_all(&servers(&cluster), BLOCK_TOKENS).await;
+    let mut drivers = Driver::start_all(languages, &servers(&cluster), BLOCK_TOKENS).await;
     each(&mut drivers, async |driver| {
         driver.expect(json!({"op": "start_events"}), json!({"ok": true})).await;
     })

@@ -1,6 +1,6 @@
 //! Reports and lookups while nodes are killed and frozen.
 
-use crate::driver::{BLOCK_TOKENS, Driver, each, prompt, servers, unused_servers};
+use crate::driver::{BLOCK_TOKENS, Driver, Language, each, prompt, servers, unused_servers};
 use crate::harness::cluster::Cluster;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -26,17 +26,15 @@ async fn expect_error(driver: &mut Driver) {
     assert!(began.elapsed() < LOOKUP_LIMIT, "the {} client took {:?}", driver.client, began.elapsed());
 }
 
-#[tokio::test]
-async fn an_unreachable_cluster_gives_an_error_in_time() {
+pub async fn an_unreachable_cluster_gives_an_error_in_time(languages: &[Language]) {
     let (_range, servers) = unused_servers();
-    each(&mut Driver::start_all(&servers, BLOCK_TOKENS).await, expect_error).await;
+    each(&mut Driver::start_all(languages, &servers, BLOCK_TOKENS).await, expect_error).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_work_while_nodes_fail() {
+pub async fn clients_work_while_nodes_fail(languages: &[Language]) {
     let mut cluster = Cluster::new(3, &[]);
     cluster.start().await;
-    let mut drivers = Driver::start_all(&servers(&cluster), BLOCK_TOKENS).await;
+    let mut drivers = Driver::start_all(languages, &servers(&cluster), BLOCK_TOKENS).await;
     each(&mut drivers, async |driver| {
         driver.report(&prompt(1, BLOCKS)).await;
         driver.wait(lookup(&prompt(1, BLOCKS)), found()).await;

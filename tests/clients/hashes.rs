@@ -1,11 +1,10 @@
 //! The hashes that the clients compute, compared with the vectors that all have in common.
 
-use crate::driver::{Driver, unused_servers};
+use crate::driver::{Driver, Language, unused_servers};
 use serde_json::{Value, json};
 use std::path::Path;
 
-#[tokio::test]
-async fn all_clients_compute_the_same_hashes() {
+pub async fn all_clients_compute_the_same_hashes(languages: &[Language]) {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/fingerprint_vectors.json");
     let vectors: Vec<Value> = serde_json::from_str(&std::fs::read_to_string(file).unwrap()).unwrap();
     // A driver has no operation for these.
@@ -17,7 +16,7 @@ async fn all_clients_compute_the_same_hashes() {
     sizes.sort_unstable();
     sizes.dedup();
     for block_tokens in sizes {
-        for driver in &mut Driver::start_all(&servers, u32::try_from(block_tokens).unwrap()).await {
+        for driver in &mut Driver::start_all(languages, &servers, u32::try_from(block_tokens).unwrap()).await {
             for vector in vectors.iter().filter(|vector| vector["block_tokens"] == block_tokens) {
                 let operation = json!({"op": "hashes", "tokens": vector["tokens"], "adapter": ""});
                 driver.expect(operation, json!({"hashes": vector["hashes"]})).await;

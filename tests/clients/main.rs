@@ -5,10 +5,32 @@
 #[expect(dead_code, reason = "the chaos tests use more of it")]
 #[path = "../chaos/harness/mod.rs"]
 mod harness;
-#[path = "../requirements.rs"]
-mod requirements;
 
 mod driver;
 mod events;
 mod faults;
 mod hashes;
+
+/// Declares a test of each case for some languages.
+macro_rules! cases {
+    ($(#[$attribute:meta])* $module:ident: $languages:expr) => {
+        mod $module {
+            use crate::driver::Language::*;
+
+            cases!($(#[$attribute])* events::events_arrive_once_and_in_order_while_nodes_fail, $languages);
+            cases!($(#[$attribute])* faults::an_unreachable_cluster_gives_an_error_in_time, $languages);
+            cases!($(#[$attribute])* faults::clients_work_while_nodes_fail, $languages);
+            cases!($(#[$attribute])* hashes::all_clients_compute_the_same_hashes, $languages);
+        }
+    };
+    ($(#[$attribute:meta])* $file:ident::$case:ident, $languages:expr) => {
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        $(#[$attribute])*
+        async fn $case() {
+            crate::$file::$case(&$languages).await;
+        }
+    };
+}
+
+cases!(rust: [Rust]);
+cases!(#[ignore = "needs Go, and Python with the client: clients/python/check.sh"] go_and_python: [Go, Python]);

@@ -8,8 +8,6 @@ mod certs;
 #[expect(dead_code, reason = "the chaos tests use more of it")]
 #[path = "../chaos/harness/mod.rs"]
 mod harness;
-#[path = "../requirements.rs"]
-mod requirements;
 
 mod deployment;
 mod engine_settings;

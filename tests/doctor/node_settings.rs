@@ -104,7 +104,7 @@ async fn names_a_lost_quorum() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn warns_of_a_wrong_clock() {
-    let Some(library) = library() else { return };
+    let library = library();
     let mut cluster = Cluster::new(1, &[]);
     let clock = WallClock::install(&mut cluster.nodes[0], library);
     clock.set_offset(3_600);

@@ -1,7 +1,6 @@
 //! Inference engines: start, kill and ask them.
 
 use crate::ports::reserve_addr;
-use crate::requirements;
 use serde_json::{Value, json};
 use std::fs::File;
 use std::io::{BufRead, BufReader, ErrorKind};
@@ -31,19 +30,16 @@ pub enum Program {
 }
 
 impl Program {
-    /// The program that PREFIXD_TEST_ENGINE names. Skips the test and returns `None` if it isn't installed.
-    pub fn installed() -> Option<Self> {
+    /// The program that PREFIXD_TEST_ENGINE names. It must be installed.
+    pub fn installed() -> Self {
         let program = match std::env::var("PREFIXD_TEST_ENGINE").as_deref() {
             Err(_) | Ok("mock") => Self::Mock,
             Ok("vllm") => Self::Vllm,
             Ok(other) => panic!("PREFIXD_TEST_ENGINE is {other:?}, but must be mock or vllm"),
         };
-        if program.folder().join("installed.txt").exists() {
-            return Some(program);
-        }
         let flag = if program == Self::Vllm { " --vllm" } else { "" };
-        requirements::skip(&format!("an inference engine: run tests/engines/install.sh{flag}"));
-        None
+        assert!(program.folder().join("installed.txt").exists(), "run tests/engines/install.sh{flag} first");
+        program
     }
 
     /// Tokens of a block of the cache. vLLM needs multiples of 32 on the CPU.

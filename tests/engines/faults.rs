@@ -170,8 +170,9 @@ impl Scenario {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an inference engine: tests/engines/install.sh"]
 async fn the_index_follows_the_engines() {
-    let Some(program) = Program::installed() else { return };
+    let program = Program::installed();
     let (_, mut rng) = seeded_rng("engines");
     let timeout = format!("--replica-timeout={}s", REPLICA_TIMEOUT.as_secs());
     // All that an engine has is found, however little it is.

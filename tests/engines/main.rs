@@ -10,8 +10,6 @@
 mod harness;
 #[path = "../ports.rs"]
 mod ports;
-#[path = "../requirements.rs"]
-mod requirements;
 
 mod chats;
 mod deployment;

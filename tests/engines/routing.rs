@@ -87,8 +87,9 @@ async fn best_match(node: &Node, chat: &Chat) -> Option<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an inference engine: tests/engines/install.sh"]
 async fn hints_find_more_cached_tokens_than_round_robin() {
-    let Some(program) = Program::installed() else { return };
+    let program = Program::installed();
     let (_, mut rng) = seeded_rng("routing");
     let chats = chats(&mut rng);
     let mut deployment = Deployment::start(program, &[]).await;

@@ -3,7 +3,6 @@
 use crate::engine::{Engine, last_lines};
 use crate::harness::cluster::Cluster;
 use crate::ports::reserve_addr;
-use crate::requirements;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -19,16 +18,9 @@ pub struct Envoy {
 }
 
 fn program() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("target/gateways/envoy")
-}
-
-/// True if Envoy is installed. Skips the test otherwise.
-pub fn is_installed() -> bool {
-    let is_there = program().exists();
-    if !is_there {
-        requirements::skip("Envoy: run tests/gateways/install.sh");
-    }
-    is_there
+    let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/gateways/envoy");
+    assert!(program.exists(), "run tests/gateways/install.sh first");
+    program
 }
 
 impl Envoy {

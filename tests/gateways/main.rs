@@ -16,8 +16,6 @@ mod engine;
 mod harness;
 #[path = "../ports.rs"]
 mod ports;
-#[path = "../requirements.rs"]
-mod requirements;
 #[expect(dead_code, reason = "the tests with engines use more of it")]
 #[path = "../engines/sidecar.rs"]
 mod sidecar;

@@ -207,8 +207,9 @@ async fn picks(deployment: &Deployment) -> HashMap<String, f64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an inference engine and Envoy: tests/engines/install.sh, tests/gateways/install.sh"]
 async fn envoy_sends_chats_where_their_prefix_is_cached() {
-    let Some(program) = Program::installed().filter(|_| envoy::is_installed()) else { return };
+    let program = Program::installed();
     let (_, mut rng) = seeded_rng("gateways");
     let mut deployment = Deployment::start(program).await;
     // With a single engine, routing is perfect.

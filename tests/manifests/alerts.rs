@@ -3,7 +3,6 @@
 
 use super::{at, documents, folder, items, of_kind, text};
 use crate::pages::Page;
-use crate::requirements::skip;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -259,6 +258,7 @@ fn finds_problems_in_expressions() {
 }
 
 #[test]
+#[ignore = "needs promtool (Debian package prometheus)"]
 fn promtool_accepts_the_alerts_and_their_tests() {
     let folder_of_test = tempfile::tempdir().expect("a folder");
     let documents = documents(&text("deploy/statefulset/rendered/production.yaml"));
@@ -267,9 +267,8 @@ fn promtool_accepts_the_alerts_and_their_tests() {
     std::fs::write(folder_of_test.path().join("alerts.yaml"), groups.to_string()).expect("a file");
     std::fs::write(folder_of_test.path().join("alerts.test.yaml"), tests).expect("a file");
     for arguments in [["check", "rules", "alerts.yaml"], ["test", "rules", "alerts.test.yaml"]] {
-        let Ok(output) = Command::new("promtool").args(arguments).current_dir(folder_of_test.path()).output() else {
-            return skip("promtool (package prometheus)");
-        };
+        let output = Command::new("promtool").args(arguments).current_dir(folder_of_test.path()).output();
+        let output = output.expect("promtool runs");
         let printed = [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned()).concat();
         assert!(output.status.success(), "promtool {arguments:?}: {printed}");
     }

@@ -1,31 +1,30 @@
 //! The Helm chart in deploy/statefulset gives the objects that Kustomize gives, and its values change them.
 
 use super::{at, commands, documents, folder, items, kind_and_name, of_kind, schema, text};
-use crate::requirements::skip;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, Output};
 
 /// Runs helm with the chart: that of `install-helm.sh`, or the one in the PATH. `None`, and the test is skipped, if there is none.
-fn helm(command: &[&str], values: &Value) -> Option<Output> {
+fn helm(command: &[&str], values: &Value) -> Output {
     let installed = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/helm/helm");
     let program = if installed.exists() { installed } else { "helm".into() };
     let file = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(file.path(), values.to_string()).expect("a file is written");
     let output = Command::new(program).args(command).arg(folder()).arg("--values").arg(file.path()).output();
-    output.map_err(|_| skip("helm (tests/manifests/install-helm.sh)")).ok()
+    output.expect("helm runs; tests/manifests/install-helm.sh installs it")
 }
 
 /// Renders the chart. Each object must match its schema.
-fn render(values: &Value) -> Option<Vec<Value>> {
-    let output = helm(&["template", "prefixd", "--namespace=prefixd"], values)?;
+fn render(values: &Value) -> Vec<Value> {
+    let output = helm(&["template", "prefixd", "--namespace=prefixd"], values);
     assert!(output.status.success(), "{values}: {}", String::from_utf8_lossy(&output.stderr));
     let documents = documents(&String::from_utf8(output.stdout).expect("UTF-8"));
     let schemas = schema::Schemas::vendored();
     let problems: Vec<_> = documents.iter().flat_map(|document| schemas.problems(document)).collect();
     assert!(problems.is_empty(), "{values}: {problems:#?}");
-    Some(documents)
+    documents
 }
 
 /// The objects without what Helm and Kustomize do differently.
@@ -50,6 +49,7 @@ fn comparable(documents: Vec<Value>) -> BTreeMap<String, Value> {
 }
 
 #[test]
+#[ignore = "needs helm: tests/manifests/install-helm.sh"]
 fn the_chart_gives_the_objects_of_kustomize() {
     let image = "registry.example.com/prefixd:0.1.0";
     // As in overlays/controller.
@@ -73,7 +73,7 @@ fn the_chart_gives_the_objects_of_kustomize() {
         ),
     ];
     for (name, values) in cases {
-        let Some(rendered) = render(&values) else { return };
+        let rendered = render(&values);
         let expected = comparable(documents(&text(&format!("deploy/statefulset/rendered/{name}.yaml"))));
         let rendered = comparable(rendered);
         assert_eq!(rendered.keys().collect::<Vec<_>>(), expected.keys().collect::<Vec<_>>(), "{name}");
@@ -84,6 +84,7 @@ fn the_chart_gives_the_objects_of_kustomize() {
 }
 
 #[test]
+#[ignore = "needs helm: tests/manifests/install-helm.sh"]
 fn values_change_the_objects() {
     let values = json!({
         "image": "registry.example.com/prefixd@sha256:0123",
@@ -103,7 +104,7 @@ fn values_change_the_objects() {
             }}}},
         ],
     });
-    let Some(rendered) = render(&values) else { return };
+    let rendered = render(&values);
     let set = of_kind(&rendered, "StatefulSet")[0];
     let pod = at(set, "spec/template/spec");
     let container = &pod["containers"][0];
@@ -142,18 +143,20 @@ fn values_change_the_objects() {
 }
 
 #[test]
+#[ignore = "needs helm: tests/manifests/install-helm.sh"]
 fn changed_settings_restart_the_pods() {
     let digest = |values: Value| {
-        let rendered = render(&values)?;
+        let rendered = render(&values);
         let annotations = at(of_kind(&rendered, "StatefulSet")[0], "spec/template/metadata/annotations");
-        Some(annotations["checksum/settings"].as_str().expect("a digest").to_owned())
+        annotations["checksum/settings"].as_str().expect("a digest").to_owned()
     };
-    let Some(first) = digest(json!({})) else { return };
-    assert_eq!(digest(json!({"storage": {"size": "50Gi"}})).as_ref(), Some(&first));
-    assert_ne!(digest(json!({"settings": {"PREFIXD_LOG_LEVEL": "debug"}})), Some(first));
+    let first = digest(json!({}));
+    assert_eq!(digest(json!({"storage": {"size": "50Gi"}})), first);
+    assert_ne!(digest(json!({"settings": {"PREFIXD_LOG_LEVEL": "debug"}})), first);
 }
 
 #[test]
+#[ignore = "needs helm: tests/manifests/install-helm.sh"]
 fn wrong_values_are_refused() {
     for (values, expected) in [
         (json!({"replica": 5}), "replica"),
@@ -161,7 +164,7 @@ fn wrong_values_are_refused() {
         (json!({"settings": {"log-level": "debug"}}), "log-level"),
         (json!({"patches": [{"kind": "Service", "metadata": {"name": "api"}}]}), "Service api, which isn't installed"),
     ] {
-        let Some(output) = helm(&["template", "prefixd"], &values) else { return };
+        let output = helm(&["template", "prefixd"], &values);
         let error = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success() && error.contains(expected), "{values}: {error}");
     }

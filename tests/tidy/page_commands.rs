@@ -2,7 +2,6 @@
 //! page shows.
 
 use crate::pages::{CodeBlock, Page, pages};
-use crate::requirements::skip;
 use clap::Parser;
 use prefixd::cli::Cli;
 use std::path::Path;
@@ -92,9 +91,7 @@ fn run(page: &str) {
         .output()
         .expect("timeout runs");
     let error = String::from_utf8_lossy(&output.stderr);
-    if error.starts_with("unshare:") {
-        return skip(&format!("permission to create network namespaces: {error}"));
-    }
+    assert!(!error.starts_with("unshare:"), "this test needs permission to create network namespaces: {error}");
     let read = |number: usize| std::fs::read_to_string(folder.path().join(number.to_string())).unwrap_or_default();
     let outputs: Vec<String> = (0..page.blocks.len()).map(read).collect();
     assert!(output.status.success(), "{}: {error}\n{script}\n{}", output.status, outputs.join("\n---\n"));

@@ -7,7 +7,6 @@
 
 use super::cluster::Cluster;
 use super::network::Network;
-use crate::requirements::skip;
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
@@ -29,7 +28,7 @@ const BRIDGES: &str = "
     ip link set lost type bridge_slave flood off mcast_flood off bcast_flood off
 ";
 
-/// Runs the named test again in new user and network namespaces, or skips it. Returns true in the inner run, which must
+/// Runs the named test again in new user and network namespaces. Returns true in the inner run, which must
 /// then do the work.
 pub fn enter_namespaces(test: &str) -> bool {
     if std::env::var_os(INSIDE).is_some() {
@@ -40,19 +39,12 @@ pub fn enter_namespaces(test: &str) -> bool {
         .arg(std::env::current_exe().unwrap())
         .args(["--exact", test, "--nocapture"])
         .env(INSIDE, "1")
-        .output();
-    match output {
-        Err(error) => skip(&format!("unshare (package util-linux): {error}")),
-        Ok(output) => {
-            let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-            println!("{stdout}{stderr}");
-            if stderr.starts_with("unshare:") {
-                skip(&format!("permission to create user and network namespaces: {stderr}"));
-            } else {
-                assert!(output.status.success() && stdout.contains("1 passed"), "the test failed in its namespace");
-            }
-        }
-    }
+        .output()
+        .expect("unshare (package util-linux) runs");
+    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    println!("{stdout}{stderr}");
+    assert!(!stderr.starts_with("unshare:"), "this test needs permission to create user and network namespaces");
+    assert!(output.status.success() && stdout.contains("1 passed"), "the test failed in its namespace");
     false
 }
 

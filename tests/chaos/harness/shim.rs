@@ -2,7 +2,6 @@
 //! drops the writes that a power loss may take. See shim.c for how that works.
 
 use super::cluster::Node;
-use crate::requirements::skip;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use std::collections::BTreeMap;
@@ -15,26 +14,20 @@ use std::sync::OnceLock;
 /// Bytes that a disk writes completely or not at all.
 const SECTOR_BYTES: u64 = 512;
 
-/// The library, built on first use. Skips the test where there is no C compiler.
-pub fn library() -> Option<&'static Path> {
-    static LIBRARY: OnceLock<Result<PathBuf, String>> = OnceLock::new();
-    match LIBRARY.get_or_init(build) {
-        Ok(path) => Some(path),
-        Err(missing) => {
-            skip(missing);
-            None
-        }
-    }
+/// The library, built on first use with the C compiler that Rust links with.
+pub fn library() -> &'static Path {
+    static LIBRARY: OnceLock<PathBuf> = OnceLock::new();
+    LIBRARY.get_or_init(build)
 }
 
-fn build() -> Result<PathBuf, String> {
+fn build() -> PathBuf {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("shim-{}.so", std::process::id()));
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/chaos/harness/shim.c");
     let mut command = Command::new("cc");
     command.args(["-shared", "-fPIC", "-O2", "-Wall", "-Werror", "-o"]).arg(&target).arg(source);
-    let output = command.args(["-ldl", "-lpthread"]).output().map_err(|error| format!("the C compiler cc: {error}"))?;
+    let output = command.args(["-ldl", "-lpthread"]).output().expect("the C compiler cc runs");
     assert!(output.status.success(), "shim.c doesn't compile: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(target)
+    target
 }
 
 fn preload(node: &mut Node, library: &Path, variable: &str, value: &Path) {

@@ -2,7 +2,6 @@
 //! needs no root where users may create namespaces.
 
 use super::cluster::Cluster;
-use crate::requirements::skip;
 use prefixd_storage::disk_free_bytes;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
@@ -20,8 +19,8 @@ pub struct SmallDisks {
 }
 
 impl SmallDisks {
-    /// Gives every node of a cluster that hasn't been started a disk of `mib` MiB. Skips the test if there can be none.
-    pub fn mount(cluster: &mut Cluster, mib: u32) -> Option<Self> {
+    /// Gives every node of a cluster that hasn't been started a disk of `mib` MiB.
+    pub fn mount(cluster: &mut Cluster, mib: u32) -> Self {
         let dirs: Vec<PathBuf> = cluster.nodes.iter().map(|node| node.data_dir.clone()).collect();
         let mut script = String::from("set -e\n");
         for dir in &dirs {
@@ -30,26 +29,19 @@ impl SmallDisks {
         }
         // The holder ends when its standard input is closed.
         script += "echo mounted\nexec cat >/dev/null\n";
-        let spawned = Command::new("unshare")
+        let mut holder = Command::new("unshare")
             .args(["--user", "--map-root-user", "--mount", "sh", "-c", &script])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
-            .spawn();
-        let mut holder = match spawned {
-            Ok(holder) => holder,
-            Err(error) => {
-                skip(&format!("unshare (package util-linux): {error}"));
-                return None;
-            }
-        };
+            .spawn()
+            .expect("unshare (package util-linux) runs");
         let mut line = String::new();
         BufReader::new(holder.stdout.take().unwrap()).read_line(&mut line).unwrap();
         if line != "mounted\n" {
             let output = holder.wait_with_output().unwrap();
             let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-            skip(&format!("permission to mount a tmpfs in a user namespace: {}", stderr.trim()));
-            return None;
+            panic!("this test needs permission to mount a tmpfs in a user namespace: {stderr}");
         }
         for node in &mut cluster.nodes {
             let target = format!("--target={}", holder.id());
@@ -58,7 +50,7 @@ impl SmallDisks {
         }
         let disks = Self { holder, dirs };
         assert!(disks.free_bytes(0) <= u64::from(mib) << 20, "the file system is larger than {mib} MiB");
-        Some(disks)
+        disks
     }
 
     /// A node's data directory, as seen from outside the namespace.

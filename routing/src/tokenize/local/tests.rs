@@ -9,9 +9,6 @@ use serde_json::{Map, Value, json};
 use std::path::Path;
 use std::time::Instant;
 
-#[path = "../../../../tests/requirements.rs"]
-mod requirements;
-
 /// Time at which the expected texts were made.
 const CLOCK: Clock = || NaiveDate::from_ymd_opt(2026, 12, 17).and_then(|date| date.and_hms_opt(9, 5, 3)).unwrap();
 
@@ -27,12 +24,11 @@ fn chat(conversation: &Value) -> Chat<'_> {
 }
 
 #[test]
+#[ignore = "needs real tokenizers: routing/tests/tokenizers/install.sh"]
 fn texts_and_token_ids_are_those_of_transformers() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let models = root.join("../target/tokenizers/models");
-    if !models.exists() {
-        return requirements::skip("routing/tests/tokenizers/install.sh");
-    }
+    assert!(models.exists(), "routing/tests/tokenizers/install.sh installs the tokenizers");
     let started = Instant::now();
     let models = LocalModels::load_with_clock(&models, CLOCK).unwrap();
     println!("loaded {} models in {:?}", models.names().count(), started.elapsed());

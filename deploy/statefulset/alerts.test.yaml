@@ -1,4 +1,4 @@
-# Played by `promtool test rules` against the alerts (tests/manifests/alerts.rs does, where there is a promtool): what must
+# Played by `promtool test rules` against the alerts (tests/tidy/manifests/alerts.rs does, where there is a promtool): what must
 # fire does, and what looks alike doesn't.
 rule_files: [alerts.yaml]
 evaluation_interval: 1m

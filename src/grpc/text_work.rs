@@ -120,7 +120,7 @@ impl GrpcContext {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::prompt_text::write_model;
+    use prefixd_test_support::model::write_model;
 
     #[tokio::test]
     async fn refuses_what_exceeds_a_limit() {

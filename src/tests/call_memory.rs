@@ -2,10 +2,10 @@
 //! streams. The clients speak HTTP/2 themselves.
 
 use super::*;
-use crate::tests::certs::TestFiles;
 use bytes::Bytes;
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
+use prefixd_test_support::certs::TestFiles;
 use tonic::Code;
 use tonic::codegen::http::{HeaderMap, Request, Response};
 

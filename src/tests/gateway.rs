@@ -301,7 +301,7 @@ async fn answers_queries_of_sglangs_router() {
 #[tokio::test]
 async fn a_tokenizer_that_differs_from_the_engine_is_not_used() {
     let dir = tempfile::tempdir().unwrap();
-    prompt_text::write_model(&dir.path().join("m"));
+    prefixd_test_support::model::write_model(&dir.path().join("m"));
     let (server, [a, _]) = start(&[("tokenizer_models_dir", dir.path().to_str().unwrap())]).await;
     let chat = json!({"model": "m", "messages": [{"role": "user", "content": "w1"}]});
     // The engine gives other ids, which it has cached.

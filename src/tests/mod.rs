@@ -3,7 +3,6 @@
 mod bad_input;
 mod browser;
 mod call_memory;
-mod certs;
 mod commands;
 mod engine_reports;
 mod explain;
@@ -15,9 +14,9 @@ mod node_tls;
 mod overview;
 mod page;
 mod policy_file;
-#[path = "../../tests/ports.rs"]
+#[path = "../../tests/support/src/ports.rs"]
 mod ports;
-pub(crate) mod prompt_text;
+mod prompt_text;
 mod streams;
 mod templates;
 mod tls;

@@ -1,10 +1,10 @@
 //! Mutual TLS on the node port.
 
 use super::*;
-use crate::tests::certs::{TestCa, TestCertificate, TestFiles};
 use crate::tests::tls::{client_tls, connect};
 use prefixd_proto::admin::StatusRequest;
 use prefixd_proto::admin::admin_client::AdminClient;
+use prefixd_test_support::certs::{TestCa, TestCertificate, TestFiles};
 
 /// Node of a cluster that uses TLS on its node port.
 struct Member {

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::tests::browser::Browser;
-use crate::tests::certs::TestFiles;
+use prefixd_test_support::certs::TestFiles;
 use serde_json::json;
 
 /// Name that would run a script if it were inserted as HTML.

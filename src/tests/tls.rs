@@ -1,9 +1,9 @@
 //! TLS on the gRPC port and the internal HTTP port, including certificates that change under load.
 
 use super::*;
-use crate::tests::certs::{TestCa, TestCertificate, TestFiles};
 use prefixd_net::FlagFile;
 use prefixd_net::tls::{ClientTls, connector};
+use prefixd_test_support::certs::{TestCa, TestCertificate, TestFiles};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,9 +1,9 @@
 //! Tokens reviewed by a Kubernetes API server, played by a small HTTP server.
 
 use super::*;
-use crate::tests::certs::{TestCa, TestFiles};
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
+use prefixd_test_support::certs::{TestCa, TestFiles};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

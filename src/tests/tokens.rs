@@ -1,7 +1,7 @@
 //! Bearer tokens of the internal HTTP port and tenant tokens of the gRPC port, from files that change.
 
 use super::*;
-use crate::tests::certs::TestFiles;
+use prefixd_test_support::certs::TestFiles;
 use tonic::{Code, Request};
 
 fn with_token<T>(message: T, token: &str) -> Request<T> {

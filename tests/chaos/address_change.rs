@@ -1,9 +1,9 @@
 //! The addresses of all nodes change at once, and a node of another cluster appears at an address of this one.
 
-use crate::harness::cluster::{Cluster, Node};
-use crate::harness::durations::{Durations, ELECTION_MAX};
-use crate::harness::options::{rounds, seeded_rng};
-use crate::harness::producer::Producer;
+use prefixd_harness::cluster::{Cluster, Node};
+use prefixd_harness::durations::{Durations, ELECTION_MAX};
+use prefixd_harness::options::{rounds, seeded_rng};
+use prefixd_harness::producer::Producer;
 use rand::RngExt;
 use std::time::{Duration, Instant};
 

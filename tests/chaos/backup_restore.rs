@@ -2,11 +2,11 @@
 //! everything acknowledged before the backup is there, the digest is the same, nodes can join, and disks of the old
 //! cluster can't. An interrupted restore is never served.
 
-use crate::harness::cluster::{Cluster, hex};
-use crate::harness::command_line::prefixd;
-use crate::harness::durations::Durations;
-use crate::harness::options::rounds;
-use crate::harness::producer::{Availability, Producer};
+use prefixd_harness::cluster::{Cluster, hex};
+use prefixd_harness::command_line::prefixd;
+use prefixd_harness::durations::Durations;
+use prefixd_harness::options::rounds;
+use prefixd_harness::producer::{Availability, Producer};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! New clusters: nodes whose peer lists contradict each other create at most one.
 
-use crate::harness::cluster::Cluster;
-use crate::harness::options::rounds;
+use prefixd_harness::cluster::Cluster;
+use prefixd_harness::options::rounds;
 use prefixd_proto::admin::StatusResponse;
 use std::collections::BTreeSet;
 use std::time::Duration;

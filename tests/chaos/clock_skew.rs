@@ -2,13 +2,13 @@
 //! off for an hour. Entries never expire early, they do expire, digests stay equal, and the skew metric shows whose
 //! clock is wrong.
 
-use crate::harness::cluster::{Cluster, Node, channel};
-use crate::harness::durations::Durations;
-use crate::harness::http::{metric, push_policies};
-use crate::harness::options::{is_long, rounds, seeded_rng};
-use crate::harness::producer::{MAX_LISTED_ERRORS, Producer};
-use crate::harness::shim::{WallClock, library};
-use crate::harness::traffic::Traffic;
+use prefixd_harness::cluster::{Cluster, Node, channel};
+use prefixd_harness::durations::Durations;
+use prefixd_harness::http::{metric, push_policies};
+use prefixd_harness::options::{is_long, rounds, seeded_rng};
+use prefixd_harness::producer::{MAX_LISTED_ERRORS, Producer};
+use prefixd_harness::shim::{WallClock, library};
+use prefixd_harness::traffic::Traffic;
 use prefixd_proto::admin::SweepRequest;
 use prefixd_proto::admin::admin_client::AdminClient;
 use serde_json::json;

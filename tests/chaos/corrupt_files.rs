@@ -1,12 +1,12 @@
 //! Log and snapshot files of a stopped node are truncated or changed. The node comes back with everything it had, or
 //! with help of its peers, or refuses to start with a message that says what to run. Nothing is lost silently.
 
-use crate::harness::cluster::{Cluster, Node, is_voter};
-use crate::harness::durations::Durations;
-use crate::harness::http::metric;
-use crate::harness::options::{rounds, seeded_rng};
-use crate::harness::producer::{Producer, block_hash};
-use crate::harness::traffic::Traffic;
+use prefixd_harness::cluster::{Cluster, Node, is_voter};
+use prefixd_harness::durations::Durations;
+use prefixd_harness::http::metric;
+use prefixd_harness::options::{rounds, seeded_rng};
+use prefixd_harness::producer::{Producer, block_hash};
+use prefixd_harness::traffic::Traffic;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use std::collections::BTreeMap;

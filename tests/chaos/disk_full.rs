@@ -1,14 +1,14 @@
 //! Disks that run out of space under traffic: below the configured reserve, and full to the last byte. Lookups never
 //! fail, nothing acknowledged is lost, and writes resume without a restart once there is space.
 
-use crate::harness::cluster::Cluster;
-use crate::harness::command_line::ctl;
-use crate::harness::durations::Durations;
-use crate::harness::http::metric;
-use crate::harness::options::rounds;
-use crate::harness::producer::Producer;
-use crate::harness::small_disks::SmallDisks;
-use crate::harness::traffic::Traffic;
+use prefixd_harness::cluster::Cluster;
+use prefixd_harness::command_line::ctl;
+use prefixd_harness::durations::Durations;
+use prefixd_harness::http::metric;
+use prefixd_harness::options::rounds;
+use prefixd_harness::producer::Producer;
+use prefixd_harness::small_disks::SmallDisks;
+use prefixd_harness::traffic::Traffic;
 use prefixd_proto::admin::StatusResponse;
 use std::time::Instant;
 use tonic::Code;

@@ -1,8 +1,8 @@
 //! Nodes keep their names and get new addresses, as pods do, while `--peers` stays the same. The names are in a hosts
 //! file of the test's own, which needs a mount namespace.
 
-use crate::harness::addresses::AddressRange;
-use crate::harness::cluster::{WAIT_LIMIT, status_of};
+use prefixd_harness::addresses::AddressRange;
+use prefixd_harness::cluster::{WAIT_LIMIT, status_of};
 use prefixd_proto::admin::StatusResponse;
 use std::fs::File;
 use std::path::{Path, PathBuf};

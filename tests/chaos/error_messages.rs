@@ -1,7 +1,7 @@
 //! Messages that operators and producers get when something is wrong: they name the cause and what to do.
 
-use crate::harness::cluster::Cluster;
-use crate::harness::command_line::{ctl, ctl_ok, prefixd};
+use prefixd_harness::cluster::Cluster;
+use prefixd_harness::command_line::{ctl, ctl_ok, prefixd};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn errors_without_a_leader_say_so() {

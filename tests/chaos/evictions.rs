@@ -2,10 +2,10 @@
 //! policy, with lookups on every node and kills. Evictions are decided by the log alone, so digests stay equal. Chains
 //! that only one node is asked for survive on all nodes, which shows that access counts are replicated.
 
-use crate::harness::cluster::{Cluster, WAIT_LIMIT};
-use crate::harness::http::{metric, push_policies};
-use crate::harness::options::number;
-use crate::harness::producer::Availability;
+use prefixd_harness::cluster::{Cluster, WAIT_LIMIT};
+use prefixd_harness::http::{metric, push_policies};
+use prefixd_harness::options::number;
+use prefixd_harness::producer::Availability;
 use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
 use prefixd_proto::inferencecache::{CacheStateUpdate, LookupRouteRequest, PrefixEntry};
 use serde_json::json;

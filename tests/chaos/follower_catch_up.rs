@@ -1,10 +1,10 @@
 //! A follower that was down until the log entries that it needs were purged: it catches up by a snapshot, under load,
 //! and the leader is hardly slowed down.
 
-use crate::harness::cluster::Cluster;
-use crate::harness::durations::Durations;
-use crate::harness::options::{is_long, rounds, seeded_rng};
-use crate::harness::traffic::Traffic;
+use prefixd_harness::cluster::Cluster;
+use prefixd_harness::durations::Durations;
+use prefixd_harness::options::{is_long, rounds, seeded_rng};
+use prefixd_harness::traffic::Traffic;
 use prefixd_proto::inferencecache::{CacheStateUpdate, PrefixEntry};
 use std::time::Instant;
 

@@ -1,10 +1,10 @@
 //! One sync of the log fails with EIO, and the writes that it should have stored are lost. The process ends with an
 //! error, without a retry, and nothing unsynced was acknowledged. The others go on, and the next start succeeds.
 
-use crate::harness::cluster::{Cluster, Node};
-use crate::harness::options::{rounds, seeded_rng};
-use crate::harness::shim::{FsyncError, Loss, UnsyncedWrites, library};
-use crate::harness::traffic::Traffic;
+use prefixd_harness::cluster::{Cluster, Node};
+use prefixd_harness::options::{rounds, seeded_rng};
+use prefixd_harness::shim::{FsyncError, Loss, UnsyncedWrites, library};
+use prefixd_harness::traffic::Traffic;
 
 const NODES: usize = 3;
 const FLAGS: [&str; 2] = ["--snapshot-log-entries=300", "--keep-log-entries=50"];

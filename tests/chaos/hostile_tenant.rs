@@ -2,12 +2,12 @@
 //! a tenant that keeps its quota loses nothing, and a byte of the attacker costs at most as much CPU time as some bytes of
 //! an equally busy tenant that sends ordinary messages.
 
-use crate::harness::cluster::Cluster;
-use crate::harness::durations::Durations;
-use crate::harness::http::{metric, push_policies};
-use crate::harness::options::{is_long, number};
-use crate::harness::producer::Producer;
 use futures::future::join_all;
+use prefixd_harness::cluster::Cluster;
+use prefixd_harness::durations::Durations;
+use prefixd_harness::http::{metric, push_policies};
+use prefixd_harness::options::{is_long, number};
+use prefixd_harness::producer::Producer;
 use prefixd_proto::inferencecache as wire;
 use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
 use prost::Message;

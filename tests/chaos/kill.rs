@@ -1,9 +1,9 @@
 //! SIGKILL to the leader and to all nodes, with traffic on every node.
 
-use crate::harness::cluster::Cluster;
-use crate::harness::durations::{Durations, ELECTION_MAX};
-use crate::harness::options::{is_long, rounds, seeded_rng};
-use crate::harness::traffic::Traffic;
+use prefixd_harness::cluster::Cluster;
+use prefixd_harness::durations::{Durations, ELECTION_MAX};
+use prefixd_harness::options::{is_long, rounds, seeded_rng};
+use prefixd_harness::traffic::Traffic;
 use rand::RngExt;
 use std::time::{Duration, Instant};
 

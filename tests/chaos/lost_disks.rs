@@ -2,12 +2,12 @@
 //! three: no new cluster is created, and the empty nodes say what to run. All three: a new cluster, with a message in
 //! the log.
 
-use crate::harness::cluster::{Cluster, is_voter};
-use crate::harness::command_line::ctl;
-use crate::harness::durations::Durations;
-use crate::harness::options::{rounds, seeded_rng};
-use crate::harness::producer::Producer;
-use crate::harness::traffic::Traffic;
+use prefixd_harness::cluster::{Cluster, is_voter};
+use prefixd_harness::command_line::ctl;
+use prefixd_harness::durations::Durations;
+use prefixd_harness::options::{rounds, seeded_rng};
+use prefixd_harness::producer::Producer;
+use prefixd_harness::traffic::Traffic;
 use prefixd_proto::admin::StatusResponse;
 use rand::RngExt;
 use std::time::Instant;

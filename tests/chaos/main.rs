@@ -4,8 +4,6 @@
 
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test that cannot go on says so by panicking")]
 
-mod harness;
-
 mod address_change;
 mod backup_restore;
 mod bootstrap;

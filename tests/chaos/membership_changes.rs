@@ -1,10 +1,10 @@
 //! Operators add, promote and remove members while clients write and look up: from one node to five and back, with the
 //! leader killed during a change, and with a member removed while it joins.
 
-use crate::harness::cluster::Cluster;
-use crate::harness::command_line::{Output, ctl, ctl_ok};
-use crate::harness::options::{rounds, seeded_rng};
-use crate::harness::traffic::Traffic;
+use prefixd_harness::cluster::Cluster;
+use prefixd_harness::command_line::{Output, ctl, ctl_ok};
+use prefixd_harness::options::{rounds, seeded_rng};
+use prefixd_harness::traffic::Traffic;
 use prefixd_proto::admin::StatusResponse;
 use rand::RngExt;
 use std::collections::BTreeSet;

@@ -1,12 +1,12 @@
 //! Network partitions: the leader alone, a follower alone, one direction only, and links that come and go. A node
 //! without a quorum acknowledges nothing, all nodes answer lookups, and everything recovers when the network does.
 
-use crate::harness::cluster::Cluster;
-use crate::harness::durations::{Durations, ELECTION_MAX};
-use crate::harness::namespaces::{NamespaceNetwork, enter_namespaces};
-use crate::harness::network::Network;
-use crate::harness::options::{rounds, seeded_rng};
-use crate::harness::traffic::Traffic;
+use prefixd_harness::cluster::Cluster;
+use prefixd_harness::durations::{Durations, ELECTION_MAX};
+use prefixd_harness::namespaces::{NamespaceNetwork, enter_namespaces};
+use prefixd_harness::network::Network;
+use prefixd_harness::options::{rounds, seeded_rng};
+use prefixd_harness::traffic::Traffic;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use std::time::{Duration, Instant};

@@ -1,10 +1,10 @@
 //! SIGSTOP to the leader. When it continues, the others may have elected another one: it must neither acknowledge what
 //! they don't have, nor lead in a later term.
 
-use crate::harness::cluster::Cluster;
-use crate::harness::durations::{Durations, ELECTION_MAX};
-use crate::harness::options::{is_long, rounds, seeded_rng};
-use crate::harness::traffic::Traffic;
+use prefixd_harness::cluster::Cluster;
+use prefixd_harness::durations::{Durations, ELECTION_MAX};
+use prefixd_harness::options::{is_long, rounds, seeded_rng};
+use prefixd_harness::traffic::Traffic;
 use rand::RngExt;
 use rustix::process::Signal;
 use std::time::{Duration, Instant};

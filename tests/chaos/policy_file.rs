@@ -1,8 +1,8 @@
 //! Nodes that are all started with the same policy file, and operators who use `prefixd ctl policy`: each content of
 //! the file is proposed once, and a pushed set outlives kills, restarts and changes of the file.
 
-use crate::harness::cluster::{Cluster, Node};
-use crate::harness::command_line::{ctl, ctl_ok};
+use prefixd_harness::cluster::{Cluster, Node};
+use prefixd_harness::command_line::{ctl, ctl_ok};
 use std::path::Path;
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
 //! Policy sets are pushed to a follower while the leader is killed. A set that was answered with 204 is in force on
 //! every node; one with any other answer is in force on all nodes or on none.
 
-use crate::harness::cluster::Cluster;
-use crate::harness::http::{has_policies_for, policies_for, push_policies};
-use crate::harness::options::rounds;
+use prefixd_harness::cluster::Cluster;
+use prefixd_harness::http::{has_policies_for, policies_for, push_policies};
+use prefixd_harness::options::rounds;
 use std::time::{Duration, Instant};
 
 /// A push of a set with a policy for one tenant.

@@ -1,12 +1,12 @@
 //! Power loss: all nodes are killed at once, and writes that were not synced are lost, all of them or random sectors. A
 //! second test turns fsync off and must find the loss, which shows that the first one could.
 
-use crate::harness::cluster::Cluster;
-use crate::harness::durations::Durations;
-use crate::harness::options::{rounds, seeded_rng};
-use crate::harness::producer::Producer;
-use crate::harness::shim::{Dropped, Loss, UnsyncedWrites, library};
-use crate::harness::traffic::Traffic;
+use prefixd_harness::cluster::Cluster;
+use prefixd_harness::durations::Durations;
+use prefixd_harness::options::{rounds, seeded_rng};
+use prefixd_harness::producer::Producer;
+use prefixd_harness::shim::{Dropped, Loss, UnsyncedWrites, library};
+use prefixd_harness::traffic::Traffic;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use std::path::Path;

@@ -1,9 +1,9 @@
 //! `prefixd recover` after a quorum was lost for good: one disk becomes a new cluster, empty nodes join it, and disks
 //! of the old cluster can't. With mutual TLS, the command reaches the other members only with a certificate.
 
-use crate::harness::cluster::{Cluster, hex};
-use crate::harness::command_line::{Output, prefixd};
-use crate::harness::producer::Producer;
+use prefixd_harness::cluster::{Cluster, hex};
+use prefixd_harness::command_line::{Output, prefixd};
+use prefixd_harness::producer::Producer;
 use prefixd_proto::admin::StatusResponse;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose,

@@ -1,13 +1,13 @@
 //! Random faults of nodes and of the network at the same time: kills, pauses, restarts, lost and rolled back disks, restored
 //! backups and wrong clocks, with cut, slow and lossy links. All invariants hold throughout. PREFIXD_CHAOS_SECONDS sets the duration.
 
-use crate::harness::cluster::{Cluster, copy_dir};
-use crate::harness::command_line::prefixd;
-use crate::harness::network::Network;
-use crate::harness::options::{is_long, number, seeded_rng};
-use crate::harness::proxy::Proxy;
-use crate::harness::shim::{WallClock, library};
-use crate::harness::traffic::Traffic;
+use prefixd_harness::cluster::{Cluster, copy_dir};
+use prefixd_harness::command_line::prefixd;
+use prefixd_harness::network::Network;
+use prefixd_harness::options::{is_long, number, seeded_rng};
+use prefixd_harness::proxy::Proxy;
+use prefixd_harness::shim::{WallClock, library};
+use prefixd_harness::traffic::Traffic;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rustix::process::Signal;

@@ -1,11 +1,11 @@
 //! Rolling restart: one node after the other is stopped, hands over leadership, and comes back. Clients that know all
 //! nodes see no failed lookup.
 
-use crate::harness::cluster::Cluster;
-use crate::harness::durations::{Durations, ELECTION_MAX};
-use crate::harness::options::{rounds, seeded_rng};
-use crate::harness::traffic::Traffic;
 use prefixd_client::{Client, ClientConfig};
+use prefixd_harness::cluster::Cluster;
+use prefixd_harness::durations::{Durations, ELECTION_MAX};
+use prefixd_harness::options::{rounds, seeded_rng};
+use prefixd_harness::traffic::Traffic;
 use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
 use prefixd_proto::inferencecache::{CacheStateUpdate, LookupRouteRequest, PrefixEntry};
 use std::sync::Arc;

@@ -2,13 +2,13 @@
 //! nobody; on a former leader it delays that node only; on a quorum nothing is acknowledged until a disk continues. All
 //! nodes answer lookups throughout, and log what they wait for.
 
-use crate::harness::cluster::Cluster;
-use crate::harness::command_line::ctl;
-use crate::harness::durations::{Durations, ELECTION_MAX};
-use crate::harness::http::metric;
-use crate::harness::options::{is_long, rounds, seeded_rng};
-use crate::harness::shim::{FsyncStall, library};
-use crate::harness::traffic::Traffic;
+use prefixd_harness::cluster::Cluster;
+use prefixd_harness::command_line::ctl;
+use prefixd_harness::durations::{Durations, ELECTION_MAX};
+use prefixd_harness::http::metric;
+use prefixd_harness::options::{is_long, rounds, seeded_rng};
+use prefixd_harness::shim::{FsyncStall, library};
+use prefixd_harness::traffic::Traffic;
 use rand::RngExt;
 use std::time::{Duration, Instant};
 

@@ -1,10 +1,10 @@
 //! Nodes that start on a full disk: they answer from their newest snapshot, report what they wait for, and continue
 //! without a restart once there is space. A new node, which has nothing to answer from, exits and says what to do.
 
-use crate::harness::cluster::Cluster;
-use crate::harness::http::metric;
-use crate::harness::producer::Producer;
-use crate::harness::small_disks::SmallDisks;
+use prefixd_harness::cluster::Cluster;
+use prefixd_harness::http::metric;
+use prefixd_harness::producer::Producer;
+use prefixd_harness::small_disks::SmallDisks;
 use prefixd_proto::admin::StatusResponse;
 use std::time::Instant;
 use tonic::Code;

@@ -1,7 +1,7 @@
 //! `prefixd replay` sends the example trace through three nodes.
 
-use crate::harness::cluster::Cluster;
-use crate::harness::command_line::prefixd;
+use prefixd_harness::cluster::Cluster;
+use prefixd_harness::command_line::prefixd;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replay_gives_no_wrong_hint_and_beats_round_robin() {

@@ -1,10 +1,10 @@
 //! A member that no other node's `--peers` lists comes back at another address. After `prefixd ctl member update` the
 //! others reach it there, also those that forward to it while it leads.
 
-use crate::harness::cluster::Cluster;
-use crate::harness::command_line::{ctl, ctl_ok};
-use crate::harness::options::rounds;
-use crate::harness::producer::Producer;
+use prefixd_harness::cluster::Cluster;
+use prefixd_harness::command_line::{ctl, ctl_ok};
+use prefixd_harness::options::rounds;
+use prefixd_harness::producer::Producer;
 use prefixd_proto::admin::StatusResponse;
 use std::time::{Duration, Instant};
 

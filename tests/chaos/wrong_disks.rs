@@ -2,9 +2,9 @@
 //! restored beside the running cluster, and directories are deleted under running nodes. No node may serve with a disk that
 //! lacks what it has acknowledged, and none may acknowledge what no disk will have.
 
-use crate::harness::cluster::{Cluster, channel, copy_dir, hex, is_voter};
-use crate::harness::command_line::prefixd;
-use crate::harness::producer::Producer;
+use prefixd_harness::cluster::{Cluster, channel, copy_dir, hex, is_voter};
+use prefixd_harness::command_line::prefixd;
+use prefixd_harness::producer::Producer;
 use prefixd_proto::admin::StatusResponse;
 use prefixd_proto::node::node_client::NodeClient;
 use prefixd_proto::node::{DiskRecord, PeerStatusRequest};

@@ -1,7 +1,7 @@
 //! Programs that make calls with one of the clients. They read one JSON object from each line of the standard input, and answer each with a line.
 
-use crate::harness::addresses::AddressRange;
-use crate::harness::cluster::{Cluster, WAIT_LIMIT};
+use prefixd_harness::addresses::AddressRange;
+use prefixd_harness::cluster::{Cluster, WAIT_LIMIT};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;

@@ -1,7 +1,7 @@
 //! Streams of events while each node is killed once.
 
 use crate::driver::{BLOCK_TOKENS, Driver, Language, each, prompt, servers};
-use crate::harness::cluster::Cluster;
+use prefixd_harness::cluster::Cluster;
 use serde_json::json;
 
 /// Asserts that the next events are those of one prompt with one block.

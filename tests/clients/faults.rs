@@ -1,7 +1,7 @@
 //! Reports and lookups while nodes are killed and frozen.
 
 use crate::driver::{BLOCK_TOKENS, Driver, Language, each, prompt, servers, unused_servers};
-use crate::harness::cluster::Cluster;
+use prefixd_harness::cluster::Cluster;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};

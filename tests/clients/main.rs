@@ -2,10 +2,6 @@
 
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test that cannot go on says so by panicking")]
 
-#[expect(dead_code, reason = "the chaos tests use more of it")]
-#[path = "../chaos/harness/mod.rs"]
-mod harness;
-
 mod driver;
 mod events;
 mod faults;

@@ -1,9 +1,9 @@
 //! Nodes, simulated engines with their sidecars, and runs of the command.
 
-use crate::harness::cluster::{Cluster, Node};
-use crate::harness::command_line::{Output, prefixd};
 use axum::Router;
 use axum::routing::get;
+use prefixd_harness::cluster::{Cluster, Node};
+use prefixd_harness::command_line::{Output, prefixd};
 use prefixd_proto::inferencecache::{GetCacheStateRequest, GetCacheStateResponse};
 use serde_json::{Value, json};
 use std::fs::File;

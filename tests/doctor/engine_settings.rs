@@ -4,8 +4,8 @@ use crate::deployment::{
     MODEL, Process, TENANT, assert_names, doctor, doctor_for, engine_url, serve_engine_pages, servers, start_engine,
     wait_for_state,
 };
-use crate::harness::cluster::Cluster;
-use crate::harness::command_line::prefixd;
+use prefixd_harness::cluster::Cluster;
+use prefixd_harness::command_line::prefixd;
 use prefixd_proto::inferencecache::GetCacheStateResponse;
 use prefixd_proto::inferencecache::registered_replica::State;
 use prefixd_sidecar::simulated_engine::events::EventPublisher;

@@ -1,10 +1,10 @@
 //! Lookups with other names, hashes or tokens than the engines have, policies that hide matches, ports of another tenant; and a sound set-up.
 
 use crate::deployment::{MODEL, TENANT, assert_names, doctor, engine_url, start_engine};
-use crate::harness::cluster::Cluster;
-use crate::harness::command_line::ctl_ok;
-use crate::harness::http::push_policies;
 use prefixd::cli::doctor::TOKENIZER_TEXT;
+use prefixd_harness::cluster::Cluster;
+use prefixd_harness::command_line::ctl_ok;
+use prefixd_harness::http::push_policies;
 use prefixd_index::fingerprint;
 use prefixd_proto::inferencecache::LookupRouteRequest;
 use serde_json::{Value, json};

@@ -3,12 +3,6 @@
 
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test that cannot go on says so by panicking")]
 
-#[path = "../../src/tests/certs.rs"]
-mod certs;
-#[expect(dead_code, reason = "the chaos tests use more of it")]
-#[path = "../chaos/harness/mod.rs"]
-mod harness;
-
 mod deployment;
 mod engine_settings;
 mod gateway_settings;

@@ -1,17 +1,17 @@
 //! Nodes that can't be reached, refuse the caller, have no quorum or a wrong clock.
 
-use crate::certs::{TestCa, TestFiles};
 use crate::deployment::{assert_names, doctor, serve_engine_pages};
-use crate::harness::cluster::Cluster;
-use crate::harness::command_line::prefixd;
-use crate::harness::shim::{WallClock, library};
+use prefixd_harness::cluster::Cluster;
+use prefixd_harness::command_line::prefixd;
+use prefixd_harness::shim::{WallClock, library};
 use prefixd_net::{ALPN_GRPC, FlagFile, Identity, server_config};
+use prefixd_test_support::certs::{TestCa, TestFiles};
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
 /// Runs the command for one node.
-async fn examine(cluster: &Cluster, node: usize, flags: &[&str]) -> crate::harness::command_line::Output {
+async fn examine(cluster: &Cluster, node: usize, flags: &[&str]) -> prefixd_harness::command_line::Output {
     let server = format!("{}:9090", cluster.nodes[node].host);
     prefixd(&[&["doctor", "--server", &server, "--tenant", "acme"], flags].concat()).await
 }

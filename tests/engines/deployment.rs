@@ -2,9 +2,9 @@
 
 use crate::chats::{Chat, words};
 use crate::engine::{Engine, MODEL, Program};
-use crate::harness::cluster::{Cluster, Node, WAIT_LIMIT};
-use crate::harness::durations::Durations;
 use crate::sidecar::{Sidecar, TENANT};
+use prefixd_harness::cluster::{Cluster, Node, WAIT_LIMIT};
+use prefixd_harness::durations::Durations;
 use prefixd_proto::inferencecache::{LookupRouteRequest, LookupRouteResponse};
 use rand::rngs::StdRng;
 use std::time::{Duration, Instant};

@@ -3,9 +3,9 @@
 use crate::chats::{Chat, ChatSource};
 use crate::deployment::{Comparison, Deployment};
 use crate::engine::{Engine, Program};
-use crate::harness::cluster::WAIT_LIMIT;
-use crate::harness::options::{rounds, seeded_rng};
 use futures::future::join_all;
+use prefixd_harness::cluster::WAIT_LIMIT;
+use prefixd_harness::options::{rounds, seeded_rng};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};

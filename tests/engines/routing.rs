@@ -4,9 +4,9 @@
 use crate::chats::{Chat, words};
 use crate::deployment::{Comparison, Deployment, lookup};
 use crate::engine::Program;
-use crate::harness::cluster::Node;
-use crate::harness::durations::Durations;
-use crate::harness::options::seeded_rng;
+use prefixd_harness::cluster::Node;
+use prefixd_harness::durations::Durations;
+use prefixd_harness::options::seeded_rng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Sidecar processes, each beside one engine.
 
 use crate::engine::{Engine, last_lines};
-use crate::harness::cluster::Cluster;
+use prefixd_harness::cluster::Cluster;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::File;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-#[path = "../../../tests/ports.rs"]
+#[path = "../../../tests/support/src/ports.rs"]
 mod ports;
 
 use super::*;

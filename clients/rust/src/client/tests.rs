@@ -2,7 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "tests may panic")]
 
-#[path = "../../../../tests/ports.rs"]
+#[path = "../../../../tests/support/src/ports.rs"]
 mod ports;
 
 use super::*;

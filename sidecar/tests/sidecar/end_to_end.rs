@@ -1,0 +1,138 @@
+//! The whole sidecar between an engine's sockets and a node, both of which are simple ones.
+
+use crate::fake_engine::{BLOCK, publish_events, reserve_socket_addrs, serve_http};
+use crate::fake_node::{Cluster, Replica};
+use clap::Parser;
+use prefixd_index::fingerprint;
+use std::collections::BTreeSet;
+use std::process::ExitCode;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Parser)]
+struct Command {
+    #[command(flatten)]
+    args: prefixd_sidecar::Args,
+}
+
+/// A running sidecar.
+struct Sidecar {
+    stop: oneshot::Sender<()>,
+    task: JoinHandle<ExitCode>,
+}
+
+impl Sidecar {
+    fn start(flags: &[&str]) -> Self {
+        let command = Command::parse_from(["sidecar"].iter().chain(flags));
+        let (stop, stopped) = oneshot::channel();
+        let task = tokio::spawn(prefixd_sidecar::run_until(command.args, async { _ = stopped.await }));
+        Self { stop, task }
+    }
+
+    async fn stop(self) {
+        self.stop.send(()).unwrap();
+        assert_eq!(self.task.await.unwrap(), ExitCode::SUCCESS);
+    }
+}
+
+/// Waits until the condition holds for the replica.
+async fn wait_for(what: &str, cluster: &Cluster, condition: impl Fn(&Replica) -> bool) -> Replica {
+    let wait = async {
+        loop {
+            if let Some(replica) = cluster.replica("engine").filter(|replica| condition(replica)) {
+                return replica;
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let outcome = tokio::time::timeout(TIMEOUT, wait).await;
+    outcome.unwrap_or_else(|_| panic!("{what}: {:?}", cluster.replica("engine")))
+}
+
+fn hashes(prompts: &[&[u32]]) -> BTreeSet<u64> {
+    prompts.iter().flat_map(|prompt| fingerprint::chain(prompt, BLOCK)).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_index_follows_the_engine() {
+    let sockets = reserve_socket_addrs();
+    let sockets = [sockets[0].as_str(), sockets[1].as_str()];
+    let url = serve_http(sockets, true).await;
+    let (cluster, server) = Cluster::start().await;
+    let mut engine = publish_events(sockets).await;
+    let (first, second): (Vec<u32>, Vec<u32>) = ((0..12).collect(), (50..58).collect());
+    // Before the sidecar starts, so that only a replay has it.
+    engine.store(None, &[1, 2, 3], &first).await;
+
+    let server = server.to_string();
+    let flags = ["--engine", &url, "--server", &server, "--tenant", "acme", "--replica-id", "engine"];
+    let sidecar = Sidecar::start(&flags);
+    let replica = wait_for("replayed events", &cluster, |replica| replica.hashes == hashes(&[&first])).await;
+    assert_eq!((replica.registration.tenant_id.as_str(), replica.registration.model_id.as_str()), ("acme", "model"));
+    let registered = replica.registration.replica.unwrap();
+    assert_eq!((registered.engine.as_str(), registered.engine_version.as_str()), ("vllm", "0.32.0"));
+    assert_eq!(
+        (registered.block_tokens, registered.adapters, registered.address),
+        (4, vec!["sql".to_owned()], url.clone())
+    );
+
+    engine.store(None, &[4, 5], &second).await;
+    engine.remove(&[3]).await;
+    wait_for("live events", &cluster, |replica| replica.hashes == hashes(&[&first[..8], &second])).await;
+
+    // What changes while the cluster is away arrives later.
+    cluster.0.lock().unwrap().is_down = true;
+    engine.remove(&[5, 2]).await;
+    engine.store(None, &[6], &first[8..]).await;
+    tokio::time::sleep(Duration::from_millis(50)).await;
+    cluster.0.lock().unwrap().is_down = false;
+    let after = hashes(&[&first[..4], &second[..4], &first[8..]]);
+    wait_for("events during an outage", &cluster, |replica| replica.hashes == after).await;
+
+    // A new process has an empty cache, and counts from 0 again.
+    drop(engine);
+    let mut engine = publish_events(sockets).await;
+    engine.store(None, &[1, 2], &second).await;
+    wait_for("restart of the engine", &cluster, |replica| replica.hashes == hashes(&[&second])).await;
+
+    sidecar.stop().await;
+    assert!(cluster.replica("engine").unwrap().is_leaving);
+    engine.store(None, &[3, 4, 5], &first).await;
+    let sidecar = Sidecar::start(&flags);
+    let replica =
+        wait_for("restart of the sidecar", &cluster, |replica| replica.hashes == hashes(&[&first, &second])).await;
+    assert!(!replica.is_leaving);
+
+    drop(engine);
+    wait_for("end of the engine", &cluster, |replica| replica.is_leaving).await;
+    sidecar.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_lost_events_only_what_is_certain_is_reported() {
+    let sockets = reserve_socket_addrs();
+    let sockets = [sockets[0].as_str(), sockets[1].as_str()];
+    let url = serve_http(sockets, false).await;
+    let (cluster, server) = Cluster::start().await;
+    let mut engine = publish_events(sockets).await;
+    let server = server.to_string();
+    let sidecar = Sidecar::start(&["--engine", &url, "--server", &server, "--replica-id", "engine"]);
+    wait_for("registration", &cluster, |replica| replica.reports > 0).await;
+    let (first, second): (Vec<u32>, Vec<u32>) = ((0..12).collect(), (50..58).collect());
+    // The socket may not know its subscriber yet, and then drops what is sent.
+    while cluster.replica("engine").unwrap().hashes.is_empty() {
+        engine.store(None, &[1, 2], &first[..8]).await;
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    engine.store(None, &[4, 5], &second).await;
+    wait_for("events", &cluster, |replica| replica.hashes == hashes(&[&first[..8], &second])).await;
+
+    // The lost message may have removed any block. But a block is stored only after those before it.
+    engine.lose();
+    engine.store(Some(2), &[3], &first[8..]).await;
+    wait_for("lost events", &cluster, |replica| replica.hashes == hashes(&[&first])).await;
+    sidecar.stop().await;
+}

@@ -1,0 +1,53 @@
+//! An engine with the HTTP pages and the sockets of vLLM.
+
+use axum::Router;
+use axum::routing::get;
+use prefixd_sidecar::simulated_engine::events::EventPublisher;
+use serde_json::json;
+use std::io::ErrorKind;
+use tokio::net::TcpListener;
+use zeromq::ZmqError;
+
+/// Tokens of a block.
+pub const BLOCK: usize = 4;
+
+/// Serves the HTTP pages, and returns their URL. `sockets` are the addresses of events and replay. Without `has_replay`, the
+/// engine says that it can't repeat events.
+pub async fn serve_http(sockets: [&str; 2], has_replay: bool) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let models = json!({"data": [
+        {"id": "model", "owned_by": "vllm", "parent": null},
+        {"id": "sql", "owned_by": "vllm", "parent": "model"},
+    ]});
+    let wildcard = |address: &str| address.replace("127.0.0.1", "*");
+    let sources = json!({"0": {
+        "enable_kv_cache_events": true,
+        "publisher": "zmq",
+        "endpoint": wildcard(sockets[0]),
+        "replay_endpoint": has_replay.then(|| wildcard(sockets[1])),
+    }});
+    let metrics = "vllm:num_requests_running{engine=\"0\",model_name=\"model\"} 3.0\n";
+    let router = Router::new()
+        .route("/v1/models", get(async move || models.to_string()))
+        .route("/version", get(async || json!({"version": "0.32.0"}).to_string()))
+        .route("/kv_event_sources", get(async move || sources.to_string()))
+        .route("/metrics", get(async move || metrics));
+    tokio::spawn(axum::serve(listener, router).into_future());
+    format!("http://{address}")
+}
+
+/// Reserves the addresses of the ZeroMQ sockets for events and replay.
+pub fn reserve_socket_addrs() -> [String; 2] {
+    std::array::from_fn(|_| format!("tcp://{}", prefixd_test_support::ports::reserve_addr()))
+}
+
+/// Opens the sockets of an engine. Earlier ones with the same addresses close in the background.
+pub async fn publish_events(sockets: [&str; 2]) -> EventPublisher {
+    loop {
+        match EventPublisher::bind(sockets[0], sockets[1]).await {
+            Err(ZmqError::Network(error)) if error.kind() == ErrorKind::AddrInUse => tokio::task::yield_now().await,
+            outcome => return outcome.unwrap(),
+        }
+    }
+}

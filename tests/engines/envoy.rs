@@ -1,0 +1,76 @@
+//! Envoy as a process, with the configuration of `examples/envoy`.
+
+use crate::engine::{Engine, last_lines};
+use crate::ports::reserve_addr;
+use prefixd_harness::cluster::Cluster;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+/// Port of the endpoint picker on the address of each node.
+pub const PICKER_PORT: u16 = 9002;
+
+/// A running Envoy. It is killed when the value is dropped.
+pub struct Envoy {
+    port: u16,
+    log: PathBuf,
+    process: Child,
+}
+
+fn program() -> PathBuf {
+    let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/gateways/envoy");
+    assert!(program.exists(), "run tests/engines/install-envoy.sh first");
+    program
+}
+
+impl Envoy {
+    /// Starts Envoy in front of these engines, and waits until it takes requests.
+    pub async fn start(cluster: &Cluster, engines: &[Engine]) -> Self {
+        let [port, admin_port] = std::array::from_fn(|_| reserve_addr().port());
+        let endpoint = |host: &str, port: u16| {
+            format!("{{ endpoint: {{ address: {{ socket_address: {{ address: {host}, port_value: {port} }} }} }} }}")
+        };
+        let engines: Vec<String> = engines.iter().map(|engine| endpoint("127.0.0.1", engine.port())).collect();
+        let pickers: Vec<String> = cluster.nodes.iter().map(|node| endpoint(&node.host, PICKER_PORT)).collect();
+        let template = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/envoy/envoy.yaml"));
+        let config = template
+            .unwrap()
+            .replace("LISTENER_PORT", &port.to_string())
+            .replace("ADMIN_PORT", &admin_port.to_string())
+            .replace("ENGINES", &engines.join(", "))
+            .replace("PICKERS", &pickers.join(", "));
+        let (path, log) = (cluster.root().join("envoy.yaml"), cluster.root().join("envoy.log"));
+        std::fs::write(&path, config).unwrap();
+        let output = File::create(&log).unwrap();
+        let process = Command::new(program())
+            .args(["--use-dynamic-base-id", "--concurrency", "1", "--log-level", "warning", "--config-path"])
+            .arg(&path)
+            .stdin(Stdio::null())
+            .stdout(output.try_clone().unwrap())
+            .stderr(output)
+            .spawn()
+            .unwrap();
+        let envoy = Self { port, log, process };
+        let attempt = async || tokio::net::TcpStream::connect(("127.0.0.1", port)).await.map_err(|_| envoy.log_tail());
+        cluster.wait("Envoy", attempt).await;
+        envoy
+    }
+
+    /// URL that clients use instead of that of an engine.
+    pub fn url(&self) -> String {
+        format!("http://127.0.0.1:{}", self.port)
+    }
+
+    /// The last lines of the log.
+    pub fn log_tail(&self) -> String {
+        last_lines("Envoy", &self.log)
+    }
+}
+
+impl Drop for Envoy {
+    fn drop(&mut self) {
+        // Fails only if the process has ended.
+        _ = self.process.kill();
+        _ = self.process.wait();
+    }
+}

@@ -1,0 +1,25 @@
+//! What tests of whole nodes share: real processes, traffic on them, faults, and what must hold meanwhile.
+
+#![expect(clippy::unwrap_used, missing_docs, reason = "only tests use this crate, and they may panic")]
+
+pub mod addresses;
+pub mod cluster;
+pub mod command_line;
+pub mod durations;
+pub mod http;
+pub mod invariants;
+pub mod namespaces;
+pub mod network;
+pub mod options;
+pub mod producer;
+pub mod proxy;
+pub mod shim;
+pub mod small_disks;
+pub mod traffic;
+
+/// Path of the `prefixd` binary. Cargo gives it to the integration tests of the root package.
+pub fn binary() -> std::path::PathBuf {
+    std::env::var_os("CARGO_BIN_EXE_prefixd")
+        .expect("CARGO_BIN_EXE_prefixd names the binary; cargo test sets it")
+        .into()
+}

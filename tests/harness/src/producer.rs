@@ -1,0 +1,464 @@
+//! Clients that remember what was acknowledged. An acknowledged report must be found on every node, and an acknowledged
+//! eviction must have removed it. A call without an acknowledgement may or may not have taken effect.
+
+use crate::cluster::{Cluster, WAIT_LIMIT};
+use crate::durations::Durations;
+use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
+use prefixd_proto::inferencecache::{CacheEvent, CacheStateUpdate, LookupRouteRequest, PrefixEntry, cache_event};
+use rand::RngExt;
+use rand::rngs::StdRng;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+/// Blocks of each reported chain.
+const BLOCKS: u64 = 16;
+const BLOCK_TOKENS: i32 = 64;
+/// Chains that a producer reports in turns: few enough to look all of them up, enough to fill more than a few pages.
+const CHAINS: usize = 600;
+/// A node gives up after ten seconds, and may be paused for twenty.
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Errors that are listed for each node.
+pub const MAX_LISTED_ERRORS: usize = 20;
+const PAUSE_BETWEEN_CALLS: Duration = Duration::from_millis(4);
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(20);
+
+/// Known state of a reported chain.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum ChainState {
+    /// The last report was acknowledged: all blocks must be found.
+    Present,
+    /// The eviction was acknowledged after the report.
+    Evicted,
+    /// The last call was not acknowledged.
+    Unknown,
+}
+
+#[derive(Copy, Clone, Debug)]
+struct KnownChain {
+    state: ChainState,
+    since: Instant,
+    /// The run of the node in which a call about the chain was not acknowledged. Within one run a node keeps the order
+    /// of its calls; a call of an earlier run may still be on its way and take effect at any time.
+    unanswered_in: Option<u64>,
+}
+
+#[derive(Copy, Clone, Debug)]
+struct AcknowledgedCall {
+    began: Instant,
+    ended: Instant,
+}
+
+/// Which nodes should answer, and since when. A call that fails while its node is taken down proves nothing.
+#[derive(Clone)]
+pub struct Availability(Arc<Vec<AtomicU64>>);
+
+impl Availability {
+    /// One entry for each node: whether it is available now.
+    pub fn new(nodes: impl IntoIterator<Item = bool>) -> Self {
+        Self(Arc::new(nodes.into_iter().map(|is_available| u64::from(!is_available).into()).collect()))
+    }
+
+    /// Must be called before a node is taken down, and after it is ready again. Begins a new run.
+    pub fn set(&self, node: usize, is_available: bool) {
+        // Even numbers are runs; odd ones are the times between them. One number, so that no reader sees half a change.
+        let next = |now: u64| now + if (now + 1).is_multiple_of(2) == is_available { 1 } else { 2 };
+        self.0[node].update(Ordering::SeqCst, Ordering::SeqCst, next);
+    }
+
+    /// Number of the node's current run; `None` while it is unavailable.
+    pub fn run(&self, node: usize) -> Option<u64> {
+        Some(self.0[node].load(Ordering::SeqCst)).filter(|run| run.is_multiple_of(2))
+    }
+}
+
+/// Reports chains to one node, as one replica of a tenant of its own.
+#[derive(Clone)]
+pub struct Producer {
+    number: usize,
+    chains: Arc<Mutex<BTreeMap<u64, KnownChain>>>,
+    acknowledged: Arc<Mutex<Vec<AcknowledgedCall>>>,
+    /// Errors of calls that failed while their node was available, other than UNAVAILABLE.
+    pub errors: Arc<Mutex<Vec<Status>>>,
+}
+
+/// Hash of a block of a chain that a producer reports.
+pub fn block_hash(producer: usize, chain: u64, block: u64) -> Vec<u8> {
+    let mut bytes = (producer as u64).to_be_bytes().to_vec();
+    bytes.extend((chain * BLOCKS + block).to_be_bytes());
+    bytes
+}
+
+impl Producer {
+    pub fn new(number: usize) -> Self {
+        Self { number, chains: Arc::default(), acknowledged: Arc::default(), errors: Arc::default() }
+    }
+
+    fn tenant(&self) -> String {
+        format!("tenant-{}", self.number)
+    }
+
+    fn blocks(&self, chain: u64) -> Vec<bytes::Bytes> {
+        (0..BLOCKS).map(|block| block_hash(self.number, chain, block).into()).collect()
+    }
+
+    fn update(&self, chain: u64) -> CacheStateUpdate {
+        CacheStateUpdate {
+            replica_id: "replica".into(),
+            model_id: "model".into(),
+            tenant_id: self.tenant(),
+            hash_scheme: "vllm".into(),
+            prefixes: vec![PrefixEntry {
+                block_hashes: self.blocks(chain),
+                block_token_counts: vec![BLOCK_TOKENS; BLOCKS as usize],
+                ..Default::default()
+            }],
+            ..Default::default()
+        }
+    }
+
+    fn eviction(&self, chain: u64) -> CacheEvent {
+        CacheEvent {
+            r#type: cache_event::Type::PrefixEvicted.into(),
+            replica_id: "replica".into(),
+            model_id: "model".into(),
+            tenant_id: self.tenant(),
+            prefix_hash: block_hash(self.number, chain, 0).into(),
+            ..Default::default()
+        }
+    }
+
+    /// The request that looks a chain up.
+    pub fn lookup(&self, chain: u64) -> LookupRouteRequest {
+        LookupRouteRequest {
+            model_id: "model".into(),
+            tenant_id: self.tenant(),
+            hash_scheme: "vllm".into(),
+            block_hashes: self.blocks(chain),
+            block_token_counts: vec![BLOCK_TOKENS; BLOCKS as usize],
+            ..Default::default()
+        }
+    }
+
+    /// Reports [`CHAINS`] chains to a node, again and again until `stop`, and evicts every fourth after its
+    /// acknowledgement. A chain whose state can't become certain any more is replaced by a new one.
+    pub async fn run(
+        self,
+        mut client: InferenceCacheClient<Channel>,
+        node: usize,
+        available: Availability,
+        stop: Arc<AtomicBool>,
+    ) {
+        let mut chains: Vec<u64> = (0..CHAINS as u64).collect();
+        let mut next = chains.len() as u64;
+        for at in (0..CHAINS).cycle() {
+            if stop.load(Ordering::SeqCst) {
+                return;
+            }
+            let Some(run) = available.run(node) else {
+                tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
+                continue;
+            };
+            if self.may_change_later(chains[at], run) {
+                chains[at] = next;
+                next += 1;
+            }
+            let chain = chains[at];
+            self.begin_call(chain, ChainState::Present, run);
+            let began = Instant::now();
+            let report = with_timeout(client.report_cache_state(tokio_stream::once(self.update(chain)))).await;
+            let accepted = report.map(|ack| ack.into_inner().accepted);
+            if self.record(accepted, chain, ChainState::Present, began, available.run(node) == Some(run)) {
+                if at % 4 == 3 {
+                    self.begin_call(chain, ChainState::Evicted, run);
+                    let began = Instant::now();
+                    let eviction = with_timeout(client.publish_event(self.eviction(chain))).await;
+                    let accepted = eviction.map(|ack| ack.into_inner().accepted);
+                    self.record(accepted, chain, ChainState::Evicted, began, available.run(node) == Some(run));
+                }
+                tokio::time::sleep(PAUSE_BETWEEN_CALLS).await;
+            } else {
+                tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
+            }
+        }
+    }
+
+    /// Records that a call is about to be made that leads to `target` if it is acknowledged.
+    fn begin_call(&self, chain: u64, target: ChainState, run: u64) {
+        let mut chains = self.chains.lock().unwrap();
+        let now = Instant::now();
+        let unknown = KnownChain { state: ChainState::Unknown, since: now, unanswered_in: Some(run) };
+        let known = chains.entry(chain).or_insert(unknown);
+        if known.state == target {
+            // A repeated report changes nothing, whatever its outcome.
+            known.unanswered_in = Some(run);
+        } else {
+            *known = unknown;
+        }
+    }
+
+    /// True if a call about the chain got no answer in an earlier run of the node.
+    fn may_change_later(&self, chain: u64, run: u64) -> bool {
+        let chains = self.chains.lock().unwrap();
+        chains.get(&chain).is_some_and(|known| known.unanswered_in.is_some_and(|unanswered| unanswered != run))
+    }
+
+    /// Records the outcome of a call. Returns whether it was acknowledged.
+    fn record(
+        &self,
+        accepted: Result<bool, Status>,
+        chain: u64,
+        target: ChainState,
+        began: Instant,
+        was_available: bool,
+    ) -> bool {
+        match accepted {
+            Ok(accepted) => {
+                assert!(accepted, "an acknowledgement with accepted = false");
+                self.record_acknowledged(chain, target, began);
+                true
+            }
+            Err(status) => {
+                if was_available && status.code() != Code::Unavailable {
+                    self.errors.lock().unwrap().push(status);
+                }
+                false
+            }
+        }
+    }
+
+    /// The state is recorded first: whoever sees the call counted also sees what it did.
+    fn record_acknowledged(&self, chain: u64, state: ChainState, began: Instant) {
+        let known = KnownChain { state, since: Instant::now(), unanswered_in: None };
+        self.chains.lock().unwrap().insert(chain, known);
+        let mut acknowledged = self.acknowledged.lock().unwrap();
+        acknowledged.push(AcknowledgedCall { began, ended: Instant::now() });
+    }
+
+    /// Reports one chain.
+    ///
+    /// # Errors
+    /// The call was not acknowledged.
+    pub async fn report(&self, client: &mut InferenceCacheClient<Channel>, chain: u64) -> Result<(), Status> {
+        self.begin_call(chain, ChainState::Present, 0);
+        let began = Instant::now();
+        let ack = client.report_cache_state(tokio_stream::once(self.update(chain))).await?.into_inner();
+        assert!(ack.accepted, "an acknowledgement with accepted = false");
+        self.record_acknowledged(chain, ChainState::Present, began);
+        Ok(())
+    }
+
+    /// Reports chains to one node, each until it is acknowledged: a busy machine may cost the cluster its leader for a
+    /// moment. Fails on errors that a producer must not see.
+    pub async fn report_all(&self, cluster: &Cluster, node: usize, chains: Range<u64>) {
+        let mut client = cluster.nodes[node].client();
+        for chain in chains {
+            let attempt = async || {
+                let result = self.report(&mut client, chain).await;
+                let code = result.as_ref().err().map(Status::code);
+                let is_expected = matches!(code, None | Some(Code::Unavailable | Code::ResourceExhausted));
+                assert!(is_expected, "{result:?}\n{}", cluster.logs());
+                result
+            };
+            cluster.wait("a report to be acknowledged", attempt).await;
+        }
+    }
+
+    /// Describes how the answer to a lookup differs from what is known of a chain; `None` if it doesn't.
+    async fn mismatch(
+        &self,
+        client: &mut InferenceCacheClient<Channel>,
+        chain: u64,
+        state: ChainState,
+    ) -> Result<Option<String>, Status> {
+        let expected = match state {
+            ChainState::Present => BLOCK_TOKENS * BLOCKS as i32,
+            ChainState::Evicted => 0,
+            ChainState::Unknown => return Ok(None),
+        };
+        let answer = client.lookup_route(self.lookup(chain)).await?.into_inner();
+        let matched = answer.replica_scores.first().map_or(0, |score| score.matched_tokens);
+        let number = self.number;
+        Ok((matched != expected).then(|| format!("chain {chain} of producer {number} is {state:?}, but: {answer:?}")))
+    }
+
+    /// Looks up random chains whose state was known before `until`, on a node that has applied everything acknowledged
+    /// before then. Returns how many were checked, and mismatches. Chains that change meanwhile don't count.
+    pub async fn check_samples(
+        &self,
+        client: &mut InferenceCacheClient<Channel>,
+        until: Instant,
+        count: usize,
+        rng: &mut StdRng,
+    ) -> (usize, Vec<String>) {
+        let known: Vec<(u64, KnownChain)> = {
+            let chains = self.chains.lock().unwrap();
+            let settled = chains.iter().filter(|(_, known)| known.state != ChainState::Unknown && known.since < until);
+            settled.map(|(chain, known)| (*chain, *known)).collect()
+        };
+        let (mut checked, mut mismatches) = (0, Vec::new());
+        for _ in 0..count.min(known.len()) {
+            let (chain, before) = known[rng.random_range(0..known.len())];
+            let Ok(mismatch) = self.mismatch(client, chain, before.state).await else { break };
+            let now = self.chains.lock().unwrap().get(&chain).copied();
+            let is_unchanged = now.is_some_and(|now| now.state == before.state && now.since == before.since);
+            checked += usize::from(is_unchanged);
+            mismatches.extend(mismatch.filter(|_| is_unchanged));
+        }
+        (checked, mismatches)
+    }
+
+    /// Looks up every chain on every running node. Returns mismatches and failed lookups, at most [`MAX_LISTED_ERRORS`]
+    /// a node.
+    pub async fn mismatches(&self, cluster: &Cluster) -> Vec<String> {
+        let chains = self.chains.lock().unwrap().clone();
+        let checks = cluster.nodes.iter().filter(|node| node.is_running()).map(|node| {
+            let (mut client, name, chains) = (node.client(), node.name.clone(), chains.clone());
+            async move {
+                let mut found = Vec::new();
+                for (chain, known) in chains {
+                    match self.mismatch(&mut client, chain, known.state).await {
+                        Ok(mismatch) => found.extend(mismatch.map(|mismatch| format!("{name}: {mismatch}"))),
+                        Err(status) => found.push(format!("{name}: a lookup failed: {status}")),
+                    }
+                    if found.len() >= MAX_LISTED_ERRORS {
+                        break;
+                    }
+                }
+                found
+            }
+        });
+        futures::future::join_all(checks).await.concat()
+    }
+
+    /// Asserts that every running node answers as acknowledged. Returns how many chains were checked.
+    pub async fn assert_all_found(&self, cluster: &Cluster) -> usize {
+        let found = self.mismatches(cluster).await;
+        assert!(found.is_empty(), "{} mismatches:\n{}\n{}", found.len(), found.join("\n"), cluster.logs());
+        self.known_chains()
+    }
+
+    /// Number of chains whose state is certain.
+    pub fn known_chains(&self) -> usize {
+        self.chains.lock().unwrap().values().filter(|known| known.state != ChainState::Unknown).count()
+    }
+
+    /// Number of chains that must be found.
+    pub fn present_chains(&self) -> usize {
+        self.chains.lock().unwrap().values().filter(|known| known.state == ChainState::Present).count()
+    }
+
+    /// Number of acknowledged calls.
+    pub fn acknowledged(&self) -> usize {
+        self.acknowledged.lock().unwrap().len()
+    }
+
+    /// Waits for this many more acknowledged calls. Fails when none comes for [`WAIT_LIMIT`].
+    pub async fn wait_acknowledged(&self, calls: usize, cluster: &Cluster) {
+        let (mut last, mut since) = (self.acknowledged(), Instant::now());
+        let target = last + calls;
+        while last < target {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            if self.acknowledged() > last {
+                (last, since) = (self.acknowledged(), Instant::now());
+            }
+            let number = self.number;
+            assert!(since.elapsed() < WAIT_LIMIT, "producer {number} gets no acknowledgement\n{}", cluster.logs());
+        }
+    }
+
+    /// Longest time without an acknowledgement since `from`.
+    pub fn longest_gap(&self, from: Instant) -> Duration {
+        let calls = self.acknowledged.lock().unwrap();
+        let first = calls.partition_point(|call| call.ended < from);
+        let (mut last, mut longest) = (from, Duration::ZERO);
+        for call in &calls[first..] {
+            longest = longest.max(call.ended - last);
+            last = call.ended;
+        }
+        longest.max(last.elapsed())
+    }
+
+    /// Number of calls that began after `from` and were acknowledged before `to`.
+    pub fn acknowledged_within(&self, from: Instant, to: Instant) -> usize {
+        let calls = self.acknowledged.lock().unwrap();
+        calls.iter().rev().take_while(|call| call.ended >= from).filter(|c| c.began >= from && c.ended < to).count()
+    }
+
+    /// Time from `from` to the first acknowledgement of a call that began later.
+    pub fn first_acknowledged_since(&self, from: Instant) -> Option<Duration> {
+        let calls = self.acknowledged.lock().unwrap();
+        let first = calls.partition_point(|call| call.ended < from);
+        calls[first..].iter().find(|call| call.began >= from).map(|call| call.ended - from)
+    }
+
+    /// Durations of the calls that were acknowledged between two moments.
+    pub fn call_durations(&self, from: Instant, to: Instant) -> Durations {
+        let calls = self.acknowledged.lock().unwrap();
+        let first = calls.partition_point(|call| call.ended < from);
+        calls[first..].iter().take_while(|call| call.ended < to).map(|call| call.ended - call.began).collect()
+    }
+}
+
+async fn with_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    let outcome = tokio::time::timeout(CALL_TIMEOUT, call).await;
+    outcome.unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no answer for {CALL_TIMEOUT:?}"))))
+}
+
+/// A client that looks up chains on one node, and remembers when each answer came and how long it took.
+#[derive(Clone, Default)]
+pub struct Gateway {
+    answers: Arc<Mutex<Vec<(Instant, Duration)>>>,
+}
+
+impl Gateway {
+    /// Looks chains up until `stop`. Returns the errors of lookups that failed while the node was available.
+    pub async fn run(
+        self,
+        mut client: InferenceCacheClient<Channel>,
+        node: usize,
+        available: Availability,
+        stop: Arc<AtomicBool>,
+    ) -> Vec<Status> {
+        let producer = Producer::new(node);
+        let mut errors = Vec::new();
+        for chain in (0..100).cycle() {
+            if stop.load(Ordering::SeqCst) {
+                break;
+            }
+            let Some(run) = available.run(node) else {
+                tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
+                continue;
+            };
+            let mut request = tonic::Request::new(producer.lookup(chain));
+            request.set_timeout(Duration::from_secs(20));
+            let began = Instant::now();
+            match client.lookup_route(request).await {
+                Ok(_) => {
+                    let mut answers = self.answers.lock().unwrap();
+                    answers.push((Instant::now(), began.elapsed()));
+                }
+                Err(status) if available.run(node) == Some(run) => errors.push(status),
+                Err(_) => {}
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        errors
+    }
+
+    /// Number of answered lookups.
+    pub fn answered(&self) -> usize {
+        self.answers.lock().unwrap().len()
+    }
+
+    /// Durations of the lookups that were answered between two moments.
+    pub fn durations(&self, from: Instant, to: Instant) -> Vec<Duration> {
+        let answers = self.answers.lock().unwrap();
+        let first = answers.partition_point(|(at, _)| *at < from);
+        answers[first..].iter().take_while(|(at, _)| *at < to).map(|(_, took)| *took).collect()
+    }
+}

@@ -1,0 +1,7 @@
+//! Ports, certificates and files for the tests of all crates. It depends on none of them.
+
+#![expect(clippy::unwrap_used, missing_docs, reason = "only tests use this crate, and they may panic")]
+
+pub mod certs;
+pub mod model;
+pub mod ports;

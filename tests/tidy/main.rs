@@ -1,0 +1,207 @@
+//! Rules for the source tree: imports, dependencies, lengths and names of files, unsafe code. ARCHITECTURE.md explains
+//! the layers. The Markdown pages are checked too, in `pages` and `page_commands`, and the Kubernetes manifests in `manifests`.
+
+mod dependencies;
+mod imports;
+mod manifests;
+mod page_commands;
+mod pages;
+
+use imports::{Files, cycles, imports, layer_violations};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// Folders with the production code of a crate.
+const CRATES: [&str; 10] = [
+    "index/src",
+    "storage/src",
+    "net/src",
+    "proto/src",
+    "raft/src",
+    "clients/rust/src",
+    "tools/src",
+    "sidecar/src",
+    "routing/src",
+    "src",
+];
+
+/// Layers of the larger crates, the highest first: modules, or single files. A file may import from its own layer and from
+/// later ones.
+const LAYERS: [(&str, &[&[&str]]); 3] = [
+    (
+        "raft/src",
+        &[
+            &["lib"],
+            &["node"],
+            &["health"],
+            &["disk"],
+            &["recovery"],
+            &["write"],
+            &["membership"],
+            &["context"],
+            &["consensus"],
+            &["state"],
+            &["transport"],
+            &["config", "disk_space", "entry_codec", "member", "node_status", "retry", "runtime", "types"],
+        ],
+    ),
+    (
+        "index/src",
+        &[
+            &["lib"],
+            &["apply"],
+            &["lookup", "snapshot"],
+            &["catalog"],
+            &["store"],
+            &[
+                "applied",
+                "block_hash",
+                "command",
+                "delta",
+                "digest",
+                "engine",
+                "fingerprint",
+                "limits",
+                "policy",
+                "sgl_router",
+                "size_estimate",
+                "template",
+            ],
+        ],
+    ),
+    (
+        "src",
+        &[
+            &["lib"],
+            &["cli", "ctl"],
+            &["server"],
+            &["grpc", "http"],
+            &["metrics"],
+            &["server/credentials"],
+            &["config"],
+            &["server/policy_file", "metrics/policies", "metrics/sample"],
+            &["auth"],
+            &["advice"],
+            &["server/health"],
+        ],
+    ),
+];
+
+/// Longest file in lines.
+const MAX_LINES: usize = 800;
+
+/// File names that don't tell what is in the file.
+const VAGUE_NAMES: [&str; 5] = ["utils.rs", "util.rs", "common.rs", "helpers.rs", "manager.rs"];
+
+/// The one file that may contain unsafe code.
+const UNSAFE_FILE: &str = "index/src/store/memory.rs";
+
+fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+}
+
+/// All Rust files, by their path from the root.
+fn sources() -> Files {
+    let mut found = Files::new();
+    let folders = CRATES.iter().map(|folder| folder.trim_end_matches("/src")).chain(["tests", "benches", "fuzz"]);
+    let mut folders: Vec<PathBuf> = folders.map(PathBuf::from).collect();
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(root().join(&folder)).expect("a folder can be read") {
+            let path = folder.join(entry.expect("a folder can be read").file_name());
+            if root().join(&path).is_dir() {
+                if !path.ends_with("target") {
+                    folders.push(path);
+                }
+            } else if path.extension().is_some_and(|extension| extension == "rs") {
+                let text = fs::read_to_string(root().join(&path)).expect("a source file is UTF-8");
+                found.insert(path.display().to_string(), text);
+            }
+        }
+    }
+    assert!(found.len() > 50, "only {} files found", found.len());
+    found
+}
+
+/// Fails if `check` finds a problem in any Rust file.
+fn assert_each_file(check: impl Fn(&str, &str) -> Option<String>) {
+    let sources = sources();
+    let problems = sources.iter().filter_map(|(path, text)| Some(format!("{path}: {}", check(path, text)?)));
+    let problems: Vec<String> = problems.collect();
+    assert!(problems.is_empty(), "{problems:#?}");
+}
+
+#[test]
+fn production_files_have_no_import_cycles() {
+    let sources = sources();
+    let mut problems = Vec::new();
+    for folder in CRATES {
+        let imports = imports(folder, &sources).expect("every file is part of its crate");
+        problems.extend(cycles(&imports));
+    }
+    assert!(problems.is_empty(), "files that import each other: {problems:#?}");
+}
+
+#[test]
+fn layers_import_downwards() {
+    let sources = sources();
+    let mut problems = Vec::new();
+    for (folder, layers) in LAYERS {
+        let imports = imports(folder, &sources).expect("every file is part of its crate");
+        problems.extend(layer_violations(folder, layers, &imports));
+    }
+    assert!(problems.is_empty(), "{problems:#?}");
+}
+
+#[test]
+fn files_are_short_and_have_telling_names() {
+    assert_each_file(|path, text| {
+        let lines = text.lines().count();
+        if lines > MAX_LINES {
+            return Some(format!("{lines} lines, at most {MAX_LINES} are allowed"));
+        }
+        let name = path.rsplit('/').next().unwrap_or(path);
+        VAGUE_NAMES.contains(&name).then(|| "the name doesn't tell what is in it".to_owned())
+    });
+}
+
+#[test]
+fn nothing_is_unfinished() {
+    // Written in two parts, so that this file doesn't contain them.
+    let macros = [["todo", "!("], ["unimplemented", "!("]].map(|parts| parts.concat());
+    assert_each_file(|_, text| {
+        let found = macros.iter().find(|name| text.contains(name.as_str()))?;
+        Some(format!("contains {found:?}"))
+    });
+}
+
+#[test]
+fn unsafe_code_is_in_one_file_and_explained() {
+    let keywords = [["unsafe", " {"], ["unsafe", " fn"], ["unsafe", " impl"], ["unsafe", " extern"]];
+    let keywords = keywords.map(|parts| parts.concat());
+    let is_unsafe = |line: &str| keywords.iter().any(|keyword| line.contains(keyword.as_str()));
+    assert_each_file(|path, text| {
+        let lines: Vec<&str> = text.lines().collect();
+        let is_explained =
+            |at: usize| path == UNSAFE_FILE && lines[at.saturating_sub(4)..at].iter().any(|l| l.contains("// SAFETY:"));
+        let wrong = (0..lines.len()).find(|at| is_unsafe(lines[*at]) && !is_explained(*at))?;
+        Some(format!("line {} is unsafe; only {UNSAFE_FILE} may be, with a SAFETY comment", wrong + 1))
+    });
+}
+
+#[test]
+fn every_file_begins_with_a_description() {
+    assert_each_file(|path, text| {
+        let items = ["use ", "pub", "mod ", "fn ", "const ", "#[", "///"];
+        let mut head = text.lines().take_while(|line| !items.iter().any(|item| line.starts_with(item)));
+        let is_missing = !path.ends_with("/tests.rs") && !head.any(|line| line.starts_with("//!"));
+        is_missing.then(|| "has no `//!` comment at its top".to_owned())
+    });
+}
+
+#[test]
+fn the_index_crate_bans_clocks_and_random_state() {
+    let lints = fs::read_to_string(root().join("index/clippy.toml")).expect("index/clippy.toml");
+    for banned in ["std::time::Instant::now", "std::time::SystemTime::now", "RandomState"] {
+        assert!(lints.contains(banned), "index/clippy.toml doesn't ban {banned}");
+    }
+}

@@ -1,11 +1,11 @@
 //! LookupRoute over gRPC: rate and latency of a node in this process, with 1 and with 32 connections that each have one
 //! call in flight. Clients and node share the cores of the machine.
 
-use prefixd::config::{Config, ServeArgs};
-use prefixd::server::listeners::Listeners;
-use prefixd::server::run::RunningNode;
 use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
 use prefixd_proto::inferencecache::{CacheStateUpdate, LookupRouteRequest, PrefixEntry};
+use prefixd_server::config::{Config, ServeArgs};
+use prefixd_server::startup::listeners::Listeners;
+use prefixd_server::startup::run::RunningNode;
 use std::error::Error;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

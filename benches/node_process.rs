@@ -1,7 +1,7 @@
 //! A node for benchmarks: `prefixd serve` as its own process.
 
-use prefixd::server::allocator_env::{VARIABLES, unset_variables};
 use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
+use prefixd_server::startup::allocator_env::{VARIABLES, unset_variables};
 use serde_json::Value;
 use std::error::Error;
 use std::path::Path;

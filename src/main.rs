@@ -1,7 +1,7 @@
 //! The prefixd binary: parses the command line and runs one subcommand.
 
 use clap::Parser;
-use prefixd::cli::{Cli, Command, run};
+use prefixd::commands::{Cli, Command, run};
 use std::io;
 use std::process::ExitCode;
 use std::time::Duration;

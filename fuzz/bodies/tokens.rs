@@ -1,8 +1,8 @@
 //! Parses token files, tenant token files and authorization headers from any bytes. Checks that error messages contain
 //! no token.
 
-use prefixd::auth::token_set::TokenSet;
-use prefixd::auth::{MAX_TOKEN_BYTES, bearer, tenants};
+use prefixd_server::auth::token_set::TokenSet;
+use prefixd_server::auth::{MAX_TOKEN_BYTES, bearer, tenants};
 
 /// Tests one input.
 pub fn run(data: &[u8]) {

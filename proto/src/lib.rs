@@ -9,6 +9,7 @@ pub mod engines;
 pub mod explanations;
 pub mod grpc_timeout;
 pub mod ingest;
+pub mod json;
 pub mod lookup_decoder;
 pub mod lookups;
 pub mod policy;

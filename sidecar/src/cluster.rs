@@ -1,7 +1,7 @@
 //! Client of the cluster. It reads the files of its flags again after a failure, because tokens and certificates expire.
 
 use prefixd_client::Client;
-use prefixd_tools::target::Target;
+use prefixd_client::flags::Target;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 

@@ -255,6 +255,12 @@ sglang:page_size{model_name="m"} 16.0
     }
 
     #[test]
+    fn a_page_of_another_program_has_no_metrics() {
+        assert_eq!(Metrics::parse("# nothing\npython_info{version=\"3\"} 1.0\n"), None);
+        assert_eq!(Metrics::parse("vllm:num_requests_running{engine=\"0\"} 0.0\n").unwrap().ranks.len(), 1);
+    }
+
+    #[test]
     fn computes_the_statistics_of_sglang() {
         let metrics = Metrics::parse(SGLANG).unwrap();
         let stats = StatsTracker::default().update(&metrics.ranks[&0], 1.0);

@@ -6,81 +6,40 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 use std::process::Command;
 
-/// Crates of the workspace, and which of them each may use.
-const WORKSPACE: [(&str, &[&str]); 10] = [
-    ("prefixd-index", &[]),
-    ("prefixd-storage", &[]),
-    ("prefixd-net", &[]),
-    ("prefixd-proto", &["prefixd-index"]),
-    ("prefixd-raft", &["prefixd-index", "prefixd-storage", "prefixd-proto", "prefixd-net"]),
-    ("prefixd-client", &["prefixd-index", "prefixd-proto"]),
-    ("prefixd-routing", &["prefixd-index", "prefixd-proto"]),
-    ("prefixd-tools", &["prefixd-client", "prefixd-net", "prefixd-routing", "prefixd-index", "prefixd-proto"]),
-    ("prefixd-sidecar", &["prefixd-client", "prefixd-index", "prefixd-proto", "prefixd-tools"]),
-    (
-        "prefixd",
-        &[
-            "prefixd-client",
-            "prefixd-net",
-            "prefixd-routing",
-            "prefixd-index",
-            "prefixd-proto",
-            "prefixd-raft",
-            "prefixd-sidecar",
-            "prefixd-storage",
-            "prefixd-tools",
-        ],
-    ),
+/// Crates of the workspace, and which of them each may use, without the prefix `prefixd-`.
+const WORKSPACE: [(&str, &[&str]); 13] = [
+    ("index", &[]),
+    ("storage", &[]),
+    ("net", &[]),
+    ("proto", &["index"]),
+    ("raft", &["index", "storage", "proto", "net"]),
+    ("client", &["index", "proto", "net"]),
+    ("routing", &["index", "proto", "net"]),
+    ("sidecar", &["client", "index", "proto", "net"]),
+    ("server", &["raft", "routing", "index", "storage", "proto", "net"]),
+    ("simulator", &["client", "routing", "index", "proto"]),
+    ("prefixd", &["server", "simulator", "sidecar", "routing", "client", "raft", "proto", "net", "storage", "index"]),
+    ("test-support", &[]),
+    ("harness", &["server", "client", "proto", "storage"]),
 ];
 
 /// External crates that only some crates of the workspace may use.
-const RESTRICTED: [(&[&str], &[&str]); 11] = [
-    (&["openraft"], &["prefixd-raft"]),
-    (&["redb", "sled", "bincode", "zstd"], &["prefixd-storage"]),
-    (
-        &["tonic", "prost"],
-        &[
-            "prefixd-net",
-            "prefixd-proto",
-            "prefixd-raft",
-            "prefixd-client",
-            "prefixd-routing",
-            "prefixd-tools",
-            "prefixd-sidecar",
-            "prefixd",
-        ],
-    ),
-    (&["figment", "prometheus-client", "opentelemetry"], &["prefixd"]),
-    (&["axum"], &["prefixd-net", "prefixd-routing", "prefixd-sidecar", "prefixd"]),
-    (&["clap"], &["prefixd-tools", "prefixd-sidecar", "prefixd"]),
-    (&["rmp", "zeromq"], &["prefixd-sidecar"]),
-    (&["minijinja", "minijinja-contrib", "tokenizers"], &["prefixd-routing"]),
-    (
-        &["tokio", "futures", "rand"],
-        &[
-            "prefixd-net",
-            "prefixd-raft",
-            "prefixd-client",
-            "prefixd-routing",
-            "prefixd-tools",
-            "prefixd-sidecar",
-            "prefixd",
-        ],
-    ),
-    (&["rustls", "tokio-rustls"], &["prefixd-net", "prefixd-raft", "prefixd-client", "prefixd"]),
-    (
-        &["tracing"],
-        &[
-            "prefixd-net",
-            "prefixd-storage",
-            "prefixd-raft",
-            "prefixd-client",
-            "prefixd-routing",
-            "prefixd-sidecar",
-            "prefixd",
-        ],
-    ),
+const RESTRICTED: [(&[&str], &[&str]); 9] = [
+    (&["openraft"], &["raft"]),
+    (&["redb", "sled", "bincode", "zstd"], &["storage"]),
+    (&["reqwest"], &["net"]),
+    (&["minijinja", "minijinja-contrib", "tokenizers"], &["routing"]),
+    (&["rmp", "zeromq"], &["sidecar", "simulator"]),
+    (&["figment", "opentelemetry"], &["server"]),
+    (&["prometheus-client"], &["routing", "sidecar", "server"]),
+    (&["clap"], &["client", "server", "prefixd"]),
+    (&["anyhow"], &["prefixd"]),
 ];
+
+/// Crates of the workspace that do no network IO and draw no random numbers.
+const SYNCHRONOUS: [&str; 2] = ["index", "storage"];
+/// External crates that those may not use.
+const ASYNCHRONOUS: [&str; 7] = ["tokio", "futures", "rand", "tonic", "prost", "axum", "rustls"];
 
 const CRATES_IO: &str = "registry+https://github.com/rust-lang/crates.io-index";
 
@@ -109,14 +68,16 @@ fn crates_use_only_what_they_may() {
     let packages = items(&metadata["packages"]);
     let mut wrong = Vec::new();
     for package in packages {
-        let name = text(package, "name");
+        let name = text(package, "name").trim_start_matches("prefixd-");
         let Some((_, allowed)) = WORKSPACE.iter().find(|(known, _)| *known == name) else {
             wrong.push(format!("{name} is not in the table of crates"));
             continue;
         };
         let dependencies = items(&package["dependencies"]).iter().filter(|dependency| dependency["kind"] != "dev");
         for dependency in dependencies.map(|dependency| text(dependency, "name")).collect::<BTreeSet<_>>() {
-            let is_refused = dependency.starts_with("prefixd") && !allowed.contains(&dependency);
+            let is_refused = dependency.starts_with("prefixd")
+                && !allowed.contains(&dependency.trim_start_matches("prefixd-"))
+                || SYNCHRONOUS.contains(&name) && ASYNCHRONOUS.contains(&dependency);
             let users = RESTRICTED.iter().find(|(crates, _)| crates.contains(&dependency)).map(|(_, users)| users);
             if is_refused || users.is_some_and(|users| !users.contains(&name)) {
                 wrong.push(format!("{name} must not use {dependency}"));

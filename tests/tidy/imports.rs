@@ -422,17 +422,15 @@ fn reachable_from<'a>(file: &String, imports: &'a Imports) -> BTreeSet<&'a Strin
     found
 }
 
-/// Checks imports against the layers of a crate. A layer is a list of modules, such as `disk` or `disk/storage`; the
-/// most specific entry decides. Files may import from their own layer and from later ones. Returns the violations, and
-/// the files that are in no layer.
+/// Imports of higher layers, and folders that are in no layer. `layers` has the folders of the crate, the highest first. The root
+/// of the crate is above all of them, and the other files outside the folders are below.
 pub fn layer_violations(folder: &str, layers: &[&[&str]], imports: &Imports) -> Vec<String> {
-    let layer_of = |file: &str| {
-        let module = file.strip_prefix(folder)?.strip_prefix('/')?.strip_suffix(".rs")?;
-        let matches =
-            |entry: &str| module.strip_prefix(entry).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
-        let entries = layers.iter().zip(0..).flat_map(|(layer, number)| layer.iter().map(move |entry| (entry, number)));
-        let (_, number) = entries.filter(|(entry, _)| matches(entry)).max_by_key(|(entry, _)| entry.len())?;
-        Some(number)
+    let layer_of = |file: &str| match file.strip_prefix(folder)?.strip_prefix('/')? {
+        "lib.rs" => Some(0),
+        path => match path.split_once('/') {
+            Some((top, _)) => layers.iter().position(|layer| layer.contains(&top)).map(|at| at + 1),
+            None => Some(usize::MAX),
+        },
     };
     let mut violations = Vec::new();
     for (file, targets) in imports {
@@ -516,16 +514,14 @@ mod tests {
 
     #[test]
     fn finds_imports_of_higher_layers() {
-        let files = [LIB, TYPES, ("node.rs", "use crate::Log;"), ("disk/mod.rs", "pub struct Log;")];
-        let imports = crate_of(&files).expect("a crate");
-        let violations = |layers: &[&[&str]]| layer_violations("a/src", layers, &imports);
-        assert_eq!(violations(&[&["lib"], &["node"], &["disk", "types"]]), Vec::<String>::new());
-        assert_eq!(
-            violations(&[&["lib"], &["disk"], &["node", "types"]]),
-            ["a/src/node.rs must not import \
-        a/src/disk/mod.rs"]
-        );
-        assert_eq!(violations(&[&["lib", "node"], &["disk"]]), ["a/src/types.rs is in no layer"]);
-        assert_eq!(violations(&[&["disk"], &["lib", "node", "types"], &["disk/mod"]]), Vec::<String>::new());
+        let (node, disk) = (("node/mod.rs", "use crate::Log;"), ("disk/mod.rs", "pub struct Log;"));
+        let violations = |types: (&str, &str), layers: &[&[&str]]| {
+            layer_violations("a/src", layers, &crate_of(&[LIB, types, node, disk]).expect("a crate"))
+        };
+        assert_eq!(violations(TYPES, &[&["node"], &["disk"]]), Vec::<String>::new());
+        assert_eq!(violations(TYPES, &[&["disk"], &["node"]]), ["a/src/node/mod.rs must not import a/src/disk/mod.rs"]);
+        assert_eq!(violations(TYPES, &[&["node"], &["disk/mod"]]), ["a/src/disk/mod.rs is in no layer"]);
+        let upward = ("types.rs", "use crate::Log;");
+        assert_eq!(violations(upward, &[&["node", "disk"]]), ["a/src/types.rs must not import a/src/disk/mod.rs"]);
     }
 }

@@ -12,26 +12,26 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Folders with the production code of a crate.
-const CRATES: [&str; 10] = [
+const CRATES: [&str; 11] = [
     "index/src",
     "storage/src",
     "net/src",
     "proto/src",
     "raft/src",
     "clients/rust/src",
-    "tools/src",
-    "sidecar/src",
     "routing/src",
+    "sidecar/src",
+    "server/src",
+    "simulator/src",
     "src",
 ];
 
-/// Layers of the larger crates, the highest first: modules, or single files. A file may import from its own layer and from
-/// later ones.
-const LAYERS: [(&str, &[&[&str]]); 3] = [
+/// Folders of the larger crates in layers, the highest first. A file may import from its own layer and from later ones. Files
+/// that are in no folder form the lowest layer.
+const LAYERS: [(&str, &[&[&str]]); 5] = [
     (
         "raft/src",
         &[
-            &["lib"],
             &["node"],
             &["health"],
             &["disk"],
@@ -42,49 +42,13 @@ const LAYERS: [(&str, &[&[&str]]); 3] = [
             &["consensus"],
             &["state"],
             &["transport"],
-            &["config", "disk_space", "entry_codec", "member", "node_status", "retry", "runtime", "types"],
+            &["entry_codec"],
         ],
     ),
-    (
-        "index/src",
-        &[
-            &["lib"],
-            &["apply"],
-            &["lookup", "snapshot"],
-            &["catalog"],
-            &["store"],
-            &[
-                "applied",
-                "block_hash",
-                "command",
-                "delta",
-                "digest",
-                "engine",
-                "fingerprint",
-                "limits",
-                "policy",
-                "sgl_router",
-                "size_estimate",
-                "template",
-            ],
-        ],
-    ),
-    (
-        "src",
-        &[
-            &["lib"],
-            &["cli", "ctl"],
-            &["server"],
-            &["grpc", "http"],
-            &["metrics"],
-            &["server/credentials"],
-            &["config"],
-            &["server/policy_file", "metrics/policies", "metrics/sample"],
-            &["auth"],
-            &["advice"],
-            &["server/health"],
-        ],
-    ),
+    ("index/src", &[&["apply"], &["lookup", "snapshot"], &["catalog"], &["store"]]),
+    ("routing/src", &[&["api"], &["router"], &["tokenize"], &["engines", "pick"], &["request"]]),
+    ("server/src", &[&["startup"], &["grpc", "http"], &["metrics"], &["config"], &["auth", "advice"]]),
+    ("src", &[&["commands"]]),
 ];
 
 /// Longest file in lines.

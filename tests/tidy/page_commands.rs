@@ -3,7 +3,7 @@
 
 use crate::pages::{CodeBlock, Page, pages};
 use clap::Parser;
-use prefixd::cli::Cli;
+use prefixd::commands::Cli;
 use std::path::Path;
 use std::process::Command;
 

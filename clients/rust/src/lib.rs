@@ -5,6 +5,8 @@ mod chain;
 mod client;
 mod config;
 mod error;
+#[cfg(feature = "flags")]
+pub mod flags;
 mod health;
 mod retry;
 mod tls_channel;

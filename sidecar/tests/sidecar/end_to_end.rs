@@ -3,9 +3,12 @@
 use crate::fake_engine::{BLOCK, publish_events, reserve_socket_addrs, serve_http};
 use crate::fake_node::{Cluster, Replica};
 use clap::Parser;
+use prefixd_client::flags::Target;
 use prefixd_index::fingerprint;
+use prefixd_sidecar::EngineSettings;
+use prefixd_sidecar::engine_http::EngineUrl;
 use std::collections::BTreeSet;
-use std::process::ExitCode;
+use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -15,26 +18,30 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Parser)]
 struct Command {
     #[command(flatten)]
-    args: prefixd_sidecar::Args,
+    target: Target,
 }
 
 /// A running sidecar.
 struct Sidecar {
     stop: oneshot::Sender<()>,
-    task: JoinHandle<ExitCode>,
+    task: JoinHandle<()>,
 }
 
 impl Sidecar {
-    fn start(flags: &[&str]) -> Self {
-        let command = Command::parse_from(["sidecar"].iter().chain(flags));
+    /// Starts to report the engine at a URL as the replica `engine` of the tenant `acme`.
+    fn start(url: &str, server: SocketAddr) -> Self {
+        let defaults = EngineSettings::new(EngineUrl::parse(url).unwrap());
+        let settings = EngineSettings { replica_id: "engine".into(), tenant: "acme".into(), ..defaults };
+        let target = Command::parse_from(["sidecar", "--server", &server.to_string()]).target;
+        let cluster = prefixd_sidecar::Cluster::new(target).unwrap();
         let (stop, stopped) = oneshot::channel();
-        let task = tokio::spawn(prefixd_sidecar::run_until(command.args, async { _ = stopped.await }));
+        let task = tokio::spawn(prefixd_sidecar::run(vec![settings], cluster, None, async { _ = stopped.await }));
         Self { stop, task }
     }
 
     async fn stop(self) {
         self.stop.send(()).unwrap();
-        assert_eq!(self.task.await.unwrap(), ExitCode::SUCCESS);
+        self.task.await.unwrap();
     }
 }
 
@@ -67,9 +74,7 @@ async fn the_index_follows_the_engine() {
     // Before the sidecar starts, so that only a replay has it.
     engine.store(None, &[1, 2, 3], &first).await;
 
-    let server = server.to_string();
-    let flags = ["--engine", &url, "--server", &server, "--tenant", "acme", "--replica-id", "engine"];
-    let sidecar = Sidecar::start(&flags);
+    let sidecar = Sidecar::start(&url, server);
     let replica = wait_for("replayed events", &cluster, |replica| replica.hashes == hashes(&[&first])).await;
     assert_eq!((replica.registration.tenant_id.as_str(), replica.registration.model_id.as_str()), ("acme", "model"));
     let registered = replica.registration.replica.unwrap();
@@ -101,7 +106,7 @@ async fn the_index_follows_the_engine() {
     sidecar.stop().await;
     assert!(cluster.replica("engine").unwrap().is_leaving);
     engine.store(None, &[3, 4, 5], &first).await;
-    let sidecar = Sidecar::start(&flags);
+    let sidecar = Sidecar::start(&url, server);
     let replica =
         wait_for("restart of the sidecar", &cluster, |replica| replica.hashes == hashes(&[&first, &second])).await;
     assert!(!replica.is_leaving);
@@ -118,8 +123,7 @@ async fn after_lost_events_only_what_is_certain_is_reported() {
     let url = serve_http(sockets, false).await;
     let (cluster, server) = Cluster::start().await;
     let mut engine = publish_events(sockets).await;
-    let server = server.to_string();
-    let sidecar = Sidecar::start(&["--engine", &url, "--server", &server, "--replica-id", "engine"]);
+    let sidecar = Sidecar::start(&url, server);
     wait_for("registration", &cluster, |replica| replica.reports > 0).await;
     let (first, second): (Vec<u32>, Vec<u32>) = ((0..12).collect(), (50..58).collect());
     // The socket may not know its subscriber yet, and then drops what is sent.

@@ -2,7 +2,7 @@
 
 use axum::Router;
 use axum::routing::get;
-use prefixd_sidecar::simulated_engine::events::EventPublisher;
+use prefixd_simulator::engine::events::EventPublisher;
 use serde_json::json;
 use std::io::ErrorKind;
 use tokio::net::TcpListener;

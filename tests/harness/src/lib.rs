@@ -7,6 +7,7 @@ pub mod cluster;
 pub mod command_line;
 pub mod durations;
 pub mod http;
+pub mod in_process;
 pub mod invariants;
 pub mod namespaces;
 pub mod network;

@@ -65,7 +65,7 @@ fn pods_have_enough_time_to_stop() {
         let stop = commands::checked_settings(&documents)["stop_timeout"].clone();
         let stop: u64 = stop.strip_suffix('s').and_then(|seconds| seconds.parse().ok()).expect("whole seconds");
         // After the node, connections and traces get this time each.
-        let close = 2 * prefixd::server::run::CLOSE_TIMEOUT.as_secs();
+        let close = 2 * prefixd_server::startup::run::CLOSE_TIMEOUT.as_secs();
         let grace = pod["terminationGracePeriodSeconds"].as_u64().expect("a grace period");
         assert!(
             grace >= pause + stop + close + 5,

@@ -2,8 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "tests may panic")]
 
-#[path = "../../../../tests/support/src/ports.rs"]
-mod ports;
+use prefixd_test_support::ports;
 
 use super::*;
 use prefixd_proto::inferencecache::inference_cache_server::{InferenceCache, InferenceCacheServer};

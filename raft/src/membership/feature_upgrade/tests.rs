@@ -1,8 +1,7 @@
 //! Tests with three nodes, one of which acts as an older release: the feature level waits for its upgrade, rises by
 //! itself, and keeps older releases out afterwards.
 
-#[path = "../../../../tests/support/src/ports.rs"]
-mod ports;
+use prefixd_test_support::ports;
 
 use crate::membership::admin_changes::ChangeRequest;
 use crate::suite::config;

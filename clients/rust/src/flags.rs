@@ -1,0 +1,131 @@
+//! Flags that say which cluster a command connects to, and how; and what to do if it doesn't answer.
+
+use crate::{Client, ClientConfig, Error};
+use prefixd_net::{FlagFile, client_config_from_files};
+use prefixd_proto::call_failure::CallFailure;
+use std::path::PathBuf;
+use std::time::Duration;
+use tonic::Code;
+
+/// Port of a node on this machine.
+const DEFAULT_ADDRESS: &str = "127.0.0.1:9090";
+
+/// Connection flags, shared by all clients.
+#[derive(Debug, clap::Args)]
+pub struct Target {
+    /// gRPC addresses of one or more nodes; if one doesn't answer, the next is tried [default: 127.0.0.1:9090]
+    #[arg(long, value_name = "ADDR[,ADDR...]", env = "PREFIXD_SERVER", value_delimiter = ',', num_args = 1)]
+    server: Option<Vec<String>>,
+    /// Timeout of a call including all retries, in milliseconds [default: 2000 for reads, 15000 for writes]
+    #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(1..=3_600_000))]
+    timeout_ms: Option<u64>,
+    /// Use TLS and trust this CA (PEM file)
+    #[arg(long, value_name = "FILE", env = "PREFIXD_CLIENT_TLS_CA")]
+    tls_ca: Option<PathBuf>,
+    /// Client certificate (PEM file), if the nodes require one
+    #[arg(long, value_name = "FILE", env = "PREFIXD_CLIENT_TLS_CERT", requires_all = ["tls_ca", "tls_key"])]
+    tls_cert: Option<PathBuf>,
+    /// Private key of --tls-cert
+    #[arg(long, value_name = "FILE", env = "PREFIXD_CLIENT_TLS_KEY", requires = "tls_cert")]
+    tls_key: Option<PathBuf>,
+    /// File with the tenant's bearer token
+    #[arg(long, value_name = "FILE", env = "PREFIXD_CLIENT_TOKEN_FILE")]
+    token_file: Option<PathBuf>,
+}
+
+impl Target {
+    /// True if the user has named a cluster.
+    pub fn is_given(&self) -> bool {
+        self.server.is_some()
+    }
+
+    /// Sets the timeout of calls if the user has given none.
+    #[must_use]
+    pub fn with_default_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout_ms = self.timeout_ms.or(u64::try_from(timeout.as_millis()).ok());
+        self
+    }
+
+    /// Creates a client with these flags.
+    ///
+    /// # Errors
+    /// An invalid address, and files that can't be read or parsed.
+    pub fn client(&self) -> Result<Client, String> {
+        Client::new(self.config()?).map_err(|error| format!("--server: {error}"))
+    }
+
+    /// Returns the configuration of a client with these flags.
+    ///
+    /// # Errors
+    /// Files that can't be read or parsed.
+    pub fn config(&self) -> Result<ClientConfig, String> {
+        let default = [DEFAULT_ADDRESS.to_owned()];
+        let addresses = self.server.as_deref().unwrap_or(&default);
+        let mut config = ClientConfig::new(addresses.iter().map(|address| address.trim()));
+        if let Some(timeout_ms) = self.timeout_ms {
+            config.read_deadline = Duration::from_millis(timeout_ms);
+            config.write_deadline = Duration::from_millis(timeout_ms);
+        }
+        if let Some(ca) = FlagFile::optional("tls-ca", self.tls_ca.as_ref()) {
+            let cert = FlagFile::optional("tls-cert", self.tls_cert.as_ref());
+            let identity = cert.zip(FlagFile::optional("tls-key", self.tls_key.as_ref()));
+            config.tls = Some(client_config_from_files(&ca, identity.as_ref().map(|(cert, key)| (cert, key)))?);
+        }
+        if let Some(file) = FlagFile::optional("token-file", self.token_file.as_ref()) {
+            let content = file.read()?;
+            let token = std::str::from_utf8(&content.bytes).unwrap_or_default().trim();
+            let with_token = if token.is_empty() { None } else { config.with_token(token) };
+            config = with_token.ok_or_else(|| file.error("contains no token"))?;
+        }
+        Ok(config)
+    }
+}
+
+/// Describes the error of a call, with the next step if there is an obvious one.
+pub fn with_next_step(error: &Error) -> String {
+    format!("{error}{}", next_step(error, "give the tenant's token with --token-file"))
+}
+
+/// Like [`with_next_step`], for commands that create tenants of their own.
+pub fn with_next_step_for_own_tenants(error: &Error) -> String {
+    format!("{error}{}", next_step(error, "this command needs a --token-file with a token for all tenants (*)"))
+}
+
+fn next_step(error: &Error, about_token: &str) -> String {
+    let (status, earlier) = match error {
+        Error::Refused { status, .. } => (status, None),
+        Error::Exhausted { status, earlier, .. } => (status, earlier.as_ref().map(|(_, status)| status)),
+        _ => return String::new(),
+    };
+    let mut failures = [Some(status), earlier].into_iter().flatten().map(|status| CallFailure::from_status(status));
+    let step = failures.find_map(|failure| match failure {
+        CallFailure::Unreachable(why) if !why.contains("certificate") && !why.contains("corrupt message") => {
+            Some("Is a node running at this address? `prefixd serve` starts one.".to_owned())
+        }
+        CallFailure::Answered { code: Code::Unauthenticated | Code::PermissionDenied, .. } => {
+            Some(format!("Tenant tokens are on: {about_token}."))
+        }
+        _ => None,
+    });
+    step.map(|step| format!("\n{step}")).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tonic::Status;
+
+    #[test]
+    fn errors_name_the_next_step() {
+        let refused = |status| Error::Refused { endpoint: "n0:9090".into(), status: Box::new(status) };
+        let error = refused(Status::permission_denied("the token may not use this tenant_id"));
+        assert!(
+            with_next_step(&error).ends_with("give the tenant's token with --token-file."),
+            "{}",
+            with_next_step(&error)
+        );
+        assert!(with_next_step_for_own_tenants(&error).ends_with("a token for all tenants (*)."));
+        let error = refused(Status::internal("a defect"));
+        assert_eq!(with_next_step(&error), error.to_string());
+    }
+}

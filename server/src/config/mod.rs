@@ -1,0 +1,124 @@
+//! The configuration of a node, merged from flags, environment variables, a TOML file and defaults, and validated as a
+//! whole before anything starts. To add a setting, see [`settings`]; rules between settings are in [`validate`].
+
+pub mod args;
+pub mod credentials;
+pub mod node;
+pub mod parse;
+pub mod policy_file;
+pub mod raw;
+pub mod settings;
+pub mod show;
+pub mod sources;
+pub mod validate;
+
+use crate::config::policy_file::PolicyFile;
+pub use args::ServeArgs;
+use prefixd_raft::BootstrapMode;
+use raw::{RawSetting, RawSettings};
+use settings::SPECS;
+pub use settings::Settings;
+use std::path::{Path, PathBuf};
+
+/// A valid configuration.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The values of all settings.
+    pub settings: Settings,
+    /// Start of a node with an empty data directory: the setting, or its default for this configuration.
+    pub bootstrap: BootstrapMode,
+    /// The name of this node: the setting, or its default for this configuration.
+    pub node_name: String,
+    /// The policy file, opened and parsed.
+    pub policy_file: Option<PolicyFile>,
+    raw: RawSettings,
+}
+
+/// An error of the configuration.
+#[derive(Debug, thiserror::Error)]
+pub enum ConfigError {
+    /// The file can't be read, or isn't TOML.
+    #[error("--config {}: {reason}", path.display())]
+    File {
+        /// The file.
+        path: PathBuf,
+        /// The reason.
+        reason: String,
+    },
+    /// Invalid settings.
+    #[error("{}", join_lines(.0))]
+    Problems(Vec<Problem>),
+}
+
+/// Error message about one setting.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Problem(String);
+
+impl Problem {
+    /// Message for a value that can't be parsed.
+    fn invalid(key: &str, setting: &RawSetting, expected: &str) -> Self {
+        let flag = key.replace('_', "-");
+        Self(format!("--{flag}: expected {expected}, got {:?} (from {})", setting.text, setting.source))
+    }
+
+    fn unknown_key(path: &Path, key: &str) -> Self {
+        Self(format!("{}: unknown key {key:?}{}", path.display(), suggestion(key)))
+    }
+
+    fn section(path: &Path, name: &str) -> Self {
+        Self(format!(
+            "{}: remove the line [{name}]: the file has no sections, only lines such as data_dir = \"/data\"",
+            path.display()
+        ))
+    }
+
+    fn new(key: &str, reason: &str) -> Self {
+        Self(format!("--{}: {reason}", key.replace('_', "-")))
+    }
+}
+
+fn join_lines(problems: &[Problem]) -> String {
+    problems.iter().map(|p| p.0.as_str()).collect::<Vec<_>>().join("\n")
+}
+
+/// Suggests the known key that is most similar to an unknown one.
+fn suggestion(key: &str) -> String {
+    let plain = key.replace('-', "_");
+    let keys = SPECS.iter().map(|spec| (strsim::jaro_winkler(spec.key, &plain), spec.key));
+    let best = keys.max_by(|a, b| a.0.total_cmp(&b.0)).filter(|(similarity, _)| *similarity > 0.8);
+    best.map_or_else(
+        || "; `prefixd serve --help` lists all keys".into(),
+        |(_, known)| format!("; did you mean {known:?}?"),
+    )
+}
+
+impl Config {
+    /// Reads and validates the configuration. `host_name` is the default for the node's name in a cluster.
+    ///
+    /// # Errors
+    /// Every invalid setting, by its flag.
+    pub fn resolve(args: &ServeArgs, host_name: Option<&str>) -> Result<Self, ConfigError> {
+        let read = |path: &PathBuf| match std::fs::read_to_string(path) {
+            Ok(content) => Ok((path.clone(), content)),
+            Err(error) => Err(ConfigError::File { path: path.clone(), reason: error.to_string() }),
+        };
+        let file = args.config.as_ref().map(read).transpose()?;
+        let file = file.as_ref().map(|(path, content)| (path.as_path(), content.as_str()));
+        let raw = sources::merge(&args.overrides, file)?;
+        let settings = Settings::parse(&raw).map_err(ConfigError::Problems)?;
+        let resolved = validate::validate(&settings, host_name).map_err(ConfigError::Problems)?;
+        let policy_file = settings.policy_file.clone().map(PolicyFile::open).transpose();
+        let policy_file =
+            policy_file.map_err(|error| ConfigError::Problems(vec![Problem::new("policy_file", &error)]))?;
+        Ok(Self { settings, bootstrap: resolved.bootstrap, node_name: resolved.node_name, policy_file, raw })
+    }
+
+    /// True if a node with an empty data directory would join its peers, and never create a cluster beside theirs.
+    pub fn can_rejoin(&self) -> bool {
+        let has_peers = self.settings.peers.iter().any(|peer| peer.name != self.node_name);
+        has_peers && !matches!(self.bootstrap, BootstrapMode::Solo)
+    }
+}
+
+#[cfg(test)]
+mod tests;

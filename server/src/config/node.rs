@@ -1,0 +1,100 @@
+//! Conversion of the settings to the configuration types of prefixd-raft and prefixd-index.
+
+use crate::config::Config;
+use prefixd_index::RankConfig;
+use prefixd_index::command::{ClusterMeta, TenantLimits};
+use prefixd_index::policy::Strategy;
+use prefixd_net::http_server::HttpLimits;
+use prefixd_net::tls::ConnectionLimiter;
+use prefixd_raft::{Limits, NodeConfig, Timing};
+use std::time::Duration;
+
+impl Config {
+    /// Configuration of the Raft node, without TLS, which [`crate::startup::run`] adds.
+    pub fn node(&self) -> NodeConfig {
+        let settings = &self.settings;
+        NodeConfig {
+            data_dir: settings.data_dir.clone(),
+            node_name: self.node_name.clone(),
+            peers: settings.peers.clone(),
+            bootstrap: self.bootstrap,
+            advertise_addr: settings.node_advertise_addr.clone(),
+            meta: self.cluster_meta(),
+            timing: Timing {
+                heartbeat: settings.heartbeat,
+                election_min: settings.election_min,
+                election_max: settings.election_max,
+                propose_timeout: settings.propose_timeout,
+                sweep_interval: settings.sweep_interval,
+                audit_interval: settings.audit_interval,
+                max_staleness: settings.max_staleness,
+                replica_timeout: settings.replica_timeout,
+            },
+            limits: Limits {
+                entry_bytes: settings.entry_bytes,
+                queue_bytes: settings.queue_bytes,
+                snapshot_log_entries: settings.snapshot_log_entries,
+                keep_log_entries: settings.keep_log_entries,
+                max_lag_entries: settings.max_lag,
+                disk_reserve_bytes: settings.disk_reserve_bytes.map(|bytes| bytes as u64),
+                snapshot_preimage_entries: usize::try_from(settings.snapshot_preimage_entries).unwrap_or(usize::MAX),
+            },
+            rank: self.rank(),
+            max_token_ids: usize::try_from(settings.max_token_ids).unwrap_or(usize::MAX),
+            tls: None,
+            feature_max: prefixd_raft::FEATURE_MAX,
+        }
+    }
+
+    /// Limits of one HTTP port. Ports don't share them: each call returns a new connection limit.
+    pub fn http_limits(&self) -> HttpLimits {
+        let connections = usize::try_from(self.settings.max_http_connections).unwrap_or(usize::MAX);
+        HttpLimits { connections: ConnectionLimiter::evicting_oldest(connections), timeout: self.settings.http_timeout }
+    }
+
+    /// Settings for ranking the results of lookups.
+    pub fn rank(&self) -> RankConfig {
+        let settings = &self.settings;
+        let timeout_ms = u32::try_from(settings.lookup_timeout_ms).unwrap_or(u32::MAX);
+        RankConfig {
+            pressure_weight: settings.pressure_weight,
+            slo_tight_ttft_ms: settings.slo_tight_ttft_ms,
+            slo_tight_bias: settings.slo_tight_bias,
+            tenant_hot_min_hit_rate: settings.tenant_hot_min_hit_rate,
+            tenant_hot_max_age_us: micros(settings.tenant_hot_max_age),
+            minimum_matched_tokens: settings.minimum_matched_tokens,
+            routing_floor_score: settings.routing_floor_score,
+            minimum_prefix_tokens: (settings.minimum_prefix_tokens > 0).then_some(settings.minimum_prefix_tokens),
+            lookup_timeout_ms: (timeout_ms > 0).then_some(timeout_ms),
+            affinity_routing: settings.affinity_routing,
+            strategy: Strategy {
+                enable_chain_matching: settings.chain_matching,
+                require_chain: settings.require_chain,
+                enable_tenant_hot: settings.tenant_hot,
+            },
+            block_size: u32::try_from(settings.engine_block_size).unwrap_or(u32::MAX),
+            hides_other_tenants: settings.tenant_token_file.is_some(),
+        }
+    }
+
+    /// Cluster-wide parameters that this node proposes when it becomes leader.
+    fn cluster_meta(&self) -> ClusterMeta {
+        let settings = &self.settings;
+        ClusterMeta {
+            default_ttl_us: micros(settings.default_ttl),
+            max_entries: settings.max_index_entries,
+            max_bytes: settings.max_index_bytes as u64,
+            slice_entries: u32::try_from(settings.slice_entries).unwrap_or(u32::MAX),
+            session_ttl_us: micros(settings.session_ttl),
+            tenant_limits: TenantLimits {
+                entries_per_prefix: u32::try_from(settings.tenant_entries_per_prefix).unwrap_or(u32::MAX),
+                max_replicas: u32::try_from(settings.tenant_max_replicas).unwrap_or(u32::MAX),
+            },
+            ..ClusterMeta::default()
+        }
+    }
+}
+
+fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,219 @@
+//! The policy file, for clusters without a controller. Each node reads and watches its own; the leader proposes the
+//! content to the cluster whenever it differs from the replicated policy set. That set alone is in effect, and once a
+//! set was pushed by the controller or an operator, files are ignored for good.
+
+use prefixd_index::command::Command;
+use prefixd_index::policy::{PolicySet, PolicySource};
+use prefixd_proto::policy::{self, PolicyDocument};
+use prefixd_raft::Node;
+use std::fs::File;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::time::MissedTickBehavior;
+use tokio_util::sync::CancellationToken;
+
+/// Interval at which the file and the replicated policy set are checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A policy file that was valid when it was opened.
+#[derive(Clone, Debug, PartialEq)]
+pub struct PolicyFile {
+    path: PathBuf,
+    /// Result of the last read, valid or not.
+    last_read: Result<Vec<u8>, String>,
+    /// The last valid policy set.
+    set: PolicySet,
+}
+
+/// Result of checking the file for changes.
+#[derive(Debug, PartialEq, Eq)]
+enum Check {
+    Unchanged,
+    Changed,
+    Invalid(String),
+}
+
+impl PolicyFile {
+    /// Reads and parses a policy file.
+    ///
+    /// # Errors
+    /// A file that can't be read or parsed; the message starts with its path.
+    pub fn open(path: PathBuf) -> Result<Self, String> {
+        let content = read(&path)?;
+        let set = parse(&path, &content)?;
+        Ok(Self { path, last_read: Ok(content), set })
+    }
+
+    /// Reads the file again, and parses it if it has changed.
+    fn check(&mut self) -> Check {
+        let content = read(&self.path);
+        if content == self.last_read {
+            return Check::Unchanged;
+        }
+        self.last_read = content;
+        let parsed = self.last_read.as_ref().map_err(String::clone).and_then(|content| parse(&self.path, content));
+        match parsed {
+            Ok(set) => {
+                self.set = set;
+                Check::Changed
+            }
+            Err(error) => Check::Invalid(error),
+        }
+    }
+
+    /// Watches the file until the node stops. While this node leads, proposes the file's policy set if it differs from
+    /// the replicated one. `on_read` is told whether each new content is valid.
+    pub async fn run(mut self, node: Node, on_read: impl Fn(bool), stopping: CancellationToken) {
+        on_read(true);
+        let mut ticks = tokio::time::interval(CHECK_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        while stopping.run_until_cancelled(ticks.tick()).await.is_some() {
+            let checked = tokio::task::spawn_blocking(move || {
+                let check = self.check();
+                (self, check)
+            });
+            // The check doesn't panic, and is cancelled only together with the runtime.
+            let Ok((file, check)) = checked.await else { return };
+            self = file;
+            let (replicated, source) = node.view().policies();
+            self.log_check(&check, source, &on_read);
+            if node.leads() && source == PolicySource::File && replicated != self.set {
+                self.propose(&node).await;
+            }
+        }
+    }
+
+    fn log_check(&self, check: &Check, source: PolicySource, on_read: impl Fn(bool)) {
+        let file = self.path.display();
+        match check {
+            Check::Unchanged => {}
+            Check::Changed if source == PolicySource::Pushed => {
+                on_read(true);
+                tracing::warn!(%file, "ignoring the changed policy file, because a policy set was pushed");
+            }
+            Check::Changed => {
+                on_read(true);
+                tracing::info!(%file, "policy file changed");
+            }
+            Check::Invalid(error) => {
+                on_read(false);
+                tracing::error!(%error, "policy file is invalid, keeping its previous content");
+            }
+        }
+    }
+
+    async fn propose(&self, node: &Node) {
+        match node.propose(Command::OfferPolicy(self.set.clone())).await {
+            Ok(index) => tracing::info!(file = %self.path.display(), index, "proposed the policy file to the cluster"),
+            // The next check tries again.
+            Err(error) => tracing::debug!(%error, "could not propose the policy file to the cluster"),
+        }
+    }
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, String> {
+    let failed = |error: std::io::Error| format!("{}: {error}", path.display());
+    let mut content = Vec::new();
+    let limit = policy::MAX_BYTES as u64;
+    File::open(path).map_err(failed)?.take(limit + 1).read_to_end(&mut content).map_err(failed)?;
+    if content.len() as u64 > limit {
+        return Err(format!("{}: larger than {limit} bytes", path.display()));
+    }
+    Ok(content)
+}
+
+/// Parses the content of a policy file: YAML if the path ends in .yaml or .yml, otherwise JSON.
+///
+/// # Errors
+/// Invalid content; the message starts with the path.
+pub fn parse(path: &Path, content: &[u8]) -> Result<PolicySet, String> {
+    let is_yaml = path.extension().is_some_and(|extension| extension == "yaml" || extension == "yml");
+    let set = if is_yaml {
+        serde_yaml_ng::from_slice::<PolicyDocument>(content)
+            .map_err(|error| error.to_string())
+            .and_then(PolicyDocument::into_set)
+    } else {
+        policy::decode(content)
+    };
+    set.map_err(|reason| format!("{}: {reason}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const YAML: &str = "version: 7\npolicies:\n- namespace: team-a\n  evictionTTL: 900000000000\n  eviction: lfu\n  \
+                        routingFloorScore: 5\n  strategy: {enableTenantHot: false}\ntenants:\n- {tenantID: team-a, \
+                        maxIndexEntries: 100}\n";
+    const JSON: &str = r#"{"version":7,"policies":[{"namespace":"team-a","evictionTTL":900000000000,"eviction":"lfu",
+        "routingFloorScore":5,"strategy":{"enableTenantHot":false}}],
+        "tenants":[{"tenantID":"team-a","maxIndexEntries":100}]}"#;
+
+    #[test]
+    fn yaml_and_json_give_the_same_set() {
+        let json = parse(Path::new("p.json"), JSON.as_bytes()).unwrap();
+        assert_eq!(json.quotas.get("team-a"), Some(&100));
+        for name in ["p.yaml", "p.yml"] {
+            assert_eq!(parse(Path::new(name), YAML.as_bytes()).as_ref(), Ok(&json), "{name}");
+        }
+        assert!(parse(Path::new("policy"), YAML.as_bytes()).is_err(), "without .yaml or .yml it is JSON");
+    }
+
+    #[test]
+    fn rejects_invalid_yaml() {
+        for wrong in [
+            "",
+            "version: 8",
+            "version: 7\nextra: 1",
+            "version: 7\n---\nversion: 7",
+            "version: 7\nversion: 7",
+            "- 7",
+            "version: 7\npolicies: [[t]]",
+            "version: 7\npolicies:\n- {namespace: t, minimumPrefixTokens: many}",
+            "version: 7\npolicies:\n- {namespace: t, minimumPrefixTokens: 2147483648}",
+            "version: 7\npolicies:\n- {namespace: t, routingFloorScore: .nan}",
+            "version: 7\npolicies:\n- {namespace: t, routingFloorScore: .inf}",
+            "version: 7\n\tpolicies: []",
+        ] {
+            let error = parse(Path::new("p.yaml"), wrong.as_bytes()).unwrap_err();
+            assert!(error.starts_with("p.yaml: "), "{wrong}: {error}");
+        }
+    }
+
+    #[test]
+    fn an_invalid_change_keeps_the_last_valid_set_and_is_reported_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("policy.json");
+        std::fs::write(&path, JSON).unwrap();
+        let mut file = PolicyFile::open(path.clone()).unwrap();
+        let valid = file.set.clone();
+        assert_eq!(file.check(), Check::Unchanged);
+        for invalid in ["{", r#"{"version":9}"#] {
+            std::fs::write(&path, invalid).unwrap();
+            assert!(matches!(file.check(), Check::Invalid(_)), "{invalid}");
+            assert_eq!((file.check(), &file.set), (Check::Unchanged, &valid));
+        }
+        std::fs::remove_file(&path).unwrap();
+        assert!(matches!(file.check(), Check::Invalid(_)));
+        assert_eq!((file.check(), &file.set), (Check::Unchanged, &valid));
+        std::fs::write(&path, JSON).unwrap();
+        assert_eq!((file.check(), &file.set), (Check::Changed, &valid));
+        std::fs::write(&path, r#"{"version":7}"#).unwrap();
+        assert_eq!((file.check(), file.set), (Check::Changed, PolicySet::default()));
+    }
+
+    #[test]
+    fn errors_name_the_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("policy.json");
+        let error = PolicyFile::open(path.clone()).unwrap_err();
+        assert!(error.contains("policy.json: No such file"), "{error}");
+        std::fs::write(&path, vec![b' '; policy::MAX_BYTES + 1]).unwrap();
+        let error = PolicyFile::open(path.clone()).unwrap_err();
+        assert!(error.contains("policy.json: larger than 1048576 bytes"), "{error}");
+        std::fs::write(&path, r#"{"version":7,"policy":[]}"#).unwrap();
+        let error = PolicyFile::open(path).unwrap_err();
+        assert!(error.contains("policy.json: unknown field `policy`"), "{error}");
+    }
+}

@@ -1,0 +1,220 @@
+//! gRPC server of the public port: InferenceCache, EngineReports, health and reflection. It validates messages (in prefixd-proto),
+//! applies deadlines and load limits, batches ingest streams and maps errors to status codes. All state of the index is
+//! in `prefixd-index`; lookups never wait here.
+
+mod answers;
+mod call_bytes;
+mod deadline;
+mod engine_reports;
+mod health;
+mod ingest;
+mod ingest_streams;
+mod lfu_access_counts;
+mod load_shedding;
+mod lookup;
+mod pd_route;
+mod request_body;
+mod service;
+mod streams;
+mod templates;
+mod text_work;
+mod trace_layer;
+
+use crate::auth::TenantTokens;
+use crate::config::Config;
+use crate::health::HealthSampler;
+use crate::metrics::Metrics;
+use crate::metrics::samples::MetricSamples;
+use answers::CacheStates;
+use call_bytes::ByteBudget;
+use ingest_streams::IngestStreams;
+use lfu_access_counts::AccessCounts;
+use prefixd_index::RankConfig;
+use prefixd_net::port_runtime::PortRuntime;
+use prefixd_net::tls::{self, ConnectionLimiter, Incoming, PortTls};
+use prefixd_proto::engine::engine_reports_server::EngineReportsServer;
+use prefixd_proto::engines::MAX_REPORT_BYTES;
+use prefixd_proto::server::inference_cache_server::InferenceCacheServer;
+use prefixd_raft::Node;
+use prefixd_routing::router::Router;
+use prefixd_routing::tokenize::local::LocalModels;
+use prometheus_client::registry::Registry;
+use std::io;
+use std::net::TcpListener;
+use std::sync::Arc;
+use std::time::Duration;
+use streams::OpenStreams;
+use text_work::{PromptTokenizer, TextWorkers};
+use tokio::sync::Semaphore;
+use tokio::task::{JoinError, JoinSet};
+use tokio_util::sync::CancellationToken;
+use tonic::transport::Server;
+use tonic_health::pb::health_server::{Health, HealthServer};
+
+/// HTTP/2 flow-control window of a stream.
+const STREAM_WINDOW_BYTES: u32 = 1 << 20;
+/// HTTP/2 flow-control window of a connection: the most that a node holds of what it doesn't read yet.
+const CONNECTION_WINDOW_BYTES: u32 = 2 << 20;
+
+/// Long lookups that are decoded at a time. They take turns with the other calls of their thread.
+const MAX_LONG_LOOKUPS: usize = 4;
+
+/// State shared by all calls.
+pub struct GrpcContext {
+    node: Node,
+    router: Arc<Router>,
+    health: Arc<HealthSampler>,
+    metrics: Arc<Metrics>,
+    tenants: Arc<TenantTokens>,
+    access_counts: AccessCounts,
+    call_bytes: Arc<ByteBudget>,
+    cache_states: CacheStates,
+    long_lookups: Semaphore,
+    ingest_streams: Arc<IngestStreams>,
+    open_streams: OpenStreams,
+    samples: MetricSamples,
+    rank: RankConfig,
+    max_token_ids: usize,
+    max_prompt_bytes: usize,
+    prompt_tokenizer: PromptTokenizer,
+    text_workers: TextWorkers,
+    max_unacked_bytes: usize,
+    max_message_bytes: usize,
+    max_concurrent_streams: u32,
+    max_concurrent_calls: u64,
+    call_timeout: Duration,
+    /// Idle time before a keepalive ping. Pings detect clients that disappeared without closing the connection.
+    keepalive_interval: Duration,
+    keepalive_timeout: Duration,
+    stopping: CancellationToken,
+}
+
+impl GrpcContext {
+    /// Creates the state from the configuration of a node.
+    pub fn new(
+        config: &Config,
+        (models, router): (LocalModels, Arc<Router>),
+        node: Node,
+        health: Arc<HealthSampler>,
+        (metrics, registry): (Arc<Metrics>, Registry),
+        tenants: Arc<TenantTokens>,
+        stopping: CancellationToken,
+    ) -> Arc<Self> {
+        let settings = &config.settings;
+        let max_tokenizations = usize::try_from(settings.max_tokenizations).unwrap_or(usize::MAX);
+        let prompt_tokenizer =
+            PromptTokenizer::new(models, settings.max_prompt_bytes, max_tokenizations, settings.tokenization_timeout);
+        let max_ingest_streams = usize::try_from(settings.max_ingest_streams).unwrap_or(usize::MAX);
+        Arc::new(Self {
+            call_bytes: ByteBudget::new(settings.max_call_bytes, metrics.clone()),
+            cache_states: CacheStates::default(),
+            long_lookups: Semaphore::new(MAX_LONG_LOOKUPS),
+            ingest_streams: IngestStreams::new(max_ingest_streams, settings.ingest_idle_timeout, metrics.clone()),
+            open_streams: OpenStreams::default(),
+            samples: MetricSamples::new(registry),
+            node,
+            router,
+            health,
+            metrics,
+            tenants,
+            access_counts: AccessCounts::default(),
+            rank: config.rank(),
+            max_token_ids: usize::try_from(settings.max_token_ids).unwrap_or(usize::MAX),
+            max_prompt_bytes: settings.max_prompt_bytes,
+            prompt_tokenizer,
+            text_workers: TextWorkers::default(),
+            max_unacked_bytes: settings.max_unacked_bytes,
+            max_message_bytes: settings.max_message_bytes,
+            max_concurrent_streams: u32::try_from(settings.max_concurrent_streams).unwrap_or(u32::MAX),
+            max_concurrent_calls: settings.max_concurrent_calls,
+            call_timeout: settings.call_timeout,
+            keepalive_interval: settings.grpc_keepalive_interval,
+            keepalive_timeout: settings.grpc_keepalive_timeout,
+            stopping,
+        })
+    }
+}
+
+/// Serves the port until `closing` is cancelled, then waits for the running calls.
+pub async fn serve(
+    context: Arc<GrpcContext>,
+    listener: TcpListener,
+    tls: Option<PortTls>,
+    connections: ConnectionLimiter,
+    closing: CancellationToken,
+) -> Result<(), ServeError> {
+    let (health, update_health) = health::service(context.health.clone()).await;
+    let threads = PortRuntime::start_per_core("grpc")?;
+    let runtimes: Vec<_> = threads.iter().map(PortRuntime::handle).cloned().collect();
+    let incoming = tls::incoming_balanced(listener, tls, connections, &runtimes)?;
+    let mut servers = JoinSet::new();
+    for (incoming, runtime) in incoming.into_iter().zip(&runtimes) {
+        servers.spawn_on(serve_connections(context.clone(), health.clone(), incoming, closing.clone()), runtime);
+    }
+    let serving = async {
+        while let Some(ended) = servers.join_next().await {
+            ended??;
+        }
+        Ok(())
+    };
+    let background = async {
+        tokio::join!(update_health, context.access_counts.run(context.node.clone(), context.stopping.clone()));
+    };
+    tokio::select! {
+        served = serving => served,
+        () = background => Ok(()),
+    }
+}
+
+/// Serves the connections of one runtime.
+async fn serve_connections(
+    context: Arc<GrpcContext>,
+    health: HealthServer<impl Health>,
+    incoming: Incoming,
+    closing: CancellationToken,
+) -> Result<(), ServeError> {
+    let reflection = || {
+        tonic_reflection::server::Builder::configure()
+            .register_encoded_file_descriptor_set(prefixd_proto::DESCRIPTORS)
+            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+            .with_service_name("inferencecache.v1alpha1.InferenceCache")
+            .with_service_name("prefixd.engine.v1.EngineReports")
+            .with_service_name("grpc.health.v1.Health")
+    };
+    let service = InferenceCacheServer::new(service::InferenceCacheService(context.clone()))
+        .max_decoding_message_size(context.max_message_bytes)
+        .max_encoding_message_size(usize::MAX);
+    let engine_reports = EngineReportsServer::new(engine_reports::EngineReportsService(context.clone()))
+        .max_decoding_message_size(MAX_REPORT_BYTES);
+    let server = Server::builder()
+        .http2_keepalive_interval(Some(context.keepalive_interval))
+        .http2_keepalive_timeout(Some(context.keepalive_timeout))
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_concurrent_streams(context.max_concurrent_streams)
+        .layer(trace_layer::RpcTraceLayer)
+        .layer(load_shedding::LoadSheddingLayer(context))
+        .add_service(service)
+        .add_service(engine_reports)
+        .add_service(health)
+        .add_service(reflection().build_v1()?)
+        .add_service(reflection().build_v1alpha()?);
+    Ok(server.serve_with_incoming_shutdown(incoming, closing.cancelled_owned()).await?)
+}
+
+/// Failure of the gRPC server.
+#[derive(Debug, thiserror::Error)]
+pub enum ServeError {
+    /// The transport failed.
+    #[error("gRPC: {0}")]
+    Transport(#[from] tonic::transport::Error),
+    /// The threads or the listener could not be created.
+    #[error("gRPC: {0}")]
+    Setup(#[from] io::Error),
+    /// A server task panicked.
+    #[error("gRPC: a server task failed: {0}")]
+    Ended(#[from] JoinError),
+    /// The embedded protobuf descriptors are invalid.
+    #[error("gRPC reflection: {0}")]
+    Reflection(#[from] tonic_reflection::server::Error),
+}

@@ -1,0 +1,269 @@
+//! Internal HTTP port. For the controller: GET /snapshot, POST or PUT /policy, POST /probe. For people: a page, which reads GET /overview and
+//! POST /explain. The token of a call is checked before anything else; the page itself has no data and needs none. Policies are proposed to the
+//! Raft log; this module keeps no state of its own.
+
+mod probe;
+mod snapshot;
+pub mod time;
+
+use crate::advice;
+use crate::auth::{Audience, AuthError, HttpTokens};
+use crate::http::overview::Overviews;
+use crate::http::page;
+use crate::metrics::Metrics;
+use crate::metrics::auth::InternalPath;
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::header::{ALLOW, AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
+use axum::http::{HeaderMap, Method, StatusCode};
+use axum::response::{IntoResponse, Response};
+use axum::routing::any;
+use bytes::Bytes;
+use futures::StreamExt;
+use prefixd_index::command::Command;
+use prefixd_net::single_flight::SingleFlight;
+use prefixd_proto::inferencecache::LookupRouteRequest;
+use prefixd_proto::json::lookup_request;
+use prefixd_proto::policy;
+use prefixd_raft::Node;
+use serde_json::json;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tokio::sync::Semaphore;
+
+/// Maximum size of a probe request.
+const MAX_PROBE_BYTES: usize = 4 << 10;
+/// Maximum size of a lookup to explain.
+const MAX_LOOKUP_BYTES: usize = 16 << 20;
+/// Maximum concurrent explanations.
+const MAX_EXPLANATIONS: usize = 2;
+/// Maximum bytes that are read and discarded of a body above its limit.
+const MAX_DISCARDED_BYTES: usize = 8 << 20;
+/// Maximum concurrent probes, including those that are still removing their block.
+const MAX_PROBES: usize = 64;
+
+/// State of the request handlers.
+#[derive(Clone)]
+struct InternalState {
+    /// Set when the node has loaded its state.
+    node: Arc<OnceLock<Node>>,
+    overviews: Arc<Overviews>,
+    /// Scans of the whole index for /snapshot, one at a time.
+    scans: SingleFlight<Result<Bytes, String>>,
+    /// Permits of the running probes.
+    probes: Arc<Semaphore>,
+    /// Permits of the running explanations.
+    explanations: Arc<Semaphore>,
+    body_timeout: Duration,
+    metrics: Arc<Metrics>,
+    tokens: Arc<HttpTokens>,
+}
+
+/// Routes of the internal port. `node` is set when the node has loaded its state. A request body must arrive within
+/// `body_timeout`.
+pub fn routes(
+    node: Arc<OnceLock<Node>>,
+    overviews: Arc<Overviews>,
+    metrics: Arc<Metrics>,
+    tokens: Arc<HttpTokens>,
+    body_timeout: Duration,
+) -> Router {
+    Router::new()
+        .route("/snapshot", any(get_snapshot))
+        .route("/policy", any(set_policy))
+        .route("/probe", any(run_probe))
+        .route("/explain", any(explain_lookup))
+        .route("/overview", any(get_overview))
+        .merge(page::overview_routes())
+        .layer(super::trace_layer())
+        .with_state(InternalState {
+            node,
+            overviews,
+            scans: SingleFlight::new(),
+            probes: Arc::new(Semaphore::new(MAX_PROBES)),
+            explanations: Arc::new(Semaphore::new(MAX_EXPLANATIONS)),
+            body_timeout,
+            metrics,
+            tokens,
+        })
+}
+
+/// Error response with a reason for the caller.
+struct ErrorResponse {
+    status: StatusCode,
+    reason: String,
+    allow: Option<&'static str>,
+}
+
+impl ErrorResponse {
+    fn new(status: StatusCode, reason: impl ToString) -> Self {
+        Self { status, reason: reason.to_string(), allow: None }
+    }
+}
+
+impl IntoResponse for ErrorResponse {
+    fn into_response(self) -> Response {
+        let allow = self.allow.map(|list| [(ALLOW, list)]);
+        let challenge = (self.status == StatusCode::UNAUTHORIZED).then_some([(WWW_AUTHENTICATE, "Bearer")]);
+        (self.status, allow, challenge, format!("{}\n", self.reason)).into_response()
+    }
+}
+
+impl InternalState {
+    /// Checks the token of a call and counts the result. Nothing is counted when no token is required.
+    async fn authorize(&self, headers: &HeaderMap, path: InternalPath) -> Result<(), ErrorResponse> {
+        let audience = match path {
+            InternalPath::Policy => Audience::Policy,
+            InternalPath::Snapshot | InternalPath::Probe | InternalPath::Explain | InternalPath::Overview => {
+                Audience::Controller
+            }
+        };
+        if self.tokens.allows_everyone() {
+            return Ok(());
+        }
+        let header = headers.get(AUTHORIZATION).map(|value| value.as_bytes());
+        let result = self.tokens.authorize(audience, header).await;
+        self.metrics.auth.count(path, &result);
+        result.map_err(|error| match error {
+            AuthError::Unauthenticated => {
+                ErrorResponse::new(StatusCode::UNAUTHORIZED, "a valid bearer token is required")
+            }
+            AuthError::Forbidden => ErrorResponse::new(StatusCode::FORBIDDEN, "this token is not valid for this path"),
+            AuthError::Unavailable(reason) => {
+                tracing::warn!(reason, "token review failed");
+                ErrorResponse::new(StatusCode::SERVICE_UNAVAILABLE, "the token reviewer is unavailable")
+            }
+        })
+    }
+
+    fn node(&self) -> Result<&Node, ErrorResponse> {
+        let loading = || ErrorResponse::new(StatusCode::SERVICE_UNAVAILABLE, "the node is still loading its state");
+        self.node.get().ok_or_else(loading)
+    }
+
+    /// Sets the token ids of a prompt text, which is the text of a completion or else a message of a chat. Leaves them empty if neither the
+    /// node nor an engine can tokenize it.
+    async fn tokenize(&self, lookup: &mut LookupRouteRequest, is_completion: bool) {
+        let Some(router) = self.metrics.router.get() else { return };
+        let (model, text) = (&lookup.model_id, &lookup.prompt_text);
+        let body = match is_completion {
+            true => json!({"model": model, "prompt": text}),
+            false => json!({"model": model, "messages": [{"role": "user", "content": text}]}),
+        };
+        if let Some(ids) = router.token_ids(&lookup.tenant_id, body.to_string().as_bytes()).await {
+            lookup.token_ids = ids.to_vec();
+        }
+    }
+
+    /// Reads the whole body within the timeout.
+    async fn read_body(&self, request: Request<Body>, limit: usize) -> Result<Vec<u8>, ErrorResponse> {
+        let late = |_| ErrorResponse::new(StatusCode::REQUEST_TIMEOUT, "timeout while reading the request body");
+        tokio::time::timeout(self.body_timeout, read_body(request, limit)).await.map_err(late)?
+    }
+}
+
+async fn get_snapshot(State(state): State<InternalState>, request: Request) -> Result<Response, ErrorResponse> {
+    state.authorize(request.headers(), InternalPath::Snapshot).await?;
+    check_method(&request, &[Method::GET], "GET")?;
+    let node = state.node()?.clone();
+    // Scanning and encoding a large index is slow, and one thread serves both HTTP ports.
+    let scan = move || json(&snapshot::document(&node.view().summary()));
+    let document = state.scans.run(scan).await.flatten();
+    document.map(json_response).map_err(internal_error)
+}
+
+async fn get_overview(State(state): State<InternalState>, request: Request) -> Result<Response, ErrorResponse> {
+    state.authorize(request.headers(), InternalPath::Overview).await?;
+    check_method(&request, &[Method::GET], "GET")?;
+    state.node()?;
+    let overview = state.overviews.latest().await.ok_or_else(|| internal_error("could not make the overview"))?;
+    Ok(json_response(overview.json))
+}
+
+async fn set_policy(State(state): State<InternalState>, request: Request) -> Result<StatusCode, ErrorResponse> {
+    state.authorize(request.headers(), InternalPath::Policy).await?;
+    check_method(&request, &[Method::POST, Method::PUT], "POST, PUT")?;
+    let body = state.read_body(request, policy::MAX_BYTES).await?;
+    let policies = policy::decode(&body).map_err(|reason| ErrorResponse::new(StatusCode::BAD_REQUEST, reason))?;
+    let proposed = state.node()?.propose(Command::SetPolicy(policies)).await;
+    proposed.map_err(|error| ErrorResponse::new(StatusCode::SERVICE_UNAVAILABLE, error))?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn run_probe(State(state): State<InternalState>, request: Request) -> Result<Response, ErrorResponse> {
+    state.authorize(request.headers(), InternalPath::Probe).await?;
+    check_method(&request, &[Method::POST], "POST")?;
+    let body = state.read_body(request, MAX_PROBE_BYTES).await?;
+    let probe = probe::decode(&body).map_err(|reason| ErrorResponse::new(StatusCode::BAD_REQUEST, reason))?;
+    let busy = |_| ErrorResponse::new(StatusCode::SERVICE_UNAVAILABLE, "too many concurrent probes");
+    let permit = state.probes.clone().try_acquire_owned().map_err(busy)?;
+    // Runs in its own task, so that it removes its block even if the client disconnects.
+    let report = tokio::spawn(probe::run(state.node()?.clone(), probe, permit)).await;
+    json(&report.map_err(internal_error)?).map(json_response).map_err(internal_error)
+}
+
+async fn explain_lookup(State(state): State<InternalState>, request: Request) -> Result<Response, ErrorResponse> {
+    state.authorize(request.headers(), InternalPath::Explain).await?;
+    check_method(&request, &[Method::POST], "POST")?;
+    let is_completion = request.uri().query() == Some("prompt=completion");
+    let body = state.read_body(request, MAX_LOOKUP_BYTES).await?;
+    let invalid = |reason| ErrorResponse::new(StatusCode::BAD_REQUEST, reason);
+    let text = str::from_utf8(&body).map_err(|_| invalid("the request is not UTF-8 text".to_owned()))?;
+    let mut lookup = lookup_request(text).map_err(invalid)?;
+    let busy = |_| ErrorResponse::new(StatusCode::SERVICE_UNAVAILABLE, "too many concurrent explanations");
+    let permit = state.explanations.clone().try_acquire_owned().map_err(busy)?;
+    let node = state.node()?.clone();
+    if !lookup.prompt_text.is_empty() && lookup.token_ids.is_empty() && lookup.block_hashes.is_empty() {
+        state.tokenize(&mut lookup, is_completion).await;
+    }
+    let explain = move || {
+        let _permit = permit;
+        json(&advice::lookup::to_json(&lookup, &node.explain(&lookup)))
+    };
+    let document = tokio::task::spawn_blocking(explain).await.map_err(internal_error)?;
+    document.map(json_response).map_err(internal_error)
+}
+
+/// Rejects other methods with status 405 and an Allow header.
+fn check_method(request: &Request, methods: &[Method], list: &'static str) -> Result<(), ErrorResponse> {
+    if methods.contains(request.method()) {
+        return Ok(());
+    }
+    let response = ErrorResponse::new(StatusCode::METHOD_NOT_ALLOWED, format!("allowed methods: {list}"));
+    Err(ErrorResponse { allow: Some(list), ..response })
+}
+
+/// Reads the whole body. Above the limit more is read and discarded, so that the client receives the response instead
+/// of a broken pipe.
+async fn read_body(request: Request<Body>, limit: usize) -> Result<Vec<u8>, ErrorResponse> {
+    let mut read = 0;
+    let mut body = Vec::new();
+    let mut chunks = request.into_body().into_data_stream();
+    while let Some(chunk) = chunks.next().await {
+        let chunk = chunk.map_err(|error| ErrorResponse::new(StatusCode::BAD_REQUEST, error))?;
+        read += chunk.len();
+        if read <= limit {
+            body.extend_from_slice(&chunk);
+        } else if read > limit + MAX_DISCARDED_BYTES {
+            break;
+        }
+    }
+    if read > limit {
+        let reason = format!("the request body is larger than {limit} bytes");
+        return Err(ErrorResponse::new(StatusCode::PAYLOAD_TOO_LARGE, reason));
+    }
+    Ok(body)
+}
+
+fn internal_error(error: impl ToString) -> ErrorResponse {
+    ErrorResponse::new(StatusCode::INTERNAL_SERVER_ERROR, error)
+}
+
+fn json(value: &impl serde::Serialize) -> Result<Bytes, String> {
+    serde_json::to_vec(value).map(Bytes::from).map_err(|error| error.to_string())
+}
+
+fn json_response(text: Bytes) -> Response {
+    ([(CONTENT_TYPE, "application/json")], text).into_response()
+}

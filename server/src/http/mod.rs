@@ -1,0 +1,112 @@
+//! Public HTTP port: /healthz, /readyz and /metrics, and a page with the verdict on the cluster. It responds as soon as the process runs, also while the node still
+//! loads its state. Metrics pages are encoded on another thread ([`single_flight`]), so that probes never wait for
+//! them. What the controller may change is on a separate port ([`internal`]).
+
+pub mod internal;
+pub mod overview;
+mod page;
+
+use crate::health::{HealthSampler, Readiness};
+use axum::Router;
+use axum::extract::State;
+use axum::http::header::{ACCEPT, CONTENT_TYPE};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use bytes::Bytes;
+use overview::Overviews;
+use prefixd_net::single_flight::SingleFlight;
+use prometheus_client::encoding::{prometheus_text, text};
+use prometheus_client::registry::Registry;
+use std::sync::{Arc, OnceLock};
+use tower_http::classify::{ServerErrorsAsFailures, SharedClassifier};
+use tower_http::trace::{
+    DefaultMakeSpan, DefaultOnBodyChunk, DefaultOnEos, DefaultOnRequest, DefaultOnResponse, TraceLayer,
+};
+
+const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const PLAIN: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+/// Health and metrics of a node that has loaded its state.
+#[derive(Debug)]
+pub struct LoadedNode {
+    /// Readiness of the node.
+    pub health: Arc<HealthSampler>,
+    /// Metrics of the node.
+    pub registry: Registry,
+}
+
+/// State of the request handlers.
+#[derive(Clone)]
+struct PublicState {
+    loaded: Arc<OnceLock<LoadedNode>>,
+    plain: MetricsPages,
+    openmetrics: MetricsPages,
+}
+
+/// Metrics pages in one format; `None` if encoding failed.
+type MetricsPages = SingleFlight<Option<Bytes>>;
+
+/// Routes of the public port. `loaded` is set when the node has loaded its state.
+pub fn public(loaded: Arc<OnceLock<LoadedNode>>, overviews: Arc<Overviews>) -> Router {
+    let plain = MetricsPages::new();
+    let openmetrics = plain.with_same_permit();
+    Router::new()
+        .route("/healthz", get(async || "ok\n"))
+        .route("/readyz", get(ready))
+        .route("/metrics", get(metrics))
+        .merge(page::verdict_routes(overviews))
+        .layer(trace_layer())
+        .with_state(PublicState { loaded, plain, openmetrics })
+}
+
+/// Opens a span for each request. Responses with status 503 are normal while a node starts and aren't logged as errors.
+fn trace_layer() -> TraceLayer<
+    SharedClassifier<ServerErrorsAsFailures>,
+    DefaultMakeSpan,
+    DefaultOnRequest,
+    DefaultOnResponse,
+    DefaultOnBodyChunk,
+    DefaultOnEos,
+    (),
+> {
+    TraceLayer::new_for_http().on_failure(())
+}
+
+async fn ready(State(PublicState { loaded, .. }): State<PublicState>) -> Response {
+    match loaded.get().map(|loaded| loaded.health.readiness().borrow().clone()) {
+        Some(Readiness::Ready) => "ready\n".into_response(),
+        Some(Readiness::Unready(reason)) => unready(&reason),
+        None => unready("loading"),
+    }
+}
+
+fn unready(reason: &str) -> Response {
+    (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")).into_response()
+}
+
+async fn metrics(State(public): State<PublicState>, headers: HeaderMap) -> Response {
+    let PublicState { loaded, plain, openmetrics } = public;
+    if loaded.get().is_none() {
+        return unready("loading");
+    }
+    let is_openmetrics = headers
+        .get(ACCEPT)
+        .and_then(|accept| accept.to_str().ok())
+        .is_some_and(|accept| accept.contains("application/openmetrics-text"));
+    let (pages, content_type) = if is_openmetrics { (openmetrics, OPENMETRICS) } else { (plain, PLAIN) };
+    let page = pages.run(move || encode(&loaded.get()?.registry, is_openmetrics)).await;
+    match page.ok().flatten() {
+        Some(page) => ([(CONTENT_TYPE, content_type)], page).into_response(),
+        None => (StatusCode::INTERNAL_SERVER_ERROR, "could not encode the metrics\n").into_response(),
+    }
+}
+
+fn encode(registry: &Registry, is_openmetrics: bool) -> Option<Bytes> {
+    let mut page = String::new();
+    let encoded = match is_openmetrics {
+        true => text::encode(&mut page, registry),
+        false => prometheus_text::encode(&mut page, registry),
+    };
+    encoded.ok().map(|()| page.into())
+}

@@ -1,0 +1,13 @@
+//! What `prefixd serve` runs: settings, ports, tokens and metrics around the Raft node and the router. [`startup::run`] starts and
+//! stops the parts in order; start reading there.
+
+#![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
+
+pub mod advice;
+pub mod auth;
+pub mod config;
+pub mod grpc;
+pub mod health;
+pub mod http;
+pub mod metrics;
+pub mod startup;

@@ -1,0 +1,144 @@
+//! Metrics of a node and the /metrics page. The servers update atomic counters and never wait; everything else is read
+//! from the node for each scrape. The number of label values that clients can create is limited. docs/METRICS.md lists
+//! every metric; a test compares it with the code.
+
+pub mod auth;
+pub mod connections;
+pub mod inference_cache;
+pub mod ingest;
+pub mod lookups;
+pub mod model_labels;
+pub mod node;
+pub mod policies;
+pub mod process;
+mod routes;
+mod sample;
+pub mod samples;
+pub mod texts;
+mod tls;
+pub mod traffic;
+
+use crate::config::credentials::Credentials;
+use auth::AuthCounters;
+use connections::ConnectionCounters;
+use ingest::IngestCounters;
+use lookups::LookupCounters;
+use model_labels::ModelLabels;
+use policies::PolicyCounters;
+use prefixd_index::IndexStatus;
+use prefixd_index::policy::PolicySource;
+use prefixd_raft::{Node, NodeFigures, NodeStatus};
+use prefixd_routing::router::Router;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::DescriptorEncoder;
+use prometheus_client::registry::Registry;
+use routes::EngineLoad;
+use std::fmt;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use texts::TextCounters;
+use traffic::TrafficHistory;
+
+/// Maximum values of a label that clients can influence.
+pub const MAX_LABEL_VALUES: usize = 1_000;
+/// Label value of everything above the limit or unknown to the index.
+pub const OTHER: &str = "other";
+
+/// Counters that the servers of a node update.
+#[derive(Debug, Default)]
+pub struct Metrics {
+    /// LookupRoute calls.
+    pub lookups: LookupCounters,
+    /// Ingest calls.
+    pub ingest: IngestCounters,
+    /// Authorization on the internal HTTP port.
+    pub auth: AuthCounters,
+    /// Connections and concurrent calls.
+    pub connections: ConnectionCounters,
+    /// Tokenized prompts and rendered templates.
+    pub texts: TextCounters,
+    /// Reads of the policy file.
+    pub policies: PolicyCounters,
+    /// Router of the node, set when the node has loaded its state.
+    pub router: OnceLock<Arc<Router>>,
+    model_labels: Mutex<ModelLabels>,
+    traffic: TrafficHistory,
+}
+
+/// Values read from the node for one scrape.
+struct Scrape {
+    status: NodeStatus,
+    figures: NodeFigures,
+    published: IndexStatus,
+    models: Vec<(Arc<str>, u64)>,
+    is_known_tenant: Box<dyn Fn(&str) -> bool>,
+    credentials: Arc<Credentials>,
+    policies_pushed: bool,
+    engine_loads: Vec<EngineLoad>,
+    process: Option<process::ProcessResources>,
+}
+
+/// Collector that encodes all metrics.
+struct NodeCollector {
+    metrics: Arc<Metrics>,
+    scrape: Box<dyn Fn() -> Scrape + Send + Sync>,
+}
+
+impl fmt::Debug for NodeCollector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("NodeCollector")
+    }
+}
+
+impl Collector for NodeCollector {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let scrape = (self.scrape)();
+        let listed = {
+            let mut labels = self.metrics.model_labels.lock().unwrap_or_else(PoisonError::into_inner);
+            labels.update(&scrape.models);
+            labels.listed()
+        };
+        self.metrics.lookups.retain_listed(|model| listed.iter().any(|(name, _)| name.as_ref() == model));
+        inference_cache::encode(&mut encoder, &listed, &scrape.figures, &*scrape.is_known_tenant)?;
+        self.metrics.auth.encode(&mut encoder)?;
+        tls::encode(&mut encoder, &scrape.credentials)?;
+        self.metrics.lookups.encode(&mut encoder)?;
+        self.metrics.ingest.encode(&mut encoder)?;
+        self.metrics.connections.encode(&mut encoder)?;
+        self.metrics.texts.encode(&mut encoder)?;
+        routes::encode_loads(&mut encoder, &scrape.engine_loads)?;
+        if let Some(router) = self.metrics.router.get() {
+            routes::encode(&mut encoder, router)?;
+        }
+        self.metrics.policies.encode(&mut encoder, scrape.policies_pushed)?;
+        process::encode(&mut encoder, scrape.process)?;
+        node::encode(&mut encoder, &scrape.status, &scrape.figures, &scrape.published)
+    }
+}
+
+/// Registry that the /metrics page is encoded from.
+pub fn registry(metrics: Arc<Metrics>, node: Node, credentials: Arc<Credentials>) -> Registry {
+    let scrape = move || {
+        let view = node.view();
+        Scrape {
+            status: node.status(),
+            figures: node.figures(),
+            published: view.status(),
+            models: view.models(),
+            policies_pushed: view.policy_source() == PolicySource::Pushed,
+            engine_loads: routes::engine_loads(&view),
+            process: process::read().ok(),
+            is_known_tenant: Box::new(move |tenant| view.has_tenant(tenant)),
+            credentials: credentials.clone(),
+        }
+    };
+    registry_of(NodeCollector { metrics, scrape: Box::new(scrape) })
+}
+
+fn registry_of(collector: NodeCollector) -> Registry {
+    let mut registry = Registry::default();
+    registry.register_collector(Box::new(collector));
+    registry
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,229 @@
+use super::*;
+use prefixd_index::command::{Batch, Command, StampedCommand};
+use prefixd_index::delta::{Delta, EntryGroup, Update};
+use prefixd_index::{Gate, Index, LookupRequest, LookupScratch, Prompt, RankConfig, Reason, View};
+use prefixd_proto::ingest::{DropCounts, DropReason};
+use prefixd_raft::{Histogram, MemberStatus};
+use prefixd_routing::router::{Router, RouterConfig};
+use prefixd_routing::tokenize::TokenLimits;
+use prefixd_routing::tokenize::local::LocalModels;
+use prometheus_client::encoding::prometheus_text;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// Renders the metrics page with a sample in every family.
+fn render(metrics: &Arc<Metrics>) -> String {
+    let histogram = Histogram { bounds_seconds: vec![0.001, 0.01], counts: vec![3, 5], count: 6, sum_seconds: 0.5 };
+    let scrape = move || Scrape {
+        status: NodeStatus {
+            members: vec![MemberStatus { name: "n0".into(), voter: true, lag: Some(4), ..Default::default() }],
+            snapshot_age_seconds: Some(9),
+            quorum_margin: Some(-1),
+            ..Default::default()
+        },
+        figures: NodeFigures {
+            fsync: histogram.clone(),
+            evictions_lfu_cap: 2,
+            tenant_evictions: vec![("known".into(), 1), ("gone".into(), 2), ("also gone".into(), 3)],
+            ..Default::default()
+        },
+        published: IndexStatus::default(),
+        models: vec![("m".into(), 3)],
+        is_known_tenant: Box::new(|tenant| tenant == "known"),
+        credentials: Arc::default(),
+        policies_pushed: true,
+        engine_loads: Vec::new(),
+        process: process::read().ok(),
+    };
+    let view = Arc::new(Index::new(1).view());
+    let limits = TokenLimits { max_bytes: 0, max_concurrent: 0, timeout: Duration::ZERO };
+    let index = Arc::new(move || (Arc::clone(&view), 0));
+    _ = metrics.router.set(Router::new(index, LocalModels::default(), limits, RouterConfig::default()));
+    let registry = registry_of(NodeCollector { metrics: metrics.clone(), scrape: Box::new(scrape) });
+    let mut page = String::new();
+    prometheus_text::encode(&mut page, &registry).unwrap();
+    page
+}
+
+fn assert_line(page: &str, line: &str) {
+    assert!(page.lines().any(|l| l == line), "no line {line:?} in\n{page}");
+}
+
+#[test]
+fn counts_lookups_by_model_reason_and_gate() {
+    let metrics = Arc::new(Metrics::default());
+    let us = Duration::from_micros;
+    metrics.lookups.record("m", true, Reason::PrefixMatch, None, true, us(100));
+    metrics.lookups.record("m", true, Reason::PrefixMatch, None, true, us(101));
+    metrics.lookups.record("m", true, Reason::NoHint, Some(Gate::NoMatch), false, us(200_000));
+    metrics.lookups.record("other", true, Reason::NoHint, Some(Gate::NoMatch), false, us(1));
+    metrics.lookups.record("invented", false, Reason::UnknownModel, Some(Gate::UnknownModel), false, us(1));
+    let page = render(&metrics);
+    let calls = "inferencecache_lookup_route_calls_total";
+    assert_line(&page, &format!("{calls}{{model=\"m\",reason_code=\"PREFIX_MATCH\",hint_used=\"true\"}} 2"));
+    assert_line(&page, &format!("{calls}{{model=\"other\",reason_code=\"UNKNOWN_MODEL\",hint_used=\"false\"}} 1"));
+    let refusals = "prefixd_lookup_refusals_total";
+    assert_line(&page, &format!("{refusals}{{model=\"m\",gate=\"no_match\"}} 1"));
+    assert_line(&page, &format!("{refusals}{{model=\"other\",gate=\"unknown_model\"}} 1"));
+    let bucket = "inferencecache_lookup_route_latency_seconds_bucket";
+    assert_line(&page, &format!("{bucket}{{model=\"m\",le=\"0.0001\"}} 1"));
+    assert_line(&page, &format!("{bucket}{{model=\"m\",le=\"0.00025\"}} 2"));
+    assert_line(&page, &format!("{bucket}{{model=\"m\",le=\"0.1\"}} 2"));
+    assert_line(&page, &format!("{bucket}{{model=\"m\",le=\"+Inf\"}} 3"));
+    assert_line(&page, "prefixd_lookup_latency_seconds_bucket{le=\"5e-05\"} 2");
+    assert!(!page.contains("invented"));
+}
+
+#[test]
+fn exports_counters_and_node_figures() {
+    let metrics = Arc::new(Metrics::default());
+    let mut drops = DropCounts::default();
+    drops.add(DropReason::EmptyHash, 2);
+    metrics.ingest.drops(&drops);
+    let open = metrics.ingest.open_stream();
+    let shown = render(&metrics);
+    drop(open);
+    for line in [
+        "prefixd_ingest_drops_total{reason=\"empty_hash\"} 2",
+        "prefixd_ingest_streams 1.0",
+        "inferencecache_index_entries{model=\"m\"} 3.0",
+        "inferencecache_index_evictions_total{algorithm=\"lfu\",reason=\"cap\"} 2",
+        "inferencecache_tenant_evictions_total{tenant_id=\"known\",reason=\"over_entries\"} 1",
+        "inferencecache_tenant_evictions_total{tenant_id=\"other\",reason=\"over_entries\"} 5",
+        "prefixd_storage_fsync_seconds_bucket{le=\"0.01\"} 5",
+        "prefixd_storage_fsync_seconds_bucket{le=\"+Inf\"} 6",
+        "prefixd_storage_snapshot_age_seconds 9.0",
+        "prefixd_raft_member_lag_entries{member=\"n0\"} 4.0",
+        "prefixd_raft_quorum_margin -1.0",
+    ] {
+        assert_line(&shown, line);
+    }
+    assert_line(&render(&metrics), "prefixd_ingest_streams 0.0");
+}
+
+#[test]
+fn counts_models_above_the_limit_as_other() {
+    let counters = LookupCounters::default();
+    for i in 0..MAX_LABEL_VALUES + 5 {
+        counters.record(&format!("m{i}"), true, Reason::NoHint, Some(Gate::NoMatch), false, Duration::ZERO);
+    }
+    let metrics = Arc::new(Metrics { lookups: counters, ..Default::default() });
+    let first = render(&metrics);
+    assert_line(
+        &first,
+        "inferencecache_lookup_route_calls_total{model=\"other\",reason_code=\"NO_HINT\",hint_used=\"false\"} 5",
+    );
+    // The index holds only "m", so that the scrape removed the others.
+    metrics.lookups.record("new", true, Reason::NoHint, Some(Gate::NoMatch), false, Duration::ZERO);
+    assert!(render(&metrics).contains("model=\"new\""));
+}
+
+/// Distinct values of a label on a page.
+fn label_values<'p>(page: &'p str, label: &str) -> BTreeSet<&'p str> {
+    let start = format!("{label}=\"");
+    page.lines().filter_map(|line| line.split_once(&start)?.1.split('"').next()).collect()
+}
+
+#[test]
+fn limits_the_series_of_100_000_invented_models_and_tenants() {
+    const INVENTED: u64 = 100_000;
+    let mut index = Index::new(1);
+    let metrics = Arc::new(Metrics::default());
+    let (mut scratch, rank) = (LookupScratch::default(), RankConfig::default());
+    let lookup = |view: &View, scratch: &mut LookupScratch, name: &str| {
+        let request = LookupRequest::<&[u8]> {
+            tenant: name,
+            model: name,
+            scheme: "s",
+            adapter: "",
+            prefix_hash: b"h",
+            prefix_token_count: 0,
+            block_hashes: &[],
+            block_token_counts: &[],
+            token_ids: &[],
+            cache_salt: "",
+            prompt: Prompt::Absent,
+            ttft_ms: 0,
+        };
+        let answer = view.lookup(&request, 1, &rank, scratch);
+        let hint_used = !answer.scores.is_empty();
+        metrics.lookups.record(name, view.has_model(name), answer.reason, answer.gate, hint_used, Duration::ZERO);
+    };
+    let names: Vec<String> = (0..INVENTED).map(|n| format!("invented-{n}")).collect();
+
+    // Lookups of models that the index does not hold: one series.
+    let view = index.view();
+    names.iter().for_each(|name| lookup(&view, &mut scratch, name));
+    let shown = render(&metrics);
+    assert_eq!(label_values(&shown, "model"), BTreeSet::from(["m", OTHER]));
+    let calls = "inferencecache_lookup_route_calls_total{model=\"other\",reason_code=\"NO_HINT\",hint_used=\"false\"}";
+    assert_line(&shown, &format!("{calls} {INVENTED}"));
+
+    // The index holds each model under its own tenant: as many series as the limit allows.
+    let batches = names.chunks(1_000).enumerate().map(|(n, names)| {
+        let singles = || [(&b"h"[..], 1)].into_iter().collect();
+        let entry = || EntryGroup { singles: singles(), chain: None, tier: 1, adapter: "".into() };
+        let update = |name: &String| Update {
+            replica: "r".into(),
+            tenant: name.clone(),
+            model: name.clone(),
+            scheme: "s".into(),
+            timestamp_us: 0,
+            entries: vec![entry()],
+            stats: None,
+        };
+        let deltas = names.iter().map(|name| Delta::Update(update(name))).collect();
+        Batch { session: 1, sequence: n as u64 + 1, producer: None, deltas }
+    });
+    for (n, batch) in batches.enumerate() {
+        index.apply(n as u64 + 1, &StampedCommand { stamp_us: 1, command: Command::Deltas(vec![batch]) });
+    }
+    assert_eq!(index.totals().prefixes, INVENTED);
+    names.iter().for_each(|name| lookup(&view, &mut scratch, name));
+    let evicted: Vec<(String, u64)> = names.iter().map(|name| (name.clone(), 1)).collect();
+    let models = view.models();
+    let scrape = move || Scrape {
+        status: NodeStatus::default(),
+        figures: NodeFigures { tenant_evictions: evicted.clone(), ..Default::default() },
+        published: view.status(),
+        models: models.clone(),
+        is_known_tenant: Box::new({
+            let view = view.clone();
+            move |tenant| view.has_tenant(tenant)
+        }),
+        policies_pushed: false,
+        engine_loads: Vec::new(),
+        process: None,
+        credentials: Arc::default(),
+    };
+    let registry = registry_of(NodeCollector { metrics, scrape: Box::new(scrape) });
+    for _ in 0..2 {
+        let mut shown = String::new();
+        prometheus_text::encode(&mut shown, &registry).unwrap();
+        // The models listed, the models recorded, and "other".
+        assert!(label_values(&shown, "model").len() <= 2 * MAX_LABEL_VALUES + 1);
+        assert_eq!(label_values(&shown, "tenant_id").len(), MAX_LABEL_VALUES + 1);
+        let index_entries = shown.lines().filter(|line| line.starts_with("inferencecache_index_entries{")).count();
+        assert_eq!(index_entries, MAX_LABEL_VALUES);
+        assert!(shown.lines().count() < 25 * MAX_LABEL_VALUES, "{} lines", shown.lines().count());
+    }
+}
+
+#[test]
+fn the_documentation_lists_every_metric() {
+    let text = include_str!("../../../docs/METRICS.md");
+    let row = |line: &str| {
+        let mut cells = line.strip_prefix("| `")?.split('|').map(|cell| cell.trim().trim_matches('`').to_owned());
+        Some(format!("{} {}", cells.next()?, cells.next()?))
+    };
+    let documented: BTreeSet<String> = text.lines().filter_map(row).collect();
+    let page = render(&Arc::new(Metrics::default()));
+    let exposed: BTreeSet<String> =
+        page.lines().filter_map(|line| line.strip_prefix("# TYPE ")).map(str::to_owned).collect();
+    let missing: Vec<_> = exposed.difference(&documented).collect();
+    let outdated: Vec<_> = documented.difference(&exposed).collect();
+    assert!(
+        missing.is_empty() && outdated.is_empty(),
+        "not in docs/METRICS.md: {missing:#?}\nnot in the code: {outdated:#?}"
+    );
+}

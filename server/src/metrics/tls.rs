@@ -1,0 +1,27 @@
+//! Metrics about certificates, reloaded files and tenant tokens.
+
+use crate::config::credentials::Credentials;
+use crate::metrics::sample::{counters, gauge, gauges};
+use prometheus_client::encoding::DescriptorEncoder;
+use std::fmt;
+
+pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, credentials: &Credentials) -> fmt::Result {
+    let tls = f64::from(u8::from(credentials.grpc.is_some()));
+    gauge(encoder, "inferencecache_server_grpc_tls_enabled", "1 when the gRPC port uses TLS", tls)?;
+    let expiry = credentials.ports().map(|(name, port)| ([("port", name)], port.not_after() as f64));
+    gauges(
+        encoder,
+        "prefixd_tls_certificate_expiry_timestamp_seconds",
+        "Expiry of the certificate in seconds since the Unix epoch",
+        expiry,
+    )?;
+    let failures = credentials.ports().map(|(name, port)| ([("port", name)], port.failed_handshakes()));
+    counters(encoder, "prefixd_tls_handshake_failures", "Failed TLS handshakes", failures)?;
+    let reloads = credentials.reloads();
+    let reloads = reloads.iter().flat_map(|(file, ok, error)| {
+        [("ok", *ok), ("error", *error)].map(|(result, n)| ([("file", *file), ("result", result)], n))
+    });
+    counters(encoder, "prefixd_file_reloads", "Reloads of changed files by result", reloads)?;
+    let results = credentials.tenants.counts().map(|(result, n)| ([("result", result)], n));
+    counters(encoder, "prefixd_tenant_auth", "Calls and messages by result of the tenant token check", results)
+}

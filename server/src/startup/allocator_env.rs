@@ -1,0 +1,43 @@
+//! Environment variables for the memory allocator. It reads them before `main`, so that whoever starts a node must set
+//! them: the container image, `prefixd dev` and the benchmarks do. docs/OPERATIONS.md, "Memory", explains each variable.
+
+use std::ffi::OsStr;
+
+/// Names and values of the variables.
+pub const VARIABLES: [(&str, &str); 1] = [
+    // Milliseconds before freed memory is returned to the system. The default is a second, in which a snapshot frees
+    // several times the memory that it needs at a time.
+    ("MIMALLOC_PURGE_DELAY", "10"),
+];
+
+/// Returns the variables that the operator hasn't set.
+pub fn unset_variables(is_set: impl Fn(&OsStr) -> bool) -> impl Iterator<Item = (&'static str, &'static str)> {
+    VARIABLES.into_iter().filter(move |(name, _)| !is_set(OsStr::new(name)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::path::Path;
+
+    #[test]
+    fn keeps_variables_that_the_operator_has_set() {
+        assert_eq!(unset_variables(|_| false).count(), VARIABLES.len());
+        assert_eq!(unset_variables(|name| name == "MIMALLOC_PURGE_DELAY").count(), VARIABLES.len() - 1);
+    }
+
+    #[test]
+    fn image_and_documentation_have_the_same_variables() {
+        let text =
+            |path: &str| std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)).unwrap();
+        let (image, page) = (text("deploy/Dockerfile"), text("docs/OPERATIONS.md"));
+        for (name, value) in VARIABLES {
+            let assignment = format!("{name}={value}");
+            assert!(image.split_whitespace().any(|word| word == assignment), "deploy/Dockerfile doesn't set {name}");
+            assert!(page.contains(&format!("`{name}={value}`")), "docs/OPERATIONS.md doesn't mention {name}");
+        }
+        let is_assignment = |word: &&str| word.starts_with("MIMALLOC_") && word.contains('=');
+        let set = image.split_whitespace().filter(is_assignment).count();
+        assert_eq!(set, VARIABLES.len(), "deploy/Dockerfile sets other variables of the allocator");
+    }
+}

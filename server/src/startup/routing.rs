@@ -1,0 +1,179 @@
+//! Ports on which gateways ask for the engine of a request. Each is off unless its address is set. docs/GATEWAYS.md describes them.
+
+use crate::auth::TenantTokens;
+use crate::config::Config;
+use crate::config::credentials::Credentials;
+use crate::health::{Readiness, STOPPING};
+use crate::startup::listeners::FrontListeners;
+use prefixd_net::certificates::PortCertificates;
+use prefixd_net::http_server::{self, HttpLimits};
+use prefixd_net::port_runtime::PortRuntime;
+use prefixd_net::tls::{self, ConnectionLimiter, PortTls};
+use prefixd_net::{ALPN_GRPC, Identity, server_config};
+use prefixd_proto::ext_proc::external_processor_server::ExternalProcessorServer;
+use prefixd_proto::kv_indexer::kv_indexer_server::KvIndexerServer;
+use prefixd_raft::Node;
+use prefixd_routing::api::authorize::Authorize;
+use prefixd_routing::api::ext_proc::EndpointPicker;
+use prefixd_routing::api::route;
+use prefixd_routing::api::sglang::SglKvIndexer;
+use prefixd_routing::router::{Router, RouterConfig};
+use prefixd_routing::tokenize::TokenLimits;
+use prefixd_routing::tokenize::check::TokenizerState;
+use prefixd_routing::tokenize::local::LocalModels;
+use std::net::TcpListener;
+use std::sync::Arc;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
+use tonic::transport::Server;
+use tonic_health::ServingStatus::{NotServing, Serving};
+use tonic_health::pb::health_server::{Health, HealthServer};
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Longest message from Envoy, which may have a whole request body.
+const MAX_PROCESSING_BYTES: usize = 64 << 20;
+
+/// Names under which gateways ask for the health of the endpoint picker. The first one tells only whether the process runs.
+const HEALTH_SERVICES: [&str; 5] =
+    ["liveness", "", "readiness", "envoy.service.ext_proc.v3.ExternalProcessor", "inference-extension"];
+
+/// Creates the router that all fronts share.
+pub fn router(config: &Config, node: &Node, models: LocalModels) -> Arc<Router> {
+    let settings = &config.settings;
+    let limits = TokenLimits {
+        max_bytes: settings.max_prompt_bytes,
+        max_concurrent: usize::try_from(settings.max_tokenizations).unwrap_or(usize::MAX),
+        timeout: settings.tokenization_timeout,
+    };
+    let router = RouterConfig {
+        endpoints: settings.engine_endpoints.clone(),
+        max_waiting_requests: u32::try_from(settings.max_waiting_requests).unwrap_or(u32::MAX),
+    };
+    let index = node.clone();
+    let router = Router::new(Arc::new(move || (index.view(), index.now_us())), models, limits, router);
+    let tokenizers = Arc::downgrade(&router);
+    node.set_warnings(move || tokenizers.upgrade().map(|router| tokenizer_warnings(&router)).unwrap_or_default());
+    router
+}
+
+/// Names the models for which the tokenizer of this node isn't used.
+fn tokenizer_warnings(router: &Router) -> Vec<String> {
+    let states = router.tokenizer().states().into_iter();
+    let different = states.filter(|(_, state)| *state == TokenizerState::Different);
+    let warning = |(model, _)| {
+        format!(
+            "the tokenizer of {model} in --tokenizer-models-dir gives other token ids than the engine, which is asked instead: copy \
+             the engine's tokenizer and chat template, and restart this node"
+        )
+    };
+    different.map(warning).collect()
+}
+
+/// Starts the ports. They close when `draining` is cancelled, after the calls in progress.
+///
+/// # Errors
+/// A thread or a certificate can't be created.
+pub(crate) async fn start(
+    config: &Config,
+    listeners: FrontListeners,
+    router: &Arc<Router>,
+    credentials: &Credentials,
+    servers: &mut JoinSet<Result<(), BoxError>>,
+    (readiness, draining): (watch::Receiver<Readiness>, &CancellationToken),
+) -> Result<Vec<PortRuntime>, BoxError> {
+    let FrontListeners { endpoint_picker, endpoint_picker_health, route, kv_indexer } = listeners;
+    if [&endpoint_picker, &endpoint_picker_health, &route, &kv_indexer].iter().all(|port| port.is_none()) {
+        return Ok(Vec::new());
+    }
+    let settings = &config.settings;
+    let (tenant, tls) = (settings.gateway_tenant.as_str(), credentials.grpc.as_ref().map(PortCertificates::server_tls));
+    let authorize = authorize(&credentials.tenants, settings.insecure_gateway_ports);
+    let runtimes = PortRuntime::start_per_core("gateway")?;
+    let max_connections = usize::try_from(settings.max_grpc_connections).unwrap_or(usize::MAX);
+    let mut serve_grpc = |listener: TcpListener, tls: Option<PortTls>, routes: Routes| {
+        let handles: Vec<_> = runtimes.iter().map(PortRuntime::handle).cloned().collect();
+        let incoming = tls::incoming_balanced(listener, tls, ConnectionLimiter::new(max_connections), &handles)?;
+        for (incoming, runtime) in incoming.into_iter().zip(&handles) {
+            let server = Server::builder()
+                .http2_keepalive_interval(Some(settings.grpc_keepalive_interval))
+                .http2_keepalive_timeout(Some(settings.grpc_keepalive_timeout))
+                .add_routes(routes.clone());
+            let closing = draining.clone().cancelled_owned();
+            servers.spawn_on(async move { Ok(server.serve_with_incoming_shutdown(incoming, closing).await?) }, runtime);
+        }
+        Ok::<_, BoxError>(())
+    };
+    if endpoint_picker.is_some() || endpoint_picker_health.is_some() {
+        let health = health(readiness, Arc::clone(router)).await;
+        if let Some(listener) = endpoint_picker {
+            let picker = EndpointPicker::new(Arc::clone(router), tenant, Arc::clone(&authorize));
+            let picker = ExternalProcessorServer::new(picker)
+                .max_decoding_message_size(MAX_PROCESSING_BYTES)
+                .max_encoding_message_size(usize::MAX);
+            let tls = match settings.endpoint_picker_tls {
+                true => Some(tls.clone().map_or_else(self_signed, Ok)?),
+                false => None,
+            };
+            serve_grpc(listener, tls, Routes::new(picker).add_service(health.clone()))?;
+        }
+        if let Some(listener) = endpoint_picker_health {
+            serve_grpc(listener, None, Routes::new(health))?;
+        }
+    }
+    if let Some(listener) = kv_indexer {
+        let model = settings.kv_indexer_model.as_deref().unwrap_or_default();
+        let indexer = SglKvIndexer::new(Arc::clone(router), tenant, model, Arc::clone(&authorize));
+        serve_grpc(listener, None, Routes::new(KvIndexerServer::new(indexer)))?;
+    }
+    let timeout = settings.http_timeout;
+    if let (Some(listener), Some(runtime)) = (route, runtimes.first()) {
+        let routes = route::routes(Arc::clone(router), tenant, authorize, timeout);
+        // The limits of the public HTTP port close old connections in favor of new ones; clients of these ports keep theirs.
+        let limits = HttpLimits { connections: ConnectionLimiter::new(max_connections), timeout };
+        let (tls, draining) = (tls.clone(), draining.clone());
+        let server = async move { Ok(http_server::serve(listener, tls, routes, limits, draining).await?) };
+        servers.spawn_on(server, runtime.handle());
+    }
+    Ok(runtimes)
+}
+
+/// Check of the callers' tenant tokens. With `is_insecure`, everybody may use these ports.
+fn authorize(tokens: &Arc<TenantTokens>, is_insecure: bool) -> Authorize {
+    let tokens = Arc::clone(tokens);
+    Arc::new(move |headers, tenant| match is_insecure {
+        true => Ok(()),
+        false => tokens.authorize(&tokens.authenticate(headers)?, tenant),
+    })
+}
+
+/// Health service of the endpoint picker. It says SERVING once the node has been ready, and from then on until it stops: without a quorum
+/// the picker still knows the engines, and it must not be away on all nodes at once.
+async fn health(mut readiness: watch::Receiver<Readiness>, router: Arc<Router>) -> HealthServer<impl Health> {
+    let (reporter, service) = tonic_health::server::health_reporter();
+    let [liveness, others @ ..] = HEALTH_SERVICES;
+    reporter.set_service_status(liveness, Serving).await;
+    for name in others {
+        reporter.set_service_status(name, NotServing).await;
+    }
+    tokio::spawn(async move {
+        for (awaited, status) in [(Readiness::Ready, Serving), (Readiness::Unready(STOPPING.into()), NotServing)] {
+            if readiness.wait_for(|now| *now == awaited).await.is_err() {
+                return;
+            }
+            router.set_ready();
+            for name in others {
+                reporter.set_service_status(name, status).await;
+            }
+        }
+    });
+    service
+}
+
+/// TLS with a new certificate that nobody has signed. Gateways don't verify it, but some insist on TLS.
+fn self_signed() -> Result<PortTls, BoxError> {
+    let config = server_config(Identity::self_signed("prefixd")?, None, ALPN_GRPC)?;
+    Ok(PortTls { server: Arc::new(move || Arc::clone(&config)), failures: Arc::default() })
+}

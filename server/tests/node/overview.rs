@@ -1,0 +1,34 @@
+//! GET /overview.
+
+use super::*;
+use prefixd_server::http::overview::Overview;
+
+async fn overview(server: &Server) -> Overview {
+    let (status, _, body) = server.internal("GET", "/overview", "").await;
+    assert_eq!(status, 200, "{body}");
+    serde_json::from_str(&body).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn counts_the_tokens_and_reasons_of_lookups() {
+    let server = Server::start().await;
+    let first = overview(&server).await;
+    assert_eq!((first.verdict.level.as_str(), first.engine_count), ("no_hints", 0));
+    let mut client = server.client().await;
+    client.report_cache_state(tokio_stream::iter([update("known", 100)])).await.unwrap();
+    for hash in ["known", "unknown"] {
+        let request = wire::LookupRouteRequest { prefix_token_count: 100, ..lookup(hash) };
+        client.lookup_route(request).await.unwrap();
+    }
+    wait_until("an overview has the lookups", async || overview(&server).await.traffic.lookups == 2).await;
+    let shown = overview(&server).await;
+    let (asked, matched) = (&shown.traffic.asked, &shown.traffic.matched);
+    assert_eq!((asked.iter().sum::<u64>(), matched.iter().sum::<u64>()), (200, 100));
+    let reasons: Vec<_> = shown.traffic.without_hint.iter().map(|row| (&*row.reason, row.count)).collect();
+    assert_eq!(reasons, [("No engine has the beginning of the prompt", 1)]);
+    let engine = &shown.engines[0];
+    assert_eq!((&*engine.replica, &*engine.state, engine.blocks), ("r1", "unregistered", 1));
+    assert_eq!((shown.nodes[0].role.as_str(), shown.nodes[0].ready), ("leader", Some(true)));
+    assert!(shown.nodes[0].memory_bytes.is_none_or(|bytes| bytes > 1 << 20));
+    server.stop().await;
+}

@@ -1,0 +1,112 @@
+//! What gateways know of the engines: an index of their caches, which lags behind, and a report of each engine every second.
+
+use crate::replay::kv_cache::CacheChange;
+use rand::{RngExt, rngs::StdRng};
+use std::collections::HashSet;
+
+/// Time between two reports of an engine.
+pub const REPORT_INTERVAL_US: u64 = 1_000_000;
+/// Shortest and longest delay until the index has a change of a cache.
+const DELAY_US: (f64, f64) = (30_000.0, 1_000_000.0);
+
+/// Load that an engine reported last.
+#[derive(Debug, Default, Clone, Copy, PartialEq)]
+pub struct Report {
+    /// Time of the report; 0 if there was none.
+    pub reported_us: u64,
+    /// Requests that waited.
+    pub waiting_requests: u32,
+    /// Prompt tokens of these requests.
+    pub waiting_tokens: u64,
+    /// Tokens in the KV cache that belonged to running requests.
+    pub running_tokens: u64,
+}
+
+/// Index and reports, the same for all gateways.
+pub struct Knowledge {
+    /// Blocks of each engine.
+    index: Vec<HashSet<u64>>,
+    /// Newest report of each engine.
+    pub reports: Vec<Report>,
+    /// Time at which the index has the newest change of each engine.
+    last_change_us: Vec<u64>,
+}
+
+impl Knowledge {
+    /// Creates the knowledge of engines that have reported nothing.
+    pub fn new(engines: usize) -> Self {
+        Self {
+            index: vec![HashSet::new(); engines],
+            reports: vec![Report::default(); engines],
+            last_change_us: vec![0; engines],
+        }
+    }
+
+    /// Returns when the index gets a change that an engine makes now. Changes of an engine stay in order.
+    pub fn arrival_us(&mut self, now_us: u64, engine: usize, rng: &mut StdRng) -> u64 {
+        let (shortest, longest) = DELAY_US;
+        let delay = shortest * (longest / shortest).powf(rng.random::<f64>());
+        let last = &mut self.last_change_us[engine];
+        *last = (*last).max(now_us + delay as u64);
+        *last
+    }
+
+    /// Changes what the index has of an engine.
+    pub fn apply(&mut self, engine: usize, change: &CacheChange) {
+        let blocks = &mut self.index[engine];
+        for block in &change.evicted {
+            blocks.remove(block);
+        }
+        for stored in &change.stored {
+            blocks.extend(&stored.prompt[stored.new.clone()]);
+        }
+    }
+
+    /// Returns true if an engine has a block, according to the index.
+    pub fn has(&self, engine: usize, block: u64) -> bool {
+        self.index.get(engine).is_some_and(|blocks| blocks.contains(&block))
+    }
+
+    /// Returns for each engine how many leading blocks of a prompt it has, according to the index.
+    pub fn cached_blocks(&self, prompt: &[u64]) -> Vec<u32> {
+        let run = |blocks: &HashSet<u64>| prompt.iter().take_while(|block| blocks.contains(block)).count() as u32;
+        self.index.iter().map(run).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replay::kv_cache::StoredBlocks;
+    use rand::SeedableRng;
+
+    #[test]
+    fn changes_of_an_engine_arrive_late_and_in_order() {
+        let mut rng = StdRng::seed_from_u64(1);
+        let mut knowledge = Knowledge::new(2);
+        let times: Vec<u64> = (0..1_000).map(|at| knowledge.arrival_us(at * 10_000, 0, &mut rng)).collect();
+        assert!(times.is_sorted());
+        for (at, time) in times.iter().enumerate() {
+            let delay = time - at as u64 * 10_000;
+            assert!((30_000..=1_000_000).contains(&delay), "{delay}");
+        }
+        assert!(knowledge.arrival_us(0, 1, &mut rng) <= 1_000_000, "engines don't wait for each other");
+    }
+
+    #[test]
+    fn index_counts_leading_blocks() {
+        let mut knowledge = Knowledge::new(2);
+        let stored = |prompt: &[u64], new| vec![StoredBlocks { prompt: prompt.into(), new }];
+        knowledge.apply(1, &CacheChange { evicted: vec![], stored: stored(&[1, 2, 3], 0..3) });
+        knowledge.apply(1, &CacheChange { evicted: vec![2], stored: stored(&[9, 4], 1..2) });
+        assert_eq!(knowledge.cached_blocks(&[1, 2, 3]), [0, 1]);
+        assert_eq!(knowledge.cached_blocks(&[3, 4, 5]), [0, 2]);
+        assert!(
+            knowledge.has(1, 4)
+                && !knowledge.has(1, 9)
+                && !knowledge.has(1, 2)
+                && !knowledge.has(0, 4)
+                && !knowledge.has(9, 4)
+        );
+    }
+}

@@ -1,0 +1,96 @@
+//! Simulates how long the requests of a trace wait for their first token, for several ways to choose the engine.
+//!
+//! - [`workload`] makes requests of the trace, [`engine`] serves them with a [`kv_cache`] and the speed of a [`model`].
+//! - [`policies`] choose engines; [`knowledge`] and [`own_requests`] are all that they know.
+//! - [`nodes`] asks a running cluster instead of a simulated index, and [`sidecar`] reports to it.
+//! - [`simulation`] runs all that with the virtual clock of an [`event_queue`], [`full_load`] finds the rate to compare at, and
+//!   [`results`] computes the figures.
+
+mod engine;
+mod event_queue;
+mod full_load;
+mod knowledge;
+mod kv_cache;
+mod model;
+mod nodes;
+mod own_requests;
+mod policies;
+mod results;
+mod sidecar;
+mod simulation;
+pub mod trace;
+mod workload;
+
+pub use model::{MODEL_8B, MODEL_70B, Model};
+use nodes::Nodes;
+pub use nodes::{Cluster, Lookups};
+use policies::PREFIXD;
+pub use results::{LoadResult, PolicyResult, Results};
+pub use sidecar::Scope;
+use simulation::{Setup, simulate, simulate_with_nodes};
+
+/// What to simulate.
+#[derive(Debug, Clone)]
+pub struct Options {
+    /// Number of engines.
+    pub engines: usize,
+    /// Speed and memory of the engines.
+    pub model: Model,
+    /// Loads; 1 is `full_rate`.
+    pub loads: Vec<f64>,
+    /// Requests per second at load 1. `None`: the highest rate that the engines keep up with if prefixd chooses.
+    pub full_rate: Option<f64>,
+    /// Seed of random choices and delays.
+    pub seed: u64,
+}
+
+/// Number of simulations for each load.
+pub const SIMULATIONS_PER_LOAD: usize = policies::ALL.len();
+
+/// The replay was stopped by [`Cluster::stop`], and its data was removed from the cluster.
+#[derive(Debug, thiserror::Error)]
+#[error("interrupted; the data was removed from the cluster")]
+pub struct Interrupted;
+
+/// Simulates all policies at each load. With a cluster, prefixd's policy asks that for the matches; this must run where a thread may
+/// block. `on_start` gets the name of the policy and the load before each simulation.
+///
+/// # Errors
+/// The user stopped the lookups.
+pub fn run(
+    options: &Options,
+    trace: &[trace::Request],
+    cluster: Option<&Cluster>,
+    mut on_start: impl FnMut(&str, f64),
+) -> Result<Results, Interrupted> {
+    let Options { engines, model, seed, .. } = *options;
+    let requests = workload::requests(trace, engines, simulation::GATEWAYS, seed);
+    let setup = Setup { requests: &requests, model, engines, seed };
+    let full_rate = options.full_rate.unwrap_or_else(|| full_load::highest_rate(setup));
+    let mut loads = Vec::new();
+    for &load in &options.loads {
+        let rate = load * full_rate;
+        let mut result = LoadResult { load, requests_per_s: rate, lookups: None, policies: Vec::new() };
+        for policy in policies::ALL {
+            on_start(policy.name, load);
+            let outcomes = match cluster.filter(|_| policy.name == PREFIXD.name) {
+                None => simulate(setup, policy, rate),
+                Some(cluster) => {
+                    let mut nodes = Nodes::new(cluster, engines);
+                    let outcomes = simulate_with_nodes(setup, policy, rate, &mut nodes);
+                    result.lookups = Some(nodes.finish());
+                    if cluster.stop.is_cancelled() {
+                        return Err(Interrupted);
+                    }
+                    outcomes
+                }
+            };
+            result.policies.push(PolicyResult::new(policy.name, setup, &outcomes));
+        }
+        loads.push(result);
+    }
+    Ok(Results { engines, requests: requests.len(), seed, full_load_requests_per_s: full_rate, loads })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,95 @@
+//! Results of the simulation.
+
+use crate::replay::nodes::Lookups;
+use crate::replay::simulation::{Outcome, Setup};
+use serde::Serialize;
+
+/// Share of the requests that only fill the caches.
+const WARM_UP: f64 = 0.2;
+
+/// Figures of a policy at one load.
+#[derive(Debug, Serialize, PartialEq)]
+pub struct PolicyResult {
+    /// The policy.
+    pub name: &'static str,
+    /// Mean time to the first token, in seconds.
+    pub mean_s: f64,
+    /// Median.
+    pub p50_s: f64,
+    /// 90th percentile.
+    pub p90_s: f64,
+    /// 99th percentile.
+    pub p99_s: f64,
+    /// Share of the prompt tokens that were cached.
+    pub cached: f64,
+    /// Prompt tokens that the busiest engine computed, divided by the mean.
+    pub busiest_over_mean: f64,
+}
+
+/// Results at one load.
+#[derive(Debug, Serialize)]
+pub struct LoadResult {
+    /// Load; 1 is the highest rate that the engines keep up with if prefixd chooses.
+    pub load: f64,
+    /// The same as a rate.
+    pub requests_per_s: f64,
+    /// Lookups of prefixd's policy in a running cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lookups: Option<Lookups>,
+    /// One result per policy; prefixd is first.
+    pub policies: Vec<PolicyResult>,
+}
+
+/// Results of all loads.
+#[derive(Debug, Serialize)]
+pub struct Results {
+    /// Number of engines.
+    pub engines: usize,
+    /// Number of requests, copies of the trace included.
+    pub requests: usize,
+    /// Seed of random choices and delays.
+    pub seed: u64,
+    /// Rate at load 1.
+    pub full_load_requests_per_s: f64,
+    /// One result per load.
+    pub loads: Vec<LoadResult>,
+}
+
+impl PolicyResult {
+    /// Computes the figures from the outcomes of all requests, without those that only fill the caches.
+    pub fn new(name: &'static str, setup: Setup<'_>, outcomes: &[Outcome]) -> Self {
+        let first = (outcomes.len() as f64 * WARM_UP) as usize;
+        let measured = || outcomes.iter().zip(setup.requests).skip(first);
+        let mut waits_us: Vec<u64> = measured().map(|(outcome, _)| outcome.answered_us - outcome.arrived_us).collect();
+        waits_us.sort_unstable();
+        let quantile = |share: f64| {
+            let rank = (share * waits_us.len() as f64).ceil() as usize;
+            waits_us.get(rank.saturating_sub(1)).map_or(0.0, |wait_us| *wait_us as f64 / 1e6)
+        };
+        let mut computed = vec![0; setup.engines];
+        let (mut tokens, mut cached_tokens) = (0, 0);
+        for (outcome, request) in measured() {
+            tokens += request.tokens;
+            cached_tokens += outcome.cached_tokens;
+            computed[outcome.engine] += request.tokens - outcome.cached_tokens;
+        }
+        let busiest = computed.iter().max().copied().unwrap_or(0);
+        let mean = (tokens - cached_tokens) as f64 / setup.engines as f64;
+        Self {
+            name,
+            mean_s: waits_us.iter().sum::<u64>() as f64 / 1e6 / waits_us.len().max(1) as f64,
+            p50_s: quantile(0.5),
+            p90_s: quantile(0.9),
+            p99_s: quantile(0.99),
+            cached: cached_tokens as f64 / tokens.max(1) as f64,
+            busiest_over_mean: busiest as f64 / mean.max(1.0),
+        }
+    }
+}
+
+impl Results {
+    /// Number of hints of a running cluster for blocks that the engine never had.
+    pub fn wrong_hints(&self) -> u64 {
+        self.loads.iter().filter_map(|load| load.lookups).map(|lookups| lookups.wrong_hints).sum()
+    }
+}

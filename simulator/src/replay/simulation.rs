@@ -1,0 +1,228 @@
+//! Simulation of gateways and engines with a virtual clock.
+
+use crate::replay::engine::Engine;
+use crate::replay::event_queue::EventQueue;
+use crate::replay::knowledge::{Knowledge, REPORT_INTERVAL_US, Report};
+use crate::replay::kv_cache::CacheChange;
+use crate::replay::model::Model;
+use crate::replay::nodes::Nodes;
+use crate::replay::own_requests::OwnRequests;
+use crate::replay::policies::{NamedPolicy, Policy, View};
+use crate::replay::workload::Request;
+use rand::{SeedableRng, rngs::StdRng};
+
+/// Number of gateways. Each gets a random part of the requests, and none knows what the others do.
+pub const GATEWAYS: usize = 3;
+/// Time between an answer and the next request of the conversation, at least.
+const THINK_US: u64 = 1_000_000;
+
+/// Engines, and what they get.
+#[derive(Clone, Copy)]
+pub struct Setup<'a> {
+    /// Requests in order of arrival.
+    pub requests: &'a [Request],
+    /// Speed and memory of the engines.
+    pub model: Model,
+    /// Number of engines.
+    pub engines: usize,
+    /// Seed of random choices and delays.
+    pub seed: u64,
+}
+
+/// What happened to a request.
+#[derive(Debug, Default, Clone, Copy, PartialEq)]
+pub struct Outcome {
+    /// Engine that got the request.
+    pub engine: usize,
+    /// Arrival at the gateway.
+    pub arrived_us: u64,
+    /// Time of the first token.
+    pub answered_us: u64,
+    /// Time of the last token.
+    pub finished_us: u64,
+    /// Prompt tokens that were cached.
+    pub cached_tokens: u64,
+    /// Prompt tokens that weren't cached, according to the index.
+    expected_uncached_tokens: u64,
+}
+
+enum Event {
+    Arrival(usize),
+    EndOfStep(usize),
+    Report(usize),
+    IndexChange(usize, CacheChange),
+}
+
+struct Simulation<'a> {
+    setup: Setup<'a>,
+    /// Cluster that is asked for matches, if it isn't the simulated index.
+    nodes: Option<&'a mut Nodes>,
+    events: EventQueue<Event>,
+    engines: Vec<Engine<'a>>,
+    is_busy: Vec<bool>,
+    knowledge: Knowledge,
+    gateways: Vec<Gateway>,
+    outcomes: Vec<Outcome>,
+    /// Requests that wait for the answer of an earlier one.
+    next: Vec<Vec<usize>>,
+    finished: usize,
+    rng: StdRng,
+}
+
+struct Gateway {
+    policy: Box<dyn Policy>,
+    own: Vec<OwnRequests>,
+}
+
+/// Simulates a policy at a number of requests per second. Returns the outcome of each request.
+pub fn simulate(setup: Setup<'_>, policy: NamedPolicy, requests_per_s: f64) -> Vec<Outcome> {
+    run(Simulation::new(setup, policy, None), requests_per_s)
+}
+
+/// Like [`simulate`], but the index is that of a cluster. The outcomes are incomplete if the user stops it.
+pub fn simulate_with_nodes(
+    setup: Setup<'_>,
+    policy: NamedPolicy,
+    requests_per_s: f64,
+    nodes: &mut Nodes,
+) -> Vec<Outcome> {
+    run(Simulation::new(setup, policy, Some(nodes)), requests_per_s)
+}
+
+fn run(mut simulation: Simulation<'_>, requests_per_s: f64) -> Vec<Outcome> {
+    let setup = simulation.setup;
+    for (number, request) in setup.requests.iter().enumerate() {
+        simulation.events.add((request.arrival_s / requests_per_s * 1e6) as u64, Event::Arrival(number));
+    }
+    for engine in 0..setup.engines {
+        let first_us = REPORT_INTERVAL_US * (engine as u64 + 1) / setup.engines as u64;
+        simulation.events.add(first_us, Event::Report(engine));
+    }
+    while simulation.finished < setup.requests.len()
+        && !simulation.nodes.as_ref().is_some_and(|nodes| nodes.is_stopped())
+        && let Some((now_us, event)) = simulation.events.next()
+    {
+        simulation.handle(now_us, event);
+    }
+    simulation.outcomes
+}
+
+impl<'a> Simulation<'a> {
+    fn new(setup: Setup<'a>, policy: NamedPolicy, nodes: Option<&'a mut Nodes>) -> Self {
+        let gateway = |_| Gateway {
+            policy: (policy.create)(setup.engines),
+            own: (0..setup.engines).map(|_| OwnRequests::default()).collect(),
+        };
+        Self {
+            setup,
+            nodes,
+            events: EventQueue::new(),
+            engines: (0..setup.engines).map(|_| Engine::new(setup.model, setup.requests)).collect(),
+            is_busy: vec![false; setup.engines],
+            knowledge: Knowledge::new(setup.engines),
+            gateways: (0..GATEWAYS).map(gateway).collect(),
+            outcomes: vec![Outcome::default(); setup.requests.len()],
+            next: vec![Vec::new(); setup.requests.len()],
+            finished: 0,
+            rng: StdRng::seed_from_u64(setup.seed),
+        }
+    }
+
+    fn handle(&mut self, now_us: u64, event: Event) {
+        match event {
+            Event::Arrival(request) => self.arrive(now_us, request),
+            Event::EndOfStep(engine) => self.end_step(now_us, engine),
+            Event::IndexChange(engine, change) => {
+                self.knowledge.apply(engine, &change);
+                if let Some(nodes) = &mut self.nodes {
+                    nodes.report(engine, change);
+                }
+            }
+            Event::Report(engine) => {
+                self.knowledge.reports[engine] = Report {
+                    reported_us: now_us,
+                    waiting_requests: self.engines[engine].waiting_requests() as u32,
+                    waiting_tokens: self.engines[engine].waiting_tokens(),
+                    running_tokens: self.engines[engine].running_tokens(),
+                };
+                for gateway in &mut self.gateways {
+                    gateway.own[engine].reported(now_us);
+                }
+                self.events.add(now_us + REPORT_INTERVAL_US, Event::Report(engine));
+            }
+        }
+    }
+
+    /// Sends a request to an engine, unless its conversation isn't that far.
+    fn arrive(&mut self, now_us: u64, number: usize) {
+        let request = &self.setup.requests[number];
+        if let Some(previous) = request.previous {
+            match self.outcomes[previous].finished_us {
+                0 => return self.next[previous].push(number),
+                finished_us if now_us < finished_us + THINK_US => {
+                    return self.events.add(finished_us + THINK_US, Event::Arrival(number));
+                }
+                _ => {}
+            }
+        }
+        let mut cached_blocks = self.knowledge.cached_blocks(&request.blocks);
+        if let Some(nodes) = &mut self.nodes {
+            cached_blocks = nodes.cached_blocks(&request.blocks, &cached_blocks);
+        }
+        let gateway = &mut self.gateways[request.gateway];
+        let view = View {
+            now_us,
+            request,
+            cached_blocks: &cached_blocks,
+            knowledge: &self.knowledge,
+            own: &gateway.own,
+            max_running_tokens: self.setup.model.running_tokens,
+        };
+        let engine = gateway.policy.choose(&view, &mut self.rng);
+        let expected_uncached_tokens = request.tokens - view.cached_tokens(engine);
+        gateway.own[engine].sent(now_us, request, expected_uncached_tokens);
+        self.outcomes[number] = Outcome { engine, arrived_us: now_us, expected_uncached_tokens, ..Outcome::default() };
+        self.engines[engine].submit(number);
+        if !self.is_busy[engine] {
+            self.begin_step(now_us, engine);
+        }
+    }
+
+    fn begin_step(&mut self, now_us: u64, engine: usize) {
+        let duration_us = self.engines[engine].begin_step();
+        self.is_busy[engine] = duration_us.is_some();
+        if let Some(duration_us) = duration_us {
+            self.events.add(now_us + duration_us, Event::EndOfStep(engine));
+        }
+    }
+
+    fn end_step(&mut self, now_us: u64, engine: usize) {
+        let result = self.engines[engine].end_step();
+        for (number, cached_tokens) in result.admitted {
+            self.outcomes[number].cached_tokens = cached_tokens;
+        }
+        for number in result.answered {
+            let outcome = &mut self.outcomes[number];
+            outcome.answered_us = now_us;
+            let gateway = &mut self.gateways[self.setup.requests[number].gateway];
+            gateway.own[engine].answered(outcome.expected_uncached_tokens);
+        }
+        for number in result.finished {
+            let request = &self.setup.requests[number];
+            self.outcomes[number].finished_us = now_us;
+            self.finished += 1;
+            self.gateways[request.gateway].own[engine].finished(request);
+            for next in std::mem::take(&mut self.next[number]) {
+                self.events.add(now_us + THINK_US, Event::Arrival(next));
+            }
+        }
+        if result.cache != CacheChange::default() {
+            let at_us = self.knowledge.arrival_us(now_us, engine, &mut self.rng);
+            self.events.add(at_us, Event::IndexChange(engine, result.cache));
+        }
+        self.begin_step(now_us, engine);
+    }
+}
+
+#[cfg(test)]
+pub mod tests;

@@ -1,0 +1,315 @@
+//! `prefixd bench`: puts load on a running cluster and measures throughput and latency at the client. [`content`]
+//! generates the prompts, [`load`] decides when calls start, [`results`] counts and formats.
+
+mod content;
+mod load;
+mod results;
+
+use crate::print;
+use clap::{Subcommand, value_parser};
+use content::Content;
+use futures::{StreamExt, TryStreamExt};
+use load::Load;
+use prefixd_client::Client;
+use prefixd_client::flags::{Target, with_next_step_for_own_tenants};
+use prefixd_proto::inferencecache as pb;
+use results::{CallResults, Results};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+
+/// The description in `--help`.
+pub const LONG_ABOUT: &str = "\
+Puts load on a running cluster and measures throughput and latency, as its clients see them.
+
+With a rate (--rate, --block-rate), calls start on schedule even if earlier ones are still waiting, and latency is \
+measured from the scheduled start: if the server stalls, every call that had to wait counts. Without a rate, each \
+connection keeps a fixed number of calls in flight. That measures the maximum throughput; the latencies are those of a \
+saturated server.
+
+Prompts are chains of blocks. Every 16 chains share their first half, like prompts with the same system prompt, and \
+each chain is cached on one replica. `lookup` and `mixed` first report --chains of them and wait until all are \
+committed. The data belongs to a new tenant and is removed at the end. If the index is full, it replaces entries of \
+other tenants.
+
+The clients need CPU time too: on the same machine as the server, the results are for both together.
+
+Exit code: 0 if every call was answered; 1 if not, or if no node was reached; 2 for invalid arguments.";
+
+/// The examples in `--help`.
+pub const EXAMPLES: &str = "\
+Examples:
+  prefixd bench lookup --seconds 30                           maximum throughput of lookups
+  prefixd bench lookup --rate 5000                            latency at 5000 lookups per second
+  prefixd bench mixed --rate 5000 --block-rate 100000 --json  with reports at the same time
+  prefixd bench events --in-flight 32                         evicted blocks, reported one by one";
+
+/// Maximum streams in flight per connection with --block-rate.
+const MAX_STREAMS: u16 = 64;
+
+/// Flags of `prefixd bench`.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    #[command(subcommand)]
+    workload: Workload,
+}
+
+#[derive(Debug, Subcommand)]
+enum Workload {
+    /// Measure lookups
+    Lookup {
+        #[command(flatten)]
+        common: Common,
+        #[command(flatten)]
+        lookups: Lookups,
+    },
+    /// Measure reports of new chains
+    Ingest {
+        #[command(flatten)]
+        common: Common,
+        #[command(flatten)]
+        reports: Reports,
+    },
+    /// Measure events of single evicted blocks
+    Events {
+        #[command(flatten)]
+        common: Common,
+        #[command(flatten)]
+        events: EventLoad,
+    },
+    /// Measure lookups and reports at the same time
+    Mixed {
+        #[command(flatten)]
+        common: Common,
+        #[command(flatten)]
+        lookups: Lookups,
+        #[command(flatten)]
+        reports: Reports,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+struct Common {
+    #[command(flatten)]
+    target: Target,
+    /// Duration of the measurement, in seconds
+    #[arg(long, value_name = "S", default_value_t = 10, value_parser = value_parser!(u64).range(1..=86_400))]
+    seconds: u64,
+    /// Warm-up time before the measurement, in seconds
+    #[arg(long, value_name = "S", default_value_t = 2, value_parser = value_parser!(u64).range(0..=3_600))]
+    warmup: u64,
+    /// Blocks per chain
+    #[arg(long, value_name = "N", default_value_t = 64, value_parser = value_parser!(u64).range(2..=4_096))]
+    blocks: u64,
+    /// Bytes per block hash
+    #[arg(long, value_name = "N", default_value_t = 8, value_parser = value_parser!(u64).range(8..=32))]
+    hash_bytes: u64,
+    /// Number of replicas on which the chains are cached
+    #[arg(long, value_name = "N", default_value_t = 64, value_parser = value_parser!(u64).range(1..=4_096))]
+    replicas: u64,
+    /// Random seed
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Debug, clap::Args)]
+struct Lookups {
+    /// Chains to report before the lookups start
+    #[arg(long, value_name = "N", default_value_t = 4_096, value_parser = value_parser!(u64).range(1..=10_000_000))]
+    chains: u64,
+    /// Connections for lookups
+    #[arg(long, value_name = "N", default_value_t = 8, value_parser = value_parser!(u16).range(1..=1_024))]
+    connections: u16,
+    /// Lookups per second on all connections together; 0 for the maximum
+    #[arg(long, value_name = "N", default_value_t = 0.0, value_parser = parse_rate)]
+    rate: f64,
+    /// Lookups in flight per connection: exactly this many with --rate 0 [default: 1], at most this many otherwise [default: 256]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..=4_096))]
+    in_flight: Option<u16>,
+}
+
+#[derive(Debug, clap::Args)]
+struct Reports {
+    /// Connections for reports; with --block-rate 0, each sends one stream at a time
+    #[arg(long, value_name = "N", default_value_t = 8, value_parser = value_parser!(u16).range(1..=1_024))]
+    streams: u16,
+    /// Updates per stream, each with one chain; they are acknowledged together
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u64).range(1..=4_096))]
+    updates: u64,
+    /// Blocks per second on all connections together; 0 for the maximum
+    #[arg(long, value_name = "N", default_value_t = 0.0, value_parser = parse_rate)]
+    block_rate: f64,
+}
+
+#[derive(Debug, clap::Args)]
+struct EventLoad {
+    /// Connections for events
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u16).range(1..=1_024))]
+    connections: u16,
+    /// Events in flight per connection
+    #[arg(long, value_name = "N", default_value_t = 32, value_parser = value_parser!(u16).range(1..=4_096))]
+    in_flight: u16,
+}
+
+/// Rate and duration of the load.
+#[derive(Copy, Clone, Debug)]
+pub struct Schedule {
+    /// Calls per second on all connections together; 0 for a closed loop.
+    pub rate: f64,
+    /// Calls in flight per connection.
+    pub in_flight: u16,
+    /// Time before the measurement.
+    pub warmup: Duration,
+    /// Duration of the measurement.
+    pub duration: Duration,
+    /// Seed of the random intervals.
+    pub seed: u64,
+}
+
+fn parse_rate(text: &str) -> Result<f64, String> {
+    let value: f64 = text.parse().map_err(|_| "expected a number".to_owned())?;
+    if (0.0..=1e9).contains(&value) { Ok(value) } else { Err("expected a number from 0 to 1e9".into()) }
+}
+
+/// Calls of a workload.
+#[derive(Default)]
+struct Calls {
+    lookups: Option<Lookups>,
+    reports: Option<Reports>,
+    events: Option<EventLoad>,
+}
+
+/// Runs the subcommand.
+pub async fn run(args: Args) -> ExitCode {
+    let (common, calls) = match args.workload {
+        Workload::Lookup { common, lookups } => (common, Calls { lookups: Some(lookups), ..Calls::default() }),
+        Workload::Ingest { common, reports } => (common, Calls { reports: Some(reports), ..Calls::default() }),
+        Workload::Events { common, events } => (common, Calls { events: Some(events), ..Calls::default() }),
+        Workload::Mixed { common, lookups, reports } => {
+            (common, Calls { lookups: Some(lookups), reports: Some(reports), events: None })
+        }
+    };
+    let client = match common.target.client() {
+        Ok(client) => client,
+        Err(error) => {
+            eprintln!("prefixd bench: {error}");
+            return ExitCode::from(2);
+        }
+    };
+    match run_workload(&common, client, &calls).await {
+        Ok(results) => {
+            if common.json {
+                print::line(&results.json().to_string());
+            } else {
+                print::text(&results.table());
+            }
+            if results.has_no_failures() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+        }
+        Err(error) => {
+            eprintln!("prefixd bench: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Fills the index, runs the measurement, and removes the data, also after an interrupt.
+async fn run_workload(common: &Common, client: Client, calls: &Calls) -> Result<Results, String> {
+    let content = Arc::new(Content::new(common.blocks, common.hash_bytes, common.replicas));
+    let request = pb::GetCacheStateRequest { model_id: content.model(), tenant_id: content.tenant() };
+    let response = client.cache_state(request).await;
+    response.map_err(|error| with_next_step_for_own_tenants(&error))?;
+    let interrupt = CancellationToken::new();
+    let watching = tokio::spawn({
+        let interrupt = interrupt.clone();
+        async move {
+            if tokio::signal::ctrl_c().await.is_ok() {
+                interrupt.cancel();
+            }
+        }
+    });
+    let load = async {
+        if let Some(lookups) = &calls.lookups {
+            fill(&client, &content, lookups.chains).await?;
+        }
+        measure(common, calls, &content).await
+    };
+    let outcome = interrupt.run_until_cancelled(load).await;
+    watching.abort();
+    content.clear(&client).await?;
+    outcome.unwrap_or_else(|| Err("interrupted; the reported data was removed".into()))
+}
+
+/// Reports the first `chains` chains, with several streams at a time.
+async fn fill(client: &Client, content: &Content, chains: u64) -> Result<(), String> {
+    const STREAMS: usize = 4;
+    let chains_per_stream = (content::FILL_BLOCKS / content.blocks()).max(1);
+    let streams = (0..chains.div_ceil(chains_per_stream)).map(|stream| {
+        let first = stream * chains_per_stream;
+        client.report((first..chains.min(first + chains_per_stream)).map(|chain| content.update(chain)).collect())
+    });
+    let filling = futures::stream::iter(streams).buffer_unordered(STREAMS);
+    filling
+        .try_for_each(|_| std::future::ready(Ok(())))
+        .await
+        .map_err(|error| format!("could not fill the index: {error}"))
+}
+
+async fn measure(common: &Common, calls: &Calls, content: &Arc<Content>) -> Result<Results, String> {
+    let Calls { lookups, reports, events } = calls;
+    let schedule = |rate: f64, in_flight| Schedule {
+        rate,
+        in_flight,
+        warmup: Duration::from_secs(common.warmup),
+        duration: Duration::from_secs(common.seconds),
+        seed: common.seed,
+    };
+    let clients = |count: u16| (0..count).map(|_| common.target.client()).collect::<Result<Vec<_>, _>>();
+    let run_lookups = async {
+        let Some(lookups) = lookups else { return Ok(None) };
+        let in_flight = lookups.in_flight.unwrap_or(if lookups.rate > 0.0 { 256 } else { 1 });
+        let load = Load { clients: clients(lookups.connections)?, schedule: schedule(lookups.rate, in_flight) };
+        let (content, chains) = (content.clone(), lookups.chains);
+        let results = load.run(move |client: Client, number: u64| {
+            let request = content.lookup(content::mix(number) % chains);
+            async move { Ok(u64::from(!client.lookup(request).await?.message.replica_scores.is_empty())) }
+        });
+        Ok::<_, String>(Some(results.await))
+    };
+    let run_reports = async {
+        let Some(reports) = reports else { return Ok(None) };
+        let blocks = content.blocks() * reports.updates;
+        let in_flight = if reports.block_rate > 0.0 { MAX_STREAMS } else { 1 };
+        let schedule = schedule(reports.block_rate / blocks as f64, in_flight);
+        let load = Load { clients: clients(reports.streams)?, schedule };
+        let (content, updates) = (content.clone(), reports.updates);
+        // Starts after the chains for lookups, so that every reported chain is new.
+        let next = Arc::new(AtomicU64::new(lookups.as_ref().map_or(0, |lookups| lookups.chains)));
+        let results = load.run(move |client: Client, _| {
+            let first = next.fetch_add(updates, Ordering::Relaxed);
+            let stream = (first..first + updates).map(|chain| content.update(chain)).collect();
+            async move { client.report(stream).await.map(|_| blocks) }
+        });
+        Ok(Some(results.await))
+    };
+    let run_events = async {
+        let Some(events) = events else { return Ok(None) };
+        let load = Load { clients: clients(events.connections)?, schedule: schedule(0.0, events.in_flight) };
+        let content = content.clone();
+        let results = load.run(move |client: Client, number: u64| {
+            let event = content.eviction(content::mix(number));
+            async move { client.publish(event).await.map(|_| 1) }
+        });
+        Ok(Some(results.await))
+    };
+    type Outcome = Result<Option<CallResults>, String>;
+    let (lookups, reports, events): (Outcome, Outcome, Outcome) = tokio::join!(run_lookups, run_reports, run_events);
+    Ok(Results { lookups: lookups?, reports: reports?, events: events?, blocks: content.blocks() })
+}
+
+#[cfg(test)]
+mod tests;

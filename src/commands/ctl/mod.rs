@@ -1,0 +1,228 @@
+//! `prefixd ctl`: inspects and administers a node or its cluster through the admin service of one node port. It never
+//! opens a data directory.
+
+mod backup;
+pub(crate) mod format;
+mod input_file;
+mod member;
+pub(crate) mod node_port;
+mod policy;
+mod replicas;
+mod template;
+
+use crate::print;
+use backup::Backup;
+use clap::Subcommand;
+use member::MemberCommand;
+use node_port::NodePort;
+use policy::PolicyCommand;
+use prefixd_proto::admin::{
+    DigestRequest, ListMembersRequest, ListReplicasRequest, StatusRequest, StatusResponse, SweepRequest,
+};
+use prefixd_proto::call_failure::CallFailure;
+use prefixd_server::advice::verdict::{Level, Verdict};
+use prefixd_server::config::parse;
+use std::process::ExitCode;
+use std::time::Duration;
+use template::TemplateCommand;
+use tonic::{Request, Status};
+
+/// Flags of `prefixd ctl`.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    #[command(flatten)]
+    node_port: NodePort,
+    /// Print JSON
+    #[arg(long, global = true)]
+    json: bool,
+    /// Timeout in seconds; for backups: seconds without progress
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        default_value_t = 60,
+        value_parser = clap::value_parser!(u64).range(1..=3_600),
+        global = true
+    )]
+    timeout: u64,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Show the state of the cluster and of the node
+    ///
+    /// The first line is a verdict with the next step. The exit code is 0 only if the node is ready and writes work.
+    Status {
+        /// Show all nodes of the cluster in one table
+        #[arg(long)]
+        cluster: bool,
+    },
+    /// Show the digest of the node's state
+    ///
+    /// All nodes have the same digest at the same log index.
+    Digest {
+        /// The log index; only recent ones are known [default: the last applied one]
+        #[arg(long, value_name = "INDEX")]
+        at: Option<u64>,
+    },
+    /// List the engines (replicas) that reported stats for a tenant and model
+    Replicas {
+        /// The tenant
+        #[arg(long, value_name = "NAME")]
+        tenant: String,
+        /// The model
+        #[arg(long, value_name = "NAME")]
+        model: String,
+    },
+    /// Remove all expired entries now
+    Sweep,
+    /// Save a backup of the cluster's state to a file
+    Backup(Backup),
+    /// Show, set and validate policies and quotas of tenants
+    #[command(subcommand)]
+    Policy(PolicyCommand),
+    /// Set, list and remove prompt templates of tenants
+    #[command(subcommand)]
+    Template(TemplateCommand),
+    /// List, add, promote, update and remove members
+    #[command(subcommand)]
+    Member(MemberCommand),
+    /// Transfer leadership to another voter
+    TransferLeader {
+        /// Name of the new leader, or its id as shown by `member list` [default: the voter with the most complete log]
+        #[arg(long, value_name = "NAME", value_parser = parse::argument(parse::member_name))]
+        to: Option<String>,
+    },
+}
+
+impl Command {
+    /// True if the command may have taken effect even though no response arrived.
+    fn changes_state(&self) -> bool {
+        match self {
+            Self::Status { .. } | Self::Digest { .. } | Self::Replicas { .. } | Self::Backup(_) => false,
+            Self::Policy(command) => matches!(command, PolicyCommand::Set { .. }),
+            Self::Template(command) => !matches!(command, TemplateCommand::List { .. }),
+            Self::Member(command) => !matches!(command, MemberCommand::List),
+            Self::Sweep | Self::TransferLeader { .. } => true,
+        }
+    }
+}
+
+/// An error message and its kind, which decides the exit code.
+#[derive(Debug, thiserror::Error)]
+pub enum CtlError {
+    /// Invalid flags, or a file that they name.
+    #[error("{0}")]
+    Usage(String),
+    /// No response, or an error response.
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl From<String> for CtlError {
+    fn from(message: String) -> Self {
+        Self::Failed(message)
+    }
+}
+
+/// Runs the subcommand. Exit code: 0 for success and a healthy node, 1 for a failure, 2 for invalid arguments.
+pub async fn run(args: Args) -> ExitCode {
+    let error = match execute(&args).await {
+        Ok(true) => return ExitCode::SUCCESS,
+        Ok(false) => return ExitCode::FAILURE,
+        Err(error) => error,
+    };
+    eprintln!("prefixd ctl: {error}");
+    match error {
+        CtlError::Usage(_) => ExitCode::from(2),
+        CtlError::Failed(_) => ExitCode::FAILURE,
+    }
+}
+
+/// Sends the request and prints the response. Returns false if it shows a problem.
+///
+/// # Errors
+/// Invalid flags, no response, or an error response.
+pub async fn execute(args: &Args) -> Result<bool, CtlError> {
+    if let Command::Policy(PolicyCommand::Validate { file }) = &args.command {
+        return Ok(policy::validate(file, args.json)?);
+    }
+    if let Command::Backup(backup) = &args.command {
+        backup.check_file()?;
+    }
+    let mut node = args.node_port.connect(args.timeout()).await?;
+    let failed = |status: Status| CtlError::Failed(describe_error(args, &status));
+    match &args.command {
+        Command::Status { cluster } => {
+            let status = node.status(StatusRequest {}).await.map_err(failed)?.into_inner();
+            let list = node.list_members(ListMembersRequest::default()).await.map_err(failed)?.into_inner();
+            let verdict = Verdict::of_cluster(&status, &list);
+            let (level, verdict) = (verdict.level, verdict.to_string());
+            print::line(&match (cluster, args.json) {
+                (true, true) => member::list_json(&list, Some(&verdict)),
+                (true, false) => format!("{verdict}\n{}", member::list_text(&list)),
+                (false, true) => format::status_json(&status, &verdict),
+                (false, false) => format!("{verdict}\n{}", format::status(&status, &list.members)),
+            });
+            Ok(is_healthy(&status) && level != Level::WritesDown)
+        }
+        Command::Digest { at } => {
+            let digest = node.digest(DigestRequest { index: *at }).await.map_err(failed)?.into_inner();
+            print::line(&format::digest(&digest, args.json));
+            Ok(true)
+        }
+        Command::Replicas { tenant, model } => {
+            let request = ListReplicasRequest { tenant: tenant.clone(), model: model.clone() };
+            let list = node.list_replicas(request).await.map_err(failed)?.into_inner();
+            print::line(&if args.json { replicas::json(&list) } else { replicas::table(&list) });
+            Ok(true)
+        }
+        Command::Sweep => {
+            let request = with_timeout(args.timeout(), SweepRequest {});
+            let swept = node.sweep(request).await.map_err(failed)?.into_inner();
+            print::line(&format::sweep(&swept, args.json));
+            Ok(true)
+        }
+        Command::Member(command) => member::run(node, command, args.timeout(), args.json).await.map_err(failed),
+        Command::TransferLeader { to } => {
+            member::transfer_leader(node, to.as_deref(), args.timeout(), args.json).await.map_err(failed)
+        }
+        Command::Backup(backup) => Ok(backup::run(args, backup, node).await?),
+        Command::Template(command) => template::run(node, command, args.timeout(), args.json).await?.map_err(failed),
+        Command::Policy(PolicyCommand::Get) => policy::get(node, args.json).await?.map_err(failed),
+        Command::Policy(PolicyCommand::Set { file }) => {
+            policy::set(node, file, args.timeout(), args.json).await?.map_err(failed)
+        }
+        Command::Policy(PolicyCommand::Validate { file }) => Ok(policy::validate(file, args.json)?),
+    }
+}
+
+impl Args {
+    fn timeout(&self) -> Duration {
+        Duration::from_secs(self.timeout)
+    }
+}
+
+/// Creates a request that tells the node its deadline.
+fn with_timeout<T>(timeout: Duration, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.set_timeout(timeout);
+    request
+}
+
+/// Describes a failed call, with advice where a flag may be missing.
+fn describe_error(args: &Args, status: &Status) -> String {
+    let error = args.node_port.describe_error(status);
+    match CallFailure::from_status(status) {
+        CallFailure::Deadline if args.command.changes_state() => {
+            format!("{error} (--timeout {}); the change may still take effect", args.timeout)
+        }
+        CallFailure::Deadline => format!("{error} (--timeout {})", args.timeout),
+        _ => error,
+    }
+}
+
+fn is_healthy(status: &StatusResponse) -> bool {
+    status.ready && status.leader.is_some()
+}

@@ -1,0 +1,179 @@
+//! Connection to the admin service on a node port.
+
+use crate::commands::ctl::CtlError;
+use prefixd_net::tls::{self, ClientTls};
+use prefixd_net::{FlagFile, client_config_from_files};
+use prefixd_proto::admin::admin_client::AdminClient;
+use prefixd_proto::call_failure::{CallFailure, ServerPort};
+use prefixd_server::config::parse;
+use std::error::Error;
+use std::io::{self, ErrorKind};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tonic::Status;
+use tonic::transport::{Channel, Endpoint};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time for which a refused connection is tried again. The network of a container may need some seconds to admit a new pod.
+const CONNECT_RETRY_LIMIT: Duration = Duration::from_secs(5);
+const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum size of a response. A list of replicas may have thousands of long names.
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
+
+/// Address of a node port, and the files for TLS.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct NodePort {
+    /// Address of a node port (--node-addr) of the cluster
+    #[arg(
+        long,
+        value_name = "HOST:PORT",
+        default_value = "127.0.0.1:9091",
+        env = "PREFIXD_ADMIN",
+        value_parser = parse::argument(parse::host_port),
+        global = true
+    )]
+    pub(crate) admin: String,
+    /// CA of the node port's certificate, in PEM; turns TLS on
+    #[arg(long, value_name = "FILE", env = "PREFIXD_CTL_TLS_CA", global = true)]
+    pub(crate) tls_ca: Option<PathBuf>,
+    /// Your certificate, in PEM, signed by the same CA
+    #[arg(long, value_name = "FILE", env = "PREFIXD_CTL_TLS_CERT", global = true)]
+    pub(crate) tls_cert: Option<PathBuf>,
+    /// Private key of --tls-cert
+    #[arg(long, value_name = "FILE", env = "PREFIXD_CTL_TLS_KEY", global = true)]
+    pub(crate) tls_key: Option<PathBuf>,
+    /// Name to expect in the node's certificate [default: the host in --admin]
+    #[arg(long, value_name = "NAME", env = "PREFIXD_CTL_TLS_SERVER_NAME", global = true)]
+    pub(crate) tls_server_name: Option<String>,
+    #[arg(skip)]
+    pub(crate) flags: TlsFlags,
+}
+
+/// Flags for TLS on a node port, of commands that also have flags for the gRPC port.
+#[derive(Debug, clap::Args)]
+pub(crate) struct AdminTls {
+    /// CA of the node port's certificate, in PEM; turns TLS on
+    #[arg(long, value_name = "FILE", env = "PREFIXD_CTL_TLS_CA")]
+    admin_tls_ca: Option<PathBuf>,
+    /// Your certificate for the node port, in PEM
+    #[arg(long, value_name = "FILE", env = "PREFIXD_CTL_TLS_CERT")]
+    admin_tls_cert: Option<PathBuf>,
+    /// Private key of --admin-tls-cert
+    #[arg(long, value_name = "FILE", env = "PREFIXD_CTL_TLS_KEY")]
+    admin_tls_key: Option<PathBuf>,
+    /// Name to expect in the node's certificate [default: the host in --admin]
+    #[arg(long, value_name = "NAME", env = "PREFIXD_CTL_TLS_SERVER_NAME")]
+    admin_tls_server_name: Option<String>,
+}
+
+impl AdminTls {
+    /// Returns the node port at an address.
+    pub(crate) fn node_port(&self, admin: String) -> NodePort {
+        NodePort {
+            admin,
+            tls_ca: self.admin_tls_ca.clone(),
+            tls_cert: self.admin_tls_cert.clone(),
+            tls_key: self.admin_tls_key.clone(),
+            tls_server_name: self.admin_tls_server_name.clone(),
+            flags: TlsFlags { ca: "admin-tls-ca", cert: "admin-tls-cert", key: "admin-tls-key" },
+        }
+    }
+}
+
+/// Names of the flags for TLS in error messages.
+#[derive(Copy, Clone, Debug)]
+pub(crate) struct TlsFlags {
+    pub(crate) ca: &'static str,
+    pub(crate) cert: &'static str,
+    pub(crate) key: &'static str,
+}
+
+impl Default for TlsFlags {
+    fn default() -> Self {
+        Self { ca: "tls-ca", cert: "tls-cert", key: "tls-key" }
+    }
+}
+
+impl NodePort {
+    /// Connects to the port. Calls end after `timeout`.
+    pub(crate) async fn connect(&self, timeout: Duration) -> Result<AdminClient<Channel>, CtlError> {
+        let tls = self.client_tls().map_err(CtlError::Usage)?;
+        let endpoint = Endpoint::from_shared(format!("http://{}", self.admin))
+            .map_err(|_| format!("--admin: expected host:port, got {:?}", self.admin))?
+            .connect_timeout(CONNECT_TIMEOUT)
+            .timeout(timeout);
+        let retry_until = Instant::now() + CONNECT_RETRY_LIMIT.min(timeout);
+        loop {
+            let connected = match &tls {
+                Some(config) => {
+                    let config = config.clone();
+                    let config: ClientTls = Arc::new(move || config.clone());
+                    let connector = tls::connector(self.admin.clone(), self.tls_server_name.clone(), config);
+                    endpoint.connect_with_connector(connector).await
+                }
+                None => endpoint.connect().await,
+            };
+            match connected {
+                Ok(channel) => return Ok(AdminClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)),
+                Err(error) if !is_refused(&error) || Instant::now() >= retry_until => {
+                    let failure = CallFailure::from_connect_error(&error).describe(ServerPort::Node);
+                    let next_step = match is_refused(&error) {
+                        true => {
+                            "\nIs a node running there? `prefixd serve` starts one; --admin is the address of its node port."
+                        }
+                        false => "",
+                    };
+                    return Err(CtlError::Failed(format!("--admin {} {failure}{next_step}", self.admin)));
+                }
+                Err(_) => tokio::time::sleep(CONNECT_RETRY_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Describes a failed call, with advice where a flag may be missing.
+    pub(crate) fn describe_error(&self, status: &Status) -> String {
+        let failure = CallFailure::from_status(status);
+        let error = format!("{} {}", self.admin, failure.describe(ServerPort::Node));
+        match failure {
+            // A port that requires client certificates closes the connection of a client without one.
+            CallFailure::Broken(_) if self.tls_cert.is_none() => {
+                let TlsFlags { ca, cert, key } = self.flags;
+                format!("{error} A node port with TLS needs --{ca}, --{cert} and --{key}")
+            }
+            _ => error,
+        }
+    }
+
+    /// Returns the TLS configuration; `None` without the flags.
+    fn client_tls(&self) -> Result<Option<Arc<rustls::ClientConfig>>, String> {
+        let flags = self.flags;
+        let cert = FlagFile::optional(flags.cert, self.tls_cert.as_ref());
+        let identity = match (cert, FlagFile::optional(flags.key, self.tls_key.as_ref())) {
+            (Some(cert), Some(key)) => Some((cert, key)),
+            (None, None) => None,
+            _ => return Err(format!("--{} and --{} must be used together", flags.cert, flags.key)),
+        };
+        match FlagFile::optional(flags.ca, self.tls_ca.as_ref()) {
+            Some(ca) => client_config_from_files(&ca, identity.as_ref().map(|(cert, key)| (cert, key))).map(Some),
+            None if identity.is_some() || self.tls_server_name.is_some() => Err(format!("TLS needs --{}", flags.ca)),
+            None => Ok(None),
+        }
+    }
+}
+
+/// True if nothing listens at the address, or a firewall rejects the connection.
+fn is_refused(error: &(dyn Error + 'static)) -> bool {
+    let mut cause = Some(error);
+    while let Some(error) = cause {
+        let kind = error.downcast_ref::<io::Error>().map(io::Error::kind);
+        if matches!(
+            kind,
+            Some(ErrorKind::ConnectionRefused | ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable)
+        ) {
+            return true;
+        }
+        cause = error.source();
+    }
+    false
+}

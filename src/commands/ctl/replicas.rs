@@ -1,0 +1,154 @@
+//! `prefixd ctl replicas`: formats the engines of a tenant and model.
+
+use crate::print::pretty_json;
+use prefixd_proto::admin::{ListReplicasResponse, Replica};
+use prefixd_proto::inferencecache::RegisteredReplica;
+use prefixd_proto::inferencecache::registered_replica::{Role, State};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::fmt::{Display, Write};
+
+/// A replica with what is known of it: its registration, its stats, or both.
+type Row<'a> = (Option<&'a RegisteredReplica>, Option<&'a Replica>);
+
+fn rows(list: &ListReplicasResponse) -> BTreeMap<&str, Row<'_>> {
+    let mut rows: BTreeMap<&str, Row<'_>> = BTreeMap::new();
+    for replica in &list.registered {
+        rows.entry(&replica.replica_id).or_default().0 = Some(replica);
+    }
+    for replica in &list.replicas {
+        rows.entry(&replica.name).or_default().1 = Some(replica);
+    }
+    rows
+}
+
+/// Formats the list as a table; unknown values are dashes.
+pub(super) fn table(list: &ListReplicasResponse) -> String {
+    let rows = rows(list);
+    if rows.is_empty() {
+        return "no replica of this tenant and model is registered or has reported stats; \
+            `prefixd sidecar --help` tells how to connect an engine"
+            .into();
+    }
+    let width = rows.keys().map(|name| name.len()).max().unwrap_or(0).max(7);
+    let mut out = format!(
+        "{:width$}  {:7}  {:16}  {:>5}  {:>6}  {:>8}  {:>8}  {:>7}  {:>7}  {:>8}  {:>11}",
+        "replica",
+        "state",
+        "engine",
+        "block",
+        "report",
+        "hit rate",
+        "pressure",
+        "running",
+        "waiting",
+        "kv usage",
+        "kv capacity"
+    );
+    for (name, (registered, stats)) in &rows {
+        let engine = registered.map(|replica| format!("{} {}", replica.engine, replica.engine_version));
+        let report =
+            registered.map(|replica| format!("{}s", (list.time_us - replica.last_report_us).max(0) / 1_000_000));
+        let fraction = |value: Option<f32>| known(value.map(|value| format!("{value:.2}")));
+        let _ = write!(
+            out,
+            "\n{name:width$}  {:7}  {:16}  {:>5}  {:>6}  {:>8}  {:>8}  {:>7}  {:>7}  {:>8}  {:>11}",
+            known(registered.map(state)),
+            known(engine),
+            known(registered.map(|replica| replica.block_tokens)),
+            known(report),
+            fraction(stats.map(|stats| stats.hit_rate)),
+            fraction(stats.map(|stats| stats.pressure)),
+            known(stats.and_then(|stats| stats.running_requests)),
+            known(stats.and_then(|stats| stats.waiting_requests)),
+            fraction(stats.and_then(|stats| stats.kv_usage)),
+            known(stats.and_then(|stats| stats.kv_capacity_tokens)),
+        );
+    }
+    for replica in list.registered.iter().filter(|replica| !replica.conflict.is_empty()) {
+        let _ = write!(out, "\nCONFLICT: {}: {}", replica.replica_id, replica.conflict);
+    }
+    out
+}
+
+fn known(value: Option<impl Display>) -> String {
+    value.map_or_else(|| "-".into(), |value| value.to_string())
+}
+
+fn state(replica: &RegisteredReplica) -> &'static str {
+    match replica.state() {
+        State::Unspecified => "unknown",
+        State::Active => "active",
+        State::Silent => "silent",
+        State::Leaving => "leaving",
+    }
+}
+
+/// Formats the list as JSON; unknown values are null.
+pub(super) fn json(list: &ListReplicasResponse) -> String {
+    let replicas = rows(list).into_iter().map(|(name, (registered, stats))| {
+        json!({
+            "name": name, "registration": registered.map(registration),
+            "cache_memory_bytes": stats.map(|stats| stats.cache_memory_bytes),
+            "hit_rate": stats.map(|stats| stats.hit_rate), "pressure": stats.map(|stats| stats.pressure),
+            "running_requests": stats.and_then(|stats| stats.running_requests),
+            "waiting_requests": stats.and_then(|stats| stats.waiting_requests),
+            "kv_usage": stats.and_then(|stats| stats.kv_usage),
+            "kv_capacity_tokens": stats.and_then(|stats| stats.kv_capacity_tokens),
+        })
+    });
+    pretty_json(&json!({"replicas": replicas.collect::<Vec<_>>(), "prefixes": list.prefixes}))
+}
+
+fn registration(replica: &RegisteredReplica) -> Value {
+    let role = match replica.role() {
+        Role::Both => "both",
+        Role::Prefill => "prefill",
+        Role::Decode => "decode",
+    };
+    json!({
+        "state": state(replica), "address": replica.address, "engine": replica.engine,
+        "engine_version": replica.engine_version, "role": role, "data_parallel_rank": replica.data_parallel_rank,
+        "bootstrap_port": replica.bootstrap_port, "block_tokens": replica.block_tokens,
+        "hash_scheme": replica.hash_scheme, "adapters": replica.adapters,
+        "registered_us": replica.registered_us, "last_report_us": replica.last_report_us,
+        "conflict": Some(&replica.conflict).filter(|conflict| !conflict.is_empty()),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shows_registrations_and_stats_and_unknown_values_as_such() {
+        let engine =
+            Replica { name: "engine-1".into(), hit_rate: 0.5, running_requests: Some(7), ..Default::default() };
+        let registered = RegisteredReplica {
+            replica_id: "engine-2".into(),
+            engine: "vllm".into(),
+            engine_version: "0.32.0".into(),
+            block_tokens: 16,
+            last_report_us: 3_000_000,
+            state: State::Silent as i32,
+            conflict: "wrong block size".into(),
+            ..Default::default()
+        };
+        let list = ListReplicasResponse {
+            replicas: vec![engine],
+            prefixes: 3,
+            registered: vec![registered],
+            time_us: 45_900_000,
+            ..Default::default()
+        };
+        let shown = table(&list);
+        let words = |line: usize| shown.lines().nth(line).unwrap().split_whitespace().collect::<Vec<_>>();
+        assert_eq!(words(1), ["engine-1", "-", "-", "-", "-", "0.50", "0.00", "7", "-", "-", "-"]);
+        assert_eq!(words(2), ["engine-2", "silent", "vllm", "0.32.0", "16", "42s", "-", "-", "-", "-", "-", "-"]);
+        assert_eq!(shown.lines().nth(3), Some("CONFLICT: engine-2: wrong block size"));
+        let shown: Value = serde_json::from_str(&json(&list)).unwrap();
+        assert_eq!(shown["replicas"][0]["running_requests"], 7);
+        assert!(shown["replicas"][0]["kv_usage"].is_null() && shown["prefixes"] == 3);
+        assert_eq!(shown["replicas"][1]["registration"]["state"], "silent");
+    }
+}

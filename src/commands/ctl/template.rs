@@ -1,0 +1,132 @@
+//! `prefixd ctl template`: sets, lists and removes the prompt templates that RenderTemplate renders.
+
+use crate::commands::ctl::{input_file, with_timeout};
+use crate::print::{self, pretty_json};
+use crate::table;
+use clap::Subcommand;
+use prefixd_index::limits::MAX_TEMPLATE_BYTES;
+use prefixd_proto::admin::admin_client::AdminClient;
+use prefixd_proto::admin::{ChangeTemplateRequest, ListTemplatesRequest, Template};
+use prefixd_routing::tokenize::local::check_prompt_template;
+use serde_json::json;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tonic::Status;
+use tonic::transport::Channel;
+
+/// Maximum size of a received list.
+const MAX_RESPONSE_BYTES: usize = 128 << 20;
+
+/// Subcommands of `prefixd ctl template`.
+#[derive(Debug, Subcommand)]
+pub(super) enum TemplateCommand {
+    /// Add a template, or replace its text
+    Set {
+        /// Name of the template
+        name: String,
+        /// Tenant whose requests can use it
+        #[arg(long, value_name = "NAME")]
+        tenant: String,
+        /// File with the text in the syntax of Jinja; - reads standard input
+        file: PathBuf,
+    },
+    /// List the templates
+    List {
+        /// Only those of this tenant
+        #[arg(long, value_name = "NAME")]
+        tenant: Option<String>,
+    },
+    /// Remove a template
+    Remove {
+        /// Name of the template
+        name: String,
+        /// Tenant of the template
+        #[arg(long, value_name = "NAME")]
+        tenant: String,
+    },
+}
+
+/// Runs a subcommand.
+pub(super) async fn run(
+    mut node: AdminClient<Channel>,
+    command: &TemplateCommand,
+    timeout: Duration,
+    as_json: bool,
+) -> Result<Result<bool, Status>, String> {
+    let (name, tenant, text) = match command {
+        TemplateCommand::Set { name, tenant, file } => (name, tenant, Some(read(file)?)),
+        TemplateCommand::Remove { name, tenant } => (name, tenant, None),
+        TemplateCommand::List { tenant } => {
+            let request = ListTemplatesRequest { tenant: tenant.clone().unwrap_or_default() };
+            let list = node.max_decoding_message_size(MAX_RESPONSE_BYTES).list_templates(request).await;
+            return Ok(list.map(|list| {
+                let templates = list.into_inner().templates;
+                print::line(&if as_json { list_json(&templates) } else { list_table(&templates) });
+                true
+            }));
+        }
+    };
+    let request = ChangeTemplateRequest { tenant: tenant.clone(), name: name.clone(), text };
+    Ok(node.change_template(with_timeout(timeout, request)).await.map(|response| {
+        let response = response.into_inner();
+        print::line(&match (as_json, response.revision, response.changed) {
+            (true, revision, changed) => pretty_json(&json!({"revision": revision, "changed": changed})),
+            (false, 0, true) => format!("removed template {name} of tenant {tenant}"),
+            (false, 0, false) => format!("tenant {tenant} has no template {name}"),
+            (false, revision, true) => format!("set template {name} of tenant {tenant}, revision {revision}"),
+            (false, revision, false) => {
+                format!("template {name} of tenant {tenant} already has this text, revision {revision}")
+            }
+        });
+        true
+    }))
+}
+
+/// Reads a valid template.
+fn read(file: &Path) -> Result<String, String> {
+    let text = String::from_utf8(input_file::read(file, MAX_TEMPLATE_BYTES)?);
+    let text = text.map_err(|_| format!("{}: not UTF-8", file.display()))?;
+    check_prompt_template(&text).map_err(|error| format!("{}: {error}", file.display()))?;
+    Ok(text)
+}
+
+fn list_table(templates: &[Template]) -> String {
+    if templates.is_empty() {
+        return "no templates; `prefixd ctl template set` adds one".into();
+    }
+    let mut rows = vec![["tenant", "template", "revision", "bytes"].map(str::to_owned)];
+    rows.extend(templates.iter().map(|template| {
+        let Template { tenant, name, text, revision } = template;
+        [tenant.clone(), name.clone(), revision.to_string(), text.len().to_string()]
+    }));
+    table::render(&rows).trim_end().to_owned()
+}
+
+fn list_json(templates: &[Template]) -> String {
+    let templates = templates.iter().map(|template| {
+        let Template { tenant, name, text, revision } = template;
+        json!({"tenant": tenant, "name": name, "revision": revision, "text": text})
+    });
+    pretty_json(&templates.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refuses_an_invalid_file_before_it_is_sent() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("greeting.jinja");
+        let error_of = |content: &[u8]| {
+            std::fs::write(&path, content).unwrap();
+            read(&path).err().unwrap_or_default()
+        };
+        assert_eq!(error_of(b"Hello {{ name }}"), "");
+        for (content, reason) in [(&b"{{ name"[..], "unexpected end"), (b"\xff", "UTF-8"), (&[b' '; 65_537], "larger")]
+        {
+            let error = error_of(content);
+            assert!(error.contains("greeting.jinja: ") && error.contains(reason), "{error}");
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! Looks up a prompt that an engine has cached, and explains why there is no hint.
+
+use super::report::{Outcome, Problem};
+use super::setup::{Engine, Setup};
+use prefixd_client::HashChain;
+use prefixd_index::Gate;
+use prefixd_proto::admin::{ExplainRouteRequest, ExplainRouteResponse, GetPolicyRequest};
+use prefixd_proto::inferencecache::{LookupRouteRequest, ReplicaScore};
+use prefixd_proto::policy;
+use prefixd_server::advice::lookup::advice;
+use std::time::{Duration, Instant};
+
+/// Time in which the index must know what an engine has cached.
+const PATIENCE: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const PREFIX_MATCH: &str = "PREFIX_MATCH";
+
+/// Looks up a prompt that an engine has cached, according to its events.
+pub(super) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
+    match setup.engines.iter().max_by_key(|engine| engine.prompt.len()) {
+        Some(engine) if !engine.prompt.is_empty() => setup.find(engine, &engine.prompt).await.map(Outcome::Ok),
+        _ => Ok(Outcome::Skipped(
+            "no cached prompt is known: send requests to the engines, or add --send-request".to_owned(),
+        )),
+    }
+}
+
+impl Setup {
+    /// Looks up a prompt that an engine has cached, until the index knows it. Returns what was found.
+    pub(super) async fn find(&self, engine: &Engine, tokens: &[u32]) -> Result<String, Problem> {
+        let mut request = self.lookup_request();
+        match self.args.block_tokens {
+            Some(size) => HashChain::from_tokens(tokens, size.into()).set_input(&mut request),
+            None => request.token_ids = tokens.to_vec(),
+        }
+        let began = Instant::now();
+        loop {
+            // Explanations are preferred, because they aren't counted in the metrics.
+            let explained = self.explain(&request).await;
+            let (reason, scores) = match &explained {
+                Some(explained) => (explained.reason_code.clone(), explained.recommended.clone()),
+                None => self.look_up(&request).await?,
+            };
+            if reason == PREFIX_MATCH {
+                return Ok(found(engine, tokens, &scores));
+            }
+            let replicas = explained.iter().flat_map(|explained| &explained.replicas);
+            let is_known = replicas.into_iter().any(|found| found.end == "complete");
+            if is_equal_match(explained.as_ref()) {
+                return Ok(format!(
+                    "all engines have the beginning of a prompt of {} tokens, so any will do",
+                    tokens.len()
+                ));
+            }
+            let may_change = explained.as_ref().is_none_or(|explained| may_pass(&explained.gate));
+            if is_known || !may_change || began.elapsed() > PATIENCE {
+                return Err(self.no_hint(&request, &reason, explained).await);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn look_up(&self, request: &LookupRouteRequest) -> Result<(String, Vec<ReplicaScore>), Problem> {
+        let Some(client) = self.client() else { return Ok((String::new(), Vec::new())) };
+        match client.lookup(request.clone()).await {
+            Ok(response) => Ok((response.message.reason_code, response.message.replica_scores)),
+            Err(error) => Err(Problem::new(error.to_string(), "Run the command again.")),
+        }
+    }
+
+    /// Explanation of a lookup; `None` if no node port answers.
+    pub(super) async fn explain(&self, request: &LookupRouteRequest) -> Option<ExplainRouteResponse> {
+        let request = ExplainRouteRequest { lookup: Some(request.clone()) };
+        Some(self.admin.clone()?.explain_route(request).await.ok()?.into_inner())
+    }
+
+    async fn no_hint(
+        &self,
+        request: &LookupRouteRequest,
+        reason: &str,
+        explained: Option<ExplainRouteResponse>,
+    ) -> Problem {
+        let what = format!("an engine has a prompt cached, but its lookup returns {reason}");
+        let Some(explained) = explained else {
+            return Problem::new(what, "Give the address of a node port with --admin: then this command can say why.");
+        };
+        let what = format!("{what} (gate: {})", explained.gate);
+        let tenant = &request.tenant_id;
+        let summary = self.cache_state(&self.model).await.ok().and_then(|state| state.summary);
+        let prefixes = summary.map_or(0, |summary| u64::try_from(summary.total_prefixes).unwrap_or(0));
+        if may_pass(&explained.gate)
+            && let Some(quota) = self.quota().await
+            && prefixes + u64::from(explained.blocks.max(1)) > quota
+        {
+            return Problem::new(
+                format!(
+                    "{what}: the tenant {tenant:?} has a quota of {quota} prefixes, so blocks of its engines are evicted"
+                ),
+                "Raise maxIndexEntries of the tenant with `prefixd ctl policy set`.",
+            );
+        }
+        if may_pass(&explained.gate) && prefixes == 0 {
+            return Problem::new(
+                format!("{what}, because its sidecar has reported no prefixes"),
+                "Check the sidecar's --events and --replay. With --http it counts the blocks that it \
+                 had to drop, by reason: docs/SIDECAR.md lists them.",
+            );
+        }
+        Problem::new(what, advice(request, &explained))
+    }
+
+    /// Maximum number of prefixes of the tenant.
+    async fn quota(&self) -> Option<u64> {
+        let document = self.admin.clone()?.get_policy(GetPolicyRequest {}).await.ok()?.into_inner().document;
+        policy::decode(document.as_bytes()).ok()?.quotas.get(&self.args.tenant).copied()
+    }
+}
+
+fn found(engine: &Engine, tokens: &[u32], scores: &[ReplicaScore]) -> String {
+    let is_engine = |id: &str| engine.replicas.iter().any(|replica| replica.replica_id == id);
+    let score = scores.iter().find(|score| is_engine(&score.replica_id)).or(scores.first());
+    let (replica, matched) = score.map_or(("no engine", 0), |score| (score.replica_id.as_str(), score.matched_tokens));
+    format!("{replica} is recommended for a prompt of {} tokens, of which it has {matched}", tokens.len())
+}
+
+/// True if there is no hint because all engines hold the prompt equally well.
+fn is_equal_match(explained: Option<&ExplainRouteResponse>) -> bool {
+    let is_equal = |explained: &&ExplainRouteResponse| explained.gate == Gate::RoutingFloor.as_str();
+    let best = explained.filter(is_equal).and_then(|explained| explained.replicas.first());
+    best.is_some_and(|best| best.distinguishing_power == 0.0)
+}
+
+/// True if a gate can refuse a lookup because the index doesn't know yet what an engine has just cached.
+fn may_pass(gate: &str) -> bool {
+    let gates = [
+        Gate::EmptyIndex,
+        Gate::UnknownTenant,
+        Gate::UnknownModel,
+        Gate::UnknownHashScheme,
+        Gate::NoMatch,
+        Gate::MinimumMatchedTokens,
+        Gate::Timeout,
+    ];
+    gates.iter().any(|passing| passing.as_str() == gate)
+}

@@ -1,0 +1,69 @@
+//! `prefixd doctor`: checks everything between an engine and a gateway, in the order in which it is needed, and stops at the first thing
+//! that prevents cache hits.
+//!
+//! Each check returns what it found, or a problem with its cure. What later checks need is kept in [`setup::Setup`].
+
+mod engines;
+mod gateway;
+mod hit_rate;
+mod json_post;
+mod lookups;
+mod metrics_page;
+mod nodes;
+mod report;
+mod request;
+mod setup;
+mod sidecar;
+mod tokenizer;
+
+use report::{Failed, Report};
+use setup::Setup;
+use std::process::ExitCode;
+
+pub use setup::Args;
+pub(super) use sidecar::run as check_sidecar;
+pub use tokenizer::TOKENIZER_TEXT;
+
+/// The description in `--help`.
+pub const LONG_ABOUT: &str = "\
+Finds out why a gateway gets no cache hits. Checks the nodes, the engines with their events, the sidecars, the names and the policy that \
+lookups use, and the ports for gateways, in this order. Stops at the first thing that prevents hits, and says what to do.
+
+Engines get no requests unless you add --send-request. Run it where the gateway runs, with the gateway's settings.
+
+Exit code: 0 if hits are possible, 1 if something prevents them, 2 for invalid flags.";
+
+/// The examples in `--help`.
+pub const EXAMPLES: &str = "\
+Examples:
+  prefixd doctor --server prefixd:9090 --tenant acme
+  prefixd doctor --server node1:9090,node2:9090 --tenant acme --engine http://10.0.0.7:8000 --send-request
+  prefixd doctor --server prefixd:9090 --tenant acme --picker prefixd:9002 --route http://prefixd:8090";
+
+/// Runs the subcommand.
+pub async fn run(args: Args) -> ExitCode {
+    let mut setup = match Setup::new(args) {
+        Ok(setup) => setup,
+        Err(error) => {
+            eprintln!("prefixd doctor: {error}");
+            return ExitCode::from(2);
+        }
+    };
+    let mut report = Report::new(setup.args.json);
+    let result = check(&mut setup, &mut report).await;
+    report.finish(result)
+}
+
+async fn check(setup: &mut Setup, report: &mut Report) -> Result<(), Failed> {
+    report.add("nodes", nodes::check_access(setup).await)?;
+    report.add("quorum", nodes::check_quorum(setup).await)?;
+    report.add("clocks", nodes::check_clocks(setup).await)?;
+    report.add("engines", engines::check_engines(setup).await)?;
+    report.add("sidecars", engines::check_sidecars(setup).await)?;
+    report.add("tokenizer", tokenizer::check(setup).await)?;
+    report.add("lookups", lookups::check(setup).await)?;
+    report.add("picker", gateway::check_picker(setup).await)?;
+    report.add("route", gateway::check_route(setup).await)?;
+    report.add("request", request::check(setup).await)?;
+    report.add("hit rate", Ok(hit_rate::check(&setup.pages, &setup.model)))
+}

@@ -1,0 +1,245 @@
+//! Checks of the nodes: connections, tokens, quorum and clocks.
+
+use super::metrics_page::MetricsPage;
+use super::report::{Outcome, Problem};
+use super::setup::Setup;
+use crate::commands::ctl::CtlError;
+use crate::commands::ctl::format::hex;
+use prefixd_client::{Client, ClientConfig, Error};
+use prefixd_net::tls;
+use prefixd_net::{ALPN_GRPC, unverified_client_config};
+use prefixd_proto::admin::{ListMembersRequest, StatusRequest};
+use prefixd_proto::call_failure::{CallFailure, ServerPort};
+use prefixd_proto::inferencecache::GetCacheStateRequest;
+use prefixd_server::advice::verdict::Verdict;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tonic::{Code, Status};
+
+const HTTP_PORT: u16 = 8080;
+const NODE_PORT: u16 = 9091;
+/// Timeout of calls to the node port, which may ask other nodes.
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Attempts of a call to one node, in case that a connection breaks.
+const ATTEMPTS: u32 = 2;
+/// Difference between clocks that is worth a warning.
+const CLOCK_TOLERANCE_S: f64 = 10.0;
+
+/// Connects to each node, and calls it with the token and the tenant.
+pub(super) async fn check_access(setup: &mut Setup) -> Result<Outcome, Problem> {
+    let tenant = setup.args.tenant.clone();
+    let mut problems = Vec::new();
+    for address in setup.config.endpoints.clone() {
+        let config = ClientConfig { endpoints: vec![address.clone()], attempts_max: ATTEMPTS, ..setup.config.clone() };
+        let Ok(client) = Client::new(config) else { continue };
+        let request = GetCacheStateRequest { tenant_id: tenant.clone(), model_id: String::new() };
+        match client.cache_state(request).await {
+            Ok(_) => setup.nodes.push((address, client)),
+            Err(error) => problems.push(access_problem(setup, &address, &error).await),
+        }
+    }
+    match (setup.nodes.is_empty(), problems.into_iter().next()) {
+        (true, Some(problem)) => Err(problem),
+        (false, Some(problem)) => Ok(Outcome::Warning(problem)),
+        (_, None) => {
+            let names: Vec<&str> = setup.nodes.iter().map(|(address, _)| address.as_str()).collect();
+            Ok(Outcome::Ok(format!("{} can be used for the tenant {tenant:?}", names.join(", "))))
+        }
+    }
+}
+
+async fn access_problem(setup: &Setup, address: &str, error: &Error) -> Problem {
+    let Some(failure) = error.status().map(CallFailure::from_status) else {
+        return Problem::new(error.to_string(), "Correct --server.");
+    };
+    let what = format!("{address} {}", failure.describe(ServerPort::Grpc));
+    let has_tls = setup.config.tls.is_some();
+    let cure = match &failure {
+        CallFailure::Answered { code: Code::Unauthenticated, .. } => match setup.config.authorization {
+            Some(_) => "The nodes don't know this token: use another --token-file, or add it to their --tenant-token-file.".to_owned(),
+            None => "Give the tenant's token with --token-file. Gateways and sidecars need it too.".to_owned(),
+        },
+        CallFailure::Answered { code: Code::PermissionDenied, .. } => format!(
+            "Use the token of the tenant {:?}, or add the tenant to the line of this token in the nodes' --tenant-token-file.",
+            setup.args.tenant
+        ),
+        CallFailure::Unreachable(why) | CallFailure::Broken(why) => match certificate_cure(why) {
+            Some(cure) => cure.to_owned(),
+            None if !has_tls && speaks_tls(address).await => {
+                return Problem::new(
+                    format!("{address} uses TLS, but this command doesn't"),
+                    "Give the CA of the node's certificate with --tls-ca. Gateways and sidecars need it too.",
+                );
+            }
+            None => "Start the node with `prefixd serve`, or correct --server: it needs the port of --grpc-addr, which is 9090 by default."
+                .to_owned(),
+        },
+        CallFailure::Deadline => "Check that the node runs, and that no firewall is in between.".to_owned(),
+        _ => "Correct --server: it needs the port of --grpc-addr, which is 9090 by default.".to_owned(),
+    };
+    Problem::new(what, cure)
+}
+
+/// Returns the cure for an error of TLS.
+fn certificate_cure(why: &str) -> Option<&'static str> {
+    let cures = [
+        ("UnknownIssuer", "Give the CA that has signed the node's certificate with --tls-ca."),
+        // Another CA with the same name.
+        ("BadSignature", "Give the CA that has signed the node's certificate with --tls-ca."),
+        (
+            "not valid for",
+            "Use a name in --server that is in the node's certificate, or issue a certificate for this name.",
+        ),
+        ("expired", "Renew the certificate in the node's --tls-cert-file. The node reads the new file by itself."),
+        ("not valid yet", "Set the clock of this machine or of the one that issued the certificate."),
+        ("CertificateRequired", "Give a client certificate with --tls-cert and --tls-key."),
+        (
+            "corrupt message",
+            "The node has no TLS on this port. Leave out --tls-ca, or start the node with --tls-cert-file and --tls-key-file.",
+        ),
+    ];
+    cures.into_iter().find(|(part, _)| why.contains(part)).map(|(_, cure)| cure)
+}
+
+/// True if a server accepts a TLS connection.
+async fn speaks_tls(address: &str) -> bool {
+    let Ok(config) = unverified_client_config(ALPN_GRPC) else { return false };
+    let handshake = tls::dial(without_scheme(address), None, config);
+    tokio::time::timeout(ADMIN_TIMEOUT, handshake).await.is_ok_and(|connected| connected.is_ok())
+}
+
+fn without_scheme(address: &str) -> &str {
+    address.split_once("://").map_or(address, |(_, rest)| rest)
+}
+
+/// Replaces the port of an address.
+fn with_port(address: &str, port: u16) -> String {
+    let address = without_scheme(address);
+    format!("{}:{port}", address.rsplit_once(':').map_or(address, |(host, _)| host))
+}
+
+/// Asks a node port whether the cluster has a quorum, or else reads the metrics of the nodes.
+pub(super) async fn check_quorum(setup: &mut Setup) -> Result<Outcome, Problem> {
+    let pages = match setup.args.http.as_slice() {
+        [] => setup.nodes.iter().map(|(address, _)| with_port(address, HTTP_PORT)).collect(),
+        given => given.to_vec(),
+    };
+    for address in pages {
+        setup.pages.extend(MetricsPage::read(&address).await.ok());
+    }
+    let first_node = setup.nodes.first().map(|(address, _)| with_port(address, NODE_PORT));
+    let Some(address) = setup.args.admin.clone().or(first_node) else {
+        return Ok(Outcome::Skipped("no node answers".into()));
+    };
+    let port = setup.args.admin_tls.node_port(address.clone());
+    let mut admin = match port.connect(ADMIN_TIMEOUT).await {
+        Ok(admin) => admin,
+        Err(CtlError::Usage(error)) => return Err(Problem::new(error, "Correct the flags for the node port.")),
+        Err(error) => return quorum_by_metrics(&setup.pages, &error.to_string()),
+    };
+    let answer = async {
+        let status = admin.status(StatusRequest {}).await?.into_inner();
+        Ok::<_, Status>((status, admin.list_members(ListMembersRequest::default()).await?.into_inner()))
+    };
+    let (status, list) = match answer.await {
+        Ok(answer) => answer,
+        Err(status) => return quorum_by_metrics(&setup.pages, &port.describe_error(&status)),
+    };
+    if let Some(client) = setup.client()
+        && let Ok(answer) = client.lookup(setup.lookup_request()).await
+        && answer.headers.get("x-prefixd-cluster").is_some_and(|cluster| *cluster != hex(&status.cluster_id))
+    {
+        return Err(Problem::new(
+            format!("the node port {address} belongs to another cluster than {}", answer.endpoint),
+            "Give the node port of a node in --server with --admin, and its HTTP port with --http.",
+        ));
+    }
+    setup.admin = Some(admin);
+    let verdict = Verdict::of_cluster(&status, &list).to_string();
+    let details = format!("`prefixd ctl --admin {address} status --cluster` shows all nodes.");
+    if verdict.starts_with("OK: ") {
+        Ok(Outcome::Ok(verdict.trim_start_matches("OK: ").to_owned()))
+    } else if verdict.starts_with("DEGRADED") {
+        Ok(Outcome::Warning(Problem::new(verdict, details)))
+    } else {
+        let cure =
+            format!("Without a quorum the nodes accept no reports, so they don't learn what engines cache. {details}");
+        Err(Problem::new(verdict, cure))
+    }
+}
+
+/// Judges by the nodes' metrics. `error` tells why the node port didn't answer.
+fn quorum_by_metrics(pages: &[MetricsPage], error: &str) -> Result<Outcome, Problem> {
+    let is_set = |page: &&MetricsPage, name: &str| page.series(name).any(|sample| sample.value > 0.0);
+    if pages.is_empty() {
+        // The second line is advice for `prefixd ctl`.
+        let reason = error.lines().next().unwrap_or_default();
+        return Ok(Outcome::Skipped(format!("{reason}; give a node port with --admin, or HTTP ports with --http")));
+    }
+    match pages.iter().filter(|page| is_set(page, "prefixd_raft_leader_known")).count() {
+        0 => Err(Problem::new(
+            "no node has a leader",
+            "Start the other nodes: without a quorum they accept no reports, so they don't learn what engines cache.",
+        )),
+        count => Ok(Outcome::Ok(format!("{count} of {} nodes have a leader", pages.len()))),
+    }
+}
+
+/// Compares the clocks of the nodes with the cluster time and with this machine.
+pub(super) async fn check_clocks(setup: &Setup) -> Result<Outcome, Problem> {
+    let mut differences = Vec::new();
+    for page in &setup.pages {
+        let before = seconds_since_epoch();
+        // The page of the earlier check is too old.
+        let Ok(page) = MetricsPage::read(&page.address).await else { continue };
+        let value = |name| page.series(name).next().map(|sample| sample.value);
+        let Some((time, skew)) = value("prefixd_cluster_timestamp_seconds").zip(value("prefixd_clock_skew_seconds"))
+        else {
+            continue;
+        };
+        // Before the first log entry there is no cluster time.
+        if time == 0.0 {
+            continue;
+        }
+        let clock = time + skew;
+        // Zero if the node read its clock while this command waited for the page.
+        let difference = clock - clock.max(before).min(seconds_since_epoch());
+        differences.push((difference, format!("the clock of {} and that of this machine", page.address)));
+        differences.push((skew, format!("the clock of {} and cluster time", page.address)));
+    }
+    let largest = differences.into_iter().max_by(|(a, _), (b, _)| a.abs().total_cmp(&b.abs()));
+    Ok(match largest {
+        None => Outcome::Skipped("no HTTP port of a node can be reached; give them with --http".to_owned()),
+        Some((difference, which)) if difference.abs() > CLOCK_TOLERANCE_S => Outcome::Warning(Problem::new(
+            format!("{which} differ by {difference:.0} s"),
+            "Synchronize the clocks with NTP: certificates and the age of reports depend on them.",
+        )),
+        Some((difference, _)) => Outcome::Ok(format!("all within {:.0} s", difference.abs().ceil().max(1.0))),
+    })
+}
+
+fn seconds_since_epoch() -> f64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0.0, |time| time.as_secs_f64())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_ports_are_on_the_same_host() {
+        for (address, expected) in
+            [("n0:9090", "n0:8080"), ("https://n0:9090", "n0:8080"), ("[::1]:9090", "[::1]:8080")]
+        {
+            assert_eq!(with_port(address, HTTP_PORT), expected);
+        }
+    }
+
+    #[test]
+    fn without_a_node_port_the_metrics_tell_whether_there_is_a_leader() {
+        let page = |text: &str| MetricsPage { text: text.into(), ..MetricsPage::default() };
+        let (with, without) = (page("prefixd_raft_leader_known 1\n"), page("prefixd_raft_leader_known 0\n"));
+        assert!(matches!(quorum_by_metrics(&[], "refused"), Ok(Outcome::Skipped(_))));
+        assert!(quorum_by_metrics(std::slice::from_ref(&without), "refused").is_err());
+        assert_eq!(quorum_by_metrics(&[with, without], ""), Ok(Outcome::Ok("1 of 2 nodes have a leader".into())));
+    }
+}

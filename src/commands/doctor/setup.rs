@@ -1,0 +1,150 @@
+//! Flags of the command, and what the checks have found out so far.
+
+use super::metrics_page::MetricsPage;
+use super::report::Problem;
+use crate::commands::ctl::node_port::AdminTls;
+use prefixd_client::flags::Target;
+use prefixd_client::{Client, ClientConfig};
+use prefixd_proto::admin::admin_client::AdminClient;
+use prefixd_proto::inferencecache::{
+    GetCacheStateRequest, GetCacheStateResponse, LookupRouteRequest, RegisteredReplica,
+};
+use prefixd_server::config::parse;
+use prefixd_sidecar::discovery;
+use prefixd_sidecar::engine_http::EngineUrl;
+use std::num::NonZeroU16;
+use std::path::PathBuf;
+use tonic::transport::Channel;
+
+/// Flags of `prefixd doctor`.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    #[command(flatten)]
+    pub(super) target: Target,
+    /// Tenant of the gateway's requests
+    #[arg(long, value_name = "ID", env = "PREFIXD_TENANT", default_value = "default")]
+    pub(super) tenant: String,
+    /// Model, as the gateway names it [default: the only one of the tenant]
+    #[arg(long, value_name = "ID", env = "PREFIXD_MODEL")]
+    pub(super) model: Option<String>,
+    /// hash_scheme of the gateway's lookups
+    #[arg(long, value_name = "NAME", env = "PREFIXD_HASH_SCHEME", default_value = "vllm")]
+    pub(super) hash_scheme: String,
+    /// Tokens per block, if the gateway computes the hashes itself
+    #[arg(long, value_name = "N")]
+    pub(super) block_tokens: Option<NonZeroU16>,
+    /// URL of an engine's HTTP API; repeat it for several engines [default: the engines that are registered]
+    #[arg(long, value_name = "URL", env = "PREFIXD_ENGINE", value_delimiter = ',')]
+    pub(super) engine: Vec<String>,
+    /// File with the API key of the engines
+    #[arg(long, value_name = "FILE", env = "PREFIXD_ENGINE_KEY_FILE")]
+    pub(super) engine_key_file: Option<PathBuf>,
+    /// Address of the endpoint picker (--endpoint-picker-addr), if the gateway uses it
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse::argument(parse::host_port))]
+    pub(super) picker: Option<String>,
+    /// URL of the port for POST /v1/route (--route-addr), if the gateway uses it
+    #[arg(long, value_name = "URL")]
+    pub(super) route: Option<String>,
+    /// Send a short chat to an engine, twice, and look it up
+    #[arg(long)]
+    pub(super) send_request: bool,
+    /// HTTP ports of the nodes (--http-addr) [default: port 8080 of each node]
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = parse::argument(parse::host_port))]
+    pub(super) http: Vec<String>,
+    /// Address of a node port (--node-addr) [default: port 9091 of a node]
+    #[arg(long, value_name = "HOST:PORT", env = "PREFIXD_ADMIN", value_parser = parse::argument(parse::host_port))]
+    pub(super) admin: Option<String>,
+    #[command(flatten)]
+    pub(super) admin_tls: AdminTls,
+    /// Print JSON
+    #[arg(long)]
+    pub(super) json: bool,
+}
+
+/// Flags of the command, and results of the checks so far.
+pub(super) struct Setup {
+    pub(super) args: Args,
+    pub(super) config: ClientConfig,
+    /// API key of the engines.
+    pub(super) engine_key: Option<String>,
+    /// Nodes that answer, by their address.
+    pub(super) nodes: Vec<(String, Client)>,
+    /// Node port of one of them.
+    pub(super) admin: Option<AdminClient<Channel>>,
+    pub(super) pages: Vec<MetricsPage>,
+    pub(super) model: String,
+    pub(super) engines: Vec<Engine>,
+    /// All registered engines of the tenant and model.
+    pub(super) registered: Vec<RegisteredReplica>,
+}
+
+/// Engine that answers.
+pub(super) struct Engine {
+    pub(super) url: EngineUrl,
+    /// Kind, version, models and events, as the engine reports them.
+    pub(super) found: discovery::Engine,
+    /// Its registrations, one for each data-parallel rank.
+    pub(super) replicas: Vec<RegisteredReplica>,
+    /// Tokens of a prompt that it has cached; empty if none is known.
+    pub(super) prompt: Vec<u32>,
+}
+
+impl Setup {
+    /// Reads the files of the flags, and checks the addresses.
+    ///
+    /// # Errors
+    /// An invalid flag, and which one it is.
+    pub(super) fn new(args: Args) -> Result<Self, String> {
+        let config = args.target.config()?;
+        // Reports invalid addresses.
+        Client::new(config.clone()).map_err(|error| format!("--server: {error}"))?;
+        args.engine
+            .iter()
+            .try_for_each(|url| EngineUrl::parse(url).map(drop))
+            .map_err(|error| format!("--engine: {error}"))?;
+        if args.route.as_ref().is_some_and(|url| !url.starts_with("http://") && !url.starts_with("https://")) {
+            return Err("--route: use http://HOST:PORT or https://HOST:PORT".to_owned());
+        }
+        let read_key = |file: &PathBuf| {
+            let key = std::fs::read_to_string(file);
+            key.map_err(|error| format!("--engine-key-file {}: {error}", file.display()))
+        };
+        let engine_key = args.engine_key_file.as_ref().map(read_key).transpose()?;
+        Ok(Self {
+            engine_key: engine_key.map(|key| key.trim().to_owned()),
+            args,
+            config,
+            nodes: Vec::new(),
+            admin: None,
+            pages: Vec::new(),
+            model: String::new(),
+            engines: Vec::new(),
+            registered: Vec::new(),
+        })
+    }
+
+    /// Client of a node that answers.
+    pub(super) fn client(&self) -> Option<&Client> {
+        self.nodes.first().map(|(_, client)| client)
+    }
+
+    /// Lookup with the gateway's names and no prompt.
+    pub(super) fn lookup_request(&self) -> LookupRouteRequest {
+        LookupRouteRequest {
+            tenant_id: self.args.tenant.clone(),
+            model_id: self.model.clone(),
+            hash_scheme: self.args.hash_scheme.clone(),
+            ..LookupRouteRequest::default()
+        }
+    }
+
+    /// Asks the cluster for the tenant's engines of a model.
+    pub(super) async fn cache_state(&self, model: &str) -> Result<GetCacheStateResponse, Problem> {
+        let request = GetCacheStateRequest { tenant_id: self.args.tenant.clone(), model_id: model.to_owned() };
+        let Some(client) = self.client() else { return Ok(GetCacheStateResponse::default()) };
+        let response = client.cache_state(request).await;
+        response
+            .map(|response| response.message)
+            .map_err(|error| Problem::new(error.to_string(), "Run the command again."))
+    }
+}

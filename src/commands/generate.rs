@@ -1,0 +1,58 @@
+//! `prefixd generate`: writes shell completions and man pages, for packages.
+
+use crate::commands::Cli;
+use clap::{CommandFactory, Subcommand};
+use clap_complete::Shell;
+use std::io;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+/// Subcommands of `prefixd generate`.
+#[derive(Debug, Subcommand)]
+pub enum Generate {
+    /// Print the completions of a shell, for instance for `source <(prefixd generate completions bash)`
+    Completions {
+        /// Shell
+        shell: Shell,
+    },
+    /// Write a man page for each command
+    Man {
+        /// Folder for the pages; it must exist
+        folder: PathBuf,
+    },
+}
+
+/// Runs the subcommand.
+pub fn run(generate: &Generate) -> ExitCode {
+    let mut prefixd = Cli::command();
+    match generate {
+        Generate::Completions { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(*shell, &mut prefixd, "prefixd", &mut script);
+            // A reader that has gone away wants no more.
+            _ = io::Write::write_all(&mut io::stdout(), &script);
+        }
+        Generate::Man { folder } => {
+            if let Err(error) = clap_mangen::generate_to(prefixd, folder) {
+                eprintln!("prefixd generate: {}: {error}", folder.display());
+                return ExitCode::FAILURE;
+            }
+        }
+    }
+    ExitCode::SUCCESS
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn writes_a_man_page_for_each_command() {
+        let folder = tempfile::tempdir().unwrap();
+        run(&Generate::Man { folder: folder.path().to_owned() });
+        for page in ["prefixd.1", "prefixd-serve.1", "prefixd-ctl-status.1"] {
+            let text = std::fs::read_to_string(folder.path().join(page)).unwrap();
+            assert!(text.contains(".SH NAME"), "{page}");
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! `prefixd lookup`: sends a lookup, or with `--explain` asks the admin service of one node.
+
+mod explanation;
+mod json;
+mod request;
+
+use crate::commands::ctl::CtlError;
+use crate::commands::ctl::node_port::{AdminTls, NodePort};
+use crate::print;
+use prefixd_proto::admin::{ExplainRouteRequest, ExplainRouteResponse};
+use prefixd_proto::inferencecache::LookupRouteRequest;
+use prefixd_server::advice;
+use prefixd_server::config::parse;
+use std::process::ExitCode;
+use std::time::Duration;
+use tonic::Request;
+
+pub use request::{EXAMPLES, LONG_ABOUT};
+
+/// Timeout of --explain. It is no measure for lookups, which are much faster.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Flags of `prefixd lookup`.
+#[derive(Debug, clap::Args)]
+#[group(skip)]
+pub struct Args {
+    #[command(flatten)]
+    lookup: request::Args,
+    #[command(flatten)]
+    explain: ExplainArgs,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(next_help_heading = "Explanation")]
+struct ExplainArgs {
+    /// Explain the answer: what each replica holds, its score, and why there is no hint. Asks --admin; --server only for the tokens of a --text
+    #[arg(long)]
+    explain: bool,
+    /// Address of a node port (--node-addr) of the cluster, for --explain
+    #[arg(
+        long,
+        value_name = "HOST:PORT",
+        default_value = "127.0.0.1:9091",
+        env = "PREFIXD_ADMIN",
+        value_parser = parse::argument(parse::host_port)
+    )]
+    admin: String,
+    #[command(flatten)]
+    tls: AdminTls,
+}
+
+/// Runs the subcommand.
+pub async fn run(args: Args) -> ExitCode {
+    if !args.explain.explain {
+        return request::run(args.lookup).await;
+    }
+    match explain(&args).await {
+        Ok(text) => {
+            print::line(&text);
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            eprintln!("prefixd lookup: {error}");
+            match error {
+                CtlError::Usage(_) => ExitCode::from(2),
+                CtlError::Failed(_) => ExitCode::FAILURE,
+            }
+        }
+    }
+}
+
+/// Asks a node to explain the lookup, and returns the output.
+///
+/// # Errors
+/// An invalid request, no response, or an error response.
+pub async fn explain(args: &Args) -> Result<String, CtlError> {
+    let mut request = args.lookup.request().map_err(CtlError::Usage)?;
+    if !request.prompt_text.is_empty() && request.token_ids.is_empty() && request.block_hashes.is_empty() {
+        // The service that explains lookups has no tokenizer.
+        let token_ids = args.lookup.token_ids(request.clone()).await;
+        request.token_ids = token_ids.map_err(|error| CtlError::Failed(format!("can't tokenize the text: {error}")))?;
+    }
+    let port = args.explain.tls.node_port(args.explain.admin.clone());
+    let response = ask(&port, request.clone()).await?;
+    Ok(match args.lookup.prints_json() {
+        true => print::pretty_json(&advice::lookup::to_json(&request, &response)),
+        false => explanation::text(&request, &response),
+    })
+}
+
+async fn ask(port: &NodePort, lookup: LookupRouteRequest) -> Result<ExplainRouteResponse, CtlError> {
+    let mut node = port.connect(TIMEOUT).await?;
+    let response = node.explain_route(Request::new(ExplainRouteRequest { lookup: Some(lookup) })).await;
+    response.map(tonic::Response::into_inner).map_err(|status| CtlError::Failed(port.describe_error(&status)))
+}

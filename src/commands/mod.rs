@@ -1,0 +1,152 @@
+//! The command line of prefixd: one file or folder for each subcommand. Each has its own `Args` and a `run` function.
+
+pub mod backup;
+pub mod bench;
+pub mod ctl;
+pub mod dev;
+pub mod doctor;
+pub mod generate;
+pub mod lookup;
+pub mod recover;
+pub mod replay;
+pub mod report;
+pub mod restore;
+pub mod serve;
+pub mod sidecar;
+pub mod simulated_engine;
+pub mod top;
+
+use clap::{Parser, Subcommand};
+use prefixd_server::config::ServeArgs;
+use prefixd_server::startup::allocator_env::unset_variables;
+use prefixd_server::startup::telemetry::Telemetry;
+use std::process::ExitCode;
+
+/// prefixd tells LLM gateways which inference engine has a prompt's prefix in its KV cache.
+#[derive(Debug, Parser)]
+#[command(name = "prefixd", version, arg_required_else_help = true)]
+pub struct Cli {
+    /// The subcommand.
+    #[command(subcommand)]
+    pub command: Command,
+}
+
+/// Subcommands of prefixd.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Run a node; without flags, a one-node cluster that listens on 127.0.0.1 only
+    Serve(Box<ServeArgs>),
+    /// Inspect and administer a node or cluster
+    Ctl(ctl::Args),
+    /// Show the cluster, its engines and their load, refreshed every second
+    #[command(long_about = top::LONG_ABOUT, after_long_help = top::EXAMPLES)]
+    Top(top::Args),
+    /// Disaster recovery: start a new one-node cluster from this data directory
+    #[command(long_about = recover::LONG_ABOUT, after_long_help = recover::EXAMPLES)]
+    Recover(recover::Args),
+    /// Verify and inspect backup files (`prefixd ctl backup` creates them)
+    Backup(backup::Args),
+    /// Create a new cluster from a backup
+    #[command(long_about = restore::LONG_ABOUT, after_long_help = restore::EXAMPLES)]
+    Restore(restore::Args),
+    /// Run a local cluster for development
+    #[command(long_about = dev::LONG_ABOUT, after_long_help = dev::EXAMPLES)]
+    Dev(dev::Args),
+    /// Ask which replicas have a prompt's prefix cached
+    #[command(long_about = lookup::LONG_ABOUT, after_long_help = lookup::EXAMPLES)]
+    Lookup(lookup::Args),
+    /// Find out why a gateway gets no cache hits
+    #[command(long_about = doctor::LONG_ABOUT, after_long_help = doctor::EXAMPLES)]
+    Doctor(Box<doctor::Args>),
+    /// Report what an engine has cached
+    #[command(long_about = report::LONG_ABOUT, after_long_help = report::EXAMPLES)]
+    Report(report::Args),
+    /// Report what inference engines have cached, from their own events
+    #[command(long_about = sidecar::LONG_ABOUT, after_long_help = sidecar::EXAMPLES)]
+    Sidecar(Box<sidecar::Args>),
+    /// Run an engine that computes nothing, to try prefixd without a model
+    #[command(long_about = simulated_engine::LONG_ABOUT, after_long_help = simulated_engine::EXAMPLES)]
+    SimulatedEngine(simulated_engine::Args),
+    /// Replay a request trace against simulated engines
+    #[command(long_about = replay::LONG_ABOUT, after_long_help = replay::EXAMPLES)]
+    Replay(replay::Args),
+    /// Measure the throughput and latency of a cluster
+    #[command(long_about = bench::LONG_ABOUT, after_long_help = bench::EXAMPLES)]
+    Bench(bench::Args),
+    /// Write shell completions or man pages
+    #[command(subcommand)]
+    Generate(generate::Generate),
+}
+
+/// Runs a subcommand.
+pub async fn run(command: Command) -> ExitCode {
+    match command {
+        Command::Serve(args) => {
+            dev::exit_with_parent();
+            serve::run(*args).await
+        }
+        Command::Ctl(args) => ctl::run(args).await,
+        Command::Top(args) => top::run(args).await,
+        Command::Recover(args) => recover::run(args).await,
+        Command::Backup(args) => backup::run(args).await,
+        Command::Restore(args) => restore::run(args).await,
+        Command::Dev(args) => dev::run(args, unset_variables(|name| std::env::var_os(name).is_some()).collect()).await,
+        Command::Lookup(args) => lookup::run(args).await,
+        Command::Doctor(args) => doctor::run(*args).await,
+        Command::Report(args) => report::run(args).await,
+        Command::Sidecar(args) => run_sidecar(*args).await,
+        Command::SimulatedEngine(args) => {
+            dev::exit_with_parent();
+            run_simulated_engine(args).await
+        }
+        Command::Replay(args) => replay::run(args).await,
+        Command::Bench(args) => bench::run(args).await,
+        Command::Generate(generate) => generate::run(&generate),
+    }
+}
+
+async fn run_sidecar(args: sidecar::Args) -> ExitCode {
+    if let Err(error) = Telemetry::start(&args.log_format, &args.log_level, None, "sidecar") {
+        eprintln!("prefixd sidecar: {error}");
+        return ExitCode::from(2);
+    }
+    sidecar::run(args).await
+}
+
+async fn run_simulated_engine(args: simulated_engine::Args) -> ExitCode {
+    if let Err(error) = Telemetry::start("text", "warn", None, "simulated-engine") {
+        eprintln!("prefixd simulated-engine: {error}");
+        return ExitCode::from(2);
+    }
+    simulated_engine::run(args).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::CommandFactory;
+
+    #[test]
+    fn long_help_of_each_tool_has_a_description_and_examples() {
+        let mut prefixd = Cli::command();
+        for name in [
+            "top",
+            "recover",
+            "restore",
+            "dev",
+            "lookup",
+            "doctor",
+            "report",
+            "sidecar",
+            "simulated-engine",
+            "replay",
+            "bench",
+        ] {
+            let subcommand = prefixd.find_subcommand_mut(name).unwrap();
+            let about = subcommand.get_about().unwrap().to_string();
+            let help = subcommand.render_long_help().to_string();
+            assert!(!help.starts_with(&format!("{about}\n\nUsage")), "{name} has no long description:\n{help}");
+            assert!(help.contains("Examples:\n") && help.contains(&format!("  prefixd {name} ")), "{name}:\n{help}");
+        }
+    }
+}

@@ -1,0 +1,230 @@
+//! `prefixd recover`: creates a new one-node cluster from the data directory of a node whose cluster has lost its quorum
+//! for good. Shows what would be lost, and changes nothing without --yes.
+
+use crate::print;
+use clap::Parser;
+use prefixd_net::tls::ClientTls;
+use prefixd_net::{FlagFile, client_config_from_files};
+use prefixd_raft::RecoveryAssessment;
+use prefixd_raft::recover::{DiskSummary, Survey};
+use prefixd_raft::{Peer, StartError};
+use prefixd_server::config::parse;
+use serde_json::json;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+
+/// The description in `--help`.
+pub const LONG_ABOUT: &str = "\
+Creates a new one-node cluster, with a new cluster id, from the data directory of one node. Use it when most of a \
+cluster's data directories are lost for good. The node must be stopped.
+
+Every other voter must either answer, or be named by --lost as destroyed: a voter that is merely stopped or can't be \
+reached would otherwise be cut off from its data.
+
+Without --yes, it only shows what the data directory contains and what would be lost. If several disks survive, \
+recover the one with the highest term; if there are several with that term, the one with the highest last index. Data \
+that exists only on other disks will be lost.
+
+Afterwards, empty the data directories of the other nodes and start them with --bootstrap=never: they join the new \
+cluster. It rejects nodes that still have data of the old one.";
+
+/// The examples in `--help`.
+pub const EXAMPLES: &str = "\
+Examples:
+  # n1 and n2 are destroyed. Show what the disk of n0 contains; changes nothing:
+  prefixd recover --data-dir /data --peers n0=h0:9091,n1=h1:9091,n2=h2:9091 --lost n1,n2
+  # Create the new cluster:
+  prefixd recover --data-dir /data --peers n0=h0:9091,n1=h1:9091,n2=h2:9091 --lost n1,n2 --yes";
+
+/// Flags of `prefixd recover`.
+#[derive(Debug, Parser)]
+pub struct Args {
+    /// Data directory of a stopped node
+    #[arg(long, value_name = "DIR", env = "PREFIXD_DATA_DIR")]
+    data_dir: PathBuf,
+    /// Node ports of the other members, to check whether they are alive [default: the addresses in the log]
+    #[arg(long, value_name = "NAME=HOST:PORT,…", env = "PREFIXD_PEERS", value_delimiter = ',')]
+    peers: Vec<String>,
+    /// Nodes whose disks are destroyed for good
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    lost: Vec<String>,
+    /// This node's certificate in PEM, if the node ports use mutual TLS
+    #[arg(long, value_name = "FILE", env = "PREFIXD_NODE_TLS_CERT_FILE", requires_all = ["node_tls_key_file", "node_tls_ca_file"])]
+    node_tls_cert_file: Option<PathBuf>,
+    /// Private key of --node-tls-cert-file
+    #[arg(long, value_name = "FILE", env = "PREFIXD_NODE_TLS_KEY_FILE", requires = "node_tls_cert_file")]
+    node_tls_key_file: Option<PathBuf>,
+    /// CA of all nodes' certificates
+    #[arg(long, value_name = "FILE", env = "PREFIXD_NODE_TLS_CA_FILE", requires = "node_tls_cert_file")]
+    node_tls_ca_file: Option<PathBuf>,
+    /// Create the new cluster; without this flag, nothing is changed
+    #[arg(long)]
+    yes: bool,
+    /// Create the new cluster even if a quorum of the old one is alive; you then have two clusters
+    #[arg(long, requires = "yes")]
+    beside_a_living_cluster: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+impl Args {
+    fn peers(&self) -> Result<Vec<Peer>, String> {
+        let items: Vec<&str> = self.peers.iter().map(|item| item.trim()).filter(|item| !item.is_empty()).collect();
+        parse::peers(&items.join(",")).map_err(|expected| format!("--peers: expected {expected}"))
+    }
+
+    /// Returns the TLS configuration for connections to other members; `None` without the flags.
+    fn tls(&self) -> Result<Option<ClientTls>, String> {
+        let files = (&self.node_tls_cert_file, &self.node_tls_key_file, &self.node_tls_ca_file);
+        let (Some(cert), Some(key), Some(ca)) = files else { return Ok(None) };
+        let file = |flag, path: &PathBuf| FlagFile { flag, path: path.clone() };
+        let (cert, key) = (file("node-tls-cert-file", cert), file("node-tls-key-file", key));
+        let config = client_config_from_files(&file("node-tls-ca-file", ca), Some((&cert, &key)))?;
+        Ok(Some(Arc::new(move || config.clone())))
+    }
+}
+
+/// Runs the subcommand.
+pub async fn run(args: Args) -> ExitCode {
+    let (peers, tls) = match args.peers().and_then(|peers| Ok((peers, args.tls()?))) {
+        Ok(parsed) => parsed,
+        Err(error) => {
+            eprintln!("prefixd recover: {error}");
+            return ExitCode::from(2);
+        }
+    };
+    match recover(&args, &peers, tls).await {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("prefixd recover: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+async fn recover(args: &Args, peers: &[Peer], tls: Option<ClientTls>) -> Result<(), String> {
+    let data_dir = args.data_dir.clone();
+    let survey = blocking(move || Survey::open(&data_dir)).await?;
+    let holdings = survey.holdings();
+    if !args.json {
+        print::line(&describe(&holdings));
+    }
+    let (assessment, confirmed) = match survey.assess(&survey.ask(peers, &args.lost, tls).await?) {
+        RecoveryAssessment::Refuse(reason) => return Err(reason),
+        RecoveryAssessment::Healthy(reason) if !args.beside_a_living_cluster => return Err(reason),
+        RecoveryAssessment::Healthy(reason) => (reason, true),
+        RecoveryAssessment::Lost(reason) => (reason, args.yes),
+    };
+    if !args.json {
+        print::line(&format!("{assessment}."));
+    }
+    if !confirmed {
+        return Err("nothing was changed; run this again with --yes to recover this disk".into());
+    }
+    let cluster_id = rand::random_range(1..=u128::MAX);
+    let recovered = blocking(move || survey.recover(cluster_id)).await?;
+    if args.json {
+        print::line(&print::pretty_json(&json!({
+            "node_name": holdings.node_name, "node_id": format!("{:016x}", holdings.node_id),
+            "index": recovered.index, "entries": recovered.entries,
+            "old_cluster_id": holdings.cluster_id.map(|id| format!("{id:032x}")),
+            "cluster_id": format!("{:032x}", recovered.cluster_id), "digest": format!("{:032x}", recovered.digest),
+        })));
+        return Ok(());
+    }
+    let (name, dir) = (&holdings.node_name, args.data_dir.display());
+    print::line(&format!(
+        "\nrecovered: cluster {:032x} with one member, {name}; {} entries, digest {:032x}\n\
+         next: start this node: prefixd serve --node-name={name} --data-dir={dir} --bootstrap=never --peers=…\n\
+         then: start each other node with an EMPTY data directory: prefixd serve --bootstrap=never --peers=…\n\
+         \x20     It joins by itself if --peers of {name} names it; otherwise run: prefixd ctl member add NAME HOST:PORT",
+        recovered.cluster_id, recovered.entries, recovered.digest
+    ));
+    Ok(())
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, StartError> + Send + 'static,
+) -> Result<T, String> {
+    let done = tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?;
+    done.map_err(|error| error.to_string())
+}
+
+fn describe(holdings: &DiskSummary) -> String {
+    let cluster = holdings.cluster_id.map_or_else(|| "none".into(), |id| format!("{id:032x}"));
+    let last = holdings.last.map_or_else(|| "none".into(), |(term, index)| format!("term {term}, index {index}"));
+    let members: Vec<String> = holdings
+        .members
+        .iter()
+        .map(|m| format!("{}={:016x}{}", m.name, m.node_id, if m.voter { "" } else { " (learner)" }))
+        .collect();
+    format!(
+        "node      {} (id {:016x})\n\
+         cluster   {cluster}\n\
+         members   {}\n\
+         last log  {last}; committed at least up to index {}\n\
+         index     {} entries, digest {:032x}\n",
+        holdings.node_name,
+        holdings.node_id,
+        members.join(", "),
+        holdings.committed,
+        holdings.entries,
+        holdings.digest
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(flags: &str) -> Result<Args, clap::Error> {
+        Args::try_parse_from(["recover", "--data-dir=d"].into_iter().chain(flags.split_whitespace()))
+    }
+
+    #[test]
+    fn parses_peers() {
+        let peers = parse("--peers=n0=a:1,,n1=b:2").unwrap().peers().unwrap();
+        assert_eq!(peers[1], Peer { name: "n1".into(), addr: "b:2".into() });
+        assert_eq!(parse("").unwrap().peers(), Ok(Vec::new()));
+        for invalid in ["n0", "=a:1", "n0=a"] {
+            let error = parse(&format!("--peers={invalid}")).unwrap().peers().unwrap_err();
+            assert!(error.starts_with("--peers: expected members as name=host:port"), "{invalid}: {error}");
+        }
+    }
+
+    #[test]
+    fn requires_certificate_key_and_ca_together() {
+        for flags in ["--node-tls-cert-file=c --node-tls-key-file=k", "--node-tls-ca-file=a", "--node-tls-key-file=k"] {
+            assert!(parse(flags).is_err(), "{flags}");
+        }
+        let args = parse("--node-tls-cert-file=c --node-tls-key-file=k --node-tls-ca-file=/nowhere/ca").unwrap();
+        assert!(args.tls().err().unwrap().contains("/nowhere/ca"));
+        assert!(parse("").unwrap().tls().unwrap().is_none());
+    }
+
+    #[test]
+    fn recovering_beside_a_living_cluster_needs_yes() {
+        assert!(parse("--beside-a-living-cluster").is_err());
+        assert!(parse("--beside-a-living-cluster --yes").unwrap().yes);
+    }
+
+    #[test]
+    fn describes_the_data_directory() {
+        let holdings = DiskSummary {
+            node_name: "n0".into(),
+            node_id: 7,
+            cluster_id: Some(5),
+            members: Vec::new(),
+            last: Some((3, 99)),
+            committed: 98,
+            entries: 12,
+            digest: 1,
+        };
+        let text = describe(&holdings);
+        for part in ["n0 (id 0000000000000007)", "term 3, index 99; committed at least up to index 98", "12 entries"] {
+            assert!(text.contains(part), "{text}");
+        }
+    }
+}

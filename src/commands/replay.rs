@@ -1,0 +1,228 @@
+//! `prefixd replay`: simulates engines and gateways on a request trace, and prints the time to the first token of each policy.
+
+use crate::{print, table};
+use indicatif::{ProgressBar, ProgressStyle};
+use prefixd_client::Client;
+use prefixd_client::flags::{Target, with_next_step_for_own_tenants};
+use prefixd_proto::inferencecache as pb;
+use prefixd_simulator::replay::{
+    self, Cluster, Lookups, MODEL_8B, MODEL_70B, Options, PolicyResult, Results, SIMULATIONS_PER_LOAD, Scope, trace,
+};
+use std::io::IsTerminal;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+
+/// The description in `--help`.
+pub const LONG_ABOUT: &str = "\
+Replays a request trace against simulated engines, and shows how long requests wait for their first token if prefixd chooses the \
+engine, and with other policies. Everything runs in virtual time, and needs no cluster.
+
+  - Engines work in steps of up to 2,048 tokens: one token for each answer in flight, and the rest for prompts in the order of \
+their arrival. Steps and KV cache are those of Llama 3.1 on H100s, calculated from data sheets.
+  - Requests come at random to three gateways, which don't talk to each other. Their index is 30 ms to 1 s late, and engines \
+report their load once a second.
+  - The times of the trace are scaled to a rate. A follow-up comes at least a second after the last answer. For every four \
+engines there is one copy of the trace. The first 20% of the requests only fill the caches.
+  - Load 1 is the highest rate that the engines keep up with if prefixd chooses: requests wait for their first token at most 1% of \
+the simulated time on average.
+  - The other policies are models of published cost functions, and don't predict how the real programs compare. \"Tuned\" ones have \
+the weights that were best on the Mooncake traces.
+
+With --server, the engines report to these nodes, and prefixd's policy asks them which engines have a prompt. A hint is stale if the \
+engine's cache has changed since, and wrong if the engine never had the blocks. The data belongs to a new tenant and is removed at the end.
+
+Trace format (of the Mooncake traces): one JSON object per line, {\"timestamp\": ms, \"input_length\": tokens, \
+\"output_length\": tokens, \"hash_ids\": [id, ...]}. Each id stands for a block of 512 tokens and all blocks before it.
+
+Exit code: 0 after a complete replay without a wrong hint; 1 otherwise; 2 for an invalid trace or invalid flags.";
+
+/// The examples in `--help`.
+pub const EXAMPLES: &str = "\
+Examples:
+  prefixd replay --trace examples/trace.jsonl.gz --engines 4 --engine-model 8b
+  prefixd replay --trace examples/trace.jsonl.gz --engines 4 --load 0.75 --server 127.0.0.1:9090";
+
+/// Flags of `prefixd replay`.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// The trace, a .jsonl or .jsonl.gz file
+    #[arg(long, value_name = "FILE")]
+    trace: PathBuf,
+    /// Replay only the first N requests
+    #[arg(long, value_name = "N")]
+    limit: Option<usize>,
+    /// Number of simulated engines
+    #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=1024))]
+    engines: u16,
+    /// Speed and memory of the engines: Llama 3.1 8B on one H100, or 70B on eight
+    #[arg(long, value_enum, default_value_t = EngineModel::Llama70b)]
+    engine_model: EngineModel,
+    /// Loads to simulate; 1 is the highest rate that the engines keep up with if prefixd chooses
+    #[arg(
+        long,
+        value_name = "LOAD[,LOAD...]",
+        default_value = "0.5,0.75,0.9",
+        value_delimiter = ',',
+        num_args = 1,
+        value_parser = parse_positive
+    )]
+    load: Vec<f64>,
+    /// Requests per second at load 1, instead of searching for that rate
+    #[arg(long, value_name = "N", value_parser = parse_positive)]
+    rate: Option<f64>,
+    /// Seed of random choices and delays
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+    /// Has no effect, because every replay is timed. Existing scripts pass it.
+    #[arg(long = "timed", hide = true)]
+    _timed: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// Model that the engines run.
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+enum EngineModel {
+    #[value(name = "8b")]
+    Llama8b,
+    #[value(name = "70b")]
+    Llama70b,
+}
+
+fn parse_positive(text: &str) -> Result<f64, String> {
+    let value = text.parse().ok().filter(|value: &f64| (0.01..=1e6).contains(value));
+    value.ok_or_else(|| "expected a number from 0.01 to 1000000".to_owned())
+}
+
+/// Runs the subcommand.
+pub async fn run(args: Args) -> ExitCode {
+    match replay(args).await {
+        Ok(()) => ExitCode::SUCCESS,
+        Err((code, error)) => {
+            eprintln!("prefixd replay: {error}");
+            ExitCode::from(code)
+        }
+    }
+}
+
+async fn replay(args: Args) -> Result<(), (u8, String)> {
+    let trace =
+        trace::read(&args.trace, args.limit).map_err(|error| (2, format!("{}: {error}", args.trace.display())))?;
+    let cluster = match args.target.is_given() {
+        true => Some(connect(args.target.client().map_err(|error| (2, error))?).await.map_err(|error| (1, error))?),
+        false => None,
+    };
+    let model = match args.engine_model {
+        EngineModel::Llama8b => MODEL_8B,
+        EngineModel::Llama70b => MODEL_70B,
+    };
+    let options =
+        Options { engines: args.engines.into(), model, loads: args.load, full_rate: args.rate, seed: args.seed };
+    let progress = progress_bar(options.loads.len() * SIMULATIONS_PER_LOAD);
+    let on_start = |policy: &str, load| {
+        progress.set_message(format!("{policy} at load {load}"));
+        progress.inc(1);
+    };
+    let results = tokio::task::block_in_place(|| replay::run(&options, &trace, cluster.as_ref(), on_start));
+    progress.finish_and_clear();
+    let results = results.map_err(|error| (1, error.to_string()))?;
+    match args.json {
+        true => print::line(&serde_json::json!(results).to_string()),
+        false => print::text(&to_text(&results)),
+    }
+    match results.wrong_hints() {
+        0 => Ok(()),
+        wrong => Err((1, format!("{wrong} hints named blocks that the engine never had"))),
+    }
+}
+
+/// Chooses a new tenant, and checks that the cluster accepts it. Ctrl-C stops the replay from then on.
+async fn connect(client: Client) -> Result<Cluster, String> {
+    let scope = Scope {
+        tenant_id: format!("replay-{:016x}", rand::random::<u64>()),
+        model_id: "replay".into(),
+        hash_scheme: "mooncake-512".into(),
+    };
+    let request = pb::GetCacheStateRequest { model_id: scope.model_id.clone(), tenant_id: scope.tenant_id.clone() };
+    client.cache_state(request).await.map_err(|error| with_next_step_for_own_tenants(&error))?;
+    let stop = CancellationToken::new();
+    tokio::spawn(stop_on_signal(stop.clone()));
+    Ok(Cluster { client, scope, stop })
+}
+
+/// Stops the replay at the first Ctrl-C, and exits at the second.
+async fn stop_on_signal(stop: CancellationToken) {
+    if tokio::signal::ctrl_c().await.is_ok() {
+        stop.cancel();
+        eprintln!("prefixd replay: removing the reported data; press Ctrl-C again to exit without that");
+        // A signal to the whole process group may arrive twice.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        if tokio::signal::ctrl_c().await.is_ok() {
+            std::process::exit(1);
+        }
+    }
+}
+
+/// Returns a progress bar, hidden unless standard error is a terminal.
+fn progress_bar(simulations: usize) -> ProgressBar {
+    if !std::io::stderr().is_terminal() {
+        return ProgressBar::hidden();
+    }
+    let style = ProgressStyle::with_template("{bar:32} {pos}/{len} simulations, {eta} left, {msg}");
+    let bar = ProgressBar::new(simulations as u64).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
+    bar.set_message("searching for the highest rate");
+    bar
+}
+
+/// Formats a table for each load.
+fn to_text(results: &Results) -> String {
+    let Results { requests, engines, seed, full_load_requests_per_s: rate, loads } = results;
+    let mut text = format!("{requests} requests, {engines} engines, seed {seed}. Load 1 is {rate:.2} requests/s.\n");
+    for result in loads {
+        text += &format!("\nload {}, {:.2} requests/s\n", result.load, result.requests_per_s);
+        let header = ["time to first token", "mean s", "p50 s", "p90 s", "p99 s", "cached", "busiest/mean"];
+        let mut rows = vec![header.map(str::to_owned)];
+        rows.extend(result.policies.iter().map(row));
+        text += &table::render(&rows);
+        if let Some(Lookups { total, failed, stale_hints, wrong_hints, report_errors }) = result.lookups {
+            text += &format!(
+                "prefixd: {total} lookups, {failed} failed; {stale_hints} stale and {wrong_hints} wrong hints; \
+                 {report_errors} reports or events failed\n"
+            );
+        }
+    }
+    text
+}
+
+fn row(policy: &PolicyResult) -> [String; 7] {
+    let seconds = |value: f64| if value < 10.0 { format!("{value:.2}") } else { format!("{value:.1}") };
+    [
+        policy.name.to_owned(),
+        seconds(policy.mean_s),
+        seconds(policy.p50_s),
+        seconds(policy.p90_s),
+        seconds(policy.p99_s),
+        format!("{:.0}%", 100.0 * policy.cached),
+        format!("{:.2}", policy.busiest_over_mean),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::input::parse_flags;
+
+    #[test]
+    fn loads_and_rates_must_be_positive_numbers() {
+        assert!(parse_flags::<Args>("--trace t --engine-model 8b --load 0.5,1 --rate 3").is_ok());
+        for flags in ["--load 0", "--rate nan", "--load 0.5,x"] {
+            let error = parse_flags::<Args>(&format!("--trace t {flags}")).unwrap_err();
+            assert!(error.contains("expected a number from 0.01"), "{flags}: {error}");
+        }
+    }
+}

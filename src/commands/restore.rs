@@ -1,0 +1,78 @@
+//! `prefixd restore`: creates the data directory of a new one-node cluster from a backup. Works offline, and never
+//! changes a directory that isn't empty.
+
+use crate::print;
+use prefixd_raft::backup::{Ids, Restored, restore};
+use prefixd_server::config::parse;
+use serde_json::json;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+/// The description in `--help`.
+pub const LONG_ABOUT: &str = "\
+Creates a new one-node cluster from a backup, in a new data directory. No running node is involved.
+
+Start the node with `prefixd serve` afterwards. To add more nodes, start them with empty data directories and \
+--bootstrap=never: they join. Nodes of the cluster that was backed up can't join, because the new cluster has a new id.";
+
+/// The examples in `--help`.
+pub const EXAMPLES: &str = "\
+Examples:
+  prefixd restore nightly.pfbk --data-dir /data --node-name n0";
+
+/// Flags of `prefixd restore`.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// The backup file
+    file: PathBuf,
+    /// Data directory of the new cluster's first node; must be empty or not exist
+    #[arg(long, value_name = "DIR", env = "PREFIXD_DATA_DIR")]
+    data_dir: PathBuf,
+    /// Name of the new cluster's first node, as it will be given to `prefixd serve`
+    #[arg(long, value_name = "NAME", default_value = "prefixd", env = "PREFIXD_NODE_NAME", value_parser = parse::argument(parse::member_name))]
+    node_name: String,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Runs the subcommand.
+pub async fn run(args: Args) -> ExitCode {
+    let (file, dir, name) = (args.file.clone(), args.data_dir.clone(), args.node_name.clone());
+    let restored = tokio::task::spawn_blocking(move || restore(&file, &dir, &name, Ids::random())).await;
+    let error = match restored {
+        Ok(Ok(restored)) => {
+            let text = if args.json { to_json(&restored) } else { to_text(&args.data_dir, &restored) };
+            print::line(&text);
+            return ExitCode::SUCCESS;
+        }
+        Ok(Err(error)) => error.to_string(),
+        Err(error) => error.to_string(),
+    };
+    eprintln!("prefixd restore: {error}");
+    ExitCode::FAILURE
+}
+
+fn to_text(dir: &Path, restored: &Restored) -> String {
+    let Restored { header, cluster_id, node_id, node_name, digest } = restored;
+    let dir = dir.display();
+    format!(
+        "restored {} entries (log index {}) into {dir}\n\
+         digest    {digest:032x}, same as the backup\n\
+         cluster   {cluster_id:032x} (new); nodes of the old cluster {:032x} can't join it\n\
+         member    {node_name} (id {node_id:016x})\n\
+         next      prefixd serve --node-name={node_name} --data-dir={dir}, with your other flags\n\
+         \x20         then start the other nodes with empty data directories and --bootstrap=never: they join",
+        header.entries, header.last.index, header.cluster_id
+    )
+}
+
+fn to_json(restored: &Restored) -> String {
+    let Restored { header, cluster_id, node_id, node_name, digest } = restored;
+    print::pretty_json(&json!({
+        "entries": header.entries, "term": header.last.term, "log_index": header.last.index,
+        "digest": format!("{digest:032x}"), "cluster_id": format!("{cluster_id:032x}"),
+        "backup_cluster_id": format!("{:032x}", header.cluster_id), "node_id": format!("{node_id:016x}"),
+        "node_name": node_name,
+    }))
+}

@@ -1,0 +1,106 @@
+//! `prefixd serve`: runs a node, and prints its addresses.
+
+use crate::print;
+use prefixd_server::config::{Config, ServeArgs};
+use prefixd_server::startup::listeners::BoundAddrs;
+use prefixd_server::startup::run::{CLOSE_TIMEOUT, Ended, open_config, serve};
+use prefixd_server::startup::telemetry::Telemetry;
+use std::net::IpAddr;
+use std::os::unix::process::CommandExt;
+use std::process::ExitCode;
+
+/// Runs a node until it is told to stop. Exit code: 0 after a graceful stop, 1 after a failure, 2 for an invalid
+/// configuration.
+pub async fn run(args: ServeArgs) -> ExitCode {
+    let args = args.with_environment(|name| std::env::var(name).ok());
+    let (config, credentials) = match open_config(&args) {
+        Ok(opened) => opened,
+        Err(error) => {
+            eprintln!("{error}");
+            return ExitCode::from(2);
+        }
+    };
+    if args.check {
+        print::text(&config.to_toml());
+        return ExitCode::SUCCESS;
+    }
+    let settings = &config.settings;
+    let endpoint = settings.otlp_endpoint.as_deref();
+    let telemetry = match Telemetry::start(settings.log_format, &settings.log_level, endpoint, &config.node_name) {
+        Ok(telemetry) => telemetry,
+        Err(error) => {
+            eprintln!("{error}");
+            return ExitCode::FAILURE;
+        }
+    };
+    let mut rejoins = false;
+    let code = match serve(&config, credentials, |bound| print_addresses(&config, bound)).await {
+        Ok(Ended::Stopped) => ExitCode::SUCCESS,
+        Ok(Ended::MustRejoin) => {
+            rejoins = true;
+            ExitCode::FAILURE
+        }
+        Err(error) => {
+            tracing::error!("prefixd is exiting: {error}");
+            ExitCode::FAILURE
+        }
+    };
+    let sent = tokio::task::spawn_blocking(move || telemetry.stop());
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, sent).await;
+    if rejoins {
+        // Replaces this process by a new one with the same arguments, and returns only if that fails.
+        let error = std::process::Command::new("/proc/self/exe").args(std::env::args_os().skip(1)).exec();
+        eprintln!("prefixd could not restart itself: {error}");
+    }
+    code
+}
+
+/// Flags that `prefixd ctl` needs on this machine if the node port uses TLS. A certificate for a name isn't valid for the address that
+/// is printed.
+fn ctl_tls_flags(config: &Config) -> String {
+    let settings = &config.settings;
+    if settings.node_tls_cert_file.is_none() {
+        return String::new();
+    }
+    let listed = settings.peers.iter().find(|peer| peer.name == config.node_name).map(|peer| &peer.addr);
+    let host =
+        settings.node_advertise_addr.as_ref().or(listed).and_then(|addr| addr.rsplit_once(':')).map(|(host, _)| host);
+    let name = host.filter(|host| host.trim_matches(['[', ']']).parse::<IpAddr>().is_err());
+    let files = [
+        ("tls-ca", &settings.node_tls_ca_file),
+        ("tls-cert", &settings.node_tls_cert_file),
+        ("tls-key", &settings.node_tls_key_file),
+    ];
+    let files = files.iter().filter_map(|(flag, file)| Some(format!(" --{flag} {}", file.as_ref()?.display())));
+    files.chain(name.map(|name| format!(" --tls-server-name {name}"))).collect()
+}
+
+/// Prints the address and the purpose of each port; with JSON logs, as a log line.
+fn print_addresses(config: &Config, bound: &BoundAddrs) {
+    let (node, data) = (&config.node_name, config.settings.data_dir.display());
+    let BoundAddrs { grpc, http, internal, node: node_port, .. } = bound;
+    let version = env!("CARGO_PKG_VERSION");
+    if config.settings.log_format == "json" {
+        tracing::info!(version, node, %data, %grpc, %http, %internal, %node_port, "listening");
+        return;
+    }
+    let scheme = if config.settings.internal_tls_cert_file.is_some() { "https" } else { "http" };
+    print::line(&format!(
+        "prefixd {version}, node {node:?}, data in {data}\n\
+         \x20 gRPC      {grpc:<21}  for gateways and producers: InferenceCache, health, reflection\n\
+         \x20 HTTP      {http:<21}  /healthz /readyz /metrics\n\
+         \x20 internal  {internal:<21}  for people: {scheme}://{internal}/, for the controller: /snapshot /policy /probe\n\
+         \x20 node      {node_port:<21}  for other nodes and operators: prefixd ctl --admin {node_port}{} status",
+        ctl_tls_flags(config)
+    ));
+    let gateways = [
+        ("picker", bound.endpoint_picker, "for Envoy and the Gateway API: picks the engine of each request"),
+        ("route", bound.route, "for other proxies: POST /v1/route"),
+        ("indexer", bound.kv_indexer, "for SGLang's router (experimental)"),
+    ];
+    for (name, addr, purpose) in gateways {
+        if let Some(addr) = addr {
+            print::line(&format!("  {name:<8}  {:<21}  {purpose}", addr.to_string()));
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! `prefixd sidecar`: reports to the index what inference engines have cached.
+
+use crate::commands::doctor;
+use prefixd_client::flags::Target;
+use prefixd_proto::inferencecache::registered_replica::Role;
+use prefixd_sidecar::engine_http::EngineUrl;
+use prefixd_sidecar::{Cluster, EngineSettings, default_replica_id};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use tokio::net::TcpListener;
+use tokio::signal::unix::{SignalKind, signal};
+
+/// The description in `--help`.
+pub const LONG_ABOUT: &str = "\
+Reports to the index what inference engines have cached, from the events that vLLM, SGLang and TensorRT-LLM send.
+
+Run one beside each engine, or one for several. It finds out the model, the block size, the adapters, all data-parallel ranks \
+and the addresses of the events by itself. Each rank is a replica of its own. `--check` says what it found, and what is missing.
+
+Exit code: 0 after SIGTERM or SIGINT, and for --check if nothing is missing; 1 if something is; 2 for invalid flags.";
+
+/// The examples in `--help`.
+pub const EXAMPLES: &str = "\
+Examples:
+  prefixd sidecar --engine http://127.0.0.1:8000 --server prefixd:9090 --tenant acme --check
+  prefixd sidecar --engine http://127.0.0.1:8000 --server prefixd:9090 --tenant acme
+  prefixd sidecar --engine http://10.0.0.7:8000,http://10.0.0.8:8000 --server prefixd:9090 --tenant acme";
+
+/// Flags of `prefixd sidecar`.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    #[command(flatten)]
+    target: Target,
+    /// URL of an engine's HTTP API, e.g. http://127.0.0.1:8000; repeat it for several engines
+    #[arg(long, value_name = "URL", env = "PREFIXD_ENGINE", value_delimiter = ',', required = true)]
+    engine: Vec<String>,
+    /// Tenant whose prompts the engines get
+    #[arg(long, value_name = "ID", env = "PREFIXD_TENANT", default_value = "default")]
+    tenant: String,
+    /// Model, as gateways name it [default: the first model that the engine lists]
+    #[arg(long, value_name = "ID", env = "PREFIXD_MODEL")]
+    model: Option<String>,
+    /// Replica id of each engine, in the order of --engine [default: HOST:PORT of the engine]
+    #[arg(long, alias = "replica", value_name = "ID", env = "PREFIXD_REPLICA_ID", value_delimiter = ',')]
+    replica_id: Vec<String>,
+    /// URL of each engine for gateways, in the order of --engine [default: that of --engine]
+    #[arg(long, value_name = "URL", env = "PREFIXD_ADDRESS", value_delimiter = ',')]
+    address: Vec<String>,
+    /// Address of each engine's events, in the order of --engine [default: what the engine says, or port 5557]
+    #[arg(long, value_name = "tcp://HOST:PORT", env = "PREFIXD_EVENTS", value_delimiter = ',')]
+    events: Vec<String>,
+    /// Address of each engine's replay socket, in the order of --engine [default: what the engine says, or port 5657]
+    #[arg(long, value_name = "tcp://HOST:PORT", env = "PREFIXD_REPLAY", value_delimiter = ',')]
+    replay: Vec<String>,
+    /// Name of the hash method in lookups; sgl-router reports the hashes of SGLang's router instead of the usual ones
+    #[arg(long, value_name = "NAME", env = "PREFIXD_HASH_SCHEME", default_value = "vllm")]
+    hash_scheme: String,
+    /// What the engines work on: both, prefill or decode [default: what the engine says, or both]
+    #[arg(long, value_name = "ROLE", env = "PREFIXD_ROLE", value_parser = parse_role)]
+    role: Option<Role>,
+    /// File with the API key of the engines
+    #[arg(long, value_name = "FILE", env = "PREFIXD_ENGINE_KEY_FILE")]
+    engine_key_file: Option<PathBuf>,
+    /// Serve /healthz and /metrics on this address [default: off]
+    #[arg(long, value_name = "ADDR", env = "PREFIXD_SIDECAR_HTTP")]
+    http: Option<SocketAddr>,
+    /// Check the engines, their events and the cluster, say what is missing, and exit
+    #[arg(long)]
+    check: bool,
+    /// Log format: text or json
+    #[arg(long, value_name = "FORMAT", env = "PREFIXD_LOG_FORMAT", default_value = "text", value_parser = ["text", "json"])]
+    pub log_format: String,
+    /// Log level: error, warn, info, debug or trace
+    #[arg(long, value_name = "LEVEL", env = "PREFIXD_LOG_LEVEL", default_value = "info")]
+    pub log_level: String,
+}
+
+fn parse_role(text: &str) -> Result<Role, String> {
+    match text {
+        "both" => Ok(Role::Both),
+        "prefill" => Ok(Role::Prefill),
+        "decode" => Ok(Role::Decode),
+        _ => Err("use both, prefill or decode".to_owned()),
+    }
+}
+
+impl Args {
+    /// Returns the settings of each engine.
+    ///
+    /// # Errors
+    /// An invalid URL or key file, or a flag that isn't given for each engine.
+    pub fn engines(&self) -> Result<Vec<EngineSettings>, String> {
+        let key = self.engine_key_file.as_ref().map(|file| {
+            std::fs::read_to_string(file).map_err(|error| format!("--engine-key-file {}: {error}", file.display()))
+        });
+        let key = key.transpose()?;
+        for (flag, values) in [
+            ("--replica-id", &self.replica_id),
+            ("--address", &self.address),
+            ("--events", &self.events),
+            ("--replay", &self.replay),
+        ] {
+            if !values.is_empty() && values.len() != self.engine.len() {
+                return Err(format!(
+                    "{flag} has {} values for {} engines: give one for each",
+                    values.len(),
+                    self.engine.len()
+                ));
+            }
+        }
+        let engine = |(index, url): (usize, &String)| {
+            let url = EngineUrl::parse(url.trim()).map_err(|error| format!("--engine: {error}"))?;
+            let url = match &key {
+                Some(key) => url.with_key(key.trim())?,
+                None => url,
+            };
+            let value = |values: &[String]| values.get(index).map(|value| value.trim().to_owned());
+            Ok(EngineSettings {
+                replica_id: value(&self.replica_id).unwrap_or_else(|| default_replica_id(&url)),
+                address: value(&self.address).unwrap_or_else(|| url.to_string()),
+                url,
+                tenant: self.tenant.clone(),
+                model: self.model.clone(),
+                hash_scheme: self.hash_scheme.clone(),
+                role: self.role,
+                events: value(&self.events),
+                replay: value(&self.replay),
+            })
+        };
+        let engines: Vec<EngineSettings> = self.engine.iter().enumerate().map(engine).collect::<Result<_, String>>()?;
+        for (index, engine) in engines.iter().enumerate() {
+            if engines[..index].iter().any(|other| other.replica_id == engine.replica_id) {
+                return Err(format!(
+                    "two engines have the replica id {:?}: give each its own --replica-id",
+                    engine.replica_id
+                ));
+            }
+        }
+        Ok(engines)
+    }
+}
+
+/// Runs the subcommand until SIGTERM or SIGINT.
+pub async fn run(args: Args) -> ExitCode {
+    report(args).await.unwrap_or_else(|error| {
+        eprintln!("prefixd sidecar: {error}");
+        ExitCode::from(2)
+    })
+}
+
+async fn report(args: Args) -> Result<ExitCode, String> {
+    let (engines, cluster) = (args.engines()?, Cluster::new(args.target)?);
+    if args.check {
+        return Ok(doctor::check_sidecar(&engines, &cluster.client()).await);
+    }
+    let http = match args.http {
+        Some(address) => Some(TcpListener::bind(address).await.map_err(|error| format!("--http {address}: {error}"))?),
+        None => None,
+    };
+    prefixd_sidecar::run(engines, cluster, http, stop_signal()?).await;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Returns a future that ends at SIGTERM or SIGINT.
+pub(super) fn stop_signal() -> Result<impl Future<Output = ()>, String> {
+    let listen = |kind| signal(kind).map_err(|error| format!("can't wait for signals: {error}"));
+    let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
+    Ok(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::input::parse_flags;
+
+    fn engines(flags: &str) -> Result<Vec<EngineSettings>, String> {
+        parse_flags::<Args>(flags)?.engines()
+    }
+
+    #[test]
+    fn each_engine_gets_its_own_values() {
+        let engines = engines("--engine http://a:1,http://b:1 --replica-id x,y --events tcp://a:5,tcp://b:6").unwrap();
+        let values = engines.iter().map(|engine| (engine.replica_id.as_str(), engine.address.as_str()));
+        assert_eq!(values.collect::<Vec<_>>(), [("x", "http://a:1"), ("y", "http://b:1")]);
+        assert_eq!(engines[1].events.as_deref(), Some("tcp://b:6"));
+    }
+
+    #[test]
+    fn contradicting_flags_are_refused() {
+        for (flags, expected) in [
+            ("--engine http://a:1,http://b:1 --replica-id x", "--replica-id has 1 values for 2 engines"),
+            ("--engine http://a:1 --engine http://a:1", "two engines have the replica id"),
+            ("--engine https://a:1", "use http://HOST:PORT"),
+            ("--engine http://a:1 --role some", "use both, prefill or decode"),
+        ] {
+            let error = engines(flags).unwrap_err();
+            assert!(error.contains(expected), "{flags}: {error}");
+        }
+    }
+}

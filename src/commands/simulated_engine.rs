@@ -1,0 +1,70 @@
+//! `prefixd simulated-engine`: runs an engine that computes nothing, and its sidecar.
+
+use crate::commands::sidecar::stop_signal;
+use crate::print;
+use prefixd_client::flags::Target;
+use prefixd_sidecar::engine_http::EngineUrl;
+use prefixd_sidecar::{Cluster, EngineSettings};
+use prefixd_simulator::engine::{self, Config};
+use std::net::SocketAddr;
+use std::process::ExitCode;
+
+/// The description in `--help`.
+pub const LONG_ABOUT: &str = "\
+Runs an engine that computes nothing, to try prefixd without a model. It has vLLM's HTTP API and events, and a prefix cache that evicts the \
+least recently used blocks. Prompts take the time that --prefill-rate gives for the tokens that aren't cached, one prompt after the other. \
+Its sidecar runs in the same process. `prefixd dev --engines N` starts several.";
+
+/// The examples in `--help`.
+pub const EXAMPLES: &str = "\
+Examples:
+  prefixd simulated-engine --addr 127.0.0.1:8000 --server 127.0.0.1:9090";
+
+/// Flags of `prefixd simulated-engine`.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Address of the HTTP API
+    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:8000")]
+    addr: SocketAddr,
+    #[command(flatten)]
+    target: Target,
+    /// Tenant whose prompts the engine gets
+    #[arg(long, value_name = "ID", default_value = "default")]
+    tenant: String,
+    /// Name of the model
+    #[arg(long, value_name = "ID", default_value = "simulated")]
+    model: String,
+    /// Size of the KV cache in tokens
+    #[arg(long, value_name = "N", default_value_t = 100_000)]
+    cache_tokens: usize,
+    /// Prompt tokens that the engine computes in a second
+    #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
+    prefill_rate: u32,
+    /// Answer tokens of each request in a second
+    #[arg(long, value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..))]
+    decode_rate: u32,
+}
+
+/// Runs the engine and its sidecar until SIGTERM or SIGINT.
+pub async fn run(args: Args) -> ExitCode {
+    match serve(args).await {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("prefixd simulated-engine: {error}");
+            ExitCode::from(2)
+        }
+    }
+}
+
+async fn serve(args: Args) -> Result<(), String> {
+    let Args { addr, target, tenant, model, cache_tokens, prefill_rate, decode_rate } = args;
+    let settings = EngineSettings { tenant, ..EngineSettings::new(EngineUrl::parse(&addr.to_string())?) };
+    let servers = target.config()?.endpoints.join(",");
+    let (cluster, stopped) = (Cluster::new(target)?, stop_signal()?);
+    let config = Config { addr, model, cache_tokens, prefill_rate, decode_rate };
+    let server = tokio::spawn(engine::bind(&config).await.map_err(|error| format!("{addr}: {error}"))?);
+    print::line(&format!("model {:?} at http://{addr}, reported to {servers}", config.model));
+    prefixd_sidecar::run(vec![settings], cluster, None, stopped).await;
+    server.abort();
+    Ok(())
+}

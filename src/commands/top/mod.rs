@@ -1,0 +1,154 @@
+//! `prefixd top`: shows the overview of the internal HTTP port in a terminal. The text is in [`rows`], the full-screen view in [`screen`].
+
+mod rows;
+mod screen;
+
+use crate::print;
+use http_body_util::Full;
+use hyper::header::{AUTHORIZATION, HOST};
+use hyper::{Request, StatusCode};
+use prefixd_net::http_client;
+use prefixd_net::{FlagFile, client_config_from_files};
+use prefixd_server::config::parse;
+use prefixd_server::http::overview::Overview;
+use rustls::ClientConfig;
+use std::io::{self, ErrorKind, IsTerminal};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Internal ports of `prefixd serve` and of the first node of `prefixd dev`.
+const DEFAULT_ADDRESSES: [&str; 2] = ["127.0.0.1:8081", "127.0.0.1:19002"];
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The description in `--help`.
+pub const LONG_ABOUT: &str = "\
+Shows whether the cluster works, its nodes, its engines with their load, and how many prompt tokens were cached. Refreshed every second; \
+q ends. A browser shows the same at http://HOST:8081/.
+
+Prints one table and ends if the output is no terminal, or with --once.";
+
+/// The examples in `--help`.
+pub const EXAMPLES: &str = "\
+Examples:
+  prefixd top
+  prefixd top --internal node1:8081 --token-file controller.token --tls-ca ca.pem
+  prefixd top --once | head -3";
+
+/// Flags of `prefixd top`.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Address of a node's internal HTTP port (--internal-addr) [default: 127.0.0.1:8081, or 127.0.0.1:19002 for `prefixd dev`]
+    #[arg(long, value_name = "HOST:PORT", env = "PREFIXD_INTERNAL", value_parser = parse::argument(parse::host_port))]
+    internal: Option<String>,
+    /// File with a controller token, as for --controller-token-file; the first one is used
+    #[arg(long, value_name = "FILE", env = "PREFIXD_TOP_TOKEN_FILE")]
+    token_file: Option<PathBuf>,
+    /// CA of the port's certificate, in PEM; turns TLS on
+    #[arg(long, value_name = "FILE", env = "PREFIXD_TOP_TLS_CA")]
+    tls_ca: Option<PathBuf>,
+    /// Print one table and end
+    #[arg(long)]
+    once: bool,
+}
+
+/// Runs the subcommand. Exit code: 0 if the node answered, 1 if it didn't, 2 for invalid arguments.
+pub async fn run(args: Args) -> ExitCode {
+    let source = match Source::new(&args) {
+        Ok(source) => source,
+        Err(error) => {
+            eprintln!("prefixd top: {error}");
+            return ExitCode::from(2);
+        }
+    };
+    // The first answer comes before the screen is cleared, so that an error stays readable.
+    let shown = match source.overview().await {
+        Ok(overview) if args.once || !io::stdout().is_terminal() || !io::stdin().is_terminal() => {
+            print::text(&rows::text(&overview));
+            Ok(())
+        }
+        Ok(overview) => screen::run(source, overview).await.map_err(|error| format!("the terminal failed: {error}")),
+        Err(error) => Err(error),
+    };
+    match shown {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("prefixd top: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Node that is asked for overviews.
+struct Source {
+    addresses: Vec<String>,
+    token: Option<String>,
+    tls: Option<Arc<ClientConfig>>,
+}
+
+impl Source {
+    fn new(args: &Args) -> Result<Self, String> {
+        let token = FlagFile::optional("token-file", args.token_file.as_ref()).map(|file| {
+            let content = file.read()?;
+            let text = str::from_utf8(&content.bytes).map_err(|_| file.error("is not UTF-8 text"))?;
+            let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+            lines.next().map(str::to_owned).ok_or_else(|| file.error("contains no token"))
+        });
+        let tls = FlagFile::optional("tls-ca", args.tls_ca.as_ref()).map(|ca| {
+            let mut config = client_config_from_files(&ca, None)?.as_ref().clone();
+            // The port speaks HTTP/1.1.
+            config.alpn_protocols.clear();
+            Ok::<_, String>(Arc::new(config))
+        });
+        let addresses = match &args.internal {
+            Some(address) => vec![address.clone()],
+            None => DEFAULT_ADDRESSES.map(str::to_owned).to_vec(),
+        };
+        Ok(Self { addresses, token: token.transpose()?, tls: tls.transpose()? })
+    }
+
+    /// Asks the first address at which something listens.
+    async fn overview(&self) -> Result<Overview, String> {
+        let mut refused = Vec::new();
+        for address in &self.addresses {
+            match tokio::time::timeout(TIMEOUT, self.overview_of(address)).await {
+                Ok(Err(None)) => refused.push(address.as_str()),
+                Ok(Err(Some(error))) => return Err(format!("{address}: {error}")),
+                Ok(Ok(overview)) => return Ok(overview),
+                Err(_) => return Err(format!("{address} didn't answer within {} seconds", TIMEOUT.as_secs())),
+            }
+        }
+        Err(format!(
+            "nothing listens at {}\nIs a node running there? `prefixd serve` starts one; --internal is the address of its internal HTTP port.",
+            refused.join(" or ")
+        ))
+    }
+
+    /// Asks one address. The error is `None` if nothing listens there.
+    async fn overview_of(&self, address: &str) -> Result<Overview, Option<String>> {
+        let mut request = Request::get("/overview").header(HOST, address);
+        if let Some(token) = &self.token {
+            request = request.header(AUTHORIZATION, format!("Bearer {token}"));
+        }
+        let request =
+            request.body(Full::default()).map_err(|_| Some("--token-file: the token is invalid".to_owned()))?;
+        let (status, body) = http_client::send(address, self.tls.clone(), request).await.map_err(|error| {
+            let kind = error.downcast_ref::<io::Error>().map(io::Error::kind);
+            (kind != Some(ErrorKind::ConnectionRefused)).then(|| match self.tls {
+                Some(_) => error.to_string(),
+                None => format!("{error}\nA port with TLS needs --tls-ca."),
+            })
+        })?;
+        let reason = String::from_utf8_lossy(&body).trim().to_owned();
+        Err(Some(match status {
+            StatusCode::OK => match serde_json::from_slice(&body) {
+                Ok(overview) => return Ok(overview),
+                Err(error) => format!("the answer is no overview of this release: {error}"),
+            },
+            StatusCode::UNAUTHORIZED => format!("{reason}\nGive a controller token of the node with --token-file."),
+            StatusCode::NOT_FOUND => "this is not the internal HTTP port of a node, or its release is older".to_owned(),
+            status => format!("{reason} ({status})"),
+        }))
+    }
+}

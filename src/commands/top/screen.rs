@@ -1,0 +1,234 @@
+//! Full-screen view of the overview.
+
+use crate::commands::top::{Source, rows};
+use prefixd_server::http::overview::Overview;
+use ratatui::Frame;
+use ratatui::crossterm::event::{self, Event, KeyCode, KeyEventKind, KeyModifiers};
+use ratatui::layout::{Constraint, Layout, Rect};
+use ratatui::style::{Color, Style, Stylize};
+use ratatui::text::{Line, Text};
+use ratatui::widgets::{Cell, Paragraph, Row, Sparkline, Table, Wrap};
+use std::io;
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// Lines by which page up and page down scroll.
+const PAGE: usize = 20;
+
+enum Update {
+    Overview(Result<Box<Overview>, String>),
+    Terminal(io::Result<Event>),
+}
+
+/// State of the screen.
+struct Screen {
+    overview: Overview,
+    /// Why the overview is old.
+    error: Option<String>,
+    /// First engine that is shown.
+    first: usize,
+}
+
+/// Shows the overview until the user ends it.
+///
+/// # Errors
+/// The terminal can't be read or written.
+pub(super) async fn run(source: Source, overview: Overview) -> io::Result<()> {
+    let (sender, mut updates) = mpsc::channel(8);
+    let keys = sender.clone();
+    std::thread::spawn(move || while keys.blocking_send(Update::Terminal(event::read())).is_ok() {});
+    let refreshes = tokio::spawn(async move {
+        loop {
+            tokio::time::sleep(REFRESH_INTERVAL).await;
+            if sender.send(Update::Overview(source.overview().await.map(Box::new))).await.is_err() {
+                return;
+            }
+        }
+    });
+    let mut terminal = ratatui::try_init()?;
+    let mut screen = Screen { overview, error: None, first: 0 };
+    let result = loop {
+        if let Err(error) = terminal.draw(|frame| screen.draw(frame)) {
+            break Err(error);
+        }
+        match updates.recv().await {
+            Some(Update::Overview(Ok(overview))) => (screen.overview, screen.error) = (*overview, None),
+            Some(Update::Overview(Err(error))) => screen.error = Some(error),
+            Some(Update::Terminal(Ok(event))) if screen.is_ended_by(&event) => break Ok(()),
+            Some(Update::Terminal(Ok(_))) => {}
+            Some(Update::Terminal(Err(error))) => break Err(error),
+            None => break Ok(()),
+        }
+    };
+    refreshes.abort();
+    ratatui::restore();
+    result
+}
+
+impl Screen {
+    /// Scrolls, or returns true if the user wants to end.
+    fn is_ended_by(&mut self, event: &Event) -> bool {
+        let Event::Key(key) = event else { return false };
+        if key.kind == KeyEventKind::Release {
+            return false;
+        }
+        let last = self.overview.engines.len().saturating_sub(1);
+        self.first = match key.code {
+            KeyCode::Char('q') | KeyCode::Esc => return true,
+            KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => return true,
+            KeyCode::Down => self.first + 1,
+            KeyCode::PageDown => self.first + PAGE,
+            KeyCode::Up => self.first.saturating_sub(1),
+            KeyCode::PageUp => self.first.saturating_sub(PAGE),
+            KeyCode::Home => 0,
+            KeyCode::End => last,
+            _ => self.first,
+        }
+        .min(last);
+        false
+    }
+
+    fn draw(&self, frame: &mut Frame<'_>) {
+        let overview = &self.overview;
+        let verdict = self.verdict();
+        let width = frame.area().width.max(1);
+        let lines: u16 =
+            verdict.lines.iter().map(|line| u16::try_from(line.width()).unwrap_or(width).div_ceil(width)).sum();
+        let nodes = rows::nodes(overview);
+        let node_lines = u16::try_from(nodes.len()).unwrap_or(u16::MAX);
+        let heights = [
+            Constraint::Length(lines + 1),
+            Constraint::Length(2),
+            Constraint::Length(3),
+            Constraint::Length(node_lines + 1),
+            Constraint::Fill(1),
+            Constraint::Length(1),
+        ];
+        let [top, traffic, chart, node_area, engine_area, footer] = Layout::vertical(heights).areas(frame.area());
+        frame.render_widget(Paragraph::new(verdict).wrap(Wrap { trim: false }), top);
+        frame.render_widget(Paragraph::new(rows::traffic(overview)).wrap(Wrap { trim: false }), traffic);
+        self.draw_chart(frame, chart);
+        frame.render_widget(table(&nodes, 0), node_area);
+        frame.render_widget(table(&rows::engines(overview), self.first), engine_area);
+        let keys = format!("{} engines   ↑ ↓ scroll   q end", overview.engine_count);
+        frame.render_widget(Paragraph::new(keys).dark_gray(), footer);
+    }
+
+    fn verdict(&self) -> Text<'_> {
+        let verdict = &self.overview.verdict;
+        if let Some(error) = &self.error {
+            let mut text = Text::from("✕ No answer; the figures below are old").red().bold();
+            text.extend(error.lines().map(Line::from));
+            return text;
+        }
+        let title = match verdict.level.as_str() {
+            "ok" => format!("✓ {}", verdict.title).green(),
+            "writes_down" => format!("✕ {}", verdict.title).red(),
+            _ => format!("! {}", verdict.title).yellow(),
+        };
+        let mut lines = vec![Line::from(title.bold()), Line::from(verdict.summary.as_str())];
+        lines.extend((!verdict.next_step.is_empty()).then(|| Line::from(verdict.next_step.as_str())));
+        lines.into()
+    }
+
+    /// Draws the prompt tokens of the last hour, those that were asked and those that were cached on the same scale.
+    fn draw_chart(&self, frame: &mut Frame<'_>, area: Rect) {
+        let traffic = &self.overview.traffic;
+        let most = traffic.asked.iter().copied().max().unwrap_or(0).max(1);
+        let lines: [Rect; 2] = Layout::vertical([Constraint::Length(1); 2]).areas(area);
+        for (line, (label, values)) in lines.into_iter().zip([("asked", &traffic.asked), ("cached", &traffic.matched)])
+        {
+            let [name, chart] = Layout::horizontal([Constraint::Length(8), Constraint::Fill(1)]).areas(line);
+            frame.render_widget(Paragraph::new(label).dark_gray(), name);
+            let first = values.len().saturating_sub(usize::from(chart.width));
+            frame.render_widget(Sparkline::default().data(&values[first..]).max(most).green(), chart);
+        }
+    }
+}
+
+/// Table with a header in the first row, from the row `first` on.
+fn table<const COLUMNS: usize>(rows: &[[String; COLUMNS]], first: usize) -> Table<'static> {
+    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+    let widths = std::array::from_fn::<_, COLUMNS, _>(|column| {
+        // Long names leave space for the other columns.
+        Constraint::Max(u16::try_from(width(column)).unwrap_or(u16::MAX).min(40))
+    });
+    let cells =
+        |row: &[String; COLUMNS]| Row::new(row.each_ref().map(|text| Cell::from(text.clone()).style(color(text))));
+    let (header, rows) = rows.split_first().map_or((Row::default(), &[][..]), |(header, rows)| (cells(header), rows));
+    Table::new(rows.iter().skip(first).map(cells), widths).header(header.dark_gray()).column_spacing(2)
+}
+
+/// Color of a state.
+fn color(text: &str) -> Style {
+    match text {
+        "silent" | "no answer" => Color::Red.into(),
+        "conflict" | "leaving" | "no" => Color::Yellow.into(),
+        _ => Style::default(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ratatui::Terminal;
+    use ratatui::backend::TestBackend;
+    use serde_json::json;
+
+    fn sample() -> Overview {
+        let node = |name: &str, ready| json!({"name": name, "role": "voter", "ready": ready, "lag": 3, "memory_bytes": 48 << 20});
+        let engine = |replica: &str, state: &str| {
+            json!({
+                "tenant": "acme", "model": "llama", "replica": replica, "state": state, "address": "", "hash_scheme": "vllm",
+                "running": 12, "waiting": 0, "kv_usage": 0.5, "hit_rate": 0.75, "blocks": 4096, "last_report_s": 1,
+            })
+        };
+        let verdict = json!({
+            "level": "degraded", "title": "A node is missing", "summary": "2 of 3 voters answer.", "next_step": "Start n2.",
+        });
+        let traffic = json!({
+            "interval_s": 30, "asked": [0, 50, 100], "matched": [0, 25, 80], "lookups": 9,
+            "without_hint": [{"reason": "The prompt is shorter than a block", "count": 2}],
+        });
+        let engines =
+            [engine("engine-1", "active"), engine("engine-2", "silent"), engine("engine-\u{1b}[2J", "active")];
+        let overview = json!({
+            "node": "n0", "release": "0.1.0", "verdict": verdict, "nodes": [node("n0", Some(true)), node("n2", None)],
+            "engines": engines, "engine_count": 3, "traffic": traffic,
+        });
+        serde_json::from_value(overview).unwrap()
+    }
+
+    #[test]
+    fn fits_into_terminals_of_any_size() {
+        for (width, height) in [(110, 26), (40, 10), (1, 1)] {
+            let screen = Screen { overview: sample(), error: None, first: 0 };
+            let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
+            terminal.draw(|frame| screen.draw(frame)).unwrap();
+            let text = terminal.backend().to_string();
+            println!("{text}");
+            let parts =
+                ["A node is missing", "Start n2.", "no answer", "engine-2", "silent", "70% of 150 prompt tokens"];
+            assert!(width < 110 || parts.iter().all(|part| text.contains(part)), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_text_has_no_control_characters_of_names() {
+        let text = rows::text(&sample());
+        println!("{text}");
+        assert!(text.contains("engine-2") && !text.contains('\u{1b}'), "{text}");
+    }
+
+    #[test]
+    fn q_ends_and_arrows_scroll() {
+        let mut screen = Screen { overview: sample(), error: None, first: 0 };
+        let press = |code| Event::Key(event::KeyEvent::new(code, KeyModifiers::NONE));
+        assert!(!screen.is_ended_by(&press(KeyCode::PageDown)));
+        assert_eq!(screen.first, 2);
+        assert!(!screen.is_ended_by(&press(KeyCode::Up)));
+        assert_eq!(screen.first, 1);
+        assert!(screen.is_ended_by(&press(KeyCode::Char('q'))));
+    }
+}

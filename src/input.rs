@@ -1,0 +1,97 @@
+//! Parses hashes and token ids from flags and standard input.
+
+use std::io::{IsTerminal, Read};
+use std::num::NonZeroU16;
+
+/// Maximum size of standard input.
+const STDIN_BYTES_MAX: u64 = 64 << 20;
+
+/// Parses a number of tokens per block.
+pub fn block_tokens(text: &str) -> Result<NonZeroU16, String> {
+    text.parse().map_err(|_| "expected a whole number from 1 to 65535".into())
+}
+
+/// Token ids, written in decimal and separated by commas or white space.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Tokens(pub Vec<u32>);
+
+impl std::str::FromStr for Tokens {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let words = text.split(|c: char| c == ',' || c.is_whitespace()).filter(|word| !word.is_empty());
+        let tokens: Vec<u32> = words
+            .map(|word| word.parse().map_err(|_| format!("{word:?} is not a token id (a number below 2^32)")))
+            .collect::<Result<_, _>>()?;
+        if tokens.is_empty() { Err("no token ids".into()) } else { Ok(Self(tokens)) }
+    }
+}
+
+/// Content of standard input.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Stdin {
+    /// JSON: text that starts with a brace or a bracket.
+    Json(String),
+    /// Token ids: any other text.
+    Tokens(Tokens),
+}
+
+/// Reads standard input.
+///
+/// # Errors
+/// Text that is neither JSON nor token ids. Also if standard input is a terminal, since the command would seem to hang.
+pub fn read_stdin() -> Result<Stdin, String> {
+    let stdin = std::io::stdin();
+    if stdin.is_terminal() {
+        return Err(
+            "nothing to send: use --blocks, --prefix-hash or --tokens, or pipe in token ids or JSON (see --help)"
+                .into(),
+        );
+    }
+    let mut bytes = Vec::new();
+    stdin
+        .lock()
+        .take(STDIN_BYTES_MAX + 1)
+        .read_to_end(&mut bytes)
+        .map_err(|error| format!("can't read standard input: {error}"))?;
+    if bytes.len() as u64 > STDIN_BYTES_MAX {
+        return Err(format!("standard input is larger than {STDIN_BYTES_MAX} bytes"));
+    }
+    parse_stdin(String::from_utf8(bytes).map_err(|_| "standard input is not UTF-8 text".to_owned())?)
+}
+
+fn parse_stdin(text: String) -> Result<Stdin, String> {
+    if text.trim_start().starts_with(['{', '[']) {
+        return Ok(Stdin::Json(text));
+    }
+    text.parse().map(Stdin::Tokens).map_err(|error| format!("standard input: {error}"))
+}
+
+/// Parses a command line of flags, as `prefixd` does.
+#[cfg(test)]
+pub fn parse_flags<A: clap::Args>(line: &str) -> Result<A, String> {
+    let words = std::iter::once("command").chain(line.split_whitespace());
+    let parsed = A::augment_args(clap::Command::new("command")).try_get_matches_from(words);
+    parsed.and_then(|flags| A::from_arg_matches(&flags)).map_err(|error| error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_token_ids() {
+        assert_eq!("1,2 ,\n3".parse::<Tokens>().unwrap(), Tokens(vec![1, 2, 3]));
+        for (text, part) in [("", "no token"), ("1,x", "\"x\""), ("4294967296", "2^32"), ("-1", "\"-1\"")] {
+            assert!(text.parse::<Tokens>().unwrap_err().contains(part), "{text}");
+        }
+    }
+
+    #[test]
+    fn standard_input_is_json_or_token_ids() {
+        assert!(matches!(parse_stdin(" {\"a\":1}".into()), Ok(Stdin::Json(_))));
+        assert!(matches!(parse_stdin("[{}]".into()), Ok(Stdin::Json(_))));
+        assert_eq!(parse_stdin("1 2".into()), Ok(Stdin::Tokens(Tokens(vec![1, 2]))));
+        assert!(parse_stdin("hello".into()).unwrap_err().contains("standard input"));
+    }
+}

@@ -1,0 +1,155 @@
+//! Lookups with other names, hashes or tokens than the engines have, policies that hide matches, ports of another tenant; and a sound set-up.
+
+use super::deployment::{MODEL, TENANT, assert_names, doctor, engine_url, start_engine};
+use prefixd::commands::doctor::TOKENIZER_TEXT;
+use prefixd_harness::cluster::Cluster;
+use prefixd_harness::command_line::ctl_ok;
+use prefixd_harness::http::push_policies;
+use prefixd_index::fingerprint;
+use prefixd_proto::inferencecache::LookupRouteRequest;
+use serde_json::{Value, json};
+use std::path::Path;
+
+/// Adds the ports for gateways to all nodes.
+fn open_gateway_ports(cluster: &mut Cluster, tenant: &str) {
+    for node in &mut cluster.nodes {
+        node.flags.push(format!("--endpoint-picker-addr={}:9002", node.host));
+        node.flags.push(format!("--route-addr={}:8090", node.host));
+        node.flags.push(format!("--gateway-tenant={tenant}"));
+    }
+}
+
+/// Writes the files of a model with the token ids of the simulated engine, for the text that the command compares.
+fn write_model(folder: &Path, template: &str) {
+    let words = TOKENIZER_TEXT.split_whitespace().chain(["user", "assistant"]);
+    let id = |word: &str| {
+        let letters: Vec<u32> = word.chars().map(u32::from).collect();
+        16 + fingerprint::content_hash(&letters) % 128_000
+    };
+    let mut vocabulary: serde_json::Map<String, Value> = words.map(|word| (word.to_owned(), json!(id(word)))).collect();
+    vocabulary.insert("<end>".into(), json!(1));
+    let tokenizer = json!({
+        "version": "1.0", "added_tokens": [], "pre_tokenizer": {"type": "WhitespaceSplit"},
+        "model": {"type": "WordLevel", "vocab": vocabulary, "unk_token": "<end>"},
+    });
+    std::fs::create_dir_all(folder).unwrap();
+    std::fs::write(folder.join("tokenizer.json"), tokenizer.to_string()).unwrap();
+    std::fs::write(folder.join("chat_template.jinja"), template).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn finds_nothing_wrong_with_a_sound_set_up() {
+    let mut cluster = Cluster::new(3, &[]);
+    open_gateway_ports(&mut cluster, TENANT);
+    let models = cluster.root().join("models");
+    write_model(&models.join(MODEL), "{% for m in messages %}{{ m.role }} {{ m.content }} <end> {% endfor %}assistant");
+    cluster.nodes.iter_mut().for_each(|node| node.flags.push(format!("--tokenizer-models-dir={}", models.display())));
+    cluster.start().await;
+    let _engines = [start_engine(&cluster, 0, TENANT, MODEL).await, start_engine(&cluster, 1, TENANT, MODEL).await];
+    let host = &cluster.nodes[0].host;
+    let (picker, route) = (format!("{host}:9002"), format!("http://{host}:8090"));
+    let output = doctor(&cluster, &["--picker", &picker, "--route", &route, "--send-request"]).await;
+    println!("{}", output.text());
+    assert!(output.succeeded, "{}\n{}", output.text(), cluster.logs());
+    let checks =
+        ["nodes", "quorum", "clocks", "engines", "sidecars", "tokenizer", "lookups", "picker", "route", "request"];
+    for (line, check) in output.stdout.lines().zip(checks) {
+        assert!(line.starts_with(&format!("{check:9}  ok ")), "{check}:\n{}", output.text());
+    }
+    assert!(output.stdout.contains("the engine reused"), "{}", output.text());
+    assert!(output.stdout.contains("gateways have asked these nodes for 0 tokens only"), "{}", output.text());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn names_each_wrong_setting_of_a_gateway() {
+    let mut cluster = Cluster::new(1, &[]);
+    open_gateway_ports(&mut cluster, "other");
+    cluster.start().await;
+    let _engine = start_engine(&cluster, 0, TENANT, MODEL).await;
+    let host = cluster.nodes[0].host.clone();
+    let (picker, route) = (format!("{host}:9002"), format!("http://{host}:8090"));
+    let (no_picker, no_route) = (format!("{host}:9003"), format!("http://{host}:8091"));
+    let rows: [(&[&str], &str, &[&str]); 6] = [
+        (&["--hash-scheme", "sglang"], "sidecars", &["reports hashes of the scheme \"vllm\"", "\"sglang\""]),
+        (&["--block-tokens", "64"], "sidecars", &["blocks of 64 tokens, but those of", "have 16", "send token_ids"]),
+        (&["--picker", &no_picker], "picker", &["Connection refused", "--endpoint-picker-addr"]),
+        (&["--picker", &picker], "picker", &["chooses no engine: no_engine", "--gateway-tenant=acme"]),
+        (&["--route", &no_route], "route", &["Connection refused", "--route-addr"]),
+        (&["--route", &route], "route", &["chooses no engine: no_engine", "/t/acme/v1/route"]),
+    ];
+    for (flags, check, parts) in rows {
+        assert_names(&doctor(&cluster, flags).await, check, parts);
+    }
+    let output = doctor(&cluster, &["--block-tokens", "16", "--route", &format!("{route}/t/acme")]).await;
+    assert!(output.succeeded, "{}", output.text());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn names_policies_and_quotas_that_hide_a_match() {
+    let mut cluster = Cluster::new(1, &[]);
+    cluster.start().await;
+    let engine = start_engine(&cluster, 0, TENANT, MODEL).await;
+    let policy = |policy: Value| json!({"version": 7, "policies": [policy]});
+    let quota = json!({"version": 7, "tenants": [{"tenantID": TENANT, "maxIndexEntries": 3}]});
+    let rows: [(Value, &[&str]); 5] = [
+        (
+            policy(json!({"namespace": TENANT, "minimumMatchedTokens": 4096})),
+            &["minimum_matched_tokens is 4096", "Lower that"],
+        ),
+        (policy(json!({"namespace": TENANT, "minimumPrefixTokens": 4096})), &["minimum_prefix_tokens is 4096"]),
+        (policy(json!({"namespace": TENANT, "routingFloorScore": 1e6})), &["routing_floor_score is 1000000"]),
+        (
+            policy(json!({"namespace": TENANT, "strategy": {"requireChain": true}})),
+            &["require_chain", "Send block_hashes"],
+        ),
+        (quota, &["has a quota of 3 prefixes", "Raise maxIndexEntries"]),
+    ];
+    for (document, parts) in rows {
+        push_policies(&cluster.nodes[0].host, &document).await.unwrap();
+        // Quotas take effect at the next sweep.
+        ctl_ok(&cluster, 0, &["sweep"]).await;
+        assert_names(&doctor(&cluster, &[]).await, "lookups", parts);
+    }
+    drop(engine);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn names_a_tokenizer_that_differs_from_the_engine() {
+    let mut cluster = Cluster::new(1, &[]);
+    let models = cluster.root().join("models");
+    write_model(&models.join(MODEL), "{% for m in messages %}{{ m.content }} <end> {% endfor %}");
+    cluster.nodes[0].flags.push(format!("--tokenizer-models-dir={}", models.display()));
+    cluster.start().await;
+    let _engine = start_engine(&cluster, 0, TENANT, MODEL).await;
+    let output = doctor(&cluster, &["--engine", &engine_url(&cluster, 0)]).await;
+    assert_names(&output, "tokenizer", &["other token ids from token 0 on", "--tokenizer-models-dir"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn warns_of_lost_hits_with_the_reason() {
+    let mut cluster = Cluster::new(1, &["--minimum-prefix-tokens=4096"]);
+    cluster.start().await;
+    let _engine = start_engine(&cluster, 0, TENANT, MODEL).await;
+    let mut gateway = cluster.nodes[0].client();
+    for first in 0..20 {
+        let request = LookupRouteRequest {
+            model_id: MODEL.into(),
+            tenant_id: TENANT.into(),
+            hash_scheme: "vllm".into(),
+            token_ids: (first..first + 100).collect(),
+            ..LookupRouteRequest::default()
+        };
+        gateway.lookup_route(request).await.unwrap();
+    }
+    push_policies(
+        &cluster.nodes[0].host,
+        &json!({"version": 7, "policies": [{"namespace": TENANT, "minimumPrefixTokens": 1}]}),
+    )
+    .await
+    .unwrap();
+    let output = doctor(&cluster, &[]).await;
+    let reason =
+        "0% of 2000 prompt tokens were cached on the recommended engine; 20 of 20 lookups were refused by the gate";
+    assert!(output.succeeded && output.stdout.contains(reason), "{}", output.text());
+    assert!(output.stdout.contains("the gate minimum_prefix_tokens"), "{}", output.text());
+}

@@ -1,0 +1,58 @@
+//! Exit codes and error messages of commands.
+
+use super::*;
+use clap::Parser;
+use prefixd::commands::{Cli, Command, run};
+use std::io::Write;
+use std::process::ExitCode;
+
+fn parse(line: &[&str]) -> Result<Command, clap::Error> {
+    Cli::try_parse_from([&["prefixd"], line].concat()).map(|cli| cli.command)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn exits_with_2_for_a_missing_file_and_with_1_for_an_unreachable_node() {
+    let unreachable = ports::reserve_addr().to_string();
+    let args = ["--tenant", "t", "--model", "m", "--blocks", "0a", "--timeout-ms", "300", "--server", &unreachable];
+    let report = [&["report", "--replica", "r"], &args[..]].concat();
+    let lookup = [&["lookup"], &args[..]].concat();
+    let bench = vec!["bench", "lookup", "--timeout-ms", "300", "--server", &unreachable];
+    let ctl = vec!["ctl", "--admin", &unreachable, "status"];
+    let doctor = vec!["doctor", "--timeout-ms", "300", "--server", &unreachable];
+    for line in [ctl, doctor, report, lookup, bench] {
+        let missing = [&line[..], &["--tls-ca", "/no/such/file.pem"]].concat();
+        for (line, code) in [(missing, 2), (line, 1)] {
+            let exit_code = run(parse(&line).unwrap()).await;
+            assert_eq!(format!("{exit_code:?}"), format!("{:?}", ExitCode::from(code)), "{line:?}");
+        }
+    }
+}
+
+#[test]
+fn ctl_backup_requires_a_file() {
+    let error = parse(&["ctl", "backup", "-"]).unwrap_err();
+    assert!(
+        error.exit_code() == 2 && error.to_string().contains("a backup can't be written to standard output"),
+        "{error}"
+    );
+    assert!(parse(&["ctl", "backup", "./-"]).is_ok());
+}
+
+#[tokio::test]
+async fn ctl_reports_a_node_without_a_cluster_before_the_timeout() {
+    let unreachable_peers = ("peers", "prefixd=127.0.0.1:1,other=127.0.0.1:2");
+    let server = Server::start_unready(&[unreachable_peers, ("node_name", "prefixd")]).await;
+    let node = server.bound.node.to_string();
+    let mut file = tempfile::Builder::new().suffix(".json").tempfile().unwrap();
+    file.write_all(br#"{"version":7,"policies":[]}"#).unwrap();
+    let set = ["policy", "set", file.path().to_str().unwrap()];
+    for command in [&["transfer-leader"][..], &["member", "remove", "n9"], &["sweep"], &set] {
+        let Command::Ctl(args) = parse(&[&["ctl", "--admin", &node, "--timeout", "2"], command].concat()).unwrap()
+        else {
+            panic!("not ctl")
+        };
+        let error = prefixd::commands::ctl::execute(&args).await.unwrap_err().to_string();
+        assert!(error.contains("belongs to no cluster yet") && !error.contains("--timeout"), "{command:?}: {error}");
+    }
+    server.stop().await;
+}

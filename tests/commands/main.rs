@@ -1,0 +1,17 @@
+//! Tests of commands against running nodes.
+
+#![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test may panic")]
+
+mod doctor;
+mod exit_codes;
+mod explain;
+mod templates;
+mod top;
+mod wrong_ports;
+
+use prefixd_harness::in_process::*;
+use prefixd_proto::inferencecache as wire;
+use prefixd_server::startup::listeners::BoundAddrs;
+use prefixd_test_support::ports;
+use std::net::SocketAddr;
+use std::time::Duration;

@@ -1,0 +1,163 @@
+//! A whole node in this process, on ports chosen by the system, and calls to it over the network.
+
+use prefixd_proto::inferencecache as wire;
+use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
+use prefixd_server::config::{Config, ServeArgs};
+use prefixd_server::startup::listeners::{BoundAddrs, Listeners};
+use prefixd_server::startup::run::RunningNode;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+use tonic::transport::{Channel, Endpoint};
+
+/// Time limit for everything that a test waits for.
+pub const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A running node with its own data directory.
+pub struct Server {
+    pub running: RunningNode,
+    pub bound: BoundAddrs,
+    _dir: tempfile::TempDir,
+}
+
+impl Server {
+    pub async fn start() -> Self {
+        Self::start_with(&[]).await
+    }
+
+    pub async fn start_with(flags: &[(&str, &str)]) -> Self {
+        Self::start_unready(flags).await.wait_ready().await
+    }
+
+    pub async fn wait_ready(self) -> Self {
+        wait_until("the node is ready", async || self.get("/readyz").await.0 == 200).await;
+        self
+    }
+
+    /// Starts a node without waiting until it is ready.
+    pub async fn start_unready(flags: &[(&str, &str)]) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let mut args = ServeArgs::default();
+        let mut set = |key: &str, text: &str| drop(args.overrides.flags.insert(key.into(), text.into()));
+        set("data_dir", dir.path().to_str().unwrap());
+        for key in ["grpc_addr", "http_addr", "internal_addr", "node_addr"] {
+            set(key, "127.0.0.1:0");
+        }
+        for (key, text) in flags {
+            set(key, text);
+        }
+        let config = Config::resolve(&args, None).unwrap();
+        let ports = Listeners::bind(&config).unwrap();
+        let bound = ports.bound;
+        Self { running: RunningNode::start(&config, ports).await.unwrap(), bound, _dir: dir }
+    }
+
+    pub async fn channel(&self) -> Channel {
+        Endpoint::from_shared(format!("http://{}", self.bound.grpc)).unwrap().connect().await.unwrap()
+    }
+
+    pub async fn client(&self) -> InferenceCacheClient<Channel> {
+        InferenceCacheClient::new(self.channel().await).max_decoding_message_size(64 << 20)
+    }
+
+    /// Sends GET to the public HTTP port. Returns status and body.
+    pub async fn get(&self, path: &str) -> (u16, String) {
+        get(self.bound.http, path).await
+    }
+
+    /// Sends a request to the internal HTTP port. Returns status, Allow header and body.
+    pub async fn internal(&self, method: &'static str, path: &str, body: &str) -> (u16, String, String) {
+        let url = format!("http://{}{path}", self.bound.internal);
+        let body = body.to_owned();
+        let send = move || {
+            let agent = ureq::Agent::config_builder().http_status_as_error(false).build().new_agent();
+            let request = ureq::http::Request::builder().method(method).uri(url).body(body).unwrap();
+            let mut response = agent.run(request).unwrap();
+            let allow = response.headers().get("allow").map_or("", |list| list.to_str().unwrap()).to_owned();
+            (response.status().as_u16(), allow, response.body_mut().read_to_string().unwrap())
+        };
+        tokio::task::spawn_blocking(send).await.unwrap()
+    }
+
+    /// Sends a request to the internal HTTP port with a bearer token, unless `token` is empty. Returns the status.
+    pub async fn status_with_token(&self, method: &'static str, path: &str, token: &str, body: &str) -> u16 {
+        let url = format!("http://{}{path}", self.bound.internal);
+        let (token, body) = (token.to_owned(), body.to_owned());
+        let send = move || {
+            let agent = ureq::Agent::config_builder().http_status_as_error(false).build().new_agent();
+            let mut request = ureq::http::Request::builder().method(method).uri(url);
+            if !token.is_empty() {
+                request = request.header("authorization", format!("Bearer {token}"));
+            }
+            agent.run(request.body(body).unwrap()).unwrap().status().as_u16()
+        };
+        tokio::task::spawn_blocking(send).await.unwrap()
+    }
+
+    /// Value of one series on /metrics.
+    pub async fn metric(&self, series: &str) -> Option<f64> {
+        metric_value(&self.get("/metrics").await.1, series)
+    }
+
+    pub async fn stop(self) {
+        self.running.stop(TIMEOUT).await.unwrap();
+    }
+}
+
+/// Sends GET to a public HTTP port. Returns status and body.
+pub async fn get(http: SocketAddr, path: &str) -> (u16, String) {
+    let url = format!("http://{http}{path}");
+    let send = move || {
+        let agent = ureq::Agent::config_builder().http_status_as_error(false).build().new_agent();
+        let mut response = agent.get(&url).call().unwrap();
+        (response.status().as_u16(), response.body_mut().read_to_string().unwrap())
+    };
+    tokio::task::spawn_blocking(send).await.unwrap()
+}
+
+/// Value of one series on a metrics page.
+pub fn metric_value(page: &str, series: &str) -> Option<f64> {
+    let line = page.lines().find(|line| line.strip_prefix(series).is_some_and(|rest| rest.starts_with(' ')))?;
+    line.rsplit(' ').next()?.parse().ok()
+}
+
+/// Waits until the condition holds.
+pub async fn wait_until(what: &str, condition: impl AsyncFn() -> bool) {
+    let end = Instant::now() + TIMEOUT;
+    while !condition().await {
+        assert!(Instant::now() < end, "not within {TIMEOUT:?}: {what}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+/// Update of replica `r1` with one prefix hash, for tenant t, model m and hash scheme vllm.
+pub fn update(hash: &str, token_count: i32) -> wire::CacheStateUpdate {
+    let entry = wire::PrefixEntry { prefix_hash: hash.to_owned().into(), token_count, ..Default::default() };
+    wire::CacheStateUpdate {
+        replica_id: "r1".into(),
+        model_id: "m".into(),
+        tenant_id: "t".into(),
+        hash_scheme: "vllm".into(),
+        prefixes: vec![entry],
+        ..Default::default()
+    }
+}
+
+/// Lookup of one prefix hash, for tenant t, model m and hash scheme vllm.
+pub fn lookup(hash: &str) -> wire::LookupRouteRequest {
+    wire::LookupRouteRequest {
+        tenant_id: "t".into(),
+        model_id: "m".into(),
+        hash_scheme: "vllm".into(),
+        prefix_hash: hash.to_owned().into(),
+        ..Default::default()
+    }
+}
+
+/// Asserts that the node still accepts an update and finds it.
+pub async fn assert_serving(server: &Server) {
+    let mut client = server.client().await;
+    let ack = client.report_cache_state(tokio_stream::iter([update("alive", 100)])).await.unwrap().into_inner();
+    assert!(ack.accepted);
+    let response = client.lookup_route(lookup("alive")).await.unwrap().into_inner();
+    assert_eq!(response.reason_code, "PREFIX_MATCH");
+}

@@ -223,7 +223,7 @@ fn commands() -> Vec<Command> {
         stats: Some(Stats { hit_rate: 0.5, ..Stats::default() }),
     };
     let event = |kind| Delta::Event(Event { kind, replica: "r".into(), tenant: "t".into(), model: "m".into() });
-    let batch = |sequence, deltas| Batch { session: 7, sequence, producer: Some((1, 2)), deltas };
+    let batch = |sequence, deltas| Batch { session: 7, sequence, deltas };
     let policies = br#"{"version":7,"policies":[{"namespace":"t","eviction":"lfu","evictionTTL":1000000}],
         "tenants":[{"tenantID":"t","maxIndexEntries":2}]}"#;
     let policies: PolicySet = prefixd_proto::policy::decode(policies).unwrap();
@@ -267,12 +267,9 @@ fn commands() -> Vec<Command> {
 
 #[test]
 fn log_commands() {
-    let commands = [1, 2].into_iter().flat_map(|level| commands().into_iter().map(move |command| (level, command)));
     let encoded: Vec<Vec<u8>> = (1u64..)
-        .zip(commands)
-        .map(|(at, (level, command))| {
-            encode_command(&StampedCommand { stamp_us: at * 1_000_000, command }, level).unwrap().to_vec()
-        })
+        .zip(commands())
+        .map(|(at, command)| encode_command(&StampedCommand { stamp_us: at * 1_000_000, command }).unwrap().to_vec())
         .collect();
     // A command has ten bytes of header, a body, and eight bytes of checksum.
     let bodies: Vec<Vec<u8>> = encoded.iter().map(|bytes| bytes[10..bytes.len() - 8].to_vec()).collect();

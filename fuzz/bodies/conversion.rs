@@ -5,7 +5,7 @@ use prefixd_index::command::{Batch, Command, StampedCommand};
 use prefixd_index::delta::Delta;
 use prefixd_index::{Index, LookupScratch, RankConfig};
 use prefixd_proto::inferencecache::{CacheEvent, LookupRouteRequest};
-use prefixd_proto::ingest::{self, DropCounts, Report, UpdateLimit};
+use prefixd_proto::ingest::{self, DropCounts, Report};
 use prefixd_proto::lookups::{self, LookupReply};
 use prost::Message;
 
@@ -51,7 +51,7 @@ pub fn run(data: &[u8]) {
                 continue;
             }
         };
-        let batch = Batch { session: 1, sequence: at, producer: None, deltas };
+        let batch = Batch { session: 1, sequence: at, deltas };
         let stamped = StampedCommand { stamp_us: 1_000_000 * at, command: Command::Deltas(vec![batch]) };
         let applied = one.apply(at, &stamped);
         assert_eq!(applied.refused, 0, "{stamped:?}");
@@ -65,7 +65,7 @@ fn updates(message: &[u8], drops: &mut DropCounts) -> Vec<Delta> {
     let Ok(mut report) = Report::decode(message.to_vec().into()) else { return Vec::new() };
     let mut deltas = Vec::new();
     while !report.is_done()
-        && let Ok(update) = report.next_update(UpdateLimit { bytes: 500, feature_level: 2 }, drops)
+        && let Ok(update) = report.next_update(500, drops)
     {
         deltas.extend(update.map(Delta::Update));
     }

@@ -4,16 +4,16 @@
 
 use prefixd_index::Index;
 use prefixd_index::command::StampedCommand;
-use prefixd_raft::{FEATURE_MAX, decode_command, encode_command};
+use prefixd_raft::{decode_command, encode_command};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Maximum number of commands in one input.
 const MAX_COMMANDS: u64 = 16;
 
-/// Returns a valid envelope with this version and body.
-fn envelope(version: u16, body: &[u8]) -> Vec<u8> {
+/// Returns a valid envelope with this body.
+fn envelope(body: &[u8]) -> Vec<u8> {
     let mut bytes = b"PXCM".to_vec();
-    bytes.extend_from_slice(&version.to_le_bytes());
+    bytes.extend_from_slice(&1u16.to_le_bytes());
     bytes.extend_from_slice(&(body.len() as u32).to_le_bytes());
     bytes.extend_from_slice(body);
     let checksum = xxh3_64(&bytes);
@@ -31,8 +31,7 @@ pub fn run(mut data: &[u8]) {
         let Some((length, rest)) = data.split_first_chunk::<2>() else { break };
         let (body, rest) = rest.split_at(usize::from(u16::from_be_bytes(*length)).min(rest.len()));
         data = rest;
-        let commands = (1..=2).filter_map(|version| decode_command(&envelope(version, body)).ok());
-        for command in commands {
+        if let Ok(command) = decode_command(&envelope(body)) {
             apply(at, &command, &mut one, &mut other);
         }
     }
@@ -40,11 +39,9 @@ pub fn run(mut data: &[u8]) {
 
 fn apply(at: u64, command: &StampedCommand, one: &mut Index, other: &mut Index) {
     // Compares bytes, because a command can contain NaN, which is not equal to itself.
-    for level in 1..=FEATURE_MAX {
-        let encoded = encode_command(command, level).expect("a decoded command can be encoded");
-        let again = decode_command(&encoded).expect("an encoded command can be decoded");
-        assert_eq!(encode_command(&again, level).expect("a decoded command can be encoded"), encoded);
-    }
+    let encoded = encode_command(command).expect("a decoded command can be encoded");
+    let again = decode_command(&encoded).expect("an encoded command can be decoded");
+    assert_eq!(encode_command(&again).expect("a decoded command can be encoded"), encoded);
     assert_eq!(format!("{:?}", one.apply(at, command)), format!("{:?}", other.apply(at, command)));
     assert_eq!((one.digest(), one.totals()), (other.digest(), other.totals()));
 }

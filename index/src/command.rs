@@ -1,7 +1,7 @@
 //! Commands of the replicated log. Applying one is a pure function of the state, the timestamp and the command, so
 //! everything that the result depends on is in these types.
 //!
-//! The derived encoding is version 1 of the log and never changes. `raft/src/entry_codec/` has the later ones.
+//! The derived encodings are part of the log's format, see `raft/src/entry_codec/`.
 
 use crate::delta::Delta;
 use crate::engine::{Registration, SilentEngine};
@@ -39,11 +39,11 @@ pub enum Command {
     Probe(Probe),
     /// Replaces the policy set with that of a node's policy file, unless an API client has set one.
     OfferPolicy(PolicySet),
-    /// Registers an engine. From feature level 2 on, like the next one.
+    /// Registers an engine.
     RegisterEngine(Box<Registration>),
     /// Hides an engine that has been silent for too long.
     SilenceEngine(SilentEngine),
-    /// Sets or removes a prompt template. From feature level 2 on.
+    /// Sets or removes a prompt template.
     ChangeTemplate(TemplateChange),
 }
 
@@ -54,8 +54,6 @@ pub struct Batch {
     pub session: u128,
     /// Sequence number, rising within the session. A batch that isn't above the session's last number is skipped.
     pub sequence: u64,
-    /// Not used: always `None`.
-    pub producer: Option<(u64, u64)>,
     /// Reports in the order of arrival.
     pub deltas: Vec<Delta>,
 }
@@ -94,8 +92,7 @@ pub struct ClusterMeta {
     pub slice_entries: u32,
     /// Time in microseconds after which an idle ingest session is forgotten.
     pub session_ttl_us: u64,
-    /// Limits of each tenant. They apply from feature level 2 on, see [`ClusterMeta::has_tenant_limits`].
-    #[serde(skip)]
+    /// Limits of each tenant.
     pub tenant_limits: TenantLimits,
 }
 
@@ -124,23 +121,6 @@ impl Default for ClusterMeta {
             slice_entries: 2_048,
             session_ttl_us: 3_600 * 1_000_000,
             tenant_limits: TenantLimits::default(),
-        }
-    }
-}
-
-impl ClusterMeta {
-    /// True if the rules that protect tenants from each other apply: [`TenantLimits`], victims of the cap from the
-    /// largest tenant, and no evictions for stats.
-    pub fn has_tenant_limits(&self) -> bool {
-        self.feature_level >= 2
-    }
-
-    /// These parameters at a feature level. Those that it doesn't have get their defaults.
-    pub fn at_level(&self, feature_level: u32) -> Self {
-        let meta = Self { feature_level, ..self.clone() };
-        match meta.has_tenant_limits() {
-            true => meta,
-            false => Self { tenant_limits: TenantLimits::default(), ..meta },
         }
     }
 }

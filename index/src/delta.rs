@@ -1,7 +1,7 @@
 //! Reports of producers: updates with prefix entries, and events. The `proto` crate validates them before they are
 //! logged; applying still accepts any value without a panic.
 //!
-//! The derived encoding is version 1 of the log and never changes. `raft/src/entry_codec/` has the later ones.
+//! The derived encodings are part of the log's format, see `raft/src/entry_codec/`.
 
 use crate::engine::ReplicaId;
 use serde::{Deserialize, Serialize};
@@ -14,8 +14,7 @@ pub enum Delta {
     Update(Update),
     /// Removes entries, or confirms that a replica is alive.
     Event(Event),
-    /// Changes of a registered engine's cache. Version 1 of the log doesn't have them.
-    #[serde(skip)]
+    /// Changes of a registered engine's cache.
     Engine(Box<EngineReport>),
 }
 
@@ -34,14 +33,13 @@ pub struct Update {
     /// log entry, counts as the time of the log entry.
     pub timestamp_us: u64,
     /// Entries in the order of the message.
-    #[serde(with = "entries_v1")]
     pub entries: Vec<EntryGroup>,
     /// New stats of the replica. They replace the previous ones completely.
     pub stats: Option<Stats>,
 }
 
 /// Prefixes that a replica holds in one adapter and tier: the blocks of a chain, then single hashes.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct EntryGroup {
     /// Adapter; empty for the default partition.
     pub adapter: Arc<str>,
@@ -236,13 +234,11 @@ impl EntryGroup {
         if is_shared { 0 } else { self.adapter.len() }
     }
 
-    /// Approximate size in memory without the adapter, see [`EntryGroup::adapter_bytes`], and in a log entry of this feature level if
-    /// that is larger. Level 1 repeats the adapter for each single hash.
-    pub fn estimated_bytes(&self, feature_level: u32) -> usize {
+    /// Approximate size in memory without the adapter, see [`EntryGroup::adapter_bytes`].
+    pub fn estimated_bytes(&self) -> usize {
         let SingleHashes { hashes, tokens } = &self.singles;
-        let repeated = if feature_level < 2 { hashes.len().max(1) * (self.adapter.len() + 12) } else { 0 };
         let chain = self.chain.as_ref().map_or(0, Chain::packed_bytes);
-        let singles = hashes.packed_bytes() + (tokens.len() * size_of::<TokenRun>()).max(repeated);
+        let singles = hashes.packed_bytes() + tokens.len() * size_of::<TokenRun>();
         size_of::<Self>() + chain + singles
     }
 }
@@ -260,14 +256,11 @@ impl Delta {
 
 impl Update {
     /// Approximate size in memory and in the log, see [`EntryGroup::estimated_bytes`].
-    pub fn estimated_bytes(&self, feature_level: u32) -> usize {
+    pub fn estimated_bytes(&self) -> usize {
         let names = self.replica.len() + self.tenant.len() + self.model.len() + self.scheme.len();
         let before = std::iter::once(None).chain(self.entries.iter().map(Some));
         let groups = self.entries.iter().zip(before);
-        names
-            + groups
-                .map(|(group, before)| group.estimated_bytes(feature_level) + group.adapter_bytes(before))
-                .sum::<usize>()
+        names + groups.map(|(group, before)| group.estimated_bytes() + group.adapter_bytes(before)).sum::<usize>()
     }
 }
 
@@ -339,8 +332,7 @@ pub struct Stats {
     pub t2_hit_tokens: i64,
     /// Total number of tokens looked up in the second tier.
     pub t2_query_tokens: i64,
-    /// Fields that the log has from feature level 2 on.
-    #[serde(skip)]
+    /// Queue and KV cache of the engine.
     pub load: EngineLoad,
 }
 
@@ -391,7 +383,7 @@ pub enum EventKind {
 }
 
 /// Changes of a registered engine's cache. They apply together or not at all.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct EngineReport {
     /// Epoch of the registration.
     pub epoch: u64,
@@ -408,7 +400,7 @@ pub struct EngineReport {
 }
 
 /// Hashes that an engine removed from its cache.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RemovedHashes {
     /// Adapter of the hashes; empty for the base model.
     pub adapter: Arc<str>,
@@ -424,80 +416,11 @@ impl EngineReport {
     }
 
     /// Approximate size in memory and in the log.
-    pub fn estimated_bytes(&self, feature_level: u32) -> usize {
+    pub fn estimated_bytes(&self) -> usize {
         let removed = self
             .removed
             .iter()
             .map(|removed| size_of::<RemovedHashes>() + removed.adapter.len() + removed.hashes.packed_bytes());
-        size_of::<Self>() + removed.sum::<usize>() + self.update.estimated_bytes(feature_level)
-    }
-}
-
-/// Version 1 of entries: each single hash is an entry of its own, with its adapter and tier.
-mod entries_v1 {
-    use super::{Chain, EntryGroup};
-    use serde::ser::SerializeSeq;
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
-    use std::sync::Arc;
-
-    #[derive(Serialize)]
-    struct EntryRef<'a> {
-        adapter: &'a str,
-        tier: i32,
-        chain: Option<&'a Chain>,
-        exact: Option<ExactRef<'a>>,
-    }
-
-    #[derive(Serialize)]
-    struct ExactRef<'a> {
-        #[serde(with = "serde_bytes")]
-        hash: &'a [u8],
-        token_count: i32,
-    }
-
-    #[derive(Deserialize)]
-    struct Entry {
-        adapter: String,
-        tier: i32,
-        chain: Option<Chain>,
-        exact: Option<Exact>,
-    }
-
-    #[derive(Deserialize)]
-    struct Exact {
-        #[serde(with = "serde_bytes")]
-        hash: Vec<u8>,
-        token_count: i32,
-    }
-
-    fn entries_of(group: &EntryGroup) -> impl Iterator<Item = EntryRef<'_>> {
-        let mut chain = group.chain.as_ref();
-        let without_single = group.singles.is_empty().then_some(None);
-        group.singles.iter().map(Some).chain(without_single).map(move |single| EntryRef {
-            adapter: &group.adapter,
-            tier: group.tier,
-            chain: chain.take(),
-            exact: single.map(|(hash, token_count)| ExactRef { hash, token_count }),
-        })
-    }
-
-    pub(super) fn serialize<S: Serializer>(groups: &[EntryGroup], serializer: S) -> Result<S::Ok, S::Error> {
-        let count = groups.iter().flat_map(entries_of).count();
-        let mut entries = serializer.serialize_seq(Some(count))?;
-        groups.iter().flat_map(entries_of).try_for_each(|entry| entries.serialize_element(&entry))?;
-        entries.end()
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<EntryGroup>, D::Error> {
-        let mut groups = Vec::new();
-        let mut last: Arc<str> = Arc::default();
-        for Entry { adapter, tier, chain, exact } in Vec::<Entry>::deserialize(deserializer)? {
-            if *last != *adapter {
-                last = adapter.into();
-            }
-            let single = exact.as_ref().map(|exact| (&exact.hash[..], exact.token_count));
-            EntryGroup::add(&mut groups, &last, tier, chain, single);
-        }
-        Ok(groups)
+        size_of::<Self>() + removed.sum::<usize>() + self.update.estimated_bytes()
     }
 }

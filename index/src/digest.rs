@@ -90,10 +90,10 @@ impl EntryDigester {
     }
 }
 
-/// Digest of a stats row. Version 2 also has the engine's load, and is only used if any of that is known.
+/// Digest of a stats row. The engine's load is part of it if any of that is known.
 pub(crate) fn stats(replica: &NameHash, stats: &Stats, payload_us: u64, liveness_us: u64) -> u128 {
     let has_load = stats.load != EngineLoad::default();
-    let mut bytes = vec![STATS, if has_load { 2 } else { VERSION }];
+    let mut bytes = vec![STATS, VERSION];
     bytes.extend_from_slice(replica);
     bytes.extend_from_slice(&stats.cache_memory_bytes.to_le_bytes());
     bytes.extend_from_slice(&stats.hit_rate.to_bits().to_le_bytes());

@@ -2,7 +2,7 @@
 
 use crate::engine as wire;
 use crate::inferencecache::{CacheStateUpdate, RegisteredReplica, registered_replica as replica};
-use crate::ingest::{DropCounts, Report, UpdateLimit};
+use crate::ingest::{DropCounts, Report};
 use bytes::Bytes;
 use prefixd_index::EngineSummary;
 use prefixd_index::delta::{EngineReport, PackedHashes, RemovedHashes, Update};
@@ -53,11 +53,7 @@ pub fn registration(message: wire::RegisterRequest) -> Result<Registration, Stri
 ///
 /// # Errors
 /// The name of the invalid field, and what is wrong with it.
-pub fn report(
-    message: wire::ReportRequest,
-    feature_level: u32,
-    drops: &mut DropCounts,
-) -> Result<EngineReport, String> {
+pub fn report(message: wire::ReportRequest, drops: &mut DropCounts) -> Result<EngineReport, String> {
     let wire::ReportRequest { epoch, sequence, cleared, removed, update, leaving } = message;
     let fields = update.ok_or("update is missing")?;
     check_ids(&fields.tenant_id, &fields.model_id, &fields.replica_id)?;
@@ -69,7 +65,7 @@ pub fn report(
         sequence,
         is_cleared: cleared,
         removed: removed.into_iter().map(removed_hashes).collect::<Result<_, _>>()?,
-        update: convert_update(&fields, feature_level, drops)?,
+        update: convert_update(&fields, drops)?,
         is_leaving: leaving,
     })
 }
@@ -85,9 +81,8 @@ fn removed_hashes(message: wire::RemovedPrefixes) -> Result<RemovedHashes, Strin
     }
 }
 
-fn convert_update(fields: &CacheStateUpdate, feature_level: u32, drops: &mut DropCounts) -> Result<Update, String> {
+fn convert_update(fields: &CacheStateUpdate, drops: &mut DropCounts) -> Result<Update, String> {
     let mut parts = Report::decode(Bytes::from(fields.encode_to_vec())).map_err(|error| error.to_string())?;
-    let limit = UpdateLimit { bytes: usize::MAX, feature_level };
     let mut update = Update {
         replica: fields.replica_id.clone(),
         tenant: fields.tenant_id.clone(),
@@ -98,7 +93,7 @@ fn convert_update(fields: &CacheStateUpdate, feature_level: u32, drops: &mut Dro
         stats: None,
     };
     while !parts.is_done() {
-        if let Some(part) = parts.next_update(limit, drops).map_err(|error| error.to_string())? {
+        if let Some(part) = parts.next_update(usize::MAX, drops).map_err(|error| error.to_string())? {
             update.entries.extend(part.entries);
             if !part.scheme.is_empty() {
                 update.scheme = part.scheme;

@@ -106,15 +106,6 @@ pub struct Report {
     is_done: bool,
 }
 
-/// Size of the updates that a [`Report`] is converted to.
-#[derive(Copy, Clone, Debug)]
-pub struct UpdateLimit {
-    /// Maximum of [`Update::estimated_bytes`]. Only an update with a single entry may exceed it.
-    pub bytes: usize,
-    /// Feature level at which the updates will be logged.
-    pub feature_level: u32,
-}
-
 /// Number of the field `prefixes` in CacheStateUpdate.
 const PREFIXES: u32 = 6;
 /// Number of the field `block_token_counts` in PrefixEntry.
@@ -155,10 +146,11 @@ impl Report {
 
     /// Converts the next part of the message. Returns `None` if nothing of it is left to apply. The stats are in the last
     /// part, since they apply after the entries.
+    /// `max_bytes` limits [`Update::estimated_bytes`]; only an update with a single entry may exceed it.
     ///
     /// # Errors
     /// An entry can't be decoded.
-    pub fn next_update(&mut self, limit: UpdateLimit, drops: &mut DropCounts) -> Result<Option<Update>, DecodeError> {
+    pub fn next_update(&mut self, max_bytes: usize, drops: &mut DropCounts) -> Result<Option<Update>, DecodeError> {
         let fields = &self.fields;
         if fields.tenant_id == RESERVED_TENANT {
             self.is_done = true;
@@ -175,8 +167,7 @@ impl Report {
             _ => None,
         };
         let mut entries: Vec<EntryGroup> = Vec::new();
-        let last_bytes =
-            |groups: &[EntryGroup]| groups.last().map_or(0, |group| group.estimated_bytes(limit.feature_level));
+        let last_bytes = |groups: &[EntryGroup]| groups.last().map_or(0, |group| group.estimated_bytes());
         let mut bytes = 0;
         let end = self.rest.len().saturating_sub(PART_BYTES);
         while let Some(encoded) = self.next_entry()? {
@@ -191,7 +182,7 @@ impl Report {
             {
                 bytes += last.adapter_bytes(groups.checked_sub(1).map(|before| &entries[before]));
             }
-            if bytes >= limit.bytes || self.rest.len() <= end {
+            if bytes >= max_bytes || self.rest.len() <= end {
                 break;
             }
         }
@@ -234,7 +225,7 @@ pub fn count_drops(report: &wire::CacheStateUpdate) -> Result<DropCounts, Decode
     let mut drops = DropCounts::default();
     let mut parts = Report::decode(report.encode_to_vec().into())?;
     while !parts.is_done() {
-        parts.next_update(UpdateLimit { bytes: PART_BYTES, feature_level: 1 }, &mut drops)?;
+        parts.next_update(PART_BYTES, &mut drops)?;
     }
     Ok(drops)
 }

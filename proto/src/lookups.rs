@@ -166,7 +166,7 @@ mod tests {
             })
         };
         let deltas = vec![update("replica-a", 3), update("replica-b", 1)];
-        let batch = Batch { session: 1, sequence: 1, producer: None, deltas };
+        let batch = Batch { session: 1, sequence: 1, deltas };
         index.apply(1, &StampedCommand { stamp_us: NOW_US, command: Command::Deltas(vec![batch]) });
 
         let found = look_up(&index, "m");

@@ -25,9 +25,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 const BACKUP_NAME: &str = "backup.pfbk";
-/// Digest of the state in the backup of each folder. Version 2 has stats with the engine's load.
-const BACKUP_DIGESTS: [(&str, u128); 2] =
-    [("v1", 0x7e55_d26b_4fb9_8732_d8de_2017_f3ee_bae4), ("v2", 0xa723_506c_3263_bee9_c280_442c_e2b5_6976)];
+/// Digest of the state in the backup of each folder.
+const BACKUP_DIGESTS: [(&str, u128); 1] = [("v1", 0x3c38_59a0_d747_f33d_5332_42a1_74eb_5106)];
 
 /// Returns true if the bytes decode to the value that this release encodes.
 type Decodes = Box<dyn Fn(&[u8]) -> bool>;
@@ -47,9 +46,8 @@ fn hashes() -> PackedHashes {
     PackedHashes::pack(&[b"hash-one", b"hash-two"]).unwrap()
 }
 
-/// Stats as feature level 1 knows them.
 fn stats() -> Stats {
-    let load = EngineLoad::default();
+    let load = load();
     Stats { cache_memory_bytes: 1 << 40, hit_rate: 0.75, pressure: 0.5, t2_hit_tokens: 3, t2_query_tokens: 4, load }
 }
 
@@ -62,16 +60,12 @@ fn load() -> EngineLoad {
     }
 }
 
-fn deltas(feature_level: u32) -> Vec<Batch> {
+fn deltas() -> Vec<Batch> {
     let chain = Chain::pack(&[b"a".as_slice(), b"bb", b"ccc"], &[16, 16, 8]);
     let singles = [(&b"exact"[..], 40)].into_iter().collect();
     let mut entries = vec![EntryGroup { adapter: "sql".into(), tier: 2, chain, singles }];
-    let mut stats = stats();
-    if feature_level == 2 {
-        let singles = [(&b"p1"[..], 16), (b"p2", 32), (b"p3", 48), (b"other", 7)].into_iter().collect();
-        entries.push(EntryGroup { adapter: "".into(), tier: 1, chain: None, singles });
-        stats.load = load();
-    }
+    let singles = [(&b"p1"[..], 16), (b"p2", 32), (b"p3", 48), (b"other", 7)].into_iter().collect();
+    entries.push(EntryGroup { adapter: "".into(), tier: 1, chain: None, singles });
     let update = Update {
         replica: "engine-1".into(),
         tenant: "acme".into(),
@@ -79,23 +73,23 @@ fn deltas(feature_level: u32) -> Vec<Batch> {
         scheme: "vllm".into(),
         timestamp_us: 1_700_000_000_000_001,
         entries,
-        stats: Some(stats),
+        stats: Some(stats()),
     };
     let event =
         |kind| Delta::Event(Event { kind, replica: "engine-1".into(), tenant: "acme".into(), model: "llama".into() });
-    let report = (feature_level == 2).then(|| {
+    let report = {
         let removed = vec![RemovedHashes { adapter: "sql".into(), hashes: hashes() }];
         let (is_cleared, is_leaving, update) = (true, true, update.clone());
         Delta::Engine(Box::new(EngineReport { epoch: 7, sequence: 8, is_cleared, removed, update, is_leaving }))
-    });
-    let mut deltas = vec![
+    };
+    let deltas = vec![
         Delta::Update(update),
         event(EventKind::PrefixEvicted { hash: b"a".to_vec(), adapter: "sql".into() }),
         event(EventKind::AllCleared),
         event(EventKind::ReplicaUpdated { timestamp_us: 5 }),
+        report,
     ];
-    deltas.extend(report);
-    vec![Batch { session: 1 << 100, sequence: 9, producer: Some((2, 3)), deltas }]
+    vec![Batch { session: 1 << 100, sequence: 9, deltas }]
 }
 
 fn registration() -> Registration {
@@ -136,11 +130,12 @@ fn policies() -> PolicySet {
 }
 
 fn meta() -> ClusterMeta {
-    ClusterMeta { max_bytes: 1 << 33, ..ClusterMeta::default() }
+    let tenant_limits = TenantLimits { entries_per_prefix: 7, max_replicas: 300 };
+    ClusterMeta { max_bytes: 1 << 33, tenant_limits, ..ClusterMeta::default() }
 }
 
-/// Name and example of each command, with the feature level at which it is encoded.
-fn commands() -> [(&'static str, Command, u32); 14] {
+/// Name and example of each command.
+fn commands() -> [(&'static str, Command); 12] {
     let (tenant, model, scheme) = ("acme".to_owned(), "llama".to_owned(), "vllm".to_owned());
     let entry_accesses = EntryAccesses {
         tenant,
@@ -152,25 +147,22 @@ fn commands() -> [(&'static str, Command, u32); 14] {
         counts: vec![1, 300],
     };
     let probe = Probe { replica: "__probe-x".into(), model, scheme, hash: b"probe".to_vec(), present: true };
-    let tenant_limits = TenantLimits { entries_per_prefix: 7, max_replicas: 300 };
     let template = |text: Option<&str>| {
         Command::ChangeTemplate(TemplateChange { id: template_id(), text: text.map(str::to_owned) })
     };
     [
-        ("deltas", Command::Deltas(deltas(1)), 1),
-        ("deltas-2", Command::Deltas(deltas(2)), 2),
-        ("sweep", Command::Sweep, 2),
-        ("set-policy", Command::SetPolicy(policies()), 2),
-        ("access-credits", Command::AccessCounts(vec![entry_accesses]), 2),
-        ("cluster-meta", Command::ClusterMeta(meta()), 1),
-        ("cluster-meta-2", Command::ClusterMeta(ClusterMeta { feature_level: 2, tenant_limits, ..meta() }), 2),
-        ("audit", Command::Audit(Audit { index: 77, digest: 0xd1 << 120 }), 2),
-        ("probe", Command::Probe(probe), 2),
-        ("offer-policy", Command::OfferPolicy(policies()), 2),
-        ("register-engine", Command::RegisterEngine(Box::new(registration())), 2),
-        ("silence-engine", Command::SilenceEngine(SilentEngine { id: registration().id, epoch: 4, sequence: 5 }), 2),
-        ("set-template", template(Some("Hello {{ name }}")), 2),
-        ("remove-template", template(None), 2),
+        ("deltas", Command::Deltas(deltas())),
+        ("sweep", Command::Sweep),
+        ("set-policy", Command::SetPolicy(policies())),
+        ("access-credits", Command::AccessCounts(vec![entry_accesses])),
+        ("cluster-meta", Command::ClusterMeta(meta())),
+        ("audit", Command::Audit(Audit { index: 77, digest: 0xd1 << 120 })),
+        ("probe", Command::Probe(probe)),
+        ("offer-policy", Command::OfferPolicy(policies())),
+        ("register-engine", Command::RegisterEngine(Box::new(registration()))),
+        ("silence-engine", Command::SilenceEngine(SilentEngine { id: registration().id, epoch: 4, sequence: 5 })),
+        ("set-template", template(Some("Hello {{ name }}"))),
+        ("remove-template", template(None)),
     ]
 }
 
@@ -187,13 +179,13 @@ fn membership() -> Membership {
 /// Formats of log entries, and of commands that are forwarded to the leader.
 fn log_formats() -> Vec<Format> {
     let mut formats = Vec::new();
-    for (name, command, level) in commands() {
+    for (name, command) in commands() {
         let stamped = StampedCommand { stamp_us: 1_700_000_000_000_000, command: command.clone() };
-        let bytes = entry_codec::encode_command(&stamped, level).unwrap().to_vec();
+        let bytes = entry_codec::encode_command(&stamped).unwrap().to_vec();
         formats.push(format_of(format!("log-{name}"), bytes, move |bytes| {
             entry_codec::decode_command(bytes).is_ok_and(|read| read == stamped)
         }));
-        let bytes = entry_codec::encode_forward(&command, level).unwrap();
+        let bytes = entry_codec::encode_forward(&command).unwrap();
         formats.push(format_of(format!("forward-{name}"), bytes, move |bytes| {
             entry_codec::decode_forward(bytes).is_ok_and(|read| read == command)
         }));
@@ -262,9 +254,7 @@ fn snapshot_records() -> Vec<(&'static str, SnapshotRecord)> {
         ("quotas", SnapshotRecord::Quotas(vec![("acme".into(), 9)])),
         ("policy-source", SnapshotRecord::PolicySource(PolicySource::Pushed)),
         ("sessions", SnapshotRecord::Sessions(vec![SessionRow { session: 1 << 99, sequence: 4, stamp_us: 5 }])),
-        ("stats", SnapshotRecord::Stats(vec![stats.clone()])),
-        ("loaded-stats", SnapshotRecord::LoadedStats(vec![(stats, load())])),
-        ("tenant-limits", SnapshotRecord::TenantLimits(TenantLimits { entries_per_prefix: 7, max_replicas: 300 })),
+        ("stats", SnapshotRecord::Stats(vec![stats])),
         ("entries", SnapshotRecord::Entries(page)),
         ("engines", SnapshotRecord::Engines(vec![(engine, EngineState { sequence: 9, ..EngineState::default() })])),
         (

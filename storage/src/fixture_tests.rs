@@ -1,7 +1,7 @@
-//! Reads the data directories in `fixtures/`, which earlier releases have written. There is one for each change of a
+//! Reads the data directories in `fixtures/`. There is one for each change of a
 //! format.
 //!
-//! After changing a format, write a new one with PREFIXD_WRITE_FIXTURE=v3, and leave the old ones unchanged.
+//! After changing a format, write a new one with PREFIXD_WRITE_FIXTURE=v2, and leave the old ones unchanged.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -29,10 +29,10 @@ fn pos(index: u64) -> LogPos {
     LogPos { term: 2, index }
 }
 
-/// Returns a record of a fixture. From `v2` on, one is split into parts.
-fn record(fixture: &Path, index: u64) -> LogRecord {
+/// Returns a record of a fixture. One is split into parts.
+fn record(index: u64) -> LogRecord {
     let mut body = format!("record {index}").into_bytes();
-    if index == 6 && !fixture.ends_with("v1") {
+    if index == 6 {
         body.resize(9_000, 6);
     }
     LogRecord { pos: pos(index), body: body.into() }
@@ -62,7 +62,7 @@ fn write(home: &Path) {
     dir.create(&identity(), &LogOptions::new(UUID)).unwrap();
     promise().make(&dir.promise_path()).unwrap();
     let (_, log) = dir.load(LogOptions::new).unwrap();
-    log.append((0..9).map(|index| record(home, index)).collect(), Box::new(|result| result.unwrap())).unwrap();
+    log.append((0..9).map(|index| record(index)).collect(), Box::new(|result| result.unwrap())).unwrap();
     log.save_vote(vote()).unwrap();
     log.save_committed(Some(pos(7)));
     log.purge(pos(3)).unwrap();
@@ -73,14 +73,14 @@ fn write(home: &Path) {
     writer.finish(manifest()).unwrap();
 }
 
-fn check(fixture: &Path, home: &Path) {
+fn check(home: &Path) {
     let dir = DataDir::open(home).unwrap();
     assert_eq!(dir.promise().unwrap(), Some(promise()));
     let (found, log) = dir.load(LogOptions::new).unwrap();
     assert_eq!(found, Identity { incarnation: 2, ..identity() });
     let state = LogState { purged: Some(pos(3)), last: Some(pos(8)), vote: Some(vote()), committed: Some(pos(7)) };
     assert_eq!(log.state(), state);
-    assert_eq!(log.read(0..100, usize::MAX).unwrap(), (4..9).map(|index| record(fixture, index)).collect::<Vec<_>>());
+    assert_eq!(log.read(0..100, usize::MAX).unwrap(), (4..9).map(|index| record(index)).collect::<Vec<_>>());
     let (store, set_aside) = SnapshotStore::open(&dir.snapshots_path()).unwrap();
     assert!(set_aside.is_empty(), "{set_aside:?}");
     let generation = store.latest().unwrap();
@@ -113,8 +113,8 @@ fn reads_the_formats_of_all_releases() {
         println!("{}", fixture.display());
         let home = tempfile::tempdir().unwrap();
         copy(&fixture, home.path());
-        check(&fixture, home.path());
+        check(home.path());
         count += 1;
     }
-    assert!(count >= 2);
+    assert!(count >= 1);
 }

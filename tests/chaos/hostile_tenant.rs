@@ -308,7 +308,6 @@ async fn cost(cluster: &Cluster, calls: impl Fn(u64) -> Vec<Call>) -> (Duration,
 async fn the_most_expensive_messages_cost_what_the_documentation_says() {
     let mut cluster = Cluster::new(1, &[]);
     cluster.start().await;
-    cluster.wait_status(0, "feature level 2", |status| status.feature_level >= 2).await;
     let size = |calls: &[Call]| calls.iter().map(Call::bytes).sum::<usize>();
     let small = |_| vec![Call::Report(vec![update("busy", "r", vec![chain(vec!["block".into()])])]); 20];
     let per_call = cost(&cluster, small).await.0 / 20;

@@ -25,7 +25,6 @@ async fn render(server: &Server, tenant: &str, variables: &[(&str, &str)]) -> wi
 #[tokio::test(flavor = "multi_thread")]
 async fn renders_the_templates_that_ctl_sets() {
     let server = Server::start().await;
-    wait_until("the log can have templates", async || server.running.node.update_limit().feature_level >= 2).await;
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("greeting.jinja");
     let file = file.to_str().unwrap();

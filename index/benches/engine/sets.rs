@@ -147,7 +147,7 @@ impl Log {
 
     /// Creates the next command from reports.
     pub fn command(&self, deltas: Vec<Delta>) -> Command {
-        Command::Deltas(vec![Batch { session: 1, sequence: self.at + 1, producer: None, deltas }])
+        Command::Deltas(vec![Batch { session: 1, sequence: self.at + 1, deltas }])
     }
 
     /// Applies prepared commands, after setting their sequence numbers. Returns them, so that the time to free them

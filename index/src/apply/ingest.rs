@@ -227,7 +227,7 @@ impl Index {
     /// are made before one is rejected.
     fn admits_replica(&mut self, guard: &CatalogGuard<'_>, update: &Update, applied: &mut Applied) -> bool {
         let limit = self.meta.tenant_limits.max_replicas;
-        if !self.meta.has_tenant_limits() || limit == 0 {
+        if limit == 0 {
             return true;
         }
         let is_full = |index: &Self| {

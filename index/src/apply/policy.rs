@@ -85,12 +85,7 @@ impl Index {
 
     /// Replaces the parameters. Lower limits take effect with the next updates and sweeps.
     pub(crate) fn set_meta(&mut self, meta: &ClusterMeta) {
-        let is_regrouped = meta.has_tenant_limits() != self.meta.has_tenant_limits();
-        let visible = self.replicas.iter().filter(|(_, replica)| is_regrouped && replica.clear_number.is_none());
-        let moved: Vec<u32> = visible.map(|(number, _)| number).collect();
-        moved.iter().for_each(|&replica| self.remove_from_orders(replica));
         self.meta = meta.clone();
-        moved.iter().for_each(|&replica| self.mark_dirty(replica));
         self.publish_settings();
     }
 

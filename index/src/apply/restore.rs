@@ -5,8 +5,6 @@ use crate::apply::Index;
 use crate::apply::registry::CatalogGuard;
 use crate::apply::write::{EntryOwner, continues_chain};
 use crate::catalog::names::{Replica, StatsReport};
-use crate::command::ClusterMeta;
-use crate::delta::Stats;
 use crate::limits::{MAX_HASH_BYTES, MAX_ID_BYTES};
 use crate::policy::{PolicySet, PolicySource};
 use crate::snapshot::LoadError;
@@ -71,17 +69,7 @@ impl SnapshotLoader {
                 rows.into_iter().for_each(|row| self.index.sessions.insert(row));
                 Ok(())
             }
-            SnapshotRecord::Stats(rows) => {
-                rows.iter().try_for_each(|row| self.stats(row, row.stats)).map_err(LoadError::Record)
-            }
-            SnapshotRecord::LoadedStats(rows) => {
-                let mut rows = rows.iter().map(|(row, load)| (row, Stats { load: *load, ..row.stats }));
-                rows.try_for_each(|(row, stats)| self.stats(row, stats)).map_err(LoadError::Record)
-            }
-            SnapshotRecord::TenantLimits(tenant_limits) => {
-                self.index.set_meta(&ClusterMeta { tenant_limits, ..self.index.meta().clone() });
-                Ok(())
-            }
+            SnapshotRecord::Stats(rows) => rows.iter().try_for_each(|row| self.stats(row)).map_err(LoadError::Record),
             SnapshotRecord::Engines(rows) => {
                 rows.into_iter().for_each(|(engine, state)| self.index.set_engine(engine, state));
                 Ok(())
@@ -122,7 +110,8 @@ impl SnapshotLoader {
         Ok(())
     }
 
-    fn stats(&mut self, row: &StatsRow, stats: Stats) -> Result<(), &'static str> {
+    fn stats(&mut self, row: &StatsRow) -> Result<(), &'static str> {
+        let stats = row.stats;
         check_ids(&row.tenant, &row.model, &row.replica)?;
         let tables = Arc::clone(&self.index.tables);
         let guard = CatalogGuard::new(&tables);

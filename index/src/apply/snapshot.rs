@@ -64,7 +64,7 @@ impl Index {
     /// All records other than entries.
     fn single_records(&self, info: &SnapshotInfo) -> VecDeque<SnapshotRecord> {
         let mut records = VecDeque::from([SnapshotRecord::Header(SnapshotHeader {
-            version: if self.meta.has_tenant_limits() { SNAPSHOT_VERSION } else { 1 },
+            version: SNAPSHOT_VERSION,
             time_us: info.time_us,
             meta: self.meta().clone(),
             next_clear_number: self.next_clear_number,
@@ -75,22 +75,14 @@ impl Index {
         if self.policy_source() == PolicySource::Pushed {
             records.push_back(SnapshotRecord::PolicySource(PolicySource::Pushed));
         }
-        if self.meta.has_tenant_limits() {
-            records.push_back(SnapshotRecord::TenantLimits(self.meta.tenant_limits));
-        }
         let policies = self.policies().policies.iter().map(|(tenant, policy)| (tenant.clone(), policy.clone()));
         chunk(policies, |(tenant, _)| tenant.len() + 80, SnapshotRecord::Policies, &mut records);
         let quotas = self.policies().quotas.iter().map(|(tenant, &quota)| (tenant.clone(), quota));
         chunk(quotas, |(tenant, _)| tenant.len() + 16, SnapshotRecord::Quotas, &mut records);
         chunk(self.sessions.rows(), |_| size_of::<SessionRow>(), SnapshotRecord::Sessions, &mut records);
-        let size = |row: &StatsRow| row.tenant.len() + row.model.len() + row.replica.len() + 80;
-        let has_load = |row: &StatsRow| row.stats.load != EngineLoad::default();
-        chunk(self.stats_rows().filter(|row| !has_load(row)), size, SnapshotRecord::Stats, &mut records);
-        let loaded = self.stats_rows().filter(has_load).map(|row| {
-            let load = row.stats.load;
-            (row, load)
-        });
-        chunk(loaded, |(row, _)| size(row) + size_of::<EngineLoad>(), SnapshotRecord::LoadedStats, &mut records);
+        let size =
+            |row: &StatsRow| row.tenant.len() + row.model.len() + row.replica.len() + 80 + size_of::<EngineLoad>();
+        chunk(self.stats_rows(), size, SnapshotRecord::Stats, &mut records);
         let engines = self.tables.engines.load();
         let engines = engines.iter().map(|engine| (engine.engine.clone(), **engine.state.load()));
         let size = |(engine, _): &(RegisteredEngine, EngineState)| engine.registration.estimated_bytes() + 128;

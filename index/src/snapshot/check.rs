@@ -1,7 +1,6 @@
 //! Computes the digest of snapshot records without building the index. The writer of a snapshot compares it with the
 //! state's digest before the snapshot is used.
 
-use crate::delta::Stats;
 use crate::digest::{self, EntryFields, NameHash};
 use crate::policy::PolicySet;
 use crate::snapshot::LoadError;
@@ -32,15 +31,12 @@ impl RecordDigest {
                 rows.iter().for_each(|(tenant, quota)| self.add(digest::quota(tenant, *quota)));
             }
             SnapshotRecord::PolicySource(source) => self.add(digest::policies(&PolicySet::default(), *source)),
-            SnapshotRecord::Sessions(_) | SnapshotRecord::TenantLimits(_) => {}
+            SnapshotRecord::Sessions(_) => {}
             SnapshotRecord::Engines(rows) => {
                 rows.iter().for_each(|(engine, state)| self.add(digest::engine(engine, state)));
             }
             SnapshotRecord::Templates(rows) => rows.iter().for_each(|template| self.add(digest::template(template))),
-            SnapshotRecord::Stats(rows) => rows.iter().for_each(|row| self.add_stats(row, row.stats)),
-            SnapshotRecord::LoadedStats(rows) => {
-                rows.iter().for_each(|(row, load)| self.add_stats(row, Stats { load: *load, ..row.stats }));
-            }
+            SnapshotRecord::Stats(rows) => rows.iter().for_each(|row| self.add_stats(row)),
             SnapshotRecord::Entries(page) => {
                 let replicas: Vec<NameHash> = page
                     .replicas
@@ -78,9 +74,9 @@ impl RecordDigest {
         self.digest
     }
 
-    fn add_stats(&mut self, row: &StatsRow, stats: Stats) {
+    fn add_stats(&mut self, row: &StatsRow) {
         let replica = digest::replica(&row.tenant, &row.model, &row.replica);
-        self.add(digest::stats(&replica, &stats, row.payload_us, row.liveness_us));
+        self.add(digest::stats(&replica, &row.stats, row.payload_us, row.liveness_us));
     }
 
     fn add(&mut self, digest: u128) {

@@ -1,20 +1,19 @@
 //! Records of a snapshot. They describe the state, not how the index stores it. docs/FORMATS.md documents them; the
 //! caller encodes them. No record exceeds [`MAX_RECORD_BYTES`].
 //!
-//! Records never change. What a later version adds is in records of its own, at the end of [`SnapshotRecord`].
+//! Released records never change. What a later version adds is in records of its own, at the end of [`SnapshotRecord`].
 
 use crate::applied::Totals;
-use crate::command::{ClusterMeta, TenantLimits};
-use crate::delta::{EngineLoad, PackedHashes, Stats};
+use crate::command::ClusterMeta;
+use crate::delta::{PackedHashes, Stats};
 use crate::engine::{EngineState, RegisteredEngine};
 use crate::policy::{PolicySource, TenantPolicy};
 use crate::snapshot::LoadError;
 use crate::template::Template;
 use serde::{Deserialize, Serialize};
 
-/// Newest version of snapshots. Version 1 has none of the records from [`SnapshotRecord::TenantLimits`] on;
-/// it is written while the cluster is at feature level 1.
-pub const SNAPSHOT_VERSION: u16 = 2;
+/// Version of the snapshots that this release writes.
+pub const SNAPSHOT_VERSION: u16 = 1;
 /// Largest record in bytes, with fixed-width integers and 8-byte lengths.
 pub const MAX_RECORD_BYTES: usize = 1 << 20;
 
@@ -35,10 +34,6 @@ pub enum SnapshotRecord {
     Entries(EntryPage),
     /// Source of the policies. Without this record it is [`PolicySource::File`].
     PolicySource(PolicySource),
-    /// Limits of each tenant.
-    TenantLimits(TenantLimits),
-    /// Some of the replicas' stats, for engines whose load is known.
-    LoadedStats(Vec<(StatsRow, EngineLoad)>),
     /// Some of the registered engines.
     Engines(Vec<(RegisteredEngine, EngineState)>),
     /// Some of the prompt templates.

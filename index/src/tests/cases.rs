@@ -69,7 +69,7 @@ impl Case {
     }
 
     fn delta(&mut self, delta: Delta) {
-        let batch = Batch { session: 1, sequence: self.at + 1, producer: None, deltas: vec![delta] };
+        let batch = Batch { session: 1, sequence: self.at + 1, deltas: vec![delta] };
         self.apply(Command::Deltas(vec![batch]));
     }
 

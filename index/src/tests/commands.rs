@@ -258,9 +258,8 @@ impl CommandGenerator {
 
     fn meta(&mut self) -> ClusterMeta {
         let rng = &mut self.rng;
-        let feature_level = *rng.choose(&[1, 2, 2]);
-        let meta = ClusterMeta {
-            feature_level,
+        ClusterMeta {
+            feature_level: 1,
             default_ttl_us: *rng.choose(&[100, 100, 200, 1_000, 0]),
             max_entries: *rng.choose(&[0, 5, 12, 30, 60]),
             max_bytes: *rng.choose(&[0, 0, 0, 3_000, 12_000]),
@@ -270,8 +269,7 @@ impl CommandGenerator {
                 entries_per_prefix: *rng.choose(&[0, 1, 2, 64]),
                 max_replicas: *rng.choose(&[0, 2, 3, 4_096]),
             },
-        };
-        meta.at_level(feature_level)
+        }
     }
 
     fn entry_accesses(&mut self) -> EntryAccesses {
@@ -300,7 +298,7 @@ impl CommandGenerator {
                     self.sequence += self.rng.below(3);
                     let session = u128::from(self.rng.below(3));
                     let deltas = (0..self.rng.below(4)).map(|_| self.delta()).collect();
-                    Batch { session, sequence: self.sequence, producer: None, deltas }
+                    Batch { session, sequence: self.sequence, deltas }
                 });
                 Command::Deltas(batches.collect())
             }

@@ -110,7 +110,6 @@ fn deferred_eviction_equals_immediate_eviction() {
             max_bytes,
             default_ttl_us: 1_000_000,
             slice_entries,
-            feature_level: *rng.choose(&[1, 2]),
             ..ClusterMeta::default()
         };
         let mut apply = |at: u64, stamped: StampedCommand| {
@@ -139,7 +138,6 @@ fn deferred_eviction_equals_immediate_eviction() {
                 let batches = (0..1 + rng.below(3)).map(|number| Batch {
                     session: 77,
                     sequence: at * 4 + number,
-                    producer: None,
                     deltas: (0..rng.below(6)).map(|_| chains.delta(&mut rng, generator.now)).collect(),
                 });
                 Command::Deltas(batches.collect())

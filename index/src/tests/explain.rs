@@ -74,7 +74,7 @@ fn report(tokens: &[u32], blocks: usize) -> Update {
 }
 
 fn apply(index: &mut Index, at: u64, deltas: Vec<Delta>) {
-    let command = Command::Deltas(vec![Batch { session: 1, sequence: at, producer: None, deltas }]);
+    let command = Command::Deltas(vec![Batch { session: 1, sequence: at, deltas }]);
     index.apply(at, &StampedCommand { stamp_us: 1, command });
 }
 

@@ -203,7 +203,7 @@ impl Model {
         let limit = u64::from(self.meta.tenant_limits.max_replicas);
         let replicas = self.members().into_iter().filter(|who| who.0 == update.tenant).count() as u64;
         let is_new = !self.members().contains(&(&update.tenant, &update.model, &update.replica));
-        if self.meta.feature_level >= 2 && limit > 0 && replicas >= limit && is_new {
+        if limit > 0 && replicas >= limit && is_new {
             out.refused += 1;
             return;
         }
@@ -410,7 +410,7 @@ impl Model {
         }
         let each = u64::from(self.meta.tenant_limits.entries_per_prefix);
         let is_over = |model: &Self| model.sizes().get(tenant).is_some_and(|size| size.0 > quota * each);
-        while self.meta.feature_level >= 2 && each > 0 && removed < budget && is_over(self) {
+        while each > 0 && removed < budget && is_over(self) {
             self.evict_first(Some(tenant), out);
             removed += 1;
         }
@@ -430,10 +430,7 @@ impl Model {
     /// True if there are too many entries, and if they take too many bytes.
     fn over_cap(&self) -> (bool, bool) {
         let totals = self.totals();
-        let bytes = match self.meta.feature_level {
-            1 => totals.bytes,
-            _ => self.sizes().values().map(|size| size.1).sum(),
-        };
+        let bytes = self.sizes().values().map(|size| size.1).sum();
         let entries = totals.entries - totals.reserved_entries;
         let is_over = |value, cap| cap > 0 && value > cap;
         (is_over(entries, self.meta.max_entries), is_over(bytes, self.meta.max_bytes))
@@ -464,7 +461,7 @@ impl Model {
                 (if by_entries { size.0 } else { size.1 }, Reverse((*tenant).clone()))
             };
             let largest = sizes.iter().max_by_key(size).map(|(tenant, _)| tenant.as_str());
-            if !self.evict_first(largest.filter(|_| self.meta.feature_level >= 2), out) {
+            if !self.evict_first(largest, out) {
                 break;
             }
             removed += 1;

@@ -130,7 +130,7 @@ fn readers_never_see_a_torn_entry() {
             let deltas = (0..1 + rng.below(3)).map(|_| delta(&mut rng, at_us)).collect();
             let command = match rng.below(10) {
                 0 => Command::Sweep,
-                _ => Command::Deltas(vec![Batch { session: 1, sequence: at, producer: None, deltas }]),
+                _ => Command::Deltas(vec![Batch { session: 1, sequence: at, deltas }]),
             };
             index.apply(at + 2, &StampedCommand { stamp_us: at_us, command });
         }
@@ -166,7 +166,7 @@ fn readers_never_see_a_shortened_chain_during_a_refresh() {
     let mut at = 0;
     let mut apply = |delta: Delta| {
         at += 1;
-        let batch = Batch { session: 1, sequence: at, producer: None, deltas: vec![delta] };
+        let batch = Batch { session: 1, sequence: at, deltas: vec![delta] };
         index.apply(at, &StampedCommand { stamp_us: BEGIN_US + at, command: Command::Deltas(vec![batch]) });
         index.view()
     };

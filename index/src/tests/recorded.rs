@@ -1,4 +1,4 @@
-//! Replays recorded logs and compares the digest after each command. Earlier versions recorded them, so this test
+//! Replays recorded logs and compares the digest after each command. This test
 //! fails if the meaning of a log entry changes. testdata/logs explains how they were made; `PREFIXD_RECORD_LOGS=1`
 //! records missing ones and never overwrites a file.
 

@@ -158,7 +158,6 @@ pub(super) fn meta(words: &mut Words<'_>, meta: &mut ClusterMeta) {
     meta.max_entries = words.number("cap").unwrap_or(meta.max_entries);
     meta.max_bytes = words.number("bytes").unwrap_or(meta.max_bytes);
     meta.slice_entries = words.number("slice").unwrap_or(meta.slice_entries);
-    meta.feature_level = words.number("level").unwrap_or(meta.feature_level);
     let limits = &mut meta.tenant_limits;
     limits.entries_per_prefix = words.number("each").unwrap_or(limits.entries_per_prefix);
     limits.max_replicas = words.number("replicas").unwrap_or(limits.max_replicas);

@@ -57,7 +57,7 @@ fn chain_update(replica: &str, blocks: u32, names: usize) -> Delta {
 }
 
 fn apply(index: &mut Index, at: u64, deltas: Vec<Delta>) {
-    let batch = Batch { session: 1, sequence: at, producer: None, deltas };
+    let batch = Batch { session: 1, sequence: at, deltas };
     index.apply(at, &StampedCommand { stamp_us: 1_000 + at, command: Command::Deltas(vec![batch]) });
 }
 
@@ -206,7 +206,7 @@ fn rejects_inconsistent_records() {
         }
         load(records, digest).err()
     };
-    assert_eq!(header(|header| header.version = 3), Some(LoadError::Version { found: 3, known: 2 }));
+    assert_eq!(header(|header| header.version = 2), Some(LoadError::Version { found: 2, known: 1 }));
     assert!(matches!(header(|header| header.totals.prefixes += 1), Some(LoadError::Totals(_))));
     assert!(matches!(header(|header| header.totals.sessions += 1), Some(LoadError::Totals(_))));
     let mut check = RecordDigest::default();

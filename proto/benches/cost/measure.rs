@@ -8,7 +8,7 @@ use prefixd_index::policy::{EvictionPolicy, PolicySet, TenantPolicy};
 use prefixd_index::{Index, LookupScratch, RankConfig};
 use prefixd_proto::codec::Received;
 use prefixd_proto::inferencecache as wire;
-use prefixd_proto::ingest::{self, DropCounts, Report, UpdateLimit};
+use prefixd_proto::ingest::{self, DropCounts, Report};
 use prefixd_proto::lookup_decoder::ReceivedLookup;
 use prefixd_proto::lookups::{self, LookupReply};
 use prost::Message;
@@ -143,12 +143,12 @@ impl Measurement {
     }
 
     fn apply_deltas(&mut self, deltas: Vec<Delta>) -> f64 {
-        self.apply(Command::Deltas(vec![Batch { session: 1, sequence: self.at + 1, producer: None, deltas }]))
+        self.apply(Command::Deltas(vec![Batch { session: 1, sequence: self.at + 1, deltas }]))
     }
 
     /// Sets the maximum number of entries; 0 for no limit.
     fn set_cap(&mut self, max_entries: u64) {
-        self.apply(Command::ClusterMeta(ClusterMeta { feature_level: 2, max_entries, ..Default::default() }));
+        self.apply(Command::ClusterMeta(ClusterMeta { max_entries, ..Default::default() }));
     }
 
     fn set_limit(&mut self) {
@@ -183,10 +183,10 @@ impl Measurement {
         let (spent, mut report) = timed(|| Report::decode(encoded).expect("a valid message"));
         cost += spent;
         while !report.is_done() {
-            let (limit, mut drops) = (UpdateLimit { bytes: 1 << 20, feature_level: 2 }, DropCounts::default());
+            let (limit, mut drops) = (1 << 20, DropCounts::default());
             let (spent, update) = timed(|| report.next_update(limit, &mut drops).expect("a valid message"));
             assert_eq!(drops, DropCounts::default(), "{}", self.parameters);
-            log_bytes += update.as_ref().map_or(0, |update| update.estimated_bytes(2));
+            log_bytes += update.as_ref().map_or(0, |update| update.estimated_bytes());
             cost += spent + self.apply_deltas(update.into_iter().map(Delta::Update).collect());
         }
         self.costs[kind].add(cost, bytes);

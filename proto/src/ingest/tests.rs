@@ -29,7 +29,7 @@ fn message(prefixes: Vec<wire::PrefixEntry>) -> wire::CacheStateUpdate {
     }
 }
 
-const LIMIT: UpdateLimit = UpdateLimit { bytes: 1 << 20, feature_level: 2 };
+const LIMIT: usize = 1 << 20;
 
 /// Converts a whole message, and joins its parts.
 fn update(message: wire::CacheStateUpdate, drops: &mut DropCounts) -> Option<Update> {
@@ -166,14 +166,14 @@ fn keeps_the_stats_of_an_update_with_an_invalid_scheme() {
 }
 
 /// All parts of a message: their updates, and the largest by estimated size.
-fn parts(message: wire::CacheStateUpdate, limit: UpdateLimit) -> (Vec<Update>, usize) {
+fn parts(message: wire::CacheStateUpdate, limit: usize) -> (Vec<Update>, usize) {
     let mut report = Report::decode(message.encode_to_vec().into()).unwrap();
     let (mut updates, mut drops) = (Vec::new(), DropCounts::default());
     while !report.is_done() {
         updates.extend(report.next_update(limit, &mut drops).unwrap());
     }
     assert_eq!(drops, DropCounts::default());
-    let largest = updates.iter().map(|update| update.estimated_bytes(limit.feature_level)).max().unwrap();
+    let largest = updates.iter().map(|update| update.estimated_bytes()).max().unwrap();
     (updates, largest)
 }
 
@@ -189,10 +189,9 @@ fn a_large_message_is_converted_in_parts_of_limited_size() {
     let mut plain = message((0..100_000).map(|number| entry(number, "")).collect());
     (plain.adapter_id, plain.stats) = (adapter.clone(), Some(wire::ReplicaStats::default()));
     let mixed = message((0..20_000).map(|number| entry(number, ["x", "y"][number as usize % 2])).collect());
-    for (sent, level, most_parts) in [(&plain, 2, 8), (&plain, 1, 200), (&mixed, 2, 20), (&mixed, 1, 20)] {
-        let limit = UpdateLimit { feature_level: level, ..LIMIT };
-        let (updates, largest) = parts(sent.clone(), limit);
-        assert!(largest < LIMIT.bytes + 2_000, "{largest} bytes");
+    for (sent, most_parts) in [(&plain, 8), (&mixed, 20)] {
+        let (updates, largest) = parts(sent.clone(), LIMIT);
+        assert!(largest < LIMIT + 2_000, "{largest} bytes");
         assert!((2..=most_parts).contains(&updates.len()), "{} parts", updates.len());
         let hashes: Vec<_> = updates.iter().flat_map(|update| update.entries.iter().flat_map(singles)).collect();
         assert!(hashes.iter().map(|(hash, _)| &hash[..]).eq(sent.prefixes.iter().map(|entry| &entry.prefix_hash[..])));

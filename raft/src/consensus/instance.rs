@@ -16,8 +16,6 @@ use std::time::Duration;
 
 /// Maximum number of log entries in one AppendEntries request, in addition to the limit in bytes.
 const MAX_APPEND_ENTRIES: u64 = 1_024;
-/// Number of log entries behind which a follower gets a snapshot instead.
-const LAG_FOR_SNAPSHOT: u64 = 50_000;
 /// Time limit for all tasks of a stopped instance to release the index.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval of the checks whether they have.
@@ -88,7 +86,6 @@ pub(crate) fn config(timing: &Timing) -> openraft::Config {
         election_timeout_max: millis(timing.election_max),
         install_snapshot_timeout: 60_000,
         max_payload_entries: MAX_APPEND_ENTRIES,
-        replication_lag_threshold: LAG_FOR_SNAPSHOT,
         // This crate's own background task triggers snapshots and purges, because it counts bytes as well as entries.
         snapshot_policy: openraft::SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,

@@ -3,7 +3,7 @@
 //! The body of a log record is one envelope of [`codec`]. Its magic tells whether it is a command, a membership or a blank
 //! entry.
 
-mod version_2;
+mod stored_command;
 
 use crate::types::{Entry, LogId, MemberNode, Membership, Payload, Proposal};
 use prefixd_index::command::{Command, StampedCommand};
@@ -12,20 +12,17 @@ use prefixd_storage::{LogPos, LogRecord};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
-use version_2::StoredCommand;
+use stored_command::StoredCommand;
 
 /// Highest feature level that this release reads and writes.
-pub const FEATURE_MAX: u32 = 2;
+pub const FEATURE_MAX: u32 = 1;
 const COMMAND: [u8; 4] = *b"PXCM";
 const MEMBERSHIP: [u8; 4] = *b"PXMB";
 const BLANK: [u8; 4] = *b"PXBL";
 const FORWARD: [u8; 4] = *b"PXFW";
-/// Version of everything but commands.
+/// Version of all envelopes of this module.
 const VERSION: u16 = 1;
-/// Readable versions of commands.
-const COMMAND_VERSIONS: RangeInclusive<u16> = 1..=2;
 /// Maximum size of an encoded command: the largest message of the gRPC port, and what the log adds to it.
 pub(crate) const MAX_COMMAND_BYTES: usize = 32 << 20;
 
@@ -55,16 +52,13 @@ fn invalid(message: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message.into())
 }
 
-/// Encodes a command for the log, in the newest version that the feature level allows.
+/// Encodes a command for the log.
 ///
 /// # Errors
 /// The command is larger than 32 MiB.
-pub fn encode_command(stamped: &StampedCommand, feature_level: u32) -> Result<Arc<[u8]>, CodecError> {
-    let encoded = match version_2(&stamped.command, feature_level) {
-        Some(command) => codec::encode_within(COMMAND, 2, &(stamped.stamp_us, command), MAX_COMMAND_BYTES),
-        None => codec::encode_within(COMMAND, 1, stamped, MAX_COMMAND_BYTES),
-    };
-    encoded.map(Into::into)
+pub fn encode_command(stamped: &StampedCommand) -> Result<Arc<[u8]>, CodecError> {
+    let stored = (stamped.stamp_us, StoredCommand::new(&stamped.command));
+    codec::encode_within(COMMAND, VERSION, &stored, MAX_COMMAND_BYTES).map(Into::into)
 }
 
 /// Decodes a command from the log. Accepts any bytes, and trusts no length in them.
@@ -72,36 +66,21 @@ pub fn encode_command(stamped: &StampedCommand, feature_level: u32) -> Result<Ar
 /// # Errors
 /// The bytes are damaged, no command, or of a later version. The message has the version.
 pub fn decode_command(body: &[u8]) -> Result<StampedCommand, CodecError> {
-    match codec::open_envelope(COMMAND, COMMAND_VERSIONS, body)? {
-        (1, body) => codec::decode_body(body, MAX_COMMAND_BYTES),
-        (_, body) => {
-            let (stamp_us, command): (u64, StoredCommand<'_>) = codec::decode_body(body, MAX_COMMAND_BYTES)?;
-            Ok(StampedCommand { stamp_us, command: from_version_2(command)? })
-        }
-    }
+    let (stamp_us, command) = codec::decode_within(COMMAND, VERSION..=VERSION, body, MAX_COMMAND_BYTES)?;
+    Ok(StampedCommand { stamp_us, command: from_stored(command)? })
 }
 
 /// Encodes a command that is forwarded to the leader, which adds the timestamp.
-pub(crate) fn encode_forward(command: &Command, feature_level: u32) -> Result<Vec<u8>, CodecError> {
-    match version_2(command, feature_level) {
-        Some(command) => codec::encode_within(FORWARD, 2, &command, MAX_COMMAND_BYTES),
-        None => codec::encode_within(FORWARD, 1, command, MAX_COMMAND_BYTES),
-    }
+pub(crate) fn encode_forward(command: &Command) -> Result<Vec<u8>, CodecError> {
+    codec::encode_within(FORWARD, VERSION, &StoredCommand::new(command), MAX_COMMAND_BYTES)
 }
 
 /// Decodes a forwarded command.
 pub(crate) fn decode_forward(bytes: &[u8]) -> Result<Command, CodecError> {
-    match codec::open_envelope(FORWARD, COMMAND_VERSIONS, bytes)? {
-        (1, body) => codec::decode_body(body, MAX_COMMAND_BYTES),
-        (_, body) => from_version_2(codec::decode_body(body, MAX_COMMAND_BYTES)?),
-    }
+    from_stored(codec::decode_within(FORWARD, VERSION..=VERSION, bytes, MAX_COMMAND_BYTES)?)
 }
 
-fn version_2(command: &Command, feature_level: u32) -> Option<StoredCommand<'_>> {
-    if feature_level >= 2 { StoredCommand::new(command) } else { None }
-}
-
-fn from_version_2(command: StoredCommand<'_>) -> Result<Command, CodecError> {
+fn from_stored(command: StoredCommand<'_>) -> Result<Command, CodecError> {
     command.into_command().ok_or_else(|| CodecError::Malformed("it refers to a name that isn't there".into()))
 }
 
@@ -156,7 +135,7 @@ mod tests {
     use prefixd_index::command::{Audit, Batch};
 
     fn stamped() -> StampedCommand {
-        let batch = Batch { session: 7, sequence: 3, producer: None, deltas: Vec::new() };
+        let batch = Batch { session: 7, sequence: 3, deltas: Vec::new() };
         StampedCommand { stamp_us: 1_000, command: Command::Deltas(vec![batch]) }
     }
 
@@ -167,7 +146,7 @@ mod tests {
         let joint = vec![BTreeSet::from([1, 2]), BTreeSet::from([1, 3])];
         let payloads = [
             Payload::Blank,
-            Payload::Normal(Proposal(encode_command(&stamped(), 2).unwrap())),
+            Payload::Normal(Proposal(encode_command(&stamped()).unwrap())),
             Payload::Membership(Membership::new(joint, nodes).unwrap()),
         ];
         for (index, payload) in (1..).zip(payloads) {
@@ -180,9 +159,9 @@ mod tests {
 
     #[test]
     fn logged_and_forwarded_commands_round_trip_and_differ() {
-        let logged = encode_command(&stamped(), 2).unwrap();
+        let logged = encode_command(&stamped()).unwrap();
         assert_eq!(decode_command(&logged).unwrap(), stamped());
-        let forwarded = encode_forward(&stamped().command, 2).unwrap();
+        let forwarded = encode_forward(&stamped().command).unwrap();
         assert_eq!(decode_forward(&forwarded).unwrap(), stamped().command);
         assert!(decode_command(&forwarded).is_err() && decode_forward(&logged).is_err());
     }
@@ -197,7 +176,7 @@ mod tests {
     #[test]
     fn rejects_flipped_bits_and_truncation() {
         let audit = Command::Audit(Audit { index: 9, digest: 0x1234 });
-        let whole = encode_command(&StampedCommand { stamp_us: 5, command: audit }, 2).unwrap().to_vec();
+        let whole = encode_command(&StampedCommand { stamp_us: 5, command: audit }).unwrap().to_vec();
         for at in 0..whole.len() {
             for bit in 0..8 {
                 let mut bad = whole.clone();

@@ -19,8 +19,6 @@ use tonic::{Request, Response, Status};
 
 /// Maximum number of sweeps of one request. Each removes a limited number of entries.
 const MAX_SWEEPS: u64 = 100_000;
-/// Feature level from which on the log has templates.
-const TEMPLATE_FEATURE_LEVEL: u32 = 2;
 /// Maximum number of tenants and models with registered engines in a response.
 const MAX_KNOWN: usize = 1_000;
 /// Maximum size of a request. A lookup may have many hashes.
@@ -171,11 +169,6 @@ impl Admin for AdminService {
         let (id, is_set) = (TemplateId { tenant, name }, text.is_some());
         let change = TemplateChange { id: id.clone(), text };
         change.check().map_err(Status::invalid_argument)?;
-        if self.0.update_limit().feature_level < TEMPLATE_FEATURE_LEVEL {
-            return Err(Status::failed_precondition(
-                "some nodes of the cluster are too old for templates; update them",
-            ));
-        }
         let revision = || self.0.view().template(&id).map_or(0, |template| template.revision);
         let old = revision();
         self.propose(Command::ChangeTemplate(change), deadline).await?;

@@ -67,7 +67,7 @@ async fn run_leader_tasks(inner: Arc<Inner>) {
         let silent_engines = silence.check(context);
         let summary = context.state.published.summary();
         let level = summary.meta.feature_level;
-        let own_meta = context.config.meta.at_level(level);
+        let own_meta = ClusterMeta { feature_level: level, ..context.config.meta.clone() };
         if !context.is_leader() {
             if summary.meta_was_set && summary.meta != own_meta && warned.as_ref() != Some(&summary.meta) {
                 tracing::warn!(cluster = ?summary.meta, own = ?context.config.meta,
@@ -206,7 +206,8 @@ async fn compact_log(storage: Arc<Storage>) {
     }
 }
 
-/// Purges log entries that two snapshots cover, except those kept for peers that were away for a short time.
+/// Purges log entries that two snapshots cover, except those kept for peers that were away for a short time. A follower that
+/// needs a purged entry gets a snapshot. See `--keep-log-entries`.
 async fn purge_log(storage: &Storage) {
     let Some((_, raft)) = storage.context.raft() else { return };
     let Some(previous) = storage.previous_snapshot_index() else { return };

@@ -24,7 +24,6 @@ use prefixd_index::delta::Delta;
 use prefixd_index::{Totals, View};
 use prefixd_proto::admin::ExplainRouteResponse;
 use prefixd_proto::inferencecache::LookupRouteRequest;
-use prefixd_proto::ingest::UpdateLimit;
 use prefixd_proto::{explanations, lookups};
 use std::future::Future;
 use std::sync::{Arc, OnceLock, PoisonError};
@@ -78,10 +77,9 @@ impl Node {
         async move { submitted?.await }
     }
 
-    /// Size that an update may have to share a log entry with others, and the feature level of the cluster.
-    pub fn update_limit(&self) -> UpdateLimit {
-        let bytes = self.inner.context.config.limits.entry_bytes;
-        UpdateLimit { bytes, feature_level: self.published().feature_level() }
+    /// Estimated size in bytes that an update may have to share a log entry with others.
+    pub fn max_update_bytes(&self) -> usize {
+        self.inner.context.config.limits.entry_bytes
     }
 
     /// Has a command committed by the leader. Returns its log index once it is applied on this node.

@@ -85,7 +85,7 @@ fn submit(
     operation: &Operation,
 ) -> Option<impl Future<Output = bool> + Send + 'static + use<>> {
     let id = world.checker.lock().unwrap().issue(client, node.group);
-    let submitted = node.ingest_queues.get()?.submit(deltas(client, id, operation), 1);
+    let submitted = node.ingest_queues.get()?.submit(deltas(client, id, operation));
     let (world, node) = (world.clone(), node.id);
     world.trace("submit", node, (client, id));
     Some(async move {

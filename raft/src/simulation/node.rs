@@ -169,10 +169,6 @@ impl Runtime for Node {
 }
 
 impl RaftWriter for Node {
-    fn feature_level(&self) -> u32 {
-        self.core.published.feature_level()
-    }
-
     async fn write(&self, proposal: Proposal) -> ProposeResult {
         proposer::write(&self.raft(), proposal).await
     }
@@ -296,8 +292,7 @@ impl Node {
 
     /// Sends a command to the leader once. Gives up as soon as another node leads.
     async fn forward(&self, leader: u64, command: &Command, left: Duration) -> Result<CommittedCommand, ProposeError> {
-        let bytes = entry_codec::encode_forward(command, RaftWriter::feature_level(self))
-            .map_err(|e| ProposeError::Invalid(e.to_string()))?;
+        let bytes = entry_codec::encode_forward(command).map_err(|e| ProposeError::Invalid(e.to_string()))?;
         let mut watched = self.raft().metrics();
         let another_leads = async {
             while watched.changed().await.is_ok() {

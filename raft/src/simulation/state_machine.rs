@@ -56,7 +56,7 @@ impl SimStateMachine {
             && let Ok(mut stamped) = entry_codec::decode_command(&proposal.0)
         {
             stamped.stamp_us = self.world.wall_us(self.node);
-            entry.payload = Payload::Normal(Proposal(entry_codec::encode_command(&stamped, 1).unwrap()));
+            entry.payload = Payload::Normal(Proposal(entry_codec::encode_command(&stamped).unwrap()));
         }
     }
 

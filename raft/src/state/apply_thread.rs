@@ -193,11 +193,6 @@ impl Published {
         self.summary.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Feature level of the cluster. Cheap.
-    pub(crate) fn feature_level(&self) -> u32 {
-        self.summary.lock().unwrap_or_else(PoisonError::into_inner).meta.feature_level
-    }
-
     /// Latest log index with its digest.
     pub(crate) fn latest_digest(&self) -> Option<(u64, u128)> {
         self.digests.lock().unwrap_or_else(PoisonError::into_inner).back().copied()

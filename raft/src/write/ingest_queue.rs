@@ -123,9 +123,8 @@ impl IngestQueues {
     pub(crate) fn submit(
         &self,
         deltas: Vec<Delta>,
-        feature_level: u32,
     ) -> impl Future<Output = Result<u64, SubmitError>> + Send + 'static + use<> {
-        let enqueued = self.enqueue(deltas, feature_level);
+        let enqueued = self.enqueue(deltas);
         async move {
             let mut index = 0;
             for receive in enqueued? {
@@ -136,15 +135,11 @@ impl IngestQueues {
         }
     }
 
-    fn enqueue(
-        &self,
-        deltas: Vec<Delta>,
-        feature_level: u32,
-    ) -> Result<Vec<oneshot::Receiver<Result<u64, SubmitError>>>, SubmitError> {
+    fn enqueue(&self, deltas: Vec<Delta>) -> Result<Vec<oneshot::Receiver<Result<u64, SubmitError>>>, SubmitError> {
         let mut by_queue: BTreeMap<usize, (Vec<Delta>, usize)> = BTreeMap::new();
         let mut total = 0;
         for delta in deltas {
-            let bytes = estimated_bytes(&delta, feature_level);
+            let bytes = estimated_bytes(&delta);
             total += bytes;
             let (queue, held) = by_queue.entry(queue_of(&delta)).or_default();
             queue.push(delta);
@@ -186,13 +181,13 @@ fn queue_of(delta: &Delta) -> usize {
 }
 
 /// Estimated size of a delta in the log.
-fn estimated_bytes(delta: &Delta, feature_level: u32) -> usize {
+fn estimated_bytes(delta: &Delta) -> usize {
     match delta {
-        Delta::Update(update) => DELTA_OVERHEAD_BYTES + update.estimated_bytes(feature_level),
+        Delta::Update(update) => DELTA_OVERHEAD_BYTES + update.estimated_bytes(),
         Delta::Event(event) => {
             DELTA_OVERHEAD_BYTES + event.replica.len() + event.tenant.len() + event.model.len() + 128
         }
-        Delta::Engine(report) => DELTA_OVERHEAD_BYTES + report.estimated_bytes(feature_level),
+        Delta::Engine(report) => DELTA_OVERHEAD_BYTES + report.estimated_bytes(),
     }
 }
 
@@ -242,7 +237,7 @@ impl<C: CommandSubmitter> IngestQueue<C> {
         while let Some(first) = self.next().await {
             let (deltas, bytes, replies) = self.gather(first).await;
             self.sequence += 1;
-            let batch = Batch { session: self.session, sequence: self.sequence, producer: None, deltas };
+            let batch = Batch { session: self.session, sequence: self.sequence, deltas };
             let began = self.submitter.now();
             let until = began + self.limits.timeout;
             let outcome = submit_with_retry(&*self.submitter, Command::Deltas(vec![batch]), bytes, until)

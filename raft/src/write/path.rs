@@ -44,7 +44,7 @@ impl WritePath {
     ) -> Result<impl Future<Output = Result<u64, SubmitError>> + Send + 'static + use<>, SubmitError> {
         match self.router.disk_space_error() {
             Some(error) => Err(error),
-            None => Ok(self.ingest_queues.submit(deltas, self.router.context.state.published.feature_level())),
+            None => Ok(self.ingest_queues.submit(deltas)),
         }
     }
 
@@ -60,8 +60,7 @@ impl WritePath {
         }
         let limit = Instant::now() + self.router.context.config.timing.propose_timeout;
         let until = deadline.map_or(limit, |deadline| limit.min(deadline));
-        let bytes = entry_codec::encode_forward(&command, self.router.context.state.published.feature_level())
-            .map_or(0, |bytes| bytes.len());
+        let bytes = entry_codec::encode_forward(&command).map_or(0, |bytes| bytes.len());
         let committed = submit_with_retry(&*self.router, command, bytes, until).await?;
         match self.router.applied(committed.index, until).await {
             true => Ok(committed),

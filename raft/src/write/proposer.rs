@@ -37,8 +37,6 @@ pub(crate) trait RaftWriter: Runtime {
     /// Returns the timestamp for a command proposed now. After an election this first reads the clocks of the other
     /// voters.
     fn timestamp(&self) -> impl Future<Output = u64> + Send;
-    /// Feature level of the cluster, which decides how log entries are encoded.
-    fn feature_level(&self) -> u32;
 }
 
 /// Handle to the proposer task.
@@ -159,8 +157,7 @@ impl ProposerTask {
         self.waiting_bytes.fetch_sub(given_up, Ordering::Relaxed);
         let bytes = batch.bytes - given_up;
         let (command, replies) = batch.into_command()?;
-        let encoded =
-            entry_codec::encode_command(&StampedCommand { stamp_us, command }, node.feature_level()).map(Proposal);
+        let encoded = entry_codec::encode_command(&StampedCommand { stamp_us, command }).map(Proposal);
         let waiting_bytes = self.waiting_bytes.clone();
         let latency = self.latency.clone();
         let node = node.clone();

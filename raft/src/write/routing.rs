@@ -48,10 +48,6 @@ impl Router {
 impl Runtime for Router {}
 
 impl RaftWriter for Router {
-    fn feature_level(&self) -> u32 {
-        self.context.state.published.feature_level()
-    }
-
     async fn write(&self, proposal: Proposal) -> ProposeResult {
         match self.context.raft() {
             Some((_, raft)) => proposer::write(&raft, proposal).await,
@@ -104,8 +100,7 @@ impl LeaderForwarder for Router {
         let addr = addr.ok_or(ProposeError::NotLeader(None))?;
         // The full metrics change with each entry and would wake each pending call.
         let mut watched = raft.server_metrics();
-        let command = entry_codec::encode_forward(&command, self.feature_level())
-            .map_err(|e| ProposeError::Invalid(e.to_string()))?;
+        let command = entry_codec::encode_forward(&command).map_err(|e| ProposeError::Invalid(e.to_string()))?;
         let client = self.context.dialer.node_client(&addr, Purpose::Requests);
         let mut client = client.map_err(|why| unavailable(format!("{addr} {why}")))?;
         let mut request =

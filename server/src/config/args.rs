@@ -70,7 +70,7 @@ impl ServeArgs {
 }
 
 fn argument(spec: &SettingSpec) -> Arg {
-    let default = if spec.default.is_empty() { String::new() } else { format!(" [default: {}]", spec.default) };
+    let default = if (spec.default)().is_empty() { String::new() } else { format!(" [default: {}]", (spec.default)()) };
     let argument = Arg::new(spec.key).long(spec.flag()).help_heading(spec.group).help(format!(
         "{}{default} [env: {}=]",
         spec.help,

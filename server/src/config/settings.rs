@@ -8,6 +8,7 @@
 use crate::auth::token_review::TokenReviewUrl;
 use crate::config::raw::RawSettings;
 use crate::config::{Problem, parse};
+use prefixd_index::RankConfig;
 use prefixd_raft::{BootstrapMode, Peer};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -20,8 +21,8 @@ pub struct SettingSpec {
     pub key: &'static str,
     /// The heading in the help text.
     pub group: &'static str,
-    /// The default value as text; empty for an optional setting.
-    pub default: &'static str,
+    /// Returns the default value as text; empty for an optional setting.
+    pub default: fn() -> String,
     /// The help text.
     pub help: &'static str,
     /// True for booleans, whose flag needs no value.
@@ -41,7 +42,7 @@ impl SettingSpec {
 }
 
 macro_rules! settings {
-    ($($group:literal { $(#[doc = $help:literal] $key:ident: $type:ty = $default:literal, $parse:expr;)* })*) => {
+    ($($group:literal { $(#[doc = $help:literal] $key:ident: $type:ty = $default:expr, $parse:expr;)* })*) => {
         /// The values of all settings, each valid on its own.
         #[derive(Clone, Debug)]
         pub struct Settings {
@@ -52,9 +53,9 @@ macro_rules! settings {
         pub const SPECS: &[SettingSpec] = &[$($(SettingSpec {
             key: stringify!($key),
             group: $group,
-            default: $default,
+            default: || $default.to_string(),
             help: $help,
-            switch: matches!($default.as_bytes(), b"true" | b"false"),
+            switch: matches!(stringify!($type).as_bytes(), b"bool"),
         },)*)*];
 
         impl Settings {
@@ -180,33 +181,33 @@ settings! {
     }
     "Ranking" {
         #[doc = "How much the reported pressure of a replica lowers its score; 0 ignores it."]
-        pressure_weight: f32 = "1", parse::real(0.0..=1e6);
+        pressure_weight: f32 = RankConfig::default().pressure_weight, parse::real(0.0..=1e6);
         #[doc = "Requests with an slo.ttft_ms above 0 and below this value prefer replicas with fresher entries; 0 turns this off."]
-        slo_tight_ttft_ms: i32 = "200", parse::tokens;
+        slo_tight_ttft_ms: i32 = RankConfig::default().slo_tight_ttft_ms, parse::tokens;
         #[doc = "Strength of the preference for fresher entries (see --slo-tight-ttft-ms); 0 turns it off."]
-        slo_tight_bias: f32 = "1", parse::real(0.0..=1e6);
+        slo_tight_bias: f32 = RankConfig::default().slo_tight_bias, parse::real(0.0..=1e6);
         #[doc = "Minimum cache hit rate of a replica for a TENANT_HOT hint."]
-        tenant_hot_min_hit_rate: f32 = "0.1", parse::real(0.0..=1.0);
+        tenant_hot_min_hit_rate: f32 = RankConfig::default().tenant_hot_min_hit_rate, parse::real(0.0..=1.0);
         #[doc = "Maximum age of a replica's stats for a TENANT_HOT hint; 0 turns these hints off."]
         tenant_hot_max_age: Duration = "5m", parse::duration(NONE..=days(365));
     }
     "Lookup rules for tenants without a policy" {
         #[doc = "Leave out replicas that match fewer tokens; 0 for no minimum."]
-        minimum_matched_tokens: i32 = "64", parse::tokens;
+        minimum_matched_tokens: i32 = RankConfig::default().minimum_matched_tokens, parse::tokens;
         #[doc = "Minimum score of the best replica for a PREFIX_MATCH; 0 or less for no minimum."]
-        routing_floor_score: f32 = "0.1", parse::real(-1e9..=1e9);
+        routing_floor_score: f32 = RankConfig::default().routing_floor_score, parse::real(-1e9..=1e9);
         #[doc = "Requests for fewer tokens get no PREFIX_MATCH and no TENANT_HOT; 0 for no minimum."]
         minimum_prefix_tokens: i32 = "0", parse::tokens;
         #[doc = "Lookups that take longer than this many milliseconds return TIMEOUT; 0 for no limit."]
         lookup_timeout_ms: u64 = "0", parse::whole(0..=3_600_000);
         #[doc = "If nothing matches, suggest a replica that stays the same for the same prompt (AFFINITY_HINT)."]
-        affinity_routing: bool = "true", parse::switch;
+        affinity_routing: bool = RankConfig::default().affinity_routing, parse::switch;
         #[doc = "Match chains of block hashes."]
-        chain_matching: bool = "true", parse::switch;
+        chain_matching: bool = RankConfig::default().strategy.enable_chain_matching, parse::switch;
         #[doc = "Reject lookups without a valid chain of block hashes (POLICY_REQUIRES_CHAIN)."]
-        require_chain: bool = "false", parse::switch;
+        require_chain: bool = RankConfig::default().strategy.require_chain, parse::switch;
         #[doc = "If an exact lookup finds nothing, suggest replicas on which the tenant has a high cache hit rate (TENANT_HOT)."]
-        tenant_hot: bool = "true", parse::switch;
+        tenant_hot: bool = RankConfig::default().strategy.enable_tenant_hot, parse::switch;
     }
     "Policy" {
         #[doc = "File with policies and quotas: the JSON of POST /policy, or YAML if the name ends in .yaml or .yml. The file is watched for changes. It is ignored once the controller or `prefixd ctl policy set` has set a policy."]
@@ -246,7 +247,7 @@ settings! {
     }
     "Request limits" {
         #[doc = "Tokens per KV cache block of the engines, for lookups by token_ids."]
-        engine_block_size: u64 = "16", parse::whole(1..=65_536);
+        engine_block_size: u64 = RankConfig::default().block_size, parse::whole(1..=65_536);
         #[doc = "Maximum token_ids per lookup; larger requests get NO_HINT."]
         max_token_ids: u64 = "1048576", parse::whole(0..=1 << 20);
         #[doc = "Maximum size of a message on --grpc-addr; larger ones get OUT_OF_RANGE."]

@@ -17,7 +17,7 @@ impl Config {
             }
             let (text, source) = self.effective(spec.key);
             let line = match text.as_str() {
-                "" if spec.default.is_empty() => format!("# {} is not set", spec.key),
+                "" if (spec.default)().is_empty() => format!("# {} is not set", spec.key),
                 text => format!("{} = {}", spec.key, toml_literal(text)),
             };
             let _ = if source == "default" { writeln!(out, "{line}") } else { writeln!(out, "{line}  # {source}") };
@@ -61,7 +61,7 @@ pub(super) fn markdown() -> String {
             group = spec.group;
             let _ = write!(out, "\n## {group}\n\n| Flag | Default | Description |\n|---|---|---|\n");
         }
-        let default = if spec.default.is_empty() { "unset".to_owned() } else { format!("`{}`", spec.default) };
+        let default = if (spec.default)().is_empty() { "unset".to_owned() } else { format!("`{}`", (spec.default)()) };
         let _ = writeln!(out, "| `--{}` | {default} | {} |", spec.flag(), spec.help.replace('|', "\\|"));
     }
     out

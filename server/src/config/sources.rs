@@ -40,7 +40,7 @@ impl Provider for Layer<'_> {
 /// # Errors
 /// A file that isn't TOML, unknown keys, and values that are tables.
 pub fn merge(overrides: &Overrides, file: Option<(&Path, &str)>) -> Result<RawSettings, ConfigError> {
-    let defaults = SPECS.iter().map(|spec| (spec.key.to_owned(), spec.default.to_owned())).collect();
+    let defaults = SPECS.iter().map(|spec| (spec.key.to_owned(), (spec.default)())).collect();
     let mut figment = Figment::from(Layer { name: "default", values: &defaults });
     if let Some((path, content)) = file {
         let table = Toml::from_str::<Dict>(content)

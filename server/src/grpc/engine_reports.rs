@@ -13,9 +13,6 @@ use prefixd_proto::ingest::DropCounts;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
-/// Feature level from which on the log has registrations.
-const FEATURE_LEVEL: u32 = 2;
-
 /// EngineReports service of one node.
 pub(super) struct EngineReportsService(pub(super) Arc<GrpcContext>);
 
@@ -39,7 +36,7 @@ impl EngineReports for EngineReportsService {
 
 impl GrpcContext {
     async fn register_engine(&self, message: wire::RegisterRequest) -> Result<wire::RegisterResponse, Status> {
-        self.check_engine_feature()?;
+        self.check_not_stopping()?;
         let registration = engines::registration(message).map_err(Status::invalid_argument)?;
         let (id, number) = (registration.id.clone(), registration.number);
         let proposed = self.node.propose(Command::RegisterEngine(Box::new(registration))).await;
@@ -57,10 +54,10 @@ impl GrpcContext {
     }
 
     async fn engine_report(&self, message: wire::ReportRequest) -> Result<ReportResult, Status> {
-        self.check_engine_feature()?;
+        self.check_not_stopping()?;
         self.metrics.ingest.update();
         let mut drops = DropCounts::default();
-        let report = engines::report(message, self.node.update_limit().feature_level, &mut drops);
+        let report = engines::report(message, &mut drops);
         self.metrics.ingest.drops(&drops);
         let report = report.map_err(Status::invalid_argument)?;
         let (id, epoch) = (report.replica_id(), report.epoch);
@@ -73,17 +70,7 @@ impl GrpcContext {
         })
     }
 
-    /// Checks that the node accepts writes, and that all nodes can read registrations.
-    fn check_engine_feature(&self) -> Result<(), Status> {
-        if self.stopping.is_cancelled() {
-            return Err(self.stopping_status());
-        }
-        match self.node.update_limit().feature_level {
-            0 => Err(Status::unavailable(format!("this node can't accept reports yet: {}", self.node.readiness().1))),
-            1..FEATURE_LEVEL => {
-                Err(Status::unavailable("some nodes of the cluster are too old to register engines; update them"))
-            }
-            _ => Ok(()),
-        }
+    fn check_not_stopping(&self) -> Result<(), Status> {
+        if self.stopping.is_cancelled() { Err(self.stopping_status()) } else { Ok(()) }
     }
 }

@@ -125,7 +125,7 @@ impl GrpcContext {
     }
 
     fn add_part(&self, report: &mut Report, batch: &mut PendingBatch) -> Result<(), Status> {
-        let (limit, mut drops) = (self.node.update_limit(), DropCounts::default());
+        let (limit, mut drops) = (self.node.max_update_bytes(), DropCounts::default());
         let update = report.next_update(limit, &mut drops);
         self.metrics.ingest.drops(&drops);
         if let Some(update) = update.map_err(decode_failed)? {
@@ -133,7 +133,7 @@ impl GrpcContext {
                 self.metrics.ingest.contradiction();
                 batch.warning.get_or_insert(contradiction);
             }
-            batch.bytes += update.estimated_bytes(limit.feature_level);
+            batch.bytes += update.estimated_bytes();
             batch.deltas.push(Delta::Update(update));
         }
         Ok(())

@@ -173,7 +173,7 @@ fn limits_the_series_of_100_000_invented_models_and_tenants() {
             stats: None,
         };
         let deltas = names.iter().map(|name| Delta::Update(update(name))).collect();
-        Batch { session: 1, sequence: n as u64 + 1, producer: None, deltas }
+        Batch { session: 1, sequence: n as u64 + 1, deltas }
     });
     for (n, batch) in batches.enumerate() {
         index.apply(n as u64 + 1, &StampedCommand { stamp_us: 1, command: Command::Deltas(vec![batch]) });

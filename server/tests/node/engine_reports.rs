@@ -33,15 +33,7 @@ fn registration(registration_id: u64, new_cache: bool) -> api::RegisterRequest {
 impl Sidecar {
     async fn register(server: &Server, registration_id: u64, new_cache: bool) -> Self {
         let mut client = EngineReportsClient::new(server.channel().await);
-        // A new cluster is at feature level 1 for a moment.
-        let response = loop {
-            match client.register(registration(registration_id, new_cache)).await {
-                Err(status) if status.code() == Code::Unavailable => {
-                    tokio::time::sleep(Duration::from_millis(10)).await;
-                }
-                registered => break registered.unwrap().into_inner(),
-            }
-        };
+        let response = client.register(registration(registration_id, new_cache)).await.unwrap().into_inner();
         assert_eq!(response.ttl_ms, 1_800_000);
         Self { client, epoch: response.epoch, sequence: 0 }
     }

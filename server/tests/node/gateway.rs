@@ -20,7 +20,6 @@ use prefixd_proto::kv_indexer::MatchExternalKvPrefixRequest;
 use prefixd_proto::kv_indexer::kv_indexer_client::KvIndexerClient;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tonic::Code;
 
 const BLOCK: u32 = 4;
 const TOKENS: std::ops::Range<u32> = 100..180;
@@ -70,13 +69,7 @@ async fn register(server: &Server, replica: RegisteredReplica, tokens: &[u32]) {
         new_cache: true,
         registration_id: 1,
     };
-    let epoch = loop {
-        // A new cluster is at feature level 1 for a moment.
-        match client.register(request.clone()).await {
-            Err(status) if status.code() == Code::Unavailable => tokio::time::sleep(Duration::from_millis(10)).await,
-            registered => break registered.unwrap().into_inner().epoch,
-        }
-    };
+    let epoch = client.register(request).await.unwrap().into_inner().epoch;
     let hashes: Vec<_> =
         fingerprint::chain(tokens, BLOCK as usize).map(|hash| fingerprint::to_bytes(hash).to_vec().into()).collect();
     let entry = wire::PrefixEntry {

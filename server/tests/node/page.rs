@@ -49,8 +49,6 @@ fn engine(replica: &str) -> wire::CacheStateUpdate {
 async fn shows_the_cluster_and_explains_a_lookup() {
     let mut browser = Browser::start().await;
     let server = Server::start().await;
-    let has_load = async || server.running.node.update_limit().feature_level >= 2;
-    wait_until("reports may contain the load", has_load).await;
     server.client().await.report_cache_state(tokio_stream::iter([engine("r1"), engine(MARKUP)])).await.unwrap();
     browser.open(&format!("http://{}/", server.bound.internal)).await;
     browser.wait_for("document.querySelector('h1').textContent === 'All is well'").await;

@@ -36,11 +36,11 @@ impl Node {
 
     pub fn report(&mut self, request: ReportRequest) -> ReportResult {
         let mut drops = DropCounts::default();
-        let report = engines::report(request, 2, &mut drops).unwrap();
+        let report = engines::report(request, &mut drops).unwrap();
         assert_eq!(drops, DropCounts::default());
         let (id, epoch) = (report.replica_id(), report.epoch);
         let deltas = vec![Delta::Engine(Box::new(report))];
-        let batch = Batch { session: 1, sequence: self.log_index + 1, producer: None, deltas };
+        let batch = Batch { session: 1, sequence: self.log_index + 1, deltas };
         self.apply(Command::Deltas(vec![batch]));
         match self.index.view().engine(&id) {
             Some(engine) if engine.engine.epoch == epoch => ReportResult::Accepted,

@@ -107,8 +107,7 @@ pub(super) type RecordResult = Result<LogPos, (u64, RecordFault)>;
 /// Reads a range of records with their parts. A part without a record is reported as damage.
 pub(super) struct RecordReader {
     records: redb::Range<'static, u64, &'static [u8]>,
-    /// `None` in a store of version 1, which has no parts.
-    parts: Option<redb::Range<'static, PartKey, &'static [u8]>>,
+    parts: redb::Range<'static, PartKey, &'static [u8]>,
     /// Next part, already taken from `parts`.
     next_part: Option<(PartKey, redb::AccessGuard<'static, &'static [u8]>)>,
 }
@@ -117,11 +116,7 @@ impl RecordReader {
     /// Reads the records from index `first` to `last`, both included.
     pub fn new(transaction: &ReadTransaction, first: u64, last: u64) -> Result<RecordReader, redb::Error> {
         let records = transaction.open_table(RECORDS)?.range(first..=last)?;
-        let parts = match transaction.open_table(PARTS) {
-            Ok(table) => Some(table.range((first, 0)..=(last, u32::MAX))?),
-            Err(TableError::TableDoesNotExist(_)) => None,
-            Err(error) => return Err(error.into()),
-        };
+        let parts = transaction.open_table(PARTS)?.range((first, 0)..=(last, u32::MAX))?;
         Ok(RecordReader { records, parts, next_part: None })
     }
 
@@ -160,7 +155,7 @@ impl RecordReader {
 
     fn peek(&mut self) -> Result<(), StorageError> {
         if self.next_part.is_none()
-            && let Some(entry) = self.parts.as_mut().and_then(|parts| parts.next())
+            && let Some(entry) = self.parts.next()
         {
             let (key, part) = entry?;
             self.next_part = Some((key.value(), part));

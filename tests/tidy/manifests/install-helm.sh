@@ -2,7 +2,7 @@
 # Installs conda-forge's build of helm for Linux on x86-64 into target/helm (60 MB). Does nothing if it is already there.
 # Needs curl, python3 and zstd.
 set -euo pipefail
-cd "$(dirname "$0")/../.."
+cd "$(dirname "$0")/../../.."
 
 package=kubernetes-helm-4.2.0-h519d9b9_0
 sha256=3ffe57d53a8e727ac8c896efad0c2cd334bda2aa9d79332a0b63beccbbff693b

@@ -54,17 +54,17 @@ impl Index {
         if self.excess_bytes() > 0 || !is_own || !self.can_defer(tenant, at_us) {
             return false;
         }
-        let (class, entries) = match over > 0 && self.meta.has_tenant_limits() {
-            false => (VictimClass::All, self.capped_entries()),
+        let (class, entries) = match over > 0 {
+            false => (self.deferred.class, 0),
             // All of them must come from one tenant, because updates in between change which one is the largest.
             true => match self.largest_tenant(SizeUnit::Entries) {
                 Some((tenant, lead)) if lead >= over => {
-                    (VictimClass::Tenant(tenant), self.tenants[tenant].shared.entries.get())
+                    (VictimClass(tenant), self.tenants[tenant].shared.entries.get())
                 }
                 _ => return false,
             },
         };
-        let is_same_class = !self.has_deferred() || self.deferred.class == class;
+        let is_same_class = !self.has_deferred() || over > 0 && self.deferred.class == class;
         let may = is_same_class && over <= entries.saturating_sub(self.fresh());
         if may {
             (self.deferred.entries, self.deferred.class) = (over, class);

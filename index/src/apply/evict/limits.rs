@@ -1,9 +1,8 @@
 //! Enforces the limits on size: the cap on entries and bytes, and the quotas of tenants. Entries are evicted in the
 //! order that the API contract defines. Every step has a budget.
 //!
-//! With tenant limits ([`ClusterMeta::has_tenant_limits`](crate::command::ClusterMeta::has_tenant_limits)) the cap evicts
-//! from the largest tenant. That is always one with more than its share of the cap, so a tenant that keeps to its share
-//! loses nothing. A quota then also limits entries, because one prefix may have an entry on each of many replicas.
+//! The cap evicts from the largest tenant. That is always one with more than its share of the cap, so a tenant that keeps to
+//! its share loses nothing. A quota also limits entries, because one prefix may have an entry on each of many replicas.
 
 use crate::applied::Applied;
 use crate::apply::Index;
@@ -41,10 +40,9 @@ impl Index {
         excess(self.capped_entries(), self.meta.max_entries)
     }
 
-    /// Bytes above the cap. With tenant limits only entries count, so that stats of many replicas can't evict any.
+    /// Bytes above the cap. Only entries count, so that stats of many replicas can't evict any.
     pub(crate) fn excess_bytes(&self) -> u64 {
-        let bytes = if self.meta.has_tenant_limits() { self.entry_bytes } else { self.totals.bytes };
-        excess(bytes, self.meta.max_bytes)
+        excess(self.entry_bytes, self.meta.max_bytes)
     }
 
     /// True if a cap is exceeded.
@@ -91,12 +89,9 @@ impl Index {
         if entries == 0 && bytes == 0 {
             return None;
         }
-        if !self.meta.has_tenant_limits() {
-            return Some(Excess { class: VictimClass::All, entries, bytes });
-        }
         let unit = if entries > 0 { SizeUnit::Entries } else { SizeUnit::Bytes };
         let (tenant, lead) = self.largest_tenant(unit)?;
-        let class = VictimClass::Tenant(tenant);
+        let class = VictimClass(tenant);
         Some(match unit {
             SizeUnit::Entries => Excess { class, entries: entries.min(lead), bytes: 0 },
             SizeUnit::Bytes => Excess { class, entries: 0, bytes: bytes.min(lead) },
@@ -217,11 +212,11 @@ impl Index {
         applied: &mut Applied,
     ) -> u64 {
         let each = u64::from(self.meta.tenant_limits.entries_per_prefix);
-        if !self.meta.has_tenant_limits() || each == 0 {
+        if each == 0 {
             return 0;
         }
         let over = tenant.entries.get().saturating_sub(quota.saturating_mul(each));
-        self.evict_class(guard, VictimClass::Tenant(tenant.number), over.min(budget), applied)
+        self.evict_class(guard, VictimClass(tenant.number), over.min(budget), applied)
     }
 
     /// True if the replica's tenant has an LFU policy.

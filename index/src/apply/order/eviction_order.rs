@@ -95,13 +95,9 @@ pub(crate) struct ClassOrder<C, K>(BTreeMap<C, BTreeSet<K>>);
 /// Ordered keys by TTL. The expired ones of each class are at its beginning.
 pub(crate) type TtlOrder<K> = ClassOrder<TtlClass, K>;
 
-/// Entries that compete for space at the cap: those of all tenants, or of one tenant if there are tenant limits.
+/// Entries that compete for space at the cap: those of the tenant with this number.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub(crate) enum VictimClass {
-    #[default]
-    All,
-    Tenant(u32),
-}
+pub(crate) struct VictimClass(pub(crate) u32);
 
 impl<C, K> Default for ClassOrder<C, K> {
     fn default() -> Self {

@@ -176,11 +176,6 @@ impl Index {
         }
     }
 
-    /// Class in which entries of a tenant compete at the cap.
-    fn victim_class(&self, tenant: u32) -> VictimClass {
-        if self.meta.has_tenant_limits() { VictimClass::Tenant(tenant) } else { VictimClass::All }
-    }
-
     /// First entry of a class to evict at the cap.
     pub(crate) fn first_victim(&mut self, class: VictimClass) -> Option<EvictionCandidate> {
         loop {
@@ -225,7 +220,7 @@ impl Index {
         if tenant.reserved {
             return None;
         }
-        let (is_lfu, class) = (self.tenants[tenant.number].is_lfu, self.victim_class(tenant.number));
+        let (is_lfu, class) = (self.tenants[tenant.number].is_lfu, VictimClass(tenant.number));
         let top = self.first_of_replica(number, is_lfu);
         let Self { replicas, orders, .. } = self;
         let replica = replicas.get_mut(number)?;
@@ -249,7 +244,7 @@ impl Index {
 
     /// Removes a replica from the orders, before it is removed or cleared or its tenant's policy changes.
     pub(crate) fn remove_from_orders(&mut self, number: u32) {
-        let class = self.victim_class(self.replicas[number].shared.domain.tenant.number);
+        let class = VictimClass(self.replicas[number].shared.domain.tenant.number);
         let Self { replicas, tenants, orders, .. } = self;
         let replica = &mut replicas[number];
         let ttl = tenants[replica.shared.domain.tenant.number].ttl;

@@ -115,7 +115,7 @@ async fn waits_for_the_oldest_member_and_never_lowers_the_level() {
     }
     assert!(held.unwrap().ends_with("n2 (reads up to 1)"));
     assert_eq!(nodes.iter().map(level).collect::<Vec<_>>(), [1, 1, 1]);
-    assert_eq!(report_load(&nodes, 4).await, [None; 3], "the log has no such field yet");
+    assert_eq!(report_load(&nodes, 4).await, [Some(4); 3], "nodes of different releases accept writes");
 
     // n2 restarts with a release that supports level 2. The level then rises by itself.
     // Dropped at once, because it holds the lock of its disk.

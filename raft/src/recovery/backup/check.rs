@@ -88,14 +88,12 @@ impl Tally {
         match record {
             SnapshotRecord::Header(_)
             | SnapshotRecord::PolicySource(_)
-            | SnapshotRecord::TenantLimits(_)
             | SnapshotRecord::Engines(_)
             | SnapshotRecord::Templates(_) => {}
             SnapshotRecord::Policies(rows) => self.policies += rows.len() as u64,
             SnapshotRecord::Quotas(rows) => self.quotas += rows.len() as u64,
             SnapshotRecord::Sessions(rows) => self.sessions += rows.len() as u64,
             SnapshotRecord::Stats(rows) => rows.iter().for_each(|row| self.count_stats(row)),
-            SnapshotRecord::LoadedStats(rows) => rows.iter().for_each(|(row, _)| self.count_stats(row)),
             SnapshotRecord::Entries(page) => {
                 for run in &page.runs {
                     // The digest has rejected runs without a replica.

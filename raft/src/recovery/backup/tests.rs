@@ -51,12 +51,7 @@ fn commands(chains: u64) -> Vec<Command> {
     set.policies.insert("lfu".into(), TenantPolicy { eviction: EvictionPolicy::Lfu, ..TenantPolicy::default() });
     set.quotas.insert("lru".into(), 1_000_000);
     let mut commands = vec![
-        Command::ClusterMeta(ClusterMeta {
-            feature_level: 2,
-            max_entries: 0,
-            slice_entries: 4,
-            ..ClusterMeta::default()
-        }),
+        Command::ClusterMeta(ClusterMeta { max_entries: 0, slice_entries: 4, ..ClusterMeta::default() }),
         Command::SetPolicy(set),
     ];
     for chain in 0..chains {
@@ -65,7 +60,7 @@ fn commands(chains: u64) -> Vec<Command> {
             update("lfu", "r0", chain),
             update("x", "r1", chain),
         ];
-        commands.push(Command::Deltas(vec![Batch { session: 7, sequence: chain + 1, producer: None, deltas }]));
+        commands.push(Command::Deltas(vec![Batch { session: 7, sequence: chain + 1, deltas }]));
     }
     let entry_accesses = EntryAccesses {
         tenant: "lfu".into(),
@@ -79,7 +74,7 @@ fn commands(chains: u64) -> Vec<Command> {
     commands.push(Command::AccessCounts(vec![entry_accesses]));
     let cleared = Event { kind: EventKind::AllCleared, replica: "r1".into(), tenant: "x".into(), model: "m".into() };
     let deltas = vec![Delta::Event(cleared)];
-    commands.push(Command::Deltas(vec![Batch { session: 8, sequence: 1, producer: None, deltas }]));
+    commands.push(Command::Deltas(vec![Batch { session: 8, sequence: 1, deltas }]));
     commands
 }
 
@@ -96,7 +91,7 @@ async fn core_at(chains: u64, time_us: u64) -> ApplyHandle {
         let stamped = StampedCommand { stamp_us: time_us + index, command };
         CommittedEntry {
             pos: LogPos { term: 3, index },
-            payload: CommittedPayload::Command(Proposal(encode_command(&stamped, 2).unwrap())),
+            payload: CommittedPayload::Command(Proposal(encode_command(&stamped).unwrap())),
         }
     });
     state.apply(entries.collect()).await.unwrap();
@@ -241,7 +236,7 @@ async fn rejects_inconsistent_files_and_later_versions() {
     let (verified, restored) = refused(|_, records| drop(records.pop()));
     assert!(verified.contains("make digest") && restored.contains("has digest"), "{verified}\n{restored}");
     let (_, restored) = refused(|header, _| header.feature_level = 9);
-    assert!(restored.contains("feature level 9") && restored.contains("up to 2"), "{restored}");
+    assert!(restored.contains("feature level 9") && restored.contains("up to 1"), "{restored}");
     let (verified, restored) = refused(|_, records| records[1] = codec::encode(*b"PXSR", 9, &0u8).unwrap());
     for said in [verified, restored] {
         assert!(said.contains("record 1: format version 9 is not readable") && said.contains("reads 1 to 1"), "{said}");

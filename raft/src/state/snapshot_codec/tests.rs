@@ -23,11 +23,11 @@ async fn machine(updates: u64) -> (TempDir, StateMachine) {
     let state = ApplyHandle::start(start, |why| panic!("{why}")).unwrap();
     let entries = (1..=updates).map(|index| {
         let deltas = vec![Delta::Update(update(index))];
-        let batch = Batch { session: 1, sequence: index, producer: None, deltas };
+        let batch = Batch { session: 1, sequence: index, deltas };
         let stamped = StampedCommand { stamp_us: 1_000_000 + index, command: Command::Deltas(vec![batch]) };
         CommittedEntry {
             pos: LogPos { term: 1, index },
-            payload: CommittedPayload::Command(Proposal(entry_codec::encode_command(&stamped, 2).unwrap())),
+            payload: CommittedPayload::Command(Proposal(entry_codec::encode_command(&stamped).unwrap())),
         }
     });
     state.apply(entries.collect()).await.unwrap();
@@ -111,11 +111,11 @@ async fn applies_entries_while_a_snapshot_is_taken() {
     let (state, begun) = (source.state.clone(), cut.clone());
     let more = (501..=600).map(|index| {
         let deltas = vec![Delta::Update(update(index % 50))];
-        let batch = Batch { session: 1, sequence: index, producer: None, deltas };
+        let batch = Batch { session: 1, sequence: index, deltas };
         let stamped = StampedCommand { stamp_us: 9_000_000 + index, command: Command::Deltas(vec![batch]) };
         CommittedEntry {
             pos: LogPos { term: 1, index },
-            payload: CommittedPayload::Command(Proposal(entry_codec::encode_command(&stamped, 2).unwrap())),
+            payload: CommittedPayload::Command(Proposal(entry_codec::encode_command(&stamped).unwrap())),
         }
     });
     let first =

@@ -29,7 +29,7 @@ impl LeaderForwarder for Gate {
 }
 
 fn batch(sequence: u64) -> Vec<Batch> {
-    vec![Batch { session: 1, sequence, producer: None, deltas: Vec::new() }]
+    vec![Batch { session: 1, sequence, deltas: Vec::new() }]
 }
 
 /// Sizes of the first batches: each large enough to be sent in a call of its own.

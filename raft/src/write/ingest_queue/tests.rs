@@ -63,9 +63,9 @@ async fn retries_keep_their_sequence_number_and_order() {
     let lost = || Err(ProposeError::Submit(SubmitError::Unavailable("the answer was lost".into())));
     let script = Arc::new(Script { answers: Mutex::new(vec![Ok(9), Ok(8), lost(), lost()]), ..Script::default() });
     let queues = IngestQueues::start(script.clone(), limits(1 << 20), sessions(), &CancellationToken::new());
-    let first = queues.submit(vec![delta("r")], 2);
+    let first = queues.submit(vec![delta("r")]);
     assert_eq!(first.await, Ok(8));
-    assert_eq!(queues.submit(vec![delta("r")], 2).await, Ok(9));
+    assert_eq!(queues.submit(vec![delta("r")]).await, Ok(9));
     let seen = script.seen.lock().unwrap().clone();
     let numbers: Vec<u64> = seen.iter().map(|(_, sequence, _)| *sequence).collect();
     assert_eq!(numbers, [1, 1, 1, 2]);
@@ -78,7 +78,7 @@ async fn joins_waiting_submissions_and_keeps_replica_order() {
     let gate = Arc::new(tokio::sync::Semaphore::new(0));
     let script = Arc::new(Script { gate: Some(gate.clone()), ..Script::default() });
     let queues = IngestQueues::start(script.clone(), limits(1 << 20), sessions(), &CancellationToken::new());
-    let waiting: Vec<_> = (0..50).map(|_| queues.submit(vec![delta("r"), delta("r")], 2)).collect();
+    let waiting: Vec<_> = (0..50).map(|_| queues.submit(vec![delta("r"), delta("r")])).collect();
     gate.add_permits(1_000);
     for submitted in waiting {
         assert_eq!(submitted.await, Ok(1));
@@ -105,7 +105,7 @@ async fn events_that_come_together_are_committed_together() {
                 for _ in 0..caller {
                     tokio::task::yield_now().await;
                 }
-                assert_eq!(queues.submit(vec![delta("r")], 2).await, Ok(1));
+                assert_eq!(queues.submit(vec![delta("r")]).await, Ok(1));
             }
         });
     }
@@ -123,17 +123,17 @@ async fn events_that_come_together_are_committed_together() {
 async fn rejects_submissions_when_full() {
     let gate = Arc::new(tokio::sync::Semaphore::new(0));
     let script = Arc::new(Script { gate: Some(gate.clone()), ..Script::default() });
-    let one = estimated_bytes(&delta("r"), 2);
+    let one = estimated_bytes(&delta("r"));
     let queues = IngestQueues::start(script, limits(one * 3), sessions(), &CancellationToken::new());
-    let taken: Vec<_> = (0..3).map(|_| queues.submit(vec![delta("r")], 2)).collect();
-    assert!(matches!(queues.submit(vec![delta("r")], 2).await, Err(SubmitError::QueueFull(_))));
+    let taken: Vec<_> = (0..3).map(|_| queues.submit(vec![delta("r")])).collect();
+    assert!(matches!(queues.submit(vec![delta("r")]).await, Err(SubmitError::QueueFull(_))));
     gate.add_permits(1_000);
     for submitted in taken {
         assert_eq!(submitted.await, Ok(1));
     }
     assert_eq!(queues.waiting_bytes(), 0);
-    assert_eq!(queues.submit(vec![delta("r")], 2).await, Ok(1));
-    let too_large = queues.submit(vec![delta("r"); 4], 2).await;
+    assert_eq!(queues.submit(vec![delta("r")]).await, Ok(1));
+    let too_large = queues.submit(vec![delta("r"); 4]).await;
     assert!(matches!(&too_large, Err(SubmitError::Rejected(why)) if why.contains("--queue-bytes")), "{too_large:?}");
 }
 
@@ -144,5 +144,5 @@ async fn gives_up_without_a_leader_at_the_deadline() {
     let timeout = Duration::from_millis(300);
     let queues =
         IngestQueues::start(script, IngestLimits { timeout, ..limits(1 << 20) }, sessions(), &CancellationToken::new());
-    assert!(matches!(queues.submit(vec![delta("r")], 2).await, Err(SubmitError::Unavailable(_))));
+    assert!(matches!(queues.submit(vec![delta("r")]).await, Err(SubmitError::Unavailable(_))));
 }

@@ -171,7 +171,7 @@ fn encodes_the_documented_layout() {
 }
 
 #[test]
-fn reads_a_store_of_version_1_without_parts() {
+fn reads_a_record_that_is_not_split() {
     let database = database();
     let record = record(4, 9_000);
     let mut stored = 3u64.to_le_bytes().to_vec();
@@ -179,6 +179,7 @@ fn reads_a_store_of_version_1_without_parts() {
     stored.extend_from_slice(&checksum(record.pos, 9_000, &record.body).to_le_bytes());
     stored.extend_from_slice(&record.body);
     let transaction = database.begin_write().unwrap();
+    transaction.open_table(PARTS).unwrap();
     transaction.open_table(RECORDS).unwrap().insert(4, stored.as_slice()).unwrap();
     transaction.commit().unwrap();
     assert_eq!(all(&database).unwrap(), [record]);

@@ -1,10 +1,8 @@
-//! Version 2 of commands in the log, for the two commands that changed. Names are stored once in each log entry, single
-//! hashes are packed, and stats and parameters have more fields.
+//! Commands as the log stores them. Deltas have each name once in a log entry; other commands have their derived encoding.
 
-use prefixd_index::command::{Batch, ClusterMeta, Command, TenantLimits};
+use prefixd_index::command::{Batch, Command};
 use prefixd_index::delta::{
-    Chain, Delta, EngineLoad, EngineReport, EntryGroup, Event, EventKind, PackedHashes, RemovedHashes, SingleHashes,
-    Stats, Update,
+    Chain, Delta, EngineReport, EntryGroup, Event, EventKind, PackedHashes, RemovedHashes, SingleHashes, Stats, Update,
 };
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
@@ -15,14 +13,13 @@ use std::sync::Arc;
 #[derive(Serialize, Deserialize)]
 pub(super) enum StoredCommand<'a> {
     Deltas { names: Vec<Cow<'a, str>>, batches: Vec<StoredBatch<'a>> },
-    ClusterMeta(Cow<'a, ClusterMeta>, TenantLimits),
+    Other(Cow<'a, Command>),
 }
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct StoredBatch<'a> {
     session: u128,
     sequence: u64,
-    producer: Option<(u64, u64)>,
     deltas: Vec<StoredDelta<'a>>,
 }
 
@@ -56,7 +53,7 @@ struct StoredUpdate<'a> {
     scheme: NameIndex,
     timestamp_us: u64,
     entries: Vec<StoredGroup<'a>>,
-    stats: Option<(Stats, EngineLoad)>,
+    stats: Option<Stats>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -111,7 +108,7 @@ impl<'a> NameTable<'a> {
             scheme: self.index_of(&update.scheme),
             timestamp_us: update.timestamp_us,
             entries: update.entries.iter().map(|group| self.group(group)).collect(),
-            stats: update.stats.map(|stats| (stats, stats.load)),
+            stats: update.stats,
         }
     }
 
@@ -130,22 +127,21 @@ impl<'a> NameTable<'a> {
 }
 
 impl<'a> StoredCommand<'a> {
-    /// Converts a command; `None` if it is still stored as version 1.
-    pub(super) fn new(command: &'a Command) -> Option<Self> {
+    /// Converts a command.
+    pub(super) fn new(command: &'a Command) -> Self {
         match command {
             Command::Deltas(batches) => {
                 let mut table = NameTable::default();
                 let batches = batches.iter().map(|batch| StoredBatch {
                     session: batch.session,
                     sequence: batch.sequence,
-                    producer: batch.producer,
+
                     deltas: batch.deltas.iter().map(|delta| table.delta(delta)).collect(),
                 });
                 let batches = batches.collect();
-                Some(Self::Deltas { names: table.names, batches })
+                Self::Deltas { names: table.names, batches }
             }
-            Command::ClusterMeta(meta) => Some(Self::ClusterMeta(Cow::Borrowed(meta), meta.tenant_limits)),
-            _ => None,
+            other => Self::Other(Cow::Borrowed(other)),
         }
     }
 
@@ -157,13 +153,11 @@ impl<'a> StoredCommand<'a> {
                 let batches = batches.into_iter().map(|batch| {
                     let deltas =
                         batch.deltas.into_iter().map(|delta| delta.into_delta(&names)).collect::<Option<_>>()?;
-                    Some(Batch { session: batch.session, sequence: batch.sequence, producer: batch.producer, deltas })
+                    Some(Batch { session: batch.session, sequence: batch.sequence, deltas })
                 });
                 batches.collect::<Option<_>>().map(Command::Deltas)
             }
-            Self::ClusterMeta(meta, tenant_limits) => {
-                Some(Command::ClusterMeta(ClusterMeta { tenant_limits, ..meta.into_owned() }))
-            }
+            Self::Other(command) => Some(command.into_owned()),
         }
     }
 }
@@ -207,7 +201,7 @@ impl StoredUpdate<'_> {
             scheme: name(self.scheme)?,
             timestamp_us: self.timestamp_us,
             entries: entries.collect::<Option<_>>()?,
-            stats: self.stats.map(|(stats, load)| Stats { load, ..stats }),
+            stats: self.stats,
         })
     }
 }

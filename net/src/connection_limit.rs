@@ -8,9 +8,10 @@
 //!
 //! This module doesn't close connections. The task that serves one must watch [`ConnectionSlot::evicted`].
 
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
@@ -104,7 +105,7 @@ impl ConnectionLimiter {
 }
 
 fn lock(connections: &Mutex<ConnectionsByAge>) -> MutexGuard<'_, ConnectionsByAge> {
-    connections.lock().unwrap_or_else(PoisonError::into_inner)
+    connections.lock()
 }
 
 /// A connection as its limiter sees it, shared with the task that serves it.

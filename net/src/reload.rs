@@ -3,8 +3,9 @@
 
 use crate::{FileContent, FlagFile};
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -60,7 +61,7 @@ pub trait Reload: Send + Sync {
 impl<T: Send + Sync> Reload for Reloadable<T> {
     fn reload(&self) {
         let contents = read(&self.files);
-        let mut last_read = self.last_read.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_read = self.last_read.lock();
         if *last_read == contents {
             return;
         }

@@ -4,7 +4,8 @@
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, WeakShared};
-use std::sync::{Arc, Mutex, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use tokio::sync::Semaphore;
 
 type Computation<T> = BoxFuture<'static, Result<T, String>>;
@@ -44,7 +45,7 @@ impl<T: Clone + Send + Sync + 'static> SingleFlight<T> {
     }
 
     fn join_next(&self, compute: impl FnOnce() -> T + Send + 'static) -> Shared<Computation<T>> {
-        let mut next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut next = self.next.lock();
         if let Some(computation) = next.as_ref().and_then(WeakShared::upgrade) {
             return computation;
         }
@@ -52,7 +53,7 @@ impl<T: Clone + Send + Sync + 'static> SingleFlight<T> {
         let computation = async move {
             let permit = permit.acquire_owned().await.map_err(|closed| closed.to_string())?;
             // Requests from here on need a newer result.
-            *started.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            *started.lock() = None;
             let task = tokio::task::spawn_blocking(move || {
                 let result = compute();
                 drop(permit);

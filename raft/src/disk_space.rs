@@ -4,8 +4,8 @@
 //! measured, and the failures of the log on a full disk. It does no IO itself.
 
 use crate::node_status::DiskCondition;
+use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -69,7 +69,7 @@ impl DiskSpace {
         if was_low == is_low {
             return false;
         }
-        *self.low_since.lock().unwrap_or_else(PoisonError::into_inner) = is_low.then(Instant::now);
+        *self.low_since.lock() = is_low.then(Instant::now);
         self.no_peer_has_space.store(false, Relaxed);
         self.is_low.store(is_low, Relaxed);
         true
@@ -82,7 +82,7 @@ impl DiskSpace {
 
     /// Time since the disk became low.
     pub(crate) fn low_for(&self) -> Option<Duration> {
-        self.low_since.lock().unwrap_or_else(PoisonError::into_inner).map(|since| since.elapsed())
+        self.low_since.lock().map(|since| since.elapsed())
     }
 
     pub(crate) fn set_no_peer_has_space(&self, value: bool) {

@@ -1,8 +1,9 @@
 //! Client of the cluster. It reads the files of its flags again after a failure, because tokens and certificates expire.
 
+use parking_lot::Mutex;
 use prefixd_client::Client;
 use prefixd_client::flags::Target;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Timeout of a call to the cluster. All calls are repeated, and an early error shows a wrong address soon.
@@ -28,13 +29,13 @@ impl Cluster {
 
     /// Returns the current client.
     pub fn client(&self) -> Client {
-        self.client.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.client.lock().clone()
     }
 
     /// Creates a new client with the current files. The old one stays if they are invalid.
     pub fn reload(&self) {
         match self.target.client() {
-            Ok(client) => *self.client.lock().unwrap_or_else(PoisonError::into_inner) = client,
+            Ok(client) => *self.client.lock() = client,
             Err(error) => {
                 tracing::error!(error, "can't read the files for the connection to the cluster: using the earlier ones")
             }

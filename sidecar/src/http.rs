@@ -6,10 +6,11 @@ use http_body_util::Full;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fmt::Write;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
 
@@ -23,24 +24,24 @@ pub struct Replicas(Mutex<BTreeMap<String, Arc<Counters>>>);
 impl Replicas {
     /// Returns the counters of a replica, which go on if it existed before.
     pub fn add(&self, replica_id: &str) -> Arc<Counters> {
-        let mut replicas = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut replicas = self.0.lock();
         Arc::clone(replicas.entry(replica_id.to_owned()).or_default())
     }
 
     /// Removes a replica that the engine doesn't have any more.
     pub fn remove(&self, replica_id: &str) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(replica_id);
+        self.0.lock().remove(replica_id);
     }
 
     /// Returns true if there are replicas, and the cluster accepts the reports of all.
     fn is_healthy(&self) -> bool {
-        let replicas = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let replicas = self.0.lock();
         !replicas.is_empty() && replicas.values().all(|counters| counters.is_reporting())
     }
 
     /// Returns the metrics page.
     fn metrics(&self) -> String {
-        let replicas = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let replicas = self.0.lock();
         let mut page = String::new();
         let mut family = |name: &str, kind: &str, help: &str, samples: Vec<(String, u64)>| {
             _ = writeln!(page, "# HELP {name} {help}\n# TYPE {name} {kind}");

@@ -32,7 +32,7 @@ impl Controlled {
         let compute = move || {
             assert_eq!(running.fetch_add(1, SeqCst), 0, "two computations at once");
             started.send(()).unwrap();
-            may_end.lock().unwrap().recv_timeout(TIMEOUT).unwrap();
+            may_end.lock().recv_timeout(TIMEOUT).unwrap();
             running.fetch_sub(1, SeqCst);
             completed.fetch_add(1, SeqCst) + 1
         };

@@ -11,7 +11,8 @@ use crate::state::apply_thread::RaftInstanceGuard;
 use crate::transport::peer_identity::PeerIdentity;
 use crate::types::TypeConfig;
 use arc_swap::ArcSwapOption;
-use std::sync::{Arc, Mutex, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Maximum number of log entries in one AppendEntries request, in addition to the limit in bytes.
@@ -72,8 +73,8 @@ impl RaftInstance {
         tokio::time::timeout(STOP_TIMEOUT, released).await.map_err(|_| timed_out())
     }
 
-    fn guard(&self) -> std::sync::MutexGuard<'_, RaftInstanceGuard> {
-        self.guard.lock().unwrap_or_else(PoisonError::into_inner)
+    fn guard(&self) -> parking_lot::MutexGuard<'_, RaftInstanceGuard> {
+        self.guard.lock()
     }
 }
 

@@ -1,7 +1,7 @@
 //! Peers that reject log entries because their disks are low on space.
 
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
@@ -50,8 +50,8 @@ impl PeersWithoutSpace {
         self.lock().is_empty()
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<u64, Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, BTreeMap<u64, Instant>> {
+        self.0.lock()
     }
 }
 

@@ -9,14 +9,15 @@ use crate::types::{Entry, MemberNode, TypeConfig, log_pos, pos_from_wire, vote_f
 use openraft::AnyError;
 use openraft::error::Unreachable;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use parking_lot::{Mutex, MutexGuard};
 use prefixd_proto::node as wire;
 use prefixd_proto::node::node_client::NodeClient;
 use prefixd_storage::SnapshotStore;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::future::Future;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::transport::Channel;
@@ -139,7 +140,7 @@ impl PeerLink {
     }
 
     fn unreachable(&self) -> MutexGuard<'_, BTreeMap<u64, bool>> {
-        self.network.unreachable.lock().unwrap_or_else(PoisonError::into_inner)
+        self.network.unreachable.lock()
     }
 
     pub(crate) fn missing(&self, what: &str) -> Unreachable<TypeConfig> {

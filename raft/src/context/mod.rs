@@ -13,10 +13,11 @@ use crate::transport::peer_statuses::PeerStatuses;
 use crate::types::{TypeConfig, current_members};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, RaftMetrics, ServerState};
+use parking_lot::Mutex;
 use prefixd_storage::RejoinHelp;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -125,12 +126,12 @@ impl Context {
 
     /// Readiness of the node, with the reason if it isn't ready.
     pub(crate) fn readiness(&self) -> (bool, String) {
-        self.readiness.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.readiness.lock().clone()
     }
 
     /// Replaces the readiness and returns the one before.
     pub(crate) fn set_readiness(&self, readiness: (bool, String)) -> (bool, String) {
-        std::mem::replace(&mut *self.readiness.lock().unwrap_or_else(PoisonError::into_inner), readiness)
+        std::mem::replace(&mut *self.readiness.lock(), readiness)
     }
 
     /// Ends the process: its owner waits on [`crate::Node::failed`].
@@ -160,19 +161,19 @@ impl Context {
 
     /// Records a message from a leader, and the commit index in it.
     pub(crate) fn record_leader_contact(&self, commit: Option<u64>) {
-        let mut contact = self.leader_contact.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut contact = self.leader_contact.lock();
         contact.at = Some(Instant::now());
         contact.commit = contact.commit.max(commit);
     }
 
     /// Records the commit index that a peer other than the leader reports.
     pub(crate) fn record_commit_index(&self, commit: Option<u64>) {
-        let mut contact = self.leader_contact.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut contact = self.leader_contact.lock();
         contact.commit = contact.commit.max(commit);
     }
 
     pub(crate) fn leader_contact(&self) -> LeaderContact {
-        *self.leader_contact.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.leader_contact.lock()
     }
 
     /// Milliseconds since this node last knew that it was current: on a follower, since the last message of a leader; on the

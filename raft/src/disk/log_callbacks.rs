@@ -2,8 +2,9 @@
 
 use crate::disk_space::DiskSpace;
 use crate::node_status::Histogram;
+use parking_lot::Mutex;
 use prefixd_storage::{FailureKind, LogFile, LogOptions};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tokio::sync::watch;
 
 /// Receivers of what the log store reports.
@@ -40,7 +41,7 @@ impl LogCallbacks {
             })),
             on_sync: Some(Arc::new(move |file, took| {
                 if file == LogFile::Store {
-                    fsync.lock().unwrap_or_else(PoisonError::into_inner).observe(took.as_secs_f64());
+                    fsync.lock().observe(took.as_secs_f64());
                 }
             })),
             ..LogOptions::new(store_uuid)

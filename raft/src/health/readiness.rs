@@ -5,7 +5,6 @@ use crate::health::state::Health;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use prefixd_storage::RejoinHelp;
-use std::sync::PoisonError;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -19,7 +18,7 @@ impl Health {
             max_staleness: config.timing.max_staleness,
         };
         let tracker = ReadinessTracker::new(limits, committed);
-        *self.tracker.lock().unwrap_or_else(PoisonError::into_inner) = Some((tracker, Instant::now()));
+        *self.tracker.lock() = Some((tracker, Instant::now()));
     }
 
     /// Determines the readiness anew, and logs a change. Must be called periodically.
@@ -79,7 +78,7 @@ impl Health {
             let metrics = metrics.borrow_watched();
             (metrics.state, metrics.cluster_committed.as_ref().map(|id| id.index()))
         };
-        let mut tracker = self.tracker.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tracker = self.tracker.lock();
         let Some((tracker, started)) = &mut *tracker else { return (false, "starting".into()) };
         let status = tracker.observe(&Observed {
             since_start: started.elapsed(),

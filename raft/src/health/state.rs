@@ -5,8 +5,9 @@ use crate::disk::storage::Storage;
 use crate::health::readiness_tracker::ReadinessTracker;
 use crate::membership::state::MembershipState;
 use crate::write::path::WritePath;
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex};
 use tokio::time::Instant;
 
 /// Determines the readiness and the status of a node.

@@ -10,8 +10,8 @@ use crate::membership::bootstrap_decision::{DiskState, NodeIdentity};
 use crate::membership::peers::PeerState;
 use crate::membership::peers::PromiseAnswer;
 use crate::membership::promise::Promise;
+use parking_lot::{Mutex, MutexGuard};
 use std::fmt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
 /// Failed read or write of the identity or the promise.
@@ -172,7 +172,7 @@ impl<D: Disk> BootstrapState<D> {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<DiskFailure>> {
-        self.writing.lock().unwrap_or_else(PoisonError::into_inner)
+        self.writing.lock()
     }
 }
 

@@ -5,7 +5,7 @@ use crate::membership::removal::{PeerReport, detect_removal};
 use crate::membership::state::MembershipState;
 use crate::runtime::Ticker;
 use crate::types::{cluster_id_from_wire, member_from_wire};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Interval of the checks.
@@ -28,8 +28,7 @@ impl MembershipState {
                 self.set_removed(None);
             } else if contact.is_some() {
                 // A message from before the removal doesn't count.
-                let removed_at =
-                    self.removed.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|(_, at)| *at);
+                let removed_at = self.removed.lock().as_ref().map(|(_, at)| *at);
                 if removed_at < contact {
                     self.set_removed(None);
                 }
@@ -44,12 +43,12 @@ impl MembershipState {
 
     /// Why this disk is no longer a member, if it was removed.
     pub(crate) fn removal_reason(&self) -> Option<String> {
-        self.removed.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|(why, _)| why.clone())
+        self.removed.lock().as_ref().map(|(why, _)| why.clone())
     }
 
     /// Records why this disk is no longer a member, or that it is one.
     pub(crate) fn set_removed(&self, why: Option<String>) {
-        let mut removed = self.removed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut removed = self.removed.lock();
         if removed.as_ref().map(|(why, _)| why) == why.as_ref() {
             return;
         }

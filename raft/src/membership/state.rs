@@ -6,9 +6,10 @@ use crate::membership::bootstrap_state::BootstrapState;
 use crate::membership::files::IdentityFiles;
 use crate::membership::peer_calls::{promise_from_wire, promise_to_wire};
 use crate::membership::peers::PromiseAnswer;
+use parking_lot::Mutex;
 use prefixd_proto::node as wire;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
-use std::sync::{Arc, Mutex};
 use tokio::time::Instant;
 use tonic::Status;
 

@@ -26,7 +26,7 @@ use prefixd_proto::admin::ExplainRouteResponse;
 use prefixd_proto::inferencecache::LookupRouteRequest;
 use prefixd_proto::{explanations, lookups};
 use std::future::Future;
-use std::sync::{Arc, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -193,7 +193,7 @@ impl Node {
     pub fn figures(&self) -> NodeFigures {
         let evictions = self.published().summary().evictions;
         NodeFigures {
-            fsync: self.inner.storage.log_callbacks.fsync.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            fsync: self.inner.storage.log_callbacks.fsync.lock().clone(),
             proposal: self.inner.write.proposal_latency(),
             evictions_lru_cap: evictions.lru_cap,
             evictions_lfu_cap: evictions.lfu_cap,

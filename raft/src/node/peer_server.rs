@@ -16,11 +16,12 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
     VoteRequest,
 };
+use parking_lot::{Mutex, MutexGuard};
 use prefixd_proto::node as wire;
 use prefixd_proto::node::node_server::{Node, NodeServer};
 use prefixd_storage::{LogPos, RejoinHelp};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tonic::{Request, Response, Status, Streaming};
 
 /// The node service.
@@ -361,7 +362,7 @@ fn serve_append_stream(
 }
 
 fn lock(state: &Mutex<AppendStream>) -> MutexGuard<'_, AppendStream> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
+    state.lock()
 }
 
 fn append_response(result: StreamAppendResult<TypeConfig>) -> wire::AppendEntriesResponse {

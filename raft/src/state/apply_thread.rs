@@ -4,6 +4,7 @@
 use crate::entry_codec;
 use crate::types::{Membership, Proposal, Reply, SnapshotMeta, log_pos};
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 use prefixd_index::command::{ClusterMeta, Command};
 use prefixd_index::{
     Applied, BatchOutcome, EvictionCounts, Index, SnapshotAborted, SnapshotInfo, SnapshotRecord, Totals, View,
@@ -12,7 +13,7 @@ use prefixd_storage::LogPos;
 use std::collections::VecDeque;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -190,17 +191,17 @@ impl Published {
     }
 
     pub(crate) fn summary(&self) -> StateSummary {
-        self.summary.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.summary.lock().clone()
     }
 
     /// Latest log index with its digest.
     pub(crate) fn latest_digest(&self) -> Option<(u64, u128)> {
-        self.digests.lock().unwrap_or_else(PoisonError::into_inner).back().copied()
+        self.digests.lock().back().copied()
     }
 
     /// Digest after a log index was applied, if it is still kept.
     pub(crate) fn digest_at(&self, index: u64) -> Option<u128> {
-        let ring = self.digests.lock().unwrap_or_else(PoisonError::into_inner);
+        let ring = self.digests.lock();
         ring.binary_search_by_key(&index, |(at, _)| *at).ok().and_then(|i| ring.get(i)).map(|(_, digest)| *digest)
     }
 }
@@ -485,7 +486,7 @@ impl ApplyThread {
     }
 
     fn remember_digest(&self, index: u64) {
-        let mut ring = self.published.digests.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ring = self.published.digests.lock();
         if ring.len() == DIGEST_RING {
             ring.pop_front();
         }
@@ -533,7 +534,7 @@ impl ApplyThread {
         self.state = start;
         self.snapshot = None;
         self.counters.meta_was_set = true;
-        self.published.digests.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.published.digests.lock().clear();
         if let Some(pos) = self.state.applied {
             self.remember_digest(pos.index);
             self.published.changes.reset(pos.index);
@@ -545,7 +546,7 @@ impl ApplyThread {
     fn publish(&self) {
         let index = &self.state.index;
         self.published.clock.applied(index.time_us(), self.published.mono_us());
-        *self.published.summary.lock().unwrap_or_else(PoisonError::into_inner) = StateSummary {
+        *self.published.summary.lock() = StateSummary {
             applied: self.state.applied,
             membership_at: self.state.membership_at,
             membership: self.state.membership.clone(),

@@ -1,9 +1,10 @@
 //! Latest changes of the replicas' caches, for streams of events. Readers take what they need; one that is too slow misses changes, and
 //! delays nobody.
 
+use parking_lot::Mutex;
 use prefixd_index::{CacheChange, RecordedChanges};
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 /// Changes that are kept, unless a single log entry has more. They take up to 40 MB.
 const MAX_CHANGES: usize = 250_000;
@@ -73,7 +74,7 @@ impl ChangeHistory {
         }
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, History> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, History> {
+        self.0.lock()
     }
 }

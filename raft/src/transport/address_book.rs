@@ -4,8 +4,8 @@
 //! an address to the current one each time a connection is made.
 
 use crate::member::Member;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
 /// Maximum number of former addresses that are kept.
 const MAX_FORMER_ADDRESSES: usize = 64;
@@ -25,7 +25,7 @@ struct Addresses {
 impl AddressBook {
     /// Takes over the current membership. Returns true if an address changed.
     pub(crate) fn update(&self, members: &[Member]) -> bool {
-        let mut addresses = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut addresses = self.0.lock();
         let members: BTreeMap<u64, (String, String)> =
             members.iter().map(|member| (member.node_id, (member.name.clone(), member.addr.clone()))).collect();
         if addresses.members == members {
@@ -53,7 +53,7 @@ impl AddressBook {
 
     /// The current address of the member `name` that once had the address `known`.
     pub(crate) fn current_address(&self, name: &str, known: &str) -> String {
-        let addresses = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let addresses = self.0.lock();
         let current = addresses.current.get(&(name.to_owned(), known.to_owned()));
         current.cloned().unwrap_or_else(|| known.to_owned())
     }

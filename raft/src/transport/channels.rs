@@ -7,12 +7,13 @@ use crate::config::Peer;
 use crate::transport::address_book::AddressBook;
 use crate::transport::recent_addresses::RecentAddresses;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use prefixd_net::tls::{self, ClientTls};
 use prefixd_proto::call_failure::{self, ServerPort};
 use prefixd_proto::node::node_client::NodeClient;
 use std::collections::HashMap;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
@@ -72,7 +73,7 @@ impl Dialer {
         if addr.is_empty() {
             return Err("has no known address; name all members in --peers of this node".into());
         }
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = self.channels.lock();
         let key = (addr.to_owned(), purpose);
         if let Some(channel) = channels.get(&key) {
             return Ok(channel.clone());
@@ -108,7 +109,7 @@ impl Dialer {
     /// Closes the connections to an address, and finds its host again for the next one: another node has answered there.
     pub(crate) fn forget(&self, addr: &str) {
         self.recent_addresses.forget(addr);
-        self.channels.lock().unwrap_or_else(PoisonError::into_inner).retain(|(cached, _), _| cached != addr);
+        self.channels.lock().retain(|(cached, _), _| cached != addr);
     }
 
     /// Returns a client of the node service at an address. The error text is that of [`Dialer::channel`].

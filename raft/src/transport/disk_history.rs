@@ -9,10 +9,10 @@
 
 use crate::types::{RaftTypes, log_pos};
 use openraft::{RaftMetrics, ServerState};
+use parking_lot::{Mutex, MutexGuard};
 use prefixd_proto::node as wire;
 use prefixd_storage::{LogPos, PeerDisk};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Latest known state of the disks, by node id.
 #[derive(Debug, Default)]
@@ -130,7 +130,7 @@ impl DiskHistory {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, PeerDisk>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

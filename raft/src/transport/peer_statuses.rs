@@ -9,9 +9,10 @@ use crate::transport::disk_history::DiskState;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use prefixd_proto::node as wire;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -54,7 +55,7 @@ impl PeerStatuses {
     }
 
     fn own_disk(&self) -> Option<(u128, DiskState)> {
-        *self.own_disk.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.own_disk.lock()
     }
 
     async fn ask_with(&self, addr: &str, own_disk: Option<(u128, DiskState)>) -> PeerStatusResult {
@@ -74,7 +75,7 @@ impl PeerStatuses {
 
     /// Sets what requests tell the peers about this node's disk.
     pub(crate) fn present_disk(&self, cluster_id: u128, disk: DiskState) {
-        *self.own_disk.lock().unwrap_or_else(PoisonError::into_inner) = Some((cluster_id, disk));
+        *self.own_disk.lock() = Some((cluster_id, disk));
     }
 
     /// Asks several peers at once. Answers come in the order in which they arrive, with the key of their peer.
@@ -99,7 +100,7 @@ impl PeerStatuses {
         futures::future::join_all(addrs.iter().map(|addr| self.ask_with(addr, own_disk))).await;
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, PeerSample>> {
-        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, BTreeMap<String, PeerSample>> {
+        self.latest.lock()
     }
 }

@@ -5,10 +5,10 @@
 //! first. An address comes from a successful connection, or from the peer's own requests.
 
 use futures::future::{FutureExt, select_ok};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
@@ -56,7 +56,7 @@ impl RecentAddresses {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<String, (IpAddr, Instant)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -11,11 +11,12 @@ use crate::write::in_flight::InFlight;
 use openraft::RaftTypeConfig;
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::storage::RaftStateMachine;
+use parking_lot::Mutex;
 use prefixd_index::command::{Command, StampedCommand};
 use std::collections::VecDeque;
 use std::future::Future;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
@@ -86,7 +87,7 @@ impl Proposer {
 
     /// Latencies of all proposals since the start.
     pub(crate) fn latency(&self) -> Histogram {
-        self.latency.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.latency.lock().clone()
     }
 }
 
@@ -195,7 +196,7 @@ fn add_to_batch(batches: &mut VecDeque<EntryBatch>, item: QueuedCommand, entry_b
 }
 
 fn observe(latency: &Mutex<Histogram>, took: Duration) {
-    let mut latency = latency.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut latency = latency.lock();
     latency.observe(took.as_secs_f64());
 }
 

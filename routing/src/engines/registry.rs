@@ -3,12 +3,13 @@
 
 use crate::pick::{LoadReport, Picker};
 use arc_swap::ArcSwapOption;
+use parking_lot::{Mutex, RwLock};
 use prefixd_index::delta::Stats;
 use prefixd_index::engine::{EngineStatus, Registration};
 use prefixd_index::{View, sgl_router};
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Time for which the engines of a tenant are remembered.
@@ -171,7 +172,7 @@ impl Fleet {
 
     fn of_endpoints(tenant: &str, model: &str, endpoints: Vec<Endpoint>, picker: Arc<Mutex<Picker>>) -> Self {
         let names: Vec<Arc<str>> = endpoints.iter().map(|endpoint| Arc::clone(&endpoint.replica)).collect();
-        picker.lock().unwrap_or_else(PoisonError::into_inner).set_engines(&names);
+        picker.lock().set_engines(&names);
         Self {
             tenant: tenant.into(),
             model: model.into(),
@@ -184,7 +185,7 @@ impl Fleet {
     }
 
     fn add_loads(&mut self, stats: &[(Arc<str>, Stats, u64)]) {
-        let mut picker = self.picker.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut picker = self.picker.lock();
         for (replica, stats, reported_us) in stats {
             let Some(&at) = self.positions.get(replica) else { continue };
             let load = stats.load;
@@ -209,7 +210,7 @@ impl Fleets {
 
     /// Engines of a tenant that are ready for requests.
     pub async fn of_tenant(&self, tenant: &str) -> Arc<Models> {
-        let known = self.tenants.read().unwrap_or_else(PoisonError::into_inner).get(tenant).cloned();
+        let known = self.tenants.read().get(tenant).cloned();
         let fleets = known.clone().unwrap_or_default();
         let current =
             || fleets.models.load_full().map(|read| (read.0.elapsed() < REFRESH_INTERVAL, Arc::clone(&read.1)));
@@ -227,7 +228,7 @@ impl Fleets {
         fleets.models.store(Some(Arc::new((Instant::now(), Arc::clone(&models)))));
         // Unknown tenants take no memory.
         if known.is_none() && !models.fleets.is_empty() {
-            let mut tenants = self.tenants.write().unwrap_or_else(PoisonError::into_inner);
+            let mut tenants = self.tenants.write();
             tenants.entry(tenant.into()).or_insert_with(|| Arc::clone(&fleets));
         }
         models
@@ -281,7 +282,7 @@ impl Fleets {
         if let Ok(ip) = host.parse::<IpAddr>() {
             return Some(SocketAddr::new(ip, port));
         }
-        let lock = || self.hosts.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = || self.hosts.lock();
         let known = lock().get(url).copied();
         if let Some((at, address)) = known
             && at.elapsed() < RESOLVE_INTERVAL

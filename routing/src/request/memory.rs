@@ -1,7 +1,8 @@
 //! Memory that the bodies of all requests share.
 
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// Bodies and what was parsed of them, all together.
 const MAX_HELD_BYTES: usize = 256 << 20;
@@ -20,7 +21,7 @@ struct UsedBytes {
 impl BodyMemory {
     /// Bytes that all tenants hold.
     pub(crate) fn used(&self) -> usize {
-        let used = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let used = self.0.lock();
         assert_eq!(used.by_tenant.values().sum::<usize>(), used.total);
         used.total
     }
@@ -47,7 +48,7 @@ impl HeldBytes {
 
     /// Adds bytes. Returns false if the tenant may not hold that much.
     pub(crate) fn grow(&mut self, bytes: usize) -> bool {
-        let mut used = self.memory.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut used = self.memory.0.lock();
         let of_tenant = used.by_tenant.get(&self.tenant).copied().unwrap_or(0) + bytes;
         if of_tenant + used.total > MAX_HELD_BYTES {
             return false;
@@ -60,7 +61,7 @@ impl HeldBytes {
 
     /// Gives all bytes back.
     pub(crate) fn release(&mut self) {
-        let mut used = self.memory.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut used = self.memory.0.lock();
         used.total -= self.bytes;
         match used.by_tenant.get_mut(&self.tenant) {
             Some(of_tenant) if *of_tenant > self.bytes => *of_tenant -= self.bytes,

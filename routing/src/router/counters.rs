@@ -1,9 +1,10 @@
 //! Counters of the choices, for the metrics page. Requests never wait for them.
 
 use crate::router::route::{NoRoute, Reason, Route};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 /// Most replicas that are counted separately.
@@ -54,7 +55,7 @@ impl Counters {
         }
         self.cached_tokens.fetch_add(route.cached_tokens.into(), Relaxed);
         self.best_cached_tokens.fetch_add(route.best_cached_tokens.into(), Relaxed);
-        let mut replicas = self.replicas.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut replicas = self.replicas.lock();
         let key = (Arc::clone(&route.model), Arc::clone(&route.endpoint.replica));
         if let Some(count) = replicas.get_mut(&key) {
             *count += 1;
@@ -83,7 +84,7 @@ impl Counters {
         let chosen = Reason::ALL.into_iter().zip(&self.reasons).map(|(reason, n)| (reason.as_str(), n.load(Relaxed)));
         let refused =
             NoRoute::ALL.into_iter().zip(&self.refusals).map(|(reason, n)| (reason.as_str(), n.load(Relaxed)));
-        let replicas = self.replicas.lock().unwrap_or_else(PoisonError::into_inner);
+        let replicas = self.replicas.lock();
         Totals {
             reasons: chosen.chain(refused).collect(),
             prompt_tokens: self.prompt_tokens.load(Relaxed),

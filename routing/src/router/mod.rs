@@ -23,8 +23,8 @@ use crate::tokenize::{BYTES_PER_TOKEN, PromptTokenizer, PromptTokens, TokenLimit
 use prefixd_index::{View, fingerprint, sgl_router};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError};
 
 /// Uncached tokens above which a separate prefill engine is worth the transfer of its result.
 const PREFILL_MIN_TOKENS: u32 = 512;
@@ -176,7 +176,7 @@ impl Router {
             tokio::spawn(async move {
                 if let Ok(Some(ids)) = rest.await {
                     let prompt = KnownPrompt::new(&fleet, &PromptTokens::complete(ids), &adapter, &salt);
-                    let mut picker = fleet.picker.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut picker = fleet.picker.lock();
                     picker.complete(number, &prompt.blocks);
                 }
             });
@@ -321,7 +321,7 @@ fn pick_engines(
     };
     let prompt =
         Prompt { tokens: *length, block_tokens: *block_tokens, blocks: Arc::clone(blocks), is_complete: *is_complete };
-    let mut picker = fleet.picker.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut picker = fleet.picker.lock();
     let mut choose = |unsuited: Role| {
         let suited = |at: &&usize| fleet.endpoints.get(**at).is_some_and(|endpoint| endpoint.role != unsuited);
         let candidate = |at: &usize| Candidate { engine: *at, cached_blocks: *cached_blocks.get(*at).unwrap_or(&0) };

@@ -4,9 +4,10 @@
 use crate::engines::registry::Fleet;
 use crate::tokenize::local::{Chat, LocalModel};
 use crate::tokenize::remote::EngineClient;
+use parking_lot::Mutex;
 use serde_json::json;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// Result of the comparison for one model.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -42,7 +43,7 @@ impl TokenizerChecks {
     pub(crate) fn allow(&self, fleet: &Fleet, model: &Arc<LocalModel>, engines: &EngineClient) -> bool {
         let version = fleet.endpoints.first().map(|endpoint| endpoint.engine_version.to_string()).unwrap_or_default();
         {
-            let mut results = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut results = self.0.lock();
             if let Some((checked, state)) = results.get(&fleet.model)
                 && *checked == version
             {
@@ -61,14 +62,14 @@ impl TokenizerChecks {
                     "the tokenizer of --tokenizer-models-dir gives other token ids than the engine, so the engine is asked instead"
                 );
             }
-            results.0.lock().unwrap_or_else(PoisonError::into_inner).insert(name, (version, state));
+            results.0.lock().insert(name, (version, state));
         });
         true
     }
 
     /// Results by model.
     pub(crate) fn states(&self) -> Vec<(Arc<str>, TokenizerState)> {
-        let results = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let results = self.0.lock();
         results.iter().map(|(model, (_, state))| (Arc::clone(model), *state)).collect()
     }
 }

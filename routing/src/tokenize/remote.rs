@@ -7,13 +7,14 @@ use hyper::{Request, StatusCode};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::{self, legacy::Client};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::HashMap;
 use std::error::Error;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Longest response: token ids and their texts.
@@ -83,7 +84,7 @@ impl EngineClient {
 
     /// Chooses two engines, in turns among those that aren't avoided.
     fn choose<'u>(&self, urls: &'u [Arc<str>]) -> [Option<&'u Arc<str>>; 2] {
-        let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failures = self.failures.lock();
         failures.retain(|_, failure| failure.at.elapsed() < AVOID_FOR);
         let (good, bad): (Vec<_>, Vec<_>) = urls.iter().partition(|url| !failures.contains_key(*url));
         let turn = self.next.fetch_add(1, Ordering::Relaxed).checked_rem(good.len()).unwrap_or(0);
@@ -93,13 +94,13 @@ impl EngineClient {
 
     /// True if an engine refused a connection lately.
     pub fn is_unreachable(&self, url: &str) -> bool {
-        let failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        let failures = self.failures.lock();
         failures.get(url).is_some_and(|failure| failure.is_unreachable && failure.at.elapsed() < AVOID_FOR)
     }
 
     fn add_failure(&self, url: &Arc<str>, is_unreachable: bool) {
         let failure = Failure { at: Instant::now(), is_unreachable };
-        self.failures.lock().unwrap_or_else(PoisonError::into_inner).insert(Arc::clone(url), failure);
+        self.failures.lock().insert(Arc::clone(url), failure);
     }
 
     async fn attempt(&self, url: &Arc<str>, body: Bytes, authorization: Option<&str>) -> Option<Vec<u32>> {

@@ -6,6 +6,7 @@ use crate::auth::{TokenHash, token_hash};
 use http_body_util::Full;
 use hyper::body::Bytes;
 use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST};
+use parking_lot::Mutex;
 use prefixd_net::http_client;
 use prefixd_net::reload::Reloadable;
 use serde::Deserialize;
@@ -13,7 +14,7 @@ use serde_json::json;
 use std::collections::HashMap;
 use std::error::Error;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
@@ -175,12 +176,12 @@ impl TokenReviewer {
     }
 
     fn is_cached(&self, key: &CacheKey) -> bool {
-        let cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let cache = self.cache.lock();
         cache.get(key).is_some_and(|begun| begun.elapsed() < self.config.cache_ttl)
     }
 
     fn add_to_cache(&self, key: CacheKey, begun: Instant) {
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache.lock();
         if cache.len() >= MAX_CACHED {
             cache.retain(|_, begun| begun.elapsed() < self.config.cache_ttl);
         }
@@ -278,7 +279,7 @@ mod tests {
         for i in 0..MAX_CACHED + 10 {
             reviewer.add_to_cache((token_hash(&i.to_string()), "policy"), Instant::now());
         }
-        assert_eq!(reviewer.cache.lock().unwrap().len(), MAX_CACHED);
+        assert_eq!(reviewer.cache.lock().len(), MAX_CACHED);
         assert!(
             reviewer.is_cached(&(token_hash("0"), "policy")) && !reviewer.is_cached(&(token_hash("0"), "controller"))
         );

@@ -4,11 +4,12 @@
 use crate::grpc::GrpcContext;
 use crate::grpc::call_bytes::{AnswerBytes, Caller};
 use http_body_util::{BodyExt, Full};
+use parking_lot::Mutex;
 use prefixd_proto::inferencecache::GetCacheStateRequest;
 use prefixd_proto::lookups;
 use prost::Message;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Bytes;
@@ -62,13 +63,13 @@ pub(super) struct CacheStates(Mutex<HashMap<StateKey, (u64, Weak<CountedAnswer>)
 
 impl CacheStates {
     fn at(&self, key: &StateKey, index: u64) -> Option<EncodedAnswer> {
-        let answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let answers = self.0.lock();
         let (_, answer) = answers.get(key).filter(|(at, _)| *at == index)?;
         answer.upgrade().map(EncodedAnswer)
     }
 
     fn insert(&self, key: StateKey, index: u64, answer: &EncodedAnswer) {
-        let mut answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut answers = self.0.lock();
         answers.retain(|_, (_, answer)| answer.strong_count() > 0);
         answers.insert(key, (index, Arc::downgrade(&answer.0)));
     }

@@ -5,11 +5,12 @@
 use crate::auth::CallerToken;
 use crate::metrics::Metrics;
 use futures::task::AtomicWaker;
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use tonic::Status;
 use tonic::codegen::http::Extensions;
@@ -117,7 +118,7 @@ impl ByteBudget {
 
     /// Changes what is held, and then the metric.
     fn with_held<R>(&self, change: impl FnOnce(&mut Held) -> R) -> R {
-        let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.held.lock();
         let result = change(&mut held);
         self.metrics.connections.call_bytes.store((held.requests.total + held.answers.total) as u64, Relaxed);
         result

@@ -3,9 +3,10 @@
 
 use crate::grpc::call_bytes::Caller;
 use crate::metrics::Metrics;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -49,7 +50,7 @@ impl IngestStreams {
     /// Opens a stream, and ends another one for it if necessary. Returns `None` if the caller has no fewer streams than
     /// others.
     pub(super) fn open(self: &Arc<Self>, caller: Caller) -> Option<OpenStream> {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         if open.streams.len() >= self.limit {
             let replaced = open.replaceable(&caller)?;
             if let Some(stream) = open.streams.remove(&replaced) {
@@ -87,17 +88,17 @@ impl Open {
 
 impl IngestStream {
     fn waiting_since(&self) -> Option<Instant> {
-        *self.waiting_since.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.waiting_since.lock()
     }
 
     /// Notes that the node has handled all messages and waits for the client.
     pub(super) fn waits_for_client(&self) {
-        self.waiting_since.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(Instant::now);
+        self.waiting_since.lock().get_or_insert_with(Instant::now);
     }
 
     /// Notes that a whole message, or the end of the stream, has arrived.
     pub(super) fn received(&self) {
-        *self.waiting_since.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.waiting_since.lock() = None;
     }
 }
 
@@ -131,6 +132,6 @@ impl OpenStream {
 
 impl Drop for OpenStream {
     fn drop(&mut self) {
-        self.streams.open.lock().unwrap_or_else(PoisonError::into_inner).streams.remove(&self.number);
+        self.streams.open.lock().streams.remove(&self.number);
     }
 }

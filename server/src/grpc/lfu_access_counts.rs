@@ -2,11 +2,11 @@
 //! counts are proposed as log commands, so that all nodes evict the same entries. Lookups never wait here: when the
 //! buffer is full or locked, counts are dropped, since a sample orders evictions as well.
 
+use parking_lot::Mutex;
 use prefixd_index::command::{Command, EntryAccesses};
 use prefixd_index::delta::PackedHashes;
 use prefixd_raft::Node;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, TryLockError};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -35,11 +35,7 @@ impl AccessCounts {
         if accesses.is_empty() {
             return;
         }
-        let mut buffer = match self.buffer.try_lock() {
-            Ok(buffer) => buffer,
-            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
-            Err(TryLockError::WouldBlock) => return,
-        };
+        let Some(mut buffer) = self.buffer.try_lock() else { return };
         let hashes: usize = accesses.iter().map(|entry_accesses| entry_accesses.hashes.len()).sum();
         if buffer.hashes + hashes <= MAX_BUFFERED {
             buffer.hashes += hashes;
@@ -62,7 +58,7 @@ impl AccessCounts {
     }
 
     fn take(&self) -> Vec<EntryAccesses> {
-        let mut buffer = self.buffer.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut buffer = self.buffer.lock();
         std::mem::take(&mut *buffer).accesses
     }
 }

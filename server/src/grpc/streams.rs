@@ -4,13 +4,14 @@ use crate::auth::{ALL_TENANTS, CallerToken};
 use crate::grpc::GrpcContext;
 use crate::grpc::call_bytes::Caller;
 use crate::grpc::lookup::APPLIED_INDEX;
+use parking_lot::Mutex;
 use prefixd_index::{CacheChange, ChangeKind};
 use prefixd_proto::inferencecache::cache_event::Type;
 use prefixd_proto::inferencecache::{CacheEvent, Metric, StreamEventsRequest, StreamMetricsRequest};
 use prefixd_raft::EntryChanges;
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -52,7 +53,7 @@ struct OpenStream {
 
 impl OpenStream {
     fn new(context: &Arc<GrpcContext>, caller: Caller) -> Result<Self, Status> {
-        let mut open = context.open_streams.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = context.open_streams.0.lock();
         if open.values().sum::<usize>() >= MAX_STREAMS {
             return Err(Status::resource_exhausted(format!(
                 "this node has {MAX_STREAMS} open streams; use another one"
@@ -72,7 +73,7 @@ impl OpenStream {
 
 impl Drop for OpenStream {
     fn drop(&mut self) {
-        let mut open = self.context.open_streams.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.context.open_streams.0.lock();
         if let Some(own) = open.get_mut(&self.caller) {
             *own -= 1;
             if *own == 0 {

@@ -24,6 +24,7 @@ use connections::ConnectionCounters;
 use ingest::IngestCounters;
 use lookups::LookupCounters;
 use model_labels::ModelLabels;
+use parking_lot::Mutex;
 use policies::PolicyCounters;
 use prefixd_index::IndexStatus;
 use prefixd_index::policy::PolicySource;
@@ -34,7 +35,7 @@ use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::registry::Registry;
 use routes::EngineLoad;
 use std::fmt;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use texts::TextCounters;
 use traffic::TrafficHistory;
 
@@ -93,7 +94,7 @@ impl Collector for NodeCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let scrape = (self.scrape)();
         let listed = {
-            let mut labels = self.metrics.model_labels.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut labels = self.metrics.model_labels.lock();
             labels.update(&scrape.models);
             labels.listed()
         };

@@ -2,11 +2,11 @@
 
 use crate::advice::lookup::gate_label;
 use crate::metrics::Metrics;
+use parking_lot::Mutex;
 use prefixd_index::Gate;
 use prefixd_routing::router::route::{NoRoute, Reason};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 /// Time between two samples.
@@ -58,7 +58,7 @@ pub struct TrafficHistory(Mutex<VecDeque<TrafficTotals>>);
 impl TrafficHistory {
     /// Adds a sample.
     fn record(&self, totals: TrafficTotals) {
-        let mut samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut samples = self.0.lock();
         if samples.len() == INTERVALS {
             samples.pop_front();
         }
@@ -67,7 +67,7 @@ impl TrafficHistory {
 
     /// Traffic since the oldest sample.
     fn until(&self, now: &TrafficTotals) -> LastHour {
-        let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let samples = self.0.lock();
         let ends = samples.iter().skip(1).chain([now]);
         let missing = INTERVALS.saturating_sub(samples.len());
         let intervals = |total: fn(&TrafficTotals) -> u64| {

@@ -1,9 +1,10 @@
 //! Sockets of vLLM's KV cache events: one that publishes them, and one that repeats them on request.
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rmp::encode;
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tokio::task::AbortHandle;
 use zeromq::{Endpoint, PubSocket, RouterSocket, Socket, SocketRecv, SocketSend, ZmqError, ZmqMessage};
 
@@ -64,7 +65,7 @@ impl EventPublisher {
 
     /// Keeps a message and returns its number.
     fn add(&self, payload: Bytes) -> u64 {
-        let mut messages = self.messages.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut messages = self.messages.lock();
         messages.payloads.push_back(payload);
         if messages.payloads.len() > MAX_REPEATED {
             messages.payloads.pop_front();
@@ -135,7 +136,7 @@ async fn repeat_messages(mut socket: RouterSocket, messages: Arc<Mutex<Messages>
         let number = request.get(2).and_then(|number| Some(u64::from_be_bytes(number.as_ref().try_into().ok()?)));
         let (Some(client), Some(first)) = (request.get(0), number) else { continue };
         let kept: Vec<(u64, Bytes)> = {
-            let messages = messages.lock().unwrap_or_else(PoisonError::into_inner);
+            let messages = messages.lock();
             (messages.first..)
                 .zip(messages.payloads.iter().cloned())
                 .skip_while(|(number, _)| *number < first)

@@ -2,8 +2,9 @@
 //!
 //! A mutex guards both. The writer never holds it during I/O.
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::VecDeque;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use crate::failure::StorageFailure;
@@ -107,7 +108,7 @@ impl WriteQueue {
 
     /// Locks the state, also after a thread has panicked with the lock.
     pub fn lock(&self) -> MutexGuard<'_, QueueState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Waits until at most `limit_bytes` are pending, then locks the state.
@@ -118,7 +119,7 @@ impl WriteQueue {
             if state.pending_bytes <= limit_bytes {
                 return Ok(state);
             }
-            state = self.written.wait(state).unwrap_or_else(PoisonError::into_inner);
+            self.written.wait(&mut state);
         }
     }
 
@@ -138,15 +139,15 @@ impl WriteQueue {
                 state.writing_since = Some(Instant::now());
                 return WriterTask::Commit(state.take_batch(max_bytes, max_records), state.log.committed);
             }
-            state = match witness_sync_due {
-                None => self.work.wait(state).unwrap_or_else(PoisonError::into_inner),
+            match witness_sync_due {
+                None => self.work.wait(&mut state),
                 Some(due) => {
                     let now = Instant::now();
                     if now >= due {
                         state.writing_since = Some(now);
                         return WriterTask::SyncWitness;
                     }
-                    self.work.wait_timeout(state, due - now).unwrap_or_else(PoisonError::into_inner).0
+                    self.work.wait_for(&mut state, due - now);
                 }
             };
         }

@@ -3,11 +3,12 @@
 //! A call changes the log in memory and queues the change for the writer thread. A read takes the records that are in
 //! memory from there and the rest from redb.
 
+use parking_lot::{Mutex, RwLock};
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::thread::{self, JoinHandle};
 
 use redb::Database;
@@ -108,7 +109,7 @@ impl RedbLog {
         range: Range<u64>,
         max_bytes: usize,
     ) -> Result<Result<Vec<LogRecord>, StorageFailure>, LogError> {
-        let database = self.database.read().unwrap_or_else(PoisonError::into_inner);
+        let database = self.database.read();
         match database.as_ref() {
             Some(database) => {
                 let read = || read::read_store(database, range, max_bytes).map_err(|error| self.read_failure(error));
@@ -136,7 +137,7 @@ impl RedbLog {
         if let Some(pos) = state.cache.pos(index) {
             return Ok(pos);
         }
-        let database = self.database.read().unwrap_or_else(PoisonError::into_inner);
+        let database = self.database.read();
         let database = database.as_ref().ok_or(PlanError::Call(state.failure().unwrap_or(LogError::Closed)))?;
         let read = || {
             read::read_store(database, index..index.saturating_add(1), 0)
@@ -161,7 +162,7 @@ impl RedbLog {
     }
 
     fn is_writer_thread(&self) -> bool {
-        let writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let writer = self.writer.lock();
         writer.as_ref().is_some_and(|handle| handle.thread().id() == thread::current().id())
     }
 
@@ -169,7 +170,7 @@ impl RedbLog {
         if self.is_writer_thread() {
             return;
         }
-        let handle = self.writer.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let handle = self.writer.lock().take();
         if let Some(handle) = handle {
             // The thread catches its panics and has reported them to `on_fatal`.
             let _ = handle.join();

@@ -4,8 +4,9 @@
 //! calls the callbacks. Changes that arrive meanwhile are the next batch. It stops at the first error: a commit or sync
 //! is never retried.
 
+use parking_lot::RwLock;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use redb::Database;
@@ -113,7 +114,7 @@ impl Writer {
         let committed = committed_in_log(batch, &self.row, committed);
         let mut row = StateRow { committed, ..self.row.next() };
         {
-            let database = self.database.read().unwrap_or_else(PoisonError::into_inner);
+            let database = self.database.read();
             let database =
                 database.as_ref().ok_or_else(|| self.store.failure_or("a commit", &"the database is closed"))?;
             write_batch(database, batch, &mut row).map_err(|error| self.store.failure_or("a commit", &error))?;
@@ -196,5 +197,5 @@ fn release_database(database: &RwLock<Option<Database>>) {
 }
 
 fn take_database(database: &RwLock<Option<Database>>) -> Option<Database> {
-    database.write().unwrap_or_else(PoisonError::into_inner).take()
+    database.write().take()
 }

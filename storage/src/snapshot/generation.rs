@@ -1,9 +1,10 @@
 //! A finished snapshot generation and the iterator over its records.
 
+use parking_lot::Mutex;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use crate::atomic_file::{parent, sync_dir};
 use crate::log::LogPos;
@@ -51,7 +52,7 @@ impl Generation {
     /// end their number and checksum. So the records are complete only after it has returned `None` without an error.
     pub fn records(self: &Arc<Self>) -> Result<SnapshotRecords, SnapshotError> {
         let db = {
-            let mut open = self.db.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut open = self.db.lock();
             match open.upgrade() {
                 Some(db) => db,
                 None => {

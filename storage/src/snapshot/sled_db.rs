@@ -10,6 +10,7 @@
 //!   such files.
 //! - Its threads may hold the file lock longer than the last handle: closing waits until the lock is free.
 
+use parking_lot::{Mutex, MutexGuard};
 use std::any::Any;
 use std::collections::VecDeque;
 use std::fs::OpenOptions;
@@ -17,7 +18,7 @@ use std::io;
 use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -128,7 +129,7 @@ impl SledDb {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<OpenSled>> {
-        self.opened.lock().unwrap_or_else(PoisonError::into_inner)
+        self.opened.lock()
     }
 }
 

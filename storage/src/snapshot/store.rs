@@ -6,10 +6,11 @@
 //! | `tmp-N` | an unfinished generation; deleted at open |
 //! | `bad-N` | a damaged generation; the two latest are kept for inspection |
 
+use parking_lot::{Mutex, MutexGuard};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::atomic_file::sync_dir;
 use crate::snapshot::error::{SetAside, SnapshotError};
@@ -100,7 +101,7 @@ impl SnapshotStore {
 
 impl StoreInner {
     fn lock(&self) -> MutexGuard<'_, Generations> {
-        self.generations.lock().unwrap_or_else(PoisonError::into_inner)
+        self.generations.lock()
     }
 
     /// Creates an empty directory for a new generation.

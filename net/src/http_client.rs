@@ -1,44 +1,189 @@
-//! Sends single HTTP requests, each on a connection of its own.
+//! The HTTP client of all crates. Every request has a timeout and a limit for the size of the response. It follows no redirect
+//! and uses no proxy, so a request only reaches the server that it names.
 
-use crate::tls;
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::Bytes;
-use hyper::client::conn::http1;
-use hyper::{Request, StatusCode};
-use hyper_util::rt::TokioIo;
+use crate::BaseUrl;
+use crate::tls_config::client_config;
+use bytes::Bytes;
+use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
+use reqwest::{Client, Method, redirect};
+use rustls::{ClientConfig, RootCertStore};
 use std::error::Error;
-use std::sync::Arc;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use std::io;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
-const MAX_RESPONSE_BYTES: usize = 16 << 20;
+pub use reqwest::StatusCode;
+
+/// Longest response, such as the token ids of a long prompt with their texts.
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for which an unused connection is kept. vLLM and SGLang close theirs after 5 s.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// HTTP/1.1 client that keeps connections alive. Clones share them. By default it trusts the CAs of the system, or those in the
+/// file that the variable `SSL_CERT_FILE` names.
+#[derive(Clone, Debug, Default)]
+pub struct HttpClient {
+    tls: Option<Arc<ClientConfig>>,
+    /// Clients for `http` and for `https`, created at their first use, because the CAs of the system take milliseconds to load.
+    clients: Arc<[OnceLock<Result<Client, String>>; 2]>,
+}
+
+/// Request that is not sent yet.
+#[derive(Debug)]
+#[must_use]
+pub struct HttpRequest<'a> {
+    client: &'a HttpClient,
+    server: &'a BaseUrl,
+    path: &'a str,
+    json: Option<Bytes>,
+    authorization: Option<&'a str>,
+}
+
+/// Complete response.
+#[derive(Debug)]
+pub struct HttpResponse {
+    /// Status.
+    pub status: StatusCode,
+    /// Body.
+    pub body: Bytes,
+}
 
 /// Reason why there was no response.
-pub type SendError = Box<dyn Error + Send + Sync>;
+#[derive(Debug, thiserror::Error)]
+pub enum HttpError {
+    /// Nothing listens at the address.
+    #[error("can't connect: Connection refused")]
+    Refused,
+    /// The address can't be reached, or the server isn't trusted.
+    #[error("can't connect: {0}")]
+    Connect(String),
+    /// There was no complete response in time.
+    #[error("no response within {0:?}")]
+    Timeout(Duration),
+    /// The request can't be sent, the port doesn't speak HTTP, or the response is too large.
+    #[error("no valid HTTP response: {0}")]
+    Invalid(String),
+}
 
-/// Sends a request to host:port, with TLS if it is configured. Returns the status and the body of the response.
-///
-/// # Errors
-/// The connection failed, the server isn't trusted, or the response is invalid or too large.
-pub async fn send(
-    authority: &str,
-    tls: Option<Arc<rustls::ClientConfig>>,
-    request: Request<Full<Bytes>>,
-) -> Result<(StatusCode, Bytes), SendError> {
-    match tls {
-        Some(config) => exchange(tls::dial(authority, None, config).await?, request).await,
-        None => exchange(TcpStream::connect(authority).await?, request).await,
+impl HttpClient {
+    /// Creates a client with its own CA and certificate for `https`. `None` gives the default.
+    pub fn with_tls(tls: Option<Arc<ClientConfig>>) -> Self {
+        Self { tls, clients: Arc::default() }
+    }
+
+    /// Prepares a GET request. `path` is empty or begins with a slash.
+    pub fn get<'a>(&'a self, server: &'a BaseUrl, path: &'a str) -> HttpRequest<'a> {
+        HttpRequest { client: self, server, path, json: None, authorization: None }
+    }
+
+    /// Prepares a POST request with a JSON body.
+    pub fn post<'a>(&'a self, server: &'a BaseUrl, path: &'a str, json: impl Into<Bytes>) -> HttpRequest<'a> {
+        HttpRequest { json: Some(json.into()), ..self.get(server, path) }
+    }
+
+    fn client(&self, is_https: bool) -> Result<&Client, HttpError> {
+        let client = self.clients[usize::from(is_https)].get_or_init(|| self.build(is_https));
+        client.as_ref().map_err(|error| HttpError::Connect(error.clone()))
+    }
+
+    fn build(&self, is_https: bool) -> Result<Client, String> {
+        let mut tls = Arc::unwrap_or_clone(match &self.tls {
+            Some(tls) => Arc::clone(tls),
+            None => client_config(if is_https { system_roots() } else { RootCertStore::empty() }, None, None)?,
+        });
+        // The configuration may be one for gRPC.
+        tls.alpn_protocols.clear();
+        let builder = Client::builder().tls_backend_preconfigured(tls).no_proxy().redirect(redirect::Policy::none());
+        builder
+            .connect_timeout(CONNECT_TIMEOUT)
+            .pool_idle_timeout(IDLE_TIMEOUT)
+            .build()
+            .map_err(|error| error.to_string())
     }
 }
 
-async fn exchange(
-    io: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    request: Request<Full<Bytes>>,
-) -> Result<(StatusCode, Bytes), SendError> {
-    let (mut sender, connection) = http1::handshake(TokioIo::new(io)).await?;
-    // Ends when `sender` and the response are dropped.
-    tokio::spawn(connection);
-    let response = sender.send_request(request).await?;
-    let status = response.status();
-    Ok((status, Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await?.to_bytes()))
+fn system_roots() -> RootCertStore {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    roots
+}
+
+impl<'a> HttpRequest<'a> {
+    /// Sets the value of the Authorization header.
+    pub fn authorization(self, authorization: Option<&'a str>) -> Self {
+        Self { authorization, ..self }
+    }
+
+    /// Sends the request, and reads the whole response.
+    ///
+    /// # Errors
+    /// There is no complete response within `timeout`. A response is no error, whatever its status.
+    pub async fn send(self, timeout: Duration) -> Result<HttpResponse, HttpError> {
+        tokio::time::timeout(timeout, self.exchange()).await.unwrap_or(Err(HttpError::Timeout(timeout)))
+    }
+
+    async fn exchange(self) -> Result<HttpResponse, HttpError> {
+        let method = if self.json.is_some() { Method::POST } else { Method::GET };
+        let mut request = self.client.client(self.server.is_https())?.request(method, self.server.page(self.path));
+        if let Some(json) = self.json {
+            request = request.header(CONTENT_TYPE, "application/json").body(json);
+        }
+        if let Some(authorization) = self.authorization {
+            let value = HeaderValue::from_str(authorization);
+            let mut value =
+                value.map_err(|_| HttpError::Invalid("the token has characters that HTTP doesn't allow".into()))?;
+            value.set_sensitive(true);
+            request = request.header(AUTHORIZATION, value);
+        }
+        let mut response = request.send().await.map_err(classify)?;
+        let mut body = Vec::new();
+        while let Some(chunk) = response.chunk().await.map_err(classify)? {
+            if body.len() + chunk.len() > MAX_RESPONSE_BYTES {
+                return Err(HttpError::Invalid(format!("it is larger than {MAX_RESPONSE_BYTES} bytes")));
+            }
+            body.extend_from_slice(&chunk);
+        }
+        Ok(HttpResponse { status: response.status(), body: body.into() })
+    }
+}
+
+/// Converts an error. Only its innermost cause says what happened.
+fn classify(error: reqwest::Error) -> HttpError {
+    let mut cause: &(dyn Error + 'static) = &error;
+    while let Some(source) = cause.source() {
+        cause = source;
+    }
+    match cause.downcast_ref::<io::Error>().map(io::Error::kind) {
+        Some(io::ErrorKind::ConnectionRefused) => HttpError::Refused,
+        _ if error.is_connect() => HttpError::Connect(cause.to_string()),
+        _ => HttpError::Invalid(cause.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use axum::response::Redirect;
+    use axum::routing::get;
+
+    const TIMEOUT: Duration = Duration::from_secs(20);
+
+    #[tokio::test]
+    async fn follows_no_redirect_and_tells_failures_apart() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let server: BaseUrl = listener.local_addr().unwrap().to_string().parse().unwrap();
+        let routes = axum::Router::new()
+            .route("/moved", get(async || Redirect::temporary("/large")))
+            .route("/large", get(async || vec![0; MAX_RESPONSE_BYTES + 1]))
+            .route("/hang", get(std::future::pending::<()>));
+        tokio::spawn(axum::serve(listener, routes).into_future());
+        let client = HttpClient::default();
+        assert_eq!(client.get(&server, "/moved").send(TIMEOUT).await.unwrap().status, StatusCode::TEMPORARY_REDIRECT);
+        assert!(matches!(client.get(&server, "/large").send(TIMEOUT).await, Err(HttpError::Invalid(_))));
+        let hanging = client.get(&server, "/hang").send(Duration::from_millis(10)).await;
+        assert!(matches!(hanging, Err(HttpError::Timeout(_))));
+        let closed = prefixd_test_support::ports::reserve_addr().to_string().parse().unwrap();
+        assert!(matches!(client.get(&closed, "").send(TIMEOUT).await, Err(HttpError::Refused)));
+    }
 }

@@ -8,15 +8,19 @@ mod connection_limit;
 mod flag_file;
 pub mod http_client;
 pub mod http_server;
+pub mod ledger;
+pub mod metrics_text;
 mod pem;
 pub mod port_runtime;
 pub mod reload;
 pub mod single_flight;
 pub mod tls;
 mod tls_config;
+mod url;
 
 pub use flag_file::{FileContent, FlagFile};
 pub use pem::{Identity, roots};
 pub use tls_config::{
     ALPN_GRPC, ALPN_HTTP, client_config, client_config_from_files, server_config, unverified_client_config,
 };
+pub use url::BaseUrl;

@@ -1,99 +1,99 @@
-//! What the sidecar counts for each replica.
+//! Metrics of the sidecar, for each replica.
 
 use crate::drops::{DropCounts, DropReason};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use parking_lot::Mutex;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
 
-/// Counters of one replica, for the metrics page.
+/// Metrics of one replica. `FAMILIES` describes them.
 #[derive(Debug, Default)]
 pub struct Counters {
-    messages: AtomicU64,
-    events: AtomicU64,
-    malformed: AtomicU64,
-    gaps: AtomicU64,
-    held: AtomicU64,
-    queued: AtomicU64,
-    prefill_rate: AtomicU64,
-    reports: AtomicU64,
-    delivery_errors: AtomicU64,
-    drops: [AtomicU64; DropReason::ALL.len()],
-    is_reporting: AtomicBool,
+    pub(crate) messages: Counter,
+    pub(crate) events: Counter,
+    pub(crate) malformed: Counter,
+    pub(crate) gaps: Counter,
+    pub(crate) reports: Counter,
+    pub(crate) rejected_reports: Counter,
+    pub(crate) delivery_errors: Counter,
+    pub(crate) prefill_rate: Gauge,
+    pub(crate) reporting: Gauge,
+    held: Gauge,
+    queued: Gauge,
+    drops: [Counter; DropReason::ALL.len()],
 }
 
+/// Name, help text, and the metric of a replica.
+type Family = (&'static str, &'static str, fn(&Counters) -> &dyn EncodeMetric);
+
+const FAMILIES: [Family; 11] = [
+    ("messages", "Messages received from the engine", |of| &of.messages),
+    ("events", "Events received from the engine", |of| &of.events),
+    ("malformed_messages", "Messages of the engine that can't be decoded", |of| &of.malformed),
+    ("gaps", "Gaps in the engine's messages", |of| &of.gaps),
+    ("reports", "Reports that the cluster has acknowledged", |of| &of.reports),
+    ("rejected_reports", "Reports that were dropped because the cluster calls them invalid", |of| &of.rejected_reports),
+    ("delivery_errors", "Calls that failed on all nodes", |of| &of.delivery_errors),
+    ("held_blocks", "Blocks that the engine holds", |of| &of.held),
+    ("queued_changes", "Changed blocks that wait for a report", |of| &of.queued),
+    ("prefill_tokens_per_second", "Prompt tokens that the engine computes", |of| &of.prefill_rate),
+    ("reporting", "1 while the cluster accepts reports of the replica", |of| &of.reporting),
+];
+
 impl Counters {
-    /// Counts a message of the engine and its events.
-    pub fn add_message(&self, events: usize) {
-        self.messages.fetch_add(1, Relaxed);
-        self.events.fetch_add(events as u64, Relaxed);
-    }
-
-    /// Counts a message that can't be decoded.
-    pub fn add_malformed(&self) {
-        self.malformed.fetch_add(1, Relaxed);
-    }
-
-    /// Counts a gap between the numbers of two messages.
-    pub fn add_gap(&self) {
-        self.gaps.fetch_add(1, Relaxed);
-    }
-
-    /// Counts a report that a node has acknowledged.
-    pub fn add_report(&self) {
-        self.reports.fetch_add(1, Relaxed);
-    }
-
-    /// Counts a call that failed on all nodes.
-    pub fn add_delivery_error(&self) {
-        self.delivery_errors.fetch_add(1, Relaxed);
-    }
-
     /// Sets the number of blocks held, the number of changes that wait for a report, and the dropped blocks.
-    pub fn set_blocks(&self, held: usize, queued: usize, drops: &DropCounts) {
-        self.held.store(held as u64, Relaxed);
-        self.queued.store(queued as u64, Relaxed);
-        for reason in DropReason::ALL {
-            self.drops[reason as usize].store(drops.get(reason), Relaxed);
+    pub(crate) fn set_blocks(&self, held: usize, queued: usize, drops: &DropCounts) {
+        self.held.set(held as i64);
+        self.queued.set(queued as i64);
+        for (reason, counter) in DropReason::ALL.into_iter().zip(&self.drops) {
+            counter.inc_by(drops.get(reason).saturating_sub(counter.get()));
         }
     }
+}
 
-    /// Sets the number of prompt tokens that the engine computes in a second.
-    pub fn set_prefill_rate(&self, tokens: f64) {
-        self.prefill_rate.store(tokens as u64, Relaxed);
+/// Metrics of all replicas, by replica id.
+#[derive(Debug, Default)]
+pub struct Replicas(Mutex<BTreeMap<String, Arc<Counters>>>);
+
+impl Replicas {
+    /// Returns the metrics of a replica, which go on if it existed before.
+    pub fn add(&self, replica_id: &str) -> Arc<Counters> {
+        Arc::clone(self.0.lock().entry(replica_id.to_owned()).or_default())
     }
 
-    /// Sets whether the index accepts reports of this replica.
-    pub fn set_reporting(&self, is_reporting: bool) {
-        self.is_reporting.store(is_reporting, Relaxed);
+    /// Removes a replica that the engine doesn't have any more.
+    pub fn remove(&self, replica_id: &str) {
+        self.0.lock().remove(replica_id);
     }
 
-    /// Returns true if the index accepts reports of this replica.
-    pub fn is_reporting(&self) -> bool {
-        self.is_reporting.load(Relaxed)
+    /// Returns true if there are replicas, and the cluster accepts the reports of all.
+    pub fn is_healthy(&self) -> bool {
+        let replicas = self.0.lock();
+        !replicas.is_empty() && replicas.values().all(|counters| counters.reporting.get() == 1)
     }
+}
 
-    /// Returns counters that only rise: name, help text and value.
-    pub fn totals(&self) -> [(&'static str, &'static str, u64); 6] {
-        [
-            ("messages", "Messages received from the engine", self.messages.load(Relaxed)),
-            ("events", "Events received from the engine", self.events.load(Relaxed)),
-            ("malformed_messages", "Messages of the engine that can't be decoded", self.malformed.load(Relaxed)),
-            ("gaps", "Gaps in the engine's messages", self.gaps.load(Relaxed)),
-            ("reports", "Reports that the cluster has acknowledged", self.reports.load(Relaxed)),
-            ("delivery_errors", "Calls that failed on all nodes", self.delivery_errors.load(Relaxed)),
-        ]
-    }
-
-    /// Returns current values: name, help text and value.
-    pub fn gauges(&self) -> [(&'static str, &'static str, u64); 4] {
-        [
-            ("held_blocks", "Blocks that the engine holds", self.held.load(Relaxed)),
-            ("queued_changes", "Changed blocks that wait for a report", self.queued.load(Relaxed)),
-            ("prefill_tokens_per_second", "Prompt tokens that the engine computes", self.prefill_rate.load(Relaxed)),
-            ("reporting", "1 while the cluster accepts reports of the replica", self.is_reporting().into()),
-        ]
-    }
-
-    /// Returns the number of dropped blocks for each reason.
-    pub fn drops(&self) -> impl Iterator<Item = (DropReason, u64)> + '_ {
-        DropReason::ALL.into_iter().map(|reason| (reason, self.drops[reason as usize].load(Relaxed)))
+impl Collector for Replicas {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let (replicas, example) = (self.0.lock(), Counters::default());
+        for (name, help, metric) in FAMILIES {
+            let mut family = encoder.encode_descriptor(name, help, None, metric(&example).metric_type())?;
+            for (replica, counters) in replicas.iter() {
+                metric(counters).encode(family.encode_family(&[("replica", replica.as_str())])?)?;
+            }
+        }
+        let help = "Blocks that are not reported, by reason";
+        let mut family = encoder.encode_descriptor("dropped_blocks", help, None, MetricType::Counter)?;
+        for (replica, counters) in replicas.iter() {
+            for (reason, counter) in DropReason::ALL.into_iter().zip(&counters.drops) {
+                counter.encode(family.encode_family(&[("replica", replica.as_str()), ("reason", reason.as_str())])?)?;
+            }
+        }
+        Ok(())
     }
 }

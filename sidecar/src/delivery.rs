@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
+use tonic::Code;
 
 /// Pause after a call failed on all nodes.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -42,6 +43,10 @@ pub struct Inputs {
 enum Answer {
     Registered(RegisterResponse),
     Reported(ReportResult),
+    /// The cluster calls the registration invalid.
+    InvalidRegistration(Error),
+    /// The cluster calls the report invalid.
+    InvalidReport(Error),
     /// No other sidecar reports this replica any more.
     Available,
 }
@@ -116,11 +121,11 @@ fn handle(
             reporter.registered(&response, now);
         }
         Answer::Reported(ReportResult::Accepted) => {
-            counters.add_report();
+            counters.reports.inc();
             reporter.accepted(now);
         }
         Answer::Reported(ReportResult::Replaced) => {
-            counters.set_reporting(false);
+            counters.reporting.set(0);
             tracing::error!(
                 replica,
                 "another sidecar reports this replica: give each engine its own --replica-id. This one waits until the other is silent"
@@ -132,6 +137,18 @@ fn handle(
             tracing::warn!(replica, "the cluster doesn't know the engine any more: registering it again");
             reporter.forgotten();
         }
+        Answer::InvalidRegistration(error) => {
+            counters.reporting.set(0);
+            tracing::error!(replica, %error, "the cluster rejects the registration: correct the flags of the sidecar or the engine");
+            reporter.rejected();
+        }
+        Answer::InvalidReport(error) => {
+            counters.rejected_reports.inc();
+            if counters.rejected_reports.get().is_power_of_two() {
+                let count = counters.rejected_reports.get();
+                tracing::error!(replica, %error, count, "the cluster rejects a report: dropping it");
+            }
+        }
         Answer::Available => {}
     }
     None
@@ -139,13 +156,12 @@ fn handle(
 
 async fn register(cluster: Cluster, request: RegisterRequest, counters: Arc<Counters>) -> Answer {
     let replica = request.replica.as_ref().map(|replica| replica.replica_id.clone()).unwrap_or_default();
-    Answer::Registered(
-        until_answered(&replica, &cluster, &counters, |client| {
-            let request = request.clone();
-            async move { client.register(request).await }
-        })
-        .await,
-    )
+    let response = until_answered(&replica, &cluster, &counters, |client| {
+        let request = request.clone();
+        async move { client.register(request).await }
+    })
+    .await;
+    response.map_or_else(Answer::InvalidRegistration, Answer::Registered)
 }
 
 async fn report(cluster: Cluster, request: ReportRequest, counters: Arc<Counters>) -> Answer {
@@ -155,11 +171,11 @@ async fn report(cluster: Cluster, request: ReportRequest, counters: Arc<Counters
         async move { client.report_changes(request).await }
     })
     .await;
-    Answer::Reported(response.result())
+    response.map_or_else(Answer::InvalidReport, |response| Answer::Reported(response.result()))
 }
 
-/// Repeats a call until a node answers.
-async fn until_answered<T, F, Fut>(replica: &str, cluster: &Cluster, counters: &Counters, call: F) -> T
+/// Retries a call until a node answers. Fails with INVALID_ARGUMENT only, which no retry would change.
+async fn until_answered<T, F, Fut>(replica: &str, cluster: &Cluster, counters: &Counters, call: F) -> Result<T, Error>
 where
     F: Fn(Client) -> Fut,
     Fut: Future<Output = Result<ClientResponse<T>, Error>>,
@@ -168,15 +184,18 @@ where
     loop {
         match call(cluster.client()).await {
             Ok(response) => {
-                counters.set_reporting(true);
+                counters.reporting.set(1);
                 if logged.is_some() {
                     tracing::info!(replica, "the cluster accepts reports again");
                 }
-                return response.message;
+                return Ok(response.message);
+            }
+            Err(error) if error.status().is_some_and(|status| status.code() == Code::InvalidArgument) => {
+                return Err(error);
             }
             Err(error) => {
-                counters.add_delivery_error();
-                counters.set_reporting(false);
+                counters.delivery_errors.inc();
+                counters.reporting.set(0);
                 if logged.is_none_or(|logged| logged.elapsed() >= REPEAT_LOG) {
                     logged = Some(Instant::now());
                     tracing::error!(replica, %error, "can't report to the cluster: trying again until it answers; no change is lost");
@@ -203,7 +222,7 @@ async fn until_available(cluster: Cluster, identity: Identity) -> Answer {
     }
 }
 
-/// Waits for the call that is under way, and says that the replica is leaving.
+/// Waits for the call in flight, and says that the replica is leaving.
 async fn leave(cluster: &Cluster, mut reporter: Reporter, call: Option<BoxFuture<'static, Answer>>) {
     let last_calls = async {
         if let Some(call) = call {

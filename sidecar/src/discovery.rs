@@ -1,10 +1,10 @@
 //! Asks an engine over HTTP what it is, and where it sends its events.
 
-use crate::engine_http::{EngineUrl, HttpError};
+use crate::engine_http::EngineApi;
 use crate::engine_metrics::Metrics;
 use crate::subscription::Sockets;
 use bytes::Bytes;
-use hyper::StatusCode;
+use prefixd_net::http_client::{HttpError, StatusCode};
 use prefixd_proto::inferencecache::registered_replica::Role;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -121,18 +121,18 @@ impl fmt::Display for DiscoveryError {
 ///
 /// # Errors
 /// It can't be reached, or the URL isn't that of an engine.
-pub async fn discover(url: &EngineUrl) -> Result<Engine, DiscoveryError> {
-    let models = models_page(url).await?;
+pub async fn discover(api: &EngineApi) -> Result<Engine, DiscoveryError> {
+    let models = models_page(api).await?;
     let items = models["data"].as_array().map_or(&[][..], Vec::as_slice);
     let name = |model: &Value| model["id"].as_str().map(str::to_owned);
     // Adapters are listed with the model that they belong to.
     let (adapters, models): (Vec<_>, Vec<_>) = items.iter().partition(|model| model["parent"].is_string());
     let owner = items.first().and_then(|model| model["owned_by"].as_str()).unwrap_or_default();
-    let page = page(url, "/metrics").await?;
+    let page = page(api, "/metrics").await?;
     let metrics = page.and_then(|page| Metrics::parse(&String::from_utf8_lossy(&page)));
     let ranks = || metrics.iter().flat_map(|metrics| metrics.ranks.values());
     let block_tokens = ranks().map(|rank| rank.block_tokens).max();
-    let version = json(url, "/version").await?.and_then(|page| page["version"].as_str().map(str::to_owned));
+    let version = json(api, "/version").await?.and_then(|page| page["version"].as_str().map(str::to_owned));
     let mut engine = Engine {
         kind: Kind::Vllm,
         version: version.unwrap_or_default(),
@@ -145,36 +145,43 @@ pub async fn discover(url: &EngineUrl) -> Result<Engine, DiscoveryError> {
         has_metrics: metrics.is_some(),
         is_prefix_caching_off: ranks().any(|rank| rank.is_prefix_caching_off),
     };
-    let server_info = json(url, "/server_info").await?;
+    let server_info = json(api, "/server_info").await?;
     if let Some(info) = server_info.filter(|info| owner == "sglang" || !info["kv_events"].is_null()) {
-        describe_sglang(&mut engine, &info, url.host());
+        describe_sglang(&mut engine, &info, api.url.host());
         return Ok(engine);
     }
     if owner.to_ascii_lowercase().contains("tensorrt") {
         engine.kind = Kind::TensorRtLlm;
     }
-    engine.events = match json(url, "/kv_event_sources").await? {
-        Some(sources) => vllm_events(&sources, url.host()),
+    engine.events = match json(api, "/kv_event_sources").await? {
+        Some(sources) => vllm_events(&sources, api.url.host()),
         None => {
             let ranks = metrics.map_or_else(|| vec![0], |metrics| metrics.ranks.into_keys().collect());
-            Events::On(ranks.into_iter().map(|rank| (rank, usual_sockets(url.host(), rank))).collect())
+            Events::On(ranks.into_iter().map(|rank| (rank, usual_sockets(api.url.host(), rank))).collect())
         }
     };
     Ok(engine)
 }
 
-async fn models_page(url: &EngineUrl) -> Result<Value, DiscoveryError> {
-    let explained = |reason: String| DiscoveryError(format!("{url}: {reason}"));
-    let page = url.get("/v1/models").await.map_err(|error| match error {
-        HttpError::Status(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => {
-            explained("the engine wants its API key: give it with --engine-key-file".to_owned())
+async fn models_page(api: &EngineApi) -> Result<Value, DiscoveryError> {
+    let explained = |reason: String| DiscoveryError(format!("{api}: {reason}"));
+    let response = api.get("/v1/models").await.map_err(|error| match error {
+        HttpError::Refused | HttpError::Connect(_) => {
+            explained(format!("{error}: is the engine running, and is this its HTTP port?"))
         }
-        HttpError::Status(status) => {
-            explained(format!("/v1/models answers {status}: is this the URL of the engine's OpenAI API, without /v1?"))
-        }
-        HttpError::Connect(_) => explained(format!("{error}: is the engine running, and is this its HTTP port?")),
-        HttpError::Timeout | HttpError::Invalid(_) => explained(format!("{error}: is this the engine's HTTP port?")),
+        HttpError::Timeout(_) | HttpError::Invalid(_) => explained(format!("{error}: is this the engine's HTTP port?")),
     })?;
+    let page = match response.status {
+        StatusCode::OK => response.body,
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
+            return Err(explained("the engine wants its API key: give it with --engine-key-file".to_owned()));
+        }
+        status => {
+            let reason =
+                format!("/v1/models answers {status}: is this the URL of the engine's OpenAI API, without /v1?");
+            return Err(explained(reason));
+        }
+    };
     serde_json::from_slice(&page)
         .ok()
         .filter(|models: &Value| models["data"].is_array())
@@ -182,16 +189,15 @@ async fn models_page(url: &EngineUrl) -> Result<Value, DiscoveryError> {
 }
 
 /// Requests a page that only some engines have.
-async fn page(url: &EngineUrl, path: &str) -> Result<Option<Bytes>, DiscoveryError> {
-    match url.get(path).await {
-        Ok(page) => Ok(Some(page)),
-        Err(HttpError::Status(_)) => Ok(None),
-        Err(error) => Err(DiscoveryError(format!("{url}{path}: {error}: the engine may be busy or starting"))),
+async fn page(api: &EngineApi, path: &str) -> Result<Option<Bytes>, DiscoveryError> {
+    match api.get(path).await {
+        Ok(response) => Ok((response.status == StatusCode::OK).then_some(response.body)),
+        Err(error) => Err(DiscoveryError(format!("{api}{path}: {error}: the engine may be busy or starting"))),
     }
 }
 
-async fn json(url: &EngineUrl, path: &str) -> Result<Option<Value>, DiscoveryError> {
-    Ok(page(url, path).await?.and_then(|page| serde_json::from_slice(&page).ok()))
+async fn json(api: &EngineApi, path: &str) -> Result<Option<Value>, DiscoveryError> {
+    Ok(page(api, path).await?.and_then(|page| serde_json::from_slice(&page).ok()))
 }
 
 /// Reads the sockets of each rank from vLLM's page. vLLM listens only if the address says so.

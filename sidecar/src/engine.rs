@@ -1,11 +1,10 @@
 //! Connects one engine: finds out what it is, follows the events of each data-parallel rank, and reads its metrics.
 
 use crate::cluster::Cluster;
-use crate::counters::Counters;
+use crate::counters::{Counters, Replicas};
 use crate::delivery::{self, Inputs};
 use crate::discovery::{Engine, discover};
 use crate::engine_metrics::{Metrics, StatsTracker};
-use crate::http::Replicas;
 use crate::reporter::Identity;
 use crate::settings::EngineSettings;
 use crate::subscription::{Sockets, Subscription};
@@ -19,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 /// Time between two readings of the engine's metrics.
 const METRICS_PERIOD: Duration = Duration::from_secs(1);
-/// Time between two questions what the engine is. Its adapters may change, and after a restart everything else.
+/// How often to re-read the engine's model, adapters and ranks.
 const DISCOVERY_PERIOD: Duration = Duration::from_secs(30);
 /// Time between two attempts to reach an engine that doesn't answer yet.
 const START_PERIOD: Duration = Duration::from_secs(1);
@@ -90,7 +89,7 @@ impl Connection {
 
     /// Asks the engine what it is, and starts and ends the tasks of its ranks accordingly.
     async fn discover(&mut self) {
-        let problem = match discover(&self.settings.url).await {
+        let problem = match discover(&self.settings.api).await {
             Err(error) => error.to_string(),
             Ok(engine) => match self.settings.problem(&engine) {
                 Some(problem) => problem,
@@ -105,7 +104,7 @@ impl Connection {
             // A running engine may be too busy to answer.
             self.discovered_at = Some(Instant::now());
         } else if problem != self.problem {
-            tracing::warn!(engine = %self.settings.url, "waiting for the engine: {problem}");
+            tracing::warn!(engine = %self.settings.api, "waiting for the engine: {problem}");
             self.problem = problem;
         }
     }
@@ -137,14 +136,14 @@ impl Connection {
 
     /// Reads the load of all ranks. A later start of the process means that the engine was restarted.
     async fn read_metrics(&mut self) {
-        let page = self.settings.url.get("/metrics").await.ok();
-        let metrics = page.and_then(|page| Metrics::parse(&String::from_utf8_lossy(&page)));
+        let page = self.settings.api.get("/metrics").await.ok();
+        let metrics = page.and_then(|page| Metrics::parse(&String::from_utf8_lossy(&page.body)));
         let seconds = self.metrics_at.elapsed().as_secs_f64();
         self.metrics_at = Instant::now();
         for (number, rank) in &mut self.ranks {
             let values = metrics.as_ref().and_then(|metrics| metrics.ranks.get(number));
             rank.stats.send_replace(values.map(|values| rank.tracker.update(values, seconds)));
-            rank.counters.set_prefill_rate(rank.tracker.prefill_rate());
+            rank.counters.prefill_rate.set(rank.tracker.prefill_rate() as i64);
         }
         let Some(started_at) = metrics.and_then(|metrics| metrics.started_at) else { return };
         if self.started_at.is_some_and(|before| started_at > before) {

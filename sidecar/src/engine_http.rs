@@ -1,115 +1,64 @@
-//! GET requests to an engine's HTTP port, with a timeout and a limit for the response.
+//! Requests to an engine's HTTP port.
 
-use bytes::Bytes;
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper::header::{AUTHORIZATION, HOST, HeaderValue};
-use hyper::{Request, StatusCode, Uri};
-use hyper_util::rt::TokioIo;
+use prefixd_net::BaseUrl;
+use prefixd_net::http_client::{HttpClient, HttpError, HttpResponse};
+use std::fmt;
 use std::time::Duration;
-use tokio::net::TcpStream;
 
+/// Timeout for a page.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest response. The metrics page of an engine has about 50 kB for each data-parallel rank.
-const MAX_BYTES: usize = 32 << 20;
 
-/// HTTP address of an engine.
-#[derive(Clone, Debug)]
-pub struct EngineUrl {
-    uri: Uri,
-    authorization: Option<HeaderValue>,
+/// HTTP API of an engine.
+#[derive(Clone)]
+pub struct EngineApi {
+    /// Address of the API.
+    pub url: BaseUrl,
+    authorization: Option<String>,
+    client: HttpClient,
 }
 
-/// Error of a request.
-#[derive(Debug, thiserror::Error)]
-pub enum HttpError {
-    /// Nothing listens at the address, or it can't be reached.
-    #[error("can't connect: {0}")]
-    Connect(std::io::Error),
-    /// There was no complete response in time.
-    #[error("no response in {} s", TIMEOUT.as_secs())]
-    Timeout,
-    /// The response has another status than 200.
-    #[error("HTTP status {0}")]
-    Status(StatusCode),
-    /// The port doesn't speak HTTP, or the response is too large.
-    #[error("no valid HTTP response: {0}")]
-    Invalid(String),
-}
-
-impl EngineUrl {
-    /// Parses a URL like `http://10.0.0.7:8000`.
+impl EngineApi {
+    /// Creates a client for a URL like `http://10.0.0.7:8000`. `key` is for engines that were started with an API key.
     ///
     /// # Errors
-    /// Another scheme than http, or no host.
-    pub fn parse(url: &str) -> Result<Self, String> {
-        let with_scheme = if url.contains("://") { url.to_owned() } else { format!("http://{url}") };
-        let uri: Uri =
-            with_scheme.trim_end_matches('/').parse().map_err(|error| format!("{url:?} is no URL: {error}"))?;
-        match (uri.scheme_str(), uri.host()) {
-            (Some("http"), Some(_)) => Ok(Self { uri, authorization: None }),
-            _ => Err(format!("{url:?}: use http://HOST:PORT; the sidecar runs beside the engine, without TLS")),
+    /// The URL is invalid, or a header can't contain the key.
+    pub fn new(url: &str, key: Option<&str>) -> Result<Self, String> {
+        if key.is_some_and(|key| key.contains(char::is_control)) {
+            return Err("the engine's key has characters that HTTP doesn't allow".into());
         }
-    }
-
-    /// Adds an API key, for engines that were started with one.
-    pub fn with_key(mut self, key: &str) -> Result<Self, String> {
-        let mut value: HeaderValue =
-            format!("Bearer {key}").parse().map_err(|_| "the engine's key has characters that HTTP doesn't allow")?;
-        value.set_sensitive(true);
-        self.authorization = Some(value);
-        Ok(self)
-    }
-
-    /// Host name or IP address, an IPv6 address in brackets.
-    pub fn host(&self) -> &str {
-        self.uri.host().unwrap_or_default()
-    }
-
-    /// Port.
-    pub fn port(&self) -> u16 {
-        self.uri.port_u16().unwrap_or(80)
+        Ok(Self {
+            url: url.parse()?,
+            authorization: key.map(|key| format!("Bearer {key}")),
+            client: HttpClient::default(),
+        })
     }
 
     /// Requests a page.
     ///
     /// # Errors
-    /// See [`HttpError`].
-    pub async fn get(&self, path: &str) -> Result<Bytes, HttpError> {
-        tokio::time::timeout(TIMEOUT, self.request(path)).await.unwrap_or(Err(HttpError::Timeout))
+    /// There is no response within 2 s.
+    pub async fn get(&self, path: &str) -> Result<HttpResponse, HttpError> {
+        self.client.get(&self.url, path).authorization(self.authorization.as_deref()).send(TIMEOUT).await
     }
 
-    async fn request(&self, path: &str) -> Result<Bytes, HttpError> {
-        let invalid = |error: &dyn std::fmt::Display| HttpError::Invalid(error.to_string());
-        let host = self.host().trim_start_matches('[').trim_end_matches(']');
-        let stream = TcpStream::connect((host, self.port())).await.map_err(HttpError::Connect)?;
-        let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
-        let (mut sender, connection) = handshake.map_err(|error| invalid(&error))?;
-        let path = format!("{}{path}", self.uri.path().trim_end_matches('/'));
-        let authority = self.uri.authority().map_or("", |authority| authority.as_str());
-        let mut request = Request::get(path).header(HOST, authority);
-        if let Some(authorization) = &self.authorization {
-            request = request.header(AUTHORIZATION, authorization);
-        }
-        let request = request.body(Empty::<Bytes>::new()).map_err(|error| invalid(&error))?;
-        let exchange = async {
-            let response = sender.send_request(request).await.map_err(|error| invalid(&error))?;
-            if response.status() != StatusCode::OK {
-                return Err(HttpError::Status(response.status()));
-            }
-            let body = Limited::new(response.into_body(), MAX_BYTES).collect().await;
-            Ok(body.map_err(|error| invalid(&error))?.to_bytes())
-        };
-        tokio::pin!(exchange);
-        tokio::select! {
-            response = &mut exchange => response,
-            // The connection may end before the response was read.
-            _ = connection => exchange.await,
-        }
+    /// Sends JSON.
+    ///
+    /// # Errors
+    /// There is no response within `timeout`.
+    pub async fn post(&self, path: &str, json: String, timeout: Duration) -> Result<HttpResponse, HttpError> {
+        self.client.post(&self.url, path, json).authorization(self.authorization.as_deref()).send(timeout).await
     }
 }
 
-impl std::fmt::Display for EngineUrl {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(self.uri.to_string().trim_end_matches('/'))
+impl fmt::Display for EngineApi {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.url.fmt(f)
+    }
+}
+
+/// Leaves out the key.
+impl fmt::Debug for EngineApi {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "EngineApi({})", self.url)
     }
 }

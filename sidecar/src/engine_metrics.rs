@@ -1,5 +1,6 @@
 //! Load and cache statistics from the metrics page of an engine.
 
+use prefixd_net::metrics_text::{Sample, samples};
 use prefixd_proto::inferencecache::ReplicaStats;
 use std::collections::BTreeMap;
 
@@ -37,66 +38,29 @@ pub struct RankMetrics {
     pub is_prefix_caching_off: bool,
 }
 
-/// Line of a metrics page.
-#[derive(Clone, Debug)]
-pub struct Sample<'p> {
-    /// Name of the metric.
-    pub name: &'p str,
-    labels: &'p str,
-    /// Value of the series.
-    pub value: f64,
-}
-
-impl<'p> Sample<'p> {
-    /// Reads a line. Returns `None` for comments.
-    pub fn parse(line: &'p str) -> Option<Self> {
-        let (name, labels, value) = match line.split_once('{') {
-            Some((name, rest)) => {
-                let (labels, value) = rest.rsplit_once('}')?;
-                (name, labels, value)
-            }
-            None => {
-                let (name, value) = line.split_once(' ')?;
-                (name, "", value)
-            }
-        };
-        let value = value.split_whitespace().next()?.parse().ok()?;
-        Some(Self { name, labels, value })
-    }
-
-    /// Value of a label.
-    pub fn label(&self, name: &str) -> Option<&'p str> {
-        let is_start = |at: usize| at == 0 || matches!(self.labels.as_bytes()[at - 1], b',' | b' ');
-        let mut matches = self.labels.match_indices(name);
-        let value =
-            matches.find_map(|(at, _)| self.labels[at + name.len()..].strip_prefix("=\"").filter(|_| is_start(at)));
-        value?.split('"').next()
-    }
-
-    fn rank(&self) -> u32 {
-        let rank = self.label("engine").or_else(|| self.label("dp_rank"));
-        rank.and_then(|rank| rank.parse().ok()).unwrap_or(0)
-    }
+/// Data-parallel rank that a sample belongs to.
+fn rank_of(sample: &Sample<'_>) -> u32 {
+    let rank = sample.label("engine").or_else(|| sample.label("dp_rank"));
+    rank.and_then(|rank| rank.parse().ok()).unwrap_or(0)
 }
 
 impl Metrics {
     /// Reads a metrics page. Returns `None` if it has no metrics of a known engine.
     pub fn parse(page: &str) -> Option<Self> {
         let mut metrics = Self::default();
-        for line in page.lines() {
-            let is_known =
-                ["vllm:", "sglang:", "trtllm_", "process_start"].iter().any(|prefix| line.starts_with(prefix));
-            let Some(sample) = Some(line).filter(|_| is_known).and_then(Sample::parse) else { continue };
+        let is_known =
+            |name: &str| ["vllm:", "sglang:", "trtllm_", "process_start"].iter().any(|prefix| name.starts_with(prefix));
+        for sample in samples(page).filter(|sample| is_known(sample.name)) {
             if sample.name == "process_start_time_seconds" {
                 metrics.started_at = Some(sample.value);
                 continue;
             }
             let mut rank = RankMetrics::default();
-            let existing = metrics.ranks.get_mut(&sample.rank());
+            let existing = metrics.ranks.get_mut(&rank_of(&sample));
             let is_new = existing.is_none();
             let target = existing.unwrap_or(&mut rank);
             if target.add(&sample) && is_new {
-                metrics.ranks.insert(sample.rank(), rank);
+                metrics.ranks.insert(rank_of(&sample), rank);
             }
         }
         (!metrics.ranks.is_empty()).then_some(metrics)
@@ -121,7 +85,7 @@ impl RankMetrics {
             "external_prefix_cache_queries_total" => self.second_tier_query_tokens = value,
             "external_prefix_cache_hits_total" => self.second_tier_hit_tokens = value,
             // SGLang counts hits only: what the GPU didn't have was looked for in the second tier.
-            "cached_tokens_total" if sample.label("cache_source") == Some("device") => self.hit_tokens += value,
+            "cached_tokens_total" if sample.has_label("cache_source", "device") => self.hit_tokens += value,
             "cached_tokens_total" => self.second_tier_hit_tokens += value,
             "max_total_num_tokens" => self.capacity_tokens = Some(value),
             "page_size" => self.block_tokens = value as u32,
@@ -129,7 +93,7 @@ impl RankMetrics {
                 let number = |name| sample.label(name).and_then(|text| text.parse::<u32>().ok());
                 self.block_tokens = number("block_size").unwrap_or(0);
                 self.capacity_tokens = number("kv_cache_size_tokens").map(f64::from);
-                self.is_prefix_caching_off = sample.label("enable_prefix_caching") == Some("False");
+                self.is_prefix_caching_off = sample.has_label("enable_prefix_caching", "False");
             }
             _ => return false,
         }

@@ -22,13 +22,12 @@ pub mod reporter;
 mod settings;
 pub mod subscription;
 
-pub use engine_metrics::Sample;
-pub use settings::{EngineSettings, default_replica_id, is_loopback};
+pub use settings::{EngineSettings, default_replica_id};
 
 pub use cluster::Cluster;
-use http::Replicas;
+use counters::Replicas;
+use std::net::TcpListener;
 use std::sync::Arc;
-use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 

@@ -78,6 +78,10 @@ pub struct Reporter {
     identity: Identity,
     stats: Option<pb::ReplicaStats>,
     session: Option<Session>,
+    /// Identity of the last registration that was sent.
+    proposed: Identity,
+    /// True if the cluster calls that one invalid.
+    is_rejected: bool,
     /// True if the index may have entries that are not in the map.
     is_new_cache: bool,
     /// True after all events until now were applied. Before, the map lacks blocks.
@@ -103,6 +107,8 @@ impl Reporter {
             identity,
             stats: None,
             session: None,
+            proposed: Identity::default(),
+            is_rejected: false,
             is_new_cache: true,
             is_current: false,
             is_down: false,
@@ -218,7 +224,16 @@ impl Reporter {
         self.is_new_cache = true;
     }
 
+    /// Handles the answer that the registration is invalid. It isn't sent again until the identity has changed.
+    pub fn rejected(&mut self) {
+        self.is_rejected = true;
+    }
+
     fn register(&mut self) -> Step {
+        if self.is_rejected && self.proposed == self.identity {
+            return Step::Wait(None);
+        }
+        (self.proposed, self.is_rejected) = (self.identity.clone(), false);
         Step::Register(Box::new(RegisterRequest {
             tenant_id: self.identity.tenant_id.clone(),
             model_id: self.identity.model_id.clone(),

@@ -1,10 +1,11 @@
 //! Settings of an engine, and the registrations that follow from them.
 
 use crate::discovery::{Engine, Events, of_rank};
-use crate::engine_http::EngineUrl;
+use crate::engine_http::EngineApi;
 use crate::reporter::Identity;
 use crate::subscription::Sockets;
 use prefixd_index::limits::MAX_REGISTRATION_BYTES;
+use prefixd_net::BaseUrl;
 use prefixd_proto::inferencecache::RegisteredReplica;
 use prefixd_proto::inferencecache::registered_replica::Role;
 use std::collections::BTreeMap;
@@ -12,8 +13,8 @@ use std::collections::BTreeMap;
 /// Settings of one engine.
 #[derive(Clone, Debug)]
 pub struct EngineSettings {
-    /// HTTP address.
-    pub url: EngineUrl,
+    /// HTTP API.
+    pub api: EngineApi,
     /// Replica id, without the data-parallel rank.
     pub replica_id: String,
     /// URL for gateways.
@@ -33,29 +34,18 @@ pub struct EngineSettings {
 }
 
 /// Host and port of the engine. A loopback address is the same on all machines, so it is replaced by the host's name.
-pub fn default_replica_id(url: &EngineUrl) -> String {
-    let host = url.host();
-    let host_name = || std::fs::read_to_string("/proc/sys/kernel/hostname").ok();
-    let host = match host_name().filter(|_| is_loopback(host)) {
-        Some(name) => name.trim().to_owned(),
-        None => host.to_owned(),
-    };
-    format!("{host}:{}", url.port())
-}
-
-/// Returns true if only programs on the same machine can use the address.
-pub fn is_loopback(host: &str) -> bool {
-    let address = host.trim_start_matches('[').trim_end_matches(']').parse::<std::net::IpAddr>();
-    host == "localhost" || address.is_ok_and(|address| address.is_loopback())
+pub fn default_replica_id(url: &BaseUrl) -> String {
+    let host_name = url.is_loopback().then(|| std::fs::read_to_string("/proc/sys/kernel/hostname").ok()).flatten();
+    format!("{}:{}", host_name.as_deref().map_or(url.host(), str::trim), url.port())
 }
 
 impl EngineSettings {
-    /// Returns the default settings for the engine at a URL.
-    pub fn new(url: EngineUrl) -> Self {
+    /// Returns the default settings for an engine.
+    pub fn new(api: EngineApi) -> Self {
         Self {
-            replica_id: default_replica_id(&url),
-            address: url.to_string(),
-            url,
+            replica_id: default_replica_id(&api.url),
+            address: api.to_string(),
+            api,
             tenant: "default".into(),
             model: None,
             hash_scheme: "vllm".into(),
@@ -133,7 +123,7 @@ mod tests {
         let settings = EngineSettings {
             replica_id: "x".into(),
             replay: Some("tcp://a:700".into()),
-            ..EngineSettings::new(EngineUrl::parse("a:1").unwrap())
+            ..EngineSettings::new(EngineApi::new("a:1", None).unwrap())
         };
         let sockets = |port: u16| Sockets { events: format!("tcp://a:{port}"), replay: None };
         let engine = Engine {

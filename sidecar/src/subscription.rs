@@ -127,7 +127,7 @@ impl Subscription {
             let Ok(message) = message else { break };
             is_checked = false;
             let Some(message) = parse(&message) else {
-                self.counters.add_malformed();
+                self.counters.malformed.inc();
                 continue;
             };
             self.receive(message, &mut received).await?;
@@ -146,7 +146,7 @@ impl Subscription {
         *received = Some(message.number);
         let expected = self.last.as_ref().map(|last| last.number + 1);
         if is_lower || expected.is_some_and(|expected| message.number > expected) {
-            self.counters.add_gap();
+            self.counters.gaps.inc();
             self.catch_up().await?;
         }
         if self.last.as_ref().is_none_or(|last| message.number > last.number) {
@@ -283,10 +283,11 @@ impl Subscription {
     async fn apply(&mut self, message: Message) -> Result<(), Stopped> {
         match decode::decode(&message.payload) {
             Ok(batch) => {
-                self.counters.add_message(batch.events.len());
+                self.counters.messages.inc();
+                self.counters.events.inc_by(batch.events.len() as u64);
                 self.send(Update::Events(batch.events, batch.drops)).await?;
             }
-            Err(_) => self.counters.add_malformed(),
+            Err(_) => _ = self.counters.malformed.inc(),
         }
         self.last = Some(message);
         Ok(())
@@ -324,11 +325,6 @@ pub async fn probe_events(address: &str) -> Result<(), String> {
     probe_port(address).await?;
     let mut socket = SubSocket::with_options(options());
     socket.connect(address).await.map_err(|error| error.to_string())
-}
-
-/// Asks for all messages that the engine can repeat, and returns their number.
-pub async fn probe_replay(address: &str) -> Result<u64, String> {
-    repeated_messages(address, |_| {}).await
 }
 
 /// Calls `read` with each message that the engine can repeat, and returns their number.

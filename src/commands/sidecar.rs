@@ -3,12 +3,11 @@
 use crate::commands::doctor;
 use prefixd_client::flags::Target;
 use prefixd_proto::inferencecache::registered_replica::Role;
-use prefixd_sidecar::engine_http::EngineUrl;
+use prefixd_sidecar::engine_http::EngineApi;
 use prefixd_sidecar::{Cluster, EngineSettings, default_replica_id};
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::process::ExitCode;
-use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// The description in `--help`.
@@ -110,16 +109,13 @@ impl Args {
             }
         }
         let engine = |(index, url): (usize, &String)| {
-            let url = EngineUrl::parse(url.trim()).map_err(|error| format!("--engine: {error}"))?;
-            let url = match &key {
-                Some(key) => url.with_key(key.trim())?,
-                None => url,
-            };
+            let api = EngineApi::new(url.trim(), key.as_deref().map(str::trim))
+                .map_err(|error| format!("--engine: {error}"))?;
             let value = |values: &[String]| values.get(index).map(|value| value.trim().to_owned());
             Ok(EngineSettings {
-                replica_id: value(&self.replica_id).unwrap_or_else(|| default_replica_id(&url)),
-                address: value(&self.address).unwrap_or_else(|| url.to_string()),
-                url,
+                replica_id: value(&self.replica_id).unwrap_or_else(|| default_replica_id(&api.url)),
+                address: value(&self.address).unwrap_or_else(|| api.to_string()),
+                api,
                 tenant: self.tenant.clone(),
                 model: self.model.clone(),
                 hash_scheme: self.hash_scheme.clone(),
@@ -155,7 +151,7 @@ async fn report(args: Args) -> Result<ExitCode, String> {
         return Ok(doctor::check_sidecar(&engines, &cluster.client()).await);
     }
     let http = match args.http {
-        Some(address) => Some(TcpListener::bind(address).await.map_err(|error| format!("--http {address}: {error}"))?),
+        Some(address) => Some(TcpListener::bind(address).map_err(|error| format!("--http {address}: {error}"))?),
         None => None,
     };
     prefixd_sidecar::run(engines, cluster, http, stop_signal()?).await;
@@ -196,7 +192,7 @@ mod tests {
         for (flags, expected) in [
             ("--engine http://a:1,http://b:1 --replica-id x", "--replica-id has 1 values for 2 engines"),
             ("--engine http://a:1 --engine http://a:1", "two engines have the replica id"),
-            ("--engine https://a:1", "use http://HOST:PORT"),
+            ("--engine ftp://a:1", "use http://HOST:PORT"),
             ("--engine http://a:1 --role some", "use both, prefill or decode"),
         ] {
             let error = engines(flags).unwrap_err();

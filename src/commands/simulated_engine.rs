@@ -3,7 +3,7 @@
 use crate::commands::sidecar::stop_signal;
 use crate::print;
 use prefixd_client::flags::Target;
-use prefixd_sidecar::engine_http::EngineUrl;
+use prefixd_sidecar::engine_http::EngineApi;
 use prefixd_sidecar::{Cluster, EngineSettings};
 use prefixd_simulator::engine::{self, Config};
 use std::net::SocketAddr;
@@ -58,7 +58,7 @@ pub async fn run(args: Args) -> ExitCode {
 
 async fn serve(args: Args) -> Result<(), String> {
     let Args { addr, target, tenant, model, cache_tokens, prefill_rate, decode_rate } = args;
-    let settings = EngineSettings { tenant, ..EngineSettings::new(EngineUrl::parse(&addr.to_string())?) };
+    let settings = EngineSettings { tenant, ..EngineSettings::new(EngineApi::new(&addr.to_string(), None)?) };
     let servers = target.config()?.endpoints.join(",");
     let (cluster, stopped) = (Cluster::new(target)?, stop_signal()?);
     let config = Config { addr, model, cache_tokens, prefill_rate, decode_rate };

@@ -1,29 +1,21 @@
 //! Memory that the bodies of all requests share.
 
 use parking_lot::Mutex;
-use std::collections::HashMap;
+use prefixd_net::ledger::Ledger;
 use std::sync::Arc;
 
 /// Bodies and what was parsed of them, all together.
 const MAX_HELD_BYTES: usize = 256 << 20;
 
-/// Memory for the bodies of all requests. A tenant may hold as much as is left for others.
+/// Memory for the bodies of all requests. A tenant's usage may not exceed the free part of the budget, so one tenant gets at most half.
 #[derive(Clone, Debug, Default)]
-pub struct BodyMemory(Arc<Mutex<UsedBytes>>);
-
-#[derive(Debug, Default)]
-struct UsedBytes {
-    total: usize,
-    by_tenant: HashMap<Arc<str>, usize>,
-}
+pub struct BodyMemory(Arc<Mutex<Ledger<Arc<str>>>>);
 
 #[cfg(test)]
 impl BodyMemory {
     /// Bytes that all tenants hold.
     pub(crate) fn used(&self) -> usize {
-        let used = self.0.lock();
-        assert_eq!(used.by_tenant.values().sum::<usize>(), used.total);
-        used.total
+        self.0.lock().total()
     }
 }
 
@@ -48,26 +40,14 @@ impl HeldBytes {
 
     /// Adds bytes. Returns false if the tenant may not hold that much.
     pub(crate) fn grow(&mut self, bytes: usize) -> bool {
-        let mut used = self.memory.0.lock();
-        let of_tenant = used.by_tenant.get(&self.tenant).copied().unwrap_or(0) + bytes;
-        if of_tenant + used.total > MAX_HELD_BYTES {
-            return false;
-        }
-        used.total += bytes;
-        used.by_tenant.insert(Arc::clone(&self.tenant), of_tenant);
-        self.bytes += bytes;
-        true
+        let is_added = self.memory.0.lock().add_within_share(&self.tenant, bytes, MAX_HELD_BYTES);
+        self.bytes += if is_added { bytes } else { 0 };
+        is_added
     }
 
     /// Gives all bytes back.
     pub(crate) fn release(&mut self) {
-        let mut used = self.memory.0.lock();
-        used.total -= self.bytes;
-        match used.by_tenant.get_mut(&self.tenant) {
-            Some(of_tenant) if *of_tenant > self.bytes => *of_tenant -= self.bytes,
-            _ => drop(used.by_tenant.remove(&self.tenant)),
-        }
-        self.bytes = 0;
+        self.memory.0.lock().remove(&self.tenant, std::mem::take(&mut self.bytes));
     }
 }
 

@@ -3,17 +3,14 @@
 //! audience. Allowed tokens are cached for a short time, rejected ones never.
 
 use crate::auth::{TokenHash, token_hash};
-use http_body_util::Full;
-use hyper::body::Bytes;
-use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST};
 use parking_lot::Mutex;
-use prefixd_net::http_client;
+use prefixd_net::BaseUrl;
+use prefixd_net::http_client::{HttpClient, HttpResponse};
 use prefixd_net::reload::Reloadable;
 use serde::Deserialize;
 use serde_json::json;
 use std::collections::HashMap;
 use std::error::Error;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
@@ -44,44 +41,10 @@ pub enum ReviewResult {
     Invalid,
 }
 
-/// URL of the token reviewer.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TokenReviewUrl {
-    /// True for https, false for http.
-    pub is_https: bool,
-    is_loopback: bool,
-    /// Host and port; an IPv6 address has brackets.
-    authority: String,
-    path: String,
-}
-
-impl TokenReviewUrl {
-    /// Parses an http or https URL without a query. Port and path have defaults.
-    pub fn parse(text: &str) -> Option<Self> {
-        let uri: hyper::Uri = text.parse().ok()?;
-        let (is_https, default_port) = match uri.scheme_str()? {
-            "https" => (true, 443),
-            "http" => (false, 80),
-            _ => return None,
-        };
-        let host = uri.host().filter(|host| !host.is_empty())?;
-        let ip = host.trim_start_matches('[').trim_end_matches(']').parse();
-        let is_loopback = host == "localhost" || ip.is_ok_and(|ip: IpAddr| ip.is_loopback());
-        let authority = format!("{host}:{}", uri.port_u16().unwrap_or(default_port));
-        let path = if uri.path() == "/" { DEFAULT_PATH } else { uri.path() }.to_owned();
-        uri.query().is_none().then_some(Self { is_https, is_loopback, authority, path })
-    }
-
-    /// True if tokens would be sent to another machine without encryption.
-    pub fn sends_token_in_clear(&self) -> bool {
-        !self.is_https && !self.is_loopback
-    }
-}
-
 /// Configuration of a [`TokenReviewer`].
 pub struct TokenReviewConfig {
-    /// URL of the API server.
-    pub url: TokenReviewUrl,
+    /// URL of the API server. Without a path, it is that of the TokenReview API.
+    pub url: BaseUrl,
     /// TLS configuration that trusts the API server's CA; required for https.
     pub ca: Option<Arc<Reloadable<Arc<rustls::ClientConfig>>>>,
     /// Token that authenticates this node to the API server.
@@ -157,7 +120,7 @@ impl TokenReviewer {
         let review = tokio::time::timeout(self.config.timeout, request)
             .await
             .map_err(|_| format!("the token reviewer did not respond within {:?}", self.config.timeout))?
-            .map_err(|error| format!("the token reviewer at {} failed: {error}", self.config.url.authority))?;
+            .map_err(|error| format!("the token reviewer at {} failed: {error}", self.config.url))?;
         let result = self.evaluate(&review.status, expected);
         if result == ReviewResult::Allowed {
             self.add_to_cache(key, begun);
@@ -197,19 +160,12 @@ impl TokenReviewer {
             "kind": "TokenReview",
             "spec": {"token": token, "audiences": [audience]},
         });
-        let mut request = hyper::Request::post(&url.path)
-            .header(HOST, &url.authority)
-            .header(CONTENT_TYPE, "application/json")
-            .header(ACCEPT, "application/json");
-        if let Some(own) = &self.config.own_token {
-            request = request.header(AUTHORIZATION, format!("Bearer {}", own.current()));
-        }
-        let request = request.body(Full::new(Bytes::from(body.to_string())))?;
-        let tls = match url.is_https {
-            true => Some(self.config.ca.as_ref().ok_or("https needs a CA")?.current().as_ref().clone()),
-            false => None,
-        };
-        let (status, body) = http_client::send(&url.authority, tls, request).await?;
+        let authorization = self.config.own_token.as_ref().map(|own| format!("Bearer {}", own.current()));
+        // The CA may have changed since the last review.
+        let client = HttpClient::with_tls(self.config.ca.as_ref().map(|ca| ca.current().as_ref().clone()));
+        let request = client.post(url, if url.path().is_empty() { DEFAULT_PATH } else { "" }, body.to_string());
+        let HttpResponse { status, body } =
+            request.authorization(authorization.as_deref()).send(self.config.timeout).await?;
         if !status.is_success() {
             return Err(format!("status {status}").into());
         }
@@ -221,14 +177,9 @@ impl TokenReviewer {
 mod tests {
     use super::*;
 
-    fn url(text: &str) -> Option<(bool, String, bool)> {
-        TokenReviewUrl::parse(text)
-            .map(|url| (url.is_https, url.authority.clone() + &url.path, url.sends_token_in_clear()))
-    }
-
     fn reviewer(users: &[&str]) -> TokenReviewer {
         TokenReviewer::new(TokenReviewConfig {
-            url: TokenReviewUrl::parse("http://127.0.0.1:1").unwrap(),
+            url: "http://127.0.0.1:1".parse().unwrap(),
             ca: None,
             own_token: None,
             policy_audience: "p".into(),
@@ -237,18 +188,6 @@ mod tests {
             timeout: Duration::from_secs(1),
             cache_ttl: Duration::from_secs(60),
         })
-    }
-
-    #[test]
-    fn parses_urls_with_default_path_and_ports() {
-        let at = |authority: &str| format!("{authority}{DEFAULT_PATH}");
-        assert_eq!(url("https://kubernetes.default.svc"), Some((true, at("kubernetes.default.svc:443"), false)));
-        assert_eq!(url("https://[::1]:6443/"), Some((true, at("[::1]:6443"), false)));
-        assert_eq!(url("http://127.0.0.1:1/review"), Some((false, "127.0.0.1:1/review".into(), false)));
-        assert_eq!(url("http://api"), Some((false, at("api:80"), true)));
-        for bad in ["", "kubernetes", "ftp://x", "https://", "https://x/?q"] {
-            assert_eq!(url(bad), None, "{bad}");
-        }
     }
 
     #[test]

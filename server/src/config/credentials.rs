@@ -130,7 +130,7 @@ fn open_token_reviewer(
     reloadable: &mut Vec<Arc<dyn Reload>>,
 ) -> Result<Option<TokenReviewer>, String> {
     let Some(url) = settings.token_review_url.clone() else { return Ok(None) };
-    let ca = settings.token_review_ca_file.as_ref().filter(|_| url.is_https);
+    let ca = settings.token_review_ca_file.as_ref().filter(|_| url.is_https());
     let own_token = settings.token_review_token_file.as_ref();
     let config = TokenReviewConfig {
         ca: open("token-review-ca-file", ca, certificates::client_config_from_ca, reloadable)?,

@@ -1,7 +1,7 @@
 //! Parsers for the values of settings. An error describes the expected value, e.g. "a path"; the caller adds the flag,
 //! the given value and its source.
 
-use crate::auth::token_review::TokenReviewUrl;
+use prefixd_net::BaseUrl;
 use prefixd_raft::{BootstrapMode, Peer};
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
@@ -172,8 +172,12 @@ pub fn words(given: &str) -> Parsed<Vec<String>> {
 }
 
 /// Parses the URL of a Kubernetes API server.
-pub fn review_url(given: &str) -> Parsed<TokenReviewUrl> {
-    TokenReviewUrl::parse(given).ok_or_else(|| "a URL such as https://kubernetes.default.svc".into())
+pub fn review_url(given: &str) -> Parsed<BaseUrl> {
+    given
+        .parse()
+        .ok()
+        .filter(|_| given.contains("://"))
+        .ok_or_else(|| "a URL such as https://kubernetes.default.svc".into())
 }
 
 /// Parses the endpoint of an OTLP collector.

@@ -5,10 +5,10 @@
 //! are merged from their sources in [`crate::config::sources`]; rules between settings are in
 //! [`crate::config::validate`].
 
-use crate::auth::token_review::TokenReviewUrl;
 use crate::config::raw::RawSettings;
 use crate::config::{Problem, parse};
 use prefixd_index::RankConfig;
+use prefixd_net::BaseUrl;
 use prefixd_raft::{BootstrapMode, Peer};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -133,7 +133,7 @@ settings! {
         #[doc = "Tokens accepted for /snapshot, /probe, /explain and /overview on --internal-addr, one per line."]
         controller_token_file: Option<PathBuf> = "", parse::optional(parse::path);
         #[doc = "Kubernetes API server that validates tokens for --internal-addr (TokenReview), e.g. https://kubernetes.default.svc. Off by default."]
-        token_review_url: Option<TokenReviewUrl> = "", parse::optional(parse::review_url);
+        token_review_url: Option<BaseUrl> = "", parse::optional(parse::review_url);
         #[doc = "CA of the Kubernetes API server, for an https URL."]
         token_review_ca_file: Option<PathBuf> = "/var/run/secrets/kubernetes.io/serviceaccount/ca.crt", parse::optional(parse::path);
         #[doc = "This node's own token for the Kubernetes API server; if empty, no token is sent."]

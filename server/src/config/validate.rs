@@ -140,10 +140,10 @@ fn check_tokens(settings: &Settings, problems: &mut Vec<Problem>) {
         }
         return;
     };
-    if url.sends_token_in_clear() {
+    if !url.is_https() && !url.is_loopback() {
         problem("token_review_url", "would send tokens unencrypted: use https, or http on a loopback address");
     }
-    if url.is_https && settings.token_review_ca_file.is_none() {
+    if url.is_https() && settings.token_review_ca_file.is_none() {
         problem("token_review_ca_file", "is required for an https --token-review-url");
     }
     if settings.token_review_users.is_empty() {

@@ -1,11 +1,12 @@
 //! Budget of bytes for the calls of the gRPC port. One half is for request messages that are being received: when it is
 //! used up, the caller that holds most loses a message, so that nobody can keep others out. The other half is for answers
-//! that are not yet sent, which can't be taken back: there a caller may hold as much as is left for others.
+//! that are not yet sent, which can't be taken back: there a caller's usage may not exceed the free part.
 
 use crate::auth::CallerToken;
 use crate::metrics::Metrics;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
+use prefixd_net::ledger::Ledger;
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -50,17 +51,11 @@ pub(super) struct ByteBudget {
 
 #[derive(Default)]
 struct Held {
-    requests: Pool,
-    answers: Pool,
+    requests: Ledger<Caller>,
+    answers: Ledger<Caller>,
     /// Counted requests by number.
     messages: HashMap<u64, Message>,
     last_number: u64,
-}
-
-#[derive(Default)]
-struct Pool {
-    total: usize,
-    by_caller: HashMap<Caller, usize>,
 }
 
 struct Message {
@@ -76,35 +71,17 @@ struct Rejected {
     reader: AtomicWaker,
 }
 
-impl Pool {
-    fn of(&self, caller: &Caller) -> usize {
-        self.by_caller.get(caller).copied().unwrap_or(0)
-    }
-
-    fn resize(&mut self, caller: &Caller, from: usize, to: usize) {
-        self.total = self.total - from + to;
-        match self.of(caller) - from + to {
-            0 => drop(self.by_caller.remove(caller)),
-            bytes => drop(self.by_caller.insert(*caller, bytes)),
-        }
-    }
-}
-
 impl Held {
     /// Rejects the largest message of the caller that holds most. Returns false if no other caller holds more than `bytes`.
     fn reject_for(&mut self, newcomer: &Caller, bytes: usize) -> bool {
-        let largest = self.requests.by_caller.iter().max_by_key(|(_, held)| **held);
-        let Some(caller) =
-            largest.filter(|(caller, held)| *caller != newcomer && **held > bytes).map(|(caller, _)| *caller)
-        else {
-            return false;
-        };
+        let largest = self.requests.largest().filter(|(caller, held)| *caller != newcomer && *held > bytes);
+        let Some((&caller, _)) = largest else { return false };
         let messages = self.messages.iter().filter(|(_, message)| message.caller == caller);
         let Some(number) = messages.max_by_key(|(_, message)| message.bytes).map(|(number, _)| *number) else {
             return false;
         };
         let Some(message) = self.messages.remove(&number) else { return false };
-        self.requests.resize(&caller, message.bytes, 0);
+        self.requests.remove(&caller, message.bytes);
         message.rejected.is_set.store(true, Relaxed);
         message.rejected.reader.wake();
         true
@@ -120,7 +97,7 @@ impl ByteBudget {
     fn with_held<R>(&self, change: impl FnOnce(&mut Held) -> R) -> R {
         let mut held = self.held.lock();
         let result = change(&mut held);
-        self.metrics.connections.call_bytes.store((held.requests.total + held.answers.total) as u64, Relaxed);
+        self.metrics.connections.call_bytes.store((held.requests.total() + held.answers.total()) as u64, Relaxed);
         result
     }
 
@@ -165,8 +142,8 @@ impl RequestBytes {
             if self.number != 0 && !held.messages.contains_key(&self.number) {
                 return false;
             }
-            let own = held.requests.of(&self.caller).saturating_sub(self.bytes) + bytes;
-            while held.requests.total - self.bytes + bytes > budget.half {
+            let own = held.requests.held_by(&self.caller).saturating_sub(self.bytes) + bytes;
+            while held.requests.total() - self.bytes + bytes > budget.half {
                 if !held.reject_for(&self.caller, own) {
                     return false;
                 }
@@ -175,7 +152,7 @@ impl RequestBytes {
                 held.last_number += 1;
                 self.number = held.last_number;
             }
-            held.requests.resize(&self.caller, self.bytes, bytes);
+            held.requests.add(&self.caller, bytes - self.bytes);
             let rejected = self.rejected.get_or_insert_default().clone();
             held.messages.insert(self.number, Message { caller: self.caller, bytes, rejected });
             true
@@ -206,7 +183,7 @@ impl Drop for RequestBytes {
         self.budget.with_held(|held| {
             // A rejected message isn't counted any more.
             if let Some(message) = held.messages.remove(&self.number) {
-                held.requests.resize(&self.caller, message.bytes, 0);
+                held.requests.remove(&self.caller, message.bytes);
             }
         });
     }
@@ -225,20 +202,14 @@ impl AnswerBytes {
     /// # Errors
     /// RESOURCE_EXHAUSTED if the caller may not hold that much.
     pub(super) fn new(budget: Arc<ByteBudget>, caller: Caller, bytes: usize) -> Result<Self, Status> {
-        let has_space = budget.with_held(|held| {
-            let fits = held.answers.of(&caller) + bytes <= budget.half.saturating_sub(held.answers.total);
-            if fits {
-                held.answers.resize(&caller, 0, bytes);
-            }
-            fits
-        });
+        let has_space = budget.with_held(|held| held.answers.add_within_share(&caller, bytes, budget.half));
         if has_space { Ok(Self { budget, caller, bytes }) } else { Err(budget.exhausted()) }
     }
 }
 
 impl Drop for AnswerBytes {
     fn drop(&mut self) {
-        self.budget.with_held(|held| held.answers.resize(&self.caller, self.bytes, 0));
+        self.budget.with_held(|held| held.answers.remove(&self.caller, self.bytes));
     }
 }
 
@@ -253,7 +224,7 @@ mod tests {
     }
 
     fn total(budget: &ByteBudget) -> usize {
-        budget.with_held(|held| held.requests.total + held.answers.total)
+        budget.with_held(|held| held.requests.total() + held.answers.total())
     }
 
     #[test]
@@ -274,7 +245,7 @@ mod tests {
         assert_eq!(rejected, 31);
         drop(held);
         assert_eq!(total(&budget), 0);
-        assert!(budget.with_held(|held| held.messages.is_empty() && held.requests.by_caller.is_empty()));
+        assert!(budget.with_held(|held| held.messages.is_empty() && held.requests.largest().is_none()));
     }
 
     #[test]

@@ -4,7 +4,8 @@
 use crate::grpc::call_bytes::Caller;
 use crate::metrics::Metrics;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, HashMap};
+use prefixd_net::ledger::Ledger;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -24,6 +25,7 @@ pub(super) struct IngestStreams {
 struct Open {
     /// Streams by number, the oldest first.
     streams: BTreeMap<u64, Arc<IngestStream>>,
+    by_caller: Ledger<Caller>,
     last: u64,
 }
 
@@ -53,7 +55,7 @@ impl IngestStreams {
         let mut open = self.open.lock();
         if open.streams.len() >= self.limit {
             let replaced = open.replaceable(&caller)?;
-            if let Some(stream) = open.streams.remove(&replaced) {
+            if let Some(stream) = open.remove(replaced) {
                 stream.replaced.cancel();
             }
         }
@@ -61,21 +63,22 @@ impl IngestStreams {
         let number = open.last;
         let waiting_since = Mutex::new(Some(Instant::now()));
         let stream = Arc::new(IngestStream { caller, waiting_since, replaced: CancellationToken::new() });
+        open.by_caller.add(&caller, 1);
         open.streams.insert(number, stream.clone());
         Some(OpenStream { streams: self.clone(), number, stream })
     }
 }
 
 impl Open {
+    fn remove(&mut self, number: u64) -> Option<Arc<IngestStream>> {
+        self.streams.remove(&number).inspect(|stream| self.by_caller.remove(&stream.caller, 1))
+    }
+
     /// Stream to end for a new one: of the caller that has most, the one that waits longest for its client. `None` if the new
     /// stream's caller would then have the most.
     fn replaceable(&self, newcomer: &Caller) -> Option<u64> {
-        let mut counts: HashMap<Caller, usize> = HashMap::new();
-        for stream in self.streams.values() {
-            *counts.entry(stream.caller).or_default() += 1;
-        }
-        let own = counts.get(newcomer).copied().unwrap_or(0);
-        let (largest, count) = counts.into_iter().max_by_key(|(_, count)| *count)?;
+        let own = self.by_caller.held_by(newcomer);
+        let (&largest, count) = self.by_caller.largest()?;
         let streams = self.streams.iter().filter(|(_, stream)| stream.caller == largest);
         // A stream that has a message to handle comes last.
         let waits_longest = streams.min_by_key(|(_, stream)| {
@@ -132,6 +135,6 @@ impl OpenStream {
 
 impl Drop for OpenStream {
     fn drop(&mut self) {
-        self.streams.open.lock().streams.remove(&self.number);
+        self.streams.open.lock().remove(self.number);
     }
 }

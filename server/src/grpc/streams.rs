@@ -6,10 +6,10 @@ use crate::grpc::call_bytes::Caller;
 use crate::grpc::lookup::APPLIED_INDEX;
 use parking_lot::Mutex;
 use prefixd_index::{CacheChange, ChangeKind};
+use prefixd_net::ledger::Ledger;
 use prefixd_proto::inferencecache::cache_event::Type;
 use prefixd_proto::inferencecache::{CacheEvent, Metric, StreamEventsRequest, StreamMetricsRequest};
 use prefixd_raft::EntryChanges;
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -43,7 +43,7 @@ pub(super) type Responses<T> = ReceiverStream<Result<T, Status>>;
 
 /// Open streams by caller.
 #[derive(Default)]
-pub(super) struct OpenStreams(Mutex<HashMap<Caller, usize>>);
+pub(super) struct OpenStreams(Mutex<Ledger<Caller>>);
 
 /// Counts a stream as open until dropped.
 struct OpenStream {
@@ -54,18 +54,17 @@ struct OpenStream {
 impl OpenStream {
     fn new(context: &Arc<GrpcContext>, caller: Caller) -> Result<Self, Status> {
         let mut open = context.open_streams.0.lock();
-        if open.values().sum::<usize>() >= MAX_STREAMS {
+        if open.total() >= MAX_STREAMS {
             return Err(Status::resource_exhausted(format!(
                 "this node has {MAX_STREAMS} open streams; use another one"
             )));
         }
-        let own = open.entry(caller).or_default();
-        if *own >= MAX_STREAMS_OF_CALLER {
+        if open.held_by(&caller) >= MAX_STREAMS_OF_CALLER {
             return Err(Status::resource_exhausted(format!(
                 "you have {MAX_STREAMS_OF_CALLER} open streams on this node"
             )));
         }
-        *own += 1;
+        open.add(&caller, 1);
         context.metrics.connections.event_streams.fetch_add(1, Relaxed);
         Ok(Self { context: Arc::clone(context), caller })
     }
@@ -73,13 +72,7 @@ impl OpenStream {
 
 impl Drop for OpenStream {
     fn drop(&mut self) {
-        let mut open = self.context.open_streams.0.lock();
-        if let Some(own) = open.get_mut(&self.caller) {
-            *own -= 1;
-            if *own == 0 {
-                open.remove(&self.caller);
-            }
-        }
+        self.context.open_streams.0.lock().remove(&self.caller, 1);
         self.context.metrics.connections.event_streams.fetch_sub(1, Relaxed);
     }
 }

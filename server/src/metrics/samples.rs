@@ -1,9 +1,9 @@
 //! The metrics page as messages, for StreamMetrics.
 
+use prefixd_net::metrics_text;
 use prefixd_proto::inferencecache::Metric;
 use prometheus_client::encoding::prometheus_text;
 use prometheus_client::registry::Registry;
-use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -60,53 +60,19 @@ impl MetricSamples {
     }
 }
 
-/// Parses a page in the Prometheus text format.
+/// Converts a page in the Prometheus text format.
 fn parse(page: &str, timestamp_us: i64) -> Vec<Sample> {
-    let (mut family, mut kind) = ("", "");
-    let mut samples = Vec::new();
-    for line in page.lines() {
-        if let Some(comment) = line.strip_prefix("# ") {
-            if let Some((name, r#type)) = comment.strip_prefix("TYPE ").and_then(|declared| declared.split_once(' ')) {
-                (family, kind) = (name, r#type);
-            }
-            continue;
-        }
-        let Some((series, value)) = line.rsplit_once(' ') else { continue };
-        let Ok(value) = value.parse() else { continue };
-        let (name, labels) = series.split_once('{').unwrap_or((series, ""));
-        samples.push(Sample {
-            family: family.to_owned(),
-            metric: Metric {
-                name: name.to_owned(),
-                r#type: kind.to_owned(),
-                labels: parse_labels(labels),
-                value,
-                timestamp_us,
-            },
-        });
-    }
-    samples
-}
-
-/// Parses labels, without the brace before them.
-fn parse_labels(mut text: &str) -> HashMap<String, String> {
-    let mut labels = HashMap::new();
-    while let Some((name, rest)) = text.split_once("=\"") {
-        let (mut value, mut characters) = (String::new(), rest.chars());
-        loop {
-            match characters.next() {
-                Some('\\') => match characters.next() {
-                    Some('n') => value.push('\n'),
-                    other => value.extend(other),
-                },
-                Some('"') | None => break,
-                Some(character) => value.push(character),
-            }
-        }
-        labels.insert(name.trim_start_matches(',').to_owned(), value);
-        text = characters.as_str();
-    }
-    labels
+    let convert = |sample: metrics_text::Sample<'_>| Sample {
+        family: sample.family.to_owned(),
+        metric: Metric {
+            name: sample.name.to_owned(),
+            r#type: sample.kind.to_owned(),
+            labels: sample.labels().map(|(name, value)| (name.to_owned(), value.into_owned())).collect(),
+            value: sample.value,
+            timestamp_us,
+        },
+    };
+    metrics_text::samples(page).map(convert).collect()
 }
 
 #[cfg(test)]

@@ -166,3 +166,15 @@ fn all_blocks_are_renewed_in_time_and_evenly() {
     let distinct: BTreeSet<&Bytes> = reported_at.keys().collect();
     assert_eq!(distinct.len(), total);
 }
+
+#[test]
+fn an_invalid_registration_is_sent_again_only_after_a_change() {
+    let now = Instant::now();
+    let mut reporter = Reporter::new(Identity::default(), now);
+    reporter.update(&Update::Current, now);
+    assert!(matches!(reporter.next(now), Step::Register(_)));
+    reporter.rejected();
+    assert_eq!(reporter.next(now), Step::Wait(None));
+    reporter.set_identity(Identity { model_id: "m".into(), ..Identity::default() });
+    assert!(matches!(reporter.next(now), Step::Register(_)));
+}

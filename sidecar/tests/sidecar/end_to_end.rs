@@ -6,7 +6,7 @@ use clap::Parser;
 use prefixd_client::flags::Target;
 use prefixd_index::fingerprint;
 use prefixd_sidecar::EngineSettings;
-use prefixd_sidecar::engine_http::EngineUrl;
+use prefixd_sidecar::engine_http::EngineApi;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -30,7 +30,7 @@ struct Sidecar {
 impl Sidecar {
     /// Starts to report the engine at a URL as the replica `engine` of the tenant `acme`.
     fn start(url: &str, server: SocketAddr) -> Self {
-        let defaults = EngineSettings::new(EngineUrl::parse(url).unwrap());
+        let defaults = EngineSettings::new(EngineApi::new(url, None).unwrap());
         let settings = EngineSettings { replica_id: "engine".into(), tenant: "acme".into(), ..defaults };
         let target = Command::parse_from(["sidecar", "--server", &server.to_string()]).target;
         let cluster = prefixd_sidecar::Cluster::new(target).unwrap();
@@ -138,5 +138,18 @@ async fn after_lost_events_only_what_is_certain_is_reported() {
     engine.lose();
     engine.store(Some(2), &[3], &first[8..]).await;
     wait_for("lost events", &cluster, |replica| replica.hashes == hashes(&[&first])).await;
+    sidecar.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_invalid_report_does_not_block_later_ones() {
+    let sockets = reserve_socket_addrs();
+    let sockets = [sockets[0].as_str(), sockets[1].as_str()];
+    let url = serve_http(sockets, true).await;
+    let (cluster, server) = Cluster::start().await;
+    cluster.0.lock().unwrap().invalid_sequence = Some(1);
+    let _engine = publish_events(sockets).await;
+    let sidecar = Sidecar::start(&url, server);
+    wait_for("the report after the invalid one", &cluster, |replica| replica.reports > 0).await;
     sidecar.stop().await;
 }

@@ -27,6 +27,8 @@ pub struct Replica {
 pub struct State {
     pub replicas: BTreeMap<String, Replica>,
     pub is_down: bool,
+    /// Sequence number of a report that is called invalid.
+    pub invalid_sequence: Option<u64>,
 }
 
 /// The node.
@@ -76,6 +78,9 @@ impl EngineReports for Cluster {
         let mut state = self.0.lock().unwrap();
         if state.is_down {
             return Err(Status::unavailable("no leader"));
+        }
+        if state.invalid_sequence == Some(request.sequence) {
+            return Err(Status::invalid_argument("a hash is too long"));
         }
         let answer = |result: ReportResult| Ok(Response::new(ReportResponse { result: result.into() }));
         let update = request.update.unwrap();

@@ -1,15 +1,14 @@
 //! Checks of the engines: their events, their registration by a sidecar, and the names and block sizes in it.
 
+use super::inspection::{Effect, Inspection, inspect};
 use super::report::{Outcome, Problem};
 use super::setup::{Engine, Setup};
+use prefixd_net::BaseUrl;
 use prefixd_proto::admin::{ListReplicasRequest, TenantModel};
 use prefixd_proto::inferencecache::RegisteredReplica;
 use prefixd_proto::inferencecache::registered_replica::State;
-use prefixd_sidecar::cached_prompt::cached_prompt;
-use prefixd_sidecar::discovery::{Events, discover};
-use prefixd_sidecar::engine_http::EngineUrl;
-use prefixd_sidecar::subscription::probe_events;
-use prefixd_sidecar::{default_replica_id, is_loopback};
+use prefixd_sidecar::engine_http::EngineApi;
+use prefixd_sidecar::{EngineSettings, default_replica_id};
 use std::collections::BTreeSet;
 
 /// Tenants and models that are shown in a message.
@@ -25,57 +24,31 @@ pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem>
         return Ok(Outcome::Skipped(NOT_REGISTERED.to_owned()));
     }
     for url in urls {
-        let parsed = EngineUrl::parse(&url).and_then(|url| match &setup.engine_key {
-            Some(key) => url.with_key(key),
-            None => Ok(url),
-        });
-        let url = parsed.map_err(|error| Problem::new(error, "Correct --engine, or the --address of the sidecar."))?;
-        let found = discover(&url).await.map_err(|error| {
-            Problem::new(
-                error.to_string(),
-                "Start the engine, or correct its address: --engine here, --address at its sidecar.",
-            )
-        })?;
+        let api = EngineApi::new(&url, setup.engine_key.as_deref());
+        let api = api.map_err(|error| Problem::new(error, "Correct --engine, or the --address of the sidecar."))?;
+        let Inspection { found, prompt, faults } = inspect(&EngineSettings::new(api.clone())).await?;
         if setup.model.is_empty() {
             setup.model = found.models.first().cloned().unwrap_or_default();
         }
-        let flag = found.kind.events_flag();
-        let Events::On(sockets) = &found.events else {
-            return Err(Problem::new(format!("{url}: {}", found.events_problem()), format!("Start it with {flag}")));
-        };
-        if let Some(cure) = found.prefix_caching_problem() {
-            return Err(Problem::new(
-                format!("{url}: the engine doesn't reuse prefixes"),
-                format!("Turn prefix caching on: {cure}."),
-            ));
-        }
-        let mut prompt = Vec::new();
-        for socket in sockets.values() {
-            if let Err(error) = probe_events(&socket.events).await {
+        for (effect, problem) in faults {
+            match effect {
+                Effect::NoHits => return Err(problem),
                 // The sidecar may use another address, or may be the only one that is let through.
-                if setup.cache_state(&setup.model).await?.summary.is_none_or(|summary| summary.total_prefixes == 0) {
-                    return Err(Problem::new(
-                        format!("{url}: no KV cache events at {}: {error}", socket.events),
-                        format!("Start the engine with {flag}"),
-                    ));
+                Effect::EventsUnreachable => {
+                    if setup.cache_state(&setup.model).await?.summary.is_none_or(|summary| summary.total_prefixes == 0)
+                    {
+                        return Err(problem);
+                    }
                 }
-                continue;
-            }
-            match &socket.replay {
-                Some(replay) if prompt.is_empty() => prompt = cached_prompt(replay).await.unwrap_or_default(),
-                Some(_) => {}
-                None => {
-                    let what = format!("{url}: no replay socket, so a restarted sidecar doesn't know what is cached");
-                    warning = Some(Problem::new(what, format!("Start the engine with {flag}")));
-                }
+                Effect::FewerHits => warning = Some(problem),
             }
         }
-        setup.engines.push(Engine { url, found, replicas: Vec::new(), prompt });
+        setup.engines.push(Engine { api, found, replicas: Vec::new(), prompt });
     }
     let names = setup
         .engines
         .iter()
-        .map(|Engine { url, found, .. }| format!("{url} ({} {})", found.kind.as_str(), found.version));
+        .map(|Engine { api, found, .. }| format!("{api} ({} {})", found.kind.as_str(), found.version));
     let text = format!("{} answer and send events", names.collect::<Vec<_>>().join(", "));
     Ok(warning.map_or(Outcome::Ok(text), Outcome::Warning))
 }
@@ -134,10 +107,10 @@ pub(super) async fn check_sidecars(setup: &mut Setup) -> Result<Outcome, Problem
     let state = setup.cache_state(&setup.model).await?;
     let mut registered = Vec::new();
     for engine in &setup.engines {
-        let replicas = state.registered_replicas.iter().filter(|replica| is_of(replica, &engine.url));
+        let replicas = state.registered_replicas.iter().filter(|replica| is_of(replica, &engine.api.url));
         let replicas = current(replicas.cloned().collect());
         if replicas.is_empty() {
-            return Err(unregistered_problem(setup, &engine.url).await);
+            return Err(unregistered_problem(setup, &engine.api.url).await);
         }
         replicas.iter().try_for_each(|replica| check_registration(setup, replica))?;
         registered.push(replicas);
@@ -149,7 +122,7 @@ pub(super) async fn check_sidecars(setup: &mut Setup) -> Result<Outcome, Problem
     setup.registered = state.registered_replicas;
     let first = setup.engines.first().and_then(|engine| engine.replicas.first());
     let only_local = first.filter(|replica| {
-        let is_local = |url: &str| EngineUrl::parse(url).is_ok_and(|url| is_loopback(url.host()));
+        let is_local = |url: &str| url.parse::<BaseUrl>().is_ok_and(|url| url.is_loopback());
         is_local(&replica.address) && !setup.nodes.iter().all(|(address, _)| is_local(address))
     });
     if let Some(replica) = only_local {
@@ -177,7 +150,7 @@ fn check_registration(setup: &Setup, replica: &RegisteredReplica) -> Result<(), 
     let RegisteredReplica { replica_id: id, block_tokens, hash_scheme, conflict, .. } = replica;
     if !conflict.is_empty() {
         let (what, cure) = conflict.split_once("; ").unwrap_or((conflict, "change the settings of one of them"));
-        return Err(Problem::new(format!("{id}: {what}"), format!("To mend it, {cure}.")));
+        return Err(Problem::new(format!("{id}: {what}"), format!("To fix it, {cure}.")));
     }
     if replica.state() != State::Active {
         return Err(Problem::new(
@@ -201,7 +174,7 @@ fn check_registration(setup: &Setup, replica: &RegisteredReplica) -> Result<(), 
 }
 
 /// Says under which names an engine is registered, if it is.
-async fn unregistered_problem(setup: &Setup, url: &EngineUrl) -> Problem {
+async fn unregistered_problem(setup: &Setup, url: &BaseUrl) -> Problem {
     let known = setup.registered_names().await;
     for TenantModel { tenant, model } in &known {
         let Some(mut admin) = setup.admin.clone() else { break };
@@ -239,10 +212,10 @@ fn not_registered(setup: &Setup, what: &str, url: &str, known: &[TenantModel]) -
 }
 
 /// True if a registration is that of the engine at a URL.
-fn is_of(replica: &RegisteredReplica, engine: &EngineUrl) -> bool {
-    let Ok(address) = EngineUrl::parse(&replica.address) else { return false };
+fn is_of(replica: &RegisteredReplica, engine: &BaseUrl) -> bool {
+    let Ok(address) = replica.address.parse::<BaseUrl>() else { return false };
     // An engine has another address for programs on its own machine.
-    let is_same_host = address.host() == engine.host() || is_loopback(address.host()) || is_loopback(engine.host());
+    let is_same_host = address.host() == engine.host() || address.is_loopback() || engine.is_loopback();
     address.port() == engine.port() && is_same_host || replica.replica_id == default_replica_id(engine)
 }
 

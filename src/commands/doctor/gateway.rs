@@ -1,9 +1,9 @@
 //! Checks of the ports for gateways: the endpoint picker and POST /v1/route.
 
-use super::json_post::post_json;
 use super::report::{Outcome, Problem};
 use super::setup::Setup;
-use hyper::StatusCode;
+use prefixd_net::BaseUrl;
+use prefixd_net::http_client::{HttpClient, HttpResponse, StatusCode};
 use prefixd_net::tls;
 use prefixd_net::{ALPN_GRPC, unverified_client_config};
 use prefixd_proto::call_failure::CallFailure;
@@ -24,18 +24,22 @@ const DESTINATION: &str = "x-gateway-destination-endpoint";
 
 /// Sends a request to /v1/route, with a prompt that an engine has cached if one is known.
 pub(super) async fn check_route(setup: &Setup) -> Result<Outcome, Problem> {
-    let Some(url) = &setup.args.route else {
+    let Some(server) = &setup.args.route else {
         return Ok(Outcome::Skipped("--route isn't given".to_owned()));
     };
-    let url = format!("{}/v1/route", url.trim_end_matches('/').trim_end_matches("/v1/route"));
+    let path = if server.path().ends_with("/v1/route") { "" } else { "/v1/route" };
+    let url = format!("{server}{path}");
     let authorization = setup.config.authorization.as_ref().and_then(|token| token.to_str().ok());
-    let answer = post_json(&url, &setup.openai_request(), authorization, setup.config.tls.as_ref()).await;
-    let (status, answer) = answer.map_err(|error| {
+    let client = HttpClient::with_tls(setup.config.tls.clone());
+    let response =
+        client.post(server, path, setup.openai_request().to_string()).authorization(authorization).send(TIMEOUT).await;
+    let HttpResponse { status, body } = response.map_err(|error| {
         Problem::new(
             format!("{url} doesn't answer: {error}"),
             "Start the nodes with --route-addr, and give its address here and to the gateway. With --tls-cert-file it needs https.",
         )
     })?;
+    let answer: Value = serde_json::from_slice(&body).unwrap_or_default();
     if matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
         return Err(token_problem(&url));
     }
@@ -143,7 +147,7 @@ impl Setup {
 
     /// Judges the engine that a port has chosen. Those of another tenant are a mistake.
     fn chosen(&self, what: &str, endpoint: &str, reason: &str) -> Result<Outcome, Problem> {
-        let port = |address: &str| address.trim_end_matches('/').rsplit_once(':').map(|(_, port)| port.to_owned());
+        let port = |address: &str| address.parse::<BaseUrl>().map(|url| url.port()).ok();
         match self.registered.iter().any(|replica| port(&replica.address) == port(endpoint)) {
             true => Ok(Outcome::Ok(format!("{what} chooses {endpoint} ({reason})"))),
             false => {

@@ -49,11 +49,10 @@ pub(super) fn check(pages: &[MetricsPage], model: &str) -> Outcome {
 
 /// Gate that refuses more lookups than all others, if it is a matter of settings.
 fn refusals(pages: &[MetricsPage], model: &str) -> Option<Problem> {
-    let mut gates: BTreeMap<&str, f64> = BTreeMap::new();
+    let mut gates: BTreeMap<_, f64> = BTreeMap::new();
     let mut calls = 0.0;
     for page in pages {
-        for refused in
-            page.series("prefixd_lookup_refusals_total").filter(|refused| refused.label("model") == Some(model))
+        for refused in page.series("prefixd_lookup_refusals_total").filter(|refused| refused.has_label("model", model))
         {
             *gates.entry(refused.label("gate")?).or_default() += refused.value;
         }
@@ -61,7 +60,7 @@ fn refusals(pages: &[MetricsPage], model: &str) -> Option<Problem> {
     }
     // These are normal for new prompts, or when any engine will do.
     let normal = [Gate::NoMatch, Gate::RoutingFloor, Gate::NoFullBlock].map(Gate::as_str);
-    gates.retain(|gate, _| !normal.contains(gate));
+    gates.retain(|gate, _| !normal.contains(&&**gate));
     let (gate, count) = gates.into_iter().max_by(|(_, a), (_, b)| a.total_cmp(b))?;
     (count > calls * NOTABLE_SHARE).then(|| {
         Problem::new(

@@ -6,7 +6,7 @@
 mod engines;
 mod gateway;
 mod hit_rate;
-mod json_post;
+mod inspection;
 mod lookups;
 mod metrics_page;
 mod nodes;

@@ -1,12 +1,15 @@
 //! Proof with a real request: an engine gets a new chat twice, and the nodes must then recommend it for this chat.
 
-use super::json_post::post_json;
 use super::report::{Outcome, Problem};
 use super::setup::{Engine, Setup};
+use prefixd_net::http_client::StatusCode;
 use serde_json::{Value, json};
+use std::time::Duration;
 
 /// Words of the chat: enough for the minimum of most policies.
 const WORDS: usize = 400;
+/// Time for an answer. An engine may have many requests before this one.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends a chat to the first engine, looks it up, and sends it again.
 pub(super) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
@@ -18,13 +21,13 @@ pub(super) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
     let messages = json!([{"role": "user", "content": format!("Say yes. {}", words.join(" "))}]);
     let tokens = match setup.tokenize(engine, &messages).await {
         Ok(tokens) => tokens,
-        Err(error) => return Ok(Outcome::Skipped(format!("{} can't tokenize: {error}", engine.url))),
+        Err(error) => return Ok(Outcome::Skipped(format!("{} can't tokenize: {error}", engine.api))),
     };
     setup.chat(engine, &messages).await?;
     let found = setup.find(engine, &tokens).await?;
     match setup.chat(engine, &messages).await? {
         Some(0) => Err(Problem::new(
-            format!("{} computed a repeated chat of {} tokens again", engine.url, tokens.len()),
+            format!("{} computed a repeated chat of {} tokens again", engine.api, tokens.len()),
             "Turn prefix caching on: start vLLM without --no-enable-prefix-caching, SGLang without --disable-radix-cache.",
         )),
         Some(cached) => Ok(Outcome::Ok(format!("{found}; the engine reused {cached} tokens"))),
@@ -36,7 +39,7 @@ impl Setup {
     /// Token ids that an engine gives a chat.
     pub(super) async fn tokenize(&self, engine: &Engine, messages: &Value) -> Result<Vec<u32>, String> {
         let request = json!({"model": self.engine_model(engine), "messages": messages, "add_generation_prompt": true});
-        let (status, answer) = self.post_to_engine(engine, "/tokenize", &request).await?;
+        let (status, answer) = post(engine, "/tokenize", &request).await?;
         let tokens = answer["tokens"].as_array().into_iter().flatten();
         let tokens: Vec<u32> = tokens.filter_map(|token| u32::try_from(token.as_u64()?).ok()).collect();
         if tokens.is_empty() { Err(format!("/tokenize answers {status}")) } else { Ok(tokens) }
@@ -45,9 +48,9 @@ impl Setup {
     /// Sends a chat and returns the number of prompt tokens that were cached, if the engine tells it.
     async fn chat(&self, engine: &Engine, messages: &Value) -> Result<Option<u64>, Problem> {
         let request = json!({"model": self.engine_model(engine), "messages": messages, "max_tokens": 1});
-        let answer = self.post_to_engine(engine, "/v1/chat/completions", &request).await;
+        let answer = post(engine, "/v1/chat/completions", &request).await;
         let problem = |error: String| {
-            Problem::new(format!("{} refuses a chat: {error}", engine.url), "See the log of the engine.")
+            Problem::new(format!("{} refuses a chat: {error}", engine.api), "See the log of the engine.")
         };
         match answer.map_err(problem)? {
             (status, answer) if status.is_success() => {
@@ -59,19 +62,15 @@ impl Setup {
         }
     }
 
-    async fn post_to_engine(
-        &self,
-        engine: &Engine,
-        path: &str,
-        request: &Value,
-    ) -> Result<(hyper::StatusCode, Value), String> {
-        let authorization = self.engine_key.as_ref().map(|key| format!("Bearer {key}"));
-        post_json(&format!("{}{path}", engine.url), request, authorization.as_deref(), None).await
-    }
-
     /// Name of the model for the engine itself, which may differ from the one that gateways use.
     fn engine_model<'e>(&'e self, engine: &'e Engine) -> &'e str {
         let models = &engine.found.models;
         models.iter().find(|model| **model == self.model).or(models.first()).unwrap_or(&self.model)
     }
+}
+
+/// Sends JSON to an engine. Returns the status and the JSON of the response, which is null if it has none.
+async fn post(engine: &Engine, path: &str, request: &Value) -> Result<(StatusCode, Value), String> {
+    let response = engine.api.post(path, request.to_string(), TIMEOUT).await.map_err(|error| error.to_string())?;
+    Ok((response.status, serde_json::from_slice(&response.body).unwrap_or_default()))
 }

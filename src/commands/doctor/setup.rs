@@ -5,13 +5,14 @@ use super::report::Problem;
 use crate::commands::ctl::node_port::AdminTls;
 use prefixd_client::flags::Target;
 use prefixd_client::{Client, ClientConfig};
+use prefixd_net::BaseUrl;
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::inferencecache::{
     GetCacheStateRequest, GetCacheStateResponse, LookupRouteRequest, RegisteredReplica,
 };
 use prefixd_server::config::parse;
 use prefixd_sidecar::discovery;
-use prefixd_sidecar::engine_http::EngineUrl;
+use prefixd_sidecar::engine_http::EngineApi;
 use std::num::NonZeroU16;
 use std::path::PathBuf;
 use tonic::transport::Channel;
@@ -44,7 +45,7 @@ pub struct Args {
     pub(super) picker: Option<String>,
     /// URL of the port for POST /v1/route (--route-addr), if the gateway uses it
     #[arg(long, value_name = "URL")]
-    pub(super) route: Option<String>,
+    pub(super) route: Option<BaseUrl>,
     /// Send a short chat to an engine, twice, and look it up
     #[arg(long)]
     pub(super) send_request: bool,
@@ -80,7 +81,7 @@ pub(super) struct Setup {
 
 /// Engine that answers.
 pub(super) struct Engine {
-    pub(super) url: EngineUrl,
+    pub(super) api: EngineApi,
     /// Kind, version, models and events, as the engine reports them.
     pub(super) found: discovery::Engine,
     /// Its registrations, one for each data-parallel rank.
@@ -100,11 +101,8 @@ impl Setup {
         Client::new(config.clone()).map_err(|error| format!("--server: {error}"))?;
         args.engine
             .iter()
-            .try_for_each(|url| EngineUrl::parse(url).map(drop))
+            .try_for_each(|url| EngineApi::new(url, None).map(drop))
             .map_err(|error| format!("--engine: {error}"))?;
-        if args.route.as_ref().is_some_and(|url| !url.starts_with("http://") && !url.starts_with("https://")) {
-            return Err("--route: use http://HOST:PORT or https://HOST:PORT".to_owned());
-        }
         let read_key = |file: &PathBuf| {
             let key = std::fs::read_to_string(file);
             key.map_err(|error| format!("--engine-key-file {}: {error}", file.display()))

@@ -23,16 +23,16 @@ pub(super) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
     }
     let theirs = match setup.tokenize(engine, &json!([{"role": "user", "content": TOKENIZER_TEXT}])).await {
         Ok(theirs) => theirs,
-        Err(error) => return Ok(Outcome::Skipped(format!("{} can't tokenize: {error}", engine.url))),
+        Err(error) => return Ok(Outcome::Skipped(format!("{} can't tokenize: {error}", engine.api))),
     };
     if ours == theirs {
-        return Ok(Outcome::Ok(format!("the nodes and {} give the same token ids", engine.url)));
+        return Ok(Outcome::Ok(format!("the nodes and {} give the same token ids", engine.api)));
     }
     let at = ours.iter().zip(&theirs).take_while(|(ours, theirs)| ours == theirs).count();
     let problem = Problem::new(
         format!(
             "the nodes and {} give other token ids from token {at} on: {} and {} for a short chat",
-            engine.url,
+            engine.api,
             ours.len(),
             theirs.len()
         ),

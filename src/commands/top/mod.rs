@@ -4,18 +4,13 @@ mod rows;
 mod screen;
 
 use crate::print;
-use http_body_util::Full;
-use hyper::header::{AUTHORIZATION, HOST};
-use hyper::{Request, StatusCode};
-use prefixd_net::http_client;
+use prefixd_net::http_client::{HttpClient, HttpError, HttpResponse, StatusCode};
 use prefixd_net::{FlagFile, client_config_from_files};
 use prefixd_server::config::parse;
 use prefixd_server::http::overview::Overview;
-use rustls::ClientConfig;
-use std::io::{self, ErrorKind, IsTerminal};
+use std::io::{self, IsTerminal};
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::Arc;
 use std::time::Duration;
 
 /// Internal ports of `prefixd serve` and of the first node of `prefixd dev`.
@@ -83,8 +78,9 @@ pub async fn run(args: Args) -> ExitCode {
 /// Node that is asked for overviews.
 struct Source {
     addresses: Vec<String>,
-    token: Option<String>,
-    tls: Option<Arc<ClientConfig>>,
+    authorization: Option<String>,
+    is_https: bool,
+    client: HttpClient,
 }
 
 impl Source {
@@ -95,28 +91,29 @@ impl Source {
             let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
             lines.next().map(str::to_owned).ok_or_else(|| file.error("contains no token"))
         });
-        let tls = FlagFile::optional("tls-ca", args.tls_ca.as_ref()).map(|ca| {
-            let mut config = client_config_from_files(&ca, None)?.as_ref().clone();
-            // The port speaks HTTP/1.1.
-            config.alpn_protocols.clear();
-            Ok::<_, String>(Arc::new(config))
-        });
+        let tls = FlagFile::optional("tls-ca", args.tls_ca.as_ref())
+            .map(|ca| client_config_from_files(&ca, None))
+            .transpose()?;
         let addresses = match &args.internal {
             Some(address) => vec![address.clone()],
             None => DEFAULT_ADDRESSES.map(str::to_owned).to_vec(),
         };
-        Ok(Self { addresses, token: token.transpose()?, tls: tls.transpose()? })
+        Ok(Self {
+            addresses,
+            authorization: token.transpose()?.map(|token| format!("Bearer {token}")),
+            is_https: tls.is_some(),
+            client: HttpClient::with_tls(tls),
+        })
     }
 
     /// Asks the first address at which something listens.
     async fn overview(&self) -> Result<Overview, String> {
         let mut refused = Vec::new();
         for address in &self.addresses {
-            match tokio::time::timeout(TIMEOUT, self.overview_of(address)).await {
-                Ok(Err(None)) => refused.push(address.as_str()),
-                Ok(Err(Some(error))) => return Err(format!("{address}: {error}")),
-                Ok(Ok(overview)) => return Ok(overview),
-                Err(_) => return Err(format!("{address} didn't answer within {} seconds", TIMEOUT.as_secs())),
+            match self.overview_of(address).await {
+                Err(None) => refused.push(address.as_str()),
+                Err(Some(error)) => return Err(format!("{address}: {error}")),
+                Ok(overview) => return Ok(overview),
             }
         }
         Err(format!(
@@ -127,18 +124,12 @@ impl Source {
 
     /// Asks one address. The error is `None` if nothing listens there.
     async fn overview_of(&self, address: &str) -> Result<Overview, Option<String>> {
-        let mut request = Request::get("/overview").header(HOST, address);
-        if let Some(token) = &self.token {
-            request = request.header(AUTHORIZATION, format!("Bearer {token}"));
-        }
-        let request =
-            request.body(Full::default()).map_err(|_| Some("--token-file: the token is invalid".to_owned()))?;
-        let (status, body) = http_client::send(address, self.tls.clone(), request).await.map_err(|error| {
-            let kind = error.downcast_ref::<io::Error>().map(io::Error::kind);
-            (kind != Some(ErrorKind::ConnectionRefused)).then(|| match self.tls {
-                Some(_) => error.to_string(),
-                None => format!("{error}\nA port with TLS needs --tls-ca."),
-            })
+        let url = format!("{}://{address}", if self.is_https { "https" } else { "http" }).parse().map_err(Some)?;
+        let request = self.client.get(&url, "/overview").authorization(self.authorization.as_deref());
+        let HttpResponse { status, body } = request.send(TIMEOUT).await.map_err(|error| match error {
+            HttpError::Refused => None,
+            HttpError::Invalid(_) if !self.is_https => Some(format!("{error}\nA port with TLS needs --tls-ca.")),
+            error => Some(error.to_string()),
         })?;
         let reason = String::from_utf8_lossy(&body).trim().to_owned();
         Err(Some(match status {

@@ -1,15 +1,18 @@
 //! Formats timestamps for the /snapshot document and the command line.
 
-use time::UtcDateTime;
-use time::format_description::well_known::Rfc3339;
+use chrono::DateTime;
+
+/// The end of the year 9999, the last that RFC 3339 can express, in microseconds since the Unix epoch.
+const LAST_US: u64 = 253_402_300_799_999_999;
 
 /// Formats microseconds since the Unix epoch as RFC 3339 in UTC. 0 means "never" and gives year 1, the zero time of Go.
 pub fn rfc3339(us: u64) -> String {
     if us == 0 {
         return "0001-01-01T00:00:00Z".into();
     }
-    let time = UtcDateTime::from_unix_timestamp_nanos(i128::from(us) * 1_000).unwrap_or(UtcDateTime::MAX);
-    time.format(&Rfc3339).unwrap_or_default()
+    let time = DateTime::from_timestamp_micros(us.min(LAST_US).cast_signed()).unwrap_or_default();
+    let with_fraction = time.format("%Y-%m-%dT%H:%M:%S%.6f").to_string();
+    format!("{}Z", with_fraction.trim_end_matches('0').trim_end_matches('.'))
 }
 
 #[cfg(test)]
@@ -23,7 +26,7 @@ mod tests {
             (1, "1970-01-01T00:00:00.000001Z"),
             (951_782_400_000_000, "2000-02-29T00:00:00Z"),
             (1_735_689_599_500_000, "2024-12-31T23:59:59.5Z"),
-            (u64::MAX, "9999-12-31T23:59:59.999999999Z"),
+            (u64::MAX, "9999-12-31T23:59:59.999999Z"),
         ] {
             assert_eq!(rfc3339(us), expected);
         }

@@ -9,6 +9,7 @@ use axum::routing::get;
 use prefixd_client::ClientConfig;
 use serde_json::{Value, json};
 use std::sync::Arc;
+use tokio::net::TcpListener;
 use tonic::Status;
 
 /// Pages of an engine by their paths, flags, and parts of the expected message.
@@ -35,9 +36,12 @@ async fn missing(pages: &[(&'static str, Value)], flags: &[&str]) -> String {
         parse_flags::<Args>(&format!("--engine {url} {}", flags.join(" "))).unwrap().engines().unwrap().remove(0);
     let mut config = ClientConfig::new([ports::reserve_addr().to_string()]);
     config.attempts_max = 1;
-    let mut findings = Findings::default();
-    check_engine(&settings, &Client::new(config).unwrap(), &mut findings).await;
-    findings.missing.join("\n")
+    let checks = check_engine(&settings, &Client::new(config).unwrap()).await;
+    checks
+        .into_iter()
+        .filter_map(|(_, result)| result.err())
+        .map(|problem| format!("{} {}\n", problem.what, problem.cure))
+        .collect()
 }
 
 fn models(owner: &str) -> (&'static str, Value) {
@@ -68,7 +72,7 @@ async fn each_wrong_setting_of_an_engine_is_named_with_its_cure() {
         ),
         // Nothing listens on the port, or it is that of another program.
         (&[models("vllm"), metrics.clone()], &["--events", &closed], &["Connection refused", "another port", vllm]),
-        (&[models("vllm"), metrics.clone()], &["--events", &open], &["no events of rank 0", vllm]),
+        (&[models("vllm"), metrics.clone()], &["--events", &open], &["no KV cache events", vllm]),
         // The URL has the path of a page, or the engine wants a key.
         (&[("/other", json!({}))], &[], &["404", "without /v1"]),
         (&[("/v1/models", json!("401"))], &[], &["--engine-key-file"]),
@@ -93,13 +97,13 @@ fn contradictions_to_other_engines_are_named() {
     let others = [engine("a", "http://a", 16), engine("b", "http://b", 16)];
     assert_eq!(conflict(&engine("a", "http://a", 16), &others), None);
     assert_eq!(conflict(&engine("c", "http://c", 0), &others), None);
-    assert!(conflict(&engine("a", "http://c", 16), &others).unwrap().contains("--replica-id"));
-    assert!(conflict(&engine("c", "http://c", 32), &others).unwrap().contains("same block size"));
+    assert!(conflict(&engine("a", "http://c", 16), &others).unwrap().cure.contains("--replica-id"));
+    assert!(conflict(&engine("c", "http://c", 32), &others).unwrap().cure.contains("same block size"));
 }
 
 #[test]
 fn a_wrong_token_and_a_wrong_address_need_other_flags() {
     let refused = |status: Status| Error::Refused { endpoint: Arc::from("node"), status: Box::new(status) };
-    assert!(cluster_problem(&refused(Status::unauthenticated("no token"))).contains("--token-file"));
-    assert!(cluster_problem(&refused(Status::unimplemented(""))).contains("--server"));
+    assert!(cluster_problem(&refused(Status::unauthenticated("no token"))).cure.contains("--token-file"));
+    assert!(cluster_problem(&refused(Status::unimplemented(""))).cure.contains("--server"));
 }

@@ -1,0 +1,88 @@
+//! Parser of the Prometheus text format (<https://prometheus.io/docs/instrumenting/exposition_formats/>).
+
+use std::borrow::Cow;
+
+/// Value of one series.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Sample<'p> {
+    /// Name in the last `# TYPE` line before the sample: that of the metric without `_bucket`, `_sum` and `_count`.
+    pub family: &'p str,
+    /// Type in that line.
+    pub kind: &'p str,
+    /// Name of the series.
+    pub name: &'p str,
+    /// Value of the series.
+    pub value: f64,
+    /// Text between the braces.
+    labels: &'p str,
+}
+
+/// Iterates over the samples of a page. Lines that can't be read are skipped.
+pub fn samples(page: &str) -> impl Iterator<Item = Sample<'_>> {
+    let (mut family, mut kind) = ("", "");
+    page.lines().filter_map(move |line| {
+        if let Some(comment) = line.strip_prefix('#') {
+            (family, kind) = comment.strip_prefix(" TYPE ")?.split_once(' ')?;
+            return None;
+        }
+        let (name, (labels, value)) = match line.split_once('{') {
+            Some((name, rest)) => (name, rest.rsplit_once('}')?),
+            None => line.split_once(' ').map(|(name, value)| (name, ("", value)))?,
+        };
+        Some(Sample { family, kind, name, value: value.split_whitespace().next()?.parse().ok()?, labels })
+    })
+}
+
+impl<'p> Sample<'p> {
+    /// Iterates over the names and values of the labels.
+    pub fn labels(&self) -> impl Iterator<Item = (&'p str, Cow<'p, str>)> + use<'p> {
+        let mut rest = self.labels;
+        std::iter::from_fn(move || {
+            let (name, quoted) = rest.split_once("=\"")?;
+            let mut is_escaped = false;
+            let end = quoted.find(|c| {
+                let is_end = c == '"' && !is_escaped;
+                is_escaped = c == '\\' && !is_escaped;
+                is_end
+            })?;
+            rest = &quoted[end + 1..];
+            Some((name.trim_start_matches([',', ' ']), unescape(&quoted[..end])))
+        })
+    }
+
+    /// Value of a label.
+    pub fn label(&self, name: &str) -> Option<Cow<'p, str>> {
+        self.labels().find(|(found, _)| *found == name).map(|(_, value)| value)
+    }
+
+    /// True if a label has this value.
+    pub fn has_label(&self, name: &str, value: &str) -> bool {
+        self.label(name).is_some_and(|found| found == value)
+    }
+}
+
+fn unescape(text: &str) -> Cow<'_, str> {
+    if !text.contains('\\') {
+        return text.into();
+    }
+    let mut characters = text.chars();
+    let unescaped = std::iter::from_fn(|| match characters.next()? {
+        '\\' => characters.next().map(|escaped| if escaped == 'n' { '\n' } else { escaped }),
+        character => Some(character),
+    });
+    unescaped.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_escapes_timestamps_and_families() {
+        let page = "# HELP h Help.\n# TYPE h histogram\nh_sum 0.5 17\nbroken\nh_bucket{m=\"a\\\"}, le=\\\\\\n\", le=\"+Inf\"} 2\n";
+        let [sum, bucket] = &samples(page).collect::<Vec<_>>()[..] else { panic!("not two samples") };
+        assert_eq!((sum.family, sum.kind, sum.name, sum.value), ("h", "histogram", "h_sum", 0.5));
+        assert_eq!(bucket.labels().collect::<Vec<_>>(), [("m", "a\"}, le=\\\n".into()), ("le", "+Inf".into())]);
+        assert!(bucket.has_label("le", "+Inf") && bucket.label("e").is_none());
+    }
+}

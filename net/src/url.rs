@@ -1,0 +1,105 @@
+//! URLs of HTTP servers.
+
+use reqwest::Url;
+use std::fmt;
+use std::net::IpAddr;
+use std::str::FromStr;
+
+/// URL of an HTTP server: `http` or `https`, a host, a port, and perhaps a path that all its pages are below. It has no
+/// credentials, query or fragment.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct BaseUrl(Url);
+
+impl FromStr for BaseUrl {
+    type Err = String;
+
+    /// Parses a URL. Without a scheme it is `http`.
+    fn from_str(text: &str) -> Result<Self, String> {
+        let url = if text.contains("://") { Url::parse(text) } else { Url::parse(&format!("http://{text}")) };
+        let url = url.map_err(|error| format!("{text:?} is no URL: {error}"))?;
+        let has_more =
+            !url.username().is_empty() || url.password().is_some() || url.query().is_some() || url.fragment().is_some();
+        if has_more || !matches!(url.scheme(), "http" | "https") {
+            return Err(format!("{text:?}: use http://HOST:PORT or https://HOST:PORT"));
+        }
+        Ok(Self(url))
+    }
+}
+
+impl BaseUrl {
+    /// True if the server uses TLS.
+    pub fn is_https(&self) -> bool {
+        self.0.scheme() == "https"
+    }
+
+    /// Host name or IP address, an IPv6 address in brackets.
+    pub fn host(&self) -> &str {
+        self.0.host_str().unwrap_or_default()
+    }
+
+    /// The host as an IP address; `None` if it is a name.
+    pub fn ip(&self) -> Option<IpAddr> {
+        self.host().trim_start_matches('[').trim_end_matches(']').parse().ok()
+    }
+
+    /// Port, or the default of the scheme.
+    pub fn port(&self) -> u16 {
+        self.0.port_or_known_default().unwrap_or_default()
+    }
+
+    /// Path without a slash at its end; empty if there is none.
+    pub fn path(&self) -> &str {
+        self.0.path().trim_end_matches('/')
+    }
+
+    /// True if only programs on the same machine can reach the server.
+    pub fn is_loopback(&self) -> bool {
+        self.host() == "localhost" || self.ip().is_some_and(|ip| ip.is_loopback())
+    }
+
+    /// URL of a page. `path` is empty or begins with a slash.
+    pub(crate) fn page(&self, path: &str) -> Url {
+        let mut url = self.0.clone();
+        url.set_path(&format!("{}{path}", self.path()));
+        url
+    }
+}
+
+impl fmt::Display for BaseUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.0.as_str().trim_end_matches('/'))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_hosts_and_ports() {
+        for (text, expected) in [
+            ("http://10.0.0.7:8000", Some(("10.0.0.7", 8000))),
+            ("http://10.0.0.7:8000/v1", Some(("10.0.0.7", 8000))),
+            ("engine-0.engines:30000", Some(("engine-0.engines", 30000))),
+            ("http://[fd00::7]:8000/", Some(("[fd00::7]", 8000))),
+            ("http://[fd00::7]", Some(("[fd00::7]", 80))),
+            ("https://engine", Some(("engine", 443))),
+            ("http://:8000", None),
+            ("engine:port", None),
+            ("ftp://engine", None),
+            ("http://user@engine", None),
+            ("http://engine/quit?x=", None),
+            ("", None),
+        ] {
+            let url = text.parse::<BaseUrl>().ok();
+            assert_eq!(url.as_ref().map(|url| (url.host(), url.port())), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn pages_are_below_the_path() {
+        for (base, expected) in [("a:1", "http://a:1/metrics"), ("https://a/engine/", "https://a/engine/metrics")] {
+            assert_eq!(base.parse::<BaseUrl>().unwrap().page("/metrics").as_str(), expected);
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Finds the wrong settings of one engine, for `prefixd doctor` and for `prefixd sidecar --check`.
+
+use super::report::Problem;
+use prefixd_sidecar::EngineSettings;
+use prefixd_sidecar::cached_prompt::cached_prompt;
+use prefixd_sidecar::discovery::{EVENTS_PORT, Engine, Kind, discover};
+use prefixd_sidecar::subscription::{Sockets, probe_events};
+use std::time::Duration;
+use tokio::io::AsyncReadExt;
+use tokio::net::TcpListener;
+
+/// Time in which an engine that connects instead of listening is noticed. It tries ten times a second.
+const INCOMING_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What an engine says of itself, and what is wrong with it.
+pub(super) struct Inspection {
+    pub(super) found: Engine,
+    /// Tokens of a prompt that it has cached; empty if none is known.
+    pub(super) prompt: Vec<u32>,
+    pub(super) faults: Vec<(Effect, Problem)>,
+}
+
+/// Effect of a wrong setting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Effect {
+    /// No request can be routed by its cache.
+    NoHits,
+    /// The events can't be received on this machine.
+    EventsUnreachable,
+    /// Hits are possible, but fewer than there could be.
+    FewerHits,
+}
+
+/// Asks an engine what it is, and connects to its sockets. Fails if it doesn't answer.
+pub(super) async fn inspect(settings: &EngineSettings) -> Result<Inspection, Problem> {
+    let api = &settings.api;
+    let found = discover(api).await.map_err(|error| {
+        Problem::new(
+            error.to_string(),
+            "Start the engine, or correct its address: --engine here, --address at its sidecar.",
+        )
+    })?;
+    let sockets = settings.sockets(&found);
+    let mut faults = Vec::new();
+    let mut add =
+        |effect, what: &str, cure: String| faults.push((effect, Problem::new(format!("{api}: {what}"), cure)));
+    if sockets.is_empty() {
+        add(Effect::NoHits, &found.events_problem(), format!("Start it with {}", found.kind.events_flag()));
+    }
+    if let Some(cure) = found.prefix_caching_problem() {
+        add(Effect::NoHits, "the engine doesn't reuse prefixes", format!("Turn prefix caching on: {cure}."));
+    }
+    if !found.has_metrics {
+        let cure =
+            if found.kind == Kind::Sglang { "Start it with --enable-metrics." } else { "Let it serve /metrics." };
+        add(Effect::FewerHits, "no metrics, so the engine's load is unknown", cure.into());
+    }
+    let mut prompt = Vec::new();
+    for (rank, sockets) in &sockets {
+        match check_sockets(sockets, *rank, api.url.is_loopback()).await {
+            Ok(cached) if prompt.is_empty() => prompt = cached,
+            Ok(_) => {}
+            Err((effect, what)) => add(effect, &what, format!("Start the engine with {}", found.kind.events_flag())),
+        }
+    }
+    Ok(Inspection { found, prompt, faults })
+}
+
+/// Connects to the sockets of a rank. Returns the tokens of a prompt that it has cached, if there is one.
+async fn check_sockets(sockets: &Sockets, rank: u32, is_local: bool) -> Result<Vec<u32>, (Effect, String)> {
+    if let Err(error) = probe_events(&sockets.events).await {
+        let reason = if is_local && connects_out(rank).await {
+            "the engine connects to this port instead of listening on it: its endpoint must have a * for the host"
+        } else {
+            "events are off, or the engine has another port"
+        };
+        let what = format!("no KV cache events at {} (rank {rank}): {error}; {reason}", sockets.events);
+        return Err((Effect::EventsUnreachable, what));
+    }
+    let no_replay = |at: String| {
+        (Effect::FewerHits, format!("no replay socket{at}, so a restarted sidecar doesn't know what is cached"))
+    };
+    let replay = sockets.replay.as_ref().ok_or_else(|| no_replay(String::new()))?;
+    cached_prompt(replay).await.map_err(|error| no_replay(format!(" at {replay} ({error})")))
+}
+
+/// Listens on the events port for a moment. Returns true if an engine connects: ZeroMQ begins with the byte 255.
+async fn connects_out(rank: u32) -> bool {
+    let Ok(port) = u16::try_from(u32::from(EVENTS_PORT) + rank) else { return false };
+    let Ok(listener) = TcpListener::bind(("127.0.0.1", port)).await else { return false };
+    let greeting = async { listener.accept().await.ok()?.0.read_u8().await.ok() };
+    tokio::time::timeout(INCOMING_TIMEOUT, greeting).await == Ok(Some(0xff))
+}

@@ -2,7 +2,7 @@
 
 use reqwest::Url;
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 /// URL of an HTTP server: `http` or `https`, a host, a port, and perhaps a path that all its pages are below. It has no
@@ -23,6 +23,15 @@ impl FromStr for BaseUrl {
             return Err(format!("{text:?}: use http://HOST:PORT or https://HOST:PORT"));
         }
         Ok(Self(url))
+    }
+}
+
+impl From<SocketAddr> for BaseUrl {
+    /// URL of a server without TLS.
+    fn from(address: SocketAddr) -> Self {
+        // A URL can't have the scope of an IPv6 address.
+        let address = SocketAddr::new(address.ip(), address.port());
+        Self(Url::parse(&format!("http://{address}")).expect("an address is a valid host and port"))
     }
 }
 

@@ -7,7 +7,13 @@
 
 pub mod api;
 pub mod engines;
+mod index_view;
+pub mod metrics;
 pub mod pick;
+mod reason;
 mod request;
 pub mod router;
 pub mod tokenize;
+
+pub use index_view::{IndexView, ReadIndex};
+pub use reason::{NoRoute, Reason};

@@ -1,9 +1,10 @@
 //! `POST /v1/route`: takes the unchanged body of an OpenAI request, and answers with the engine that should get it. For proxies that can
 //! call a URL, but speak none of the other protocols.
 
+use crate::NoRoute;
 use crate::api::authorize::Authorize;
 use crate::api::errors::{body_timeout, unauthorized};
-use crate::router::route::{NoRoute, Route};
+use crate::router::route::Route;
 use crate::router::{RouteRequest, Router};
 use axum::Json;
 use axum::body::Body;
@@ -74,9 +75,9 @@ impl RouteApi {
 fn answer(route: &Result<Route, NoRoute>) -> Value {
     match route {
         Ok(route) => json!({
-            "endpoint": route.endpoint.address.to_string(),
-            "url": &*route.endpoint.url,
-            "replica": &*route.endpoint.replica,
+            "endpoint": route.replica.address.to_string(),
+            "url": route.replica.url.to_string(),
+            "replica": &*route.replica.id,
             "reason": route.reason.as_str(),
             "prompt_tokens": route.prompt_tokens,
             "matched_tokens": route.cached_tokens,

@@ -4,7 +4,7 @@
 //! Experimental: it has never run against the real router.
 
 use crate::api::authorize::Authorize;
-use crate::engines::matches;
+use crate::engines::matches::{Scope, for_each_match};
 use crate::router::Router;
 use prefixd_index::fingerprint;
 use prefixd_index::sgl_router::SCHEME;
@@ -43,17 +43,17 @@ impl KvIndexer for SglKvIndexer {
         if max_blocks > 0 {
             hashes.truncate(max_blocks as usize);
         }
-        let models = self.router.fleets().of_tenant(&self.tenant).await;
-        let Some((fleet, _)) = models.find(&self.model) else {
+        let models = self.router.pools().of_tenant(&self.tenant).await;
+        let Some((pool, _)) = models.find(&self.model) else {
             return Ok(Response::new(MatchExternalKvPrefixResponse::default()));
         };
         let keys: Vec<[u8; 8]> = hashes.iter().map(|hash| fingerprint::to_bytes(hash.cast_unsigned())).collect();
         let mut matches = Vec::new();
-        matches::for_each_engine(&self.router.index(), fleet, (SCHEME, ""), &keys, |engine, blocks| {
-            matches.extend(fleet.endpoints.get(engine).map(|endpoint| WorkerMatch {
-                worker_address: endpoint.url.as_ref().to_owned(),
+        for_each_match(&self.router.index(), &Scope { pool, scheme: SCHEME, adapter: "" }, &keys, |engine, blocks| {
+            matches.extend(pool.replicas.get(engine).map(|replica| WorkerMatch {
+                worker_address: replica.url.to_string(),
                 matched_prefix_blocks: blocks,
-                worker_id: endpoint.replica.as_ref().to_owned(),
+                worker_id: replica.id.as_ref().to_owned(),
             }));
         });
         matches.sort_by_key(|found| Reverse(found.matched_prefix_blocks));

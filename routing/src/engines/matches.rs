@@ -1,36 +1,45 @@
-//! Asks the index which engines of a fleet have the first blocks of a prompt.
+//! Asks the index which replicas of a pool have the first blocks of a prompt.
 
-use crate::engines::registry::Fleet;
-use prefixd_index::{LookupRequest, LookupScratch, View};
+use crate::IndexView;
+use crate::engines::registry::ModelPool;
+use prefixd_index::{LookupRequest, LookupScratch};
 use std::cell::RefCell;
-use std::sync::Arc;
 
 thread_local! {
-    /// Buffers of a thread. A question to the index never yields, so that one at a time uses them.
+    /// Per-thread scratch buffers. A lookup never awaits, so they are never borrowed twice.
     static SCRATCH: RefCell<LookupScratch> = RefCell::default();
 }
 
-/// Calls `each` with the position of every engine that has the first blocks of a chain, and with the number of these blocks. The index
-/// comes with the cluster time, and `scheme` is that of the hashes.
-pub(crate) fn for_each_engine(
-    (view, now_us): &(Arc<View>, u64),
-    fleet: &Fleet,
-    (scheme, adapter): (&str, &str),
+/// Part of the index in which hashes are looked up.
+pub(crate) struct Scope<'a> {
+    pub(crate) pool: &'a ModelPool,
+    /// Scheme of the hashes.
+    pub(crate) scheme: &'a str,
+    /// Adapter; empty for the base model.
+    pub(crate) adapter: &'a str,
+}
+
+/// Calls `each` with the position of every replica that has the first blocks of a chain, and with the number of these
+/// blocks.
+pub(crate) fn for_each_match(
+    index: &IndexView,
+    scope: &Scope<'_>,
     block_hashes: &[[u8; 8]],
     mut each: impl FnMut(usize, u32),
 ) {
+    let Scope { pool, scheme, adapter } = *scope;
     let request = LookupRequest {
-        tenant: &fleet.tenant,
-        model: &fleet.model,
+        tenant: &pool.tenant,
+        model: &pool.model,
         scheme,
         adapter,
         block_hashes,
         ..LookupRequest::default()
     };
     SCRATCH.with_borrow_mut(|scratch| {
-        view.matches(&request, *now_us, scratch, |replica, blocks| {
-            if let Some(engine) = fleet.position(replica) {
-                each(engine, blocks);
+        index.view.matches(&request, index.now_us, scratch, |replica, blocks| {
+            if let Some(position) = pool.position(replica) {
+                each(position, blocks);
             }
         });
     });

@@ -1,4 +1,5 @@
-//! What the router knows of the engines: which exist, and what they have cached.
+//! What the router knows of the engines: which exist, whether they work, and what they have cached.
 
+pub(crate) mod health;
 pub(crate) mod matches;
 pub mod registry;

@@ -1,14 +1,16 @@
 //! Engines that can get the requests of a tenant, by model. They come from the registrations of their sidecars, which the index has, and
 //! are read again at most every [`REFRESH_INTERVAL`] while requests come.
 
+use crate::ReadIndex;
 use crate::pick::{LoadReport, Picker};
 use arc_swap::ArcSwapOption;
 use parking_lot::{Mutex, RwLock};
 use prefixd_index::delta::Stats;
 use prefixd_index::engine::{EngineStatus, Registration};
-use prefixd_index::{View, sgl_router};
+use prefixd_index::sgl_router;
+use prefixd_net::BaseUrl;
 use std::collections::{BTreeMap, HashMap};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,9 +19,6 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// Time for which the address of a host name is remembered.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(30);
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Returns the index and the cluster time in microseconds.
-pub type ReadIndex = Arc<dyn Fn() -> (Arc<View>, u64) + Send + Sync>;
 
 /// Phases of a request that an engine works on.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -32,15 +31,15 @@ pub enum Role {
     Decode,
 }
 
-/// Engine that can get requests.
+/// One cache of an engine, to which requests can be sent. An engine with data parallelism has one for each rank.
 #[derive(Clone, Debug)]
-pub struct Endpoint {
+pub struct Replica {
     /// Replica id; for engines without a sidecar, the address.
-    pub replica: Arc<str>,
+    pub id: Arc<str>,
     /// IP address and port.
     pub address: SocketAddr,
     /// URL as registered.
-    pub url: Arc<str>,
+    pub url: Arc<BaseUrl>,
     /// Role.
     pub role: Role,
     /// Data-parallel rank, if there are several replicas at the address.
@@ -59,7 +58,7 @@ pub struct Endpoint {
 
 /// Engines of a model.
 #[derive(Debug)]
-pub struct Fleet {
+pub struct ModelPool {
     /// Tenant.
     pub tenant: Arc<str>,
     /// Model; empty for engines without a sidecar.
@@ -69,56 +68,62 @@ pub struct Fleet {
     /// Tokens of a block; 0 if no engine reports blocks.
     pub block_tokens: u32,
     /// Engines by replica id.
-    pub endpoints: Vec<Endpoint>,
+    pub replicas: Vec<Replica>,
     positions: HashMap<Arc<str>, usize>,
-    /// Chooses among `endpoints`. Shared with later versions of this fleet.
+    /// Chooses among `replicas`. Shared with later versions of this pool.
     pub picker: Arc<Mutex<Picker>>,
 }
 
-/// Fleets of a tenant.
+/// Pools of a tenant.
 #[derive(Debug, Default)]
-pub struct Models {
-    fleets: BTreeMap<Arc<str>, Arc<Fleet>>,
+pub struct TenantPools {
+    pools: BTreeMap<Arc<str>, Arc<ModelPool>>,
+}
+
+/// Registered URL of an engine, and the address that it resolves to.
+struct Address {
+    url: Arc<BaseUrl>,
+    socket: SocketAddr,
 }
 
 /// Time of a DNS answer, and its first address.
 type Resolved = (Instant, Option<SocketAddr>);
 
-/// Fleets of all tenants that have requests.
-pub struct Fleets {
+/// Pools of all tenants that have requests.
+pub struct PoolRegistry {
     index: ReadIndex,
-    tenants: RwLock<HashMap<Box<str>, Arc<TenantFleets>>>,
-    hosts: Mutex<HashMap<Arc<str>, Resolved>>,
+    tenants: RwLock<HashMap<Box<str>, Arc<TenantEntry>>>,
+    hosts: Mutex<HashMap<BaseUrl, Resolved>>,
     /// Chooses among engines without a sidecar.
-    addresses_picker: Arc<Mutex<Picker>>,
+    static_picker: Arc<Mutex<Picker>>,
 }
 
 #[derive(Default)]
-struct TenantFleets {
-    models: ArcSwapOption<(Instant, Arc<Models>)>,
+struct TenantEntry {
+    models: ArcSwapOption<(Instant, Arc<TenantPools>)>,
     refresh: tokio::sync::Mutex<()>,
 }
 
-impl Models {
-    /// Finds the fleet for the model of a request, and the adapter if the request names one instead of a model. If the tenant has only
+impl TenantPools {
+    /// Finds the pool for the model of a request, and the adapter if the request names one instead of a model. If the tenant has only
     /// one model, it gets all requests.
-    pub fn find(&self, name: &str) -> Option<(&Arc<Fleet>, &str)> {
-        if let Some(fleet) = self.fleets.get(name) {
-            return Some((fleet, ""));
+    pub fn find(&self, name: &str) -> Option<(&Arc<ModelPool>, &str)> {
+        if let Some(pool) = self.pools.get(name) {
+            return Some((pool, ""));
         }
-        let adapter = self.fleets.values().find_map(|fleet| Some((fleet, fleet.adapter(name)?)));
-        let only = self.fleets.values().next().filter(|_| self.fleets.len() == 1);
-        adapter.or(only.map(|fleet| (fleet, "")))
+        let adapter = self.pools.values().find_map(|pool| Some((pool, pool.adapter(name)?)));
+        let only = self.pools.values().next().filter(|_| self.pools.len() == 1);
+        adapter.or(only.map(|pool| (pool, "")))
     }
 
-    /// Fleets by model.
-    pub fn fleets(&self) -> impl Iterator<Item = &Arc<Fleet>> {
-        self.fleets.values()
+    /// Pools by model.
+    pub fn pools(&self) -> impl Iterator<Item = &Arc<ModelPool>> {
+        self.pools.values()
     }
 }
 
-impl Fleet {
-    /// Position of a replica in `endpoints`.
+impl ModelPool {
+    /// Position of a replica in `replicas`.
     pub fn position(&self, replica: &str) -> Option<usize> {
         self.positions.get(replica).copied()
     }
@@ -129,26 +134,26 @@ impl Fleet {
     }
 
     fn adapter(&self, name: &str) -> Option<&str> {
-        let mut adapters = self.endpoints.iter().flat_map(|endpoint| endpoint.adapters.iter());
+        let mut adapters = self.replicas.iter().flat_map(|replica| replica.adapters.iter());
         adapters.find(|adapter| *adapter == name).map(String::as_str)
     }
 
     fn new(
-        registrations: &[(&Registration, SocketAddr)],
+        registrations: &[(&Registration, Address)],
         stats: &[(Arc<str>, Stats, u64)],
-        old: Option<&Fleet>,
+        old: Option<&ModelPool>,
     ) -> Self {
         let (first, _) = registrations[0];
         let block = registrations.iter().find(|(engine, _)| engine.info.block_tokens > 0);
         let (scheme, block_tokens) =
             block.map_or(("", 0), |(engine, _)| (&*engine.info.scheme, engine.info.block_tokens));
-        let mut endpoints: Vec<Endpoint> = Vec::with_capacity(registrations.len());
+        let mut replicas: Vec<Replica> = Vec::with_capacity(registrations.len());
         for (engine, address) in registrations {
-            let has_twin = registrations.iter().filter(|(_, other)| other == address).count() > 1;
-            endpoints.push(Endpoint {
-                replica: engine.id.replica.as_str().into(),
-                address: *address,
-                url: engine.info.address.as_str().into(),
+            let has_twin = registrations.iter().filter(|(_, other)| other.socket == address.socket).count() > 1;
+            replicas.push(Replica {
+                id: engine.id.replica.as_str().into(),
+                address: address.socket,
+                url: Arc::clone(&address.url),
                 role: match engine.info.role {
                     1 => Role::Prefill,
                     2 => Role::Decode,
@@ -162,23 +167,23 @@ impl Fleet {
                 waiting_requests: None,
             });
         }
-        endpoints.sort_by(|a, b| a.replica.cmp(&b.replica));
+        replicas.sort_by(|a, b| a.id.cmp(&b.id));
         let picker = old.map(|old| Arc::clone(&old.picker)).unwrap_or_default();
-        let mut fleet = Self::of_endpoints(&first.id.tenant, &first.id.model, endpoints, picker);
-        (fleet.scheme, fleet.block_tokens) = (scheme.into(), block_tokens);
-        fleet.add_loads(stats);
-        fleet
+        let mut pool = Self::of_replicas(&first.id.tenant, &first.id.model, replicas, picker);
+        (pool.scheme, pool.block_tokens) = (scheme.into(), block_tokens);
+        pool.add_loads(stats);
+        pool
     }
 
-    fn of_endpoints(tenant: &str, model: &str, endpoints: Vec<Endpoint>, picker: Arc<Mutex<Picker>>) -> Self {
-        let names: Vec<Arc<str>> = endpoints.iter().map(|endpoint| Arc::clone(&endpoint.replica)).collect();
+    fn of_replicas(tenant: &str, model: &str, replicas: Vec<Replica>, picker: Arc<Mutex<Picker>>) -> Self {
+        let names: Vec<Arc<str>> = replicas.iter().map(|replica| Arc::clone(&replica.id)).collect();
         picker.lock().set_engines(&names);
         Self {
             tenant: tenant.into(),
             model: model.into(),
             scheme: "".into(),
             block_tokens: 0,
-            endpoints,
+            replicas,
             positions: names.into_iter().enumerate().map(|(at, name)| (name, at)).collect(),
             picker,
         }
@@ -189,8 +194,8 @@ impl Fleet {
         for (replica, stats, reported_us) in stats {
             let Some(&at) = self.positions.get(replica) else { continue };
             let load = stats.load;
-            if let Some(endpoint) = self.endpoints.get_mut(at) {
-                endpoint.waiting_requests = load.waiting_requests;
+            if let Some(replica) = self.replicas.get_mut(at) {
+                replica.waiting_requests = load.waiting_requests;
             }
             if let Some(waiting_requests) = load.waiting_requests {
                 let usage = load.kv_usage.map(f64::from).zip(load.kv_capacity_tokens);
@@ -201,41 +206,41 @@ impl Fleet {
     }
 }
 
-impl Fleets {
+impl PoolRegistry {
     /// Reads engines from an index.
     pub fn new(index: ReadIndex) -> Self {
-        let (tenants, hosts, addresses_picker) = Default::default();
-        Self { index, tenants, hosts, addresses_picker }
+        let (tenants, hosts, static_picker) = Default::default();
+        Self { index, tenants, hosts, static_picker }
     }
 
     /// Engines of a tenant that are ready for requests.
-    pub async fn of_tenant(&self, tenant: &str) -> Arc<Models> {
+    pub async fn of_tenant(&self, tenant: &str) -> Arc<TenantPools> {
         let known = self.tenants.read().get(tenant).cloned();
-        let fleets = known.clone().unwrap_or_default();
+        let pools = known.clone().unwrap_or_default();
         let current =
-            || fleets.models.load_full().map(|read| (read.0.elapsed() < REFRESH_INTERVAL, Arc::clone(&read.1)));
+            || pools.models.load_full().map(|read| (read.0.elapsed() < REFRESH_INTERVAL, Arc::clone(&read.1)));
         // While one request reads the index, the others use the old state.
-        let _refresh = match (current(), fleets.refresh.try_lock()) {
+        let _refresh = match (current(), pools.refresh.try_lock()) {
             (Some((true, models)), _) | (Some((false, models)), Err(_)) => return models,
             (_, Ok(refresh)) => refresh,
-            (None, Err(_)) => fleets.refresh.lock().await,
+            (None, Err(_)) => pools.refresh.lock().await,
         };
         if let Some((true, models)) = current() {
             return models;
         }
-        let old = fleets.models.load_full().map(|read| Arc::clone(&read.1)).unwrap_or_default();
+        let old = pools.models.load_full().map(|read| Arc::clone(&read.1)).unwrap_or_default();
         let models = Arc::new(self.read_tenant(tenant, &old).await);
-        fleets.models.store(Some(Arc::new((Instant::now(), Arc::clone(&models)))));
+        pools.models.store(Some(Arc::new((Instant::now(), Arc::clone(&models)))));
         // Unknown tenants take no memory.
-        if known.is_none() && !models.fleets.is_empty() {
+        if known.is_none() && !models.pools.is_empty() {
             let mut tenants = self.tenants.write();
-            tenants.entry(tenant.into()).or_insert_with(|| Arc::clone(&fleets));
+            tenants.entry(tenant.into()).or_insert_with(|| Arc::clone(&pools));
         }
         models
     }
 
-    async fn read_tenant(&self, tenant: &str, old: &Models) -> Models {
-        let (view, _) = (self.index)();
+    async fn read_tenant(&self, tenant: &str, old: &TenantPools) -> TenantPools {
+        let view = (self.index)().view;
         let mut engines = Vec::new();
         view.for_each_engine(tenant, |engine, state| {
             if state.status == EngineStatus::Active {
@@ -246,24 +251,24 @@ impl Fleets {
         engines.sort_by(|(a, a_us), (b, b_us)| (&a.id.model, a_us).cmp(&(&b.id.model, b_us)));
         let mut addresses = Vec::with_capacity(engines.len());
         for (engine, _) in &engines {
-            addresses.push(self.resolve(&engine.info.address).await);
+            addresses.push(self.address(&engine.info.address).await);
         }
         let reachable: Vec<_> =
             engines.iter().zip(addresses).filter_map(|((engine, _), address)| Some((engine, address?))).collect();
-        let fleets = reachable.chunk_by(|(a, _), (b, _)| a.id.model == b.id.model).filter_map(|of_model| {
+        let pools = reachable.chunk_by(|(a, _), (b, _)| a.id.model == b.id.model).filter_map(|of_model| {
             let model = of_model.first()?.0.id.model.as_str();
-            let (stats, old) = (view.replica_stats(tenant, model), old.fleets.get(model));
-            Some((model.into(), Arc::new(Fleet::new(of_model, &stats, old.map(|old| &**old)))))
+            let (stats, old) = (view.replica_stats(tenant, model), old.pools.get(model));
+            Some((model.into(), Arc::new(ModelPool::new(of_model, &stats, old.map(|old| &**old)))))
         });
-        Models { fleets: fleets.collect() }
+        TenantPools { pools: pools.collect() }
     }
 
     /// Engines without a sidecar, of which only the addresses are known.
-    pub fn of_addresses(&self, tenant: &str, addresses: &[SocketAddr]) -> Fleet {
-        let endpoint = |address: &SocketAddr| Endpoint {
-            replica: address.to_string().into(),
+    pub fn static_pool(&self, tenant: &str, addresses: &[SocketAddr]) -> ModelPool {
+        let replica = |address: &SocketAddr| Replica {
+            id: address.to_string().into(),
             address: *address,
-            url: format!("http://{address}").into(),
+            url: Arc::new((*address).into()),
             role: Role::Both,
             rank: None,
             bootstrap_port: 0,
@@ -272,15 +277,19 @@ impl Fleets {
             adapters: Arc::default(),
             waiting_requests: None,
         };
-        let endpoints = addresses.iter().map(endpoint).collect();
-        Fleet::of_endpoints(tenant, "", endpoints, Arc::clone(&self.addresses_picker))
+        let replicas = addresses.iter().map(replica).collect();
+        ModelPool::of_replicas(tenant, "", replicas, Arc::clone(&self.static_picker))
     }
 
-    /// Address of a URL or host:port. Host names are looked up now and then.
-    async fn resolve(&self, url: &str) -> Option<SocketAddr> {
-        let (host, port) = host_and_port(url)?;
-        if let Ok(ip) = host.parse::<IpAddr>() {
-            return Some(SocketAddr::new(ip, port));
+    async fn address(&self, url: &str) -> Option<Address> {
+        let url = Arc::new(url.parse().ok()?);
+        Some(Address { socket: self.resolve(&url).await?, url })
+    }
+
+    /// Address of a URL. The answers for host names are cached.
+    async fn resolve(&self, url: &BaseUrl) -> Option<SocketAddr> {
+        if let Some(ip) = url.ip() {
+            return Some(SocketAddr::new(ip, url.port()));
         }
         let lock = || self.hosts.lock();
         let known = lock().get(url).copied();
@@ -289,50 +298,16 @@ impl Fleets {
         {
             return address;
         }
-        let found = tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((host, port))).await;
+        let found = tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((url.host(), url.port()))).await;
         let found = found.ok().and_then(|found| found.ok()?.next());
         // After a failure the old address stays in use.
         let address = found.or(known.and_then(|(_, address)| address));
         if address.is_none() {
-            tracing::warn!(url, "can't find the address of a registered engine; it gets no requests");
+            tracing::warn!(%url, "can't find the address of a registered engine; it gets no requests");
         }
         let mut hosts = lock();
         hosts.retain(|_, (at, _)| at.elapsed() < RESOLVE_INTERVAL * 10);
-        hosts.insert(url.into(), (Instant::now(), address));
+        hosts.insert(url.clone(), (Instant::now(), address));
         address
-    }
-}
-
-/// Host and port of a URL or host:port, an IPv6 address without brackets.
-fn host_and_port(url: &str) -> Option<(&str, u16)> {
-    let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
-    let authority = rest.split(['/', '?']).next()?;
-    let (host, port) = match authority.rsplit_once(':') {
-        Some((host, port)) if !port.ends_with(']') => (host, port.parse().ok()?),
-        _ => (authority, if scheme == "https" { 443 } else { 80 }),
-    };
-    let host = host.trim_start_matches('[').trim_end_matches(']');
-    (!host.is_empty()).then_some((host, port))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn reads_addresses_from_urls() {
-        for (url, expected) in [
-            ("http://10.0.0.7:8000", Some(("10.0.0.7", 8000))),
-            ("http://10.0.0.7:8000/v1", Some(("10.0.0.7", 8000))),
-            ("engine-0.engines:30000", Some(("engine-0.engines", 30000))),
-            ("http://[fd00::7]:8000/", Some(("fd00::7", 8000))),
-            ("http://[fd00::7]", Some(("fd00::7", 80))),
-            ("https://engine", Some(("engine", 443))),
-            ("http://:8000", None),
-            ("engine:port", None),
-            ("", None),
-        ] {
-            assert_eq!(host_and_port(url), expected, "{url}");
-        }
     }
 }

@@ -15,7 +15,7 @@ pub struct LoadReport {
 
 /// Prompt of a request.
 #[derive(Clone, Debug)]
-pub struct Prompt {
+pub struct PromptBlocks {
     /// Number of tokens, at least 1.
     pub tokens: u32,
     /// Tokens of a full block.

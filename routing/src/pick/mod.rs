@@ -1,7 +1,7 @@
 //! Chooses the engine that gives a request its first token soonest, without making other requests wait longer.
 //!
 //! The cost of an engine is the work that is queued there, plus the tokens of the prompt that it would have to compute, plus a small
-//! share of what it got lately, so that the load is spread while nothing is queued.
+//! share of what it got recently, so that the load is spread while nothing is queued.
 //! Tokens that only one engine has cached count for more when all engines are busy: whoever gives them up then makes the queues
 //! longer. Near-ties are decided by a hash of the prompt's beginning, so that pickers that don't talk to each other keep a
 //! conversation on one engine.
@@ -9,20 +9,19 @@
 //! All amounts are tokens, so the speed of the engines needn't be known. Time is an argument: the module has no clock.
 //! docs/ROUTING.md explains the terms, and `prefixd replay` compares them with other ways of choosing.
 
+mod cost;
+pub(crate) mod filter;
 mod input;
 mod queue;
 
-pub use input::{Candidate, LoadReport, Prompt};
+use cost::{Cost, Weights};
+pub use input::{Candidate, LoadReport, PromptBlocks};
 use queue::EngineQueue;
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Queued tokens on the least busy engine at which cached tokens count twice.
-const QUEUE_SCALE_TOKENS: f64 = 2_000.0;
 /// Engines within this share of the prompt's length from the lowest cost are near-ties.
 const TIE_SHARE: f64 = 0.2;
-/// Weight of the tokens that were sent to an engine lately. It spreads requests although no engine is busy.
-const SENT_WEIGHT: f64 = 0.03;
 /// Requests over which the mean of uncached tokens is taken.
 const MEAN_REQUESTS: f64 = 50.0;
 
@@ -33,8 +32,8 @@ pub struct Choice {
     pub engine: usize,
     /// Tokens of the prompt that it is expected to have, sent blocks included.
     pub cached_tokens: u32,
-    /// Number of the request, for [`Picker::complete`].
-    pub number: u64,
+    /// Id of the request, for [`Picker::complete`].
+    pub request_id: u64,
 }
 
 /// What one picker knows of the engines of a model, and of the requests that it sent to them.
@@ -49,19 +48,6 @@ pub struct Picker {
     requests: u64,
     /// Costs of the candidates of the latest request.
     costs: Vec<Cost>,
-}
-
-/// Cost of a request on one engine.
-#[derive(Copy, Clone, Debug)]
-struct Cost {
-    /// Work that is queued there.
-    queued: f64,
-    /// Tokens of the prompts that were sent there lately.
-    sent: f64,
-    /// Tokens of the prompt that it has to compute.
-    uncached: f64,
-    /// Leading blocks that it has, sent ones included.
-    blocks: u32,
 }
 
 impl Picker {
@@ -87,7 +73,7 @@ impl Picker {
     pub fn pick(
         &mut self,
         now_us: u64,
-        prompt: &Prompt,
+        prompt: &PromptBlocks,
         candidates: &[Candidate],
         mut is_cached: impl FnMut(usize, u64) -> bool,
     ) -> Option<Choice> {
@@ -102,13 +88,8 @@ impl Picker {
             let uncached = length - cached.min(length - 1.0);
             self.costs.push(Cost { queued, sent: engine.sent_tokens(now_us), uncached, blocks });
         }
-        let least_queued = self.costs.iter().map(|cost| cost.queued).min_by(f64::total_cmp)?;
-        // What at least two engines have will be used by many more requests: computing it once more pays off.
-        let rare = self.second_least_uncached();
-        let total = |cost: &Cost| {
-            let rare_uncached = cost.uncached.min(rare);
-            cost.queued + SENT_WEIGHT * cost.sent + cost.uncached + rare_uncached * least_queued / QUEUE_SCALE_TOKENS
-        };
+        let weights = Weights::new(&self.costs)?;
+        let total = |cost: &Cost| weights.total(cost);
         let lowest = self.costs.iter().map(total).min_by(f64::total_cmp)?;
         let shared = shared_blocks(candidates);
         let key = prompt.blocks.get(shared as usize).or(prompt.blocks.last()).copied().unwrap_or_default();
@@ -128,21 +109,12 @@ impl Picker {
         let engine = self.engines.get_mut(best.engine)?;
         engine.send(self.requests, now_us, prompt, uncached, best.cached_blocks);
         let cached_tokens = prompt.tokens - uncached as u32;
-        Some(Choice { engine: best.engine, cached_tokens, number: self.requests })
+        Some(Choice { engine: best.engine, cached_tokens, request_id: self.requests })
     }
 
     /// Sets all blocks of a request whose prompt wasn't complete, so that its end can be recognized in the index.
-    pub fn complete(&mut self, number: u64, blocks: &Arc<[u64]>) {
-        _ = self.engines.iter_mut().any(|engine| engine.complete(number, blocks));
-    }
-
-    /// Tokens of the prompt that at most one engine has: what the engine with the second longest match lacks.
-    fn second_least_uncached(&self) -> f64 {
-        let smallest = |(least, second): (f64, f64), cost: &Cost| match cost.uncached < least {
-            true => (cost.uncached, least),
-            false => (least, second.min(cost.uncached)),
-        };
-        self.costs.iter().fold((f64::INFINITY, f64::INFINITY), smallest).1
+    pub fn complete(&mut self, request_id: u64, blocks: &Arc<[u64]>) {
+        _ = self.engines.iter_mut().any(|engine| engine.complete(request_id, blocks));
     }
 }
 

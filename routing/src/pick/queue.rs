@@ -1,13 +1,13 @@
 //! Work that is queued on one engine, estimated from its reports, from the index, and from the requests that this picker sent there.
 //! The index tells when a request's prompt is computed: its last block appears.
 
-use crate::pick::input::{LoadReport, Prompt};
+use crate::pick::input::{LoadReport, PromptBlocks};
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 /// Weight of a token that a running request holds in the KV cache, compared with a token that is to be computed.
 const RUNNING_WEIGHT: f64 = 0.05;
-/// Weight of the uncached tokens sent lately, for an engine without reports.
+/// Weight of the uncached tokens sent recently, for an engine without reports.
 const SENT_UNCACHED_WEIGHT: f64 = 0.2;
 /// Time constant with which they fade.
 const SENT_FADE_US: f64 = 20e6;
@@ -25,7 +25,7 @@ const MAX_SENT_BLOCKS: usize = 1 << 17;
 /// Request whose prompt isn't computed yet, as far as the picker knows.
 #[derive(Debug)]
 struct Sent {
-    number: u64,
+    request_id: u64,
     sent_us: u64,
     /// Tokens that the engine has to compute.
     uncached: f64,
@@ -34,7 +34,7 @@ struct Sent {
     /// Number of blocks that were cached before.
     cached_blocks: usize,
     /// Tokens that the index doesn't show yet.
-    left: f64,
+    remaining_tokens: f64,
 }
 
 /// Sum of tokens that fade with time.
@@ -64,12 +64,12 @@ pub(super) struct EngineQueue {
     /// Length of the queue at the time of the report; `None` until the first choice after it.
     queued_at_report: Option<usize>,
     /// True if a request that was sent after the report is done. Engines work in order, so all that waited then is done too.
-    is_report_worked_off: bool,
+    reported_queue_drained: bool,
     /// Time and prompt tokens of the requests sent since the report.
     since_report: VecDeque<(u64, f64)>,
-    /// Uncached tokens sent lately.
+    /// Uncached tokens sent recently.
     sent_uncached: FadingSum,
-    /// Tokens of the prompts sent lately.
+    /// Tokens of the prompts sent recently.
     sent_tokens: FadingSum,
     progress_checked_us: u64,
     /// When each block was sent, and the requests in order, to forget them again.
@@ -84,7 +84,7 @@ impl EngineQueue {
             report: None,
             queue: VecDeque::new(),
             queued_at_report: None,
-            is_report_worked_off: false,
+            reported_queue_drained: false,
             since_report: VecDeque::new(),
             sent_uncached: FadingSum::default(),
             sent_tokens: FadingSum::default(),
@@ -105,9 +105,9 @@ impl EngineQueue {
         }
         self.report = Some(report);
         self.queued_at_report = None;
-        self.is_report_worked_off = false;
+        self.reported_queue_drained = false;
         self.queue.retain(|sent| !sent.blocks.is_empty() || sent.sent_us >= report.reported_us);
-        // Engines work in order: of the requests sent before, only one can be under way, and those after it wait.
+        // Engines work in order: of the requests sent before, only one can be in flight, and those after it wait.
         let unfinished = report.waiting_requests as usize + 1;
         self.queue.drain(..self.sent_before(report.reported_us).saturating_sub(unfinished));
         while self.since_report.front().is_some_and(|(sent_us, _)| *sent_us < report.reported_us) {
@@ -121,7 +121,7 @@ impl EngineQueue {
             self.progress_checked_us = now_us;
             self.update_progress(now_us, is_cached);
         }
-        let own: f64 = self.queue.iter().map(|sent| sent.left).sum();
+        let own: f64 = self.queue.iter().map(|sent| sent.remaining_tokens).sum();
         let Some(report) = self.valid_report(now_us) else {
             return own + SENT_UNCACHED_WEIGHT * self.sent_uncached.at(now_us);
         };
@@ -129,14 +129,14 @@ impl EngineQueue {
         let at_report = *self.queued_at_report.get_or_insert(before);
         // When the requests that this picker had there are done, so are those of others.
         let share = match at_report {
-            _ if self.is_report_worked_off => 0.0,
+            _ if self.reported_queue_drained => 0.0,
             0 => 1.0,
             _ => before as f64 / at_report as f64,
         };
         let others = f64::from(report.waiting_requests) - at_report as f64;
         let others = others.max(0.0) * share * mean_uncached;
         // Other gateways have the same reports and choose alike: they have probably sent as much since then.
-        let others_since_report: f64 = self.queue.iter().skip(before).map(|sent| sent.left).sum();
+        let others_since_report: f64 = self.queue.iter().skip(before).map(|sent| sent.remaining_tokens).sum();
         let since_report: f64 = self.since_report.iter().map(|(_, tokens)| tokens).sum();
         own + others + others_since_report + RUNNING_WEIGHT * (report.running_tokens + since_report)
     }
@@ -157,16 +157,16 @@ impl EngineQueue {
             if !is_expired && !first.blocks.last().is_some_and(|last| is_cached(*last)) {
                 let new = first.blocks.get(first.cached_blocks..).unwrap_or(&[]);
                 let done = new.partition_point(|block| is_cached(*block));
-                first.left = first.uncached * (1.0 - done as f64 / new.len().max(1) as f64);
+                first.remaining_tokens = first.uncached * (1.0 - done as f64 / new.len().max(1) as f64);
                 return;
             }
             let is_new = self.report.is_some_and(|report| first.sent_us >= report.reported_us);
-            self.is_report_worked_off |= is_new && !is_expired;
+            self.reported_queue_drained |= is_new && !is_expired;
             self.queue.pop_front();
         }
     }
 
-    /// Tokens of the prompts that were sent here lately.
+    /// Tokens of the prompts that were sent here recently.
     pub(super) fn sent_tokens(&self, now_us: u64) -> f64 {
         self.sent_tokens.at(now_us)
     }
@@ -179,7 +179,14 @@ impl EngineQueue {
     }
 
     /// Records a request that was sent to the engine.
-    pub(super) fn send(&mut self, number: u64, now_us: u64, prompt: &Prompt, uncached: f64, cached_blocks: u32) {
+    pub(super) fn send(
+        &mut self,
+        request_id: u64,
+        now_us: u64,
+        prompt: &PromptBlocks,
+        uncached: f64,
+        cached_blocks: u32,
+    ) {
         self.sent_uncached.add(now_us, uncached);
         self.sent_tokens.add(now_us, f64::from(prompt.tokens));
         match self.valid_report(now_us) {
@@ -191,7 +198,14 @@ impl EngineQueue {
         }
         let blocks = if prompt.is_complete { Arc::clone(&prompt.blocks) } else { Arc::default() };
         let cached_blocks = cached_blocks as usize;
-        self.queue.push_back(Sent { number, sent_us: now_us, uncached, blocks, cached_blocks, left: uncached });
+        self.queue.push_back(Sent {
+            request_id,
+            sent_us: now_us,
+            uncached,
+            blocks,
+            cached_blocks,
+            remaining_tokens: uncached,
+        });
         self.forget_old_blocks(now_us);
         if self.sent_blocks.len() + prompt.blocks.len() <= MAX_SENT_BLOCKS {
             let new = prompt.blocks.get(cached_blocks..).unwrap_or(&[]);
@@ -201,8 +215,8 @@ impl EngineQueue {
     }
 
     /// Sets all blocks of a request of which only the beginning was known. Returns false if it isn't in this queue.
-    pub(super) fn complete(&mut self, number: u64, blocks: &Arc<[u64]>) -> bool {
-        let sent = self.queue.iter_mut().find(|sent| sent.number == number);
+    pub(super) fn complete(&mut self, request_id: u64, blocks: &Arc<[u64]>) -> bool {
+        let sent = self.queue.iter_mut().find(|sent| sent.request_id == request_id);
         sent.map(|sent| sent.blocks = Arc::clone(blocks)).is_some()
     }
 

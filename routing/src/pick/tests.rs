@@ -5,13 +5,13 @@ const BLOCK: u32 = 16;
 const SECOND: u64 = 1_000_000;
 
 /// Picker with a simple index of what each engine has.
-struct Fleet {
+struct ModelPool {
     picker: Picker,
     index: Vec<HashSet<u64>>,
     now_us: u64,
 }
 
-impl Fleet {
+impl ModelPool {
     fn new(engines: usize) -> Self {
         let mut picker = Picker::default();
         picker.set_engines(&(0..engines).map(|n| format!("engine-{n}").into()).collect::<Vec<_>>());
@@ -42,9 +42,9 @@ impl Fleet {
     }
 }
 
-fn prompt(blocks: &[u64]) -> Prompt {
+fn prompt(blocks: &[u64]) -> PromptBlocks {
     let tokens = blocks.len() as u32 * BLOCK + 5;
-    Prompt { tokens, block_tokens: BLOCK, blocks: blocks.into(), is_complete: true }
+    PromptBlocks { tokens, block_tokens: BLOCK, blocks: blocks.into(), is_complete: true }
 }
 
 /// Blocks of a prompt with its own name and `shared` blocks that others have too.
@@ -55,22 +55,22 @@ fn blocks(shared: u64, name: u64, own: u64) -> Vec<u64> {
 #[test]
 fn prefers_the_engine_that_has_the_prompt() {
     for name in 1..20 {
-        let mut fleet = Fleet::new(8);
+        let mut pool = ModelPool::new(8);
         let chat = blocks(0, name, 100);
-        fleet.computed(3, &chat);
-        let choice = fleet.pick(&chat);
+        pool.computed(3, &chat);
+        let choice = pool.pick(&chat);
         assert_eq!((choice.engine, choice.cached_tokens), (3, 100 * BLOCK));
     }
 }
 
 #[test]
 fn an_engine_always_computes_one_token() {
-    let mut fleet = Fleet::new(1);
+    let mut pool = ModelPool::new(1);
     let chat = blocks(0, 1, 10);
-    fleet.computed(0, &chat);
-    let prompt = Prompt { tokens: 10 * BLOCK, ..prompt(&chat) };
+    pool.computed(0, &chat);
+    let prompt = PromptBlocks { tokens: 10 * BLOCK, ..prompt(&chat) };
     let candidates = [Candidate { engine: 0, cached_blocks: 10 }];
-    let choice = fleet.picker.pick(SECOND, &prompt, &candidates, |_, _| true).unwrap();
+    let choice = pool.picker.pick(SECOND, &prompt, &candidates, |_, _| true).unwrap();
     assert_eq!(choice.cached_tokens, 10 * BLOCK - 1);
 }
 
@@ -78,24 +78,24 @@ fn an_engine_always_computes_one_token() {
 fn a_conversation_stays_although_pickers_do_not_talk() {
     for name in 1..50 {
         let chat = blocks(20, name, 100);
-        let chosen: HashSet<usize> = (0..5).map(|_| Fleet::new(8).pick(&chat).engine).collect();
+        let chosen: HashSet<usize> = (0..5).map(|_| ModelPool::new(8).pick(&chat).engine).collect();
         assert_eq!(chosen.len(), 1);
     }
 }
 
 #[test]
 fn new_prompts_are_spread_although_all_begin_alike() {
-    let mut fleet = Fleet::new(4);
+    let mut pool = ModelPool::new(4);
     let system = blocks(100, 0, 0);
-    fleet.computed(0, &system);
+    pool.computed(0, &system);
     let mut sent = [0; 4];
     for name in 1..=200 {
         let chat = blocks(100, name, 50);
-        let engine = fleet.pick(&chat).engine;
+        let engine = pool.pick(&chat).engine;
         sent[engine] += 1;
         if name % 20 == 0 {
             // The engines have computed everything.
-            (0..4).for_each(|engine| fleet.computed(engine, &chat));
+            (0..4).for_each(|engine| pool.computed(engine, &chat));
         }
     }
     assert!(sent.iter().all(|count| (25..=80).contains(count)), "{sent:?}");
@@ -103,17 +103,17 @@ fn new_prompts_are_spread_although_all_begin_alike() {
 
 #[test]
 fn idle_engines_get_equal_shares_although_one_has_most_system_prompts() {
-    let mut fleet = Fleet::new(2);
+    let mut pool = ModelPool::new(2);
     let system = |number: u64| blocks(0, number + 1, 25);
-    (0..4).for_each(|number| fleet.computed(usize::from(number == 3), &system(number)));
+    (0..4).for_each(|number| pool.computed(usize::from(number == 3), &system(number)));
     let mut sent = [0; 2];
     for name in 100..500 {
         let mut chat = system(name % 4);
         chat.extend(blocks(0, name, 3));
-        let engine = fleet.pick(&chat).engine;
+        let engine = pool.pick(&chat).engine;
         sent[engine] += 1;
-        fleet.index[engine].extend(chat);
-        fleet.now_us += SECOND / 20;
+        pool.index[engine].extend(chat);
+        pool.now_us += SECOND / 20;
     }
     assert!(sent.iter().all(|count| (180..=220).contains(count)), "{sent:?}");
 }
@@ -121,125 +121,125 @@ fn idle_engines_get_equal_shares_although_one_has_most_system_prompts() {
 #[test]
 fn busy_fleets_recompute_only_what_many_requests_share() {
     for holders in [1, 2] {
-        let mut fleet = Fleet::new(4);
+        let mut pool = ModelPool::new(4);
         let system = blocks(100, 0, 0);
-        (0..holders).for_each(|engine| fleet.computed(engine, &system));
+        (0..holders).for_each(|engine| pool.computed(engine, &system));
         for engine in 0..4 {
             let running_tokens = if engine < holders { 460_000.0 } else { 400_000.0 };
-            fleet.report(engine, 0, running_tokens);
+            pool.report(engine, 0, running_tokens);
         }
-        let engine = fleet.pick(&blocks(100, 1, 50)).engine;
+        let engine = pool.pick(&blocks(100, 1, 50)).engine;
         assert_eq!(engine < holders, holders == 1, "{holders} engines have the system prompt: {engine} is chosen");
     }
 }
 
 #[test]
 fn queued_prompts_count_until_the_index_has_them() {
-    let mut fleet = Fleet::new(2);
+    let mut pool = ModelPool::new(2);
     let long = blocks(0, 1, 1_000);
-    let busy = fleet.pick(&long).engine;
+    let busy = pool.pick(&long).engine;
     for name in 2..6 {
-        assert_eq!(fleet.pick(&blocks(0, name, 50)).engine, 1 - busy);
+        assert_eq!(pool.pick(&blocks(0, name, 50)).engine, 1 - busy);
     }
-    fleet.computed(busy, &long);
-    let others: HashSet<usize> = (10..30).map(|name| fleet.pick(&blocks(0, name, 10)).engine).collect();
+    pool.computed(busy, &long);
+    let others: HashSet<usize> = (10..30).map(|name| pool.pick(&blocks(0, name, 10)).engine).collect();
     assert!(others.contains(&busy));
 }
 
 #[test]
 fn sent_blocks_count_as_cached_for_a_while() {
-    let mut fleet = Fleet::new(4);
+    let mut pool = ModelPool::new(4);
     let chat = blocks(0, 1, 100);
-    let first = fleet.pick(&chat);
+    let first = pool.pick(&chat);
     // The index has only the last block yet: the prompt is no longer queued.
-    fleet.computed(first.engine, &chat[99..]);
+    pool.computed(first.engine, &chat[99..]);
     let mut next = chat.clone();
     next.extend([7, 8]);
-    let second = fleet.pick(&next);
+    let second = pool.pick(&next);
     assert_eq!((second.engine, second.cached_tokens), (first.engine, 100 * BLOCK));
-    fleet.now_us += 31 * SECOND;
-    assert_eq!(fleet.pick(&next).cached_tokens, 0);
+    pool.now_us += 31 * SECOND;
+    assert_eq!(pool.pick(&next).cached_tokens, 0);
 }
 
 #[test]
 fn reports_show_the_load_of_other_pickers() {
-    let mut fleet = Fleet::new(2);
+    let mut pool = ModelPool::new(2);
     for (waiting, running) in [(5, 0.0), (0, 1e6)] {
         for busy in [0, 1] {
-            fleet.now_us += SECOND;
-            fleet.report(busy, waiting, running);
-            fleet.report(1 - busy, 0, 0.0);
-            let name = fleet.now_us + waiting as u64;
-            assert_eq!(fleet.pick(&blocks(0, name, 3)).engine, 1 - busy, "{waiting} {running}");
+            pool.now_us += SECOND;
+            pool.report(busy, waiting, running);
+            pool.report(1 - busy, 0, 0.0);
+            let name = pool.now_us + waiting as u64;
+            assert_eq!(pool.pick(&blocks(0, name, 3)).engine, 1 - busy, "{waiting} {running}");
         }
     }
     // Old reports don't count.
-    fleet.report(0, 1_000, 0.0);
-    fleet.now_us += 60 * SECOND;
-    let chosen: HashSet<usize> = (1..30).map(|name| fleet.pick(&blocks(0, name, 1)).engine).collect();
+    pool.report(0, 1_000, 0.0);
+    pool.now_us += 60 * SECOND;
+    let chosen: HashSet<usize> = (1..30).map(|name| pool.pick(&blocks(0, name, 1)).engine).collect();
     assert_eq!(chosen.len(), 2);
 }
 
 #[test]
 fn requests_since_the_report_count_for_other_gateways_too() {
-    let mut fleet = Fleet::new(1);
-    fleet.pick(&blocks(0, 1, 10));
-    let work = |fleet: &mut Fleet| fleet.picker.engines[0].queued_work(fleet.now_us, 0.0, |_| false);
-    assert_eq!(work(&mut fleet), 165.0 + 0.2 * 165.0, "nothing is known of others without reports");
-    fleet.report(0, 0, 0.0);
-    assert_eq!(work(&mut fleet), 2.0 * 165.0);
-    fleet.now_us += SECOND;
-    fleet.report(0, 0, 0.0);
-    assert_eq!(work(&mut fleet), 165.0);
+    let mut pool = ModelPool::new(1);
+    pool.pick(&blocks(0, 1, 10));
+    let work = |pool: &mut ModelPool| pool.picker.engines[0].queued_work(pool.now_us, 0.0, |_| false);
+    assert_eq!(work(&mut pool), 165.0 + 0.2 * 165.0, "nothing is known of others without reports");
+    pool.report(0, 0, 0.0);
+    assert_eq!(work(&mut pool), 2.0 * 165.0);
+    pool.now_us += SECOND;
+    pool.report(0, 0, 0.0);
+    assert_eq!(work(&mut pool), 165.0);
 }
 
 #[test]
 fn reports_end_requests_that_the_index_never_shows() {
-    let mut fleet = Fleet::new(1);
+    let mut pool = ModelPool::new(1);
     for name in 1..=5 {
-        fleet.pick(&blocks(0, name, 10));
+        pool.pick(&blocks(0, name, 10));
     }
-    fleet.now_us += SECOND;
-    fleet.report(0, 2, 0.0);
-    let mut work = || fleet.picker.engines[0].queued_work(fleet.now_us, 0.0, |_| false);
+    pool.now_us += SECOND;
+    pool.report(0, 2, 0.0);
+    let mut work = || pool.picker.engines[0].queued_work(pool.now_us, 0.0, |_| false);
     assert_eq!(work(), 3.0 * 165.0, "two wait, and one is under way");
 }
 
 #[test]
 fn requests_without_a_known_end_count_until_the_next_report() {
-    let mut fleet = Fleet::new(1);
-    fleet.report(0, 0, 0.0);
+    let mut pool = ModelPool::new(1);
+    pool.report(0, 0, 0.0);
     let chat = blocks(0, 1, 10);
-    let prompt = Prompt { is_complete: false, ..prompt(&chat) };
+    let prompt = PromptBlocks { is_complete: false, ..prompt(&chat) };
     let candidates = [Candidate { engine: 0, cached_blocks: 0 }];
-    fleet.picker.pick(fleet.now_us, &prompt, &candidates, |_, _| false).unwrap();
-    let completed = fleet.picker.pick(fleet.now_us, &prompt, &candidates, |_, _| false).unwrap();
-    fleet.picker.complete(completed.number, &[1, 2].into());
-    let mut work = |now_us| fleet.picker.engines[0].queued_work(now_us, 0.0, |_| false);
+    pool.picker.pick(pool.now_us, &prompt, &candidates, |_, _| false).unwrap();
+    let completed = pool.picker.pick(pool.now_us, &prompt, &candidates, |_, _| false).unwrap();
+    pool.picker.complete(completed.request_id, &[1, 2].into());
+    let mut work = |now_us| pool.picker.engines[0].queued_work(now_us, 0.0, |_| false);
     assert!(work(SECOND + 1) > 160.0);
-    fleet.picker.report(0, LoadReport { reported_us: 2 * SECOND, waiting_requests: 0, running_tokens: 0.0 });
-    assert!(fleet.picker.engines[0].queued_work(2 * SECOND, 0.0, |_| false) > 0.0);
-    assert_eq!(fleet.picker.engines[0].queued_work(3 * SECOND, 0.0, |block| block == 2), 0.0);
+    pool.picker.report(0, LoadReport { reported_us: 2 * SECOND, waiting_requests: 0, running_tokens: 0.0 });
+    assert!(pool.picker.engines[0].queued_work(2 * SECOND, 0.0, |_| false) > 0.0);
+    assert_eq!(pool.picker.engines[0].queued_work(3 * SECOND, 0.0, |block| block == 2), 0.0);
 }
 
 #[test]
 fn engines_keep_their_state_when_the_list_changes() {
-    let mut fleet = Fleet::new(2);
-    let busy = fleet.pick(&blocks(0, 1, 1_000)).engine;
+    let mut pool = ModelPool::new(2);
+    let busy = pool.pick(&blocks(0, 1, 1_000)).engine;
     let names: Vec<Arc<str>> = ["engine-1", "new", "engine-0"].map(Arc::from).into();
-    fleet.picker.set_engines(&names);
-    fleet.index.push(HashSet::new());
+    pool.picker.set_engines(&names);
+    pool.index.push(HashSet::new());
     let name = format!("engine-{busy}");
     for other in 2..20 {
-        let chosen = fleet.pick(&blocks(0, other, 1)).engine;
+        let chosen = pool.pick(&blocks(0, other, 1)).engine;
         assert_ne!(*names[chosen], *name);
     }
 }
 
 #[test]
 fn there_is_no_choice_without_candidates() {
-    let mut fleet = Fleet::new(1);
-    assert_eq!(fleet.picker.pick(0, &prompt(&[1]), &[], |_, _| false), None);
+    let mut pool = ModelPool::new(1);
+    assert_eq!(pool.picker.pick(0, &prompt(&[1]), &[], |_, _| false), None);
     let unknown = [Candidate { engine: 9, cached_blocks: 0 }];
-    assert_eq!(fleet.picker.pick(0, &prompt(&[1]), &unknown, |_, _| false), None);
+    assert_eq!(pool.picker.pick(0, &prompt(&[1]), &unknown, |_, _| false), None);
 }

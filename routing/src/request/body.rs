@@ -1,7 +1,8 @@
 //! Bodies of requests.
 
 use crate::request::memory::{BodyMemory, HeldBytes};
-use crate::request::openai::OpenAiRequest;
+use crate::request::openai;
+use crate::request::prompt::Prompt;
 use axum::body::Body;
 use bytes::Bytes;
 use http_body_util::BodyExt;
@@ -85,14 +86,14 @@ impl RequestBody {
     }
 
     /// Parses the body. Returns `None` if it is no request of the OpenAI API, or can't be read.
-    pub(crate) async fn parse(&self) -> Option<Arc<OpenAiRequest>> {
+    pub(crate) async fn parse(&self) -> Option<Arc<Prompt>> {
         let content = self.content()?;
         let mut held = self.held.for_same_tenant();
         let parse = move || {
             if !held.grow(count_values(&content) * VALUE_BYTES) {
                 return None;
             }
-            let mut request = OpenAiRequest::parse(&content).ok()?;
+            let mut request = openai::parse(&content).ok()?;
             request.memory = Some(held);
             Some(Arc::new(request))
         };

@@ -3,3 +3,4 @@
 pub(crate) mod body;
 pub(crate) mod memory;
 pub(crate) mod openai;
+pub(crate) mod prompt;

@@ -1,90 +1,59 @@
-//! Requests of the OpenAI API, as far as their prompt matters.
+//! Parser for the chat and completion requests of the OpenAI API.
 
-use crate::request::memory::HeldBytes;
+use crate::request::prompt::{Content, Conversation, Prompt};
 use serde::Deserialize;
 use serde::de::value::SeqAccessDeserializer;
 use serde::de::{self, Deserializer, IgnoredAny, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 use std::fmt;
 
-/// Body of a chat or completion request. Other fields are ignored.
-#[derive(Debug, Default, Deserialize)]
-pub struct OpenAiRequest {
-    /// Model or adapter.
+/// Fields of a body that decide its prompt.
+#[derive(Deserialize)]
+struct Body {
     #[serde(default)]
-    pub model: String,
-    /// Messages of a chat, up to the first one with an image or the like, whose tokens aren't known.
+    model: String,
     #[serde(default)]
-    pub messages: Value,
-    /// True if such messages were left out.
-    #[serde(skip)]
-    pub has_media: bool,
-    /// Prompt of a completion.
-    pub prompt: Option<Prompt>,
-    /// Tools of a chat.
-    pub tools: Option<Value>,
-    /// True if the prompt ends with the beginning of an answer.
-    pub add_generation_prompt: Option<bool>,
-    /// True if the last message is to be continued.
+    messages: Value,
+    prompt: Option<Completion>,
+    tools: Option<Value>,
+    add_generation_prompt: Option<bool>,
     #[serde(default)]
-    pub continue_final_message: bool,
-    /// Further arguments of the chat template.
-    pub chat_template_kwargs: Option<Map<String, Value>>,
-    /// Cache salt.
-    pub cache_salt: Option<String>,
-    /// Memory that is reserved for this request.
-    #[serde(skip)]
-    pub memory: Option<HeldBytes>,
+    continue_final_message: bool,
+    chat_template_kwargs: Option<Map<String, Value>>,
+    cache_salt: Option<String>,
 }
 
 /// Prompt of a completion request. If it has several, only the first one counts.
-#[derive(Debug)]
-pub enum Prompt {
-    /// Text.
+enum Completion {
     Text(String),
-    /// Token ids.
     TokenIds(Vec<u32>),
 }
 
-impl OpenAiRequest {
-    /// Parses a body.
-    ///
-    /// # Errors
-    /// A body that isn't JSON, or has other types than the API.
-    pub fn parse(body: &[u8]) -> Result<Self, serde_json::Error> {
-        let mut request: Self = serde_json::from_slice(body)?;
-        if let Value::Array(messages) = &mut request.messages
-            && let Some(first) = messages.iter().position(|message| !is_text(message))
-        {
-            messages.truncate(first);
-            request.has_media = true;
-        }
-        Ok(request)
-    }
-
-    /// Messages of a chat; empty for a completion.
-    pub fn messages(&self) -> &[Value] {
-        self.messages.as_array().map_or(&[], Vec::as_slice)
-    }
-
-    /// Text of a completion; `None` if there is none, or only token ids.
-    pub fn text(&self) -> Option<&str> {
-        match self.prompt.as_ref()? {
-            Prompt::Text(text) => Some(text),
-            Prompt::TokenIds(_) => None,
-        }
-    }
-
-    /// Token ids of a completion, if the request has them.
-    pub fn token_ids(&self) -> Option<&[u32]> {
-        match self.prompt.as_ref()? {
-            Prompt::TokenIds(ids) => Some(ids),
-            Prompt::Text(_) => None,
-        }
-    }
+/// Parses a body. Fails if it isn't JSON, or has other types than the API.
+pub(crate) fn parse(body: &[u8]) -> Result<Prompt, serde_json::Error> {
+    let mut body: Body = serde_json::from_slice(body)?;
+    let content = match body.prompt {
+        Some(Completion::TokenIds(ids)) => Content::TokenIds(ids.into()),
+        Some(Completion::Text(text)) => Content::Text(text),
+        None => Content::Chat(Conversation {
+            has_media: truncate_at_media(&mut body.messages),
+            messages: body.messages,
+            tools: body.tools,
+            add_generation_prompt: body.add_generation_prompt.unwrap_or(!body.continue_final_message),
+            continue_final_message: body.continue_final_message,
+            template_arguments: body.chat_template_kwargs,
+        }),
+    };
+    Ok(Prompt { model: body.model, content, cache_salt: body.cache_salt.unwrap_or_default(), memory: None })
 }
 
-impl<'de> Deserialize<'de> for Prompt {
+/// Removes the first message with more than text, and all after it. Returns true if there was one.
+fn truncate_at_media(messages: &mut Value) -> bool {
+    let Value::Array(messages) = messages else { return false };
+    messages.iter().position(|message| !is_text(message)).inspect(|first| messages.truncate(*first)).is_some()
+}
+
+impl<'de> Deserialize<'de> for Completion {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(PromptVisitor)
     }
@@ -94,26 +63,26 @@ impl<'de> Deserialize<'de> for Prompt {
 struct PromptVisitor;
 
 impl<'de> Visitor<'de> for PromptVisitor {
-    type Value = Prompt;
+    type Value = Completion;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a text, a list of token ids, or a list of these")
     }
 
-    fn visit_str<E: de::Error>(self, text: &str) -> Result<Prompt, E> {
-        Ok(Prompt::Text(text.to_owned()))
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<Completion, E> {
+        Ok(Completion::Text(text.to_owned()))
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Prompt, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Completion, A::Error> {
         match list.next_element()? {
-            None => Ok(Prompt::TokenIds(Vec::new())),
+            None => Ok(Completion::TokenIds(Vec::new())),
             Some(FirstElement::Prompt(first)) => IgnoredAny.visit_seq(list).map(|_| first),
             Some(FirstElement::TokenId(first)) => {
                 let mut ids = vec![first];
                 while let Some(id) = list.next_element()? {
                     ids.push(id);
                 }
-                Ok(Prompt::TokenIds(ids))
+                Ok(Completion::TokenIds(ids))
             }
         }
     }
@@ -122,7 +91,7 @@ impl<'de> Visitor<'de> for PromptVisitor {
 /// First element of a list, which tells whether the list is one prompt or several.
 enum FirstElement {
     TokenId(u32),
-    Prompt(Prompt),
+    Prompt(Completion),
 }
 
 impl<'de> Deserialize<'de> for FirstElement {
@@ -149,7 +118,7 @@ impl<'de> Visitor<'de> for FirstElementVisitor {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, ids: A) -> Result<FirstElement, A::Error> {
-        Vec::deserialize(SeqAccessDeserializer::new(ids)).map(|ids| FirstElement::Prompt(Prompt::TokenIds(ids)))
+        Vec::deserialize(SeqAccessDeserializer::new(ids)).map(|ids| FirstElement::Prompt(Completion::TokenIds(ids)))
     }
 }
 
@@ -166,17 +135,17 @@ mod tests {
 
     #[test]
     fn reads_all_forms_of_prompts() {
-        for (body, ids, text) in [
-            (r#"{"prompt": "hi"}"#, None, Some("hi")),
-            (r#"{"prompt": ["a", "b"]}"#, None, Some("a")),
-            (r#"{"prompt": [1, 2]}"#, Some(vec![1, 2]), None),
-            (r#"{"prompt": [[3], [4, 5]]}"#, Some(vec![3]), None),
-            (r#"{"prompt": []}"#, Some(vec![]), None),
-            (r#"{"prompt": null}"#, None, None),
+        let (text, ids) = (|text: &str| Content::Text(text.into()), |ids: &[u32]| Content::TokenIds(ids.into()));
+        for (prompt, expected) in [
+            (r#""hi""#, text("hi")),
+            (r#"["a", "b"]"#, text("a")),
+            ("[1, 2]", ids(&[1, 2])),
+            ("[[3], [4, 5]]", ids(&[3])),
+            ("[]", ids(&[])),
         ] {
-            let request = OpenAiRequest::parse(body.as_bytes()).unwrap();
-            assert_eq!((request.token_ids().map(<[u32]>::to_vec), request.text()), (ids, text), "{body}");
+            assert_eq!(parse(format!(r#"{{"prompt": {prompt}}}"#).as_bytes()).unwrap().content, expected, "{prompt}");
         }
+        assert!(matches!(parse(br#"{"prompt": null}"#).unwrap().content, Content::Chat(_)));
     }
 
     #[test]
@@ -184,7 +153,7 @@ mod tests {
         for prompt in
             ["1", "[-1]", "[4294967296]", "[1, 4294967296]", r#"[1, "a"]"#, r#"[["a"]]"#, "[[[1]]]", r#"["a", "#]
         {
-            assert!(OpenAiRequest::parse(format!(r#"{{"prompt": {prompt}}}"#).as_bytes()).is_err(), "{prompt}");
+            assert!(parse(format!(r#"{{"prompt": {prompt}}}"#).as_bytes()).is_err(), "{prompt}");
         }
     }
 
@@ -195,11 +164,11 @@ mod tests {
             {"role": "user", "content": [{"type": "text", "text": "t"}]},
             {"role": "user", "content": [{"type": "text", "text": "t"}, {"type": "image_url", "image_url": {"url": "u"}}]},
             {"role": "assistant", "content": null}]}"#;
-        let request = OpenAiRequest::parse(body.as_bytes()).unwrap();
-        assert_eq!((request.messages().len(), request.has_media), (2, true));
+        let Content::Chat(chat) = parse(body.as_bytes()).unwrap().content else { panic!("no chat") };
+        assert_eq!((chat.messages.as_array().unwrap().len(), chat.has_media), (2, true));
         for wrong in ["", "[]", "{\"model\": 1}", "{\"prompt\": {}}"] {
-            assert!(OpenAiRequest::parse(wrong.as_bytes()).is_err(), "{wrong}");
+            assert!(parse(wrong.as_bytes()).is_err(), "{wrong}");
         }
-        assert!(OpenAiRequest::parse(b"{\"messages\": 1}").unwrap().messages().is_empty());
+        assert!(parse(b"{\"messages\": 1}").is_ok());
     }
 }

@@ -1,28 +1,31 @@
 //! Chooses the engine for one request of the OpenAI API. All fronts use it.
 //!
-//! 1. `fleet`: which engines serve the model.
-//! 2. `tokens`: the token ids of the prompt.
-//! 3. The index: how much of the prompt each engine has.
-//! 4. `pick`: the engine that gives the first token soonest.
+//! 1. Parse the body into a prompt.
+//! 2. Find the pool of its model, and filter its replicas.
+//! 3. Tokenize the prompt.
+//! 4. Match its blocks in the index.
+//! 5. Pick the replica that gives the first token soonest.
 //!
 //! If a step fails, the choice is made without its result. A request is only refused if no engine may get it.
 
-pub mod counters;
 pub mod route;
 
-use crate::engines::matches;
-use crate::engines::registry::{Endpoint, Fleet, Fleets, ReadIndex, Role};
-use crate::pick::{Candidate, Prompt};
+use crate::engines::health::Health;
+use crate::engines::matches::{Scope, for_each_match};
+use crate::engines::registry::{ModelPool, PoolRegistry, Role};
+use crate::metrics::{RouterMetrics, TokenKind};
+use crate::pick::filter::{Filters, has_role};
+use crate::pick::{Candidate, PromptBlocks};
 use crate::request::body::RequestBody;
 use crate::request::memory::BodyMemory;
-use crate::request::openai::OpenAiRequest;
-use crate::router::counters::Counters;
-use crate::router::route::{NoRoute, Reason, Route};
+use crate::request::openai;
+use crate::router::route::Route;
 use crate::tokenize::local::LocalModels;
 use crate::tokenize::{BYTES_PER_TOKEN, PromptTokenizer, PromptTokens, TokenLimits};
-use prefixd_index::{View, fingerprint, sgl_router};
+use crate::{IndexView, NoRoute, ReadIndex, Reason};
+use prefixd_index::{fingerprint, sgl_router};
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -58,11 +61,12 @@ pub struct RouterConfig {
 /// Chooses engines.
 pub struct Router {
     index: ReadIndex,
-    fleets: Fleets,
+    pools: PoolRegistry,
     tokenizer: PromptTokenizer,
     config: RouterConfig,
     body_memory: BodyMemory,
-    counters: Arc<Counters>,
+    health: Health,
+    metrics: Arc<RouterMetrics>,
     /// True once the index has been up to date.
     is_ready: AtomicBool,
 }
@@ -76,15 +80,16 @@ impl fmt::Debug for Router {
 impl Router {
     /// Creates a router that reads an index.
     pub fn new(index: ReadIndex, local: LocalModels, limits: TokenLimits, config: RouterConfig) -> Arc<Self> {
-        let counters = Arc::<Counters>::default();
-        let tokenizer = PromptTokenizer::new(local, limits, Arc::clone(&counters));
+        let (health, metrics) = (Health::default(), Arc::default());
+        let tokenizer = PromptTokenizer::new(local, limits, health.clone(), Arc::clone(&metrics));
         Arc::new(Self {
-            fleets: Fleets::new(Arc::clone(&index)),
+            pools: PoolRegistry::new(Arc::clone(&index)),
             index,
             tokenizer,
             config,
             body_memory: BodyMemory::default(),
-            counters,
+            health,
+            metrics,
             is_ready: AtomicBool::new(false),
         })
     }
@@ -94,9 +99,9 @@ impl Router {
         self.is_ready.store(true, Ordering::Relaxed);
     }
 
-    /// Counters of the choices.
-    pub fn counters(&self) -> &Counters {
-        &self.counters
+    /// Metrics of the choices.
+    pub fn metrics(&self) -> &RouterMetrics {
+        &self.metrics
     }
 
     /// Finds the token ids of prompts.
@@ -105,8 +110,8 @@ impl Router {
     }
 
     /// Engines of the tenants.
-    pub fn fleets(&self) -> &Fleets {
-        &self.fleets
+    pub fn pools(&self) -> &PoolRegistry {
+        &self.pools
     }
 
     /// Creates the body of a tenant's request, whose memory counts towards the limit of all requests.
@@ -115,16 +120,16 @@ impl Router {
     }
 
     /// The index and the cluster time.
-    pub fn index(&self) -> (Arc<View>, u64) {
+    pub fn index(&self) -> IndexView {
         (self.index)()
     }
 
     /// Token ids of the prompt in the body of a client's request, as for the choice of an engine. `None` if it can't be tokenized.
     pub async fn token_ids(&self, tenant: &str, body: &[u8]) -> Option<Arc<[u32]>> {
-        let request = Arc::new(OpenAiRequest::parse(body).ok()?);
-        let models = self.fleets.of_tenant(tenant).await;
-        let (fleet, _) = models.find(&request.model)?;
-        let tokens = self.tokenizer.tokens(fleet, request, body.len(), None, true).await;
+        let request = Arc::new(openai::parse(body).ok()?);
+        let models = self.pools.of_tenant(tenant).await;
+        let (pool, _) = models.find(&request.model)?;
+        let tokens = self.tokenizer.tokens(pool, request, body.len(), None, true).await;
         tokens.is_complete.then_some(tokens.ids)
     }
 
@@ -138,46 +143,57 @@ impl Router {
             reason => reason,
         });
         match &route {
-            Ok(route) => self.counters.chosen(route),
-            Err(reason) => self.counters.refused(*reason),
+            Ok(route) => self.count(route),
+            Err(reason) => _ = self.metrics.requests(reason.as_str()).inc(),
         }
         route
+    }
+
+    fn count(&self, route: &Route) {
+        self.metrics.requests(route.reason.as_str()).inc();
+        // The size of other bodies says nothing about their prompts.
+        if route.reason != Reason::UnknownBody {
+            self.metrics.prompt_tokens(TokenKind::Asked).inc_by(route.prompt_tokens.into());
+        }
+        self.metrics.prompt_tokens(TokenKind::Cached).inc_by(route.cached_tokens.into());
+        self.metrics.prompt_tokens(TokenKind::BestCached).inc_by(route.best_cached_tokens.into());
+        self.metrics.count_replica_request(&route.model, &route.replica.id);
     }
 
     async fn choose(&self, request: &RouteRequest<'_>) -> Result<Route, NoRoute> {
         let body = request.body.parse().await;
         let body_bytes = request.body.len().max(request.body_bytes);
-        let models = self.fleets.of_tenant(request.tenant).await;
+        let models = self.pools.of_tenant(request.tenant).await;
         let model = body.as_ref().map_or("", |body| body.model.as_str());
-        let (fleet, adapter) = match models.find(model) {
-            Some((fleet, adapter)) => (Arc::clone(fleet), adapter),
+        let (pool, adapter) = match models.find(model) {
+            Some((pool, adapter)) => (Arc::clone(pool), adapter),
             None => (Arc::new(self.addresses(request)), ""),
         };
-        let candidates = self.candidates(&fleet, adapter, request.allowed)?;
+        let candidates = self.candidates(&pool, adapter, request.allowed)?;
         let Some(body) = body else {
             let tokens = PromptTokens::partial(Arc::default(), body_bytes / BYTES_PER_TOKEN);
             return pick_engines(
                 &self.index(),
-                &fleet,
+                &pool,
                 "",
-                &KnownPrompt::new(&fleet, &tokens, "", ""),
+                &KnownPrompt::new(&pool, &tokens, "", ""),
                 &candidates,
                 Reason::UnknownBody,
             );
         };
-        let salt = body.cache_salt.clone().unwrap_or_default();
+        let salt = body.cache_salt.clone();
         let (authorization, is_exact) = (request.authorization, request.wants_token_ids);
-        let tokens = self.tokenizer.tokens(&fleet, body, body_bytes, authorization, is_exact).await;
+        let tokens = self.tokenizer.tokens(&pool, body, body_bytes, authorization, is_exact).await;
         let reason = if tokens.ids.is_empty() { Reason::UnknownTokens } else { Reason::Load };
-        let prompt = KnownPrompt::new(&fleet, &tokens, adapter, &salt);
-        let route = pick_engines(&self.index(), &fleet, adapter, &prompt, &candidates, reason)?;
+        let prompt = KnownPrompt::new(&pool, &tokens, adapter, &salt);
+        let route = pick_engines(&self.index(), &pool, adapter, &prompt, &candidates, reason)?;
         if let Some(rest) = tokens.rest {
-            let (number, adapter) = (route.number, adapter.to_owned());
+            let (request_id, adapter) = (route.request_id, adapter.to_owned());
             tokio::spawn(async move {
                 if let Ok(Some(ids)) = rest.await {
-                    let prompt = KnownPrompt::new(&fleet, &PromptTokens::complete(ids), &adapter, &salt);
-                    let mut picker = fleet.picker.lock();
-                    picker.complete(number, &prompt.blocks);
+                    let prompt = KnownPrompt::new(&pool, &PromptTokens::complete(ids), &adapter, &salt);
+                    let mut picker = pool.picker.lock();
+                    picker.complete(request_id, &prompt.blocks);
                 }
             });
         }
@@ -185,36 +201,17 @@ impl Router {
     }
 
     /// Engines without a sidecar that may get a request: those of the settings, or else those that the request names.
-    fn addresses(&self, request: &RouteRequest<'_>) -> Fleet {
+    fn addresses(&self, request: &RouteRequest<'_>) -> ModelPool {
         let named = request.allowed.iter().flat_map(|names| names.iter());
         let named: Vec<SocketAddr> = named.filter_map(|name| name.parse().ok()).collect();
         let addresses = if self.config.endpoints.is_empty() { &named } else { &self.config.endpoints };
-        self.fleets.of_addresses(request.tenant, addresses)
+        self.pools.static_pool(request.tenant, addresses)
     }
 
     /// Positions of the engines that may get a request.
-    fn candidates(&self, fleet: &Fleet, adapter: &str, allowed: Option<&[String]>) -> Result<Vec<usize>, NoRoute> {
-        let serves = |endpoint: &Endpoint| adapter.is_empty() || endpoint.adapters.iter().any(|name| name == adapter);
-        let all = || (0..).zip(&fleet.endpoints).filter(|(_, endpoint)| serves(endpoint));
-        if all().next().is_none() {
-            return Err(if allowed.is_some() { NoRoute::NoneAllowed } else { NoRoute::NoEngine });
-        }
-        let is_allowed = |endpoint: &Endpoint| allowed.is_none_or(|names| is_in(endpoint.address, names));
-        let allowed: Vec<_> = all().filter(|(_, endpoint)| is_allowed(endpoint)).collect();
-        if allowed.is_empty() {
-            return Err(NoRoute::NoneAllowed);
-        }
-        let limit = self.config.max_waiting_requests;
-        let is_busy = |endpoint: &Endpoint| limit > 0 && endpoint.waiting_requests.is_some_and(|n| n >= limit);
-        let free: Vec<usize> = allowed.iter().filter(|(_, engine)| !is_busy(engine)).map(|(at, _)| *at).collect();
-        let is_reachable =
-            |at: &usize| fleet.endpoints.get(*at).is_some_and(|engine| !self.tokenizer.is_unreachable(&engine.url));
-        let reachable: Vec<usize> = free.iter().copied().filter(is_reachable).collect();
-        match (reachable.is_empty(), free.is_empty()) {
-            (false, _) => Ok(reachable),
-            (true, false) => Ok(free),
-            (true, true) => Err(NoRoute::Busy),
-        }
+    fn candidates(&self, pool: &ModelPool, adapter: &str, allowed: Option<&[String]>) -> Result<Vec<usize>, NoRoute> {
+        let max_waiting_requests = self.config.max_waiting_requests;
+        Filters { adapter, subset: allowed, max_waiting_requests, health: &self.health }.candidates(&pool.replicas)
     }
 
     /// Chooses engines for the prefill and the decode of a prompt that is given by its tokens, or else by the hash of a prefix with this
@@ -223,10 +220,10 @@ impl Router {
     /// # Errors
     /// No engine serves the model.
     pub async fn route_prompt(&self, request: &PromptRequest<'_>) -> Result<Route, NoRoute> {
-        let models = self.fleets.of_tenant(request.tenant).await;
-        let (fleet, adapter) = models.find(request.model).ok_or(NoRoute::NoEngine)?;
+        let models = self.pools.of_tenant(request.tenant).await;
+        let (pool, adapter) = models.find(request.model).ok_or(NoRoute::NoEngine)?;
         let adapter = if request.adapter.is_empty() { adapter } else { request.adapter };
-        let candidates = self.candidates(fleet, adapter, None)?;
+        let candidates = self.candidates(pool, adapter, None)?;
         let prompt = match (request.token_ids, request.prefix_hash) {
             ([], Some((hash, tokens))) => KnownPrompt {
                 blocks: [hash].into(),
@@ -235,9 +232,9 @@ impl Router {
                 is_complete: true,
                 token_ids: None,
             },
-            (ids, _) => KnownPrompt::new(fleet, &PromptTokens::complete(ids.into()), adapter, request.cache_salt),
+            (ids, _) => KnownPrompt::new(pool, &PromptTokens::complete(ids.into()), adapter, request.cache_salt),
         };
-        pick_engines(&self.index(), fleet, adapter, &prompt, &candidates, Reason::Load)
+        pick_engines(&self.index(), pool, adapter, &prompt, &candidates, Reason::Load)
     }
 }
 
@@ -268,9 +265,9 @@ struct KnownPrompt {
 }
 
 impl KnownPrompt {
-    fn new(fleet: &Fleet, tokens: &PromptTokens, adapter: &str, salt: &str) -> Self {
-        let (ids, size) = (&tokens.ids, fleet.block_tokens as usize);
-        let blocks = if fleet.has_router_keys() {
+    fn new(pool: &ModelPool, tokens: &PromptTokens, adapter: &str, salt: &str) -> Self {
+        let (ids, size) = (&tokens.ids, pool.block_tokens as usize);
+        let blocks = if pool.has_router_keys() {
             sgl_router::keys(ids, size, salt, adapter).collect()
         } else {
             let root = (!salt.is_empty()).then(|| fingerprint::salt_root(salt));
@@ -278,7 +275,7 @@ impl KnownPrompt {
         };
         Self {
             blocks,
-            block_tokens: fleet.block_tokens,
+            block_tokens: pool.block_tokens,
             length: u32::try_from(tokens.length).unwrap_or(u32::MAX).max(1),
             is_complete: tokens.is_complete,
             token_ids: tokens.is_complete.then(|| Arc::clone(&tokens.ids)),
@@ -286,19 +283,10 @@ impl KnownPrompt {
     }
 }
 
-/// True if a list of `ip` and `ip:port` contains an address.
-fn is_in(address: SocketAddr, names: &[String]) -> bool {
-    let is_it = |name: &String| match name.trim().parse::<IpAddr>() {
-        Ok(ip) => ip == address.ip(),
-        Err(_) => name.trim().parse() == Ok(address),
-    };
-    names.iter().any(is_it)
-}
-
-/// Chooses among the engines of a fleet. If prefill and decode are separate, chooses one of each.
+/// Chooses among the engines of a pool. If prefill and decode are separate, chooses one of each.
 fn pick_engines(
-    index: &(Arc<View>, u64),
-    fleet: &Fleet,
+    index: &IndexView,
+    pool: &ModelPool,
     adapter: &str,
     known: &KnownPrompt,
     candidates: &[usize],
@@ -306,9 +294,9 @@ fn pick_engines(
 ) -> Result<Route, NoRoute> {
     let KnownPrompt { blocks, block_tokens, length, is_complete, token_ids } = known;
     let hashes: Vec<[u8; 8]> = blocks.iter().map(|block| fingerprint::to_bytes(*block)).collect();
-    let names = (&*fleet.scheme, if fleet.has_router_keys() { "" } else { adapter });
-    let mut cached_blocks = vec![0; fleet.endpoints.len()];
-    matches::for_each_engine(index, fleet, names, &hashes, |engine, blocks| {
+    let scope = Scope { pool, scheme: &pool.scheme, adapter: if pool.has_router_keys() { "" } else { adapter } };
+    let mut cached_blocks = vec![0; pool.replicas.len()];
+    for_each_match(index, &scope, &hashes, |engine, blocks| {
         if let Some(cached) = cached_blocks.get_mut(engine) {
             *cached = blocks;
         }
@@ -316,22 +304,26 @@ fn pick_engines(
     let is_cached = |engine: usize, block: u64| {
         let mut is_found = false;
         let hash = fingerprint::to_bytes(block);
-        matches::for_each_engine(index, fleet, names, &[hash], |found, _| is_found |= found == engine);
+        for_each_match(index, &scope, &[hash], |found, _| is_found |= found == engine);
         is_found
     };
-    let prompt =
-        Prompt { tokens: *length, block_tokens: *block_tokens, blocks: Arc::clone(blocks), is_complete: *is_complete };
-    let mut picker = fleet.picker.lock();
-    let mut choose = |unsuited: Role| {
-        let suited = |at: &&usize| fleet.endpoints.get(**at).is_some_and(|endpoint| endpoint.role != unsuited);
+    let prompt = PromptBlocks {
+        tokens: *length,
+        block_tokens: *block_tokens,
+        blocks: Arc::clone(blocks),
+        is_complete: *is_complete,
+    };
+    let mut picker = pool.picker.lock();
+    let mut choose = |phase: Role| {
+        let suited = |at: &&usize| pool.replicas.get(**at).is_some_and(|replica| has_role(replica, phase));
         let candidate = |at: &usize| Candidate { engine: *at, cached_blocks: *cached_blocks.get(*at).unwrap_or(&0) };
         let candidates: Vec<Candidate> = candidates.iter().filter(suited).map(candidate).collect();
-        let choice = picker.pick(index.1, &prompt, &candidates, is_cached)?;
-        Some((choice, fleet.endpoints.get(choice.engine)?.clone()))
+        let choice = picker.pick(index.now_us, &prompt, &candidates, is_cached)?;
+        Some((choice, pool.replicas.get(choice.engine)?.clone()))
     };
-    let (choice, endpoint) = choose(Role::Prefill).ok_or(NoRoute::NoEngine)?;
-    let is_worth_it = endpoint.role == Role::Decode && length - choice.cached_tokens >= PREFILL_MIN_TOKENS;
-    let prefill = if is_worth_it { choose(Role::Decode) } else { None };
+    let (choice, replica) = choose(Role::Decode).ok_or(NoRoute::NoEngine)?;
+    let is_worth_it = replica.role == Role::Decode && length - choice.cached_tokens >= PREFILL_MIN_TOKENS;
+    let prefill = if is_worth_it { choose(Role::Prefill) } else { None };
     drop(picker);
     let cached = |blocks: u32| blocks.saturating_mul(*block_tokens).min(*length);
     let engine = prefill.as_ref().map_or(choice.engine, |(choice, _)| choice.engine);
@@ -341,14 +333,14 @@ fn pick_engines(
         reason => reason,
     };
     Ok(Route {
-        endpoint,
-        prefill: prefill.map(|(_, endpoint)| endpoint),
-        model: Arc::clone(&fleet.model),
+        replica,
+        prefill: prefill.map(|(_, replica)| replica),
+        model: Arc::clone(&pool.model),
         reason,
         prompt_tokens: *length,
         cached_tokens,
         best_cached_tokens: cached(cached_blocks.iter().copied().max().unwrap_or(0)),
         token_ids: token_ids.clone(),
-        number: choice.number,
+        request_id: choice.request_id,
     })
 }

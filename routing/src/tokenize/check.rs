@@ -1,10 +1,11 @@
 //! Compares the tokenizers of this node with those of the engines: a fixed chat is tokenized by both. If the ids differ, for instance because
 //! the engine has another chat template, the engine tokenizes the prompts of that model from then on.
 
-use crate::engines::registry::Fleet;
+use crate::engines::registry::ModelPool;
 use crate::tokenize::local::{Chat, LocalModel};
 use crate::tokenize::remote::EngineClient;
 use parking_lot::Mutex;
+use prefixd_net::BaseUrl;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,27 +34,27 @@ impl TokenizerState {
 
 /// Results by model. Another version of an engine is compared again.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct TokenizerChecks(Arc<Mutex<BTreeMap<Arc<str>, VersionState>>>);
+pub(super) struct TokenizerChecks(Arc<Mutex<BTreeMap<Arc<str>, VersionState>>>);
 
 /// Version of the engine and the result.
 type VersionState = (String, TokenizerState);
 
 impl TokenizerChecks {
-    /// True if the node's tokenizer may be used for the engines of a fleet. Begins the comparison when engines are new.
-    pub(crate) fn allow(&self, fleet: &Fleet, model: &Arc<LocalModel>, engines: &EngineClient) -> bool {
-        let version = fleet.endpoints.first().map(|endpoint| endpoint.engine_version.to_string()).unwrap_or_default();
+    /// True if the node's tokenizer may be used for the engines of a pool. Begins the comparison when engines are new.
+    pub(super) fn allow(&self, pool: &ModelPool, model: &Arc<LocalModel>, engines: &EngineClient) -> bool {
+        let version = pool.replicas.first().map(|replica| replica.engine_version.to_string()).unwrap_or_default();
         {
             let mut results = self.0.lock();
-            if let Some((checked, state)) = results.get(&fleet.model)
+            if let Some((checked, state)) = results.get(&pool.model)
                 && *checked == version
             {
                 return *state != TokenizerState::Different;
             }
-            results.insert(Arc::clone(&fleet.model), (version.clone(), TokenizerState::Unchecked));
+            results.insert(Arc::clone(&pool.model), (version.clone(), TokenizerState::Unchecked));
         }
         let (results, name, model, engines) =
-            (self.clone(), Arc::clone(&fleet.model), Arc::clone(model), engines.clone());
-        let urls: Vec<Arc<str>> = fleet.endpoints.iter().map(|endpoint| Arc::clone(&endpoint.url)).collect();
+            (self.clone(), Arc::clone(&pool.model), Arc::clone(model), engines.clone());
+        let urls: Vec<_> = pool.replicas.iter().map(|replica| Arc::clone(&replica.url)).collect();
         tokio::spawn(async move {
             let state = compare(&name, model, &engines, &urls).await;
             if state == TokenizerState::Different {
@@ -68,13 +69,13 @@ impl TokenizerChecks {
     }
 
     /// Results by model.
-    pub(crate) fn states(&self) -> Vec<(Arc<str>, TokenizerState)> {
+    pub(super) fn states(&self) -> Vec<(Arc<str>, TokenizerState)> {
         let results = self.0.lock();
         results.iter().map(|(model, (_, state))| (Arc::clone(model), *state)).collect()
     }
 }
 
-async fn compare(name: &str, model: Arc<LocalModel>, engines: &EngineClient, urls: &[Arc<str>]) -> TokenizerState {
+async fn compare(name: &str, model: Arc<LocalModel>, engines: &EngineClient, urls: &[Arc<BaseUrl>]) -> TokenizerState {
     let messages = json!([
         {"role": "system", "content": "You are a helpful assistant."},
         {"role": "user", "content": "What's 12 + 30?\n\n\"Forty-two\", écrit en lettres."},
@@ -83,15 +84,7 @@ async fn compare(name: &str, model: Arc<LocalModel>, engines: &EngineClient, url
     ]);
     let request = json!({"model": name, "messages": messages, "add_generation_prompt": true});
     let Some(theirs) = engines.tokenize(urls, &request, None).await else { return TokenizerState::Unchecked };
-    let ours = tokio::task::spawn_blocking(move || {
-        model.chat_tokens(&Chat {
-            messages: &messages,
-            tools: None,
-            add_generation_prompt: true,
-            continue_final_message: false,
-            template_arguments: None,
-        })
-    });
+    let ours = tokio::task::spawn_blocking(move || model.chat_tokens(&Chat::of_messages(&messages)));
     match ours.await {
         Ok(Ok(ours)) if ours == theirs => TokenizerState::Equal,
         _ => TokenizerState::Different,

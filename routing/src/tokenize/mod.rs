@@ -1,41 +1,37 @@
 //! Token ids of a request's prompt. They come from the request itself, from the tokenizer of this node, or from an engine's `/tokenize`.
 //!
-//! Results are cached by a digest of the messages. The next question of a conversation begins like the last one: then the cached
-//! ids are used at once, and the engine is asked in the background. Text is neither stored nor logged.
+//! Only the first turn of a conversation waits for an engine. Later turns are routed by the cached tokens of the previous
+//! turn, while the full prompt is tokenized in the background. Text is neither stored nor logged.
 
+mod cache;
 pub mod check;
 pub mod local;
 mod remote;
+pub mod workers;
 
-use crate::engines::registry::Fleet;
-use crate::request::openai::OpenAiRequest;
-use crate::router::counters::Counters;
+use crate::engines::health::Health;
+use crate::engines::registry::ModelPool;
+use crate::metrics::RouterMetrics;
+use crate::request::prompt::{Content, Conversation, Prompt};
+use crate::tokenize::cache::TokenCache;
 use crate::tokenize::check::{TokenizerChecks, TokenizerState};
 use crate::tokenize::local::{Chat, LocalModel, LocalModels};
 use crate::tokenize::remote::EngineClient;
-use quick_cache::Weighter;
-use quick_cache::sync::Cache;
+use crate::tokenize::workers::TextWorkers;
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 
 /// Longest time that a request waits for an engine to tokenize its prompt.
 const ENGINE_WAIT: Duration = Duration::from_millis(250);
-/// Most bytes of cached token ids.
-const CACHE_BYTES: u64 = 128 << 20;
-/// Expected number of cached prompts.
-const CACHE_ITEMS: usize = 20_000;
 /// Bytes of text for each token, for prompts that couldn't be tokenized.
 pub(crate) const BYTES_PER_TOKEN: usize = 4;
 
 /// Highest estimate of a prompt's tokens. Longer prompts don't fit into the context of most models, and a request may say what it likes of its
 /// size.
 const MAX_ESTIMATE: usize = 128 << 10;
-
-type DigestBytes = [u8; 32];
 
 /// Tokens of a prompt.
 #[derive(Debug)]
@@ -46,7 +42,7 @@ pub struct PromptTokens {
     pub is_complete: bool,
     /// Number of tokens of the whole prompt; estimated unless `is_complete`.
     pub length: usize,
-    /// Task that finds the ids of the whole prompt, if `ids` comes from an earlier question of the conversation.
+    /// Task that finds the ids of the whole prompt, if `ids` comes from an earlier turn of the conversation.
     pub rest: Option<JoinHandle<Option<Arc<[u32]>>>>,
 }
 
@@ -67,107 +63,62 @@ impl PromptTokens {
 pub struct TokenLimits {
     /// Largest body.
     pub max_bytes: usize,
-    /// Most tokenizations at a time.
+    /// Most prompts that are being tokenized or wait for it.
     pub max_concurrent: usize,
     /// Timeout of one tokenization.
     pub timeout: Duration,
 }
 
-/// Finds the token ids of prompts.
+/// Reason why a text has no token ids. It never contains a part of the text.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum TokenizeError {
+    /// The node has no tokenizer for the model.
+    UnknownModel,
+    /// The text is longer than [`TokenLimits::max_bytes`].
+    TooLong,
+    /// There were already [`TokenLimits::max_concurrent`] prompts.
+    TooMany,
+    /// The deadline passed.
+    Late,
+    /// The chat template or the tokenizer refused the text.
+    Failed,
+}
+
+/// Finds the token ids of prompts, for gateways and for lookups, within one set of limits.
 pub struct PromptTokenizer {
     local: LocalModels,
     engines: EngineClient,
     checks: TokenizerChecks,
-    cache: Arc<Cache<DigestBytes, Arc<[u32]>, IdBytes>>,
+    cache: TokenCache,
     limits: TokenLimits,
-    running: Arc<Semaphore>,
-    counters: Arc<Counters>,
-}
-
-#[derive(Clone)]
-struct IdBytes;
-
-impl Weighter<DigestBytes, Arc<[u32]>> for IdBytes {
-    fn weight(&self, _: &DigestBytes, ids: &Arc<[u32]>) -> u64 {
-        (size_of::<DigestBytes>() + size_of_val(&**ids)) as u64
-    }
+    admitted: Arc<Semaphore>,
+    workers: TextWorkers,
+    metrics: Arc<RouterMetrics>,
 }
 
 impl PromptTokenizer {
     /// Creates a tokenizer that prefers the models of this node to the engines.
-    pub fn new(local: LocalModels, limits: TokenLimits, counters: Arc<Counters>) -> Self {
+    pub(crate) fn new(local: LocalModels, limits: TokenLimits, health: Health, metrics: Arc<RouterMetrics>) -> Self {
         Self {
             local,
-            engines: EngineClient::default(),
+            engines: EngineClient::new(health),
             checks: TokenizerChecks::default(),
-            cache: Arc::new(Cache::with_weighter(CACHE_ITEMS, CACHE_BYTES, IdBytes)),
+            cache: TokenCache::default(),
             limits,
-            running: Arc::new(Semaphore::new(limits.max_concurrent)),
-            counters,
+            admitted: Arc::new(Semaphore::new(limits.max_concurrent.min(Semaphore::MAX_PERMITS))),
+            workers: TextWorkers::default(),
+            metrics,
         }
     }
 
-    /// Token ids of a request to a fleet. Never fails: a prompt that can't be tokenized in time has only an estimated length.
-    /// `authorization` is the client's header for the engine. With `is_exact`, cached beginnings are not enough.
-    pub async fn tokens(
-        &self,
-        fleet: &Fleet,
-        request: Arc<OpenAiRequest>,
-        body_bytes: usize,
-        authorization: Option<&str>,
-        is_exact: bool,
-    ) -> PromptTokens {
-        if let Some(ids) = request.token_ids() {
-            return PromptTokens::complete(ids.into());
-        }
-        let estimate = |known: usize, known_bytes: usize| known + (body_bytes - known_bytes) / BYTES_PER_TOKEN;
-        let unknown = || PromptTokens::partial(Arc::default(), estimate(0, 0));
-        if body_bytes > self.limits.max_bytes || fleet.model.is_empty() {
-            return unknown();
-        }
-        let local = self.local_model(fleet);
-        let digests = digests(fleet, &request, local.is_some());
-        let Some((whole, text_bytes)) = digests.last().copied() else { return unknown() };
-        let has_media = request.has_media;
-        let found = |ids: Arc<[u32]>| match has_media {
-            true => PromptTokens::partial(Arc::clone(&ids), estimate(ids.len(), text_bytes.min(body_bytes))),
-            false => PromptTokens::complete(ids),
-        };
-        if let Some(ids) = self.cache.get(&whole) {
-            return found(ids);
-        }
-        // The node tokenizes faster than an engine answers, so only the latter is avoided.
-        let known = match is_exact || local.is_some() {
-            true => None,
-            false => digests.iter().rev().find_map(|(digest, bytes)| Some((self.cache.get(digest)?, *bytes))),
-        };
-        let work = self.tokenize(local, fleet, request, authorization, whole);
-        if let Some((ids, bytes)) = known {
-            let length = estimate(ids.len(), bytes.min(body_bytes));
-            return PromptTokens { rest: Some(tokio::spawn(work)), ..PromptTokens::partial(ids, length) };
-        }
-        let started = Instant::now();
-        let wait = if is_exact { self.limits.timeout } else { ENGINE_WAIT };
-        // After the timeout the work goes on, so that the next question of the conversation finds its beginning.
-        let ids = tokio::time::timeout(wait, tokio::spawn(work)).await;
-        self.counters.tokenized(started.elapsed());
-        match ids.ok().and_then(|ids| ids.ok().flatten()) {
-            Some(ids) => found(ids),
-            None => {
-                self.counters.tokenization_failed();
-                unknown()
-            }
-        }
+    /// Threads that tokenize. Other work on texts shares them.
+    pub fn workers(&self) -> &TextWorkers {
+        &self.workers
     }
 
-    /// Tokenizer of this node for a fleet, unless it differs from that of the engines.
-    fn local_model(&self, fleet: &Fleet) -> Option<Arc<LocalModel>> {
-        self.local.get(&fleet.model).filter(|model| self.checks.allow(fleet, model, &self.engines)).cloned()
-    }
-
-    /// True if an engine refused a connection lately.
-    pub(crate) fn is_unreachable(&self, url: &str) -> bool {
-        self.engines.is_unreachable(url)
+    /// Limits for tokenizing.
+    pub fn limits(&self) -> TokenLimits {
+        self.limits
     }
 
     /// Comparisons of the node's tokenizers with the engines, by model.
@@ -175,54 +126,143 @@ impl PromptTokenizer {
         self.checks.states()
     }
 
+    /// Token ids of a text as the only message of a chat, from the tokenizer of this node.
+    ///
+    /// # Errors
+    /// See [`TokenizeError`].
+    pub async fn message_tokens(&self, model: &str, text: &str, deadline: Instant) -> Result<Vec<u32>, TokenizeError> {
+        let model = Arc::clone(self.local.get(model).ok_or(TokenizeError::UnknownModel)?);
+        if text.len() > self.limits.max_bytes {
+            return Err(TokenizeError::TooLong);
+        }
+        let admitted = self.admit().ok_or(TokenizeError::TooMany)?;
+        let messages = json!([{ "role": "user", "content": text }]);
+        let tokens = self.workers.run(move || {
+            let _admitted = admitted;
+            model.chat_tokens(&Chat::of_messages(&messages)).ok()
+        });
+        let tokens = tokio::time::timeout_at(deadline.into(), tokens).await.map_err(|_| TokenizeError::Late)?;
+        tokens.flatten().ok_or(TokenizeError::Failed)
+    }
+
+    /// Token ids of a request to a pool. Never fails: a prompt that can't be tokenized in time has only an estimated length.
+    /// `authorization` is the client's header for the engine. With `is_exact`, cached beginnings are not enough.
+    pub(crate) async fn tokens(
+        &self,
+        pool: &ModelPool,
+        prompt: Arc<Prompt>,
+        body_bytes: usize,
+        authorization: Option<&str>,
+        is_exact: bool,
+    ) -> PromptTokens {
+        if let Content::TokenIds(ids) = &prompt.content {
+            return PromptTokens::complete(Arc::clone(ids));
+        }
+        let partial = |ids: Arc<[u32]>, known_bytes: usize| {
+            let length = ids.len() + body_bytes.saturating_sub(known_bytes) / BYTES_PER_TOKEN;
+            PromptTokens::partial(ids, length)
+        };
+        let unknown = || partial(Arc::default(), 0);
+        if body_bytes > self.limits.max_bytes || pool.model.is_empty() {
+            return unknown();
+        }
+        let local = self.local_model(pool);
+        let prefixes =
+            cache::prefixes(&[&pool.tenant, &pool.model, if local.is_some() { "node" } else { "engine" }], &prompt);
+        let Some(&whole) = prefixes.last() else { return unknown() };
+        let has_media = matches!(&prompt.content, Content::Chat(chat) if chat.has_media);
+        let found = |ids| if has_media { partial(ids, whole.bytes) } else { PromptTokens::complete(ids) };
+        if let Some(ids) = self.cache.get(&whole.key) {
+            return found(ids);
+        }
+        // The node tokenizes faster than an engine answers, so only the latter is avoided.
+        let known = match is_exact || local.is_some() {
+            true => None,
+            false => prefixes.iter().rev().find_map(|prefix| Some(partial(self.cache.get(&prefix.key)?, prefix.bytes))),
+        };
+        let work = tokio::spawn(self.tokenize(local, pool, prompt, authorization, whole.key));
+        if let Some(known) = known {
+            return PromptTokens { rest: Some(work), ..known };
+        }
+        let started = Instant::now();
+        let wait = if is_exact { self.limits.timeout } else { ENGINE_WAIT };
+        // After the timeout the work goes on, so that the next turn of the conversation finds its beginning.
+        let ids = tokio::time::timeout(wait, work).await;
+        self.metrics.tokenizations.inc();
+        self.metrics.tokenization_seconds.inc_by(started.elapsed().as_secs_f64());
+        match ids.ok().and_then(|ids| ids.ok().flatten()) {
+            Some(ids) => found(ids),
+            None => {
+                self.metrics.failed_tokenizations.inc();
+                unknown()
+            }
+        }
+    }
+
+    fn admit(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.admitted).try_acquire_owned().ok()
+    }
+
+    /// Tokenizer of this node for a pool, unless it differs from that of the engines.
+    fn local_model(&self, pool: &ModelPool) -> Option<Arc<LocalModel>> {
+        self.local.get(&pool.model).filter(|model| self.checks.allow(pool, model, &self.engines)).cloned()
+    }
+
     /// Tokenizes the prompt of a request, and adds the result to the cache.
     fn tokenize(
         &self,
         local: Option<Arc<LocalModel>>,
-        fleet: &Fleet,
-        request: Arc<OpenAiRequest>,
+        pool: &ModelPool,
+        prompt: Arc<Prompt>,
         authorization: Option<&str>,
-        digest: DigestBytes,
+        key: cache::Key,
     ) -> impl Future<Output = Option<Arc<[u32]>>> + Send + 'static {
-        let urls: Vec<Arc<str>> = fleet.endpoints.iter().map(|endpoint| Arc::clone(&endpoint.url)).collect();
-        let (engines, model) = (self.engines.clone(), Arc::clone(&fleet.model));
+        let urls: Vec<_> = pool.replicas.iter().map(|replica| Arc::clone(&replica.url)).collect();
+        let (engines, workers, model) = (self.engines.clone(), self.workers.clone(), Arc::clone(&pool.model));
         let authorization = authorization.map(str::to_owned);
-        let (cache, running, timeout) = (Arc::clone(&self.cache), Arc::clone(&self.running), self.limits.timeout);
+        let (cache, admitted, timeout) = (self.cache.clone(), self.admit(), self.limits.timeout);
         async move {
-            let _permit = running.try_acquire().ok()?;
+            let admitted = admitted?;
             let work = async {
                 let Some(local) = local else {
-                    return engines.tokenize(&urls, &engine_request(&request, &model), authorization.as_deref()).await;
+                    return engines.tokenize(&urls, &engine_request(&prompt, &model)?, authorization.as_deref()).await;
                 };
-                let tokens = move || match request.text() {
-                    Some(text) => local.completion_tokens(text),
-                    None => local.chat_tokens(&chat(&request)),
+                let tokens = move || {
+                    // A timeout doesn't stop this thread, so it holds the permit.
+                    let _admitted = admitted;
+                    match &prompt.content {
+                        Content::TokenIds(ids) => Ok(ids.to_vec()),
+                        Content::Text(text) => local.completion_tokens(text),
+                        Content::Chat(conversation) => local.chat_tokens(&chat(conversation)),
+                    }
                 };
-                tokio::task::spawn_blocking(tokens).await.ok()?.ok()
+                workers.run(tokens).await?.ok()
             };
             let ids: Arc<[u32]> = tokio::time::timeout(timeout, work).await.ok()??.into();
-            cache.insert(digest, Arc::clone(&ids));
+            cache.insert(key, Arc::clone(&ids));
             Some(ids)
         }
     }
 }
 
-fn chat(request: &OpenAiRequest) -> Chat<'_> {
+fn chat(conversation: &Conversation) -> Chat<'_> {
     Chat {
-        messages: &request.messages,
-        tools: request.tools.as_ref(),
-        add_generation_prompt: request.add_generation_prompt.unwrap_or(!request.continue_final_message),
-        continue_final_message: request.continue_final_message,
-        template_arguments: request.chat_template_kwargs.as_ref(),
+        messages: &conversation.messages,
+        tools: conversation.tools.as_ref(),
+        add_generation_prompt: conversation.add_generation_prompt,
+        continue_final_message: conversation.continue_final_message,
+        template_arguments: conversation.template_arguments.as_ref(),
     }
 }
 
-/// Body of a call to an engine's `/tokenize`.
-fn engine_request(request: &OpenAiRequest, model: &str) -> Value {
-    if let Some(text) = request.text() {
-        return json!({"model": model, "prompt": text});
-    }
-    let Chat { messages, tools, add_generation_prompt, continue_final_message, template_arguments } = chat(request);
+/// Body of a call to an engine's `/tokenize`; `None` for token ids.
+fn engine_request(prompt: &Prompt, model: &str) -> Option<Value> {
+    let Chat { messages, tools, add_generation_prompt, continue_final_message, template_arguments } =
+        match &prompt.content {
+            Content::TokenIds(_) => return None,
+            Content::Text(text) => return Some(json!({"model": model, "prompt": text})),
+            Content::Chat(conversation) => chat(conversation),
+        };
     let mut message = json!({
         "model": model,
         "messages": messages,
@@ -235,33 +275,32 @@ fn engine_request(request: &OpenAiRequest, model: &str) -> Value {
     if let Some(arguments) = template_arguments {
         message["chat_template_kwargs"] = arguments.clone().into();
     }
-    message
+    Some(message)
 }
 
-/// Digests of the first message, the first two, and so on, or of the text of a completion. Each comes with the bytes of text up to there.
-fn digests(fleet: &Fleet, request: &OpenAiRequest, is_local: bool) -> Vec<(DigestBytes, usize)> {
-    let mut state = Sha256::new();
-    add(&mut state, fleet.tenant.as_bytes());
-    add(&mut state, fleet.model.as_bytes());
-    add(&mut state, if is_local { b"node" } else { b"engine" });
-    if let Some(text) = request.text() {
-        add(&mut state, text.as_bytes());
-        return vec![(state.finalize().into(), text.len())];
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use prefixd_test_support::model::write_model;
+
+    #[tokio::test]
+    async fn refuses_what_exceeds_a_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        write_model(&dir.path().join("m"));
+        let limited = |max_bytes, max_concurrent| {
+            let limits = TokenLimits { max_bytes, max_concurrent, timeout: Duration::ZERO };
+            PromptTokenizer::new(LocalModels::load(dir.path()).unwrap(), limits, Health::default(), Arc::default())
+        };
+        let later = Instant::now() + Duration::from_secs(60);
+        let busy = PromptTokenizer { workers: TextWorkers(Arc::new(Semaphore::new(0))), ..limited(2, 1) };
+        for (tokenizer, model, deadline, expected) in [
+            (limited(2, 1), "m", later, Ok(3)),
+            (limited(1, 1), "m", later, Err(TokenizeError::TooLong)),
+            (limited(2, 0), "m", later, Err(TokenizeError::TooMany)),
+            (limited(2, 1), "../m", later, Err(TokenizeError::UnknownModel)),
+            (busy, "m", Instant::now(), Err(TokenizeError::Late)),
+        ] {
+            assert_eq!(tokenizer.message_tokens(model, "w1", deadline).await.map(|tokens| tokens.len()), expected);
+        }
     }
-    let options = json!([request.tools, request.chat_template_kwargs, request.add_generation_prompt]);
-    add(&mut state, options.to_string().as_bytes());
-    let mut bytes = 0;
-    let digest = |message: &Value| {
-        let text = message.to_string();
-        add(&mut state, text.as_bytes());
-        bytes += text.len();
-        (state.clone().finalize().into(), bytes)
-    };
-    request.messages().iter().map(digest).collect()
-}
-
-/// Adds a text to a digest, and its length, so that two texts never look like one.
-fn add(state: &mut Sha256, text: &[u8]) {
-    state.update((text.len() as u64).to_le_bytes());
-    state.update(text);
 }

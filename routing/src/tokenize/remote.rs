@@ -1,46 +1,33 @@
 //! Calls to the engines' `/tokenize`, which vLLM and SGLang have.
 
+use crate::engines::health::Health;
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
-use hyper::{Request, StatusCode};
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::client::{self, legacy::Client};
-use hyper_util::rt::{TokioExecutor, TokioTimer};
 use parking_lot::Mutex;
+use prefixd_net::BaseUrl;
+use prefixd_net::http_client::{HttpClient, HttpError, StatusCode};
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::HashMap;
-use std::error::Error;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-/// Longest response: token ids and their texts.
-const MAX_RESPONSE_BYTES: usize = 64 << 20;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Timeout of a call. Callers usually give up earlier.
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Time without an answer after which a second engine is asked too.
 const SECOND_ATTEMPT_AFTER: Duration = Duration::from_millis(100);
 /// Time for which an engine that failed or was slow is only asked if there is no other.
 const AVOID_FOR: Duration = Duration::from_secs(10);
 
-/// HTTP client with open connections to the engines.
+/// Asks engines for token ids. Clones share their connections.
 #[derive(Clone, Debug)]
-pub struct EngineClient {
-    client: Client<HttpConnector, Full<Bytes>>,
+pub(super) struct EngineClient {
+    client: HttpClient,
+    health: Health,
     next: Arc<AtomicUsize>,
-    /// Latest failures of engines by their URL.
-    failures: Arc<Mutex<HashMap<Arc<str>, Failure>>>,
-}
-
-/// Failure of an engine, or an answer that took too long.
-#[derive(Debug)]
-struct Failure {
-    at: Instant,
-    /// True if the engine refused the connection.
-    is_unreachable: bool,
+    /// When each engine last failed or was slow.
+    failures: Arc<Mutex<HashMap<Arc<BaseUrl>, Instant>>>,
 }
 
 #[derive(Deserialize)]
@@ -48,22 +35,19 @@ struct TokenizeResponse {
     tokens: Vec<u32>,
 }
 
-impl Default for EngineClient {
-    fn default() -> Self {
-        let mut connector = HttpConnector::new();
-        connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        connector.set_nodelay(true);
-        let client = Client::builder(TokioExecutor::new())
-            .pool_idle_timeout(IDLE_TIMEOUT)
-            .pool_timer(TokioTimer::new())
-            .build(connector);
-        Self { client, next: Arc::default(), failures: Arc::default() }
-    }
-}
-
 impl EngineClient {
+    /// Creates a client that tells `health` of engines that it can't reach.
+    pub(super) fn new(health: Health) -> Self {
+        Self { client: HttpClient::default(), health, next: Arc::default(), failures: Arc::default() }
+    }
+
     /// Asks one of the engines for token ids, and another one if it fails or is slow.
-    pub async fn tokenize(&self, urls: &[Arc<str>], message: &Value, authorization: Option<&str>) -> Option<Vec<u32>> {
+    pub(super) async fn tokenize(
+        &self,
+        urls: &[Arc<BaseUrl>],
+        message: &Value,
+        authorization: Option<&str>,
+    ) -> Option<Vec<u32>> {
         let body = Bytes::from(message.to_string());
         let [first, second] = self.choose(urls);
         let mut first_attempt = pin!(self.attempt(first?, body.clone(), authorization));
@@ -72,7 +56,7 @@ impl EngineClient {
             Ok(Some(ids)) => Some(ids),
             Ok(None) => second_attempt.await,
             Err(_) => {
-                self.add_failure(first?, false);
+                self.add_failure(first?);
                 tokio::select! {
                     Some(ids) = first_attempt => Some(ids),
                     Some(ids) = second_attempt => Some(ids),
@@ -82,63 +66,39 @@ impl EngineClient {
         }
     }
 
-    /// Chooses two engines, in turns among those that aren't avoided.
-    fn choose<'u>(&self, urls: &'u [Arc<str>]) -> [Option<&'u Arc<str>>; 2] {
+    /// Chooses two engines, round-robin among those that aren't avoided.
+    fn choose<'u>(&self, urls: &'u [Arc<BaseUrl>]) -> [Option<&'u Arc<BaseUrl>>; 2] {
         let mut failures = self.failures.lock();
-        failures.retain(|_, failure| failure.at.elapsed() < AVOID_FOR);
+        failures.retain(|_, failure| failure.elapsed() < AVOID_FOR);
         let (good, bad): (Vec<_>, Vec<_>) = urls.iter().partition(|url| !failures.contains_key(*url));
         let turn = self.next.fetch_add(1, Ordering::Relaxed).checked_rem(good.len()).unwrap_or(0);
         let mut order = good.iter().cycle().skip(turn).take(good.len()).chain(&bad).copied();
         [order.next(), order.next()]
     }
 
-    /// True if an engine refused a connection lately.
-    pub fn is_unreachable(&self, url: &str) -> bool {
-        let failures = self.failures.lock();
-        failures.get(url).is_some_and(|failure| failure.is_unreachable && failure.at.elapsed() < AVOID_FOR)
+    fn add_failure(&self, url: &Arc<BaseUrl>) {
+        self.failures.lock().insert(Arc::clone(url), Instant::now());
     }
 
-    fn add_failure(&self, url: &Arc<str>, is_unreachable: bool) {
-        let failure = Failure { at: Instant::now(), is_unreachable };
-        self.failures.lock().insert(Arc::clone(url), failure);
-    }
-
-    async fn attempt(&self, url: &Arc<str>, body: Bytes, authorization: Option<&str>) -> Option<Vec<u32>> {
-        match self.call(url, body, authorization).await {
-            Ok(ids) => ids,
+    async fn attempt(&self, url: &Arc<BaseUrl>, body: Bytes, authorization: Option<&str>) -> Option<Vec<u32>> {
+        let error = match self.client.post(url, "/tokenize", body).authorization(authorization).send(TIMEOUT).await {
+            // The prompt is at fault.
+            Ok(response) if response.status.is_client_error() => return None,
+            Ok(response) if response.status != StatusCode::OK => format!("HTTP status {}", response.status),
+            Ok(response) => match serde_json::from_slice(&response.body) {
+                Ok(TokenizeResponse { tokens }) => return Some(tokens),
+                Err(_) => "the response has no token ids".to_owned(),
+            },
             Err(error) => {
-                tracing::debug!(%url, %error, "an engine didn't tokenize a prompt");
-                self.add_failure(
-                    url,
-                    error.downcast_ref::<client::legacy::Error>().is_some_and(|error| error.is_connect()),
-                );
-                None
+                if matches!(error, HttpError::Refused | HttpError::Connect(_)) {
+                    self.health.record_unreachable(url);
+                }
+                error.to_string()
             }
-        }
-    }
-
-    /// Returns `None` if the prompt is at fault.
-    async fn call(
-        &self,
-        engine: &str,
-        body: Bytes,
-        authorization: Option<&str>,
-    ) -> Result<Option<Vec<u32>>, Box<dyn Error + Send + Sync>> {
-        let mut request = Request::post(format!("{}/tokenize", engine.trim_end_matches('/')))
-            .header(CONTENT_TYPE, "application/json");
-        if let Some(authorization) = authorization {
-            request = request.header(AUTHORIZATION, authorization);
-        }
-        let response = self.client.request(request.body(Full::new(body))?).await?;
-        if response.status().is_client_error() {
-            return Ok(None);
-        }
-        if response.status() != StatusCode::OK {
-            return Err(format!("HTTP status {}", response.status()).into());
-        }
-        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await?.to_bytes();
-        let response: TokenizeResponse = serde_json::from_slice(&body)?;
-        Ok(Some(response.tokens))
+        };
+        tracing::debug!(%url, %error, "an engine didn't tokenize a prompt");
+        self.add_failure(url);
+        None
     }
 }
 
@@ -146,13 +106,14 @@ impl EngineClient {
 mod tests {
     use super::*;
     use axum::routing::post;
+    use prefixd_test_support::ports::reserve_addr;
     use serde_json::json;
     use tokio::net::TcpListener;
 
     /// Starts an engine that answers after `delay`.
-    async fn engine(delay: Duration, id: u32) -> Arc<str> {
+    async fn engine(delay: Duration, id: u32) -> Arc<BaseUrl> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap());
+        let url = BaseUrl::from(listener.local_addr().unwrap());
         let tokenize = async move || {
             tokio::time::sleep(delay).await;
             json!({"tokens": [id]}).to_string()
@@ -163,9 +124,9 @@ mod tests {
 
     #[tokio::test]
     async fn asks_another_engine_if_one_hangs_or_fails() {
-        let client = EngineClient::default();
+        let client = EngineClient::new(Health::default());
         let hanging = engine(Duration::from_secs(3_600), 1).await;
-        let urls = [hanging, "http://127.0.0.1:9".into(), engine(Duration::ZERO, 2).await];
+        let urls = [hanging, Arc::new(reserve_addr().into()), engine(Duration::ZERO, 2).await];
         let prompt = json!({"prompt": ""});
         // At most two of the three are asked, so the first prompts may get no answer.
         let mut answers = Vec::new();
@@ -174,14 +135,14 @@ mod tests {
             answers.push(tokio::time::timeout(Duration::from_secs(1), answer).await.ok().flatten());
         }
         assert_eq!(answers[3..], [Some(vec![2]), Some(vec![2]), Some(vec![2])], "{answers:?}");
-        assert_eq!(urls.map(|url| client.is_unreachable(&url)), [false, true, false]);
+        assert_eq!(urls.map(|url| client.health.is_healthy(&url)), [true, false, true]);
     }
 
     #[tokio::test]
     async fn asks_avoided_engines_if_there_are_no_others() {
-        let client = EngineClient::default();
+        let client = EngineClient::new(Health::default());
         let urls = [engine(Duration::ZERO, 3).await];
-        client.add_failure(&urls[0], false);
+        client.add_failure(&urls[0]);
         assert_eq!(client.tokenize(&urls, &json!({"prompt": ""}), None).await, Some(vec![3]));
         assert_eq!(client.tokenize(&[], &json!({"prompt": ""}), None).await, None);
     }

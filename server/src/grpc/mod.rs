@@ -13,11 +13,11 @@ mod lfu_access_counts;
 mod load_shedding;
 mod lookup;
 mod pd_route;
+mod prompt_text;
 mod request_body;
 mod service;
 mod streams;
 mod templates;
-mod text_work;
 mod trace_layer;
 
 use crate::auth::TenantTokens;
@@ -37,14 +37,12 @@ use prefixd_proto::engines::MAX_REPORT_BYTES;
 use prefixd_proto::server::inference_cache_server::InferenceCacheServer;
 use prefixd_raft::Node;
 use prefixd_routing::router::Router;
-use prefixd_routing::tokenize::local::LocalModels;
 use prometheus_client::registry::Registry;
 use std::io;
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 use streams::OpenStreams;
-use text_work::{PromptTokenizer, TextWorkers};
 use tokio::sync::Semaphore;
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
@@ -56,7 +54,7 @@ const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 /// HTTP/2 flow-control window of a connection: the most that a node holds of what it doesn't read yet.
 const CONNECTION_WINDOW_BYTES: u32 = 2 << 20;
 
-/// Long lookups that are decoded at a time. They take turns with the other calls of their thread.
+/// Long lookups that are decoded at a time. They yield to the other calls of their thread.
 const MAX_LONG_LOOKUPS: usize = 4;
 
 /// State shared by all calls.
@@ -76,8 +74,6 @@ pub struct GrpcContext {
     rank: RankConfig,
     max_token_ids: usize,
     max_prompt_bytes: usize,
-    prompt_tokenizer: PromptTokenizer,
-    text_workers: TextWorkers,
     max_unacked_bytes: usize,
     max_message_bytes: usize,
     max_concurrent_streams: u32,
@@ -89,21 +85,29 @@ pub struct GrpcContext {
     stopping: CancellationToken,
 }
 
+/// Parts of a node that the gRPC server uses.
+pub struct GrpcParts {
+    /// The Raft node.
+    pub node: Node,
+    /// Chooses engines, and tokenizes.
+    pub router: Arc<Router>,
+    /// Health of the node.
+    pub health: Arc<HealthSampler>,
+    /// Metrics to update.
+    pub metrics: Arc<Metrics>,
+    /// Metrics to stream to callers.
+    pub registry: Registry,
+    /// Tokens of the tenants.
+    pub tenants: Arc<TenantTokens>,
+    /// Cancelled when the streams must end.
+    pub stopping: CancellationToken,
+}
+
 impl GrpcContext {
     /// Creates the state from the configuration of a node.
-    pub fn new(
-        config: &Config,
-        (models, router): (LocalModels, Arc<Router>),
-        node: Node,
-        health: Arc<HealthSampler>,
-        (metrics, registry): (Arc<Metrics>, Registry),
-        tenants: Arc<TenantTokens>,
-        stopping: CancellationToken,
-    ) -> Arc<Self> {
+    pub fn new(config: &Config, parts: GrpcParts) -> Arc<Self> {
+        let GrpcParts { node, router, health, metrics, registry, tenants, stopping } = parts;
         let settings = &config.settings;
-        let max_tokenizations = usize::try_from(settings.max_tokenizations).unwrap_or(usize::MAX);
-        let prompt_tokenizer =
-            PromptTokenizer::new(models, settings.max_prompt_bytes, max_tokenizations, settings.tokenization_timeout);
         let max_ingest_streams = usize::try_from(settings.max_ingest_streams).unwrap_or(usize::MAX);
         Arc::new(Self {
             call_bytes: ByteBudget::new(settings.max_call_bytes, metrics.clone()),
@@ -121,8 +125,6 @@ impl GrpcContext {
             rank: config.rank(),
             max_token_ids: usize::try_from(settings.max_token_ids).unwrap_or(usize::MAX),
             max_prompt_bytes: settings.max_prompt_bytes,
-            prompt_tokenizer,
-            text_workers: TextWorkers::default(),
             max_unacked_bytes: settings.max_unacked_bytes,
             max_message_bytes: settings.max_message_bytes,
             max_concurrent_streams: u32::try_from(settings.max_concurrent_streams).unwrap_or(u32::MAX),

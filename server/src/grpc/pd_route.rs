@@ -2,9 +2,9 @@
 
 use crate::grpc::GrpcContext;
 use prefixd_proto::inferencecache::{LookupPdRouteRequest, LookupPdRouteResponse};
-use prefixd_routing::engines::registry::Endpoint;
+use prefixd_routing::Reason;
+use prefixd_routing::engines::registry::Replica;
 use prefixd_routing::router::PromptRequest;
-use prefixd_routing::router::route::Reason;
 
 impl GrpcContext {
     /// Chooses both engines. Without a registered engine, the answer is NO_HINT.
@@ -24,10 +24,10 @@ impl GrpcContext {
         };
         let headers = route.headers().into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
         let reason_code = if route.reason == Reason::CachedPrefix { "PREFIX_MATCH" } else { "LOAD" };
-        let (decode, prefill) = (&route.endpoint, route.prefill.as_ref().unwrap_or(&route.endpoint));
+        let (decode, prefill) = (&route.replica, route.prefill.as_ref().unwrap_or(&route.replica));
         LookupPdRouteResponse {
-            prefill_replica_id: prefill.replica.as_ref().into(),
-            decode_replica_id: decode.replica.as_ref().into(),
+            prefill_replica_id: prefill.id.as_ref().into(),
+            decode_replica_id: decode.id.as_ref().into(),
             transport_hint: transport(prefill).into(),
             reason_code: reason_code.into(),
             prefill_address: prefill.address.to_string(),
@@ -42,7 +42,7 @@ impl GrpcContext {
 }
 
 /// Transport that an engine uses by default. vLLM has a bootstrap port only with Mooncake.
-fn transport(prefill: &Endpoint) -> &'static str {
+fn transport(prefill: &Replica) -> &'static str {
     match (&*prefill.engine, prefill.bootstrap_port) {
         ("sglang", _) | ("vllm", 1..) => "Mooncake",
         ("vllm", 0) => "NIXL",

@@ -4,7 +4,7 @@ use crate::grpc::GrpcContext;
 use crate::metrics::texts::Rendering;
 use prefixd_index::template::TemplateId;
 use prefixd_proto::inferencecache::{RenderTemplateRequest, RenderTemplateResponse};
-use prefixd_routing::tokenize::local::{Prompt, render_prompt};
+use prefixd_routing::tokenize::local::{RenderedPrompt, render_prompt};
 use sha2::{Digest, Sha256};
 
 impl GrpcContext {
@@ -20,7 +20,12 @@ impl GrpcContext {
             Some(template) => {
                 response.template_revision = template.revision.to_string();
                 let max_bytes = self.max_prompt_bytes;
-                let rendered = self.text_workers.run(move || render_prompt(&template.text, variables, max_bytes)).await;
+                let rendered = self
+                    .router
+                    .tokenizer()
+                    .workers()
+                    .run(move || render_prompt(&template.text, variables, max_bytes))
+                    .await;
                 match rendered {
                     Some(Ok(prompt)) => {
                         response.stable_prefix_hash = stable_prefix_hash(&prompt).into();
@@ -42,7 +47,7 @@ impl GrpcContext {
 }
 
 /// SHA-256 of the part that is the same for all variables; empty if there is none.
-fn stable_prefix_hash(prompt: &Prompt) -> Vec<u8> {
+fn stable_prefix_hash(prompt: &RenderedPrompt) -> Vec<u8> {
     match prompt.text.as_bytes().get(..prompt.stable_bytes) {
         Some([]) | None => Vec::new(),
         Some(prefix) => Sha256::digest(prefix).to_vec(),

@@ -1,7 +1,7 @@
 //! Metrics of the engines that were chosen for gateways, and of their load.
 
 use crate::metrics::MAX_LABEL_VALUES;
-use crate::metrics::sample::{counter, counters, gauges};
+use crate::metrics::sample::gauges;
 use prefixd_index::View;
 use prefixd_index::delta::Stats;
 use prefixd_routing::router::Router;
@@ -57,7 +57,6 @@ pub(super) fn encode_loads(encoder: &mut DescriptorEncoder<'_>, engines: &[Engin
 }
 
 pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, router: &Router) -> fmt::Result {
-    let totals = &router.counters().totals();
     let tokenizers = router.tokenizer().states();
     gauges(
         encoder,
@@ -65,33 +64,5 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, router: &Router) -> fm
         "Tokenizers of this node by whether they give the same token ids as the engine",
         tokenizers.iter().map(|(model, state)| ([("model", &**model), ("state", state.as_str())], 1.0)),
     )?;
-    counters(
-        encoder,
-        "prefixd_route_requests",
-        "Requests of gateways by the reason for the chosen engine, or for none",
-        totals.reasons.iter().map(|(reason, n)| ([("reason", *reason)], *n)),
-    )?;
-    let tokens =
-        [("asked", totals.prompt_tokens), ("cached", totals.cached_tokens), ("best_cached", totals.best_cached_tokens)];
-    counters(
-        encoder,
-        "prefixd_route_prompt_tokens",
-        "Prompt tokens of these requests: all, those that the chosen engine had cached, and the most that any engine had",
-        tokens.map(|(kind, n)| ([("kind", kind)], n)),
-    )?;
-    let (tokenizations, failed, seconds) = totals.tokenizations;
-    counter(encoder, "prefixd_route_tokenizations", "Prompts whose tokens a request waited for", tokenizations)?;
-    counter(encoder, "prefixd_route_tokenizations_failed", "Those of them that got no tokens in time", failed)?;
-    gauges(
-        encoder,
-        "prefixd_route_tokenization_seconds_sum",
-        "Time that requests waited for tokens since the start",
-        [([], seconds)],
-    )?;
-    counters(
-        encoder,
-        "prefixd_replica_route_requests",
-        "Requests of gateways by model and chosen replica",
-        totals.replicas.iter().map(|((model, replica), n)| ([("model", &**model), ("replica", &**replica)], *n)),
-    )
+    router.metrics().encode(encoder)
 }

@@ -37,7 +37,7 @@ fn render(metrics: &Arc<Metrics>) -> String {
     };
     let view = Arc::new(Index::new(1).view());
     let limits = TokenLimits { max_bytes: 0, max_concurrent: 0, timeout: Duration::ZERO };
-    let index = Arc::new(move || (Arc::clone(&view), 0));
+    let index = Arc::new(move || prefixd_routing::IndexView { view: Arc::clone(&view), now_us: 0 });
     _ = metrics.router.set(Router::new(index, LocalModels::default(), limits, RouterConfig::default()));
     let registry = registry_of(NodeCollector { metrics: metrics.clone(), scrape: Box::new(scrape) });
     let mut page = String::new();

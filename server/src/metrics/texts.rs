@@ -1,26 +1,20 @@
 //! Metrics of the work on texts: tokenized prompts and rendered templates.
 
 use crate::metrics::sample::counters;
+use prefixd_routing::tokenize::TokenizeError;
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// Result of tokenizing the prompt text of a lookup.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum Tokenization {
-    /// The lookup got its token ids.
-    Ok,
-    /// The node has no tokenizer for the model.
-    UnknownModel,
-    /// The text is longer than --max-prompt-bytes.
-    TooLong,
-    /// There were already --max-tokenizations.
-    TooMany,
-    /// The deadline passed.
-    Late,
-    /// The chat template or the tokenizer refused the text.
-    Failed,
-}
+/// Results of tokenizing the prompt text of a lookup, and their labels.
+const TOKENIZATIONS: [(Option<TokenizeError>, &str); 6] = [
+    (None, "ok"),
+    (Some(TokenizeError::UnknownModel), "unknown_model"),
+    (Some(TokenizeError::TooLong), "too_long"),
+    (Some(TokenizeError::TooMany), "too_many"),
+    (Some(TokenizeError::Late), "late"),
+    (Some(TokenizeError::Failed), "failed"),
+];
 
 /// Result of RenderTemplate.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -31,17 +25,6 @@ pub enum Rendering {
     NotFound,
     /// The template can't be rendered with these variables.
     Error,
-}
-
-impl Tokenization {
-    const ALL: [(Self, &str); 6] = [
-        (Self::Ok, "ok"),
-        (Self::UnknownModel, "unknown_model"),
-        (Self::TooLong, "too_long"),
-        (Self::TooMany, "too_many"),
-        (Self::Late, "late"),
-        (Self::Failed, "failed"),
-    ];
 }
 
 impl Rendering {
@@ -60,14 +43,16 @@ impl Rendering {
 /// Counters of the work on texts.
 #[derive(Debug, Default)]
 pub struct TextCounters {
-    tokenizations: [AtomicU64; Tokenization::ALL.len()],
+    tokenizations: [AtomicU64; TOKENIZATIONS.len()],
     renderings: [AtomicU64; Rendering::ALL.len()],
 }
 
 impl TextCounters {
     /// Counts the prompt text of a lookup.
-    pub fn record_tokenization(&self, result: Tokenization) {
-        if let Some(counter) = self.tokenizations.get(result as usize) {
+    pub fn record_tokenization(&self, error: Option<TokenizeError>) {
+        if let Some((_, counter)) =
+            TOKENIZATIONS.iter().zip(&self.tokenizations).find(|((known, _), _)| *known == error)
+        {
             counter.fetch_add(1, Relaxed);
         }
     }
@@ -80,7 +65,7 @@ impl TextCounters {
     }
 
     pub(super) fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let tokenizations = Tokenization::ALL.into_iter().zip(&self.tokenizations);
+        let tokenizations = TOKENIZATIONS.into_iter().zip(&self.tokenizations);
         counters(
             encoder,
             "prefixd_tokenizations",

@@ -4,7 +4,8 @@ use crate::advice::lookup::gate_label;
 use crate::metrics::Metrics;
 use parking_lot::Mutex;
 use prefixd_index::Gate;
-use prefixd_routing::router::route::{NoRoute, Reason};
+use prefixd_routing::metrics::TokenKind;
+use prefixd_routing::{NoRoute, Reason};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -116,10 +117,11 @@ impl Metrics {
     fn traffic_totals(&self) -> TrafficTotals {
         let mut totals = self.lookups.traffic();
         let Some(router) = self.router.get() else { return totals };
-        let routes = router.counters().totals();
-        totals.asked += routes.prompt_tokens;
-        totals.matched += routes.cached_tokens;
-        for (reason, count) in routes.reasons {
+        let routes = router.metrics();
+        totals.asked += routes.prompt_tokens(TokenKind::Asked).get();
+        totals.matched += routes.prompt_tokens(TokenKind::Cached).get();
+        for reason in Reason::ALL.map(Reason::as_str).into_iter().chain(NoRoute::ALL.map(NoRoute::as_str)) {
+            let count = routes.requests(reason).get();
             totals.lookups += count;
             if reason != Reason::CachedPrefix.as_str() {
                 *totals.without_hint.entry(route_label(reason)).or_default() += count;

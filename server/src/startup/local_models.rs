@@ -13,13 +13,8 @@ pub async fn load(dir: Option<PathBuf>) -> Result<LocalModels, String> {
     let Some(dir) = dir else { return Ok(LocalModels::default()) };
     let loaded = tokio::task::spawn_blocking(move || LocalModels::load(&dir)).await;
     let models = loaded.map_err(|error| error.to_string())?.map_err(|e| format!("--tokenizer-models-dir: {e}"))?;
-    let chat = Chat {
-        messages: &json!([{ "role": "user", "content": "Hello" }]),
-        tools: None,
-        add_generation_prompt: true,
-        continue_final_message: false,
-        template_arguments: None,
-    };
+    let messages = json!([{ "role": "user", "content": "Hello" }]);
+    let chat = Chat::of_messages(&messages);
     for name in models.names() {
         match models.get(name).map(|model| model.chat_tokens(&chat)) {
             Some(Err(error)) => tracing::warn!(model = name, %error, "this model can't render chats"),

@@ -13,6 +13,7 @@ use prefixd_net::{ALPN_GRPC, Identity, server_config};
 use prefixd_proto::ext_proc::external_processor_server::ExternalProcessorServer;
 use prefixd_proto::kv_indexer::kv_indexer_server::KvIndexerServer;
 use prefixd_raft::Node;
+use prefixd_routing::IndexView;
 use prefixd_routing::api::authorize::Authorize;
 use prefixd_routing::api::ext_proc::EndpointPicker;
 use prefixd_routing::api::route;
@@ -53,7 +54,8 @@ pub fn router(config: &Config, node: &Node, models: LocalModels) -> Arc<Router> 
         max_waiting_requests: u32::try_from(settings.max_waiting_requests).unwrap_or(u32::MAX),
     };
     let index = node.clone();
-    let router = Router::new(Arc::new(move || (index.view(), index.now_us())), models, limits, router);
+    let router =
+        Router::new(Arc::new(move || IndexView { view: index.view(), now_us: index.now_us() }), models, limits, router);
     let tokenizers = Arc::downgrade(&router);
     node.set_warnings(move || tokenizers.upgrade().map(|router| tokenizer_warnings(&router)).unwrap_or_default());
     router

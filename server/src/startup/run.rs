@@ -160,7 +160,7 @@ impl RunningNode {
             ConnectionLimiter::new(usize::try_from(config.settings.max_grpc_connections).unwrap_or(usize::MAX));
         let _ = metrics.connections.grpc.set(connections.clone());
         let tenants = credentials.tenants.clone();
-        let router = routing::router(config, &node, models.clone());
+        let router = routing::router(config, &node, models);
         let _ = metrics.router.set(Arc::clone(&router));
         let (traffic, ended) = (metrics.clone(), closing.clone());
         tokio::spawn(async move { ended.run_until_cancelled(traffic.record_traffic()).await });
@@ -168,8 +168,16 @@ impl RunningNode {
         let gateway_runtimes =
             routing::start(config, listeners.fronts, &router, &credentials, &mut servers, state).await?;
         let registry = metrics::registry(metrics.clone(), node.clone(), credentials.clone());
-        let (node_of_grpc, counters, ending) = (node.clone(), (metrics.clone(), registry), ingest_ended.clone());
-        let context = grpc::GrpcContext::new(config, (models, router), node_of_grpc, health, counters, tenants, ending);
+        let parts = grpc::GrpcParts {
+            node: node.clone(),
+            router,
+            health,
+            metrics: metrics.clone(),
+            registry,
+            tenants,
+            stopping: ingest_ended.clone(),
+        };
+        let context = grpc::GrpcContext::new(config, parts);
         let (tls, grpc_closing) = (credentials.grpc.as_ref().map(PortCertificates::server_tls), draining.clone());
         servers.spawn(async move { Ok(grpc::serve(context, listeners.grpc, tls, connections, grpc_closing).await?) });
         let runtimes = (http_runtime, gateway_runtimes);

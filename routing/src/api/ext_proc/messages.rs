@@ -1,6 +1,7 @@
 //! Reads and builds messages of ext_proc.
 
-use crate::router::route::{NoRoute, Route};
+use crate::NoRoute;
+use crate::router::route::Route;
 use bytes::Bytes;
 use prefixd_proto::ext_proc::header_value_option::HeaderAppendAction;
 use prefixd_proto::ext_proc::processing_response::Response;
@@ -116,7 +117,7 @@ fn set_header(name: &str, value: &str) -> HeaderValueOption {
 
 /// Metadata of the choice, for gateways whose load balancer reads it.
 fn metadata(route: &Route) -> Struct {
-    let text = Value { kind: Some(value::Kind::StringValue(route.endpoint.address.to_string())) };
+    let text = Value { kind: Some(value::Kind::StringValue(route.replica.address.to_string())) };
     let namespace = Struct { fields: [(DESTINATION.to_owned(), text)].into() };
     let namespace = Value { kind: Some(value::Kind::StructValue(namespace)) };
     Struct { fields: [(LOAD_BALANCING.to_owned(), namespace)].into() }

@@ -1,4 +1,4 @@
-//! Endpoint picker: Envoy and the gateways of the Kubernetes Gateway API ask it which engine gets a request (ext_proc). There is one
+//! Replica picker: Envoy and the gateways of the Kubernetes Gateway API ask it which engine gets a request (ext_proc). There is one
 //! stream for each HTTP request.
 //!
 //! The prompt is in the body, so the choice waits for it. Depending on the gateway's settings, the answer to the headers does too, and the

@@ -1,8 +1,9 @@
 //! One HTTP request at the endpoint picker.
 
+use crate::NoRoute;
 use crate::api::ext_proc::messages;
 use crate::request::body::RequestBody;
-use crate::router::route::{NoRoute, Route};
+use crate::router::route::Route;
 use crate::router::{RouteRequest, Router};
 use bytes::Bytes;
 use prefixd_proto::ext_proc::processing_request::Request;

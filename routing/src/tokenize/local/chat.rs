@@ -16,3 +16,16 @@ pub struct Chat<'a> {
     /// More variables for the template, which engines call `chat_template_kwargs`.
     pub template_arguments: Option<&'a Map<String, Value>>,
 }
+
+impl<'a> Chat<'a> {
+    /// Chat with these messages and the defaults of the API.
+    pub fn of_messages(messages: &'a Value) -> Self {
+        Self {
+            messages,
+            tools: None,
+            add_generation_prompt: true,
+            continue_final_message: false,
+            template_arguments: None,
+        }
+    }
+}

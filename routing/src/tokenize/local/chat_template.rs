@@ -47,13 +47,8 @@ impl ChatTemplate {
 
     /// True if the template renders the text of a content, and doesn't print a list.
     fn renders(&self, text: &str, content: &serde_json::Value) -> bool {
-        let chat = Chat {
-            messages: &json!([{ "role": "user", "content": content }]),
-            tools: None,
-            add_generation_prompt: true,
-            continue_final_message: false,
-            template_arguments: None,
-        };
+        let messages = json!([{ "role": "user", "content": content }]);
+        let chat = Chat::of_messages(&messages);
         let is_list = |rendered: &str| ["'type'", "\"type\""].iter().any(|key| rendered.contains(key));
         self.render(&chat).is_ok_and(|rendered| rendered.contains(text) && !is_list(&rendered))
     }

@@ -21,4 +21,4 @@ pub use chat::Chat;
 pub use error::{LoadError, RenderError};
 pub use local_model::LocalModel;
 pub use local_models::LocalModels;
-pub use prompt_template::{Prompt, check_prompt_template, render_prompt};
+pub use prompt_template::{RenderedPrompt, check_prompt_template, render_prompt};

@@ -21,7 +21,7 @@ static ENVIRONMENT: LazyLock<Environment<'static>> = LazyLock::new(|| {
 
 /// Rendered prompt.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Prompt {
+pub struct RenderedPrompt {
     /// Text.
     pub text: String,
     /// Length of the part before the first place that depends on a variable, in bytes.
@@ -45,7 +45,7 @@ pub fn render_prompt(
     template: &str,
     variables: HashMap<String, String>,
     max_bytes: usize,
-) -> Result<Prompt, RenderError> {
+) -> Result<RenderedPrompt, RenderError> {
     let is_read = Arc::new(AtomicBool::new(false));
     let variables = Value::from_object(Variables { values: variables, is_read: is_read.clone() });
     let mut writer = PromptWriter { text: Vec::new(), stable_bytes: 0, is_read, max_bytes };
@@ -57,7 +57,7 @@ pub fn render_prompt(
     rendered?;
     // Templates write only text.
     let text = String::from_utf8_lossy(&writer.text).into_owned();
-    Ok(Prompt { text, stable_bytes: writer.stable_bytes })
+    Ok(RenderedPrompt { text, stable_bytes: writer.stable_bytes })
 }
 
 /// Variables of a template. Remembers whether one was read.
@@ -108,7 +108,7 @@ impl Write for PromptWriter {
 mod tests {
     use super::*;
 
-    fn render(template: &str, variables: &[(&str, &str)]) -> Result<Prompt, RenderError> {
+    fn render(template: &str, variables: &[(&str, &str)]) -> Result<RenderedPrompt, RenderError> {
         let variables = variables.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
         render_prompt(template, variables, 100)
     }

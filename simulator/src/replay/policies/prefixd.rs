@@ -2,7 +2,7 @@
 
 use super::{Policy, View};
 use crate::replay::trace::BLOCK_TOKENS;
-use prefixd_routing::pick::{Candidate, LoadReport, Picker, Prompt};
+use prefixd_routing::pick::{Candidate, LoadReport, Picker, PromptBlocks};
 use rand::rngs::StdRng;
 use std::sync::Arc;
 
@@ -30,7 +30,7 @@ impl Policy for Prefixd {
             };
             self.picker.report(engine, report);
         }
-        let prompt = Prompt {
+        let prompt = PromptBlocks {
             tokens: view.request.tokens as u32,
             block_tokens: BLOCK_TOKENS as u32,
             blocks: Arc::clone(&view.request.blocks),

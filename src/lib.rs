@@ -3,6 +3,7 @@
 #![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
 
 pub mod commands;
+mod error;
 mod input;
 mod print;
 mod scope;

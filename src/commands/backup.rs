@@ -1,6 +1,7 @@
 //! `prefixd backup`: verifies and describes backup files. Works offline and changes nothing.
 
 use crate::{print, table};
+use anyhow::{Result, bail};
 use clap::Subcommand;
 use prefixd_raft::backup::{Contents, verify};
 use prefixd_server::http::internal::time::rfc3339;
@@ -33,7 +34,7 @@ enum Action {
 }
 
 /// Runs the subcommand.
-pub async fn run(args: Args) -> ExitCode {
+pub(super) async fn run(args: Args) -> Result<ExitCode> {
     let (Action::Verify { file } | Action::Inspect { file }) = &args.action;
     let path = file.clone();
     let contents = match tokio::task::spawn_blocking(move || verify(&path)).await {
@@ -46,17 +47,15 @@ pub async fn run(args: Args) -> ExitCode {
         Action::Verify { .. } => format!("{}: good", summary(file, &contents)),
         Action::Inspect { .. } => describe(file, &contents),
     });
-    ExitCode::SUCCESS
+    Ok(ExitCode::SUCCESS)
 }
 
-fn fail(args: &Args, file: &Path, reason: &str) -> ExitCode {
-    if args.json {
-        let json = json!({"file": file.display().to_string(), "good": false, "reason": reason});
-        print::line(&print::pretty_json(&json));
-    } else {
-        eprintln!("prefixd backup: {reason}");
+fn fail(args: &Args, file: &Path, reason: &str) -> Result<ExitCode> {
+    if !args.json {
+        bail!("{reason}");
     }
-    ExitCode::FAILURE
+    print::line(&print::pretty_json(&json!({"file": file.display().to_string(), "good": false, "reason": reason})));
+    Ok(ExitCode::FAILURE)
 }
 
 /// Describes a backup in one line.

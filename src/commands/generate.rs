@@ -1,6 +1,7 @@
 //! `prefixd generate`: writes shell completions and man pages, for packages.
 
 use crate::commands::Cli;
+use anyhow::{Result, anyhow};
 use clap::{CommandFactory, Subcommand};
 use clap_complete::Shell;
 use std::io;
@@ -23,7 +24,7 @@ pub enum Generate {
 }
 
 /// Runs the subcommand.
-pub fn run(generate: &Generate) -> ExitCode {
+pub(super) fn run(generate: &Generate) -> Result<ExitCode> {
     let mut prefixd = Cli::command();
     match generate {
         Generate::Completions { shell } => {
@@ -33,13 +34,10 @@ pub fn run(generate: &Generate) -> ExitCode {
             _ = io::Write::write_all(&mut io::stdout(), &script);
         }
         Generate::Man { folder } => {
-            if let Err(error) = clap_mangen::generate_to(prefixd, folder) {
-                eprintln!("prefixd generate: {}: {error}", folder.display());
-                return ExitCode::FAILURE;
-            }
+            clap_mangen::generate_to(prefixd, folder).map_err(|error| anyhow!("{}: {error}", folder.display()))?;
         }
     }
-    ExitCode::SUCCESS
+    Ok(ExitCode::SUCCESS)
 }
 
 #[cfg(test)]
@@ -49,7 +47,7 @@ mod tests {
     #[test]
     fn writes_a_man_page_for_each_command() {
         let folder = tempfile::tempdir().unwrap();
-        run(&Generate::Man { folder: folder.path().to_owned() });
+        run(&Generate::Man { folder: folder.path().to_owned() }).unwrap();
         for page in ["prefixd.1", "prefixd-serve.1", "prefixd-ctl-status.1"] {
             let text = std::fs::read_to_string(folder.path().join(page)).unwrap();
             assert!(text.contains(".SH NAME"), "{page}");

@@ -19,7 +19,6 @@ pub mod top;
 use clap::{Parser, Subcommand};
 use prefixd_server::config::ServeArgs;
 use prefixd_server::startup::allocator_env::unset_variables;
-use prefixd_server::startup::telemetry::Telemetry;
 use std::process::ExitCode;
 
 /// prefixd tells LLM gateways which inference engine has a prompt's prefix in its KV cache.
@@ -78,47 +77,31 @@ pub enum Command {
     Generate(generate::Generate),
 }
 
-/// Runs a subcommand.
+/// Runs a subcommand, and prints its error. Exit code: 0 for success, 1 for a failure, 2 for invalid flags.
 pub async fn run(command: Command) -> ExitCode {
-    match command {
-        Command::Serve(args) => {
-            dev::exit_with_parent();
-            serve::run(*args).await
+    if matches!(command, Command::Serve(_) | Command::SimulatedEngine(_)) {
+        dev::exit_with_parent();
+    }
+    let (name, result) = match command {
+        Command::Serve(args) => ("serve", serve::run(*args).await),
+        Command::Ctl(args) => ("ctl", ctl::run(args).await),
+        Command::Top(args) => ("top", top::run(args).await),
+        Command::Recover(args) => ("recover", recover::run(args).await),
+        Command::Backup(args) => ("backup", backup::run(args).await),
+        Command::Restore(args) => ("restore", restore::run(args).await),
+        Command::Dev(args) => {
+            ("dev", dev::run(args, unset_variables(|name| std::env::var_os(name).is_some()).collect()).await)
         }
-        Command::Ctl(args) => ctl::run(args).await,
-        Command::Top(args) => top::run(args).await,
-        Command::Recover(args) => recover::run(args).await,
-        Command::Backup(args) => backup::run(args).await,
-        Command::Restore(args) => restore::run(args).await,
-        Command::Dev(args) => dev::run(args, unset_variables(|name| std::env::var_os(name).is_some()).collect()).await,
-        Command::Lookup(args) => lookup::run(args).await,
-        Command::Doctor(args) => doctor::run(*args).await,
-        Command::Report(args) => report::run(args).await,
-        Command::Sidecar(args) => run_sidecar(*args).await,
-        Command::SimulatedEngine(args) => {
-            dev::exit_with_parent();
-            run_simulated_engine(args).await
-        }
-        Command::Replay(args) => replay::run(args).await,
-        Command::Bench(args) => bench::run(args).await,
-        Command::Generate(generate) => generate::run(&generate),
-    }
-}
-
-async fn run_sidecar(args: sidecar::Args) -> ExitCode {
-    if let Err(error) = Telemetry::start(&args.log_format, &args.log_level, None, "sidecar") {
-        eprintln!("prefixd sidecar: {error}");
-        return ExitCode::from(2);
-    }
-    sidecar::run(args).await
-}
-
-async fn run_simulated_engine(args: simulated_engine::Args) -> ExitCode {
-    if let Err(error) = Telemetry::start("text", "warn", None, "simulated-engine") {
-        eprintln!("prefixd simulated-engine: {error}");
-        return ExitCode::from(2);
-    }
-    simulated_engine::run(args).await
+        Command::Lookup(args) => ("lookup", lookup::run(args).await),
+        Command::Doctor(args) => ("doctor", doctor::run(*args).await),
+        Command::Report(args) => ("report", report::run(args).await),
+        Command::Sidecar(args) => ("sidecar", sidecar::run(*args).await),
+        Command::SimulatedEngine(args) => ("simulated-engine", simulated_engine::run(args).await),
+        Command::Replay(args) => ("replay", replay::run(args).await),
+        Command::Bench(args) => ("bench", bench::run(args).await),
+        Command::Generate(generate) => ("generate", generate::run(&generate)),
+    };
+    crate::error::exit_code(name, result)
 }
 
 #[cfg(test)]

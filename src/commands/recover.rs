@@ -1,7 +1,9 @@
 //! `prefixd recover`: creates a new one-node cluster from the data directory of a node whose cluster has lost its quorum
 //! for good. Shows what would be lost, and changes nothing without --yes.
 
+use crate::error::usage;
 use crate::print;
+use anyhow::{Error, Result};
 use clap::Parser;
 use prefixd_net::tls::ClientTls;
 use prefixd_net::{FlagFile, client_config_from_files};
@@ -87,21 +89,10 @@ impl Args {
 }
 
 /// Runs the subcommand.
-pub async fn run(args: Args) -> ExitCode {
-    let (peers, tls) = match args.peers().and_then(|peers| Ok((peers, args.tls()?))) {
-        Ok(parsed) => parsed,
-        Err(error) => {
-            eprintln!("prefixd recover: {error}");
-            return ExitCode::from(2);
-        }
-    };
-    match recover(&args, &peers, tls).await {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("prefixd recover: {error}");
-            ExitCode::FAILURE
-        }
-    }
+pub(super) async fn run(args: Args) -> Result<ExitCode> {
+    let (peers, tls) = (args.peers().map_err(usage)?, args.tls().map_err(usage)?);
+    recover(&args, &peers, tls).await.map_err(Error::msg)?;
+    Ok(ExitCode::SUCCESS)
 }
 
 async fn recover(args: &Args, peers: &[Peer], tls: Option<ClientTls>) -> Result<(), String> {

@@ -1,10 +1,13 @@
 //! `prefixd replay`: simulates engines and gateways on a request trace, and prints the time to the first token of each policy.
 
+use crate::error::usage;
 use crate::{print, table};
+use anyhow::{Result, anyhow};
 use indicatif::{ProgressBar, ProgressStyle};
 use prefixd_client::Client;
 use prefixd_client::flags::{Target, with_next_step_for_own_tenants};
 use prefixd_proto::inferencecache as pb;
+use prefixd_server::startup::telemetry::Telemetry;
 use prefixd_simulator::replay::{
     self, Cluster, Lookups, MODEL_8B, MODEL_70B, Options, PolicyResult, Results, SIMULATIONS_PER_LOAD, Scope, trace,
 };
@@ -100,21 +103,12 @@ fn parse_positive(text: &str) -> Result<f64, String> {
 }
 
 /// Runs the subcommand.
-pub async fn run(args: Args) -> ExitCode {
-    match replay(args).await {
-        Ok(()) => ExitCode::SUCCESS,
-        Err((code, error)) => {
-            eprintln!("prefixd replay: {error}");
-            ExitCode::from(code)
-        }
-    }
-}
-
-async fn replay(args: Args) -> Result<(), (u8, String)> {
+pub(super) async fn run(args: Args) -> Result<ExitCode> {
+    Telemetry::start("text", "warn", None, "replay").map_err(usage)?;
     let trace =
-        trace::read(&args.trace, args.limit).map_err(|error| (2, format!("{}: {error}", args.trace.display())))?;
+        trace::read(&args.trace, args.limit).map_err(|error| usage(format!("{}: {error}", args.trace.display())))?;
     let cluster = match args.target.is_given() {
-        true => Some(connect(args.target.client().map_err(|error| (2, error))?).await.map_err(|error| (1, error))?),
+        true => Some(connect(args.target.client().map_err(usage)?).await?),
         false => None,
     };
     let model = match args.engine_model {
@@ -130,26 +124,26 @@ async fn replay(args: Args) -> Result<(), (u8, String)> {
     };
     let results = tokio::task::block_in_place(|| replay::run(&options, &trace, cluster.as_ref(), on_start));
     progress.finish_and_clear();
-    let results = results.map_err(|error| (1, error.to_string()))?;
+    let results = results.map_err(|error| anyhow!("{error}"))?;
     match args.json {
         true => print::line(&serde_json::json!(results).to_string()),
         false => print::text(&to_text(&results)),
     }
     match results.wrong_hints() {
-        0 => Ok(()),
-        wrong => Err((1, format!("{wrong} hints named blocks that the engine never had"))),
+        0 => Ok(ExitCode::SUCCESS),
+        wrong => Err(anyhow!("{wrong} hints named blocks that the engine never had")),
     }
 }
 
 /// Chooses a new tenant, and checks that the cluster accepts it. Ctrl-C stops the replay from then on.
-async fn connect(client: Client) -> Result<Cluster, String> {
+async fn connect(client: Client) -> Result<Cluster> {
     let scope = Scope {
         tenant_id: format!("replay-{:016x}", rand::random::<u64>()),
         model_id: "replay".into(),
         hash_scheme: "mooncake-512".into(),
     };
     let request = pb::GetCacheStateRequest { model_id: scope.model_id.clone(), tenant_id: scope.tenant_id.clone() };
-    client.cache_state(request).await.map_err(|error| with_next_step_for_own_tenants(&error))?;
+    client.cache_state(request).await.map_err(|error| anyhow!(with_next_step_for_own_tenants(&error)))?;
     let stop = CancellationToken::new();
     tokio::spawn(stop_on_signal(stop.clone()));
     Ok(Cluster { client, scope, stop })

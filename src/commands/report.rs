@@ -1,8 +1,10 @@
 //! `prefixd report`: reports what a replica has cached or evicted, like the producer next to an engine.
 
+use crate::error::usage;
 use crate::input::{self, Stdin, Tokens};
 use crate::print;
 use crate::scope::Scope;
+use anyhow::{Result, bail};
 use prefixd_client::flags::{Target, with_next_step};
 use prefixd_client::{Client, HashChain};
 use prefixd_proto::call_failure::CallFailure;
@@ -162,18 +164,10 @@ impl Stats {
 }
 
 /// Runs the subcommand.
-pub async fn run(args: Args) -> ExitCode {
-    let prepared = build_reports(&args).and_then(|reports| {
-        check(&reports)?;
-        Ok((reports, args.target.client()?))
-    });
-    let (reports, client) = match prepared {
-        Ok(prepared) => prepared,
-        Err(error) => {
-            eprintln!("prefixd report: {error}");
-            return ExitCode::from(2);
-        }
-    };
+pub(super) async fn run(args: Args) -> Result<ExitCode> {
+    let reports = build_reports(&args).map_err(usage)?;
+    check(&reports).map_err(usage)?;
+    let client = args.target.client().map_err(usage)?;
     let total = reports.len();
     let mut sent = Sent::default();
     let outcome = send(&client, reports, &mut sent).await;
@@ -189,22 +183,12 @@ pub async fn run(args: Args) -> ExitCode {
     } else if outcome.is_ok() {
         print::line(&format!("acknowledged: {} updates, {} events", sent.updates, sent.events));
     }
-    match outcome {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            let acknowledged = sent.updates + sent.events;
-            eprintln!(
-                "prefixd report: {}\n{acknowledged} of {total} messages were acknowledged",
-                with_next_step(&error)
-            );
-            if may_lack_quorum(&error) {
-                eprintln!(
-                    "A report waits for a quorum of the nodes; `prefixd ctl member list` shows which ones respond."
-                );
-            }
-            ExitCode::FAILURE
-        }
-    }
+    let Err(error) = outcome else { return Ok(ExitCode::SUCCESS) };
+    let hint = match may_lack_quorum(&error) {
+        true => "\nA report waits for a quorum of the nodes; `prefixd ctl member list` shows which ones respond.",
+        false => "",
+    };
+    bail!("{}\n{} of {total} messages were acknowledged{hint}", with_next_step(&error), sent.updates + sent.events)
 }
 
 /// Checks all parts of the messages: nodes drop and count invalid ones, and acknowledge the rest.

@@ -2,6 +2,7 @@
 //! changes a directory that isn't empty.
 
 use crate::print;
+use anyhow::Result;
 use prefixd_raft::backup::{Ids, Restored, restore};
 use prefixd_server::config::parse;
 use serde_json::json;
@@ -37,20 +38,11 @@ pub struct Args {
 }
 
 /// Runs the subcommand.
-pub async fn run(args: Args) -> ExitCode {
+pub(super) async fn run(args: Args) -> Result<ExitCode> {
     let (file, dir, name) = (args.file.clone(), args.data_dir.clone(), args.node_name.clone());
-    let restored = tokio::task::spawn_blocking(move || restore(&file, &dir, &name, Ids::random())).await;
-    let error = match restored {
-        Ok(Ok(restored)) => {
-            let text = if args.json { to_json(&restored) } else { to_text(&args.data_dir, &restored) };
-            print::line(&text);
-            return ExitCode::SUCCESS;
-        }
-        Ok(Err(error)) => error.to_string(),
-        Err(error) => error.to_string(),
-    };
-    eprintln!("prefixd restore: {error}");
-    ExitCode::FAILURE
+    let restored = tokio::task::spawn_blocking(move || restore(&file, &dir, &name, Ids::random())).await??;
+    print::line(&if args.json { to_json(&restored) } else { to_text(&args.data_dir, &restored) });
+    Ok(ExitCode::SUCCESS)
 }
 
 fn to_text(dir: &Path, restored: &Restored) -> String {

@@ -1,6 +1,8 @@
 //! `prefixd serve`: runs a node, and prints its addresses.
 
+use crate::error::usage;
 use crate::print;
+use anyhow::{Result, anyhow, bail};
 use prefixd_server::config::{Config, ServeArgs};
 use prefixd_server::startup::listeners::BoundAddrs;
 use prefixd_server::startup::run::{CLOSE_TIMEOUT, Ended, open_config, serve};
@@ -11,28 +13,17 @@ use std::process::ExitCode;
 
 /// Runs a node until it is told to stop. Exit code: 0 after a graceful stop, 1 after a failure, 2 for an invalid
 /// configuration.
-pub async fn run(args: ServeArgs) -> ExitCode {
+pub(super) async fn run(args: ServeArgs) -> Result<ExitCode> {
     let args = args.with_environment(|name| std::env::var(name).ok());
-    let (config, credentials) = match open_config(&args) {
-        Ok(opened) => opened,
-        Err(error) => {
-            eprintln!("{error}");
-            return ExitCode::from(2);
-        }
-    };
+    let (config, credentials) = open_config(&args).map_err(usage)?;
     if args.check {
         print::text(&config.to_toml());
-        return ExitCode::SUCCESS;
+        return Ok(ExitCode::SUCCESS);
     }
     let settings = &config.settings;
     let endpoint = settings.otlp_endpoint.as_deref();
-    let telemetry = match Telemetry::start(settings.log_format, &settings.log_level, endpoint, &config.node_name) {
-        Ok(telemetry) => telemetry,
-        Err(error) => {
-            eprintln!("{error}");
-            return ExitCode::FAILURE;
-        }
-    };
+    let telemetry = Telemetry::start(settings.log_format, &settings.log_level, endpoint, &config.node_name)
+        .map_err(|error| anyhow!("{error}"))?;
     let mut rejoins = false;
     let code = match serve(&config, credentials, |bound| print_addresses(&config, bound)).await {
         Ok(Ended::Stopped) => ExitCode::SUCCESS,
@@ -50,9 +41,9 @@ pub async fn run(args: ServeArgs) -> ExitCode {
     if rejoins {
         // Replaces this process by a new one with the same arguments, and returns only if that fails.
         let error = std::process::Command::new("/proc/self/exe").args(std::env::args_os().skip(1)).exec();
-        eprintln!("prefixd could not restart itself: {error}");
+        bail!("the node could not restart itself: {error}");
     }
-    code
+    Ok(code)
 }
 
 /// Flags that `prefixd ctl` needs on this machine if the node port uses TLS. A certificate for a name isn't valid for the address that

@@ -1,8 +1,11 @@
 //! `prefixd sidecar`: reports to the index what inference engines have cached.
 
 use crate::commands::doctor;
+use crate::error::usage;
+use anyhow::{Result, anyhow};
 use prefixd_client::flags::Target;
 use prefixd_proto::inferencecache::registered_replica::Role;
+use prefixd_server::startup::telemetry::Telemetry;
 use prefixd_sidecar::engine_http::EngineApi;
 use prefixd_sidecar::{Cluster, EngineSettings, default_replica_id};
 use std::net::{SocketAddr, TcpListener};
@@ -138,29 +141,19 @@ impl Args {
 }
 
 /// Runs the subcommand until SIGTERM or SIGINT.
-pub async fn run(args: Args) -> ExitCode {
-    report(args).await.unwrap_or_else(|error| {
-        eprintln!("prefixd sidecar: {error}");
-        ExitCode::from(2)
-    })
-}
-
-async fn report(args: Args) -> Result<ExitCode, String> {
-    let (engines, cluster) = (args.engines()?, Cluster::new(args.target)?);
+pub(super) async fn run(args: Args) -> Result<ExitCode> {
+    Telemetry::start(&args.log_format, &args.log_level, None, "sidecar").map_err(usage)?;
+    let (engines, cluster) = (args.engines().map_err(usage)?, Cluster::new(args.target).map_err(usage)?);
     if args.check {
         return Ok(doctor::check_sidecar(&engines, &cluster.client()).await);
     }
-    let http = match args.http {
-        Some(address) => Some(TcpListener::bind(address).map_err(|error| format!("--http {address}: {error}"))?),
-        None => None,
-    };
-    prefixd_sidecar::run(engines, cluster, http, stop_signal()?).await;
+    let bind = |address| TcpListener::bind(address).map_err(|error| usage(format!("--http {address}: {error}")));
+    prefixd_sidecar::run(engines, cluster, args.http.map(bind).transpose()?, stop_signal()?).await;
     Ok(ExitCode::SUCCESS)
 }
-
 /// Returns a future that ends at SIGTERM or SIGINT.
-pub(super) fn stop_signal() -> Result<impl Future<Output = ()>, String> {
-    let listen = |kind| signal(kind).map_err(|error| format!("can't wait for signals: {error}"));
+pub(super) fn stop_signal() -> Result<impl Future<Output = ()>> {
+    let listen = |kind| signal(kind).map_err(|error| anyhow!("can't wait for signals: {error}"));
     let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
     Ok(async move {
         tokio::select! {

@@ -1,8 +1,11 @@
 //! `prefixd simulated-engine`: runs an engine that computes nothing, and its sidecar.
 
 use crate::commands::sidecar::stop_signal;
+use crate::error::usage;
 use crate::print;
+use anyhow::Result;
 use prefixd_client::flags::Target;
+use prefixd_server::startup::telemetry::Telemetry;
 use prefixd_sidecar::engine_http::EngineApi;
 use prefixd_sidecar::{Cluster, EngineSettings};
 use prefixd_simulator::engine::{self, Config};
@@ -46,25 +49,17 @@ pub struct Args {
 }
 
 /// Runs the engine and its sidecar until SIGTERM or SIGINT.
-pub async fn run(args: Args) -> ExitCode {
-    match serve(args).await {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("prefixd simulated-engine: {error}");
-            ExitCode::from(2)
-        }
-    }
-}
-
-async fn serve(args: Args) -> Result<(), String> {
+pub(super) async fn run(args: Args) -> Result<ExitCode> {
+    Telemetry::start("text", "warn", None, "simulated-engine").map_err(usage)?;
     let Args { addr, target, tenant, model, cache_tokens, prefill_rate, decode_rate } = args;
-    let settings = EngineSettings { tenant, ..EngineSettings::new(EngineApi::new(&addr.to_string(), None)?) };
-    let servers = target.config()?.endpoints.join(",");
-    let (cluster, stopped) = (Cluster::new(target)?, stop_signal()?);
+    let settings =
+        EngineSettings { tenant, ..EngineSettings::new(EngineApi::new(&addr.to_string(), None).map_err(usage)?) };
+    let servers = target.config().map_err(usage)?.endpoints.join(",");
+    let (cluster, stopped) = (Cluster::new(target).map_err(usage)?, stop_signal()?);
     let config = Config { addr, model, cache_tokens, prefill_rate, decode_rate };
-    let server = tokio::spawn(engine::bind(&config).await.map_err(|error| format!("{addr}: {error}"))?);
+    let server = tokio::spawn(engine::bind(&config).await.map_err(|error| usage(format!("{addr}: {error}")))?);
     print::line(&format!("model {:?} at http://{addr}, reported to {servers}", config.model));
     prefixd_sidecar::run(vec![settings], cluster, None, stopped).await;
     server.abort();
-    Ok(())
+    Ok(ExitCode::SUCCESS)
 }

@@ -5,7 +5,9 @@ mod content;
 mod load;
 mod results;
 
+use crate::error::usage;
 use crate::print;
+use anyhow::{Error, Result};
 use clap::{Subcommand, value_parser};
 use content::Content;
 use futures::{StreamExt, TryStreamExt};
@@ -185,7 +187,7 @@ struct Calls {
 }
 
 /// Runs the subcommand.
-pub async fn run(args: Args) -> ExitCode {
+pub(super) async fn run(args: Args) -> Result<ExitCode> {
     let (common, calls) = match args.workload {
         Workload::Lookup { common, lookups } => (common, Calls { lookups: Some(lookups), ..Calls::default() }),
         Workload::Ingest { common, reports } => (common, Calls { reports: Some(reports), ..Calls::default() }),
@@ -194,27 +196,13 @@ pub async fn run(args: Args) -> ExitCode {
             (common, Calls { lookups: Some(lookups), reports: Some(reports), events: None })
         }
     };
-    let client = match common.target.client() {
-        Ok(client) => client,
-        Err(error) => {
-            eprintln!("prefixd bench: {error}");
-            return ExitCode::from(2);
-        }
-    };
-    match run_workload(&common, client, &calls).await {
-        Ok(results) => {
-            if common.json {
-                print::line(&results.json().to_string());
-            } else {
-                print::text(&results.table());
-            }
-            if results.has_no_failures() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
-        }
-        Err(error) => {
-            eprintln!("prefixd bench: {error}");
-            ExitCode::FAILURE
-        }
+    let client = common.target.client().map_err(usage)?;
+    let results = run_workload(&common, client, &calls).await.map_err(Error::msg)?;
+    match common.json {
+        true => print::line(&results.json().to_string()),
+        false => print::text(&results.table()),
     }
+    Ok(if results.has_no_failures() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Fills the index, runs the measurement, and removes the data, also after an interrupt.

@@ -4,6 +4,7 @@
 use crate::commands::backup::{summary, to_json};
 use crate::commands::ctl::{Args, describe_error};
 use crate::print;
+use anyhow::{Result, anyhow};
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use prefixd_proto::admin::BackupRequest;
 use prefixd_proto::admin::admin_client::AdminClient;
@@ -37,17 +38,17 @@ fn parse_file(name: OsString) -> Result<PathBuf, &'static str> {
 
 impl Backup {
     /// Checks that no file would be overwritten without --force.
-    pub(super) fn check_file(&self) -> Result<(), String> {
-        let exists = self.file.try_exists().map_err(|error| format!("{}: {error}", self.file.display()))?;
+    pub(super) fn check_file(&self) -> Result<()> {
+        let exists = self.file.try_exists().map_err(|error| anyhow!("{}: {error}", self.file.display()))?;
         match self.force || !exists {
             true => Ok(()),
-            false => Err(format!("{} exists; use another name, or --force to replace it", self.file.display())),
+            false => Err(anyhow!("{} exists; use another name, or --force to replace it", self.file.display())),
         }
     }
 }
 
 /// Saves the backup and prints a summary.
-pub(super) async fn run(args: &Args, backup: &Backup, node: AdminClient<Channel>) -> Result<bool, String> {
+pub(super) async fn run(args: &Args, backup: &Backup, node: AdminClient<Channel>) -> Result<bool> {
     let mut name = backup.file.clone().into_os_string();
     name.push(".partial");
     let partial = PathBuf::from(name);
@@ -69,8 +70,8 @@ pub(super) async fn run(args: &Args, backup: &Backup, node: AdminClient<Channel>
 }
 
 /// Opens and locks the partial file. Only its owner may read it: it contains the ids and hashes of all tenants.
-fn open_partial(partial: &Path) -> Result<File, String> {
-    let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", partial.display());
+fn open_partial(partial: &Path) -> Result<File> {
+    let failed = |error: &dyn std::fmt::Display| anyhow!("{}: {error}", partial.display());
     let file = File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(partial);
     let file = file.map_err(|error| failed(&error))?;
     file.try_lock().map_err(|_| failed(&"in use by another backup"))?;
@@ -78,30 +79,30 @@ fn open_partial(partial: &Path) -> Result<File, String> {
     Ok(file)
 }
 
-async fn receive(args: &Args, mut node: AdminClient<Channel>, mut file: &File, partial: &Path) -> Result<(), String> {
-    let failed = |status: tonic::Status| describe_error(args, &status);
+async fn receive(args: &Args, mut node: AdminClient<Channel>, mut file: &File, partial: &Path) -> Result<()> {
+    let failed = |status: tonic::Status| anyhow!(describe_error(args, &status));
     let mut parts = node.backup(BackupRequest {}).await.map_err(failed)?.into_inner();
     loop {
         let part = tokio::time::timeout(args.timeout(), parts.message()).await;
-        let part = part.map_err(|_| format!("{} sent no data for {} seconds", args.node_port.admin, args.timeout))?;
+        let part = part.map_err(|_| anyhow!("{} sent no data for {} seconds", args.node_port.admin, args.timeout))?;
         match part.map_err(failed)? {
-            Some(part) => file.write_all(&part.data).map_err(|error| format!("{}: {error}", partial.display()))?,
+            Some(part) => file.write_all(&part.data).map_err(|error| anyhow!("{}: {error}", partial.display()))?,
             None => return Ok(()),
         }
     }
 }
 
-async fn verify_and_rename(backup: &Backup, partial: PathBuf, file: File) -> Result<Contents, String> {
-    file.sync_all().map_err(|error| format!("{}: {error}", partial.display()))?;
+async fn verify_and_rename(backup: &Backup, partial: PathBuf, file: File) -> Result<Contents> {
+    file.sync_all().map_err(|error| anyhow!("{}: {error}", partial.display()))?;
     let path = partial.clone();
-    let contents = tokio::task::spawn_blocking(move || backup::verify(&path)).await.map_err(|e| e.to_string())?;
-    let contents = contents.map_err(|error| format!("the received backup is invalid: {error}"))?;
+    let contents = tokio::task::spawn_blocking(move || backup::verify(&path)).await?;
+    let contents = contents.map_err(|error| anyhow!("the received backup is invalid: {error}"))?;
     backup.check_file()?;
     let renamed = std::fs::rename(&partial, &backup.file).and_then(|()| {
         let dir = backup.file.parent().filter(|dir| !dir.as_os_str().is_empty());
         sync_dir(dir.unwrap_or(Path::new(".")))
     });
-    renamed.map_err(|error| format!("{}: {error}", backup.file.display()))?;
+    renamed.map_err(|error| anyhow!("{}: {error}", backup.file.display()))?;
     Ok(contents)
 }
 
@@ -116,7 +117,7 @@ mod tests {
         let backup = |force| Backup { file: dir.path().join("b.pfbk"), force };
         backup(false).check_file().unwrap();
         std::fs::write(dir.path().join("b.pfbk"), b"older").unwrap();
-        let error = backup(false).check_file().unwrap_err();
+        let error = backup(false).check_file().unwrap_err().to_string();
         assert!(error.contains("b.pfbk exists") && error.contains("--force"), "{error}");
         backup(true).check_file().unwrap();
     }
@@ -126,7 +127,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let partial = dir.path().join("b.pfbk.partial");
         let first = open_partial(&partial).unwrap();
-        let error = open_partial(&partial).unwrap_err();
+        let error = open_partial(&partial).unwrap_err().to_string();
         assert!(error.contains("in use by another backup"), "{error}");
         let metadata = first.metadata().unwrap();
         assert_eq!((metadata.permissions().mode() & 0o777, metadata.len()), (0o600, 0));

@@ -11,6 +11,7 @@ mod replicas;
 mod template;
 
 use crate::print;
+use anyhow::{Result, anyhow};
 use backup::Backup;
 use clap::Subcommand;
 use member::MemberCommand;
@@ -109,50 +110,24 @@ impl Command {
     }
 }
 
-/// An error message and its kind, which decides the exit code.
-#[derive(Debug, thiserror::Error)]
-pub enum CtlError {
-    /// Invalid flags, or a file that they name.
-    #[error("{0}")]
-    Usage(String),
-    /// No response, or an error response.
-    #[error("{0}")]
-    Failed(String),
-}
-
-impl From<String> for CtlError {
-    fn from(message: String) -> Self {
-        Self::Failed(message)
-    }
-}
-
 /// Runs the subcommand. Exit code: 0 for success and a healthy node, 1 for a failure, 2 for invalid arguments.
-pub async fn run(args: Args) -> ExitCode {
-    let error = match execute(&args).await {
-        Ok(true) => return ExitCode::SUCCESS,
-        Ok(false) => return ExitCode::FAILURE,
-        Err(error) => error,
-    };
-    eprintln!("prefixd ctl: {error}");
-    match error {
-        CtlError::Usage(_) => ExitCode::from(2),
-        CtlError::Failed(_) => ExitCode::FAILURE,
-    }
+pub(super) async fn run(args: Args) -> Result<ExitCode> {
+    Ok(if execute(&args).await? { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Sends the request and prints the response. Returns false if it shows a problem.
 ///
 /// # Errors
 /// Invalid flags, no response, or an error response.
-pub async fn execute(args: &Args) -> Result<bool, CtlError> {
+pub async fn execute(args: &Args) -> Result<bool> {
     if let Command::Policy(PolicyCommand::Validate { file }) = &args.command {
-        return Ok(policy::validate(file, args.json)?);
+        return policy::validate(file, args.json);
     }
     if let Command::Backup(backup) = &args.command {
         backup.check_file()?;
     }
     let mut node = args.node_port.connect(args.timeout()).await?;
-    let failed = |status: Status| CtlError::Failed(describe_error(args, &status));
+    let failed = |status: Status| anyhow!(describe_error(args, &status));
     match &args.command {
         Command::Status { cluster } => {
             let status = node.status(StatusRequest {}).await.map_err(failed)?.into_inner();
@@ -188,13 +163,13 @@ pub async fn execute(args: &Args) -> Result<bool, CtlError> {
         Command::TransferLeader { to } => {
             member::transfer_leader(node, to.as_deref(), args.timeout(), args.json).await.map_err(failed)
         }
-        Command::Backup(backup) => Ok(backup::run(args, backup, node).await?),
+        Command::Backup(backup) => backup::run(args, backup, node).await,
         Command::Template(command) => template::run(node, command, args.timeout(), args.json).await?.map_err(failed),
         Command::Policy(PolicyCommand::Get) => policy::get(node, args.json).await?.map_err(failed),
         Command::Policy(PolicyCommand::Set { file }) => {
             policy::set(node, file, args.timeout(), args.json).await?.map_err(failed)
         }
-        Command::Policy(PolicyCommand::Validate { file }) => Ok(policy::validate(file, args.json)?),
+        Command::Policy(PolicyCommand::Validate { file }) => policy::validate(file, args.json),
     }
 }
 

@@ -1,6 +1,7 @@
 //! Connection to the admin service on a node port.
 
-use crate::commands::ctl::CtlError;
+use crate::error::usage;
+use anyhow::{Result, anyhow, bail};
 use prefixd_net::tls::{self, ClientTls};
 use prefixd_net::{FlagFile, client_config_from_files};
 use prefixd_proto::admin::admin_client::AdminClient;
@@ -97,10 +98,10 @@ impl Default for TlsFlags {
 
 impl NodePort {
     /// Connects to the port. Calls end after `timeout`.
-    pub(crate) async fn connect(&self, timeout: Duration) -> Result<AdminClient<Channel>, CtlError> {
-        let tls = self.client_tls().map_err(CtlError::Usage)?;
+    pub(crate) async fn connect(&self, timeout: Duration) -> Result<AdminClient<Channel>> {
+        let tls = self.client_tls().map_err(usage)?;
         let endpoint = Endpoint::from_shared(format!("http://{}", self.admin))
-            .map_err(|_| format!("--admin: expected host:port, got {:?}", self.admin))?
+            .map_err(|_| anyhow!("--admin: expected host:port, got {:?}", self.admin))?
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(timeout);
         let retry_until = Instant::now() + CONNECT_RETRY_LIMIT.min(timeout);
@@ -124,7 +125,7 @@ impl NodePort {
                         }
                         false => "",
                     };
-                    return Err(CtlError::Failed(format!("--admin {} {failure}{next_step}", self.admin)));
+                    bail!("--admin {} {failure}{next_step}", self.admin);
                 }
                 Err(_) => tokio::time::sleep(CONNECT_RETRY_INTERVAL).await,
             }

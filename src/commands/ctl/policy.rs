@@ -3,6 +3,7 @@
 
 use crate::commands::ctl::{input_file, with_timeout};
 use crate::print::{self, pretty_json};
+use anyhow::{Error, Result, anyhow};
 use clap::Subcommand;
 use prefixd_index::policy::PolicySet;
 use prefixd_proto::admin::admin_client::AdminClient;
@@ -42,9 +43,9 @@ struct ValidFile {
 }
 
 impl ValidFile {
-    fn read(file: &Path) -> Result<Self, String> {
+    fn read(file: &Path) -> Result<Self> {
         let content = input_file::read(file, policy::MAX_BYTES)?;
-        let set = policy_file::parse(file, &content)?;
+        let set = policy_file::parse(file, &content).map_err(Error::msg)?;
         Ok(Self { content, set })
     }
 
@@ -58,14 +59,14 @@ impl ValidFile {
 }
 
 /// Validates a file and prints the result.
-pub(super) fn validate(file: &Path, as_json: bool) -> Result<bool, String> {
+pub(super) fn validate(file: &Path, as_json: bool) -> Result<bool> {
     let read = ValidFile::read(file);
     if as_json {
         let value = match &read {
             Ok(ValidFile { set, .. }) => {
                 json!({"valid": true, "policies": set.policies.len(), "quotas": set.quotas.len()})
             }
-            Err(reason) => json!({"valid": false, "reason": reason}),
+            Err(reason) => json!({"valid": false, "reason": reason.to_string()}),
         };
         print::line(&pretty_json(&value));
         return Ok(read.is_ok());
@@ -76,7 +77,7 @@ pub(super) fn validate(file: &Path, as_json: bool) -> Result<bool, String> {
 }
 
 /// Prints the current policy set; as text, with its origin on standard error.
-pub(super) async fn get(node: AdminClient<Channel>, as_json: bool) -> Result<Result<bool, Status>, String> {
+pub(super) async fn get(node: AdminClient<Channel>, as_json: bool) -> Result<Result<bool, Status>> {
     let response = node.max_decoding_message_size(MAX_RESPONSE_BYTES).get_policy(GetPolicyRequest {}).await;
     let response = match response {
         Ok(response) => response.into_inner(),
@@ -99,9 +100,9 @@ fn origin(response: &GetPolicyResponse) -> &'static str {
 }
 
 /// Formats the policy set as JSON, optionally with its origin.
-fn to_json(response: &GetPolicyResponse, with_origin: bool) -> Result<String, String> {
+fn to_json(response: &GetPolicyResponse, with_origin: bool) -> Result<String> {
     let document: Value =
-        serde_json::from_str(&response.document).map_err(|error| format!("the node sent invalid JSON: {error}"))?;
+        serde_json::from_str(&response.document).map_err(|error| anyhow!("the node sent invalid JSON: {error}"))?;
     Ok(pretty_json(&match with_origin {
         true => json!({"pushed": response.pushed, "applied_index": response.applied_index, "document": document}),
         false => document,
@@ -114,7 +115,7 @@ pub(super) async fn set(
     file: &Path,
     timeout: Duration,
     as_json: bool,
-) -> Result<Result<bool, Status>, String> {
+) -> Result<Result<bool, Status>> {
     let document = ValidFile::read(file)?.into_document();
     Ok(node.set_policy(with_timeout(timeout, SetPolicyRequest { document })).await.map(|response| {
         let index = response.into_inner().index;
@@ -151,12 +152,12 @@ mod tests {
     #[test]
     fn errors_name_the_file() {
         let (_dir, path) = file("p.json", r#"{"version":7,"policys":[]}"#);
-        let error = validate(&path, false).unwrap_err();
+        let error = validate(&path, false).unwrap_err().to_string();
         assert!(error.contains("p.json: unknown field `policys`"), "{error}");
-        assert_eq!(validate(&path, true), Ok(false));
+        assert!(!validate(&path, true).unwrap());
         assert!(validate(Path::new("/nonexistent/p.json"), false).is_err());
         let (_dir, path) = file("p.json", r#"{"version":7}"#);
-        assert_eq!(validate(&path, false), Ok(true));
+        assert!(validate(&path, false).unwrap());
     }
 
     #[test]

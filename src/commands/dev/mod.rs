@@ -6,7 +6,9 @@ mod child;
 mod plan;
 mod ready;
 
+use crate::error::usage;
 use crate::print;
+use anyhow::Result;
 use child::{Child, ExitReason, StopSignal};
 use plan::{Engine, Node};
 use std::net::{SocketAddr, TcpStream};
@@ -75,14 +77,10 @@ pub type Environment = Vec<(&'static str, &'static str)>;
 
 /// Runs the subcommand until a signal stops it. Exit code: 0 if all nodes then stopped gracefully, 1 if not or if they
 /// ended before, 2 if the cluster can't start.
-pub async fn run(args: Args, environment: Environment) -> ExitCode {
-    match std::env::current_exe() {
-        Ok(executable) => run_cluster(&executable, args, &environment, signals()).await,
-        Err(error) => {
-            eprintln!("prefixd dev: can't find the executable to run: {error}");
-            ExitCode::from(2)
-        }
-    }
+pub(super) async fn run(args: Args, environment: Environment) -> Result<ExitCode> {
+    let executable =
+        std::env::current_exe().map_err(|error| usage(format!("can't find the executable to run: {error}")))?;
+    run_cluster(&executable, args, &environment, signals()).await
 }
 
 /// Makes the kernel stop this process when its parent ends, if it is a node of `prefixd dev`. Without this, nodes would
@@ -137,14 +135,8 @@ async fn run_cluster(
     args: Args,
     environment: &Environment,
     signals: mpsc::Receiver<&'static str>,
-) -> ExitCode {
-    let (nodes, engines) = match prepare(&args) {
-        Ok(planned) => planned,
-        Err(error) => {
-            eprintln!("prefixd dev: {error}");
-            return ExitCode::from(2);
-        }
-    };
+) -> Result<ExitCode> {
+    let (nodes, engines) = prepare(&args).map_err(usage)?;
     print::text(&plan::table(&nodes));
     let timeout = Duration::from_secs(args.stop_timeout_secs);
     let stop_signals = StopSignals { nodes: StopSignal::new(timeout), engines: StopSignal::new(timeout) };
@@ -160,14 +152,13 @@ async fn run_cluster(
                 watch(index, *http, child, stop_signal, &sender);
             }
             Err(error) => {
-                eprintln!("prefixd dev: can't run {}: {error}", executable.display());
                 stop_signals.kill();
-                return ExitCode::from(2);
+                return Err(usage(format!("can't run {}: {error}", executable.display())));
             }
         }
     }
     drop(sender);
-    supervise(&processes, (nodes.len(), &plan::hint(&nodes, &engines)), events, signals, &stop_signals).await
+    Ok(supervise(&processes, (nodes.len(), &plan::hint(&nodes, &engines)), events, signals, &stop_signals).await)
 }
 
 /// Signals that stop the processes. Engines stop first, so that they can tell the nodes.

@@ -29,7 +29,8 @@ fn start_with_engines(script: &str, stop_timeout_secs: u64, engines: u16) -> Clu
         serve_flags: Vec::new(),
     };
     let (signals, receiver) = mpsc::channel(4);
-    let running = tokio::spawn(async move { run_cluster(&executable, args, &Environment::new(), receiver).await });
+    let running =
+        tokio::spawn(async move { run_cluster(&executable, args, &Environment::new(), receiver).await.unwrap() });
     Cluster { dir, signals, running }
 }
 
@@ -145,7 +146,8 @@ async fn rejects_a_port_in_use() {
         serve_flags: Vec::new(),
     };
     let (_signals, receiver) = mpsc::channel(1);
-    assert_code(run_cluster(Path::new("/nonexistent"), args, &Environment::new(), receiver).await, ExitCode::from(2));
+    let error = run_cluster(Path::new("/nonexistent"), args, &Environment::new(), receiver).await.unwrap_err();
+    assert!(error.is::<crate::error::UsageError>(), "{error}");
     assert!(!dir.path().join("data").exists(), "created nothing");
 }
 

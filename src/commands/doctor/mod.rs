@@ -16,6 +16,8 @@ mod setup;
 mod sidecar;
 mod tokenizer;
 
+use crate::error::usage;
+use anyhow::Result;
 use report::{Failed, Report};
 use setup::Setup;
 use std::process::ExitCode;
@@ -41,17 +43,11 @@ Examples:
   prefixd doctor --server prefixd:9090 --tenant acme --picker prefixd:9002 --route http://prefixd:8090";
 
 /// Runs the subcommand.
-pub async fn run(args: Args) -> ExitCode {
-    let mut setup = match Setup::new(args) {
-        Ok(setup) => setup,
-        Err(error) => {
-            eprintln!("prefixd doctor: {error}");
-            return ExitCode::from(2);
-        }
-    };
+pub(super) async fn run(args: Args) -> Result<ExitCode> {
+    let mut setup = Setup::new(args).map_err(usage)?;
     let mut report = Report::new(setup.args.json);
     let result = check(&mut setup, &mut report).await;
-    report.finish(result)
+    Ok(report.finish(result))
 }
 
 async fn check(setup: &mut Setup, report: &mut Report) -> Result<(), Failed> {

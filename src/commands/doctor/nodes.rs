@@ -3,8 +3,8 @@
 use super::metrics_page::MetricsPage;
 use super::report::{Outcome, Problem};
 use super::setup::Setup;
-use crate::commands::ctl::CtlError;
 use crate::commands::ctl::format::hex;
+use crate::error::UsageError;
 use prefixd_client::{Client, ClientConfig, Error};
 use prefixd_net::tls;
 use prefixd_net::{ALPN_GRPC, unverified_client_config};
@@ -133,7 +133,9 @@ pub(super) async fn check_quorum(setup: &mut Setup) -> Result<Outcome, Problem> 
     let port = setup.args.admin_tls.node_port(address.clone());
     let mut admin = match port.connect(ADMIN_TIMEOUT).await {
         Ok(admin) => admin,
-        Err(CtlError::Usage(error)) => return Err(Problem::new(error, "Correct the flags for the node port.")),
+        Err(error) if error.is::<UsageError>() => {
+            return Err(Problem::new(error.to_string(), "Correct the flags for the node port."));
+        }
         Err(error) => return quorum_by_metrics(&setup.pages, &error.to_string()),
     };
     let answer = async {

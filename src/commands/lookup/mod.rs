@@ -4,9 +4,10 @@ mod explanation;
 mod json;
 mod request;
 
-use crate::commands::ctl::CtlError;
 use crate::commands::ctl::node_port::{AdminTls, NodePort};
+use crate::error::usage;
 use crate::print;
+use anyhow::{Result, anyhow};
 use prefixd_proto::admin::{ExplainRouteRequest, ExplainRouteResponse};
 use prefixd_proto::inferencecache::LookupRouteRequest;
 use prefixd_server::advice;
@@ -50,35 +51,24 @@ struct ExplainArgs {
 }
 
 /// Runs the subcommand.
-pub async fn run(args: Args) -> ExitCode {
+pub(super) async fn run(args: Args) -> Result<ExitCode> {
     if !args.explain.explain {
         return request::run(args.lookup).await;
     }
-    match explain(&args).await {
-        Ok(text) => {
-            print::line(&text);
-            ExitCode::SUCCESS
-        }
-        Err(error) => {
-            eprintln!("prefixd lookup: {error}");
-            match error {
-                CtlError::Usage(_) => ExitCode::from(2),
-                CtlError::Failed(_) => ExitCode::FAILURE,
-            }
-        }
-    }
+    print::line(&explain(&args).await?);
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Asks a node to explain the lookup, and returns the output.
 ///
 /// # Errors
 /// An invalid request, no response, or an error response.
-pub async fn explain(args: &Args) -> Result<String, CtlError> {
-    let mut request = args.lookup.request().map_err(CtlError::Usage)?;
+pub async fn explain(args: &Args) -> Result<String> {
+    let mut request = args.lookup.request().map_err(usage)?;
     if !request.prompt_text.is_empty() && request.token_ids.is_empty() && request.block_hashes.is_empty() {
         // The service that explains lookups has no tokenizer.
         let token_ids = args.lookup.token_ids(request.clone()).await;
-        request.token_ids = token_ids.map_err(|error| CtlError::Failed(format!("can't tokenize the text: {error}")))?;
+        request.token_ids = token_ids.map_err(|error| anyhow!("can't tokenize the text: {error}"))?;
     }
     let port = args.explain.tls.node_port(args.explain.admin.clone());
     let response = ask(&port, request.clone()).await?;
@@ -88,8 +78,8 @@ pub async fn explain(args: &Args) -> Result<String, CtlError> {
     })
 }
 
-async fn ask(port: &NodePort, lookup: LookupRouteRequest) -> Result<ExplainRouteResponse, CtlError> {
+async fn ask(port: &NodePort, lookup: LookupRouteRequest) -> Result<ExplainRouteResponse> {
     let mut node = port.connect(TIMEOUT).await?;
     let response = node.explain_route(Request::new(ExplainRouteRequest { lookup: Some(lookup) })).await;
-    response.map(tonic::Response::into_inner).map_err(|status| CtlError::Failed(port.describe_error(&status)))
+    response.map(tonic::Response::into_inner).map_err(|status| anyhow!(port.describe_error(&status)))
 }

@@ -1,9 +1,11 @@
 //! Sends one LookupRoute call and shows the response that a gateway would get.
 
 use crate::commands::lookup::json::{LookupOutput, headers};
+use crate::error::usage;
 use crate::input::{self, Stdin, Tokens};
 use crate::scope::Scope;
 use crate::{print, table};
+use anyhow::{Result, anyhow};
 use prefixd_client::flags::{Target, with_next_step};
 use prefixd_client::{ClientResponse, HashChain};
 use prefixd_proto::inferencecache as pb;
@@ -104,30 +106,14 @@ impl Args {
 }
 
 /// Runs the subcommand.
-pub async fn run(args: Args) -> ExitCode {
-    let prepared = build_request(&args).and_then(|request| Ok((request, args.target.client()?)));
-    let (request, client) = match prepared {
-        Ok(prepared) => prepared,
-        Err(error) => {
-            eprintln!("prefixd lookup: {error}");
-            return ExitCode::from(2);
-        }
-    };
-    match client.lookup(request).await {
-        Ok(answer) if args.json => match serde_json::to_string(&LookupOutput::new(&answer)) {
-            Ok(json) => print::line(&json),
-            Err(error) => {
-                eprintln!("prefixd lookup: {error}");
-                return ExitCode::FAILURE;
-            }
-        },
-        Ok(answer) => print::text(&to_text(&answer)),
-        Err(error) => {
-            eprintln!("prefixd lookup: {}", with_next_step(&error));
-            return ExitCode::FAILURE;
-        }
+pub(super) async fn run(args: Args) -> Result<ExitCode> {
+    let (request, client) = (build_request(&args).map_err(usage)?, args.target.client().map_err(usage)?);
+    let answer = client.lookup(request).await.map_err(|error| anyhow!(with_next_step(&error)))?;
+    match args.json {
+        true => print::line(&serde_json::to_string(&LookupOutput::new(&answer))?),
+        false => print::text(&to_text(&answer)),
     }
-    ExitCode::SUCCESS
+    Ok(ExitCode::SUCCESS)
 }
 
 fn build_request(args: &Args) -> Result<pb::LookupRouteRequest, String> {

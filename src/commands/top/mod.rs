@@ -3,7 +3,9 @@
 mod rows;
 mod screen;
 
+use crate::error::usage;
 use crate::print;
+use anyhow::{Error, Result, anyhow};
 use prefixd_net::http_client::{HttpClient, HttpError, HttpResponse, StatusCode};
 use prefixd_net::{FlagFile, client_config_from_files};
 use prefixd_server::config::parse;
@@ -49,30 +51,16 @@ pub struct Args {
 }
 
 /// Runs the subcommand. Exit code: 0 if the node answered, 1 if it didn't, 2 for invalid arguments.
-pub async fn run(args: Args) -> ExitCode {
-    let source = match Source::new(&args) {
-        Ok(source) => source,
-        Err(error) => {
-            eprintln!("prefixd top: {error}");
-            return ExitCode::from(2);
-        }
-    };
+pub(super) async fn run(args: Args) -> Result<ExitCode> {
+    let source = Source::new(&args).map_err(usage)?;
     // The first answer comes before the screen is cleared, so that an error stays readable.
-    let shown = match source.overview().await {
-        Ok(overview) if args.once || !io::stdout().is_terminal() || !io::stdin().is_terminal() => {
-            print::text(&rows::text(&overview));
-            Ok(())
-        }
-        Ok(overview) => screen::run(source, overview).await.map_err(|error| format!("the terminal failed: {error}")),
-        Err(error) => Err(error),
-    };
-    match shown {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("prefixd top: {error}");
-            ExitCode::FAILURE
-        }
+    let overview = source.overview().await.map_err(Error::msg)?;
+    if args.once || !io::stdout().is_terminal() || !io::stdin().is_terminal() {
+        print::text(&rows::text(&overview));
+    } else {
+        screen::run(source, overview).await.map_err(|error| anyhow!("the terminal failed: {error}"))?;
     }
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Node that is asked for overviews.

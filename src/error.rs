@@ -1,0 +1,22 @@
+//! Errors of commands. A command returns an [`anyhow::Error`], and [`exit_code`] prints it.
+
+use std::fmt::Display;
+use std::process::ExitCode;
+
+/// Error in the flags of a command, or in a file that they name.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct UsageError(String);
+
+/// Creates the error for invalid flags. The process exits with code 2.
+pub(crate) fn usage(error: impl Display) -> anyhow::Error {
+    UsageError(error.to_string()).into()
+}
+
+/// Prints the error of a command, if it has one, and returns the exit code: 2 for invalid flags, 1 for other errors.
+pub(crate) fn exit_code(command: &str, result: anyhow::Result<ExitCode>) -> ExitCode {
+    result.unwrap_or_else(|error| {
+        eprintln!("prefixd {command}: {error}");
+        if error.is::<UsageError>() { ExitCode::from(2) } else { ExitCode::FAILURE }
+    })
+}

@@ -1,5 +1,5 @@
-//! Rules for dependencies: which crate of the workspace may use which crates, and what `deny.toml` allows of others.
-//! Read from `cargo metadata`.
+//! Which crate of the workspace may use which crates, read from `cargo metadata`. `cargo deny` checks the licenses and
+//! sources of dependencies against `deny.toml`.
 
 use super::root;
 use serde_json::Value;
@@ -41,8 +41,6 @@ const SYNCHRONOUS: [&str; 2] = ["index", "storage"];
 /// External crates that those may not use.
 const ASYNCHRONOUS: [&str; 7] = ["tokio", "futures", "rand", "tonic", "prost", "axum", "rustls"];
 
-const CRATES_IO: &str = "registry+https://github.com/rust-lang/crates.io-index";
-
 fn items(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
@@ -51,10 +49,9 @@ fn text<'v>(value: &'v Value, key: &str) -> &'v str {
     value[key].as_str().unwrap_or_default()
 }
 
-fn cargo_metadata(arguments: &[&str]) -> Value {
+fn cargo_metadata() -> Value {
     let output = Command::new(env!("CARGO"))
-        .args(["metadata", "--offline", "--format-version", "1"])
-        .args(arguments)
+        .args(["metadata", "--offline", "--no-deps", "--format-version", "1"])
         .current_dir(root())
         .output()
         .expect("cargo runs");
@@ -64,7 +61,7 @@ fn cargo_metadata(arguments: &[&str]) -> Value {
 
 #[test]
 fn crates_use_only_what_they_may() {
-    let metadata = cargo_metadata(&["--no-deps"]);
+    let metadata = cargo_metadata();
     let packages = items(&metadata["packages"]);
     let mut wrong = Vec::new();
     for package in packages {
@@ -86,105 +83,4 @@ fn crates_use_only_what_they_may() {
     }
     assert_eq!(packages.len(), WORKSPACE.len(), "number of crates in the workspace");
     assert!(wrong.is_empty(), "{wrong:#?}");
-}
-
-/// True if an SPDX expression can be met with the allowed licenses. A slash means OR, as in old manifests.
-fn is_license_allowed(expression: &str, allowed: &BTreeSet<String>) -> bool {
-    let spaced = expression.replace('(', " ( ").replace(')', " ) ").replace('/', " OR ");
-    let words: Vec<&str> = spaced.split_whitespace().collect();
-    let mut at = 0;
-    let is_allowed = any_of(&words, &mut at, allowed);
-    assert_eq!(at, words.len(), "{expression:?} is no SPDX expression");
-    is_allowed
-}
-
-fn any_of(words: &[&str], at: &mut usize, allowed: &BTreeSet<String>) -> bool {
-    let mut result = all_of(words, at, allowed);
-    while words.get(*at) == Some(&"OR") {
-        *at += 1;
-        result |= all_of(words, at, allowed);
-    }
-    result
-}
-
-fn all_of(words: &[&str], at: &mut usize, allowed: &BTreeSet<String>) -> bool {
-    let mut result = one_license(words, at, allowed);
-    while words.get(*at) == Some(&"AND") {
-        *at += 1;
-        result &= one_license(words, at, allowed);
-    }
-    result
-}
-
-fn one_license(words: &[&str], at: &mut usize, allowed: &BTreeSet<String>) -> bool {
-    let Some(&word) = words.get(*at) else { return false };
-    *at += 1;
-    if word == "(" {
-        let result = any_of(words, at, allowed);
-        *at += 1;
-        return result;
-    }
-    if words.get(*at) == Some(&"WITH") {
-        *at += 2;
-        return allowed.contains(&words[*at - 3..*at].join(" "));
-    }
-    allowed.contains(word)
-}
-
-#[test]
-fn dependencies_meet_deny_toml() {
-    let rules = std::fs::read_to_string(root().join("deny.toml")).expect("deny.toml");
-    let rules: toml::Table = rules.parse().expect("TOML");
-    let list = |table: &str, key: &str| rules[table][key].as_array().expect("a list").clone();
-    let allowed: BTreeSet<String> =
-        list("licenses", "allow").iter().filter_map(|license| license.as_str().map(str::to_owned)).collect();
-    let banned = list("bans", "deny");
-    let banned: Vec<&str> = banned.iter().filter_map(|entry| entry["crate"].as_str()).collect();
-    let mut wrong = BTreeSet::new();
-    for target in list("graph", "targets") {
-        let metadata = cargo_metadata(&["--locked", "--filter-platform", target.as_str().expect("a target")]);
-        let packages = items(&metadata["packages"]);
-        assert!(packages.len() > 200, "only {} packages", packages.len());
-        for package in packages {
-            let (name, license) = (text(package, "name"), text(package, "license"));
-            if banned.contains(&name) {
-                wrong.insert(format!("{name} is banned"));
-            }
-            if !is_license_allowed(license, &allowed) {
-                wrong.insert(format!("{name} has the license {license:?}"));
-            }
-            // Crates of the workspace have no source.
-            match package["source"].as_str() {
-                Some(CRATES_IO) => {}
-                Some(source) => _ = wrong.insert(format!("{name} comes from {source}")),
-                None => {
-                    let wildcards =
-                        items(&package["dependencies"]).iter().filter(|d| d["req"] == "*" && d["path"].is_null());
-                    wrong.extend(wildcards.map(|d| format!("{name} uses any version of {}", text(d, "name"))));
-                }
-            }
-        }
-    }
-    assert!(wrong.is_empty(), "{wrong:#?}");
-}
-
-#[test]
-fn license_expressions_are_evaluated() {
-    let allowed = BTreeSet::from(["MIT", "ISC", "Apache-2.0 WITH LLVM-exception"].map(str::to_owned));
-    let cases = [
-        ("MIT", true),
-        ("GPL-3.0", false),
-        ("", false),
-        ("GPL-3.0 OR MIT", true),
-        ("GPL-3.0/MIT", true),
-        ("GPL-3.0 AND MIT", false),
-        ("MIT AND (GPL-3.0 OR ISC)", true),
-        ("(MIT OR ISC) AND GPL-3.0", false),
-        ("Apache-2.0 WITH LLVM-exception", true),
-        ("Apache-2.0", false),
-        ("GPL-3.0 OR Apache-2.0 WITH LLVM-exception AND ISC", true),
-    ];
-    for (expression, expected) in cases {
-        assert_eq!(is_license_allowed(expression, &allowed), expected, "{expression}");
-    }
 }

@@ -9,6 +9,7 @@ mod pages;
 
 use imports::{Files, cycles, imports, layer_violations};
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 /// Folders with the production code of a crate.
@@ -168,4 +169,24 @@ fn the_index_crate_bans_clocks_and_random_state() {
     for banned in ["std::time::Instant::now", "std::time::SystemTime::now", "RandomState"] {
         assert!(lints.contains(banned), "index/clippy.toml doesn't ban {banned}");
     }
+}
+
+#[test]
+fn the_justfile_lists_every_script() {
+    let recipes = fs::read_to_string(root().join("justfile")).expect("justfile");
+    let (mut folders, mut missing, mut scripts) = (vec![PathBuf::new()], Vec::new(), 0);
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(root().join(&folder)).expect("a folder can be read") {
+            let entry = entry.expect("a folder can be read");
+            let (path, metadata) = (folder.join(entry.file_name()), entry.metadata().expect("metadata"));
+            let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".") && !path.ends_with(".ci");
+            if metadata.is_dir() && !is_hidden && !path.ends_with("target") {
+                folders.push(path);
+            } else if metadata.is_file() && metadata.permissions().mode() & 0o100 != 0 {
+                scripts += 1;
+                missing.extend((!recipes.contains(&*path.to_string_lossy())).then_some(path));
+            }
+        }
+    }
+    assert!(scripts > 10 && missing.is_empty(), "{scripts} scripts, without a recipe: {missing:?}");
 }

@@ -6,14 +6,14 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, Output};
 
-/// Runs helm with the chart: that of `install-helm.sh`, or the one in the PATH. `None`, and the test is skipped, if there is none.
+/// Runs helm with the chart: that of `.ci/install helm`, or the one in the PATH.
 fn helm(command: &[&str], values: &Value) -> Output {
-    let installed = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/helm/helm");
+    let installed = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/ci-tools/bin/helm");
     let program = if installed.exists() { installed } else { "helm".into() };
     let file = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(file.path(), values.to_string()).expect("a file is written");
     let output = Command::new(program).args(command).arg(folder()).arg("--values").arg(file.path()).output();
-    output.expect("helm runs; tests/tidy/manifests/install-helm.sh installs it")
+    output.expect("helm runs; .ci/install helm installs it")
 }
 
 /// Renders the chart. Each object must match its schema.
@@ -49,7 +49,7 @@ fn comparable(documents: Vec<Value>) -> BTreeMap<String, Value> {
 }
 
 #[test]
-#[ignore = "needs helm: tests/tidy/manifests/install-helm.sh"]
+#[ignore = "needs helm: .ci/install helm"]
 fn the_chart_gives_the_objects_of_kustomize() {
     let image = "registry.example.com/prefixd:0.1.0";
     // As in overlays/controller.
@@ -84,7 +84,7 @@ fn the_chart_gives_the_objects_of_kustomize() {
 }
 
 #[test]
-#[ignore = "needs helm: tests/tidy/manifests/install-helm.sh"]
+#[ignore = "needs helm: .ci/install helm"]
 fn values_change_the_objects() {
     let values = json!({
         "image": "registry.example.com/prefixd@sha256:0123",
@@ -143,7 +143,7 @@ fn values_change_the_objects() {
 }
 
 #[test]
-#[ignore = "needs helm: tests/tidy/manifests/install-helm.sh"]
+#[ignore = "needs helm: .ci/install helm"]
 fn changed_settings_restart_the_pods() {
     let digest = |values: Value| {
         let rendered = render(&values);
@@ -156,7 +156,7 @@ fn changed_settings_restart_the_pods() {
 }
 
 #[test]
-#[ignore = "needs helm: tests/tidy/manifests/install-helm.sh"]
+#[ignore = "needs helm: .ci/install helm"]
 fn wrong_values_are_refused() {
     for (values, expected) in [
         (json!({"replica": 5}), "replica"),

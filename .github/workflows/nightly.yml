@@ -1,0 +1,25 @@
+name: nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  nightly:
+    runs-on: ubuntu-latest
+    container:
+      image: rust:1-trixie
+      # The tests create namespaces and mount file systems.
+      options: --privileged
+    timeout-minutes: 300
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [chaos, loom, miri, fuzz, advisories]
+    steps:
+      - uses: actions/checkout@v5
+      - run: .ci/nightly ${{ matrix.part }}

@@ -1,0 +1,145 @@
+# Every script of the project. `just` lists them; each also runs without it.
+
+[private]
+default:
+    @{{ just_executable() }} --list --unsorted
+
+# Run a single node on 127.0.0.1
+[group('run')]
+serve *FLAGS:
+    cargo run -- serve {{ FLAGS }}
+
+# Run a local cluster; with `--engines 2` also simulated engines
+[group('run')]
+dev *FLAGS:
+    cargo run -- dev {{ FLAGS }}
+
+# Route chats through Envoy
+[group('run')]
+example-envoy:
+    examples/envoy/run.sh
+
+# Route chats through LiteLLM
+[group('run')]
+example-litellm:
+    examples/litellm/run.sh
+
+# Route chats through NGINX
+[group('run')]
+example-nginx:
+    examples/nginx/run.sh
+
+# Write a trace for `prefixd replay`
+[group('run')]
+example-trace *ARGS:
+    python3 examples/make_trace.py {{ ARGS }}
+
+# Run the tests that need only the Rust toolchain
+[group('check')]
+test *ARGS:
+    cargo test --workspace {{ ARGS }}
+
+# Run everything that must pass before a change lands
+[group('check')]
+ci:
+    .ci/run
+
+# Run the long checks: chaos, loom, miri, fuzz, advisories
+[group('check')]
+nightly *PARTS:
+    .ci/nightly {{ PARTS }}
+
+# Check the Go client
+[group('check')]
+check-go:
+    clients/go/check.sh
+
+# Check the Python client
+[group('check')]
+check-python:
+    clients/python/check.sh
+
+# Build the container image around a binary, and run it
+[group('check')]
+check-image *ARGS:
+    deploy/check-image.sh {{ ARGS }}
+
+# Run the steps of the runbook with local processes
+[group('check')]
+check-runbook:
+    deploy/statefulset/runbook.sh
+
+# Run the steps of the runbook on the cluster of your kubeconfig
+[group('check')]
+check-cluster *ARGS:
+    deploy/statefulset/try-on-cluster.sh {{ ARGS }}
+
+# Install tools of the checks, such as helm, promtool or cargo-deny
+[group('install')]
+install +TOOLS:
+    .ci/install {{ TOOLS }}
+
+# Install the mock engine; with `--vllm` the real one
+[group('install')]
+install-engine *ARGS:
+    tests/engines/install.sh {{ ARGS }}
+
+# Install Envoy and LiteLLM
+[group('install')]
+install-gateways:
+    tests/engines/install-envoy.sh
+
+# Download the tokenizers that the tests compare with
+[group('install')]
+install-tokenizers:
+    routing/tests/tokenizers/install.sh
+
+# Write the Go packages from the .proto files
+[group('generate')]
+generate-go:
+    clients/go/generate.sh
+
+# Write the Python modules from the .proto files
+[group('generate')]
+generate-python:
+    clients/python/generate.py
+
+# Render the Kubernetes manifests
+[group('generate')]
+generate-manifests:
+    PREFIXD_WRITE_MANIFESTS=1 cargo test --test tidy manifests
+
+# Write docs/CONFIGURATION.md
+[group('generate')]
+generate-settings:
+    PREFIXD_WRITE_DOCS=1 cargo test -p prefixd-server --lib config
+
+# Build the book
+[group('generate')]
+book:
+    docs/build.sh
+
+# Measure this machine, and write docs/benchmarks/results.md
+[group('measure')]
+bench:
+    scripts/bench
+
+# Measure the time that the picker adds to a request through Envoy
+[group('measure')]
+picker-latency:
+    scripts/picker-latency
+
+# Show the CPU time of a running node by layer
+[group('measure')]
+profile +ARGS:
+    scripts/profile {{ ARGS }}
+
+# Build a Debian package around a binary
+[group('release')]
+debian BINARY:
+    deploy/debian/build.sh {{ BINARY }}
+
+# Build the files of a release
+[group('release')]
+release:
+    deploy/release.sh

@@ -1,6 +1,6 @@
 //! Runs all benchmarks and writes medians and spreads to docs/benchmarks/results.md. `scripts/bench` runs it.
 //!
-//! The parts (index, three nodes, backups) run in turns, so that other load on the machine affects all of them.
+//! The parts (index, three nodes, backups) alternate, so that other load on the machine affects all of them.
 //!
 //! | variable | effect |
 //! |---|---|

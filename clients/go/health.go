@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-// nodeHealth has the recent failures of all nodes, and decides in which order they are tried: healthy ones in turns, then those that failed
+// nodeHealth has the recent failures of all nodes, and decides in which order they are tried: healthy ones round-robin, then those that failed
 // recently, the earliest failure first.
 type nodeHealth struct {
 	mu          sync.Mutex

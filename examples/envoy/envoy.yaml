@@ -1,4 +1,4 @@
-# Envoy in front of two engines. prefixd picks the engine of each request (ext_proc); without it, requests go to the engines in turns.
+# Envoy in front of two engines. prefixd picks the engine of each request (ext_proc); without it, requests go to the engines round-robin.
 # run.sh replaces the names in capitals.
 admin: { address: { socket_address: { address: 127.0.0.1, port_value: ADMIN_PORT } } }
 static_resources:

@@ -31,6 +31,9 @@ pub struct HttpLimits {
 }
 
 /// Serves the port until `closing` is cancelled, then waits for the running requests.
+///
+/// # Errors
+/// The listener can't be registered with the runtime.
 pub async fn serve(
     listener: TcpListener,
     tls: Option<PortTls>,

@@ -1,5 +1,5 @@
 //! Threads that serve the ports, each with a single-threaded runtime of its own. A connection stays on one thread: the
-//! task that reads it and the tasks of its calls run in turns there, so that a call wakes no other thread and its
+//! task that reads it and the tasks of its calls all run there, so that a call wakes no other thread and its
 //! headers, message and trailers leave in one write.
 //!
 //! Code that blocks must not run here. Raft and the connections between nodes run on the main thread, so that clients
@@ -18,6 +18,9 @@ pub struct PortRuntime {
 
 impl PortRuntime {
     /// Starts a thread.
+    ///
+    /// # Errors
+    /// A runtime or a thread can't be created.
     pub fn start(name: &str) -> io::Result<Self> {
         let stop = CancellationToken::new();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -27,6 +30,9 @@ impl PortRuntime {
     }
 
     /// Starts one thread per available core.
+    ///
+    /// # Errors
+    /// A runtime or a thread can't be created.
     pub fn start_per_core(name: &str) -> io::Result<Vec<Self>> {
         let threads = available_parallelism().map_or(1, usize::from);
         (0..threads).map(|n| Self::start(&format!("{name}-{n}"))).collect()

@@ -117,6 +117,9 @@ const PART_BYTES: usize = 256 << 10;
 
 impl Report {
     /// Decodes everything but the entries.
+    ///
+    /// # Errors
+    /// The bytes are no valid message.
     pub fn decode(message: Bytes) -> Result<Self, DecodeError> {
         let mut fields = wire::CacheStateUpdate::default();
         let (mut unread, mut entries) = (message.clone(), None);
@@ -221,6 +224,9 @@ impl Report {
 }
 
 /// Counts the parts of a report that nodes would drop.
+///
+/// # Errors
+/// The bytes are no valid message.
 pub fn count_drops(report: &wire::CacheStateUpdate) -> Result<DropCounts, DecodeError> {
     let mut drops = DropCounts::default();
     let mut parts = Report::decode(report.encode_to_vec().into())?;

@@ -271,6 +271,9 @@ fn wire<T: From<Vec<u8>>>(hashes: Vec<HexBytes>) -> Vec<T> {
 }
 
 /// Parses a tier by its short name (T1) or its protobuf name (CACHE_TIER_T1), in any case.
+///
+/// # Errors
+/// There is no such tier.
 pub fn parse_tier(name: &str) -> Result<pb::CacheTier, String> {
     let name = name.to_uppercase();
     let full = if name.starts_with("CACHE_TIER_") { name.clone() } else { format!("CACHE_TIER_{name}") };
@@ -286,6 +289,9 @@ pub fn tier_name(tier: i32) -> String {
 }
 
 /// Parses a lookup request.
+///
+/// # Errors
+/// The text is no JSON, or has an unknown field or an invalid value.
 pub fn lookup_request(text: &str) -> Result<pb::LookupRouteRequest, String> {
     // serde would accept an array of the fields' values.
     if !text.trim_start().starts_with('{') {
@@ -295,6 +301,9 @@ pub fn lookup_request(text: &str) -> Result<pb::LookupRouteRequest, String> {
 }
 
 /// Parses one or more reports, in sequence (as in JSON Lines) or in arrays.
+///
+/// # Errors
+/// The text is no JSON, or has an unknown field or an invalid value.
 pub fn reports(text: &str) -> Result<Vec<Report>, String> {
     let mut reports = Vec::new();
     for value in serde_json::Deserializer::from_str(text).into_iter::<serde_json::Value>() {

@@ -75,14 +75,20 @@ struct Tenant {
     _isolation_mode: Option<String>,
 }
 
-/// Parses and validates a JSON document. The error describes the first problem.
+/// Parses and validates a JSON document.
+///
+/// # Errors
+/// The document is invalid. The error describes the first problem.
 pub fn decode(text: &[u8]) -> Result<PolicySet, String> {
     let document: PolicyDocument = serde_json::from_slice(text).map_err(|error| error.to_string())?;
     document.into_set()
 }
 
 impl PolicyDocument {
-    /// Validates the document and converts it to a policy set. The error describes the first problem.
+    /// Validates the document and converts it to a policy set.
+    ///
+    /// # Errors
+    /// The document is invalid. The error describes the first problem.
     pub fn into_set(self) -> Result<PolicySet, String> {
         let Self(StrictObject(Fields { version, policies, tenants })) = self;
         if !VERSIONS.contains(&version) {

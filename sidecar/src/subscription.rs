@@ -321,6 +321,9 @@ fn parse(message: &ZmqMessage) -> Option<Message> {
 }
 
 /// Connects to an engine's events, and returns the reason if that fails.
+///
+/// # Errors
+/// The port is closed, or doesn't speak ZeroMQ.
 pub async fn probe_events(address: &str) -> Result<(), String> {
     probe_port(address).await?;
     let mut socket = SubSocket::with_options(options());
@@ -328,6 +331,9 @@ pub async fn probe_events(address: &str) -> Result<(), String> {
 }
 
 /// Calls `read` with each message that the engine can repeat, and returns their number.
+///
+/// # Errors
+/// The port is closed, doesn't speak ZeroMQ, or stops answering.
 pub async fn repeated_messages(address: &str, mut read: impl FnMut(&[u8])) -> Result<u64, String> {
     probe_port(address).await?;
     let mut socket = DealerSocket::with_options(options());

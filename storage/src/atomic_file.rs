@@ -7,11 +7,17 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Advice, fadvise};
 
 /// Syncs a directory, which makes created, renamed and removed entries durable.
+///
+/// # Errors
+/// An I/O error.
 pub fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
 /// Replaces the content of `path`, durable on return. After a crash the file has the old or the new content.
+///
+/// # Errors
+/// An I/O error.
 pub fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = temporary_name(path);
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).open(&temporary)?;
@@ -24,6 +30,9 @@ pub fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
 
 /// Reads a file of at most `limit` bytes; `None` if it doesn't exist. Syncs the file and its directory first, so that a
 /// power loss can't undo what the caller has read and acted upon.
+///
+/// # Errors
+/// An I/O error.
 pub fn read_synced(path: &Path, limit: usize) -> io::Result<Option<Vec<u8>>> {
     let file = match File::open(path) {
         Ok(file) => file,
@@ -41,6 +50,9 @@ pub fn read_synced(path: &Path, limit: usize) -> io::Result<Option<Vec<u8>>> {
 }
 
 /// Removes a file if it exists, durable on return.
+///
+/// # Errors
+/// An I/O error.
 pub fn remove_durably(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Ok(()) => sync_dir(parent(path)),

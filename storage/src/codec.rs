@@ -80,6 +80,9 @@ impl fmt::Display for MagicText {
 }
 
 /// Encodes `value` in an envelope with a body of at most `limit` bytes.
+///
+/// # Errors
+/// The value can't be encoded, or its body exceeds the limit.
 pub fn encode_within<T: Serialize + ?Sized>(
     magic: Magic,
     version: u16,
@@ -104,12 +107,18 @@ pub fn encode_within<T: Serialize + ?Sized>(
 }
 
 /// Calls [`encode_within`] with a limit of [`SMALL_BODY_LIMIT_BYTES`].
+///
+/// # Errors
+/// As for [`encode_within`].
 pub fn encode<T: Serialize + ?Sized>(magic: Magic, version: u16, value: &T) -> Result<Vec<u8>, CodecError> {
     encode_within(magic, version, value, SMALL_BODY_LIMIT_BYTES)
 }
 
 /// Checks an envelope and returns its version and body. For formats whose readable versions have different bodies; call
 /// [`decode_body`] next.
+///
+/// # Errors
+/// The bytes are too short, or have a wrong magic, version or checksum.
 pub fn open_envelope(magic: Magic, versions: RangeInclusive<u16>, bytes: &[u8]) -> Result<(u16, &[u8]), CodecError> {
     let torn = |expected| CodecError::Torn { found: bytes.len(), expected };
     let found = *bytes.first_chunk::<4>().ok_or_else(|| torn(OVERHEAD_BYTES))?;
@@ -138,6 +147,9 @@ pub fn open_envelope(magic: Magic, versions: RangeInclusive<u16>, bytes: &[u8]) 
 }
 
 /// Decodes the body of an envelope. Refuses more than `limit` bytes, and bytes after the value.
+///
+/// # Errors
+/// The body is too long, or is not exactly one value.
 pub fn decode_body<T: DeserializeOwned>(body: &[u8], limit: usize) -> Result<T, CodecError> {
     if body.len() > limit {
         return Err(CodecError::TooLarge { bytes: body.len(), limit });
@@ -146,6 +158,9 @@ pub fn decode_body<T: DeserializeOwned>(body: &[u8], limit: usize) -> Result<T, 
 }
 
 /// Checks an envelope and decodes its body, for formats whose readable versions have the same body.
+///
+/// # Errors
+/// As for [`open_envelope`] and [`decode_body`].
 pub fn decode_within<T: DeserializeOwned>(
     magic: Magic,
     versions: RangeInclusive<u16>,
@@ -157,6 +172,9 @@ pub fn decode_within<T: DeserializeOwned>(
 }
 
 /// Calls [`decode_within`] with a limit of [`SMALL_BODY_LIMIT_BYTES`].
+///
+/// # Errors
+/// As for [`decode_within`].
 pub fn decode<T: DeserializeOwned>(magic: Magic, versions: RangeInclusive<u16>, bytes: &[u8]) -> Result<T, CodecError> {
     decode_within(magic, versions, bytes, SMALL_BODY_LIMIT_BYTES)
 }

@@ -149,6 +149,9 @@ impl DataDirError {
 
 impl DataDir {
     /// Opens and locks the directory, and creates it if it doesn't exist.
+    ///
+    /// # Errors
+    /// Another process has the lock, or the directory can't be used.
     pub fn open(path: &Path) -> Result<DataDir, DataDirError> {
         let at = |at: &Path| {
             let at = at.to_owned();
@@ -227,6 +230,9 @@ impl DataDir {
 
     /// Creates an empty log and the identity in an unused directory. `options` must have the store uuid of the
     /// identity.
+    ///
+    /// # Errors
+    /// The directory is in use, or a file can't be written.
     pub fn create(&mut self, identity: &Identity, options: &LogOptions) -> Result<(), DataDirError> {
         if self.presence.identity {
             return Err(self.wrong_state("the directory belongs to a node already"));
@@ -246,12 +252,18 @@ impl DataDir {
     }
 
     /// Reads the identity without changing its incarnation.
+    ///
+    /// # Errors
+    /// The identity is missing, damaged or can't be read.
     pub fn read_identity(&self) -> Result<Identity, DataDirError> {
         Identity::read(&self.identity_path())?.ok_or_else(|| self.wrong_state("the directory belongs to no node yet"))
     }
 
     /// Increments the incarnation of the identity and opens the log. `options` returns the log's options for a store
     /// uuid.
+    ///
+    /// # Errors
+    /// The identity or the log is missing or damaged, or can't be read or written.
     pub fn load(&self, options: impl FnOnce(u128) -> LogOptions) -> Result<(Identity, RedbLog), DataDirError> {
         let identity = self.read_identity()?;
         let identity = Identity { incarnation: identity.incarnation + 1, ..identity };
@@ -261,6 +273,9 @@ impl DataDir {
     }
 
     /// Reads the identity and opens the log, without counting a start.
+    ///
+    /// # Errors
+    /// The identity or the log is missing, damaged or can't be read.
     pub fn inspect(&self, options: impl FnOnce(u128) -> LogOptions) -> Result<(Identity, RedbLog), DataDirError> {
         let identity = self.read_identity()?;
         let log = RedbLog::open(&self.path, options(identity.store_uuid))?;
@@ -268,6 +283,9 @@ impl DataDir {
     }
 
     /// Reads the bootstrap promise, if the node has made one.
+    ///
+    /// # Errors
+    /// The file is damaged or can't be read.
     pub fn promise(&self) -> Result<Option<Promise>, IdentityError> {
         Promise::read(&self.promise_path())
     }
@@ -290,6 +308,9 @@ fn take_lock(path: &Path) -> Result<File, DataDirError> {
 }
 
 /// Returns the free bytes of the file system of `path`, without those reserved for root.
+///
+/// # Errors
+/// The file system can't be queried.
 pub fn disk_free_bytes(path: &Path) -> io::Result<u64> {
     let stat = statvfs(path)?;
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))

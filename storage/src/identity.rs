@@ -124,6 +124,9 @@ fn names(promise: &Promise) -> String {
 
 impl Identity {
     /// Reads the identity at `path`; `None` if there is none.
+    ///
+    /// # Errors
+    /// The file is damaged or can't be read.
     pub fn read(path: &Path) -> Result<Option<Identity>, IdentityError> {
         let identity: Option<Identity> = read(path, IDENTITY_MAGIC)?;
         if let Some(identity) = &identity {
@@ -133,6 +136,9 @@ impl Identity {
     }
 
     /// Writes the identity to `path`, durable on return.
+    ///
+    /// # Errors
+    /// The file can't be written or synced.
     pub fn write(&self, path: &Path) -> Result<(), IdentityError> {
         self.check(path)?;
         write(path, IDENTITY_MAGIC, self)
@@ -148,11 +154,17 @@ impl Identity {
 
 impl Promise {
     /// Reads the promise at `path`; `None` if there is none.
+    ///
+    /// # Errors
+    /// The file is damaged or can't be read.
     pub fn read(path: &Path) -> Result<Option<Promise>, IdentityError> {
         read(path, PROMISE_MAGIC)
     }
 
     /// Makes the promise, durable on return. Refused if the node has made another one.
+    ///
+    /// # Errors
+    /// There is another promise, or the file can't be written or synced.
     pub fn make(&self, path: &Path) -> Result<(), IdentityError> {
         let sorted = self.members.windows(2).all(|pair| pair[0].0 < pair[1].0);
         if !sorted || self.members.is_empty() || self.members.iter().any(|(_, id)| *id == 0) {
@@ -172,6 +184,9 @@ impl Promise {
 
     /// Deletes the promise, durable on return. Allowed only while no peer relies on it, or when the node belongs to the
     /// promised cluster.
+    ///
+    /// # Errors
+    /// The file can't be removed.
     pub fn clear(path: &Path) -> Result<(), IdentityError> {
         remove_durably(path).map_err(|source| IdentityError::Io { path: path.into(), source })
     }
@@ -179,11 +194,17 @@ impl Promise {
 
 impl PeerDisks {
     /// Reads the file at `path`; `None` if there is none.
+    ///
+    /// # Errors
+    /// The file is damaged or can't be read.
     pub fn read(path: &Path) -> Result<Option<PeerDisks>, IdentityError> {
         read(path, PEER_DISKS_MAGIC)
     }
 
     /// Writes the file to `path`, durable on return.
+    ///
+    /// # Errors
+    /// The file can't be written or synced.
     pub fn write(&self, path: &Path) -> Result<(), IdentityError> {
         write(path, PEER_DISKS_MAGIC, self)
     }

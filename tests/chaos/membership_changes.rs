@@ -96,7 +96,7 @@ async fn grows_from_one_node_to_five_and_shrinks_again_under_load() {
     let output = ctl_ok(&cluster, 2, &["member", "promote", "n1"]).await;
     assert!(output.contains("n1 is a voter already"), "{output}");
 
-    // Leaders and followers in turns. A leader hands over before it goes.
+    // Alternates between leaders and followers. A leader hands over before it goes.
     let mut members: Vec<usize> = (0..5).collect();
     while members.len() > 1 {
         let leader = cluster.leader().await;

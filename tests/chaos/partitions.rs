@@ -80,7 +80,7 @@ async fn partition(
             return (Instant::now(), None);
         }
     }
-    // Packets that were under way when the last link was cut may still lead to acknowledgements.
+    // Packets that were in flight when the last link was cut may still lead to acknowledgements.
     let isolated = Instant::now() + Duration::from_millis(100);
     let without_writes = traffic.wait_writes_since(&others(node), isolated, cluster).await;
     traffic.wait_acknowledged(&others(node), 10, cluster).await;
@@ -93,7 +93,7 @@ async fn partition(
     (healed, Some(without_writes))
 }
 
-/// Runs all kinds of partitions in turns.
+/// Runs all kinds of partitions, one after the other.
 async fn run_partitions(how: &str, mut cluster: Cluster, network: &impl Network, seed: u64, mut rng: StdRng) {
     cluster.start().await;
     let traffic = Traffic::start(&cluster);

@@ -30,7 +30,7 @@ async fn a_paused_leader_continues_without_stale_acknowledgements() {
         let default = DEFAULT_PAUSES_MS[round as usize % DEFAULT_PAUSES_MS.len()];
         let (shortest, longest) = if is_long() { (500, 20_000) } else { default };
         let pause = Duration::from_millis(rng.random_range(shortest..longest));
-        // Lookups wait while the process is paused. Its producer has a call under way all the time.
+        // Lookups wait while the process is paused. Its producer has a call in flight all the time.
         traffic.lookups_down(leader);
         cluster.nodes[leader].pause().await;
         let paused = Instant::now();

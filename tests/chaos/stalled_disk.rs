@@ -92,7 +92,7 @@ async fn a_stalled_disk_delays_its_own_node_only() {
         cluster.wait_ready().await;
         stalled.wait_continued(&cluster).await;
 
-        // A quorum of stalled disks. Everything that was under way is done once both have been stalled for a while.
+        // A quorum of stalled disks. Everything that was in flight is done once both have been stalled for a while.
         let unaffected = rng.random_range(0..NODES);
         let quorum: Vec<usize> = (0..NODES).filter(|node| *node != unaffected).collect();
         let stalls = [stall(&cluster, &disks, quorum[0]).await, stall(&cluster, &disks, quorum[1]).await];

@@ -68,7 +68,7 @@ impl ChatSource {
         Self { system_messages: (0..system_messages).map(|_| words(rng, system_words)).collect(), answered: Vec::new() }
     }
 
-    /// The next question: in a new chat or in one that had an answer.
+    /// The next turn: in a new chat or in one that had an answer.
     pub fn next(&mut self, rng: &mut StdRng) -> Chat {
         let chat = if self.answered.is_empty() || rng.random_bool(0.5) {
             Chat::new(self.system_messages.choose(rng).unwrap().clone())

@@ -56,7 +56,7 @@ impl Traffic {
         chats
     }
 
-    /// A moment while requests are under way.
+    /// A moment while requests are in flight.
     fn moment(&mut self) -> Duration {
         Duration::from_millis(self.rng.random_range(0..100))
     }

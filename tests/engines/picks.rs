@@ -23,7 +23,7 @@ const ANSWER_TOKENS: usize = 8;
 const TURNS: usize = 6;
 /// Conversations at a time.
 const CLIENTS: usize = 40;
-/// Longest time that a client takes for its next question.
+/// Longest time that a client takes for its next turn.
 const THINKING_TIME: Duration = Duration::from_millis(600);
 /// Speed of the mock engines: slow enough that requests wait for each other.
 const MOCK_SPEEDUP: u32 = 1;

@@ -63,7 +63,7 @@ async fn empty_caches(deployment: &mut Deployment, rng: &mut StdRng) {
     }
 }
 
-/// Sends the chats one after the other. Those without a hint go to the engines in turns.
+/// Sends the chats one after the other. Those without a hint go to the engines round-robin.
 async fn measure(deployment: &Deployment, chats: &[Chat], use_hints: bool) -> Figures {
     let mut in_turns = deployment.engines.iter().cycle();
     let mut figures = Figures::default();

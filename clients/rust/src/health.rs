@@ -1,4 +1,4 @@
-//! Order in which the nodes are tried: healthy ones in turns, then those that failed recently, the earliest failure
+//! Order in which the nodes are tried: healthy ones round-robin, then those that failed recently, the earliest failure
 //! first.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};

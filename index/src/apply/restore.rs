@@ -47,6 +47,9 @@ impl SnapshotLoader {
     }
 
     /// Adds the next record.
+    ///
+    /// # Errors
+    /// The record is invalid, or out of order.
     pub fn push(&mut self, record: SnapshotRecord) -> Result<(), LoadError> {
         if self.header.is_some() == matches!(record, SnapshotRecord::Header(_)) {
             return Err(LoadError::Header);
@@ -83,6 +86,9 @@ impl SnapshotLoader {
     }
 
     /// Finishes the index at `log_index`, if its digest is the expected one.
+    ///
+    /// # Errors
+    /// Records are missing, or the digest or the totals differ from the header.
     pub fn finish(mut self, log_index: u64, expected_digest: u128) -> Result<Index, LoadError> {
         let header = self.header.ok_or(LoadError::Header)?;
         self.index.set_policies(&self.policies, self.policy_source);

@@ -43,6 +43,9 @@ impl Index {
 
     /// Returns the next records, after reading at most `max_entries` entries. Log entries may be applied between
     /// slices.
+    ///
+    /// # Errors
+    /// The snapshot was aborted.
     pub fn snapshot_slice(&mut self, max_entries: usize) -> Result<SnapshotSlice, SnapshotAborted> {
         let mut walk = self.snapshot_walk.take().ok_or(SnapshotAborted::NotStarted)?;
         if let Some(preimages) = self.store.preimages.take_if(|preimages| preimages.overflowed) {

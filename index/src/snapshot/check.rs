@@ -15,6 +15,9 @@ pub struct RecordDigest {
 
 impl RecordDigest {
     /// Adds the next record.
+    ///
+    /// # Errors
+    /// The record is invalid, or out of order.
     pub fn push(&mut self, record: &SnapshotRecord) -> Result<(), LoadError> {
         if self.has_header == matches!(record, SnapshotRecord::Header(_)) {
             return Err(LoadError::Header);

@@ -53,7 +53,7 @@ pub fn next_join_step(view: &JoinView<'_>, joiner: &JoinRequest) -> JoinStep {
         return JoinStep::Refuse(reason);
     }
     if view.changing {
-        return JoinStep::Busy("another change of the membership is under way".into());
+        return JoinStep::Busy("another change of the membership is in progress".into());
     }
     let mine = view.members.iter().find(|member| member.node_id == joiner.node_id);
     if mine.is_some_and(|member| member.voter) {

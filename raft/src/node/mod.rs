@@ -83,6 +83,9 @@ impl Node {
     }
 
     /// Has a command committed by the leader. Returns its log index once it is applied on this node.
+    ///
+    /// # Errors
+    /// The command was refused, or not committed in time. In the second case it may still be applied.
     pub async fn propose(&self, command: Command) -> Result<u64, SubmitError> {
         self.propose_until(command, None).await.map(|committed| committed.index)
     }

@@ -139,7 +139,7 @@ impl Node {
             JoinStep::Swap { .. } => "learner becomes a voter",
         };
         let Ok(one_at_a_time) = self.changing.clone().try_lock_owned() else {
-            return busy("another change is under way");
+            return busy("another change is in progress");
         };
         self.world.count(event, self.id, (ask.node_id, 0));
         // Goes on when the asking node stops waiting.

@@ -202,7 +202,7 @@ fn reports_end_requests_that_the_index_never_shows() {
     pool.now_us += SECOND;
     pool.report(0, 2, 0.0);
     let mut work = || pool.picker.engines[0].queued_work(pool.now_us, 0.0, |_| false);
-    assert_eq!(work(), 3.0 * 165.0, "two wait, and one is under way");
+    assert_eq!(work(), 3.0 * 165.0, "two wait, and one is in flight");
 }
 
 #[test]

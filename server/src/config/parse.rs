@@ -31,6 +31,9 @@ pub fn optional<T>(parse: impl Fn(&str) -> Parsed<T>) -> impl Fn(&str) -> Parsed
 }
 
 /// Turns a parser into one for [`clap`], whose errors don't say that something was expected.
+///
+/// # Errors
+/// The parser that is returned fails for the same values as the given one.
 pub fn argument<T>(parse: fn(&str) -> Parsed<T>) -> impl Fn(&str) -> Result<T, String> + Clone {
     move |given| parse(given).map_err(|expected| format!("expected {expected}"))
 }

@@ -138,6 +138,9 @@ impl GrpcContext {
 }
 
 /// Serves the port until `closing` is cancelled, then waits for the running calls.
+///
+/// # Errors
+/// The port or its threads can't be started, or one of them failed.
 pub async fn serve(
     context: Arc<GrpcContext>,
     listener: TcpListener,

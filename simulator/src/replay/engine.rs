@@ -1,6 +1,6 @@
 //! Simulated engine: continuous batching in steps, first come first served.
 //!
-//! Each step computes one token for every answer under way, and fills up with parts of prompts. A request waits until the step has
+//! Each step computes one token for every answer in progress, and fills up with parts of prompts. A request waits until the step has
 //! room for it, and the KV cache for its prompt and its whole answer. Only then its prompt is looked up in the cache.
 
 use crate::replay::kv_cache::{CacheChange, KvCache, StoredBlocks};
@@ -19,7 +19,7 @@ pub struct Engine<'a> {
     waiting: VecDeque<usize>,
     /// Admitted requests whose prompt isn't complete.
     prompts: VecDeque<Prefill>,
-    /// Last step and number of the requests whose answer is under way.
+    /// Last step and number of the requests whose answer is in progress.
     answers: BinaryHeap<Reverse<(u64, usize)>>,
     /// Tokens of these requests so far.
     answer_context: u64,

@@ -35,6 +35,9 @@ pub struct BackupReader<R> {
 
 impl BackupReader<BufReader<File>> {
     /// Opens a file and reads its header.
+    ///
+    /// # Errors
+    /// The file can't be read, or its header is invalid.
     pub fn open(path: &Path) -> Result<Self, BackupError> {
         let file = File::open(path).map_err(BackupError::io(path))?;
         Self::new(BufReader::with_capacity(READ_BYTES, file), path)
@@ -43,6 +46,9 @@ impl BackupReader<BufReader<File>> {
 
 impl<R: Read> BackupReader<R> {
     /// Reads the header. Error messages contain `path`.
+    ///
+    /// # Errors
+    /// The input can't be read, or its header is invalid.
     pub fn new(mut input: R, path: &Path) -> Result<Self, BackupError> {
         let (header, bytes) = BackupHeader::read(&mut input, path)?;
         let mut whole = Xxh3::new();
@@ -65,6 +71,9 @@ impl<R: Read> BackupReader<R> {
     }
 
     /// Returns the next record; `None` at the end, if that matches everything that was read.
+    ///
+    /// # Errors
+    /// The input can't be read, is damaged, or ends early.
     pub fn next_record(&mut self) -> Result<Option<&[u8]>, BackupError> {
         while self.remaining == 0 {
             if self.end.is_some() || !self.next_chunk()? {

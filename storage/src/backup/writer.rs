@@ -26,6 +26,9 @@ pub struct BackupWriter<W> {
 
 impl<W: Write> BackupWriter<W> {
     /// Writes the header. Error messages contain `path`.
+    ///
+    /// # Errors
+    /// The output can't be written.
     pub fn begin(out: W, path: &Path, header: &BackupHeader) -> Result<Self, BackupError> {
         let sums = BackupEnd { chunks: 0, records: 0, raw_bytes: 0, file_bytes: 0, checksum: 0 };
         let compressor = Compressor::new(LEVEL).map_err(BackupError::io(path))?;
@@ -37,6 +40,9 @@ impl<W: Write> BackupWriter<W> {
     }
 
     /// Adds a record of at most [`MAX_RECORD_BYTES`].
+    ///
+    /// # Errors
+    /// The record is too long, or the output can't be written.
     pub fn put(&mut self, record: &[u8]) -> Result<(), BackupError> {
         if record.len() > MAX_RECORD_BYTES {
             return Err(BackupError::TooLarge { bytes: record.len(), limit: MAX_RECORD_BYTES });
@@ -48,6 +54,9 @@ impl<W: Write> BackupWriter<W> {
     }
 
     /// Writes the end, flushes the output and returns it.
+    ///
+    /// # Errors
+    /// The output can't be written.
     pub fn finish(mut self) -> Result<(W, BackupEnd), BackupError> {
         if self.raw_records > 0 {
             self.write_chunk()?;

@@ -28,6 +28,9 @@ pub(super) fn refuse_unfinished(path: &Path) -> Result<(), DataDirError> {
 impl DataDir {
     /// Opens and locks a directory for a restore. It must be empty, new, or left by an interrupted restore. Call
     /// [`DataDir::finish_restore`] or [`DataDir::abort_restore`] at the end.
+    ///
+    /// # Errors
+    /// The directory has data, is locked, or can't be written.
     pub fn open_for_restore(path: &Path) -> Result<DataDir, DataDirError> {
         let at = |at: &Path| {
             let at = at.to_owned();
@@ -61,6 +64,9 @@ impl DataDir {
     }
 
     /// Syncs the restored files and makes the directory usable, durable on return.
+    ///
+    /// # Errors
+    /// A file can't be synced or removed.
     pub fn finish_restore(self) -> Result<(), DataDirError> {
         let sync = |path: &Path| {
             let synced = File::open(path).and_then(|dir| dir.sync_all());
@@ -72,6 +78,9 @@ impl DataDir {
     }
 
     /// Removes everything that the restore has created.
+    ///
+    /// # Errors
+    /// A file can't be removed.
     pub fn abort_restore(self) -> Result<(), DataDirError> {
         let emptied = self.remove_all_but_marker().and_then(|()| sync_dir(&self.path));
         emptied.map_err(|source| DataDirError::Io { path: self.path.clone(), source })?;

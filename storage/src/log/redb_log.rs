@@ -43,12 +43,18 @@ enum PlanError {
 
 impl RedbLog {
     /// Creates the files of an empty log in `dir`, which must not exist. The caller writes the identity after that.
+    ///
+    /// # Errors
+    /// The files exist, or can't be written.
     pub fn create(dir: &Path, options: &LogOptions) -> Result<(), OpenError> {
         open::create(dir, options)
     }
 
     /// Opens the log in `dir` and verifies all of it. A log that is damaged, or older than what was reported durable,
     /// is refused with [`OpenError::Refused`].
+    ///
+    /// # Errors
+    /// The log is refused, or can't be read.
     pub fn open(dir: &Path, options: LogOptions) -> Result<RedbLog, OpenError> {
         let opened = open::open(dir, &options)?;
         let queue = Arc::new(WriteQueue::new(&opened.row, options.record_cache_bytes, options.on_fatal));

@@ -50,6 +50,9 @@ impl Generation {
 
     /// Returns an iterator over the records in the order in which they were added. It checks each record, and at the
     /// end their number and checksum. So the records are complete only after it has returned `None` without an error.
+    ///
+    /// # Errors
+    /// The database can't be opened.
     pub fn records(self: &Arc<Self>) -> Result<SnapshotRecords, SnapshotError> {
         let db = {
             let mut open = self.db.lock();

@@ -44,6 +44,9 @@ struct Generations {
 impl SnapshotStore {
     /// Opens the store in `dir`, which is created if it doesn't exist. Deletes unfinished generations, and sets damaged
     /// ones aside until the latest one is undamaged or none is left.
+    ///
+    /// # Errors
+    /// The directory can't be created, read or cleaned up.
     pub fn open(dir: &Path) -> Result<(SnapshotStore, Vec<SetAside>), SnapshotError> {
         fs::create_dir_all(dir).map_err(SnapshotError::io(dir))?;
         let mut ranked = Vec::new();
@@ -87,6 +90,9 @@ impl SnapshotStore {
     }
 
     /// Sets a damaged generation aside, and then older ones until the latest one is undamaged or none is left.
+    ///
+    /// # Errors
+    /// A generation can't be renamed or read.
     pub fn set_aside(&self, generation: &Arc<Generation>, reason: &str) -> Result<Vec<SetAside>, SnapshotError> {
         let mut generations = self.inner.lock();
         let Some(at) = generations.ranked.iter().position(|known| Arc::ptr_eq(known, generation)) else {

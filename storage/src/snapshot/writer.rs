@@ -27,6 +27,9 @@ pub struct SnapshotWriter {
 
 impl SnapshotStore {
     /// Begins a new snapshot.
+    ///
+    /// # Errors
+    /// The database can't be created.
     pub fn begin(&self) -> Result<SnapshotWriter, SnapshotError> {
         let store = self.inner.clone();
         let dir = store.create_temporary_dir()?;
@@ -36,6 +39,9 @@ impl SnapshotStore {
 
     /// Opens and deletes an empty snapshot, for which sled allocates 20 MiB of counters once in a process. They remain
     /// zero, and take no physical memory if it was never used before; so a node calls this at its start.
+    ///
+    /// # Errors
+    /// The database can't be created or deleted.
     pub fn warm_up(&self) -> Result<(), SnapshotError> {
         self.begin().map(drop)
     }
@@ -43,6 +49,9 @@ impl SnapshotStore {
 
 impl SnapshotWriter {
     /// Adds a record of at most [`MAX_RECORD_BYTES`].
+    ///
+    /// # Errors
+    /// The record is too long, or can't be written.
     pub fn put(&mut self, record: &[u8]) -> Result<(), SnapshotError> {
         if record.len() > MAX_RECORD_BYTES {
             return Err(SnapshotError::TooLarge { bytes: record.len(), limit: MAX_RECORD_BYTES });
@@ -66,6 +75,9 @@ impl SnapshotWriter {
     }
 
     /// Closes the database, reads all records back, and writes the manifest.
+    ///
+    /// # Errors
+    /// A file can't be written, or the records don't read back as they were written.
     pub fn seal(mut self, manifest: SnapshotManifest) -> Result<SealedSnapshot, SnapshotError> {
         if manifest.records != self.frames.records {
             return Err(SnapshotError::WrongCount { manifest: manifest.records, written: self.frames.records });
@@ -84,6 +96,9 @@ impl SnapshotWriter {
     }
 
     /// Seals and publishes the snapshot.
+    ///
+    /// # Errors
+    /// As for [`SnapshotWriter::seal`] and [`SealedSnapshot::publish`].
     pub fn finish(self, manifest: SnapshotManifest) -> Result<Arc<Generation>, SnapshotError> {
         self.seal(manifest)?.publish()
     }
@@ -98,11 +113,17 @@ pub struct SealedSnapshot {
 
 impl SealedSnapshot {
     /// Reads the records from disk, for instance to compare them with the digest before publishing.
+    ///
+    /// # Errors
+    /// The database can't be opened.
     pub fn records(&self) -> Result<SnapshotRecords, SnapshotError> {
         self.sealed.records()
     }
 
     /// Syncs the snapshot, makes it one of the generations, and deletes those that are no longer kept.
+    ///
+    /// # Errors
+    /// A file can't be synced, renamed or removed.
     pub fn publish(self) -> Result<Arc<Generation>, SnapshotError> {
         sync_tree(&self.dir.path)?;
         self.store.publish(self.dir, self.sealed.stored().clone())

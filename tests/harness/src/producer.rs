@@ -18,7 +18,7 @@ use tonic::{Code, Status};
 /// Blocks of each reported chain.
 const BLOCKS: u64 = 16;
 const BLOCK_TOKENS: i32 = 64;
-/// Chains that a producer reports in turns: few enough to look all of them up, enough to fill more than a few pages.
+/// Chains that a producer reports round-robin: few enough to look all of them up, enough to fill more than a few pages.
 const CHAINS: usize = 600;
 /// A node gives up after ten seconds, and may be paused for twenty.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);

@@ -31,7 +31,7 @@ class _Block:
 class CachedBlocks:
     """Blocks of one engine.
 
-    Changes that come while a report is under way are merged into the next one, which has the net change of each block. So the queue
+    Changes that come while a report is in flight are merged into the next one, which has the net change of each block. So the queue
     never has more entries than the engine has blocks, however long the cluster is away.
     """
 

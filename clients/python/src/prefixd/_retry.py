@@ -38,7 +38,7 @@ class NodeHealth:
         self._clock = clock
 
     def order(self) -> list[int]:
-        """Returns the order in which a call tries the nodes: healthy ones in turns, then the earliest failure first."""
+        """Returns the order in which a call tries the nodes: healthy ones round-robin, then the earliest failure first."""
         nodes, now = len(self._penalty_ends), self._clock()
         start = next(self._turns) % nodes
         rotated = [*range(start, nodes), *range(start)]

@@ -149,7 +149,7 @@ async fn stops_at_a_command_of_a_later_format_version() {
     let (_, log) = data_dir.load(LogOptions::new).unwrap();
     let last = log.state().last.unwrap();
     let pos = LogPos { index: last.index + 1, ..last };
-    let body = codec::encode(*b"PXCM", 3, &"a later command").unwrap().into();
+    let body = codec::encode(*b"PXCM", 2, &"a later command").unwrap().into();
     log.append(vec![LogRecord { pos, body }], Box::new(|done| done.unwrap())).unwrap();
     log.save_committed(Some(pos));
     log.close().unwrap();
@@ -158,7 +158,7 @@ async fn stops_at_a_command_of_a_later_format_version() {
     for _ in 0..2 {
         let node = started(dir.path()).await;
         let why = tokio::time::timeout(PATIENCE, node.failed()).await.expect("the node did not stop");
-        assert!(why.contains("format version 3 is not readable by this release, which reads 1 to 2"), "{why}");
+        assert!(why.contains("format version 2 is not readable by this release, which reads 1 to 1"), "{why}");
         assert!(why.contains(&format!("log entry {} can't be decoded", pos.index)), "{why}");
         assert!(node.applied_index() < pos.index);
         node.stop().await;

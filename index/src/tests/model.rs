@@ -583,7 +583,7 @@ impl Model {
         for ((tenant, model, replica), row) in &self.stats {
             let load = row.stats.load;
             let has_load = load != Default::default();
-            let mut bytes = vec![2, 1 + u8::from(has_load)];
+            let mut bytes = vec![2, 1];
             bytes.extend(xxh3_128(&text(5, &[tenant, model, replica])).to_le_bytes());
             bytes.extend(row.stats.cache_memory_bytes.to_le_bytes());
             bytes.extend(row.stats.hit_rate.to_le_bytes());

@@ -90,16 +90,21 @@ impl Limits {
         mark(entries, |(client, hash), _| tenant(client) == of && !is_safe(hash))
     }
 
-    /// Marks the entries that are not certainly among the freshest ones that fit the cap. With LFU, all of them.
+    /// Marks the entries that are not certainly among the freshest ones that their tenant keeps. Victims come from the
+    /// largest tenant, so each keeps an equal share of the cap, and what the others leave. With LFU, it marks all.
     fn enforce_cap(&self, entries: &mut Entries) -> usize {
         let Some(cap) = self.max_entries() else { return 0 };
         if entries.len() as u64 <= cap {
             return 0;
         }
         let has_lfu = self.policies.policies.values().any(|policy| policy.eviction == EvictionPolicy::Lfu);
-        let seen: Vec<u64> = entries.values().map(|entry| entry.seen_us).collect();
-        let is_safe = |own: u64| (seen.iter().filter(|other| **other >= own).count() as u64) <= cap;
-        mark(entries, |_, entry| has_lfu || !is_safe(entry.seen_us))
+        let seen: Vec<_> = entries.iter().map(|((client, _), entry)| (tenant(*client), entry.seen_us)).collect();
+        let is_safe = |of: &str, own_us: u64| {
+            let others = seen.iter().filter(|(tenant, _)| *tenant != of).count() as u64;
+            let rivals = seen.iter().filter(|(tenant, seen_us)| *tenant == of && *seen_us >= own_us).count() as u64;
+            rivals <= (cap / TENANTS.len() as u64).max(cap.saturating_sub(others))
+        };
+        mark(entries, |(client, _), entry| has_lfu || !is_safe(tenant(client), entry.seen_us))
     }
 
     /// Most prefixes of a tenant that lookups may show; `None` while its quota is not enforced.

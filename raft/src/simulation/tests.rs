@@ -55,8 +55,11 @@ const EXPECTED_EVENTS: [&str; 42] = [
     "update over a limit",
 ];
 
-/// The seeds to run: `PREFIXD_SIM_SEED` alone, or from 0 up to `PREFIXD_SIM_SEEDS` or the default.
-pub(super) fn seeds(default: u64) -> Range<u64> {
+/// The seeds to run: `PREFIXD_SIM_SEED` alone, or from 0 up to `PREFIXD_SIM_SEEDS`. By default that is `full` with
+/// `PREFIXD_TEST_SIZE=full`, as in CI, and else a tenth of it.
+pub(super) fn seeds(full: u64) -> Range<u64> {
+    let is_full = std::env::var("PREFIXD_TEST_SIZE").is_ok_and(|size| size == "full");
+    let default = if is_full { full } else { full / 10 };
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse().unwrap());
     match number("PREFIXD_SIM_SEED") {
         Some(seed) => seed..seed + 1,

@@ -27,3 +27,8 @@ pub fn seeded_rng(scenario: &str) -> (u64, StdRng) {
     println!("{scenario}: PREFIXD_CHAOS_SEED={seed}");
     (seed, StdRng::seed_from_u64(seed))
 }
+
+/// True if PREFIXD_TEST_SIZE is `full`, as in CI. Otherwise the slowest tests run fewer cases.
+pub fn is_full() -> bool {
+    std::env::var("PREFIXD_TEST_SIZE").is_ok_and(|size| size == "full")
+}

@@ -24,8 +24,15 @@ const CHAINS: usize = 600;
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Errors that are listed for each node.
 pub const MAX_LISTED_ERRORS: usize = 20;
-const PAUSE_BETWEEN_CALLS: Duration = Duration::from_millis(4);
+const MIN_PAUSE: Duration = Duration::from_millis(4);
+const MAX_PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(20);
+
+/// Pause after a call that took this long. It grows when the machine is busy, so that the traffic of tests that run at
+/// the same time leaves CPU time for their scenarios.
+fn pause_after(call: Duration) -> Duration {
+    (call * 4).clamp(MIN_PAUSE, MAX_PAUSE)
+}
 
 /// Known state of a reported chain.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -180,7 +187,7 @@ impl Producer {
                     let accepted = eviction.map(|ack| ack.into_inner().accepted);
                     self.record(accepted, chain, ChainState::Evicted, began, available.run(node) == Some(run));
                 }
-                tokio::time::sleep(PAUSE_BETWEEN_CALLS).await;
+                tokio::time::sleep(pause_after(began.elapsed())).await;
             } else {
                 tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
             }
@@ -445,7 +452,7 @@ impl Gateway {
                 Err(status) if available.run(node) == Some(run) => errors.push(status),
                 Err(_) => {}
             }
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            tokio::time::sleep(pause_after(began.elapsed())).await;
         }
         errors
     }

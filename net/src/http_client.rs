@@ -1,5 +1,5 @@
-//! The HTTP client of all crates. Every request has a timeout and a limit for the size of the response. It follows no redirect
-//! and uses no proxy, so a request only reaches the server that it names.
+//! The HTTP client of all crates. Every request has a timeout and a limit for the size of the response. It follows no
+//! redirect and uses no proxy, so a request only reaches the server that it names.
 
 use crate::BaseUrl;
 use crate::tls_config::client_config;
@@ -20,12 +20,13 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for which an unused connection is kept. vLLM and SGLang close theirs after 5 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// HTTP/1.1 client that keeps connections alive. Clones share them. By default it trusts the CAs of the system, or those in the
-/// file that the variable `SSL_CERT_FILE` names.
+/// HTTP/1.1 client that keeps connections alive. Clones share them. By default it trusts the CAs of the system, or
+/// those in the file that the variable `SSL_CERT_FILE` names.
 #[derive(Clone, Debug, Default)]
 pub struct HttpClient {
     tls: Option<Arc<ClientConfig>>,
-    /// Clients for `http` and for `https`, created at their first use, because the CAs of the system take milliseconds to load.
+    /// Clients for `http` and for `https`, created at their first use, because the CAs of the system take milliseconds
+    /// to load.
     clients: Arc<[OnceLock<Result<Client, String>>; 2]>,
 }
 

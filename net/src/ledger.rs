@@ -1,5 +1,5 @@
-//! Counts how much of a limited resource each caller holds, such as bytes or streams. Each limit has its own rule for whom to
-//! refuse.
+//! Counts how much of a limited resource each caller holds, such as bytes or streams. Each limit has its own rule for
+//! whom to refuse.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -41,8 +41,8 @@ impl<C: Clone + Eq + Hash> Ledger<C> {
         }
     }
 
-    /// Adds an amount unless the caller would then hold more than is free of `limit` now, so one caller gets at most half. Returns
-    /// true if it was added.
+    /// Adds an amount unless the caller would then hold more than is free of `limit` now, so one caller gets at most
+    /// half. Returns true if it was added.
     pub fn add_within_share(&mut self, caller: &C, amount: usize, limit: usize) -> bool {
         let fits = self.held_by(caller).saturating_add(amount) <= limit.saturating_sub(self.total);
         if fits {

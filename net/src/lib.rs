@@ -1,5 +1,6 @@
-//! What all ports and clients share: listeners, TLS, certificates and tokens from files, limits for callers, and the HTTP
-//! server and client. It knows nothing of the index. Errors about a file name its flag and path, and never quote its content.
+//! What all ports and clients share: listeners, TLS, certificates and tokens from files, limits for callers, and the
+//! HTTP server and client. It knows nothing of the index. Errors about a file name its flag and path, and never quote
+//! its content.
 
 #![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
 

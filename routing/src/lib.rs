@@ -1,7 +1,7 @@
 //! Chooses the engine for a request, in the protocols that gateways speak.
 //!
-//! A request arrives at a front in [`api`]. The [`router`] then parses it (`request`), finds its token ids ([`tokenize`]), asks which
-//! [`engines`] exist and what they have cached, and chooses one ([`pick`]).
+//! A request arrives at a front in [`api`]. The [`router`] then parses it (`request`), finds its token ids
+//! ([`tokenize`]), asks which [`engines`] exist and what they have cached, and chooses one ([`pick`]).
 
 #![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
 

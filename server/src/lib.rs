@@ -1,5 +1,5 @@
-//! What `prefixd serve` runs: settings, ports, tokens and metrics around the Raft node and the router. [`startup::run`] starts and
-//! stops the parts in order; start reading there.
+//! What `prefixd serve` runs: settings, ports, tokens and metrics around the Raft node and the router. [`startup::run`]
+//! starts and stops the parts in order; start reading there.
 
 #![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
 

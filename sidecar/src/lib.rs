@@ -31,8 +31,8 @@ use std::sync::Arc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-/// Reports the engines until `stopped` has ended, and then tells the cluster that they are leaving. Serves `/healthz` and `/metrics` on
-/// `http`.
+/// Reports the engines until `stopped` has ended, and then tells the cluster that they are leaving. Serves `/healthz`
+/// and `/metrics` on `http`.
 pub async fn run(
     engines: Vec<EngineSettings>,
     cluster: Cluster,

@@ -1,7 +1,8 @@
 //! Decides what to send to the cluster, and when. It does no IO and gets the time as an argument.
 //!
-//! One call is in flight at a time. Changes that arrive meanwhile are merged into the next report, which has the net change
-//! of each prefix. So the queue never has more entries than the engine has blocks, however long the cluster is away.
+//! One call is in flight at a time. Changes that arrive meanwhile are merged into the next report, which has the net
+//! change of each prefix. So the queue never has more entries than the engine has blocks, however long the cluster is
+//! away.
 
 use crate::blocks::{BlockMap, Chain, Changes};
 use crate::subscription::Update;

@@ -1,5 +1,5 @@
-//! Engines that compute nothing. [`replay`] plays a request trace against many of them in virtual time, with the picker that the
-//! nodes run. [`engine`] is one of them in real time, with the HTTP API and the events of vLLM.
+//! Engines that compute nothing. [`replay`] plays a request trace against many of them in virtual time, with the picker
+//! that the nodes run. [`engine`] is one of them in real time, with the HTTP API and the events of vLLM.
 
 #![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
 

@@ -1,4 +1,5 @@
-//! `prefixd replay`: simulates engines and gateways on a request trace, and prints the time to the first token of each policy.
+//! `prefixd replay`: simulates engines and gateways on a request trace, and prints the time to the first token of each
+//! policy.
 
 use crate::error::usage;
 use crate::{print, table};

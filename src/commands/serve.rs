@@ -46,8 +46,8 @@ pub(super) async fn run(args: ServeArgs) -> Result<ExitCode> {
     Ok(code)
 }
 
-/// Flags that `prefixd ctl` needs on this machine if the node port uses TLS. A certificate for a name isn't valid for the address that
-/// is printed.
+/// Flags that `prefixd ctl` needs on this machine if the node port uses TLS. A certificate for a name isn't valid for
+/// the address that is printed.
 fn ctl_tls_flags(config: &Config) -> String {
     let settings = &config.settings;
     if settings.node_tls_cert_file.is_none() {

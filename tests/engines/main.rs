@@ -1,7 +1,9 @@
 //! Tests with inference engines: two engines with their sidecars, three nodes, and chats that share prefixes. What the
-//! index says about an engine is compared with the engine's own count of cached tokens. In `picks`, a real Envoy is in front of the engines.
+//! index says about an engine is compared with the engine's own count of cached tokens. In `picks`, a real Envoy is in
+//! front of the engines.
 //!
-//! The engine is Dynamo's mock engine, or vLLM with `PREFIXD_TEST_ENGINE=vllm`. `install.sh` installs them, and `install-envoy.sh` Envoy.
+//! The engine is Dynamo's mock engine, or vLLM with `PREFIXD_TEST_ENGINE=vllm`. `install.sh` installs them, and
+//! `install-envoy.sh` Envoy.
 
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test that cannot go on says so by panicking")]
 

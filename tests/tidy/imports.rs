@@ -422,8 +422,8 @@ fn reachable_from<'a>(file: &String, imports: &'a Imports) -> BTreeSet<&'a Strin
     found
 }
 
-/// Imports of higher layers, and folders that are in no layer. `layers` has the folders of the crate, the highest first. The root
-/// of the crate is above all of them, and the other files outside the folders are below.
+/// Imports of higher layers, and folders that are in no layer. `layers` has the folders of the crate, the highest
+/// first. The root of the crate is above all of them, and the other files outside the folders are below.
 pub fn layer_violations(folder: &str, layers: &[&[&str]], imports: &Imports) -> Vec<String> {
     let layer_of = |file: &str| match file.strip_prefix(folder)?.strip_prefix('/')? {
         "lib.rs" => Some(0),

@@ -27,8 +27,8 @@ const CRATES: [&str; 11] = [
     "src",
 ];
 
-/// Folders of the larger crates in layers, the highest first. A file may import from its own layer and from later ones. Files
-/// that are in no folder form the lowest layer.
+/// Folders of the larger crates in layers, the highest first. A file may import from its own layer and from later ones.
+/// Files that are in no folder form the lowest layer.
 const LAYERS: [(&str, &[&[&str]]); 5] = [
     (
         "raft/src",
@@ -47,7 +47,7 @@ const LAYERS: [(&str, &[&[&str]]); 5] = [
         ],
     ),
     ("index/src", &[&["apply"], &["lookup", "snapshot"], &["catalog"], &["store"]]),
-    ("routing/src", &[&["api"], &["router"], &["tokenize"], &["engines", "pick"], &["request"]]),
+    ("routing/src", &[&["api"], &["router"], &["tokenize"], &["engines"], &["pick"], &["request"]]),
     ("server/src", &[&["startup"], &["grpc", "http"], &["metrics"], &["config"], &["auth", "advice"]]),
     ("src", &[&["commands"]]),
 ];

@@ -1,4 +1,5 @@
-//! Commands as the log stores them. Deltas have each name once in a log entry; other commands have their derived encoding.
+//! Commands as the log stores them. Deltas have each name once in a log entry; other commands have their derived
+//! encoding.
 
 use prefixd_index::command::{Batch, Command};
 use prefixd_index::delta::{

@@ -206,8 +206,8 @@ async fn compact_log(storage: Arc<Storage>) {
     }
 }
 
-/// Purges log entries that two snapshots cover, except those kept for peers that were away for a short time. A follower that
-/// needs a purged entry gets a snapshot. See `--keep-log-entries`.
+/// Purges log entries that two snapshots cover, except those kept for peers that were away for a short time. A follower
+/// that needs a purged entry gets a snapshot. See `--keep-log-entries`.
 async fn purge_log(storage: &Storage) {
     let Some((_, raft)) = storage.context.raft() else { return };
     let Some(previous) = storage.previous_snapshot_index() else { return };

@@ -3,7 +3,7 @@
 
 use crate::NoRoute;
 use crate::api::authorize::Authorize;
-use crate::api::errors::{body_timeout, unauthorized};
+use crate::api::http_errors::{body_timeout, unauthorized};
 use crate::router::route::Route;
 use crate::router::{RouteRequest, Router};
 use axum::Json;

@@ -1,5 +1,6 @@
-//! What the router knows of the engines: which exist, whether they work, and what they have cached.
+//! What the router knows of the engines: which exist, which of them may get a request, and what they have cached.
 
+pub(crate) mod filter;
 pub(crate) mod health;
 pub(crate) mod matches;
 pub mod registry;

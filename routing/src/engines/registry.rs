@@ -105,8 +105,8 @@ struct TenantEntry {
 }
 
 impl TenantPools {
-    /// Finds the pool for the model of a request, and the adapter if the request names one instead of a model. If the tenant has only
-    /// one model, it gets all requests.
+    /// Finds the pool for the model of a request, and the adapter if the request names one instead of a model. If the
+    /// tenant has only one model, it gets all requests.
     pub fn find(&self, name: &str) -> Option<(&Arc<ModelPool>, &str)> {
         if let Some(pool) = self.pools.get(name) {
             return Some((pool, ""));

@@ -1,4 +1,4 @@
-//! What the choice of an engine depends on.
+//! Inputs of the cost function: the prompt, the candidates and their load reports.
 
 use std::sync::Arc;
 

@@ -10,7 +10,6 @@
 //! docs/ROUTING.md explains the terms, and `prefixd replay` compares them with other ways of choosing.
 
 mod cost;
-pub(crate) mod filter;
 mod input;
 mod queue;
 

@@ -7,7 +7,8 @@ use std::sync::Arc;
 /// Bodies and what was parsed of them, all together.
 const MAX_HELD_BYTES: usize = 256 << 20;
 
-/// Memory for the bodies of all requests. A tenant's usage may not exceed the free part of the budget, so one tenant gets at most half.
+/// Memory for the bodies of all requests. A tenant's usage may not exceed the free part of the budget, so one tenant
+/// gets at most half.
 #[derive(Clone, Debug, Default)]
 pub struct BodyMemory(Arc<Mutex<Ledger<Arc<str>>>>);
 

@@ -10,11 +10,11 @@
 
 pub mod route;
 
+use crate::engines::filter::{Filters, has_role};
 use crate::engines::health::Health;
 use crate::engines::matches::{Scope, for_each_match};
 use crate::engines::registry::{ModelPool, PoolRegistry, Role};
 use crate::metrics::{RouterMetrics, TokenKind};
-use crate::pick::filter::{Filters, has_role};
 use crate::pick::{Candidate, PromptBlocks};
 use crate::request::body::RequestBody;
 use crate::request::memory::BodyMemory;

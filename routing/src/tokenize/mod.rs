@@ -1,7 +1,8 @@
-//! Token ids of a request's prompt. They come from the request itself, from the tokenizer of this node, or from an engine's `/tokenize`.
+//! Token ids of a request's prompt. They come from the request itself, from the tokenizer of this node, or from an
+//! engine's `/tokenize`.
 //!
-//! Only the first turn of a conversation waits for an engine. Later turns are routed by the cached tokens of the previous
-//! turn, while the full prompt is tokenized in the background. Text is neither stored nor logged.
+//! Only the first turn of a conversation waits for an engine. Later turns are routed by the cached tokens of the
+//! previous turn, while the full prompt is tokenized in the background. Text is neither stored nor logged.
 
 mod cache;
 pub mod check;
@@ -29,8 +30,8 @@ const ENGINE_WAIT: Duration = Duration::from_millis(250);
 /// Bytes of text for each token, for prompts that couldn't be tokenized.
 pub(crate) const BYTES_PER_TOKEN: usize = 4;
 
-/// Highest estimate of a prompt's tokens. Longer prompts don't fit into the context of most models, and a request may say what it likes of its
-/// size.
+/// Highest estimate of a prompt's tokens. Longer prompts don't fit into the context of most models, and a request may
+/// say what it likes of its size.
 const MAX_ESTIMATE: usize = 128 << 10;
 
 /// Tokens of a prompt.
@@ -145,8 +146,9 @@ impl PromptTokenizer {
         tokens.flatten().ok_or(TokenizeError::Failed)
     }
 
-    /// Token ids of a request to a pool. Never fails: a prompt that can't be tokenized in time has only an estimated length.
-    /// `authorization` is the client's header for the engine. With `is_exact`, cached beginnings are not enough.
+    /// Token ids of a request to a pool. Never fails: a prompt that can't be tokenized in time has only an estimated
+    /// length. `authorization` is the client's header for the engine. With `is_exact`, cached beginnings are not
+    /// enough.
     pub(crate) async fn tokens(
         &self,
         pool: &ModelPool,

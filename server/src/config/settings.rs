@@ -289,7 +289,7 @@ settings! {
         #[doc = "How often the digests of all nodes are compared."]
         audit_interval: Duration = "60s", parse::duration(ms(100)..=days(1));
         #[doc = "A node that is behind by more log entries than this is not ready."]
-        max_lag: u64 = "10000", parse::whole(1..=MAX);
+        max_lag: u64 = prefixd_raft::Limits::default().max_lag_entries, parse::whole(1..=MAX);
         #[doc = "A node without contact with the leader for this long is not ready, if other nodes have contact with it."]
         max_staleness: Duration = "60s", parse::duration(ms(100)..=days(1));
         #[doc = "A registered engine whose sidecar is silent for this long is not recommended until it reports again; 0 for no timeout. The leader's value counts."]

@@ -8,8 +8,8 @@ use std::time::Instant;
 use tonic::codegen::Bytes;
 
 impl GrpcContext {
-    /// Tokenizes the prompt of a lookup, if its answer depends on that. Returns the token ids, and the deadline for the lookup, which
-    /// has passed if the tokenization took too long.
+    /// Tokenizes the prompt of a lookup, if its answer depends on that. Returns the token ids, and the deadline for the
+    /// lookup, which has passed if the tokenization took too long.
     pub(super) async fn prompt_tokens(
         &self,
         request: &LookupRequest<'_, Bytes>,

@@ -1,7 +1,8 @@
 //! Simulated engine: continuous batching in steps, first come first served.
 //!
-//! Each step computes one token for every answer in progress, and fills up with parts of prompts. A request waits until the step has
-//! room for it, and the KV cache for its prompt and its whole answer. Only then its prompt is looked up in the cache.
+//! Each step computes one token for every answer in progress, and fills up with parts of prompts. A request waits until
+//! the step has room for it, and the KV cache for its prompt and its whole answer. Only then its prompt is looked up in
+//! the cache.
 
 use crate::replay::kv_cache::{CacheChange, KvCache, StoredBlocks};
 use crate::replay::model::{MAX_RUNNING, Model, STEP_TOKENS, Step};

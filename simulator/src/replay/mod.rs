@@ -52,8 +52,8 @@ pub const SIMULATIONS_PER_LOAD: usize = policies::ALL.len();
 #[error("interrupted; the data was removed from the cluster")]
 pub struct Interrupted;
 
-/// Simulates all policies at each load. With a cluster, prefixd's policy asks that for the matches; this must run where a thread may
-/// block. `on_start` gets the name of the policy and the load before each simulation.
+/// Simulates all policies at each load. With a cluster, prefixd's policy asks that for the matches; this must run where
+/// a thread may block. `on_start` gets the name of the policy and the load before each simulation.
 ///
 /// # Errors
 /// The user stopped the lookups.

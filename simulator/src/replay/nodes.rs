@@ -38,7 +38,8 @@ pub struct Lookups {
     pub total: u64,
     /// Lookups that failed. The request was then sent as if nothing was cached.
     pub failed: u64,
-    /// Hints that differ from what the engine has by now, because the node was behind the one that acknowledged the report.
+    /// Hints that differ from what the engine has by now, because the node was behind the one that acknowledged the
+    /// report.
     pub stale_hints: u64,
     /// Hints for blocks that the engine never had; must be 0.
     pub wrong_hints: u64,

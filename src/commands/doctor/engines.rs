@@ -1,6 +1,6 @@
 //! Checks of the engines: their events, their registration by a sidecar, and the names and block sizes in it.
 
-use super::inspection::{Effect, Inspection, inspect};
+use super::engine_settings::{Effect, Inspection, inspect};
 use super::report::{Outcome, Problem};
 use super::setup::{Engine, Setup};
 use prefixd_net::BaseUrl;

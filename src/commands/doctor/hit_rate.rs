@@ -1,6 +1,6 @@
 //! Says from the nodes' metrics which share of the prompt tokens was not found in a cache, and the most probable reason.
 
-use super::metrics_page::MetricsPage;
+use super::node_metrics::MetricsPage;
 use super::report::{Outcome, Problem};
 use prefixd_index::Gate;
 use std::collections::BTreeMap;

@@ -3,12 +3,12 @@
 //!
 //! Each check returns what it found, or a problem with its cure. What later checks need is kept in [`setup::Setup`].
 
+mod engine_settings;
 mod engines;
 mod gateway;
 mod hit_rate;
-mod inspection;
 mod lookups;
-mod metrics_page;
+mod node_metrics;
 mod nodes;
 mod report;
 mod request;

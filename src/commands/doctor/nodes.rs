@@ -1,6 +1,6 @@
 //! Checks of the nodes: connections, tokens, quorum and clocks.
 
-use super::metrics_page::MetricsPage;
+use super::node_metrics::MetricsPage;
 use super::report::{Outcome, Problem};
 use super::setup::Setup;
 use crate::commands::ctl::format::hex;

@@ -1,6 +1,6 @@
 //! Flags of the command, and what the checks have found out so far.
 
-use super::metrics_page::MetricsPage;
+use super::node_metrics::MetricsPage;
 use super::report::Problem;
 use crate::commands::ctl::node_port::AdminTls;
 use prefixd_client::flags::Target;

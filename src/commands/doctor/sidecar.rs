@@ -1,6 +1,6 @@
 //! `prefixd sidecar --check`: the checks that are possible before a sidecar has registered its engines.
 
-use super::inspection::{Inspection, inspect};
+use super::engine_settings::{Inspection, inspect};
 use super::report::{Outcome, Problem, Report};
 use prefixd_client::{Client, Error};
 use prefixd_net::BaseUrl;

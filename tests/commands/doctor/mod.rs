@@ -1,5 +1,5 @@
-//! Tests of `prefixd doctor` with real nodes, engines and sidecars: each test breaks one thing, and the command must name it. The engines
-//! are those of `prefixd simulated-engine`, or only their HTTP pages.
+//! Tests of `prefixd doctor` with real nodes, engines and sidecars: each test breaks one thing, and the command must
+//! name it. The engines are those of `prefixd simulated-engine`, or only their HTTP pages.
 
 mod deployment;
 mod engine_settings;

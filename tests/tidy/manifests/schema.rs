@@ -42,7 +42,8 @@ impl Schemas {
     }
 }
 
-/// Adds the rules of Kubernetes that JSON Schema lacks: unknown fields are errors, and `x-kubernetes-int-or-string` is a type.
+/// Adds the rules of Kubernetes that JSON Schema lacks: unknown fields are errors, and `x-kubernetes-int-or-string` is
+/// a type.
 fn make_strict(schema: &mut Value) {
     let Some(schema) = schema.as_object_mut() else { return };
     if schema.contains_key("properties") {

@@ -1,8 +1,9 @@
 //! Enforces the limits on size: the cap on entries and bytes, and the quotas of tenants. Entries are evicted in the
 //! order that the API contract defines. Every step has a budget.
 //!
-//! The cap evicts from the largest tenant. That is always one with more than its share of the cap, so a tenant that keeps to
-//! its share loses nothing. A quota also limits entries, because one prefix may have an entry on each of many replicas.
+//! The cap evicts from the largest tenant. That is always one with more than its share of the cap, so a tenant that
+//! keeps to its share loses nothing. A quota also limits entries, because one prefix may have an entry on each of many
+//! replicas.
 
 use crate::applied::Applied;
 use crate::apply::Index;

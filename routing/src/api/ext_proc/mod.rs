@@ -1,5 +1,5 @@
-//! Replica picker: Envoy and the gateways of the Kubernetes Gateway API ask it which engine gets a request (ext_proc). There is one
-//! stream for each HTTP request.
+//! Replica picker: Envoy and the gateways of the Kubernetes Gateway API ask it which engine gets a request (ext_proc).
+//! There is one stream for each HTTP request.
 //!
 //! The prompt is in the body, so the choice waits for it. Depending on the gateway's settings, the answer to the headers does too, and the
 //! body is sent back in pieces (full duplex); or the gateway waits for an answer to the headers before it sends the body in one message.

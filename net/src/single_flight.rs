@@ -24,12 +24,14 @@ impl<T: Clone> Clone for SingleFlight<T> {
     }
 }
 
-impl<T: Clone + Send + Sync + 'static> SingleFlight<T> {
+impl<T: Clone> Default for SingleFlight<T> {
     /// Creates a single flight with its own permit.
-    pub fn new() -> Self {
+    fn default() -> Self {
         Self { permit: Arc::new(Semaphore::new(1)), next: Arc::default() }
     }
+}
 
+impl<T: Clone + Send + Sync + 'static> SingleFlight<T> {
     /// Creates a single flight for another kind of computation that never runs at the same time as this one's.
     pub fn with_same_permit(&self) -> Self {
         Self { permit: self.permit.clone(), next: Arc::default() }

@@ -28,7 +28,12 @@ pub use generated::prefixd::engine::v1 as engine;
 /// Calls between nodes, `prefixd.node.v1`.
 pub use generated::prefixd::node::v1 as node;
 
-#[expect(missing_docs, clippy::allow_attributes, reason = "generated; the comments are in the .proto files")]
+#[expect(
+    missing_docs,
+    clippy::allow_attributes,
+    clippy::missing_errors_doc,
+    reason = "generated; the comments are in the .proto files"
+)]
 mod generated {
     include!(concat!(env!("OUT_DIR"), "/packages.rs"));
 }

@@ -62,7 +62,7 @@ fn write(home: &Path) {
     dir.create(&identity(), &LogOptions::new(UUID)).unwrap();
     promise().make(&dir.promise_path()).unwrap();
     let (_, log) = dir.load(LogOptions::new).unwrap();
-    log.append((0..9).map(|index| record(index)).collect(), Box::new(|result| result.unwrap())).unwrap();
+    log.append((0..9).map(record).collect(), Box::new(|result| result.unwrap())).unwrap();
     log.save_vote(vote()).unwrap();
     log.save_committed(Some(pos(7)));
     log.purge(pos(3)).unwrap();
@@ -80,7 +80,7 @@ fn check(home: &Path) {
     assert_eq!(found, Identity { incarnation: 2, ..identity() });
     let state = LogState { purged: Some(pos(3)), last: Some(pos(8)), vote: Some(vote()), committed: Some(pos(7)) };
     assert_eq!(log.state(), state);
-    assert_eq!(log.read(0..100, usize::MAX).unwrap(), (4..9).map(|index| record(index)).collect::<Vec<_>>());
+    assert_eq!(log.read(0..100, usize::MAX).unwrap(), (4..9).map(record).collect::<Vec<_>>());
     let (store, set_aside) = SnapshotStore::open(&dir.snapshots_path()).unwrap();
     assert!(set_aside.is_empty(), "{set_aside:?}");
     let generation = store.latest().unwrap();

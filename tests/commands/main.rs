@@ -1,6 +1,6 @@
 //! Tests of commands against running nodes.
 
-#![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test may panic")]
+#![expect(clippy::unwrap_used, reason = "a test may panic")]
 
 mod doctor;
 mod exit_codes;

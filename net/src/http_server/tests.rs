@@ -172,7 +172,7 @@ async fn runs_no_scan_for_clients_that_disconnected() {
     let (started, mut starts) = tokio::sync::mpsc::unbounded_channel();
     let (end, may_end) = std::sync::mpsc::channel::<()>();
     let may_end = Arc::new(std::sync::Mutex::new(may_end));
-    let (single_flight, requests) = (SingleFlight::<&str>::new(), Arc::new(AtomicUsize::new(0)));
+    let (single_flight, requests) = (SingleFlight::<&str>::default(), Arc::new(AtomicUsize::new(0)));
     let received = requests.clone();
     let handler = move || {
         let (single_flight, started, may_end) = (single_flight.clone(), started.clone(), may_end.clone());

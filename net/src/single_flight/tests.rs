@@ -23,7 +23,7 @@ impl Controlled {
         let (end, may_end) = channel();
         let (completed, running) = <(Arc<AtomicUsize>, Arc<AtomicUsize>)>::default();
         let may_end = Arc::new(Mutex::new(may_end));
-        (Self { single_flight: SingleFlight::new(), started, may_end, completed, running }, starts, end)
+        (Self { single_flight: SingleFlight::default(), started, may_end, completed, running }, starts, end)
     }
 
     /// Returns the number of the computation that gave the result, from 1.
@@ -89,7 +89,7 @@ async fn waiting_requests_share_a_computation_that_starts_after_them() {
 
 #[tokio::test]
 async fn a_panic_is_an_error_and_releases_the_permit() {
-    let single_flight: SingleFlight<u8> = SingleFlight::new();
+    let single_flight: SingleFlight<u8> = SingleFlight::default();
     assert!(in_time(single_flight.run(|| panic!("on purpose"))).await.is_err());
     assert_eq!(in_time(single_flight.with_same_permit().run(|| 7)).await, Ok(7));
     assert_eq!(in_time(single_flight.run(|| 8)).await, Ok(8));

@@ -63,6 +63,10 @@ impl Node {
 
     /// Queues deltas and returns a future of their log index. It resolves once they are committed and applied on this node. The
     /// deltas of a replica are applied in the order of the calls. Dropping the future does not withdraw them.
+    ///
+    /// # Errors
+    /// The queue is full, or the deltas were refused or not committed in time. In the last case they may still be
+    /// applied.
     pub fn submit(
         &self,
         deltas: Vec<Delta>,

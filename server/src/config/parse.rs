@@ -1,6 +1,8 @@
 //! Parsers for the values of settings. An error describes the expected value, e.g. "a path"; the caller adds the flag,
 //! the given value and its source.
 
+#![expect(clippy::missing_errors_doc, reason = "all parsers fail in the same way, see above")]
+
 use prefixd_net::BaseUrl;
 use prefixd_raft::{BootstrapMode, Peer};
 use std::net::SocketAddr;

@@ -132,7 +132,7 @@ settings! {
         policy_token_file: Option<PathBuf> = "", parse::optional(parse::path);
         #[doc = "Tokens accepted for /snapshot, /probe, /explain and /overview on --internal-addr, one per line."]
         controller_token_file: Option<PathBuf> = "", parse::optional(parse::path);
-        #[doc = "Kubernetes API server that validates tokens for --internal-addr (TokenReview), e.g. https://kubernetes.default.svc. Off by default."]
+        #[doc = "Kubernetes API server that validates tokens for --internal-addr (TokenReview), e.g. `https://kubernetes.default.svc`. Off by default."]
         token_review_url: Option<BaseUrl> = "", parse::optional(parse::review_url);
         #[doc = "CA of the Kubernetes API server, for an https URL."]
         token_review_ca_file: Option<PathBuf> = "/var/run/secrets/kubernetes.io/serviceaccount/ca.crt", parse::optional(parse::path);

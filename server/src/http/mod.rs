@@ -1,6 +1,7 @@
-//! Public HTTP port: /healthz, /readyz and /metrics, and a page with the verdict on the cluster. It responds as soon as the process runs, also while the node still
-//! loads its state. Metrics pages are encoded on another thread ([`single_flight`]), so that probes never wait for
-//! them. What the controller may change is on a separate port ([`internal`]).
+//! Public HTTP port: /healthz, /readyz and /metrics, and a page with the verdict on the cluster. It responds as soon as
+//! the process runs, also while the node still loads its state. Metrics pages are encoded on another thread
+//! ([`prefixd_net::single_flight`]), so that probes never wait for them. What the controller may change is on a
+//! separate port ([`internal`]).
 
 pub mod internal;
 pub mod overview;
@@ -49,7 +50,7 @@ type MetricsPages = SingleFlight<Option<Bytes>>;
 
 /// Routes of the public port. `loaded` is set when the node has loaded its state.
 pub fn public(loaded: Arc<OnceLock<LoadedNode>>, overviews: Arc<Overviews>) -> Router {
-    let plain = MetricsPages::new();
+    let plain = MetricsPages::default();
     let openmetrics = plain.with_same_permit();
     Router::new()
         .route("/healthz", get(async || "ok\n"))

@@ -128,10 +128,16 @@ pub trait LogStore: Send + Sync + 'static {
     ///
     /// Returns before the records are durable, when they can be read already. Blocks only while more bytes are pending
     /// than the store allows. On `Err` nothing was appended, and `done` is dropped without being called.
+    ///
+    /// # Errors
+    /// The records leave a gap or are too large, or the store has failed or is closed.
     fn append(&self, records: Vec<LogRecord>, done: OnDurable) -> Result<(), LogError>;
 
     /// Returns the records of `range` that exist, in order and without a gap. Stops after the record with which the
     /// bodies reach `max_bytes`, so it returns at least one record if there is any.
+    ///
+    /// # Errors
+    /// A record is damaged or can't be read, or the store has failed or is closed.
     fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<LogRecord>, LogError>;
 
     /// Returns what [`LogStore::read`] would, without reading the disk; `None` when some of it is not in memory.
@@ -140,6 +146,9 @@ pub trait LogStore: Send + Sync + 'static {
     }
 
     /// Saves the vote. Blocks until it and all earlier appends are durable.
+    ///
+    /// # Errors
+    /// The write fails, or the store has failed or is closed.
     fn save_vote(&self, vote: Vote) -> Result<(), LogError>;
 
     /// Notes the committed position, without writing. It becomes durable with the next change after which the log
@@ -149,11 +158,17 @@ pub trait LogStore: Send + Sync + 'static {
 
     /// Removes all records after `index`; `None` removes all records. Blocks until that is durable. Does nothing if
     /// `index` is at or beyond the end. The purge position stays.
+    ///
+    /// # Errors
+    /// As for [`LogStore::save_vote`].
     fn truncate_after(&self, index: Option<u64>) -> Result<(), LogError>;
 
     /// Removes all records up to and including `upto`. Blocks until that is durable. `upto` may lie beyond the last
     /// record, as after a snapshot was installed: the log is empty then, and `last` is `upto`. Does nothing if that
     /// much is purged.
+    ///
+    /// # Errors
+    /// As for [`LogStore::save_vote`].
     fn purge(&self, upto: LogPos) -> Result<(), LogError>;
 
     /// Returns the appended records that were never reported durable, in order, also after the store has failed. Some
@@ -164,6 +179,9 @@ pub trait LogStore: Send + Sync + 'static {
     }
 
     /// Writes and syncs everything pending, then closes the store. Later calls fail, except another `close`.
+    ///
+    /// # Errors
+    /// The last write fails, or the store has failed before.
     fn close(&self) -> Result<(), LogError>;
 
     /// Returns figures for monitoring.

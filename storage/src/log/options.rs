@@ -27,14 +27,23 @@ pub enum LogFile {
 /// system's.
 pub trait FaultHook: Send + Sync {
     /// Called before bytes are written.
+    ///
+    /// # Errors
+    /// The fault to inject.
     fn write(&self, _file: LogFile, _offset: u64, _data: &[u8]) -> io::Result<()> {
         Ok(())
     }
     /// Called before the length of a file is changed.
+    ///
+    /// # Errors
+    /// The fault to inject.
     fn set_len(&self, _file: LogFile, _len_bytes: u64) -> io::Result<()> {
         Ok(())
     }
     /// Called before a file is synced.
+    ///
+    /// # Errors
+    /// The fault to inject.
     fn sync(&self, _file: LogFile) -> io::Result<()> {
         Ok(())
     }

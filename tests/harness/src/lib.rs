@@ -1,6 +1,11 @@
 //! What tests of whole nodes share: real processes, traffic on them, faults, and what must hold meanwhile.
 
-#![expect(clippy::unwrap_used, missing_docs, reason = "only tests use this crate, and they may panic")]
+#![expect(
+    clippy::unwrap_used,
+    clippy::missing_errors_doc,
+    missing_docs,
+    reason = "only tests use this crate, and they may panic"
+)]
 
 pub mod addresses;
 pub mod cluster;

@@ -15,6 +15,7 @@ pub struct TestCertificate {
 }
 
 impl TestCa {
+    #[expect(clippy::new_without_default, reason = "it generates keys or creates a folder, which a default should not")]
     pub fn new() -> Self {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -48,6 +49,7 @@ impl TestCa {
 pub struct TestFiles(tempfile::TempDir);
 
 impl TestFiles {
+    #[expect(clippy::new_without_default, reason = "it generates keys or creates a folder, which a default should not")]
     pub fn new() -> Self {
         Self(tempfile::tempdir().unwrap())
     }

@@ -80,7 +80,7 @@ pub fn routes(
         .with_state(InternalState {
             node,
             overviews,
-            scans: SingleFlight::new(),
+            scans: SingleFlight::default(),
             probes: Arc::new(Semaphore::new(MAX_PROBES)),
             explanations: Arc::new(Semaphore::new(MAX_EXPLANATIONS)),
             body_timeout,

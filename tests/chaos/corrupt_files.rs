@@ -4,7 +4,7 @@
 use prefixd_harness::cluster::{Cluster, Node, is_voter};
 use prefixd_harness::durations::Durations;
 use prefixd_harness::http::metric;
-use prefixd_harness::options::{is_full, rounds, seeded_rng};
+use prefixd_harness::options::{rounds, seeded_rng, sized};
 use prefixd_harness::producer::{Producer, block_hash};
 use prefixd_harness::traffic::Traffic;
 use rand::RngExt;
@@ -103,7 +103,7 @@ async fn corrupt_files_never_lose_data_silently() {
     cluster.start().await;
     let traffic = Traffic::start(&cluster);
     traffic.wait_acknowledged(&[0, 1, 2], 100, &cluster).await;
-    let (mut outcomes, total) = (BTreeMap::<&str, u32>::new(), rounds(if is_full() { 50 } else { 20 }, 200));
+    let (mut outcomes, total) = (BTreeMap::<&str, u32>::new(), rounds(sized(20, 50), 200));
     for round in 0..total {
         traffic.wait_acknowledged(&[0, 1, 2], 5, &cluster).await;
         // A follower in nine of ten rounds: an election each time would take long and prove nothing more.

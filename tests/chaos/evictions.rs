@@ -4,7 +4,7 @@
 
 use prefixd_harness::cluster::{Cluster, WAIT_LIMIT};
 use prefixd_harness::http::{metric, push_policies};
-use prefixd_harness::options::number;
+use prefixd_harness::options::{number, sized};
 use prefixd_harness::producer::Availability;
 use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
 use prefixd_proto::inferencecache::{CacheStateUpdate, LookupRouteRequest, PrefixEntry};
@@ -214,7 +214,7 @@ async fn digests_stay_equal_through_evictions_and_kills() {
         tasks.push(tokio::spawn(run_producer(load.clone(), node.client(), i)));
         tasks.push(tokio::spawn(run_gateway(load.clone(), node.client(), i)));
     }
-    let target = number("PREFIXD_CHAOS_EVICTIONS").unwrap_or(300_000);
+    let target = number("PREFIXD_CHAOS_EVICTIONS").unwrap_or(sized(60_000, 300_000));
     let mut kills = 0;
     for step in 0_usize.. {
         load.wait_evicted(target.min(load.evicted() + EVICTIONS_BETWEEN_KILLS), &cluster).await;

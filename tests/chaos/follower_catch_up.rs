@@ -3,7 +3,7 @@
 
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::durations::Durations;
-use prefixd_harness::options::{is_long, rounds, seeded_rng};
+use prefixd_harness::options::{is_long, rounds, seeded_rng, sized};
 use prefixd_harness::traffic::Traffic;
 use prefixd_proto::inferencecache::{CacheStateUpdate, PrefixEntry};
 use std::time::Instant;
@@ -44,7 +44,7 @@ async fn catches_up_by_snapshot_after_the_log_was_purged() {
     cluster.start().await;
     fill_index(&cluster, if is_long() { 200_000 } else { 20_000 }).await;
     let traffic = Traffic::start(&cluster);
-    let (mut until_ready, mut max_growth, total) = (Durations::default(), 0, rounds(2, 20));
+    let (mut until_ready, mut max_growth, total) = (Durations::default(), 0, rounds(sized(1, 2), 20));
     // Writes on the leader while the follower is down, and while it catches up.
     let (mut writes_before, mut writes_during) = (Durations::default(), Durations::default());
     for _ in 0..total {

@@ -2,7 +2,7 @@
 
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::durations::{Durations, ELECTION_MAX};
-use prefixd_harness::options::{is_long, rounds, seeded_rng};
+use prefixd_harness::options::{is_long, rounds, seeded_rng, sized};
 use prefixd_harness::traffic::Traffic;
 use rand::RngExt;
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ async fn killing_the_leader_only_interrupts_writes() {
     let mut cluster = Cluster::new(NODES as u32, &FLAGS);
     cluster.start().await;
     let traffic = Traffic::start(&cluster);
-    let (mut write_gaps, total) = (Durations::default(), rounds(5, 200));
+    let (mut write_gaps, total) = (Durations::default(), rounds(sized(2, 5), 200));
     let (mut lookups_before, mut lookups_after) = (Durations::default(), Durations::default());
     for _ in 0..total {
         let round_began = Instant::now();
@@ -64,7 +64,8 @@ async fn killing_all_nodes_loses_nothing_acknowledged() {
     let mut cluster = Cluster::new(NODES as u32, &FLAGS);
     cluster.start().await;
     let traffic = Traffic::start(&cluster);
-    let (mut until_write, mut until_ready, total) = (Durations::default(), Durations::default(), rounds(3, 50));
+    let (mut until_write, mut until_ready, total) =
+        (Durations::default(), Durations::default(), rounds(sized(1, 3), 50));
     for _ in 0..total {
         traffic.wait_acknowledged(&[0, 1, 2], 20, &cluster).await;
         // A follower is killed first, so that it lags when all are killed.

@@ -5,7 +5,7 @@
 use prefixd_harness::cluster::{Cluster, is_voter};
 use prefixd_harness::command_line::ctl;
 use prefixd_harness::durations::Durations;
-use prefixd_harness::options::{rounds, seeded_rng};
+use prefixd_harness::options::{rounds, seeded_rng, sized};
 use prefixd_harness::producer::Producer;
 use prefixd_harness::traffic::Traffic;
 use prefixd_proto::admin::StatusResponse;
@@ -43,7 +43,7 @@ async fn a_node_with_an_empty_disk_rejoins_under_load() {
     let mut cluster = Cluster::new(NODES as u32, &["--snapshot-log-entries=100", "--keep-log-entries=10"]);
     cluster.start().await;
     let traffic = Traffic::start(&cluster);
-    let (mut until_whole, total) = (Durations::default(), rounds(2, 10));
+    let (mut until_whole, total) = (Durations::default(), rounds(sized(1, 2), 10));
     for round in 0..total {
         traffic.wait_acknowledged(&[0, 1, 2], 20, &cluster).await;
         // n0 first, then any node, the leader included.

@@ -5,7 +5,7 @@ use prefixd_harness::cluster::Cluster;
 use prefixd_harness::durations::{Durations, ELECTION_MAX};
 use prefixd_harness::namespaces::{NamespaceNetwork, enter_namespaces};
 use prefixd_harness::network::Network;
-use prefixd_harness::options::{rounds, seeded_rng};
+use prefixd_harness::options::{rounds, seeded_rng, sized};
 use prefixd_harness::traffic::Traffic;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -97,7 +97,8 @@ async fn partition(
 async fn run_partitions(how: &str, mut cluster: Cluster, network: &impl Network, seed: u64, mut rng: StdRng) {
     cluster.start().await;
     let traffic = Traffic::start(&cluster);
-    let (mut until_write, mut until_ready, total) = (Durations::default(), Durations::default(), rounds(5, 100));
+    let (mut until_write, mut until_ready, total) =
+        (Durations::default(), Durations::default(), rounds(sized(2, 5), 100));
     let mut without_writes = Durations::default();
     for round in 0..total {
         let kind = PARTITIONS[round as usize % PARTITIONS.len()];
@@ -152,7 +153,7 @@ async fn slow_and_lossy_links_only_cost_time() {
     let (mut cluster, proxy) = Cluster::with_proxy(NODES as u32, &[], seed);
     cluster.start().await;
     let traffic = Traffic::start(&cluster);
-    let (total, mut delayed_writes) = (rounds(2, 20), Durations::default());
+    let (total, mut delayed_writes) = (rounds(sized(1, 2), 20), Durations::default());
     for _ in 0..total {
         traffic.wait_acknowledged(&[0, 1, 2], 10, &cluster).await;
         let delay = Duration::from_millis(rng.random_range(5..60));

@@ -4,7 +4,7 @@
 use prefixd_client::{Client, ClientConfig};
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::durations::{Durations, ELECTION_MAX};
-use prefixd_harness::options::{rounds, seeded_rng};
+use prefixd_harness::options::{rounds, seeded_rng, sized};
 use prefixd_harness::traffic::Traffic;
 use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
 use prefixd_proto::inferencecache::{CacheStateUpdate, LookupRouteRequest, PrefixEntry};
@@ -48,7 +48,7 @@ async fn a_rolling_restart_fails_no_lookup_and_hardly_delays_writes() {
     let stop = Arc::<AtomicBool>::default();
     let clients: Vec<_> = (0..2).map(|_| tokio::spawn(look_up(endpoints.clone(), stop.clone()))).collect();
     let (mut gaps, mut leader_gaps, mut stops) = (Durations::default(), Durations::default(), Durations::default());
-    let total = rounds(2, 20);
+    let total = rounds(sized(1, 2), 20);
     for _ in 0..total {
         // From the highest number down, as a StatefulSet does it.
         for node in (0..NODES).rev() {

@@ -28,7 +28,7 @@ pub fn seeded_rng(scenario: &str) -> (u64, StdRng) {
     (seed, StdRng::seed_from_u64(seed))
 }
 
-/// True if PREFIXD_TEST_SIZE is `full`, as in CI. Otherwise the slowest tests run fewer cases.
-pub fn is_full() -> bool {
-    std::env::var("PREFIXD_TEST_SIZE").is_ok_and(|size| size == "full")
+/// Size of a test: `full` in long runs and if PREFIXD_TEST_SIZE is `full`, as in CI, and else `quick`.
+pub fn sized<T>(quick: T, full: T) -> T {
+    if is_long() || std::env::var("PREFIXD_TEST_SIZE").is_ok_and(|size| size == "full") { full } else { quick }
 }

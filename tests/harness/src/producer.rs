@@ -3,6 +3,7 @@
 
 use crate::cluster::{Cluster, WAIT_LIMIT};
 use crate::durations::Durations;
+use crate::options::sized;
 use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
 use prefixd_proto::inferencecache::{CacheEvent, CacheStateUpdate, LookupRouteRequest, PrefixEntry, cache_event};
 use rand::RngExt;
@@ -19,7 +20,10 @@ use tonic::{Code, Status};
 const BLOCKS: u64 = 16;
 const BLOCK_TOKENS: i32 = 64;
 /// Chains that a producer reports round-robin: few enough to look all of them up, enough to fill more than a few pages.
-const CHAINS: usize = 600;
+fn chain_count() -> usize {
+    sized(100, 600)
+}
+
 /// A node gives up after ten seconds, and may be paused for twenty.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Errors that are listed for each node.
@@ -151,7 +155,7 @@ impl Producer {
         }
     }
 
-    /// Reports [`CHAINS`] chains to a node, again and again until `stop`, and evicts every fourth after its
+    /// Reports [`chain_count`] chains to a node, again and again until `stop`, and evicts every fourth after its
     /// acknowledgement. A chain whose state can't become certain any more is replaced by a new one.
     pub async fn run(
         self,
@@ -160,9 +164,9 @@ impl Producer {
         available: Availability,
         stop: Arc<AtomicBool>,
     ) {
-        let mut chains: Vec<u64> = (0..CHAINS as u64).collect();
+        let mut chains: Vec<u64> = (0..chain_count() as u64).collect();
         let mut next = chains.len() as u64;
-        for at in (0..CHAINS).cycle() {
+        for at in (0..chains.len()).cycle() {
             if stop.load(Ordering::SeqCst) {
                 return;
             }

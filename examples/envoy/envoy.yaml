@@ -12,10 +12,22 @@ static_resources:
         typed_config:
           "@type": type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager
           stat_prefix: openai
+          # Only the picker may set these headers. It removes them too, but requests also pass while it is away.
+          early_header_mutation_extensions:
+          - name: envoy.http.early_header_mutation.header_mutation
+            typed_config:
+              "@type": type.googleapis.com/envoy.extensions.http.early_header_mutation.header_mutation.v3.HeaderMutation
+              mutations:
+              - remove: x-gateway-destination-endpoint
+              - remove: x-prefiller-host-port
+              - remove: x-data-parallel-rank
+              - remove_on_match: { key_matcher: { prefix: x-prefixd- } }
           route_config:
             virtual_hosts:
             - name: engines
               domains: ["*"]
+              # Tells the picker when its engine failed and another one answered.
+              include_attempt_count_in_response: true
               routes:
               - match: { prefix: "/" }
                 route:
@@ -34,16 +46,20 @@ static_resources:
           - name: envoy.filters.http.ext_proc
             typed_config:
               "@type": type.googleapis.com/envoy.extensions.filters.http.ext_proc.v3.ExternalProcessor
-              grpc_service: { envoy_grpc: { cluster_name: prefixd }, timeout: 2s }
+              # The stream has no timeout, because it lasts until the response begins.
+              grpc_service: { envoy_grpc: { cluster_name: prefixd } }
               message_timeout: 1s
               # Without an answer, the load balancer of the cluster decides.
               failure_mode_allow: true
               # With SKIP for the headers, Envoy would choose the engine before the picker's answer.
-              processing_mode: { request_header_mode: SEND, request_body_mode: BUFFERED, response_header_mode: SKIP }
+              processing_mode: { request_header_mode: SEND, request_body_mode: BUFFERED, response_header_mode: SEND }
               # The picker reads no other headers, and its choice doesn't change the route. Both settings save time.
-              forward_rules: { allowed_headers: { patterns: [{ exact: authorization }, { exact: content-length }] } }
+              forward_rules:
+                allowed_headers:
+                  patterns: [{ exact: ":path" }, { exact: authorization }, { exact: content-length },
+                             { exact: ":status" }, { exact: content-type }, { exact: x-envoy-attempt-count }]
               route_cache_action: RETAIN
-              metadata_options: { receiving_namespaces: { untyped: [envoy.lb] } }
+              metadata_options: { receiving_namespaces: { untyped: [envoy.lb, prefixd] } }
           - name: envoy.filters.http.router
             typed_config: { "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router }
   clusters:
@@ -70,6 +86,7 @@ static_resources:
   - name: prefixd
     type: STATIC
     connect_timeout: 1s
+    circuit_breakers: { thresholds: [{ max_pending_requests: 10000, max_requests: 10000 }] }
     typed_extension_protocol_options:
       envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
         "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 pub use reqwest::StatusCode;
 
-/// Longest response, such as the token ids of a long prompt with their texts.
+/// Default limit of a response, such as the token ids of a long prompt with their texts.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for which an unused connection is kept. vLLM and SGLang close theirs after 5 s.
@@ -39,6 +39,7 @@ pub struct HttpRequest<'a> {
     path: &'a str,
     json: Option<Bytes>,
     authorization: Option<&'a str>,
+    max_bytes: usize,
 }
 
 /// Complete response.
@@ -75,7 +76,7 @@ impl HttpClient {
 
     /// Prepares a GET request. `path` is empty or begins with a slash.
     pub fn get<'a>(&'a self, server: &'a BaseUrl, path: &'a str) -> HttpRequest<'a> {
-        HttpRequest { client: self, server, path, json: None, authorization: None }
+        HttpRequest { client: self, server, path, json: None, authorization: None, max_bytes: MAX_RESPONSE_BYTES }
     }
 
     /// Prepares a POST request with a JSON body.
@@ -116,6 +117,19 @@ impl<'a> HttpRequest<'a> {
         Self { authorization, ..self }
     }
 
+    /// Sets the size limit of the response's body.
+    pub fn max_bytes(self, max_bytes: usize) -> Self {
+        Self { max_bytes, ..self }
+    }
+
+    /// Sends the request, and returns the status without reading the body.
+    ///
+    /// # Errors
+    /// There is no response within `timeout`.
+    pub async fn status(self, timeout: Duration) -> Result<StatusCode, HttpError> {
+        Ok(tokio::time::timeout(timeout, self.start()).await.map_err(|_| HttpError::Timeout(timeout))??.status())
+    }
+
     /// Sends the request, and reads the whole response.
     ///
     /// # Errors
@@ -124,7 +138,7 @@ impl<'a> HttpRequest<'a> {
         tokio::time::timeout(timeout, self.exchange()).await.unwrap_or(Err(HttpError::Timeout(timeout)))
     }
 
-    async fn exchange(self) -> Result<HttpResponse, HttpError> {
+    async fn start(self) -> Result<reqwest::Response, HttpError> {
         let method = if self.json.is_some() { Method::POST } else { Method::GET };
         let mut request = self.client.client(self.server.is_https())?.request(method, self.server.page(self.path));
         if let Some(json) = self.json {
@@ -137,11 +151,16 @@ impl<'a> HttpRequest<'a> {
             value.set_sensitive(true);
             request = request.header(AUTHORIZATION, value);
         }
-        let mut response = request.send().await.map_err(classify)?;
+        request.send().await.map_err(classify)
+    }
+
+    async fn exchange(self) -> Result<HttpResponse, HttpError> {
+        let max_bytes = self.max_bytes;
+        let mut response = self.start().await?;
         let mut body = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(classify)? {
-            if body.len() + chunk.len() > MAX_RESPONSE_BYTES {
-                return Err(HttpError::Invalid(format!("it is larger than {MAX_RESPONSE_BYTES} bytes")));
+            if body.len() + chunk.len() > max_bytes {
+                return Err(HttpError::Invalid(format!("it is larger than {max_bytes} bytes")));
             }
             body.extend_from_slice(&chunk);
         }

@@ -9,6 +9,19 @@ pub struct IndexView {
     pub view: Arc<View>,
     /// Cluster time in microseconds.
     pub now_us: u64,
+    /// Whether the state is that of the cluster.
+    pub freshness: Freshness,
+}
+
+/// Whether a node has the cluster's latest state.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Freshness {
+    /// The node hasn't been ready yet.
+    Starting,
+    /// It has heard from a leader recently.
+    Current,
+    /// It hasn't for too long.
+    Stale,
 }
 
 /// Returns the current state of the index.

@@ -15,5 +15,5 @@ mod request;
 pub mod router;
 pub mod tokenize;
 
-pub use index_view::{IndexView, ReadIndex};
-pub use reason::{NoRoute, Reason};
+pub use index_view::{Freshness, IndexView, ReadIndex};
+pub use reason::Reason;

@@ -1,15 +1,12 @@
 //! Metrics of the router. docs/METRICS.md lists them.
 
-use crate::{NoRoute, Reason};
+use crate::Reason;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use std::fmt;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-
-/// Most replicas that are counted separately.
-const MAX_REPLICAS: u64 = 1_000;
+use std::sync::atomic::AtomicU64;
 
 /// Counters with one label, whose values are known in advance.
 type Counters = Family<[(&'static str, &'static str); 1], Counter>;
@@ -22,8 +19,7 @@ pub struct RouterMetrics {
     pub(crate) tokenizations: Counter,
     pub(crate) failed_tokenizations: Counter,
     pub(crate) tokenization_seconds: Gauge<f64, AtomicU64>,
-    replica_requests: Family<[(&'static str, String); 2], Counter>,
-    counted_replicas: AtomicU64,
+    responses: Counters,
 }
 
 /// Which tokens of a prompt are counted.
@@ -46,23 +42,18 @@ impl Default for RouterMetrics {
             tokenizations: Counter::default(),
             failed_tokenizations: Counter::default(),
             tokenization_seconds: Gauge::default(),
-            replica_requests: Family::default(),
-            counted_replicas: AtomicU64::new(0),
+            responses: Family::default(),
         };
-        Reason::ALL
-            .map(Reason::as_str)
-            .into_iter()
-            .chain(NoRoute::ALL.map(NoRoute::as_str))
-            .for_each(|reason| _ = metrics.requests(reason));
+        _ = Reason::ALL.map(|reason| metrics.requests(reason));
         _ = [TokenKind::Asked, TokenKind::Cached, TokenKind::BestCached].map(|kind| metrics.prompt_tokens(kind));
         metrics
     }
 }
 
 impl RouterMetrics {
-    /// Counter of the requests with a reason, which is the name of a [`Reason`] or a [`NoRoute`].
-    pub fn requests(&self, reason: &'static str) -> Counter {
-        self.requests.get_or_create_owned(&[("reason", reason)])
+    /// Counter of the requests with a reason.
+    pub fn requests(&self, reason: Reason) -> Counter {
+        self.requests.get_or_create_owned(&[("reason", reason.as_str())])
     }
 
     /// Counter of prompt tokens.
@@ -75,11 +66,9 @@ impl RouterMetrics {
         self.prompt_tokens.get_or_create_owned(&[("kind", kind)])
     }
 
-    pub(crate) fn count_replica_request(&self, model: &str, replica: &str) {
-        let labels = [("model", model.to_owned()), ("replica", replica.to_owned())];
-        if self.replica_requests.get(&labels).is_some() || self.counted_replicas.fetch_add(1, Relaxed) < MAX_REPLICAS {
-            self.replica_requests.get_or_create(&labels).inc();
-        }
+    /// Counter of the responses with an outcome.
+    pub(crate) fn responses(&self, outcome: &'static str) -> Counter {
+        self.responses.get_or_create_owned(&[("outcome", outcome)])
     }
 
     /// Encodes all metrics.
@@ -109,11 +98,7 @@ impl RouterMetrics {
                 "Time that requests waited for tokens since the start",
                 &self.tokenization_seconds,
             ),
-            (
-                "prefixd_replica_route_requests",
-                "Requests of gateways by model and chosen replica",
-                &self.replica_requests,
-            ),
+            ("prefixd_route_responses", "Responses that gateways have shown, by outcome", &self.responses),
         ];
         for (name, help, metric) in families {
             metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)?;

@@ -1,57 +1,169 @@
 //! Why a request got its engine, or none.
 
-/// Reason for a choice.
+use std::time::{Duration, Instant};
+
+/// Length of one period of [`RecentReasons`].
+const PERIOD: Duration = Duration::from_secs(60);
+
+/// Reason for the answer to a request. docs/GATEWAYS.md explains each one to operators.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Reason {
     /// The engine has the beginning of the prompt.
     CachedPrefix,
-    /// No engine has it, so the load decides.
+    /// No engine has it, so the load decided.
     Load,
-    /// The prompt's tokens aren't known, so the load decides.
+    /// Only this engine has the stored response that the request refers to.
+    StoredResponse,
+    /// The request has no body.
+    NoPrompt,
+    /// The prompt's tokens aren't known, so the load decided.
     UnknownTokens,
-    /// The body is no request of the OpenAI API, so the load decides.
+    /// The body can't be parsed, or is too large.
     UnknownBody,
+    /// No candidate reports its cache, so the load decided.
+    NoCacheReports,
+    /// The node knows no engine of the tenant.
+    NoEngine,
+    /// No engine of the pool is known to serve the model.
+    UnknownModel,
+    /// The gateway names a pool that doesn't exist.
+    UnknownPool,
+    /// The gateway's subset has no member of the pool.
+    NoneAllowed,
+    /// No engine of the model passes its health check.
+    NoHealthyEngine,
+    /// The node has no contact with a leader, and so may not know the registered engines.
+    StaleIndex,
+    /// The node has just started, and may not know the registered engines yet.
+    Starting,
+    /// All engines have as many waiting requests as the operator allows.
+    Busy,
+    /// The gateway says that the pool has no endpoint.
+    EmptyPool,
 }
 
 impl Reason {
     /// All reasons.
-    pub const ALL: [Self; 4] = [Self::CachedPrefix, Self::Load, Self::UnknownTokens, Self::UnknownBody];
+    pub const ALL: [Self; 16] = [
+        Self::CachedPrefix,
+        Self::Load,
+        Self::StoredResponse,
+        Self::NoPrompt,
+        Self::UnknownTokens,
+        Self::UnknownBody,
+        Self::NoCacheReports,
+        Self::NoEngine,
+        Self::UnknownModel,
+        Self::UnknownPool,
+        Self::NoneAllowed,
+        Self::NoHealthyEngine,
+        Self::StaleIndex,
+        Self::Starting,
+        Self::Busy,
+        Self::EmptyPool,
+    ];
 
     /// Name in answers and metrics.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::CachedPrefix => "cached_prefix",
             Self::Load => "load",
+            Self::StoredResponse => "stored_response",
+            Self::NoPrompt => "no_prompt",
             Self::UnknownTokens => "unknown_tokens",
             Self::UnknownBody => "unknown_body",
+            Self::NoCacheReports => "no_cache_reports",
+            Self::NoEngine => "no_engine",
+            Self::UnknownModel => "unknown_model",
+            Self::UnknownPool => "unknown_pool",
+            Self::NoneAllowed => "none_allowed",
+            Self::NoHealthyEngine => "no_healthy_engine",
+            Self::StaleIndex => "stale_index",
+            Self::Starting => "starting",
+            Self::Busy => "busy",
+            Self::EmptyPool => "empty_pool",
         }
+    }
+
+    /// HTTP status with which the request is refused. With `None`, a request without an engine is left to the gateway.
+    pub fn refusal_status(self) -> Option<u16> {
+        match self {
+            Self::Busy => Some(429),
+            Self::EmptyPool => Some(503),
+            _ => None,
+        }
+    }
+
+    /// What the node lacked, and what the operator can do about it; `None` if it lacked nothing.
+    pub fn problem(self) -> Option<(&'static str, &'static str)> {
+        Some(match self {
+            Self::CachedPrefix | Self::Load | Self::StoredResponse | Self::NoPrompt => return None,
+            Self::UnknownTokens => (
+                "The prompt was not tokenized in time",
+                "let the nodes call the engines' /tokenize, with --engine-key-file if they need a key, or set --tokenizer-models-dir",
+            ),
+            Self::UnknownBody => {
+                ("The body could not be parsed", "let the gateway send the whole JSON body, of at most 10 MiB")
+            }
+            Self::NoCacheReports => ("No engine of the model reports its cache", "start their sidecars"),
+            Self::NoEngine => {
+                ("No engine is known", "start sidecars for the gateway's tenant, or list the engines in --engines")
+            }
+            Self::UnknownModel => (
+                "No engine is known to serve the model",
+                "compare the model in the requests with the engines' /v1/models",
+            ),
+            Self::UnknownPool => ("The gateway names an unknown pool", "add it to --engines"),
+            Self::NoneAllowed => (
+                "The gateway allows no member of the pool",
+                "compare its addresses with --engines and the sidecars' --address",
+            ),
+            Self::NoHealthyEngine => {
+                ("No engine of the model is healthy", "check the engines, and that the nodes can reach them")
+            }
+            Self::StaleIndex => {
+                ("The node had no contact with a leader", "restore the quorum, or this node's connection to it")
+            }
+            Self::Starting => ("The node was starting", "let the gateway check the health of the nodes"),
+            Self::Busy => {
+                ("All engines have too many waiting requests", "add engines, or raise --max-waiting-requests")
+            }
+            Self::EmptyPool => ("The gateway has no ready engine", "check the engines"),
+        })
     }
 }
 
-/// Reason for a request without an engine.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum NoRoute {
-    /// No engine serves the model.
-    NoEngine,
-    /// None of the allowed engines serves the model.
-    NoneAllowed,
-    /// All engines have too many waiting requests.
-    Busy,
-    /// The node has just started and may not know all engines yet. The gateway should choose by itself.
-    Starting,
+/// Requests by reason in the last one to two minutes.
+#[derive(Debug)]
+pub(crate) struct RecentReasons {
+    current: [u64; Reason::ALL.len()],
+    previous: [u64; Reason::ALL.len()],
+    since: Instant,
 }
 
-impl NoRoute {
-    /// All reasons.
-    pub const ALL: [Self; 4] = [Self::NoEngine, Self::NoneAllowed, Self::Busy, Self::Starting];
+impl Default for RecentReasons {
+    fn default() -> Self {
+        Self { current: Default::default(), previous: Default::default(), since: Instant::now() }
+    }
+}
 
-    /// Name in answers and metrics.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::NoEngine => "no_engine",
-            Self::NoneAllowed => "none_allowed",
-            Self::Busy => "busy",
-            Self::Starting => "starting",
+impl RecentReasons {
+    pub(crate) fn add(&mut self, reason: Reason) {
+        self.advance();
+        self.current[reason as usize] += 1;
+    }
+
+    /// Counts in the order of [`Reason::ALL`].
+    pub(crate) fn counts(&mut self) -> [u64; Reason::ALL.len()] {
+        self.advance();
+        std::array::from_fn(|at| self.current[at] + self.previous[at])
+    }
+
+    fn advance(&mut self) {
+        let elapsed = self.since.elapsed();
+        if elapsed >= PERIOD {
+            let previous = if elapsed < 2 * PERIOD { self.current } else { Default::default() };
+            *self = Self { previous, ..Self::default() };
         }
     }
 }

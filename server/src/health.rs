@@ -38,15 +38,18 @@ pub struct HealthSampler {
 pub struct Sample {
     /// The cluster id in hexadecimal; empty if the node belongs to no cluster yet.
     pub cluster: HeaderValue,
+    /// True once the node has been ready.
+    pub has_been_ready: bool,
     stale_ms: u64,
     taken_at: Instant,
 }
 
 impl Sample {
-    fn take(node: &Node) -> Self {
+    fn take(node: &Node, has_been_ready: bool) -> Self {
         let cluster = node.cluster_id().and_then(|id| format!("{id:032x}").parse().ok());
         Self {
             cluster: cluster.unwrap_or_else(|| HeaderValue::from_static("")),
+            has_been_ready,
             stale_ms: node.stale_ms(),
             taken_at: Instant::now(),
         }
@@ -65,7 +68,7 @@ impl HealthSampler {
     /// Takes the first sample. The node counts as unready once `stopping` is cancelled.
     pub fn new(node: &Node, stopping: CancellationToken) -> Arc<Self> {
         Arc::new(Self {
-            sample: ArcSwap::from_pointee(Sample::take(node)),
+            sample: ArcSwap::from_pointee(Sample::take(node, false)),
             readiness: watch::Sender::new(readiness(node)),
             stopping,
         })
@@ -86,8 +89,9 @@ impl HealthSampler {
         let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while self.stopping.run_until_cancelled(ticks.tick()).await.is_some() {
-            self.sample.store(Arc::new(Sample::take(&node)));
             let current = readiness(&node);
+            let has_been_ready = self.sample().has_been_ready || current == Readiness::Ready;
+            self.sample.store(Arc::new(Sample::take(&node, has_been_ready)));
             self.readiness.send_if_modified(|last| {
                 let changed = *last != current;
                 last.clone_from(&current);

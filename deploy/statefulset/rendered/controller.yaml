@@ -1,4 +1,4 @@
-# Rendered by `kubectl kustomize overlays/controller`, do not edit. Digests: sources 4b2b3f53c019304c, this file d760607d22a4bc28
+# Rendered by `kubectl kustomize overlays/controller`, do not edit. Digests: sources aa70de6a02f9090b, this file 39af0a0ef97d05b3
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -745,6 +745,18 @@ spec:
         offset 1d)) / sum by (namespace) (rate(prefixd_route_prompt_tokens_total{kind="asked"}[30m]
         offset 1d))
       for: 15m
+      labels:
+        severity: warning
+    - alert: PrefixdRoutesBlindly
+      annotations:
+        description: The label reason of prefixd_route_requests_total says why, and
+          prefixd ctl status says what to do.
+        runbook: deploy/statefulset/README.md#routes-blindly
+        summary: prefixd in {{ $labels.namespace }} refuses {{ $value | humanizePercentage
+          }} of the requests, or routes them without their cache
+      expr: sum by (namespace) (rate(prefixd_route_requests_total{reason!~"cached_prefix|load|stored_response|no_prompt"}[10m]))
+        / sum by (namespace) (rate(prefixd_route_requests_total[10m])) > 0.25
+      for: 10m
       labels:
         severity: warning
     - alert: PrefixdReportsStopped

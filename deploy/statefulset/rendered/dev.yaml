@@ -1,4 +1,4 @@
-# Rendered by `kubectl kustomize overlays/dev`, do not edit. Digests: sources 4b2b3f53c019304c, this file 6a4a74d29d5ef610
+# Rendered by `kubectl kustomize overlays/dev`, do not edit. Digests: sources aa70de6a02f9090b, this file 6a4a74d29d5ef610
 apiVersion: v1
 kind: Namespace
 metadata:

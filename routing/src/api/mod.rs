@@ -6,3 +6,4 @@ pub mod ext_proc;
 mod http_errors;
 pub mod route;
 pub mod sglang;
+mod tickets;

@@ -1,98 +1,122 @@
-//! `POST /v1/route`: takes the unchanged body of an OpenAI request, and answers with the engine that should get it. For proxies that can
-//! call a URL, but speak none of the other protocols.
+//! `POST /v1/route`: takes the unchanged body of a client's request, and answers with the engine that should get it.
+//! For proxies that can call a URL, but speak none of the other protocols. `POST /v1/tickets/ID` takes what they see of
+//! the response.
 
-use crate::NoRoute;
-use crate::api::authorize::Authorize;
-use crate::api::http_errors::{body_timeout, unauthorized};
+use crate::Reason;
+use crate::api::authorize::{Authorize, Credential};
+use crate::api::http_errors::{body_timeout, error, unauthorized};
+use crate::api::tickets::Tickets;
+use crate::engines::filter::Subset;
 use crate::router::route::Route;
 use crate::router::{RouteRequest, Router};
 use axum::Json;
 use axum::body::Body;
-use axum::extract::{Path, State};
-use axum::http::HeaderMap;
-use axum::http::header::CONTENT_LENGTH;
+use axum::extract::{Path, RawQuery, State};
+use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH};
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
+use serde::Deserialize;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
 
-#[derive(Clone)]
+/// Largest report of a ticket.
+const MAX_REPORT_BYTES: usize = 4 << 10;
+
 struct RouteApi {
     router: Arc<Router>,
     tenant: Arc<str>,
     authorize: Authorize,
     body_timeout: Duration,
+    tickets: Tickets,
+}
+
+/// Parameters in the path.
+#[derive(Deserialize)]
+struct Names {
+    tenant: Option<String>,
+    #[serde(default)]
+    ticket: String,
 }
 
 /// Routes of the front. `tenant` is that of requests whose path names none. Bodies must arrive within `body_timeout`.
 pub fn routes(router: Arc<Router>, tenant: &str, authorize: Authorize, body_timeout: Duration) -> axum::Router {
+    let api = RouteApi { router, tenant: tenant.into(), authorize, body_timeout, tickets: Tickets::default() };
     axum::Router::new()
         .route("/v1/route", post(route))
-        .route("/t/{tenant}/v1/route", post(route_for_tenant))
-        .with_state(RouteApi { router, tenant: tenant.into(), authorize, body_timeout })
+        .route("/t/{tenant}/v1/route", post(route))
+        .route("/v1/tickets/{ticket}", post(report))
+        .route("/t/{tenant}/v1/tickets/{ticket}", post(report))
+        .with_state(Arc::new(api))
 }
 
-async fn route(State(api): State<RouteApi>, headers: HeaderMap, body: Body) -> Response {
-    let tenant = Arc::clone(&api.tenant);
-    api.answer(&tenant, &headers, body).await
-}
-
-async fn route_for_tenant(
-    State(api): State<RouteApi>,
-    Path(tenant): Path<String>,
+async fn route(
+    State(api): State<Arc<RouteApi>>,
+    Path(names): Path<Names>,
+    RawQuery(query): RawQuery,
     headers: HeaderMap,
     body: Body,
 ) -> Response {
-    api.answer(&tenant, &headers, body).await
+    let tenant = names.tenant.as_deref().unwrap_or(&api.tenant);
+    let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+    let authorization = match (api.authorize)(&headers, tenant) {
+        Ok(Credential::TenantToken) => None,
+        Ok(Credential::Other) => header(AUTHORIZATION.as_str()).map(Arc::from),
+        Err(status) => return unauthorized(&status),
+    };
+    let Some(body) = api.router.new_body(tenant).receive(body, api.body_timeout).await else { return body_timeout() };
+    api.tickets.expire();
+    let subset = header("x-prefixd-endpoints").map(|list| Subset::parse([list], false));
+    let request = RouteRequest {
+        tenant,
+        // Proxies pass a client's headers on by default, but not its query.
+        pool: query.iter().flat_map(|query| query.split('&')).find_map(|pair| pair.strip_prefix("pool=")),
+        subset: subset.as_ref(),
+        path: header("x-prefixd-path").unwrap_or_default(),
+        body: &body,
+        body_bytes: header(CONTENT_LENGTH.as_str()).and_then(|length| length.parse().ok()).unwrap_or(0),
+        authorization: authorization.as_ref(),
+        wants_token_ids: header("x-prefixd-token-ids") == Some("true"),
+    };
+    let route = api.router.route(&request).await;
+    let followed = route.as_ref().ok().filter(|_| header("x-prefixd-ticket") == Some("true"));
+    let ticket = followed.and_then(|route| api.tickets.open(tenant, api.router.follow(route, authorization)));
+    Json(answer(&route, ticket)).into_response()
 }
 
-impl RouteApi {
-    async fn answer(&self, tenant: &str, headers: &HeaderMap, body: Body) -> Response {
-        if let Err(status) = (self.authorize)(headers, tenant) {
-            return unauthorized(&status);
-        }
-        let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-        let body_bytes = header(CONTENT_LENGTH.as_str()).and_then(|length| length.parse().ok()).unwrap_or(0);
-        let Some(body) = self.router.new_body(tenant).receive(body, self.body_timeout).await else {
-            return body_timeout();
-        };
-        let allowed = header("x-prefixd-endpoints")
-            .map(|names| names.split(',').map(|name| name.trim().to_owned()).collect::<Vec<_>>());
-        let request = RouteRequest {
-            tenant,
-            body: &body,
-            body_bytes,
-            authorization: None,
-            allowed: allowed.as_deref(),
-            wants_token_ids: header("x-prefixd-token-ids").is_some_and(|wanted| wanted == "true"),
-        };
-        Json(answer(&self.router.route(&request).await)).into_response()
+async fn report(
+    State(api): State<Arc<RouteApi>>,
+    Path(names): Path<Names>,
+    headers: HeaderMap,
+    body: Body,
+) -> Response {
+    let tenant = names.tenant.as_deref().unwrap_or(&api.tenant);
+    if let Err(status) = (api.authorize)(&headers, tenant) {
+        return unauthorized(&status);
+    }
+    let Ok(body) = tokio::time::timeout(api.body_timeout, axum::body::to_bytes(body, MAX_REPORT_BYTES)).await else {
+        return body_timeout();
+    };
+    match serde_json::from_slice(&body.unwrap_or_default()) {
+        Ok(report) if api.tickets.report(tenant, &names.ticket, &report) => StatusCode::NO_CONTENT.into_response(),
+        Ok(_) => error(StatusCode::NOT_FOUND, "this node has no such ticket: it has ended, or another node gave it"),
+        Err(why) => error(StatusCode::BAD_REQUEST, &format!("invalid report: {why}")),
     }
 }
 
 /// Answer in JSON. It has the same fields without an engine, and status 200, so that callers need no error handling.
-fn answer(route: &Result<Route, NoRoute>) -> Value {
-    match route {
-        Ok(route) => json!({
-            "endpoint": route.replica.address.to_string(),
-            "url": route.replica.url.to_string(),
-            "replica": &*route.replica.id,
-            "reason": route.reason.as_str(),
-            "prompt_tokens": route.prompt_tokens,
-            "matched_tokens": route.cached_tokens,
-            "token_ids": route.token_ids.as_deref(),
-            "headers": route.headers().into_iter().collect::<std::collections::BTreeMap<_, _>>(),
-        }),
-        Err(reason) => json!({
-            "endpoint": null,
-            "url": null,
-            "replica": null,
-            "reason": reason.as_str(),
-            "prompt_tokens": 0,
-            "matched_tokens": 0,
-            "token_ids": null,
-            "headers": {},
-        }),
-    }
+fn answer(route: &Result<Route, Reason>, ticket: Option<String>) -> Value {
+    let (reason, route) = (route.as_ref().map_or_else(|reason| *reason, |route| route.reason), route.as_ref().ok());
+    json!({
+        "endpoint": route.map(|route| route.replica.engine.address.to_string()),
+        "url": route.map(|route| route.replica.url.to_string()),
+        "replica": route.map(|route| &*route.replica.id),
+        "reason": reason.as_str(),
+        "prompt_tokens": route.map_or(0, |route| route.prompt_tokens),
+        "matched_tokens": route.map_or(0, |route| route.cached_tokens),
+        "token_ids": route.and_then(|route| route.token_ids.as_deref()),
+        "headers": route.iter().flat_map(|route| route.headers()).collect::<std::collections::BTreeMap<_, _>>(),
+        "ticket": ticket,
+    })
 }

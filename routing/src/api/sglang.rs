@@ -43,14 +43,16 @@ impl KvIndexer for SglKvIndexer {
         if max_blocks > 0 {
             hashes.truncate(max_blocks as usize);
         }
-        let models = self.router.pools().of_tenant(&self.tenant).await;
-        let Some((pool, _)) = models.find(&self.model) else {
+        let pools = self.router.pools().tenant(&self.tenant).map(|tenant| tenant.pools()).unwrap_or_default();
+        let replicas: Vec<_> =
+            pools.registered.iter().filter(|replica| replica.model_name() == Some(&self.model)).collect();
+        let Some((model, _)) = replicas.first().and_then(|replica| replica.model.as_ref()) else {
             return Ok(Response::new(MatchExternalKvPrefixResponse::default()));
         };
         let keys: Vec<[u8; 8]> = hashes.iter().map(|hash| fingerprint::to_bytes(hash.cast_unsigned())).collect();
         let mut matches = Vec::new();
-        for_each_match(&self.router.index(), &Scope { pool, scheme: SCHEME, adapter: "" }, &keys, |engine, blocks| {
-            matches.extend(pool.replicas.get(engine).map(|replica| WorkerMatch {
+        for_each_match(&self.router.index(), &Scope { model, scheme: SCHEME, adapter: "" }, &keys, |engine, blocks| {
+            matches.extend(replicas.get(engine).map(|replica| WorkerMatch {
                 worker_address: replica.url.to_string(),
                 matched_prefix_blocks: blocks,
                 worker_id: replica.id.as_ref().to_owned(),

@@ -1,7 +1,7 @@
-//! Asks the index which replicas of a pool have the first blocks of a prompt.
+//! Asks the index which replicas of a model have the first blocks of a prompt.
 
 use crate::IndexView;
-use crate::engines::registry::ModelPool;
+use crate::engines::pool::RegisteredModel;
 use prefixd_index::{LookupRequest, LookupScratch};
 use std::cell::RefCell;
 
@@ -12,7 +12,7 @@ thread_local! {
 
 /// Part of the index in which hashes are looked up.
 pub(crate) struct Scope<'a> {
-    pub(crate) pool: &'a ModelPool,
+    pub(crate) model: &'a RegisteredModel,
     /// Scheme of the hashes.
     pub(crate) scheme: &'a str,
     /// Adapter; empty for the base model.
@@ -27,10 +27,10 @@ pub(crate) fn for_each_match(
     block_hashes: &[[u8; 8]],
     mut each: impl FnMut(usize, u32),
 ) {
-    let Scope { pool, scheme, adapter } = *scope;
+    let Scope { model, scheme, adapter } = *scope;
     let request = LookupRequest {
-        tenant: &pool.tenant,
-        model: &pool.model,
+        tenant: &model.tenant,
+        model: &model.name,
         scheme,
         adapter,
         block_hashes,
@@ -38,7 +38,7 @@ pub(crate) fn for_each_match(
     };
     SCRATCH.with_borrow_mut(|scratch| {
         index.view.matches(&request, index.now_us, scratch, |replica, blocks| {
-            if let Some(position) = pool.position(replica) {
+            if let Some(&position) = model.positions.get(replica) {
                 each(position, blocks);
             }
         });

@@ -1,6 +1,18 @@
-//! What the router knows of the engines: which exist, which of them may get a request, and what they have cached.
+//! What the router knows of the engines. A [`pool`] says which may get a request, [`health`] which of them work, and the
+//! index what they have cached (`matches`).
+//!
+//! The [`registry`] has this knowledge for each tenant. A task for each tenant (`watch`) resolves host names and probes
+//! the engines, so that no request waits for that.
 
+pub mod config;
+mod dns;
+pub mod engine;
 pub(crate) mod filter;
-pub(crate) mod health;
+pub mod health;
 pub(crate) mod matches;
+pub mod pool;
+pub mod probe;
 pub mod registry;
+pub(crate) mod responses;
+pub(crate) mod tenant;
+mod watch;

@@ -2,6 +2,9 @@
 
 use std::sync::Arc;
 
+/// Older reports are ignored.
+const REPORT_VALID_US: u64 = 5_000_000;
+
 /// Load that an engine reported.
 #[derive(Copy, Clone, Debug, PartialEq)]
 pub struct LoadReport {
@@ -11,6 +14,15 @@ pub struct LoadReport {
     pub waiting_requests: u32,
     /// Tokens in the KV cache that belong to running requests.
     pub running_tokens: f64,
+    /// True if the engine says that no request runs or waits.
+    pub is_idle: bool,
+}
+
+impl LoadReport {
+    /// False if the report is too old to say anything about the engine.
+    pub fn is_valid(&self, now_us: u64) -> bool {
+        now_us <= self.reported_us + REPORT_VALID_US
+    }
 }
 
 /// Prompt of a request.
@@ -28,9 +40,11 @@ pub struct PromptBlocks {
 
 /// Engine that may get the request.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub struct Candidate {
-    /// Number of the engine in the list that the picker got.
-    pub engine: usize,
+pub struct Candidate<'a> {
+    /// Name of the engine.
+    pub engine: &'a Arc<str>,
+    /// True if the index shows what the engine computes.
+    pub reports_cache: bool,
     /// Leading blocks of the prompt that the engine has, according to the index.
     pub cached_blocks: u32,
 }

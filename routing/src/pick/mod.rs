@@ -15,7 +15,9 @@ mod queue;
 
 use cost::{Cost, Weights};
 pub use input::{Candidate, LoadReport, PromptBlocks};
-use queue::EngineQueue;
+pub use queue::Booking;
+use queue::{EngineQueue, Work};
+use std::collections::HashMap;
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -27,18 +29,38 @@ const MEAN_REQUESTS: f64 = 50.0;
 /// Chosen engine.
 #[derive(Copy, Clone, Debug, PartialEq)]
 pub struct Choice {
-    /// Number of the engine.
+    /// Position of the engine among the candidates.
     pub engine: usize,
     /// Tokens of the prompt that it is expected to have, sent blocks included.
     pub cached_tokens: u32,
-    /// Id of the request, for [`Picker::complete`].
-    pub request_id: u64,
+    /// What was counted for the request, to tell the picker how it goes on.
+    pub booking: Booking,
 }
 
-/// What one picker knows of the engines of a model, and of the requests that it sent to them.
+/// What has become of a request.
+#[derive(Copy, Clone, Debug)]
+pub enum Progress<'a> {
+    /// All blocks of a prompt are known of which only the beginning was, so that its end can be recognized in the index.
+    Tokenized(&'a Arc<[u64]>),
+    /// The caller will tell when the request has ended.
+    Started,
+    /// The prompt is computed.
+    FirstToken,
+    /// The engine didn't work on the request.
+    Rejected {
+        /// Time in microseconds.
+        now_us: u64,
+    },
+    /// A request that was started is no longer in flight.
+    Ended,
+}
+
+/// What one picker knows of its engines, which it tells apart by name, and of the requests that it sent to them.
 #[derive(Debug, Default)]
 pub struct Picker {
-    engines: Vec<EngineQueue>,
+    engines: HashMap<Arc<str>, EngineQueue>,
+    /// Engines at which a request was lost since [`Picker::take_lost`].
+    lost: Vec<Arc<str>>,
     /// Uncached tokens of a request, as a moving average.
     mean_uncached: f64,
     /// Requests in that average.
@@ -50,75 +72,95 @@ pub struct Picker {
 }
 
 impl Picker {
-    /// Replaces the list of engines. Those that were in it before keep their state.
-    pub fn set_engines(&mut self, names: &[Arc<str>]) {
-        let mut old = std::mem::take(&mut self.engines);
-        let state = |name: &Arc<str>| match old.iter().position(|engine| engine.name() == name) {
-            Some(at) => old.swap_remove(at),
-            None => EngineQueue::new(Arc::clone(name)),
-        };
-        self.engines = names.iter().map(state).collect();
+    /// Forgets the engines for whose names `keep` returns false.
+    pub fn retain(&mut self, keep: impl Fn(&str) -> bool) {
+        self.engines.retain(|name, _| keep(name));
     }
 
     /// Records the newest load of an engine.
-    pub fn report(&mut self, engine: usize, report: LoadReport) {
-        if let Some(engine) = self.engines.get_mut(engine) {
-            engine.report(report);
-        }
+    pub fn report(&mut self, engine: &Arc<str>, report: LoadReport) {
+        self.queue(engine).report(report);
     }
 
-    /// Chooses an engine for a request, and remembers the request. `is_cached` tells whether an engine has a block, according to
-    /// the index. `None` if there is no candidate.
+    /// Chooses an engine for a request, and remembers the request. `is_cached` tells whether the candidate at a position
+    /// has a block, according to the index. `None` if there is no candidate.
     pub fn pick(
         &mut self,
         now_us: u64,
         prompt: &PromptBlocks,
-        candidates: &[Candidate],
+        candidates: &[Candidate<'_>],
         mut is_cached: impl FnMut(usize, u64) -> bool,
     ) -> Option<Choice> {
-        let length = f64::from(prompt.tokens);
+        let (length, mean_uncached) = (f64::from(prompt.tokens), self.mean_uncached);
+        let mut works = Vec::with_capacity(candidates.len());
         self.costs.clear();
-        for &Candidate { engine: number, cached_blocks } in candidates {
-            let engine = self.engines.get_mut(number)?;
-            let queued = engine.queued_work(now_us, self.mean_uncached, |block| is_cached(number, block));
-            let blocks = engine.with_sent_blocks(now_us, &prompt.blocks, cached_blocks);
+        for (at, candidate) in candidates.iter().enumerate() {
+            let engine = self.queue(candidate.engine);
+            works
+                .push(engine.queued_work(now_us, mean_uncached, candidate.reports_cache, |block| is_cached(at, block)));
+            let blocks = engine.with_sent_blocks(now_us, &prompt.blocks, candidate.cached_blocks);
             let cached = f64::from(blocks) * f64::from(prompt.block_tokens);
             // An engine always computes at least the last token.
             let uncached = length - cached.min(length - 1.0);
-            self.costs.push(Cost { queued, sent: engine.sent_tokens(now_us), uncached, blocks });
+            let cost = Cost { queued: 0.0, sent: engine.sent_tokens(now_us), uncached, blocks };
+            if std::mem::take(&mut engine.has_lost_request) {
+                self.lost.push(Arc::clone(candidate.engine));
+            }
+            self.costs.push(cost);
         }
+        self.costs.iter_mut().zip(comparable(&works)).for_each(|(cost, queued)| cost.queued = queued);
         let weights = Weights::new(&self.costs)?;
         let total = |cost: &Cost| weights.total(cost);
         let lowest = self.costs.iter().map(total).min_by(f64::total_cmp)?;
         let shared = shared_blocks(candidates);
         let key = prompt.blocks.get(shared as usize).or(prompt.blocks.last()).copied().unwrap_or_default();
-        let near = || candidates.iter().zip(&self.costs).filter(|(_, cost)| total(cost) <= lowest + TIE_SHARE * length);
+        let near = || self.costs.iter().enumerate().filter(|(_, cost)| total(cost) <= lowest + TIE_SHARE * length);
         // A conversation that has begun stays where it is.
         let has_begun = near().any(|(_, cost)| cost.blocks > shared);
-        let rank = |candidate: &Candidate| {
-            let name = self.engines.get(candidate.engine).map_or(&[][..], |engine| engine.name().as_bytes());
-            xxh3_64_with_seed(name, key)
-        };
         let near = near().filter(|(_, cost)| !has_begun || cost.blocks > shared);
-        let (best, Cost { uncached, .. }) = near.max_by_key(|(candidate, _)| rank(candidate))?;
-        let uncached = *uncached;
+        let (best, &Cost { uncached, .. }) =
+            near.max_by_key(|(at, _)| xxh3_64_with_seed(candidates[*at].engine.as_bytes(), key))?;
         self.averaged = (self.averaged + 1.0).min(MEAN_REQUESTS);
         self.mean_uncached += (uncached - self.mean_uncached) / self.averaged;
         self.requests += 1;
-        let engine = self.engines.get_mut(best.engine)?;
-        engine.send(self.requests, now_us, prompt, uncached, best.cached_blocks);
-        let cached_tokens = prompt.tokens - uncached as u32;
-        Some(Choice { engine: best.engine, cached_tokens, request_id: self.requests })
+        let booking = Booking { request_id: self.requests, sent_us: now_us, tokens: length, uncached };
+        let booking = self.queue(candidates[best].engine).send(booking, prompt, &candidates[best]);
+        Some(Choice { engine: best, cached_tokens: prompt.tokens - uncached as u32, booking })
     }
 
-    /// Sets all blocks of a request whose prompt wasn't complete, so that its end can be recognized in the index.
-    pub fn complete(&mut self, request_id: u64, blocks: &Arc<[u64]>) {
-        _ = self.engines.iter_mut().any(|engine| engine.complete(request_id, blocks));
+    /// Removes and returns the engines at which a request was lost: its prompt never appeared in the index.
+    pub fn take_lost(&mut self) -> Vec<Arc<str>> {
+        std::mem::take(&mut self.lost)
+    }
+
+    /// Records how a request goes on.
+    pub fn update(&mut self, engine: &str, booking: &Booking, progress: Progress<'_>) {
+        let Some(engine) = self.engines.get_mut(engine) else { return };
+        match progress {
+            Progress::Tokenized(blocks) => engine.complete(booking, blocks),
+            Progress::Started => engine.in_flight_tokens += booking.tokens,
+            Progress::FirstToken => engine.computed(booking),
+            Progress::Rejected { now_us } => engine.cancel(now_us, booking),
+            Progress::Ended => engine.in_flight_tokens = (engine.in_flight_tokens - booking.tokens).max(0.0),
+        }
+    }
+
+    fn queue(&mut self, engine: &Arc<str>) -> &mut EngineQueue {
+        self.engines.entry(Arc::clone(engine)).or_default()
     }
 }
 
+/// Queued tokens of each engine, on one scale. An engine that shows nothing is taken to be as busy as the others on
+/// average. If any lacks a load report, what this picker has sent counts for all, so that none is preferred for it.
+fn comparable(works: &[Work]) -> impl Iterator<Item = f64> {
+    let observed = || works.iter().filter_map(|work| work.observed);
+    let mean = observed().sum::<f64>() / observed().count().max(1) as f64;
+    let all_report = works.iter().all(|work| work.has_report);
+    works.iter().map(move |work| work.observed.unwrap_or(mean) + if all_report { 0.0 } else { work.sent })
+}
+
 /// Number of leading blocks that more than half of the candidates have, according to the index: what many prompts share.
-fn shared_blocks(candidates: &[Candidate]) -> u32 {
+fn shared_blocks(candidates: &[Candidate<'_>]) -> u32 {
     let mut cached: Vec<u32> = candidates.iter().map(|candidate| candidate.cached_blocks).collect();
     let middle = cached.len() / 2;
     if cached.is_empty() { 0 } else { *cached.select_nth_unstable_by(middle, |a, b| b.cmp(a)).1 }

@@ -9,6 +9,7 @@ use http_body_util::BodyExt;
 use memchr::{memchr, memchr_iter, memchr2};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// Longest body that is read for the choice.
 pub(crate) const MAX_BYTES: usize = 10 << 20;
@@ -20,6 +21,9 @@ const MIN_SHARED_BYTES: usize = 4 << 10;
 const VALUE_BYTES: usize = 160;
 /// Values that an array or object counts as: its first element makes it allocate room for several.
 const CONTAINER_VALUES: usize = 3;
+/// Time after which an unfinished body must give its memory back if that is scarce, and how often this is checked.
+const STALL_LIMIT: Duration = Duration::from_secs(1);
+const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Longest body that is parsed on a thread that serves connections.
 const MAX_INLINE_BYTES: usize = 64 << 10;
 
@@ -31,26 +35,28 @@ pub struct RequestBody {
     pieces: Vec<Bytes>,
     bytes: usize,
     is_readable: bool,
+    started: Instant,
 }
 
 impl RequestBody {
     /// Creates an empty body of a tenant's request.
     pub(crate) fn new(memory: &BodyMemory, tenant: Arc<str>) -> Self {
         let held = HeldBytes::new(memory.clone(), tenant);
-        Self { held, pieces: Vec::new(), bytes: 0, is_readable: true }
+        Self { held, pieces: Vec::new(), bytes: 0, is_readable: true, started: Instant::now() }
     }
 
     /// Receives a whole body, even if it is too long to be read, since some clients take an early answer for a failure. Returns `None` if it
     /// takes longer than the timeout.
     pub(crate) async fn receive(mut self, mut body: Body, timeout: Duration) -> Option<Self> {
         let received = async {
-            while let Some(Ok(frame)) = body.frame().await {
-                let Ok(piece) = frame.into_data() else { continue };
-                if !self.push(piece) {
-                    self.take_pieces();
+            while self.bytes <= MAX_DISCARDED_BYTES {
+                match self.unless_stalled(body.frame()).await {
+                    Some(Some(Ok(frame))) => _ = frame.into_data().map(|piece| self.push(piece)),
+                    Some(_) => break,
+                    None => {}
                 }
-                if self.bytes > MAX_DISCARDED_BYTES {
-                    break;
+                if !self.is_readable {
+                    self.clear();
                 }
             }
         };
@@ -66,10 +72,33 @@ impl RequestBody {
         self.is_readable
     }
 
-    /// Removes all pieces.
-    pub(crate) fn take_pieces(&mut self) -> Vec<Bytes> {
+    /// Waits for the next piece. Returns `None`, and stops reading the body for the choice, if the upload has taken long
+    /// and memory is scarce: slow clients must not take the memory of all others.
+    pub(crate) async fn unless_stalled<T>(&mut self, next: impl Future<Output = T>) -> Option<T> {
+        let stalled = async {
+            tokio::time::sleep_until(self.started + STALL_LIMIT).await;
+            while !self.held.is_scarce() {
+                tokio::time::sleep(STALL_CHECK_INTERVAL).await;
+            }
+        };
+        let next = tokio::select! {
+            biased;
+            () = stalled, if self.is_readable && self.bytes > 0 => None,
+            next = next => Some(next),
+        };
+        self.is_readable &= next.is_some();
+        next
+    }
+
+    /// The pieces that are held.
+    pub(crate) fn pieces(&self) -> &[Bytes] {
+        &self.pieces
+    }
+
+    /// Removes all pieces, and gives their memory back.
+    pub(crate) fn clear(&mut self) {
         self.held.release();
-        std::mem::take(&mut self.pieces)
+        self.pieces = Vec::new();
     }
 
     /// Number of bytes that were received.
@@ -178,6 +207,16 @@ mod tests {
         assert!(memory.used() >= 100_000 * VALUE_BYTES);
         drop(parsed);
         assert_eq!(memory.used(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stalled_uploads_give_up_only_when_memory_is_scarce() {
+        let memory = BodyMemory::default();
+        let mut stalled = body(&memory, &[b"{"]);
+        let next_piece = || tokio::time::sleep(Duration::from_secs(30));
+        assert!(stalled.unless_stalled(next_piece()).await.is_some());
+        let _others: Vec<_> = (0..7).map(|_| body(&memory, &[&vec![b' '; MAX_BYTES]])).collect();
+        assert!(stalled.unless_stalled(next_piece()).await.is_none() && stalled.content().is_none());
     }
 
     #[test]

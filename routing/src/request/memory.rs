@@ -46,6 +46,12 @@ impl HeldBytes {
         is_added
     }
 
+    /// True if the tenant has used half of what it may hold.
+    pub(crate) fn is_scarce(&self) -> bool {
+        let used = self.memory.0.lock();
+        used.held_by(&self.tenant) + used.total() > MAX_HELD_BYTES / 2
+    }
+
     /// Gives all bytes back.
     pub(crate) fn release(&mut self) {
         self.memory.0.lock().remove(&self.tenant, std::mem::take(&mut self.bytes));

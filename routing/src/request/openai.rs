@@ -21,6 +21,7 @@ struct Body {
     continue_final_message: bool,
     chat_template_kwargs: Option<Map<String, Value>>,
     cache_salt: Option<String>,
+    previous_response_id: Option<String>,
 }
 
 /// Prompt of a completion request. If it has several, only the first one counts.
@@ -44,7 +45,13 @@ pub(crate) fn parse(body: &[u8]) -> Result<Prompt, serde_json::Error> {
             template_arguments: body.chat_template_kwargs,
         }),
     };
-    Ok(Prompt { model: body.model, content, cache_salt: body.cache_salt.unwrap_or_default(), memory: None })
+    Ok(Prompt {
+        model: body.model,
+        content,
+        cache_salt: body.cache_salt.unwrap_or_default(),
+        previous_response_id: body.previous_response_id,
+        memory: None,
+    })
 }
 
 /// Removes the first message with more than text, and all after it. Returns true if there was one.

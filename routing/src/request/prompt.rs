@@ -12,6 +12,8 @@ pub(crate) struct Prompt {
     pub(crate) content: Content,
     /// Cache salt; empty if there is none.
     pub(crate) cache_salt: String,
+    /// Id of a stored response that the request continues.
+    pub(crate) previous_response_id: Option<String>,
     /// Memory that is reserved for this prompt.
     pub(crate) memory: Option<HeldBytes>,
 }

@@ -1,59 +1,88 @@
-//! Chooses the engine for one request of the OpenAI API. All fronts use it.
+//! Chooses the engine for one request. All fronts use it.
 //!
 //! 1. Parse the body into a prompt.
-//! 2. Find the pool of its model, and filter its replicas.
+//! 2. Find the members of the pool (`members`), and filter them by model, role, health and queue length.
 //! 3. Tokenize the prompt.
-//! 4. Match its blocks in the index.
-//! 5. Pick the replica that gives the first token soonest.
+//! 4. Match its blocks in the index, and pick the replica that gives the first token soonest (`select`).
+//! 5. Follow the request to its end (`ticket`).
 //!
-//! If a step fails, the choice is made without its result. A request is only refused if no engine may get it.
+//! If a step fails, the choice is made without its result, or left to the gateway. [`Reason::refusal_status`] has the
+//! only cases in which a request is refused.
 
+mod members;
+mod report;
 pub mod route;
+mod select;
+pub(crate) mod ticket;
 
-use crate::engines::filter::{Filters, has_role};
-use crate::engines::health::Health;
-use crate::engines::matches::{Scope, for_each_match};
-use crate::engines::registry::{ModelPool, PoolRegistry, Role};
+use crate::engines::config::EngineConfig;
+use crate::engines::engine::Engine;
+use crate::engines::filter::{self, Filters, Replicas, Serving, Subset};
+use crate::engines::pool::{Replica, Reports, Role};
+use crate::engines::registry::PoolRegistry;
+use crate::engines::tenant::Tenant;
 use crate::metrics::{RouterMetrics, TokenKind};
-use crate::pick::{Candidate, PromptBlocks};
+use crate::pick::{Progress, PromptBlocks};
+use crate::reason::RecentReasons;
 use crate::request::body::RequestBody;
 use crate::request::memory::BodyMemory;
 use crate::request::openai;
-use crate::router::route::Route;
+use crate::request::prompt::Prompt;
 use crate::tokenize::local::LocalModels;
+use crate::tokenize::remote::{Engines, Target};
 use crate::tokenize::{BYTES_PER_TOKEN, PromptTokenizer, PromptTokens, TokenLimits};
-use crate::{IndexView, NoRoute, ReadIndex, Reason};
-use prefixd_index::{fingerprint, sgl_router};
+use crate::{Freshness, IndexView, ReadIndex, Reason};
+use members::{Members, members};
+use parking_lot::Mutex;
+use route::Route;
+use select::Candidates;
 use std::fmt;
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use ticket::Ticket;
+use tokio::runtime::Handle;
 
-/// Uncached tokens above which a separate prefill engine is worth the transfer of its result.
-const PREFILL_MIN_TOKENS: u32 = 512;
+/// A client's request, as a gateway describes it.
+#[derive(Clone, Copy)]
+pub(crate) struct RouteRequest<'a> {
+    pub(crate) tenant: &'a str,
+    /// Name of the pool; `None` for the default one.
+    pub(crate) pool: Option<&'a str>,
+    pub(crate) subset: Option<&'a Subset>,
+    /// Path of the request; empty if it is unknown.
+    pub(crate) path: &'a str,
+    pub(crate) body: &'a RequestBody,
+    /// Size of the whole body, if it was not received.
+    pub(crate) body_bytes: usize,
+    /// The client's Authorization header for the engine.
+    pub(crate) authorization: Option<&'a Arc<str>>,
+    /// True if the caller wants the token ids of the whole prompt, and waits for them.
+    pub(crate) wants_token_ids: bool,
+}
 
-/// Request for an engine.
-#[derive(Clone, Copy, Debug)]
-pub struct RouteRequest<'a> {
+/// Prompt for separate prefill and decode engines.
+#[derive(Clone, Debug, Default)]
+pub struct PromptRequest<'a> {
     /// Tenant.
     pub tenant: &'a str,
-    /// Body of the client's request.
-    pub body: &'a RequestBody,
-    /// Size of the whole body, if it was not received.
-    pub body_bytes: usize,
-    /// The client's Authorization header for the engine.
-    pub authorization: Option<&'a str>,
-    /// Engines that may be chosen, as `ip` or `ip:port`; `None` for all.
-    pub allowed: Option<&'a [String]>,
-    /// True if the caller wants the token ids of the whole prompt, and waits for them.
-    pub wants_token_ids: bool,
+    /// Model.
+    pub model: &'a str,
+    /// Adapter; empty for the base model.
+    pub adapter: &'a str,
+    /// Token ids, or none.
+    pub token_ids: &'a [u32],
+    /// Cache salt of the prompt; empty if it has none.
+    pub cache_salt: &'a str,
+    /// Hash of a prefix and the number of its tokens.
+    pub prefix_hash: Option<(u64, u32)>,
 }
 
 /// Settings of the choice.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone)]
 pub struct RouterConfig {
-    /// Engines without a sidecar, which get the requests of tenants without registered engines.
-    pub endpoints: Vec<SocketAddr>,
+    /// Pools, networks and key of the engines.
+    pub engines: EngineConfig,
+    /// Limits for tokenizing.
+    pub tokens: TokenLimits,
     /// Waiting requests of an engine from which it gets no more; 0 for no limit.
     pub max_waiting_requests: u32,
 }
@@ -63,40 +92,31 @@ pub struct Router {
     index: ReadIndex,
     pools: PoolRegistry,
     tokenizer: PromptTokenizer,
-    config: RouterConfig,
+    max_waiting_requests: u32,
     body_memory: BodyMemory,
-    health: Health,
     metrics: Arc<RouterMetrics>,
-    /// True once the index has been up to date.
-    is_ready: AtomicBool,
+    recent: Mutex<RecentReasons>,
 }
 
 impl fmt::Debug for Router {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Router").field("config", &self.config).finish_non_exhaustive()
+        f.debug_struct("Router").finish_non_exhaustive()
     }
 }
 
 impl Router {
-    /// Creates a router that reads an index.
-    pub fn new(index: ReadIndex, local: LocalModels, limits: TokenLimits, config: RouterConfig) -> Arc<Self> {
-        let (health, metrics) = (Health::default(), Arc::default());
-        let tokenizer = PromptTokenizer::new(local, limits, health.clone(), Arc::clone(&metrics));
+    /// Creates a router that reads an index. It watches the engines with tasks on `runtime`, until that ends.
+    pub fn new(index: ReadIndex, local: LocalModels, config: RouterConfig, runtime: Handle) -> Arc<Self> {
+        let metrics = Arc::default();
         Arc::new(Self {
-            pools: PoolRegistry::new(Arc::clone(&index)),
+            pools: PoolRegistry::new(Arc::clone(&index), config.engines, runtime),
             index,
-            tokenizer,
-            config,
+            tokenizer: PromptTokenizer::new(local, config.tokens, Arc::clone(&metrics)),
+            max_waiting_requests: config.max_waiting_requests,
             body_memory: BodyMemory::default(),
-            health,
             metrics,
-            is_ready: AtomicBool::new(false),
+            recent: Mutex::default(),
         })
-    }
-
-    /// Tells that the index is up to date. Until then, no request is refused for lack of an engine.
-    pub fn set_ready(&self) {
-        self.is_ready.store(true, Ordering::Relaxed);
     }
 
     /// Metrics of the choices.
@@ -120,227 +140,201 @@ impl Router {
     }
 
     /// The index and the cluster time.
-    pub fn index(&self) -> IndexView {
+    pub(crate) fn index(&self) -> IndexView {
         (self.index)()
     }
 
-    /// Token ids of the prompt in the body of a client's request, as for the choice of an engine. `None` if it can't be tokenized.
+    /// Token ids of the prompt in the body of a client's request, as for the choice of an engine. `None` if it can't be
+    /// tokenized.
     pub async fn token_ids(&self, tenant: &str, body: &[u8]) -> Option<Arc<[u32]>> {
-        let request = Arc::new(openai::parse(body).ok()?);
-        let models = self.pools.of_tenant(tenant).await;
-        let (pool, _) = models.find(&request.model)?;
-        let tokens = self.tokenizer.tokens(pool, request, body.len(), None, true).await;
+        let (tenant, prompt) = (self.pools.tenant(tenant)?, Arc::new(openai::parse(body).ok()?));
+        let serving = filter::serving(&tenant.pools().registered, &prompt.model)?;
+        let candidates = self.candidates(tenant, serving, &prompt.model, false).ok()?;
+        let tokens = self.tokens(&candidates, Some(prompt), body.len(), None, true).await;
         tokens.is_complete.then_some(tokens.ids)
     }
 
-    /// Chooses the engine for a request.
-    ///
-    /// # Errors
-    /// No engine may get the request.
-    pub async fn route(&self, request: &RouteRequest<'_>) -> Result<Route, NoRoute> {
+    /// Chooses the engine for a request, or says why there is none.
+    pub(crate) async fn route(&self, request: &RouteRequest<'_>) -> Result<Route, Reason> {
         let route = self.choose(request).await.map_err(|reason| match reason {
-            NoRoute::NoEngine | NoRoute::NoneAllowed if !self.is_ready.load(Ordering::Relaxed) => NoRoute::Starting,
+            Reason::NoEngine | Reason::NoneAllowed | Reason::UnknownModel
+                if self.index().freshness == Freshness::Starting =>
+            {
+                Reason::Starting
+            }
             reason => reason,
         });
-        match &route {
-            Ok(route) => self.count(route),
-            Err(reason) => _ = self.metrics.requests(reason.as_str()).inc(),
-        }
+        self.count(&route);
         route
     }
 
-    fn count(&self, route: &Route) {
-        self.metrics.requests(route.reason.as_str()).inc();
-        // The size of other bodies says nothing about their prompts.
-        if route.reason != Reason::UnknownBody {
-            self.metrics.prompt_tokens(TokenKind::Asked).inc_by(route.prompt_tokens.into());
-        }
-        self.metrics.prompt_tokens(TokenKind::Cached).inc_by(route.cached_tokens.into());
-        self.metrics.prompt_tokens(TokenKind::BestCached).inc_by(route.best_cached_tokens.into());
-        self.metrics.count_replica_request(&route.model, &route.replica.id);
+    /// Starts to follow a request, for a caller that may see its response.
+    pub(crate) fn follow(&self, route: &Route, authorization: Option<Arc<str>>) -> Ticket {
+        Ticket::new(route, authorization, Arc::clone(&self.index), Arc::clone(&self.metrics))
     }
 
-    async fn choose(&self, request: &RouteRequest<'_>) -> Result<Route, NoRoute> {
-        let body = request.body.parse().await;
+    /// Chooses engines for the prefill and the decode of a prompt that is given by its tokens, or else by the hash of a
+    /// prefix with this number of tokens.
+    ///
+    /// # Errors
+    /// The reason why no engine can be named.
+    pub fn route_prompt(&self, request: &PromptRequest<'_>) -> Result<Route, Reason> {
+        let tenant = self.pools.tenant(request.tenant).ok_or(Reason::NoEngine)?;
+        let members = members(&tenant, None, None, self.index().freshness)?;
+        let mut serving = filter::serving(&members.replicas, request.model).ok_or(Reason::UnknownModel)?;
+        let mut name = request.model;
+        if !request.adapter.is_empty() {
+            name = request.adapter;
+            serving =
+                Serving { is_adapter: true, ..filter::serving(&serving.replicas, name).ok_or(Reason::UnknownModel)? };
+        }
+        let candidates = self.candidates(tenant, serving, name, false)?;
+        let prompt = match (request.token_ids, request.prefix_hash) {
+            ([], Some((hash, tokens))) => {
+                PromptBlocks { blocks: [hash].into(), block_tokens: tokens, tokens: tokens.max(1), is_complete: true }
+            }
+            (ids, _) => candidates.blocks(&PromptTokens::complete(ids.into()), request.cache_salt),
+        };
+        candidates.pick(&self.index(), &prompt, None)
+    }
+
+    async fn choose(&self, request: &RouteRequest<'_>) -> Result<Route, Reason> {
+        if request.subset.is_some_and(|subset| subset.is_empty) {
+            return Err(Reason::EmptyPool);
+        }
+        let tenant = self.pools.tenant(request.tenant).ok_or(Reason::NoEngine)?;
+        let prompt = request.body.parse().await;
         let body_bytes = request.body.len().max(request.body_bytes);
-        let models = self.pools.of_tenant(request.tenant).await;
-        let model = body.as_ref().map_or("", |body| body.model.as_str());
-        let (pool, adapter) = match models.find(model) {
-            Some((pool, adapter)) => (Arc::clone(pool), adapter),
-            None => (Arc::new(self.addresses(request)), ""),
+        let without_prompt = if body_bytes == 0 { Reason::NoPrompt } else { Reason::UnknownBody };
+        let mut members = members(&tenant, request.pool, request.subset, self.index().freshness)?;
+        let is_stored = narrow_to_stored_response(&tenant, &mut members, request, prompt.as_deref()).await;
+        let name = prompt.as_ref().map_or("", |prompt| prompt.model.as_str());
+        let serving = match name {
+            "" if filter::have_one_model(&members.replicas) || body_bytes == 0 && members.are_listed => {
+                Serving::any(members.replicas)
+            }
+            "" => return Err(if prompt.is_some() { Reason::UnknownModel } else { without_prompt }),
+            name => find_model(&tenant, &members.replicas, name, request).await.ok_or(Reason::UnknownModel)?,
         };
-        let candidates = self.candidates(&pool, adapter, request.allowed)?;
-        let Some(body) = body else {
-            let tokens = PromptTokens::partial(Arc::default(), body_bytes / BYTES_PER_TOKEN);
-            return pick_engines(
-                &self.index(),
-                &pool,
-                "",
-                &KnownPrompt::new(&pool, &tokens, "", ""),
-                &candidates,
-                Reason::UnknownBody,
-            );
+        let are_ready = request.subset.is_some_and(|subset| subset.is_trusted);
+        let candidates = self.candidates(tenant, serving, name, are_ready)?;
+        let tokens =
+            self.tokens(&candidates, prompt.clone(), body_bytes, request.authorization, request.wants_token_ids).await;
+        let salt = prompt.as_ref().map(|prompt| prompt.cache_salt.clone()).unwrap_or_default();
+        let mut route = candidates.pick(&self.index(), &candidates.blocks(&tokens, &salt), request.authorization)?;
+        let has_reports =
+            candidates.decode.iter().chain(&candidates.prefill).any(|one| one.reports == Reports::Current);
+        route.reason = match route.reason {
+            _ if is_stored => Reason::StoredResponse,
+            _ if prompt.is_none() => without_prompt,
+            Reason::Load if !has_reports => Reason::NoCacheReports,
+            Reason::Load if tokens.ids.is_empty() => Reason::UnknownTokens,
+            reason => reason,
         };
-        let salt = body.cache_salt.clone();
-        let (authorization, is_exact) = (request.authorization, request.wants_token_ids);
-        let tokens = self.tokenizer.tokens(&pool, body, body_bytes, authorization, is_exact).await;
-        let reason = if tokens.ids.is_empty() { Reason::UnknownTokens } else { Reason::Load };
-        let prompt = KnownPrompt::new(&pool, &tokens, adapter, &salt);
-        let route = pick_engines(&self.index(), &pool, adapter, &prompt, &candidates, reason)?;
+        route.token_ids = tokens.is_complete.then_some(tokens.ids);
         if let Some(rest) = tokens.rest {
-            let (request_id, adapter) = (route.request_id, adapter.to_owned());
+            let bookings = route.bookings.clone();
             tokio::spawn(async move {
                 if let Ok(Some(ids)) = rest.await {
-                    let prompt = KnownPrompt::new(&pool, &PromptTokens::complete(ids), &adapter, &salt);
-                    let mut picker = pool.picker.lock();
-                    picker.complete(request_id, &prompt.blocks);
+                    bookings
+                        .update(Progress::Tokenized(&candidates.blocks(&PromptTokens::complete(ids), &salt).blocks));
                 }
             });
         }
         Ok(route)
     }
 
-    /// Engines without a sidecar that may get a request: those of the settings, or else those that the request names.
-    fn addresses(&self, request: &RouteRequest<'_>) -> ModelPool {
-        let named = request.allowed.iter().flat_map(|names| names.iter());
-        let named: Vec<SocketAddr> = named.filter_map(|name| name.parse().ok()).collect();
-        let addresses = if self.config.endpoints.is_empty() { &named } else { &self.config.endpoints };
-        self.pools.static_pool(request.tenant, addresses)
-    }
-
-    /// Positions of the engines that may get a request.
-    fn candidates(&self, pool: &ModelPool, adapter: &str, allowed: Option<&[String]>) -> Result<Vec<usize>, NoRoute> {
-        let max_waiting_requests = self.config.max_waiting_requests;
-        Filters { adapter, subset: allowed, max_waiting_requests, health: &self.health }.candidates(&pool.replicas)
-    }
-
-    /// Chooses engines for the prefill and the decode of a prompt that is given by its tokens, or else by the hash of a prefix with this
-    /// number of tokens.
-    ///
-    /// # Errors
-    /// No engine serves the model.
-    pub async fn route_prompt(&self, request: &PromptRequest<'_>) -> Result<Route, NoRoute> {
-        let models = self.pools.of_tenant(request.tenant).await;
-        let (pool, adapter) = models.find(request.model).ok_or(NoRoute::NoEngine)?;
-        let adapter = if request.adapter.is_empty() { adapter } else { request.adapter };
-        let candidates = self.candidates(pool, adapter, None)?;
-        let prompt = match (request.token_ids, request.prefix_hash) {
-            ([], Some((hash, tokens))) => KnownPrompt {
-                blocks: [hash].into(),
-                block_tokens: tokens,
-                length: tokens.max(1),
-                is_complete: true,
-                token_ids: None,
-            },
-            (ids, _) => KnownPrompt::new(pool, &PromptTokens::complete(ids.into()), adapter, request.cache_salt),
+    /// Applies the filters for role, health and queue length. `name` is the model or adapter of the request.
+    fn candidates(
+        &self,
+        tenant: Arc<Tenant>,
+        serving: Serving,
+        name: &str,
+        are_ready: bool,
+    ) -> Result<Candidates, Reason> {
+        let filters =
+            Filters { now_us: self.index().now_us, are_ready, max_waiting_requests: self.max_waiting_requests };
+        let decode = filters.candidates(&serving.replicas, Role::Decode)?;
+        let prefill = match decode.iter().any(|replica| replica.role == Role::Decode) {
+            true => filters.candidates(&serving.replicas, Role::Prefill).unwrap_or_default(),
+            false => Replicas::new(),
         };
-        pick_engines(&self.index(), pool, adapter, &prompt, &candidates, Reason::Load)
+        let adapter = if serving.is_adapter { name.to_owned() } else { String::new() };
+        Ok(Candidates { tenant, model: serving.model, adapter, decode, prefill })
     }
-}
 
-/// Prompt for separate prefill and decode engines.
-#[derive(Clone, Debug, Default)]
-pub struct PromptRequest<'a> {
-    /// Tenant.
-    pub tenant: &'a str,
-    /// Model.
-    pub model: &'a str,
-    /// Adapter; empty for the base model.
-    pub adapter: &'a str,
-    /// Token ids, or none.
-    pub token_ids: &'a [u32],
-    /// Cache salt of the prompt; empty if it has none.
-    pub cache_salt: &'a str,
-    /// Hash of a prefix and the number of its tokens.
-    pub prefix_hash: Option<(u64, u32)>,
-}
-
-/// What is known of a prompt.
-struct KnownPrompt {
-    blocks: Arc<[u64]>,
-    block_tokens: u32,
-    length: u32,
-    is_complete: bool,
-    token_ids: Option<Arc<[u32]>>,
-}
-
-impl KnownPrompt {
-    fn new(pool: &ModelPool, tokens: &PromptTokens, adapter: &str, salt: &str) -> Self {
-        let (ids, size) = (&tokens.ids, pool.block_tokens as usize);
-        let blocks = if pool.has_router_keys() {
-            sgl_router::keys(ids, size, salt, adapter).collect()
-        } else {
-            let root = (!salt.is_empty()).then(|| fingerprint::salt_root(salt));
-            fingerprint::chain_from(root, ids, size).collect()
+    /// Tokenizes a prompt. Only engines that could get the request itself are asked.
+    async fn tokens(
+        &self,
+        candidates: &Candidates,
+        prompt: Option<Arc<Prompt>>,
+        body_bytes: usize,
+        authorization: Option<&Arc<str>>,
+        is_exact: bool,
+    ) -> PromptTokens {
+        let Candidates { tenant, model, decode, .. } = candidates;
+        let (Some(prompt), Some(model)) = (prompt, model) else {
+            return PromptTokens::partial(Arc::default(), body_bytes / BYTES_PER_TOKEN);
         };
-        Self {
-            blocks,
-            block_tokens: pool.block_tokens,
-            length: u32::try_from(tokens.length).unwrap_or(u32::MAX).max(1),
-            is_complete: tokens.is_complete,
-            token_ids: tokens.is_complete.then(|| Arc::clone(&tokens.ids)),
+        let authorization = tenant.engine_key().or_else(|| authorization.cloned());
+        let engines = Engines { engines: engines_of(decode), client: tenant.client.clone(), authorization };
+        let target = Target { model, engine_version: decode.first().map_or("", |replica| &replica.version), engines };
+        self.tokenizer.tokens(target, prompt, body_bytes, is_exact).await
+    }
+
+    fn count(&self, route: &Result<Route, Reason>) {
+        let reason = route.as_ref().map_or_else(|reason| *reason, |route| route.reason);
+        self.metrics.requests(reason).inc();
+        self.recent.lock().add(reason);
+        let Ok(route) = route else { return };
+        // The size of other bodies says nothing about their prompts.
+        if !matches!(reason, Reason::UnknownBody | Reason::NoPrompt) {
+            self.metrics.prompt_tokens(TokenKind::Asked).inc_by(route.prompt_tokens.into());
         }
+        self.metrics.prompt_tokens(TokenKind::Cached).inc_by(route.cached_tokens.into());
+        self.metrics.prompt_tokens(TokenKind::BestCached).inc_by(route.best_cached_tokens.into());
+        let key = (route.replica.model_name().cloned().unwrap_or_default(), Arc::clone(&route.replica.id));
+        *route.bookings.tenant.requests.lock().entry(key).or_default() += 1;
     }
 }
 
-/// Chooses among the engines of a pool. If prefill and decode are separate, chooses one of each.
-fn pick_engines(
-    index: &IndexView,
-    pool: &ModelPool,
-    adapter: &str,
-    known: &KnownPrompt,
-    candidates: &[usize],
-    reason: Reason,
-) -> Result<Route, NoRoute> {
-    let KnownPrompt { blocks, block_tokens, length, is_complete, token_ids } = known;
-    let hashes: Vec<[u8; 8]> = blocks.iter().map(|block| fingerprint::to_bytes(*block)).collect();
-    let scope = Scope { pool, scheme: &pool.scheme, adapter: if pool.has_router_keys() { "" } else { adapter } };
-    let mut cached_blocks = vec![0; pool.replicas.len()];
-    for_each_match(index, &scope, &hashes, |engine, blocks| {
-        if let Some(cached) = cached_blocks.get_mut(engine) {
-            *cached = blocks;
-        }
-    });
-    let is_cached = |engine: usize, block: u64| {
-        let mut is_found = false;
-        let hash = fingerprint::to_bytes(block);
-        for_each_match(index, &scope, &[hash], |found, _| is_found |= found == engine);
-        is_found
-    };
-    let prompt = PromptBlocks {
-        tokens: *length,
-        block_tokens: *block_tokens,
-        blocks: Arc::clone(blocks),
-        is_complete: *is_complete,
-    };
-    let mut picker = pool.picker.lock();
-    let mut choose = |phase: Role| {
-        let suited = |at: &&usize| pool.replicas.get(**at).is_some_and(|replica| has_role(replica, phase));
-        let candidate = |at: &usize| Candidate { engine: *at, cached_blocks: *cached_blocks.get(*at).unwrap_or(&0) };
-        let candidates: Vec<Candidate> = candidates.iter().filter(suited).map(candidate).collect();
-        let choice = picker.pick(index.now_us, &prompt, &candidates, is_cached)?;
-        Some((choice, pool.replicas.get(choice.engine)?.clone()))
-    };
-    let (choice, replica) = choose(Role::Decode).ok_or(NoRoute::NoEngine)?;
-    let is_worth_it = replica.role == Role::Decode && length - choice.cached_tokens >= PREFILL_MIN_TOKENS;
-    let prefill = if is_worth_it { choose(Role::Prefill) } else { None };
-    drop(picker);
-    let cached = |blocks: u32| blocks.saturating_mul(*block_tokens).min(*length);
-    let engine = prefill.as_ref().map_or(choice.engine, |(choice, _)| choice.engine);
-    let cached_tokens = cached(cached_blocks.get(engine).copied().unwrap_or(0));
-    let reason = match reason {
-        Reason::Load if cached_tokens > 0 => Reason::CachedPrefix,
-        reason => reason,
-    };
-    Ok(Route {
-        replica,
-        prefill: prefill.map(|(_, replica)| replica),
-        model: Arc::clone(&pool.model),
-        reason,
-        prompt_tokens: *length,
-        cached_tokens,
-        best_cached_tokens: cached(cached_blocks.iter().copied().max().unwrap_or(0)),
-        token_ids: token_ids.clone(),
-        request_id: choice.request_id,
-    })
+/// Keeps the replicas that serve a name. If none is known to, the engines are asked for their models first.
+async fn find_model(
+    tenant: &Tenant,
+    members: &[Arc<Replica>],
+    name: &str,
+    request: &RouteRequest<'_>,
+) -> Option<Serving> {
+    let (serving, key) = (filter::serving(members, name), request.authorization.map(|key| &**key));
+    // Without a key of its own, the node can only learn the models of an unregistered engine with a client's.
+    let needs_key = |replica: &Arc<Replica>| replica.model.is_none() && replica.engine.needs_key_for_models();
+    if serving.is_some() && !(key.is_some() && tenant.engine_key().is_none() && members.iter().any(needs_key)) {
+        return serving;
+    }
+    tenant.read_models(engines_of(members), key).await;
+    filter::serving(members, name)
+}
+
+/// If the request refers to a stored response, keeps only the engine that has it. Returns true if one was found.
+async fn narrow_to_stored_response(
+    tenant: &Tenant,
+    members: &mut Members,
+    request: &RouteRequest<'_>,
+    prompt: Option<&Prompt>,
+) -> bool {
+    let in_path = request.path.split_once("/v1/responses/").and_then(|(_, rest)| rest.split(['/', '?']).next());
+    let Some(id) = prompt.and_then(|prompt| prompt.previous_response_id.as_deref()).or(in_path) else { return false };
+    let serving = prompt.and_then(|prompt| filter::serving(&members.replicas, &prompt.model));
+    let engines = engines_of(serving.as_ref().map_or(&members.replicas, |serving| &serving.replicas));
+    let key = tenant.engine_key().or_else(|| request.authorization.cloned());
+    let Some(owner) = tenant.responses.owner(id, engines, &tenant.client, key.as_deref()).await else { return false };
+    members.replicas.retain(|replica| replica.engine.address == owner);
+    true
+}
+
+/// Engines of replicas. The ranks of one engine are neighbors, and count once.
+fn engines_of(replicas: &[Arc<Replica>]) -> Vec<Arc<Engine>> {
+    let mut engines: Vec<_> = replicas.iter().map(|replica| Arc::clone(&replica.engine)).collect();
+    engines.dedup_by_key(|engine| engine.address);
+    engines
 }

@@ -1,18 +1,24 @@
 //! Result of a choice, for all fronts.
 
 use crate::Reason;
-use crate::engines::registry::Replica;
+use crate::engines::pool::Replica;
+use crate::engines::tenant::Tenant;
+use crate::pick::{Booking, Progress};
 use std::sync::Arc;
 
+/// Header with the address of the chosen engine.
+pub(crate) const DESTINATION: &str = "x-gateway-destination-endpoint";
+const RANK: &str = "x-data-parallel-rank";
+const PREFILL: &str = "x-prefiller-host-port";
+/// Headers that only the picker may set. Engines and gateways act on them.
+pub(crate) const PICKER_HEADERS: [&str; 3] = [DESTINATION, RANK, PREFILL];
+
 /// Choice for a request.
-#[derive(Clone, Debug)]
 pub struct Route {
-    /// Engine that gets the request.
-    pub replica: Replica,
-    /// Engine that computes the prompt for it, if prefill and decode are separate and it is worth it.
-    pub prefill: Option<Replica>,
-    /// Model in the index; empty if it is unknown.
-    pub model: Arc<str>,
+    /// Replica that gets the request.
+    pub replica: Arc<Replica>,
+    /// Replica that computes the prompt for it, if prefill and decode are separate and it is worth it.
+    pub prefill: Option<Arc<Replica>>,
     /// Reason for the choice.
     pub reason: Reason,
     /// Tokens of the prompt, estimated if they aren't all known.
@@ -23,16 +29,29 @@ pub struct Route {
     pub best_cached_tokens: u32,
     /// Token ids of the whole prompt, if they are known.
     pub token_ids: Option<Arc<[u32]>>,
-    /// Id of the request at the pool's picker.
-    pub(crate) request_id: u64,
+    pub(super) bookings: Bookings,
+}
+
+/// What the picker has counted for a request, on each of its replicas.
+#[derive(Clone)]
+pub(super) struct Bookings {
+    pub(super) tenant: Arc<Tenant>,
+    pub(super) replicas: Vec<(Arc<str>, Booking)>,
+}
+
+impl Bookings {
+    pub(super) fn update(&self, progress: Progress<'_>) {
+        let mut picker = self.tenant.picker.lock();
+        self.replicas.iter().for_each(|(key, booking)| picker.update(key, booking, progress));
+    }
 }
 
 impl Route {
     /// Headers that tell gateways and engines about the choice.
     pub fn headers(&self) -> Vec<(&'static str, String)> {
-        let mut headers = vec![("x-gateway-destination-endpoint", self.replica.address.to_string())];
-        headers.extend(self.replica.rank.map(|rank| ("x-data-parallel-rank", rank.to_string())));
-        headers.extend(self.prefill.as_ref().map(|engine| ("x-prefiller-host-port", engine.address.to_string())));
+        let mut headers = vec![(DESTINATION, self.replica.engine.address.to_string())];
+        headers.extend(self.replica.rank.map(|rank| (RANK, rank.to_string())));
+        headers.extend(self.prefill.as_ref().map(|replica| (PREFILL, replica.engine.address.to_string())));
         headers
     }
 }

@@ -56,6 +56,8 @@ impl TokenCache {
 pub(super) fn prefixes(scope: &[&str], prompt: &Prompt) -> Vec<Prefix> {
     let mut state = Sha256::new();
     scope.iter().for_each(|name| add(&mut state, name));
+    // The salt changes no token, but without it the time of an answer would tell that another user sent this prompt.
+    add(&mut state, &prompt.cache_salt);
     match &prompt.content {
         Content::TokenIds(_) => Vec::new(),
         Content::Text(text) => {
@@ -105,6 +107,7 @@ mod tests {
             r#""add_generation_prompt": false"#,
             r#""add_generation_prompt": false, "continue_final_message": true"#,
             r#""tools": []"#,
+            r#""cache_salt": "s""#,
             r#""chat_template_kwargs": {"enable_thinking": false}"#,
         ];
         let key = |option| {

@@ -7,22 +7,19 @@
 mod cache;
 pub mod check;
 pub mod local;
-mod remote;
+pub(crate) mod remote;
 pub mod workers;
 
-use crate::engines::health::Health;
-use crate::engines::registry::ModelPool;
 use crate::metrics::RouterMetrics;
 use crate::request::prompt::{Content, Conversation, Prompt};
 use crate::tokenize::cache::TokenCache;
-use crate::tokenize::check::{TokenizerChecks, TokenizerState};
+use crate::tokenize::check::{TenantModel, TokenizerChecks, TokenizerState};
 use crate::tokenize::local::{Chat, LocalModel, LocalModels};
-use crate::tokenize::remote::EngineClient;
+use crate::tokenize::remote::{EngineClient, Target};
 use crate::tokenize::workers::TextWorkers;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 
 /// Longest time that a request waits for an engine to tokenize its prompt.
@@ -77,7 +74,7 @@ pub enum TokenizeError {
     UnknownModel,
     /// The text is longer than [`TokenLimits::max_bytes`].
     TooLong,
-    /// There were already [`TokenLimits::max_concurrent`] prompts.
+    /// The tenant has its share of [`TokenLimits::max_concurrent`].
     TooMany,
     /// The deadline passed.
     Late,
@@ -92,22 +89,20 @@ pub struct PromptTokenizer {
     checks: TokenizerChecks,
     cache: TokenCache,
     limits: TokenLimits,
-    admitted: Arc<Semaphore>,
     workers: TextWorkers,
     metrics: Arc<RouterMetrics>,
 }
 
 impl PromptTokenizer {
     /// Creates a tokenizer that prefers the models of this node to the engines.
-    pub(crate) fn new(local: LocalModels, limits: TokenLimits, health: Health, metrics: Arc<RouterMetrics>) -> Self {
+    pub(crate) fn new(local: LocalModels, limits: TokenLimits, metrics: Arc<RouterMetrics>) -> Self {
         Self {
             local,
-            engines: EngineClient::new(health),
+            engines: EngineClient::default(),
             checks: TokenizerChecks::default(),
             cache: TokenCache::default(),
             limits,
-            admitted: Arc::new(Semaphore::new(limits.max_concurrent.min(Semaphore::MAX_PERMITS))),
-            workers: TextWorkers::default(),
+            workers: TextWorkers::new(limits.max_concurrent),
             metrics,
         }
     }
@@ -122,8 +117,8 @@ impl PromptTokenizer {
         self.limits
     }
 
-    /// Comparisons of the node's tokenizers with the engines, by model.
-    pub fn states(&self) -> Vec<(Arc<str>, TokenizerState)> {
+    /// Comparisons of the node's tokenizers with the engines.
+    pub fn states(&self) -> Vec<(TenantModel, TokenizerState)> {
         self.checks.states()
     }
 
@@ -131,30 +126,32 @@ impl PromptTokenizer {
     ///
     /// # Errors
     /// See [`TokenizeError`].
-    pub async fn message_tokens(&self, model: &str, text: &str, deadline: Instant) -> Result<Vec<u32>, TokenizeError> {
+    pub async fn message_tokens(
+        &self,
+        tenant: &str,
+        model: &str,
+        text: &str,
+        deadline: Instant,
+    ) -> Result<Vec<u32>, TokenizeError> {
         let model = Arc::clone(self.local.get(model).ok_or(TokenizeError::UnknownModel)?);
         if text.len() > self.limits.max_bytes {
             return Err(TokenizeError::TooLong);
         }
-        let admitted = self.admit().ok_or(TokenizeError::TooMany)?;
+        let slot = self.workers.admit(tenant).ok_or(TokenizeError::TooMany)?;
         let messages = json!([{ "role": "user", "content": text }]);
-        let tokens = self.workers.run(move || {
-            let _admitted = admitted;
-            model.chat_tokens(&Chat::of_messages(&messages)).ok()
-        });
+        let tokens = slot.run(move || model.chat_tokens(&Chat::of_messages(&messages)).ok());
         let tokens = tokio::time::timeout_at(deadline.into(), tokens).await.map_err(|_| TokenizeError::Late)?;
         tokens.flatten().ok_or(TokenizeError::Failed)
     }
 
     /// Token ids of a request to a pool. Never fails: a prompt that can't be tokenized in time has only an estimated
-    /// length. `authorization` is the client's header for the engine. With `is_exact`, cached beginnings are not
+    /// length. With `is_exact`, cached beginnings are not
     /// enough.
     pub(crate) async fn tokens(
         &self,
-        pool: &ModelPool,
+        target: Target<'_>,
         prompt: Arc<Prompt>,
         body_bytes: usize,
-        authorization: Option<&str>,
         is_exact: bool,
     ) -> PromptTokens {
         if let Content::TokenIds(ids) = &prompt.content {
@@ -165,12 +162,14 @@ impl PromptTokenizer {
             PromptTokens::partial(ids, length)
         };
         let unknown = || partial(Arc::default(), 0);
-        if body_bytes > self.limits.max_bytes || pool.model.is_empty() {
+        if body_bytes > self.limits.max_bytes {
             return unknown();
         }
-        let local = self.local_model(pool);
-        let prefixes =
-            cache::prefixes(&[&pool.tenant, &pool.model, if local.is_some() { "node" } else { "engine" }], &prompt);
+        let local = self.local_model(&target);
+        let prefixes = cache::prefixes(
+            &[&target.model.tenant, &target.model.name, if local.is_some() { "node" } else { "engine" }],
+            &prompt,
+        );
         let Some(&whole) = prefixes.last() else { return unknown() };
         let has_media = matches!(&prompt.content, Content::Chat(chat) if chat.has_media);
         let found = |ids| if has_media { partial(ids, whole.bytes) } else { PromptTokens::complete(ids) };
@@ -182,7 +181,7 @@ impl PromptTokenizer {
             true => None,
             false => prefixes.iter().rev().find_map(|prefix| Some(partial(self.cache.get(&prefix.key)?, prefix.bytes))),
         };
-        let work = tokio::spawn(self.tokenize(local, pool, prompt, authorization, whole.key));
+        let work = tokio::spawn(self.tokenize(local, target, prompt, whole.key));
         if let Some(known) = known {
             return PromptTokens { rest: Some(work), ..known };
         }
@@ -201,44 +200,34 @@ impl PromptTokenizer {
         }
     }
 
-    fn admit(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.admitted).try_acquire_owned().ok()
-    }
-
-    /// Tokenizer of this node for a pool, unless it differs from that of the engines.
-    fn local_model(&self, pool: &ModelPool) -> Option<Arc<LocalModel>> {
-        self.local.get(&pool.model).filter(|model| self.checks.allow(pool, model, &self.engines)).cloned()
+    /// Tokenizer of this node for a model, unless it differs from that of the engines.
+    fn local_model(&self, target: &Target<'_>) -> Option<Arc<LocalModel>> {
+        self.local.get(&target.model.name).filter(|model| self.checks.allow(target, model, &self.engines)).cloned()
     }
 
     /// Tokenizes the prompt of a request, and adds the result to the cache.
     fn tokenize(
         &self,
         local: Option<Arc<LocalModel>>,
-        pool: &ModelPool,
+        target: Target<'_>,
         prompt: Arc<Prompt>,
-        authorization: Option<&str>,
         key: cache::Key,
     ) -> impl Future<Output = Option<Arc<[u32]>>> + Send + 'static {
-        let urls: Vec<_> = pool.replicas.iter().map(|replica| Arc::clone(&replica.url)).collect();
-        let (engines, workers, model) = (self.engines.clone(), self.workers.clone(), Arc::clone(&pool.model));
-        let authorization = authorization.map(str::to_owned);
-        let (cache, admitted, timeout) = (self.cache.clone(), self.admit(), self.limits.timeout);
+        let (client, engines, model) = (self.engines.clone(), target.engines, Arc::clone(&target.model.name));
+        let (cache, slot, timeout) =
+            (self.cache.clone(), self.workers.admit(&target.model.tenant), self.limits.timeout);
         async move {
-            let admitted = admitted?;
+            let slot = slot?;
             let work = async {
                 let Some(local) = local else {
-                    return engines.tokenize(&urls, &engine_request(&prompt, &model)?, authorization.as_deref()).await;
+                    return client.tokenize(&engines, &engine_request(&prompt, &model)?).await;
                 };
-                let tokens = move || {
-                    // A timeout doesn't stop this thread, so it holds the permit.
-                    let _admitted = admitted;
-                    match &prompt.content {
-                        Content::TokenIds(ids) => Ok(ids.to_vec()),
-                        Content::Text(text) => local.completion_tokens(text),
-                        Content::Chat(conversation) => local.chat_tokens(&chat(conversation)),
-                    }
+                let tokens = move || match &prompt.content {
+                    Content::TokenIds(ids) => Ok(ids.to_vec()),
+                    Content::Text(text) => local.completion_tokens(text),
+                    Content::Chat(conversation) => local.chat_tokens(&chat(conversation)),
                 };
-                workers.run(tokens).await?.ok()
+                slot.run(tokens).await?.ok()
             };
             let ids: Arc<[u32]> = tokio::time::timeout(timeout, work).await.ok()??.into();
             cache.insert(key, Arc::clone(&ids));
@@ -291,10 +280,10 @@ mod tests {
         write_model(&dir.path().join("m"));
         let limited = |max_bytes, max_concurrent| {
             let limits = TokenLimits { max_bytes, max_concurrent, timeout: Duration::ZERO };
-            PromptTokenizer::new(LocalModels::load(dir.path()).unwrap(), limits, Health::default(), Arc::default())
+            PromptTokenizer::new(LocalModels::load(dir.path()).unwrap(), limits, Arc::default())
         };
         let later = Instant::now() + Duration::from_secs(60);
-        let busy = PromptTokenizer { workers: TextWorkers(Arc::new(Semaphore::new(0))), ..limited(2, 1) };
+        let busy = PromptTokenizer { workers: TextWorkers::with_threads(1, 0), ..limited(2, 1) };
         for (tokenizer, model, deadline, expected) in [
             (limited(2, 1), "m", later, Ok(3)),
             (limited(1, 1), "m", later, Err(TokenizeError::TooLong)),
@@ -302,7 +291,7 @@ mod tests {
             (limited(2, 1), "../m", later, Err(TokenizeError::UnknownModel)),
             (busy, "m", Instant::now(), Err(TokenizeError::Late)),
         ] {
-            assert_eq!(tokenizer.message_tokens(model, "w1", deadline).await.map(|tokens| tokens.len()), expected);
+            assert_eq!(tokenizer.message_tokens("t", model, "w1", deadline).await.map(|tokens| tokens.len()), expected);
         }
     }
 }

@@ -1,31 +1,122 @@
 //! Threads for work on texts, such as tokenizing and rendering. It takes milliseconds, so it never runs on the threads
 //! that serve connections.
 
+use parking_lot::Mutex;
+use prefixd_net::ledger::Ledger;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::thread::available_parallelism;
 use tokio::sync::Semaphore;
 
-/// Limits the threads that work on texts. Clones share the limit.
-#[derive(Clone, Debug)]
-pub struct TextWorkers(pub(super) Arc<Semaphore>);
+/// Most threads. Each can need 200 times the size of its text.
+const MAX_THREADS: usize = 8;
 
-impl Default for TextWorkers {
-    /// One thread less than there are cores, so that other calls aren't slowed down.
-    fn default() -> Self {
-        let cores = available_parallelism().map_or(1, usize::from);
-        Self(Arc::new(Semaphore::new(cores.saturating_sub(1).max(1))))
-    }
+/// Limits the work on texts, and shares it between tenants. Clones share the limits.
+#[derive(Clone, Debug)]
+pub struct TextWorkers(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    threads: Arc<Semaphore>,
+    thread_count: usize,
+    max_texts: usize,
+    admitted: Mutex<Admitted>,
+}
+
+#[derive(Debug, Default)]
+struct Admitted {
+    texts: Ledger<Arc<str>>,
+    /// Lets each tenant wait for a thread with as many texts as there are threads, so that others soon get their turn.
+    turns: HashMap<Arc<str>, Arc<Semaphore>>,
+}
+
+/// Admission of one text. It counts until it is dropped, or its work has ended.
+#[derive(Debug)]
+pub struct Slot {
+    shared: Arc<Shared>,
+    tenant: Arc<str>,
+    turns: Arc<Semaphore>,
 }
 
 impl TextWorkers {
+    /// Creates workers for at most `max_texts` at a time. They leave one core to Raft and the ports.
+    pub(super) fn new(max_texts: usize) -> Self {
+        let cores = available_parallelism().map_or(1, usize::from);
+        Self::with_threads(max_texts, cores.saturating_sub(1).clamp(1, MAX_THREADS))
+    }
+
+    pub(super) fn with_threads(max_texts: usize, thread_count: usize) -> Self {
+        Self(Arc::new(Shared {
+            threads: Arc::new(Semaphore::new(thread_count)),
+            thread_count,
+            max_texts,
+            admitted: Mutex::default(),
+        }))
+    }
+
+    /// Admits a text. `None` if the tenant has as many as are left for others.
+    pub fn admit(&self, tenant: &str) -> Option<Slot> {
+        let (tenant, mut admitted) = (Arc::from(tenant), self.0.admitted.lock());
+        if !admitted.texts.add_within_share(&tenant, 1, self.0.max_texts) {
+            return None;
+        }
+        let turns =
+            admitted.turns.entry(Arc::clone(&tenant)).or_insert_with(|| Arc::new(Semaphore::new(self.0.thread_count)));
+        Some(Slot { shared: Arc::clone(&self.0), tenant, turns: Arc::clone(turns) })
+    }
+}
+
+impl Slot {
     /// Waits for a thread and runs `work` there, to its end even if the caller goes away. Returns `None` if it panics.
-    pub async fn run<R: Send + 'static>(&self, work: impl FnOnce() -> R + Send + 'static) -> Option<R> {
-        let permit = self.0.clone().acquire_owned().await.ok()?;
+    pub async fn run<R: Send + 'static>(self, work: impl FnOnce() -> R + Send + 'static) -> Option<R> {
+        let turn = Arc::clone(&self.turns).acquire_owned().await.ok()?;
+        let thread = Arc::clone(&self.shared.threads).acquire_owned().await.ok()?;
         let work = move || {
-            let result = work();
-            drop(permit);
-            result
+            let _held = (thread, turn, self);
+            work()
         };
         tokio::task::spawn_blocking(work).await.ok()
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let mut admitted = self.shared.admitted.lock();
+        admitted.texts.remove(&self.tenant, 1);
+        if admitted.texts.held_by(&self.tenant) == 0 {
+            admitted.turns.remove(&self.tenant);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::future::join_all;
+
+    #[tokio::test]
+    async fn a_tenant_neither_takes_all_slots_nor_delays_others() {
+        let (workers, order) = (TextWorkers::with_threads(8, 1), Arc::new(Mutex::new(String::new())));
+        let slots: Vec<_> =
+            "aaaaaaaab".chars().filter_map(|name| Some((name, workers.admit(&name.to_string())?))).collect();
+        let first = Arc::clone(&workers.0.threads).acquire_owned().await;
+        let mut all = Box::pin(join_all(slots.into_iter().map(|(name, slot)| {
+            let order = Arc::clone(&order);
+            slot.run(move || order.lock().push(name))
+        })));
+        assert!(futures::poll!(&mut all).is_pending());
+        drop(first);
+        all.await;
+        assert_eq!(*order.lock(), "abaaa");
+    }
+
+    #[tokio::test]
+    async fn work_that_was_given_up_counts_until_it_ends() {
+        let (workers, (end, ended)) = (TextWorkers::with_threads(1, 1), std::sync::mpsc::channel::<()>());
+        let mut work = Box::pin(workers.admit("a").unwrap().run(move || ended.recv()));
+        assert!(futures::poll!(&mut work).is_pending());
+        drop(work);
+        assert!(workers.admit("a").is_none());
+        drop(end);
     }
 }

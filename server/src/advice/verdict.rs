@@ -9,7 +9,7 @@ use std::fmt;
 pub enum Level {
     /// There is no problem.
     Ok,
-    /// Everything works, but something must be mended.
+    /// Everything works, but something must be fixed.
     Degraded,
     /// Lookups get no hints.
     NoHints,
@@ -162,6 +162,9 @@ impl Verdict {
         if let Some(name) = low.first() {
             let summary = format!("{name} answers lookups, but its disk is low on space");
             return degraded("A node has a problem with its disk", summary, "free some space there".into());
+        }
+        if let Some(warning) = status.warnings.first() {
+            return degraded("Requests are not routed as well as they could be", warning.clone(), String::new());
         }
         let leader = list.members.iter().find(|member| member.node_id == leader);
         let leader = leader.map_or("unknown", |leader| &leader.name);

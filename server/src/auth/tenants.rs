@@ -1,5 +1,6 @@
 //! Tenant tokens of the gRPC port. Each line of the token file is a token, a space, and the tenants that the token may
 //! use, separated by commas; `*` stands for all tenants. A token on several lines may use the tenants of all of them.
+//! A tenant with the prefix `lookup:` or `report:` gives only that right.
 //! Without a token file every caller may use every tenant.
 
 use crate::auth::{TokenHash, bearer, check_token, token_hash, token_lines};
@@ -18,7 +19,16 @@ const MAX_TOKENS: usize = 100_000;
 /// Maximum tenants in the file, summed over its lines.
 const MAX_TENANTS: usize = 1_000_000;
 
-/// Tenants that one token may use.
+/// What a call does with a tenant.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Right {
+    /// Reads the index, or asks for an engine.
+    Lookup,
+    /// Changes the index, or registers an engine, which then receives prompts.
+    Report,
+}
+
+/// Tenants for which a token has one right.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Tenants {
     all: bool,
@@ -27,7 +37,7 @@ struct Tenants {
 
 /// Content of the token file. Keyed by hash, so that the time of a lookup reveals nothing about the tokens.
 #[derive(Debug, Default)]
-pub struct TenantTable(HashMap<TokenHash, Tenants>);
+pub struct TenantTable(HashMap<TokenHash, [Tenants; 2]>);
 
 impl TenantTable {
     /// Parses the content of the token file.
@@ -35,7 +45,7 @@ impl TenantTable {
     /// # Errors
     /// There is no token, too many, or an invalid line. The error never contains a token.
     pub fn parse(content: &[u8]) -> Result<Self, String> {
-        let mut table: HashMap<TokenHash, Tenants> = HashMap::new();
+        let mut table: HashMap<TokenHash, [Tenants; 2]> = HashMap::new();
         let mut total = 0;
         for (number, line) in token_lines(content)? {
             let (token, tenants) = line
@@ -45,10 +55,17 @@ impl TenantTable {
             let allowed = table.entry(token_hash(token)).or_default();
             for tenant in tenants.split(',').map(str::trim) {
                 total += 1;
-                match tenant {
-                    "" => return Err(format!("line {number} has an empty tenant")),
-                    "*" => allowed.all = true,
-                    name => drop(allowed.named.insert(name.into())),
+                let (rights, tenant): (&[Right], _) = match tenant.split_once(':') {
+                    Some(("lookup", tenant)) => (&[Right::Lookup], tenant),
+                    Some(("report", tenant)) => (&[Right::Report], tenant),
+                    _ => (&[Right::Lookup, Right::Report], tenant),
+                };
+                for right in rights {
+                    match tenant {
+                        "" => return Err(format!("line {number} has an empty tenant")),
+                        "*" => allowed[*right as usize].all = true,
+                        name => drop(allowed[*right as usize].named.insert(name.into())),
+                    }
                 }
             }
             if table.len() > MAX_TOKENS || total > MAX_TENANTS {
@@ -59,8 +76,8 @@ impl TenantTable {
     }
 
     /// True if the token may use the tenant; `None` for an unknown token.
-    fn allows(&self, token: &TokenHash, tenant: &str) -> Option<bool> {
-        let tenants = self.0.get(token)?;
+    fn allows(&self, token: &TokenHash, tenant: &str, right: Right) -> Option<bool> {
+        let tenants = &self.0.get(token)?[right as usize];
         Some(tenants.all || tenants.named.contains(tenant))
     }
 }
@@ -96,29 +113,39 @@ impl TenantTokens {
     /// # Errors
     /// UNAUTHENTICATED if the token is missing or unknown.
     pub fn authenticate(&self, headers: &HeaderMap) -> Result<CallerToken, Status> {
-        let Some(table) = &self.table else { return Ok(CallerToken(None)) };
-        let header = headers.get("authorization").map(|value| value.as_bytes());
-        let token = header.and_then(bearer).map(token_hash);
-        match token.filter(|token| table.current().0.contains_key(token)) {
-            Some(token) => Ok(CallerToken(Some(token))),
-            None => Err(self.unauthenticated()),
+        match self.known_token(headers) {
+            None if self.table.is_some() => Err(self.unauthenticated()),
+            token => Ok(CallerToken(token)),
         }
+    }
+
+    /// True if the headers have a token of the file.
+    pub fn has_token(&self, headers: &HeaderMap) -> bool {
+        self.known_token(headers).is_some()
+    }
+
+    fn known_token(&self, headers: &HeaderMap) -> Option<TokenHash> {
+        let table = self.table.as_ref()?.current();
+        Some(token_hash(bearer(headers.get("authorization")?.as_bytes())?)).filter(|token| table.0.contains_key(token))
     }
 
     /// Checks that a call may use the tenant of one of its messages.
     ///
     /// # Errors
     /// PERMISSION_DENIED if the token may not use the tenant, UNAUTHENTICATED if the token was removed from the file.
-    pub fn authorize(&self, token: &CallerToken, tenant: &str) -> Result<(), Status> {
+    pub fn authorize(&self, token: &CallerToken, tenant: &str, right: Right) -> Result<(), Status> {
         let Some(table) = &self.table else { return Ok(()) };
-        match token.0.and_then(|token| table.current().allows(&token, tenant)) {
+        match token.0.and_then(|token| table.current().allows(&token, tenant, right)) {
             Some(true) => {
                 self.counts.ok.fetch_add(1, Ordering::Relaxed);
                 Ok(())
             }
             Some(false) => {
                 self.counts.forbidden.fetch_add(1, Ordering::Relaxed);
-                Err(Status::permission_denied("the token may not use this tenant_id"))
+                Err(Status::permission_denied(match right {
+                    Right::Lookup => "the token may not use this tenant_id for lookups",
+                    Right::Report => "the token may not use this tenant_id for reports",
+                }))
             }
             None => Err(self.unauthenticated()),
         }
@@ -153,8 +180,20 @@ mod tests {
             ("b", "anyone", Some(true)),
             ("c", "t1", None),
         ] {
-            assert_eq!(table.allows(&token_hash(token), tenant), allowed, "{token} {tenant}");
+            assert_eq!(table.allows(&token_hash(token), tenant, Right::Report), allowed, "{token} {tenant}");
         }
+    }
+
+    #[test]
+    fn a_prefix_gives_one_right() {
+        let table = TenantTable::parse(b"gateway lookup:*\nsidecar report:t,u").unwrap();
+        let rights = |token, tenant| {
+            [Right::Lookup, Right::Report].map(|right| table.allows(&token_hash(token), tenant, right).unwrap())
+        };
+        assert_eq!(
+            [rights("gateway", "t"), rights("sidecar", "t"), rights("sidecar", "u")],
+            [[true, false], [false, true], [true, true]]
+        );
     }
 
     #[test]

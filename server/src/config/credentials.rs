@@ -26,6 +26,8 @@ pub struct Credentials {
     pub http_tokens: Arc<HttpTokens>,
     /// Tokens of tenants for the gRPC port.
     pub tenants: Arc<TenantTokens>,
+    /// API key of the engines.
+    pub engine_key: Option<Arc<Reloadable<String>>>,
     reloadable: Vec<Arc<dyn Reload>>,
     interval: Duration,
 }
@@ -67,6 +69,7 @@ impl Credentials {
             node,
             http_tokens: Arc::new(http_tokens),
             tenants: TenantTokens::new(tenants),
+            engine_key: open("engine-key-file", settings.engine_key_file.as_ref(), parse_own_token, &mut reloadable)?,
             reloadable,
             interval: settings.reload_interval,
         })
@@ -145,7 +148,7 @@ fn open_token_reviewer(
     Ok(Some(TokenReviewer::new(config)))
 }
 
-/// Parses the token that authenticates this node to the Kubernetes API server.
+/// Parses a token that authenticates this node, to the Kubernetes API server or to engines.
 fn parse_own_token(content: &[u8]) -> Result<String, String> {
     let token = std::str::from_utf8(content).unwrap_or_default().trim();
     let is_valid = !token.is_empty() && token.bytes().all(|b| b.is_ascii_graphic());

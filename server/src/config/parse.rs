@@ -5,6 +5,7 @@
 
 use prefixd_net::BaseUrl;
 use prefixd_raft::{BootstrapMode, Peer};
+use prefixd_routing::engines::config::{Networks, StaticPools};
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -106,11 +107,14 @@ pub fn bind_addr(given: &str) -> Parsed<SocketAddr> {
         .map_err(|_| "an address as ip:port, such as 127.0.0.1:9090, 0.0.0.0:9090, [::]:9090 or localhost:0".into())
 }
 
-/// Parses addresses as ip:port, separated by commas; an empty text has none.
-pub fn socket_addrs(given: &str) -> Parsed<Vec<SocketAddr>> {
-    let one =
-        |item: &str| item.trim().parse().map_err(|_| format!("addresses as ip:port, separated by commas ({item:?})"));
-    if given.is_empty() { Ok(Vec::new()) } else { given.split(',').map(one).collect() }
+/// Parses pools of engines; an empty text has none.
+pub fn pools(given: &str) -> Parsed<StaticPools> {
+    given.parse().map_err(|why| format!("engines as [POOL=]URL, separated by commas ({why})"))
+}
+
+/// Parses networks; an empty text stands for the default.
+pub fn networks(given: &str) -> Parsed<Networks> {
+    given.parse().map_err(|why| format!("networks such as 10.0.0.0/8, separated by commas ({why})"))
 }
 
 /// Parses an address to connect to: host:port.

@@ -10,6 +10,7 @@ use crate::config::{Problem, parse};
 use prefixd_index::RankConfig;
 use prefixd_net::BaseUrl;
 use prefixd_raft::{BootstrapMode, Peer};
+use prefixd_routing::engines::config::{Networks, StaticPools};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -228,8 +229,12 @@ settings! {
         kv_indexer_model: Option<String> = "", parse::optional(parse::text);
         #[doc = "Tenant of the requests on these addresses. HTTP requests can name another one: /t/TENANT/v1/route."]
         gateway_tenant: String = "default", parse::text;
-        #[doc = "Engines without a sidecar as ip:port, separated by commas. They get the requests of tenants without registered engines."]
-        engine_endpoints: Vec<SocketAddr> = "", parse::socket_addrs;
+        #[doc = "Pools of --gateway-tenant, as [POOL=]URL separated by commas, such as `http://gpu1:8000,canary=http://canary.svc:8000`. A host name stands for all its addresses. Items without a name form the pool of requests that name none; without such items, that pool is the gateway's subset, or else the registered engines."]
+        engines: StaticPools = "", parse::pools;
+        #[doc = "Networks in which registered engines, and those of a gateway's subset, may be, as CIDR blocks separated by commas. Nodes send them prompts. Unset: all but link-local addresses."]
+        engine_networks: Networks = "", parse::networks;
+        #[doc = "File with the API key of the engines of --gateway-tenant, for the node's own requests. Unset: it uses the key of the request that it routes."]
+        engine_key_file: Option<PathBuf> = "", parse::optional(parse::path);
         #[doc = "Requests get status 429 when all engines have this many waiting requests; 0 for no limit."]
         max_waiting_requests: u64 = "0", parse::whole(0..=u32::MAX as u64);
         #[doc = "Allow the addresses of this group on other addresses than loopback without --tenant-token-file, and don't check tokens there. Most gateways can't send one."]
@@ -240,7 +245,7 @@ settings! {
         tokenizer_models_dir: Option<PathBuf> = "", parse::optional(parse::path);
         #[doc = "Maximum size of prompt_text in a lookup, and of a prompt that RenderTemplate returns. Larger lookups get NO_HINT."]
         max_prompt_bytes: usize = "1MiB", parse::bytes(0..=1 << 30);
-        #[doc = "Maximum number of prompt texts that are being tokenized or wait for it; further lookups get NO_HINT."]
+        #[doc = "Maximum number of prompt texts that are being tokenized or wait for it; one tenant gets at most half. Further lookups get NO_HINT, and further requests are routed by load."]
         max_tokenizations: u64 = "64", parse::whole(1..=65_536);
         #[doc = "Timeout of a tokenization for lookups without a deadline; they then return TIMEOUT."]
         tokenization_timeout: Duration = "5s", parse::duration(ms(1)..=days(1));

@@ -1,6 +1,7 @@
 //! EngineReports: registrations and reports of sidecars. The log decides whether a report applies; this service tells the sidecar
 //! by comparing what the index has of its replica afterwards.
 
+use crate::auth::tenants::Right;
 use crate::grpc::GrpcContext;
 use crate::grpc::service::authorize;
 use prefixd_index::command::Command;
@@ -22,13 +23,13 @@ impl EngineReports for EngineReportsService {
         &self,
         request: Request<wire::RegisterRequest>,
     ) -> Result<Response<wire::RegisterResponse>, Status> {
-        authorize(&self.0, &request, &request.get_ref().tenant_id)?;
+        authorize(&self.0, &request, &request.get_ref().tenant_id, Right::Report)?;
         self.0.register_engine(request.into_inner()).await.map(Response::new)
     }
 
     async fn report(&self, request: Request<wire::ReportRequest>) -> Result<Response<wire::ReportResponse>, Status> {
         let tenant = request.get_ref().update.as_ref().map_or("", |update| &update.tenant_id);
-        authorize(&self.0, &request, tenant)?;
+        authorize(&self.0, &request, tenant, Right::Report)?;
         let result = self.0.engine_report(request.into_inner()).await?;
         Ok(Response::new(wire::ReportResponse { result: result as i32 }))
     }
@@ -38,6 +39,11 @@ impl GrpcContext {
     async fn register_engine(&self, message: wire::RegisterRequest) -> Result<wire::RegisterResponse, Status> {
         self.check_not_stopping()?;
         let registration = engines::registration(message).map_err(Status::invalid_argument)?;
+        // A replica without an address is found by lookups, but is in no pool.
+        if !registration.info.address.is_empty() {
+            let checked = self.router.pools().config().networks.check(&registration.info.address);
+            checked.map_err(|why| Status::invalid_argument(format!("replica.address: {why}")))?;
+        }
         let (id, number) = (registration.id.clone(), registration.number);
         let proposed = self.node.propose(Command::RegisterEngine(Box::new(registration))).await;
         proposed.map_err(|error| self.submit_status(error))?;

@@ -6,6 +6,7 @@
 //! it expands to.
 
 use crate::auth::CallerToken;
+use crate::auth::tenants::Right;
 use crate::grpc::GrpcContext;
 use futures::stream::FuturesOrdered;
 use futures::{FutureExt, StreamExt};
@@ -105,7 +106,7 @@ impl GrpcContext {
         while let Some(message) = next {
             match message {
                 Ok(Some(mut report)) => {
-                    let added = self.tenants.authorize(token, report.tenant());
+                    let added = self.tenants.authorize(token, report.tenant(), Right::Report);
                     if let Err(status) = added.and_then(|()| self.add_part(&mut report, batch)) {
                         return Some(Err(status));
                     }

@@ -3,12 +3,12 @@
 use crate::grpc::GrpcContext;
 use prefixd_proto::inferencecache::{LookupPdRouteRequest, LookupPdRouteResponse};
 use prefixd_routing::Reason;
-use prefixd_routing::engines::registry::Replica;
+use prefixd_routing::engines::pool::Replica;
 use prefixd_routing::router::PromptRequest;
 
 impl GrpcContext {
     /// Chooses both engines. Without a registered engine, the answer is NO_HINT.
-    pub(super) async fn pd_route(&self, request: &LookupPdRouteRequest) -> LookupPdRouteResponse {
+    pub(super) fn pd_route(&self, request: &LookupPdRouteRequest) -> LookupPdRouteResponse {
         let hash = request.prefix_hash.as_ref().try_into().map(u64::from_be_bytes);
         let token_ids = request.token_ids.get(..self.max_token_ids).unwrap_or(&request.token_ids);
         let prompt = PromptRequest {
@@ -19,7 +19,7 @@ impl GrpcContext {
             cache_salt: &request.cache_salt,
             prefix_hash: hash.ok().map(|hash| (hash, u32::try_from(request.prefix_token_count).unwrap_or(0))),
         };
-        let Ok(route) = self.router.route_prompt(&prompt).await else {
+        let Ok(route) = self.router.route_prompt(&prompt) else {
             return LookupPdRouteResponse { reason_code: "NO_HINT".into(), ..Default::default() };
         };
         let headers = route.headers().into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
@@ -30,11 +30,11 @@ impl GrpcContext {
             decode_replica_id: decode.id.as_ref().into(),
             transport_hint: transport(prefill).into(),
             reason_code: reason_code.into(),
-            prefill_address: prefill.address.to_string(),
+            prefill_address: prefill.engine.address.to_string(),
             prefill_data_parallel_rank: prefill.rank.unwrap_or(0),
             prefill_bootstrap_port: prefill.bootstrap_port,
             prefill_matched_tokens: route.cached_tokens,
-            decode_address: decode.address.to_string(),
+            decode_address: decode.engine.address.to_string(),
             decode_data_parallel_rank: decode.rank.unwrap_or(0),
             headers,
         }
@@ -43,7 +43,7 @@ impl GrpcContext {
 
 /// Transport that an engine uses by default. vLLM has a bootstrap port only with Mooncake.
 fn transport(prefill: &Replica) -> &'static str {
-    match (&*prefill.engine, prefill.bootstrap_port) {
+    match (&*prefill.kind, prefill.bootstrap_port) {
         ("sglang", _) | ("vllm", 1..) => "Mooncake",
         ("vllm", 0) => "NIXL",
         _ => "Direct",

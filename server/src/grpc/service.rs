@@ -1,6 +1,7 @@
 //! The InferenceCache gRPC service: checks that the token of each call allows its tenant, and passes the call on to the
 //! module that handles it.
 
+use crate::auth::tenants::Right;
 use crate::auth::{ALL_TENANTS, CallerToken};
 use crate::grpc::call_bytes::Caller;
 use crate::grpc::streams::Responses;
@@ -27,14 +28,19 @@ const SMALL_ANSWER_TOKENS: usize = 4_096;
 pub(super) struct InferenceCacheService(pub(super) Arc<GrpcContext>);
 
 impl InferenceCacheService {
-    fn authorize<T>(&self, request: &Request<T>, tenant: &str) -> Result<(), Status> {
-        authorize(&self.0, request, tenant)
+    fn authorize_lookup<T>(&self, request: &Request<T>, tenant: &str) -> Result<(), Status> {
+        authorize(&self.0, request, tenant, Right::Lookup)
     }
 }
 
 /// Checks that the caller's token allows the tenant of a unary call.
-pub(super) fn authorize<T>(context: &GrpcContext, request: &Request<T>, tenant: &str) -> Result<(), Status> {
-    context.tenants.authorize(&token_of(request), tenant)
+pub(super) fn authorize<T>(
+    context: &GrpcContext,
+    request: &Request<T>,
+    tenant: &str,
+    right: Right,
+) -> Result<(), Status> {
+    context.tenants.authorize(&token_of(request), tenant, right)
 }
 
 /// Token of a call. [`crate::grpc::load_shedding`] has checked that it is in the file.
@@ -48,7 +54,7 @@ impl InferenceCache for InferenceCacheService {
         &self,
         request: Request<wire::RenderTemplateRequest>,
     ) -> Result<Response<wire::RenderTemplateResponse>, Status> {
-        self.authorize(&request, &request.get_ref().tenant_id)?;
+        self.authorize_lookup(&request, &request.get_ref().tenant_id)?;
         let caller = Caller::of(request.extensions());
         let rendered = self.0.render_template(request.into_inner()).await;
         let mut response = Response::new(wire::RenderTemplateResponse::default());
@@ -67,7 +73,7 @@ impl InferenceCache for InferenceCacheService {
             ReceivedLookup::Long(decoder) => Box::pin(self.0.decode_lookup(decoder, Caller::of(&extensions))).await?,
         };
         let request = Request::from_parts(metadata, extensions, message);
-        self.authorize(&request, &request.get_ref().tenant_id)?;
+        self.authorize_lookup(&request, &request.get_ref().tenant_id)?;
         let arrived = request.extensions().get::<HeadersArrived>().map_or(started, |arrived| arrived.0);
         let caller_deadline = deadline::from_metadata(request.metadata(), arrived);
         let message = request.get_ref();
@@ -93,15 +99,15 @@ impl InferenceCache for InferenceCacheService {
         &self,
         request: Request<wire::LookupPdRouteRequest>,
     ) -> Result<Response<wire::LookupPdRouteResponse>, Status> {
-        self.authorize(&request, &request.get_ref().tenant_id)?;
-        Ok(Response::new(self.0.pd_route(request.get_ref()).await))
+        self.authorize_lookup(&request, &request.get_ref().tenant_id)?;
+        Ok(Response::new(self.0.pd_route(request.get_ref())))
     }
 
     async fn get_cache_state(
         &self,
         request: Request<wire::GetCacheStateRequest>,
     ) -> Result<Response<wire::GetCacheStateResponse>, Status> {
-        self.authorize(&request, &request.get_ref().tenant_id)?;
+        self.authorize_lookup(&request, &request.get_ref().tenant_id)?;
         let caller = Caller::of(request.extensions());
         let mut response = Response::new(wire::GetCacheStateResponse::default());
         response.extensions_mut().insert(self.0.cache_state(request.into_inner(), caller)?);
@@ -114,7 +120,7 @@ impl InferenceCache for InferenceCacheService {
     }
 
     async fn publish_event(&self, request: Request<wire::CacheEvent>) -> Result<Response<wire::Ack>, Status> {
-        self.authorize(&request, &request.get_ref().tenant_id)?;
+        authorize(&self.0, &request, &request.get_ref().tenant_id, Right::Report)?;
         self.0.publish(request.into_inner()).await.map(Response::new)
     }
 
@@ -124,7 +130,7 @@ impl InferenceCache for InferenceCacheService {
         &self,
         request: Request<wire::StreamEventsRequest>,
     ) -> Result<Response<Self::StreamCacheEventsStream>, Status> {
-        self.authorize(&request, &request.get_ref().tenant_id)?;
+        self.authorize_lookup(&request, &request.get_ref().tenant_id)?;
         let caller = (Caller::of(request.extensions()), token_of(&request));
         self.0.cache_events(request.into_inner(), caller)
     }
@@ -136,7 +142,7 @@ impl InferenceCache for InferenceCacheService {
         request: Request<wire::StreamMetricsRequest>,
     ) -> Result<Response<Self::StreamMetricsStream>, Status> {
         // Metrics are about all tenants.
-        self.authorize(&request, ALL_TENANTS)?;
+        self.authorize_lookup(&request, ALL_TENANTS)?;
         let caller = (Caller::of(request.extensions()), token_of(&request));
         self.0.metric_values(request.into_inner(), caller).map(Response::new)
     }

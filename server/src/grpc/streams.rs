@@ -1,5 +1,6 @@
 //! StreamCacheEvents and StreamMetrics. A slow reader delays nobody: it misses events and is told so, and gets only the latest metrics.
 
+use crate::auth::tenants::Right;
 use crate::auth::{ALL_TENANTS, CallerToken};
 use crate::grpc::GrpcContext;
 use crate::grpc::call_bytes::Caller;
@@ -128,7 +129,7 @@ async fn serve<T>(
     let is_forbidden = async {
         loop {
             tokio::time::sleep(TOKEN_CHECK_INTERVAL).await;
-            if let Err(status) = context.tenants.authorize(&token, &tenant) {
+            if let Err(status) = context.tenants.authorize(&token, &tenant, Right::Lookup) {
                 return status;
             }
         }

@@ -20,12 +20,13 @@ impl GrpcContext {
             Some(template) => {
                 response.template_revision = template.revision.to_string();
                 let max_bytes = self.max_prompt_bytes;
-                let rendered = self
-                    .router
-                    .tokenizer()
-                    .workers()
-                    .run(move || render_prompt(&template.text, variables, max_bytes))
-                    .await;
+                let rendered = match self.router.tokenizer().workers().admit(&template.id.tenant) {
+                    Some(slot) => slot.run(move || render_prompt(&template.text, variables, max_bytes)).await,
+                    None => {
+                        response.error = "the tenant has its share of --max-tokenizations: retry later".into();
+                        None
+                    }
+                };
                 match rendered {
                     Some(Ok(prompt)) => {
                         response.stable_prefix_hash = stable_prefix_hash(&prompt).into();

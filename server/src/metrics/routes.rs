@@ -1,7 +1,7 @@
 //! Metrics of the engines that were chosen for gateways, and of their load.
 
 use crate::metrics::MAX_LABEL_VALUES;
-use crate::metrics::sample::gauges;
+use crate::metrics::sample::{counters, gauges};
 use prefixd_index::View;
 use prefixd_index::delta::Stats;
 use prefixd_routing::router::Router;
@@ -62,7 +62,33 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, router: &Router) -> fm
         encoder,
         "prefixd_local_tokenizers",
         "Tokenizers of this node by whether they give the same token ids as the engine",
-        tokenizers.iter().map(|(model, state)| ([("model", &**model), ("state", state.as_str())], 1.0)),
+        tokenizers.iter().map(|((tenant, model), state)| {
+            ([("tenant", &**tenant), ("model", &**model), ("state", state.as_str())], 1.0)
+        }),
+    )?;
+    let engines: Vec<_> = router
+        .conditions()
+        .into_iter()
+        .take(MAX_LABEL_VALUES)
+        .map(|(tenant, address, condition)| (tenant, address.to_string(), condition))
+        .collect();
+    gauges(
+        encoder,
+        "prefixd_engine_condition",
+        "1 for what this node thinks of each engine in a pool",
+        engines.iter().map(|(tenant, address, condition)| {
+            ([("tenant", &**tenant), ("endpoint", &**address), ("condition", condition.as_str())], 1.0)
+        }),
+    )?;
+    counters(
+        encoder,
+        "prefixd_replica_route_requests",
+        "Requests of gateways by model and chosen replica",
+        router
+            .replica_requests()
+            .iter()
+            .take(MAX_LABEL_VALUES)
+            .map(|((model, replica), n)| ([("model", &**model), ("replica", &**replica)], *n)),
     )?;
     router.metrics().encode(encoder)
 }

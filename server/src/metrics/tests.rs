@@ -37,8 +37,17 @@ fn render(metrics: &Arc<Metrics>) -> String {
     };
     let view = Arc::new(Index::new(1).view());
     let limits = TokenLimits { max_bytes: 0, max_concurrent: 0, timeout: Duration::ZERO };
-    let index = Arc::new(move || prefixd_routing::IndexView { view: Arc::clone(&view), now_us: 0 });
-    _ = metrics.router.set(Router::new(index, LocalModels::default(), limits, RouterConfig::default()));
+    let index = Arc::new(move || prefixd_routing::IndexView {
+        view: Arc::clone(&view),
+        now_us: 0,
+        freshness: prefixd_routing::Freshness::Current,
+    });
+    _ = metrics.router.set(Router::new(
+        index,
+        LocalModels::default(),
+        RouterConfig { engines: Default::default(), tokens: limits, max_waiting_requests: 0 },
+        tokio::runtime::Builder::new_current_thread().build().unwrap().handle().clone(),
+    ));
     let registry = registry_of(NodeCollector { metrics: metrics.clone(), scrape: Box::new(scrape) });
     let mut page = String::new();
     prometheus_text::encode(&mut page, &registry).unwrap();

@@ -4,8 +4,8 @@ use crate::advice::lookup::gate_label;
 use crate::metrics::Metrics;
 use parking_lot::Mutex;
 use prefixd_index::Gate;
+use prefixd_routing::Reason;
 use prefixd_routing::metrics::TokenKind;
-use prefixd_routing::{NoRoute, Reason};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -120,10 +120,10 @@ impl Metrics {
         let routes = router.metrics();
         totals.asked += routes.prompt_tokens(TokenKind::Asked).get();
         totals.matched += routes.prompt_tokens(TokenKind::Cached).get();
-        for reason in Reason::ALL.map(Reason::as_str).into_iter().chain(NoRoute::ALL.map(NoRoute::as_str)) {
+        for reason in Reason::ALL {
             let count = routes.requests(reason).get();
             totals.lookups += count;
-            if reason != Reason::CachedPrefix.as_str() {
+            if reason != Reason::CachedPrefix {
                 *totals.without_hint.entry(route_label(reason)).or_default() += count;
             }
         }
@@ -132,17 +132,11 @@ impl Metrics {
 }
 
 /// Says why no engine was chosen for its cache.
-fn route_label(reason: &str) -> &'static str {
-    let is = |expected: Reason| reason == expected.as_str();
-    let refused = |expected: NoRoute| reason == expected.as_str();
-    match () {
-        () if is(Reason::Load) => gate_label(Gate::NoMatch),
-        () if is(Reason::UnknownTokens) => gate_label(Gate::Untokenized),
-        () if is(Reason::UnknownBody) => "The request is not one of the OpenAI API",
-        () if refused(NoRoute::NoEngine) => gate_label(Gate::UnknownModel),
-        () if refused(NoRoute::NoneAllowed) => "The gateway allows no engine of the model",
-        () if refused(NoRoute::Busy) => "All engines have too many waiting requests",
-        () => "The node was starting",
+fn route_label(reason: Reason) -> &'static str {
+    match reason {
+        Reason::StoredResponse => "The request refers to a stored response",
+        Reason::NoPrompt => "The request has no prompt",
+        reason => reason.problem().map_or(gate_label(Gate::NoMatch), |(what, _)| what),
     }
 }
 

@@ -1,9 +1,10 @@
 //! Ports on which gateways ask for the engine of a request. Each is off unless its address is set. docs/GATEWAYS.md describes them.
 
 use crate::auth::TenantTokens;
+use crate::auth::tenants::Right;
 use crate::config::Config;
 use crate::config::credentials::Credentials;
-use crate::health::{Readiness, STOPPING};
+use crate::health::{HealthSampler, Readiness, STOPPING};
 use crate::startup::listeners::FrontListeners;
 use prefixd_net::certificates::PortCertificates;
 use prefixd_net::http_server::{self, HttpLimits};
@@ -13,17 +14,18 @@ use prefixd_net::{ALPN_GRPC, Identity, server_config};
 use prefixd_proto::ext_proc::external_processor_server::ExternalProcessorServer;
 use prefixd_proto::kv_indexer::kv_indexer_server::KvIndexerServer;
 use prefixd_raft::Node;
-use prefixd_routing::IndexView;
-use prefixd_routing::api::authorize::Authorize;
+use prefixd_routing::api::authorize::{Authorize, Credential};
 use prefixd_routing::api::ext_proc::EndpointPicker;
 use prefixd_routing::api::route;
 use prefixd_routing::api::sglang::SglKvIndexer;
+use prefixd_routing::engines::config::EngineConfig;
 use prefixd_routing::router::{Router, RouterConfig};
 use prefixd_routing::tokenize::TokenLimits;
-use prefixd_routing::tokenize::check::TokenizerState;
 use prefixd_routing::tokenize::local::LocalModels;
+use prefixd_routing::{Freshness, IndexView};
 use std::net::TcpListener;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -41,37 +43,45 @@ const MAX_PROCESSING_BYTES: usize = 64 << 20;
 const HEALTH_SERVICES: [&str; 5] =
     ["liveness", "", "readiness", "envoy.service.ext_proc.v3.ExternalProcessor", "inference-extension"];
 
-/// Creates the router that all fronts share.
-pub fn router(config: &Config, node: &Node, models: LocalModels) -> Arc<Router> {
-    let settings = &config.settings;
-    let limits = TokenLimits {
-        max_bytes: settings.max_prompt_bytes,
-        max_concurrent: usize::try_from(settings.max_tokenizations).unwrap_or(usize::MAX),
-        timeout: settings.tokenization_timeout,
-    };
+/// Creates the router that all fronts share. It watches the engines on `runtime`.
+pub fn router(
+    config: &Config,
+    node: &Node,
+    health: Arc<HealthSampler>,
+    models: LocalModels,
+    credentials: &Credentials,
+    runtime: &PortRuntime,
+) -> Arc<Router> {
+    let (settings, key) = (&config.settings, credentials.engine_key.clone());
     let router = RouterConfig {
-        endpoints: settings.engine_endpoints.clone(),
+        engines: EngineConfig {
+            gateway_tenant: settings.gateway_tenant.as_str().into(),
+            pools: settings.engines.clone(),
+            networks: settings.engine_networks.clone(),
+            key: Arc::new(move || Some(format!("Bearer {}", key.as_ref()?.current()).into())),
+            replica_timeout: settings.replica_timeout,
+        },
+        tokens: TokenLimits {
+            max_bytes: settings.max_prompt_bytes,
+            max_concurrent: usize::try_from(settings.max_tokenizations).unwrap_or(usize::MAX),
+            timeout: settings.tokenization_timeout,
+        },
         max_waiting_requests: u32::try_from(settings.max_waiting_requests).unwrap_or(u32::MAX),
     };
-    let index = node.clone();
-    let router =
-        Router::new(Arc::new(move || IndexView { view: index.view(), now_us: index.now_us() }), models, limits, router);
-    let tokenizers = Arc::downgrade(&router);
-    node.set_warnings(move || tokenizers.upgrade().map(|router| tokenizer_warnings(&router)).unwrap_or_default());
-    router
-}
-
-/// Names the models for which the tokenizer of this node isn't used.
-fn tokenizer_warnings(router: &Router) -> Vec<String> {
-    let states = router.tokenizer().states().into_iter();
-    let different = states.filter(|(_, state)| *state == TokenizerState::Different);
-    let warning = |(model, _)| {
-        format!(
-            "the tokenizer of {model} in --tokenizer-models-dir gives other token ids than the engine, which is asked instead: copy \
-             the engine's tokenizer and chat template, and restart this node"
-        )
+    let (index, max_staleness) = (node.clone(), settings.max_staleness);
+    let read_index = move || {
+        let sample = health.sample();
+        let freshness = match Duration::from_millis(sample.stale_ms()) {
+            _ if !sample.has_been_ready => Freshness::Starting,
+            staleness if staleness > max_staleness => Freshness::Stale,
+            _ => Freshness::Current,
+        };
+        IndexView { view: index.view(), now_us: index.now_us(), freshness }
     };
-    different.map(warning).collect()
+    let router = Router::new(Arc::new(read_index), models, router, runtime.handle().clone());
+    let weak = Arc::downgrade(&router);
+    node.set_warnings(move || weak.upgrade().map(|router| router.warnings()).unwrap_or_default());
+    router
 }
 
 /// Starts the ports. They close when `draining` is cancelled, after the calls in progress.
@@ -93,6 +103,7 @@ pub(crate) async fn start(
     let settings = &config.settings;
     let (tenant, tls) = (settings.gateway_tenant.as_str(), credentials.grpc.as_ref().map(PortCertificates::server_tls));
     let authorize = authorize(&credentials.tenants, settings.insecure_gateway_ports);
+    router.pools().watch_gateway_tenant();
     let runtimes = PortRuntime::start_per_core("gateway")?;
     let max_connections = usize::try_from(settings.max_grpc_connections).unwrap_or(usize::MAX);
     let mut serve_grpc = |listener: TcpListener, tls: Option<PortTls>, routes: Routes| {
@@ -109,9 +120,9 @@ pub(crate) async fn start(
         Ok::<_, BoxError>(())
     };
     if endpoint_picker.is_some() || endpoint_picker_health.is_some() {
-        let health = health(readiness, Arc::clone(router)).await;
+        let health = health(readiness).await;
         if let Some(listener) = endpoint_picker {
-            let picker = EndpointPicker::new(Arc::clone(router), tenant, Arc::clone(&authorize));
+            let picker = EndpointPicker::new(Arc::clone(router), tenant, Arc::clone(&authorize), draining.clone());
             let picker = ExternalProcessorServer::new(picker)
                 .max_decoding_message_size(MAX_PROCESSING_BYTES)
                 .max_encoding_message_size(usize::MAX);
@@ -145,15 +156,17 @@ pub(crate) async fn start(
 /// Check of the callers' tenant tokens. With `is_insecure`, everybody may use these ports.
 fn authorize(tokens: &Arc<TenantTokens>, is_insecure: bool) -> Authorize {
     let tokens = Arc::clone(tokens);
-    Arc::new(move |headers, tenant| match is_insecure {
-        true => Ok(()),
-        false => tokens.authorize(&tokens.authenticate(headers)?, tenant),
+    Arc::new(move |headers, tenant| {
+        if !is_insecure {
+            tokens.authorize(&tokens.authenticate(headers)?, tenant, Right::Lookup)?;
+        }
+        Ok(if tokens.has_token(headers) { Credential::TenantToken } else { Credential::Other })
     })
 }
 
 /// Health service of the endpoint picker. It says SERVING once the node has been ready, and from then on until it stops: without a quorum
 /// the picker still knows the engines, and it must not be away on all nodes at once.
-async fn health(mut readiness: watch::Receiver<Readiness>, router: Arc<Router>) -> HealthServer<impl Health> {
+async fn health(mut readiness: watch::Receiver<Readiness>) -> HealthServer<impl Health> {
     let (reporter, service) = tonic_health::server::health_reporter();
     let [liveness, others @ ..] = HEALTH_SERVICES;
     reporter.set_service_status(liveness, Serving).await;
@@ -165,7 +178,6 @@ async fn health(mut readiness: watch::Receiver<Readiness>, router: Arc<Router>) 
             if readiness.wait_for(|now| *now == awaited).await.is_err() {
                 return;
             }
-            router.set_ready();
             for name in others {
                 reporter.set_service_status(name, status).await;
             }

@@ -160,12 +160,13 @@ impl RunningNode {
             ConnectionLimiter::new(usize::try_from(config.settings.max_grpc_connections).unwrap_or(usize::MAX));
         let _ = metrics.connections.grpc.set(connections.clone());
         let tenants = credentials.tenants.clone();
-        let router = routing::router(config, &node, models);
+        let engines_runtime = PortRuntime::start("engines")?;
+        let router = routing::router(config, &node, health.clone(), models, &credentials, &engines_runtime);
         let _ = metrics.router.set(Arc::clone(&router));
         let (traffic, ended) = (metrics.clone(), closing.clone());
         tokio::spawn(async move { ended.run_until_cancelled(traffic.record_traffic()).await });
         let state = (health.readiness(), &draining);
-        let gateway_runtimes =
+        let mut gateway_runtimes =
             routing::start(config, listeners.fronts, &router, &credentials, &mut servers, state).await?;
         let registry = metrics::registry(metrics.clone(), node.clone(), credentials.clone());
         let parts = grpc::GrpcParts {
@@ -180,6 +181,7 @@ impl RunningNode {
         let context = grpc::GrpcContext::new(config, parts);
         let (tls, grpc_closing) = (credentials.grpc.as_ref().map(PortCertificates::server_tls), draining.clone());
         servers.spawn(async move { Ok(grpc::serve(context, listeners.grpc, tls, connections, grpc_closing).await?) });
+        gateway_runtimes.push(engines_runtime);
         let runtimes = (http_runtime, gateway_runtimes);
         Ok(Self { node, servers, stopping, draining, ingest_ended, metrics, closing, _runtimes: runtimes })
     }

@@ -46,7 +46,7 @@ async fn start(flags: &[(&str, &str)]) -> (Server, [String; 2]) {
     (server, addresses)
 }
 
-fn engine(name: &str, address: &str) -> RegisteredReplica {
+pub(super) fn engine(name: &str, address: &str) -> RegisteredReplica {
     RegisteredReplica {
         replica_id: name.into(),
         address: format!("http://{address}"),
@@ -59,7 +59,7 @@ fn engine(name: &str, address: &str) -> RegisteredReplica {
 }
 
 /// Registers an engine that has a prompt with these tokens.
-async fn register(server: &Server, replica: RegisteredReplica, tokens: &[u32]) {
+pub(super) async fn register(server: &Server, replica: RegisteredReplica, tokens: &[u32]) {
     let mut client = EngineReportsClient::new(server.channel().await);
     let name = replica.replica_id.clone();
     let request = RegisterRequest {
@@ -82,7 +82,7 @@ async fn register(server: &Server, replica: RegisteredReplica, tokens: &[u32]) {
     client.report(report).await.unwrap();
 }
 
-async fn post_json(addr: SocketAddr, path: &str, body: String) -> (u16, serde_json::Value) {
+pub(super) async fn post_json(addr: SocketAddr, path: &str, body: String) -> (u16, serde_json::Value) {
     let url = format!("http://{addr}{path}");
     let send = move || {
         let agent = ureq::Agent::config_builder().http_status_as_error(false).build().new_agent();
@@ -93,7 +93,7 @@ async fn post_json(addr: SocketAddr, path: &str, body: String) -> (u16, serde_js
     (status, serde_json::from_str(&text).unwrap_or(serde_json::Value::Null))
 }
 
-async fn route(server: &Server, body: &serde_json::Value) -> serde_json::Value {
+pub(super) async fn route(server: &Server, body: &serde_json::Value) -> serde_json::Value {
     let (status, answer) = post_json(server.bound.route.unwrap(), "/v1/route", body.to_string()).await;
     assert_eq!(status, 200, "{answer}");
     answer
@@ -116,9 +116,9 @@ async fn routes_requests_of_the_openai_api() {
     // (path, body, reason, whether there is an engine)
     let rows = [
         ("/v1/route", json!({"model": "sql", "prompt": [1, 2]}).to_string(), "load", true),
-        ("/v1/route", json!({"model": "unknown", "prompt": [1, 2, 3, 4]}).to_string(), "load", true),
+        ("/v1/route", json!({"model": "unknown", "prompt": [1, 2, 3, 4]}).to_string(), "unknown_model", false),
         ("/v1/route", "{".to_owned(), "unknown_body", true),
-        ("/v1/route", String::new(), "unknown_body", true),
+        ("/v1/route", String::new(), "no_prompt", true),
         ("/v1/route", " ".repeat(20 << 20), "unknown_body", true),
         ("/t/other/v1/route", json!({"model": "m", "prompt": "hi"}).to_string(), "no_engine", false),
     ];
@@ -133,7 +133,7 @@ async fn routes_requests_of_the_openai_api() {
     server.stop().await;
 }
 
-fn headers(end_of_stream: bool, mode: Option<BodySendMode>, allowed: Option<&str>) -> ProcessingRequest {
+pub(super) fn headers(end_of_stream: bool, mode: Option<BodySendMode>, allowed: Option<&str>) -> ProcessingRequest {
     let header = |key: &str, value: &str| HeaderValue {
         key: key.into(),
         value: String::new(),
@@ -153,16 +153,16 @@ fn headers(end_of_stream: bool, mode: Option<BodySendMode>, allowed: Option<&str
     }
 }
 
-fn part(part: Part) -> ProcessingRequest {
+pub(super) fn part(part: Part) -> ProcessingRequest {
     ProcessingRequest { request: Some(part), ..Default::default() }
 }
 
-fn body(body: &str, end_of_stream: bool) -> ProcessingRequest {
+pub(super) fn body(body: &str, end_of_stream: bool) -> ProcessingRequest {
     part(Part::RequestBody(HttpBody { body: body.to_owned().into(), end_of_stream }))
 }
 
 /// Sends the messages of one request, and returns the answers.
-async fn process(server: &Server, messages: Vec<ProcessingRequest>) -> Vec<ProcessingResponse> {
+pub(super) async fn process(server: &Server, messages: Vec<ProcessingRequest>) -> Vec<ProcessingResponse> {
     let url = format!("http://{}", server.bound.endpoint_picker.unwrap());
     let channel = Endpoint::from_shared(url).unwrap().connect().await.unwrap();
     let mut client = ExternalProcessorClient::new(channel).max_encoding_message_size(64 << 20);
@@ -175,7 +175,7 @@ async fn process(server: &Server, messages: Vec<ProcessingRequest>) -> Vec<Proce
 }
 
 /// Describes an answer in a few words.
-fn describe(answer: &ProcessingResponse) -> String {
+pub(super) fn describe(answer: &ProcessingResponse) -> String {
     let destination = || {
         let value::Kind::StructValue(namespace) =
             answer.dynamic_metadata.as_ref()?.fields.get("envoy.lb")?.kind.as_ref()?
@@ -242,6 +242,11 @@ async fn picks_endpoints_for_envoy() {
         (
             "none allowed",
             vec![headers(false, Some(Buffered), Some("10.1.1.1")), body(&chat, true)],
+            vec!["headers ".to_owned(), "body ".to_owned()],
+        ),
+        (
+            "empty pool",
+            vec![headers(false, Some(Buffered), Some("")), body(&chat, true)],
             vec!["headers ".to_owned(), "status 503".to_owned()],
         ),
         ("no headers", vec![body(&chat, true)], vec![format!("body {a}")]),
@@ -299,12 +304,13 @@ async fn a_tokenizer_that_differs_from_the_engine_is_not_used() {
     let chat = json!({"model": "m", "messages": [{"role": "user", "content": "w1"}]});
     // The engine gives other ids, which it has cached.
     wait_until("the engine is asked", async || route(&server, &chat).await["endpoint"] == *a).await;
-    let is_known =
-        async || server.metric("prefixd_local_tokenizers{model=\"m\",state=\"different\"}").await == Some(1.0);
+    let is_known = async || {
+        server.metric("prefixd_local_tokenizers{tenant=\"t\",model=\"m\",state=\"different\"}").await == Some(1.0)
+    };
     wait_until("the tokenizers were compared", is_known).await;
     let node = Endpoint::from_shared(format!("http://{}", server.bound.node)).unwrap().connect().await.unwrap();
     let status = AdminClient::new(node).status(StatusRequest {}).await.unwrap().into_inner();
-    assert!(matches!(&status.warnings[..], [warning] if warning.contains("the tokenizer of m ")), "{status:?}");
+    assert!(status.warnings.iter().any(|warning| warning.contains("the tokenizer of m ")), "{status:?}");
     assert_eq!(route(&server, &chat).await["reason"], "cached_prefix");
     server.stop().await;
 }

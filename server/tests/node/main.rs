@@ -14,6 +14,7 @@ mod node_tls;
 mod overview;
 mod page;
 mod policy_file;
+mod pools;
 mod prompt_text;
 mod streams;
 mod tls;

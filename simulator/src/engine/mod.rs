@@ -103,6 +103,7 @@ pub async fn bind(config: &Config) -> io::Result<impl Future<Output = io::Result
     };
     let routes = axum::Router::new()
         .route("/readyz", get(async || "ready\n"))
+        .route("/health", get(async || ""))
         .route("/version", get(async || Json(json!({"version": env!("CARGO_PKG_VERSION")}))))
         .route("/v1/models", get(models))
         .route("/kv_event_sources", get(event_sources))

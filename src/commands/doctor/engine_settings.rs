@@ -1,6 +1,8 @@
 //! Finds the wrong settings of one engine, for `prefixd doctor` and for `prefixd sidecar --check`.
 
 use super::report::Problem;
+use prefixd_net::http_client::HttpClient;
+use prefixd_routing::engines::probe::Probe;
 use prefixd_sidecar::EngineSettings;
 use prefixd_sidecar::cached_prompt::cached_prompt;
 use prefixd_sidecar::discovery::{EVENTS_PORT, Engine, Kind, discover};
@@ -44,6 +46,20 @@ pub(super) async fn inspect(settings: &EngineSettings) -> Result<Inspection, Pro
     let mut faults = Vec::new();
     let mut add =
         |effect, what: &str, cure: String| faults.push((effect, Problem::new(format!("{api}: {what}"), cure)));
+    let probe = Probe { client: &HttpClient::default(), url: &api.url, authorization: None };
+    if let Some(problem) = probe.health().await.problem() {
+        add(
+            Effect::NoHits,
+            &format!("the engine {problem}"),
+            "Read its log. Nodes send it no requests until it is healthy.".into(),
+        );
+    } else if probe.is_asleep().await == Some(true) {
+        add(
+            Effect::NoHits,
+            "the engine is asleep",
+            "Wake it with POST /wake_up. Nodes send it no requests until then.".into(),
+        );
+    }
     if sockets.is_empty() {
         add(Effect::NoHits, &found.events_problem(), format!("Start it with {}", found.kind.events_flag()));
     }

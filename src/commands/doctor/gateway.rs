@@ -10,9 +10,11 @@ use prefixd_proto::call_failure::CallFailure;
 use prefixd_proto::ext_proc::external_processor_client::ExternalProcessorClient;
 use prefixd_proto::ext_proc::processing_request::Request as Part;
 use prefixd_proto::ext_proc::processing_response::Response as Answer;
+use prefixd_proto::ext_proc::value::Kind;
 use prefixd_proto::ext_proc::{
-    BodySendMode, HeaderMap, HeaderMutation, HttpBody, HttpHeaders, ProcessingRequest, ProtocolConfiguration,
+    BodySendMode, HeaderMap, HeaderMutation, HttpBody, HttpHeaders, ProcessingRequest, ProtocolConfiguration, Struct,
 };
+use prefixd_routing::Reason;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
@@ -116,16 +118,26 @@ async fn pick(channel: Channel, request: &Value) -> Result<Result<String, String
         let mut headers = headers.filter_map(|option| option.header.as_ref());
         headers.find(|header| header.key == name).map(|header| String::from_utf8_lossy(&header.raw_value).into_owned())
     };
-    match answers.message().await?.and_then(|answer| answer.response) {
+    let answer = answers.message().await?.unwrap_or_default();
+    let reason = answer.dynamic_metadata.as_ref().and_then(reason_in);
+    match answer.response {
         Some(Answer::RequestHeaders(answer)) => {
             let mutation = answer.response.as_ref().and_then(|common| common.header_mutation.as_ref());
-            Ok(header(mutation, DESTINATION).ok_or_else(|| "no engine in the answer".to_owned()))
+            Ok(header(mutation, DESTINATION)
+                .ok_or_else(|| reason.unwrap_or_else(|| "no reason in the answer".to_owned())))
         }
         Some(Answer::ImmediateResponse(refusal)) => {
             Ok(Err(header(refusal.headers.as_ref(), "x-prefixd-refused").unwrap_or_default()))
         }
         _ => Ok(Err("an unexpected answer".to_owned())),
     }
+}
+
+/// Reason for the picker's answer, from its metadata.
+fn reason_in(metadata: &Struct) -> Option<String> {
+    let Kind::StructValue(own) = metadata.fields.get("prefixd")?.kind.as_ref()? else { return None };
+    let Kind::StringValue(reason) = own.fields.get("reason")?.kind.as_ref()? else { return None };
+    Some(reason.clone())
 }
 
 fn token_problem(what: &str) -> Problem {
@@ -157,11 +169,11 @@ impl Setup {
     }
 
     fn not_chosen(&self, what: &str, reason: &str) -> Problem {
-        match reason {
-            "busy" | "starting" => {
-                Problem::new(format!("{what} chooses no engine: {reason}"), "Run the command again later.")
-            }
-            _ => self.other_tenant(format!("{what} chooses no engine: {reason}")),
+        let what = format!("{what} chooses no engine: {reason}");
+        let known = Reason::ALL.into_iter().find(|known| known.as_str() == reason && *known != Reason::NoEngine);
+        match known.and_then(Reason::problem) {
+            Some((problem, next_step)) => Problem::new(what, format!("{problem}: {next_step}.")),
+            None => self.other_tenant(what),
         }
     }
 

@@ -3,6 +3,7 @@
 use super::node_metrics::MetricsPage;
 use super::report::{Outcome, Problem};
 use prefixd_index::Gate;
+use prefixd_routing::Reason;
 use std::collections::BTreeMap;
 
 /// Share of requests or tokens from which on a loss is worth a warning.
@@ -33,7 +34,7 @@ pub(super) fn check(pages: &[MetricsPage], model: &str) -> Outcome {
     }
     let percent = |tokens: f64| format!("{:.0}%", tokens / asked * 100.0);
     let text = format!("{} of {asked:.0} prompt tokens were cached on the recommended engine", percent(found));
-    match refusals(pages, model).or_else(|| missing_tokens(pages)) {
+    match refusals(pages, model).or_else(|| blind_requests(pages)) {
         Some(problem) => Outcome::Warning(Problem::new(format!("{text}; {}", problem.what), problem.cure)),
         None if best - found > asked * NOTABLE_SHARE => Outcome::Warning(Problem::new(
             format!("{text}, but {} on another one", percent(best)),
@@ -70,16 +71,19 @@ fn refusals(pages: &[MetricsPage], model: &str) -> Option<Problem> {
     })
 }
 
-/// Requests of gateways whose tokens weren't known in time.
-fn missing_tokens(pages: &[MetricsPage]) -> Option<Problem> {
-    let requests = |reason: &str| {
-        pages.iter().map(|page| page.sum("prefixd_route_requests_total", ("reason", reason))).sum::<f64>()
+/// The most frequent problem of the gateways' requests, if many had one.
+fn blind_requests(pages: &[MetricsPage]) -> Option<Problem> {
+    let requests = |reason: Reason| {
+        pages.iter().map(|page| page.sum("prefixd_route_requests_total", ("reason", reason.as_str()))).sum::<f64>()
     };
-    let (unknown, known) = (requests("unknown_tokens"), requests("cached_prefix") + requests("load"));
-    (unknown > (unknown + known) * NOTABLE_SHARE).then(|| {
+    let problems =
+        Reason::ALL.into_iter().filter_map(|reason| Some((requests(reason), reason.as_str(), reason.problem()?)));
+    let (count, reason, (what, next_step)) = problems.max_by(|a, b| a.0.total_cmp(&b.0))?;
+    let total: f64 = Reason::ALL.map(requests).iter().sum();
+    (count > total * NOTABLE_SHARE).then(|| {
         Problem::new(
-            format!("for {unknown:.0} of {:.0} requests the token ids weren't known in time", unknown + known),
-            "Give the nodes the tokenizers of the models with --tokenizer-models-dir.",
+            format!("{count:.0} of {total:.0} requests had the reason {reason}"),
+            format!("{what}: {next_step}."),
         )
     })
 }

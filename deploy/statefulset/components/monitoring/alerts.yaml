@@ -78,6 +78,16 @@ spec:
             summary: Only {{ $value | humanizePercentage }} of the prompt tokens in {{ $labels.namespace }} are cached, less than half of yesterday
             description: Engines compute more of the prompts, so answers begin later.
             runbook: deploy/statefulset/README.md#hits-fell
+        - alert: PrefixdRoutesBlindly
+          expr: >-
+            sum by (namespace) (rate(prefixd_route_requests_total{reason!~"cached_prefix|load|stored_response|no_prompt"}[10m]))
+            / sum by (namespace) (rate(prefixd_route_requests_total[10m])) > 0.25
+          for: 10m
+          labels: { severity: warning }
+          annotations:
+            summary: prefixd in {{ $labels.namespace }} refuses {{ $value | humanizePercentage }} of the requests, or routes them without their cache
+            description: The label reason of prefixd_route_requests_total says why, and prefixd ctl status says what to do.
+            runbook: deploy/statefulset/README.md#routes-blindly
         - alert: PrefixdReportsStopped
           expr: sum by (namespace) (rate(prefixd_ingest_updates_total[10m])) == 0 and sum by (namespace) (rate(prefixd_ingest_updates_total[10m] offset 30m)) > 0
           for: 5m

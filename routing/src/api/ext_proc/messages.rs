@@ -1,66 +1,90 @@
 //! Reads and builds messages of ext_proc.
 
-use crate::NoRoute;
-use crate::router::route::Route;
+use crate::Reason;
+use crate::engines::filter::Subset;
+use crate::router::route::{DESTINATION, PICKER_HEADERS, Route};
 use bytes::Bytes;
 use prefixd_proto::ext_proc::header_value_option::HeaderAppendAction;
 use prefixd_proto::ext_proc::processing_response::Response;
 use prefixd_proto::ext_proc::{
     BodyMutation, BodyResponse, CommonResponse, HeaderMutation, HeaderValue, HeaderValueOption, HeadersResponse,
-    HttpHeaders, HttpStatus, ImmediateResponse, Metadata, ProcessingResponse, StreamedBodyResponse, Struct,
-    TrailersResponse, Value, body_mutation, value,
+    HttpHeaders, HttpStatus, ImmediateResponse, Metadata, ProcessingResponse, StreamedBodyResponse, Struct, Value,
+    body_mutation, value,
 };
 
-/// Field of the metadata with the choice, and header with the same value.
-const DESTINATION: &str = "x-gateway-destination-endpoint";
 /// Namespace of the metadata with the choice.
 const LOAD_BALANCING: &str = "envoy.lb";
 
-/// Value of a request header.
+/// Namespace of the metadata with the reason, for access logs. A header would tell clients what others have sent.
+const OWN_NAMESPACE: &str = "prefixd";
+
+/// Value of a header.
 pub(super) fn header<'a>(headers: &'a HttpHeaders, name: &str) -> Option<&'a str> {
     let header = headers.headers.iter().flat_map(|map| &map.headers).find(|header| header.key == name)?;
     if header.raw_value.is_empty() { Some(&header.value) } else { std::str::from_utf8(&header.raw_value).ok() }
 }
 
-/// Engines that the gateway allows, as `ip` or `ip:port`; `None` if it allows all.
-pub(super) fn allowed_endpoints(metadata: &Metadata) -> Option<Vec<String>> {
-    let hint = metadata.filter_metadata.get("envoy.lb.subset_hint")?;
-    let names = match hint.fields.get("x-gateway-destination-endpoint-subset")?.kind.as_ref()? {
-        value::Kind::StringValue(text) => text.split(',').map(|name| name.trim().to_owned()).collect::<Vec<_>>(),
-        value::Kind::ListValue(list) => list
-            .values
-            .iter()
-            .filter_map(|item| match &item.kind {
-                Some(value::Kind::StringValue(name)) => Some(name.trim().to_owned()),
-                _ => None,
-            })
-            .collect(),
-        _ => return None,
+/// Endpoints that the gateway allows; `None` if it allows all.
+pub(super) fn subset(metadata: &Metadata) -> Option<Subset> {
+    let hint =
+        metadata.filter_metadata.get("envoy.lb.subset_hint")?.fields.get("x-gateway-destination-endpoint-subset")?;
+    match hint.kind.as_ref()? {
+        value::Kind::StringValue(list) => Some(Subset::parse([list.as_str()], true)),
+        value::Kind::ListValue(list) => Some(Subset::parse(list.values.iter().filter_map(text), true)),
+        _ => None,
+    }
+}
+
+/// Endpoint from which the response came, if the gateway tells.
+pub(super) fn served_by(metadata: &Metadata) -> Option<std::net::SocketAddr> {
+    text(metadata.filter_metadata.get(LOAD_BALANCING)?.fields.get("x-gateway-destination-endpoint-served")?)?
+        .parse()
+        .ok()
+}
+
+fn text(value: &Value) -> Option<&str> {
+    match &value.kind {
+        Some(value::Kind::StringValue(text)) => Some(text),
+        _ => None,
+    }
+}
+
+/// Headers to remove from a request. The picker's own are removed whether or not the gateway shows them.
+pub(super) fn reserved_headers(headers: Option<&HttpHeaders>) -> Vec<String> {
+    let names = headers.iter().flat_map(|headers| &headers.headers).flat_map(|map| &map.headers);
+    let own = names.map(|header| header.key.to_ascii_lowercase()).filter(|name| name.starts_with("x-prefixd-"));
+    own.chain(PICKER_HEADERS.map(str::to_owned)).collect()
+}
+
+/// Answer to the headers that only removes some, while the choice waits for the body.
+pub(super) fn without_headers(remove_headers: Vec<String>) -> ProcessingResponse {
+    let header_mutation = Some(HeaderMutation { set_headers: Vec::new(), remove_headers });
+    let common = CommonResponse { header_mutation, ..CommonResponse::default() };
+    response(Response::RequestHeaders(HeadersResponse { response: Some(common) }))
+}
+
+/// Message of a request that an answer belongs to.
+#[derive(Copy, Clone)]
+pub(super) enum Part {
+    Headers,
+    Body,
+}
+
+/// Answer with the choice. Without an engine the request goes on, and the gateway chooses.
+pub(super) fn choice(part: Part, route: &Result<Route, Reason>, mut remove_headers: Vec<String>) -> ProcessingResponse {
+    let headers = route.as_ref().map(Route::headers).unwrap_or_default();
+    remove_headers.retain(|name| headers.iter().all(|(set, _)| set != name));
+    let set_headers = headers.iter().map(|(name, value)| set_header(name, value)).collect();
+    let response = Some(CommonResponse {
+        header_mutation: Some(HeaderMutation { set_headers, remove_headers }),
+        body_mutation: None,
+        clear_route_cache: true,
+    });
+    let response = match part {
+        Part::Headers => Response::RequestHeaders(HeadersResponse { response }),
+        Part::Body => Response::RequestBody(BodyResponse { response }),
     };
-    Some(names.into_iter().filter(|name| !name.is_empty()).collect())
-}
-
-/// Answer without an effect.
-pub(super) fn unchanged_headers() -> ProcessingResponse {
-    response(Response::RequestHeaders(HeadersResponse::default()))
-}
-
-/// Answer to the headers with the choice.
-pub(super) fn chosen_by_headers(route: &Route) -> ProcessingResponse {
-    let common = Some(choice(route));
-    ProcessingResponse {
-        response: Some(Response::RequestHeaders(HeadersResponse { response: common })),
-        dynamic_metadata: Some(metadata(route)),
-    }
-}
-
-/// Answer to a whole body with the choice.
-pub(super) fn chosen_by_body(route: &Route) -> ProcessingResponse {
-    let common = Some(choice(route));
-    ProcessingResponse {
-        response: Some(Response::RequestBody(BodyResponse { response: common })),
-        dynamic_metadata: Some(metadata(route)),
-    }
+    ProcessingResponse { response: Some(response), dynamic_metadata: Some(metadata(route)) }
 }
 
 /// Piece of the body, sent back.
@@ -71,40 +95,20 @@ pub(super) fn body_piece(body: Bytes, end_of_stream: bool) -> ProcessingResponse
     response(Response::RequestBody(BodyResponse { response: Some(common) }))
 }
 
-/// Answer to the trailers, without an effect.
-pub(super) fn unchanged_trailers() -> ProcessingResponse {
-    response(Response::RequestTrailers(TrailersResponse::default()))
-}
-
-/// HTTP response to a request that no engine gets.
-pub(super) fn refusal(reason: NoRoute) -> ProcessingResponse {
-    let (code, text) = match reason {
-        NoRoute::NoEngine => (503, "no engine serves this model\n"),
-        NoRoute::NoneAllowed => (503, "none of the allowed engines serves this model\n"),
-        NoRoute::Busy => (429, "all engines are busy\n"),
-        NoRoute::Starting => (503, "the node is starting\n"),
-    };
-    let headers = HeaderMutation { set_headers: vec![set_header("x-prefixd-refused", reason.as_str())] };
+/// HTTP response to a request that is refused.
+pub(super) fn refusal(reason: Reason, status: u16) -> ProcessingResponse {
+    let set_headers = vec![set_header("x-prefixd-refused", reason.as_str())];
     response(Response::ImmediateResponse(ImmediateResponse {
-        status: Some(HttpStatus { code }),
-        headers: Some(headers),
-        body: Bytes::from_static(text.as_bytes()),
+        status: Some(HttpStatus { code: status.into() }),
+        headers: Some(HeaderMutation { set_headers, remove_headers: Vec::new() }),
+        body: format!("{}\n", reason.problem().map_or("", |(what, _)| what)).into(),
         details: format!("prefixd_{}", reason.as_str()),
     }))
 }
 
-fn response(response: Response) -> ProcessingResponse {
+/// Answer without metadata.
+pub(super) fn response(response: Response) -> ProcessingResponse {
     ProcessingResponse { response: Some(response), dynamic_metadata: None }
-}
-
-/// Headers of the choice. The gateway may then choose its route again.
-fn choice(route: &Route) -> CommonResponse {
-    let set_headers = route.headers().into_iter().map(|(name, value)| set_header(name, &value)).collect();
-    CommonResponse {
-        header_mutation: Some(HeaderMutation { set_headers }),
-        body_mutation: None,
-        clear_route_cache: true,
-    }
 }
 
 fn set_header(name: &str, value: &str) -> HeaderValueOption {
@@ -115,10 +119,14 @@ fn set_header(name: &str, value: &str) -> HeaderValueOption {
     }
 }
 
-/// Metadata of the choice, for gateways whose load balancer reads it.
-fn metadata(route: &Route) -> Struct {
-    let text = Value { kind: Some(value::Kind::StringValue(route.replica.address.to_string())) };
-    let namespace = Struct { fields: [(DESTINATION.to_owned(), text)].into() };
-    let namespace = Value { kind: Some(value::Kind::StructValue(namespace)) };
-    Struct { fields: [(LOAD_BALANCING.to_owned(), namespace)].into() }
+/// Metadata with the engine, for gateways whose load balancer reads it, and with the reason.
+fn metadata(route: &Result<Route, Reason>) -> Struct {
+    let namespace = |name: &str, key: &str, text: String| {
+        let fields = [(key.to_owned(), Value { kind: Some(value::Kind::StringValue(text)) })].into();
+        (name.to_owned(), Value { kind: Some(value::Kind::StructValue(Struct { fields })) })
+    };
+    let reason = route.as_ref().map_or_else(|reason| *reason, |route| route.reason);
+    let engine =
+        route.iter().map(|route| namespace(LOAD_BALANCING, DESTINATION, route.replica.engine.address.to_string()));
+    Struct { fields: engine.chain([namespace(OWN_NAMESPACE, "reason", reason.as_str().to_owned())]).collect() }
 }

@@ -3,9 +3,12 @@
 //!
 //! The prompt is in the body, so the choice waits for it. Depending on the gateway's settings, the answer to the headers does too, and the
 //! body is sent back in pieces (full duplex); or the gateway waits for an answer to the headers before it sends the body in one message.
-//! After the request has been answered, the picker ends the stream: the gateway then handles the response alone.
+//!
+//! The picker then follows the response, as far as the gateway shows it. In full duplex it ends the stream instead: the
+//! gateway keeps no copy of what it sends there, and fails every request whose stream is open when a node dies.
 
 mod messages;
+mod response;
 mod session;
 
 use crate::api::authorize::Authorize;
@@ -17,6 +20,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -25,12 +29,13 @@ pub struct EndpointPicker {
     router: Arc<Router>,
     tenant: Arc<str>,
     authorize: Authorize,
+    draining: CancellationToken,
 }
 
 impl EndpointPicker {
-    /// Creates the service.
-    pub fn new(router: Arc<Router>, tenant: &str, authorize: Authorize) -> Self {
-        Self { router, tenant: tenant.into(), authorize }
+    /// Creates the service. It stops following responses when `draining` is cancelled.
+    pub fn new(router: Arc<Router>, tenant: &str, authorize: Authorize, draining: CancellationToken) -> Self {
+        Self { router, tenant: tenant.into(), authorize, draining }
     }
 }
 
@@ -44,8 +49,10 @@ impl ExternalProcessor for EndpointPicker {
     ) -> Result<Response<Self::ProcessStream>, Status> {
         (self.authorize)(request.metadata().as_ref(), &self.tenant)?;
         let (responses, mut stream) = mpsc::channel(16);
-        let session = Session::new(Arc::clone(&self.router), Arc::clone(&self.tenant), responses);
-        tokio::spawn(session.run(request.into_inner()));
+        // The metadata of the stream comes from the gateway's settings, never from a client.
+        let pool = request.metadata().get("x-prefixd-pool").and_then(|name| name.to_str().ok()).map(str::to_owned);
+        let session = Session::new(Arc::clone(&self.router), Arc::clone(&self.tenant), pool, responses);
+        tokio::spawn(session.run(request.into_inner(), self.draining.clone()));
         // The headers of the response wait for the first answer, so that both leave in one write.
         let first = stream.recv().await;
         Ok(Response::new(Box::pin(tokio_stream::iter(first).chain(ReceiverStream::new(stream)))))

@@ -1,16 +1,21 @@
 //! One HTTP request at the endpoint picker.
 
-use crate::NoRoute;
-use crate::api::ext_proc::messages;
+use crate::Reason;
+use crate::api::ext_proc::messages::{self, Part};
+use crate::api::ext_proc::response::Observer;
+use crate::engines::filter::Subset;
 use crate::request::body::RequestBody;
 use crate::router::route::Route;
+use crate::router::ticket::Ticket;
 use crate::router::{RouteRequest, Router};
 use bytes::Bytes;
 use prefixd_proto::ext_proc::processing_request::Request;
-use prefixd_proto::ext_proc::{BodySendMode, HttpHeaders, ProcessingRequest, ProcessingResponse};
+use prefixd_proto::ext_proc::processing_response::Response;
+use prefixd_proto::ext_proc::{BodySendMode, HttpHeaders, ProcessingRequest, ProcessingResponse, TrailersResponse};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
 /// Longest piece of a body that gateways take.
@@ -22,13 +27,22 @@ const MODE_TIMEOUT: Duration = Duration::from_millis(20);
 /// Longest wait for the next message of a gateway.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Longest wait for the next message of a response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
+
 /// State of one stream.
 pub(super) struct Session {
     router: Arc<Router>,
     tenant: Arc<str>,
     responses: mpsc::Sender<Result<ProcessingResponse, Status>>,
-    authorization: Option<String>,
-    allowed: Option<Vec<String>>,
+    pool: Option<String>,
+    subset: Option<Subset>,
+    path: String,
+    authorization: Option<Arc<str>>,
+    /// Headers of the request that are still to be removed.
+    reserved_headers: Vec<String>,
+    /// The request, if its response is to be followed.
+    ticket: Option<Ticket>,
     body: RequestBody,
     /// Size of the body, according to the headers.
     content_length: usize,
@@ -41,7 +55,7 @@ enum BodyEnd {
     LastPiece,
     /// Trailers followed.
     Trailers,
-    /// More than the picker reads.
+    /// The picker reads no more of it.
     TooLong,
 }
 
@@ -52,21 +66,49 @@ impl Session {
     pub(super) fn new(
         router: Arc<Router>,
         tenant: Arc<str>,
+        pool: Option<String>,
         responses: mpsc::Sender<Result<ProcessingResponse, Status>>,
     ) -> Self {
         let body = router.new_body(Arc::clone(&tenant));
-        Self { router, tenant, responses, authorization: None, allowed: None, body, content_length: 0 }
+        Self {
+            router,
+            tenant,
+            responses,
+            pool,
+            subset: None,
+            path: String::new(),
+            authorization: None,
+            reserved_headers: messages::reserved_headers(None),
+            ticket: None,
+            body,
+            content_length: 0,
+        }
     }
 
-    /// Answers the messages until the request has its engine.
-    pub(super) async fn run(mut self, mut messages: Streaming<ProcessingRequest>) {
+    /// Answers the messages of the request, and then those of the response until `draining` is cancelled.
+    pub(super) async fn run(mut self, mut messages: Streaming<ProcessingRequest>, draining: CancellationToken) {
         // An error means that the gateway has gone, and there is nobody to tell.
-        _ = self.answer(&mut messages).await;
+        if self.answer(&mut messages).await.is_ok()
+            && let Some(ticket) = self.ticket.take()
+        {
+            self.body.clear();
+            draining.run_until_cancelled(self.follow(Observer::new(ticket), &mut messages)).await;
+        }
+    }
+
+    async fn follow(&self, mut observer: Observer, messages: &mut Streaming<ProcessingRequest>) {
+        while let Ok(Ok(Some(message))) = tokio::time::timeout(RESPONSE_TIMEOUT, messages.message()).await
+            && let Some((answer, has_ended)) = observer.observe(message)
+            && self.send(messages::response(answer)).await.is_ok()
+            && !has_ended
+        {}
     }
 
     async fn answer(&mut self, messages: &mut Streaming<ProcessingRequest>) -> Result<(), Closed> {
         let first = next(messages).await?;
-        self.allowed = first.metadata_context.as_ref().and_then(messages::allowed_endpoints);
+        self.subset = first.metadata_context.as_ref().and_then(messages::subset);
+        let response_mode = first.protocol_config.map(|config| config.response_body_mode());
+        let may_follow = response_mode != Some(BodySendMode::FullDuplexStreamed);
         let headers = match &first.request {
             Some(Request::RequestHeaders(headers)) => headers,
             Some(Request::RequestBody(_)) => {
@@ -76,11 +118,13 @@ impl Session {
                          request_header_mode to SEND"
                     );
                 });
-                return self.answer_body(first).await;
+                return self.answer_body(first, false).await;
             }
             _ => return Ok(()),
         };
-        self.authorization = messages::header(headers, "authorization").map(str::to_owned);
+        self.authorization = messages::header(headers, "authorization").map(Arc::from);
+        self.path = messages::header(headers, ":path").unwrap_or_default().to_owned();
+        self.reserved_headers = messages::reserved_headers(Some(headers));
         let mode = first.protocol_config.map(|config| config.request_body_mode());
         let has_whole_body = matches!(
             mode,
@@ -88,7 +132,8 @@ impl Session {
         );
         if headers.end_of_stream || !has_whole_body {
             self.content_length = content_length(headers);
-            return self.choose_by_headers().await;
+            let is_complete = mode.is_some() && (headers.end_of_stream || mode == Some(BodySendMode::None));
+            return self.choose(Part::Headers, may_follow && is_complete).await.map(drop);
         }
         let mut next_message = None;
         let is_duplex = match mode {
@@ -102,32 +147,36 @@ impl Session {
             },
         };
         if !is_duplex {
-            self.send(messages::unchanged_headers()).await?;
-            return self.answer_body(next(messages).await?).await;
+            let reserved = std::mem::take(&mut self.reserved_headers);
+            self.send(messages::without_headers(reserved)).await?;
+            return self.answer_body(next(messages).await?, may_follow).await;
         }
         let end = self.read_body(next_message, messages).await?;
-        match self.route().await {
-            Ok(route) => self.answer_duplex(&route, end, messages).await,
-            Err(reason) => self.refuse(reason).await,
+        match self.choose(Part::Headers, false).await? {
+            true => self.answer_duplex(end, messages).await,
+            false => Ok(()),
         }
     }
 
     /// Chooses an engine for a request whose body comes in one message.
-    async fn answer_body(&mut self, message: ProcessingRequest) -> Result<(), Closed> {
+    async fn answer_body(&mut self, message: ProcessingRequest, may_follow: bool) -> Result<(), Closed> {
         let Some(Request::RequestBody(body)) = message.request else { return Err(Closed) };
         self.body.push(body.body);
-        match self.route().await {
-            Ok(route) => self.send(messages::chosen_by_body(&route)).await,
-            Err(reason) => self.refuse(reason).await,
-        }
+        self.choose(Part::Body, may_follow).await.map(drop)
     }
 
-    /// Chooses an engine for a request whose body doesn't come.
-    async fn choose_by_headers(&mut self) -> Result<(), Closed> {
-        match self.route().await {
-            Ok(route) => self.send(messages::chosen_by_headers(&route)).await,
-            Err(reason) => self.refuse(reason).await,
+    /// Sends the choice as the answer to a part of the request. Returns false if the request was refused.
+    async fn choose(&mut self, part: Part, may_follow: bool) -> Result<bool, Closed> {
+        let route = self.route().await;
+        if let Err(reason) = route
+            && let Some(status) = reason.refusal_status()
+        {
+            return self.send(messages::refusal(reason, status)).await.map(|()| false);
         }
+        let followed = route.as_ref().ok().filter(|_| may_follow);
+        self.ticket = followed.map(|route| self.router.follow(route, self.authorization.take()));
+        let answer = messages::choice(part, &route, std::mem::take(&mut self.reserved_headers));
+        self.send(answer).await.map(|()| true)
     }
 
     /// Reads the body, or as much of it as the picker may hold.
@@ -139,7 +188,10 @@ impl Session {
         loop {
             let message = match first.take() {
                 Some(message) => message,
-                None => next(messages).await?,
+                None => match self.body.unless_stalled(next(messages)).await {
+                    Some(message) => message?,
+                    None => return Ok(BodyEnd::TooLong),
+                },
             };
             match message.request {
                 Some(Request::RequestBody(piece)) => {
@@ -156,35 +208,38 @@ impl Session {
         }
     }
 
-    async fn route(&self) -> Result<Route, NoRoute> {
+    async fn route(&self) -> Result<Route, Reason> {
         let request = RouteRequest {
             tenant: &self.tenant,
             body: &self.body,
             body_bytes: self.content_length,
-            authorization: self.authorization.as_deref(),
-            allowed: self.allowed.as_deref(),
+            authorization: self.authorization.as_ref(),
+            pool: self.pool.as_deref(),
+            subset: self.subset.as_ref(),
+            path: &self.path,
             wants_token_ids: false,
         };
         self.router.route(&request).await
     }
 
-    /// Sends the choice, and then the body, of which the gateway keeps no copy.
+    /// Sends the body back, of which the gateway keeps no copy.
     async fn answer_duplex(
         &mut self,
-        route: &Route,
         mut end: BodyEnd,
         messages: &mut Streaming<ProcessingRequest>,
     ) -> Result<(), Closed> {
-        self.send(messages::chosen_by_headers(route)).await?;
         loop {
-            let pieces = self.body.take_pieces();
+            let pieces = self.body.pieces();
             let last = pieces.len().saturating_sub(1);
-            for (at, piece) in pieces.into_iter().enumerate() {
+            for (at, piece) in pieces.iter().cloned().enumerate() {
                 self.send_back(piece, end == BodyEnd::LastPiece && at == last).await?;
             }
+            self.body.clear();
             match end {
                 BodyEnd::LastPiece => return Ok(()),
-                BodyEnd::Trailers => return self.send(messages::unchanged_trailers()).await,
+                BodyEnd::Trailers => {
+                    return self.send(messages::response(Response::RequestTrailers(TrailersResponse::default()))).await;
+                }
                 BodyEnd::TooLong => {}
             }
             match next(messages).await?.request {
@@ -205,17 +260,8 @@ impl Session {
         self.send(messages::body_piece(body, is_last)).await
     }
 
-    async fn refuse(&self, reason: NoRoute) -> Result<(), Closed> {
-        let response = match reason {
-            // The gateway uses its own load balancer if the stream fails.
-            NoRoute::Starting => Err(Status::unavailable("the node is starting")),
-            reason => Ok(messages::refusal(reason)),
-        };
-        self.responses.send(response).await.map_err(|_| Closed)
-    }
-
     async fn send(&self, response: ProcessingResponse) -> Result<(), Closed> {
-        self.responses.send(Ok(response)).await.map_err(|_| Closed)
+        self.responses.send_timeout(Ok(response), IDLE_TIMEOUT).await.map_err(|_| Closed)
     }
 }
 

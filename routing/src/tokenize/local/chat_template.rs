@@ -8,7 +8,7 @@ use minijinja::value::{Serde, Value};
 use serde_json::json;
 
 /// Maximum work to render one chat: steps of the template, and one more for each 64 bytes of text.
-const MAX_STEPS: u64 = 10_000_000;
+const MAX_STEPS: u64 = 2_000_000;
 const NAME: &str = "chat template";
 /// Text that marks the end of the message that the model continues. A template may remove the space.
 const END_MARK: &str = "<end of the last message> ";

@@ -31,6 +31,9 @@ pub enum RenderError {
     /// The text is longer than this number of bytes.
     #[error("the text is longer than {0} bytes")]
     TooLong(usize),
+    /// There is no thread for the work.
+    #[error("can't start a thread: {0}")]
+    Thread(std::io::Error),
     /// The tokenizer failed.
     #[error("tokenizer: {0}")]
     Tokenizer(String),

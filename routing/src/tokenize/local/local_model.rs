@@ -7,6 +7,10 @@ use crate::tokenize::local::{Chat, LoadError, RenderError};
 use std::path::Path;
 use tokenizers::Tokenizer;
 
+/// Longest text that is tokenized, however small the request was that a template made it from. A tokenizer needs up to
+/// 200 times as much memory.
+const MAX_TEXT_BYTES: usize = 3 << 19;
+
 /// Tokenizer and chat template of a model, in memory.
 #[derive(Debug)]
 pub struct LocalModel {
@@ -44,7 +48,7 @@ impl LocalModel {
     /// Token ids of the prompt of a completion request, with the special tokens that the tokenizer adds.
     ///
     /// # Errors
-    /// The tokenizer failed.
+    /// The text is too long, or the tokenizer failed.
     pub fn completion_tokens(&self, prompt: &str) -> Result<Vec<u32>, RenderError> {
         self.tokens(prompt, true)
     }
@@ -59,6 +63,9 @@ impl LocalModel {
     }
 
     fn tokens(&self, text: &str, add_special_tokens: bool) -> Result<Vec<u32>, RenderError> {
+        if text.len() > MAX_TEXT_BYTES {
+            return Err(RenderError::TooLong(MAX_TEXT_BYTES));
+        }
         let encoding = self.tokenizer.encode_fast(text, add_special_tokens);
         Ok(encoding.map_err(|error| RenderError::Tokenizer(error.to_string()))?.get_ids().to_vec())
     }

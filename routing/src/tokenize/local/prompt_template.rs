@@ -3,19 +3,30 @@
 use crate::tokenize::local::RenderError;
 use crate::tokenize::local::jinja;
 use minijinja::value::{Object, Value};
-use minijinja::{Environment, UndefinedBehavior};
+use minijinja::{Environment, ErrorKind, UndefinedBehavior};
 use std::collections::HashMap;
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock};
 
 /// Maximum work to render a prompt: steps of the template, and one more for each 64 bytes of text.
-const MAX_STEPS: u64 = 1_000_000;
+const MAX_STEPS: u64 = 100_000;
+/// Stack for compiling and rendering. Both recurse into what a template nests, which its size and its steps limit. Only
+/// pages that are used take memory.
+const STACK_BYTES: usize = 256 << 20;
 
 static ENVIRONMENT: LazyLock<Environment<'static>> = LazyLock::new(|| {
     let mut environment = jinja::environment();
     environment.set_undefined_behavior(UndefinedBehavior::Strict);
     environment.set_fuel(Some(MAX_STEPS));
+    // A namespace can contain itself, and printing or comparing it would never end.
+    environment.remove_global("namespace");
+    // These allocate as much memory as an argument says, before any step is counted.
+    ["format", "batch", "slice"].into_iter().for_each(|filter| environment.remove_filter(filter));
+    environment.set_unknown_method_callback(|state, value, method, arguments| match method {
+        "format" => Err(ErrorKind::UnknownMethod.into()),
+        _ => jinja::call_method(state, value, method, arguments),
+    });
     environment
 });
 
@@ -33,8 +44,17 @@ pub struct RenderedPrompt {
 /// # Errors
 /// What is wrong, with the line.
 pub fn check_prompt_template(template: &str) -> Result<(), RenderError> {
-    ENVIRONMENT.template_from_str(&jinja::converted(template))?;
-    Ok(())
+    on_large_stack(|| Ok(ENVIRONMENT.template_from_str(&jinja::converted(template)).map(drop)?))
+}
+
+fn on_large_stack<T: Send>(work: impl FnOnce() -> Result<T, RenderError> + Send) -> Result<T, RenderError> {
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new()
+            .stack_size(STACK_BYTES)
+            .spawn_scoped(scope, work)
+            .map_err(RenderError::Thread)?;
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
 }
 
 /// Renders a template to at most `max_bytes`.
@@ -46,6 +66,10 @@ pub fn render_prompt(
     variables: HashMap<String, String>,
     max_bytes: usize,
 ) -> Result<RenderedPrompt, RenderError> {
+    on_large_stack(|| render(template, variables, max_bytes))
+}
+
+fn render(template: &str, variables: HashMap<String, String>, max_bytes: usize) -> Result<RenderedPrompt, RenderError> {
     let is_read = Arc::new(AtomicBool::new(false));
     let variables = Value::from_object(Variables { values: variables, is_read: is_read.clone() });
     let mut writer = PromptWriter { text: Vec::new(), stable_bytes: 0, is_read, max_bytes };
@@ -127,6 +151,27 @@ mod tests {
         for (template, text, stable) in rows {
             let prompt = render(template, &[("name", "Ann")]).unwrap();
             assert_eq!((prompt.text.as_str(), &prompt.text[..prompt.stable_bytes]), (text, stable), "{template}");
+        }
+    }
+
+    #[test]
+    fn no_template_ends_the_process() {
+        let nested = format!("{{% set x = {}x{} %}}", "[".repeat(40), "]".repeat(40)).repeat(600);
+        for template in [
+            "{{ [[1]] | tojson(indent=10 ** 15) }}".to_owned(),
+            "{{ 'a\\nb' | indent(10 ** 15) }}".to_owned(),
+            "{{ '%999999999999999s' | format('a') }}".to_owned(),
+            "{{ '{:999999999999999}'.format('a') }}".to_owned(),
+            "{{ 'a' * 10 ** 15 }}".to_owned(),
+            "{{ [1] | batch(10 ** 15, 0) | list }}".to_owned(),
+            "{{ [1] | slice(10 ** 15) | list }}".to_owned(),
+            "{{ ([1] * 10 ** 15) | tojson }}".to_owned(),
+            "{% set l = namespace(x=[]) %}{% for i in range(90000) %}{% set l.x = [l.x] %}{% endfor %}".to_owned(),
+            "{% set l = namespace() %}{% set l.x = l %}{{ l ~ '' }}".to_owned(),
+            format!("{{% macro f(x) %}}{nested}{{{{ x == x }}}}{{{{ f(x) }}}}{{% endmacro %}}{{{{ f(1) }}}}"),
+            format!("{{{{ x{} }}}}", "+x".repeat(32_000)),
+        ] {
+            assert!(render(&template, &[]).is_err(), "{:.80}", template);
         }
     }
 

@@ -9,14 +9,16 @@ use std::sync::Arc;
 /// Adapter for [`Picker`].
 pub struct Prefixd {
     picker: Picker,
+    names: Vec<Arc<str>>,
 }
 
 impl Prefixd {
     /// Creates a picker for this number of engines.
     pub fn new(engines: usize) -> Self {
-        let mut picker = Picker::default();
-        picker.set_engines(&(0..engines).map(|engine| format!("engine-{engine}").into()).collect::<Vec<_>>());
-        Self { picker }
+        Self {
+            picker: Picker::default(),
+            names: (0..engines).map(|engine| format!("engine-{engine}").into()).collect(),
+        }
     }
 }
 
@@ -27,8 +29,9 @@ impl Policy for Prefixd {
                 reported_us: report.reported_us,
                 waiting_requests: report.waiting_requests,
                 running_tokens: report.running_tokens as f64,
+                is_idle: report.waiting_requests == 0 && report.running_tokens == 0,
             };
-            self.picker.report(engine, report);
+            self.picker.report(&self.names[engine], report);
         }
         let prompt = PromptBlocks {
             tokens: view.request.tokens as u32,
@@ -36,10 +39,11 @@ impl Policy for Prefixd {
             blocks: Arc::clone(&view.request.blocks),
             is_complete: true,
         };
-        let candidate = |(engine, blocks): (usize, &u32)| Candidate { engine, cached_blocks: *blocks };
-        let candidates: Vec<Candidate> = view.cached_blocks.iter().enumerate().map(candidate).collect();
+        let candidate = |(engine, blocks): (_, &u32)| Candidate { engine, reports_cache: true, cached_blocks: *blocks };
+        let candidates: Vec<_> = self.names.iter().zip(view.cached_blocks.iter()).map(candidate).collect();
         let choice =
             self.picker.pick(view.now_us, &prompt, &candidates, |engine, block| view.knowledge.has(engine, block));
+        self.picker.take_lost();
         choice.map_or(0, |choice| choice.engine)
     }
 }

@@ -1,13 +1,17 @@
 //! Filter `tojson`, which writes what Python's `json.dumps` does.
 
-use crate::tokenize::local::jinja::python_text::{number, start_nested};
+use crate::tokenize::local::jinja::python_text::{count_text, number, start_nested};
 use minijinja::value::{Kwargs, Value, ValueKind};
 use minijinja::{Error, ErrorKind, State};
 use std::fmt::Write;
 
+/// Largest indent of one level.
+const MAX_INDENT: usize = 64;
+
 struct Writer<'s, 't, 'e> {
     state: &'s State<'t, 'e>,
     text: String,
+    counted_bytes: usize,
     indent: Option<usize>,
     separators: [String; 2],
     is_sorted: bool,
@@ -22,6 +26,9 @@ pub(super) fn tojson(
     arguments: Kwargs,
 ) -> Result<String, Error> {
     let indent = arguments.get::<Option<usize>>("indent")?;
+    if indent.is_some_and(|indent| indent > MAX_INDENT) {
+        return Err(Error::new(ErrorKind::InvalidOperation, format!("the indent is larger than {MAX_INDENT}")));
+    }
     let separators = match arguments.get::<Option<Value>>("separators")? {
         Some(separators) => [0, 1].map(|index| separators.get_item_by_index(index).unwrap_or_default().to_string()),
         None => [if indent.is_some() { "," } else { ", " }, ": "].map(str::to_owned),
@@ -29,6 +36,7 @@ pub(super) fn tojson(
     let mut writer = Writer {
         state,
         text: String::new(),
+        counted_bytes: 0,
         indent,
         separators,
         is_sorted: arguments.get::<Option<bool>>("sort_keys")?.unwrap_or(false),
@@ -36,12 +44,14 @@ pub(super) fn tojson(
     };
     arguments.assert_all_used()?;
     writer.write(value, 0)?;
+    count_text(state, writer.text.len(), &mut writer.counted_bytes)?;
     Ok(writer.text)
 }
 
 impl Writer<'_, '_, '_> {
     fn write(&mut self, value: &Value, depth: usize) -> Result<(), Error> {
         start_nested(self.state, depth)?;
+        count_text(self.state, self.text.len(), &mut self.counted_bytes)?;
         match value.kind() {
             ValueKind::None => self.text.push_str("null"),
             ValueKind::Bool => self.text.push_str(if value.is_true() { "true" } else { "false" }),

@@ -25,7 +25,12 @@ pub(super) fn trim(text: StringInput<'_>, characters: Option<&str>) -> String {
 }
 
 /// Calls a method.
-pub(super) fn call(state: &mut State, value: &Value, method: &str, arguments: &[Value]) -> Result<Value, Error> {
+pub(in crate::tokenize::local) fn call(
+    state: &mut State,
+    value: &Value,
+    method: &str,
+    arguments: &[Value],
+) -> Result<Value, Error> {
     let own = value.as_str().and_then(|text| match arguments {
         [] => without_argument(text, method),
         [argument] => with_text(text, method, argument.as_str()?),

@@ -10,7 +10,7 @@ mod python_text;
 mod source;
 
 pub(super) use clock::{Clock, add_clock};
-pub(super) use methods::trim_end;
+pub(super) use methods::{call as call_method, trim_end};
 pub(super) use source::converted;
 
 use minijinja::syntax::SyntaxConfig;

@@ -7,6 +7,11 @@ use std::fmt::Write;
 /// Maximum depth of lists in lists.
 const MAX_DEPTH: usize = 200;
 
+/// Longest text of one value.
+const MAX_TEXT_BYTES: usize = 4 << 20;
+/// Bytes of text that count as one step, as in minijinja.
+const BYTES_PER_STEP: usize = 64;
+
 /// Prints a value.
 pub(super) fn write(output: &mut Output<'_>, state: &mut State<'_, '_>, value: &Value) -> Result<(), Error> {
     match value.as_str() {
@@ -27,11 +32,13 @@ fn text(state: &State<'_, '_>, value: &Value) -> Result<String, Error> {
     }
     let mut text = String::new();
     write_nested(&mut text, state, value, 0)?;
+    count_text(state, text.len(), &mut 0)?;
     Ok(text)
 }
 
 fn write_nested(text: &mut String, state: &State<'_, '_>, value: &Value, depth: usize) -> Result<(), Error> {
     start_nested(state, depth)?;
+    check_length(text.len())?;
     match value.kind() {
         ValueKind::Number => text.push_str(&number(value)),
         ValueKind::Seq => {
@@ -65,6 +72,21 @@ pub(super) fn start_nested(state: &State<'_, '_>, depth: usize) -> Result<(), Er
         return Err(Error::new(ErrorKind::InvalidOperation, "a value is nested too deeply"));
     }
     state.consume_fuel(1)
+}
+
+/// Limits the length of a value's text, and counts steps for what was added since `counted_bytes`.
+pub(super) fn count_text(state: &State<'_, '_>, bytes: usize, counted_bytes: &mut usize) -> Result<(), Error> {
+    check_length(bytes)?;
+    let steps = (bytes - *counted_bytes) / BYTES_PER_STEP;
+    *counted_bytes += steps * BYTES_PER_STEP;
+    state.consume_fuel(steps as u64)
+}
+
+fn check_length(bytes: usize) -> Result<(), Error> {
+    match bytes <= MAX_TEXT_BYTES {
+        true => Ok(()),
+        false => Err(Error::new(ErrorKind::InvalidOperation, "the text of a value is too long")),
+    }
 }
 
 /// Text of a number.

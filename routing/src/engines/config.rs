@@ -1,0 +1,149 @@
+//! What the operator says about engines: their pools, their networks and their key.
+
+use ipnet::IpNet;
+use prefixd_net::BaseUrl;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Pool of the requests that name none.
+pub const DEFAULT_POOL: &str = "default";
+
+/// Returns the Authorization header for engines, if the operator has configured a key.
+pub type ReadEngineKey = Arc<dyn Fn() -> Option<Arc<str>> + Send + Sync>;
+
+/// Settings of the engines.
+#[derive(Clone)]
+pub struct EngineConfig {
+    /// Tenant to which `pools` and `key` belong.
+    pub gateway_tenant: Arc<str>,
+    /// Pools that the operator has defined.
+    pub pools: StaticPools,
+    /// Networks in which registered engines may be.
+    pub networks: Networks,
+    /// Key of the gateway tenant's engines.
+    pub key: ReadEngineKey,
+    /// Time after which a sidecar counts as silent; zero for never.
+    pub replica_timeout: Duration,
+}
+
+impl Default for EngineConfig {
+    fn default() -> Self {
+        Self {
+            gateway_tenant: "default".into(),
+            pools: StaticPools::default(),
+            networks: Networks::default(),
+            key: Arc::new(|| None),
+            replica_timeout: Duration::ZERO,
+        }
+    }
+}
+
+/// URLs of engines by pool. A host name stands for all of its addresses.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StaticPools(pub(crate) BTreeMap<String, Vec<BaseUrl>>);
+
+impl FromStr for StaticPools {
+    type Err = String;
+
+    /// Parses `[POOL=]URL` items, separated by commas.
+    fn from_str(text: &str) -> Result<Self, String> {
+        let mut pools = Self::default();
+        for item in items(text) {
+            let (pool, url) = item.split_once('=').unwrap_or((DEFAULT_POOL, item));
+            if pool.is_empty() || !pool.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) {
+                return Err(format!("{item:?}: a pool's name has letters, digits, '-', '_' and '.'"));
+            }
+            pools.0.entry(pool.to_owned()).or_default().push(engine_url(url)?);
+        }
+        Ok(pools)
+    }
+}
+
+/// Networks in which engines may be. By default these are all but link-local ones, where clouds serve credentials.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Networks(Vec<IpNet>);
+
+impl FromStr for Networks {
+    type Err = String;
+
+    /// Parses networks in CIDR notation, separated by commas.
+    fn from_str(text: &str) -> Result<Self, String> {
+        let network = |item: &str| item.parse().map_err(|_| format!("{item:?} is no network"));
+        items(text).map(network).collect::<Result<_, _>>().map(Self)
+    }
+}
+
+impl Networks {
+    /// True if an engine may have this address.
+    pub fn contain(&self, ip: IpAddr) -> bool {
+        let ip = ip.to_canonical();
+        let is_link_local = match ip {
+            IpAddr::V4(ip) => ip.is_link_local(),
+            IpAddr::V6(ip) => ip.is_unicast_link_local(),
+        };
+        match self.0.as_slice() {
+            [] => !is_link_local && !ip.is_multicast() && !ip.is_unspecified(),
+            networks => networks.iter().any(|network| network.contains(&ip)),
+        }
+    }
+
+    /// Parses the address in a registration. The addresses of a host name are checked when it is resolved.
+    ///
+    /// # Errors
+    /// The address has more than a scheme, a host and a port, or is outside these networks.
+    pub fn check(&self, address: &str) -> Result<BaseUrl, String> {
+        let url = engine_url(address)?;
+        match url.ip() {
+            Some(ip) if !self.contain(ip) => Err(format!("{address:?} is outside the nodes' --engine-networks")),
+            _ => Ok(url),
+        }
+    }
+}
+
+fn items(text: &str) -> impl Iterator<Item = &str> {
+    text.split(',').map(str::trim).filter(|item| !item.is_empty())
+}
+
+/// Parses a URL without a path, so that nobody can choose which page of a server the node calls.
+fn engine_url(text: &str) -> Result<BaseUrl, String> {
+    let url: BaseUrl = text.parse()?;
+    if url.path().is_empty() { Ok(url) } else { Err(format!("{text:?} has a path: use http://HOST:PORT")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn items_with_the_same_name_form_a_pool() {
+        let pools: StaticPools = "a:1, canary=http://b:2,https://c,canary=d:4".parse().unwrap();
+        let hosts = |pool: &str| pools.0[pool].iter().map(BaseUrl::host).collect::<Vec<_>>();
+        assert_eq!((hosts(DEFAULT_POOL), hosts("canary")), (vec!["a", "c"], vec!["b", "d"]));
+        for wrong in ["=a:1", "a b=a:1", "a:1/v1", "p=", "http://a/?x=1"] {
+            assert!(wrong.parse::<StaticPools>().is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn an_address_is_a_scheme_a_host_and_a_port_in_an_allowed_network() {
+        for (networks, address, is_allowed) in [
+            ("", "http://10.0.0.7:8000/", true),
+            ("", "https://engine", true),
+            ("", "http://10.0.0.7:9901/quitquitquit?x=", false),
+            ("", "http://10.0.0.7:9901/quitquitquit", false),
+            ("", "http://10.0.0.7:9901#", false),
+            ("", "http://10.0.0.7:9901\\sleep", false),
+            ("", "http://169.254.169.254", false),
+            ("", "http://2852039166", false),
+            ("", "http://[::ffff:169.254.169.254]", false),
+            ("", "http://0.0.0.0:9901", false),
+            ("10.0.0.0/8,fd00::/8", "http://[fd00::7]:1", true),
+            ("10.0.0.0/8,fd00::/8", "http://127.0.0.1:1", false),
+        ] {
+            assert_eq!(networks.parse::<Networks>().unwrap().check(address).is_ok(), is_allowed, "{address}");
+        }
+    }
+}

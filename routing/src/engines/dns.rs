@@ -1,0 +1,71 @@
+//! Addresses of the engines' host names. Readers never wait: they get the last answer.
+
+use futures::StreamExt;
+use parking_lot::Mutex;
+use prefixd_net::BaseUrl;
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+/// How often a name is resolved again.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// Time after which a name is forgotten that nobody asks for.
+const UNUSED_LIMIT: Duration = Duration::from_secs(60);
+/// Most names that are resolved at a time. Each takes a thread until the resolver answers.
+const CONCURRENCY: usize = 4;
+
+/// Cache of DNS answers.
+#[derive(Default)]
+pub(super) struct Hosts(Mutex<HashMap<BaseUrl, Host>>);
+
+struct Host {
+    addresses: Vec<SocketAddr>,
+    resolved_at: Option<Instant>,
+    used_at: Instant,
+}
+
+impl Hosts {
+    /// Addresses of a URL, sorted; none if its name hasn't been resolved yet.
+    pub(super) fn addresses(&self, url: &BaseUrl) -> Vec<SocketAddr> {
+        if let Some(ip) = url.ip() {
+            return vec![SocketAddr::new(ip.to_canonical(), url.port())];
+        }
+        let (mut hosts, used_at) = (self.0.lock(), Instant::now());
+        let host = hosts.entry(url.clone()).or_insert(Host { addresses: Vec::new(), resolved_at: None, used_at });
+        host.used_at = used_at;
+        host.addresses.clone()
+    }
+
+    /// Resolves the names that are due. After a failure the old addresses stay, and their health checks decide.
+    pub(super) async fn resolve(&self) {
+        let due: Vec<BaseUrl> = {
+            let mut hosts = self.0.lock();
+            hosts.retain(|_, host| host.used_at.elapsed() < UNUSED_LIMIT);
+            let due = hosts.iter().filter(|(_, host)| host.resolved_at.is_none_or(|at| at.elapsed() >= INTERVAL));
+            due.map(|(url, _)| url.clone()).collect()
+        };
+        let resolve = async |url: BaseUrl| {
+            let found = tokio::net::lookup_host((url.host(), url.port())).await.map(one_family);
+            let mut hosts = self.0.lock();
+            let Some(host) = hosts.get_mut(&url) else { return };
+            match found {
+                Ok(addresses) => host.addresses = addresses,
+                Err(error) if host.resolved_at.is_none() => {
+                    tracing::warn!(%url, %error, "can't resolve the host of an engine")
+                }
+                Err(_) => {}
+            }
+            host.resolved_at = Some(Instant::now());
+        };
+        futures::stream::iter(due).for_each_concurrent(CONCURRENCY, resolve).await;
+    }
+}
+
+/// Leaves out IPv6 addresses if there are others, so that an engine with both isn't counted twice.
+fn one_family(found: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
+    let (v4, v6): (Vec<_>, Vec<_>) = found.partition(SocketAddr::is_ipv4);
+    let mut addresses = if v4.is_empty() { v6 } else { v4 };
+    addresses.sort();
+    addresses.dedup();
+    addresses
+}

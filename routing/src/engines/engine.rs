@@ -1,0 +1,176 @@
+//! What a node has found out about the engine at one address: its health, and the models that it serves.
+
+use crate::engines::health::{Condition, Health};
+use crate::engines::probe::{NoModels, Probe, ServedModel};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use prefixd_net::BaseUrl;
+use prefixd_net::http_client::HttpClient;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+/// How often the list of models is read.
+const MODELS_INTERVAL: Duration = Duration::from_secs(5);
+/// Time after which a list is forgotten that can't be read again.
+const MODELS_LIMIT: Duration = Duration::from_secs(60);
+/// How often the sleep state is read. A metrics page takes an engine some milliseconds.
+const SLEEP_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The engine at one address, as one tenant sees it.
+#[derive(Debug)]
+pub struct Engine {
+    /// IP address and port.
+    pub address: SocketAddr,
+    /// URL for the node's own requests.
+    pub(crate) url: BaseUrl,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    health: Health,
+    /// The engine's `/v1/models`, and when it was read.
+    models: Option<(Vec<ServedModel>, Instant)>,
+    models_asked_at: Option<Instant>,
+    needs_key: bool,
+    is_asleep: bool,
+    sleep_asked_at: Option<Instant>,
+    probed_at: Option<Instant>,
+    is_probing: bool,
+    has_canary_in_flight: bool,
+}
+
+/// How an engine serves a name.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Serves {
+    Model,
+    Adapter,
+    No,
+}
+
+impl Engine {
+    /// Creates an engine that hasn't been probed. Without TLS the node calls the address that was checked, not the
+    /// name in `url`, which may resolve to another one later.
+    pub(crate) fn new(address: SocketAddr, url: &BaseUrl) -> Self {
+        Self { address, url: if url.is_https() { url.clone() } else { address.into() }, state: Mutex::default() }
+    }
+
+    /// What the node thinks of the engine.
+    pub fn condition(&self) -> Condition {
+        self.state.lock().health.condition()
+    }
+
+    /// Evidence about the engine's health.
+    pub(crate) fn health(&self) -> MappedMutexGuard<'_, Health> {
+        MutexGuard::map(self.state.lock(), |state| &mut state.health)
+    }
+
+    /// How the engine says that it serves a name; `None` if its models aren't known.
+    pub(crate) fn serves(&self, name: &str) -> Option<Serves> {
+        Some(match self.state.lock().models.as_ref()?.0.iter().find(|model| model.id == name) {
+            Some(ServedModel { parent: None, .. }) => Serves::Model,
+            Some(_) => Serves::Adapter,
+            None => Serves::No,
+        })
+    }
+
+    /// First name of the engine's base model, if it is known.
+    pub(crate) fn base_model(&self) -> Option<String> {
+        let state = self.state.lock();
+        state.models.as_ref()?.0.iter().find(|model| model.parent.is_none()).map(|model| model.id.clone())
+    }
+
+    /// True if the list of models is old, and can only be read with a client's key.
+    pub(crate) fn needs_key_for_models(&self) -> bool {
+        let state = self.state.lock();
+        state.needs_key && state.models.as_ref().is_none_or(|(_, at)| at.elapsed() >= 2 * MODELS_INTERVAL)
+    }
+
+    /// Reads the list of models. `client_key` is only sent if the engine refuses the request with the operator's.
+    pub(crate) async fn read_models(&self, client: &HttpClient, own_key: Option<&str>, client_key: Option<&str>) {
+        let probe = |authorization| Probe { client, url: &self.url, authorization };
+        let mut models = probe(own_key).models().await;
+        let needs_key = matches!(models, Err(NoModels::NeedsKey));
+        if needs_key && client_key.is_some() {
+            models = probe(client_key).models().await;
+        }
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        (state.needs_key, state.models_asked_at) = (needs_key, Some(now));
+        let old = state.models.take().filter(|(_, at)| now < *at + MODELS_LIMIT);
+        state.models = models.ok().map(|models| (models, now)).or(old);
+    }
+
+    /// Returns true if a probe is due, which the caller must then run.
+    pub(super) fn start_probe(&self, interval: Duration) -> bool {
+        let mut state = self.state.lock();
+        let is_due = !state.is_probing && state.probed_at.is_none_or(|at| at.elapsed() >= interval);
+        state.is_probing |= is_due;
+        is_due
+    }
+
+    /// Reads the engine's health, and its sleep state and models if they are due.
+    pub(super) async fn probe(&self, client: &HttpClient, key: Option<&str>) {
+        let (probe, started) = (Probe { client, url: &self.url, authorization: key }, Instant::now());
+        let found = probe.health().await;
+        if found == Condition::Healthy {
+            let is_due = |at: Option<Instant>, interval| at.is_none_or(|at| at.elapsed() >= interval);
+            if is_due(self.state.lock().models_asked_at, MODELS_INTERVAL) {
+                self.read_models(client, key, None).await;
+            }
+            if is_due(self.state.lock().sleep_asked_at, SLEEP_INTERVAL) {
+                let is_asleep = probe.is_asleep().await;
+                let mut state = self.state.lock();
+                (state.is_asleep, state.sleep_asked_at) = (is_asleep.unwrap_or(state.is_asleep), Some(started));
+            }
+        }
+        self.update(|state| {
+            if found == Condition::Unreachable {
+                // The next process at this address may have another model.
+                (state.models, state.models_asked_at, state.sleep_asked_at) = (None, None, None);
+            }
+            let found = if found == Condition::Healthy && state.is_asleep { Condition::Asleep } else { found };
+            state.health.record_probe(found, Instant::now());
+            (state.is_probing, state.probed_at) = (false, Some(started));
+        });
+    }
+
+    /// Records that a connection for another purpose failed.
+    pub(crate) fn record_unreachable(&self) {
+        self.update(|state| state.health.record_probe(Condition::Unreachable, Instant::now()));
+    }
+
+    /// Returns true if a canary is due, which the caller must then send.
+    pub(super) fn start_canary(&self) -> bool {
+        let mut state = self.state.lock();
+        let is_due = !state.has_canary_in_flight && state.health.needs_canary(Instant::now());
+        state.has_canary_in_flight |= is_due;
+        is_due
+    }
+
+    /// Sends a canary, with the operator's key or else that of the request that made the engine suspect.
+    pub(super) async fn send_canary(&self, client: &HttpClient, key: Option<&str>) {
+        let (client_key, sent) = (self.health().authorization(), Instant::now());
+        let result = Probe { client, url: &self.url, authorization: key.or(client_key.as_deref()) }.canary().await;
+        self.update(|state| {
+            state.health.record_canary(result, sent, Instant::now());
+            state.has_canary_in_flight = false;
+        });
+    }
+
+    /// Changes the state, and logs a change of the condition.
+    fn update(&self, change: impl FnOnce(&mut State)) {
+        let (before, after) = {
+            let mut state = self.state.lock();
+            let before = state.health.condition();
+            change(&mut state);
+            (before, state.health.condition())
+        };
+        match after.problem() {
+            _ if before == after => {}
+            Some(problem) => tracing::warn!(engine = %self.address, condition = after.as_str(), "an engine {problem}"),
+            None if before != Condition::Unknown => {
+                tracing::info!(engine = %self.address, "an engine is healthy again")
+            }
+            None => {}
+        }
+    }
+}

@@ -1,0 +1,211 @@
+//! Pools: the replicas that may get a request. A pool is a list that the operator has defined, or else all registered
+//! engines of a tenant. A registration adds what an engine has cached and how busy it is; it never adds a member to a
+//! list.
+
+use crate::engines::engine::{Engine, Serves};
+use crate::engines::health::Condition;
+use crate::pick::LoadReport;
+use prefixd_index::engine::{EngineState, EngineStatus, RegisteredEngine};
+use prefixd_index::sgl_router;
+use prefixd_net::BaseUrl;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Time for which an engine is avoided after its sidecar said that it stops. If it is healthy after that, only the
+/// sidecar has stopped.
+const DRAIN_US: u64 = 30_000_000;
+
+/// Phases of a request that an engine works on.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// Prefill and decode.
+    Both,
+    /// Prefill only.
+    Prefill,
+    /// Decode only.
+    Decode,
+}
+
+/// Whether a replica's cache is known.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Reports {
+    /// Its sidecar reports.
+    Current,
+    /// Its sidecar has just said that it stops.
+    Draining,
+    /// It has no sidecar, or a silent one.
+    None,
+}
+
+/// The registered replicas of one model, as the index knows them.
+#[derive(Debug)]
+pub struct RegisteredModel {
+    pub(crate) tenant: Arc<str>,
+    /// Name of the model in the index.
+    pub name: Arc<str>,
+    /// Hash scheme of the reports.
+    pub(crate) scheme: Arc<str>,
+    /// Tokens of a block; 0 if no engine has told.
+    pub(crate) block_tokens: u32,
+    /// Number of each replica, by its id.
+    pub(crate) positions: HashMap<Arc<str>, usize>,
+}
+
+/// One cache of an engine, to which requests can be sent. An engine with data parallelism has one for each rank.
+#[derive(Debug)]
+pub struct Replica {
+    /// Replica id; without a registration, the address.
+    pub id: Arc<str>,
+    /// Name at the picker, which stays the same when the sidecar comes or goes.
+    pub(crate) key: Arc<str>,
+    /// The engine.
+    pub engine: Arc<Engine>,
+    /// URL for gateways.
+    pub url: BaseUrl,
+    /// Role.
+    pub role: Role,
+    /// Data-parallel rank, if there are several replicas at the address.
+    pub rank: Option<u32>,
+    /// Port for transfers between prefill and decode; 0 if there is none.
+    pub bootstrap_port: u32,
+    /// Kind of engine, like "vllm"; empty if it is unknown.
+    pub kind: String,
+    /// Version of the engine; empty if it is unknown.
+    pub(crate) version: String,
+    /// The model that it is registered for, and its position there.
+    pub(crate) model: Option<(Arc<RegisteredModel>, usize)>,
+    adapters: Vec<String>,
+    pub(crate) reports: Reports,
+    /// Its latest load, however old.
+    pub(crate) load: Option<LoadReport>,
+}
+
+/// A registration with the engine at its address.
+pub(super) struct Registered {
+    pub(super) record: RegisteredEngine,
+    pub(super) reports: Reports,
+    pub(super) last_report_us: u64,
+    pub(super) url: BaseUrl,
+    pub(super) engine: Arc<Engine>,
+}
+
+impl Reports {
+    /// Judges a registration. The node counts the silence itself, because the leader can't while there is none.
+    pub(super) fn of(state: EngineState, now_us: u64, timeout: Duration) -> Self {
+        let age_us = now_us.saturating_sub(state.last_report_us);
+        match state.status {
+            EngineStatus::Active if timeout.is_zero() || Duration::from_micros(age_us) < timeout => Self::Current,
+            EngineStatus::Leaving if age_us < DRAIN_US => Self::Draining,
+            _ => Self::None,
+        }
+    }
+}
+
+impl RegisteredModel {
+    /// True if the engines report the hashes of SGLang's router, which contain the adapter.
+    pub(crate) fn has_router_keys(&self) -> bool {
+        &*self.scheme == sgl_router::SCHEME
+    }
+}
+
+impl Replica {
+    /// Creates a replica of which only the address is known.
+    pub(super) fn unregistered(engine: Arc<Engine>) -> Self {
+        Self {
+            id: engine.address.to_string().into(),
+            key: key(&engine, 0),
+            url: engine.url.clone(),
+            engine,
+            role: Role::Both,
+            rank: None,
+            bootstrap_port: 0,
+            kind: String::new(),
+            version: String::new(),
+            model: None,
+            adapters: Vec::new(),
+            reports: Reports::None,
+            load: None,
+        }
+    }
+
+    /// Creates the replicas of one model. `loads` has their load reports by replica id.
+    pub(super) fn of_model(mut all: Vec<Registered>, loads: &HashMap<Arc<str>, LoadReport>) -> Vec<Arc<Self>> {
+        // A pod that got the address of an earlier one has another replica id.
+        let place = |one: &Registered| (one.engine.address, one.record.registration.info.rank);
+        all.sort_by_key(|one| (place(one), std::cmp::Reverse(one.last_report_us)));
+        all.dedup_by_key(|one| place(one));
+        // The reporting engine that registered first decides what a block is.
+        let with_blocks = all.iter().filter(|one| one.record.registration.info.block_tokens > 0);
+        let first = with_blocks.min_by_key(|one| (one.reports != Reports::Current, one.record.registered_us));
+        let Some(first) = first.or(all.first()).map(|one| &one.record.registration) else { return Vec::new() };
+        let model = Arc::new(RegisteredModel {
+            tenant: first.id.tenant.as_str().into(),
+            name: first.id.model.as_str().into(),
+            scheme: first.info.scheme.as_str().into(),
+            block_tokens: first.info.block_tokens,
+            positions: all.iter().map(|one| one.record.registration.id.replica.as_str().into()).zip(0..).collect(),
+        });
+        let ranks = all.chunk_by(|a, b| a.engine.address == b.engine.address);
+        let has_ranks: Vec<bool> = ranks.flat_map(|ranks| std::iter::repeat_n(ranks.len() > 1, ranks.len())).collect();
+        let replica = |(position, (one, has_ranks)): (usize, (Registered, bool))| {
+            let Registered { record, reports, url, engine, .. } = one;
+            let (id, info) = (record.registration.id.replica, record.registration.info);
+            Arc::new(Self {
+                load: loads.get(id.as_str()).copied(),
+                id: id.into(),
+                key: key(&engine, info.rank),
+                engine,
+                url,
+                role: match info.role {
+                    1 => Role::Prefill,
+                    2 => Role::Decode,
+                    _ => Role::Both,
+                },
+                rank: has_ranks.then_some(info.rank),
+                bootstrap_port: info.bootstrap_port,
+                kind: info.engine,
+                version: info.version,
+                model: Some((Arc::clone(&model), position)),
+                adapters: info.adapters,
+                reports,
+            })
+        };
+        all.into_iter().zip(has_ranks).enumerate().map(replica).collect()
+    }
+
+    /// Name of the model that the replica is registered for.
+    pub fn model_name(&self) -> Option<&Arc<str>> {
+        self.model.as_ref().map(|(model, _)| &model.name)
+    }
+
+    /// How the replica serves a name; `None` if nothing is known of its models. The engine's own list is more recent
+    /// than a registration, but a sidecar may know the model by another name.
+    pub(crate) fn serves(&self, name: &str) -> Option<Serves> {
+        let is_registered = self.model_name().is_some_and(|model| **model == *name);
+        if is_registered && self.reports == Reports::Current {
+            return Some(Serves::Model);
+        }
+        self.engine.serves(name).or_else(|| match self.model {
+            None => None,
+            Some(_) if is_registered => Some(Serves::Model),
+            Some(_) if self.adapters.iter().any(|adapter| adapter == name) => Some(Serves::Adapter),
+            Some(_) => Some(Serves::No),
+        })
+    }
+
+    /// False if both the sidecar and the engine have gone, as after scaling down.
+    pub(crate) fn is_expected_to_work(&self) -> bool {
+        let is_gone = matches!(self.engine.condition(), Condition::NeverReached | Condition::Unreachable);
+        self.reports == Reports::Current || !is_gone
+    }
+
+    /// The replica's load, unless the report is too old.
+    pub(crate) fn current_load(&self, now_us: u64) -> Option<LoadReport> {
+        self.load.filter(|load| load.is_valid(now_us))
+    }
+}
+
+fn key(engine: &Engine, rank: u32) -> Arc<str> {
+    format!("{}/{rank}", engine.address).into()
+}

@@ -1,0 +1,48 @@
+//! The task that keeps the knowledge of a tenant's engines current.
+
+use crate::engines::tenant::Tenant;
+use prefixd_net::http_client::HttpClient;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::JoinSet;
+
+/// How often due work is looked for.
+const TICK: Duration = Duration::from_millis(200);
+/// Time between two probes of an engine, and the same for each engine, so that a large pool is probed less often.
+const PROBE_INTERVAL: Duration = Duration::from_millis(900);
+const PROBE_INTERVAL_PER_ENGINE: Duration = Duration::from_millis(12);
+/// Most probes, and most canaries, that start in one tick.
+const MAX_STARTS: usize = 20;
+
+/// Resolves host names, probes engines and sends canaries, until `is_done` says so.
+pub(super) async fn watch(tenant: Arc<Tenant>, is_done: impl Fn() -> bool) {
+    let resolve = async {
+        loop {
+            tenant.hosts.resolve().await;
+            tokio::time::sleep(TICK).await;
+        }
+    };
+    let probe = async {
+        let (client, mut running) = (HttpClient::default(), JoinSet::new());
+        while !is_done() {
+            while running.try_join_next().is_some() {}
+            tenant.pools();
+            let engines = tenant.engines();
+            let count = u32::try_from(engines.len()).unwrap_or(u32::MAX);
+            let interval = PROBE_INTERVAL.max(PROBE_INTERVAL_PER_ENGINE * count);
+            for engine in engines.iter().filter(|engine| engine.start_probe(interval)).take(MAX_STARTS) {
+                let (engine, client, key) = (Arc::clone(engine), client.clone(), tenant.engine_key());
+                running.spawn(async move { engine.probe(&client, key.as_deref()).await });
+            }
+            for engine in engines.iter().filter(|engine| engine.start_canary()).take(MAX_STARTS) {
+                let (engine, client, key) = (Arc::clone(engine), client.clone(), tenant.engine_key());
+                running.spawn(async move { engine.send_canary(&client, key.as_deref()).await });
+            }
+            tokio::time::sleep(TICK).await;
+        }
+    };
+    tokio::select! {
+        () = resolve => {}
+        () = probe => {}
+    }
+}

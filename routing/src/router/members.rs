@@ -1,0 +1,55 @@
+//! Finds the members of the pool that a request may go to.
+
+use crate::engines::config::DEFAULT_POOL;
+use crate::engines::filter::{Replicas, Subset};
+use crate::engines::tenant::Tenant;
+use crate::{Freshness, Reason};
+use std::collections::HashSet;
+use std::net::SocketAddr;
+
+/// Replicas of a pool within the gateway's subset.
+pub(super) struct Members {
+    pub(super) replicas: Replicas,
+    /// True if the operator or the gateway has listed them, so that each may get any request of this gateway.
+    pub(super) are_listed: bool,
+}
+
+/// Returns the members of the pool of this name, or of the default pool. Without a list of the operator, the pool is
+/// the gateway's own subset, or else the registered engines.
+pub(super) fn members(
+    tenant: &Tenant,
+    pool: Option<&str>,
+    subset: Option<&Subset>,
+    freshness: Freshness,
+) -> Result<Members, Reason> {
+    let pools = tenant.pools();
+    let defined = pools.defined.get(pool.unwrap_or(DEFAULT_POOL));
+    if defined.is_none() && pool.is_some_and(|name| name != DEFAULT_POOL) {
+        return Err(Reason::UnknownPool);
+    }
+    let all = defined.unwrap_or(&pools.registered);
+    let allowed = all.iter().filter(|replica| subset.is_none_or(|subset| subset.contains(replica.engine.address)));
+    let mut replicas: Replicas = allowed.cloned().collect();
+    let trusted = subset.filter(|subset| subset.is_trusted && defined.is_none());
+    if let Some(subset) = trusted.filter(|subset| {
+        replicas.len() != subset.addresses.len() + subset.hosts.len() || replicas.iter().any(|one| one.rank.is_some())
+    }) {
+        let known: HashSet<SocketAddr> = replicas.iter().map(|replica| replica.engine.address).collect();
+        // The pods of a pool have the same ports.
+        let ports: HashSet<u16> = known.iter().map(SocketAddr::port).collect();
+        let port = ports.iter().next().filter(|_| ports.len() == 1);
+        let hosts = subset.hosts.iter().filter_map(|ip| Some(SocketAddr::new(*ip, *port?)));
+        replicas.extend(
+            tenant.named_replicas(subset.addresses.iter().copied().chain(hosts).filter(|at| !known.contains(at))),
+        );
+    }
+    let are_listed = defined.is_some() || trusted.is_some();
+    if !are_listed && freshness == Freshness::Stale {
+        return Err(Reason::StaleIndex);
+    }
+    match (replicas.is_empty(), all.is_empty()) {
+        (false, _) => Ok(Members { replicas, are_listed }),
+        (true, false) => Err(Reason::NoneAllowed),
+        (true, true) => Err(Reason::NoEngine),
+    }
+}

@@ -1,0 +1,106 @@
+//! What operators see of the router: warnings for the status, and metrics of each engine.
+
+use crate::Reason;
+use crate::engines::health::Condition;
+use crate::router::Router;
+use crate::tokenize::check::TokenizerState;
+use prefixd_index::engine::EngineStatus;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Share of the recent requests from which their problems are worth a warning, and the least number of requests.
+const NOTABLE_SHARE: f64 = 0.25;
+const MIN_REQUESTS: u64 = 10;
+/// Time after a request to the gateway tenant for which it counts as being in use.
+const IN_USE: Duration = Duration::from_secs(300);
+/// Most names in one warning.
+const MAX_NAMES: usize = 5;
+
+impl Router {
+    /// Says what prevents good choices, each with the next step.
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings: Vec<String> =
+            [self.other_tenants(), self.failing_engines(), self.blind_requests()].into_iter().flatten().collect();
+        let different = self.tokenizer.states().into_iter().filter(|(_, state)| *state == TokenizerState::Different);
+        warnings.extend(different.map(|((tenant, model), _)| {
+            format!(
+                "the tokenizer of {model} in --tokenizer-models-dir gives other token ids than the engine of the tenant {tenant}, \
+                 which is asked instead: copy the engine's tokenizer and chat template, and restart this node"
+            )
+        }));
+        warnings
+    }
+
+    /// Tenant, address and condition of each engine that this node watches.
+    pub fn conditions(&self) -> Vec<(Arc<str>, SocketAddr, Condition)> {
+        let mut all = Vec::new();
+        for tenant in self.pools.tenants() {
+            all.extend(
+                tenant.engines().iter().map(|engine| (Arc::clone(&tenant.name), engine.address, engine.condition())),
+            );
+        }
+        all.sort();
+        all
+    }
+
+    /// Requests by model and replica id, for the replicas that still exist.
+    pub fn replica_requests(&self) -> BTreeMap<(Arc<str>, Arc<str>), u64> {
+        let mut all = BTreeMap::new();
+        for tenant in self.pools.tenants() {
+            tenant.requests.lock().iter().for_each(|(key, count)| *all.entry(key.clone()).or_default() += count);
+        }
+        all
+    }
+
+    /// Warns if gateways ask for a tenant for which no sidecar reports, while sidecars report for others.
+    fn other_tenants(&self) -> Option<String> {
+        let own = self.pools.tenants().into_iter().find(|tenant| tenant.is_gateway_tenant())?;
+        own.used_at.lock().filter(|at| at.elapsed() < IN_USE)?;
+        let engines =
+            self.index().view.engines().into_iter().filter(|engine| engine.state.status == EngineStatus::Active);
+        let tenants: BTreeSet<String> = engines.map(|engine| engine.engine.registration.id.tenant).collect();
+        (!tenants.is_empty() && !tenants.contains(&*own.name)).then(|| {
+            format!(
+                "gateways are served as the tenant {}, but sidecars report only for {}: give --gateway-tenant and the sidecars' \
+                 --tenant the same name",
+                own.name,
+                some_of(tenants.into_iter().collect())
+            )
+        })
+    }
+
+    /// Names the engines that fail, unless they seem to have been shut down: their sidecars have gone too.
+    fn failing_engines(&self) -> Option<String> {
+        let mut failing = BTreeSet::new();
+        for tenant in self.pools.tenants() {
+            let pools = tenant.pools();
+            let reporting = pools.registered.iter().filter(|replica| replica.is_expected_to_work());
+            for engine in reporting.chain(pools.defined.values().flatten()).map(|replica| &replica.engine) {
+                failing.extend(engine.condition().problem().map(|problem| format!("{} {problem}", engine.address)));
+            }
+        }
+        (!failing.is_empty()).then(|| {
+            format!("the engine {}: check it, and this node's connection to it", some_of(failing.into_iter().collect()))
+        })
+    }
+
+    fn blind_requests(&self) -> Option<String> {
+        let counts = self.recent.lock().counts();
+        let with_problem = || {
+            Reason::ALL.into_iter().zip(counts).filter_map(|(reason, count)| Some((count, reason.problem()?, reason)))
+        };
+        let (total, blind): (u64, u64) = (counts.iter().sum(), with_problem().map(|(count, ..)| count).sum());
+        let (_, (what, next_step), reason) = with_problem().max_by_key(|(count, ..)| *count)?;
+        (total >= MIN_REQUESTS && blind as f64 >= total as f64 * NOTABLE_SHARE).then(|| {
+            format!("{blind} of the last {total} requests were not routed by their cache, most for the reason {} ({what}): {next_step}", reason.as_str())
+        })
+    }
+}
+
+fn some_of(names: Vec<String>) -> String {
+    let more = names.len().saturating_sub(MAX_NAMES);
+    let shown = names[..names.len() - more].join(", ");
+    if more == 0 { shown } else { format!("{shown} and {more} more") }
+}

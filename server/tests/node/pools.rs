@@ -1,0 +1,326 @@
+//! Pools, health and tickets: a node in front of engines that fail in different ways.
+
+use super::gateway::{body, describe, engine, headers, post_json, process, register, route};
+use super::*;
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use parking_lot::Mutex;
+use prefixd_proto::admin::StatusRequest;
+use prefixd_proto::admin::admin_client::AdminClient;
+use prefixd_proto::engine::RegisterRequest;
+use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
+use prefixd_proto::ext_proc::BodySendMode::Buffered;
+use prefixd_proto::ext_proc::processing_response::Response as Answer;
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+#[derive(Copy, Clone, Debug, Default, PartialEq)]
+enum Fault {
+    #[default]
+    None,
+    FailsHealth,
+    FailsRequests,
+    Hangs,
+    Sleeps,
+}
+
+/// What an engine does, and what it has received.
+#[derive(Default)]
+struct Behavior {
+    fault: Fault,
+    model: &'static str,
+    adapter: Option<&'static str>,
+    stored_response: &'static str,
+    /// Path and Authorization header of each request.
+    received: Vec<(String, String)>,
+}
+
+/// Server with the pages of vLLM that a node reads.
+struct FakeEngine {
+    address: String,
+    behavior: Arc<Mutex<Behavior>>,
+}
+
+impl FakeEngine {
+    async fn start(model: &'static str) -> Self {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let behavior = Arc::new(Mutex::new(Behavior { model, ..Behavior::default() }));
+        tokio::spawn(
+            axum::serve(listener, axum::Router::new().fallback(answer).with_state(behavior.clone())).into_future(),
+        );
+        Self { address, behavior }
+    }
+
+    fn keys_at(&self, path: &str) -> Vec<String> {
+        self.behavior.lock().received.iter().filter(|(at, _)| at == path).map(|(_, key)| key.clone()).collect()
+    }
+
+    async fn wait_condition(&self, server: &Server, condition: &str) {
+        let series =
+            format!("prefixd_engine_condition{{tenant=\"t\",endpoint=\"{}\",condition=\"{condition}\"}}", self.address);
+        wait_until(&series, async || server.metric(&series).await.is_some()).await;
+    }
+}
+
+async fn answer(State(behavior): State<Arc<Mutex<Behavior>>>, request: Request) -> (StatusCode, String) {
+    while behavior.lock().fault == Fault::Hangs {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let (mut behavior, path) = (behavior.lock(), request.uri().path());
+    let key = request.headers().get("authorization").map_or("", |key| key.to_str().unwrap());
+    behavior.received.push((path.to_owned(), key.to_owned()));
+    let Behavior { fault, model, adapter, stored_response, .. } = *behavior;
+    let page = match path {
+        "/health" if fault == Fault::FailsHealth => return (StatusCode::SERVICE_UNAVAILABLE, String::new()),
+        "/v1/completions" if fault == Fault::FailsRequests => {
+            return (StatusCode::INTERNAL_SERVER_ERROR, String::new());
+        }
+        "/health" | "/v1/completions" => String::new(),
+        "/metrics" => {
+            format!("vllm:engine_sleep_state{{sleep_state=\"awake\"}} {}\n", u8::from(fault != Fault::Sleeps))
+        }
+        "/tokenize" => json!({"tokens": [1, 2, 3]}).to_string(),
+        "/v1/models" => {
+            let adapters = adapter.iter().map(|id| json!({"id": id, "parent": model}));
+            json!({"data": adapters.chain([json!({"id": model})]).collect::<Vec<_>>()}).to_string()
+        }
+        _ if path.strip_prefix("/v1/responses/") == Some(stored_response) => String::new(),
+        _ => return (StatusCode::NOT_FOUND, String::new()),
+    };
+    (StatusCode::OK, page)
+}
+
+/// Starts a node with these pools, and waits until it has probed the engines in them.
+async fn start(pools: &[(&str, &FakeEngine)], flags: &[(&str, &str)]) -> Server {
+    let engines: Vec<_> = pools.iter().map(|(pool, engine)| format!("{pool}={}", engine.address)).collect();
+    let (engines, any) = (engines.join(","), "127.0.0.1:0");
+    let own = [
+        ("engines", &*engines),
+        ("route_addr", any),
+        ("endpoint_picker_addr", any),
+        ("endpoint_picker_tls", "false"),
+        ("gateway_tenant", "t"),
+    ];
+    let server = Server::start_with(&[&own, flags].concat()).await;
+    for (_, engine) in pools {
+        engine.wait_condition(&server, "healthy").await;
+    }
+    server
+}
+
+fn prompt(model: &str, seed: u32) -> Value {
+    json!({"model": model, "prompt": (seed * 100..seed * 100 + 40).collect::<Vec<_>>()})
+}
+
+/// The engines that 60 new prompts go to; an empty text if the gateway has to choose.
+async fn chosen(server: &Server, path: &str, model: &str) -> BTreeSet<String> {
+    let mut all = BTreeSet::new();
+    for seed in 0..60 {
+        let (_, answer) = post_json(server.bound.route.unwrap(), path, prompt(model, seed).to_string()).await;
+        all.insert(answer["endpoint"].as_str().unwrap_or_default().to_owned());
+    }
+    all
+}
+
+fn addresses(engines: &[&FakeEngine]) -> BTreeSet<String> {
+    engines.iter().map(|engine| engine.address.clone()).collect()
+}
+
+/// Sends a request with more headers to the port of /v1/route.
+async fn post(server: &Server, path: &str, headers: &[(&'static str, &str)], body: &Value) -> Value {
+    let mut request = ureq::post(format!("http://{}{path}", server.bound.route.unwrap()));
+    for (name, value) in headers {
+        request = request.header(*name, *value);
+    }
+    let body = body.to_string();
+    let send = move || request.send(body).unwrap().body_mut().read_to_string().unwrap();
+    serde_json::from_str(&tokio::task::spawn_blocking(send).await.unwrap()).unwrap_or_default()
+}
+
+/// Routes a request to an engine, and reports its status.
+async fn report_status(server: &Server, engine: &FakeEngine, status: u16) {
+    let headers = [("x-prefixd-ticket", "true"), ("x-prefixd-endpoints", &engine.address)];
+    let answer = post(server, "/v1/route", &headers, &prompt("m", 0)).await;
+    let path = format!("/v1/tickets/{}", answer["ticket"].as_str().unwrap());
+    for expected in [204, 404] {
+        let report = json!({"status": status, "end": true}).to_string();
+        assert_eq!(post_json(server.bound.route.unwrap(), &path, report).await.0, expected);
+    }
+}
+
+async fn warnings(server: &Server) -> String {
+    let node = Endpoint::from_shared(format!("http://{}", server.bound.node)).unwrap().connect().await.unwrap();
+    AdminClient::new(node).status(StatusRequest {}).await.unwrap().into_inner().warnings.join("\n")
+}
+
+#[tokio::test]
+async fn a_request_stays_in_its_pool_and_with_its_model() {
+    let [a, b, other, canary, stranger] =
+        futures::future::join_all(["m", "m", "other", "m", "m"].map(FakeEngine::start)).await.try_into().ok().unwrap();
+    let by_name = canary.address.replace("127.0.0.1", "localhost");
+    let engines = format!("{},{},{},canary={}", a.address, b.address, other.address, by_name);
+    let server = start(&[], &[("engines", &engines)]).await;
+    register(&server, engine("a", &a.address), &[]).await;
+    register(&server, engine("stranger", &stranger.address), &[]).await;
+    for engine in [&a, &b, &other, &canary, &stranger] {
+        engine.wait_condition(&server, "healthy").await;
+    }
+    assert_eq!(chosen(&server, "/v1/route", "m").await, addresses(&[&a, &b]), "with and without a sidecar");
+    assert_eq!(chosen(&server, "/v1/route", "other").await, addresses(&[&other]));
+    assert_eq!(chosen(&server, "/v1/route?pool=canary", "m").await, addresses(&[&canary]));
+    assert_eq!(post(&server, "/v1/route?pool=none", &[], &prompt("m", 0)).await["reason"], "unknown_pool");
+    let outside = [("x-prefixd-endpoints", &*stranger.address)];
+    assert_eq!(post(&server, "/v1/route", &outside, &prompt("m", 0)).await["reason"], "none_allowed");
+
+    other.behavior.lock().fault = Fault::FailsHealth;
+    other.wait_condition(&server, "unhealthy").await;
+    assert_eq!(route(&server, &prompt("other", 0)).await["reason"], "no_healthy_engine");
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn an_engine_that_fails_gets_no_requests_until_it_works_again() {
+    let (good, bad) = (FakeEngine::start("m").await, FakeEngine::start("m").await);
+    let server = start(&[("default", &good), ("default", &bad)], &[]).await;
+    for (fault, condition) in [
+        (Fault::FailsHealth, "unhealthy"),
+        (Fault::Sleeps, "asleep"),
+        (Fault::Hangs, "hanging"),
+        (Fault::FailsRequests, "ejected"),
+    ] {
+        bad.behavior.lock().fault = fault;
+        if fault == Fault::FailsRequests {
+            report_status(&server, &bad, 500).await;
+        }
+        bad.wait_condition(&server, condition).await;
+        assert_eq!(chosen(&server, "/v1/route", "m").await, addresses(&[&good]), "{fault:?}");
+        assert!(warnings(&server).await.contains(&bad.address), "{fault:?}");
+        bad.behavior.lock().fault = Fault::None;
+        bad.wait_condition(&server, "healthy").await;
+        assert!(chosen(&server, "/v1/route", "m").await.contains(&bad.address), "{fault:?}");
+    }
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn failed_requests_eject_no_engine_that_works_and_at_most_half() {
+    let (a, b) = (FakeEngine::start("m").await, FakeEngine::start("m").await);
+    let server = start(&[("default", &a), ("default", &b)], &[]).await;
+    for _ in 0..20 {
+        report_status(&server, &a, 500).await;
+    }
+    wait_until("a canary", async || !a.keys_at("/v1/completions").is_empty()).await;
+    assert_eq!(chosen(&server, "/v1/route", "m").await, addresses(&[&a, &b]));
+    for engine in [&a, &b] {
+        engine.behavior.lock().fault = Fault::FailsRequests;
+        report_status(&server, engine, 500).await;
+        engine.wait_condition(&server, "ejected").await;
+    }
+    let chosen = chosen(&server, "/v1/route", "m").await;
+    assert!(chosen.len() == 1 && chosen.is_subset(&addresses(&[&a, &b])), "{chosen:?}");
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_request_that_only_one_engine_can_answer_goes_there() {
+    let (a, b) = (FakeEngine::start("m").await, FakeEngine::start("m").await);
+    let server = start(&[("default", &a), ("default", &b)], &[]).await;
+    b.behavior.lock().adapter = Some("new");
+    assert_eq!(chosen(&server, "/v1/route", "new").await, addresses(&[&b]));
+    for (engine, id) in [(&a, "resp_a"), (&b, "resp_b")] {
+        engine.behavior.lock().stored_response = id;
+        let next = route(&server, &json!({"model": "m", "input": "go on", "previous_response_id": id})).await;
+        assert_eq!((&next["endpoint"], &next["reason"]), (&json!(engine.address), &json!("stored_response")));
+        let path = format!("/v1/responses/{id}/cancel");
+        assert_eq!(
+            post(&server, "/v1/route", &[("x-prefixd-path", &path)], &json!({})).await["endpoint"],
+            engine.address
+        );
+    }
+    route(&server, &json!({"model": "m", "previous_response_id": "../../sleep"})).await;
+    assert!(a.keys_at("/sleep").is_empty());
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn the_subset_of_a_gateway_is_its_pool_and_only_its_members_get_prompts() {
+    let [registered, new, stranger] =
+        futures::future::join_all(["m"; 3].map(FakeEngine::start)).await.try_into().ok().unwrap();
+    let server = start(&[], &[]).await;
+    for (name, fake) in [("a", &registered), ("stranger", &stranger)] {
+        register(&server, engine(name, &fake.address), &[]).await;
+        fake.wait_condition(&server, "healthy").await;
+    }
+    let (subset, mut answers) = (format!("{},{}", registered.address, new.address), BTreeSet::new());
+    for number in 0..60 {
+        let chat = json!({"model": "m", "messages": [{"role": "user", "content": number.to_string()}]}).to_string();
+        let messages = process(&server, vec![headers(false, Some(Buffered), Some(&subset)), body(&chat, true)]).await;
+        answers.insert(describe(&messages[1]).replace("body ", ""));
+        let Some(Answer::RequestHeaders(first)) = &messages[0].response else { panic!("{messages:?}") };
+        let removed = &first.response.as_ref().unwrap().header_mutation.as_ref().unwrap().remove_headers;
+        assert!(removed.contains(&"x-prefiller-host-port".to_owned()), "{removed:?}");
+    }
+    assert_eq!(answers, addresses(&[&registered, &new]));
+    assert!(!registered.keys_at("/tokenize").is_empty() && stranger.keys_at("/tokenize").is_empty());
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn engines_get_the_key_of_the_operator_or_else_of_the_client() {
+    let files = prefixd_test_support::certs::TestFiles::new();
+    let (key, tokens) = (files.write("key", "own\n"), files.write("tokens", "token-0123456789abcdef t"));
+    let rows: [(&[_], _, _); 3] = [
+        (&[], "Bearer user", "Bearer user"),
+        (&[("engine_key_file", key.as_str())], "Bearer user", "Bearer own"),
+        (
+            &[("tenant_token_file", tokens.as_str()), ("insecure_gateway_ports", "true")],
+            "Bearer token-0123456789abcdef",
+            "",
+        ),
+    ];
+    for (flags, sent, expected) in rows {
+        let (fake, server) = (FakeEngine::start("m").await, start(&[], flags).await);
+        let mut request = tonic::Request::new(registration("t", &format!("http://{}", fake.address)));
+        request.metadata_mut().insert("authorization", sent.parse().unwrap());
+        EngineReportsClient::new(server.channel().await).register(request).await.unwrap();
+        fake.wait_condition(&server, "healthy").await;
+        post(
+            &server,
+            "/v1/route",
+            &[("authorization", sent), ("x-prefixd-token-ids", "true")],
+            &json!({"model": "m", "prompt": "hi"}),
+        )
+        .await;
+        assert_eq!(fake.keys_at("/tokenize"), [expected]);
+        server.stop().await;
+    }
+}
+
+fn registration(tenant: &str, address: &str) -> RegisterRequest {
+    let replica = wire::RegisteredReplica { address: address.into(), ..engine("e", "") };
+    RegisterRequest {
+        tenant_id: tenant.into(),
+        model_id: "m".into(),
+        replica: Some(replica),
+        new_cache: true,
+        registration_id: 1,
+    }
+}
+
+#[tokio::test]
+async fn checks_addresses_and_names_sidecars_of_another_tenant() {
+    let server = start(&[], &[("engine_networks", "127.0.0.0/8")]).await;
+    let mut client = EngineReportsClient::new(server.channel().await);
+    for address in ["http://127.0.0.1:9901/quitquitquit?x=", "http://10.0.0.1:8000"] {
+        let status = client.register(registration("t", address)).await.unwrap_err();
+        assert_eq!(status.code(), tonic::Code::InvalidArgument, "{address}");
+    }
+    client.register(registration("acme", "http://127.0.0.1:9")).await.unwrap();
+    wait_until("the node is ready", async || route(&server, &prompt("m", 0)).await["reason"] == "no_engine").await;
+    chosen(&server, "/v1/route", "m").await;
+    let warnings = warnings(&server).await;
+    assert!(warnings.contains("sidecars report only for acme") && warnings.contains("no_engine"), "{warnings}");
+    server.stop().await;
+}

@@ -5,7 +5,7 @@
 //! body is sent back in pieces (full duplex); or the gateway waits for an answer to the headers before it sends the body in one message.
 //!
 //! The picker then follows the response, as far as the gateway shows it. In full duplex it ends the stream instead: the
-//! gateway keeps no copy of what it sends there, and fails every request whose stream is open when a node dies.
+//! gateway keeps no copy of what it sends there, so a node that dies could fail the requests of all open streams.
 
 mod messages;
 mod response;

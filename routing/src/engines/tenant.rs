@@ -19,7 +19,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Least time between two readings of the registrations, and the same for each replica, which limits the CPU time.
+/// Minimum interval between refreshes of the pools. It grows with the number of replicas, to limit the CPU time.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 const REFRESH_INTERVAL_PER_REPLICA: Duration = Duration::from_micros(250);
 /// Most endpoints that are only known from the subsets of gateways, and the time for which they are remembered.
@@ -27,7 +27,7 @@ const MAX_NAMED_ENDPOINTS: usize = 4_096;
 const NAMED_LIMIT: Duration = Duration::from_secs(60);
 /// Longest time that a request waits for the engines' lists of models.
 const MODELS_WAIT: Duration = Duration::from_millis(300);
-/// Least time between two rounds of these requests, and the same for each engine: any client can cause them.
+/// Minimum interval between two rounds of these requests, which any client can cause. It grows with the pool.
 const MODELS_INTERVAL: Duration = Duration::from_millis(50);
 const MODELS_INTERVAL_PER_ENGINE: Duration = Duration::from_millis(5);
 const MODELS_CONCURRENCY: usize = 32;

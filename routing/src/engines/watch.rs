@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 
 /// How often due work is looked for.
 const TICK: Duration = Duration::from_millis(200);
-/// Time between two probes of an engine, and the same for each engine, so that a large pool is probed less often.
+/// Minimum interval between probes of an engine. It grows with the number of engines, to limit the total rate.
 const PROBE_INTERVAL: Duration = Duration::from_millis(900);
 const PROBE_INTERVAL_PER_ENGINE: Duration = Duration::from_millis(12);
 /// Most probes, and most canaries, that start in one tick.

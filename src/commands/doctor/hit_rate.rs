@@ -116,7 +116,7 @@ mod tests {
             ),
             (vec![route(1000, 10, 20)], "no engine had the others"),
             (vec![refused.to_owned()], "4 of 10 lookups were refused by the gate minimum_matched_tokens"),
-            (vec![route(1000, 10, 20), untokenized.to_owned()], "for 5 of 10 requests the token ids"),
+            (vec![route(1000, 10, 20), untokenized.to_owned()], "5 of 10 requests had the reason unknown_tokens"),
         ] {
             let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
             match check(&[page(&lines)], "m") {

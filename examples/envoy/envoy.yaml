@@ -29,8 +29,15 @@ static_resources:
               # Tells the picker when its engine failed and another one answered.
               include_attempt_count_in_response: true
               routes:
-              - match: { prefix: "/" }
-                route:
+              # Envoy would refuse a body that doesn't fit into its buffer, so the picker only gets the headers.
+              - match:
+                  prefix: "/"
+                  headers: [{ name: content-length, range_match: { start: 10000000, end: 1000000000000 } }]
+                typed_per_filter_config:
+                  envoy.filters.http.ext_proc:
+                    "@type": type.googleapis.com/envoy.extensions.filters.http.ext_proc.v3.ExtProcPerRoute
+                    overrides: { processing_mode: { request_body_mode: NONE } }
+                route: &engines
                   cluster: engines
                   timeout: 0s
                   # A request whose answer hasn't begun can be repeated on another engine.
@@ -42,6 +49,8 @@ static_resources:
                       typed_config:
                         "@type": type.googleapis.com/envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate
                     host_selection_retry_max_attempts: 5
+              - match: { prefix: "/" }
+                route: *engines
           http_filters:
           - name: envoy.filters.http.ext_proc
             typed_config:

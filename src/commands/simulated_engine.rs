@@ -16,7 +16,7 @@ use std::process::ExitCode;
 pub const LONG_ABOUT: &str = "\
 Runs an engine that computes nothing, to try prefixd without a model. It has vLLM's HTTP API and events, and a prefix cache that evicts the \
 least recently used blocks. Prompts take the time that --prefill-rate gives for the tokens that aren't cached, one prompt after the other. \
-Its sidecar runs in the same process. `prefixd dev --engines N` starts several.";
+Its sidecar runs in the same process, unless --no-sidecar is given. `prefixd dev --engines N` starts several.";
 
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\
@@ -46,20 +46,28 @@ pub struct Args {
     /// Answer tokens of each request in a second
     #[arg(long, value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..))]
     decode_rate: u32,
+    /// Run the engine alone, to try `prefixd sidecar` or routing without reports
+    #[arg(long)]
+    no_sidecar: bool,
 }
 
 /// Runs the engine and its sidecar until SIGTERM or SIGINT.
 pub(super) async fn run(args: Args) -> Result<ExitCode> {
     Telemetry::start("text", "warn", None, "simulated-engine").map_err(usage)?;
-    let Args { addr, target, tenant, model, cache_tokens, prefill_rate, decode_rate } = args;
+    let Args { addr, target, tenant, model, cache_tokens, prefill_rate, decode_rate, no_sidecar } = args;
     let settings =
         EngineSettings { tenant, ..EngineSettings::new(EngineApi::new(&addr.to_string(), None).map_err(usage)?) };
     let servers = target.config().map_err(usage)?.endpoints.join(",");
     let (cluster, stopped) = (Cluster::new(target).map_err(usage)?, stop_signal()?);
     let config = Config { addr, model, cache_tokens, prefill_rate, decode_rate };
     let server = tokio::spawn(engine::bind(&config).await.map_err(|error| usage(format!("{addr}: {error}")))?);
-    print::line(&format!("model {:?} at http://{addr}, reported to {servers}", config.model));
-    prefixd_sidecar::run(vec![settings], cluster, None, stopped).await;
+    if no_sidecar {
+        print::line(&format!("model {:?} at http://{addr}", config.model));
+        stopped.await;
+    } else {
+        print::line(&format!("model {:?} at http://{addr}, reported to {servers}", config.model));
+        prefixd_sidecar::run(vec![settings], cluster, None, stopped).await;
+    }
     server.abort();
     Ok(ExitCode::SUCCESS)
 }

@@ -2,7 +2,7 @@
 
 use crate::chats::{Chat, words};
 use crate::engine::{Engine, MODEL, Program};
-use crate::sidecar::{Sidecar, TENANT};
+use crate::process::{Process, TENANT};
 use prefixd_harness::cluster::{Cluster, Node, WAIT_LIMIT};
 use prefixd_harness::durations::Durations;
 use prefixd_proto::inferencecache::{LookupRouteRequest, LookupRouteResponse};
@@ -19,7 +19,7 @@ const LATE_EVENTS: Duration = Duration::from_millis(100);
 pub struct Deployment {
     pub cluster: Cluster,
     pub engines: Vec<Engine>,
-    pub sidecars: Vec<Sidecar>,
+    pub sidecars: Vec<Process>,
     block_size: usize,
 }
 
@@ -49,7 +49,7 @@ impl Deployment {
         for engine in &mut deployment.engines {
             engine.wait_ready().await;
         }
-        let start_sidecar = |engine| Sidecar::start(engine, &deployment.cluster);
+        let start_sidecar = |engine| Process::sidecar(engine, &deployment.cluster);
         deployment.sidecars = deployment.engines.iter().map(start_sidecar).collect();
         deployment
     }
@@ -130,7 +130,7 @@ impl Deployment {
     /// The last lines of all logs, for the message of a failure.
     pub fn logs(&self) -> String {
         let engines = self.engines.iter().map(Engine::log_tail);
-        engines.chain(self.sidecars.iter().map(Sidecar::log_tail)).chain([self.cluster.logs()]).collect()
+        engines.chain(self.sidecars.iter().map(Process::log_tail)).chain([self.cluster.logs()]).collect()
     }
 }
 

@@ -1,6 +1,6 @@
 //! Envoy as a process, with the configuration of `examples/envoy`.
 
-use crate::engine::{Engine, last_lines};
+use crate::engine::last_lines;
 use crate::ports::reserve_addr;
 use prefixd_harness::cluster::Cluster;
 use std::fs::File;
@@ -9,6 +9,8 @@ use std::process::{Child, Command, Stdio};
 
 /// Port of the endpoint picker on the address of each node.
 pub const PICKER_PORT: u16 = 9002;
+/// Response header with the address of the engine that answered.
+pub const ENGINE_HEADER: &str = "x-engine";
 
 /// A running Envoy. It is killed when the value is dropped.
 pub struct Envoy {
@@ -23,23 +25,41 @@ fn program() -> PathBuf {
     program
 }
 
+fn example() -> String {
+    std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/envoy/envoy.yaml")).unwrap()
+}
+
 impl Envoy {
-    /// Starts Envoy in front of these engines, and waits until it takes requests.
-    pub async fn start(cluster: &Cluster, engines: &[Engine]) -> Self {
+    /// Starts Envoy in front of the engines at these ports, and waits until it takes requests.
+    pub async fn with_picker(cluster: &Cluster, engines: &[u16]) -> Self {
+        Self::start("envoy", example(), cluster, engines).await
+    }
+
+    /// Starts the same without the filter that asks prefixd.
+    pub async fn without_picker(cluster: &Cluster, engines: &[u16]) -> Self {
+        let mut config = example();
+        let filter = |name| config.find(&format!("- name: envoy.filters.http.{name}")).unwrap();
+        config.replace_range(filter("ext_proc")..filter("router"), "");
+        Self::start("envoy-alone", config, cluster, engines).await
+    }
+
+    async fn start(name: &str, config: String, cluster: &Cluster, engines: &[u16]) -> Self {
         let [port, admin_port] = std::array::from_fn(|_| reserve_addr().port());
         let endpoint = |host: &str, port: u16| {
             format!("{{ endpoint: {{ address: {{ socket_address: {{ address: {host}, port_value: {port} }} }} }} }}")
         };
-        let engines: Vec<String> = engines.iter().map(|engine| endpoint("127.0.0.1", engine.port())).collect();
+        let engines: Vec<String> = engines.iter().map(|port| endpoint("127.0.0.1", *port)).collect();
         let pickers: Vec<String> = cluster.nodes.iter().map(|node| endpoint(&node.host, PICKER_PORT)).collect();
-        let template = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/envoy/envoy.yaml"));
-        let config = template
-            .unwrap()
+        let engine_header = format!(
+            "response_headers_to_add: [{{ header: {{ key: {ENGINE_HEADER}, value: '%UPSTREAM_REMOTE_ADDRESS%' }} }}]"
+        );
+        let config = config
+            .replace("virtual_hosts:", &format!("{engine_header}\n            virtual_hosts:"))
             .replace("LISTENER_PORT", &port.to_string())
             .replace("ADMIN_PORT", &admin_port.to_string())
             .replace("ENGINES", &engines.join(", "))
             .replace("PICKERS", &pickers.join(", "));
-        let (path, log) = (cluster.root().join("envoy.yaml"), cluster.root().join("envoy.log"));
+        let (path, log) = (cluster.root().join(format!("{name}.yaml")), cluster.root().join(format!("{name}.log")));
         std::fs::write(&path, config).unwrap();
         let output = File::create(&log).unwrap();
         let process = Command::new(program())

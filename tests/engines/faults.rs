@@ -132,20 +132,20 @@ impl Scenario {
             sidecar.kill();
         };
         tokio::join!(traffic.send(&deployment.engines, 40), kill);
-        deployment.sidecars[1].restart();
+        deployment.sidecars[1].start();
         self.compare("after a restart of a sidecar").await;
 
         self.deployment.sidecars[1].kill();
         self.restart_engine(1).await;
         self.chat(8).await;
-        self.deployment.sidecars[1].restart();
+        self.deployment.sidecars[1].start();
         self.compare("after a restart of an engine and its sidecar").await;
 
         self.deployment.sidecars[0].kill();
         let elapsed = self.wait_without_hints(0).await;
         println!("hints ended {elapsed:?} after the sidecar was killed");
         assert!(elapsed < 2 * REPLICA_TIMEOUT, "hints ended only {elapsed:?} after the sidecar was killed");
-        self.deployment.sidecars[0].restart();
+        self.deployment.sidecars[0].start();
         self.compare("after a silent replica").await;
     }
 

@@ -1,6 +1,6 @@
 //! Tests with inference engines: two engines with their sidecars, three nodes, and chats that share prefixes. What the
 //! index says about an engine is compared with the engine's own count of cached tokens. In `picks`, a real Envoy is in
-//! front of the engines.
+//! front of the engines, and `fail_open` compares Envoy with and without prefixd.
 //!
 //! The engine is Dynamo's mock engine, or vLLM with `PREFIXD_TEST_ENGINE=vllm`. `install.sh` installs them, and
 //! `install-envoy.sh` Envoy.
@@ -13,7 +13,8 @@ mod chats;
 mod deployment;
 mod engine;
 mod envoy;
+mod fail_open;
 mod faults;
 mod picks;
+mod process;
 mod routing;
-mod sidecar;

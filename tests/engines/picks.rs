@@ -4,7 +4,7 @@
 use crate::chats::{Chat, words};
 use crate::engine::{ChatError, Engine, Program, ask};
 use crate::envoy::{Envoy, PICKER_PORT};
-use crate::sidecar::{Sidecar, TENANT};
+use crate::process::{Process, TENANT};
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::durations::Durations;
 use prefixd_harness::options::seeded_rng;
@@ -34,7 +34,7 @@ const CACHE_TOKENS: usize = 120_000;
 struct Deployment {
     cluster: Cluster,
     engines: Vec<Engine>,
-    sidecars: Vec<Sidecar>,
+    sidecars: Vec<Process>,
     envoy: Envoy,
     block_size: usize,
 }
@@ -60,8 +60,8 @@ impl Deployment {
         for engine in &mut engines {
             engine.wait_ready().await;
         }
-        let sidecars = engines.iter().map(|engine| Sidecar::start(engine, &cluster)).collect();
-        let envoy = Envoy::start(&cluster, &engines).await;
+        let sidecars = engines.iter().map(|engine| Process::sidecar(engine, &cluster)).collect();
+        let envoy = Envoy::with_picker(&cluster, &engines.iter().map(Engine::port).collect::<Vec<_>>()).await;
         let deployment = Self { cluster, engines, sidecars, envoy, block_size: program.block_size() };
         deployment.wait_for_engines(2).await;
         deployment
@@ -84,7 +84,7 @@ impl Deployment {
     }
 
     fn logs(&self) -> String {
-        let logs = self.engines.iter().map(Engine::log_tail).chain(self.sidecars.iter().map(Sidecar::log_tail));
+        let logs = self.engines.iter().map(Engine::log_tail).chain(self.sidecars.iter().map(Process::log_tail));
         logs.chain([self.envoy.log_tail(), self.cluster.logs()]).collect()
     }
 }

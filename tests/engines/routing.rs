@@ -65,12 +65,12 @@ async fn empty_caches(deployment: &mut Deployment, rng: &mut StdRng) {
 
 /// Sends the chats one after the other. Those without a hint go to the engines round-robin.
 async fn measure(deployment: &Deployment, chats: &[Chat], use_hints: bool) -> Figures {
-    let mut in_turns = deployment.engines.iter().cycle();
+    let mut round_robin = deployment.engines.iter().cycle();
     let mut figures = Figures::default();
     for (chat, node) in chats.iter().zip(deployment.cluster.nodes.iter().cycle()) {
         let hint = if use_hints { best_match(node, chat).await } else { None };
         let hinted = hint.and_then(|replica| deployment.engines.iter().find(|engine| engine.name == replica));
-        let engine = hinted.or_else(|| in_turns.next()).unwrap();
+        let engine = hinted.or_else(|| round_robin.next()).unwrap();
         let answer = engine.ask(chat, ANSWER_TOKENS).await;
         figures.prompt_tokens += chat.token_ids().len();
         figures.cached_tokens += answer.cached_tokens;

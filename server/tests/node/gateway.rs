@@ -163,10 +163,23 @@ pub(super) fn body(body: &str, end_of_stream: bool) -> ProcessingRequest {
 
 /// Sends the messages of one request, and returns the answers.
 pub(super) async fn process(server: &Server, messages: Vec<ProcessingRequest>) -> Vec<ProcessingResponse> {
+    process_in(server, None, messages).await
+}
+
+/// The same for a gateway that names a pool.
+pub(super) async fn process_in(
+    server: &Server,
+    pool: Option<&str>,
+    messages: Vec<ProcessingRequest>,
+) -> Vec<ProcessingResponse> {
+    let mut request = tonic::Request::new(tokio_stream::iter(messages));
+    if let Some(pool) = pool {
+        request.metadata_mut().insert("x-prefixd-pool", pool.parse().unwrap());
+    }
     let url = format!("http://{}", server.bound.endpoint_picker.unwrap());
     let channel = Endpoint::from_shared(url).unwrap().connect().await.unwrap();
     let mut client = ExternalProcessorClient::new(channel).max_encoding_message_size(64 << 20);
-    let mut answers = client.process(tokio_stream::iter(messages)).await.unwrap().into_inner();
+    let mut answers = client.process(request).await.unwrap().into_inner();
     let mut all = Vec::new();
     while let Some(answer) = answers.message().await.unwrap() {
         all.push(answer);

@@ -1,16 +1,18 @@
 //! Pools, health and tickets: a node in front of engines that fail in different ways.
 
-use super::gateway::{body, describe, engine, headers, post_json, process, register, route};
+use super::gateway::{body, describe, engine, headers, part, post_json, process, process_in, register, route};
 use super::*;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use parking_lot::Mutex;
 use prefixd_proto::admin::StatusRequest;
 use prefixd_proto::admin::admin_client::AdminClient;
-use prefixd_proto::engine::RegisterRequest;
 use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
+use prefixd_proto::engine::{RegisterRequest, ReportRequest};
 use prefixd_proto::ext_proc::BodySendMode::Buffered;
+use prefixd_proto::ext_proc::processing_request::Request as Part;
 use prefixd_proto::ext_proc::processing_response::Response as Answer;
+use prefixd_proto::ext_proc::{HeaderMap, HeaderValue, HttpBody, HttpHeaders};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -170,6 +172,8 @@ async fn a_request_stays_in_its_pool_and_with_its_model() {
     assert_eq!(chosen(&server, "/v1/route", "m").await, addresses(&[&a, &b]), "with and without a sidecar");
     assert_eq!(chosen(&server, "/v1/route", "other").await, addresses(&[&other]));
     assert_eq!(chosen(&server, "/v1/route?pool=canary", "m").await, addresses(&[&canary]));
+    let request = vec![headers(false, Some(Buffered), None), body(&prompt("m", 0).to_string(), true)];
+    assert_eq!(describe(&process_in(&server, Some("canary"), request).await[1]), format!("body {}", canary.address));
     assert_eq!(post(&server, "/v1/route?pool=none", &[], &prompt("m", 0)).await["reason"], "unknown_pool");
     let outside = [("x-prefixd-endpoints", &*stranger.address)];
     assert_eq!(post(&server, "/v1/route", &outside, &prompt("m", 0)).await["reason"], "none_allowed");
@@ -220,6 +224,43 @@ async fn failed_requests_eject_no_engine_that_works_and_at_most_half() {
     }
     let chosen = chosen(&server, "/v1/route", "m").await;
     assert!(chosen.len() == 1 && chosen.is_subset(&addresses(&[&a, &b])), "{chosen:?}");
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn the_picker_learns_from_the_responses_that_a_gateway_shows() {
+    let (good, bad) = (FakeEngine::start("m").await, FakeEngine::start("m").await);
+    let server = start(&[("default", &good), ("default", &bad)], &[]).await;
+    bad.behavior.lock().fault = Fault::FailsRequests;
+    for (engine, status) in [(&good, "200"), (&bad, "500")] {
+        let status = HeaderValue { key: ":status".into(), value: status.into(), ..Default::default() };
+        let response = HttpHeaders { headers: Some(HeaderMap { headers: vec![status] }), end_of_stream: false };
+        let messages = vec![
+            headers(false, Some(Buffered), Some(&engine.address)),
+            body(&prompt("m", 0).to_string(), true),
+            part(Part::ResponseHeaders(response)),
+            part(Part::ResponseBody(HttpBody { body: r#"{"id": "resp_1"}"#.into(), end_of_stream: true })),
+        ];
+        assert_eq!(process(&server, messages).await.len(), 4);
+    }
+    let next = route(&server, &json!({"model": "m", "input": "go on", "previous_response_id": "resp_1"})).await;
+    assert_eq!((&next["endpoint"], &next["reason"]), (&json!(good.address), &json!("stored_response")));
+    bad.wait_condition(&server, "ejected").await;
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_report_of_a_full_queue_expires() {
+    let (fake, server) = (FakeEngine::start("m").await, start(&[], &[("max_waiting_requests", "5")]).await);
+    let mut client = EngineReportsClient::new(server.channel().await);
+    let epoch = client.register(registration("t", &format!("http://{}", fake.address))).await.unwrap().get_ref().epoch;
+    fake.wait_condition(&server, "healthy").await;
+    let stats = Some(wire::ReplicaStats { waiting_requests: Some(5), ..Default::default() });
+    let update = Some(wire::CacheStateUpdate { replica_id: "e".into(), stats, prefixes: Vec::new(), ..update("", 0) });
+    client.report(ReportRequest { epoch, sequence: 1, update, ..Default::default() }).await.unwrap();
+    for reason in ["busy", "load"] {
+        wait_until(reason, async || route(&server, &prompt("m", 0)).await["reason"] == reason).await;
+    }
     server.stop().await;
 }
 

@@ -1,6 +1,8 @@
 //! Bearer tokens of the internal HTTP port and tenant tokens of the gRPC port, from files that change.
 
 use super::*;
+use prefixd_proto::engine::RegisterRequest;
+use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
 use prefixd_test_support::certs::TestFiles;
 use tonic::{Code, Request};
 
@@ -104,6 +106,31 @@ async fn a_tenant_token_allows_only_its_tenants() {
     let other = client.stream_metrics(metrics("two")).await.unwrap_err();
     assert_eq!(other.code(), Code::PermissionDenied, "metrics are about all tenants");
     assert!(client.stream_metrics(metrics("all")).await.is_ok());
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_token_can_have_only_one_right() {
+    let files = TestFiles::new();
+    let tokens = files.write("tenants", "gateway lookup:t\nsidecar report:t\n");
+    let server = Server::start_with(&[("tenant_token_file", &*tokens)]).await;
+    let (mut client, mut engines) = (server.client().await, EngineReportsClient::new(server.channel().await));
+    for (token, may_report) in [("gateway", false), ("sidecar", true)] {
+        let replica = Some(super::gateway::engine("e", "127.0.0.1:9"));
+        let registration = RegisterRequest {
+            tenant_id: "t".into(),
+            model_id: "m".into(),
+            replica,
+            registration_id: 1,
+            ..Default::default()
+        };
+        let allowed = [
+            client.lookup_route(with_token(lookup("p"), token)).await.is_ok(),
+            client.report_cache_state(with_token(tokio_stream::iter([update("p", 100)]), token)).await.is_ok(),
+            engines.register(with_token(registration, token)).await.is_ok(),
+        ];
+        assert_eq!(allowed, [!may_report, may_report, may_report], "{token}");
+    }
     server.stop().await;
 }
 

@@ -6,9 +6,9 @@ mod text;
 
 use axum::Json;
 use axum::body::Body;
-use axum::extract::State;
-use axum::http::StatusCode;
+use axum::extract::{DefaultBodyLimit, State};
 use axum::http::header::CONTENT_TYPE;
+use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use cache::PrefixCache;
@@ -29,6 +29,7 @@ const BLOCK: usize = 16;
 /// Tokens of an answer unless the request says otherwise.
 const ANSWER_TOKENS: u64 = 16;
 const MAX_ANSWER_TOKENS: u64 = 4_096;
+const MAX_BODY_BYTES: usize = 64 << 20;
 
 /// Model, size and speed of an engine.
 #[derive(Clone, Debug)]
@@ -111,6 +112,9 @@ pub async fn bind(config: &Config) -> io::Result<impl Future<Output = io::Result
         .route("/tokenize", post(tokenize))
         .route("/v1/completions", post(complete))
         .route("/v1/chat/completions", post(complete))
+        .route("/v1/responses", post(complete))
+        .route("/v1/messages", post(complete))
+        .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .with_state(Arc::new(engine));
     Ok(axum::serve(listener, routes).into_future())
 }
@@ -148,7 +152,8 @@ async fn tokenize(Json(request): Json<Value>) -> Json<Value> {
     Json(json!({"count": tokens.len(), "tokens": tokens}))
 }
 
-async fn complete(State(engine): State<Arc<Engine>>, Json(request): Json<Value>) -> Response {
+/// Answers a request of any API. Only chats and completions can be streamed.
+async fn complete(State(engine): State<Arc<Engine>>, uri: Uri, Json(request): Json<Value>) -> Response {
     if let Some(model) = request["model"].as_str().filter(|model| *model != engine.model) {
         let message = format!("The model `{model}` does not exist.");
         let error = json!({"error": {"message": message, "type": "NotFoundError", "param": "model", "code": 404}});
@@ -156,7 +161,8 @@ async fn complete(State(engine): State<Arc<Engine>>, Json(request): Json<Value>)
     }
     let prompt = text::prompt(&request);
     let (cached, running) = engine.prefill(&prompt).await;
-    let limit = request["max_tokens"].as_u64().or(request["max_completion_tokens"].as_u64());
+    let limit =
+        ["max_tokens", "max_completion_tokens", "max_output_tokens"].iter().find_map(|name| request[name].as_u64());
     let count = limit.unwrap_or(ANSWER_TOKENS).min(MAX_ANSWER_TOKENS);
     let number = engine.answers.fetch_add(1, Relaxed);
     let words: Vec<String> = (0..count).map(|word| format!("w{}", number * MAX_ANSWER_TOKENS + word)).collect();
@@ -167,20 +173,33 @@ async fn complete(State(engine): State<Arc<Engine>>, Json(request): Json<Value>)
     let is_chat = request["messages"].is_array();
     let pause = Duration::from_secs_f64(1.0 / engine.decode_rate);
     let model = engine.model.clone();
-    if request["stream"] != true {
+    if request["stream"] != true || !uri.path().ends_with("/completions") {
         tokio::time::sleep(pause * u32::try_from(count).unwrap_or(u32::MAX)).await;
         let text = words.join(" ");
+        let (id, length) = (number.to_string(), prompt.len());
         engine.store_answer(prompt, &text).await;
         drop(running);
-        let choice = match is_chat {
-            true => json!({"index": 0, "message": {"role": "assistant", "content": text}, "finish_reason": "length"}),
-            false => json!({"index": 0, "text": text, "finish_reason": "length"}),
+        let answer = match uri.path() {
+            "/v1/messages" => json!({
+                "id": id, "type": "message", "role": "assistant", "model": model, "stop_reason": "max_tokens",
+                "content": [{"type": "text", "text": text}],
+                "usage": {"input_tokens": length - cached, "cache_read_input_tokens": cached, "output_tokens": count},
+            }),
+            "/v1/responses" => json!({
+                "id": format!("resp_{id}"), "object": "response", "model": model, "status": "completed",
+                "output": [{"type": "message", "role": "assistant", "content": [{"type": "output_text", "text": text}]}],
+                "usage": {"input_tokens": length, "input_tokens_details": {"cached_tokens": cached}, "output_tokens": count},
+            }),
+            _ if is_chat => json!({
+                "id": id, "object": "chat.completion", "model": model, "usage": usage,
+                "choices": [{"index": 0, "message": {"role": "assistant", "content": text}, "finish_reason": "length"}],
+            }),
+            _ => json!({
+                "id": id, "object": "text_completion", "model": model, "usage": usage,
+                "choices": [{"index": 0, "text": text, "finish_reason": "length"}],
+            }),
         };
-        let object = if is_chat { "chat.completion" } else { "text_completion" };
-        return Json(
-            json!({"id": number.to_string(), "object": object, "model": model, "choices": [choice], "usage": usage}),
-        )
-        .into_response();
+        return Json(answer).into_response();
     }
     let object = if is_chat { "chat.completion.chunk" } else { "text_completion" };
     let chunk = move |choices: Value, usage: Value| {

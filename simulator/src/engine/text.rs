@@ -16,24 +16,23 @@ pub(super) fn words(text: &str) -> impl Iterator<Item = u32> + '_ {
     })
 }
 
-/// Tokens of a chat or of the prompt of a completion.
+/// Tokens of the prompt of a request in any API.
 pub(super) fn prompt(request: &Value) -> Vec<u32> {
-    if let Some(messages) = request["messages"].as_array() {
-        let message = |message: &Value| {
-            let text = match &message["content"] {
-                Value::Array(parts) => {
-                    parts.iter().filter_map(|part| part["text"].as_str()).collect::<Vec<_>>().join(" ")
-                }
-                content => content.as_str().unwrap_or_default().to_owned(),
-            };
-            let role = message["role"].as_str().unwrap_or_default();
-            words(role).chain(words(&text)).chain([END_OF_MESSAGE]).collect::<Vec<_>>()
-        };
-        let generation = if request["add_generation_prompt"] == false { "" } else { "assistant" };
-        return messages.iter().flat_map(message).chain(words(generation)).collect();
+    let messages = match (&request["messages"], &request["input"], &request["prompt"]) {
+        (Value::Array(messages), ..) | (_, Value::Array(messages), _) => {
+            messages.iter().map(|message| (message["role"].as_str().unwrap_or_default(), &message["content"])).collect()
+        }
+        (_, input @ Value::String(_), _) => vec![("user", input)],
+        (.., Value::Array(ids)) => return ids.iter().filter_map(|id| u32::try_from(id.as_u64()?).ok()).collect(),
+        (.., prompt) => return words(prompt.as_str().unwrap_or_default()).collect(),
+    };
+    let system = ["system", "instructions"].iter().filter_map(|name| Some(("system", request.get(name)?)));
+    let mut tokens = Vec::new();
+    for (role, content) in system.chain(messages) {
+        let parts = content.as_array().into_iter().flatten().map(|part| &part["text"]);
+        let texts = parts.chain([content]).filter_map(Value::as_str);
+        tokens.extend(words(role).chain(texts.flat_map(words)).chain([END_OF_MESSAGE]));
     }
-    match &request["prompt"] {
-        Value::Array(ids) => ids.iter().filter_map(|id| u32::try_from(id.as_u64()?).ok()).collect(),
-        prompt => words(prompt.as_str().unwrap_or_default()).collect(),
-    }
+    tokens.extend(words(if request["add_generation_prompt"] == false { "" } else { "assistant" }));
+    tokens
 }

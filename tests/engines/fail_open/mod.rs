@@ -1,0 +1,104 @@
+//! Routing through prefixd is never worse than routing without it. Two Envoys are in front of the same simulated
+//! engines, and only one asks the nodes. Both get the same requests at the same time, while nodes, sidecars and engines
+//! fail at random.
+
+mod requests;
+mod site;
+
+use prefixd_harness::options::{number, rounds, seeded_rng};
+use rand::seq::SliceRandom;
+use requests::{Outcome, Requests};
+use site::{Fault, Site};
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+/// Requests of one step, and the time between two of them.
+const STEP_REQUESTS: usize = 100;
+const REQUEST_INTERVAL: Duration = Duration::from_millis(40);
+/// Faults that overlap. Each lasts for as many steps.
+const CONCURRENT_FAULTS: usize = 2;
+/// Steps after a fault of an engine until it must get requests again.
+const RECOVERY_STEPS: usize = 2;
+
+/// Outcomes of the same requests with and without prefixd.
+#[derive(Default)]
+struct Step {
+    with: Vec<Outcome>,
+    without: Vec<Outcome>,
+}
+
+fn failures(outcomes: &[Outcome]) -> Vec<&str> {
+    outcomes.iter().filter_map(|outcome| outcome.failure.as_deref()).collect()
+}
+
+/// Sends the requests of a step, and makes a change after the first tenth of them.
+async fn play(site: &mut Site, requests: &mut Requests, change: impl AsyncFnOnce(&mut Site)) -> Step {
+    let (mut calls, mut change) = (Vec::new(), Some(change));
+    let mut pace = tokio::time::interval(REQUEST_INTERVAL);
+    pace.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    for number in 0..STEP_REQUESTS {
+        if let Some(change) = change.take_if(|_| number == STEP_REQUESTS / 10) {
+            change(site).await;
+        }
+        pace.tick().await;
+        let request = requests.next(site.has_other_model(), change.is_none() && site.all_engines_work());
+        calls.push([&site.envoy, &site.envoy_alone].map(|envoy| request.send(envoy.url())));
+    }
+    let mut step = Step::default();
+    for [with, without] in calls {
+        step.with.push(with.await.unwrap());
+        step.without.push(without.await.unwrap());
+    }
+    step
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Envoy: tests/engines/install-envoy.sh"]
+async fn no_more_requests_fail_with_prefixd_than_without() {
+    let (seed, mut rng) = seeded_rng("fail_open");
+    let (mut site, mut requests) = (Site::start(seed).await, Requests::new(seed));
+    let duration = Duration::from_secs(number("PREFIXD_CHAOS_SECONDS").unwrap_or(rounds(0, 1_800).into()));
+    let (began, mut active, mut working) = (Instant::now(), VecDeque::new(), VecDeque::new());
+    let (mut steps, mut failed_with, mut failed_without) = (0, 0, 0);
+    while steps == 0 || began.elapsed() < duration {
+        let mut faults = Fault::ALL;
+        faults.shuffle(&mut rng);
+        for fault in faults {
+            let change = async |site: &mut Site| {
+                while let Some((old, target)) = active.front().copied()
+                    && (active.len() >= CONCURRENT_FAULTS || Fault::conflicts(old, fault))
+                {
+                    site.end(old, target).await;
+                    active.pop_front();
+                }
+                active.push_back((fault, site.begin(fault, &mut rng).await));
+            };
+            let Step { with, without } = play(&mut site, &mut requests, change).await;
+            let (ours, theirs) = (failures(&with), failures(&without));
+            let at = format!("step {steps}, {active:?}");
+            println!("{at}: {} requests failed with prefixd, {} without", ours.len(), theirs.len());
+            // Where both choose at random, their counts differ by chance: this allows four standard deviations.
+            let limit = theirs.len() as f64 + 4.0 * (2.0 * theirs.len() as f64).sqrt();
+            assert!(ours.len() as f64 <= limit, "{at}: {ours:?}\n{}", site.logs());
+
+            working.truncate(RECOVERY_STEPS);
+            working.push_front(site.working_engines());
+            for engine in working[0].iter().filter(|engine| working.iter().all(|step| step.contains(engine))) {
+                assert!(
+                    with.iter().any(|outcome| outcome.engine == *engine),
+                    "{at}: {engine} was idle\n{}",
+                    site.logs()
+                );
+            }
+            (steps, failed_with, failed_without) = (steps + 1, failed_with + ours.len(), failed_without + theirs.len());
+        }
+    }
+    println!(
+        "CHAOS fail_open seed={seed} seconds={} faults={steps} requests={} failed_with={failed_with} \
+         failed_without={failed_without}",
+        began.elapsed().as_secs(),
+        steps * STEP_REQUESTS,
+    );
+    assert!(failed_with <= failed_without && failed_without > 0);
+    site.cluster.assert_no_panic();
+}

@@ -1,0 +1,257 @@
+//! Three nodes, simulated engines with their sidecars, two Envoys, and the faults of all these.
+
+use crate::engine::get;
+use crate::envoy::{Envoy, PICKER_PORT};
+use crate::ports::reserve_addr;
+use crate::process::{Process, TENANT, server_flag};
+use prefixd_harness::cluster::Cluster;
+use prefixd_harness::network::Network;
+use prefixd_harness::proxy::Proxy;
+use rand::RngExt;
+use rand::rngs::StdRng;
+use rustix::process::Signal;
+use std::net::SocketAddr;
+
+/// Model of all engines, and that of one which was started with another.
+pub const MODEL: &str = "model";
+pub const OTHER_MODEL: &str = "other";
+const ENGINES: usize = 4;
+
+/// What goes wrong with a node, a sidecar or an engine.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Fault {
+    NodeKilled,
+    NodeFrozen,
+    NodeIsolated,
+    AllNodesIsolated,
+    AllNodesKilled,
+    NodeOfOtherTenant,
+    NodeWithWrongEngines,
+    SidecarKilled,
+    AllSidecarsKilled,
+    AllSidecarsFrozen,
+    SidecarOfOtherTenant,
+    SidecarWithWrongModel,
+    SidecarWithWrongAddress,
+    EngineKilled,
+    EngineFrozen,
+    /// The engine and its sidecar go, and come back as new ones.
+    EngineRemoved,
+    EngineOfOtherModel,
+}
+
+#[derive(PartialEq)]
+enum Part {
+    Nodes,
+    Sidecars,
+    Engines,
+}
+
+impl Fault {
+    pub const ALL: [Self; 17] = [
+        Self::NodeKilled,
+        Self::NodeFrozen,
+        Self::NodeIsolated,
+        Self::AllNodesIsolated,
+        Self::AllNodesKilled,
+        Self::NodeOfOtherTenant,
+        Self::NodeWithWrongEngines,
+        Self::SidecarKilled,
+        Self::AllSidecarsKilled,
+        Self::AllSidecarsFrozen,
+        Self::SidecarOfOtherTenant,
+        Self::SidecarWithWrongModel,
+        Self::SidecarWithWrongAddress,
+        Self::EngineKilled,
+        Self::EngineFrozen,
+        Self::EngineRemoved,
+        Self::EngineOfOtherModel,
+    ];
+
+    /// True if both faults may concern the same process, so that they can't overlap.
+    pub fn conflicts(self, other: Self) -> bool {
+        self.parts().iter().any(|part| other.parts().contains(part))
+    }
+
+    fn parts(self) -> &'static [Part] {
+        match self {
+            Self::NodeKilled
+            | Self::NodeFrozen
+            | Self::NodeIsolated
+            | Self::AllNodesIsolated
+            | Self::AllNodesKilled
+            | Self::NodeOfOtherTenant
+            | Self::NodeWithWrongEngines => &[Part::Nodes],
+            Self::SidecarKilled
+            | Self::AllSidecarsKilled
+            | Self::AllSidecarsFrozen
+            | Self::SidecarOfOtherTenant
+            | Self::SidecarWithWrongModel
+            | Self::SidecarWithWrongAddress => &[Part::Sidecars],
+            Self::EngineKilled | Self::EngineFrozen | Self::EngineOfOtherModel => &[Part::Engines],
+            Self::EngineRemoved => &[Part::Engines, Part::Sidecars],
+        }
+    }
+}
+
+/// All processes of the test.
+pub struct Site {
+    pub envoy: Envoy,
+    pub envoy_alone: Envoy,
+    pub cluster: Cluster,
+    network: Proxy,
+    addresses: [SocketAddr; ENGINES],
+    engines: Vec<Process>,
+    sidecars: Vec<Process>,
+    /// The engine that has a fault, and which.
+    engine_fault: Option<(usize, Fault)>,
+}
+
+impl Site {
+    /// Starts everything. For even seeds the nodes have a list of the engines, and else they know the registered ones.
+    pub async fn start(seed: u64) -> Self {
+        let addresses: [SocketAddr; ENGINES] = std::array::from_fn(|_| reserve_addr());
+        let (mut cluster, network) = Cluster::with_proxy(3, &["--replica-timeout=3s", "--max-staleness=3s"], seed);
+        for node in &mut cluster.nodes {
+            node.flags.push(format!("--endpoint-picker-addr={}:{PICKER_PORT}", node.host));
+            node.env.push(("PREFIXD_GATEWAY_TENANT".to_owned(), TENANT.to_owned()));
+            if seed.is_multiple_of(2) {
+                node.env.push(("PREFIXD_ENGINES".to_owned(), addresses.map(|at| at.to_string()).join(",")));
+            }
+        }
+        cluster.start().await;
+        let ports = addresses.map(|address| address.port());
+        let processes = |name: &str| {
+            (0..ENGINES).map(|at| Process::new(format!("{name}-{at}"), Vec::new(), &cluster)).collect::<Vec<_>>()
+        };
+        let mut site = Self {
+            envoy: Envoy::with_picker(&cluster, &ports).await,
+            envoy_alone: Envoy::without_picker(&cluster, &ports).await,
+            engines: processes("engine"),
+            sidecars: processes("sidecar"),
+            cluster,
+            network,
+            addresses,
+            engine_fault: None,
+        };
+        for at in 0..ENGINES {
+            site.restart_engine(at, MODEL).await;
+            site.restart_sidecar(at, TENANT, None);
+        }
+        for sidecar in &site.sidecars {
+            let is_registered = || sidecar.log_tail().contains("registered the engine").then_some(());
+            site.cluster.wait("a registration", async || is_registered().ok_or_else(|| sidecar.log_tail())).await;
+        }
+        site
+    }
+
+    /// Begins a fault, and returns the number of the node or engine that it concerns.
+    pub async fn begin(&mut self, fault: Fault, rng: &mut StdRng) -> usize {
+        let at = rng.random_range(..if fault.parts() == [Part::Nodes] { self.cluster.nodes.len() } else { ENGINES });
+        if fault.parts().contains(&Part::Engines) {
+            self.engine_fault = Some((at, fault));
+        }
+        match fault {
+            Fault::NodeKilled => self.cluster.nodes[at].kill(),
+            Fault::NodeFrozen => self.cluster.nodes[at].pause().await,
+            Fault::NodeIsolated => self.network.isolate(&[at]),
+            Fault::AllNodesIsolated => self.network.set_all(|link| link.is_cut = true),
+            Fault::AllNodesKilled => self.cluster.kill_all(),
+            Fault::NodeOfOtherTenant => self.restart_node(at, "--gateway-tenant=other".to_owned()),
+            Fault::NodeWithWrongEngines => self.restart_node(at, format!("--engines={}", reserve_addr())),
+            Fault::SidecarKilled => self.sidecars[at].kill(),
+            Fault::AllSidecarsKilled => self.sidecars.iter_mut().for_each(Process::kill),
+            Fault::AllSidecarsFrozen => self.sidecars.iter().for_each(Process::pause),
+            Fault::SidecarOfOtherTenant => self.restart_sidecar(at, "other", None),
+            Fault::SidecarWithWrongModel => self.restart_sidecar(at, TENANT, Some("--model=wrong".to_owned())),
+            Fault::SidecarWithWrongAddress => {
+                self.restart_sidecar(at, TENANT, Some(format!("--address=http://{}", reserve_addr())));
+            }
+            Fault::EngineKilled => self.engines[at].kill(),
+            Fault::EngineFrozen => self.engines[at].pause(),
+            Fault::EngineRemoved => [&mut self.engines[at], &mut self.sidecars[at]].into_iter().for_each(Process::kill),
+            Fault::EngineOfOtherModel => self.restart_engine(at, OTHER_MODEL).await,
+        }
+        at
+    }
+
+    /// Ends a fault, without waiting until nodes and sidecars have recovered.
+    pub async fn end(&mut self, fault: Fault, at: usize) {
+        self.engine_fault.take_if(|(_, own)| *own == fault);
+        match fault {
+            Fault::NodeKilled | Fault::AllNodesKilled => self.cluster.start_all(),
+            Fault::NodeFrozen => self.cluster.nodes[at].signal(Signal::CONT),
+            Fault::NodeIsolated | Fault::AllNodesIsolated => self.network.heal(),
+            Fault::NodeOfOtherTenant | Fault::NodeWithWrongEngines => {
+                let node = &mut self.cluster.nodes[at];
+                node.kill();
+                node.flags.pop();
+                node.start();
+            }
+            Fault::AllSidecarsKilled => self.sidecars.iter_mut().for_each(Process::start),
+            Fault::AllSidecarsFrozen => self.sidecars.iter().for_each(Process::resume),
+            Fault::SidecarKilled
+            | Fault::SidecarOfOtherTenant
+            | Fault::SidecarWithWrongModel
+            | Fault::SidecarWithWrongAddress => self.restart_sidecar(at, TENANT, None),
+            Fault::EngineFrozen => self.engines[at].resume(),
+            Fault::EngineKilled | Fault::EngineOfOtherModel => self.restart_engine(at, MODEL).await,
+            Fault::EngineRemoved => {
+                self.restart_engine(at, MODEL).await;
+                self.restart_sidecar(at, TENANT, None);
+            }
+        }
+    }
+
+    pub fn has_other_model(&self) -> bool {
+        matches!(self.engine_fault, Some((_, Fault::EngineOfOtherModel)))
+    }
+
+    pub fn all_engines_work(&self) -> bool {
+        self.engine_fault.is_none()
+    }
+
+    /// Addresses of the engines that work, and that the nodes have been told of.
+    pub fn working_engines(&self) -> Vec<String> {
+        let has_list = self.cluster.nodes[0].env.iter().any(|(name, _)| name == "PREFIXD_ENGINES");
+        let is_told =
+            |at: usize| has_list || !self.sidecars[at].arguments.iter().any(|flag| flag.starts_with("--address"));
+        let works = |at: &usize| is_told(*at) && self.engine_fault.is_none_or(|(faulty, _)| faulty != *at);
+        (0..ENGINES).filter(works).map(|at| self.addresses[at].to_string()).collect()
+    }
+
+    /// The last lines of all logs, for the message of a failure.
+    pub fn logs(&self) -> String {
+        self.sidecars.iter().map(Process::log_tail).chain([self.envoy.log_tail(), self.cluster.logs()]).collect()
+    }
+
+    fn restart_node(&mut self, at: usize, flag: String) {
+        let node = &mut self.cluster.nodes[at];
+        node.kill();
+        node.flags.push(flag);
+        node.start();
+    }
+
+    async fn restart_engine(&mut self, at: usize, model: &str) {
+        let (engine, address) = (&mut self.engines[at], self.addresses[at]);
+        engine.kill();
+        engine.arguments = ["simulated-engine", "--no-sidecar", "--model", model].map(str::to_owned).into();
+        engine.arguments.push(format!("--addr={address}"));
+        engine.start();
+        let is_ready = async || get(format!("http://{address}/health")).await.ok_or_else(|| engine.log_tail());
+        self.cluster.wait("an engine", is_ready).await;
+    }
+
+    fn restart_sidecar(&mut self, at: usize, tenant: &str, flag: Option<String>) {
+        let sidecar = &mut self.sidecars[at];
+        sidecar.kill();
+        sidecar.arguments = vec![
+            "sidecar".to_owned(),
+            format!("--engine={}", self.addresses[at]),
+            format!("--tenant={tenant}"),
+            server_flag(&self.cluster),
+        ];
+        sidecar.arguments.extend(flag);
+        sidecar.start();
+    }
+}

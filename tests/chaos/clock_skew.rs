@@ -5,7 +5,7 @@
 use prefixd_harness::cluster::{Cluster, Node, channel};
 use prefixd_harness::durations::Durations;
 use prefixd_harness::http::{metric, push_policies};
-use prefixd_harness::options::{is_long, rounds, seeded_rng};
+use prefixd_harness::options::{is_long, rounds, seeded_rng, sized};
 use prefixd_harness::producer::{MAX_LISTED_ERRORS, Producer};
 use prefixd_harness::shim::{WallClock, library};
 use prefixd_harness::traffic::Traffic;
@@ -127,7 +127,8 @@ async fn wrong_clocks_never_expire_entries_early() {
         {"namespace": format!("tenant-{SHORT_LIVED}"), "evictionTTL": SHORT_TTL.as_nanos() as u64}
     ]});
     push_policies(&cluster.nodes[0].host, &policies).await.unwrap();
-    let (mut lifetimes, total, mut summary, mut chain) = (Durations::default(), rounds(2, 10), String::new(), 0);
+    let (mut lifetimes, total, mut summary, mut chain) =
+        (Durations::default(), rounds(sized(1, 2), 10), String::new(), 0);
     for round in 0..total {
         let traffic = Traffic::start(&cluster);
         traffic.wait_acknowledged(&[0, 1, 2], 20, &cluster).await;

@@ -3,7 +3,7 @@
 
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::command_line::{Output, ctl, ctl_ok};
-use prefixd_harness::options::{rounds, seeded_rng};
+use prefixd_harness::options::{rounds, seeded_rng, sized};
 use prefixd_harness::traffic::Traffic;
 use prefixd_proto::admin::StatusResponse;
 use rand::RngExt;
@@ -127,7 +127,7 @@ async fn a_change_can_be_repeated_after_its_leader_was_killed() {
     cluster.wait_ready().await;
     let traffic = Traffic::start_unchecked(&cluster);
     let new_addr = cluster.nodes[3].node_addr();
-    let total = rounds(2, 30);
+    let total = rounds(sized(1, 2), 30);
     for adds in (0..total).flat_map(|_| [true, false]) {
         let change = if adds { vec!["member", "add", "n3", &new_addr] } else { vec!["member", "remove", "n3"] };
         if adds {

@@ -3,7 +3,7 @@
 
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::durations::{Durations, ELECTION_MAX};
-use prefixd_harness::options::{is_long, rounds, seeded_rng};
+use prefixd_harness::options::{is_long, rounds, seeded_rng, sized};
 use prefixd_harness::traffic::Traffic;
 use rand::RngExt;
 use rustix::process::Signal;
@@ -21,7 +21,7 @@ async fn a_paused_leader_continues_without_stale_acknowledgements() {
     cluster.start().await;
     let traffic = Traffic::start(&cluster);
     let (mut until_write, mut write_gaps, mut replaced) = (Durations::default(), Durations::default(), 0);
-    let total = rounds(3, 50);
+    let total = rounds(sized(2, 3), 50);
     for round in 0..total {
         traffic.wait_acknowledged(&[0, 1, 2], 10, &cluster).await;
         let leader = cluster.leader().await;

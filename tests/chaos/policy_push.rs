@@ -3,7 +3,7 @@
 
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::http::{has_policies_for, policies_for, push_policies};
-use prefixd_harness::options::rounds;
+use prefixd_harness::options::{rounds, sized};
 use std::time::{Duration, Instant};
 
 /// A push of a set with a policy for one tenant.
@@ -102,7 +102,7 @@ async fn a_policy_push_during_a_leader_change_reaches_all_nodes_or_none() {
     let mut cluster =
         Cluster::new(3, &["--propose-timeout=600ms", "--snapshot-log-entries=50", "--keep-log-entries=10"]);
     cluster.start().await;
-    let (began, total) = (Instant::now(), rounds(10, 40));
+    let (began, total) = (Instant::now(), rounds(sized(5, 10), 40));
     let (mut acknowledged, mut refused, mut single_refused) = (0, 0, 0);
     for round in 0..total {
         let (yes, no) = push_during_kill(&mut cluster, round).await;

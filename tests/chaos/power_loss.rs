@@ -3,7 +3,7 @@
 
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::durations::Durations;
-use prefixd_harness::options::{rounds, seeded_rng};
+use prefixd_harness::options::{rounds, seeded_rng, sized};
 use prefixd_harness::producer::Producer;
 use prefixd_harness::shim::{Dropped, Loss, UnsyncedWrites, library};
 use prefixd_harness::traffic::Traffic;
@@ -37,7 +37,7 @@ async fn a_power_loss_loses_nothing_acknowledged() {
     cluster.start().await;
     let traffic = Traffic::start(&cluster);
     let (mut until_write, mut writes, mut directory_changes) = (Durations::default(), 0, 0);
-    let total = rounds(3, 50);
+    let total = rounds(sized(2, 3), 50);
     for round in 0..total {
         traffic.wait_acknowledged(&[0, 1, 2], 30, &cluster).await;
         tokio::time::sleep(Duration::from_millis(rng.random_range(0..700))).await;

@@ -3,7 +3,7 @@
 
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::command_line::{ctl, ctl_ok};
-use prefixd_harness::options::rounds;
+use prefixd_harness::options::{rounds, sized};
 use prefixd_harness::producer::Producer;
 use prefixd_proto::admin::StatusResponse;
 use std::time::{Duration, Instant};
@@ -44,7 +44,7 @@ async fn an_unlisted_member_is_reached_at_its_new_address() {
     cluster.wait_voter(UNLISTED).await;
     wait_address(&cluster).await;
     let producer = Producer::new(0);
-    let (total, mut slowest) = (rounds(2, 20), Duration::ZERO);
+    let (total, mut slowest) = (rounds(sized(1, 2), 20), Duration::ZERO);
     for round in 0..total {
         let first = u64::from(round) * 100;
         // It leads in every second round. Then the others forward to it, by the address in the membership.

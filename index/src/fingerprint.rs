@@ -39,12 +39,31 @@ pub fn chain(tokens: &[u32], block_size: usize) -> impl Iterator<Item = u64> + '
 /// Same as [`chain`], but continues the chain whose last prefix hash is `parent`, if there is one.
 pub fn chain_from(parent: Option<u64>, tokens: &[u32], block_size: usize) -> impl Iterator<Item = u64> + '_ {
     let tokens = if block_size == 0 { &[] } else { tokens };
-    tokens.chunks_exact(block_size.max(1)).scan(parent, |last, block| {
-        let content = content_hash(block);
+    chain_of_contents(parent, tokens.chunks_exact(block_size.max(1)).map(content_hash))
+}
+
+/// Prefix hashes of blocks with these content hashes, after the block whose prefix hash is `parent`.
+pub fn chain_of_contents(parent: Option<u64>, contents: impl Iterator<Item = u64>) -> impl Iterator<Item = u64> {
+    contents.scan(parent, |last, content| {
         let hash = last.map_or(content, |parent| chained(parent, content));
         *last = Some(hash);
         Some(hash)
     })
+}
+
+/// Content hash of a block that overlaps an image or the like, whose placeholder tokens don't tell which one it is. `id`
+/// is the engine's identifier of the image, and `offset` the position of its first token relative to the block's. Apply
+/// it once for each image, in their order.
+pub fn with_media(content: u64, id: &str, offset: i64) -> u64 {
+    chained(content, xxh3_64_with_seed(id.as_bytes(), offset.cast_unsigned()))
+}
+
+/// Hash that a replica of a hybrid model holds, for each adapter. Chains then match it only up to a [`resume_point`].
+pub const HYBRID_MARKER: u64 = u64::from_be_bytes(*b"\0hybrid\0");
+
+/// Hash that a replica of a hybrid model holds if it can resume a prompt after the block with this prefix hash.
+pub fn resume_point(prefix_hash: u64) -> u64 {
+    chained(prefix_hash, HYBRID_MARKER)
 }
 
 /// Start of the chain of a prompt with a cache salt, to pass to [`chain_from`]. Only callers that know the salt can compute its

@@ -6,6 +6,7 @@
 
 pub mod certificates;
 mod connection_limit;
+pub mod engine_metrics;
 mod flag_file;
 pub mod http_client;
 pub mod http_server;

@@ -13,6 +13,11 @@ use prost::Message;
 /// Maximum size of an encoded report.
 pub const MAX_REPORT_BYTES: usize = 256 << 10;
 
+/// Most orphans in one call of FindAncestors.
+pub const MAX_ORPHANS: usize = 16;
+/// Blocks of an orphan that FindAncestors compares.
+pub const MAX_ORPHAN_BLOCKS: usize = 8;
+
 /// Converts a registration.
 ///
 /// # Errors

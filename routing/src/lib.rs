@@ -1,12 +1,15 @@
 //! Chooses the engine for a request, in the protocols that gateways speak.
 //!
-//! A request arrives at a front in [`api`]. The [`router`] then parses it (`request`), finds its token ids
-//! ([`tokenize`]), asks which [`engines`] exist and what they have cached, and chooses one ([`pick`]).
+//! A request arrives at a front in [`api`]. The [`router`] then parses it (`request`), recognizes its
+//! conversation and its blocks (`identify`, with the token ids of [`tokenize`]), asks which [`engines`] exist and what
+//! they have cached, and chooses one ([`pick`]). [`accuracy`] compares its predictions with what the engines find.
 
 #![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
 
+pub mod accuracy;
 pub mod api;
 pub mod engines;
+mod identify;
 mod index_view;
 pub mod metrics;
 pub mod pick;

@@ -1,6 +1,7 @@
 //! Metrics of the router. docs/METRICS.md lists them.
 
 use crate::Reason;
+use crate::accuracy::Comparison;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -16,6 +17,7 @@ type Counters = Family<[(&'static str, &'static str); 1], Counter>;
 pub struct RouterMetrics {
     requests: Counters,
     prompt_tokens: Counters,
+    engine_tokens: Counters,
     pub(crate) tokenizations: Counter,
     pub(crate) failed_tokenizations: Counter,
     pub(crate) tokenization_seconds: Gauge<f64, AtomicU64>,
@@ -27,8 +29,14 @@ pub struct RouterMetrics {
 pub enum TokenKind {
     /// All.
     Asked,
-    /// Those that the chosen engine had cached.
+    /// Those that the chosen engine was expected to have cached.
     Cached,
+    /// Those whose engine was chosen without exact tokens, or without reports of its cache.
+    Estimated,
+    /// All that the engines have looked for in their caches, also for other nodes.
+    Queried,
+    /// Those of them that they have found.
+    Found,
     /// The most that any engine had cached.
     BestCached,
 }
@@ -39,13 +47,15 @@ impl Default for RouterMetrics {
         let metrics = Self {
             requests: Family::default(),
             prompt_tokens: Family::default(),
+            engine_tokens: Family::default(),
             tokenizations: Counter::default(),
             failed_tokenizations: Counter::default(),
             tokenization_seconds: Gauge::default(),
             responses: Family::default(),
         };
         _ = Reason::ALL.map(|reason| metrics.requests(reason));
-        _ = [TokenKind::Asked, TokenKind::Cached, TokenKind::BestCached].map(|kind| metrics.prompt_tokens(kind));
+        metrics.add(Comparison::default());
+        metrics.prompt_tokens(TokenKind::BestCached);
         metrics
     }
 }
@@ -58,12 +68,28 @@ impl RouterMetrics {
 
     /// Counter of prompt tokens.
     pub fn prompt_tokens(&self, kind: TokenKind) -> Counter {
-        let kind = match kind {
-            TokenKind::Asked => "asked",
-            TokenKind::Cached => "cached",
-            TokenKind::BestCached => "best_cached",
+        let (family, kind) = match kind {
+            TokenKind::Asked => (&self.prompt_tokens, "asked"),
+            TokenKind::Cached => (&self.prompt_tokens, "cached"),
+            TokenKind::Estimated => (&self.prompt_tokens, "estimated"),
+            TokenKind::BestCached => (&self.prompt_tokens, "best_cached"),
+            TokenKind::Queried => (&self.engine_tokens, "queried"),
+            TokenKind::Found => (&self.engine_tokens, "found"),
         };
-        self.prompt_tokens.get_or_create_owned(&[("kind", kind)])
+        family.get_or_create_owned(&[("kind", kind)])
+    }
+
+    /// Counts what the node has predicted, or what an engine has reported.
+    pub(crate) fn add(&self, tokens: Comparison) {
+        for (kind, count) in [
+            (TokenKind::Asked, tokens.asked),
+            (TokenKind::Cached, tokens.predicted),
+            (TokenKind::Estimated, tokens.estimated),
+            (TokenKind::Queried, tokens.queried),
+            (TokenKind::Found, tokens.found),
+        ] {
+            self.prompt_tokens(kind).inc_by(count as u64);
+        }
     }
 
     /// Counter of the responses with an outcome.
@@ -76,7 +102,7 @@ impl RouterMetrics {
     /// # Errors
     /// The encoder fails.
     pub fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let families: [(&str, &str, &dyn EncodeMetric); 6] = [
+        let families: [(&str, &str, &dyn EncodeMetric); 7] = [
             (
                 "prefixd_route_requests",
                 "Requests of gateways by the reason for the chosen engine, or for none",
@@ -84,8 +110,13 @@ impl RouterMetrics {
             ),
             (
                 "prefixd_route_prompt_tokens",
-                "Prompt tokens of these requests: all, those that the chosen engine had cached, and the most that any engine had",
+                "Prompt tokens of these requests: all, those expected to be cached on the chosen engine, the most on any engine, and those routed by an estimate",
                 &self.prompt_tokens,
+            ),
+            (
+                "prefixd_engine_prompt_tokens",
+                "Prompt tokens that the engines in the pools have looked for in their caches, and found there",
+                &self.engine_tokens,
             ),
             ("prefixd_route_tokenizations", "Prompts whose tokens a request waited for", &self.tokenizations),
             (

@@ -10,15 +10,17 @@ const PERIOD: Duration = Duration::from_secs(60);
 pub enum Reason {
     /// The engine has the beginning of the prompt.
     CachedPrefix,
+    /// The engine got the same beginning before, but no exact tokens or no reports can confirm that it still has it.
+    Conversation,
     /// No engine has it, so the load decided.
     Load,
     /// Only this engine has the stored response that the request refers to.
     StoredResponse,
-    /// The request has no body.
+    /// The request has no body, or asks for embeddings, scores or the like.
     NoPrompt,
     /// The prompt's tokens aren't known, so the load decided.
     UnknownTokens,
-    /// The body can't be parsed, or is too large.
+    /// The body is no request of a known API, or is too large.
     UnknownBody,
     /// No candidate reports its cache, so the load decided.
     NoCacheReports,
@@ -44,8 +46,9 @@ pub enum Reason {
 
 impl Reason {
     /// All reasons.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 17] = [
         Self::CachedPrefix,
+        Self::Conversation,
         Self::Load,
         Self::StoredResponse,
         Self::NoPrompt,
@@ -67,6 +70,7 @@ impl Reason {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::CachedPrefix => "cached_prefix",
+            Self::Conversation => "conversation",
             Self::Load => "load",
             Self::StoredResponse => "stored_response",
             Self::NoPrompt => "no_prompt",
@@ -97,14 +101,17 @@ impl Reason {
     /// What the node lacked, and what the operator can do about it; `None` if it lacked nothing.
     pub fn problem(self) -> Option<(&'static str, &'static str)> {
         Some(match self {
-            Self::CachedPrefix | Self::Load | Self::StoredResponse | Self::NoPrompt => return None,
+            Self::CachedPrefix | Self::Conversation | Self::Load | Self::StoredResponse | Self::NoPrompt => {
+                return None;
+            }
             Self::UnknownTokens => (
                 "The prompt was not tokenized in time",
                 "let the nodes call the engines' /tokenize, with --engine-key-file if they need a key, or set --tokenizer-models-dir",
             ),
-            Self::UnknownBody => {
-                ("The body could not be parsed", "let the gateway send the whole JSON body, of at most 10 MiB")
-            }
+            Self::UnknownBody => (
+                "The body was not understood",
+                "let the gateway send the whole JSON body, of at most 10 MiB, in the chat, completions, Responses or Messages API",
+            ),
             Self::NoCacheReports => ("No engine of the model reports its cache", "start their sidecars"),
             Self::NoEngine => {
                 ("No engine is known", "start sidecars for the gateway's tenant, or list the engines in --engines")

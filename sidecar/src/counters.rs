@@ -18,6 +18,7 @@ pub struct Counters {
     pub(crate) events: Counter,
     pub(crate) malformed: Counter,
     pub(crate) gaps: Counter,
+    pub(crate) recovered_blocks: Counter,
     pub(crate) reports: Counter,
     pub(crate) rejected_reports: Counter,
     pub(crate) delivery_errors: Counter,
@@ -31,11 +32,14 @@ pub struct Counters {
 /// Name, help text, and the metric of a replica.
 type Family = (&'static str, &'static str, fn(&Counters) -> &dyn EncodeMetric);
 
-const FAMILIES: [Family; 11] = [
+const FAMILIES: [Family; 12] = [
     ("messages", "Messages received from the engine", |of| &of.messages),
     ("events", "Events received from the engine", |of| &of.events),
     ("malformed_messages", "Messages of the engine that can't be decoded", |of| &of.malformed),
     ("gaps", "Gaps in the engine's messages", |of| &of.gaps),
+    ("recovered_blocks", "Blocks with an unknown parent, and those before them, that the nodes could place", |of| {
+        &of.recovered_blocks
+    }),
     ("reports", "Reports that the cluster has acknowledged", |of| &of.reports),
     ("rejected_reports", "Reports that were dropped because the cluster calls them invalid", |of| &of.rejected_reports),
     ("delivery_errors", "Calls that failed on all nodes", |of| &of.delivery_errors),

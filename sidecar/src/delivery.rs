@@ -1,13 +1,15 @@
 //! Sends what a [`Reporter`] decides, one call at a time, until a node answers.
 
+use crate::blocks::Orphan;
 use crate::cluster::Cluster;
 use crate::counters::Counters;
 use crate::reporter::{Identity, Reporter, Step};
+use crate::state_file::StateFile;
 use crate::subscription::Update;
-use futures::future::{BoxFuture, FutureExt};
+use futures::future::{BoxFuture, FutureExt, join_all};
 use prefixd_client::{Client, ClientResponse, Error};
 use prefixd_proto::engine::report_response::Result as ReportResult;
-use prefixd_proto::engine::{RegisterRequest, RegisterResponse, ReportRequest};
+use prefixd_proto::engine::{self, FindAncestorsRequest, RegisterRequest, RegisterResponse, ReportRequest};
 use prefixd_proto::inferencecache::registered_replica::State;
 use prefixd_proto::inferencecache::{GetCacheStateRequest, ReplicaStats};
 use std::sync::Arc;
@@ -24,6 +26,8 @@ const REPEAT_LOG: Duration = Duration::from_secs(60);
 const TAKEOVER_PAUSE: Duration = Duration::from_secs(2);
 /// Time for the last report when the sidecar stops.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Pause after a search for the ancestors of orphans that found none.
+const SEARCH_PAUSE: Duration = Duration::from_millis(500);
 /// Updates that are applied before the next report is considered.
 const UPDATES_AT_ONCE: usize = 64;
 
@@ -52,8 +56,14 @@ enum Answer {
 }
 
 /// Reports one replica until the sidecar stops.
-pub async fn run(cluster: Cluster, mut inputs: Inputs, counters: Arc<Counters>) {
-    let mut reporter = Reporter::new(inputs.identity.borrow_and_update().clone(), Instant::now());
+pub async fn run(
+    mut reporter: Reporter,
+    mut file: Option<StateFile>,
+    cluster: Cluster,
+    mut inputs: Inputs,
+    counters: Arc<Counters>,
+) {
+    let mut search: Option<BoxFuture<'static, _>> = None;
     let mut call: Option<BoxFuture<'static, Answer>> = None;
     let mut updates = Vec::with_capacity(UPDATES_AT_ONCE);
     loop {
@@ -67,7 +77,18 @@ pub async fn run(cluster: Cluster, mut inputs: Inputs, counters: Arc<Counters>) 
                 Step::Wait(until) => wake = until,
             }
         }
+        if search.is_none() {
+            let orphans = Some(reporter.take_orphans()).filter(|orphans| !orphans.is_empty());
+            search =
+                orphans.map(|orphans| find_ancestors(cluster.nodes(), reporter.identity().clone(), orphans).boxed());
+        }
         tokio::select! {
+            Some(found) = async { search.as_mut()?.await.into() } => {
+                search = None;
+                for (orphan, ancestors) in found {
+                    counters.recovered_blocks.inc_by(reporter.adopt(&orphan, &ancestors, Instant::now()) as u64);
+                }
+            }
             answer = async { call.as_mut()?.await.into() }, if call.is_some() => {
                 call = None;
                 if let Some(answer) = answer {
@@ -87,8 +108,39 @@ pub async fn run(cluster: Cluster, mut inputs: Inputs, counters: Arc<Counters>) 
         }
         reporter.set_stats(inputs.stats.borrow().clone());
         counters.set_blocks(reporter.map().held(), reporter.map().changed(), reporter.map().drops());
+        file.iter_mut().for_each(|file| file.save_if_due(&reporter));
+    }
+    if let Some(file) = file {
+        file.close(&reporter).await;
     }
     leave(&cluster, reporter, call).await;
+}
+
+/// Asks all nodes for the ancestors of orphans. Returns those on which the nodes that know any agree.
+async fn find_ancestors(nodes: Vec<Client>, identity: Identity, orphans: Vec<Orphan>) -> Vec<(Orphan, Vec<u64>)> {
+    let on_wire = |orphan: &Orphan| engine::Orphan {
+        adapter_id: orphan.adapter.clone(),
+        content_hashes: orphan.content_hashes.clone(),
+    };
+    let request = FindAncestorsRequest {
+        tenant_id: identity.tenant_id,
+        model_id: identity.model_id,
+        replica_id: identity.replica.replica_id,
+        orphans: orphans.iter().map(on_wire).collect(),
+    };
+    let answers = join_all(nodes.iter().map(|node| node.find_ancestors(request.clone()))).await;
+    let agreed = |(at, orphan): (usize, Orphan)| {
+        let all = answers.iter().flatten().filter_map(|answer| Some(&answer.message.ancestors.get(at)?.prefix_hashes));
+        let mut known = all.filter(|hashes| !hashes.is_empty());
+        let first = known.next()?;
+        known.all(|other| other == first).then(|| (orphan, first.clone()))
+    };
+    // The oldest first, since it may have the parents of later ones.
+    let found: Vec<_> = orphans.into_iter().enumerate().rev().filter_map(agreed).collect();
+    if found.is_empty() {
+        tokio::time::sleep(SEARCH_PAUSE).await;
+    }
+    found
 }
 
 async fn sleep_until(wake: Option<Instant>) {

@@ -1,9 +1,9 @@
 //! Asks an engine over HTTP what it is, and where it sends its events.
 
 use crate::engine_http::EngineApi;
-use crate::engine_metrics::Metrics;
 use crate::subscription::Sockets;
 use bytes::Bytes;
+use prefixd_net::engine_metrics::Metrics;
 use prefixd_net::http_client::{HttpError, StatusCode};
 use prefixd_proto::inferencecache::registered_replica::Role;
 use serde_json::Value;
@@ -73,6 +73,8 @@ pub struct Engine {
     pub has_metrics: bool,
     /// True if the engine says that it doesn't reuse prefixes.
     pub is_prefix_caching_off: bool,
+    /// Start of the process in seconds since the Unix epoch, if it tells.
+    pub started_at: Option<f64>,
 }
 
 impl Engine {
@@ -144,6 +146,7 @@ pub async fn discover(api: &EngineApi) -> Result<Engine, DiscoveryError> {
         events: Events::Off,
         has_metrics: metrics.is_some(),
         is_prefix_caching_off: ranks().any(|rank| rank.is_prefix_caching_off),
+        started_at: metrics.as_ref().and_then(|metrics| metrics.started_at),
     };
     let server_info = json(api, "/server_info").await?;
     if let Some(info) = server_info.filter(|info| owner == "sglang" || !info["kv_events"].is_null()) {

@@ -7,9 +7,9 @@ pub enum DropReason {
     Malformed,
     /// The event is of an unknown type.
     UnknownEvent,
-    /// The tokens are pairs, or don't fit in 32 bits.
+    /// The tokens are no numbers of 32 bits.
     UnsupportedTokens,
-    /// The blocks belong to a group of layers that doesn't tell whether the whole prefix is cached, such as a sliding window.
+    /// The blocks belong to a group of layers that says nothing new about a hit.
     OtherGroup,
     /// The event doesn't have the tokens of each block.
     SkippedBlocks,
@@ -19,7 +19,7 @@ pub enum DropReason {
     UnknownParent,
     /// The event names a block without its tokens, and no earlier event had them.
     UnknownBlock,
-    /// The blocks depend on something besides their tokens, such as an image.
+    /// The blocks depend on something besides their tokens and images, such as embeddings in the prompt.
     UnknownKey,
     /// The blocks belong to an adapter (LoRA) whose name the engine doesn't send.
     UnnamedAdapter,

@@ -4,12 +4,15 @@ use crate::cluster::Cluster;
 use crate::counters::{Counters, Replicas};
 use crate::delivery::{self, Inputs};
 use crate::discovery::{Engine, discover};
-use crate::engine_metrics::{Metrics, StatsTracker};
-use crate::reporter::Identity;
+use crate::reporter::{Identity, Reporter};
 use crate::settings::EngineSettings;
+use crate::state_file::{Saved, StateFile};
+use crate::stats::StatsTracker;
 use crate::subscription::{Sockets, Subscription};
+use prefixd_net::engine_metrics::Metrics;
 use prefixd_proto::inferencecache::ReplicaStats;
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, mpsc, watch};
@@ -128,7 +131,8 @@ impl Connection {
                     is_changed
                 });
             } else {
-                let rank = start_rank(rank_sockets.clone(), identity, self.cluster.clone(), &self.replicas);
+                let state = open_state(self.settings.state_dir.clone(), identity.clone()).await;
+                let rank = start_rank(rank_sockets.clone(), identity, state, self.cluster.clone(), &self.replicas);
                 self.ranks.insert(*number, rank);
             }
         }
@@ -154,18 +158,39 @@ impl Connection {
     }
 }
 
-fn start_rank(sockets: Sockets, identity: Identity, cluster: Cluster, replicas: &Replicas) -> Rank {
+/// The file of a replica, and what the last sidecar has saved in it.
+type State = Option<(StateFile, Option<Saved>)>;
+
+async fn open_state(dir: Option<PathBuf>, identity: Identity) -> State {
+    let dir = dir?;
+    let open = move || {
+        StateFile::open(&dir, &identity).inspect_err(|error| {
+            tracing::warn!(folder = %dir.display(), %error, "can't keep the engine's blocks across a restart: set --state-dir");
+        })
+    };
+    tokio::task::spawn_blocking(open).await.ok()?.ok()
+}
+
+fn start_rank(sockets: Sockets, identity: Identity, state: State, cluster: Cluster, replicas: &Replicas) -> Rank {
     let replica_id = identity.replica.replica_id.clone();
     let counters = replicas.add(&replica_id);
     let (updates, received_updates) = mpsc::channel(UPDATES_MAX);
-    let (identity, received_identity) = watch::channel(identity);
     let (stats, received_stats) = watch::channel(None);
     let restarted = Arc::new(Notify::new());
     let stop = CancellationToken::new();
+    let mut subscription =
+        Subscription::new(replica_id, sockets.clone(), updates, Arc::clone(&restarted), Arc::clone(&counters));
+    let (file, saved) = state.unzip();
+    let reporter = match saved.flatten() {
+        Some((started_at, position, map)) => {
+            subscription.resume_after(position, started_at.is_some() && started_at == identity.started_at);
+            Reporter::with_map(map, identity.clone(), Instant::now())
+        }
+        None => Reporter::new(identity.clone(), Instant::now()),
+    };
+    let (identity, received_identity) = watch::channel(identity);
     let inputs =
         Inputs { updates: received_updates, identity: received_identity, stats: received_stats, stop: stop.clone() };
-    let subscription =
-        Subscription::new(replica_id, sockets.clone(), updates, Arc::clone(&restarted), Arc::clone(&counters));
     Rank {
         sockets,
         identity,
@@ -174,7 +199,7 @@ fn start_rank(sockets: Sockets, identity: Identity, cluster: Cluster, replicas: 
         tracker: StatsTracker::default(),
         counters: Arc::clone(&counters),
         stop,
-        delivery: tokio::spawn(delivery::run(cluster, inputs, counters)),
+        delivery: tokio::spawn(delivery::run(reporter, file, cluster, inputs, counters)),
         subscription: tokio::spawn(subscription.run()),
     }
 }

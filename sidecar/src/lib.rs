@@ -2,7 +2,7 @@
 //!
 //! For each data-parallel rank of an engine, [`subscription`] follows the events, [`decode`] reads them, [`blocks`] keeps what
 //! the engine holds, [`reporter`] decides what to send, and [`delivery`] sends it. [`decode`], [`blocks`] and [`reporter`] do no
-//! IO.
+//! IO. `state_file` keeps the blocks across a restart of the sidecar.
 
 #![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
 
@@ -16,13 +16,15 @@ pub mod discovery;
 pub mod drops;
 mod engine;
 pub mod engine_http;
-mod engine_metrics;
 mod http;
 pub mod reporter;
 mod settings;
+mod state_file;
+mod stats;
 pub mod subscription;
 
 pub use settings::{EngineSettings, default_replica_id};
+pub use state_file::default_state_dir;
 
 pub use cluster::Cluster;
 use counters::Replicas;

@@ -4,8 +4,8 @@
 //! change of each prefix. So the queue never has more entries than the engine has blocks, however long the cluster is
 //! away.
 
-use crate::blocks::{BlockMap, Chain, Changes};
-use crate::subscription::Update;
+use crate::blocks::{BlockMap, Chain, Changes, Orphan};
+use crate::subscription::{Position, Update};
 use bytes::{BufMut, Bytes, BytesMut};
 use prefixd_proto::engine::{RegisterRequest, RegisterResponse, RemovedPrefixes, ReportRequest};
 use prefixd_proto::engines::MAX_REPORT_BYTES;
@@ -39,13 +39,15 @@ pub struct Identity {
     pub model_id: String,
     /// Registration. The block size is known after the first event at the latest.
     pub replica: pb::RegisteredReplica,
+    /// Start of the engine's process in seconds since the Unix epoch, if it tells.
+    pub started_at: Option<f64>,
 }
 
 impl Identity {
     /// Returns true if the index keeps the entries of both in the same place.
     pub fn is_same_replica(&self, other: &Self) -> bool {
         let key = |identity: &Self| {
-            let Self { tenant_id, model_id, replica } = identity.clone();
+            let Self { tenant_id, model_id, replica, .. } = identity.clone();
             (tenant_id, model_id, replica.replica_id, replica.hash_scheme)
         };
         key(self) == key(other)
@@ -76,6 +78,8 @@ struct Session {
 #[derive(Debug)]
 pub struct Reporter {
     map: BlockMap,
+    /// The last message that the map has.
+    position: Option<Position>,
     identity: Identity,
     stats: Option<pb::ReplicaStats>,
     session: Option<Session>,
@@ -103,8 +107,15 @@ pub struct Reporter {
 impl Reporter {
     /// Creates a reporter that knows nothing of the engine's cache.
     pub fn new(identity: Identity, now: Instant) -> Self {
+        Self::with_map(BlockMap::new(&identity.replica.hash_scheme), identity, now)
+    }
+
+    /// Creates a reporter that continues with the blocks of an earlier one.
+    pub fn with_map(mut map: BlockMap, identity: Identity, now: Instant) -> Self {
+        map.declare_block_size(identity.replica.block_tokens);
         Self {
-            map: BlockMap::new(&identity.replica.hash_scheme),
+            map,
+            position: None,
             identity,
             stats: None,
             session: None,
@@ -128,6 +139,22 @@ impl Reporter {
         &self.map
     }
 
+    /// The last message that the map has; `None` if none has come since this reporter or the engine started.
+    pub fn position(&self) -> Option<Position> {
+        self.position
+    }
+
+    /// See [`BlockMap::take_orphans`].
+    pub fn take_orphans(&mut self) -> Vec<Orphan> {
+        if self.is_current { self.map.take_orphans() } else { Vec::new() }
+    }
+
+    /// See [`BlockMap::adopt`].
+    pub fn adopt(&mut self, orphan: &Orphan, ancestors: &[u64], now: Instant) -> usize {
+        self.changed_at.get_or_insert(now);
+        self.map.adopt(orphan, ancestors)
+    }
+
     /// Engine as the cluster knows it.
     pub fn identity(&self) -> &Identity {
         &self.identity
@@ -135,6 +162,7 @@ impl Reporter {
 
     /// Changes what the cluster knows of the engine. The block size of events is preferred.
     pub fn set_identity(&mut self, identity: Identity) {
+        self.map.declare_block_size(identity.replica.block_tokens);
         self.identity = identity;
     }
 
@@ -146,11 +174,15 @@ impl Reporter {
     /// Applies news of the engine.
     pub fn update(&mut self, update: &Update, now: Instant) {
         match update {
-            Update::Events(events, drops) => {
-                events.iter().for_each(|event| self.map.apply(event));
-                self.map.add_drops(drops);
+            Update::Events(batch, position) => {
+                batch.events.iter().for_each(|event| self.map.apply(event));
+                self.map.add_drops(&batch.drops);
+                self.position = Some(*position);
             }
-            Update::Restarted => self.map.restart(),
+            Update::Restarted => {
+                self.map.restart();
+                self.position = None;
+            }
             Update::Lost => self.map.lose_track(),
             Update::Current => (self.is_current, self.is_down) = (true, false),
             Update::Down => self.is_down = true,

@@ -9,6 +9,7 @@ use prefixd_net::BaseUrl;
 use prefixd_proto::inferencecache::RegisteredReplica;
 use prefixd_proto::inferencecache::registered_replica::Role;
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 /// Settings of one engine.
 #[derive(Clone, Debug)]
@@ -31,6 +32,8 @@ pub struct EngineSettings {
     pub events: Option<String>,
     /// Address of the replay socket of the first rank; `None` for what the engine says.
     pub replay: Option<String>,
+    /// Folder in which the blocks are kept across a restart; `None` if they aren't.
+    pub state_dir: Option<PathBuf>,
 }
 
 /// Host and port of the engine. A loopback address is the same on all machines, so it is replaced by the host's name.
@@ -52,6 +55,7 @@ impl EngineSettings {
             role: None,
             events: None,
             replay: None,
+            state_dir: None,
         }
     }
 
@@ -86,6 +90,7 @@ impl EngineSettings {
         Identity {
             tenant_id: self.tenant.clone(),
             model_id: model.unwrap_or_default(),
+            started_at: engine.started_at,
             replica: RegisteredReplica {
                 replica_id: format!("{}{suffix}", self.replica_id),
                 address: self.address.clone(),
@@ -137,6 +142,7 @@ mod tests {
             events: Events::On([(0, sockets(5)), (1, sockets(6))].into()),
             has_metrics: true,
             is_prefix_caching_off: false,
+            started_at: None,
         };
         let found = settings.sockets(&engine);
         assert_eq!(found[&1], Sockets { events: "tcp://a:6".into(), replay: Some("tcp://a:701".into()) });

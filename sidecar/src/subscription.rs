@@ -5,15 +5,16 @@
 //! was restarted. Meanwhile new messages wait in the connection.
 
 use crate::counters::Counters;
-use crate::decode::{self, Event};
-use crate::drops::DropCounts;
+use crate::decode::{self, Batch};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::channel::mpsc::Receiver;
+use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc};
+use xxhash_rust::xxh3::xxh3_64;
 use zeromq::{DealerSocket, Socket, SocketEvent, SocketOptions, SocketRecv, SocketSend, SubSocket, ZmqMessage};
 
 /// Timeout for connecting, and longest pause between two attempts.
@@ -30,8 +31,8 @@ const END: u64 = u64::MAX;
 /// What a subscription finds out about its engine.
 #[derive(Debug)]
 pub enum Update {
-    /// Events of the engine, and what could not be read.
-    Events(Vec<Event>, DropCounts),
+    /// Events of one message.
+    Events(Batch, Position),
     /// The engine was restarted, so its cache is empty.
     Restarted,
     /// Events were lost, so blocks may have been removed.
@@ -51,11 +52,22 @@ pub struct Sockets {
     pub replay: Option<String>,
 }
 
-/// The last message that was applied.
-#[derive(Clone, Debug, Eq, PartialEq)]
+/// Identifies a message among those of all processes of an engine.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
+pub struct Position {
+    number: u64,
+    digest: u64,
+}
+
 struct Message {
     number: u64,
     payload: Bytes,
+}
+
+impl Message {
+    fn position(&self) -> Position {
+        Position { number: self.number, digest: xxh3_64(&self.payload) }
+    }
 }
 
 /// Subscription to one engine.
@@ -70,7 +82,10 @@ pub struct Subscription {
     pub restarted: Arc<Notify>,
     /// Counts messages and gaps.
     pub counters: Arc<Counters>,
-    last: Option<Message>,
+    /// The last message that was applied.
+    last: Option<Position>,
+    /// False while `last` comes from a file, and may be of an earlier process of the engine.
+    is_same_process: bool,
     /// False if the replay socket of this connection's engine can't be reached.
     can_replay: bool,
 }
@@ -95,7 +110,12 @@ impl Subscription {
         restarted: Arc<Notify>,
         counters: Arc<Counters>,
     ) -> Self {
-        Self { replica_id, sockets, updates, restarted, counters, last: None, can_replay: true }
+        Self { replica_id, sockets, updates, restarted, counters, last: None, is_same_process: true, can_replay: true }
+    }
+
+    /// Continues after a message that an earlier sidecar has applied.
+    pub fn resume_after(&mut self, last: Position, is_same_process: bool) {
+        (self.last, self.is_same_process) = (Some(last), is_same_process);
     }
 
     /// Follows the engine until the receiver of the updates has ended.
@@ -196,12 +216,12 @@ impl Subscription {
                     "events may be missing, and the engine can't repeat them: its cached prefixes count again when it uses them. \
                      Set a replay_endpoint in the engine's --kv-events-config"
                 );
-                self.send(Update::Lost).await?;
+                self.lose_track().await?;
             } else if self.sockets.replay.is_some() {
                 tracing::warn!(
                     replica = self.replica_id,
                     reason,
-                    "the engine can't repeat its events: prefixes that it cached before now are unknown until it stores them again. \
+                    "the engine can't repeat its events: prefixes that it cached before now are unknown until a request that a node has routed uses them. \
                      Set a replay_endpoint in the engine's --kv-events-config"
                 );
             }
@@ -228,7 +248,7 @@ impl Subscription {
                 Some(replay) => return Ok(replay),
                 // The engine was restarted: its messages begin at 0 again.
                 None => {
-                    self.last = None;
+                    (self.last, self.is_same_process) = (None, true);
                     tracing::info!(replica = self.replica_id, "the engine was restarted");
                     self.send(Update::Restarted).await?;
                 }
@@ -255,7 +275,10 @@ impl Subscription {
             }
             if std::mem::take(&mut is_first) {
                 match &self.last {
-                    Some(last) if *last == message => continue,
+                    Some(last) if *last == message.position() => {
+                        self.is_same_process = true;
+                        continue;
+                    }
                     Some(last) if last.number == message.number => return Ok(None),
                     Some(_) => {
                         tracing::warn!(
@@ -264,13 +287,13 @@ impl Subscription {
                             available = message.number,
                             "the engine no longer has all missed events: its cached prefixes count again when it uses them"
                         );
-                        self.send(Update::Lost).await?;
+                        self.lose_track().await?;
                     }
                     None if message.number > 0 => {
                         tracing::warn!(
                             replica = self.replica_id,
                             available = message.number,
-                            "the engine no longer has its first events: prefixes that it cached before are unknown until it stores them again"
+                            "the engine no longer has its first events: prefixes that it cached before are unknown until a request that a node has routed uses them"
                         );
                     }
                     None => {}
@@ -281,16 +304,23 @@ impl Subscription {
     }
 
     async fn apply(&mut self, message: Message) -> Result<(), Stopped> {
+        let position = message.position();
         match decode::decode(&message.payload) {
             Ok(batch) => {
                 self.counters.messages.inc();
                 self.counters.events.inc_by(batch.events.len() as u64);
-                self.send(Update::Events(batch.events, batch.drops)).await?;
+                self.send(Update::Events(batch, position)).await?;
             }
             Err(_) => _ = self.counters.malformed.inc(),
         }
-        self.last = Some(message);
+        self.last = Some(position);
         Ok(())
+    }
+
+    /// Says that events are missing. What is known of a process that may have ended is worth nothing.
+    async fn lose_track(&mut self) -> Result<(), Stopped> {
+        let is_same_process = std::mem::replace(&mut self.is_same_process, true);
+        self.send(if is_same_process { Update::Lost } else { Update::Restarted }).await
     }
 
     async fn send(&self, update: Update) -> Result<(), Stopped> {

@@ -7,7 +7,7 @@ use prefixd_client::flags::Target;
 use prefixd_proto::inferencecache::registered_replica::Role;
 use prefixd_server::startup::telemetry::Telemetry;
 use prefixd_sidecar::engine_http::EngineApi;
-use prefixd_sidecar::{Cluster, EngineSettings, default_replica_id};
+use prefixd_sidecar::{Cluster, EngineSettings, default_replica_id, default_state_dir};
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -64,6 +64,9 @@ pub struct Args {
     /// File with the API key of the engines
     #[arg(long, value_name = "FILE", env = "PREFIXD_ENGINE_KEY_FILE")]
     engine_key_file: Option<PathBuf>,
+    /// Folder in which the engines' blocks are kept across a restart of the sidecar [default: prefixd-sidecar-UID in $TMPDIR or /tmp]
+    #[arg(long, value_name = "DIR", env = "PREFIXD_SIDECAR_STATE_DIR")]
+    state_dir: Option<PathBuf>,
     /// Serve /healthz and /metrics on this address [default: off]
     #[arg(long, value_name = "ADDR", env = "PREFIXD_SIDECAR_HTTP")]
     http: Option<SocketAddr>,
@@ -125,6 +128,7 @@ impl Args {
                 role: self.role,
                 events: value(&self.events),
                 replay: value(&self.replay),
+                state_dir: Some(self.state_dir.clone().unwrap_or_else(default_state_dir)),
             })
         };
         let engines: Vec<EngineSettings> = self.engine.iter().enumerate().map(engine).collect::<Result<_, String>>()?;

@@ -15,7 +15,7 @@ const WORKSPACE: [(&str, &[&str]); 13] = [
     ("raft", &["index", "storage", "proto", "net"]),
     ("client", &["index", "proto", "net"]),
     ("routing", &["index", "proto", "net"]),
-    ("sidecar", &["client", "index", "proto", "net"]),
+    ("sidecar", &["client", "index", "storage", "proto", "net"]),
     ("server", &["raft", "routing", "index", "storage", "proto", "net"]),
     ("simulator", &["client", "routing", "index", "proto"]),
     ("prefixd", &["server", "simulator", "sidecar", "routing", "client", "raft", "proto", "net", "storage", "index"]),

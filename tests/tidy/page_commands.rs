@@ -84,7 +84,17 @@ fn run(page: &str) {
     let (folder, script) = (tempfile::tempdir().expect("a folder"), script(&page));
     let binaries = Path::new(BINARY).parent().expect("a folder").display().to_string();
     let output = Command::new("timeout")
-        .args(["--signal=KILL", "120", "unshare", "--user", "--map-root-user", "--net", "--pid", "--fork", "--kill-child"])
+        .args([
+            "--signal=KILL",
+            "120",
+            "unshare",
+            "--user",
+            "--map-root-user",
+            "--net",
+            "--pid",
+            "--fork",
+            "--kill-child",
+        ])
         .args(["bash", "-c", &script])
         .current_dir(&folder)
         .env("PATH", binaries + ":" + &std::env::var("PATH").expect("PATH"))

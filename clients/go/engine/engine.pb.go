@@ -418,6 +418,223 @@ func (x *ReportResponse) GetResult() ReportResponse_Result {
 	return ReportResponse_RESULT_UNSPECIFIED
 }
 
+type FindAncestorsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Tenant of the replica.
+	TenantId string `protobuf:"bytes,1,opt,name=tenant_id,json=tenantId,proto3" json:"tenant_id,omitempty"`
+	// Model of the replica.
+	ModelId string `protobuf:"bytes,2,opt,name=model_id,json=modelId,proto3" json:"model_id,omitempty"`
+	// Id of the replica.
+	ReplicaId string `protobuf:"bytes,3,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`
+	// Stored blocks with an unknown parent.
+	Orphans       []*Orphan `protobuf:"bytes,4,rep,name=orphans,proto3" json:"orphans,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FindAncestorsRequest) Reset() {
+	*x = FindAncestorsRequest{}
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FindAncestorsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FindAncestorsRequest) ProtoMessage() {}
+
+func (x *FindAncestorsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FindAncestorsRequest.ProtoReflect.Descriptor instead.
+func (*FindAncestorsRequest) Descriptor() ([]byte, []int) {
+	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *FindAncestorsRequest) GetTenantId() string {
+	if x != nil {
+		return x.TenantId
+	}
+	return ""
+}
+
+func (x *FindAncestorsRequest) GetModelId() string {
+	if x != nil {
+		return x.ModelId
+	}
+	return ""
+}
+
+func (x *FindAncestorsRequest) GetReplicaId() string {
+	if x != nil {
+		return x.ReplicaId
+	}
+	return ""
+}
+
+func (x *FindAncestorsRequest) GetOrphans() []*Orphan {
+	if x != nil {
+		return x.Orphans
+	}
+	return nil
+}
+
+type Orphan struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Adapter (LoRA) of the blocks; empty for the base model.
+	AdapterId string `protobuf:"bytes,1,opt,name=adapter_id,json=adapterId,proto3" json:"adapter_id,omitempty"`
+	// Content hashes of consecutive blocks. Only the first 8 are compared.
+	ContentHashes []uint64 `protobuf:"fixed64,2,rep,packed,name=content_hashes,json=contentHashes,proto3" json:"content_hashes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Orphan) Reset() {
+	*x = Orphan{}
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Orphan) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Orphan) ProtoMessage() {}
+
+func (x *Orphan) ProtoReflect() protoreflect.Message {
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Orphan.ProtoReflect.Descriptor instead.
+func (*Orphan) Descriptor() ([]byte, []int) {
+	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *Orphan) GetAdapterId() string {
+	if x != nil {
+		return x.AdapterId
+	}
+	return ""
+}
+
+func (x *Orphan) GetContentHashes() []uint64 {
+	if x != nil {
+		return x.ContentHashes
+	}
+	return nil
+}
+
+type FindAncestorsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One for each orphan, in their order.
+	Ancestors     []*Ancestors `protobuf:"bytes,1,rep,name=ancestors,proto3" json:"ancestors,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FindAncestorsResponse) Reset() {
+	*x = FindAncestorsResponse{}
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FindAncestorsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FindAncestorsResponse) ProtoMessage() {}
+
+func (x *FindAncestorsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FindAncestorsResponse.ProtoReflect.Descriptor instead.
+func (*FindAncestorsResponse) Descriptor() ([]byte, []int) {
+	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *FindAncestorsResponse) GetAncestors() []*Ancestors {
+	if x != nil {
+		return x.Ancestors
+	}
+	return nil
+}
+
+type Ancestors struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Prefix hashes from the first block of the prompt to the orphan's parent. Empty unless exactly one prefix is
+	// followed by the orphan's blocks.
+	PrefixHashes  []uint64 `protobuf:"fixed64,1,rep,packed,name=prefix_hashes,json=prefixHashes,proto3" json:"prefix_hashes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Ancestors) Reset() {
+	*x = Ancestors{}
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Ancestors) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Ancestors) ProtoMessage() {}
+
+func (x *Ancestors) ProtoReflect() protoreflect.Message {
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Ancestors.ProtoReflect.Descriptor instead.
+func (*Ancestors) Descriptor() ([]byte, []int) {
+	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *Ancestors) GetPrefixHashes() []uint64 {
+	if x != nil {
+		return x.PrefixHashes
+	}
+	return nil
+}
+
 var File_prefixd_engine_v1_engine_proto protoreflect.FileDescriptor
 
 const file_prefixd_engine_v1_engine_proto_rawDesc = "" +
@@ -450,10 +667,25 @@ const file_prefixd_engine_v1_engine_proto_rawDesc = "" +
 	"\x12RESULT_UNSPECIFIED\x10\x00\x12\f\n" +
 	"\bACCEPTED\x10\x01\x12\f\n" +
 	"\bREPLACED\x10\x02\x12\x12\n" +
-	"\x0eNOT_REGISTERED\x10\x032\xb3\x01\n" +
+	"\x0eNOT_REGISTERED\x10\x03\"\xa2\x01\n" +
+	"\x14FindAncestorsRequest\x12\x1b\n" +
+	"\ttenant_id\x18\x01 \x01(\tR\btenantId\x12\x19\n" +
+	"\bmodel_id\x18\x02 \x01(\tR\amodelId\x12\x1d\n" +
+	"\n" +
+	"replica_id\x18\x03 \x01(\tR\treplicaId\x123\n" +
+	"\aorphans\x18\x04 \x03(\v2\x19.prefixd.engine.v1.OrphanR\aorphans\"N\n" +
+	"\x06Orphan\x12\x1d\n" +
+	"\n" +
+	"adapter_id\x18\x01 \x01(\tR\tadapterId\x12%\n" +
+	"\x0econtent_hashes\x18\x02 \x03(\x06R\rcontentHashes\"S\n" +
+	"\x15FindAncestorsResponse\x12:\n" +
+	"\tancestors\x18\x01 \x03(\v2\x1c.prefixd.engine.v1.AncestorsR\tancestors\"0\n" +
+	"\tAncestors\x12#\n" +
+	"\rprefix_hashes\x18\x01 \x03(\x06R\fprefixHashes2\x97\x02\n" +
 	"\rEngineReports\x12S\n" +
 	"\bRegister\x12\".prefixd.engine.v1.RegisterRequest\x1a#.prefixd.engine.v1.RegisterResponse\x12M\n" +
-	"\x06Report\x12 .prefixd.engine.v1.ReportRequest\x1a!.prefixd.engine.v1.ReportResponseb\x06proto3"
+	"\x06Report\x12 .prefixd.engine.v1.ReportRequest\x1a!.prefixd.engine.v1.ReportResponse\x12b\n" +
+	"\rFindAncestors\x12'.prefixd.engine.v1.FindAncestorsRequest\x1a(.prefixd.engine.v1.FindAncestorsResponseb\x06proto3"
 
 var (
 	file_prefixd_engine_v1_engine_proto_rawDescOnce sync.Once
@@ -468,7 +700,7 @@ func file_prefixd_engine_v1_engine_proto_rawDescGZIP() []byte {
 }
 
 var file_prefixd_engine_v1_engine_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_prefixd_engine_v1_engine_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
+var file_prefixd_engine_v1_engine_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
 var file_prefixd_engine_v1_engine_proto_goTypes = []any{
 	(ReportResponse_Result)(0),               // 0: prefixd.engine.v1.ReportResponse.Result
 	(*RegisterRequest)(nil),                  // 1: prefixd.engine.v1.RegisterRequest
@@ -476,23 +708,31 @@ var file_prefixd_engine_v1_engine_proto_goTypes = []any{
 	(*ReportRequest)(nil),                    // 3: prefixd.engine.v1.ReportRequest
 	(*RemovedPrefixes)(nil),                  // 4: prefixd.engine.v1.RemovedPrefixes
 	(*ReportResponse)(nil),                   // 5: prefixd.engine.v1.ReportResponse
-	(*inferencecache.RegisteredReplica)(nil), // 6: inferencecache.v1alpha1.RegisteredReplica
-	(*inferencecache.CacheStateUpdate)(nil),  // 7: inferencecache.v1alpha1.CacheStateUpdate
+	(*FindAncestorsRequest)(nil),             // 6: prefixd.engine.v1.FindAncestorsRequest
+	(*Orphan)(nil),                           // 7: prefixd.engine.v1.Orphan
+	(*FindAncestorsResponse)(nil),            // 8: prefixd.engine.v1.FindAncestorsResponse
+	(*Ancestors)(nil),                        // 9: prefixd.engine.v1.Ancestors
+	(*inferencecache.RegisteredReplica)(nil), // 10: inferencecache.v1alpha1.RegisteredReplica
+	(*inferencecache.CacheStateUpdate)(nil),  // 11: inferencecache.v1alpha1.CacheStateUpdate
 }
 var file_prefixd_engine_v1_engine_proto_depIdxs = []int32{
-	6, // 0: prefixd.engine.v1.RegisterRequest.replica:type_name -> inferencecache.v1alpha1.RegisteredReplica
-	4, // 1: prefixd.engine.v1.ReportRequest.removed:type_name -> prefixd.engine.v1.RemovedPrefixes
-	7, // 2: prefixd.engine.v1.ReportRequest.update:type_name -> inferencecache.v1alpha1.CacheStateUpdate
-	0, // 3: prefixd.engine.v1.ReportResponse.result:type_name -> prefixd.engine.v1.ReportResponse.Result
-	1, // 4: prefixd.engine.v1.EngineReports.Register:input_type -> prefixd.engine.v1.RegisterRequest
-	3, // 5: prefixd.engine.v1.EngineReports.Report:input_type -> prefixd.engine.v1.ReportRequest
-	2, // 6: prefixd.engine.v1.EngineReports.Register:output_type -> prefixd.engine.v1.RegisterResponse
-	5, // 7: prefixd.engine.v1.EngineReports.Report:output_type -> prefixd.engine.v1.ReportResponse
-	6, // [6:8] is the sub-list for method output_type
-	4, // [4:6] is the sub-list for method input_type
-	4, // [4:4] is the sub-list for extension type_name
-	4, // [4:4] is the sub-list for extension extendee
-	0, // [0:4] is the sub-list for field type_name
+	10, // 0: prefixd.engine.v1.RegisterRequest.replica:type_name -> inferencecache.v1alpha1.RegisteredReplica
+	4,  // 1: prefixd.engine.v1.ReportRequest.removed:type_name -> prefixd.engine.v1.RemovedPrefixes
+	11, // 2: prefixd.engine.v1.ReportRequest.update:type_name -> inferencecache.v1alpha1.CacheStateUpdate
+	0,  // 3: prefixd.engine.v1.ReportResponse.result:type_name -> prefixd.engine.v1.ReportResponse.Result
+	7,  // 4: prefixd.engine.v1.FindAncestorsRequest.orphans:type_name -> prefixd.engine.v1.Orphan
+	9,  // 5: prefixd.engine.v1.FindAncestorsResponse.ancestors:type_name -> prefixd.engine.v1.Ancestors
+	1,  // 6: prefixd.engine.v1.EngineReports.Register:input_type -> prefixd.engine.v1.RegisterRequest
+	3,  // 7: prefixd.engine.v1.EngineReports.Report:input_type -> prefixd.engine.v1.ReportRequest
+	6,  // 8: prefixd.engine.v1.EngineReports.FindAncestors:input_type -> prefixd.engine.v1.FindAncestorsRequest
+	2,  // 9: prefixd.engine.v1.EngineReports.Register:output_type -> prefixd.engine.v1.RegisterResponse
+	5,  // 10: prefixd.engine.v1.EngineReports.Report:output_type -> prefixd.engine.v1.ReportResponse
+	8,  // 11: prefixd.engine.v1.EngineReports.FindAncestors:output_type -> prefixd.engine.v1.FindAncestorsResponse
+	9,  // [9:12] is the sub-list for method output_type
+	6,  // [6:9] is the sub-list for method input_type
+	6,  // [6:6] is the sub-list for extension type_name
+	6,  // [6:6] is the sub-list for extension extendee
+	0,  // [0:6] is the sub-list for field type_name
 }
 
 func init() { file_prefixd_engine_v1_engine_proto_init() }
@@ -506,7 +746,7 @@ func file_prefixd_engine_v1_engine_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_prefixd_engine_v1_engine_proto_rawDesc), len(file_prefixd_engine_v1_engine_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   5,
+			NumMessages:   9,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -25,8 +25,9 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	EngineReports_Register_FullMethodName = "/prefixd.engine.v1.EngineReports/Register"
-	EngineReports_Report_FullMethodName   = "/prefixd.engine.v1.EngineReports/Report"
+	EngineReports_Register_FullMethodName      = "/prefixd.engine.v1.EngineReports/Register"
+	EngineReports_Report_FullMethodName        = "/prefixd.engine.v1.EngineReports/Report"
+	EngineReports_FindAncestors_FullMethodName = "/prefixd.engine.v1.EngineReports/FindAncestors"
 )
 
 // EngineReportsClient is the client API for EngineReports service.
@@ -43,6 +44,11 @@ type EngineReportsClient interface {
 	//
 	// Errors are those of InferenceCache.ReportCacheState.
 	Report(ctx context.Context, in *ReportRequest, opts ...grpc.CallOption) (*ReportResponse, error)
+	// Finds the blocks before stored ones whose parent the sidecar doesn't know, among the prompts that this node has
+	// recently routed to the replica. It changes nothing. Ask every node, since each knows only its own requests.
+	//
+	// INVALID_ARGUMENT: there are more than 16 orphans.
+	FindAncestors(ctx context.Context, in *FindAncestorsRequest, opts ...grpc.CallOption) (*FindAncestorsResponse, error)
 }
 
 type engineReportsClient struct {
@@ -73,6 +79,16 @@ func (c *engineReportsClient) Report(ctx context.Context, in *ReportRequest, opt
 	return out, nil
 }
 
+func (c *engineReportsClient) FindAncestors(ctx context.Context, in *FindAncestorsRequest, opts ...grpc.CallOption) (*FindAncestorsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(FindAncestorsResponse)
+	err := c.cc.Invoke(ctx, EngineReports_FindAncestors_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // EngineReportsServer is the server API for EngineReports service.
 // All implementations must embed UnimplementedEngineReportsServer
 // for forward compatibility.
@@ -87,6 +103,11 @@ type EngineReportsServer interface {
 	//
 	// Errors are those of InferenceCache.ReportCacheState.
 	Report(context.Context, *ReportRequest) (*ReportResponse, error)
+	// Finds the blocks before stored ones whose parent the sidecar doesn't know, among the prompts that this node has
+	// recently routed to the replica. It changes nothing. Ask every node, since each knows only its own requests.
+	//
+	// INVALID_ARGUMENT: there are more than 16 orphans.
+	FindAncestors(context.Context, *FindAncestorsRequest) (*FindAncestorsResponse, error)
 	mustEmbedUnimplementedEngineReportsServer()
 }
 
@@ -102,6 +123,9 @@ func (UnimplementedEngineReportsServer) Register(context.Context, *RegisterReque
 }
 func (UnimplementedEngineReportsServer) Report(context.Context, *ReportRequest) (*ReportResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Report not implemented")
+}
+func (UnimplementedEngineReportsServer) FindAncestors(context.Context, *FindAncestorsRequest) (*FindAncestorsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method FindAncestors not implemented")
 }
 func (UnimplementedEngineReportsServer) mustEmbedUnimplementedEngineReportsServer() {}
 func (UnimplementedEngineReportsServer) testEmbeddedByValue()                       {}
@@ -160,6 +184,24 @@ func _EngineReports_Report_Handler(srv interface{}, ctx context.Context, dec fun
 	return interceptor(ctx, in, info, handler)
 }
 
+func _EngineReports_FindAncestors_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(FindAncestorsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(EngineReportsServer).FindAncestors(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: EngineReports_FindAncestors_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(EngineReportsServer).FindAncestors(ctx, req.(*FindAncestorsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // EngineReports_ServiceDesc is the grpc.ServiceDesc for EngineReports service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -174,6 +216,10 @@ var EngineReports_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Report",
 			Handler:    _EngineReports_Report_Handler,
+		},
+		{
+			MethodName: "FindAncestors",
+			Handler:    _EngineReports_FindAncestors_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

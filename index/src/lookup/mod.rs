@@ -6,7 +6,8 @@
 //! 2. `resolve`: decide what to look up: the request's chain of block hashes, its single hash, or hashes computed
 //!    from its tokens. Some requests are answered here, for example with POLICY_REQUIRES_CHAIN.
 //! 3. `scope_cache`: find the names in the catalog: (tenant, model), hash scheme, adapter.
-//! 4. `store::chain_lookup`: find how many leading blocks each replica holds.
+//! 4. `store::chain_lookup`: find how many leading blocks each replica holds. `resume_points` shortens the matches of
+//!    hybrid models.
 //! 5. `search`, `scoring`: score each match by its tokens, freshness, the replica's pressure, and how
 //!    few other replicas match as well.
 //! 6. `ranking`, `sort`: order the replicas, best first.
@@ -32,6 +33,7 @@ pub(crate) mod replica_set;
 pub(crate) mod request;
 pub(crate) mod resolve;
 pub(crate) mod response;
+pub(crate) mod resume_points;
 pub(crate) mod scope_cache;
 pub(crate) mod scoring;
 pub(crate) mod scratch;

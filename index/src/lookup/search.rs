@@ -17,7 +17,7 @@ use crate::lookup::response::{AnswerRef, RankedMatches, Scores};
 use crate::lookup::scope_cache::{ResolvedNames, resolve_names};
 use crate::lookup::scoring::Freshness;
 use crate::lookup::scratch::LookupScratch;
-use crate::lookup::{scoring, thresholds};
+use crate::lookup::{resume_points, scoring, thresholds};
 use crate::store::chain_lookup::{self, ChainProbe, Match};
 use crate::store::work_limit::WorkLimit;
 
@@ -333,10 +333,12 @@ impl Buffers<'_> {
         match *keys {
             LookupKeys::Chain { hashes, counts } => {
                 let reached = probe.chain(store, hashes, matches, &mut limit);
+                resume_points::shorten(probe, store, hashes, matches);
                 self.group_runs(counts.get(..reached as usize).unwrap_or(counts), slots);
             }
             LookupKeys::Blocks { hashes, block_tokens } => {
                 probe.chain(store, hashes, matches, &mut limit);
+                resume_points::shorten(probe, store, hashes, matches);
                 self.group_runs_of_equal_blocks(block_tokens, hashes.len(), slots);
             }
             LookupKeys::Exact(hash) => {

@@ -7,7 +7,7 @@ use crate::api::authorize::{Authorize, Credential};
 use crate::api::http_errors::{body_timeout, error, unauthorized};
 use crate::api::tickets::Tickets;
 use crate::engines::filter::Subset;
-use crate::router::route::Route;
+use crate::router::route::{Route, reason_of};
 use crate::router::{RouteRequest, Router};
 use axum::Json;
 use axum::body::Body;
@@ -107,7 +107,7 @@ async fn report(
 
 /// Answer in JSON. It has the same fields without an engine, and status 200, so that callers need no error handling.
 fn answer(route: &Result<Route, Reason>, ticket: Option<String>) -> Value {
-    let (reason, route) = (route.as_ref().map_or_else(|reason| *reason, |route| route.reason), route.as_ref().ok());
+    let (reason, route) = (reason_of(route), route.as_ref().ok());
     json!({
         "endpoint": route.map(|route| route.replica.engine.address.to_string()),
         "url": route.map(|route| route.replica.url.to_string()),
@@ -115,6 +115,7 @@ fn answer(route: &Result<Route, Reason>, ticket: Option<String>) -> Value {
         "reason": reason.as_str(),
         "prompt_tokens": route.map_or(0, |route| route.prompt_tokens),
         "matched_tokens": route.map_or(0, |route| route.cached_tokens),
+        "estimated": route.is_none_or(|route| route.is_estimate || !route.has_exact_length),
         "token_ids": route.and_then(|route| route.token_ids.as_deref()),
         "headers": route.iter().flat_map(|route| route.headers()).collect::<std::collections::BTreeMap<_, _>>(),
         "ticket": ticket,

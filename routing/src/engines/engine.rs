@@ -1,10 +1,13 @@
 //! What a node has found out about the engine at one address: its health, and the models that it serves.
 
+use crate::accuracy::Comparison;
 use crate::engines::health::{Condition, Health};
 use crate::engines::probe::{NoModels, Probe, ServedModel};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use prefixd_net::BaseUrl;
+use prefixd_net::engine_metrics::Metrics;
 use prefixd_net::http_client::HttpClient;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -12,8 +15,12 @@ use std::time::{Duration, Instant};
 const MODELS_INTERVAL: Duration = Duration::from_secs(5);
 /// Time after which a list is forgotten that can't be read again.
 const MODELS_LIMIT: Duration = Duration::from_secs(60);
-/// How often the sleep state is read. A metrics page takes an engine some milliseconds.
-const SLEEP_INTERVAL: Duration = Duration::from_secs(2);
+/// How often the metrics are read, which take an engine some milliseconds.
+const METRICS_INTERVAL: Duration = Duration::from_secs(2);
+/// Time after which a path is tried again that the engine didn't have.
+const ABSENT_PATH_LIMIT: Duration = Duration::from_secs(60);
+/// Time for which an engine that failed to tokenize is only asked if there is no other.
+const TOKENIZER_BACKOFF: Duration = Duration::from_secs(10);
 
 /// The engine at one address, as one tenant sees it.
 #[derive(Debug)]
@@ -33,10 +40,26 @@ struct State {
     models_asked_at: Option<Instant>,
     needs_key: bool,
     is_asleep: bool,
-    sleep_asked_at: Option<Instant>,
+    metrics_asked_at: Option<Instant>,
     probed_at: Option<Instant>,
     is_probing: bool,
     has_canary_in_flight: bool,
+    /// Whether the engine has an optional path, and when that was found out.
+    paths: BTreeMap<&'static str, (bool, Instant)>,
+    tokenizations_in_flight: usize,
+    tokenization_failed_at: Option<Instant>,
+    /// Prompt tokens that the engine has looked for and found in its cache since its start.
+    cache_counters: Option<(f64, f64)>,
+    comparison: Comparison,
+}
+
+/// Counts as a call for token ids until it is dropped.
+pub(crate) struct Tokenizing<'e>(&'e Engine);
+
+impl Drop for Tokenizing<'_> {
+    fn drop(&mut self) {
+        self.0.state.lock().tokenizations_in_flight -= 1;
+    }
 }
 
 /// How an engine serves a name.
@@ -45,6 +68,22 @@ pub(crate) enum Serves {
     Model,
     Adapter,
     No,
+}
+
+impl State {
+    fn record_metrics(&mut self, metrics: &Metrics) -> Comparison {
+        self.is_asleep = metrics.is_asleep();
+        let ranks = || metrics.ranks.values();
+        let queried: f64 = ranks().map(|rank| rank.queries()).sum();
+        let found: f64 = ranks().map(|rank| rank.hit_tokens + rank.second_tier_hit_tokens).sum();
+        // Counters that fall belong to another process.
+        let before =
+            self.cache_counters.replace((queried, found)).filter(|before| before.0 <= queried && before.1 <= found);
+        let (queried, found) = before.map_or((0.0, 0.0), |before| (queried - before.0, found - before.1));
+        let reported = Comparison { queried, found: found.min(queried), ..Comparison::default() };
+        self.comparison += reported;
+        reported
+    }
 }
 
 impl Engine {
@@ -79,6 +118,11 @@ impl Engine {
         state.models.as_ref()?.0.iter().find(|model| model.parent.is_none()).map(|model| model.id.clone())
     }
 
+    /// True if the engine refuses requests with the operator's key, or without a key if there is none.
+    pub(crate) fn needs_key(&self) -> bool {
+        self.state.lock().needs_key
+    }
+
     /// True if the list of models is old, and can only be read with a client's key.
     pub(crate) fn needs_key_for_models(&self) -> bool {
         let state = self.state.lock();
@@ -99,6 +143,45 @@ impl Engine {
         state.models = models.ok().map(|models| (models, now)).or(old);
     }
 
+    /// Whether the engine has an optional path; `None` if that isn't known.
+    pub(crate) fn has_path(&self, path: &str) -> Option<bool> {
+        let (exists, at) = *self.state.lock().paths.get(path)?;
+        (exists || at.elapsed() < ABSENT_PATH_LIMIT).then_some(exists)
+    }
+
+    pub(crate) fn record_path(&self, path: &'static str, exists: bool) {
+        self.state.lock().paths.insert(path, (exists, Instant::now()));
+    }
+
+    pub(crate) fn forget_path(&self, path: &str) {
+        self.state.lock().paths.remove(path);
+    }
+
+    /// Whether the engine has recently failed to tokenize, and its calls in flight. The lowest is the best.
+    pub(crate) fn tokenizer_load(&self) -> (bool, usize) {
+        let state = self.state.lock();
+        (state.tokenization_failed_at.is_some_and(|at| at.elapsed() < TOKENIZER_BACKOFF), state.tokenizations_in_flight)
+    }
+
+    pub(crate) fn start_tokenizing(&self) -> Tokenizing<'_> {
+        self.state.lock().tokenizations_in_flight += 1;
+        Tokenizing(self)
+    }
+
+    pub(crate) fn record_failed_tokenization(&self) {
+        self.state.lock().tokenization_failed_at = Some(Instant::now());
+    }
+
+    /// Adds what the node has predicted for a request, or what the engine has reported.
+    pub(crate) fn compare(&self, more: Comparison) {
+        self.state.lock().comparison += more;
+    }
+
+    /// Returns the sum since the last call.
+    pub(super) fn take_comparison(&self) -> Comparison {
+        std::mem::take(&mut self.state.lock().comparison)
+    }
+
     /// Returns true if a probe is due, which the caller must then run.
     pub(super) fn start_probe(&self, interval: Duration) -> bool {
         let mut state = self.state.lock();
@@ -107,8 +190,9 @@ impl Engine {
         is_due
     }
 
-    /// Reads the engine's health, and its sleep state and models if they are due.
-    pub(super) async fn probe(&self, client: &HttpClient, key: Option<&str>) {
+    /// Reads the engine's health, and its metrics and models if they are due. Returns what it has newly reported of its cache.
+    pub(super) async fn probe(&self, client: &HttpClient, key: Option<&str>) -> Comparison {
+        let mut reported = Comparison::default();
         let (probe, started) = (Probe { client, url: &self.url, authorization: key }, Instant::now());
         let found = probe.health().await;
         if found == Condition::Healthy {
@@ -116,21 +200,24 @@ impl Engine {
             if is_due(self.state.lock().models_asked_at, MODELS_INTERVAL) {
                 self.read_models(client, key, None).await;
             }
-            if is_due(self.state.lock().sleep_asked_at, SLEEP_INTERVAL) {
-                let is_asleep = probe.is_asleep().await;
+            if is_due(self.state.lock().metrics_asked_at, METRICS_INTERVAL) {
+                let metrics = probe.metrics().await;
                 let mut state = self.state.lock();
-                (state.is_asleep, state.sleep_asked_at) = (is_asleep.unwrap_or(state.is_asleep), Some(started));
+                state.metrics_asked_at = Some(started);
+                reported = metrics.map(|metrics| state.record_metrics(&metrics)).unwrap_or_default();
             }
         }
         self.update(|state| {
             if found == Condition::Unreachable {
                 // The next process at this address may have another model.
-                (state.models, state.models_asked_at, state.sleep_asked_at) = (None, None, None);
+                (state.models, state.models_asked_at, state.metrics_asked_at) = (None, None, None);
+                state.paths.clear();
             }
             let found = if found == Condition::Healthy && state.is_asleep { Condition::Asleep } else { found };
             state.health.record_probe(found, Instant::now());
             (state.is_probing, state.probed_at) = (false, Some(started));
         });
+        reported
     }
 
     /// Records that a connection for another purpose failed.

@@ -2,8 +2,8 @@
 
 use crate::engines::health::{Canary, Condition};
 use prefixd_net::BaseUrl;
+use prefixd_net::engine_metrics::Metrics;
 use prefixd_net::http_client::{HttpClient, HttpError, StatusCode};
-use prefixd_net::metrics_text::samples;
 use serde::Deserialize;
 use serde_json::json;
 use std::time::Duration;
@@ -52,13 +52,10 @@ impl Probe<'_> {
         }
     }
 
-    /// Reads vLLM's sleep state from `/metrics`, because `/health` doesn't show it. `None` if there is no answer.
-    pub async fn is_asleep(self) -> Option<bool> {
-        const NAME: &str = "vllm:engine_sleep_state";
+    /// Reads `/metrics`. `None` if there is no answer; empty if the page isn't that of a known engine.
+    pub async fn metrics(self) -> Option<Metrics> {
         let (_, page) = self.get("/metrics", MAX_METRICS_BYTES).await.ok()?;
-        let page = String::from_utf8_lossy(&page);
-        let mut states = page.lines().filter(|line| line.starts_with(NAME)).flat_map(samples);
-        Some(states.any(|state| state.name == NAME && state.has_label("sleep_state", "awake") && state.value == 0.0))
+        Some(Metrics::parse(&String::from_utf8_lossy(&page)).unwrap_or_default())
     }
 
     /// Reads the names under which the engine serves its model and its adapters.

@@ -4,6 +4,7 @@ use crate::ReadIndex;
 use crate::engines::config::EngineConfig;
 use crate::engines::tenant::Tenant;
 use crate::engines::watch::watch;
+use crate::metrics::RouterMetrics;
 use parking_lot::RwLock;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,13 +19,14 @@ pub struct PoolRegistry {
     index: ReadIndex,
     config: Arc<EngineConfig>,
     runtime: Handle,
+    metrics: Arc<RouterMetrics>,
     tenants: Arc<RwLock<HashMap<Arc<str>, Arc<Tenant>>>>,
 }
 
 impl PoolRegistry {
     /// Creates a registry that watches engines with tasks on `runtime`.
-    pub(crate) fn new(index: ReadIndex, config: EngineConfig, runtime: Handle) -> Self {
-        Self { index, config: Arc::new(config), runtime, tenants: Arc::default() }
+    pub(crate) fn new(index: ReadIndex, config: EngineConfig, runtime: Handle, metrics: Arc<RouterMetrics>) -> Self {
+        Self { index, config: Arc::new(config), runtime, metrics, tenants: Arc::default() }
     }
 
     /// Settings of the engines.
@@ -60,11 +62,11 @@ impl PoolRegistry {
         let new = Arc::new(Tenant::new(name, Arc::clone(&self.index), Arc::clone(&self.config)));
         let tenant = Arc::clone(self.tenants.write().entry(Arc::clone(&new.name)).or_insert_with(|| Arc::clone(&new)));
         if Arc::ptr_eq(&tenant, &new) {
-            let tenants = Arc::clone(&self.tenants);
+            let (tenants, metrics) = (Arc::clone(&self.tenants), Arc::clone(&self.metrics));
             self.runtime.spawn(async move {
                 let is_idle =
                     || !new.is_gateway_tenant() && new.used_at.lock().is_some_and(|at| at.elapsed() > IDLE_LIMIT);
-                watch(Arc::clone(&new), is_idle).await;
+                watch(Arc::clone(&new), metrics, is_idle).await;
                 tenants.write().remove(&new.name);
             });
         }

@@ -1,6 +1,7 @@
 //! The engines of one tenant, and everything that a node has learned about them. Tenants share none of it.
 
 use crate::ReadIndex;
+use crate::accuracy::Accuracy;
 use crate::engines::config::EngineConfig;
 use crate::engines::dns::Hosts;
 use crate::engines::engine::Engine;
@@ -38,6 +39,7 @@ pub(crate) struct Tenant {
     /// Chooses among all replicas of the tenant, so that one in several pools has one queue.
     pub(crate) picker: Mutex<Picker>,
     pub(crate) responses: StoredResponses,
+    pub(crate) accuracy: Mutex<Accuracy>,
     /// Client for the calls that requests wait for.
     pub(crate) client: HttpClient,
     /// Requests by model and replica id, for the replicas that exist.
@@ -74,6 +76,7 @@ impl Tenant {
             name: name.into(),
             picker: Mutex::default(),
             responses: StoredResponses::default(),
+            accuracy: Mutex::default(),
             client: HttpClient::default(),
             requests: Mutex::default(),
             used_at: Mutex::default(),

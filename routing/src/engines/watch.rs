@@ -1,9 +1,11 @@
 //! The task that keeps the knowledge of a tenant's engines current.
 
+use crate::accuracy::PERIOD;
 use crate::engines::tenant::Tenant;
+use crate::metrics::RouterMetrics;
 use prefixd_net::http_client::HttpClient;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 /// How often due work is looked for.
@@ -15,7 +17,7 @@ const PROBE_INTERVAL_PER_ENGINE: Duration = Duration::from_millis(12);
 const MAX_STARTS: usize = 20;
 
 /// Resolves host names, probes engines and sends canaries, until `is_done` says so.
-pub(super) async fn watch(tenant: Arc<Tenant>, is_done: impl Fn() -> bool) {
+pub(super) async fn watch(tenant: Arc<Tenant>, metrics: Arc<RouterMetrics>, is_done: impl Fn() -> bool) {
     let resolve = async {
         loop {
             tenant.hosts.resolve().await;
@@ -24,6 +26,7 @@ pub(super) async fn watch(tenant: Arc<Tenant>, is_done: impl Fn() -> bool) {
     };
     let probe = async {
         let (client, mut running) = (HttpClient::default(), JoinSet::new());
+        let mut period_started = Instant::now();
         while !is_done() {
             while running.try_join_next().is_some() {}
             tenant.pools();
@@ -32,11 +35,17 @@ pub(super) async fn watch(tenant: Arc<Tenant>, is_done: impl Fn() -> bool) {
             let interval = PROBE_INTERVAL.max(PROBE_INTERVAL_PER_ENGINE * count);
             for engine in engines.iter().filter(|engine| engine.start_probe(interval)).take(MAX_STARTS) {
                 let (engine, client, key) = (Arc::clone(engine), client.clone(), tenant.engine_key());
-                running.spawn(async move { engine.probe(&client, key.as_deref()).await });
+                let metrics = Arc::clone(&metrics);
+                running.spawn(async move { metrics.add(engine.probe(&client, key.as_deref()).await) });
             }
             for engine in engines.iter().filter(|engine| engine.start_canary()).take(MAX_STARTS) {
                 let (engine, client, key) = (Arc::clone(engine), client.clone(), tenant.engine_key());
                 running.spawn(async move { engine.send_canary(&client, key.as_deref()).await });
+            }
+            if period_started.elapsed() >= PERIOD {
+                period_started = Instant::now();
+                let periods = engines.iter().map(|engine| (engine.base_model(), engine.take_comparison()));
+                tenant.accuracy.lock().add_period(periods.filter_map(|(model, period)| Some((model?, period))));
             }
             tokio::time::sleep(TICK).await;
         }

@@ -14,8 +14,8 @@ pub(super) struct Cost {
     pub(super) sent: f64,
     /// Tokens of the prompt that it has to compute.
     pub(super) uncached: f64,
-    /// Leading blocks that it has, sent ones included.
-    pub(super) blocks: u32,
+    /// Leading tokens that it has, sent ones included.
+    pub(super) cached: u32,
 }
 
 /// The parts of the cost function that depend on all candidates.

@@ -36,6 +36,8 @@ pub struct PromptBlocks {
     pub blocks: Arc<[u64]>,
     /// False if only the beginning of the prompt is known, so that `blocks` lacks the last full block.
     pub is_complete: bool,
+    /// Decides near-ties if there are no blocks. It is the same for all turns of a conversation.
+    pub conversation: u64,
 }
 
 /// Engine that may get the request.
@@ -47,4 +49,13 @@ pub struct Candidate<'a> {
     pub reports_cache: bool,
     /// Leading blocks of the prompt that the engine has, according to the index.
     pub cached_blocks: u32,
+    /// Tokens that it has according to other knowledge. The larger amount counts.
+    pub expected_tokens: u32,
+}
+
+impl Candidate<'_> {
+    /// Tokens of a prompt that the engine has, if it has this number of its blocks.
+    pub(super) fn tokens(&self, prompt: &PromptBlocks, blocks: u32) -> u32 {
+        blocks.saturating_mul(prompt.block_tokens).max(self.expected_tokens)
+    }
 }

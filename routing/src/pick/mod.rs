@@ -99,10 +99,10 @@ impl Picker {
             works
                 .push(engine.queued_work(now_us, mean_uncached, candidate.reports_cache, |block| is_cached(at, block)));
             let blocks = engine.with_sent_blocks(now_us, &prompt.blocks, candidate.cached_blocks);
-            let cached = f64::from(blocks) * f64::from(prompt.block_tokens);
+            let cached = candidate.tokens(prompt, blocks);
             // An engine always computes at least the last token.
-            let uncached = length - cached.min(length - 1.0);
-            let cost = Cost { queued: 0.0, sent: engine.sent_tokens(now_us), uncached, blocks };
+            let uncached = length - f64::from(cached).min(length - 1.0);
+            let cost = Cost { queued: 0.0, sent: engine.sent_tokens(now_us), uncached, cached };
             if std::mem::take(&mut engine.has_lost_request) {
                 self.lost.push(Arc::clone(candidate.engine));
             }
@@ -112,12 +112,13 @@ impl Picker {
         let weights = Weights::new(&self.costs)?;
         let total = |cost: &Cost| weights.total(cost);
         let lowest = self.costs.iter().map(total).min_by(f64::total_cmp)?;
-        let shared = shared_blocks(candidates);
-        let key = prompt.blocks.get(shared as usize).or(prompt.blocks.last()).copied().unwrap_or_default();
+        let shared = shared_tokens(prompt, candidates);
+        let first_own = prompt.blocks.get((shared / prompt.block_tokens.max(1)) as usize);
+        let key = first_own.or(prompt.blocks.last()).copied().unwrap_or(prompt.conversation);
         let near = || self.costs.iter().enumerate().filter(|(_, cost)| total(cost) <= lowest + TIE_SHARE * length);
         // A conversation that has begun stays where it is.
-        let has_begun = near().any(|(_, cost)| cost.blocks > shared);
-        let near = near().filter(|(_, cost)| !has_begun || cost.blocks > shared);
+        let has_begun = near().any(|(_, cost)| cost.cached > shared);
+        let near = near().filter(|(_, cost)| !has_begun || cost.cached > shared);
         let (best, &Cost { uncached, .. }) =
             near.max_by_key(|(at, _)| xxh3_64_with_seed(candidates[*at].engine.as_bytes(), key))?;
         self.averaged = (self.averaged + 1.0).min(MEAN_REQUESTS);
@@ -159,9 +160,10 @@ fn comparable(works: &[Work]) -> impl Iterator<Item = f64> {
     works.iter().map(move |work| work.observed.unwrap_or(mean) + if all_report { 0.0 } else { work.sent })
 }
 
-/// Number of leading blocks that more than half of the candidates have, according to the index: what many prompts share.
-fn shared_blocks(candidates: &[Candidate<'_>]) -> u32 {
-    let mut cached: Vec<u32> = candidates.iter().map(|candidate| candidate.cached_blocks).collect();
+/// Number of leading tokens that more than half of the candidates have: what many prompts share.
+fn shared_tokens(prompt: &PromptBlocks, candidates: &[Candidate<'_>]) -> u32 {
+    let mut cached: Vec<u32> =
+        candidates.iter().map(|candidate| candidate.tokens(prompt, candidate.cached_blocks)).collect();
     let middle = cached.len() / 2;
     if cached.is_empty() { 0 } else { *cached.select_nth_unstable_by(middle, |a, b| b.cmp(a)).1 }
 }

@@ -35,7 +35,7 @@ impl Pool {
         let index = &self.index;
         let candidate = |(at, engine): (usize, _)| {
             let cached_blocks = prompt.blocks.iter().take_while(|block| index[at].contains(block)).count() as u32;
-            Candidate { engine, reports_cache: at < self.sidecars, cached_blocks }
+            Candidate { engine, reports_cache: at < self.sidecars, cached_blocks, expected_tokens: 0 }
         };
         let candidates: Vec<_> = self.names.iter().enumerate().map(candidate).collect();
         self.picker.pick(self.now_us, prompt, &candidates, |engine, block| index[engine].contains(&block)).unwrap()
@@ -78,7 +78,7 @@ impl Pool {
 
 fn prompt(blocks: &[u64]) -> PromptBlocks {
     let tokens = blocks.len() as u32 * BLOCK + 5;
-    PromptBlocks { tokens, block_tokens: BLOCK, blocks: blocks.into(), is_complete: true }
+    PromptBlocks { tokens, block_tokens: BLOCK, blocks: blocks.into(), is_complete: true, conversation: 0 }
 }
 
 /// Blocks of a prompt with its own name and `shared` blocks that others have too.

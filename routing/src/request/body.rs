@@ -1,12 +1,11 @@
 //! Bodies of requests.
 
 use crate::request::memory::{BodyMemory, HeldBytes};
-use crate::request::openai;
+use crate::request::parse::{api_of_path, parse};
 use crate::request::prompt::Prompt;
 use axum::body::Body;
 use bytes::Bytes;
 use http_body_util::BodyExt;
-use memchr::{memchr, memchr_iter, memchr2};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -17,10 +16,6 @@ pub(crate) const MAX_BYTES: usize = 10 << 20;
 const MAX_DISCARDED_BYTES: usize = 64 << 20;
 /// Pieces below this size are copied, since they would keep the gateway's whole message in memory.
 const MIN_SHARED_BYTES: usize = 4 << 10;
-/// Memory of a JSON value.
-const VALUE_BYTES: usize = 160;
-/// Values that an array or object counts as: its first element makes it allocate room for several.
-const CONTAINER_VALUES: usize = 3;
 /// Time after which an unfinished body must give its memory back if that is scarce, and how often this is checked.
 const STALL_LIMIT: Duration = Duration::from_secs(1);
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -114,44 +109,14 @@ impl RequestBody {
         })
     }
 
-    /// Parses the body. Returns `None` if it is no request of the OpenAI API, or can't be read.
-    pub(crate) async fn parse(&self) -> Option<Arc<Prompt>> {
-        let content = self.content()?;
-        let mut held = self.held.for_same_tenant();
-        let parse = move || {
-            if !held.grow(count_values(&content) * VALUE_BYTES) {
-                return None;
-            }
-            let mut request = openai::parse(&content).ok()?;
-            request.memory = Some(held);
-            Some(Arc::new(request))
-        };
+    /// Parses the body of a request to a path, which is empty if it is unknown. Returns `None` if the body is no JSON
+    /// object, or can't be read.
+    pub(crate) async fn parse(&self, path: &str) -> Option<Arc<Prompt>> {
+        let (content, api, held) = (self.content()?, api_of_path(path), self.held.for_same_tenant());
+        let parse = move || parse(content, api, Some(held)).map(Arc::new);
         match self.bytes <= MAX_INLINE_BYTES {
             true => parse(),
             false => tokio::task::spawn_blocking(parse).await.ok()?,
-        }
-    }
-}
-
-/// Number of values for which a JSON text needs memory. Numbers of the `prompt` are counted too, although they take less memory.
-fn count_values(mut json: &[u8]) -> usize {
-    let mut values = 1;
-    while !json.is_empty() {
-        let (before, string) = json.split_at(memchr(b'"', json).unwrap_or(json.len()));
-        let count = |byte| memchr_iter(byte, before).count();
-        values += count(b',') + CONTAINER_VALUES * (count(b'[') + count(b'{'));
-        json = skip_string(string).unwrap_or_default();
-    }
-    values
-}
-
-/// Rest of a JSON text that begins with a string; `None` if the string doesn't end.
-fn skip_string(json: &[u8]) -> Option<&[u8]> {
-    let mut rest = json.get(1..)?;
-    loop {
-        match rest.get(memchr2(b'"', b'\\', rest)?..)? {
-            [b'"', after @ ..] => return Some(after),
-            escape => rest = escape.get(2..)?,
         }
     }
 }
@@ -174,16 +139,16 @@ mod tests {
 
     #[tokio::test]
     async fn parses_bodies_in_pieces() {
-        let request = body(&BodyMemory::default(), &[b"{\"model\": ", b"\"m\"}"]).parse().await.unwrap();
+        let request = body(&BodyMemory::default(), &[b"{\"model\": ", b"\"m\"}"]).parse("").await.unwrap();
         assert_eq!(request.model, "m");
     }
 
     #[tokio::test]
     async fn long_bodies_are_not_parsed() {
         let long = format!("{{\"model\": \"{}\"}}", "m".repeat(MAX_BYTES));
-        assert!(body(&BodyMemory::default(), &[long.as_bytes()]).parse().await.is_none(), "in one piece");
+        assert!(body(&BodyMemory::default(), &[long.as_bytes()]).parse("").await.is_none(), "in one piece");
         let (first, second) = long.as_bytes().split_at(MAX_BYTES / 2);
-        assert!(body(&BodyMemory::default(), &[first, second]).parse().await.is_none(), "in two");
+        assert!(body(&BodyMemory::default(), &[first, second]).parse("").await.is_none(), "in two");
     }
 
     #[tokio::test]
@@ -191,10 +156,10 @@ mod tests {
         let memory = BodyMemory::default();
         let held: Vec<_> = (0..32).map(|_| body(&memory, &[&vec![b' '; MAX_BYTES]])).collect();
         let long: [&[u8]; 2] = [b"{\"model\": \"m\"}", &vec![b' '; MAX_BYTES * 3 / 4]];
-        assert!(body(&memory, &long).parse().await.is_none());
-        assert!(body_of("b", &memory, &long).parse().await.is_some());
+        assert!(body(&memory, &long).parse("").await.is_none());
+        assert!(body_of("b", &memory, &long).parse("").await.is_some());
         drop(held);
-        assert!(body(&memory, &long).parse().await.is_some());
+        assert!(body(&memory, &long).parse("").await.is_some());
         assert_eq!(memory.used(), 0);
     }
 
@@ -202,9 +167,9 @@ mod tests {
     async fn many_small_values_need_memory_for_each() {
         let memory = BodyMemory::default();
         let values = |count: usize| format!("{{\"messages\": [{}{{}}]}}", "{},".repeat(count - 1));
-        assert!(body(&memory, &[values(1_000_000).as_bytes()]).parse().await.is_none(), "1,000,000 values");
-        let parsed = body(&memory, &[values(100_000).as_bytes()]).parse().await.unwrap();
-        assert!(memory.used() >= 100_000 * VALUE_BYTES);
+        assert!(body(&memory, &[values(1_000_000).as_bytes()]).parse("").await.unwrap().sequences.is_empty());
+        let parsed = body(&memory, &[values(100_000).as_bytes()]).parse("").await.unwrap();
+        assert!(memory.used() >= 100_000 * size_of::<serde_json::Value>());
         drop(parsed);
         assert_eq!(memory.used(), 0);
     }
@@ -217,12 +182,5 @@ mod tests {
         assert!(stalled.unless_stalled(next_piece()).await.is_some());
         let _others: Vec<_> = (0..7).map(|_| body(&memory, &[&vec![b' '; MAX_BYTES]])).collect();
         assert!(stalled.unless_stalled(next_piece()).await.is_none() && stalled.content().is_none());
-    }
-
-    #[test]
-    fn text_is_no_value() {
-        assert_eq!(count_values(br#"{"a": "[1,2,3]", "b\",": [1, 2]}"#), 3 + 2 * CONTAINER_VALUES);
-        assert_eq!(count_values(br#"["\\", "", 1]"#), 3 + CONTAINER_VALUES, "an escaped backslash");
-        assert_eq!(count_values(br#"[1, "a,b\"#), 2 + CONTAINER_VALUES, "a string without an end");
     }
 }

@@ -1,6 +1,17 @@
 //! Reads the body of a client's request within a memory budget, and parses it. Everything in it is hostile.
+//!
+//! `parse` chooses the parser of the API: `chat`, `completions`, `responses` or `messages`. Each gives a [`prompt::Prompt`],
+//! and nothing outside this module knows their formats.
 
 pub(crate) mod body;
+mod chat;
+mod completions;
+mod digest;
+mod fields;
 pub(crate) mod memory;
-pub(crate) mod openai;
+mod messages;
+pub(crate) mod parse;
 pub(crate) mod prompt;
+mod responses;
+#[cfg(test)]
+mod tests;

@@ -1,42 +1,160 @@
 //! What a request asks an engine to compute, independent of the API that it uses.
 
 use crate::request::memory::HeldBytes;
+use bytes::Bytes;
 use serde_json::{Map, Value};
 use std::sync::Arc;
 
-/// Prompt of a request, with all that decides its tokens and its cache key.
+/// API of a request.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Api {
+    /// Chat completions of OpenAI.
+    Chat,
+    /// Completions of OpenAI.
+    Completions,
+    /// Responses of OpenAI.
+    Responses,
+    /// Messages of Anthropic.
+    Messages,
+    /// Embeddings, scores and others whose prompts gain little from a cache.
+    Other,
+    /// The body fits none.
+    Unknown,
+}
+
+/// A request, with all that decides its tokens and its cache key.
 #[derive(Debug)]
 pub(crate) struct Prompt {
+    pub(crate) api: Api,
     /// Model or adapter, as the client names it; empty if it names none.
     pub(crate) model: String,
-    pub(crate) content: Content,
+    /// What the engine computes separately. Only completions can have several; [`Api::Other`] and [`Api::Unknown`] have none.
+    pub(crate) sequences: Vec<Sequence>,
     /// Cache salt; empty if there is none.
     pub(crate) cache_salt: String,
     /// Id of a stored response that the request continues.
     pub(crate) previous_response_id: Option<String>,
+    /// False if the engine computes the whole prompt in any case.
+    pub(crate) reads_cache: bool,
+    /// Whether the tokenizer adds its special tokens.
+    pub(crate) add_special_tokens: bool,
+    pub(crate) truncation: Option<Truncation>,
+    /// The unchanged body.
+    pub(crate) body: Bytes,
     /// Memory that is reserved for this prompt.
-    pub(crate) memory: Option<HeldBytes>,
+    pub(crate) _memory: Option<HeldBytes>,
 }
 
-/// Forms of a prompt.
+/// One sequence of tokens.
+#[derive(Debug)]
+pub(crate) struct Sequence {
+    pub(crate) content: Content,
+    pub(crate) digests: Digests,
+}
+
+/// First half of a SHA-256.
+pub(crate) type Digest = u128;
+
+/// A beginning of a prompt.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Checkpoint {
+    pub(crate) digest: Digest,
+    /// Size of its text. A token id counts as four bytes.
+    pub(crate) bytes: usize,
+    /// Number of its messages, if it ends with one.
+    pub(crate) messages: Option<usize>,
+}
+
+/// Digests of one sequence.
+#[derive(Debug)]
+pub(crate) struct Digests {
+    /// Digest of the settings that come before the text.
+    pub(crate) options: Digest,
+    /// Beginnings, the shortest first.
+    pub(crate) chain: Vec<Checkpoint>,
+    /// The last of them.
+    pub(crate) end: Checkpoint,
+    /// Digest of that, and of the settings for the end of the prompt.
+    pub(crate) whole: Digest,
+    /// Digest that all turns of a conversation have in common: that of its first question.
+    pub(crate) conversation: Digest,
+}
+
+/// Forms of a sequence.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Content {
     TokenIds(Arc<[u32]>),
     Text(String),
-    Chat(Conversation),
+    Chat(Box<Conversation>),
 }
 
-/// Messages of a chat, and what else its template gets.
-#[derive(Debug, PartialEq)]
+/// Limit for the length of a prompt.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Truncation {
+    /// `None` for the model's context length.
+    pub(crate) max_tokens: Option<usize>,
+    /// True if the beginning is removed; `None` if the engine's tokenizer decides.
+    pub(crate) cuts_left: Option<bool>,
+}
+
+/// A conversation in any API, in the form of a chat.
+#[derive(Debug, Default, PartialEq)]
 pub(crate) struct Conversation {
-    /// Messages up to the first one with an image or the like, whose tokens aren't known.
+    /// List of messages, without what changes between two requests but not their prompts.
     pub(crate) messages: Value,
-    /// True if such messages were left out.
-    pub(crate) has_media: bool,
     pub(crate) tools: Option<Value>,
     /// True if the prompt ends with the beginning of an answer.
     pub(crate) add_generation_prompt: bool,
     /// True if the last message is to be continued.
     pub(crate) continue_final_message: bool,
-    pub(crate) template_arguments: Option<Map<String, Value>>,
+    /// Further variables of the template; empty if there are none.
+    pub(crate) template_arguments: Map<String, Value>,
+    /// Other fields that can change any part of the prompt.
+    pub(crate) other_options: Vec<Value>,
+    /// Other fields that change the prompts of a few models, and that agents change between turns.
+    pub(crate) turn_options: Vec<Value>,
+    /// True if the messages lack something that the engine would render.
+    pub(crate) is_lossy: bool,
+}
+
+impl Prompt {
+    /// The conversation, if the request has one.
+    pub(crate) fn conversation(&self) -> Option<&Conversation> {
+        match &self.sequences.first()?.content {
+            Content::Chat(conversation) => Some(conversation),
+            _ => None,
+        }
+    }
+}
+
+impl Conversation {
+    pub(crate) fn messages(&self) -> &[Value] {
+        self.messages.as_array().map_or(&[], Vec::as_slice)
+    }
+
+    /// Position of the first message with an image or the like.
+    pub(crate) fn first_media(&self) -> Option<usize> {
+        self.messages()
+            .iter()
+            .position(|message| message["content"].as_array().is_some_and(|parts| !parts.iter().all(is_text)))
+    }
+
+    /// True if only the engine's own handling of the request is sure to give the right tokens.
+    pub(crate) fn needs_engine(&self) -> bool {
+        self.is_lossy || !self.other_options.is_empty() || !self.turn_options.is_empty() || self.first_media().is_some()
+    }
+
+    /// Adds the reasoning effort to the variables, as vLLM does.
+    pub(super) fn set_reasoning_effort(&mut self, effort: Option<&str>) {
+        if let Some(effort) = effort {
+            self.template_arguments.insert("reasoning_effort".into(), effort.into());
+            self.template_arguments.entry("enable_thinking").or_insert((effort != "none").into());
+        }
+    }
+}
+
+/// True if a part of a message's content is text.
+pub(crate) fn is_text(part: &Value) -> bool {
+    let kinds = ["text", "input_text", "output_text", "thinking", "refusal", "tool_reference"];
+    part.is_string() || part["type"].as_str().is_some_and(|kind| kinds.contains(&kind))
 }

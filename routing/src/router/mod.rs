@@ -2,7 +2,7 @@
 //!
 //! 1. Parse the body into a prompt.
 //! 2. Find the members of the pool (`members`), and filter them by model, role, health and queue length.
-//! 3. Tokenize the prompt.
+//! 3. Identify the prompt: its conversation, its tokens and its blocks.
 //! 4. Match its blocks in the index, and pick the replica that gives the first token soonest (`select`).
 //! 5. Follow the request to its end (`ticket`).
 //!
@@ -15,27 +15,32 @@ pub mod route;
 mod select;
 pub(crate) mod ticket;
 
+use crate::accuracy::Comparison;
 use crate::engines::config::EngineConfig;
 use crate::engines::engine::Engine;
 use crate::engines::filter::{self, Filters, Replicas, Serving, Subset};
 use crate::engines::pool::{Replica, Reports, Role};
 use crate::engines::registry::PoolRegistry;
 use crate::engines::tenant::Tenant;
+use crate::identify::ancestors::ancestors;
+use crate::identify::blocks::BlockScheme;
+use crate::identify::{Identified, Identifier, Known, Need};
 use crate::metrics::{RouterMetrics, TokenKind};
-use crate::pick::{Progress, PromptBlocks};
+use crate::pick::Progress;
 use crate::reason::RecentReasons;
 use crate::request::body::RequestBody;
 use crate::request::memory::BodyMemory;
-use crate::request::openai;
-use crate::request::prompt::Prompt;
+use crate::request::parse::parse;
+use crate::request::prompt::{Api, Prompt};
 use crate::tokenize::local::LocalModels;
-use crate::tokenize::remote::{Engines, Target};
-use crate::tokenize::{BYTES_PER_TOKEN, PromptTokenizer, PromptTokens, TokenLimits};
+use crate::tokenize::tokens::Tokens;
+use crate::tokenize::{PromptTokenizer, Target, TokenLimits};
 use crate::{Freshness, IndexView, ReadIndex, Reason};
 use members::{Members, members};
 use parking_lot::Mutex;
-use route::Route;
-use select::Candidates;
+use prefixd_proto::engine::{Ancestors, FindAncestorsRequest, FindAncestorsResponse, Orphan};
+use route::{Route, reason_of};
+use select::{Candidates, Matches};
 use std::fmt;
 use std::sync::Arc;
 use ticket::Ticket;
@@ -91,7 +96,7 @@ pub struct RouterConfig {
 pub struct Router {
     index: ReadIndex,
     pools: PoolRegistry,
-    tokenizer: PromptTokenizer,
+    identifier: Identifier,
     max_waiting_requests: u32,
     body_memory: BodyMemory,
     metrics: Arc<RouterMetrics>,
@@ -109,9 +114,9 @@ impl Router {
     pub fn new(index: ReadIndex, local: LocalModels, config: RouterConfig, runtime: Handle) -> Arc<Self> {
         let metrics = Arc::default();
         Arc::new(Self {
-            pools: PoolRegistry::new(Arc::clone(&index), config.engines, runtime),
+            pools: PoolRegistry::new(Arc::clone(&index), config.engines, runtime, Arc::clone(&metrics)),
             index,
-            tokenizer: PromptTokenizer::new(local, config.tokens, Arc::clone(&metrics)),
+            identifier: Identifier::new(PromptTokenizer::new(local, config.tokens), Arc::clone(&metrics)),
             max_waiting_requests: config.max_waiting_requests,
             body_memory: BodyMemory::default(),
             metrics,
@@ -126,7 +131,7 @@ impl Router {
 
     /// Finds the token ids of prompts.
     pub fn tokenizer(&self) -> &PromptTokenizer {
-        &self.tokenizer
+        &self.identifier.tokenizer
     }
 
     /// Engines of the tenants.
@@ -147,11 +152,36 @@ impl Router {
     /// Token ids of the prompt in the body of a client's request, as for the choice of an engine. `None` if it can't be
     /// tokenized.
     pub async fn token_ids(&self, tenant: &str, body: &[u8]) -> Option<Arc<[u32]>> {
-        let (tenant, prompt) = (self.pools.tenant(tenant)?, Arc::new(openai::parse(body).ok()?));
+        let (tenant, prompt) = (self.pools.tenant(tenant)?, Arc::new(parse(body.to_vec().into(), Api::Unknown, None)?));
         let serving = filter::serving(&tenant.pools().registered, &prompt.model)?;
         let candidates = self.candidates(tenant, serving, &prompt.model, false).ok()?;
-        let tokens = self.tokens(&candidates, Some(prompt), body.len(), None, true).await;
-        tokens.is_complete.then_some(tokens.ids)
+        let (tokens, _) = self.tokenizer().tokenize(target(&candidates, &prompt, None), prompt, true);
+        Some(tokens.await?.into_iter().next()?.ids)
+    }
+
+    /// Finds the blocks before those whose parents a sidecar doesn't know, among the latest prompts of its replica.
+    pub async fn find_ancestors(&self, request: FindAncestorsRequest) -> FindAncestorsResponse {
+        let FindAncestorsRequest { tenant_id, model_id, replica_id, orphans } = request;
+        let find = async {
+            let tenant = self.pools.tenants().into_iter().find(|tenant| *tenant.name == *tenant_id)?;
+            let is_it = |one: &&Arc<Replica>| {
+                *one.id == *replica_id && one.model_name().is_some_and(|name| **name == *model_id)
+            };
+            let prompts =
+                self.identifier.recent_prompts(&tenant.name, &tenant.pools().registered.iter().find(is_it)?.key);
+            let of_orphan = move |orphan: Orphan| {
+                let of_adapter = prompts.iter().filter(|(adapter, _)| **adapter == *orphan.adapter_id);
+                Ancestors {
+                    prefix_hashes: ancestors(of_adapter.map(|(_, blocks)| &**blocks), &orphan.content_hashes).into(),
+                }
+            };
+            self.tokenizer()
+                .workers()
+                .admit(&tenant.name)?
+                .run(move || orphans.into_iter().map(of_orphan).collect())
+                .await
+        };
+        FindAncestorsResponse { ancestors: find.await.unwrap_or_default() }
     }
 
     /// Chooses the engine for a request, or says why there is none.
@@ -188,14 +218,15 @@ impl Router {
             serving =
                 Serving { is_adapter: true, ..filter::serving(&serving.replicas, name).ok_or(Reason::UnknownModel)? };
         }
-        let candidates = self.candidates(tenant, serving, name, false)?;
-        let prompt = match (request.token_ids, request.prefix_hash) {
-            ([], Some((hash, tokens))) => {
-                PromptBlocks { blocks: [hash].into(), block_tokens: tokens, tokens: tokens.max(1), is_complete: true }
+        let (mut candidates, index) = (self.candidates(tenant, serving, name, false)?, self.index());
+        let matches = match (request.token_ids, request.prefix_hash) {
+            ([], Some((hash, tokens))) => candidates.matches_of_hash(&index, hash, tokens),
+            (ids, _) => {
+                let known = Known::of_tokens(&Tokens::exact(ids.into()), &candidates.scheme, request.cache_salt, 0);
+                candidates.matches(&index, known, Vec::new)
             }
-            (ids, _) => candidates.blocks(&PromptTokens::complete(ids.into()), request.cache_salt),
         };
-        candidates.pick(&self.index(), &prompt, None)
+        candidates.pick(&index, &[matches], 0, None)
     }
 
     async fn choose(&self, request: &RouteRequest<'_>) -> Result<Route, Reason> {
@@ -203,9 +234,10 @@ impl Router {
             return Err(Reason::EmptyPool);
         }
         let tenant = self.pools.tenant(request.tenant).ok_or(Reason::NoEngine)?;
-        let prompt = request.body.parse().await;
+        let prompt = request.body.parse(request.path).await;
         let body_bytes = request.body.len().max(request.body_bytes);
-        let without_prompt = if body_bytes == 0 { Reason::NoPrompt } else { Reason::UnknownBody };
+        let is_other = prompt.as_ref().is_some_and(|prompt| prompt.api == Api::Other);
+        let without_prompt = if body_bytes == 0 || is_other { Reason::NoPrompt } else { Reason::UnknownBody };
         let mut members = members(&tenant, request.pool, request.subset, self.index().freshness)?;
         let is_stored = narrow_to_stored_response(&tenant, &mut members, request, prompt.as_deref()).await;
         let name = prompt.as_ref().map_or("", |prompt| prompt.model.as_str());
@@ -213,31 +245,62 @@ impl Router {
             "" if filter::have_one_model(&members.replicas) || body_bytes == 0 && members.are_listed => {
                 Serving::any(members.replicas)
             }
-            "" => return Err(if prompt.is_some() { Reason::UnknownModel } else { without_prompt }),
+            "" if prompt.as_ref().is_some_and(|prompt| prompt.api != Api::Unknown) => return Err(Reason::UnknownModel),
+            "" => return Err(without_prompt),
             name => find_model(&tenant, &members.replicas, name, request).await.ok_or(Reason::UnknownModel)?,
         };
         let are_ready = request.subset.is_some_and(|subset| subset.is_trusted);
         let candidates = self.candidates(tenant, serving, name, are_ready)?;
-        let tokens =
-            self.tokens(&candidates, prompt.clone(), body_bytes, request.authorization, request.wants_token_ids).await;
-        let salt = prompt.as_ref().map(|prompt| prompt.cache_salt.clone()).unwrap_or_default();
-        let mut route = candidates.pick(&self.index(), &candidates.blocks(&tokens, &salt), request.authorization)?;
-        let has_reports =
-            candidates.decode.iter().chain(&candidates.prefill).any(|one| one.reports == Reports::Current);
+        let mut route = match prompt.filter(|prompt| !prompt.sequences.is_empty()) {
+            Some(prompt) => self.pick(&candidates, &prompt, request).await?,
+            None => {
+                let unknown = [Matches::none(Known::of_size(body_bytes))];
+                let route = candidates.pick(&self.index(), &unknown, rand::random(), request.authorization)?;
+                Route { reason: without_prompt, ..route }
+            }
+        };
+        if is_stored {
+            route.reason = Reason::StoredResponse;
+        }
+        Ok(route)
+    }
+
+    /// Identifies a prompt, and chooses among the candidates.
+    async fn pick(
+        &self,
+        candidates: &Candidates,
+        prompt: &Arc<Prompt>,
+        request: &RouteRequest<'_>,
+    ) -> Result<Route, Reason> {
+        let (identifier, scheme) = (&self.identifier, &candidates.scheme);
+        let has_reports = candidates.all().any(|replica| replica.reports == Reports::Current);
+        let need = match request.wants_token_ids {
+            true => Need::TokenIds,
+            false if has_reports => Need::Blocks,
+            false => Need::None,
+        };
+        let Identified { sequences, token_ids, rest } =
+            identifier.identify(target(candidates, prompt, request.authorization), scheme, prompt, need).await;
+        let has_tokens = sequences.first().is_some_and(|first| first.is_complete || !first.blocks.is_empty());
+        let index = self.index();
+        let matches = sequences.into_iter().zip(&prompt.sequences).map(|(known, sequence)| match prompt.reads_cache {
+            true => candidates.matches(&index, known, || identifier.placements(scheme, sequence, index.now_us)),
+            false => Matches::none(known),
+        });
+        let conversation = prompt.sequences.first().map_or(0, |first| first.digests.conversation as u64);
+        let mut route = candidates.pick(&index, &matches.collect::<Vec<_>>(), conversation, request.authorization)?;
+        identifier.record(scheme, prompt, &route.computing().key, index.now_us);
         route.reason = match route.reason {
-            _ if is_stored => Reason::StoredResponse,
-            _ if prompt.is_none() => without_prompt,
             Reason::Load if !has_reports => Reason::NoCacheReports,
-            Reason::Load if tokens.ids.is_empty() => Reason::UnknownTokens,
+            Reason::Load if !has_tokens => Reason::UnknownTokens,
             reason => reason,
         };
-        route.token_ids = tokens.is_complete.then_some(tokens.ids);
-        if let Some(rest) = tokens.rest {
+        route.token_ids = token_ids.filter(|_| request.wants_token_ids);
+        if let Some(rest) = rest {
             let bookings = route.bookings.clone();
             tokio::spawn(async move {
-                if let Ok(Some(ids)) = rest.await {
-                    bookings
-                        .update(Progress::Tokenized(&candidates.blocks(&PromptTokens::complete(ids), &salt).blocks));
+                if let Some(first) = rest.await.ok().flatten().as_ref().and_then(|found| found.sequences.first()) {
+                    bookings.update(Progress::Tokenized(&first.blocks));
                 }
             });
         }
@@ -259,42 +322,44 @@ impl Router {
             true => filters.candidates(&serving.replicas, Role::Prefill).unwrap_or_default(),
             false => Replicas::new(),
         };
-        let adapter = if serving.is_adapter { name.to_owned() } else { String::new() };
-        Ok(Candidates { tenant, model: serving.model, adapter, decode, prefill })
-    }
-
-    /// Tokenizes a prompt. Only engines that could get the request itself are asked.
-    async fn tokens(
-        &self,
-        candidates: &Candidates,
-        prompt: Option<Arc<Prompt>>,
-        body_bytes: usize,
-        authorization: Option<&Arc<str>>,
-        is_exact: bool,
-    ) -> PromptTokens {
-        let Candidates { tenant, model, decode, .. } = candidates;
-        let (Some(prompt), Some(model)) = (prompt, model) else {
-            return PromptTokens::partial(Arc::default(), body_bytes / BYTES_PER_TOKEN);
-        };
-        let authorization = tenant.engine_key().or_else(|| authorization.cloned());
-        let engines = Engines { engines: engines_of(decode), client: tenant.client.clone(), authorization };
-        let target = Target { model, engine_version: decode.first().map_or("", |replica| &replica.version), engines };
-        self.tokenizer.tokens(target, prompt, body_bytes, is_exact).await
+        let adapter = if serving.is_adapter { name } else { "" };
+        let scheme = BlockScheme::new(Arc::clone(&tenant.name), serving.model.as_deref(), adapter);
+        Ok(Candidates { tenant, model: serving.model, scheme, decode, prefill })
     }
 
     fn count(&self, route: &Result<Route, Reason>) {
-        let reason = route.as_ref().map_or_else(|reason| *reason, |route| route.reason);
+        let reason = reason_of(route);
         self.metrics.requests(reason).inc();
         self.recent.lock().add(reason);
         let Ok(route) = route else { return };
         // The size of other bodies says nothing about their prompts.
         if !matches!(reason, Reason::UnknownBody | Reason::NoPrompt) {
-            self.metrics.prompt_tokens(TokenKind::Asked).inc_by(route.prompt_tokens.into());
+            let (asked, predicted) = (f64::from(route.prompt_tokens), f64::from(route.cached_tokens));
+            let tokens = Comparison {
+                asked,
+                predicted,
+                estimated: if route.is_estimate { asked } else { 0.0 },
+                ..Comparison::default()
+            };
+            self.metrics.add(tokens);
+            route.computing().engine.compare(tokens);
         }
-        self.metrics.prompt_tokens(TokenKind::Cached).inc_by(route.cached_tokens.into());
         self.metrics.prompt_tokens(TokenKind::BestCached).inc_by(route.best_cached_tokens.into());
         let key = (route.replica.model_name().cloned().unwrap_or_default(), Arc::clone(&route.replica.id));
         *route.bookings.tenant.requests.lock().entry(key).or_default() += 1;
+    }
+}
+
+/// The engines that may tokenize a prompt: only those that could get the request itself.
+fn target(candidates: &Candidates, prompt: &Prompt, client_key: Option<&Arc<str>>) -> Target {
+    let Candidates { tenant, model, decode, .. } = candidates;
+    Target {
+        tenant: Arc::clone(&tenant.name),
+        model: model.as_ref().map_or_else(|| prompt.model.as_str().into(), |model| Arc::clone(&model.name)),
+        version: decode.first().map(|replica| replica.version.clone()).unwrap_or_default(),
+        engines: engines_of(decode),
+        client: tenant.client.clone(),
+        authorization: tenant.engine_key().or_else(|| client_key.cloned()),
     }
 }
 

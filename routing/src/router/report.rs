@@ -23,7 +23,8 @@ impl Router {
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings: Vec<String> =
             [self.other_tenants(), self.failing_engines(), self.blind_requests()].into_iter().flatten().collect();
-        let different = self.tokenizer.states().into_iter().filter(|(_, state)| *state == TokenizerState::Different);
+        self.pools.tenants().iter().for_each(|tenant| warnings.extend(tenant.accuracy.lock().warnings()));
+        let different = self.tokenizer().states().into_iter().filter(|(_, state)| *state == TokenizerState::Different);
         warnings.extend(different.map(|((tenant, model), _)| {
             format!(
                 "the tokenizer of {model} in --tokenizer-models-dir gives other token ids than the engine of the tenant {tenant}, \

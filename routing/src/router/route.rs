@@ -23,13 +23,22 @@ pub struct Route {
     pub reason: Reason,
     /// Tokens of the prompt, estimated if they aren't all known.
     pub prompt_tokens: u32,
-    /// Tokens of the prompt that the engine has, according to the index.
+    /// Tokens of the prompt that the engine is expected to have.
     pub cached_tokens: u32,
     /// The most tokens of the prompt that any engine has.
     pub best_cached_tokens: u32,
-    /// Token ids of the whole prompt, if they are known.
+    /// True if `cached_tokens` doesn't come from exact tokens and the engine's reports.
+    pub is_estimate: bool,
+    /// True if `prompt_tokens` is the engine's count.
+    pub has_exact_length: bool,
+    /// The engine's token ids of the whole prompt, if the caller wants them and they are known.
     pub token_ids: Option<Arc<[u32]>>,
     pub(super) bookings: Bookings,
+}
+
+/// Reason of an answer, with or without an engine.
+pub(crate) fn reason_of(route: &Result<Route, Reason>) -> Reason {
+    route.as_ref().map_or_else(|reason| *reason, |route| route.reason)
 }
 
 /// What the picker has counted for a request, on each of its replicas.
@@ -47,6 +56,11 @@ impl Bookings {
 }
 
 impl Route {
+    /// The replica that computes the prompt.
+    pub(super) fn computing(&self) -> &Replica {
+        self.prefill.as_ref().unwrap_or(&self.replica)
+    }
+
     /// Headers that tell gateways and engines about the choice.
     pub fn headers(&self) -> Vec<(&'static str, String)> {
         let mut headers = vec![(DESTINATION, self.replica.engine.address.to_string())];

@@ -1,13 +1,17 @@
-//! Compares the tokenizers of this node with those of the engines: a fixed chat is tokenized by both. If the ids differ, for instance because
-//! the engine has another chat template, the engine tokenizes the prompts of that model from then on.
+//! Compares the tokenizers of this node with those of the engines. Both tokenize a fixed request of each form, and the
+//! node's tokenizer is then used for the forms in which they agree.
 
-use crate::tokenize::local::{Chat, LocalModel};
-use crate::tokenize::remote::{EngineClient, Engines, Target};
+use crate::request::parse::parse;
+use crate::request::prompt::{Api, Prompt};
+use crate::tokenize::cache::PieceCache;
+use crate::tokenize::local::LocalModel;
+use crate::tokenize::{Target, local_tokens, remote};
 use parking_lot::Mutex;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::sync::watch;
 
 /// Result of the comparison for one model.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -31,76 +35,209 @@ impl TokenizerState {
     }
 }
 
-/// Time after which a comparison that had no result is tried again.
+/// Time after which a comparison is repeated if it had no result, or the engines have another version.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// Time after which any comparison is repeated, since engines can get another template.
+const INTERVAL: Duration = Duration::from_secs(600);
 
 /// Tenant and model.
 pub type TenantModel = (Arc<str>, Arc<str>);
 
-/// Results by tenant and model, since each tenant has its own engines. Another version of an engine is compared again.
-#[derive(Clone, Debug, Default)]
-pub(super) struct TokenizerChecks(Arc<Mutex<BTreeMap<TenantModel, Check>>>);
+/// Forms of requests that engines prepare in different ways.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+enum Form {
+    /// Messages that have only a role and a text.
+    PlainChat,
+    /// Any other chat.
+    Chat,
+    Text,
+    Messages,
+    Responses,
+}
+
+impl Form {
+    const ALL: [Self; 5] = [Self::PlainChat, Self::Chat, Self::Text, Self::Messages, Self::Responses];
+
+    fn of(prompt: &Prompt) -> Self {
+        let is_plain =
+            |message: &Value| message["content"].is_string() && message.as_object().is_some_and(|all| all.len() == 2);
+        match (prompt.api, prompt.conversation()) {
+            (Api::Messages, _) => Self::Messages,
+            (Api::Responses, _) => Self::Responses,
+            (_, None) => Self::Text,
+            (_, Some(chat)) if chat.tools.is_some() || !chat.template_arguments.is_empty() => Self::Chat,
+            (_, Some(chat)) if chat.messages().iter().all(is_plain) => Self::PlainChat,
+            (_, Some(_)) => Self::Chat,
+        }
+    }
+
+    /// A request of this form with all that agents use.
+    fn example(self) -> Value {
+        let (system, question) =
+            ("You are a helpful assistant.", "What's 12 + 30?\n\n\"Forty-two\", écrit en lettres.");
+        let schema = json!({"type": "object", "properties": {"terms": {"type": "array", "description": "Numbers"}}});
+        let (id, arguments) = ("call12345", json!({"terms": [12, 30.5]}));
+        let parts = |kind| json!([{"type": kind, "text": question}, {"type": kind, "text": "Thanks!"}]);
+        match self {
+            Self::Text => json!({"prompt": question}),
+            Self::PlainChat => json!({"messages": [
+                {"role": "system", "content": system},
+                {"role": "user", "content": question},
+                {"role": "assistant", "content": "It is 42."},
+                {"role": "user", "content": "Thanks!  One more: 1,000 * 3?"},
+            ]}),
+            Self::Chat => json!({
+                "tools": [{"type": "function", "function": {"parameters": schema, "name": "add"}}],
+                "reasoning_effort": "high",
+                "messages": [
+                    {"role": "system", "content": system},
+                    {"role": "user", "content": parts("text")},
+                    {"role": "assistant", "content": null, "reasoning_content": "Add them.", "tool_calls": [
+                        {"id": id, "type": "function", "function": {"name": "add", "arguments": arguments.to_string()}},
+                    ]},
+                    {"role": "tool", "tool_call_id": id, "content": "42"},
+                ],
+            }),
+            Self::Messages => json!({
+                "tools": [{"name": "add", "input_schema": schema}],
+                "system": [{"type": "text", "text": system}, {"type": "text", "text": "Be brief."}],
+                "messages": [
+                    {"role": "user", "content": parts("text")},
+                    {"role": "assistant", "content": [
+                        {"type": "thinking", "thinking": "Add them.", "signature": ""},
+                        {"type": "tool_use", "id": id, "name": "add", "input": arguments},
+                    ]},
+                    {"role": "user", "content": [{"type": "tool_result", "tool_use_id": id, "content": "42"}]},
+                ],
+            }),
+            Self::Responses => json!({
+                "tools": [{"type": "function", "name": "add", "parameters": schema}],
+                "instructions": system,
+                "reasoning": {"effort": "high"},
+                "input": [
+                    {"role": "user", "content": parts("input_text")},
+                    {"type": "reasoning", "id": "rs_1", "summary": [], "content": [{"type": "reasoning_text", "text": "Add them."}]},
+                    {"type": "function_call", "call_id": id, "name": "add", "arguments": arguments.to_string()},
+                    {"type": "function_call_output", "call_id": id, "output": "42"},
+                ],
+            }),
+        }
+    }
+}
+
+/// Who tokenizes a prompt.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(super) enum Source {
+    /// This node, with the engine's result.
+    Node,
+    /// This node, perhaps with another result.
+    NodeUnchecked,
+    Engine,
+}
+
+/// Result of a comparison.
+#[derive(Copy, Clone, Debug)]
+pub(super) struct Verdict {
+    /// For each of [`Form::ALL`].
+    states: [TokenizerState; Form::ALL.len()],
+    /// False if no engine tokenizes for the node.
+    has_answer: bool,
+}
+
+impl Verdict {
+    fn state(&self) -> TokenizerState {
+        self.states[Form::PlainChat as usize]
+    }
+
+    pub(super) fn source(&self, prompt: &Prompt) -> Source {
+        let (form, needs_engine) = (Form::of(prompt), prompt.conversation().is_some_and(|chat| chat.needs_engine()));
+        let is_converted = matches!(form, Form::Messages | Form::Responses);
+        match self.states[form as usize] {
+            // All that is known of such an engine is that the operator has named this tokenizer.
+            _ if !self.has_answer && (is_converted || needs_engine) => Source::NodeUnchecked,
+            _ if !self.has_answer => Source::Node,
+            _ if needs_engine => Source::Engine,
+            TokenizerState::Equal => Source::Node,
+            // The engine has no `/render` path, and its `/tokenize` would get the same conversion.
+            TokenizerState::Unchecked if is_converted && self.state() == TokenizerState::Equal => Source::NodeUnchecked,
+            TokenizerState::Unchecked | TokenizerState::Different => Source::Engine,
+        }
+    }
+}
+
+/// Comparisons by tenant and model, since each tenant has its own engines.
+#[derive(Debug, Default)]
+pub(super) struct TokenizerChecks(Mutex<BTreeMap<TenantModel, Check>>);
 
 #[derive(Debug)]
 struct Check {
     engine_version: String,
-    state: TokenizerState,
     started: Instant,
+    verdict: watch::Sender<Option<Verdict>>,
 }
 
 impl TokenizerChecks {
-    /// True if the node's tokenizer may be used for these engines. Begins the comparison when they are new.
-    pub(super) fn allow(&self, target: &Target<'_>, local: &Arc<LocalModel>, client: &EngineClient) -> bool {
-        let key = (Arc::clone(&target.model.tenant), Arc::clone(&target.model.name));
-        let mut checks = self.0.lock();
-        let known =
-            checks.get(&key).map(|check| (check.state, check.started, check.engine_version == target.engine_version));
+    /// The latest verdict for these engines, which is `None` until the first comparison has ended. Begins one if it is due.
+    pub(super) fn verdict(
+        &self,
+        target: &Target,
+        local: &Arc<LocalModel>,
+        cache: &PieceCache,
+    ) -> watch::Receiver<Option<Verdict>> {
+        let (key, mut checks) = ((Arc::clone(&target.tenant), Arc::clone(&target.model)), self.0.lock());
+        let known = checks.get(&key);
+        let verdict = known.map_or_else(watch::Sender::default, |check| check.verdict.clone());
         // Engines of two versions may alternate during an update.
-        let is_due = known.is_none_or(|(state, started, is_same_version)| {
-            started.elapsed() >= RETRY_INTERVAL && (state == TokenizerState::Unchecked || !is_same_version)
-        });
-        let state = known.map_or(TokenizerState::Unchecked, |(state, ..)| state);
-        if is_due {
-            checks.insert(
-                key.clone(),
-                Check { engine_version: target.engine_version.to_owned(), state, started: Instant::now() },
-            );
-            let (checks, local, client, engines) =
-                (self.clone(), Arc::clone(local), client.clone(), target.engines.clone());
-            tokio::spawn(async move {
-                let (tenant, model) = &key;
-                let state = compare(model, local, &client, &engines).await;
-                if state == TokenizerState::Different {
-                    tracing::warn!(
-                        %tenant,
-                        %model,
-                        "the tokenizer of --tokenizer-models-dir gives other token ids than the engine, so the engine is asked instead"
-                    );
-                }
-                checks.0.lock().entry(key).and_modify(|check| check.state = state);
-            });
+        let is_settled = |check: &Check| {
+            check.engine_version == target.version && verdict.borrow().is_none_or(|verdict| verdict.has_answer)
+        };
+        if known
+            .is_none_or(|check| check.started.elapsed() >= if is_settled(check) { INTERVAL } else { RETRY_INTERVAL })
+        {
+            let check =
+                Check { engine_version: target.version.clone(), started: Instant::now(), verdict: verdict.clone() };
+            checks.insert(key, check);
+            tokio::spawn(compare(target.clone(), Arc::clone(local), cache.clone(), verdict.clone()));
         }
-        state != TokenizerState::Different
+        verdict.subscribe()
     }
 
-    /// Results by tenant and model.
+    /// Results for plain chats, by tenant and model.
     pub(super) fn states(&self) -> Vec<(TenantModel, TokenizerState)> {
-        self.0.lock().iter().map(|(key, check)| (key.clone(), check.state)).collect()
+        let state = |check: &Check| check.verdict.borrow().map_or(TokenizerState::Unchecked, |verdict| verdict.state());
+        self.0.lock().iter().map(|(key, check)| (key.clone(), state(check))).collect()
     }
 }
 
-async fn compare(name: &str, model: Arc<LocalModel>, client: &EngineClient, engines: &Engines) -> TokenizerState {
-    let messages = json!([
-        {"role": "system", "content": "You are a helpful assistant."},
-        {"role": "user", "content": "What's 12 + 30?\n\n\"Forty-two\", écrit en lettres."},
-        {"role": "assistant", "content": "It is 42."},
-        {"role": "user", "content": "Thanks!  One more: 1,000 * 3?"},
-    ]);
-    let request = json!({"model": name, "messages": messages, "add_generation_prompt": true});
-    let Some(theirs) = client.tokenize(engines, &request).await else { return TokenizerState::Unchecked };
-    let ours = tokio::task::spawn_blocking(move || model.chat_tokens(&Chat::of_messages(&messages)));
-    match ours.await {
-        Ok(Ok(ours)) if ours == theirs => TokenizerState::Equal,
-        _ => TokenizerState::Different,
+async fn compare(target: Target, local: Arc<LocalModel>, cache: PieceCache, result: watch::Sender<Option<Verdict>>) {
+    let mut verdict = Verdict { states: [TokenizerState::Unchecked; Form::ALL.len()], has_answer: false };
+    for form in Form::ALL {
+        let mut body = form.example();
+        (body["model"], body["max_tokens"]) = (json!(&*target.model), json!(1));
+        let Some(prompt) = parse(body.to_string().into(), Api::Unknown, None) else { continue };
+        let theirs = remote::tokenize(&target, &prompt).await.and_then(|all| all.into_iter().next());
+        verdict.has_answer |= theirs.is_some();
+        let Some(theirs) = theirs.filter(|theirs| theirs.is_exact) else { continue };
+        let (target, local, cache) = (target.clone(), Arc::clone(&local), cache.clone());
+        let ours = tokio::task::spawn_blocking(move || local_tokens(&local, &cache, &target, &prompt, true)).await;
+        verdict.states[form as usize] = match ours.ok().flatten().as_deref() {
+            Some([ours]) if ours.ids == theirs.ids => TokenizerState::Equal,
+            _ => TokenizerState::Different,
+        };
+    }
+    let before = *result.borrow();
+    // An engine that is away doesn't undo what it has shown before.
+    if verdict.has_answer || before.is_none() {
+        result.send_replace(Some(verdict));
+    }
+    let different = Form::ALL.into_iter().filter(|form| verdict.states[*form as usize] == TokenizerState::Different);
+    let forms: Vec<Form> = different.collect();
+    if !forms.is_empty() && before.is_none_or(|before| before.states != verdict.states) {
+        tracing::warn!(
+            tenant = %target.tenant,
+            model = %target.model,
+            ?forms,
+            "the tokenizer of --tokenizer-models-dir gives other token ids than the engine, so the engine is asked instead"
+        );
     }
 }

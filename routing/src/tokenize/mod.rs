@@ -1,65 +1,43 @@
-//! Token ids of a request's prompt. They come from the request itself, from the tokenizer of this node, or from an
-//! engine's `/tokenize`.
-//!
-//! Only the first turn of a conversation waits for an engine. Later turns are routed by the cached tokens of the
-//! previous turn, while the full prompt is tokenized in the background. Text is neither stored nor logged.
+//! Token ids of a request's prompt. They come from the tokenizer of this node ([`local`]) where it agrees with the
+//! engine's ([`check`]), and else from an engine (`remote`). Text is neither stored nor logged.
 
-mod cache;
+pub(crate) mod cache;
 pub mod check;
 pub mod local;
-pub(crate) mod remote;
+mod remote;
+pub(crate) mod tokens;
 pub mod workers;
 
-use crate::metrics::RouterMetrics;
+use crate::engines::engine::Engine;
 use crate::request::prompt::{Content, Conversation, Prompt};
-use crate::tokenize::cache::TokenCache;
-use crate::tokenize::check::{TenantModel, TokenizerChecks, TokenizerState};
+use crate::tokenize::cache::PieceCache;
+use crate::tokenize::check::{Source, TenantModel, TokenizerChecks, TokenizerState};
 use crate::tokenize::local::{Chat, LocalModel, LocalModels};
-use crate::tokenize::remote::{EngineClient, Target};
+use crate::tokenize::tokens::Tokens;
 use crate::tokenize::workers::TextWorkers;
+use prefixd_net::http_client::HttpClient;
 use serde_json::{Value, json};
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::task::JoinHandle;
 
-/// Longest time that a request waits for an engine to tokenize its prompt.
-const ENGINE_WAIT: Duration = Duration::from_millis(250);
-/// Bytes of text for each token, for prompts that couldn't be tokenized.
-pub(crate) const BYTES_PER_TOKEN: usize = 4;
-
-/// Highest estimate of a prompt's tokens. Longer prompts don't fit into the context of most models, and a request may
-/// say what it likes of its size.
-const MAX_ESTIMATE: usize = 128 << 10;
-
-/// Tokens of a prompt.
-#[derive(Debug)]
-pub struct PromptTokens {
-    /// Token ids of the prompt or of its beginning; empty if none are known.
-    pub ids: Arc<[u32]>,
-    /// False if `ids` has only the beginning.
-    pub is_complete: bool,
-    /// Number of tokens of the whole prompt; estimated unless `is_complete`.
-    pub length: usize,
-    /// Task that finds the ids of the whole prompt, if `ids` comes from an earlier turn of the conversation.
-    pub rest: Option<JoinHandle<Option<Arc<[u32]>>>>,
-}
-
-impl PromptTokens {
-    /// Prompt whose token ids are all known.
-    pub fn complete(ids: Arc<[u32]>) -> Self {
-        Self { length: ids.len(), ids, is_complete: true, rest: None }
-    }
-
-    /// Prompt of which only the beginning and an estimate of the length are known.
-    pub fn partial(ids: Arc<[u32]>, length: usize) -> Self {
-        Self { length: length.min(MAX_ESTIMATE).max(ids.len()), ids, is_complete: false, rest: None }
-    }
+/// The engines that may get a prompt, and how to call them.
+#[derive(Clone)]
+pub(crate) struct Target {
+    pub(crate) tenant: Arc<str>,
+    /// Their base model.
+    pub(crate) model: Arc<str>,
+    /// Version of one of them.
+    pub(crate) version: String,
+    pub(crate) engines: Vec<Arc<Engine>>,
+    pub(crate) client: HttpClient,
+    pub(crate) authorization: Option<Arc<str>>,
 }
 
 /// Limits for tokenizing.
 #[derive(Copy, Clone, Debug)]
 pub struct TokenLimits {
-    /// Largest body.
+    /// Longest text of a lookup.
     pub max_bytes: usize,
     /// Most prompts that are being tokenized or wait for it.
     pub max_concurrent: usize,
@@ -85,25 +63,21 @@ pub enum TokenizeError {
 /// Finds the token ids of prompts, for gateways and for lookups, within one set of limits.
 pub struct PromptTokenizer {
     local: LocalModels,
-    engines: EngineClient,
     checks: TokenizerChecks,
-    cache: TokenCache,
+    cache: PieceCache,
     limits: TokenLimits,
     workers: TextWorkers,
-    metrics: Arc<RouterMetrics>,
 }
 
 impl PromptTokenizer {
     /// Creates a tokenizer that prefers the models of this node to the engines.
-    pub(crate) fn new(local: LocalModels, limits: TokenLimits, metrics: Arc<RouterMetrics>) -> Self {
+    pub(crate) fn new(local: LocalModels, limits: TokenLimits) -> Self {
         Self {
             local,
-            engines: EngineClient::default(),
             checks: TokenizerChecks::default(),
-            cache: TokenCache::default(),
+            cache: PieceCache::default(),
             limits,
             workers: TextWorkers::new(limits.max_concurrent),
-            metrics,
         }
     }
 
@@ -144,129 +118,76 @@ impl PromptTokenizer {
         tokens.flatten().ok_or(TokenizeError::Failed)
     }
 
-    /// Token ids of a request to a pool. Never fails: a prompt that can't be tokenized in time has only an estimated
-    /// length. With `is_exact`, cached beginnings are not
-    /// enough.
-    pub(crate) async fn tokens(
+    /// Prepares to tokenize a prompt. Returns the work, which gives the tokens of its first sequences, and true if that
+    /// takes no call to an engine. With `wants_exact`, it doesn't settle for an estimate while it could get more.
+    pub(crate) fn tokenize(
         &self,
-        target: Target<'_>,
+        target: Target,
         prompt: Arc<Prompt>,
-        body_bytes: usize,
-        is_exact: bool,
-    ) -> PromptTokens {
-        if let Content::TokenIds(ids) = &prompt.content {
-            return PromptTokens::complete(Arc::clone(ids));
-        }
-        let partial = |ids: Arc<[u32]>, known_bytes: usize| {
-            let length = ids.len() + body_bytes.saturating_sub(known_bytes) / BYTES_PER_TOKEN;
-            PromptTokens::partial(ids, length)
-        };
-        let unknown = || partial(Arc::default(), 0);
-        if body_bytes > self.limits.max_bytes {
-            return unknown();
-        }
-        let local = self.local_model(&target);
-        let prefixes = cache::prefixes(
-            &[&target.model.tenant, &target.model.name, if local.is_some() { "node" } else { "engine" }],
-            &prompt,
-        );
-        let Some(&whole) = prefixes.last() else { return unknown() };
-        let has_media = matches!(&prompt.content, Content::Chat(chat) if chat.has_media);
-        let found = |ids| if has_media { partial(ids, whole.bytes) } else { PromptTokens::complete(ids) };
-        if let Some(ids) = self.cache.get(&whole.key) {
-            return found(ids);
-        }
-        // The node tokenizes faster than an engine answers, so only the latter is avoided.
-        let known = match is_exact || local.is_some() {
-            true => None,
-            false => prefixes.iter().rev().find_map(|prefix| Some(partial(self.cache.get(&prefix.key)?, prefix.bytes))),
-        };
-        let work = tokio::spawn(self.tokenize(local, target, prompt, whole.key));
-        if let Some(known) = known {
-            return PromptTokens { rest: Some(work), ..known };
-        }
-        let started = Instant::now();
-        let wait = if is_exact { self.limits.timeout } else { ENGINE_WAIT };
-        // After the timeout the work goes on, so that the next turn of the conversation finds its beginning.
-        let ids = tokio::time::timeout(wait, work).await;
-        self.metrics.tokenizations.inc();
-        self.metrics.tokenization_seconds.inc_by(started.elapsed().as_secs_f64());
-        match ids.ok().and_then(|ids| ids.ok().flatten()) {
-            Some(ids) => found(ids),
-            None => {
-                self.metrics.failed_tokenizations.inc();
-                unknown()
+        wants_exact: bool,
+    ) -> (impl Future<Output = Option<Vec<Tokens>>> + Send + 'static, bool) {
+        let local = self
+            .local
+            .get(&target.model)
+            .map(|local| (Arc::clone(local), self.checks.verdict(&target, local, &self.cache)));
+        let source = local.as_ref().map_or(Source::Engine, |(_, verdict)| {
+            verdict.borrow().map_or(Source::NodeUnchecked, |verdict| verdict.source(&prompt))
+        });
+        let (cache, slot, timeout) = (self.cache.clone(), self.workers.admit(&target.tenant), self.limits.timeout);
+        let work = async move {
+            let (slot, mut source) = (slot?, source);
+            let Some((local, mut verdict)) = local else { return remote::tokenize(&target, &prompt).await };
+            if wants_exact {
+                let verdict = (*verdict.wait_for(Option::is_some).await.ok()?)?;
+                source =
+                    Some(verdict.source(&prompt)).filter(|source| *source == Source::Node).unwrap_or(Source::Engine);
             }
-        }
-    }
-
-    /// Tokenizer of this node for a model, unless it differs from that of the engines.
-    fn local_model(&self, target: &Target<'_>) -> Option<Arc<LocalModel>> {
-        self.local.get(&target.model.name).filter(|model| self.checks.allow(target, model, &self.engines)).cloned()
-    }
-
-    /// Tokenizes the prompt of a request, and adds the result to the cache.
-    fn tokenize(
-        &self,
-        local: Option<Arc<LocalModel>>,
-        target: Target<'_>,
-        prompt: Arc<Prompt>,
-        key: cache::Key,
-    ) -> impl Future<Output = Option<Arc<[u32]>>> + Send + 'static {
-        let (client, engines, model) = (self.engines.clone(), target.engines, Arc::clone(&target.model.name));
-        let (cache, slot, timeout) =
-            (self.cache.clone(), self.workers.admit(&target.model.tenant), self.limits.timeout);
-        async move {
-            let slot = slot?;
-            let work = async {
-                let Some(local) = local else {
-                    return client.tokenize(&engines, &engine_request(&prompt, &model)?).await;
-                };
-                let tokens = move || match &prompt.content {
-                    Content::TokenIds(ids) => Ok(ids.to_vec()),
-                    Content::Text(text) => local.completion_tokens(text),
-                    Content::Chat(conversation) => local.chat_tokens(&chat(conversation)),
-                };
-                slot.run(tokens).await?.ok()
-            };
-            let ids: Arc<[u32]> = tokio::time::timeout(timeout, work).await.ok()??.into();
-            cache.insert(key, Arc::clone(&ids));
-            Some(ids)
-        }
-    }
-}
-
-fn chat(conversation: &Conversation) -> Chat<'_> {
-    Chat {
-        messages: &conversation.messages,
-        tools: conversation.tools.as_ref(),
-        add_generation_prompt: conversation.add_generation_prompt,
-        continue_final_message: conversation.continue_final_message,
-        template_arguments: conversation.template_arguments.as_ref(),
-    }
-}
-
-/// Body of a call to an engine's `/tokenize`; `None` for token ids.
-fn engine_request(prompt: &Prompt, model: &str) -> Option<Value> {
-    let Chat { messages, tools, add_generation_prompt, continue_final_message, template_arguments } =
-        match &prompt.content {
-            Content::TokenIds(_) => return None,
-            Content::Text(text) => return Some(json!({"model": model, "prompt": text})),
-            Content::Chat(conversation) => chat(conversation),
+            match source {
+                Source::Engine => remote::tokenize(&target, &prompt).await,
+                _ => slot.run(move || local_tokens(&local, &cache, &target, &prompt, source == Source::Node)).await?,
+            }
         };
-    let mut message = json!({
-        "model": model,
-        "messages": messages,
-        "add_generation_prompt": add_generation_prompt,
-        "continue_final_message": continue_final_message,
-    });
-    if let Some(tools) = tools {
-        message["tools"] = tools.clone();
+        (async move { tokio::time::timeout(timeout, work).await.ok()? }, source != Source::Engine)
     }
-    if let Some(arguments) = template_arguments {
-        message["chat_template_kwargs"] = arguments.clone().into();
-    }
-    Some(message)
+}
+
+/// Tokenizes all sequences of a prompt on this thread.
+fn local_tokens(
+    model: &LocalModel,
+    cache: &PieceCache,
+    target: &Target,
+    prompt: &Prompt,
+    is_checked: bool,
+) -> Option<Vec<Tokens>> {
+    let tokens = |content: &Content| {
+        let (text, is_complete) = match content {
+            Content::TokenIds(ids) => return Some(Tokens::exact(Arc::clone(ids))),
+            Content::Text(text) => (Cow::from(text), true),
+            Content::Chat(chat) => {
+                let (messages, is_complete) = text_messages(chat);
+                let before_media = (!is_complete).then(|| Value::from(messages));
+                let text = model.render(&Chat {
+                    messages: before_media.as_ref().unwrap_or(&chat.messages),
+                    tools: chat.tools.as_ref(),
+                    add_generation_prompt: chat.add_generation_prompt && is_complete,
+                    continue_final_message: chat.continue_final_message && is_complete,
+                    template_arguments: Some(&chat.template_arguments),
+                });
+                (text.ok()?.into(), is_complete)
+            }
+        };
+        let ids = match prompt.add_special_tokens {
+            true => model.encode(&text, true),
+            false => cache.encode(model, [&target.tenant, &target.model, &prompt.cache_salt], &text),
+        };
+        Some(Tokens::of_template(ids.ok()?, is_complete, is_checked))
+    };
+    prompt.sequences.iter().map(|sequence| Some(tokens(&sequence.content)?.truncated(prompt.truncation))).collect()
+}
+
+/// The messages before the first one with an image, and whether these are all.
+fn text_messages(chat: &Conversation) -> (&[Value], bool) {
+    chat.first_media().map_or((chat.messages(), true), |first| (&chat.messages()[..first], false))
 }
 
 #[cfg(test)]
@@ -280,7 +201,7 @@ mod tests {
         write_model(&dir.path().join("m"));
         let limited = |max_bytes, max_concurrent| {
             let limits = TokenLimits { max_bytes, max_concurrent, timeout: Duration::ZERO };
-            PromptTokenizer::new(LocalModels::load(dir.path()).unwrap(), limits, Arc::default())
+            PromptTokenizer::new(LocalModels::load(dir.path()).unwrap(), limits)
         };
         let later = Instant::now() + Duration::from_secs(60);
         let busy = PromptTokenizer { workers: TextWorkers::with_threads(1, 0), ..limited(2, 1) };

@@ -1,178 +1,288 @@
-//! Calls to the engines' `/tokenize`, which vLLM and SGLang have.
+//! Asks engines for token ids: vLLM's `/render` paths, which run the code of the request itself, or else `/tokenize`.
 
 use crate::engines::engine::Engine;
-use crate::engines::pool::RegisteredModel;
+use crate::request::prompt::{Api, Content, Prompt};
+use crate::tokenize::tokens::{Media, Tokens};
+use crate::tokenize::{Target, text_messages};
 use bytes::Bytes;
-use parking_lot::Mutex;
-use prefixd_net::http_client::{HttpClient, HttpError, StatusCode};
-use serde::Deserialize;
-use serde_json::Value;
-use std::collections::HashMap;
-use std::pin::pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use prefixd_net::http_client::{HttpError, StatusCode};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// Timeout of a call. Callers usually give up earlier.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Size limit of a response: for each byte of the request, and for what a chat template adds.
+/// Size limits of a response: for each byte of the request, for what a template and images add, and in total.
 const RESPONSE_BYTES_PER_BYTE: usize = 8;
-const MIN_RESPONSE_BYTES: usize = 256 << 10;
-/// Time without an answer after which a second engine is asked too.
-const SECOND_ATTEMPT_AFTER: Duration = Duration::from_millis(100);
-/// Time for which an engine that failed or was slow is only asked if there is no other.
-const AVOID_FOR: Duration = Duration::from_secs(10);
+const MIN_RESPONSE_BYTES: usize = 1 << 20;
+const MAX_RESPONSE_BYTES: usize = 32 << 20;
+/// Longest response that is parsed on a thread that serves connections.
+const MAX_INLINE_BYTES: usize = 64 << 10;
+const TOKENIZE: &str = "/tokenize";
 
-/// The engines that may get a prompt, and how to call them.
-#[derive(Clone)]
-pub(crate) struct Engines {
-    pub(crate) engines: Vec<Arc<Engine>>,
-    pub(crate) client: HttpClient,
-    pub(crate) authorization: Option<Arc<str>>,
-}
-
-/// Where a prompt will go.
-pub(crate) struct Target<'a> {
-    pub(crate) model: &'a RegisteredModel,
-    /// Version of one of the engines.
-    pub(crate) engine_version: &'a str,
-    pub(crate) engines: Engines,
-}
-
-/// Asks engines for token ids.
-#[derive(Clone, Debug, Default)]
-pub(super) struct EngineClient {
-    next: Arc<AtomicUsize>,
-    /// When each engine last failed or was slow, by the address of its state, which tenants don't share.
-    failures: Arc<Mutex<HashMap<usize, Instant>>>,
-}
-
-fn identity(engine: &Arc<Engine>) -> usize {
-    Arc::as_ptr(engine).addr()
+/// Reason why an engine gave no ids.
+enum Failure {
+    /// It doesn't have the path.
+    Absent,
+    /// It refuses the prompt or the key, as any other engine would.
+    Refused(StatusCode),
+    /// It can't be reached, or has failed.
+    Broken,
 }
 
 #[derive(Deserialize)]
-struct TokenizeResponse {
+struct Rendered {
+    token_ids: Vec<u32>,
+    features: Option<Features>,
+}
+
+/// Identifiers and placeholders of images, by modality.
+#[derive(Deserialize)]
+struct Features {
+    mm_hashes: BTreeMap<String, Vec<String>>,
+    mm_placeholders: BTreeMap<String, Vec<Placeholder>>,
+}
+
+#[derive(Deserialize)]
+struct Placeholder {
+    offset: usize,
+    length: usize,
+}
+
+#[derive(Serialize)]
+struct TokenizeChat<'a> {
+    model: &'a str,
+    messages: &'a [Value],
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tools: Option<&'a Value>,
+    #[serde(skip_serializing_if = "Map::is_empty")]
+    chat_template_kwargs: &'a Map<String, Value>,
+    add_generation_prompt: bool,
+    continue_final_message: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    add_special_tokens: bool,
+}
+
+#[derive(Deserialize)]
+struct Tokenized {
     tokens: Vec<u32>,
 }
 
-impl EngineClient {
-    /// Asks one of the engines for token ids, and another one if it fails or is slow.
-    pub(super) async fn tokenize(&self, to: &Engines, message: &Value) -> Option<Vec<u32>> {
-        let body = Bytes::from(message.to_string());
-        let [first, second] = self.choose(&to.engines);
-        let mut first_attempt = pin!(self.attempt(first?, body.clone(), to));
-        let second_attempt = async { self.attempt(second?, body.clone(), to).await };
-        match tokio::time::timeout(SECOND_ATTEMPT_AFTER, &mut first_attempt).await {
-            Ok(Some(ids)) => Some(ids),
-            Ok(None) => second_attempt.await,
-            Err(_) => {
-                self.add_failure(first?);
-                tokio::select! {
-                    Some(ids) = first_attempt => Some(ids),
-                    Some(ids) = second_attempt => Some(ids),
-                    else => None,
-                }
-            }
+/// Token ids of the first sequences of a prompt, from the engine that has the fewest such calls in flight. Another one is
+/// asked only if that one fails.
+pub(super) async fn tokenize(to: &Target, prompt: &Prompt) -> Option<Vec<Tokens>> {
+    let mut engines: Vec<_> =
+        to.engines.iter().map(|engine| (engine.tokenizer_load(), rand::random::<u32>(), engine)).collect();
+    engines.sort_unstable_by_key(|(load, random, _)| (*load, *random));
+    for (.., engine) in engines.into_iter().take(2) {
+        let _in_flight = engine.start_tokenizing();
+        let tokens = match render(to, engine, prompt).await {
+            Some(tokens) => Ok(tokens),
+            None => tokenize_first(to, engine, prompt).await.map(|tokens| vec![tokens]),
+        };
+        match tokens {
+            Ok(tokens) => return Some(tokens),
+            Err(Failure::Refused(_)) => return None,
+            Err(Failure::Absent | Failure::Broken) => engine.record_failed_tokenization(),
         }
     }
+    None
+}
 
-    /// Chooses two engines, round-robin among those that aren't avoided.
-    fn choose<'u>(&self, engines: &'u [Arc<Engine>]) -> [Option<&'u Arc<Engine>>; 2] {
-        let mut failures = self.failures.lock();
-        failures.retain(|_, failure| failure.elapsed() < AVOID_FOR);
-        let (good, bad): (Vec<_>, Vec<_>) =
-            engines.iter().partition(|engine| !failures.contains_key(&identity(engine)));
-        let turn = self.next.fetch_add(1, Ordering::Relaxed).checked_rem(good.len()).unwrap_or(0);
-        let mut order = good.iter().cycle().skip(turn).take(good.len()).chain(&bad).copied();
-        [order.next(), order.next()]
+/// Sends the unchanged body to the `/render` path of its API, if the engine has that.
+async fn render(to: &Target, engine: &Engine, prompt: &Prompt) -> Option<Vec<Tokens>> {
+    if engine.needs_key() {
+        return None;
     }
-
-    fn add_failure(&self, engine: &Arc<Engine>) {
-        self.failures.lock().insert(identity(engine), Instant::now());
+    let question = json!([{"role": "user", "content": ""}]);
+    let (path, field, empty) = match prompt.api {
+        Api::Chat => ("/v1/chat/completions/render", "messages", question),
+        Api::Messages => ("/v1/messages/render", "messages", question),
+        Api::Responses => ("/v1/responses/render", "input", question),
+        Api::Completions => ("/v1/completions/render", "prompt", json!("")),
+        Api::Other | Api::Unknown => return None,
+    };
+    let call = async |body: Bytes| match prompt.api {
+        Api::Completions => post::<Vec<Rendered>>(to, engine, path, body).await,
+        _ => post(to, engine, path, body).await.map(|rendered| vec![rendered]),
+    };
+    // An empty prompt finds out whether the path exists, so that no server gets a user's prompt at a path it doesn't know.
+    if engine.has_path(path).is_none() {
+        match call(json!({"model": &*to.model, field: empty, "max_tokens": 1}).to_string().into()).await {
+            Err(Failure::Refused(StatusCode::UNAUTHORIZED)) => return None,
+            answer => engine.record_path(path, matches!(answer, Ok(_) | Err(Failure::Refused(_)))),
+        }
     }
+    if engine.has_path(path) != Some(true) {
+        return None;
+    }
+    let body = match prompt.conversation().and_then(|chat| chat.first_media()) {
+        // Else the response has the processed images.
+        Some(_) => [b"{\"mm_payload\":\"none\",", prompt.body.trim_ascii_start().get(1..)?].concat().into(),
+        None => prompt.body.clone(),
+    };
+    let rendered = call(body).await.inspect_err(|failure| {
+        if matches!(failure, Failure::Absent) {
+            engine.forget_path(path);
+        }
+    });
+    Some(rendered.ok()?.into_iter().map(Rendered::into_tokens).collect()).filter(|all: &Vec<_>| !all.is_empty())
+}
 
-    async fn attempt(&self, engine: &Arc<Engine>, body: Bytes, to: &Engines) -> Option<Vec<u32>> {
-        let max_bytes = RESPONSE_BYTES_PER_BYTE * body.len() + MIN_RESPONSE_BYTES;
-        let error = match to
-            .client
-            .post(&engine.url, "/tokenize", body)
-            .authorization(to.authorization.as_deref())
-            .max_bytes(max_bytes)
-            .send(TIMEOUT)
-            .await
-        {
-            // The prompt is at fault.
-            Ok(response) if response.status.is_client_error() => return None,
-            Ok(response) if response.status != StatusCode::OK => format!("HTTP status {}", response.status),
-            Ok(response) => match serde_json::from_slice(&response.body) {
-                Ok(TokenizeResponse { tokens }) => return Some(tokens),
-                Err(_) => "the response has no token ids".to_owned(),
-            },
-            Err(error) => {
-                if matches!(error, HttpError::Refused) {
-                    engine.record_unreachable();
-                }
-                error.to_string()
+impl Rendered {
+    fn into_tokens(self) -> Tokens {
+        let mut media = Vec::new();
+        if let Some(Features { mm_hashes, mm_placeholders }) = self.features {
+            for (modality, ids) in mm_hashes {
+                let placed = ids.into_iter().zip(mm_placeholders.get(&modality).into_iter().flatten());
+                media.extend(placed.map(|(id, &Placeholder { offset, length })| Media { id, offset, length }));
             }
-        };
-        tracing::debug!(engine = %engine.address, %error, "an engine didn't tokenize a prompt");
-        self.add_failure(engine);
-        None
+        }
+        media.sort_by_key(|media| media.offset);
+        Tokens { media, ..Tokens::exact(self.token_ids.into()) }
     }
+}
+
+/// Asks `/tokenize`, which takes one text or chat. It would not tell images apart, so a chat ends before the first one.
+async fn tokenize_first(to: &Target, engine: &Engine, prompt: &Prompt) -> Result<Tokens, Failure> {
+    if engine.has_path(TOKENIZE) == Some(false) {
+        return Err(Failure::Absent);
+    }
+    let (model, add_special_tokens) = (&*to.model, prompt.add_special_tokens);
+    let (body, is_complete, is_faithful) = match prompt.sequences.first().map(|first| &first.content) {
+        Some(Content::Text(text)) => {
+            let body = json!({"model": model, "prompt": text, "add_special_tokens": add_special_tokens});
+            (serde_json::to_vec(&body), true, true)
+        }
+        Some(Content::Chat(chat)) => {
+            let (messages, is_complete) = text_messages(chat);
+            let body = TokenizeChat {
+                model,
+                messages,
+                tools: chat.tools.as_ref(),
+                chat_template_kwargs: &chat.template_arguments,
+                add_generation_prompt: chat.add_generation_prompt && is_complete,
+                continue_final_message: chat.continue_final_message && is_complete,
+                add_special_tokens,
+            };
+            (serde_json::to_vec(&body), is_complete, prompt.api == Api::Chat && !chat.needs_engine())
+        }
+        Some(Content::TokenIds(_)) | None => return Err(Failure::Refused(StatusCode::BAD_REQUEST)),
+    };
+    let answer = post(to, engine, TOKENIZE, body.unwrap_or_default().into()).await;
+    let Tokenized { tokens } = answer.inspect_err(|failure| {
+        if matches!(failure, Failure::Absent) {
+            engine.record_path(TOKENIZE, false);
+        }
+    })?;
+    Ok(Tokens::of_template(tokens, is_complete, is_faithful).truncated(prompt.truncation))
+}
+
+async fn post<T: DeserializeOwned + Send + 'static>(
+    to: &Target,
+    engine: &Engine,
+    path: &str,
+    body: Bytes,
+) -> Result<T, Failure> {
+    let max_bytes = (RESPONSE_BYTES_PER_BYTE * body.len() + MIN_RESPONSE_BYTES).min(MAX_RESPONSE_BYTES);
+    let request = to.client.post(&engine.url, path, body).authorization(to.authorization.as_deref());
+    let response = request.max_bytes(max_bytes).send(TIMEOUT).await.map_err(|error| {
+        tracing::debug!(engine = %engine.address, path, %error, "an engine didn't tokenize a prompt");
+        if matches!(error, HttpError::Refused) {
+            engine.record_unreachable();
+        }
+        Failure::Broken
+    })?;
+    match response.status {
+        StatusCode::OK => {}
+        // vLLM answers 403 without --enable-scale-out.
+        StatusCode::FORBIDDEN if path != TOKENIZE => return Err(Failure::Absent),
+        StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => return Err(Failure::Absent),
+        status if status.is_client_error() => return Err(Failure::Refused(status)),
+        _ => return Err(Failure::Broken),
+    }
+    let is_short = response.body.len() <= MAX_INLINE_BYTES;
+    let parse = move || serde_json::from_slice(&response.body).ok();
+    let parsed = if is_short { parse() } else { tokio::task::spawn_blocking(parse).await.ok().flatten() };
+    parsed.ok_or(Failure::Broken)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use axum::routing::post;
+    use crate::request::parse::parse;
+    use axum::extract::Request;
+    use parking_lot::Mutex;
+    use prefixd_net::http_client::HttpClient;
     use prefixd_test_support::ports::reserve_addr;
-    use serde_json::json;
-    use tokio::net::TcpListener;
+    use std::net::SocketAddr;
+    use std::sync::Arc;
 
-    /// Starts an engine that answers after `delay`.
-    async fn engine(delay: Duration, id: u32) -> Arc<Engine> {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    /// Path and body of each call.
+    type Calls = Arc<Mutex<Vec<(String, Value)>>>;
+
+    /// Starts an engine that gives the id 1 at `/tokenize`, and 2 at the other paths, with this status.
+    async fn engine(render_status: StatusCode, calls: &Calls) -> Arc<Engine> {
+        let (listener, calls) = (tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap(), Arc::clone(calls));
         let address = listener.local_addr().unwrap();
-        let tokenize = async move || {
-            tokio::time::sleep(delay).await;
-            json!({"tokens": [id]}).to_string()
+        let answer = async move |request: Request| {
+            let path = request.uri().path().to_owned();
+            let body = axum::body::to_bytes(request.into_body(), usize::MAX).await.unwrap();
+            calls.lock().push((path.clone(), serde_json::from_slice(&body).unwrap()));
+            (
+                if path == TOKENIZE { StatusCode::OK } else { render_status },
+                json!({"tokens": [1], "token_ids": [2]}).to_string(),
+            )
         };
-        tokio::spawn(axum::serve(listener, axum::Router::new().route("/tokenize", post(tokenize))).into_future());
+        tokio::spawn(axum::serve(listener, axum::Router::new().fallback(answer)).into_future());
         at(address)
     }
 
-    fn at(address: std::net::SocketAddr) -> Arc<Engine> {
+    fn at(address: SocketAddr) -> Arc<Engine> {
         Arc::new(Engine::new(address, &address.into()))
     }
 
-    fn all(engines: &[Arc<Engine>]) -> Engines {
-        Engines { engines: engines.to_vec(), client: HttpClient::default(), authorization: None }
+    /// The first id of a body, and whether it is exact.
+    async fn ask(engines: &[Arc<Engine>], body: &Value) -> Option<(u32, bool)> {
+        let (tenant, model, client) = ("t".into(), "m".into(), HttpClient::default());
+        let to = Target { tenant, model, version: String::new(), engines: engines.into(), client, authorization: None };
+        let tokens = tokenize(&to, &parse(body.to_string().into(), Api::Unknown, None).unwrap()).await?.remove(0);
+        Some((tokens.ids[0], tokens.is_exact))
     }
 
     #[tokio::test]
-    async fn asks_another_engine_if_one_hangs_or_fails() {
-        let client = EngineClient::default();
-        let hanging = engine(Duration::from_secs(3_600), 1).await;
-        let engines = [hanging, at(reserve_addr()), engine(Duration::ZERO, 2).await];
-        let prompt = json!({"prompt": ""});
-        // At most two of the three are asked, so the first prompts may get no answer.
-        let mut answers = Vec::new();
-        for _ in 0..6 {
-            let to = all(&engines);
-            let answer = client.tokenize(&to, &prompt);
-            answers.push(tokio::time::timeout(Duration::from_secs(1), answer).await.ok().flatten());
+    async fn prefers_render_and_marks_what_tokenize_cannot_know() {
+        let messages = json!([{"role": "assistant", "content": "secret", "reasoning_content": "r"}]);
+        let chat = json!({"messages": messages, "reasoning_effort": "none"});
+        let (anthropic, calls) = (json!({"system": "s", "messages": messages}), Calls::default());
+        let with_render = [engine(StatusCode::OK, &calls).await];
+        assert_eq!(ask(&with_render, &anthropic).await, Some((2, true)));
+        assert_eq!(calls.lock().pop().unwrap(), ("/v1/messages/render".to_owned(), anthropic.clone()));
+
+        let without = [engine(StatusCode::FORBIDDEN, &calls).await];
+        assert_eq!(ask(&without, &anthropic).await, Some((1, false)));
+        assert_eq!(ask(&without, &chat).await, Some((1, true)));
+        let (_, sent) = calls.lock().pop().unwrap();
+        assert_eq!(sent["messages"][0]["reasoning"], "r");
+        assert_eq!(sent["chat_template_kwargs"], json!({"reasoning_effort": "none", "enable_thinking": false}));
+        assert!(calls.lock().iter().all(|(path, body)| path == TOKENIZE || !body.to_string().contains("secret")));
+    }
+
+    #[tokio::test]
+    async fn avoids_engines_that_fail_or_are_busy() {
+        let (calls, busy_calls, text) = (Calls::default(), Calls::default(), json!({"prompt": "hi"}));
+        let engines = [engine(StatusCode::NOT_FOUND, &calls).await, at(reserve_addr())];
+        for _ in 0..20 {
+            assert_eq!(ask(&engines, &text).await, Some((1, true)));
         }
-        assert_eq!(answers[3..], [Some(vec![2]), Some(vec![2]), Some(vec![2])], "{answers:?}");
-        assert_eq!(engines.map(|engine| engine.condition().problem().is_none()), [true, false, true]);
-    }
-
-    #[tokio::test]
-    async fn asks_avoided_engines_if_there_are_no_others() {
-        let client = EngineClient::default();
-        let engines = [engine(Duration::ZERO, 3).await];
-        client.add_failure(&engines[0]);
-        assert_eq!(client.tokenize(&all(&engines), &json!({"prompt": ""})).await, Some(vec![3]));
-        assert_eq!(client.tokenize(&all(&[]), &json!({"prompt": ""})).await, None);
+        let engines = [Arc::clone(&engines[0]), engine(StatusCode::NOT_FOUND, &busy_calls).await];
+        let _in_flight = engines[1].start_tokenizing();
+        for _ in 0..20 {
+            ask(&engines, &text).await;
+        }
+        assert!(busy_calls.lock().is_empty());
+        assert_eq!(ask(&[], &text).await, None);
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::thread::available_parallelism;
 use tokio::sync::Semaphore;
 
-/// Most threads. Each can need 200 times the size of its text.
+/// Most threads. Each can need 100 MB for a text.
 const MAX_THREADS: usize = 8;
 
 /// Limits the work on texts, and shares it between tenants. Clones share the limits.

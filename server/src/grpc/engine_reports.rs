@@ -33,6 +33,17 @@ impl EngineReports for EngineReportsService {
         let result = self.0.engine_report(request.into_inner()).await?;
         Ok(Response::new(wire::ReportResponse { result: result as i32 }))
     }
+
+    async fn find_ancestors(
+        &self,
+        request: Request<wire::FindAncestorsRequest>,
+    ) -> Result<Response<wire::FindAncestorsResponse>, Status> {
+        authorize(&self.0, &request, &request.get_ref().tenant_id, Right::Report)?;
+        if request.get_ref().orphans.len() > engines::MAX_ORPHANS {
+            return Err(Status::invalid_argument(format!("there are more than {} orphans", engines::MAX_ORPHANS)));
+        }
+        Ok(Response::new(self.0.router.find_ancestors(request.into_inner()).await))
+    }
 }
 
 impl GrpcContext {

@@ -20,8 +20,12 @@ const INTERVALS: usize = 120;
 pub struct TrafficTotals {
     /// Prompt tokens that gateways asked about.
     pub asked: u64,
-    /// Those of them that a recommended engine had cached.
+    /// Those of them that a recommended engine was expected to have cached.
     pub matched: u64,
+    /// Prompt tokens that the engines in the pools have looked for in their caches.
+    pub engines_queried: u64,
+    /// Those of them that they have found.
+    pub engines_found: u64,
     /// Lookups.
     pub lookups: u64,
     /// Lookups without a match by reason, in words for people.
@@ -35,8 +39,14 @@ pub struct LastHour {
     pub interval_s: u64,
     /// Prompt tokens that gateways asked about, by interval. The last one isn't over.
     pub asked: Vec<u64>,
-    /// Those of them that a recommended engine had cached.
+    /// Those of them that a recommended engine was expected to have cached.
     pub matched: Vec<u64>,
+    /// Prompt tokens that the engines in the pools have looked for in their caches in the whole hour.
+    #[serde(default)]
+    pub engines_queried: u64,
+    /// Those of them that they have found.
+    #[serde(default)]
+    pub engines_found: u64,
     /// Lookups in the whole hour.
     pub lookups: u64,
     /// Lookups without a match by reason, the most frequent first.
@@ -91,6 +101,8 @@ impl TrafficHistory {
             interval_s: INTERVAL.as_secs(),
             asked: intervals(|totals| totals.asked),
             matched: intervals(|totals| totals.matched),
+            engines_queried: now.engines_queried.saturating_sub(first.engines_queried),
+            engines_found: now.engines_found.saturating_sub(first.engines_found),
             lookups: now.lookups.saturating_sub(first.lookups),
             without_hint,
         }
@@ -120,10 +132,12 @@ impl Metrics {
         let routes = router.metrics();
         totals.asked += routes.prompt_tokens(TokenKind::Asked).get();
         totals.matched += routes.prompt_tokens(TokenKind::Cached).get();
+        totals.engines_queried = routes.prompt_tokens(TokenKind::Queried).get();
+        totals.engines_found = routes.prompt_tokens(TokenKind::Found).get();
         for reason in Reason::ALL {
             let count = routes.requests(reason).get();
             totals.lookups += count;
-            if reason != Reason::CachedPrefix {
+            if !matches!(reason, Reason::CachedPrefix | Reason::Conversation) {
                 *totals.without_hint.entry(route_label(reason)).or_default() += count;
             }
         }
@@ -146,7 +160,7 @@ mod tests {
 
     fn totals(n: u64) -> TrafficTotals {
         let without_hint = [("rare", n / 2), ("common", n), ("never", 0)].into_iter().collect();
-        TrafficTotals { asked: 100 * n, matched: 50 * n, lookups: 2 * n, without_hint }
+        TrafficTotals { asked: 100 * n, matched: 50 * n, lookups: 2 * n, without_hint, ..TrafficTotals::default() }
     }
 
     #[test]

@@ -22,7 +22,7 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 const BLOCK: u32 = 4;
-const TOKENS: std::ops::Range<u32> = 100..180;
+const TOKENS: std::ops::Range<u32> = 100..181;
 
 /// Starts a node with all ports for gateways, and two engines. `a` has the prompt with [`TOKENS`].
 async fn start(flags: &[(&str, &str)]) -> (Server, [String; 2]) {
@@ -110,7 +110,7 @@ async fn routes_requests_of_the_openai_api() {
         "{answer}"
     );
     assert_eq!(answer["headers"]["x-gateway-destination-endpoint"], *a);
-    assert_eq!(answer["token_ids"], json!(TOKENS.collect::<Vec<_>>()));
+    assert_eq!((&answer["prompt_tokens"], &answer["estimated"]), (&json!(81), &json!(false)));
 
     let url = server.bound.route.unwrap();
     // (path, body, reason, whether there is an engine)
@@ -118,6 +118,8 @@ async fn routes_requests_of_the_openai_api() {
         ("/v1/route", json!({"model": "sql", "prompt": [1, 2]}).to_string(), "load", true),
         ("/v1/route", json!({"model": "unknown", "prompt": [1, 2, 3, 4]}).to_string(), "unknown_model", false),
         ("/v1/route", "{".to_owned(), "unknown_body", true),
+        ("/v1/route", json!({"model": "m", "contents": []}).to_string(), "unknown_body", true),
+        ("/v1/route", json!({"model": "m", "input": ["a", "b"]}).to_string(), "no_prompt", true),
         ("/v1/route", String::new(), "no_prompt", true),
         ("/v1/route", " ".repeat(20 << 20), "unknown_body", true),
         ("/t/other/v1/route", json!({"model": "m", "prompt": "hi"}).to_string(), "no_engine", false),

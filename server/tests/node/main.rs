@@ -5,6 +5,7 @@
 mod bad_input;
 mod browser;
 mod call_memory;
+mod conversations;
 mod engine_reports;
 mod gateway;
 mod grpc_api;
@@ -16,6 +17,7 @@ mod page;
 mod policy_file;
 mod pools;
 mod prompt_text;
+mod recorded;
 mod streams;
 mod tls;
 mod token_review;

@@ -39,13 +39,13 @@ struct Behavior {
 }
 
 /// Server with the pages of vLLM that a node reads.
-struct FakeEngine {
-    address: String,
+pub(super) struct FakeEngine {
+    pub(super) address: String,
     behavior: Arc<Mutex<Behavior>>,
 }
 
 impl FakeEngine {
-    async fn start(model: &'static str) -> Self {
+    pub(super) async fn start(model: &'static str) -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let behavior = Arc::new(Mutex::new(Behavior { model, ..Behavior::default() }));
@@ -55,11 +55,11 @@ impl FakeEngine {
         Self { address, behavior }
     }
 
-    fn keys_at(&self, path: &str) -> Vec<String> {
+    pub(super) fn keys_at(&self, path: &str) -> Vec<String> {
         self.behavior.lock().received.iter().filter(|(at, _)| at == path).map(|(_, key)| key.clone()).collect()
     }
 
-    async fn wait_condition(&self, server: &Server, condition: &str) {
+    pub(super) async fn wait_condition(&self, server: &Server, condition: &str) {
         let series =
             format!("prefixd_engine_condition{{tenant=\"t\",endpoint=\"{}\",condition=\"{condition}\"}}", self.address);
         wait_until(&series, async || server.metric(&series).await.is_some()).await;
@@ -95,7 +95,7 @@ async fn answer(State(behavior): State<Arc<Mutex<Behavior>>>, request: Request) 
 }
 
 /// Starts a node with these pools, and waits until it has probed the engines in them.
-async fn start(pools: &[(&str, &FakeEngine)], flags: &[(&str, &str)]) -> Server {
+pub(super) async fn start(pools: &[(&str, &FakeEngine)], flags: &[(&str, &str)]) -> Server {
     let engines: Vec<_> = pools.iter().map(|(pool, engine)| format!("{pool}={}", engine.address)).collect();
     let (engines, any) = (engines.join(","), "127.0.0.1:0");
     let own = [
@@ -131,7 +131,7 @@ fn addresses(engines: &[&FakeEngine]) -> BTreeSet<String> {
 }
 
 /// Sends a request with more headers to the port of /v1/route.
-async fn post(server: &Server, path: &str, headers: &[(&'static str, &str)], body: &Value) -> Value {
+pub(super) async fn post(server: &Server, path: &str, headers: &[(&'static str, &str)], body: &Value) -> Value {
     let mut request = ureq::post(format!("http://{}{path}", server.bound.route.unwrap()));
     for (name, value) in headers {
         request = request.header(*name, *value);

@@ -1,6 +1,7 @@
 //! A block of an engine's cache, in 40 bytes.
 
 use crate::decode::Medium;
+use serde::{Deserialize, Serialize};
 
 /// Position of a block in the [`BlockMap`](super::BlockMap). It is used again after the block was forgotten.
 pub(super) type Slot = u32;
@@ -11,7 +12,7 @@ pub(super) const NO_SLOT: Slot = u32::MAX;
 /// Storage of a block, as the index knows it: 1 for the GPU, 2 for the machine, 3 for shared storage, 0 for none.
 pub(super) type Tier = u8;
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Block {
     /// The engine's name of the block.
     pub(super) name: u64,
@@ -23,10 +24,16 @@ pub(super) struct Block {
     pub(super) children: u32,
     /// Number of tokens from the beginning of the prompt to the end of the block.
     pub(super) end_tokens: u32,
-    /// Number of copies in the GPU.
+    /// Number of copies in the GPU. For an [`INFERRED`] block, the number of its children that are there.
     pub(super) gpu_copies: u16,
     /// Index of the adapter.
     pub(super) adapter: u16,
+    /// Blocks that must follow until a hybrid model can resume a prompt; 0 if it can after this one.
+    pub(super) blocks_to_resume: u16,
+    /// Number of blocks of the chunk that ends here, if other storage keeps chunks; else 0.
+    pub(super) chunk_blocks: u8,
+    /// Number of copies in the machine's memory.
+    host_copies: u8,
     /// Other storage that has the block, one bit each.
     other_media: u8,
     /// Tier that was reported last.
@@ -45,6 +52,10 @@ pub(super) const UNHELD: u8 = 2;
 pub(super) const LOST: u8 = 4;
 /// The slot is free.
 pub(super) const FREE: u8 = 8;
+/// No event has named the block. The engine evicts the end of a prompt first, so it is held as long as a child is.
+pub(super) const INFERRED: u8 = 16;
+/// No block of the engine, but an entry that tells the index about a hybrid model.
+pub(super) const SYNTHETIC: u8 = 32;
 
 impl Block {
     pub(super) fn new(name: u64, fingerprint: u64, parent: Slot, end_tokens: u32, adapter: u16) -> Self {
@@ -56,6 +67,9 @@ impl Block {
             end_tokens,
             gpu_copies: 0,
             adapter,
+            blocks_to_resume: 0,
+            chunk_blocks: 0,
+            host_copies: 0,
             other_media: 0,
             reported: 0,
             flags: 0,
@@ -85,7 +99,7 @@ impl Block {
     pub(super) fn tier(&self) -> Tier {
         if self.gpu_copies > 0 {
             1
-        } else if self.other_media & (bit(Medium::Host) | bit(Medium::Disk)) != 0 {
+        } else if self.host_copies > 0 || self.is_in(Medium::Disk) {
             2
         } else if self.other_media != 0 {
             3
@@ -94,10 +108,20 @@ impl Block {
         }
     }
 
-    /// Adds a copy. Only the GPU can have several.
+    /// True if a storage has the block.
+    pub(super) fn is_in(&self, medium: Medium) -> bool {
+        match medium {
+            Medium::Gpu => self.gpu_copies > 0,
+            Medium::Host => self.host_copies > 0,
+            medium => self.other_media & bit(medium) != 0,
+        }
+    }
+
+    /// Adds a copy. Only the GPU and the machine's memory can have several.
     pub(super) fn add_copy(&mut self, medium: Medium) {
         match medium {
             Medium::Gpu => self.gpu_copies = self.gpu_copies.saturating_add(1),
+            Medium::Host => self.host_copies = self.host_copies.saturating_add(1),
             medium => self.other_media |= bit(medium),
         }
     }
@@ -106,6 +130,7 @@ impl Block {
     pub(super) fn remove_copy(&mut self, medium: Medium) {
         match medium {
             Medium::Gpu => self.gpu_copies = self.gpu_copies.saturating_sub(1),
+            Medium::Host => self.host_copies = self.host_copies.saturating_sub(1),
             medium => self.other_media &= !bit(medium),
         }
     }
@@ -113,15 +138,15 @@ impl Block {
     /// Removes all copies.
     pub(super) fn remove_copies(&mut self) {
         self.gpu_copies = 0;
+        self.host_copies = 0;
         self.other_media = 0;
     }
 }
 
 fn bit(medium: Medium) -> u8 {
     match medium {
-        Medium::Host => 1,
-        Medium::Disk => 2,
-        Medium::Remote => 4,
-        Medium::Gpu | Medium::Unknown => 0,
+        Medium::Disk => 1,
+        Medium::Remote => 2,
+        Medium::Gpu | Medium::Host | Medium::Unknown => 0,
     }
 }

@@ -4,19 +4,33 @@
 //! Engines name blocks by hashes of their own. The map computes the prefix hash of the index from the tokens of an event
 //! and the previous block, and keeps both, since removals have the engine's name only. It also keeps some blocks that no
 //! storage has any more, because a late event may say that another storage got a copy.
+//!
+//! `store` adds blocks. `chunks` follows storage that keeps several blocks together, `hybrid` finds where a hybrid model
+//! can resume a prompt, and `orphans` recovers blocks whose parent was stored before the sidecar started.
 
+mod aliases;
 mod block;
 mod changes;
+mod chunks;
+mod hybrid;
+mod orphans;
 mod renewal;
+mod store;
+#[cfg(test)]
+mod tests;
 
 pub use changes::{Chain, Changes};
+pub use orphans::Orphan;
 
-use crate::decode::{Adapter, Attention, Event, ExtraKey, Medium, Removed, Stored};
+use crate::decode::{Event, Medium, Removed};
 use crate::drops::{DropCounts, DropReason};
-use block::{Block, CHANGED, FREE, LOST, NO_SLOT, Slot, UNHELD};
+use aliases::Aliases;
+use block::{Block, CHANGED, FREE, INFERRED, LOST, NO_SLOT, SYNTHETIC, Slot, UNHELD};
 use hashbrown::{DefaultHashBuilder, HashTable};
-use prefixd_index::sgl_router::PageDigest;
-use prefixd_index::{fingerprint, sgl_router};
+use hybrid::Hybrid;
+use orphans::Orphans;
+use prefixd_index::sgl_router::{self, PageDigest};
+use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
 
@@ -25,12 +39,14 @@ const UNHELD_MIN: usize = 4096;
 /// Largest size of a prefix in a report, without the name of its adapter.
 const PREFIX_BYTES: usize = 32;
 
-/// Blocks of one engine.
-#[derive(Debug, Default)]
+/// Blocks of one engine. After deserializing, [`BlockMap::restored`] must be called.
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub struct BlockMap {
     blocks: Vec<Block>,
     free: Vec<Slot>,
+    #[serde(skip)]
     by_name: HashTable<Slot>,
+    #[serde(skip)]
     hasher: DefaultHashBuilder,
     /// Names of adapters; the base model is the first, with an empty name.
     adapters: Vec<String>,
@@ -38,6 +54,16 @@ pub struct BlockMap {
     /// its blocks before those of the others.
     group: Option<u32>,
     block_size: u32,
+    /// Block size in the engine's settings; 0 if it is unknown.
+    declared_block_size: u32,
+    /// Blocks of `block_size` that were stored, less those of other sizes, up to a limit.
+    block_size_votes: usize,
+    /// Greatest common divisor of the depths of the blocks that other storage has announced by name alone.
+    chunk_blocks: u32,
+    hybrid: Hybrid,
+    aliases: Aliases,
+    #[serde(skip)]
+    orphans: Orphans,
     held: usize,
     /// Blocks whose storage differs from the last report, or did for a while.
     changed: VecDeque<Slot>,
@@ -48,26 +74,32 @@ pub struct BlockMap {
     /// Number of blocks with the flag [`LOST`].
     lost: usize,
     renewal_cursor: usize,
+    #[serde(skip)]
     drops: DropCounts,
     /// Digests of the blocks by slot, if prefix hashes are those of SGLang's router.
     page_digests: Option<Vec<PageDigest>>,
-}
-
-/// Where a stored event continues a prompt.
-struct Continuation {
-    parent: Slot,
-    /// Prefix hash of the previous block. At the beginning of a salted prompt it comes from the salt.
-    parent_hash: Option<u64>,
-    end_tokens: u32,
-    adapter: u16,
-    /// Digest that belongs to `parent_hash`, if prefix hashes are those of SGLang's router.
-    page_digest: Option<PageDigest>,
 }
 
 impl BlockMap {
     /// Creates a map for a hash scheme.
     pub fn new(hash_scheme: &str) -> Self {
         Self { page_digests: (hash_scheme == sgl_router::SCHEME).then(Vec::new), ..Self::default() }
+    }
+
+    /// Completes a map that was deserialized.
+    #[must_use]
+    pub fn restored(mut self) -> Self {
+        let (blocks, hasher) = (&self.blocks, &self.hasher);
+        let hash = |slot: &Slot| hasher.hash_one(blocks[*slot as usize].name);
+        for slot in (0..slot_of(blocks.len())).filter(|slot| !blocks[*slot as usize].has(FREE)) {
+            self.by_name.insert_unique(hash(&slot), slot, hash);
+        }
+        self
+    }
+
+    /// Sets the block size in the engine's settings. Events with smaller single blocks then have the ends of prompts.
+    pub fn declare_block_size(&mut self, tokens: u32) {
+        self.declared_block_size = tokens;
     }
 
     /// Number of tokens of each block; 0 before the first event.
@@ -125,8 +157,8 @@ impl BlockMap {
     /// Forgets everything, because the engine was restarted, perhaps with other settings.
     pub fn restart(&mut self) {
         self.clear();
-        self.group = None;
-        self.block_size = 0;
+        (self.group, self.hybrid) = (None, Hybrid::default());
+        (self.block_size, self.block_size_votes, self.chunk_blocks) = (0, 0, 0);
     }
 
     /// Forgets all blocks, because the engine's cache was emptied.
@@ -136,6 +168,8 @@ impl BlockMap {
         self.by_name.clear();
         self.changed.clear();
         self.unheld.clear();
+        self.hybrid.clear();
+        (self.aliases, self.orphans) = Default::default();
         (self.held, self.lost, self.renewal_cursor) = (0, 0, 0);
         self.cleared = true;
     }
@@ -145,122 +179,22 @@ impl BlockMap {
     pub fn lose_track(&mut self) {
         self.cleared = true;
         self.changed.clear();
+        self.hybrid.clear();
+        self.orphans = Orphans::default();
         for slot in 0..self.blocks.len() {
             let block = &mut self.blocks[slot];
+            block.blocks_to_resume = self.hybrid.longest_window();
             let was_changed = block.unset(CHANGED);
             block.reported = 0;
             if block.tier() > 0 {
                 block.remove_copies();
-                self.held -= 1;
-                self.lost += usize::from(block.set(LOST));
+                self.held -= usize::from(!block.has(SYNTHETIC));
+                self.lost += usize::from(!block.has(INFERRED | SYNTHETIC) && block.set(LOST));
                 self.add_unheld(slot_of(slot));
             } else if was_changed {
                 self.forget(slot_of(slot));
             }
         }
-    }
-
-    /// Returns an error for the first block that can't be stored, which ends the event.
-    fn store(&mut self, event: &Stored) -> Result<(), (DropReason, usize)> {
-        let all = event.hashes.len();
-        if !self.is_followed(event) {
-            return Err((DropReason::OtherGroup, all));
-        }
-        if event.medium == Medium::Unknown {
-            return Err((DropReason::UnknownMedium, all));
-        }
-        if event.tokens.is_empty() {
-            return self.store_known(event);
-        }
-        let size = event.block_size as usize;
-        if size == 0 || Some(event.tokens.len()) != all.checked_mul(size) {
-            return Err((DropReason::SkippedBlocks, all));
-        }
-        if self.block_size != event.block_size && self.block_size > 0 {
-            return Err((DropReason::OtherBlockSize, all));
-        }
-        let mut at = self.continuation(event).map_err(|reason| (reason, all))?;
-        self.block_size = event.block_size;
-        for (position, (name, tokens)) in event.hashes.iter().zip(event.tokens.chunks_exact(size)).enumerate() {
-            if position > 0 && unexplained_keys(event, position).next().is_some() {
-                return Err((DropReason::UnknownKey, all - position));
-            }
-            let hash = self.prefix_hash(&mut at, tokens);
-            at.end_tokens = at.end_tokens.saturating_add(event.block_size);
-            let slot = self.find(*name).unwrap_or_else(|| self.insert(*name, hash, &at));
-            let block = &self.blocks[slot as usize];
-            if block.fingerprint != hash || block.adapter != at.adapter {
-                return Err((DropReason::AmbiguousName, all - position));
-            }
-            self.change(slot, |block| block.add_copy(event.medium));
-            (at.parent, at.parent_hash) = (slot, Some(hash));
-        }
-        Ok(())
-    }
-
-    /// Prefix hash of a block with these tokens.
-    fn prefix_hash(&self, at: &mut Continuation, tokens: &[u32]) -> u64 {
-        if self.page_digests.is_none() {
-            return fingerprint::chain_from(at.parent_hash, tokens, tokens.len()).next().unwrap_or_default();
-        }
-        let digest = sgl_router::page_digest(at.page_digest.as_ref(), tokens);
-        at.page_digest = Some(digest);
-        sgl_router::key(&digest, self.adapters.get(usize::from(at.adapter)).map_or("", String::as_str))
-    }
-
-    /// Adds a storage to blocks whose tokens came with an earlier event.
-    fn store_known(&mut self, event: &Stored) -> Result<(), (DropReason, usize)> {
-        let mut unknown = 0;
-        for name in &event.hashes {
-            match self.find(*name) {
-                Some(slot) => self.change(slot, |block| block.add_copy(event.medium)),
-                None => unknown += 1,
-            }
-        }
-        if unknown == 0 { Ok(()) } else { Err((DropReason::UnknownBlock, unknown)) }
-    }
-
-    /// Returns true if the blocks of the event's group tell whether the whole prefix is cached.
-    fn is_followed(&mut self, event: &Stored) -> bool {
-        match event.attention {
-            Attention::WholePrefix => *self.group.get_or_insert(event.group) == event.group,
-            Attention::Unspecified => self.group.unwrap_or(0) == event.group,
-            Attention::Partial => false,
-        }
-    }
-
-    fn continuation(&mut self, event: &Stored) -> Result<Continuation, DropReason> {
-        let adapter = match &event.adapter {
-            Adapter::Base => self.adapter("")?,
-            Adapter::Named(name) => self.adapter(name)?,
-            Adapter::Unnamed => return Err(DropReason::UnnamedAdapter),
-        };
-        let mut keys = unexplained_keys(event, 0);
-        let (key, second_key) = (keys.next(), keys.next());
-        if let Some(name) = event.parent {
-            let parent = self.find(name).ok_or(DropReason::UnknownParent)?;
-            if key.is_some() {
-                return Err(DropReason::UnknownKey);
-            }
-            if self.blocks[parent as usize].adapter != adapter {
-                return Err(DropReason::UnknownParent);
-            }
-            if event.medium == Medium::Gpu {
-                self.regain(parent);
-            }
-            let block = &self.blocks[parent as usize];
-            let (parent_hash, end_tokens) = (Some(block.fingerprint), block.end_tokens);
-            let page_digest = self.page_digests.as_ref().and_then(|digests| digests.get(parent as usize)).copied();
-            return Ok(Continuation { parent, parent_hash, end_tokens, adapter, page_digest });
-        }
-        let salt = match (key, second_key) {
-            (None, _) => event.salt.as_deref(),
-            (Some(ExtraKey::Text(salt)), None) => Some(salt.as_str()),
-            _ => return Err(DropReason::UnknownKey),
-        };
-        let parent_hash = salt.map(fingerprint::salt_root);
-        let page_digest = salt.map(sgl_router::salt_root);
-        Ok(Continuation { parent: NO_SLOT, parent_hash, end_tokens: 0, adapter, page_digest })
     }
 
     /// Returns the index of an adapter.
@@ -280,48 +214,72 @@ impl BlockMap {
     fn regain(&mut self, mut slot: Slot) {
         while slot != NO_SLOT && self.blocks[slot as usize].has(LOST) {
             self.change(slot, |block| block.add_copy(Medium::Gpu));
+            self.mark_hybrid(self.blocks[slot as usize].adapter);
             slot = self.blocks[slot as usize].parent;
         }
     }
 
     fn remove(&mut self, event: &Removed) {
+        if self.hybrid.has_group(event.group) {
+            return self.remove_sparse(event);
+        }
         if self.group.unwrap_or(0) != event.group {
             return;
         }
         for name in &event.hashes {
-            if let Some(slot) = self.find(*name) {
-                self.change(slot, |block| block.remove_copy(event.medium));
+            match self.find(*name) {
+                Some(slot) if event.medium == Medium::Gpu => self.change(slot, |block| block.remove_copy(Medium::Gpu)),
+                Some(slot) => self.change_chunk(slot, |block| block.remove_copy(event.medium)),
+                None if event.medium == Medium::Gpu => self.orphans.remove(*name),
+                None => {}
             }
         }
     }
 
-    /// Changes the storage of a block.
+    /// Changes the storage of a block, and of the inferred blocks before it.
     fn change(&mut self, slot: Slot, change: impl FnOnce(&mut Block)) {
-        let block = &mut self.blocks[slot as usize];
+        let mut toggled = self.change_one(slot, change);
+        while let Some((parent, is_in_gpu)) = toggled
+            && self.blocks.get(parent as usize).is_some_and(|parent| parent.has(INFERRED))
+        {
+            toggled = self.change_one(parent, |block| match is_in_gpu {
+                true => block.add_copy(Medium::Gpu),
+                false => block.remove_copy(Medium::Gpu),
+            });
+        }
+        self.limit_unheld();
+    }
+
+    /// Changes the storage of a block. If it came into the GPU or left it, returns its parent and which of the two.
+    fn change_one(&mut self, slot: Slot, change: impl FnOnce(&mut Block)) -> Option<(Slot, bool)> {
+        let block = Some(&mut self.blocks[slot as usize]).filter(|block| !block.has(FREE))?;
         let before = block.tier();
         change(block);
-        let after = block.tier();
+        let (after, parent, count) = (block.tier(), block.parent, usize::from(!block.has(SYNTHETIC)));
         self.lost -= usize::from(block.unset(LOST));
         if before != after && block.set(CHANGED) {
             self.changed.push_back(slot);
         }
         match (before, after) {
-            (0, 1..) => self.held += 1,
+            (0, 1..) => self.held += count,
             (1.., 0) => {
-                self.held -= 1;
+                self.held -= count;
                 self.add_unheld(slot);
-                self.limit_unheld();
             }
             _ => {}
         }
+        ((before == 1) != (after == 1)).then_some((parent, after == 1))
     }
 
+    /// Slot of the block with this name.
     fn find(&self, name: u64) -> Option<Slot> {
-        self.by_name.find(self.hasher.hash_one(name), |slot| self.blocks[*slot as usize].name == name).copied()
+        let own = self.by_name.find(self.hasher.hash_one(name), |slot| self.blocks[*slot as usize].name == name);
+        own.copied().or_else(|| self.find_alias(name))
     }
 
-    fn insert(&mut self, name: u64, hash: u64, at: &Continuation) -> Slot {
-        let block = Block::new(name, hash, at.parent, at.end_tokens, at.adapter);
+    fn insert(&mut self, mut block: Block) -> Slot {
+        block.blocks_to_resume = self.hybrid.longest_window();
+        let (name, parent) = (block.name, block.parent);
         let slot = match self.free.pop() {
             Some(slot) => {
                 self.blocks[slot as usize] = block;
@@ -336,13 +294,10 @@ impl BlockMap {
                 slot_of(self.blocks.len() - 1)
             }
         };
-        if let (Some(digests), Some(digest)) = (&mut self.page_digests, at.page_digest) {
-            digests.resize(self.blocks.len(), PageDigest::default());
-            digests[slot as usize] = digest;
-        }
-        if let Some(parent) = self.blocks.get_mut(at.parent as usize) {
+        if let Some(parent) = self.blocks.get_mut(parent as usize) {
             parent.children += 1;
         }
+        self.aliases.add(&self.blocks[slot as usize], slot);
         let (blocks, hasher) = (&self.blocks, &self.hasher);
         self.by_name.insert_unique(hasher.hash_one(name), slot, |slot| hasher.hash_one(blocks[*slot as usize].name));
         slot
@@ -374,6 +329,11 @@ impl BlockMap {
             self.lost -= usize::from(block.unset(LOST));
             block.set(FREE);
             let (name, parent) = (block.name, block.parent);
+            self.aliases.remove(block, slot);
+            self.hybrid.unlink(parent, slot);
+            if !self.blocks[slot as usize].has(SYNTHETIC) {
+                self.set_blocks_to_resume(slot, self.hybrid.longest_window());
+            }
             if let Ok(entry) = self.by_name.find_entry(self.hasher.hash_one(name), |other| *other == slot) {
                 entry.remove();
             }
@@ -384,14 +344,6 @@ impl BlockMap {
             slot = parent;
         }
     }
-}
-
-/// Returns the keys of a block without the name of its adapter, which vLLM repeats there.
-fn unexplained_keys(event: &Stored, position: usize) -> impl Iterator<Item = &ExtraKey> {
-    let keys = event.extra_keys.get(position).map_or(&[][..], Vec::as_slice);
-    let is_adapter =
-        |key: &ExtraKey| matches!((key, &event.adapter), (ExtraKey::Text(key), Adapter::Named(name)) if key == name);
-    keys.iter().skip(usize::from(keys.first().is_some_and(is_adapter)))
 }
 
 fn slot_of(index: usize) -> Slot {

@@ -19,6 +19,7 @@ pub(super) struct Fields<'m> {
     pub(super) extra_keys: Vec<Vec<ExtraKey>>,
     pub(super) group: u32,
     pub(super) attention: Attention,
+    pub(super) window: u32,
 }
 
 /// Names of the fields of a stored event, in the order of the array form.
@@ -104,9 +105,12 @@ fn read_simple_field<'m>(reader: &mut Reader<'m>, name: &str, fields: &mut Field
         "kv_cache_spec_kind" => {
             fields.attention = match reader.text()? {
                 "full_attention" | "mla_attention" | "sink_full_attention" => Attention::WholePrefix,
-                _ => Attention::Partial,
+                "sliding_window" | "sliding_window_mla" => Attention::Window(0),
+                "encoder_only_attention" | "cross_attention" => Attention::Other,
+                _ => Attention::State,
             }
         }
+        "kv_cache_spec_sliding_window" => fields.window = small(reader)?,
         _ => reader.skip()?,
     }
     Ok(())
@@ -134,10 +138,15 @@ fn tokens(reader: &mut Reader<'_>) -> Result<Vec<u32>, DropReason> {
     let length = reader.array().map_err(malformed)?;
     let mut tokens = Vec::with_capacity(length);
     for _ in 0..length {
-        if reader.is_array() {
+        // With EAGLE or MTP, SGLang sends each token together with the next one.
+        let is_pair = reader.is_array();
+        if is_pair && reader.array() != Ok(2) {
             return Err(DropReason::UnsupportedTokens);
         }
         let token = reader.integer().map_err(malformed)?;
+        if is_pair {
+            reader.skip().map_err(malformed)?;
+        }
         let token = u32::try_from(token.bits).ok().filter(|_| !token.is_negative);
         tokens.push(token.ok_or(DropReason::UnsupportedTokens)?);
     }
@@ -153,8 +162,16 @@ fn extra_keys(reader: &mut Reader<'_>) -> Read<Vec<ExtraKey>> {
         if reader.is_text() {
             return Ok(ExtraKey::Text(reader.text()?.to_owned()));
         }
-        reader.skip()?;
-        Ok(ExtraKey::Other)
+        let key = media(*reader).unwrap_or(ExtraKey::Other);
+        reader.skip().map(|()| key)
     };
     (0..length).map(key).collect()
+}
+
+/// Reads the key of an image: its identifier and its offset.
+fn media(mut reader: Reader<'_>) -> Read<ExtraKey> {
+    match reader.array()? {
+        2 => Ok(ExtraKey::Media { id: reader.text()?.to_owned(), offset: reader.integer()?.bits.cast_signed() }),
+        _ => Ok(ExtraKey::Other),
+    }
 }

@@ -84,7 +84,14 @@ pub enum Adapter {
 pub enum ExtraKey {
     /// An adapter's name or a salt.
     Text(String),
-    /// An image or anything else.
+    /// An image or the like.
+    Media {
+        /// The engine's identifier of it.
+        id: String,
+        /// Position of its first token relative to the block's.
+        offset: i64,
+    },
+    /// Anything else.
     Other,
 }
 
@@ -112,8 +119,12 @@ pub enum Attention {
     Unspecified,
     /// All blocks before it.
     WholePrefix,
-    /// Only some of the blocks before it, as in a sliding window.
-    Partial,
+    /// The blocks with this number of tokens before it; 0 if the engine doesn't tell.
+    Window(u32),
+    /// The state at its end, as in Mamba and linear attention.
+    State,
+    /// Something else, such as the output of an encoder.
+    Other,
 }
 
 /// Decodes a message: an array of time, events and rank, of which the last may be absent.
@@ -159,7 +170,10 @@ fn build_event(fields: Fields<'_>) -> Result<Event, DropReason> {
             extra_keys: fields.extra_keys,
             medium,
             group: fields.group,
-            attention: fields.attention,
+            attention: match fields.attention {
+                Attention::Window(_) => Attention::Window(fields.window),
+                attention => attention,
+            },
         })),
         "BlockRemoved" => Ok(Event::Removed(Removed { hashes: fields.hashes, medium, group: fields.group })),
         "AllBlocksCleared" => Ok(Event::Cleared),

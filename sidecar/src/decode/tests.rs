@@ -60,9 +60,13 @@ fn vllm_maps_and_arrays_say_the_same() {
         tokens: vec![5, 6],
         block_size: 2,
         adapter: Adapter::Named("sql-lora".into()),
-        extra_keys: vec![vec![ExtraKey::Text("sql-lora".into()), ExtraKey::Other, ExtraKey::Text("salt".into())]],
+        extra_keys: vec![vec![
+            ExtraKey::Text("sql-lora".into()),
+            ExtraKey::Media { id: "img0".into(), offset: -1 },
+            ExtraKey::Text("salt".into()),
+        ]],
         group: 1,
-        attention: Attention::Partial,
+        attention: Attention::Window(1024),
         ..Stored::default()
     };
     let removed = Removed { hashes: vec![11], ..Removed::default() };
@@ -106,8 +110,8 @@ fn with_fields(fields: &[(&str, &[u8])]) -> Vec<u8> {
 fn an_event_that_can_t_be_used_is_counted_and_the_next_ones_are_read() {
     let stored = b"\xabBlockStored";
     for (fields, reason) in [
-        // Pairs of tokens, as SGLang sends them for some models, and a token above 32 bits.
-        (&[("type", &stored[..]), ("token_ids", &[0x91, 0x92, 1, 2])][..], DropReason::UnsupportedTokens),
+        // Three numbers for one token, and a token above 32 bits.
+        (&[("type", &stored[..]), ("token_ids", &[0x91, 0x93, 1, 2, 3])][..], DropReason::UnsupportedTokens),
         (&[("type", stored), ("token_ids", b"\x91\xcf\0\0\0\x01\0\0\0\0")], DropReason::UnsupportedTokens),
         (&[("type", stored), ("block_size", &[0xff])], DropReason::Malformed),
         (&[("type", b"\xa3New")], DropReason::UnknownEvent),

@@ -1,6 +1,5 @@
 use super::*;
-use crate::decode::{Attention, Event, Removed, Stored};
-use crate::drops::DropCounts;
+use crate::decode::{Attention, Batch, Event, Removed, Stored};
 use std::collections::{BTreeMap, BTreeSet};
 
 const TIME_TO_LIVE: Duration = Duration::from_secs(1800);
@@ -15,7 +14,7 @@ impl Run {
     fn new() -> Self {
         let now = Instant::now();
         let replica = pb::RegisteredReplica { replica_id: "engine".into(), block_tokens: 2, ..Default::default() };
-        let identity = Identity { tenant_id: "t".into(), model_id: "m".into(), replica };
+        let identity = Identity { tenant_id: "t".into(), model_id: "m".into(), replica, started_at: None };
         Self { reporter: Reporter::new(identity, now), now }
     }
 
@@ -24,7 +23,7 @@ impl Run {
     }
 
     fn events(&mut self, events: Vec<Event>) {
-        self.update(&Update::Events(events, DropCounts::default()));
+        self.update(&Update::Events(Batch { events, ..Batch::default() }, Position::default()));
     }
 
     /// Answers a registration, which must be the next call.

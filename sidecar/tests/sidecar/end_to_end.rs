@@ -9,6 +9,7 @@ use prefixd_sidecar::EngineSettings;
 use prefixd_sidecar::engine_http::EngineApi;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -30,8 +31,13 @@ struct Sidecar {
 impl Sidecar {
     /// Starts to report the engine at a URL as the replica `engine` of the tenant `acme`.
     fn start(url: &str, server: SocketAddr) -> Self {
+        Self::start_with(url, server, None)
+    }
+
+    fn start_with(url: &str, server: SocketAddr, state_dir: Option<&Path>) -> Self {
+        let state_dir = state_dir.map(Path::to_owned);
         let defaults = EngineSettings::new(EngineApi::new(url, None).unwrap());
-        let settings = EngineSettings { replica_id: "engine".into(), tenant: "acme".into(), ..defaults };
+        let settings = EngineSettings { replica_id: "engine".into(), tenant: "acme".into(), state_dir, ..defaults };
         let target = Command::parse_from(["sidecar", "--server", &server.to_string()]).target;
         let cluster = prefixd_sidecar::Cluster::new(target).unwrap();
         let (stop, stopped) = oneshot::channel();
@@ -151,5 +157,51 @@ async fn an_invalid_report_does_not_block_later_ones() {
     let _engine = publish_events(sockets).await;
     let sidecar = Sidecar::start(&url, server);
     wait_for("the report after the invalid one", &cluster, |replica| replica.reports > 0).await;
+    sidecar.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_sidecar_continues_with_the_blocks_that_it_saved() {
+    let sockets = reserve_socket_addrs();
+    let sockets = [sockets[0].as_str(), sockets[1].as_str()];
+    let (url, dir) = (serve_http(sockets, true).await, tempfile::tempdir().unwrap());
+    let (cluster, server) = Cluster::start().await;
+    let mut engine = publish_events(sockets).await;
+    let (first, second): (Vec<u32>, Vec<u32>) = ((0..12).collect(), (50..58).collect());
+    engine.store(None, &[1, 2], &first[..8]).await;
+    engine.store(None, &[4, 5], &second).await;
+    let run_until = async |what, expected: BTreeSet<u64>| {
+        let sidecar = Sidecar::start_with(&url, server, Some(dir.path()));
+        wait_for(what, &cluster, |replica| !replica.is_leaving && replica.hashes == expected).await;
+        sidecar.stop().await;
+    };
+    run_until("the first sidecar", hashes(&[&first[..8], &second])).await;
+
+    engine.keep_only_last();
+    engine.remove(&[5]).await;
+    engine.store(Some(2), &[3], &first[8..]).await;
+    run_until("the saved blocks and the later events", hashes(&[&first, &second[..4]])).await;
+
+    // The saved blocks are of another process, whose names mean something else.
+    drop(engine);
+    let mut engine = publish_events(sockets).await;
+    (0..10).for_each(|_| engine.lose());
+    engine.store(Some(3), &[9], &second[..4]).await;
+    engine.keep_only_last();
+    engine.store(None, &[1], &second[4..]).await;
+    run_until("only the new process", hashes(&[&second[4..]])).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_late_sidecar_asks_the_nodes_for_unknown_parents() {
+    let sockets = reserve_socket_addrs();
+    let sockets = [sockets[0].as_str(), sockets[1].as_str()];
+    let url = serve_http(sockets, true).await;
+    let (cluster, server) = Cluster::start().await;
+    let (mut engine, prompt): (_, Vec<u32>) = (publish_events(sockets).await, (0..16).collect());
+    cluster.0.lock().unwrap().ancestors = fingerprint::chain(&prompt[..8], BLOCK).collect();
+    engine.store(Some(2), &[3, 4], &prompt[8..]).await;
+    let sidecar = Sidecar::start(&url, server);
+    wait_for("the whole prompt", &cluster, |replica| replica.hashes == hashes(&[&prompt])).await;
     sidecar.stop().await;
 }

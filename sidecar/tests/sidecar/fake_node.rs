@@ -2,7 +2,10 @@
 
 use prefixd_proto::engine::engine_reports_server::{EngineReports, EngineReportsServer};
 use prefixd_proto::engine::report_response::Result as ReportResult;
-use prefixd_proto::engine::{RegisterRequest, RegisterResponse, ReportRequest, ReportResponse};
+use prefixd_proto::engine::{
+    Ancestors, FindAncestorsRequest, FindAncestorsResponse, RegisterRequest, RegisterResponse, ReportRequest,
+    ReportResponse,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -27,6 +30,8 @@ pub struct Replica {
 pub struct State {
     pub replicas: BTreeMap<String, Replica>,
     pub is_down: bool,
+    /// Prefix hashes before the first orphan of each call.
+    pub ancestors: Vec<u64>,
     /// Sequence number of a report that is called invalid.
     pub invalid_sequence: Option<u64>,
 }
@@ -107,5 +112,13 @@ impl EngineReports for Cluster {
             replica.hashes.extend(hashes.map(|bytes| hash(bytes)));
         }
         answer(ReportResult::Accepted)
+    }
+
+    async fn find_ancestors(
+        &self,
+        _: Request<FindAncestorsRequest>,
+    ) -> Result<Response<FindAncestorsResponse>, Status> {
+        let prefix_hashes = self.0.lock().unwrap().ancestors.clone();
+        Ok(Response::new(FindAncestorsResponse { ancestors: vec![Ancestors { prefix_hashes }] }))
     }
 }

@@ -9,10 +9,9 @@ use prefixd_proto::engine::ReportRequest;
 use prefixd_proto::engine::report_response::Result as ReportResult;
 use prefixd_proto::inferencecache::RegisteredReplica;
 use prefixd_sidecar::blocks::BlockMap;
-use prefixd_sidecar::decode::{Adapter, Attention, Event, ExtraKey, Medium, Removed, Stored};
-use prefixd_sidecar::drops::DropCounts;
+use prefixd_sidecar::decode::{Adapter, Attention, Batch, Event, ExtraKey, Medium, Removed, Stored};
 use prefixd_sidecar::reporter::{Identity, Reporter, Step};
-use prefixd_sidecar::subscription::Update;
+use prefixd_sidecar::subscription::{Position, Update};
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
@@ -85,7 +84,7 @@ impl Engine {
             ..Stored::default()
         };
         // Another group of layers has the same names, and forgets them at once.
-        let window = Stored { group: 1, attention: Attention::Partial, ..stored.clone() };
+        let window = Stored { group: 1, attention: Attention::Other, ..stored.clone() };
         let removed = Removed { hashes: stored.hashes.clone(), group: 1, ..Removed::default() };
         self.events.extend([Event::Stored(stored), Event::Stored(window), Event::Removed(removed)]);
         for content in &contents[first..] {
@@ -126,7 +125,8 @@ impl Engine {
             if self.random.random_bool(0.5) && self.gpu[&content] == 1 {
                 self.remove(&content);
             }
-            self.events.push(Event::Stored(Stored { hashes, medium: Medium::Host, ..Stored::default() }));
+            let block_size = u32::try_from(BLOCK).unwrap();
+            self.events.push(Event::Stored(Stored { hashes, block_size, medium: Medium::Host, ..Stored::default() }));
         } else {
             self.host.remove(&content);
             self.events.push(Event::Removed(Removed { hashes, medium: Medium::Host, ..Removed::default() }));
@@ -211,7 +211,7 @@ struct Sidecar {
 impl Sidecar {
     fn new() -> Self {
         let replica = RegisteredReplica { replica_id: "r".into(), hash_scheme: "vllm".into(), ..Default::default() };
-        let identity = Identity { tenant_id: "t".into(), model_id: "m".into(), replica };
+        let identity = Identity { tenant_id: "t".into(), model_id: "m".into(), replica, started_at: None };
         let now = Instant::now();
         let mut reporter = Reporter::new(identity, now);
         reporter.update(&Update::Current, now);
@@ -287,7 +287,8 @@ fn run_with_node(seed: u64) {
             4..20 => engine.offload(),
             _ => engine.request(),
         }
-        sidecar.update(&Update::Events(engine.events.drain(..).collect(), DropCounts::default()));
+        let batch = Batch { events: std::mem::take(&mut engine.events), ..Batch::default() };
+        sidecar.update(&Update::Events(batch, Position::default()));
         sidecar.call(sidecar.now, &mut random);
         let truth = engine.truth().0;
         known.extend(truth.keys().cloned());

@@ -63,6 +63,14 @@ impl EventPublisher {
         self.add(Bytes::new());
     }
 
+    /// Forgets all messages but the last, as if its buffer had wrapped.
+    pub fn keep_only_last(&mut self) {
+        let mut messages = self.messages.lock();
+        let forgotten = messages.payloads.len().saturating_sub(1);
+        messages.payloads.drain(..forgotten);
+        messages.first += forgotten as u64;
+    }
+
     /// Keeps a message and returns its number.
     fn add(&self, payload: Bytes) -> u64 {
         let mut messages = self.messages.lock();

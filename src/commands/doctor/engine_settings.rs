@@ -53,7 +53,7 @@ pub(super) async fn inspect(settings: &EngineSettings) -> Result<Inspection, Pro
             &format!("the engine {problem}"),
             "Read its log. Nodes send it no requests until it is healthy.".into(),
         );
-    } else if probe.is_asleep().await == Some(true) {
+    } else if probe.metrics().await.is_some_and(|metrics| metrics.is_asleep()) {
         add(
             Effect::NoHits,
             "the engine is asleep",

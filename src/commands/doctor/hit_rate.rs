@@ -4,6 +4,7 @@ use super::node_metrics::MetricsPage;
 use super::report::{Outcome, Problem};
 use prefixd_index::Gate;
 use prefixd_routing::Reason;
+use prefixd_routing::accuracy::Comparison;
 use std::collections::BTreeMap;
 
 /// Share of requests or tokens from which on a loss is worth a warning.
@@ -34,6 +35,24 @@ pub(super) fn check(pages: &[MetricsPage], model: &str) -> Outcome {
     }
     let percent = |tokens: f64| format!("{:.0}%", tokens / asked * 100.0);
     let text = format!("{} of {asked:.0} prompt tokens were cached on the recommended engine", percent(found));
+    // Every node reads all engines.
+    let engines = |kind| {
+        pages.iter().map(|page| page.sum("prefixd_engine_prompt_tokens_total", ("kind", kind))).fold(0.0, f64::max)
+    };
+    let tokens = Comparison {
+        asked,
+        predicted: found,
+        estimated: route("estimated"),
+        queried: engines("queried"),
+        found: engines("found"),
+    };
+    if let Some((what, cause)) = tokens.problem() {
+        return Outcome::Warning(Problem::new(what, format!("The likely cause: {cause}.")));
+    }
+    let text = match tokens.queried > 0.0 {
+        true => format!("{text} (the engines found {:.0}%)", tokens.found / tokens.queried * 100.0),
+        false => text,
+    };
     match refusals(pages, model).or_else(|| blind_requests(pages)) {
         Some(problem) => Outcome::Warning(Problem::new(format!("{text}; {}", problem.what), problem.cure)),
         None if best - found > asked * NOTABLE_SHARE => Outcome::Warning(Problem::new(
@@ -106,6 +125,8 @@ mod tests {
              inferencecache_lookup_route_calls_total{model=\"m\",reason_code=\"NO_HINT\",hint_used=\"false\"} 10\n\
              prefixd_lookup_refusals_total{model=\"m\",gate=\"minimum_matched_tokens\"} 4\n\
              prefixd_lookup_refusals_total{model=\"m\",gate=\"no_match\"} 5";
+        let counted = "prefixd_engine_prompt_tokens_total{kind=\"queried\"} 300000\n\
+             prefixd_engine_prompt_tokens_total{kind=\"found\"} 30000";
         let untokenized = "prefixd_route_requests_total{reason=\"unknown_tokens\"} 5\n\
              prefixd_route_requests_total{reason=\"load\"} 5";
         for (lines, expected) in [
@@ -115,6 +136,10 @@ mod tests {
                 "20% of 1000 prompt tokens were cached on the recommended engine, but 70% on another",
             ),
             (vec![route(1000, 10, 20)], "no engine had the others"),
+            (
+                vec![route(100_000, 90_000, 90_000), counted.to_owned()],
+                "90% of the prompt tokens were predicted to be cached, but the engines found 10%",
+            ),
             (vec![refused.to_owned()], "4 of 10 lookups were refused by the gate minimum_matched_tokens"),
             (vec![route(1000, 10, 20), untokenized.to_owned()], "5 of 10 requests had the reason unknown_tokens"),
         ] {

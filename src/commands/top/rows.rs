@@ -56,15 +56,19 @@ pub(super) fn has_problem(engine: &EngineRow) -> bool {
 
 /// Summary of the traffic.
 pub(super) fn traffic(overview: &Overview) -> String {
-    let LastHour { asked, matched, lookups, without_hint, .. } = &overview.traffic;
+    let LastHour { asked, matched, engines_queried, engines_found, lookups, without_hint, .. } = &overview.traffic;
     let (asked, matched) = (asked.iter().sum::<u64>(), matched.iter().sum::<u64>());
     if asked == 0 {
         return format!("no prompt tokens asked of {} in the last hour", overview.node);
     }
     let misses: u64 = without_hint.iter().map(|row| row.count).sum();
     let share = percent(matched as f32 / asked as f32);
+    let found = match engines_queried {
+        0 => String::new(),
+        queried => format!(" (the engines found {})", percent(*engines_found as f32 / *queried as f32)),
+    };
     let mut text = format!(
-        "{share} of {asked} prompt tokens were cached in the last hour; {misses} of {lookups} lookups got no hint"
+        "{share} of {asked} prompt tokens were cached in the last hour{found}; {misses} of {lookups} lookups got no hint"
     );
     if let Some(first) = without_hint.first() {
         text += &format!(" ({} × {})", first.count, first.reason);

@@ -2,7 +2,9 @@
 
 use super::{Client, ClientResponse, Kind};
 use crate::Error;
-use prefixd_proto::engine::{RegisterRequest, RegisterResponse, ReportRequest, ReportResponse};
+use prefixd_proto::engine::{
+    FindAncestorsRequest, FindAncestorsResponse, RegisterRequest, RegisterResponse, ReportRequest, ReportResponse,
+};
 
 impl Client {
     /// Registers an engine, and waits until a quorum has committed it.
@@ -25,6 +27,21 @@ impl Client {
         self.call(Kind::EngineReport, |node, timeout| {
             let (mut stub, request) = (node.engine_stub.clone(), self.timed(request.clone(), timeout));
             async move { stub.report(request).await }
+        })
+        .await
+    }
+
+    /// Asks one node for the blocks before stored ones whose parent is unknown.
+    ///
+    /// # Errors
+    /// No node answers, or the request has too many orphans.
+    pub async fn find_ancestors(
+        &self,
+        request: FindAncestorsRequest,
+    ) -> Result<ClientResponse<FindAncestorsResponse>, Error> {
+        self.call(Kind::EngineReport, |node, timeout| {
+            let (mut stub, request) = (node.engine_stub.clone(), self.timed(request.clone(), timeout));
+            async move { stub.find_ancestors(request).await }
         })
         .await
     }

@@ -2,7 +2,7 @@
 
 use crate::Reason;
 use crate::engines::filter::Subset;
-use crate::router::route::{DESTINATION, PICKER_HEADERS, Route};
+use crate::router::route::{DESTINATION, PICKER_HEADERS, Route, reason_of};
 use bytes::Bytes;
 use prefixd_proto::ext_proc::header_value_option::HeaderAppendAction;
 use prefixd_proto::ext_proc::processing_response::Response;
@@ -125,7 +125,7 @@ fn metadata(route: &Result<Route, Reason>) -> Struct {
         let fields = [(key.to_owned(), Value { kind: Some(value::Kind::StringValue(text)) })].into();
         (name.to_owned(), Value { kind: Some(value::Kind::StructValue(Struct { fields })) })
     };
-    let reason = route.as_ref().map_or_else(|reason| *reason, |route| route.reason);
+    let reason = reason_of(route);
     let engine =
         route.iter().map(|route| namespace(LOAD_BALANCING, DESTINATION, route.replica.engine.address.to_string()));
     Struct { fields: engine.chain([namespace(OWN_NAMESPACE, "reason", reason.as_str().to_owned())]).collect() }

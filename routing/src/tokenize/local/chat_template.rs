@@ -74,10 +74,10 @@ impl ChatTemplate {
         let variables = [
             ("messages", Value::from(Serde(messages))),
             ("tools", Value::from(Serde(chat.tools.map(messages::prepare_tools)))),
-            ("documents", Value::from(())),
             ("add_generation_prompt", Value::from(chat.add_generation_prompt)),
         ];
-        let variables = Value::from_pairs(arguments.chain(variables));
+        let variables =
+            Value::from_pairs([("documents", Value::from(()))].into_iter().chain(arguments).chain(variables));
         Ok(self.environment.get_template(NAME)?.render(variables)?)
     }
 }

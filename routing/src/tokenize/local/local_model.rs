@@ -4,36 +4,50 @@ use crate::tokenize::local::chat_template::ChatTemplate;
 use crate::tokenize::local::jinja::Clock;
 use crate::tokenize::local::model_files::{DEFAULT, ModelFiles, TOOL_USE};
 use crate::tokenize::local::{Chat, LoadError, RenderError};
+use std::fmt;
 use std::path::Path;
-use tokenizers::Tokenizer;
+use tokenizers::pipeline::{EncodeOptions, Override, PipelinePatternMatcher, PipelineToken, PipelineTokenizer};
 
-/// Longest text that is tokenized, however small the request was that a template made it from. A tokenizer needs up to
-/// 200 times as much memory.
-const MAX_TEXT_BYTES: usize = 3 << 19;
+/// Longest rendered chat, however small the request was that a template made it from.
+const MAX_TEXT_BYTES: usize = 12 << 20;
+/// Longest stretch of only spaces, or without any. It can be one word, which takes about 50 times as much memory.
+const MAX_WORD_BYTES: usize = 1 << 20;
 
 /// Tokenizer and chat template of a model, in memory.
-#[derive(Debug)]
 pub struct LocalModel {
-    tokenizer: Tokenizer,
+    tokenizer: PipelineTokenizer,
+    /// False if an added token depends on the characters around it.
+    has_independent_pieces: bool,
     template: Option<ChatTemplate>,
     template_with_tools: Option<ChatTemplate>,
+}
+
+impl fmt::Debug for LocalModel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LocalModel").finish_non_exhaustive()
+    }
 }
 
 impl LocalModel {
     /// Loads the files of a folder.
     pub(super) fn load(folder: &Path, clock: Clock) -> Result<Self, LoadError> {
         let path = folder.join("tokenizer.json");
-        let mut tokenizer = Tokenizer::from_file(&path).map_err(|error| LoadError::new(&path, error))?;
-        // Some files have the settings of a training run.
-        tokenizer.with_padding(None);
-        tokenizer.with_truncation(None).map_err(|error| LoadError::new(&path, error))?;
+        let json = tokenizers::canonicalize_file(&path).map_err(|error| LoadError::new(&path, error))?;
+        let tokenizer = tokenizers::from_json(&json).map_err(|error| LoadError::new(&path, error))?;
+        let added = tokenizer.get_added_vocabulary().get_added_tokens_decoder();
+        let has_independent_pieces = added.values().all(|token| !token.single_word);
         let files = ModelFiles::read(folder)?;
         let template = |name: &str| {
             let source = files.templates.iter().find(|(known, _)| known == name).map(|(_, source)| source);
             let template = source.map(|source| ChatTemplate::new(source, &files.special_tokens, clock)).transpose();
             template.map_err(|error| LoadError::new(folder, format!("chat template {name:?}: {error}")))
         };
-        Ok(Self { tokenizer, template: template(DEFAULT)?, template_with_tools: template(TOOL_USE)? })
+        Ok(Self {
+            tokenizer,
+            has_independent_pieces,
+            template: template(DEFAULT)?,
+            template_with_tools: template(TOOL_USE)?,
+        })
     }
 
     /// Token ids of a chat.
@@ -42,15 +56,7 @@ impl LocalModel {
     /// The model has no template, or it can't render the chat.
     pub fn chat_tokens(&self, chat: &Chat<'_>) -> Result<Vec<u32>, RenderError> {
         // The template writes the special tokens itself.
-        self.tokens(&self.render(chat)?, false)
-    }
-
-    /// Token ids of the prompt of a completion request, with the special tokens that the tokenizer adds.
-    ///
-    /// # Errors
-    /// The text is too long, or the tokenizer failed.
-    pub fn completion_tokens(&self, prompt: &str) -> Result<Vec<u32>, RenderError> {
-        self.tokens(prompt, true)
+        self.encode(&self.render(chat)?, false)
     }
 
     /// Text of a chat, as the model gets it.
@@ -59,14 +65,44 @@ impl LocalModel {
     /// The model has no template, or it can't render the chat.
     pub fn render(&self, chat: &Chat<'_>) -> Result<String, RenderError> {
         let with_tools = self.template_with_tools.as_ref().filter(|_| chat.tools.is_some());
-        with_tools.or(self.template.as_ref()).ok_or(RenderError::NoTemplate)?.render(chat)
+        let text = with_tools.or(self.template.as_ref()).ok_or(RenderError::NoTemplate)?.render(chat)?;
+        if text.len() <= MAX_TEXT_BYTES { Ok(text) } else { Err(RenderError::TooLong(MAX_TEXT_BYTES)) }
     }
 
-    fn tokens(&self, text: &str, add_special_tokens: bool) -> Result<Vec<u32>, RenderError> {
-        if text.len() > MAX_TEXT_BYTES {
-            return Err(RenderError::TooLong(MAX_TEXT_BYTES));
+    /// Token ids of a text.
+    pub(crate) fn encode(&self, text: &str, add_special_tokens: bool) -> Result<Vec<u32>, RenderError> {
+        let is_one_word =
+            |bytes: &[u8]| bytes.iter().all(|byte| byte.is_ascii_whitespace() == bytes[0].is_ascii_whitespace());
+        if text.as_bytes().chunks_exact(MAX_WORD_BYTES).any(is_one_word) {
+            return Err(RenderError::TooLong(MAX_WORD_BYTES));
         }
-        let encoding = self.tokenizer.encode_fast(text, add_special_tokens);
-        Ok(encoding.map_err(|error| RenderError::Tokenizer(error.to_string()))?.get_ids().to_vec())
+        // Some files have the padding and the truncation of a training run.
+        let (padding, truncation) = (Override::Off, Override::Off);
+        let (options, mut ids) =
+            (EncodeOptions { add_special_tokens, padding, truncation, ..EncodeOptions::default() }, Vec::new());
+        self.tokenizer
+            .encode_into(text, &options, &mut ids)
+            .map_err(|error| RenderError::Tokenizer(error.to_string()))?;
+        Ok(ids.into_iter().map(PipelineToken::id).collect())
+    }
+
+    /// Splits a text into pieces whose ids are together those of the text. All but the last have at least `min_bytes`.
+    ///
+    /// A tokenizer first splits a text at its added tokens, and then treats each part by itself. So a piece may begin
+    /// wherever the tokenizer finds such a token.
+    pub(crate) fn pieces<'t>(&self, text: &'t str, min_bytes: usize) -> Vec<&'t str> {
+        let (added, mut pieces, mut start, mut searched) = (self.tokenizer.get_added_vocabulary(), Vec::new(), 0, 0);
+        while self.has_independent_pieces
+            && searched < text.len()
+            && let Some(((token_start, token_end), _)) = added.extract_next(text.as_bytes(), searched, false, false)
+        {
+            if token_start >= (start + min_bytes).max(searched) {
+                pieces.push(&text[start..token_start]);
+                start = token_start;
+            }
+            searched = token_end.max(searched + 1);
+        }
+        pieces.push(&text[start..]);
+        pieces
     }
 }

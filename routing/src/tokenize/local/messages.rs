@@ -155,31 +155,30 @@ fn tool_calls(message: &Value) -> Option<Vec<Value>> {
     let mut calls = message.get("tool_calls")?.as_array()?.clone();
     for function in calls.iter_mut().filter_map(|call| call.get_mut("function")?.as_object_mut()) {
         let arguments = match function.get_mut("arguments").map(Value::take) {
-            Some(Value::String(text)) => serde_json::from_str(&text).unwrap_or_else(|_| json!({})),
-            Some(arguments @ (Value::Object(_) | Value::Array(_))) => arguments,
-            _ => json!({}),
+            Some(Value::String(text)) => serde_json::from_str(&text).unwrap_or_default(),
+            arguments => arguments.unwrap_or_default(),
         };
+        let arguments = if arguments.is_object() { arguments } else { json!({}) };
         function.insert("arguments".into(), arguments);
     }
     Some(calls).filter(|calls| !calls.is_empty())
 }
 
-/// Tools as templates get them from vLLM: with all fields that the API has, in its order, and then others.
+/// Tools as templates get them from vLLM: with all fields that the API has, in its order.
 pub(super) fn prepare_tools(tools: &Value) -> Value {
     let tool = |tool: &Value| {
-        let mut tool = ordered(tool, &["type", "function"]);
+        let mut tool = ordered(tool, &["type", "function"], &["defer_loading"]);
         if let Some(function) = tool.get_mut("function") {
-            *function = ordered(function, &["name", "description", "parameters"]);
+            *function = ordered(function, &["name", "description", "parameters"], &["strict", "defer_loading"]);
         }
         tool
     };
     tools.as_array().map_or_else(|| tools.clone(), |tools| tools.iter().map(tool).collect())
 }
 
-fn ordered(object: &Value, first: &[&str]) -> Value {
+fn ordered(object: &Value, always: &[&str], optional: &[&str]) -> Value {
     let Some(fields) = object.as_object() else { return object.clone() };
-    let others = fields.keys().map(String::as_str).filter(|key| !first.contains(key));
-    let keys = first.iter().copied().chain(others);
+    let keys = always.iter().chain(optional.iter().filter(|key| !object[key].is_null())).copied();
     keys.map(|key| (key.to_owned(), fields.get(key).cloned().unwrap_or_default())).collect()
 }
 

@@ -51,6 +51,9 @@ fn texts_and_token_ids_are_those_of_transformers() {
             if text.is_some() {
                 let ids = model.chat_tokens(&chat).unwrap();
                 assert_eq!(json!(ids), case["ids"], "{at}");
+                let pieces = model.pieces(text.unwrap_or_default(), 1);
+                let of_pieces: Vec<u32> = pieces.iter().flat_map(|piece| model.encode(piece, false).unwrap()).collect();
+                assert_eq!(of_pieces, ids, "{at}: in {} pieces", pieces.len());
                 tokens += ids.len();
             }
         }

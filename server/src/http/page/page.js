@@ -165,13 +165,14 @@ function area(values, most) {
   return `M0,120 L${points.join(" L")} L600,120 Z`;
 }
 
-function showTraffic({ asked, matched, lookups, without_hint: reasons }) {
+function showTraffic({ asked, matched, engines_queried: queried, engines_found: found, lookups, without_hint: reasons }) {
   const total = (values) => values.reduce((sum, value) => sum + value, 0);
   const [all, cached] = [total(asked), total(matched)];
-  $("share").textContent = all ? percent(cached / all) : "–";
-  $("traffic").textContent = all
-    ? `In the last hour gateways asked ${overview.node} about ${compact.format(all)} prompt tokens. Engines had ${compact.format(cached)} of them cached.`
-    : `No gateway has asked ${overview.node} in the last hour.`;
+  $("share").textContent = queried ? percent(found / queried) : all ? percent(cached / all) : "–";
+  const counted = queried ? ` The engines themselves found ${percent(found / queried)} of ${compact.format(queried)} prompt tokens in their caches.` : "";
+  $("traffic").textContent = (all
+    ? `In the last hour gateways asked ${overview.node} about ${compact.format(all)} prompt tokens. It predicted ${percent(cached / all)} of them to be cached.`
+    : `No gateway has asked ${overview.node} in the last hour.`) + counted;
   $("chart").toggleAttribute("hidden", !all);
   $("axis").hidden = !all;
   const most = Math.max(1, ...asked);

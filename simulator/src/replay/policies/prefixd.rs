@@ -38,8 +38,14 @@ impl Policy for Prefixd {
             block_tokens: BLOCK_TOKENS as u32,
             blocks: Arc::clone(&view.request.blocks),
             is_complete: true,
+            conversation: 0,
         };
-        let candidate = |(engine, blocks): (_, &u32)| Candidate { engine, reports_cache: true, cached_blocks: *blocks };
+        let candidate = |(engine, blocks): (_, &u32)| Candidate {
+            engine,
+            reports_cache: true,
+            cached_blocks: *blocks,
+            expected_tokens: 0,
+        };
         let candidates: Vec<_> = self.names.iter().zip(view.cached_blocks.iter()).map(candidate).collect();
         let choice =
             self.picker.pick(view.now_us, &prompt, &candidates, |engine, block| view.knowledge.has(engine, block));

@@ -70,3 +70,35 @@ class ReportResponse(_message.Message):
     RESULT_FIELD_NUMBER: _ClassVar[int]
     result: ReportResponse.Result
     def __init__(self, result: _Optional[_Union[ReportResponse.Result, str]] = ...) -> None: ...
+
+class FindAncestorsRequest(_message.Message):
+    __slots__ = ("tenant_id", "model_id", "replica_id", "orphans")
+    TENANT_ID_FIELD_NUMBER: _ClassVar[int]
+    MODEL_ID_FIELD_NUMBER: _ClassVar[int]
+    REPLICA_ID_FIELD_NUMBER: _ClassVar[int]
+    ORPHANS_FIELD_NUMBER: _ClassVar[int]
+    tenant_id: str
+    model_id: str
+    replica_id: str
+    orphans: _containers.RepeatedCompositeFieldContainer[Orphan]
+    def __init__(self, tenant_id: _Optional[str] = ..., model_id: _Optional[str] = ..., replica_id: _Optional[str] = ..., orphans: _Optional[_Iterable[_Union[Orphan, _Mapping[str, object]]]] = ...) -> None: ...
+
+class Orphan(_message.Message):
+    __slots__ = ("adapter_id", "content_hashes")
+    ADAPTER_ID_FIELD_NUMBER: _ClassVar[int]
+    CONTENT_HASHES_FIELD_NUMBER: _ClassVar[int]
+    adapter_id: str
+    content_hashes: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, adapter_id: _Optional[str] = ..., content_hashes: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class FindAncestorsResponse(_message.Message):
+    __slots__ = ("ancestors",)
+    ANCESTORS_FIELD_NUMBER: _ClassVar[int]
+    ancestors: _containers.RepeatedCompositeFieldContainer[Ancestors]
+    def __init__(self, ancestors: _Optional[_Iterable[_Union[Ancestors, _Mapping[str, object]]]] = ...) -> None: ...
+
+class Ancestors(_message.Message):
+    __slots__ = ("prefix_hashes",)
+    PREFIX_HASHES_FIELD_NUMBER: _ClassVar[int]
+    prefix_hashes: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, prefix_hashes: _Optional[_Iterable[int]] = ...) -> None: ...

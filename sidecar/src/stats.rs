@@ -1,117 +1,12 @@
 //! Load and cache statistics from the metrics page of an engine.
 
-use prefixd_net::metrics_text::{Sample, samples};
+use prefixd_net::engine_metrics::RankMetrics;
 use prefixd_proto::inferencecache::ReplicaStats;
-use std::collections::BTreeMap;
 
 /// Part of the hits and queries that is kept in each second when the hit rate is computed.
 const KEPT_PER_SECOND: f64 = 0.98;
 /// Used part of the KV cache at which pressure begins.
 const KV_USAGE_FREE: f32 = 0.8;
-
-/// Metrics page of an engine.
-#[derive(Debug, Default, PartialEq)]
-pub struct Metrics {
-    /// Values of each data-parallel rank.
-    pub ranks: BTreeMap<u32, RankMetrics>,
-    /// Start of the process in seconds since the Unix epoch.
-    pub started_at: Option<f64>,
-}
-
-/// Metrics of one data-parallel rank. Counters begin at the engine's start.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct RankMetrics {
-    running: Option<f64>,
-    waiting: Option<f64>,
-    kv_usage: Option<f64>,
-    hit_rate: Option<f64>,
-    prompt_tokens: f64,
-    query_tokens: f64,
-    hit_tokens: f64,
-    second_tier_query_tokens: f64,
-    second_tier_hit_tokens: f64,
-    /// Size of the KV cache.
-    capacity_tokens: Option<f64>,
-    /// Size of a block of the KV cache; 0 if it isn't on the page.
-    pub block_tokens: u32,
-    /// True if the engine says that it doesn't reuse prefixes.
-    pub is_prefix_caching_off: bool,
-}
-
-/// Data-parallel rank that a sample belongs to.
-fn rank_of(sample: &Sample<'_>) -> u32 {
-    let rank = sample.label("engine").or_else(|| sample.label("dp_rank"));
-    rank.and_then(|rank| rank.parse().ok()).unwrap_or(0)
-}
-
-impl Metrics {
-    /// Reads a metrics page. Returns `None` if it has no metrics of a known engine.
-    pub fn parse(page: &str) -> Option<Self> {
-        let mut metrics = Self::default();
-        let is_known =
-            |name: &str| ["vllm:", "sglang:", "trtllm_", "process_start"].iter().any(|prefix| name.starts_with(prefix));
-        for sample in samples(page).filter(|sample| is_known(sample.name)) {
-            if sample.name == "process_start_time_seconds" {
-                metrics.started_at = Some(sample.value);
-                continue;
-            }
-            let mut rank = RankMetrics::default();
-            let existing = metrics.ranks.get_mut(&rank_of(&sample));
-            let is_new = existing.is_none();
-            let target = existing.unwrap_or(&mut rank);
-            if target.add(&sample) && is_new {
-                metrics.ranks.insert(rank_of(&sample), rank);
-            }
-        }
-        (!metrics.ranks.is_empty()).then_some(metrics)
-    }
-}
-
-impl RankMetrics {
-    /// Takes the value of a line. Returns false if the line is not needed.
-    fn add(&mut self, sample: &Sample<'_>) -> bool {
-        let value = sample.value;
-        let (_, name) = sample.name.split_once(':').unwrap_or(("", sample.name));
-        match name {
-            "num_requests_running" | "num_running_reqs" | "trtllm_num_requests_running" => self.running = Some(value),
-            "num_requests_waiting" | "num_queue_reqs" | "trtllm_num_requests_waiting" => self.waiting = Some(value),
-            "kv_cache_usage_perc" | "gpu_cache_usage_perc" | "token_usage" | "trtllm_kv_cache_utilization" => {
-                self.kv_usage = Some(value);
-            }
-            "cache_hit_rate" => self.hit_rate = Some(value),
-            "prompt_tokens_total" => self.prompt_tokens = value,
-            "prefix_cache_queries_total" | "gpu_prefix_cache_queries_total" => self.query_tokens = value,
-            "prefix_cache_hits_total" | "gpu_prefix_cache_hits_total" => self.hit_tokens = value,
-            "external_prefix_cache_queries_total" => self.second_tier_query_tokens = value,
-            "external_prefix_cache_hits_total" => self.second_tier_hit_tokens = value,
-            // SGLang counts hits only: what the GPU didn't have was looked for in the second tier.
-            "cached_tokens_total" if sample.has_label("cache_source", "device") => self.hit_tokens += value,
-            "cached_tokens_total" => self.second_tier_hit_tokens += value,
-            "max_total_num_tokens" => self.capacity_tokens = Some(value),
-            "page_size" => self.block_tokens = value as u32,
-            "cache_config_info" => {
-                let number = |name| sample.label(name).and_then(|text| text.parse::<u32>().ok());
-                self.block_tokens = number("block_size").unwrap_or(0);
-                self.capacity_tokens = number("kv_cache_size_tokens").map(f64::from);
-                self.is_prefix_caching_off = sample.has_label("enable_prefix_caching", "False");
-            }
-            _ => return false,
-        }
-        true
-    }
-
-    fn second_tier_queries(&self) -> f64 {
-        if self.second_tier_query_tokens > 0.0 || self.second_tier_hit_tokens == 0.0 {
-            return self.second_tier_query_tokens;
-        }
-        (self.prompt_tokens - self.hit_tokens).max(self.second_tier_hit_tokens)
-    }
-
-    /// Prompt tokens that were looked for in the cache.
-    fn queries(&self) -> f64 {
-        if self.query_tokens > 0.0 { self.query_tokens } else { self.prompt_tokens }
-    }
-}
 
 /// Computes the statistics of a replica from its metrics, which are read once a second.
 #[derive(Debug, Default)]
@@ -170,6 +65,7 @@ fn pressure(metrics: &RankMetrics) -> f32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use prefixd_net::engine_metrics::Metrics;
 
     const VLLM: &str = r#"
 # TYPE process_start_time_seconds gauge
@@ -214,8 +110,8 @@ sglang:page_size{model_name="m"} 16.0
         assert!((stats.pressure - 0.5).abs() < 1e-6);
         assert_eq!(tracker.prefill_rate(), 750.0);
         // Later values count more.
-        let later = RankMetrics { query_tokens: 2000.0, hit_tokens: 1250.0, ..rank.clone() };
-        assert!(tracker.update(&later, 60.0).hit_rate > 0.7);
+        let later = Metrics::parse(&VLLM.replace("1000.0", "2000.0").replace("250.0", "1250.0")).unwrap();
+        assert!(tracker.update(&later.ranks[&0], 60.0).hit_rate > 0.7);
     }
 
     #[test]

@@ -1,0 +1,51 @@
+//! Shortens the matches of hybrid models to what their engines can use.
+//!
+//! Layers with a sliding window or a recurrent state keep their cache for only some positions of a prompt. The sidecar of
+//! such an engine reports the blocks of the other layers as usual, an entry for each of these positions
+//! ([`resume_point`]), and one that says so ([`HYBRID_MARKER`]).
+
+use crate::fingerprint::{HYBRID_MARKER, resume_point, to_bytes};
+use crate::store::SharedStore;
+use crate::store::chain_lookup::{ChainProbe, Match};
+use std::cmp::Reverse;
+
+/// Ends the match of each hybrid replica at its last resume point, and removes those without any.
+#[inline]
+pub(crate) fn shorten<B: AsRef<[u8]>>(probe: &ChainProbe, store: &SharedStore, hashes: &[B], matches: &mut Vec<Match>) {
+    if matches.is_empty() {
+        return;
+    }
+    let mut hybrid = Vec::new();
+    probe.exact(store, &to_bytes(HYBRID_MARKER), &mut hybrid);
+    if !hybrid.is_empty() {
+        shorten_hybrid(probe, store, hashes, matches, &hybrid);
+    }
+}
+
+/// Walks back from the longest match, so that each position is looked up once for all replicas.
+#[cold]
+fn shorten_hybrid<B: AsRef<[u8]>>(
+    probe: &ChainProbe,
+    store: &SharedStore,
+    hashes: &[B],
+    matches: &mut Vec<Match>,
+    hybrid: &[Match],
+) {
+    let has = |replicas: &[Match], slot: u32| replicas.binary_search_by_key(&slot, |found| found.slot).is_ok();
+    let mut open: Vec<&mut Match> = matches.iter_mut().filter(|found| has(hybrid, found.slot)).collect();
+    open.sort_unstable_by_key(|found| Reverse(found.depth));
+    let (mut depth, mut holders) = (u32::MAX, Vec::new());
+    while let Some(longest) = open.first() {
+        depth = depth.min(longest.depth);
+        let hash = (depth as usize).checked_sub(1).and_then(|last| hashes.get(last)?.as_ref().try_into().ok());
+        let Some(hash) = hash else { break };
+        probe.exact(store, &to_bytes(resume_point(u64::from_be_bytes(hash))), &mut holders);
+        if !holders.is_empty() {
+            let resumed = open.extract_if(.., |found| found.depth >= depth && has(&holders, found.slot));
+            resumed.for_each(|found| found.depth = depth);
+        }
+        depth -= 1;
+    }
+    open.into_iter().for_each(|found| found.depth = 0);
+    matches.retain(|found| found.depth > 0);
+}

@@ -1,0 +1,141 @@
+//! Compares the cached tokens that a node predicts with those that the engines count themselves.
+//!
+//! The engines also count the requests of other nodes, so only the shares are compared.
+
+use std::collections::BTreeMap;
+use std::ops::AddAssign;
+use std::time::Duration;
+
+/// Length of one period.
+pub(crate) const PERIOD: Duration = Duration::from_secs(60);
+/// Periods in a row in which the shares must differ.
+const MIN_PERIODS: u32 = 5;
+/// Least prompt tokens for a comparison.
+const MIN_TOKENS: f64 = 20_000.0;
+/// Largest difference of the shares that is normal. Engines also find their own answers, and requests that arrive together.
+const TOLERANCE: f64 = 0.15;
+
+/// Prompt tokens of some time.
+#[derive(Copy, Clone, Debug, Default, PartialEq)]
+pub struct Comparison {
+    /// Those that were routed.
+    pub asked: f64,
+    /// Those of them that were expected to be cached.
+    pub predicted: f64,
+    /// Those of them whose engine was chosen without exact tokens, or without reports of its cache.
+    pub estimated: f64,
+    /// Those that the engines have looked for in their caches.
+    pub queried: f64,
+    /// Those of them that they have found.
+    pub found: f64,
+}
+
+impl AddAssign for Comparison {
+    fn add_assign(&mut self, more: Self) {
+        self.asked += more.asked;
+        self.predicted += more.predicted;
+        self.estimated += more.estimated;
+        self.queried += more.queried;
+        self.found += more.found;
+    }
+}
+
+impl Comparison {
+    /// How the shares differ, and the likely cause with the next step; `None` if they agree, or there were few tokens.
+    pub fn problem(&self) -> Option<(String, &'static str)> {
+        let (predicted, found) = (self.predicted / self.asked, self.found / self.queried);
+        if !self.has_enough() || (predicted - found).abs() <= TOLERANCE {
+            return None;
+        }
+        let cause = match (self.estimated > self.asked / 2.0, predicted > found) {
+            (true, true) => {
+                "most requests are routed by their conversation alone, which doesn't see evictions: turn on the engines' \
+                 events, run their sidecars, and start vLLM with --enable-scale-out"
+            }
+            (true, false) => {
+                "most prompts have no exact tokens or no reports: turn on the engines' events, run their sidecars, and \
+                 start vLLM with --enable-scale-out"
+            }
+            (false, true) => {
+                "probably the gateway doesn't send requests to the chosen engine: check it with `prefixd doctor`. \
+                 Otherwise the engines drop blocks without events, as after a cache reset"
+            }
+            (false, false) => {
+                "probably the sidecars miss blocks: see prefixd_sidecar_dropped_blocks_total. Otherwise many requests reach \
+                 the engines without prefixd"
+            }
+        };
+        let (predicted, found) = (predicted * 100.0, found * 100.0);
+        Some((
+            format!(
+                "{predicted:.0}% of the prompt tokens were predicted to be cached, but the engines found {found:.0}%"
+            ),
+            cause,
+        ))
+    }
+
+    fn has_enough(&self) -> bool {
+        self.asked.min(self.queried) >= MIN_TOKENS
+    }
+}
+
+/// The comparisons of a tenant's models.
+#[derive(Debug, Default)]
+pub(crate) struct Accuracy(BTreeMap<String, History>);
+
+#[derive(Debug, Default)]
+struct History {
+    /// Sum of the latest periods, while they have too few tokens.
+    open: Comparison,
+    /// The last comparison, and in how many in a row the shares differed.
+    last: Comparison,
+    differing: u32,
+}
+
+impl Accuracy {
+    /// Adds a period. It has the model and the comparison of each engine.
+    pub(crate) fn add_period(&mut self, engines: impl Iterator<Item = (String, Comparison)>) {
+        let mut before = std::mem::take(&mut self.0);
+        for (model, comparison) in engines {
+            self.0.entry(model).or_insert_with_key(|model| before.remove(model).unwrap_or_default()).open += comparison;
+        }
+        for history in self.0.values_mut().filter(|history| history.open.has_enough()) {
+            history.last = std::mem::take(&mut history.open);
+            history.differing = if history.last.problem().is_some() { history.differing + 1 } else { 0 };
+        }
+    }
+
+    /// A sentence for each model whose shares have differed for long.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let differing = self.0.iter().filter(|(_, history)| history.differing >= MIN_PERIODS);
+        differing
+            .filter_map(|(model, history)| {
+                history.last.problem().map(|(what, cause)| format!("for {model}, {what}; {cause}"))
+            })
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn warns_only_while_the_shares_have_differed_for_long() {
+        let mut accuracy = Accuracy::default();
+        // One of three nodes, with two engines.
+        let mut period = |tokens: f64, found: f64| {
+            let queried = 3.0 * tokens;
+            let engine =
+                Comparison { asked: tokens, predicted: 0.8 * tokens, estimated: 0.0, queried, found: found * queried };
+            accuracy.add_period([("m".to_owned(), engine), ("m".to_owned(), engine)].into_iter());
+            accuracy.warnings().concat()
+        };
+        assert!((0..20).all(|_| period(1e6, 0.7).is_empty()) && (1..MIN_PERIODS).all(|_| period(1e6, 0.2).is_empty()));
+        assert_eq!(period(10.0, 0.2), "", "too few tokens");
+        let warning = period(1e6, 0.2);
+        assert!(warning.contains("80%") && warning.contains("found 20%") && warning.contains("gateway"), "{warning}");
+        assert!(period(1e6, 1.0).contains("sidecars miss blocks"));
+        assert_eq!(period(1e6, 0.8), "");
+    }
+}

@@ -1,0 +1,51 @@
+//! Hashes the blocks of a prompt as the sidecars do.
+
+use crate::engines::pool::RegisteredModel;
+use crate::tokenize::tokens::Tokens;
+use prefixd_index::{fingerprint, sgl_router};
+use std::sync::Arc;
+
+/// Everything besides its tokens that decides the hashes of a prompt.
+#[derive(Clone, Debug, Hash)]
+pub(crate) struct BlockScheme {
+    pub(crate) tenant: Arc<str>,
+    /// Tokens of a block; 0 if no engine has told, so that there are no blocks.
+    pub(crate) block_tokens: u32,
+    /// Adapter; empty for the base model.
+    pub(crate) adapter: Arc<str>,
+    model: Option<Arc<str>>,
+    has_router_keys: bool,
+}
+
+impl BlockScheme {
+    pub(crate) fn new(tenant: Arc<str>, model: Option<&RegisteredModel>, adapter: &str) -> Self {
+        Self {
+            tenant,
+            block_tokens: model.map_or(0, |model| model.block_tokens),
+            adapter: adapter.into(),
+            model: model.map(|model| Arc::clone(&model.name)),
+            has_router_keys: model.is_some_and(RegisteredModel::has_router_keys),
+        }
+    }
+
+    /// Hashes of the full blocks.
+    pub(crate) fn blocks(&self, tokens: &Tokens, salt: &str) -> Arc<[u64]> {
+        let size = self.block_tokens as usize;
+        if size == 0 {
+            return Arc::default();
+        }
+        if self.has_router_keys {
+            let text = tokens.media.first().and_then(|first| tokens.ids.get(..first.offset)).unwrap_or(&tokens.ids);
+            return sgl_router::keys(text, size, salt, &self.adapter).collect();
+        }
+        let mut media = tokens.media.as_slice();
+        let contents = tokens.ids.chunks_exact(size).zip((0..).step_by(size)).map(|(block, start): (_, usize)| {
+            media = &media[media.iter().take_while(|one| one.offset.saturating_add(one.length) <= start).count()..];
+            let overlapping = media.iter().take_while(|one| one.offset < start + size);
+            overlapping.fold(fingerprint::content_hash(block), |content, one| {
+                fingerprint::with_media(content, &one.id, one.offset as i64 - start as i64)
+            })
+        });
+        fingerprint::chain_of_contents((!salt.is_empty()).then(|| fingerprint::salt_root(salt)), contents).collect()
+    }
+}

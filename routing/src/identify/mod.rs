@@ -1,0 +1,192 @@
+//! Finds out as much of a prompt as is possible in time. The best of these is used:
+//!
+//! 1. Token ids in the request.
+//! 2. The blocks of the conversation's previous turn (`turns`), found by the digests of its messages.
+//! 3. The tokens from a tokenizer, which a request waits for only briefly.
+//! 4. The replicas that got the same beginning before (`placements`).
+//!
+//! It keeps digests and hashes, but no text.
+
+pub(crate) mod ancestors;
+pub(crate) mod blocks;
+mod placements;
+mod turns;
+
+use crate::metrics::RouterMetrics;
+use crate::request::prompt::{Content, Digest, Prompt, Sequence};
+use crate::tokenize::tokens::Tokens;
+use crate::tokenize::{PromptTokenizer, Target};
+use ancestors::RecentPrompts;
+use blocks::BlockScheme;
+use placements::Placements;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::task::JoinHandle;
+use turns::Turns;
+
+/// Longest time that a request waits for its tokens.
+const TOKENS_WAIT: Duration = Duration::from_millis(250);
+/// Bytes of text for each token, for prompts that couldn't be tokenized.
+const BYTES_PER_TOKEN: usize = 4;
+/// Highest such estimate. Longer prompts don't fit into the context of most models, and a request may say what it likes
+/// of its size.
+const MAX_ESTIMATE: usize = 128 << 10;
+
+/// Hash of a [`BlockScheme`], and the digest of a beginning.
+type Key = (u64, Digest);
+
+/// What is known of one sequence.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Known {
+    /// Hashes of its first blocks.
+    pub(crate) blocks: Arc<[u64]>,
+    /// Number of its tokens; estimated unless `is_complete`.
+    pub(crate) tokens: u32,
+    /// True if `blocks` has all full blocks.
+    pub(crate) is_complete: bool,
+    /// True if `blocks` are the engine's, so that the index tells who has the sequence.
+    pub(crate) is_exact: bool,
+}
+
+impl Known {
+    /// A sequence of which only the size of its text is known.
+    pub(crate) fn of_size(bytes: usize) -> Self {
+        Self { tokens: (bytes / BYTES_PER_TOKEN).min(MAX_ESTIMATE) as u32, ..Self::default() }
+    }
+
+    /// A sequence with these tokens, whose text has this size.
+    pub(crate) fn of_tokens(tokens: &Tokens, scheme: &BlockScheme, salt: &str, bytes: usize) -> Self {
+        let count = u32::try_from(tokens.ids.len()).unwrap_or(u32::MAX);
+        Self {
+            blocks: scheme.blocks(tokens, salt),
+            tokens: if tokens.is_complete { count } else { count.max(Self::of_size(bytes).tokens) },
+            is_complete: tokens.is_complete,
+            is_exact: tokens.is_exact,
+        }
+    }
+}
+
+/// What is known of a prompt.
+#[derive(Debug, Default)]
+pub(crate) struct Identified {
+    /// One for each sequence.
+    pub(crate) sequences: Vec<Known>,
+    /// The exact token ids of the first one, if they were found for this request.
+    pub(crate) token_ids: Option<Arc<[u32]>>,
+    /// Task that is still tokenizing the prompt.
+    pub(crate) rest: Option<JoinHandle<Option<Self>>>,
+}
+
+/// How much the tokens of a prompt matter.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Need {
+    /// Not at all, since no candidate reports its cache.
+    None,
+    /// They are matched in the index.
+    Blocks,
+    /// The caller waits for them.
+    TokenIds,
+}
+
+/// Recognizes the prompts of all tenants, within one limit of memory.
+pub(crate) struct Identifier {
+    pub(crate) tokenizer: PromptTokenizer,
+    turns: Arc<Turns>,
+    placements: Placements,
+    recent: RecentPrompts,
+    scopes: RandomState,
+    metrics: Arc<RouterMetrics>,
+}
+
+impl Identifier {
+    pub(crate) fn new(tokenizer: PromptTokenizer, metrics: Arc<RouterMetrics>) -> Self {
+        let (turns, placements, recent, scopes) = Default::default();
+        Self { tokenizer, turns, placements, recent, scopes, metrics }
+    }
+
+    /// Identifies a prompt that has sequences. Never fails: at worst only their sizes are known.
+    pub(crate) async fn identify(
+        &self,
+        target: Target,
+        scheme: &BlockScheme,
+        prompt: &Arc<Prompt>,
+        need: Need,
+    ) -> Identified {
+        let (scope, turns) = (self.scopes.hash_one(scheme), Arc::clone(&self.turns));
+        let given = |sequence: &Sequence| match &sequence.content {
+            Content::TokenIds(ids) => Some(Tokens::exact(Arc::clone(ids)).truncated(prompt.truncation)),
+            _ => None,
+        };
+        if let Some(tokens) = prompt.sequences.iter().map(given).collect() {
+            return remember(&turns, scope, scheme, prompt, tokens);
+        }
+        let find = |sequence: &Sequence| {
+            let found = prompt.truncation.is_none().then(|| turns.find(scope, sequence, scheme.block_tokens));
+            found.flatten().unwrap_or_else(|| (Known::of_size(sequence.digests.end.bytes), false))
+        };
+        let (sequences, are_enough): (Vec<Known>, Vec<bool>) = prompt.sequences.iter().map(find).unzip();
+        let is_enough = need != Need::TokenIds && !are_enough.contains(&false);
+        // An engine has the beginning of a prompt that continues a stored response, and can't render it for others.
+        let is_useless = need == Need::None || prompt.previous_response_id.is_some();
+        if is_useless || is_enough && sequences.iter().all(|known| known.is_complete) {
+            return Identified { sequences, ..Identified::default() };
+        }
+
+        let (tokens, is_local) = self.tokenizer.tokenize(target, Arc::clone(prompt), need == Need::TokenIds);
+        let (scheme, prompt) = (scheme.clone(), Arc::clone(prompt));
+        // The work goes on after the request has its engine, so that the next turn finds its beginning.
+        let mut work = tokio::spawn(async move { Some(remember(&turns, scope, &scheme, &prompt, tokens.await?)) });
+        if is_enough && !is_local {
+            return Identified { sequences, token_ids: None, rest: Some(work) };
+        }
+        let (started, wait) = (Instant::now(), if need == Need::TokenIds { Duration::MAX } else { TOKENS_WAIT });
+        let found = tokio::time::timeout(wait, &mut work).await;
+        self.metrics.tokenizations.inc();
+        self.metrics.tokenization_seconds.inc_by(started.elapsed().as_secs_f64());
+        let rest = match found {
+            Ok(Ok(Some(found))) => return found,
+            Ok(_) => None,
+            Err(_) => Some(work),
+        };
+        self.metrics.failed_tokenizations.inc();
+        Identified { sequences, token_ids: None, rest }
+    }
+
+    /// The replicas that got a beginning of a sequence, each with the share of its text that this is.
+    pub(crate) fn placements(&self, scheme: &BlockScheme, sequence: &Sequence, now_us: u64) -> Vec<(Arc<str>, f64)> {
+        self.placements.find(self.scopes.hash_one(scheme), &sequence.digests, now_us)
+    }
+
+    /// Records that a replica gets a prompt.
+    pub(crate) fn record(&self, scheme: &BlockScheme, prompt: &Prompt, replica: &Arc<str>, now_us: u64) {
+        let (scope, key) = (self.scopes.hash_one(scheme), (Arc::clone(&scheme.tenant), Arc::clone(replica)));
+        for Sequence { digests, .. } in &prompt.sequences {
+            self.placements.record(scope, digests, replica, now_us);
+            self.recent.record(&key, (Arc::clone(&scheme.adapter), (scope, digests.end.digest)));
+        }
+    }
+
+    /// Adapter and exact blocks of the latest prompts of a replica.
+    pub(crate) fn recent_prompts(&self, tenant: &Arc<str>, replica: &Arc<str>) -> Vec<(Arc<str>, Arc<[u64]>)> {
+        let prompts = self.recent.of(&(Arc::clone(tenant), Arc::clone(replica))).into_iter();
+        prompts
+            .filter_map(|(adapter, key)| Some((adapter, self.turns.get(&key).filter(|known| known.is_exact)?.blocks)))
+            .collect()
+    }
+}
+
+/// Hashes and remembers the first sequences of a prompt. The length of the others is estimated from theirs.
+fn remember(turns: &Turns, scope: u64, scheme: &BlockScheme, prompt: &Prompt, tokens: Vec<Tokens>) -> Identified {
+    let (mut sequences, mut bytes, mut count) = (Vec::new(), 0, 0);
+    for (sequence, tokens) in prompt.sequences.iter().zip(&tokens) {
+        let known = Known::of_tokens(tokens, scheme, &prompt.cache_salt, sequence.digests.end.bytes);
+        (bytes, count) = (bytes + sequence.digests.end.bytes, count + known.tokens as usize);
+        turns.insert(scope, prompt, sequence, tokens, known.clone(), scheme.block_tokens);
+        sequences.push(known);
+    }
+    let others = prompt.sequences.iter().skip(tokens.len()).map(|sequence| sequence.digests.end.bytes);
+    sequences.extend(others.map(|size| Known::of_size(size * count * BYTES_PER_TOKEN / bytes.max(1))));
+    let token_ids = tokens.into_iter().next().filter(|first| first.is_exact).map(|first| first.ids);
+    Identified { sequences, token_ids, rest: None }
+}

@@ -1,0 +1,63 @@
+//! Which replicas got a prompt with the same beginning, by digests. It needs neither tokens nor reports, but doesn't see
+//! evictions.
+
+use crate::identify::Key;
+use crate::request::prompt::Digests;
+use quick_cache::sync::Cache;
+use std::sync::Arc;
+
+/// Most beginnings that are remembered for all tenants. Each takes about 150 bytes.
+const MAX_BEGINNINGS: usize = 400_000;
+/// Most replicas that are remembered for one beginning.
+const MAX_HOLDERS: usize = 8;
+/// Time after which an engine has probably evicted a prompt.
+const EXPIRE_US: u64 = 15 * 60 * 1_000_000;
+/// Checkpoints at the end of a prompt that are all looked up.
+const SEARCHED_AT_END: usize = 512;
+
+/// Key of a replica, and when it got the prompt.
+type Holder = (Arc<str>, u64);
+
+/// Replicas by the beginnings of their prompts.
+pub(super) struct Placements(Cache<Key, Arc<[Holder]>>);
+
+impl Default for Placements {
+    fn default() -> Self {
+        Self(Cache::new(MAX_BEGINNINGS))
+    }
+}
+
+impl Placements {
+    /// Records that a replica got a prompt: its end, which the next turn has, and some beginnings that others may share.
+    pub(super) fn record(&self, scope: u64, digests: &Digests, replica: &Arc<str>, now_us: u64) {
+        for key in sampled(scope, digests, 2).map(|(key, _)| key) {
+            let before = self.0.get(&key).unwrap_or_default();
+            let others = before.iter().filter(|(other, _)| other != replica).take(MAX_HOLDERS - 1).cloned();
+            self.0.insert(key, [(Arc::clone(replica), now_us)].into_iter().chain(others).collect());
+        }
+    }
+
+    /// The replicas that got a beginning of a prompt, each with the share of the prompt's text that this is.
+    pub(super) fn find(&self, scope: u64, digests: &Digests, now_us: u64) -> Vec<(Arc<str>, f64)> {
+        let mut found: Vec<(Arc<str>, f64)> = Vec::new();
+        for (key, bytes) in sampled(scope, digests, SEARCHED_AT_END) {
+            for (replica, sent_us) in self.0.get(&key).iter().flat_map(|holders| holders.iter()) {
+                if now_us <= sent_us + EXPIRE_US && found.iter().all(|(other, _)| other != replica) {
+                    found.push((Arc::clone(replica), bytes as f64 / digests.end.bytes.max(1) as f64));
+                }
+            }
+        }
+        found
+    }
+}
+
+/// Keys and sizes of some checkpoints, the longest first: the last `at_end`, those at powers of two, and the end of the
+/// first message.
+fn sampled(scope: u64, digests: &Digests, at_end: usize) -> impl Iterator<Item = (Key, usize)> {
+    let count = digests.chain.len();
+    let all = digests.chain.iter().enumerate().rev();
+    all.filter(move |(at, checkpoint)| {
+        at + at_end >= count || (at + 1).is_power_of_two() || checkpoint.messages == Some(1)
+    })
+    .map(move |(_, checkpoint)| ((scope, checkpoint.digest), checkpoint.bytes))
+}

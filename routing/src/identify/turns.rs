@@ -1,0 +1,155 @@
+//! The blocks of the latest turn of each conversation. They are the beginning of its next turn, which therefore needn't
+//! wait for its own tokens.
+//!
+//! A template may render the end of a prompt differently once an answer follows. How many tokens that concerns is learned
+//! from the turns that were tokenized.
+
+use crate::identify::{Key, Known};
+use crate::request::prompt::{Content, Conversation, Digest, Prompt, Sequence};
+use crate::tokenize::cache::weighted;
+use crate::tokenize::tokens::Tokens;
+use quick_cache::Weighter;
+use quick_cache::sync::Cache;
+use serde_json::Value;
+use std::sync::Arc;
+
+/// Most memory for the turns of all tenants.
+const MAX_BYTES: u64 = 256 << 20;
+/// Memory of a turn besides its blocks.
+const TURN_BYTES: usize = 512;
+/// Tokens at the end of a turn that are compared with the next one.
+const TAIL_TOKENS: usize = 64;
+/// Most combinations of model and options whose tails are remembered.
+const MAX_TAILS: usize = 10_000;
+/// Most messages after the previous turn.
+const MAX_NEW_MESSAGES: usize = 256;
+
+/// A tokenized sequence.
+struct Turn {
+    whole: Digest,
+    known: Known,
+    last_ids: Box<[u32]>,
+    /// True if the prompt ends where the answer begins, and is not truncated.
+    is_continuable: bool,
+}
+
+#[derive(Clone)]
+struct TurnBytes;
+
+impl Weighter<Key, Arc<Turn>> for TurnBytes {
+    fn weight(&self, _: &Key, turn: &Arc<Turn>) -> u64 {
+        (TURN_BYTES + size_of_val(&*turn.known.blocks)) as u64
+    }
+}
+
+/// The turn that a sequence continues.
+struct Previous {
+    key: Key,
+    turn: Arc<Turn>,
+    bytes: usize,
+    /// Key in `tails`; `None` if more than the end of the turn may differ, or other turns lie in between.
+    tail_key: Option<(Key, bool)>,
+}
+
+/// Turns by the digest of their last message.
+pub(super) struct Turns {
+    turns: Cache<Key, Arc<Turn>, TurnBytes>,
+    /// Tokens at the end of a turn that the next one doesn't have, by options and by whether a user has written that one.
+    /// `None` if it was more than [`TAIL_TOKENS`].
+    tails: Cache<(Key, bool), Option<u32>>,
+}
+
+impl Default for Turns {
+    fn default() -> Self {
+        Self { turns: weighted(MAX_BYTES, TurnBytes), tails: Cache::new(MAX_TAILS) }
+    }
+}
+
+impl Turns {
+    /// What is known of the sequence whose last checkpoint has this key.
+    pub(super) fn get(&self, key: &Key) -> Option<Known> {
+        self.turns.get(key).map(|turn| turn.known.clone())
+    }
+
+    /// What is known of a sequence without tokenizing it, and whether that is as good as its tokens for a choice.
+    pub(super) fn find(&self, scope: u64, sequence: &Sequence, block_tokens: u32) -> Option<(Known, bool)> {
+        let end = sequence.digests.end;
+        if let Some(turn) = self.turns.get(&(scope, end.digest)).filter(|turn| turn.whole == sequence.digests.whole) {
+            return Some((turn.known.clone(), turn.known.is_exact));
+        }
+        let Previous { turn, bytes, tail_key, .. } = self.previous(scope, sequence)?;
+        let (before, tail) = (&turn.known, tail_key.and_then(|key| self.tails.get(&key)?));
+        let stable = before.tokens.saturating_sub(tail.unwrap_or(0)).checked_div(block_tokens).unwrap_or(0);
+        let new_tokens = u64::from(before.tokens) * (end.bytes - bytes) as u64 / bytes.max(1) as u64;
+        let known = Known {
+            blocks: before.blocks.get(..stable as usize).unwrap_or(&before.blocks).into(),
+            tokens: before.tokens.saturating_add(new_tokens.min((end.bytes - bytes) as u64) as u32),
+            is_complete: false,
+            is_exact: before.is_exact && tail.is_some(),
+        };
+        Some((known, tail.is_some()))
+    }
+
+    /// Remembers a sequence instead of the turn before it.
+    pub(super) fn insert(
+        &self,
+        scope: u64,
+        prompt: &Prompt,
+        sequence: &Sequence,
+        tokens: &Tokens,
+        known: Known,
+        block_tokens: u32,
+    ) {
+        if let Some(Previous { key, turn, tail_key, .. }) = self.previous(scope, sequence) {
+            tail_key.into_iter().for_each(|key| self.tails.insert(key, turn.tail(tokens, &known, block_tokens)));
+            self.turns.remove(&key);
+        }
+        let turn = Turn {
+            whole: sequence.digests.whole,
+            known,
+            last_ids: tokens.ids[tokens.ids.len().saturating_sub(TAIL_TOKENS)..].into(),
+            is_continuable: prompt.truncation.is_none()
+                && prompt.conversation().is_some_and(|chat| chat.add_generation_prompt),
+        };
+        self.turns.insert((scope, sequence.digests.end.digest), Arc::new(turn));
+    }
+
+    fn previous(&self, scope: u64, sequence: &Sequence) -> Option<Previous> {
+        let Content::Chat(chat) = &sequence.content else { return None };
+        let ends = sequence.digests.chain.iter().rev().filter_map(|at| Some((at, at.messages?)));
+        ends.skip(1).take(MAX_NEW_MESSAGES).find_map(|(at, messages)| {
+            let key = (scope, at.digest);
+            let turn = self.turns.get(&key).filter(|turn| turn.is_continuable)?;
+            let tail_key =
+                next_turn_is_by_user(chat, messages).map(|by_user| ((scope, sequence.digests.options), by_user));
+            Some(Previous { key, turn, bytes: at.bytes, tail_key })
+        })
+    }
+}
+
+impl Turn {
+    /// Number of tokens at the end that the next turn doesn't have.
+    fn tail(&self, next: &Tokens, known: &Known, block_tokens: u32) -> Option<u32> {
+        if !self.known.is_complete {
+            return known.blocks.starts_with(&self.known.blocks).then_some(0);
+        }
+        let compared = next.ids.get((self.known.tokens as usize).checked_sub(self.last_ids.len())?..)?;
+        let tail =
+            (self.last_ids.len() - self.last_ids.iter().zip(compared).take_while(|(a, b)| a == b).count()) as u32;
+        let stable = (self.known.tokens - tail).checked_div(block_tokens)? as usize;
+        known.blocks.starts_with(self.known.blocks.get(..stable)?).then_some(tail)
+    }
+}
+
+/// Whether a user has written any of the messages after the first `old` ones. `None` unless these are exactly one turn, and
+/// leave the old ones as they were: templates drop the reasoning before a new question.
+fn next_turn_is_by_user(chat: &Conversation, old: usize) -> Option<bool> {
+    let (old, new) = chat.messages().split_at_checked(old)?;
+    let is_by_user = new.iter().any(|message| message["role"] == "user");
+    let has_reasoning = |message: &Value| {
+        message.get("reasoning").is_some() || message["content"].as_str().is_some_and(|text| text.contains("</think>"))
+    };
+    let mut since_question = old.iter().rev().take_while(|message| message["role"] != "user");
+    let is_one_turn = new.iter().filter(|message| message["role"] == "assistant").count() <= 1;
+    (is_one_turn && !(is_by_user && since_question.any(has_reasoning))).then_some(is_by_user)
+}

@@ -1,0 +1,97 @@
+//! Parser for the completions of the OpenAI API.
+
+use crate::request::fields::{Fields, Invalid};
+use crate::request::prompt::Content;
+use serde::Deserialize;
+use serde::de::value::SeqAccessDeserializer;
+use serde::de::{self, Deserializer, IgnoredAny, SeqAccess, Visitor};
+use std::fmt;
+
+/// Most prompts of one request that count for its routing.
+const MAX_PROMPTS: usize = 16;
+
+/// Parses the prompts of a request.
+pub(super) fn parse(fields: &mut Fields<'_>) -> Result<Vec<Content>, Invalid> {
+    Ok(fields.get::<Prompts>("prompt")?.ok_or(Invalid)?.0)
+}
+
+/// One or more prompts. They are read in one pass: an untagged enum would first copy them, whatever they contain.
+struct Prompts(Vec<Content>);
+
+/// Element of a list. The first one tells whether the list is one prompt or several.
+enum Element {
+    TokenId(u32),
+    Prompt(Content),
+}
+
+impl<'de> Deserialize<'de> for Prompts {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(PromptsVisitor).map(Self)
+    }
+}
+
+struct PromptsVisitor;
+
+impl<'de> Visitor<'de> for PromptsVisitor {
+    type Value = Vec<Content>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a text, a list of token ids, or a list of these")
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<Self::Value, E> {
+        Ok(vec![Content::Text(text.to_owned())])
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Self::Value, A::Error> {
+        match list.next_element()? {
+            None => Ok(vec![Content::TokenIds([].into())]),
+            Some(Element::TokenId(first)) => {
+                let mut ids = vec![first];
+                while let Some(id) = list.next_element()? {
+                    ids.push(id);
+                }
+                Ok(vec![Content::TokenIds(ids.into())])
+            }
+            Some(Element::Prompt(first)) => {
+                let mut prompts = vec![first];
+                while prompts.len() < MAX_PROMPTS {
+                    match list.next_element()? {
+                        Some(Element::Prompt(prompt)) => prompts.push(prompt),
+                        Some(Element::TokenId(_)) => return Err(de::Error::custom("a token id among prompts")),
+                        None => return Ok(prompts),
+                    }
+                }
+                IgnoredAny.visit_seq(list).map(|_| prompts)
+            }
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Element {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(ElementVisitor)
+    }
+}
+
+struct ElementVisitor;
+
+impl<'de> Visitor<'de> for ElementVisitor {
+    type Value = Element;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a token id, a text, or a list of token ids")
+    }
+
+    fn visit_u64<E: de::Error>(self, id: u64) -> Result<Element, E> {
+        u32::try_from(id).map(Element::TokenId).map_err(E::custom)
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<Element, E> {
+        Ok(Element::Prompt(Content::Text(text.to_owned())))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, ids: A) -> Result<Element, A::Error> {
+        Vec::deserialize(SeqAccessDeserializer::new(ids)).map(|ids| Element::Prompt(Content::TokenIds(ids.into())))
+    }
+}

@@ -1,0 +1,137 @@
+//! Digests of the beginnings of a prompt, by which it is recognized without its tokens.
+//!
+//! One SHA-256 runs over all that decides the prompt: model, salt, template arguments, tools, and then the messages. Its
+//! value is taken at the end of each message, and after each KiB of text. Two prompts with an equal checkpoint are equal up
+//! to there.
+
+use crate::request::prompt::{Checkpoint, Content, Conversation, Digest, Digests, Prompt, is_text};
+use serde_json::Value;
+use sha2::{Digest as _, Sha256};
+
+/// Bytes of text between two checkpoints within a message.
+const CHUNK_BYTES: usize = 1 << 10;
+/// Bytes of text that an image counts as, and the markup of a message.
+const MEDIA_BYTES: usize = 4 << 10;
+const MESSAGE_BYTES: usize = 16;
+/// Ends a text. It is no byte of UTF-8, so that two texts never look like one.
+const END: u8 = 0xff;
+
+impl Digests {
+    /// Computes the digests of a sequence of a prompt.
+    pub(super) fn new(prompt: &Prompt, content: &Content) -> Self {
+        let mut hasher = Hasher::default();
+        hasher.name(&prompt.model);
+        hasher.name(&prompt.cache_salt);
+        hasher.state.update([u8::from(prompt.add_special_tokens)]);
+        let (mut options, mut conversation) = (hasher.digest(), None);
+        match content {
+            Content::Text(text) => hasher.text(text.as_bytes()),
+            Content::TokenIds(ids) => {
+                hasher.state.update([END]);
+                for ids in ids.chunks(CHUNK_BYTES / size_of::<u32>()) {
+                    hasher.text(&ids.iter().flat_map(|id| id.to_le_bytes()).collect::<Vec<_>>());
+                }
+            }
+            Content::Chat(chat) => (options, conversation) = hasher.conversation(chat),
+        }
+        let last_message = hasher.chain.last().copied().filter(|last| last.messages.is_some());
+        let end = last_message.unwrap_or_else(|| hasher.checkpoint(None));
+        hasher.name(&format!("{:?}", (prompt.api, prompt.truncation)));
+        if let Content::Chat(chat) = content {
+            hasher.state.update([u8::from(chat.add_generation_prompt), u8::from(chat.continue_final_message)]);
+            chat.turn_options.iter().for_each(|option| hasher.name(&option.to_string()));
+        }
+        let whole = hasher.digest();
+        Self { options, chain: hasher.chain, end, whole, conversation: conversation.unwrap_or(end.digest) }
+    }
+}
+
+#[derive(Default)]
+struct Hasher {
+    state: Sha256,
+    bytes: usize,
+    chain: Vec<Checkpoint>,
+}
+
+impl Hasher {
+    /// Adds a conversation. Returns the digest of its options, and that of its first question.
+    fn conversation(&mut self, chat: &Conversation) -> (Digest, Option<Digest>) {
+        // Names every field, so that a new one can't be forgotten.
+        let Conversation {
+            messages: _,
+            tools,
+            template_arguments,
+            other_options,
+            add_generation_prompt: _,
+            continue_final_message: _,
+            turn_options: _,
+            is_lossy: _,
+        } = chat;
+        self.state.update([END, END]);
+        template_arguments.iter().for_each(|(name, value)| self.field(name, value));
+        other_options.iter().for_each(|option| self.name(&option.to_string()));
+        let options = self.digest();
+        // Templates print tools as JSON, in the order of their fields.
+        tools.iter().for_each(|tools| self.text(tools.to_string().as_bytes()));
+        let mut first_question = None;
+        for (message, count) in chat.messages().iter().zip(1..) {
+            let mut fields: Vec<_> = message.as_object().into_iter().flatten().collect();
+            fields.sort_unstable_by_key(|(name, _)| (*name != "role", *name));
+            for (name, value) in fields {
+                match value {
+                    Value::Array(parts) if name == "content" => parts.iter().for_each(|part| self.part(part)),
+                    value => self.field(name, value),
+                }
+            }
+            self.state.update([END]);
+            self.bytes += MESSAGE_BYTES;
+            let digest = self.checkpoint(Some(count)).digest;
+            first_question = first_question.or((message["role"] == "user").then_some(digest));
+        }
+        (options, first_question)
+    }
+
+    fn part(&mut self, part: &Value) {
+        if is_text(part) {
+            return self.field("part", part);
+        }
+        self.name(&part.to_string());
+        self.bytes += MEDIA_BYTES;
+    }
+
+    fn field(&mut self, name: &str, value: &Value) {
+        self.name(name);
+        self.state.update([u8::from(value.is_string())]);
+        match value {
+            Value::String(text) => self.text(text.as_bytes()),
+            value => self.text(value.to_string().as_bytes()),
+        }
+        self.state.update([END]);
+    }
+
+    /// Adds a text that is no part of the prompt's text.
+    fn name(&mut self, name: &str) {
+        self.state.update(name);
+        self.state.update([END]);
+    }
+
+    fn text(&mut self, mut text: &[u8]) {
+        while let Some((chunk, rest)) = text.split_at_checked(CHUNK_BYTES - self.bytes % CHUNK_BYTES) {
+            self.state.update(chunk);
+            (self.bytes, text) = (self.bytes + chunk.len(), rest);
+            self.checkpoint(None);
+        }
+        self.state.update(text);
+        self.bytes += text.len();
+    }
+
+    fn checkpoint(&mut self, messages: Option<usize>) -> Checkpoint {
+        let checkpoint = Checkpoint { digest: self.digest(), bytes: self.bytes, messages };
+        self.chain.push(checkpoint);
+        checkpoint
+    }
+
+    fn digest(&self) -> Digest {
+        self.state.clone().finalize().first_chunk().map_or(0, |half| u128::from_be_bytes(*half))
+    }
+}

@@ -1,0 +1,141 @@
+//! The fields of a body that can decide its prompt. Each is parsed only when a parser asks for it, and only if there is
+//! memory for it.
+
+use crate::request::memory::HeldBytes;
+use memchr::{memchr, memchr_iter, memchr2};
+use serde::de::{DeserializeOwned, Deserializer, MapAccess, Visitor};
+use serde_json::Value;
+use serde_json::value::RawValue;
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// Memory of a JSON value.
+const VALUE_BYTES: usize = 160;
+/// Values that an array or object counts as: its first element makes it allocate room for several.
+const CONTAINER_VALUES: usize = 3;
+/// Most fields of a body. The APIs have fewer than a hundred.
+const MAX_FIELDS: usize = 256;
+
+/// A field has another type than in the API, or there is no memory for it.
+#[derive(Debug)]
+pub(super) struct Invalid;
+
+/// Fields of a body that aren't null.
+pub(super) struct Fields<'a> {
+    raw: BTreeMap<String, &'a RawValue>,
+    pub(super) memory: Option<HeldBytes>,
+}
+
+impl<'a> Fields<'a> {
+    /// Finds the fields of a JSON object. `memory` gets the memory of those that are parsed.
+    pub(super) fn new(body: &'a [u8], memory: Option<HeldBytes>) -> Option<Self> {
+        let mut json = serde_json::Deserializer::from_slice(body);
+        let raw = json.deserialize_map(FieldsVisitor).ok()?;
+        json.end().ok().map(|()| Self { raw, memory })
+    }
+
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.raw.contains_key(name)
+    }
+
+    /// Parses a field whose type takes at most a few times the memory of its text.
+    pub(super) fn get<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, Invalid> {
+        self.parse(name, |json| 2 * json.len())
+    }
+
+    /// Parses a field of any type.
+    pub(super) fn value(&mut self, name: &str) -> Result<Option<Value>, Invalid> {
+        self.parse(name, |json| json.len() + count_values(json) * VALUE_BYTES)
+    }
+
+    /// Parses a list; empty if the field is absent.
+    pub(super) fn list(&mut self, name: &str) -> Result<Vec<Value>, Invalid> {
+        match self.value(name)? {
+            None => Ok(Vec::new()),
+            Some(Value::Array(items)) => Ok(items),
+            Some(_) => Err(Invalid),
+        }
+    }
+
+    /// Parses those of these fields that are present, each with its name.
+    pub(super) fn named_values(&mut self, names: &[&str]) -> Result<Vec<Value>, Invalid> {
+        let named =
+            |name: &&str| Some(self.value(name).transpose()?.map(|value| vec![Value::from(*name), value].into()));
+        names.iter().filter_map(named).collect()
+    }
+
+    fn parse<T: DeserializeOwned>(&mut self, name: &str, bytes: fn(&[u8]) -> usize) -> Result<Option<T>, Invalid> {
+        let Some(json) = self.raw.get(name).map(|raw| raw.get()) else { return Ok(None) };
+        if self.memory.as_mut().is_some_and(|memory| !memory.grow(bytes(json.as_bytes()))) {
+            return Err(Invalid);
+        }
+        serde_json::from_str(json).map(Some).map_err(|_| Invalid)
+    }
+}
+
+/// Removes a field of an object. Null if it has none, or is no object.
+pub(super) fn take(object: &mut Value, name: &str) -> Value {
+    object.as_object_mut().and_then(|fields| fields.shift_remove(name)).unwrap_or_default()
+}
+
+/// Builds an object from values that are moved, not copied as by `json!`. Leaves out those that are null.
+pub(super) fn object<const N: usize>(fields: [(&str, Value); N]) -> Value {
+    fields.into_iter().filter(|(_, value)| !value.is_null()).collect()
+}
+
+struct FieldsVisitor;
+
+impl<'de> Visitor<'de> for FieldsVisitor {
+    type Value = BTreeMap<String, &'de RawValue>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+        let mut fields = BTreeMap::new();
+        while let Some((name, value)) = map.next_entry::<String, &RawValue>()? {
+            if fields.len() == MAX_FIELDS {
+                return Err(serde::de::Error::custom("too many fields"));
+            }
+            fields.insert(name, value);
+        }
+        fields.retain(|_, value| value.get() != "null");
+        Ok(fields)
+    }
+}
+
+/// Number of values for which a JSON text needs memory.
+fn count_values(mut json: &[u8]) -> usize {
+    let mut values = 1;
+    while !json.is_empty() {
+        let (before, string) = json.split_at(memchr(b'"', json).unwrap_or(json.len()));
+        let count = |byte| memchr_iter(byte, before).count();
+        values += count(b',') + CONTAINER_VALUES * (count(b'[') + count(b'{'));
+        json = skip_string(string).unwrap_or_default();
+    }
+    values
+}
+
+/// Rest of a JSON text that begins with a string; `None` if the string doesn't end.
+fn skip_string(json: &[u8]) -> Option<&[u8]> {
+    let mut rest = json.get(1..)?;
+    loop {
+        match rest.get(memchr2(b'"', b'\\', rest)?..)? {
+            [b'"', after @ ..] => return Some(after),
+            escape => rest = escape.get(2..)?,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_is_no_value() {
+        assert_eq!(count_values(br#"{"a": "[1,2,3]", "b\",": [1, 2]}"#), 3 + 2 * CONTAINER_VALUES);
+        assert_eq!(count_values(br#"["\\", "", 1]"#), 3 + CONTAINER_VALUES, "an escaped backslash");
+        assert_eq!(count_values(br#"[1, "a,b\"#), 2 + CONTAINER_VALUES, "a string without an end");
+    }
+}

@@ -1,0 +1,151 @@
+//! Parser for the Messages API of Anthropic. It builds the chat that vLLM 0.32 renders for such a request.
+
+use crate::request::chat::{self, BILLING_HEADER};
+use crate::request::fields::{Fields, Invalid, object, take};
+use crate::request::prompt::Conversation;
+use serde_json::Value;
+
+/// True if a body with these messages and tools has something that no chat has. Without that, both give the same prompt.
+pub(super) fn has_shape(fields: &Fields<'_>, messages: &[Value], tools: &[Value]) -> bool {
+    let kinds = ["tool_use", "tool_result", "image", "document", "thinking", "redacted_thinking"];
+    let mut blocks = messages.iter().filter_map(|message| message["content"].as_array()).flatten();
+    ["system", "stop_sequences", "output_config"].iter().any(|name| fields.has(name))
+        || tools.iter().any(|tool| tool.get("input_schema").is_some())
+        || blocks.any(|block| block["type"].as_str().is_some_and(|kind| kinds.contains(&kind)))
+}
+
+/// Parses a request with these messages and tools.
+pub(super) fn parse(fields: &mut Fields<'_>, messages: Vec<Value>, tools: Vec<Value>) -> Result<Conversation, Invalid> {
+    let mut chat = Chat::default();
+    chat.add_system(fields.value("system")?.unwrap_or_default());
+    for mut message in messages {
+        match (take(&mut message, "role"), take(&mut message, "content")) {
+            (Value::Null, _) => return Err(Invalid),
+            (role, content) if role == "system" => {
+                // It depends on the template whether vLLM leaves it in its place.
+                chat.is_lossy = true;
+                chat.add_system(content);
+            }
+            (role, Value::Array(blocks)) => chat.add_blocks(role, blocks),
+            (role, content) => chat.messages.push(object([("role", role), ("content", content)])),
+        }
+    }
+    let mut conversation = chat::conversation(fields, chat.messages, tools.into_iter().map(tool).collect())?;
+    let mut output = fields.value("output_config")?.unwrap_or_default();
+    let is_disabled = fields.value("thinking")?.is_some_and(|thinking| thinking["type"] == "disabled");
+    // For some templates vLLM takes the effort `low` instead.
+    conversation.set_reasoning_effort(if is_disabled { Some("none") } else { output["effort"].as_str() });
+    conversation.turn_options.extend(Some(take(&mut output, "format")).filter(|format| !format.is_null()));
+    conversation.is_lossy = chat.is_lossy || is_disabled;
+    Ok(conversation)
+}
+
+fn tool(mut tool: Value) -> Value {
+    let names =
+        [("name", "name"), ("description", "description"), ("parameters", "input_schema"), ("strict", "strict")];
+    let mut function = object(names.map(|(name, own)| (name, take(&mut tool, own))));
+    let deferred = take(&mut tool, "defer_loading");
+    if !deferred.is_null() {
+        function["defer_loading"] = deferred;
+    }
+    object([("type", "function".into()), ("function", function)])
+}
+
+/// The messages of the chat so far.
+#[derive(Default)]
+struct Chat {
+    messages: Vec<Value>,
+    is_lossy: bool,
+}
+
+impl Chat {
+    fn add_system(&mut self, content: Value) {
+        let text: String = match content {
+            Value::String(text) => text,
+            blocks => texts(&blocks).filter(|text| !text.starts_with(BILLING_HEADER)).collect(),
+        };
+        if !text.is_empty() {
+            self.messages.push(object([("role", "system".into()), ("content", text.into())]));
+        }
+    }
+
+    fn add_blocks(&mut self, role: Value, blocks: Vec<Value>) {
+        let (mut parts, mut calls, mut reasoning) = (Vec::new(), Vec::new(), None::<String>);
+        for mut block in blocks {
+            match take(&mut block, "type").as_str().unwrap_or_default() {
+                "text" if block["text"] == "" => {}
+                "text" => parts.push(text_part(take(&mut block, "text"))),
+                "image" => parts.push(image_part(&block["source"])),
+                "thinking" => {
+                    reasoning.get_or_insert_default().push_str(block["thinking"].as_str().unwrap_or_default())
+                }
+                "redacted_thinking" | "tool_reference" => {}
+                "tool_use" => {
+                    let arguments = block.get("input").map_or_else(|| "{}".to_owned(), Value::to_string);
+                    let function = object([("name", take(&mut block, "name")), ("arguments", arguments.into())]);
+                    calls.push(object([
+                        ("id", take(&mut block, "id")),
+                        ("type", "function".into()),
+                        ("function", function),
+                    ]));
+                }
+                "tool_result" if role == "user" => self.add_tool_result(block),
+                _ => {
+                    self.is_lossy = true;
+                    take(&mut block, "cache_control");
+                    parts.push(text_part(block.to_string().into()));
+                }
+            }
+        }
+        if role != "user" || !parts.is_empty() {
+            let list = |items: Vec<Value>| if items.is_empty() { Value::Null } else { items.into() };
+            let fields = [
+                ("role", role),
+                ("reasoning", reasoning.into()),
+                ("tool_calls", list(calls)),
+                ("content", list(parts)),
+            ];
+            self.messages.push(object(fields));
+        }
+    }
+
+    fn add_tool_result(&mut self, mut result: Value) {
+        let content = take(&mut result, "content");
+        let blocks = || content.as_array().into_iter().flatten();
+        let images: Vec<Value> =
+            blocks().filter(|block| block["type"] == "image").map(|block| image_part(&block["source"])).collect();
+        self.is_lossy |= blocks().any(|block| block["type"] == "tool_reference");
+        let text = if content.is_string() { content } else { texts(&content).collect::<Vec<_>>().join("\n").into() };
+        self.messages.push(object([
+            ("role", "tool".into()),
+            ("tool_call_id", take(&mut result, "tool_use_id")),
+            ("content", text),
+        ]));
+        if !images.is_empty() {
+            self.messages.push(object([("role", "user".into()), ("content", images.into())]));
+        }
+    }
+}
+
+/// Texts of a list of blocks.
+fn texts(blocks: &Value) -> impl Iterator<Item = &str> {
+    blocks
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|block| block["type"] == "text")
+        .filter_map(|block| block["text"].as_str())
+}
+
+fn text_part(text: Value) -> Value {
+    object([("type", "text".into()), ("text", text)])
+}
+
+fn image_part(source: &Value) -> Value {
+    let text = |name| source[name].as_str().unwrap_or_default();
+    let url = match text("type") {
+        "url" => text("url").to_owned(),
+        _ => format!("data:{};base64,{}", text("media_type"), text("data")),
+    };
+    object([("type", "image_url".into()), ("image_url", object([("url", url.into())]))])
+}

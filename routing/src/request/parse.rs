@@ -1,0 +1,81 @@
+//! Chooses the parser for a body, by the request's path or else by the body's shape.
+
+use crate::request::fields::{Fields, Invalid};
+use crate::request::memory::HeldBytes;
+use crate::request::prompt::{Api, Content, Digests, Prompt, Sequence, Truncation};
+use crate::request::{chat, completions, messages, responses};
+use bytes::Bytes;
+use serde_json::Value;
+
+/// Fields that only embeddings, scores and reranking have.
+const POOLING_FIELDS: [&str; 5] = ["encoding_format", "dimensions", "query", "queries", "text_1"];
+
+/// API of a path; [`Api::Unknown`] if it doesn't tell.
+pub(crate) fn api_of_path(path: &str) -> Api {
+    let path = path.split('?').next().unwrap_or_default().trim_end_matches('/');
+    match path.rsplit('/').next().unwrap_or_default() {
+        "completions" if path.ends_with("/chat/completions") => Api::Chat,
+        "completions" => Api::Completions,
+        "responses" => Api::Responses,
+        "messages" => Api::Messages,
+        "embeddings" | "pooling" | "classify" | "score" | "rerank" | "tokenize" | "detokenize" | "count_tokens"
+        | "render" | "cancel" => Api::Other,
+        _ => Api::Unknown,
+    }
+}
+
+/// Parses a body. Returns `None` if it is no JSON object; one that isn't understood has [`Api::Unknown`].
+pub(crate) fn parse(body: Bytes, api: Api, memory: Option<HeldBytes>) -> Option<Prompt> {
+    let mut fields = Fields::new(&body, memory)?;
+    let mut prompt = Prompt {
+        api,
+        model: fields.get("model").ok()?.unwrap_or_default(),
+        sequences: Vec::new(),
+        cache_salt: String::new(),
+        previous_response_id: fields.get("previous_response_id").ok().flatten(),
+        reads_cache: !fields.has("prompt_logprobs"),
+        add_special_tokens: false,
+        truncation: None,
+        body: body.clone(),
+        _memory: None,
+    };
+    if read_sequences(&mut prompt, &mut fields).is_err() {
+        prompt.api = Api::Unknown;
+    }
+    Some(Prompt { _memory: fields.memory, ..prompt })
+}
+
+fn read_sequences(prompt: &mut Prompt, fields: &mut Fields<'_>) -> Result<(), Invalid> {
+    let is_pooling = prompt.api == Api::Unknown && POOLING_FIELDS.iter().any(|name| fields.has(name));
+    let one = |conversation| vec![Content::Chat(Box::new(conversation))];
+    let (api, contents) = if prompt.api == Api::Other || is_pooling {
+        (Api::Other, Vec::new())
+    } else if fields.has("messages") {
+        let (list, tools) = (fields.list("messages")?, fields.list("tools")?);
+        match prompt.api == Api::Messages || prompt.api == Api::Unknown && messages::has_shape(fields, &list, &tools) {
+            true => (Api::Messages, one(messages::parse(fields, list, tools)?)),
+            false => (Api::Chat, one(chat::parse(fields, list, tools)?)),
+        }
+    } else if let Some(input) = fields.value("input")? {
+        match input.as_array().is_some_and(|items| !items.iter().all(Value::is_object)) {
+            true => (Api::Other, Vec::new()),
+            false => (Api::Responses, one(responses::parse(fields, input)?)),
+        }
+    } else {
+        (Api::Completions, completions::parse(fields)?)
+    };
+    prompt.api = api;
+    prompt.cache_salt = fields.get("cache_salt")?.unwrap_or_default();
+    prompt.add_special_tokens = fields.get("add_special_tokens")?.unwrap_or(api == Api::Completions);
+    prompt.truncation = truncation(fields)?;
+    let sequence = |content| Sequence { digests: Digests::new(prompt, &content), content };
+    prompt.sequences = contents.into_iter().map(sequence).collect();
+    Ok(())
+}
+
+fn truncation(fields: &mut Fields<'_>) -> Result<Option<Truncation>, Invalid> {
+    let is_automatic = fields.get::<String>("truncation").is_ok_and(|mode| mode.as_deref() == Some("auto"));
+    let limit = fields.get::<i64>("truncate_prompt_tokens")?.or(is_automatic.then_some(-1));
+    let cuts_left = fields.get::<String>("truncation_side")?.map(|side| side == "left");
+    Ok(limit.map(|limit| Truncation { max_tokens: limit.try_into().ok(), cuts_left }))
+}

@@ -1,0 +1,93 @@
+//! Parser for the Responses API of OpenAI. It builds the chat that vLLM 0.32 renders for such a request.
+
+use crate::request::chat;
+use crate::request::fields::{Fields, Invalid, object, take};
+use crate::request::prompt::Conversation;
+use serde_json::Value;
+
+/// Parses a request with this input: a text, or a list of objects.
+pub(super) fn parse(fields: &mut Fields<'_>, input: Value) -> Result<Conversation, Invalid> {
+    let items = match input {
+        Value::Array(items) => items,
+        Value::String(_) => vec![object([("role", "user".into()), ("content", input)])],
+        _ => return Err(Invalid),
+    };
+    let is_open = items.last().is_some_and(|last| {
+        matches!(last["type"].as_str(), None | Some("message" | "reasoning"))
+            && matches!(last["status"].as_str(), Some("in_progress" | "incomplete"))
+    });
+    let instructions = fields.get::<String>("instructions")?.filter(|text| !text.is_empty());
+    let mut messages =
+        Vec::from_iter(instructions.map(|text| object([("role", "system".into()), ("content", text.into())])));
+    let mut is_lossy = false;
+    items.into_iter().for_each(|item| is_lossy |= !add_item(&mut messages, item));
+    let (functions, other_tools): (Vec<_>, Vec<_>) =
+        fields.list("tools")?.into_iter().partition(|tool| tool["type"] == "function");
+
+    let mut conversation = chat::conversation(fields, messages, functions.into_iter().map(tool).collect())?;
+    (conversation.add_generation_prompt, conversation.continue_final_message) = (!is_open, is_open);
+    conversation.set_reasoning_effort(fields.value("reasoning")?.unwrap_or_default()["effort"].as_str());
+    conversation.other_options.extend(other_tools);
+    conversation.other_options.extend(fields.named_values(&["previous_response_id", "previous_input_messages"])?);
+    conversation.is_lossy = is_lossy;
+    Ok(conversation)
+}
+
+fn tool(mut function: Value) -> Value {
+    object([("type", take(&mut function, "type")), ("function", function)])
+}
+
+/// Adds an item to the messages. Returns false if the engine may render it differently.
+fn add_item(messages: &mut Vec<Value>, mut item: Value) -> bool {
+    let kind = take(&mut item, "type");
+    let mut field = |name| take(&mut item, name);
+    match kind.as_str().unwrap_or("message") {
+        kind @ ("function_call" | "custom_tool_call") => {
+            let arguments = if kind == "function_call" { field("arguments") } else { field("input") };
+            let function = object([("name", field("name")), ("arguments", arguments)]);
+            let call = object([("id", field("call_id")), ("function", function), ("type", "function".into())]);
+            match messages.last_mut().and_then(|last| last.get_mut("tool_calls")?.as_array_mut()) {
+                Some(calls) => calls.push(call),
+                None => add_to_answer(messages, "tool_calls", vec![call].into()),
+            }
+            return kind == "function_call" && field("namespace").is_null();
+        }
+        "function_call_output" | "custom_tool_call_output" => {
+            messages.push(object([
+                ("role", "tool".into()),
+                ("content", field("output")),
+                ("tool_call_id", field("call_id")),
+            ]));
+        }
+        "reasoning" => {
+            let text = [field("content"), field("summary")].into_iter().map(first_text).find(Value::is_string);
+            add_to_answer(messages, "reasoning", text.unwrap_or_else(|| "".into()));
+        }
+        "message" => match field("role") {
+            role if role == "assistant" => add_to_answer(messages, "content", first_text(field("content"))),
+            role => messages.push(object([("role", role), ("content", field("content"))])),
+        },
+        _ => {
+            messages.push(object([("role", "user".into()), ("content", item.to_string().into())]));
+            return false;
+        }
+    }
+    true
+}
+
+/// A text itself, or the text of the first part of a list.
+fn first_text(mut content: Value) -> Value {
+    match content.get_mut(0) {
+        Some(part) => take(part, "text"),
+        None => content,
+    }
+}
+
+/// Sets a field of the last message if that is the assistant's and lacks it, and else begins a new one.
+fn add_to_answer(messages: &mut Vec<Value>, name: &str, value: Value) {
+    let last = messages.last_mut().filter(|last| last["role"] == "assistant" && last[name].is_null());
+    match last.and_then(Value::as_object_mut) {
+        Some(last) => drop(last.insert(name.to_owned(), value)),
+        None => messages.push(object([("role", "assistant".into()), (name, value)])),
+    }
+}

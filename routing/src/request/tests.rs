@@ -1,0 +1,148 @@
+use crate::request::parse::{api_of_path, parse};
+use crate::request::prompt::{Api, Content, Prompt};
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+
+fn prompt(body: &Value) -> Prompt {
+    parse(body.to_string().into(), Api::Unknown, None).unwrap()
+}
+
+#[test]
+fn the_path_or_else_the_shape_tells_the_api() {
+    let messages = json!([{"role": "user", "content": "hi"}]);
+    for (path, body, api) in [
+        ("", json!({"messages": messages}), Api::Chat),
+        ("/v1/messages?beta=true", json!({"messages": messages}), Api::Messages),
+        ("", json!({"messages": messages, "system": "s"}), Api::Messages),
+        ("", json!({"messages": messages, "tools": [{"name": "f", "input_schema": {}}]}), Api::Messages),
+        ("/team/v1/chat/completions", json!({"messages": messages, "system": "s"}), Api::Chat),
+        ("", json!({"input": "hi"}), Api::Responses),
+        ("", json!({"prompt": "hi", "messages": null}), Api::Completions),
+        ("/v1/embeddings", json!({"input": "hi"}), Api::Other),
+        ("", json!({"input": ["a", "b"]}), Api::Other),
+        ("", json!({"query": "q", "documents": ["d"]}), Api::Other),
+        ("", json!({"contents": []}), Api::Unknown),
+        ("/v1/chat/completions", json!({"messages": 1}), Api::Unknown),
+        ("", json!({"messages": [1]}), Api::Unknown),
+        ("", json!({"input": 1}), Api::Unknown),
+    ] {
+        let prompt = parse(body.to_string().into(), api_of_path(path), None).unwrap();
+        let has_sequences = !matches!(api, Api::Other | Api::Unknown);
+        assert_eq!((prompt.api, !prompt.sequences.is_empty()), (api, has_sequences), "{path} {body}");
+    }
+    for no_object in ["", "[]", "{} {}", "{\"model\": 1}"] {
+        assert!(parse(no_object.into(), Api::Chat, None).is_none(), "{no_object}");
+    }
+}
+
+#[test]
+fn reads_all_forms_of_completions() {
+    let (text, ids) = (|text: &str| Content::Text(text.into()), |ids: &[u32]| Content::TokenIds(ids.into()));
+    for (list, expected) in [
+        (json!("hi"), vec![text("hi")]),
+        (json!(["a", "b"]), vec![text("a"), text("b")]),
+        (json!([1, 2]), vec![ids(&[1, 2])]),
+        (json!([[3], [4, 5]]), vec![ids(&[3]), ids(&[4, 5])]),
+        (json!([]), vec![ids(&[])]),
+        (json!(vec!["a"; 100]), (0..16).map(|_| text("a")).collect()),
+        (json!(1), vec![]),
+        (json!([-1]), vec![]),
+        (json!([1, 1u64 << 32]), vec![]),
+        (json!([1, "a"]), vec![]),
+        (json!([[[1]]]), vec![]),
+    ] {
+        let sequences = prompt(&json!({"prompt": list})).sequences;
+        assert_eq!(sequences.into_iter().map(|sequence| sequence.content).collect::<Vec<_>>(), expected, "{list}");
+    }
+}
+
+#[test]
+fn an_agent_has_the_same_digests_in_all_apis() {
+    let (schema, cached) = (json!({"type": "object"}), json!({"type": "ephemeral"}));
+    let call = json!({"id": "1", "type": "function", "function": {"name": "read", "arguments": "{\"n\":1}"}});
+    let chat = json!({
+        "tools": [{"type": "function", "function": {"name": "read", "parameters": schema}}],
+        "reasoning_effort": "high",
+        "messages": [
+            {"role": "system", "content": "Be brief."},
+            {"content": [{"type": "text", "text": "Why?", "cache_control": cached}], "role": "user"},
+            {"role": "assistant", "content": null, "reasoning_content": "Hm.", "tool_calls": [call]},
+            {"role": "tool", "tool_call_id": "1", "content": "Text"},
+        ],
+    });
+    let messages = json!({
+        "tools": [{"name": "read", "input_schema": schema, "cache_control": cached}],
+        "output_config": {"effort": "high"},
+        "system": [{"type": "text", "text": "x-anthropic-billing-header: 7"}, {"type": "text", "text": "Be brief."}],
+        "messages": [
+            {"role": "user", "content": "Why?"},
+            {"role": "assistant", "content": [
+                {"type": "thinking", "thinking": "Hm.", "signature": "s"},
+                {"type": "tool_use", "id": "1", "name": "read", "input": {"n": 1}},
+            ]},
+            {"role": "user", "content": [
+                {"type": "tool_result", "tool_use_id": "1", "content": [{"type": "text", "text": "Text"}], "cache_control": cached},
+            ]},
+        ],
+    });
+    let responses = json!({
+        "tools": [{"type": "function", "name": "read", "parameters": schema}],
+        "reasoning": {"effort": "high"},
+        "instructions": "Be brief.",
+        "input": [
+            {"type": "message", "role": "user", "content": [{"type": "input_text", "text": "Why?"}]},
+            {"type": "reasoning", "summary": [], "content": [{"type": "reasoning_text", "text": "Hm."}]},
+            {"type": "function_call", "call_id": "1", "name": "read", "arguments": "{\"n\":1}"},
+            {"type": "function_call_output", "call_id": "1", "output": "Text"},
+        ],
+    });
+    let [chat, messages, responses] = [&chat, &messages, &responses].map(prompt);
+    assert_eq!(chat.conversation(), messages.conversation());
+    assert_eq!(chat.conversation(), responses.conversation());
+    assert_eq!(chat.sequences[0].digests.chain, messages.sequences[0].digests.chain);
+    let arguments = Value::from(chat.conversation().unwrap().template_arguments.clone());
+    assert_eq!(arguments, json!({"reasoning_effort": "high", "enable_thinking": true}));
+}
+
+#[test]
+fn everything_that_changes_a_prompt_changes_its_digest() {
+    let image = |url| json!([{"role": "user", "content": [{"type": "image_url", "image_url": {"url": url}}]}]);
+    let changes = [
+        ("model", json!("")),
+        ("model", json!("adapter")),
+        ("cache_salt", json!("s")),
+        ("add_generation_prompt", json!(false)),
+        ("continue_final_message", json!(true)),
+        ("add_special_tokens", json!(true)),
+        ("truncate_prompt_tokens", json!(1)),
+        ("tools", json!([{}])),
+        ("documents", json!([])),
+        ("reasoning_effort", json!("low")),
+        ("response_format", json!({"type": "json_object"})),
+        ("chat_template", json!("")),
+        ("chat_template_kwargs", json!({"enable_thinking": false})),
+        ("chat_template_kwargs", json!({"enable_thinking": "false"})),
+        ("messages", json!([{"role": "system", "content": "hi"}])),
+        ("messages", image("a")),
+        ("messages", image("b")),
+    ];
+    let digest = |(name, value): &(&str, Value)| {
+        let mut body = json!({"messages": [{"role": "user", "content": "hi"}]});
+        body[name] = value.clone();
+        prompt(&body).sequences[0].digests.whole
+    };
+    assert_eq!(changes.iter().map(digest).collect::<BTreeSet<_>>().len(), changes.len());
+}
+
+#[test]
+fn a_longer_prompt_has_the_checkpoints_of_its_beginning() {
+    let (text, first) = ("word ".repeat(500), json!({"role": "user", "content": "hi"}));
+    for (short, long, shared) in [
+        (json!({"prompt": text}), json!({"prompt": text.repeat(2)}), 2),
+        (json!({"prompt": vec![7; 600]}), json!({"prompt": vec![7; 900]}), 2),
+        (json!({"messages": [first]}), json!({"messages": [first, first]}), 1),
+    ] {
+        let [short, long] = [&short, &long].map(|body| prompt(body).sequences.remove(0).digests.chain);
+        assert_eq!(short.iter().zip(&long).take_while(|(a, b)| a == b).count(), shared);
+    }
+}

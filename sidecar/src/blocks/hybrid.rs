@@ -1,0 +1,207 @@
+//! Finds the blocks after which a hybrid model can resume a prompt.
+//!
+//! Its layers form groups. Those with full attention keep every block, and are followed like any other engine. A *sparse*
+//! group keeps only some blocks, under the same names. A hit needs the blocks of the last window in each group with a
+//! sliding window, and the last block in each group with a state (vLLM's `KVCacheCoordinator`). For each block that meets
+//! this, the map has a synthetic entry with the hash [`resume_point`], and the index ends its matches there.
+
+use super::block::{Block, CHANGED, NO_SLOT, SYNTHETIC, Slot};
+use super::store::Dropped;
+use super::{BlockMap, slot_of};
+use crate::decode::{Attention, Medium, Removed, Stored};
+use crate::drops::DropReason;
+use hashbrown::HashMap;
+use prefixd_index::fingerprint::{HYBRID_MARKER, resume_point};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// Most sparse groups.
+const MAX_GROUPS: usize = 32;
+
+/// The sparse groups of an engine; none unless its model is hybrid.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Hybrid {
+    groups: Vec<Group>,
+    /// Block size for which the windows were counted.
+    block_size: u32,
+    /// Copies in each group, by name.
+    copies: HashMap<u64, [u8; MAX_GROUPS]>,
+    /// Parent and slot of each block that a sparse group has, with the name under which it has it.
+    links: BTreeSet<(Slot, Slot, u64)>,
+}
+
+#[derive(Copy, Clone, Debug, Serialize, Deserialize)]
+struct Group {
+    number: u32,
+    block_size: u32,
+    /// Tokens of the window; 0 for a state.
+    window: u32,
+}
+
+impl Hybrid {
+    pub(super) fn has_group(&self, number: u32) -> bool {
+        self.position(number).is_some()
+    }
+
+    /// Forgets all blocks, but not the groups.
+    pub(super) fn clear(&mut self) {
+        self.copies.clear();
+        self.links.clear();
+    }
+
+    /// Forgets the place of a block in its prompt.
+    pub(super) fn unlink(&mut self, parent: Slot, slot: Slot) {
+        self.links.extract_if((parent, slot, 0)..=(parent, slot, u64::MAX), |_| true).for_each(drop);
+    }
+
+    /// Blocks that must follow one that no sparse group has.
+    pub(super) fn longest_window(&self) -> u16 {
+        self.groups.iter().map(|group| self.window_blocks(group)).max().unwrap_or(0)
+    }
+
+    fn position(&self, number: u32) -> Option<usize> {
+        self.groups.iter().position(|group| group.number == number)
+    }
+
+    /// Blocks that a group needs before a hit's end. Names of smaller blocks can't be placed, so only the last one counts.
+    fn window_blocks(&self, group: &Group) -> u16 {
+        match group.block_size == self.block_size {
+            true => {
+                group.window.saturating_sub(1).div_ceil(self.block_size.max(1)).try_into().unwrap_or(u16::MAX).max(1)
+            }
+            false => 1,
+        }
+    }
+
+    /// Blocks that must follow the one with this name, if `before` must follow its parent.
+    fn blocks_to_resume(&self, name: u64, before: u16) -> u16 {
+        let copies = self.copies.get(&name).unwrap_or(&[0; MAX_GROUPS]);
+        let lacking = self.groups.iter().zip(copies).filter(|(_, copies)| **copies == 0);
+        lacking.map(|(group, _)| self.window_blocks(group)).fold(before.saturating_sub(1), u16::max)
+    }
+}
+
+impl BlockMap {
+    /// Adds blocks to a sparse group. They may come before those of the full attention.
+    pub(super) fn store_sparse(&mut self, event: &Stored) -> Result<(), Dropped> {
+        let Some(at) = self.hybrid.position(event.group).or_else(|| self.add_group(event)) else {
+            return Err((DropReason::OtherGroup, event.hashes.len()));
+        };
+        if event.medium == Medium::Gpu && event.block_size > self.hybrid.groups[at].block_size {
+            // The first event had only the end of a prompt.
+            self.hybrid.groups[at].block_size = event.block_size;
+            self.recount_windows();
+        }
+        for name in &event.hashes {
+            let copies = &mut self.hybrid.copies.entry(*name).or_insert([0; MAX_GROUPS])[at];
+            *copies = copies.saturating_add(1);
+            self.find(*name).into_iter().for_each(|slot| self.link_hybrid(slot, Some(*name)));
+        }
+        Ok(())
+    }
+
+    pub(super) fn remove_sparse(&mut self, event: &Removed) {
+        let Some(at) = self.hybrid.position(event.group) else { return };
+        for name in &event.hashes {
+            let Some(copies) = self.hybrid.copies.get_mut(name) else { continue };
+            copies[at] = copies[at].saturating_sub(1);
+            let is_gone = *copies == [0; MAX_GROUPS];
+            if is_gone {
+                self.hybrid.copies.remove(name);
+            }
+            if let Some(slot) = self.find(*name) {
+                if is_gone {
+                    self.hybrid.unlink(self.blocks[slot as usize].parent, slot);
+                }
+                self.update_resume_points(slot, *name);
+            }
+        }
+    }
+
+    fn add_group(&mut self, event: &Stored) -> Option<usize> {
+        let at = Some(self.hybrid.groups.len()).filter(|at| *at < MAX_GROUPS)?;
+        let window = if let Attention::Window(tokens) = event.attention { tokens } else { 0 };
+        self.hybrid.groups.push(Group { number: event.group, block_size: event.block_size, window });
+        self.recount_windows();
+        Some(at)
+    }
+
+    /// Finds all resume points again, after a change of the groups or of a block size.
+    fn recount_windows(&mut self) {
+        self.hybrid.block_size = self.block_size;
+        let longest = self.hybrid.longest_window();
+        for slot in 0..slot_of(self.blocks.len()) {
+            let block = &self.blocks[slot as usize];
+            if !block.has(SYNTHETIC | super::FREE) {
+                self.mark_hybrid(block.adapter);
+                self.set_blocks_to_resume(slot, longest);
+            }
+        }
+        for (_, slot, name) in self.hybrid.links.clone() {
+            self.update_resume_points(slot, name);
+        }
+    }
+
+    /// Records the place of a block in its prompt, and finds the resume points that depend on it.
+    pub(super) fn link_hybrid(&mut self, slot: Slot, name: Option<u64>) {
+        if self.hybrid.groups.is_empty() {
+            return;
+        }
+        if self.hybrid.block_size != self.block_size {
+            self.recount_windows();
+        }
+        if let Some(name) = name.filter(|name| self.hybrid.copies.contains_key(name)) {
+            self.hybrid.links.insert((self.blocks[slot as usize].parent, slot, name));
+            self.update_resume_points(slot, name);
+        }
+    }
+
+    /// Updates a block, and those after it as far as that changes anything: at most one window.
+    fn update_resume_points(&mut self, slot: Slot, name: u64) {
+        let mut open = vec![(slot, name)];
+        while let Some((slot, name)) = open.pop() {
+            let parent = self.blocks.get(self.blocks[slot as usize].parent as usize);
+            let blocks = self.hybrid.blocks_to_resume(name, parent.map_or(0, |parent| parent.blocks_to_resume));
+            if self.set_blocks_to_resume(slot, blocks) {
+                let children = self.hybrid.links.range((slot, 0, 0)..=(slot, NO_SLOT, 0));
+                open.extend(children.map(|(_, child, name)| (*child, *name)));
+            }
+        }
+    }
+
+    /// Returns true if the value is new.
+    pub(super) fn set_blocks_to_resume(&mut self, slot: Slot, blocks: u16) -> bool {
+        let block = &mut self.blocks[slot as usize];
+        let before = std::mem::replace(&mut block.blocks_to_resume, blocks);
+        let (hash, end_tokens, adapter) = (resume_point(block.fingerprint), block.end_tokens, block.adapter);
+        if (before == 0) != (blocks == 0) {
+            self.set_synthetic(hash, end_tokens, adapter, blocks == 0);
+        }
+        before != blocks
+    }
+
+    /// Tells the index that the model is hybrid. Each report of blocks repeats it, so that it is never the oldest entry.
+    pub(super) fn mark_hybrid(&mut self, adapter: u16) {
+        if !self.hybrid.groups.is_empty()
+            && let Some(slot) = self.set_synthetic(HYBRID_MARKER, 0, adapter, true)
+        {
+            let marker = &mut self.blocks[slot as usize];
+            marker.reported = 0;
+            if marker.set(CHANGED) {
+                self.changed.push_back(slot);
+            }
+        }
+    }
+
+    fn set_synthetic(&mut self, hash: u64, end_tokens: u32, adapter: u16, is_held: bool) -> Option<Slot> {
+        let name = hash ^ u64::from(adapter);
+        let slot = self.find(name).or_else(|| {
+            let mut entry = Block::new(name, hash, NO_SLOT, end_tokens, adapter);
+            entry.set(SYNTHETIC);
+            is_held.then(|| self.insert(entry))
+        })?;
+        // Forgets no block, since the caller may be using any.
+        self.change_one(slot, |entry| entry.gpu_copies = is_held.into());
+        Some(slot)
+    }
+}

@@ -1,0 +1,230 @@
+//! Adds the blocks of an event to the map.
+
+use super::BlockMap;
+use super::block::{Block, INFERRED, NO_SLOT, Slot};
+use crate::decode::{Adapter, Attention, ExtraKey, Medium, Stored};
+use crate::drops::DropReason;
+use prefixd_index::fingerprint;
+use prefixd_index::sgl_router::{self, PageDigest};
+
+/// Most votes for the block size, so that as many blocks of another size replace it.
+const MAX_VOTES: usize = 64;
+
+/// Why blocks of an event were not stored, and their number.
+pub(super) type Dropped = (DropReason, usize);
+
+/// Where a stored event continues a prompt.
+pub(super) struct Continuation {
+    pub(super) parent: Slot,
+    /// Prefix hash of the previous block. At the beginning of a salted prompt it comes from the salt.
+    parent_hash: Option<u64>,
+    end_tokens: u32,
+    adapter: u16,
+    /// Digest that belongs to `parent_hash`, if prefix hashes are those of SGLang's router.
+    page_digest: Option<PageDigest>,
+}
+
+impl Continuation {
+    /// The beginning of a prompt.
+    pub(super) fn start(adapter: u16, salt: Option<&str>) -> Self {
+        let (parent_hash, page_digest) = (salt.map(fingerprint::salt_root), salt.map(sgl_router::salt_root));
+        Self { parent: NO_SLOT, parent_hash, end_tokens: 0, adapter, page_digest }
+    }
+}
+
+impl BlockMap {
+    /// Returns an error for the first block that can't be stored, which ends the event.
+    pub(super) fn store(&mut self, event: &Stored) -> Result<(), Dropped> {
+        let all = event.hashes.len();
+        if event.medium == Medium::Unknown {
+            return Err((DropReason::UnknownMedium, all));
+        }
+        let is_followed = match event.attention {
+            Attention::Window(_) | Attention::State => return self.store_sparse(event),
+            Attention::WholePrefix => *self.group.get_or_insert(event.group) == event.group,
+            Attention::Unspecified if self.hybrid.has_group(event.group) => return self.store_sparse(event),
+            Attention::Unspecified => self.group.unwrap_or(0) == event.group,
+            Attention::Other => false,
+        };
+        if !is_followed {
+            return Err((DropReason::OtherGroup, all));
+        }
+        if event.tokens.is_empty() {
+            return self.store_by_name(event);
+        }
+        if event.block_size == 0 || Some(event.tokens.len()) != all.checked_mul(event.block_size as usize) {
+            return Err((DropReason::SkippedBlocks, all));
+        }
+        let blocks_per_name = self.blocks_per_name(event).ok_or((DropReason::OtherBlockSize, all))?;
+        match self.continuation(event) {
+            Ok(at) => self.store_after(at, event, blocks_per_name),
+            Err(reason) => {
+                if reason == DropReason::UnknownParent && event.medium == Medium::Gpu && self.page_digests.is_none() {
+                    self.orphans.add(event);
+                }
+                Err((reason, all))
+            }
+        }
+    }
+
+    /// Stores the blocks of an event whose tokens are complete.
+    pub(super) fn store_after(&mut self, mut at: Continuation, event: &Stored, per_name: u8) -> Result<(), Dropped> {
+        let (all, size) = (event.hashes.len(), self.block_size as usize);
+        if per_name > 1 {
+            self.enable_aliases();
+        }
+        self.mark_hybrid(at.adapter);
+        for (position, (name, tokens)) in
+            event.hashes.iter().zip(event.tokens.chunks(size * usize::from(per_name))).enumerate()
+        {
+            let dropped = |reason| (reason, all - position);
+            let (inner, last) = tokens.split_at(tokens.len() - size);
+            for tokens in inner.chunks(size) {
+                let hash = self.prefix_hash(&mut at, tokens, fingerprint::content_hash(tokens));
+                self.append(&mut at, None, hash).map_err(dropped)?;
+            }
+            let content = content_hash(event, position, last).ok_or(dropped(DropReason::UnknownKey))?;
+            let hash = self.prefix_hash(&mut at, last, content);
+            let slot = self.append(&mut at, Some(*name), hash).map_err(dropped)?;
+            match event.medium {
+                Medium::Gpu => self.store_in_gpu(slot),
+                // vLLM lists all blocks of its chunks. Those that begin alike share blocks, which it removes once for each.
+                Medium::Host if per_name == 1 && event.attention == Attention::WholePrefix => {
+                    self.change(slot, |block| block.add_copy(Medium::Host));
+                }
+                medium => self.store_chunk(slot, per_name, medium),
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a copy of a block that the engine has named.
+    pub(super) fn store_in_gpu(&mut self, slot: Slot) {
+        self.change(slot, |block| {
+            if block.unset(INFERRED) {
+                block.gpu_copies = 0;
+            }
+            block.add_copy(Medium::Gpu);
+        });
+    }
+
+    /// Finds or inserts the next block of a prompt, and moves `at` behind it. Without a name, the hash is its name.
+    pub(super) fn append(&mut self, at: &mut Continuation, name: Option<u64>, hash: u64) -> Result<Slot, DropReason> {
+        at.end_tokens = at.end_tokens.saturating_add(self.block_size);
+        let known = name.and_then(|name| self.find(name)).or_else(|| self.alias(name, at.adapter, hash));
+        let slot = known.unwrap_or_else(|| {
+            let name = name.unwrap_or(hash ^ u64::from(at.adapter));
+            self.insert(Block::new(name, hash, at.parent, at.end_tokens, at.adapter))
+        });
+        let block = &self.blocks[slot as usize];
+        if block.fingerprint != hash || block.adapter != at.adapter {
+            return Err(DropReason::AmbiguousName);
+        }
+        if let (Some(digests), Some(digest)) = (&mut self.page_digests, at.page_digest) {
+            digests.resize(self.blocks.len(), PageDigest::default());
+            digests[slot as usize] = digest;
+        }
+        (at.parent, at.parent_hash) = (slot, Some(hash));
+        self.link_hybrid(slot, name);
+        Ok(slot)
+    }
+
+    /// Number of blocks that each name of an event stands for; `None` if its size fits no block.
+    ///
+    /// The engine's settings give the block size, or a divisor of it. Events of the GPU can outvote it, and each other.
+    fn blocks_per_name(&mut self, event: &Stored) -> Option<u8> {
+        let (size, names) = (event.block_size, event.hashes.len());
+        let current = if self.block_size > 0 { self.block_size } else { self.declared_block_size };
+        if size == current || current == 0 {
+            (self.block_size, self.block_size_votes) = (size, (self.block_size_votes + names).min(MAX_VOTES));
+            return Some(1);
+        }
+        if event.medium != Medium::Gpu {
+            let blocks = u8::try_from(size / current).ok().filter(|_| size.is_multiple_of(current));
+            return blocks.inspect(|_| self.block_size = current);
+        }
+        // A single short block is the end of a prompt.
+        if size < current && names == 1 {
+            return None;
+        }
+        self.block_size_votes = self.block_size_votes.saturating_sub(names);
+        if self.block_size_votes > 0 {
+            return None;
+        }
+        if !self.blocks.is_empty() {
+            self.clear();
+        }
+        (self.block_size, self.block_size_votes) = (size, names.min(MAX_VOTES));
+        Some(1)
+    }
+
+    /// Prefix hash of the next block.
+    fn prefix_hash(&self, at: &mut Continuation, tokens: &[u32], content: u64) -> u64 {
+        if self.page_digests.is_none() {
+            return at.parent_hash.map_or(content, |parent| fingerprint::chained(parent, content));
+        }
+        let digest = sgl_router::page_digest(at.page_digest.as_ref(), tokens);
+        at.page_digest = Some(digest);
+        sgl_router::key(&digest, self.adapters.get(usize::from(at.adapter)).map_or("", String::as_str))
+    }
+
+    /// Index of the adapter of an event.
+    pub(super) fn adapter_of(&mut self, event: &Stored) -> Result<u16, DropReason> {
+        match &event.adapter {
+            Adapter::Base => self.adapter(""),
+            Adapter::Named(name) => self.adapter(name),
+            Adapter::Unnamed => Err(DropReason::UnnamedAdapter),
+        }
+    }
+
+    pub(super) fn continuation(&mut self, event: &Stored) -> Result<Continuation, DropReason> {
+        let adapter = self.adapter_of(event)?;
+        let has_media = || event.extra_keys.iter().flatten().any(|key| matches!(key, ExtraKey::Media { .. }));
+        if self.page_digests.is_some() && has_media() {
+            return Err(DropReason::UnknownKey);
+        }
+        let Some(name) = event.parent else {
+            return Ok(Continuation::start(adapter, salt(event).or(event.salt.as_deref())));
+        };
+        let parent = self.find(name).filter(|parent| self.blocks[*parent as usize].adapter == adapter);
+        let parent = parent.ok_or(DropReason::UnknownParent)?;
+        if event.medium == Medium::Gpu {
+            self.regain(parent);
+        }
+        let block = &self.blocks[parent as usize];
+        let page_digest = self.page_digests.as_ref().and_then(|digests| digests.get(parent as usize)).copied();
+        Ok(Continuation {
+            parent,
+            parent_hash: Some(block.fingerprint),
+            end_tokens: block.end_tokens,
+            adapter,
+            page_digest,
+        })
+    }
+}
+
+/// Content hash of a block of an event; `None` if its name depends on something unknown.
+pub(super) fn content_hash(event: &Stored, position: usize, tokens: &[u32]) -> Option<u64> {
+    let keys = keys(event, position);
+    let keys = &keys[..keys.len() - usize::from(position == 0 && salt(event).is_some())];
+    keys.iter().try_fold(fingerprint::content_hash(tokens), |content, key| match key {
+        ExtraKey::Media { id, offset } => Some(fingerprint::with_media(content, id, *offset)),
+        ExtraKey::Text(_) | ExtraKey::Other => None,
+    })
+}
+
+/// The salt, which vLLM sends as the last key of a prompt's first block.
+fn salt(event: &Stored) -> Option<&str> {
+    match keys(event, 0).last() {
+        Some(ExtraKey::Text(salt)) if event.parent.is_none() => Some(salt),
+        _ => None,
+    }
+}
+
+/// Keys of a block without the name of its adapter, which vLLM repeats there.
+fn keys(event: &Stored, position: usize) -> &[ExtraKey] {
+    match (event.extra_keys.get(position).map_or(&[][..], Vec::as_slice), &event.adapter) {
+        ([ExtraKey::Text(first), rest @ ..], Adapter::Named(name)) if first == name => rest,
+        (keys, _) => keys,
+    }
+}

@@ -1,0 +1,180 @@
+use super::*;
+use crate::decode::{Attention, ExtraKey, Stored};
+use prefixd_index::fingerprint::{self, HYBRID_MARKER, resume_point};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+const BLOCK: usize = 2;
+
+/// A map, and the tiers in the index after its reports.
+#[derive(Default)]
+struct Run {
+    map: BlockMap,
+    index: BTreeMap<u64, u8>,
+}
+
+impl Run {
+    fn apply(&mut self, event: Event) {
+        self.map.apply(&event);
+        self.report();
+    }
+
+    fn store(&mut self, event: Stored) {
+        self.apply(Event::Stored(event));
+    }
+
+    fn remove(&mut self, hashes: &[u64], medium: Medium, group: u32) {
+        self.apply(Event::Removed(Removed { hashes: hashes.into(), medium, group }));
+    }
+
+    fn report(&mut self) {
+        let changes = self.map.take_changes(usize::MAX, 0);
+        if changes.cleared {
+            self.index.clear();
+        }
+        changes.removed.iter().for_each(|(_, hash)| _ = self.index.remove(hash));
+        for chain in &changes.stored {
+            self.index.extend(chain.hashes.iter().map(|hash| (*hash, chain.tier)));
+        }
+    }
+
+    /// Tier of each block of a prompt.
+    fn tiers(&self, prompt: &[u32]) -> Vec<u8> {
+        fingerprint::chain(prompt, BLOCK).map(|hash| self.index.get(&hash).copied().unwrap_or(0)).collect()
+    }
+}
+
+/// The engine's names of the blocks of a prompt.
+fn names(prompt: &[u32]) -> Vec<u64> {
+    fingerprint::chain(prompt, BLOCK).map(|hash| !hash).collect()
+}
+
+/// Event with some blocks of a prompt.
+fn stored(prompt: &[u32], blocks: Range<usize>) -> Stored {
+    Stored {
+        hashes: names(prompt)[blocks.clone()].into(),
+        parent: blocks.start.checked_sub(1).map(|parent| names(prompt)[parent]),
+        tokens: prompt[blocks.start * BLOCK..blocks.end * BLOCK].into(),
+        block_size: BLOCK as u32,
+        attention: Attention::WholePrefix,
+        ..Stored::default()
+    }
+}
+
+const PROMPT: [u32; 12] = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12];
+
+#[test]
+fn resume_points_follow_the_rules_of_all_groups() {
+    // Group 1 has a window of three blocks, and group 2 a state.
+    let kinds = [Attention::WholePrefix, Attention::Window(3 * BLOCK as u32), Attention::State];
+    for seed in 0..100 {
+        let (mut rng, mut run) = (StdRng::seed_from_u64(seed), Run::default());
+        let (mut prompts, mut held) = (BTreeSet::new(), BTreeSet::new());
+        for step in 0..60 {
+            let prompt: Vec<u32> = (0..6).flat_map(|_| [u32::from(rng.random_bool(0.15)); BLOCK]).collect();
+            let first_group = rng.random_range(0..3);
+            for group in (0..3).map(|group| (group + first_group) % 3) {
+                let mut event = Stored { group, attention: kinds[group as usize], ..stored(&prompt, 0..6) };
+                if group > 0 {
+                    event.hashes.retain(|name| rng.random_bool(0.5) && held.insert((group, *name)));
+                }
+                run.store(event);
+                let name = names(&prompt)[rng.random_range(0..6)];
+                if held.remove(&(group, name)) {
+                    run.remove(&[name], Medium::Gpu, group);
+                }
+            }
+            prompts.insert(prompt);
+            assert!(run.index.contains_key(&HYBRID_MARKER));
+            for prompt in &prompts {
+                let has = |group, blocks: Range<usize>| {
+                    names(prompt)[blocks].iter().all(|name| held.contains(&(group, *name)))
+                };
+                for (hash, end) in fingerprint::chain(prompt, BLOCK).zip(1usize..) {
+                    let resumes = has(1, end.saturating_sub(3)..end) && has(2, end - 1..end);
+                    assert_eq!(
+                        run.index.contains_key(&resume_point(hash)),
+                        resumes,
+                        "seed {seed}, step {step}, block {end}"
+                    );
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn a_chunk_stands_for_all_its_blocks() {
+    let own = names(&PROMPT);
+    let by_name = [own[2], own[5]].map(|name| Stored { hashes: vec![name], medium: Medium::Host, ..Stored::default() });
+    let of_lmcache = |hashes: [u64; 2]| {
+        let chunks = Stored { hashes: hashes.into(), block_size: 3 * BLOCK as u32, ..stored(&PROMPT, 0..6) };
+        vec![Stored { medium: Medium::Host, attention: Attention::Unspecified, ..chunks }]
+    };
+    for (events, last) in [(by_name.into(), own[5]), (of_lmcache([own[2], own[5]]), own[5]), (of_lmcache([7, 8]), 8)] {
+        let mut run = Run::default();
+        run.store(stored(&PROMPT, 0..6));
+        events.iter().chain(&events).for_each(|event: &Stored| run.store(event.clone()));
+        run.remove(&own, Medium::Gpu, 0);
+        assert_eq!(run.tiers(&PROMPT), [2; 6]);
+        run.remove(&[last], Medium::Host, 0);
+        assert_eq!(run.tiers(&PROMPT), [2, 2, 2, 0, 0, 0]);
+    }
+}
+
+#[test]
+fn an_odd_first_event_does_not_fix_the_block_size() {
+    let odd =
+        |size: u32| Stored { hashes: vec![7], tokens: (0..size).collect(), block_size: size, ..stored(&PROMPT, 0..1) };
+    for (declared, first_size) in [(2, 1), (0, 1), (1, 1), (0, 4), (4, 4)] {
+        let mut run = Run::default();
+        run.map.declare_block_size(declared);
+        [odd(first_size), stored(&PROMPT, 0..6), odd(1), odd(4)].into_iter().for_each(|event| run.store(event));
+        assert_eq!((run.map.block_size(), run.tiers(&PROMPT)), (2, vec![1; 6]), "{declared}, {first_size}");
+    }
+}
+
+#[test]
+fn an_image_changes_the_hashes_from_its_block_on() {
+    let mut run = Run::default();
+    let image = vec![ExtraKey::Media { id: "a".into(), offset: 1 }];
+    run.store(Stored { extra_keys: vec![vec![], image, vec![]], ..stored(&PROMPT, 0..3) });
+    let mut contents: Vec<u64> = PROMPT.chunks(BLOCK).take(3).map(fingerprint::content_hash).collect();
+    contents[1] = fingerprint::with_media(contents[1], "a", 1);
+    assert!(fingerprint::chain_of_contents(None, contents.into_iter()).all(|hash| run.index.contains_key(&hash)));
+    assert_eq!(run.tiers(&PROMPT[..6]), [1, 0, 0]);
+}
+
+#[test]
+fn adopted_blocks_prove_their_ancestors_until_they_are_removed() {
+    let (mut run, own) = (Run::default(), names(&PROMPT));
+    let hashes: Vec<u64> = fingerprint::chain(&PROMPT, BLOCK).collect();
+    run.store(stored(&PROMPT, 3..5));
+    run.store(stored(&PROMPT, 5..6));
+    let [orphan] = run.map.take_orphans().try_into().unwrap();
+    assert_eq!(orphan.content_hashes, [[7, 8], [9, 10]].map(|block| fingerprint::content_hash(&block)));
+    assert_eq!(run.map.adopt(&orphan, &hashes[..3]), 6);
+    run.report();
+    assert_eq!(run.tiers(&PROMPT), [1; 6]);
+
+    // Another prompt shares the first block, which then has a name and outlives the others.
+    let other = [1, 2, 20, 21];
+    run.store(stored(&other, 1..2));
+    let [orphan] = run.map.take_orphans().try_into().unwrap();
+    run.map.adopt(&orphan, &hashes[..1]);
+    run.remove(&own[2..], Medium::Gpu, 0);
+    assert_eq!((run.tiers(&PROMPT), run.tiers(&other)), (vec![1, 0, 0, 0, 0, 0], vec![1, 1]));
+    run.remove(&names(&other), Medium::Gpu, 0);
+    assert_eq!((run.index.len(), run.map.held()), (0, 0));
+}
+
+#[test]
+fn an_orphan_that_was_removed_is_not_adopted() {
+    let mut run = Run::default();
+    run.store(stored(&PROMPT, 1..3));
+    let [orphan] = run.map.take_orphans().try_into().unwrap();
+    run.remove(&names(&PROMPT)[2..3], Medium::Gpu, 0);
+    assert_eq!(run.map.adopt(&orphan, &[fingerprint::content_hash(&[1, 2])]), 0);
+}

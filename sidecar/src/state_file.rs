@@ -1,0 +1,117 @@
+//! The blocks of a replica in a file, so that the next sidecar continues where this one stopped. An engine announces a
+//! block only once, and soon can't repeat that. The file has hashes, but no tokens.
+
+use crate::blocks::BlockMap;
+use crate::reporter::{Identity, Reporter};
+use crate::subscription::Position;
+use prefixd_storage::atomic_file::{read_synced, write_atomically};
+use prefixd_storage::codec::{self, Magic};
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use tokio::task::JoinHandle;
+use xxhash_rust::xxh3::xxh3_128;
+
+const MAGIC: Magic = *b"PXSB";
+/// Version of the format. Raise it with every change of [`BlockMap`]'s fields; files of other versions are ignored.
+const VERSION: u16 = 1;
+const MAX_BYTES: usize = 2 << 30;
+const EXTENSION: &str = "blocks";
+/// Minimum interval between two writes. It grows with the map, to limit the rate to 400 KB/s.
+const INTERVAL: Duration = Duration::from_secs(10);
+const INTERVAL_PER_BLOCK: Duration = Duration::from_micros(100);
+/// Age at which the files of other replicas are removed.
+const MAX_AGE: Duration = Duration::from_secs(7 * 24 * 3_600);
+
+/// Content of a file: the start of the engine's process, the last message, and the blocks after it.
+pub(crate) type Saved = (Option<f64>, Position, BlockMap);
+
+/// The default folder of the files, for the current user.
+pub fn default_state_dir() -> PathBuf {
+    std::env::temp_dir().join(format!("prefixd-sidecar-{}", rustix::process::geteuid().as_raw()))
+}
+
+/// The file of one replica.
+pub(crate) struct StateFile {
+    path: PathBuf,
+    saved: Option<Position>,
+    saved_at: Instant,
+    writing: Option<JoinHandle<()>>,
+}
+
+impl StateFile {
+    /// Finds the file of a replica and reads it, if it exists and is valid. Creates the folder. It blocks.
+    ///
+    /// # Errors
+    /// The folder can't be created, or other users can write to it.
+    pub(crate) fn open(dir: &Path, identity: &Identity) -> io::Result<(Self, Option<Saved>)> {
+        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        let (folder, user) = (fs::metadata(dir)?, rustix::process::geteuid().as_raw());
+        if dir == default_state_dir() && (folder.uid() != user || folder.mode() & 0o022 != 0) {
+            return Err(io::Error::other("other users can write to it"));
+        }
+        let Identity { tenant_id, model_id, replica, .. } = identity;
+        let names = format!("{:?}", [tenant_id, model_id, &replica.replica_id, &replica.hash_scheme]);
+        let path = dir.join(format!("{:032x}.{EXTENSION}", xxh3_128(names.as_bytes())));
+        let saved = read(&path).unwrap_or_else(|error| {
+            tracing::warn!(file = %path.display(), %error, "ignoring the blocks that the last sidecar saved");
+            None
+        });
+        remove_old_files(dir);
+        Ok((Self { path, saved: None, saved_at: Instant::now(), writing: None }, saved))
+    }
+
+    /// Starts to write the blocks, if they have changed and the last write was long enough ago.
+    pub(crate) fn save_if_due(&mut self, reporter: &Reporter) {
+        let interval = INTERVAL.max(INTERVAL_PER_BLOCK * u32::try_from(reporter.map().slots()).unwrap_or(u32::MAX));
+        if self.saved_at.elapsed() >= interval && self.writing.as_ref().is_none_or(JoinHandle::is_finished) {
+            self.start_writing(reporter);
+        }
+    }
+
+    /// Writes the blocks for the last time.
+    pub(crate) async fn close(mut self, reporter: &Reporter) {
+        self.wait().await;
+        self.start_writing(reporter);
+        self.wait().await;
+    }
+
+    async fn wait(&mut self) {
+        if let Some(writing) = self.writing.take() {
+            _ = writing.await;
+        }
+    }
+
+    fn start_writing(&mut self, reporter: &Reporter) {
+        let Some(position) = reporter.position().filter(|position| self.saved != Some(*position)) else { return };
+        let (path, is_first) = (self.path.clone(), self.saved.replace(position).is_none());
+        self.saved_at = Instant::now();
+        let content = (reporter.identity().started_at, position, reporter.map());
+        let bytes = codec::encode_within(MAGIC, VERSION, &content, MAX_BYTES).map_err(io::Error::other);
+        self.writing = Some(tokio::task::spawn_blocking(move || {
+            if let Err(error) = bytes.and_then(|bytes| write_atomically(&path, &bytes))
+                && is_first
+            {
+                tracing::warn!(file = %path.display(), %error, "can't save the engine's blocks: check --state-dir");
+            }
+        }));
+    }
+}
+
+fn read(path: &Path) -> io::Result<Option<Saved>> {
+    let Some(bytes) = read_synced(path, MAX_BYTES)? else { return Ok(None) };
+    let (started_at, position, map): Saved =
+        codec::decode_within(MAGIC, VERSION..=VERSION, &bytes, MAX_BYTES).map_err(io::Error::other)?;
+    Ok(Some((started_at, position, map.restored())))
+}
+
+fn remove_old_files(dir: &Path) {
+    for path in fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()) {
+        let age = fs::metadata(&path).ok().and_then(|file| file.modified().ok()?.elapsed().ok());
+        if path.extension().is_some_and(|extension| extension == EXTENSION) && age.is_some_and(|age| age > MAX_AGE) {
+            _ = fs::remove_file(path);
+        }
+    }
+}

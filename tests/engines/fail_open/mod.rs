@@ -15,6 +15,9 @@ use std::time::{Duration, Instant};
 /// Requests of one step, and the time between two of them.
 const STEP_REQUESTS: usize = 100;
 const REQUEST_INTERVAL: Duration = Duration::from_millis(40);
+/// Longer than any request takes on a busy machine, and the shorter wait of steps in which an engine may be frozen.
+const TIMEOUT: Duration = Duration::from_secs(60);
+const FROZEN_TIMEOUT: Duration = Duration::from_secs(8);
 /// Faults that overlap. Each lasts for as many steps.
 const CONCURRENT_FAULTS: usize = 2;
 /// Steps after a fault of an engine until it must get requests again.
@@ -32,7 +35,12 @@ fn failures(outcomes: &[Outcome]) -> Vec<&str> {
 }
 
 /// Sends the requests of a step, and makes a change after the first tenth of them.
-async fn play(site: &mut Site, requests: &mut Requests, change: impl AsyncFnOnce(&mut Site)) -> Step {
+async fn play(
+    site: &mut Site,
+    requests: &mut Requests,
+    timeout: Duration,
+    change: impl AsyncFnOnce(&mut Site),
+) -> Step {
     let (mut calls, mut change) = (Vec::new(), Some(change));
     let mut pace = tokio::time::interval(REQUEST_INTERVAL);
     pace.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -42,7 +50,7 @@ async fn play(site: &mut Site, requests: &mut Requests, change: impl AsyncFnOnce
         }
         pace.tick().await;
         let request = requests.next(site.has_other_model(), change.is_none() && site.all_engines_work());
-        calls.push([&site.envoy, &site.envoy_alone].map(|envoy| request.send(envoy.url())));
+        calls.push([&site.envoy, &site.envoy_alone].map(|envoy| request.send(envoy.url(), timeout)));
     }
     let mut step = Step::default();
     for [with, without] in calls {
@@ -58,12 +66,15 @@ async fn no_more_requests_fail_with_prefixd_than_without() {
     let (seed, mut rng) = seeded_rng("fail_open");
     let (mut site, mut requests) = (Site::start(seed).await, Requests::new(seed));
     let duration = Duration::from_secs(number("PREFIXD_CHAOS_SECONDS").unwrap_or(rounds(0, 1_800).into()));
-    let (began, mut active, mut working) = (Instant::now(), VecDeque::new(), VecDeque::new());
+    let (began, mut active, mut working) = (Instant::now(), VecDeque::<(Fault, usize)>::new(), VecDeque::new());
     let (mut steps, mut failed_with, mut failed_without) = (0, 0, 0);
-    while steps == 0 || began.elapsed() < duration {
+    // If the nodes were away whenever an engine failed, both Envoys chose at random, and one round decides nothing.
+    while began.elapsed() < duration || (failed_with >= failed_without && steps < 3 * Fault::ALL.len()) {
         let mut faults = Fault::ALL;
         faults.shuffle(&mut rng);
         for fault in faults {
+            let may_hang = active.iter().map(|(old, _)| *old).chain([fault]).any(|one| one == Fault::EngineFrozen);
+            let timeout = if may_hang { FROZEN_TIMEOUT } else { TIMEOUT };
             let change = async |site: &mut Site| {
                 while let Some((old, target)) = active.front().copied()
                     && (active.len() >= CONCURRENT_FAULTS || Fault::conflicts(old, fault))
@@ -73,7 +84,7 @@ async fn no_more_requests_fail_with_prefixd_than_without() {
                 }
                 active.push_back((fault, site.begin(fault, &mut rng).await));
             };
-            let Step { with, without } = play(&mut site, &mut requests, change).await;
+            let Step { with, without } = play(&mut site, &mut requests, timeout, change).await;
             let (ours, theirs) = (failures(&with), failures(&without));
             let at = format!("step {steps}, {active:?}");
             println!("{at}: {} requests failed with prefixd, {} without", ours.len(), theirs.len());

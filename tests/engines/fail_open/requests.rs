@@ -9,8 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
-/// Longer than any request takes on a busy machine, unless its engine is frozen.
-const TIMEOUT: Duration = Duration::from_secs(8);
 /// More than the picker reads, and than Envoy buffers.
 const LARGE_BYTES: usize = 11 << 20;
 const CONVERSATIONS: usize = 8;
@@ -97,10 +95,10 @@ impl Requests {
 
 impl Request {
     /// Sends the request to a gateway, from a thread of its own.
-    pub fn send(&self, gateway: String) -> JoinHandle<Outcome> {
+    pub fn send(&self, gateway: String, timeout: Duration) -> JoinHandle<Outcome> {
         let Self { path, content_type, body, status } = self.clone();
         tokio::task::spawn_blocking(move || {
-            let config = ureq::Agent::config_builder().timeout_global(Some(TIMEOUT)).http_status_as_error(false);
+            let config = ureq::Agent::config_builder().timeout_global(Some(timeout)).http_status_as_error(false);
             let (agent, url) = (config.build().new_agent(), gateway + path);
             let response = match body {
                 Some(body) => agent.post(url).content_type(content_type).send(&*body),

@@ -6,7 +6,7 @@ use prefixd_harness::durations::Durations;
 use prefixd_harness::http::metric;
 use prefixd_harness::options::{rounds, seeded_rng, sized};
 use prefixd_harness::producer::{Producer, block_hash};
-use prefixd_harness::traffic::Traffic;
+use prefixd_harness::traffic::{NO_EXPIRY, Traffic};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use std::collections::BTreeMap;
@@ -99,7 +99,7 @@ async fn start_corrupt_node(cluster: &mut Cluster, i: usize, corruption: &str) -
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corrupt_files_never_lose_data_silently() {
     let (seed, mut rng) = seeded_rng("4 corrupt files");
-    let mut cluster = Cluster::new(NODES as u32, &["--snapshot-log-entries=100", "--keep-log-entries=20"]);
+    let mut cluster = Cluster::new(NODES as u32, &["--snapshot-log-entries=100", "--keep-log-entries=20", NO_EXPIRY]);
     cluster.start().await;
     let traffic = Traffic::start(&cluster);
     traffic.wait_acknowledged(&[0, 1, 2], 100, &cluster).await;

@@ -3,13 +3,13 @@
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::durations::{Durations, ELECTION_MAX};
 use prefixd_harness::options::{is_long, rounds, seeded_rng, sized};
-use prefixd_harness::traffic::Traffic;
+use prefixd_harness::traffic::{NO_EXPIRY, Traffic};
 use rand::RngExt;
 use std::time::{Duration, Instant};
 
 const NODES: usize = 3;
 /// Low numbers, so that snapshots and purges happen meanwhile.
-const FLAGS: [&str; 2] = ["--snapshot-log-entries=400", "--keep-log-entries=100"];
+const FLAGS: [&str; 3] = ["--snapshot-log-entries=400", "--keep-log-entries=100", NO_EXPIRY];
 /// Medians of docs/RELIABILITY.md.
 const MEDIAN_WRITE_GAP: Duration = Duration::from_millis(2_000);
 const MEDIAN_UNTIL_WRITE: Duration = Duration::from_millis(2_500);

@@ -6,7 +6,7 @@ use prefixd_harness::durations::{Durations, ELECTION_MAX};
 use prefixd_harness::namespaces::{NamespaceNetwork, enter_namespaces};
 use prefixd_harness::network::Network;
 use prefixd_harness::options::{rounds, seeded_rng, sized};
-use prefixd_harness::traffic::Traffic;
+use prefixd_harness::traffic::{NO_EXPIRY, Traffic};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use std::time::{Duration, Instant};
@@ -95,6 +95,7 @@ async fn partition(
 
 /// Runs all kinds of partitions, one after the other.
 async fn run_partitions(how: &str, mut cluster: Cluster, network: &impl Network, seed: u64, mut rng: StdRng) {
+    cluster.nodes.iter_mut().for_each(|node| node.flags.push(NO_EXPIRY.to_owned()));
     cluster.start().await;
     let traffic = Traffic::start(&cluster);
     let (mut until_write, mut until_ready, total) =

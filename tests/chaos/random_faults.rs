@@ -7,7 +7,7 @@ use prefixd_harness::network::Network;
 use prefixd_harness::options::{is_long, number, seeded_rng};
 use prefixd_harness::proxy::Proxy;
 use prefixd_harness::shim::{WallClock, library};
-use prefixd_harness::traffic::Traffic;
+use prefixd_harness::traffic::{NO_EXPIRY, Traffic};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rustix::process::Signal;
@@ -201,9 +201,7 @@ async fn random_faults_break_no_invariant() {
     let library = library();
     let (seed, rng) = seeded_rng("14 random faults");
     let duration = Duration::from_secs(number("PREFIXD_CHAOS_SECONDS").unwrap_or(if is_long() { 3_600 } else { 60 }));
-    // Nothing may expire in a run of hours.
-    let ttl = "--default-ttl=24h";
-    let flags = ["--snapshot-log-entries=200", "--keep-log-entries=50", "--sweep-interval=5s", ttl];
+    let flags = ["--snapshot-log-entries=200", "--keep-log-entries=50", "--sweep-interval=5s", NO_EXPIRY];
     let (mut cluster, proxy) = Cluster::with_proxy(NODES as u32, &flags, seed);
     let clocks = cluster.nodes.iter_mut().map(|node| WallClock::install(node, library)).collect();
     let cluster_id = cluster.start().await[0].cluster_id.clone();

@@ -9,6 +9,9 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 use tonic::{Code, Status};
 
+/// Flag of nodes in a scenario that can take longer than the default time to live: expired entries would count as lost.
+pub const NO_EXPIRY: &str = "--default-ttl=24h";
+
 /// Producers, gateways and the invariant checker of one cluster.
 pub struct Traffic {
     pub producers: Vec<Producer>,

@@ -16,8 +16,8 @@ use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -106,18 +106,32 @@ async fn report(
 }
 
 /// Answer in JSON. It has the same fields without an engine, and status 200, so that callers need no error handling.
-fn answer(route: &Result<Route, Reason>, ticket: Option<String>) -> Value {
+#[derive(Serialize)]
+struct Answer<'a> {
+    endpoint: Option<String>,
+    url: Option<String>,
+    replica: Option<&'a str>,
+    reason: &'static str,
+    prompt_tokens: u32,
+    matched_tokens: u32,
+    estimated: bool,
+    token_ids: Option<&'a [u32]>,
+    headers: BTreeMap<&'static str, String>,
+    ticket: Option<String>,
+}
+
+fn answer(route: &Result<Route, Reason>, ticket: Option<String>) -> Answer<'_> {
     let (reason, route) = (reason_of(route), route.as_ref().ok());
-    json!({
-        "endpoint": route.map(|route| route.replica.engine.address.to_string()),
-        "url": route.map(|route| route.replica.url.to_string()),
-        "replica": route.map(|route| &*route.replica.id),
-        "reason": reason.as_str(),
-        "prompt_tokens": route.map_or(0, |route| route.prompt_tokens),
-        "matched_tokens": route.map_or(0, |route| route.cached_tokens),
-        "estimated": route.is_none_or(|route| route.is_estimate || !route.has_exact_length),
-        "token_ids": route.and_then(|route| route.token_ids.as_deref()),
-        "headers": route.iter().flat_map(|route| route.headers()).collect::<std::collections::BTreeMap<_, _>>(),
-        "ticket": ticket,
-    })
+    Answer {
+        endpoint: route.map(|route| route.replica.engine.address.to_string()),
+        url: route.map(|route| route.replica.url.to_string()),
+        replica: route.map(|route| &*route.replica.id),
+        reason: reason.as_str(),
+        prompt_tokens: route.map_or(0, |route| route.prompt_tokens),
+        matched_tokens: route.map_or(0, |route| route.cached_tokens),
+        estimated: route.is_none_or(|route| route.is_estimate || !route.has_exact_length),
+        token_ids: route.and_then(|route| route.token_ids.as_deref()),
+        headers: route.iter().flat_map(|route| route.headers()).collect(),
+        ticket,
+    }
 }

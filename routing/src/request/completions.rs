@@ -1,14 +1,11 @@
 //! Parser for the completions of the OpenAI API.
 
 use crate::request::fields::{Fields, Invalid};
-use crate::request::prompt::Content;
+use crate::request::prompt::{Content, MAX_PROMPTS};
 use serde::Deserialize;
 use serde::de::value::SeqAccessDeserializer;
 use serde::de::{self, Deserializer, IgnoredAny, SeqAccess, Visitor};
 use std::fmt;
-
-/// Most prompts of one request that count for its routing.
-const MAX_PROMPTS: usize = 16;
 
 /// Parses the prompts of a request.
 pub(super) fn parse(fields: &mut Fields<'_>) -> Result<Vec<Content>, Invalid> {

@@ -15,9 +15,13 @@ const VALUE_BYTES: usize = 160;
 const CONTAINER_VALUES: usize = 3;
 /// Most fields of a body. The APIs have fewer than a hundred.
 const MAX_FIELDS: usize = 256;
+/// Beginning of the keys whose text `serde_json` parses as JSON once more, without counting the depth that it has reached.
+const RESERVED_KEY: &str = "$serde_json::private::";
+/// Most bytes of such a key with all its characters escaped.
+const MAX_RESERVED_KEY_BYTES: usize = 256;
 
-/// A field has another type than in the API, or there is no memory for it.
-#[derive(Debug)]
+/// A field has another type than in the API, isn't safe to parse, or there is no memory for it.
+#[derive(Debug, PartialEq)]
 pub(super) struct Invalid;
 
 /// Fields of a body that aren't null.
@@ -40,12 +44,12 @@ impl<'a> Fields<'a> {
 
     /// Parses a field whose type takes at most a few times the memory of its text.
     pub(super) fn get<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, Invalid> {
-        self.parse(name, |json| 2 * json.len())
+        self.parse(name, |json| Ok(2 * json.len()))
     }
 
     /// Parses a field of any type.
     pub(super) fn value(&mut self, name: &str) -> Result<Option<Value>, Invalid> {
-        self.parse(name, |json| json.len() + count_values(json) * VALUE_BYTES)
+        self.parse(name, value_bytes)
     }
 
     /// Parses a list; empty if the field is absent.
@@ -64,11 +68,22 @@ impl<'a> Fields<'a> {
         names.iter().filter_map(named).collect()
     }
 
-    fn parse<T: DeserializeOwned>(&mut self, name: &str, bytes: fn(&[u8]) -> usize) -> Result<Option<T>, Invalid> {
+    /// Reserves the memory for a JSON text within a field, which may be parsed later.
+    pub(super) fn reserve_value(&mut self, json: &str) -> Result<(), Invalid> {
+        self.reserve(value_bytes(json.as_bytes())?)
+    }
+
+    fn reserve(&mut self, bytes: usize) -> Result<(), Invalid> {
+        self.memory.as_mut().is_none_or(|memory| memory.grow(bytes)).then_some(()).ok_or(Invalid)
+    }
+
+    fn parse<T: DeserializeOwned>(
+        &mut self,
+        name: &str,
+        bytes: fn(&[u8]) -> Result<usize, Invalid>,
+    ) -> Result<Option<T>, Invalid> {
         let Some(json) = self.raw.get(name).map(|raw| raw.get()) else { return Ok(None) };
-        if self.memory.as_mut().is_some_and(|memory| !memory.grow(bytes(json.as_bytes()))) {
-            return Err(Invalid);
-        }
+        self.reserve(bytes(json.as_bytes())?)?;
         serde_json::from_str(json).map(Some).map_err(|_| Invalid)
     }
 }
@@ -105,16 +120,31 @@ impl<'de> Visitor<'de> for FieldsVisitor {
     }
 }
 
-/// Number of values for which a JSON text needs memory.
-fn count_values(mut json: &[u8]) -> usize {
+/// Memory of a JSON text as a [`Value`].
+fn value_bytes(json: &[u8]) -> Result<usize, Invalid> {
+    Ok(json.len() + count_values(json)? * VALUE_BYTES)
+}
+
+/// Number of values for which a JSON text needs memory. Fails if it has a [`RESERVED_KEY`].
+fn count_values(mut json: &[u8]) -> Result<usize, Invalid> {
     let mut values = 1;
     while !json.is_empty() {
         let (before, string) = json.split_at(memchr(b'"', json).unwrap_or(json.len()));
         let count = |byte| memchr_iter(byte, before).count();
         values += count(b',') + CONTAINER_VALUES * (count(b'[') + count(b'{'));
         json = skip_string(string).unwrap_or_default();
+        if json.trim_ascii_start().starts_with(b":") && is_reserved(&string[..string.len() - json.len()]) {
+            return Err(Invalid);
+        }
     }
-    values
+    Ok(values)
+}
+
+/// True if a key, with its quotes and escapes, is a [`RESERVED_KEY`].
+fn is_reserved(key: &[u8]) -> bool {
+    matches!(key, [_, b'$' | b'\\', ..])
+        && key.len() <= MAX_RESERVED_KEY_BYTES
+        && serde_json::from_slice::<String>(key).is_ok_and(|key| key.starts_with(RESERVED_KEY))
 }
 
 /// Rest of a JSON text that begins with a string; `None` if the string doesn't end.
@@ -134,8 +164,8 @@ mod tests {
 
     #[test]
     fn text_is_no_value() {
-        assert_eq!(count_values(br#"{"a": "[1,2,3]", "b\",": [1, 2]}"#), 3 + 2 * CONTAINER_VALUES);
-        assert_eq!(count_values(br#"["\\", "", 1]"#), 3 + CONTAINER_VALUES, "an escaped backslash");
-        assert_eq!(count_values(br#"[1, "a,b\"#), 2 + CONTAINER_VALUES, "a string without an end");
+        assert_eq!(count_values(br#"{"a": "[1,2,3]", "b\",": [1, 2]}"#), Ok(3 + 2 * CONTAINER_VALUES));
+        assert_eq!(count_values(br#"["\\", "", 1]"#), Ok(3 + CONTAINER_VALUES), "an escaped backslash");
+        assert_eq!(count_values(br#"[1, "a,b\"#), Ok(2 + CONTAINER_VALUES), "a string without an end");
     }
 }

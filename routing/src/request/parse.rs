@@ -47,23 +47,36 @@ pub(crate) fn parse(body: Bytes, api: Api, memory: Option<HeldBytes>) -> Option<
 
 fn read_sequences(prompt: &mut Prompt, fields: &mut Fields<'_>) -> Result<(), Invalid> {
     let is_pooling = prompt.api == Api::Unknown && POOLING_FIELDS.iter().any(|name| fields.has(name));
+    // A known path decides, whatever other fields the body has.
+    let is_possible = |apis: &[Api]| prompt.api == Api::Unknown || apis.contains(&prompt.api);
     let one = |conversation| vec![Content::Chat(Box::new(conversation))];
     let (api, contents) = if prompt.api == Api::Other || is_pooling {
         (Api::Other, Vec::new())
-    } else if fields.has("messages") {
+    } else if fields.has("messages") && is_possible(&[Api::Chat, Api::Messages]) {
         let (list, tools) = (fields.list("messages")?, fields.list("tools")?);
         match prompt.api == Api::Messages || prompt.api == Api::Unknown && messages::has_shape(fields, &list, &tools) {
             true => (Api::Messages, one(messages::parse(fields, list, tools)?)),
             false => (Api::Chat, one(chat::parse(fields, list, tools)?)),
         }
-    } else if let Some(input) = fields.value("input")? {
+    } else if is_possible(&[Api::Responses])
+        && let Some(input) = fields.value("input")?
+    {
         match input.as_array().is_some_and(|items| !items.iter().all(Value::is_object)) {
             true => (Api::Other, Vec::new()),
             false => (Api::Responses, one(responses::parse(fields, input)?)),
         }
-    } else {
+    } else if is_possible(&[Api::Completions]) {
         (Api::Completions, completions::parse(fields)?)
+    } else {
+        return Err(Invalid);
     };
+    if let [Content::Chat(chat)] = &contents[..] {
+        // Chat templates get the arguments of tool calls as values.
+        let calls = chat.messages().iter().filter_map(|message| message["tool_calls"].as_array()).flatten();
+        calls
+            .filter_map(|call| call["function"]["arguments"].as_str())
+            .try_for_each(|json| fields.reserve_value(json))?;
+    }
     prompt.api = api;
     prompt.cache_salt = fields.get("cache_salt")?.unwrap_or_default();
     prompt.add_special_tokens = fields.get("add_special_tokens")?.unwrap_or(api == Api::Completions);

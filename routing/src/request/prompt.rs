@@ -5,6 +5,9 @@ use bytes::Bytes;
 use serde_json::{Map, Value};
 use std::sync::Arc;
 
+/// Most prompts of one request that count for its routing.
+pub(crate) const MAX_PROMPTS: usize = 16;
+
 /// API of a request.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Api {

@@ -21,6 +21,8 @@ fn the_path_or_else_the_shape_tells_the_api() {
         ("/v1/embeddings", json!({"input": "hi"}), Api::Other),
         ("", json!({"input": ["a", "b"]}), Api::Other),
         ("", json!({"query": "q", "documents": ["d"]}), Api::Other),
+        ("/v1/completions", json!({"prompt": "hi", "messages": messages, "input": "hi"}), Api::Completions),
+        ("/v1/responses", json!({"messages": messages, "prompt": "hi"}), Api::Unknown),
         ("", json!({"contents": []}), Api::Unknown),
         ("/v1/chat/completions", json!({"messages": 1}), Api::Unknown),
         ("", json!({"messages": [1]}), Api::Unknown),
@@ -32,6 +34,18 @@ fn the_path_or_else_the_shape_tells_the_api() {
     }
     for no_object in ["", "[]", "{} {}", "{\"model\": 1}"] {
         assert!(parse(no_object.into(), Api::Chat, None).is_none(), "{no_object}");
+    }
+}
+
+#[test]
+fn json_within_a_text_is_not_parsed_without_limits() {
+    let api = |message: &str| parse(format!(r#"{{"messages": [{message}]}}"#).into(), Api::Chat, None).unwrap().api;
+    for key in ["$serde_json::private::RawValue", r"\u0024serde\u005fjson::private::RawValue"] {
+        let object = format!(r#"{{"{key}" : "[]"}}"#);
+        assert_eq!(api(&format!(r#"{{"role": "user", "content": {object}}}"#)), Api::Unknown);
+        let calls = json!({"role": "assistant", "tool_calls": [{"function": {"arguments": object}}]});
+        assert_eq!(api(&calls.to_string()), Api::Unknown);
+        assert_eq!(api(&json!({"role": "user", "content": object}).to_string()), Api::Chat, "it may be talked about");
     }
 }
 

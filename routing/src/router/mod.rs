@@ -155,7 +155,7 @@ impl Router {
         let (tenant, prompt) = (self.pools.tenant(tenant)?, Arc::new(parse(body.to_vec().into(), Api::Unknown, None)?));
         let serving = filter::serving(&tenant.pools().registered, &prompt.model)?;
         let candidates = self.candidates(tenant, serving, &prompt.model, false).ok()?;
-        let (tokens, _) = self.tokenizer().tokenize(target(&candidates, &prompt, None), prompt, true);
+        let (tokens, _) = self.tokenizer().tokenize(target(&candidates, &prompt, None, None), prompt, true);
         Some(tokens.await?.into_iter().next()?.ids)
     }
 
@@ -279,8 +279,9 @@ impl Router {
             false if has_reports => Need::Blocks,
             false => Need::None,
         };
-        let Identified { sequences, token_ids, rest } =
-            identifier.identify(target(candidates, prompt, request.authorization), scheme, prompt, need).await;
+        let Identified { sequences, token_ids, rest } = identifier
+            .identify(target(candidates, prompt, request.pool, request.authorization), scheme, prompt, need)
+            .await;
         let has_tokens = sequences.first().is_some_and(|first| first.is_complete || !first.blocks.is_empty());
         let index = self.index();
         let matches = sequences.into_iter().zip(&prompt.sequences).map(|(known, sequence)| match prompt.reads_cache {
@@ -351,10 +352,11 @@ impl Router {
 }
 
 /// The engines that may tokenize a prompt: only those that could get the request itself.
-fn target(candidates: &Candidates, prompt: &Prompt, client_key: Option<&Arc<str>>) -> Target {
+fn target(candidates: &Candidates, prompt: &Prompt, pool: Option<&str>, client_key: Option<&Arc<str>>) -> Target {
     let Candidates { tenant, model, decode, .. } = candidates;
     Target {
         tenant: Arc::clone(&tenant.name),
+        pool: pool.unwrap_or_default().to_owned(),
         model: model.as_ref().map_or_else(|| prompt.model.as_str().into(), |model| Arc::clone(&model.name)),
         version: decode.first().map(|replica| replica.version.clone()).unwrap_or_default(),
         engines: engines_of(decode),

@@ -7,6 +7,7 @@ use crate::engines::tenant::Tenant;
 use crate::identify::Known;
 use crate::identify::blocks::BlockScheme;
 use crate::pick::{Candidate, PromptBlocks};
+use crate::request::prompt::MAX_PROMPTS;
 use crate::router::route::{Bookings, Route};
 use crate::{IndexView, Reason};
 use prefixd_index::fingerprint;
@@ -144,7 +145,8 @@ impl Candidates {
             cached_tokens: cached,
             best_cached_tokens: in_index.max(cached),
             is_estimate: !is_reported || !sequences.iter().all(|one| one.known.is_exact),
-            has_exact_length: sequences.iter().all(|one| one.known.is_exact && one.known.is_complete),
+            has_exact_length: sequences.len() < MAX_PROMPTS
+                && sequences.iter().all(|one| one.known.is_exact && one.known.is_complete),
             token_ids: None,
             bookings,
         })

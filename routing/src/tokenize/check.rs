@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 /// Result of the comparison for one model.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TokenizerState {
     /// The engine hasn't answered, or can't tokenize. The node's tokenizer is used.
     Unchecked,
@@ -165,9 +165,9 @@ impl Verdict {
     }
 }
 
-/// Comparisons by tenant and model, since each tenant has its own engines.
+/// Comparisons by tenant, model and pool, since each has its own engines.
 #[derive(Debug, Default)]
-pub(super) struct TokenizerChecks(Mutex<BTreeMap<TenantModel, Check>>);
+pub(super) struct TokenizerChecks(Mutex<BTreeMap<(TenantModel, String), Check>>);
 
 #[derive(Debug)]
 struct Check {
@@ -184,7 +184,8 @@ impl TokenizerChecks {
         local: &Arc<LocalModel>,
         cache: &PieceCache,
     ) -> watch::Receiver<Option<Verdict>> {
-        let (key, mut checks) = ((Arc::clone(&target.tenant), Arc::clone(&target.model)), self.0.lock());
+        let key = ((Arc::clone(&target.tenant), Arc::clone(&target.model)), target.pool.clone());
+        let mut checks = self.0.lock();
         let known = checks.get(&key);
         let verdict = known.map_or_else(watch::Sender::default, |check| check.verdict.clone());
         // Engines of two versions may alternate during an update.
@@ -202,10 +203,15 @@ impl TokenizerChecks {
         verdict.subscribe()
     }
 
-    /// Results for plain chats, by tenant and model.
+    /// Results for plain chats, by tenant and model. A difference in one pool counts for the model.
     pub(super) fn states(&self) -> Vec<(TenantModel, TokenizerState)> {
         let state = |check: &Check| check.verdict.borrow().map_or(TokenizerState::Unchecked, |verdict| verdict.state());
-        self.0.lock().iter().map(|(key, check)| (key.clone(), state(check))).collect()
+        let mut states = BTreeMap::new();
+        for ((key, _), check) in self.0.lock().iter() {
+            let known = states.entry(key.clone()).or_insert(TokenizerState::Unchecked);
+            *known = state(check).max(*known);
+        }
+        states.into_iter().collect()
     }
 }
 

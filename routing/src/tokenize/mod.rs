@@ -25,6 +25,8 @@ use std::time::{Duration, Instant};
 #[derive(Clone)]
 pub(crate) struct Target {
     pub(crate) tenant: Arc<str>,
+    /// Name of their pool; empty for the default one.
+    pub(crate) pool: String,
     /// Their base model.
     pub(crate) model: Arc<str>,
     /// Version of one of them.

@@ -247,7 +247,8 @@ mod tests {
     /// The first id of a body, and whether it is exact.
     async fn ask(engines: &[Arc<Engine>], body: &Value) -> Option<(u32, bool)> {
         let (tenant, model, client) = ("t".into(), "m".into(), HttpClient::default());
-        let to = Target { tenant, model, version: String::new(), engines: engines.into(), client, authorization: None };
+        let (pool, version) = Default::default();
+        let to = Target { tenant, pool, model, version, engines: engines.into(), client, authorization: None };
         let tokens = tokenize(&to, &parse(body.to_string().into(), Api::Unknown, None).unwrap()).await?.remove(0);
         Some((tokens.ids[0], tokens.is_exact))
     }

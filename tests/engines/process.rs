@@ -16,6 +16,8 @@ pub struct Process {
     pub arguments: Vec<String>,
     name: String,
     log: PathBuf,
+    /// Size of the log at the last start.
+    log_start: usize,
     child: Option<Child>,
 }
 
@@ -28,7 +30,7 @@ pub fn server_flag(cluster: &Cluster) -> String {
 impl Process {
     /// Describes a process that writes its log into the folder of a cluster.
     pub fn new(name: String, arguments: Vec<String>, cluster: &Cluster) -> Self {
-        Self { arguments, log: cluster.root().join(format!("{name}.log")), name, child: None }
+        Self { arguments, log: cluster.root().join(format!("{name}.log")), log_start: 0, name, child: None }
     }
 
     /// Starts a sidecar that reports an engine to a cluster.
@@ -51,6 +53,7 @@ impl Process {
     pub fn start(&mut self) {
         assert!(self.child.is_none(), "{} still runs", self.name);
         let log = File::options().create(true).append(true).open(&self.log).unwrap();
+        self.log_start = log.metadata().unwrap().len() as usize;
         let mut command = Command::new(env!("CARGO_BIN_EXE_prefixd"));
         command.args(&self.arguments).stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
         self.child = Some(command.spawn().unwrap());
@@ -77,6 +80,11 @@ impl Process {
     fn signal(&self, signal: Signal) {
         let id = self.child.as_ref().and_then(|child| i32::try_from(child.id()).ok()).and_then(Pid::from_raw);
         kill_process(id.unwrap(), signal).unwrap();
+    }
+
+    /// True if the process has logged a text since its last start.
+    pub fn has_logged(&self, text: &str) -> bool {
+        String::from_utf8_lossy(&std::fs::read(&self.log).unwrap()[self.log_start..]).contains(text)
     }
 
     /// The last lines of the log.

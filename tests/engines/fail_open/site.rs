@@ -16,6 +16,7 @@ use std::net::SocketAddr;
 pub const MODEL: &str = "model";
 pub const OTHER_MODEL: &str = "other";
 const ENGINES: usize = 4;
+const REGISTERED: &str = "registered the engine";
 
 /// What goes wrong with a node, a sidecar or an engine.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -105,6 +106,8 @@ pub struct Site {
     sidecars: Vec<Process>,
     /// The engine that has a fault, and which.
     engine_fault: Option<(usize, Fault)>,
+    /// Engines whose last registration for the tenant may have a wrong address.
+    misaddressed: [bool; ENGINES],
 }
 
 impl Site {
@@ -133,13 +136,14 @@ impl Site {
             network,
             addresses,
             engine_fault: None,
+            misaddressed: [false; ENGINES],
         };
         for at in 0..ENGINES {
             site.restart_engine(at, MODEL).await;
             site.restart_sidecar(at, TENANT, None);
         }
         for sidecar in &site.sidecars {
-            let is_registered = || sidecar.log_tail().contains("registered the engine").then_some(());
+            let is_registered = || sidecar.has_logged(REGISTERED).then_some(());
             site.cluster.wait("a registration", async || is_registered().ok_or_else(|| sidecar.log_tail())).await;
         }
         site
@@ -165,6 +169,7 @@ impl Site {
             Fault::SidecarOfOtherTenant => self.restart_sidecar(at, "other", None),
             Fault::SidecarWithWrongModel => self.restart_sidecar(at, TENANT, Some("--model=wrong".to_owned())),
             Fault::SidecarWithWrongAddress => {
+                self.misaddressed[at] = true;
                 self.restart_sidecar(at, TENANT, Some(format!("--address=http://{}", reserve_addr())));
             }
             Fault::EngineKilled => self.engines[at].kill(),
@@ -212,10 +217,17 @@ impl Site {
     }
 
     /// Addresses of the engines that work, and that the nodes have been told of.
-    pub fn working_engines(&self) -> Vec<String> {
+    pub fn working_engines(&mut self) -> Vec<String> {
+        // Other faults can keep the next sidecar from correcting the address.
+        for (is_misaddressed, sidecar) in self.misaddressed.iter_mut().zip(&self.sidecars) {
+            let is_right = !sidecar
+                .arguments
+                .iter()
+                .any(|flag| flag.starts_with("--address") || flag.ends_with("=other") || flag.starts_with("--model"));
+            *is_misaddressed &= !(is_right && sidecar.has_logged(REGISTERED));
+        }
         let has_list = self.cluster.nodes[0].env.iter().any(|(name, _)| name == "PREFIXD_ENGINES");
-        let is_told =
-            |at: usize| has_list || !self.sidecars[at].arguments.iter().any(|flag| flag.starts_with("--address"));
+        let is_told = |at: usize| has_list || !self.misaddressed[at];
         let works = |at: &usize| is_told(*at) && self.engine_fault.is_none_or(|(faulty, _)| faulty != *at);
         (0..ENGINES).filter(works).map(|at| self.addresses[at].to_string()).collect()
     }

@@ -143,3 +143,19 @@ fn refuses_messages_that_only_the_engine_can_render() {
         assert!(error.contains(reason), "{messages}: {error}");
     }
 }
+
+#[test]
+fn a_vocabulary_may_lack_bytes() {
+    let dir = tempfile::tempdir().unwrap();
+    let tokenizer = json!({
+        "version": "1.0",
+        "added_tokens": [],
+        "pre_tokenizer": {"type": "ByteLevel", "add_prefix_space": false, "trim_offsets": false, "use_regex": true},
+        "model": {"type": "BPE", "vocab": {"a": 0, "b": 1, "ab": 2}, "merges": ["a b"]},
+    });
+    std::fs::create_dir(dir.path().join("m")).unwrap();
+    std::fs::write(dir.path().join("m/tokenizer.json"), tokenizer.to_string()).unwrap();
+    let models = LocalModels::load(dir.path()).unwrap();
+    let encode = |text| models.get("m").unwrap().encode(text, false).ok();
+    assert_eq!((encode("aba"), encode("abc")), (Some(vec![2, 0]), None));
+}

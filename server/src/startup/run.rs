@@ -28,6 +28,9 @@ use tokio_util::sync::CancellationToken;
 pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which a stopping node checks whether reports are still in progress.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Time for which the endpoint picker still answers after it has said that it stops. Gateways poll its health, and in
+/// full duplex Envoy fails a request that it sends to a closed port.
+const PICKER_NOTICE: Duration = Duration::from_secs(2);
 /// Exit code after a second signal: that of a process killed by SIGINT.
 const EXIT_SECOND_SIGNAL: i32 = 130;
 
@@ -112,6 +115,7 @@ pub struct RunningNode {
     /// Cancelled when the node stops: it accepts no more reports.
     ingest_ended: CancellationToken,
     metrics: Arc<Metrics>,
+    has_picker: bool,
     /// Cancelled when the node has stopped: the servers end.
     closing: CancellationToken,
     /// Threads of the HTTP ports and of the ports for gateways.
@@ -131,7 +135,7 @@ impl RunningNode {
     /// the start; lookups are answered as soon as the state is loaded, even while the node isn't ready.
     async fn start_with(config: &Config, listeners: Listeners, credentials: Credentials) -> Result<Self, BoxError> {
         let credentials = Arc::new(credentials);
-        let stopping = CancellationToken::new();
+        let (stopping, has_picker) = (CancellationToken::new(), config.settings.endpoint_picker_addr.is_some());
         let (draining, ingest_ended) = (CancellationToken::new(), CancellationToken::new());
         let closing = CancellationToken::new();
         credentials.watch(closing.clone());
@@ -183,7 +187,7 @@ impl RunningNode {
         servers.spawn(async move { Ok(grpc::serve(context, listeners.grpc, tls, connections, grpc_closing).await?) });
         gateway_runtimes.push(engines_runtime);
         let runtimes = (http_runtime, gateway_runtimes);
-        Ok(Self { node, servers, stopping, draining, ingest_ended, metrics, closing, _runtimes: runtimes })
+        Ok(Self { node, servers, stopping, draining, ingest_ended, metrics, has_picker, closing, _runtimes: runtimes })
     }
 
     /// Waits until one of the servers ends, which happens only after a failure.
@@ -204,6 +208,9 @@ impl RunningNode {
         let started = Instant::now();
         self.stopping.cancel();
         let _ = tokio::time::timeout(timeout * 3 / 10, self.node.transfer_leadership()).await;
+        if self.has_picker {
+            tokio::time::sleep(PICKER_NOTICE.min(timeout / 5).saturating_sub(started.elapsed())).await;
+        }
         self.draining.cancel();
         let reports_answered = async {
             while self.metrics.ingest.open_streams() > 0 {

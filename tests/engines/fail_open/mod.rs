@@ -9,7 +9,7 @@ use prefixd_harness::options::{number, rounds, seeded_rng};
 use rand::seq::SliceRandom;
 use requests::{Outcome, Requests};
 use site::{Fault, Site};
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
 /// Requests of one step, and the time between two of them.
@@ -20,8 +20,9 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const FROZEN_TIMEOUT: Duration = Duration::from_secs(8);
 /// Faults that overlap. Each lasts for as many steps.
 const CONCURRENT_FAULTS: usize = 2;
-/// Steps after a fault of an engine until it must get requests again.
-const RECOVERY_STEPS: usize = 2;
+/// Consecutive steps in which a working engine may get no request. Its last load report counts for five seconds, and
+/// the prompts that a failed sidecar never reported for three.
+const MAX_IDLE_STEPS: usize = 2;
 
 /// Outcomes of the same requests with and without prefixd.
 #[derive(Default)]
@@ -66,7 +67,7 @@ async fn no_more_requests_fail_with_prefixd_than_without() {
     let (seed, mut rng) = seeded_rng("fail_open");
     let (mut site, mut requests) = (Site::start(seed).await, Requests::new(seed));
     let duration = Duration::from_secs(number("PREFIXD_CHAOS_SECONDS").unwrap_or(rounds(0, 1_800).into()));
-    let (began, mut active, mut working) = (Instant::now(), VecDeque::<(Fault, usize)>::new(), VecDeque::new());
+    let (began, mut active, mut idle_steps) = (Instant::now(), VecDeque::<(Fault, usize)>::new(), HashMap::new());
     let (mut steps, mut failed_with, mut failed_without) = (0, 0, 0);
     // If the nodes were away whenever an engine failed, both Envoys chose at random, and one round decides nothing.
     while began.elapsed() < duration || (failed_with >= failed_without && steps < 3 * Fault::ALL.len()) {
@@ -92,14 +93,12 @@ async fn no_more_requests_fail_with_prefixd_than_without() {
             let limit = theirs.len() as f64 + 4.0 * (2.0 * theirs.len() as f64).sqrt();
             assert!(ours.len() as f64 <= limit, "{at}: {ours:?}\n{}", site.logs());
 
-            working.truncate(RECOVERY_STEPS);
-            working.push_front(site.working_engines());
-            for engine in working[0].iter().filter(|engine| working.iter().all(|step| step.contains(engine))) {
-                assert!(
-                    with.iter().any(|outcome| outcome.engine == *engine),
-                    "{at}: {engine} was idle\n{}",
-                    site.logs()
-                );
+            let mut idle = site.working_engines();
+            idle.retain(|engine| with.iter().all(|outcome| outcome.engine != *engine));
+            idle_steps.retain(|engine, _| idle.contains(engine));
+            for engine in idle {
+                let count = idle_steps.entry(engine.clone()).and_modify(|count| *count += 1).or_insert(1);
+                assert!(*count <= MAX_IDLE_STEPS, "{at}: {engine} was idle\n{}", site.logs());
             }
             (steps, failed_with, failed_without) = (steps + 1, failed_with + ours.len(), failed_without + theirs.len());
         }

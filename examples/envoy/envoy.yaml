@@ -56,7 +56,10 @@ static_resources:
             typed_config:
               "@type": type.googleapis.com/envoy.extensions.filters.http.ext_proc.v3.ExternalProcessor
               # The stream has no timeout, because it lasts until the response begins.
-              grpc_service: { envoy_grpc: { cluster_name: prefixd } }
+              grpc_service:
+                envoy_grpc: { cluster_name: prefixd }
+                # Asks another node if one has crashed. In full duplex the request would fail otherwise.
+                retry_policy: { retry_on: "connect-failure,refused-stream,reset", num_retries: 5 }
               message_timeout: 1s
               # Without an answer, the load balancer of the cluster decides.
               failure_mode_allow: true
@@ -95,7 +98,7 @@ static_resources:
   - name: prefixd
     type: STATIC
     connect_timeout: 1s
-    circuit_breakers: { thresholds: [{ max_pending_requests: 10000, max_requests: 10000 }] }
+    circuit_breakers: { thresholds: [{ max_retries: 10000, max_pending_requests: 10000, max_requests: 10000 }] }
     typed_extension_protocol_options:
       envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
         "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions

@@ -176,11 +176,17 @@ impl Cluster {
         self.wait("a leader", attempt).await
     }
 
-    /// Asserts that all running nodes have the same digest at an index that all have applied. Returns the index.
+    /// Waits until all running nodes have applied what any has applied now, and asserts that they have the same digest
+    /// at an index from there on. Returns the index.
     pub async fn assert_digests_equal(&self) -> u64 {
+        let newest = self.wait_ready().await.iter().map(|status| status.applied_index).max().unwrap();
         let attempt = async || {
             let statuses = self.wait_ready().await;
             let index = statuses.iter().map(|status| status.applied_index).min().unwrap();
+            // A node is ready while it is a little behind.
+            if index < newest {
+                return Err(format!("a node has applied {index} of {newest} log entries"));
+            }
             let mut digests = Vec::new();
             for node in self.nodes.iter().filter(|node| node.is_running()) {
                 digests.push(node.digest(index).await);

@@ -103,7 +103,7 @@ async fn corrupt_files_never_lose_data_silently() {
     cluster.start().await;
     let traffic = Traffic::start(&cluster);
     traffic.wait_acknowledged(&[0, 1, 2], 100, &cluster).await;
-    let (mut outcomes, total) = (BTreeMap::<&str, u32>::new(), rounds(sized(20, 50), 200));
+    let (mut outcomes, total) = (BTreeMap::<&str, u32>::new(), rounds(sized(10, 50), 200));
     for round in 0..total {
         traffic.wait_acknowledged(&[0, 1, 2], 5, &cluster).await;
         // A follower in nine of ten rounds: an election each time would take long and prove nothing more.

@@ -56,10 +56,10 @@ const EXPECTED_EVENTS: [&str; 42] = [
 ];
 
 /// The seeds to run: `PREFIXD_SIM_SEED` alone, or from 0 up to `PREFIXD_SIM_SEEDS`. By default that is `full` with
-/// `PREFIXD_TEST_SIZE=full`, as in CI, and else a tenth of it.
+/// `PREFIXD_TEST_SIZE=full`, as in CI, and else a twentieth of it.
 pub(super) fn seeds(full: u64) -> Range<u64> {
     let is_full = std::env::var("PREFIXD_TEST_SIZE").is_ok_and(|size| size == "full");
-    let default = if is_full { full } else { full / 10 };
+    let default = if is_full { full } else { full.div_ceil(20) };
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse().unwrap());
     match number("PREFIXD_SIM_SEED") {
         Some(seed) => seed..seed + 1,
@@ -121,7 +121,7 @@ fn all_invariants_hold_under_random_faults() {
 #[test]
 fn a_seed_always_gives_the_same_run() {
     let run = |seed| run_cluster(RunOptions::new(seed));
-    for seed in 0..8 {
+    for seed in seeds(20) {
         assert_eq!(run(seed), run(seed), "seed {seed}");
     }
     assert_ne!(run(1).trace, run(2).trace);

@@ -9,6 +9,7 @@
 //! - No log contains a panic.
 
 use crate::cluster::{Cluster, channel};
+use crate::options::sized;
 use crate::producer::Producer;
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::{DigestRequest, StatusRequest, StatusResponse};
@@ -164,7 +165,7 @@ impl NodeChecker {
     async fn run(mut self, stop: Arc<AtomicBool>) {
         while !stop.load(Ordering::SeqCst) {
             self.poll().await;
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL * sized(3, 1)).await;
         }
     }
 

@@ -456,7 +456,8 @@ impl Gateway {
                 Err(status) if available.run(node) == Some(run) => errors.push(status),
                 Err(_) => {}
             }
-            tokio::time::sleep(pause_after(began.elapsed())).await;
+            // Lookups prove nothing more by their number, and take the CPU from the other tests.
+            tokio::time::sleep(pause_after(began.elapsed()) * sized(3, 1)).await;
         }
         errors
     }

@@ -2,7 +2,9 @@
 
 use crate::cluster::{Cluster, WAIT_LIMIT};
 use crate::invariants::InvariantChecker;
+use crate::options::sized;
 use crate::producer::{Availability, Gateway, Producer};
+use futures::future::join_all;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -91,11 +93,10 @@ impl Traffic {
         self.writable.set(node, true);
     }
 
-    /// Waits until each of these nodes has acknowledged this many more calls.
+    /// Waits until each of these nodes has acknowledged this many more calls; at full size, that many for each node.
     pub async fn wait_acknowledged(&self, nodes: &[usize], calls: usize, cluster: &Cluster) {
-        for node in nodes {
-            self.producers[*node].wait_acknowledged(calls, cluster).await;
-        }
+        let calls = sized(calls, calls * nodes.len());
+        join_all(nodes.iter().map(|node| self.producers[*node].wait_acknowledged(calls, cluster))).await;
         self.assert_invariants();
     }
 

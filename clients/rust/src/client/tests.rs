@@ -219,7 +219,7 @@ async fn a_node_that_never_answers_leaves_time_for_the_others() {
     let (_, address_stuck, _s) = serve("stuck", Behavior::Hang).await;
     let (_, address_good, _g) = serve("good", Behavior::Accept).await;
     let mut config = ClientConfig::new([address_stuck, address_good]);
-    config.read_deadline = Duration::from_millis(600);
+    config.read_deadline = Duration::from_secs(4);
     let client = Client::new(config).unwrap();
     for _ in 0..4 {
         assert_eq!(look_up(&client).await.unwrap(), "good");

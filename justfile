@@ -44,7 +44,7 @@ test *ARGS:
 ci:
     .ci/run
 
-# Run the long checks: chaos, loom, miri, fuzz, advisories
+# Run the long checks: chaos, loom, miri, fuzz, advisories, race
 [group('check')]
 nightly *PARTS:
     .ci/nightly {{ PARTS }}
@@ -123,6 +123,11 @@ book:
 [group('measure')]
 bench:
     scripts/bench
+
+# Compare prefixd with the released routers of other projects
+[group('measure')]
+race *ARGS:
+    benches/race/run.sh {{ ARGS }}
 
 # Measure the time that the picker adds to a request through Envoy
 [group('measure')]

@@ -3,9 +3,10 @@
 use protox::prost::Message;
 use std::path::{Path, PathBuf};
 
-const FILES: [&str; 6] = [
+const FILES: [&str; 7] = [
     "inferencecache/v1alpha1/inferencecache.proto",
     "prefixd/engine/v1/engine.proto",
+    "prefixd/live/v1/live.proto",
     "prefixd/node/v1/node.proto",
     "prefixd/admin/v1/admin.proto",
     "envoy/service/ext_proc/v3/external_processor.proto",

@@ -399,6 +399,25 @@ pub struct EngineReport {
     pub is_leaving: bool,
 }
 
+/// Sign of life of a registered engine. It is no part of the replicated state.
+#[derive(Copy, Clone, Debug, PartialEq)]
+pub struct Heartbeat {
+    /// Epoch of the registration.
+    pub epoch: u64,
+    /// Cluster time of its arrival in microseconds.
+    pub at_us: u64,
+    /// Cluster time up to which the index has the changes of the engine's cache.
+    pub current_us: u64,
+    /// Stats of the engine, if they are known.
+    pub stats: Option<Stats>,
+}
+
+impl Heartbeat {
+    pub(crate) fn timed_stats(&self) -> Option<(Stats, u64)> {
+        Some((self.stats?, self.at_us))
+    }
+}
+
 /// Hashes that an engine removed from its cache.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RemovedHashes {
@@ -413,6 +432,14 @@ impl EngineReport {
     pub fn replica_id(&self) -> ReplicaId {
         let Update { tenant, model, replica, .. } = &self.update;
         ReplicaId { tenant: tenant.clone(), model: model.clone(), replica: replica.clone() }
+    }
+
+    /// True if it changes neither the cache nor the status of an active engine.
+    pub fn is_empty(&self) -> bool {
+        !self.is_cleared
+            && !self.is_leaving
+            && self.removed.iter().all(|removed| removed.hashes.is_empty())
+            && self.update.entries.is_empty()
     }
 
     /// Approximate size in memory and in the log.

@@ -77,7 +77,7 @@ pub enum EngineStatus {
 pub struct EngineState {
     /// Number of the last report that was applied; 0 before the first one.
     pub sequence: u64,
-    /// Cluster time of the last report or registration in microseconds.
+    /// Cluster time of the last report or registration in microseconds. In a [`crate::View`], heartbeats count too.
     pub last_report_us: u64,
     /// Whether the replica is recommended.
     pub status: EngineStatus,

@@ -1,11 +1,11 @@
 //! Conversion of registrations and reports of engines.
 
 use crate::engine as wire;
-use crate::inferencecache::{CacheStateUpdate, RegisteredReplica, registered_replica as replica};
-use crate::ingest::{DropCounts, Report};
+use crate::inferencecache::{CacheStateUpdate, RegisteredReplica, ReplicaStats, registered_replica as replica};
+use crate::ingest::{self, DropCounts, Report};
 use bytes::Bytes;
 use prefixd_index::EngineSummary;
-use prefixd_index::delta::{EngineReport, PackedHashes, RemovedHashes, Update};
+use prefixd_index::delta::{EngineReport, Heartbeat, PackedHashes, RemovedHashes, Stats, Update};
 use prefixd_index::engine::{EngineInfo, EngineStatus, Registration, ReplicaId};
 use prefixd_index::limits::{MAX_HASH_BYTES, MAX_ID_BYTES, MAX_REGISTRATION_BYTES, RESERVED_TENANT};
 use prost::Message;
@@ -73,6 +73,42 @@ pub fn report(message: wire::ReportRequest, drops: &mut DropCounts) -> Result<En
         update: convert_update(&fields, drops)?,
         is_leaving: leaving,
     })
+}
+
+/// Converts a heartbeat that arrived at a cluster time, in microseconds.
+pub fn heartbeat(message: &wire::HeartbeatRequest, at_us: u64) -> (ReplicaId, Heartbeat) {
+    let (tenant, model, replica) = (message.tenant_id.clone(), message.model_id.clone(), message.replica_id.clone());
+    let current_us = at_us.saturating_sub(message.report_delay_ms.saturating_mul(1_000));
+    let stats = message.stats.as_ref().map(ingest::stats);
+    (ReplicaId { tenant, model, replica }, Heartbeat { epoch: message.epoch, at_us, current_us, stats })
+}
+
+/// Converts a heartbeat back to its message.
+pub fn heartbeat_message(id: ReplicaId, heartbeat: &Heartbeat) -> wire::HeartbeatRequest {
+    wire::HeartbeatRequest {
+        tenant_id: id.tenant,
+        model_id: id.model,
+        replica_id: id.replica,
+        epoch: heartbeat.epoch,
+        stats: heartbeat.stats.map(|stats| replica_stats("", &stats)),
+        report_delay_ms: heartbeat.at_us.saturating_sub(heartbeat.current_us) / 1_000,
+    }
+}
+
+pub(crate) fn replica_stats(replica: &str, stats: &Stats) -> ReplicaStats {
+    ReplicaStats {
+        replica_id: replica.to_owned(),
+        cache_memory_bytes: stats.cache_memory_bytes,
+        hit_rate: stats.hit_rate,
+        pressure: stats.pressure,
+        client_version: String::new(),
+        t2_hit_tokens: stats.t2_hit_tokens,
+        t2_query_tokens: stats.t2_query_tokens,
+        running_requests: stats.load.running_requests,
+        waiting_requests: stats.load.waiting_requests,
+        kv_usage: stats.load.kv_usage,
+        kv_capacity_tokens: stats.load.kv_capacity_tokens,
+    }
 }
 
 fn removed_hashes(message: wire::RemovedPrefixes) -> Result<RemovedHashes, String> {

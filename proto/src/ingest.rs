@@ -379,7 +379,7 @@ fn bad_ids(replica: &str, tenant: &str, model: &str) -> Option<DropReason> {
     [replica, tenant, model].iter().any(|id| id.len() > MAX_ID_BYTES).then_some(DropReason::IdTooLong)
 }
 
-fn stats(message: &wire::ReplicaStats) -> Stats {
+pub(crate) fn stats(message: &wire::ReplicaStats) -> Stats {
     let finite = |value: f32| if value.is_finite() { value } else { 0.0 };
     Stats {
         cache_memory_bytes: message.cache_memory_bytes,

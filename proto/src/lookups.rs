@@ -72,19 +72,7 @@ pub(crate) fn score_to_wire(score: ScoreRef<'_>) -> wire::ReplicaScore {
 /// Converts the state of a (tenant, model). `hot_prefixes` is always 0, and `client_version` is empty because it is not
 /// stored.
 pub fn cache_state(state: CacheState) -> wire::GetCacheStateResponse {
-    let replicas = state.replicas.into_iter().map(|(replica, stats)| wire::ReplicaStats {
-        replica_id: replica.as_ref().to_owned(),
-        cache_memory_bytes: stats.cache_memory_bytes,
-        hit_rate: stats.hit_rate,
-        pressure: stats.pressure,
-        client_version: String::new(),
-        t2_hit_tokens: stats.t2_hit_tokens,
-        t2_query_tokens: stats.t2_query_tokens,
-        running_requests: stats.load.running_requests,
-        waiting_requests: stats.load.waiting_requests,
-        kv_usage: stats.load.kv_usage,
-        kv_capacity_tokens: stats.load.kv_capacity_tokens,
-    });
+    let replicas = state.replicas.iter().map(|(replica, stats)| engines::replica_stats(replica, stats));
     let total_prefixes = i64::try_from(state.total_prefixes).unwrap_or(i64::MAX);
     wire::GetCacheStateResponse {
         replicas: replicas.collect(),

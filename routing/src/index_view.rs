@@ -11,6 +11,8 @@ pub struct IndexView {
     pub now_us: u64,
     /// Whether the state is that of the cluster.
     pub freshness: Freshness,
+    /// Time since the node last knew that it is, in microseconds.
+    pub stale_us: u64,
 }
 
 /// Whether a node has the cluster's latest state.

@@ -2,7 +2,8 @@
 //!
 //! A request arrives at a front in [`api`]. The [`router`] then parses it (`request`), recognizes its
 //! conversation and its blocks (`identify`, with the token ids of [`tokenize`]), asks which [`engines`] exist and what
-//! they have cached, and chooses one ([`pick`]). [`accuracy`] compares its predictions with what the engines find.
+//! they have cached, and chooses one ([`pick`]) together with the other nodes ([`live`]). [`accuracy`] compares its
+//! predictions with what the engines find.
 
 #![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
 
@@ -11,7 +12,9 @@ pub mod api;
 pub mod engines;
 mod identify;
 mod index_view;
+pub mod live;
 pub mod metrics;
+mod outbox;
 pub mod pick;
 mod reason;
 mod request;

@@ -22,6 +22,19 @@ pub struct RouterMetrics {
     pub(crate) failed_tokenizations: Counter,
     pub(crate) tokenization_seconds: Gauge<f64, AtomicU64>,
     responses: Counters,
+    choices: Counters,
+    pub(crate) live_peers: Gauge,
+}
+
+/// The node that chose the engine for a request.
+#[derive(Copy, Clone, Debug)]
+pub(crate) enum Chooser {
+    /// This one, as the owner.
+    Own,
+    /// Another one, as the owner.
+    Peer,
+    /// This one, because the owner didn't answer in time.
+    Fallback,
 }
 
 /// Which tokens of a prompt are counted.
@@ -52,8 +65,11 @@ impl Default for RouterMetrics {
             failed_tokenizations: Counter::default(),
             tokenization_seconds: Gauge::default(),
             responses: Family::default(),
+            choices: Family::default(),
+            live_peers: Gauge::default(),
         };
         _ = Reason::ALL.map(|reason| metrics.requests(reason));
+        _ = [Chooser::Own, Chooser::Peer, Chooser::Fallback].map(|chooser| metrics.choices(chooser));
         metrics.add(Comparison::default());
         metrics.prompt_tokens(TokenKind::BestCached);
         metrics
@@ -97,12 +113,22 @@ impl RouterMetrics {
         self.responses.get_or_create_owned(&[("outcome", outcome)])
     }
 
+    /// Counter of the choices of a node.
+    pub(crate) fn choices(&self, chooser: Chooser) -> Counter {
+        let by = match chooser {
+            Chooser::Own => "this_node",
+            Chooser::Peer => "peer",
+            Chooser::Fallback => "fallback",
+        };
+        self.choices.get_or_create_owned(&[("by", by)])
+    }
+
     /// Encodes all metrics.
     ///
     /// # Errors
     /// The encoder fails.
     pub fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let families: [(&str, &str, &dyn EncodeMetric); 7] = [
+        let families: [(&str, &str, &dyn EncodeMetric); 9] = [
             (
                 "prefixd_route_requests",
                 "Requests of gateways by the reason for the chosen engine, or for none",
@@ -130,6 +156,8 @@ impl RouterMetrics {
                 &self.tokenization_seconds,
             ),
             ("prefixd_route_responses", "Responses that gateways have shown, by outcome", &self.responses),
+            ("prefixd_route_choices", "Requests of this node by the node that chose their engine", &self.choices),
+            ("prefixd_live_peers", "Other nodes whose live state this node receives", &self.live_peers),
         ];
         for (name, help, metric) in families {
             metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)?;

@@ -69,7 +69,7 @@ impl HealthSampler {
     pub fn new(node: &Node, stopping: CancellationToken) -> Arc<Self> {
         Arc::new(Self {
             sample: ArcSwap::from_pointee(Sample::take(node, false)),
-            readiness: watch::Sender::new(readiness(node)),
+            readiness: watch::Sender::new(readiness(node, false)),
             stopping,
         })
     }
@@ -84,12 +84,12 @@ impl HealthSampler {
         self.readiness.subscribe()
     }
 
-    /// Takes samples until the node stops, then reports it as unready.
-    pub async fn run(self: Arc<Self>, node: Node) {
+    /// Takes samples until the node stops, then reports it as unready. It isn't ready before `live_synced` is cancelled.
+    pub async fn run(self: Arc<Self>, node: Node, live_synced: CancellationToken) {
         let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while self.stopping.run_until_cancelled(ticks.tick()).await.is_some() {
-            let current = readiness(&node);
+            let current = readiness(&node, live_synced.is_cancelled());
             let has_been_ready = self.sample().has_been_ready || current == Readiness::Ready;
             self.sample.store(Arc::new(Sample::take(&node, has_been_ready)));
             self.readiness.send_if_modified(|last| {
@@ -102,8 +102,9 @@ impl HealthSampler {
     }
 }
 
-fn readiness(node: &Node) -> Readiness {
+fn readiness(node: &Node, has_live_state: bool) -> Readiness {
     match node.readiness() {
+        (true, _) if !has_live_state => Readiness::Unready("loading the live state of its peers".into()),
         (true, _) => Readiness::Ready,
         (false, reason) => Readiness::Unready(reason),
     }

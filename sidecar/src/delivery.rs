@@ -9,7 +9,9 @@ use crate::subscription::Update;
 use futures::future::{BoxFuture, FutureExt, join_all};
 use prefixd_client::{Client, ClientResponse, Error};
 use prefixd_proto::engine::report_response::Result as ReportResult;
-use prefixd_proto::engine::{self, FindAncestorsRequest, RegisterRequest, RegisterResponse, ReportRequest};
+use prefixd_proto::engine::{
+    self, FindAncestorsRequest, HeartbeatRequest, RegisterRequest, RegisterResponse, ReportRequest,
+};
 use prefixd_proto::inferencecache::registered_replica::State;
 use prefixd_proto::inferencecache::{GetCacheStateRequest, ReplicaStats};
 use std::sync::Arc;
@@ -18,6 +20,8 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
+/// Longest time between two heartbeats. New statistics, which come every second, cause one at once.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(1_100);
 /// Pause after a call failed on all nodes.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Time between two log lines about the same failure.
@@ -65,6 +69,7 @@ pub async fn run(
 ) {
     let mut search: Option<BoxFuture<'static, _>> = None;
     let mut call: Option<BoxFuture<'static, Answer>> = None;
+    let (mut heartbeat, mut heartbeat_at) = (None::<BoxFuture<'static, bool>>, Instant::now());
     let mut updates = Vec::with_capacity(UPDATES_AT_ONCE);
     loop {
         let mut wake = None;
@@ -76,6 +81,11 @@ pub async fn run(
                 Step::Report(request) => call = Some(report(cluster.clone(), *request, Arc::clone(&counters)).boxed()),
                 Step::Wait(until) => wake = until,
             }
+        }
+        if heartbeat.is_none() && Instant::now() >= heartbeat_at {
+            heartbeat_at = Instant::now() + HEARTBEAT_INTERVAL;
+            let request = reporter.heartbeat(inputs.stats.borrow_and_update().clone(), Instant::now());
+            heartbeat = request.map(|request| send_heartbeat(cluster.client(), request).boxed());
         }
         if search.is_none() {
             let orphans = Some(reporter.take_orphans()).filter(|orphans| !orphans.is_empty());
@@ -92,9 +102,20 @@ pub async fn run(
             answer = async { call.as_mut()?.await.into() }, if call.is_some() => {
                 call = None;
                 if let Some(answer) = answer {
+                    if matches!(answer, Answer::Registered(_)) {
+                        heartbeat_at = Instant::now();
+                    }
                     call = handle(answer, &mut reporter, &cluster, &counters);
                 }
             }
+            Some(needs_report) = async { heartbeat.as_mut()?.await.into() } => {
+                heartbeat = None;
+                if needs_report {
+                    reporter.needs_report(Instant::now());
+                }
+            }
+            Ok(()) = inputs.stats.changed() => heartbeat_at = Instant::now(),
+            () = sleep_until(Some(heartbeat_at)), if heartbeat.is_none() => {}
             count = inputs.updates.recv_many(&mut updates, UPDATES_AT_ONCE) => {
                 if count == 0 {
                     break;
@@ -106,7 +127,6 @@ pub async fn run(
             () = sleep_until(wake), if wake.is_some() => {}
             () = inputs.stop.cancelled() => break,
         }
-        reporter.set_stats(inputs.stats.borrow().clone());
         counters.set_blocks(reporter.map().held(), reporter.map().changed(), reporter.map().drops());
         file.iter_mut().for_each(|file| file.save_if_due(&reporter));
     }
@@ -114,6 +134,12 @@ pub async fn run(
         file.close(&reporter).await;
     }
     leave(&cluster, reporter, call).await;
+}
+
+/// Returns true if the cluster wants a report. So does a failure: the report is repeated until a node answers, and tells
+/// the operator why none does.
+async fn send_heartbeat(client: Client, request: HeartbeatRequest) -> bool {
+    client.heartbeat(request).await.map_or(true, |response| response.message.needs_report)
 }
 
 /// Asks all nodes for the ancestors of orphans. Returns those on which the nodes that know any agree.

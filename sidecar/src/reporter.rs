@@ -2,12 +2,12 @@
 //!
 //! One call is in flight at a time. Changes that arrive meanwhile are merged into the next report, which has the net
 //! change of each prefix. So the queue never has more entries than the engine has blocks, however long the cluster is
-//! away.
+//! away. Heartbeats are independent of that call.
 
 use crate::blocks::{BlockMap, Chain, Changes, Orphan};
 use crate::subscription::{Position, Update};
 use bytes::{BufMut, Bytes, BytesMut};
-use prefixd_proto::engine::{RegisterRequest, RegisterResponse, RemovedPrefixes, ReportRequest};
+use prefixd_proto::engine::{HeartbeatRequest, RegisterRequest, RegisterResponse, RemovedPrefixes, ReportRequest};
 use prefixd_proto::engines::MAX_REPORT_BYTES;
 use prefixd_proto::inferencecache as pb;
 use std::time::{Duration, Instant};
@@ -20,13 +20,14 @@ const BATCH_BLOCKS: usize = 256;
 const CHANGES_MAX_BYTES: usize = MAX_REPORT_BYTES / 2;
 /// Largest part of a report for blocks that are reported again.
 const RENEWAL_MAX_BYTES: usize = MAX_REPORT_BYTES / 4;
-/// Time between two reports with statistics, which also show that the replica is alive.
-const HEARTBEAT: Duration = Duration::from_secs(1);
 
 /// Unit of the ages of reports: this part of the time to live.
 const AGE_UNITS: u32 = 256;
 /// All blocks are visited once in this time, in units, to report them again.
 const RENEWAL_ROUND: u32 = 96;
+/// Reports over which a round is spread, and the least time between two of them.
+const RENEWAL_STEPS: u32 = 6;
+const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// Blocks that were reported a shorter time ago are skipped. They are visited again before half of the time to live is over.
 const RENEWAL_AGE_MIN: u8 = 24;
 
@@ -81,7 +82,6 @@ pub struct Reporter {
     /// The last message that the map has.
     position: Option<Position>,
     identity: Identity,
-    stats: Option<pb::ReplicaStats>,
     session: Option<Session>,
     /// Identity of the last registration that was sent.
     proposed: Identity,
@@ -96,7 +96,10 @@ pub struct Reporter {
     /// True if the cluster was told that the engine is down.
     has_left: bool,
     changed_at: Option<Instant>,
-    heartbeat_at: Instant,
+    /// When the next report is due, even without changes.
+    report_at: Instant,
+    /// Start of the call in flight.
+    sent_at: Option<Instant>,
     renewed_at: Instant,
     /// Number of slots of the map that are due to be reported again.
     renewals: usize,
@@ -117,7 +120,6 @@ impl Reporter {
             map,
             position: None,
             identity,
-            stats: None,
             session: None,
             proposed: Identity::default(),
             is_rejected: false,
@@ -126,7 +128,8 @@ impl Reporter {
             is_down: false,
             has_left: false,
             changed_at: None,
-            heartbeat_at: now,
+            report_at: now,
+            sent_at: None,
             renewed_at: now,
             renewals: 0,
             accepted_at: now,
@@ -166,9 +169,25 @@ impl Reporter {
         self.identity = identity;
     }
 
-    /// Sets the engine's current statistics; `None` if they are unknown.
-    pub fn set_stats(&mut self, stats: Option<pb::ReplicaStats>) {
-        self.stats = stats;
+    /// Returns a heartbeat with the engine's statistics; `None` unless the engine is registered and followed.
+    pub fn heartbeat(&self, stats: Option<pb::ReplicaStats>, now: Instant) -> Option<HeartbeatRequest> {
+        let Session { epoch, registered, .. } = self.session.as_ref().filter(|_| self.is_current && !self.is_down)?;
+        let delay = self.sent_at.map_or(Duration::ZERO, |sent_at| now - sent_at);
+        Some(HeartbeatRequest {
+            tenant_id: registered.tenant_id.clone(),
+            model_id: registered.model_id.clone(),
+            replica_id: registered.replica.replica_id.clone(),
+            epoch: *epoch,
+            stats,
+            report_delay_ms: u64::try_from(delay.as_millis()).unwrap_or(u64::MAX),
+        })
+    }
+
+    /// Handles the answer that the cluster wants a report, even without changes.
+    pub fn needs_report(&mut self, now: Instant) {
+        if self.sent_at.is_none() {
+            self.report_at = now;
+        }
     }
 
     /// Applies news of the engine.
@@ -184,7 +203,12 @@ impl Reporter {
                 self.position = None;
             }
             Update::Lost => self.map.lose_track(),
-            Update::Current => (self.is_current, self.is_down) = (true, false),
+            Update::Current => {
+                (self.is_current, self.is_down) = (true, false);
+                if self.has_left {
+                    self.report_at = now;
+                }
+            }
             Update::Down => self.is_down = true,
         }
         if self.map.changed() > 0 {
@@ -194,6 +218,12 @@ impl Reporter {
 
     /// Returns the next call. The caller repeats it unchanged until it is answered.
     pub fn next(&mut self, now: Instant) -> Step {
+        let step = self.step(now);
+        self.sent_at = (!matches!(step, Step::Wait(_))).then_some(now);
+        step
+    }
+
+    fn step(&mut self, now: Instant) -> Step {
         if !self.is_current {
             return Step::Wait(None);
         }
@@ -218,7 +248,7 @@ impl Reporter {
             Some(changed) => Some(changed + BATCH_DELAY),
             None => None,
         };
-        let due = batch_at.map_or(self.heartbeat_at, |batch| batch.min(self.heartbeat_at));
+        let due = batch_at.map_or(self.report_at, |batch| batch.min(self.report_at));
         if due <= now { self.report(now, false) } else { Step::Wait(Some(due)) }
     }
 
@@ -243,7 +273,7 @@ impl Reporter {
             registered: self.identity.clone(),
         });
         self.has_left = false;
-        (self.heartbeat_at, self.renewed_at, self.accepted_at) = (now, now, now);
+        (self.report_at, self.renewed_at, self.accepted_at) = (now, now, now);
     }
 
     /// Handles an accepted report.
@@ -280,8 +310,8 @@ impl Reporter {
         let age = self.age(now);
         let changes = self.map.take_changes(CHANGES_MAX_BYTES, age);
         self.changed_at = (self.map.changed() > 0).then_some(now);
-        if changes.is_empty() && self.heartbeat_at > now && !leaving {
-            return Step::Wait(Some(self.heartbeat_at));
+        if changes.is_empty() && self.report_at > now && !leaving {
+            return Step::Wait(Some(self.report_at));
         }
         let mut update = pb::CacheStateUpdate {
             replica_id: self.identity.replica.replica_id.clone(),
@@ -291,12 +321,11 @@ impl Reporter {
             prefixes: self.prefixes(&changes.stored),
             ..Default::default()
         };
-        if self.heartbeat_at <= now {
-            self.heartbeat_at = now + HEARTBEAT;
-            update.stats = self.stats.clone();
+        if self.report_at <= now {
+            self.report_at = now + self.renewal_interval();
             let chains = self.renew(now, age);
             if self.renewals > 0 {
-                self.heartbeat_at = now;
+                self.report_at = now;
             }
             update.prefixes.extend(self.prefixes(&chains));
         }
@@ -312,6 +341,11 @@ impl Reporter {
             update: Some(update),
             leaving,
         }))
+    }
+
+    fn renewal_interval(&self) -> Duration {
+        let time_to_live = self.session.as_ref().map_or(Duration::ZERO, |session| session.time_to_live);
+        (time_to_live / AGE_UNITS * RENEWAL_ROUND / RENEWAL_STEPS).max(MIN_RENEWAL_INTERVAL)
     }
 
     /// Time in units of the age of reports.

@@ -10,7 +10,8 @@ use prefixd_client::flags::{Target, with_next_step_for_own_tenants};
 use prefixd_proto::inferencecache as pb;
 use prefixd_server::startup::telemetry::Telemetry;
 use prefixd_simulator::replay::{
-    self, Cluster, Lookups, MODEL_8B, MODEL_70B, Options, PolicyResult, Results, SIMULATIONS_PER_LOAD, Scope, trace,
+    self, Cluster, Lookups, MODEL_8B, MODEL_70B, MODEL_RACE, Options, PolicyResult, Results, SIMULATIONS_PER_LOAD,
+    Scope, trace,
 };
 use std::io::IsTerminal;
 use std::path::PathBuf;
@@ -25,10 +26,10 @@ engine, and with other policies. Everything runs in virtual time, and needs no c
 
   - Engines work in steps of up to 2,048 tokens: one token for each answer in flight, and the rest for prompts in the order of \
 their arrival. Steps and KV cache are those of Llama 3.1 on H100s, calculated from data sheets.
-  - Requests come at random to three gateways, which don't talk to each other. Their index is 30 ms to 1 s late, and engines \
-report their load once a second.
+  - Requests come at random to the gateways. prefixd, llm-d and LMetric have one picker for all, Dynamo's routers tell each \
+other of their requests, and the others share nothing. The index is 10 to 100 ms late, and engines report their load once a second.
   - The times of the trace are scaled to a rate. A follow-up comes at least a second after the last answer. For every four \
-engines there is one copy of the trace. The first 20% of the requests only fill the caches.
+engines there is one copy of the trace, up to 32,000 requests. The first 20% of the requests only fill the caches.
   - Load 1 is the highest rate that the engines keep up with if prefixd chooses: requests wait for their first token at most 1% of \
 the simulated time on average.
   - The other policies are models of published cost functions, and don't predict how the real programs compare. \"Tuned\" ones have \
@@ -38,7 +39,7 @@ With --server, the engines report to these nodes, and prefixd's policy asks them
 engine's cache has changed since, and wrong if the engine never had the blocks. The data belongs to a new tenant and is removed at the end.
 
 Trace format (of the Mooncake traces): one JSON object per line, {\"timestamp\": ms, \"input_length\": tokens, \
-\"output_length\": tokens, \"hash_ids\": [id, ...]}. Each id stands for a block of 512 tokens and all blocks before it.
+\"output_length\": tokens, \"hash_ids\": [id, ...]}. Each id stands for a block of --block-tokens and all blocks before it.
 
 Exit code: 0 after a complete replay without a wrong hint; 1 otherwise; 2 for an invalid trace or invalid flags.";
 
@@ -60,7 +61,19 @@ pub struct Args {
     /// Number of simulated engines
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=1024))]
     engines: u16,
-    /// Speed and memory of the engines: Llama 3.1 8B on one H100, or 70B on eight
+    /// Number of gateways
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=256))]
+    gateways: u16,
+    /// Copies of the trace [default: one for every four engines]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
+    copies: Option<u16>,
+    /// Tokens that each engine can cache [default: those of --engine-model]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1 << 40))]
+    cache_tokens: Option<u64>,
+    /// Tokens of a block: what an id of the trace stands for
+    #[arg(long, value_name = "N", default_value_t = trace::MOONCAKE_BLOCK_TOKENS, value_parser = clap::value_parser!(u64).range(1..=65_536))]
+    block_tokens: u64,
+    /// Speed and memory of the engines: Llama 3.1 8B on one H100, 70B on eight, or the engine of benches/race
     #[arg(long, value_enum, default_value_t = EngineModel::Llama70b)]
     engine_model: EngineModel,
     /// Loads to simulate; 1 is the highest rate that the engines keep up with if prefixd chooses
@@ -96,6 +109,7 @@ enum EngineModel {
     Llama8b,
     #[value(name = "70b")]
     Llama70b,
+    Race,
 }
 
 fn parse_positive(text: &str) -> Result<f64, String> {
@@ -106,18 +120,27 @@ fn parse_positive(text: &str) -> Result<f64, String> {
 /// Runs the subcommand.
 pub(super) async fn run(args: Args) -> Result<ExitCode> {
     Telemetry::start("text", "warn", None, "replay").map_err(usage)?;
-    let trace =
-        trace::read(&args.trace, args.limit).map_err(|error| usage(format!("{}: {error}", args.trace.display())))?;
+    let trace = trace::read(&args.trace, args.block_tokens, args.limit)
+        .map_err(|error| usage(format!("{}: {error}", args.trace.display())))?;
     let cluster = match args.target.is_given() {
         true => Some(connect(args.target.client().map_err(usage)?).await?),
         false => None,
     };
-    let model = match args.engine_model {
+    let mut model = match args.engine_model {
         EngineModel::Llama8b => MODEL_8B,
         EngineModel::Llama70b => MODEL_70B,
+        EngineModel::Race => MODEL_RACE,
     };
-    let options =
-        Options { engines: args.engines.into(), model, loads: args.load, full_rate: args.rate, seed: args.seed };
+    model.block_tokens = args.block_tokens;
+    let options = Options {
+        engines: args.engines.into(),
+        gateways: args.gateways.into(),
+        copies: args.copies.map(usize::from),
+        model: args.cache_tokens.map_or(model, |tokens| model.with_cache_tokens(tokens)),
+        loads: args.load,
+        full_rate: args.rate,
+        seed: args.seed,
+    };
     let progress = progress_bar(options.loads.len() * SIMULATIONS_PER_LOAD);
     let on_start = |policy: &str, load| {
         progress.set_message(format!("{policy} at load {load}"));
@@ -126,6 +149,14 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     let results = tokio::task::block_in_place(|| replay::run(&options, &trace, cluster.as_ref(), on_start));
     progress.finish_and_clear();
     let results = results.map_err(|error| anyhow!("{error}"))?;
+    if let Results { copies, wanted_copies: wanted, engines, .. } = results
+        && copies < wanted
+    {
+        eprintln!(
+            "prefixd replay: warning: {engines} engines should get {wanted} copies of the trace, but only {copies} fit into the \
+             limit of requests, so each cache has fewer conversations than in a smaller fleet; pass --copies {wanted}, or a --limit"
+        );
+    }
     match args.json {
         true => print::line(&serde_json::json!(results).to_string()),
         false => print::text(&to_text(&results)),
@@ -176,8 +207,10 @@ fn progress_bar(simulations: usize) -> ProgressBar {
 
 /// Formats a table for each load.
 fn to_text(results: &Results) -> String {
-    let Results { requests, engines, seed, full_load_requests_per_s: rate, loads } = results;
-    let mut text = format!("{requests} requests, {engines} engines, seed {seed}. Load 1 is {rate:.2} requests/s.\n");
+    let Results { requests, engines, gateways, seed, full_load_requests_per_s: rate, loads, .. } = results;
+    let mut text = format!(
+        "{requests} requests, {engines} engines, {gateways} gateways, seed {seed}. Load 1 is {rate:.2} requests/s.\n"
+    );
     for result in loads {
         text += &format!("\nload {}, {:.2} requests/s\n", result.load, result.requests_per_s);
         let header = ["time to first token", "mean s", "p50 s", "p90 s", "p99 s", "cached", "busiest/mean"];
@@ -213,8 +246,12 @@ mod tests {
     use crate::input::parse_flags;
 
     #[test]
-    fn loads_and_rates_must_be_positive_numbers() {
+    fn sizes_loads_and_rates_must_be_positive_numbers() {
         assert!(parse_flags::<Args>("--trace t --engine-model 8b --load 0.5,1 --rate 3").is_ok());
+        for flags in ["--gateways 0", "--copies 0", "--cache-tokens 0", "--block-tokens 0"] {
+            let error = parse_flags::<Args>(&format!("--trace t {flags}")).unwrap_err();
+            assert!(error.contains("0 is not in 1..="), "{flags}: {error}");
+        }
         for flags in ["--load 0", "--rate nan", "--load 0.5,x"] {
             let error = parse_flags::<Args>(&format!("--trace t {flags}")).unwrap_err();
             assert!(error.contains("expected a number from 0.01"), "{flags}: {error}");

@@ -17,6 +17,7 @@ mod follower_catch_up;
 mod fsync_failure;
 mod hostile_tenant;
 mod kill;
+mod live_state;
 mod lost_disks;
 mod membership_changes;
 mod partitions;

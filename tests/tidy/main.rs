@@ -47,7 +47,10 @@ const LAYERS: [(&str, &[&[&str]]); 5] = [
         ],
     ),
     ("index/src", &[&["apply"], &["lookup", "snapshot"], &["catalog"], &["store"]]),
-    ("routing/src", &[&["api"], &["router"], &["identify"], &["tokenize"], &["engines"], &["pick"], &["request"]]),
+    (
+        "routing/src",
+        &[&["api"], &["router"], &["live"], &["identify"], &["tokenize"], &["engines"], &["pick"], &["request"]],
+    ),
     ("server/src", &[&["startup"], &["grpc", "http"], &["metrics"], &["config"], &["auth", "advice"]]),
     ("src", &[&["commands"]]),
 ];

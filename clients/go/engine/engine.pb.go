@@ -33,7 +33,7 @@ type ReportResponse_Result int32
 const (
 	// Never sent.
 	ReportResponse_RESULT_UNSPECIFIED ReportResponse_Result = 0
-	// The report is committed by a quorum and applied on the node that was called.
+	// The report is committed by a quorum and applied on the node that was called, or it changes nothing.
 	ReportResponse_ACCEPTED ReportResponse_Result = 1
 	// Another sidecar has registered this replica since. Nothing was applied.
 	ReportResponse_REPLACED ReportResponse_Result = 2
@@ -239,7 +239,8 @@ type ReportRequest struct {
 	Cleared bool `protobuf:"varint,3,opt,name=cleared,proto3" json:"cleared,omitempty"`
 	// Prefixes that the engine no longer holds. Applies before `update`.
 	Removed []*RemovedPrefixes `protobuf:"bytes,4,rep,name=removed,proto3" json:"removed,omitempty"`
-	// Prefixes and statistics, as in ReportCacheState. Its ids also name the replica of the whole report.
+	// Prefixes, as in ReportCacheState. Its ids also name the replica of the whole report. Its statistics count as a
+	// heartbeat.
 	Update *inferencecache.CacheStateUpdate `protobuf:"bytes,5,opt,name=update,proto3" json:"update,omitempty"`
 	// True if the engine or its sidecar stops. The replica is not recommended until its next report.
 	Leaving       bool `protobuf:"varint,6,opt,name=leaving,proto3" json:"leaving,omitempty"`
@@ -418,6 +419,143 @@ func (x *ReportResponse) GetResult() ReportResponse_Result {
 	return ReportResponse_RESULT_UNSPECIFIED
 }
 
+type HeartbeatRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Tenant of the replica.
+	TenantId string `protobuf:"bytes,1,opt,name=tenant_id,json=tenantId,proto3" json:"tenant_id,omitempty"`
+	// Model of the replica.
+	ModelId string `protobuf:"bytes,2,opt,name=model_id,json=modelId,proto3" json:"model_id,omitempty"`
+	// Id of the replica.
+	ReplicaId string `protobuf:"bytes,3,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`
+	// Epoch from the registration. A heartbeat with another one is ignored.
+	Epoch uint64 `protobuf:"varint,4,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	// Statistics of the engine; absent if they are unknown.
+	Stats *inferencecache.ReplicaStats `protobuf:"bytes,5,opt,name=stats,proto3" json:"stats,omitempty"`
+	// Time for which the report in flight has been unanswered, in milliseconds. An engine whose changes don't reach the
+	// index becomes silent, whatever its heartbeats.
+	ReportDelayMs uint64 `protobuf:"varint,6,opt,name=report_delay_ms,json=reportDelayMs,proto3" json:"report_delay_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HeartbeatRequest) Reset() {
+	*x = HeartbeatRequest{}
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HeartbeatRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HeartbeatRequest) ProtoMessage() {}
+
+func (x *HeartbeatRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HeartbeatRequest.ProtoReflect.Descriptor instead.
+func (*HeartbeatRequest) Descriptor() ([]byte, []int) {
+	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *HeartbeatRequest) GetTenantId() string {
+	if x != nil {
+		return x.TenantId
+	}
+	return ""
+}
+
+func (x *HeartbeatRequest) GetModelId() string {
+	if x != nil {
+		return x.ModelId
+	}
+	return ""
+}
+
+func (x *HeartbeatRequest) GetReplicaId() string {
+	if x != nil {
+		return x.ReplicaId
+	}
+	return ""
+}
+
+func (x *HeartbeatRequest) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *HeartbeatRequest) GetStats() *inferencecache.ReplicaStats {
+	if x != nil {
+		return x.Stats
+	}
+	return nil
+}
+
+func (x *HeartbeatRequest) GetReportDelayMs() uint64 {
+	if x != nil {
+		return x.ReportDelayMs
+	}
+	return 0
+}
+
+type HeartbeatResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// True if the sidecar should send a report, even without changes: for instance to end the state "silent", or to learn
+	// that it was replaced.
+	NeedsReport   bool `protobuf:"varint,1,opt,name=needs_report,json=needsReport,proto3" json:"needs_report,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HeartbeatResponse) Reset() {
+	*x = HeartbeatResponse{}
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HeartbeatResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HeartbeatResponse) ProtoMessage() {}
+
+func (x *HeartbeatResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HeartbeatResponse.ProtoReflect.Descriptor instead.
+func (*HeartbeatResponse) Descriptor() ([]byte, []int) {
+	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *HeartbeatResponse) GetNeedsReport() bool {
+	if x != nil {
+		return x.NeedsReport
+	}
+	return false
+}
+
 type FindAncestorsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Tenant of the replica.
@@ -434,7 +572,7 @@ type FindAncestorsRequest struct {
 
 func (x *FindAncestorsRequest) Reset() {
 	*x = FindAncestorsRequest{}
-	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[5]
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -446,7 +584,7 @@ func (x *FindAncestorsRequest) String() string {
 func (*FindAncestorsRequest) ProtoMessage() {}
 
 func (x *FindAncestorsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[5]
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -459,7 +597,7 @@ func (x *FindAncestorsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindAncestorsRequest.ProtoReflect.Descriptor instead.
 func (*FindAncestorsRequest) Descriptor() ([]byte, []int) {
-	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{5}
+	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *FindAncestorsRequest) GetTenantId() string {
@@ -502,7 +640,7 @@ type Orphan struct {
 
 func (x *Orphan) Reset() {
 	*x = Orphan{}
-	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[6]
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -514,7 +652,7 @@ func (x *Orphan) String() string {
 func (*Orphan) ProtoMessage() {}
 
 func (x *Orphan) ProtoReflect() protoreflect.Message {
-	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[6]
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -527,7 +665,7 @@ func (x *Orphan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Orphan.ProtoReflect.Descriptor instead.
 func (*Orphan) Descriptor() ([]byte, []int) {
-	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{6}
+	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Orphan) GetAdapterId() string {
@@ -554,7 +692,7 @@ type FindAncestorsResponse struct {
 
 func (x *FindAncestorsResponse) Reset() {
 	*x = FindAncestorsResponse{}
-	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[7]
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -566,7 +704,7 @@ func (x *FindAncestorsResponse) String() string {
 func (*FindAncestorsResponse) ProtoMessage() {}
 
 func (x *FindAncestorsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[7]
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -579,7 +717,7 @@ func (x *FindAncestorsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindAncestorsResponse.ProtoReflect.Descriptor instead.
 func (*FindAncestorsResponse) Descriptor() ([]byte, []int) {
-	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{7}
+	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *FindAncestorsResponse) GetAncestors() []*Ancestors {
@@ -600,7 +738,7 @@ type Ancestors struct {
 
 func (x *Ancestors) Reset() {
 	*x = Ancestors{}
-	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[8]
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -612,7 +750,7 @@ func (x *Ancestors) String() string {
 func (*Ancestors) ProtoMessage() {}
 
 func (x *Ancestors) ProtoReflect() protoreflect.Message {
-	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[8]
+	mi := &file_prefixd_engine_v1_engine_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -625,7 +763,7 @@ func (x *Ancestors) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ancestors.ProtoReflect.Descriptor instead.
 func (*Ancestors) Descriptor() ([]byte, []int) {
-	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{8}
+	return file_prefixd_engine_v1_engine_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Ancestors) GetPrefixHashes() []uint64 {
@@ -667,7 +805,17 @@ const file_prefixd_engine_v1_engine_proto_rawDesc = "" +
 	"\x12RESULT_UNSPECIFIED\x10\x00\x12\f\n" +
 	"\bACCEPTED\x10\x01\x12\f\n" +
 	"\bREPLACED\x10\x02\x12\x12\n" +
-	"\x0eNOT_REGISTERED\x10\x03\"\xa2\x01\n" +
+	"\x0eNOT_REGISTERED\x10\x03\"\xe4\x01\n" +
+	"\x10HeartbeatRequest\x12\x1b\n" +
+	"\ttenant_id\x18\x01 \x01(\tR\btenantId\x12\x19\n" +
+	"\bmodel_id\x18\x02 \x01(\tR\amodelId\x12\x1d\n" +
+	"\n" +
+	"replica_id\x18\x03 \x01(\tR\treplicaId\x12\x14\n" +
+	"\x05epoch\x18\x04 \x01(\x04R\x05epoch\x12;\n" +
+	"\x05stats\x18\x05 \x01(\v2%.inferencecache.v1alpha1.ReplicaStatsR\x05stats\x12&\n" +
+	"\x0freport_delay_ms\x18\x06 \x01(\x04R\rreportDelayMs\"6\n" +
+	"\x11HeartbeatResponse\x12!\n" +
+	"\fneeds_report\x18\x01 \x01(\bR\vneedsReport\"\xa2\x01\n" +
 	"\x14FindAncestorsRequest\x12\x1b\n" +
 	"\ttenant_id\x18\x01 \x01(\tR\btenantId\x12\x19\n" +
 	"\bmodel_id\x18\x02 \x01(\tR\amodelId\x12\x1d\n" +
@@ -681,10 +829,11 @@ const file_prefixd_engine_v1_engine_proto_rawDesc = "" +
 	"\x15FindAncestorsResponse\x12:\n" +
 	"\tancestors\x18\x01 \x03(\v2\x1c.prefixd.engine.v1.AncestorsR\tancestors\"0\n" +
 	"\tAncestors\x12#\n" +
-	"\rprefix_hashes\x18\x01 \x03(\x06R\fprefixHashes2\x97\x02\n" +
+	"\rprefix_hashes\x18\x01 \x03(\x06R\fprefixHashes2\xef\x02\n" +
 	"\rEngineReports\x12S\n" +
 	"\bRegister\x12\".prefixd.engine.v1.RegisterRequest\x1a#.prefixd.engine.v1.RegisterResponse\x12M\n" +
-	"\x06Report\x12 .prefixd.engine.v1.ReportRequest\x1a!.prefixd.engine.v1.ReportResponse\x12b\n" +
+	"\x06Report\x12 .prefixd.engine.v1.ReportRequest\x1a!.prefixd.engine.v1.ReportResponse\x12V\n" +
+	"\tHeartbeat\x12#.prefixd.engine.v1.HeartbeatRequest\x1a$.prefixd.engine.v1.HeartbeatResponse\x12b\n" +
 	"\rFindAncestors\x12'.prefixd.engine.v1.FindAncestorsRequest\x1a(.prefixd.engine.v1.FindAncestorsResponseb\x06proto3"
 
 var (
@@ -700,7 +849,7 @@ func file_prefixd_engine_v1_engine_proto_rawDescGZIP() []byte {
 }
 
 var file_prefixd_engine_v1_engine_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_prefixd_engine_v1_engine_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
+var file_prefixd_engine_v1_engine_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_prefixd_engine_v1_engine_proto_goTypes = []any{
 	(ReportResponse_Result)(0),               // 0: prefixd.engine.v1.ReportResponse.Result
 	(*RegisterRequest)(nil),                  // 1: prefixd.engine.v1.RegisterRequest
@@ -708,31 +857,37 @@ var file_prefixd_engine_v1_engine_proto_goTypes = []any{
 	(*ReportRequest)(nil),                    // 3: prefixd.engine.v1.ReportRequest
 	(*RemovedPrefixes)(nil),                  // 4: prefixd.engine.v1.RemovedPrefixes
 	(*ReportResponse)(nil),                   // 5: prefixd.engine.v1.ReportResponse
-	(*FindAncestorsRequest)(nil),             // 6: prefixd.engine.v1.FindAncestorsRequest
-	(*Orphan)(nil),                           // 7: prefixd.engine.v1.Orphan
-	(*FindAncestorsResponse)(nil),            // 8: prefixd.engine.v1.FindAncestorsResponse
-	(*Ancestors)(nil),                        // 9: prefixd.engine.v1.Ancestors
-	(*inferencecache.RegisteredReplica)(nil), // 10: inferencecache.v1alpha1.RegisteredReplica
-	(*inferencecache.CacheStateUpdate)(nil),  // 11: inferencecache.v1alpha1.CacheStateUpdate
+	(*HeartbeatRequest)(nil),                 // 6: prefixd.engine.v1.HeartbeatRequest
+	(*HeartbeatResponse)(nil),                // 7: prefixd.engine.v1.HeartbeatResponse
+	(*FindAncestorsRequest)(nil),             // 8: prefixd.engine.v1.FindAncestorsRequest
+	(*Orphan)(nil),                           // 9: prefixd.engine.v1.Orphan
+	(*FindAncestorsResponse)(nil),            // 10: prefixd.engine.v1.FindAncestorsResponse
+	(*Ancestors)(nil),                        // 11: prefixd.engine.v1.Ancestors
+	(*inferencecache.RegisteredReplica)(nil), // 12: inferencecache.v1alpha1.RegisteredReplica
+	(*inferencecache.CacheStateUpdate)(nil),  // 13: inferencecache.v1alpha1.CacheStateUpdate
+	(*inferencecache.ReplicaStats)(nil),      // 14: inferencecache.v1alpha1.ReplicaStats
 }
 var file_prefixd_engine_v1_engine_proto_depIdxs = []int32{
-	10, // 0: prefixd.engine.v1.RegisterRequest.replica:type_name -> inferencecache.v1alpha1.RegisteredReplica
+	12, // 0: prefixd.engine.v1.RegisterRequest.replica:type_name -> inferencecache.v1alpha1.RegisteredReplica
 	4,  // 1: prefixd.engine.v1.ReportRequest.removed:type_name -> prefixd.engine.v1.RemovedPrefixes
-	11, // 2: prefixd.engine.v1.ReportRequest.update:type_name -> inferencecache.v1alpha1.CacheStateUpdate
+	13, // 2: prefixd.engine.v1.ReportRequest.update:type_name -> inferencecache.v1alpha1.CacheStateUpdate
 	0,  // 3: prefixd.engine.v1.ReportResponse.result:type_name -> prefixd.engine.v1.ReportResponse.Result
-	7,  // 4: prefixd.engine.v1.FindAncestorsRequest.orphans:type_name -> prefixd.engine.v1.Orphan
-	9,  // 5: prefixd.engine.v1.FindAncestorsResponse.ancestors:type_name -> prefixd.engine.v1.Ancestors
-	1,  // 6: prefixd.engine.v1.EngineReports.Register:input_type -> prefixd.engine.v1.RegisterRequest
-	3,  // 7: prefixd.engine.v1.EngineReports.Report:input_type -> prefixd.engine.v1.ReportRequest
-	6,  // 8: prefixd.engine.v1.EngineReports.FindAncestors:input_type -> prefixd.engine.v1.FindAncestorsRequest
-	2,  // 9: prefixd.engine.v1.EngineReports.Register:output_type -> prefixd.engine.v1.RegisterResponse
-	5,  // 10: prefixd.engine.v1.EngineReports.Report:output_type -> prefixd.engine.v1.ReportResponse
-	8,  // 11: prefixd.engine.v1.EngineReports.FindAncestors:output_type -> prefixd.engine.v1.FindAncestorsResponse
-	9,  // [9:12] is the sub-list for method output_type
-	6,  // [6:9] is the sub-list for method input_type
-	6,  // [6:6] is the sub-list for extension type_name
-	6,  // [6:6] is the sub-list for extension extendee
-	0,  // [0:6] is the sub-list for field type_name
+	14, // 4: prefixd.engine.v1.HeartbeatRequest.stats:type_name -> inferencecache.v1alpha1.ReplicaStats
+	9,  // 5: prefixd.engine.v1.FindAncestorsRequest.orphans:type_name -> prefixd.engine.v1.Orphan
+	11, // 6: prefixd.engine.v1.FindAncestorsResponse.ancestors:type_name -> prefixd.engine.v1.Ancestors
+	1,  // 7: prefixd.engine.v1.EngineReports.Register:input_type -> prefixd.engine.v1.RegisterRequest
+	3,  // 8: prefixd.engine.v1.EngineReports.Report:input_type -> prefixd.engine.v1.ReportRequest
+	6,  // 9: prefixd.engine.v1.EngineReports.Heartbeat:input_type -> prefixd.engine.v1.HeartbeatRequest
+	8,  // 10: prefixd.engine.v1.EngineReports.FindAncestors:input_type -> prefixd.engine.v1.FindAncestorsRequest
+	2,  // 11: prefixd.engine.v1.EngineReports.Register:output_type -> prefixd.engine.v1.RegisterResponse
+	5,  // 12: prefixd.engine.v1.EngineReports.Report:output_type -> prefixd.engine.v1.ReportResponse
+	7,  // 13: prefixd.engine.v1.EngineReports.Heartbeat:output_type -> prefixd.engine.v1.HeartbeatResponse
+	10, // 14: prefixd.engine.v1.EngineReports.FindAncestors:output_type -> prefixd.engine.v1.FindAncestorsResponse
+	11, // [11:15] is the sub-list for method output_type
+	7,  // [7:11] is the sub-list for method input_type
+	7,  // [7:7] is the sub-list for extension type_name
+	7,  // [7:7] is the sub-list for extension extendee
+	0,  // [0:7] is the sub-list for field type_name
 }
 
 func init() { file_prefixd_engine_v1_engine_proto_init() }
@@ -746,7 +901,7 @@ func file_prefixd_engine_v1_engine_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_prefixd_engine_v1_engine_proto_rawDesc), len(file_prefixd_engine_v1_engine_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   9,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

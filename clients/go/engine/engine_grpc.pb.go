@@ -27,6 +27,7 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	EngineReports_Register_FullMethodName      = "/prefixd.engine.v1.EngineReports/Register"
 	EngineReports_Report_FullMethodName        = "/prefixd.engine.v1.EngineReports/Report"
+	EngineReports_Heartbeat_FullMethodName     = "/prefixd.engine.v1.EngineReports/Heartbeat"
 	EngineReports_FindAncestors_FullMethodName = "/prefixd.engine.v1.EngineReports/FindAncestors"
 )
 
@@ -44,6 +45,9 @@ type EngineReportsClient interface {
 	//
 	// Errors are those of InferenceCache.ReportCacheState.
 	Report(ctx context.Context, in *ReportRequest, opts ...grpc.CallOption) (*ReportResponse, error)
+	// Tells that the engine is alive, and its load. Send one every second, also while a report is in flight. Nodes pass it
+	// on to each other outside the log, so it is answered at once, also without a quorum.
+	Heartbeat(ctx context.Context, in *HeartbeatRequest, opts ...grpc.CallOption) (*HeartbeatResponse, error)
 	// Finds the blocks before stored ones whose parent the sidecar doesn't know, among the prompts that this node has
 	// recently routed to the replica. It changes nothing. Ask every node, since each knows only its own requests.
 	//
@@ -79,6 +83,16 @@ func (c *engineReportsClient) Report(ctx context.Context, in *ReportRequest, opt
 	return out, nil
 }
 
+func (c *engineReportsClient) Heartbeat(ctx context.Context, in *HeartbeatRequest, opts ...grpc.CallOption) (*HeartbeatResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(HeartbeatResponse)
+	err := c.cc.Invoke(ctx, EngineReports_Heartbeat_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *engineReportsClient) FindAncestors(ctx context.Context, in *FindAncestorsRequest, opts ...grpc.CallOption) (*FindAncestorsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(FindAncestorsResponse)
@@ -103,6 +117,9 @@ type EngineReportsServer interface {
 	//
 	// Errors are those of InferenceCache.ReportCacheState.
 	Report(context.Context, *ReportRequest) (*ReportResponse, error)
+	// Tells that the engine is alive, and its load. Send one every second, also while a report is in flight. Nodes pass it
+	// on to each other outside the log, so it is answered at once, also without a quorum.
+	Heartbeat(context.Context, *HeartbeatRequest) (*HeartbeatResponse, error)
 	// Finds the blocks before stored ones whose parent the sidecar doesn't know, among the prompts that this node has
 	// recently routed to the replica. It changes nothing. Ask every node, since each knows only its own requests.
 	//
@@ -123,6 +140,9 @@ func (UnimplementedEngineReportsServer) Register(context.Context, *RegisterReque
 }
 func (UnimplementedEngineReportsServer) Report(context.Context, *ReportRequest) (*ReportResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Report not implemented")
+}
+func (UnimplementedEngineReportsServer) Heartbeat(context.Context, *HeartbeatRequest) (*HeartbeatResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Heartbeat not implemented")
 }
 func (UnimplementedEngineReportsServer) FindAncestors(context.Context, *FindAncestorsRequest) (*FindAncestorsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method FindAncestors not implemented")
@@ -184,6 +204,24 @@ func _EngineReports_Report_Handler(srv interface{}, ctx context.Context, dec fun
 	return interceptor(ctx, in, info, handler)
 }
 
+func _EngineReports_Heartbeat_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(HeartbeatRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(EngineReportsServer).Heartbeat(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: EngineReports_Heartbeat_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(EngineReportsServer).Heartbeat(ctx, req.(*HeartbeatRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _EngineReports_FindAncestors_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(FindAncestorsRequest)
 	if err := dec(in); err != nil {
@@ -216,6 +254,10 @@ var EngineReports_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Report",
 			Handler:    _EngineReports_Report_Handler,
+		},
+		{
+			MethodName: "Heartbeat",
+			Handler:    _EngineReports_Heartbeat_Handler,
 		},
 		{
 			MethodName: "FindAncestors",

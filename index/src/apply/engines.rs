@@ -152,7 +152,7 @@ impl Index {
     }
 
     fn set_engine_state(&mut self, shared: &SharedEngine, new: EngineState) {
-        let SharedEngine { engine, state } = shared;
+        let SharedEngine { engine, state, .. } = shared;
         self.digest = self.digest.wrapping_sub(digest::engine(engine, &state.load()));
         self.digest = self.digest.wrapping_add(digest::engine(engine, &new));
         state.store(Arc::new(new));

@@ -178,6 +178,7 @@ impl Index {
             entries: Counter::default(),
             stats: None.into(),
             pressure: Default::default(),
+            live: Default::default(),
         });
         let is_lfu = self.tenants[domain.tenant.number].is_lfu;
         self.replicas.insert(ReplicaState::new(Arc::clone(&replica), digest::replica(tenant, model, name), is_lfu))?;

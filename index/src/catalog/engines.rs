@@ -1,8 +1,8 @@
 //! Registered engines, as lookups and operators see them.
 
-use crate::delta::Update;
+use crate::delta::{Heartbeat, Stats, Update};
 use crate::engine::{EngineState, EngineStatus, RegisteredEngine, Registration, ReplicaId};
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -16,6 +16,8 @@ const FINGERPRINT_BYTES: usize = 8;
 pub(crate) struct SharedEngine {
     pub(crate) engine: RegisteredEngine,
     pub(crate) state: ArcSwap<EngineState>,
+    /// Latest heartbeat. The writer never reads it.
+    pub(crate) heartbeat: ArcSwapOption<Heartbeat>,
 }
 
 /// All registered engines by tenant, model and replica.
@@ -40,7 +42,8 @@ impl EngineCatalog {
 
     pub(crate) fn insert(&mut self, engine: RegisteredEngine, state: EngineState) {
         let id = Arc::new(engine.registration.id.clone());
-        self.0.insert(id, Arc::new(SharedEngine { engine, state: ArcSwap::from_pointee(state) }));
+        let (state, heartbeat) = (ArcSwap::from_pointee(state), ArcSwapOption::empty());
+        self.0.insert(id, Arc::new(SharedEngine { engine, state, heartbeat }));
     }
 
     pub(crate) fn remove(&mut self, id: &ReplicaId) {
@@ -137,7 +140,7 @@ impl EngineCatalog {
 fn summary(shared: &SharedEngine, reference: Option<&Arc<SharedEngine>>, now_us: u64) -> EngineSummary {
     let engine = shared.engine.clone();
     let conflict = conflict(&engine, reference, now_us);
-    EngineSummary { engine, state: **shared.state.load(), conflict }
+    EngineSummary { engine, state: shared.live_state(), conflict }
 }
 
 /// Contradiction between an engine and the others, for people.
@@ -162,6 +165,17 @@ fn conflict(engine: &RegisteredEngine, reference: Option<&Arc<SharedEngine>>, no
 impl SharedEngine {
     pub(crate) fn id(&self) -> &ReplicaId {
         &self.engine.registration.id
+    }
+
+    /// State for readers, in which a heartbeat counts as a report.
+    pub(crate) fn live_state(&self) -> EngineState {
+        let (state, heard_us) = (**self.state.load(), self.heartbeat.load().as_ref().map_or(0, |last| last.current_us));
+        EngineState { last_report_us: state.last_report_us.max(heard_us), ..state }
+    }
+
+    /// Stats of the latest heartbeat, and its time in microseconds.
+    pub(crate) fn live_stats(&self) -> Option<(Stats, u64)> {
+        self.heartbeat.load().as_ref()?.timed_stats()
     }
 
     /// True if lookups must not return the replica.

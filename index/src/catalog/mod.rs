@@ -2,6 +2,7 @@
 //! and settings for lookups. Only the writer changes it. Readers take no lock.
 
 pub(crate) mod engines;
+pub(crate) mod live_stats;
 pub(crate) mod names;
 pub(crate) mod pressure_cell;
 pub(crate) mod settings;

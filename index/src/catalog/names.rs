@@ -1,6 +1,7 @@
 //! Tenants, models, domains, scopes, partitions and replicas, with the counts that lookups and metrics need. The field
 //! `number` is the item's number in the writer's own state, `id` is never reused.
 
+use crate::catalog::live_stats::LiveStats;
 use crate::catalog::pressure_cell::PressureCell;
 use crate::delta::Stats;
 use arc_swap::{ArcSwap, ArcSwapOption};
@@ -103,6 +104,8 @@ pub(crate) struct ReplicaDirectory {
     pub(crate) slots: ArcSwap<ReplicaSlots>,
     /// Number of replicas with stats. If it is 0, lookups skip the pressure of replicas.
     pub(crate) reporting_count: Counter,
+    /// True once a replica has had stats from a heartbeat, so that lookups don't skip it.
+    pub(crate) has_live_stats: AtomicBool,
 }
 
 /// Replicas of a domain that aren't cleared, by slot and by name.
@@ -259,6 +262,8 @@ pub(crate) struct Replica {
     pub(crate) stats: ArcSwapOption<StatsReport>,
     /// Copy of the pressure in the stats, for lookups.
     pub(crate) pressure: PressureCell,
+    /// Stats of a registered engine, which lookups prefer. The writer never reads them.
+    pub(crate) live: LiveStats,
 }
 
 impl Replica {

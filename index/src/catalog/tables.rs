@@ -25,6 +25,8 @@ pub(crate) struct Tables {
     pub(crate) entries: Counter,
     /// Registered engines.
     pub(crate) engines: ArcSwap<EngineCatalog>,
+    /// Number of heartbeats that were recorded.
+    pub(crate) heartbeats: AtomicU64,
     /// Prompt templates.
     pub(crate) templates: ArcSwap<BTreeMap<TemplateId, Arc<Template>>>,
     /// Policies and parameters for lookups.
@@ -46,6 +48,7 @@ impl Tables {
             store: Arc::new(SharedStore::new(hash_seed.rotate_left(32) ^ 0x9e37_79b9_7f4a_7c15)),
             entries: Counter::default(),
             engines: ArcSwap::default(),
+            heartbeats: AtomicU64::default(),
             templates: ArcSwap::default(),
             settings: ArcSwap::default(),
             status: ArcSwap::default(),

@@ -1,8 +1,8 @@
 //! Aggregate queries for operators: GetCacheState, the rows of GET /snapshot, and the models for metrics. They read
 //! the shared tables without locks and leave out the reserved tenant.
 
-use crate::catalog::engines::EngineSummary;
-use crate::catalog::names::{Domain, NamedItem, Replica, ReplicaSlots, StatsReport};
+use crate::catalog::engines::{EngineSummary, SharedEngine};
+use crate::catalog::names::{Domain, NamedItem, Replica, ReplicaSlots};
 use crate::catalog::tables::{NameKind, SeededHash, Tables};
 use crate::delta::Stats;
 use crate::engine::ReplicaId;
@@ -81,24 +81,29 @@ pub(crate) fn cache_state(tables: &Tables, tenant: &str, model: &str) -> CacheSt
     }
     let (catalog, now_us) = (tables.engines.load(), tables.status.load().time_us);
     let engines = catalog.of_model(tenant, model).map(|engine| catalog.summary(engine, now_us)).collect();
-    let guard = tables.names.guard();
-    let Some((domain, directory)) = tables.directory(tenant, model, &guard) else {
-        return CacheState { engines, ..CacheState::default() };
-    };
-    let reporting = directory.reporting.load();
-    let row = |replica: &Arc<Replica>| Some((Arc::clone(&replica.name), replica.stats.load().as_ref()?.stats));
-    CacheState { replicas: reporting.iter().filter_map(row).collect(), total_prefixes: domain.prefixes.get(), engines }
+    let replicas = replica_stats(tables, tenant, model).into_iter().map(|(name, stats, _)| (name, stats)).collect();
+    let total_prefixes = tables.domain(tenant, model, &tables.names.guard()).map_or(0, |domain| domain.prefixes.get());
+    CacheState { replicas, total_prefixes, engines }
 }
 
-/// Latest stats of the replicas of a (tenant, model), and the times of their reports, by replica.
+/// Latest stats of the replicas of a (tenant, model), and the times of their reports, by replica. Those of a heartbeat are
+/// preferred.
 pub(crate) fn replica_stats(tables: &Tables, tenant: &str, model: &str) -> Vec<(Arc<str>, Stats, u64)> {
-    let guard = tables.names.guard();
-    let Some((_, directory)) = tables.directory(tenant, model, &guard) else { return Vec::new() };
-    let row = |replica: &Arc<Replica>| {
+    let live = |engine: &Arc<SharedEngine>| {
+        engine.live_stats().map(|(stats, at_us)| (engine.id().replica.as_str().into(), stats, at_us))
+    };
+    let logged = |replica: &Arc<Replica>| {
         let report = replica.stats.load_full()?;
         Some((Arc::clone(&replica.name), report.stats, report.payload_us))
     };
-    directory.reporting.load().iter().filter_map(row).collect()
+    let mut rows: Vec<(Arc<str>, Stats, u64)> =
+        tables.engines.load().of_model(tenant, model).filter_map(live).collect();
+    if let Some((_, directory)) = tables.directory(tenant, model, &tables.names.guard()) {
+        rows.extend(directory.reporting.load().iter().filter_map(logged));
+    }
+    rows.sort_by(|a, b| a.0.cmp(&b.0));
+    rows.dedup_by(|a, b| a.0 == b.0);
+    rows
 }
 
 /// All replicas that have entries or stats, or are registered, by tenant, model and name.
@@ -133,6 +138,11 @@ pub(crate) fn replicas(tables: &Tables) -> Vec<ReplicaStatus> {
             }
         }
     }
+    for engine in tables.engines.load().iter() {
+        if let Some(row) = rows.get_mut(engine.id()) {
+            row.stats = engine.live_stats().or(row.stats);
+        }
+    }
     rows.into_values().collect()
 }
 
@@ -160,7 +170,7 @@ pub(crate) fn models(tables: &Tables) -> Vec<(Arc<str>, u64)> {
 pub(crate) fn summary(tables: &Tables, hash_seed: u64) -> IndexSummary {
     let mut rows: BTreeMap<(Arc<str>, Arc<str>), ReplicaSummary> = BTreeMap::new();
     for (replica, entries, newest_us) in entries_per_replica(tables, hash_seed) {
-        let row = row(&mut rows, &replica);
+        let row = row(&mut rows, &replica.domain.tenant.name, &replica.name);
         row.entries += entries;
         row.last_event_us = row.last_event_us.max(newest_us);
     }
@@ -175,11 +185,19 @@ pub(crate) fn summary(tables: &Tables, hash_seed: u64) -> IndexSummary {
                 for replica in directory.reporting.load().iter() {
                     let Some(report) = replica.stats.load_full() else { continue };
                     tenants.entry(Arc::clone(&domain.tenant.name)).or_insert(domain.tenant.prefixes.get());
-                    prefer_latest(&mut row(&mut rows, replica).stats, &domain.model, &report);
+                    let kept = &mut row(&mut rows, &domain.tenant.name, &replica.name).stats;
+                    prefer_latest(kept, &domain.model, report.stats, report.liveness_us);
                 }
             }
             _ => {}
         }
+    }
+    for engine in tables.engines.load().iter() {
+        let Some((stats, at_us)) = engine.live_stats() else { continue };
+        let [tenant, model, replica] =
+            [&engine.id().tenant, &engine.id().model, &engine.id().replica].map(|name| Arc::from(&**name));
+        prefer_latest(&mut row(&mut rows, &tenant, &replica).stats, &model, stats, at_us);
+        tenants.entry(tenant).or_insert(0);
     }
     let total_prefixes = tenants.values().sum();
     let replicas = rows.into_values().collect();
@@ -215,8 +233,12 @@ fn entries_per_replica(tables: &Tables, hash_seed: u64) -> Vec<(Arc<Replica>, u6
         .collect()
 }
 
-fn row<'r>(rows: &'r mut BTreeMap<(Arc<str>, Arc<str>), ReplicaSummary>, replica: &Replica) -> &'r mut ReplicaSummary {
-    let (tenant, replica) = (Arc::clone(&replica.domain.tenant.name), Arc::clone(&replica.name));
+fn row<'r>(
+    rows: &'r mut BTreeMap<(Arc<str>, Arc<str>), ReplicaSummary>,
+    tenant: &Arc<str>,
+    replica: &Arc<str>,
+) -> &'r mut ReplicaSummary {
+    let (tenant, replica) = (Arc::clone(tenant), Arc::clone(replica));
     rows.entry((Arc::clone(&tenant), Arc::clone(&replica))).or_insert(ReplicaSummary {
         tenant,
         replica,
@@ -227,11 +249,11 @@ fn row<'r>(rows: &'r mut BTreeMap<(Arc<str>, Arc<str>), ReplicaSummary>, replica
 }
 
 /// Keeps the stats with the latest liveness. On a tie, those of the alphabetically first model.
-fn prefer_latest(kept: &mut Option<LatestStats>, model: &Arc<str>, report: &StatsReport) {
-    let newer = kept.as_ref().is_none_or(|kept| {
-        report.liveness_us > kept.liveness_us || (report.liveness_us == kept.liveness_us && *model < kept.model)
-    });
+fn prefer_latest(kept: &mut Option<LatestStats>, model: &Arc<str>, stats: Stats, liveness_us: u64) {
+    let newer = kept
+        .as_ref()
+        .is_none_or(|kept| liveness_us > kept.liveness_us || (liveness_us == kept.liveness_us && *model < kept.model));
     if newer {
-        *kept = Some(LatestStats { model: Arc::clone(model), stats: report.stats, liveness_us: report.liveness_us });
+        *kept = Some(LatestStats { model: Arc::clone(model), stats, liveness_us });
     }
 }

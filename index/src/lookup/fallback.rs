@@ -2,6 +2,7 @@
 //! hash of the prompt (AFFINITY_HINT).
 
 use crate::catalog::names::{Replica, Scope};
+use crate::delta::Stats;
 use crate::lookup::affinity::Seed;
 use crate::lookup::config::LookupRules;
 use crate::lookup::request::ReplicaScore;
@@ -18,9 +19,9 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         let mut scores: Vec<ReplicaScore> = serving
             .iter()
             .filter_map(|replica| {
-                let report = **replica.stats.load().as_ref()?;
-                let recency = scoring::recency(self.now_us, report.payload_us, max_age_us);
-                let (hit_rate, pressure) = (report.stats.hit_rate, report.stats.pressure);
+                let logged = || replica.stats.load().as_ref().map(|report| (report.stats, report.payload_us));
+                let (Stats { hit_rate, pressure, .. }, reported_us) = replica.live.get().or_else(logged)?;
+                let recency = scoring::recency(self.now_us, reported_us, max_age_us);
                 if recency <= 0.0 || hit_rate < config.tenant_hot_min_hit_rate || replica.is_cleared() {
                     return None;
                 }

@@ -6,17 +6,18 @@ use crate::lookup::resume_points;
 use crate::lookup::scoring::Freshness;
 use crate::lookup::scratch::LookupScratch;
 use crate::store::chain_lookup::{self, ChainProbe};
+use crate::store::span;
 use crate::store::work_limit::WorkLimit;
 use std::sync::Arc;
 
-/// Calls `each` with every replica that holds the first blocks of the request's chain, and with the number of these blocks.
-/// Without a chain, these are the replicas that hold its single hash.
+/// Calls `each` with every replica that holds the first blocks of the request's chain, the number of these blocks,
+/// and their coldest tier. Without a chain, these are the replicas that hold its single hash.
 pub(crate) fn for_each<B: AsRef<[u8]>>(
     tables: &Tables,
     request: &LookupRequest<'_, B>,
     now_us: u64,
     scratch: &mut LookupScratch,
-    mut each: impl FnMut(&Arc<str>, u32),
+    mut each: impl FnMut(&Arc<str>, u32, i32),
 ) {
     let LookupScratch { ranking, scope_cache, hint, .. } = scratch;
     let matches = &mut ranking.matches;
@@ -43,7 +44,7 @@ pub(crate) fn for_each<B: AsRef<[u8]>>(
     }
     for found in matches.iter() {
         if let Some(slot) = slots.get(found.slot) {
-            each(&slot.name, found.depth);
+            each(&slot.name, found.depth, span::reported_tier(found.coldness));
         }
     }
 }

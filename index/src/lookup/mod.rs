@@ -26,6 +26,7 @@ pub(crate) mod config;
 pub(crate) mod explain;
 pub(crate) mod explanation;
 pub(crate) mod fallback;
+pub(crate) mod heartbeats;
 pub(crate) mod matches;
 pub(crate) mod ranking;
 pub(crate) mod reason;

@@ -20,6 +20,7 @@ use crate::lookup::scratch::LookupScratch;
 use crate::lookup::{resume_points, scoring, thresholds};
 use crate::store::chain_lookup::{self, ChainProbe, Match};
 use crate::store::work_limit::WorkLimit;
+use std::sync::atomic::Ordering;
 
 /// Result of the search, before the fallback to an affinity pick.
 enum SearchResult {
@@ -207,14 +208,17 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         let pressure =
             |order| slots.by_order(order).map_or(1.0, |slot| self.pressure(&slot.replica, freshness.ttl_us()));
         match names.directory.reporting_count.get() {
-            0 => ranking.rank(weight, move |found, _, power| score(found, 1.0, power)),
+            0 if !names.directory.has_live_stats.load(Ordering::Relaxed) => {
+                ranking.rank(weight, move |found, _, power| score(found, 1.0, power))
+            }
             _ => ranking.rank(weight, move |found, order, power| score(found, pressure(order), power)),
         }
     }
 
     /// Factor for a replica's pressure. Stats older than the TTL are ignored.
     pub(crate) fn pressure(&self, replica: &Replica, ttl_us: u64) -> f32 {
-        let (pressure, payload_us) = match replica.pressure.read() {
+        let reported = |(pressure, at_us)| PressureReading::Reported(pressure, at_us);
+        let (pressure, payload_us) = match replica.live.pressure().map_or_else(|| replica.pressure.read(), reported) {
             PressureReading::None => return 1.0,
             PressureReading::Reported(pressure, payload_us) => (pressure, payload_us),
             PressureReading::Changing => match &*replica.stats.load() {

@@ -4,13 +4,14 @@
 use crate::applied::IndexStatus;
 use crate::catalog::engines::EngineSummary;
 use crate::catalog::tables::Tables;
-use crate::delta::{Stats, Update};
+use crate::delta::{Heartbeat, Stats, Update};
 use crate::engine::{EngineState, RegisteredEngine, ReplicaId};
 use crate::limits::RESERVED_TENANT;
 use crate::lookup::aggregates;
 use crate::lookup::aggregates::{CacheState, IndexSummary, ReplicaStatus};
 use crate::lookup::config::{LookupRules, RankConfig};
 use crate::lookup::explanation::Explanation;
+use crate::lookup::heartbeats;
 use crate::lookup::matches;
 use crate::lookup::request::{LookupAnswer, LookupRequest};
 use crate::lookup::resolve;
@@ -21,6 +22,7 @@ use crate::policy::{PolicySet, PolicySource};
 use crate::store::chain_lookup;
 use crate::template::{Template, TemplateId};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// Read access to the index. Cheap to clone, shared between threads, always up to date. Entries are never seen half
 /// written, but a batch may be seen half applied.
@@ -94,14 +96,15 @@ impl View {
         Search { tables: &self.tables, settings: &settings, config, request, now_us, is_interrupted }.explain()
     }
 
-    /// Calls `each` with every replica that holds the first blocks of the request's chain (`block_hashes`), and with the number of these
-    /// blocks. For callers that choose a replica themselves: thresholds don't apply, and there are no scores and no order.
+    /// Calls `each` with every replica that holds the first blocks of the request's chain (`block_hashes`), the number of these
+    /// blocks, and their coldest tier. For callers that choose a replica themselves: thresholds don't apply, and there
+    /// are no scores and no order.
     pub fn matches<B: AsRef<[u8]>>(
         &self,
         request: &LookupRequest<'_, B>,
         now_us: u64,
         scratch: &mut LookupScratch,
-        each: impl FnMut(&Arc<str>, u32),
+        each: impl FnMut(&Arc<str>, u32, i32),
     ) {
         if request.tenant != RESERVED_TENANT {
             matches::for_each(&self.tables, request, now_us, scratch, each);
@@ -133,12 +136,33 @@ impl View {
     /// Calls `each` with every registered engine of a tenant, by model and replica.
     pub fn for_each_engine(&self, tenant: &str, mut each: impl FnMut(&RegisteredEngine, EngineState)) {
         let engines = self.tables.engines.load();
-        engines.of_tenant(tenant).for_each(|engine| each(&engine.engine, **engine.state.load()));
+        engines.of_tenant(tenant).for_each(|engine| each(&engine.engine, engine.live_state()));
     }
 
     /// Latest stats of the replicas of a (tenant, model), and the times of their reports in microseconds, by replica.
     pub fn replica_stats(&self, tenant: &str, model: &str) -> Vec<(Arc<str>, Stats, u64)> {
         aggregates::replica_stats(&self.tables, tenant, model)
+    }
+
+    /// Keeps the heartbeat of a registered engine, for readers. Returns false if it isn't registered with that epoch.
+    pub fn record_heartbeat(&self, id: &ReplicaId, heartbeat: Heartbeat) -> bool {
+        heartbeats::record(&self.tables, id, heartbeat)
+    }
+
+    /// Number of heartbeats that were recorded. Answers that show them are the same while it and the log index are.
+    pub fn heartbeat_count(&self) -> u64 {
+        self.tables.heartbeats.load(Ordering::Acquire)
+    }
+
+    /// The latest heartbeat of each engine.
+    pub fn heartbeats(&self) -> Vec<(ReplicaId, Heartbeat)> {
+        let engines = self.tables.engines.load();
+        engines.iter().filter_map(|engine| Some((engine.id().clone(), **engine.heartbeat.load().as_ref()?))).collect()
+    }
+
+    /// True if an engine's report of this epoch must be logged at cluster time `now_us`, even if it has no changes.
+    pub fn needs_report(&self, id: &ReplicaId, epoch: u64, now_us: u64) -> bool {
+        heartbeats::needs_report(&self.tables, id, epoch, now_us)
     }
 
     /// Registered engine of a replica.

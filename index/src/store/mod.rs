@@ -52,7 +52,7 @@ mod pending_spans;
 mod preimages;
 mod slab;
 mod slab_directory;
-mod span;
+pub(crate) mod span;
 mod span_list;
 mod split_slabs;
 mod table;

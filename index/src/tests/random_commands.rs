@@ -313,7 +313,7 @@ impl RandomRun {
         explain::check(&explanation, (request, &ours), (&self.model, now), &at);
         if explanation.input.is_some_and(|input| input.kind == InputKind::BlockHashes) {
             let mut matches = BTreeMap::new();
-            let add = |replica: &Arc<str>, blocks| _ = matches.insert(Arc::clone(replica), blocks);
+            let add = |replica: &Arc<str>, blocks, _| _ = matches.insert(Arc::clone(replica), blocks);
             self.index.view().matches(request, now, &mut self.scratch, add);
             let is_active =
                 |found: &&ReplicaMatch| found.matched_blocks > 0 && found.gate != Some(Gate::InactiveReplica);

@@ -3,6 +3,7 @@
 pub(crate) mod admin_server;
 pub(crate) mod background;
 pub(crate) mod join_cluster;
+pub(crate) mod live_channel;
 pub(crate) mod peer_server;
 pub(crate) mod silent_engines;
 pub(crate) mod start;
@@ -19,6 +20,8 @@ use crate::state::apply_thread::Published;
 use crate::state::change_history::LatestChanges;
 use crate::write::error::{CommittedCommand, SubmitError};
 use crate::write::path::WritePath;
+use bytes::Bytes;
+use futures::stream::BoxStream;
 use prefixd_index::command::Command;
 use prefixd_index::delta::Delta;
 use prefixd_index::{Totals, View};
@@ -50,7 +53,12 @@ pub(crate) struct Inner {
     pub(crate) health: Arc<Health>,
     /// See [`Node::set_warnings`].
     pub(crate) warnings: OnceLock<WarningSource>,
+    /// See [`Node::set_publisher`].
+    pub(crate) publisher: OnceLock<Publisher>,
 }
+
+/// Serves a subscriber.
+pub(crate) type Publisher = Box<dyn Fn(BoxStream<'static, Bytes>) -> Option<BoxStream<'static, Bytes>> + Send + Sync>;
 
 /// Returns problems as sentences without a full stop.
 pub(crate) type WarningSource = Box<dyn Fn() -> Vec<String> + Send + Sync>;

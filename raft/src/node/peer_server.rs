@@ -5,7 +5,7 @@ use crate::consensus::instance::Raft;
 use crate::consensus::no_space::no_space_status;
 use crate::disk::snapshot_fetch::SnapshotStream;
 use crate::entry_codec;
-use crate::node::Inner;
+use crate::node::{Inner, live_channel};
 use crate::state::snapshot_codec;
 use crate::transport::channels::MAX_NODE_MESSAGE_BYTES;
 use crate::types::{TypeConfig, log_pos, pos_from_wire, vote_from_wire, wire_pos, wire_vote};
@@ -241,6 +241,17 @@ impl Node for NodeService {
         let answer = raft.install_full_snapshot(vote, snapshot).await.map_err(raft_ended)?;
         self.0.context.record_leader_contact(None);
         Ok(Response::new(wire::InstallSnapshotResponse { vote: Some(wire_vote(&answer.vote)) }))
+    }
+
+    type SubscribeStream = BoxStream<'static, Result<wire::Frame, Status>>;
+
+    async fn subscribe(
+        &self,
+        request: Request<Streaming<wire::Frame>>,
+    ) -> Result<Response<Self::SubscribeStream>, Status> {
+        let mut frames = request.into_inner();
+        self.admit(frames.message().await?.and_then(|first| first.header).as_ref())?;
+        live_channel::serve(&self.0, frames).map(Response::new)
     }
 
     type FetchSnapshotStream = SnapshotStream;

@@ -110,7 +110,16 @@ fn assemble(
     });
     let health = Arc::new(Health::new(membership.clone(), write.clone(), storage.clone()));
     let backups = Backups::new(context.clone());
-    Ok(Inner { context, membership, write, backups, storage, health, warnings: OnceLock::new() })
+    Ok(Inner {
+        context,
+        membership,
+        write,
+        backups,
+        storage,
+        health,
+        warnings: OnceLock::new(),
+        publisher: OnceLock::new(),
+    })
 }
 
 /// Loads what this node knew of its peers' disks. Without it, only copies that are put back while nodes run are recognized.

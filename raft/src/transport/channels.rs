@@ -35,6 +35,8 @@ pub(crate) enum Purpose {
     Requests,
     /// Snapshots.
     Bulk,
+    /// Live state.
+    Live,
 }
 
 /// Opens and caches the channels to peers.

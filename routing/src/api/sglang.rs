@@ -4,7 +4,7 @@
 //! Experimental: it has never run against the real router.
 
 use crate::api::authorize::Authorize;
-use crate::engines::matches::{Scope, for_each_match};
+use crate::engines::matches::Scope;
 use crate::router::Router;
 use prefixd_index::fingerprint;
 use prefixd_index::sgl_router::SCHEME;
@@ -51,10 +51,10 @@ impl KvIndexer for SglKvIndexer {
         };
         let keys: Vec<[u8; 8]> = hashes.iter().map(|hash| fingerprint::to_bytes(hash.cast_unsigned())).collect();
         let mut matches = Vec::new();
-        for_each_match(&self.router.index(), &Scope { model, scheme: SCHEME, adapter: "" }, &keys, |engine, blocks| {
+        Scope { model, scheme: SCHEME, adapter: "" }.for_each_match(&self.router.index(), &keys, |engine, run| {
             matches.extend(replicas.get(engine).map(|replica| WorkerMatch {
                 worker_address: replica.url.to_string(),
-                matched_prefix_blocks: blocks,
+                matched_prefix_blocks: run.blocks,
                 worker_id: replica.id.as_ref().to_owned(),
             }));
         });

@@ -58,8 +58,10 @@ impl Tickets {
         let Some(entry) = by_id.get_mut(&id).filter(|entry| *entry.tenant == *tenant) else { return false };
         entry.reported_at = Instant::now();
         report.status.into_iter().for_each(|status| entry.ticket.status(status));
-        if report.first_token || report.end && report.status.is_some() {
-            entry.ticket.first_token();
+        match report.end {
+            true if report.first_token || report.status.is_some() => entry.ticket.complete(),
+            false if report.first_token => entry.ticket.first_token(),
+            _ => {}
         }
         report.response_id.iter().for_each(|id| entry.ticket.stored_response(id));
         if report.end {

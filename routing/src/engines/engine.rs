@@ -7,6 +7,7 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use prefixd_net::BaseUrl;
 use prefixd_net::engine_metrics::Metrics;
 use prefixd_net::http_client::HttpClient;
+use prefixd_proto::live;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -35,6 +36,8 @@ pub struct Engine {
 #[derive(Debug, Default)]
 struct State {
     health: Health,
+    /// The condition that the other nodes have been told, or that one of them has told.
+    shared_condition: Condition,
     /// The engine's `/v1/models`, and when it was read.
     models: Option<(Vec<ServedModel>, Instant)>,
     models_asked_at: Option<Instant>,
@@ -101,6 +104,33 @@ impl Engine {
     /// Evidence about the engine's health.
     pub(crate) fn health(&self) -> MappedMutexGuard<'_, Health> {
         MutexGuard::map(self.state.lock(), |state| &mut state.health)
+    }
+
+    /// What is wrong with the engine, for other nodes. That it was never reached may be a fault of this node alone.
+    pub(crate) fn fault(&self) -> Option<live::Health> {
+        let condition = Some(self.condition()).filter(|condition| Condition::SHARED.contains(condition))?;
+        Some(live::Health { address: self.address.to_string(), condition: condition.as_str().to_owned() })
+    }
+
+    /// Returns the engine's fault if the other nodes don't know it yet.
+    pub(super) fn take_new_fault(&self) -> Option<live::Health> {
+        let mut state = self.state.lock();
+        let condition = state.health.condition();
+        let is_new = std::mem::replace(&mut state.shared_condition, condition) != condition;
+        drop(state);
+        is_new.then(|| self.fault())?
+    }
+
+    /// Records a fault that another node has found, and has the engine probed at once.
+    pub(crate) fn hear_fault(&self, fault: &live::Health) {
+        let Some(condition) = Condition::SHARED.into_iter().find(|one| one.as_str() == fault.condition) else { return };
+        self.update(|state| {
+            if state.health.condition() != condition {
+                state.health.record_hearsay(condition, Instant::now());
+                (state.shared_condition, state.probed_at, state.metrics_asked_at) =
+                    (state.health.condition(), None, None);
+            }
+        });
     }
 
     /// How the engine says that it serves a name; `None` if its models aren't known.

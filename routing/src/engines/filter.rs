@@ -3,7 +3,8 @@
 use crate::Reason;
 use crate::engines::engine::Serves;
 use crate::engines::health::Condition;
-use crate::engines::pool::{RegisteredModel, Replica, Reports, Role};
+use crate::engines::pool::{RegisteredModel, Replica, Reports};
+use crate::pick::Role;
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

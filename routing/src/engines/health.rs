@@ -43,6 +43,10 @@ pub enum Condition {
 }
 
 impl Condition {
+    /// The faults that nodes tell each other.
+    pub(crate) const SHARED: [Self; 5] =
+        [Self::Unreachable, Self::Hanging, Self::Unhealthy, Self::Asleep, Self::Ejected];
+
     /// Name in metrics and logs.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -109,12 +113,22 @@ impl Health {
     /// Records what a probe found.
     pub(crate) fn record_probe(&mut self, found: Condition, now: Instant) {
         self.timeouts = if found == Condition::Hanging { self.timeouts.saturating_add(1) } else { 0 };
-        let is_answering = self.answered_at.is_some_and(|at| now < at + RECENT);
+        let is_answering = self.is_answering(now);
         self.probed = match (self.probed, found) {
             (Condition::Unknown | Condition::NeverReached, Condition::Unreachable) => Condition::NeverReached,
             (before, Condition::Hanging) if self.timeouts < MAX_TIMEOUTS || is_answering => before,
             (_, found) => found,
         };
+    }
+
+    /// Records a fault that another node has found. An ejection is taken over, since only that node may have seen
+    /// requests fail. What a probe can find counts only until this node has its own.
+    pub(crate) fn record_hearsay(&mut self, fault: Condition, now: Instant) {
+        match (fault, self.probed) {
+            (Condition::Ejected, _) => (self.missing_passes, self.canary_at) = (PASSES_TO_RETURN, Some(now)),
+            (_, Condition::Unknown) => self.probed = fault,
+            _ => {}
+        }
     }
 
     /// Records a request whose answer the gateway may show.
@@ -127,7 +141,7 @@ impl Health {
 
     /// Records that the engine has computed something for a request.
     pub(crate) fn record_answer(&mut self, now: Instant) {
-        self.answered_at = Some(now);
+        (self.answered_at, self.has_lost_request) = (Some(now), false);
         self.stop_waiting();
     }
 
@@ -153,9 +167,11 @@ impl Health {
     pub(crate) fn needs_canary(&self, now: Instant) -> bool {
         let has_waited = |interval| self.canary_at.is_none_or(|at| now >= at + interval);
         let is_silent = self.waiting_since.is_some_and(|since| now >= since + MAX_SILENCE);
+        // Prompts also seem lost while the index is behind for a moment.
+        let is_losing = self.has_lost_request && !self.is_answering(now);
         self.probed == Condition::Healthy
             && ((self.has_failed_request || self.missing_passes > 0) && has_waited(CANARY_INTERVAL)
-                || (self.has_lost_request || is_silent) && has_waited(CANARY_BACKOFF))
+                || (is_losing || is_silent) && has_waited(CANARY_BACKOFF))
     }
 
     /// Authorization header for the canary. The engine has received it before.
@@ -169,12 +185,18 @@ impl Health {
         let is_silent = self.waiting_since.is_some() || self.has_failed_request || self.missing_passes > 0;
         let is_hanging = is_silent && self.answered_at.is_none_or(|at| at < sent);
         self.missing_passes = match result {
+            // Silence alone is no evidence against an engine that answers at once: it may only dislike the canary.
+            Canary::Failed if !self.is_suspect() => 0,
             Canary::Failed => PASSES_TO_RETURN,
             Canary::Unanswered if is_hanging => PASSES_TO_RETURN,
             Canary::Unanswered | Canary::Passed => self.missing_passes.saturating_sub(1),
         };
         (self.has_failed_request, self.has_lost_request, self.canary_at) = (false, false, Some(now));
         self.stop_waiting();
+    }
+
+    fn is_answering(&self, now: Instant) -> bool {
+        self.answered_at.is_some_and(|at| now < at + RECENT)
     }
 
     fn is_suspect(&self) -> bool {
@@ -222,6 +244,18 @@ mod tests {
     }
 
     #[test]
+    fn takes_over_an_ejection_but_trusts_its_own_probes() {
+        let (mut health, at) = healthy();
+        health.record_hearsay(Unreachable, at(0));
+        assert_eq!(health.condition(), Healthy);
+        health.record_hearsay(Ejected, at(0));
+        assert_eq!((health.condition(), health.needs_canary(at(1))), (Ejected, true));
+        let mut starting = Health::default();
+        starting.record_hearsay(Asleep, at(0));
+        assert_eq!(starting.condition(), Asleep);
+    }
+
+    #[test]
     fn slow_probes_do_not_count_while_requests_are_answered() {
         let (mut health, at) = healthy();
         health.record_answer(at(1));
@@ -247,6 +281,24 @@ mod tests {
             health.record_canary(Canary::Passed, at(second), at(second));
         }
         assert_eq!(health.condition(), Healthy);
+    }
+
+    #[test]
+    fn a_failed_canary_does_not_eject_if_no_request_has_failed() {
+        let (mut health, at) = healthy();
+        health.record_request(None, at(0));
+        health.record_canary(Canary::Failed, at(3), at(3));
+        assert_eq!(health.condition(), Healthy);
+    }
+
+    #[test]
+    fn a_lost_request_causes_a_canary_only_if_no_other_is_answered() {
+        let (mut health, at) = healthy();
+        health.record_answer(at(0));
+        health.record_lost_request(None);
+        assert!(!health.needs_canary(at(4)) && health.needs_canary(at(5)));
+        health.record_answer(at(6));
+        assert!(!health.needs_canary(at(60)));
     }
 
     #[test]

@@ -1,9 +1,17 @@
-//! Asks the index which replicas of a model have the first blocks of a prompt.
+//! Asks the index which replicas of a model have the first blocks of a prompt, and in which tier.
 
 use crate::IndexView;
 use crate::engines::pool::RegisteredModel;
 use prefixd_index::{LookupRequest, LookupScratch};
 use std::cell::RefCell;
+
+/// Tiers as the contract numbers them: the GPU, host memory, and remote storage or disks.
+const GPU_TIER: i32 = 1;
+const HOST_TIER: i32 = 2;
+/// Time to load a block from host memory and from storage, as a share of the time to compute it. Other routers give these
+/// tiers 0.75 to 0.8 and about 0.3 of the credit; prefixd hasn't measured them.
+const HOST_LOAD_SHARE: f64 = 0.2;
+const STORAGE_LOAD_SHARE: f64 = 0.7;
 
 thread_local! {
     /// Per-thread scratch buffers. A lookup never awaits, so they are never borrowed twice.
@@ -11,6 +19,7 @@ thread_local! {
 }
 
 /// Part of the index in which hashes are looked up.
+#[derive(Copy, Clone)]
 pub(crate) struct Scope<'a> {
     pub(crate) model: &'a RegisteredModel,
     /// Scheme of the hashes.
@@ -19,27 +28,53 @@ pub(crate) struct Scope<'a> {
     pub(crate) adapter: &'a str,
 }
 
-/// Calls `each` with the position of every replica that can use the first blocks of a chain, and with the number of these
-/// blocks.
-pub(crate) fn for_each_match(index: &IndexView, scope: &Scope<'_>, hashes: &[[u8; 8]], each: impl FnMut(usize, u32)) {
-    find(index, scope, LookupRequest { block_hashes: hashes, ..LookupRequest::default() }, each);
+/// The first blocks of a chain that a replica can use.
+#[derive(Copy, Clone, Debug, Default)]
+pub(crate) struct Run {
+    pub(crate) blocks: u32,
+    /// The coldest tier among them.
+    tier: i32,
 }
 
-/// True if the replica at a position holds a block, whether or not it could resume a prompt there.
-pub(crate) fn holds(index: &IndexView, scope: &Scope<'_>, position: usize, hash: [u8; 8]) -> bool {
-    let (request, mut is_found) = (LookupRequest { prefix_hash: &hash, ..LookupRequest::default() }, false);
-    find(index, scope, request, |found, _| is_found |= found == position);
-    is_found
-}
+impl<'a> Scope<'a> {
+    /// Where the engines of a model report the blocks of an adapter.
+    pub(crate) fn new(model: &'a RegisteredModel, adapter: &'a str) -> Self {
+        Self { model, scheme: &model.scheme, adapter: if model.has_router_keys() { "" } else { adapter } }
+    }
 
-fn find(index: &IndexView, scope: &Scope<'_>, hashes: LookupRequest<'_, [u8; 8]>, mut each: impl FnMut(usize, u32)) {
-    let Scope { model, scheme, adapter } = *scope;
-    let request = LookupRequest { tenant: &model.tenant, model: &model.name, scheme, adapter, ..hashes };
-    SCRATCH.with_borrow_mut(|scratch| {
-        index.view.matches(&request, index.now_us, scratch, |replica, blocks| {
-            if let Some(&position) = model.positions.get(replica) {
-                each(position, blocks);
-            }
+    /// Calls `each` with the position and the run of every replica that can use the first blocks of a chain.
+    pub(crate) fn for_each_match(self, index: &IndexView, hashes: &[[u8; 8]], each: impl FnMut(usize, Run)) {
+        self.find(index, LookupRequest { block_hashes: hashes, ..LookupRequest::default() }, each);
+    }
+
+    /// The tier in which the replica at a position holds a block, whether or not it could resume a prompt there.
+    pub(crate) fn tier(self, index: &IndexView, position: usize, hash: [u8; 8]) -> Option<i32> {
+        let (request, mut tier) = (LookupRequest { prefix_hash: &hash, ..LookupRequest::default() }, None);
+        self.find(index, request, |found, run| tier = tier.or((found == position).then_some(run.tier)));
+        tier
+    }
+
+    /// Time to load the blocks of a run that aren't on the GPU, as the blocks that could be computed in it. Engines evict
+    /// the end of a prompt first, so the tiers of a run get colder towards its end.
+    pub(crate) fn load_blocks(self, index: &IndexView, position: usize, hashes: &[[u8; 8]], run: Run) -> f64 {
+        let hashes = hashes.get(..run.blocks as usize).unwrap_or_default();
+        let colder_than = |tier: i32| match run.tier > tier {
+            true => hashes.len() - hashes.partition_point(|hash| self.tier(index, position, *hash) <= Some(tier)),
+            false => 0,
+        };
+        HOST_LOAD_SHARE * colder_than(GPU_TIER) as f64
+            + (STORAGE_LOAD_SHARE - HOST_LOAD_SHARE) * colder_than(HOST_TIER) as f64
+    }
+
+    fn find(self, index: &IndexView, hashes: LookupRequest<'_, [u8; 8]>, mut each: impl FnMut(usize, Run)) {
+        let Self { model, scheme, adapter } = self;
+        let request = LookupRequest { tenant: &model.tenant, model: &model.name, scheme, adapter, ..hashes };
+        SCRATCH.with_borrow_mut(|scratch| {
+            index.view.matches(&request, index.now_us, scratch, |replica, blocks, tier| {
+                if let Some(&position) = model.positions.get(replica) {
+                    each(position, Run { blocks, tier });
+                }
+            });
         });
-    });
+    }
 }

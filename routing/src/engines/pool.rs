@@ -4,7 +4,7 @@
 
 use crate::engines::engine::{Engine, Serves};
 use crate::engines::health::Condition;
-use crate::pick::LoadReport;
+use crate::pick::{LoadReport, Role};
 use prefixd_index::engine::{EngineState, EngineStatus, RegisteredEngine};
 use prefixd_index::sgl_router;
 use prefixd_net::BaseUrl;
@@ -15,17 +15,6 @@ use std::time::Duration;
 /// Time for which an engine is avoided after its sidecar said that it stops. If it is healthy after that, only the
 /// sidecar has stopped.
 const DRAIN_US: u64 = 30_000_000;
-
-/// Phases of a request that an engine works on.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum Role {
-    /// Prefill and decode.
-    Both,
-    /// Prefill only.
-    Prefill,
-    /// Decode only.
-    Decode,
-}
 
 /// Whether a replica's cache is known.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -57,7 +46,7 @@ pub struct RegisteredModel {
 pub struct Replica {
     /// Replica id; without a registration, the address.
     pub id: Arc<str>,
-    /// Name at the picker, which stays the same when the sidecar comes or goes.
+    /// Name in the ledger, which stays the same when the sidecar comes or goes.
     pub(crate) key: Arc<str>,
     /// The engine.
     pub engine: Arc<Engine>,
@@ -91,11 +80,13 @@ pub(super) struct Registered {
 }
 
 impl Reports {
-    /// Judges a registration. The node counts the silence itself, because the leader can't while there is none.
-    pub(super) fn of(state: EngineState, now_us: u64, timeout: Duration) -> Self {
+    /// Judges a registration. The node counts the silence itself, because the leader can't while there is none. It has
+    /// no heartbeats from before its start, which was `uptime` ago.
+    pub(super) fn of(state: EngineState, now_us: u64, uptime: Duration, timeout: Duration) -> Self {
         let age_us = now_us.saturating_sub(state.last_report_us);
+        let silence = Duration::from_micros(age_us).min(uptime);
         match state.status {
-            EngineStatus::Active if timeout.is_zero() || Duration::from_micros(age_us) < timeout => Self::Current,
+            EngineStatus::Active if timeout.is_zero() || silence < timeout => Self::Current,
             EngineStatus::Leaving if age_us < DRAIN_US => Self::Draining,
             _ => Self::None,
         }

@@ -5,6 +5,7 @@ use crate::engines::config::EngineConfig;
 use crate::engines::tenant::Tenant;
 use crate::engines::watch::watch;
 use crate::metrics::RouterMetrics;
+use crate::outbox::Outbox;
 use parking_lot::RwLock;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,13 +21,22 @@ pub struct PoolRegistry {
     config: Arc<EngineConfig>,
     runtime: Handle,
     metrics: Arc<RouterMetrics>,
+    outbox: Outbox,
+    started: Instant,
     tenants: Arc<RwLock<HashMap<Arc<str>, Arc<Tenant>>>>,
 }
 
 impl PoolRegistry {
     /// Creates a registry that watches engines with tasks on `runtime`.
-    pub(crate) fn new(index: ReadIndex, config: EngineConfig, runtime: Handle, metrics: Arc<RouterMetrics>) -> Self {
-        Self { index, config: Arc::new(config), runtime, metrics, tenants: Arc::default() }
+    pub(crate) fn new(
+        index: ReadIndex,
+        config: EngineConfig,
+        runtime: Handle,
+        metrics: Arc<RouterMetrics>,
+        outbox: Outbox,
+    ) -> Self {
+        let (config, started) = (Arc::new(config), Instant::now());
+        Self { index, config, runtime, metrics, outbox, started, tenants: Arc::default() }
     }
 
     /// Settings of the engines.
@@ -59,14 +69,15 @@ impl PoolRegistry {
     }
 
     fn watched(&self, name: &str) -> Arc<Tenant> {
-        let new = Arc::new(Tenant::new(name, Arc::clone(&self.index), Arc::clone(&self.config)));
+        let new = Arc::new(Tenant::new(name, Arc::clone(&self.index), Arc::clone(&self.config), self.started));
         let tenant = Arc::clone(self.tenants.write().entry(Arc::clone(&new.name)).or_insert_with(|| Arc::clone(&new)));
         if Arc::ptr_eq(&tenant, &new) {
-            let (tenants, metrics) = (Arc::clone(&self.tenants), Arc::clone(&self.metrics));
+            let (tenants, metrics, outbox) =
+                (Arc::clone(&self.tenants), Arc::clone(&self.metrics), self.outbox.clone());
             self.runtime.spawn(async move {
                 let is_idle =
                     || !new.is_gateway_tenant() && new.used_at.lock().is_some_and(|at| at.elapsed() > IDLE_LIMIT);
-                watch(Arc::clone(&new), metrics, is_idle).await;
+                watch(Arc::clone(&new), metrics, outbox, is_idle).await;
                 tenants.write().remove(&new.name);
             });
         }

@@ -1,18 +1,19 @@
 //! The engines of one tenant, and everything that a node has learned about them. Tenants share none of it.
 
-use crate::ReadIndex;
 use crate::accuracy::Accuracy;
 use crate::engines::config::EngineConfig;
 use crate::engines::dns::Hosts;
 use crate::engines::engine::Engine;
 use crate::engines::health::Condition;
+use crate::engines::matches::Scope;
 use crate::engines::pool::{Registered, Replica, Reports};
 use crate::engines::responses::StoredResponses;
-use crate::pick::{LoadReport, Picker};
+use crate::pick::{Booking, Candidate, Choice, Ledger, LoadReport, Progress, Request, RequestId};
+use crate::{IndexView, ReadIndex};
 use arc_swap::ArcSwap;
 use futures::StreamExt;
 use parking_lot::Mutex;
-use prefixd_index::View;
+use prefixd_index::{View, fingerprint};
 use prefixd_net::BaseUrl;
 use prefixd_net::http_client::HttpClient;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -36,8 +37,8 @@ const MODELS_CONCURRENCY: usize = 32;
 /// Engines of a tenant.
 pub(crate) struct Tenant {
     pub(crate) name: Arc<str>,
-    /// Chooses among all replicas of the tenant, so that one in several pools has one queue.
-    pub(crate) picker: Mutex<Picker>,
+    /// The work of all replicas of the tenant, so that one in several pools has one queue.
+    pub(crate) ledger: Mutex<Ledger>,
     pub(crate) responses: StoredResponses,
     pub(crate) accuracy: Mutex<Accuracy>,
     /// Client for the calls that requests wait for.
@@ -49,6 +50,8 @@ pub(crate) struct Tenant {
     pub(super) hosts: Hosts,
     index: ReadIndex,
     config: Arc<EngineConfig>,
+    /// Start of the node.
+    started: Instant,
     pools: ArcSwap<Pools>,
     refreshed_at: Mutex<Option<Instant>>,
     engines: Mutex<HashMap<SocketAddr, Arc<Engine>>>,
@@ -68,13 +71,25 @@ pub(crate) struct Pools {
     pub(crate) registered: Vec<Arc<Replica>>,
     /// Members of the operator's pools.
     pub(crate) defined: BTreeMap<String, Vec<Arc<Replica>>>,
+    /// The registered replicas by their key.
+    by_key: HashMap<Arc<str>, Arc<Replica>>,
+}
+
+impl Pools {
+    /// True if the index has the block of an adapter for the replica with a key.
+    fn has_block(&self, index: &IndexView, key: &str, adapter: &str, block: u64) -> bool {
+        let Some((model, position)) = self.by_key.get(key).and_then(|replica| replica.model.as_ref()) else {
+            return false;
+        };
+        Scope::new(model, adapter).tier(index, *position, fingerprint::to_bytes(block)).is_some()
+    }
 }
 
 impl Tenant {
-    pub(super) fn new(name: &str, index: ReadIndex, config: Arc<EngineConfig>) -> Self {
+    pub(super) fn new(name: &str, index: ReadIndex, config: Arc<EngineConfig>, started: Instant) -> Self {
         let tenant = Self {
             name: name.into(),
-            picker: Mutex::default(),
+            ledger: Mutex::default(),
             responses: StoredResponses::default(),
             accuracy: Mutex::default(),
             client: HttpClient::default(),
@@ -83,6 +98,7 @@ impl Tenant {
             hosts: Hosts::default(),
             index,
             config,
+            started,
             pools: ArcSwap::default(),
             refreshed_at: Mutex::default(),
             engines: Mutex::default(),
@@ -119,6 +135,43 @@ impl Tenant {
     /// All engines that are in a pool.
     pub(crate) fn engines(&self) -> Vec<Arc<Engine>> {
         self.engines.lock().values().cloned().collect()
+    }
+
+    /// The engine at an address, if it is in a pool.
+    pub(crate) fn known_engine(&self, address: SocketAddr) -> Option<Arc<Engine>> {
+        self.engines.lock().get(&address).cloned()
+    }
+
+    /// See [`Ledger::choose`].
+    pub(crate) fn choose(&self, request: &Request, candidates: &[Candidate]) -> Option<Choice> {
+        let (pools, index) = (self.pools(), (self.index)());
+        let is_cached = |key: &str, adapter: &str, block| pools.has_block(&index, key, adapter, block);
+        self.ledger.lock().choose(index.now_us, request, candidates, is_cached)
+    }
+
+    /// See [`Ledger::shortlist`].
+    pub(crate) fn shortlist(&self, request: &Request, candidates: &[Candidate], count: usize) -> Vec<usize> {
+        self.ledger.lock().shortlist((self.index)().now_us, request, candidates, count)
+    }
+
+    /// See [`Ledger::book`].
+    pub(crate) fn book(&self, booking: Booking) {
+        self.ledger.lock().book((self.index)().now_us, booking);
+    }
+
+    /// See [`Ledger::update`].
+    pub(crate) fn update(&self, id: RequestId, progress: &Progress) {
+        self.ledger.lock().update((self.index)().now_us, id, progress);
+    }
+
+    /// Refreshes the pools and the ledger. A prompt in the index counts as an answer, which gateways may not show.
+    pub(super) fn maintain(&self) {
+        let (pools, index) = (self.pools(), (self.index)());
+        self.ledger.lock().maintain(index.now_us, |key, adapter, block| pools.has_block(&index, key, adapter, block));
+        let working = self.ledger.lock().take_working();
+        for replica in working.iter().filter_map(|key| pools.by_key.get(key)) {
+            replica.engine.health().record_answer(Instant::now());
+        }
     }
 
     /// Replicas for endpoints that a gateway names and no sidecar has registered.
@@ -186,7 +239,10 @@ impl Tenant {
             addresses.collect::<BTreeMap<_, _>>().into_iter().flat_map(replicas).collect()
         };
         let defined = defined.map(|(name, urls)| (name.clone(), members(urls))).collect();
-        let pools = Arc::new(Pools { registered, defined });
+        // An engine can be registered under several names, of which one may be left over.
+        let mut by_key: Vec<_> = registered.iter().map(|one| (Arc::clone(&one.key), Arc::clone(one))).collect();
+        by_key.sort_by_key(|(_, replica)| replica.reports == Reports::Current);
+        let pools = Arc::new(Pools { registered, defined, by_key: by_key.into_iter().collect() });
 
         let mut named = self.named.lock();
         named.retain(|_, (_, named_at)| named_at.elapsed() < NAMED_LIMIT);
@@ -198,9 +254,9 @@ impl Tenant {
             all.iter().map(|one| (one.model_name().map_or("", |name| name), &*one.id)).collect();
         self.requests.lock().retain(|(model, id), _| ids.contains(&(model, id)));
         let keys: HashSet<&str> = all.iter().map(|replica| &*replica.key).collect();
-        let mut picker = self.picker.lock();
-        picker.retain(|key| keys.contains(key));
-        all.iter().filter_map(|one| Some((&one.key, one.load?))).for_each(|(key, load)| picker.report(key, load));
+        let mut ledger = self.ledger.lock();
+        ledger.retain((self.index)().now_us, |key| keys.contains(key));
+        all.iter().filter_map(|one| Some((&one.key, one.load?))).for_each(|(key, load)| ledger.report(key, load));
         self.pools.store(Arc::clone(&pools));
     }
 
@@ -215,7 +271,7 @@ impl Tenant {
             };
             all.push(Registered {
                 record: record.clone(),
-                reports: Reports::of(state, index.now_us, self.config.replica_timeout),
+                reports: Reports::of(state, index.now_us, self.started.elapsed(), self.config.replica_timeout),
                 last_report_us: state.last_report_us,
                 engine: self.engine(address, &url),
                 url,
@@ -249,7 +305,8 @@ fn loads(view: &View, tenant: &str, model: &str) -> HashMap<Arc<str>, LoadReport
             reported_us,
             waiting_requests: load.waiting_requests?,
             running_tokens: usage.map_or(0.0, |(usage, capacity)| usage * capacity as f64),
-            is_idle: load.waiting_requests == Some(0) && load.running_requests == Some(0),
+            // An engine that doesn't tell isn't known to be idle.
+            running_requests: load.running_requests.unwrap_or(1),
         };
         Some((replica, report))
     });

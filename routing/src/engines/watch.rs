@@ -3,7 +3,9 @@
 use crate::accuracy::PERIOD;
 use crate::engines::tenant::Tenant;
 use crate::metrics::RouterMetrics;
+use crate::outbox::Outbox;
 use prefixd_net::http_client::HttpClient;
+use prefixd_proto::live::update::Kind;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
@@ -16,8 +18,13 @@ const PROBE_INTERVAL_PER_ENGINE: Duration = Duration::from_millis(12);
 /// Most probes, and most canaries, that start in one tick.
 const MAX_STARTS: usize = 20;
 
-/// Resolves host names, probes engines and sends canaries, until `is_done` says so.
-pub(super) async fn watch(tenant: Arc<Tenant>, metrics: Arc<RouterMetrics>, is_done: impl Fn() -> bool) {
+/// Resolves host names, probes engines, sends canaries, and tells the other nodes of faults, until `is_done` says so.
+pub(super) async fn watch(
+    tenant: Arc<Tenant>,
+    metrics: Arc<RouterMetrics>,
+    outbox: Outbox,
+    is_done: impl Fn() -> bool,
+) {
     let resolve = async {
         loop {
             tenant.hosts.resolve().await;
@@ -29,8 +36,11 @@ pub(super) async fn watch(tenant: Arc<Tenant>, metrics: Arc<RouterMetrics>, is_d
         let mut period_started = Instant::now();
         while !is_done() {
             while running.try_join_next().is_some() {}
-            tenant.pools();
+            tenant.maintain();
             let engines = tenant.engines();
+            for fault in engines.iter().filter_map(|engine| engine.take_new_fault()) {
+                outbox.publish(&tenant.name, || Kind::Health(fault));
+            }
             let count = u32::try_from(engines.len()).unwrap_or(u32::MAX);
             let interval = PROBE_INTERVAL.max(PROBE_INTERVAL_PER_ENGINE * count);
             for engine in engines.iter().filter(|engine| engine.start_probe(interval)).take(MAX_STARTS) {

@@ -3,10 +3,11 @@
 use crate::engines::pool::RegisteredModel;
 use crate::tokenize::tokens::Tokens;
 use prefixd_index::{fingerprint, sgl_router};
+use sha2::{Digest, Sha256};
 use std::sync::Arc;
 
 /// Everything besides its tokens that decides the hashes of a prompt.
-#[derive(Clone, Debug, Hash)]
+#[derive(Clone, Debug)]
 pub(crate) struct BlockScheme {
     pub(crate) tenant: Arc<str>,
     /// Tokens of a block; 0 if no engine has told, so that there are no blocks.
@@ -26,6 +27,17 @@ impl BlockScheme {
             model: model.map(|model| Arc::clone(&model.name)),
             has_router_keys: model.is_some_and(RegisteredModel::has_router_keys),
         }
+    }
+
+    /// Hash of all fields, which is the same on all nodes. Tenants can't make theirs collide.
+    pub(super) fn scope(&self) -> u64 {
+        let Self { tenant, block_tokens, adapter, model, has_router_keys } = self;
+        let mut hasher = Sha256::new_with_prefix(block_tokens.to_be_bytes()).chain_update([u8::from(*has_router_keys)]);
+        for name in [tenant, adapter, model.as_deref().unwrap_or_default()] {
+            hasher.update((name.len() as u64).to_be_bytes());
+            hasher.update(name);
+        }
+        hasher.finalize().first_chunk().map_or(0, |first| u64::from_be_bytes(*first))
     }
 
     /// Hashes of the full blocks.

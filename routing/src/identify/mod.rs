@@ -5,7 +5,7 @@
 //! 3. The tokens from a tokenizer, which a request waits for only briefly.
 //! 4. The replicas that got the same beginning before (`placements`).
 //!
-//! It keeps digests and hashes, but no text.
+//! It keeps digests and hashes, but no text, and shares 2 and 4 with the other nodes.
 
 pub(crate) mod ancestors;
 pub(crate) mod blocks;
@@ -13,13 +13,14 @@ mod placements;
 mod turns;
 
 use crate::metrics::RouterMetrics;
+use crate::outbox::Outbox;
 use crate::request::prompt::{Content, Digest, Prompt, Sequence};
 use crate::tokenize::tokens::Tokens;
 use crate::tokenize::{PromptTokenizer, Target};
 use ancestors::RecentPrompts;
 use blocks::BlockScheme;
 use placements::Placements;
-use std::hash::{BuildHasher, RandomState};
+use prefixd_proto::live::{self, update::Kind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
@@ -32,6 +33,8 @@ const BYTES_PER_TOKEN: usize = 4;
 /// Highest such estimate. Longer prompts don't fit into the context of most models, and a request may say what it likes
 /// of its size.
 const MAX_ESTIMATE: usize = 128 << 10;
+/// Most placements in one message.
+const PLACEMENTS_PER_MESSAGE: usize = 256;
 
 /// Hash of a [`BlockScheme`], and the digest of a beginning.
 type Key = (u64, Digest);
@@ -95,14 +98,14 @@ pub(crate) struct Identifier {
     turns: Arc<Turns>,
     placements: Placements,
     recent: RecentPrompts,
-    scopes: RandomState,
+    outbox: Outbox,
     metrics: Arc<RouterMetrics>,
 }
 
 impl Identifier {
-    pub(crate) fn new(tokenizer: PromptTokenizer, metrics: Arc<RouterMetrics>) -> Self {
-        let (turns, placements, recent, scopes) = Default::default();
-        Self { tokenizer, turns, placements, recent, scopes, metrics }
+    pub(crate) fn new(tokenizer: PromptTokenizer, metrics: Arc<RouterMetrics>, outbox: Outbox) -> Self {
+        let (turns, (placements, recent)) = (Arc::new(Turns::new(outbox.clone())), Default::default());
+        Self { tokenizer, turns, placements, recent, outbox, metrics }
     }
 
     /// Identifies a prompt that has sequences. Never fails: at worst only their sizes are known.
@@ -113,7 +116,7 @@ impl Identifier {
         prompt: &Arc<Prompt>,
         need: Need,
     ) -> Identified {
-        let (scope, turns) = (self.scopes.hash_one(scheme), Arc::clone(&self.turns));
+        let (scope, turns) = (scheme.scope(), Arc::clone(&self.turns));
         let given = |sequence: &Sequence| match &sequence.content {
             Content::TokenIds(ids) => Some(Tokens::exact(Arc::clone(ids)).truncated(prompt.truncation)),
             _ => None,
@@ -155,16 +158,35 @@ impl Identifier {
 
     /// The replicas that got a beginning of a sequence, each with the share of its text that this is.
     pub(crate) fn placements(&self, scheme: &BlockScheme, sequence: &Sequence, now_us: u64) -> Vec<(Arc<str>, f64)> {
-        self.placements.find(self.scopes.hash_one(scheme), &sequence.digests, now_us)
+        self.placements.find(scheme.scope(), &sequence.digests, now_us)
     }
 
     /// Records that a replica gets a prompt.
     pub(crate) fn record(&self, scheme: &BlockScheme, prompt: &Prompt, replica: &Arc<str>, now_us: u64) {
-        let (scope, key) = (self.scopes.hash_one(scheme), (Arc::clone(&scheme.tenant), Arc::clone(replica)));
+        let (scope, key) = (scheme.scope(), (Arc::clone(&scheme.tenant), Arc::clone(replica)));
         for Sequence { digests, .. } in &prompt.sequences {
-            self.placements.record(scope, digests, replica, now_us);
+            let placements = self.placements.record(scope, digests, replica, now_us);
+            self.outbox.publish("", || Kind::Placements(live::Placements { placements }));
             self.recent.record(&key, (Arc::clone(&scheme.adapter), (scope, digests.end.digest)));
         }
+    }
+
+    /// All placements, in messages of limited size.
+    pub(crate) fn all_placements(&self, now_us: u64) -> Vec<live::Placements> {
+        let mut all = self.placements.all(now_us);
+        let next =
+            || Some(all.split_off(all.len().saturating_sub(PLACEMENTS_PER_MESSAGE))).filter(|some| !some.is_empty());
+        std::iter::from_fn(next).map(|placements| live::Placements { placements }).collect()
+    }
+
+    /// Records where another node has sent prompts.
+    pub(crate) fn hear_placements(&self, message: &live::Placements, now_us: u64) {
+        message.placements.iter().for_each(|placement| self.placements.hear(placement, now_us));
+    }
+
+    /// Remembers a turn that another node has tokenized. `None` if it can't be used.
+    pub(crate) fn hear_turn(&self, turn: &live::Turn) -> Option<()> {
+        self.turns.hear(turn)
     }
 
     /// Adapter and exact blocks of the latest prompts of a replica.
@@ -174,6 +196,10 @@ impl Identifier {
             .filter_map(|(adapter, key)| Some((adapter, self.turns.get(&key).filter(|known| known.is_exact)?.blocks)))
             .collect()
     }
+}
+
+fn read_digest(bytes: &[u8]) -> Option<Digest> {
+    bytes.try_into().ok().map(Digest::from_be_bytes)
 }
 
 /// Hashes and remembers the first sequences of a prompt. The length of the others is estimated from theirs.

@@ -1,9 +1,11 @@
 //! Which replicas got a prompt with the same beginning, by digests. It needs neither tokens nor reports, but doesn't see
 //! evictions.
 
-use crate::identify::Key;
+use crate::identify::{Key, read_digest};
 use crate::request::prompt::Digests;
+use prefixd_proto::live::Placement;
 use quick_cache::sync::Cache;
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 /// Most beginnings that are remembered for all tenants. Each takes about 150 bytes.
@@ -29,12 +31,42 @@ impl Default for Placements {
 
 impl Placements {
     /// Records that a replica got a prompt: its end, which the next turn has, and some beginnings that others may share.
-    pub(super) fn record(&self, scope: u64, digests: &Digests, replica: &Arc<str>, now_us: u64) {
-        for key in sampled(scope, digests, 2).map(|(key, _)| key) {
-            let before = self.0.get(&key).unwrap_or_default();
-            let others = before.iter().filter(|(other, _)| other != replica).take(MAX_HOLDERS - 1).cloned();
-            self.0.insert(key, [(Arc::clone(replica), now_us)].into_iter().chain(others).collect());
+    /// Returns the same for other nodes.
+    pub(super) fn record(&self, scope: u64, digests: &Digests, replica: &Arc<str>, now_us: u64) -> Vec<Placement> {
+        let record = |(key, _): (Key, usize)| {
+            self.insert(key, (Arc::clone(replica), now_us));
+            message(key, replica, 0)
+        };
+        sampled(scope, digests, 2).map(record).collect()
+    }
+
+    /// Records what another node has told.
+    pub(super) fn hear(&self, placement: &Placement, now_us: u64) {
+        if let Some(digest) = read_digest(&placement.digest) {
+            let holder = (placement.replica.as_str().into(), now_us.saturating_sub(placement.age_us));
+            self.insert((placement.scope, digest), holder);
         }
+    }
+
+    /// All that haven't expired, for another node.
+    pub(super) fn all(&self, now_us: u64) -> Vec<Placement> {
+        let mut all = Vec::new();
+        for (key, holders) in self.0.iter() {
+            let current = holders.iter().filter(|(_, sent_us)| now_us <= sent_us + EXPIRE_US);
+            all.extend(current.map(|(replica, sent_us)| message(key, replica, now_us.saturating_sub(*sent_us))));
+        }
+        all
+    }
+
+    fn insert(&self, key: Key, holder: Holder) {
+        let mut holders = self.0.get(&key).unwrap_or_default().to_vec();
+        match holders.iter_mut().find(|(replica, _)| *replica == holder.0) {
+            Some((_, sent_us)) => *sent_us = holder.1.max(*sent_us),
+            None => holders.push(holder),
+        }
+        holders.sort_by_key(|(_, sent_us)| Reverse(*sent_us));
+        holders.truncate(MAX_HOLDERS);
+        self.0.insert(key, holders.into());
     }
 
     /// The replicas that got a beginning of a prompt, each with the share of the prompt's text that this is.
@@ -49,6 +81,10 @@ impl Placements {
         }
         found
     }
+}
+
+fn message((scope, digest): Key, replica: &str, age_us: u64) -> Placement {
+    Placement { scope, digest: digest.to_be_bytes().into(), replica: replica.to_owned(), age_us }
 }
 
 /// Keys and sizes of some checkpoints, the longest first: the last `at_end`, those at powers of two, and the end of the

@@ -2,12 +2,14 @@
 //! wait for its own tokens.
 //!
 //! A template may render the end of a prompt differently once an answer follows. How many tokens that concerns is learned
-//! from the turns that were tokenized.
+//! from the turns that were tokenized. Nodes tell each other both, since the next turn may come to any of them.
 
-use crate::identify::{Key, Known};
+use crate::identify::{Key, Known, read_digest};
+use crate::outbox::Outbox;
 use crate::request::prompt::{Content, Conversation, Digest, Prompt, Sequence};
 use crate::tokenize::cache::weighted;
 use crate::tokenize::tokens::Tokens;
+use prefixd_proto::live::{self, update::Kind};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 use serde_json::Value;
@@ -24,11 +26,15 @@ const MAX_TAILS: usize = 10_000;
 /// Most messages after the previous turn.
 const MAX_NEW_MESSAGES: usize = 256;
 
+/// The options of a prompt, and whether a user has written the next turn.
+type TailKey = (Key, bool);
+
 /// A tokenized sequence.
 struct Turn {
     whole: Digest,
     known: Known,
-    last_ids: Box<[u32]>,
+    /// Its last token ids; `None` if another node has tokenized it.
+    last_ids: Option<Box<[u32]>>,
     /// True if the prompt ends where the answer begins, and is not truncated.
     is_continuable: bool,
 }
@@ -48,24 +54,22 @@ struct Previous {
     turn: Arc<Turn>,
     bytes: usize,
     /// Key in `tails`; `None` if more than the end of the turn may differ, or other turns lie in between.
-    tail_key: Option<(Key, bool)>,
+    tail_key: Option<TailKey>,
 }
 
 /// Turns by the digest of their last message.
 pub(super) struct Turns {
     turns: Cache<Key, Arc<Turn>, TurnBytes>,
-    /// Tokens at the end of a turn that the next one doesn't have, by options and by whether a user has written that one.
-    /// `None` if it was more than [`TAIL_TOKENS`].
-    tails: Cache<(Key, bool), Option<u32>>,
-}
-
-impl Default for Turns {
-    fn default() -> Self {
-        Self { turns: weighted(MAX_BYTES, TurnBytes), tails: Cache::new(MAX_TAILS) }
-    }
+    /// Tokens at the end of a turn that the next one doesn't have. `None` if it was more than [`TAIL_TOKENS`].
+    tails: Cache<TailKey, Option<u32>>,
+    outbox: Outbox,
 }
 
 impl Turns {
+    pub(super) fn new(outbox: Outbox) -> Self {
+        Self { turns: weighted(MAX_BYTES, TurnBytes), tails: Cache::new(MAX_TAILS), outbox }
+    }
+
     /// What is known of the sequence whose last checkpoint has this key.
     pub(super) fn get(&self, key: &Key) -> Option<Known> {
         self.turns.get(key).map(|turn| turn.known.clone())
@@ -100,18 +104,44 @@ impl Turns {
         known: Known,
         block_tokens: u32,
     ) {
-        if let Some(Previous { key, turn, tail_key, .. }) = self.previous(scope, sequence) {
-            tail_key.into_iter().for_each(|key| self.tails.insert(key, turn.tail(tokens, &known, block_tokens)));
-            self.turns.remove(&key);
-        }
+        let previous = self.previous(scope, sequence);
+        let tail = previous.as_ref().and_then(|Previous { turn, tail_key, .. }| {
+            Some(((*tail_key)?, turn.tail(turn.last_ids.as_deref()?, tokens, &known, block_tokens)))
+        });
+        tail.into_iter().for_each(|(key, tokens)| self.tails.insert(key, tokens));
+        previous.iter().for_each(|previous| _ = self.turns.remove(&previous.key));
         let turn = Turn {
             whole: sequence.digests.whole,
             known,
-            last_ids: tokens.ids[tokens.ids.len().saturating_sub(TAIL_TOKENS)..].into(),
+            last_ids: Some(tokens.ids[tokens.ids.len().saturating_sub(TAIL_TOKENS)..].into()),
             is_continuable: prompt.truncation.is_none()
                 && prompt.conversation().is_some_and(|chat| chat.add_generation_prompt),
         };
-        self.turns.insert((scope, sequence.digests.end.digest), Arc::new(turn));
+        let key = (scope, sequence.digests.end.digest);
+        if turn.is_continuable {
+            self.outbox.publish("", || Kind::Turn(turn.message(key, previous.as_ref(), tail)));
+        }
+        self.turns.insert(key, Arc::new(turn));
+    }
+
+    /// Remembers a turn that another node has tokenized. `None` if that needs an earlier one that this node lacks.
+    pub(super) fn hear(&self, message: &live::Turn) -> Option<()> {
+        let key = |digest: &[u8]| Some((message.scope, read_digest(digest)?));
+        if let Some(tail) = &message.tail {
+            self.tails.insert((key(&tail.options)?, tail.by_user), tail.tokens);
+        }
+        let previous = key(&message.previous).and_then(|key| self.turns.remove(&key));
+        let before = previous.as_ref().map_or(&[][..], |(_, turn)| &turn.known.blocks);
+        // A block stands for all before it.
+        let (omitted, rest) = before.split_at_checked(message.omitted_blocks as usize)?;
+        if !omitted.is_empty() && rest.first() != message.blocks.first() {
+            return None;
+        }
+        let blocks = omitted.iter().chain(&message.blocks).copied().collect();
+        let known = Known { blocks, tokens: message.tokens, is_complete: message.complete, is_exact: message.exact };
+        let turn = Turn { whole: read_digest(&message.whole)?, known, last_ids: None, is_continuable: true };
+        self.turns.insert(key(&message.digest)?, Arc::new(turn));
+        Some(())
     }
 
     fn previous(&self, scope: u64, sequence: &Sequence) -> Option<Previous> {
@@ -128,14 +158,37 @@ impl Turns {
 }
 
 impl Turn {
+    /// The turn for other nodes, without the blocks that they have from the previous one.
+    fn message(
+        &self,
+        (scope, digest): Key,
+        previous: Option<&Previous>,
+        tail: Option<(TailKey, Option<u32>)>,
+    ) -> live::Turn {
+        let (bytes, blocks) = (|digest: Digest| digest.to_be_bytes().to_vec(), &self.known.blocks);
+        let before = previous.map_or(&[][..], |previous| &previous.turn.known.blocks);
+        let omitted = blocks.iter().zip(before).take_while(|(a, b)| a == b).count().saturating_sub(1);
+        live::Turn {
+            scope,
+            digest: bytes(digest),
+            whole: bytes(self.whole),
+            tokens: self.known.tokens,
+            complete: self.known.is_complete,
+            exact: self.known.is_exact,
+            previous: previous.map(|previous| bytes(previous.key.1)).unwrap_or_default(),
+            omitted_blocks: omitted as u32,
+            blocks: blocks[omitted..].to_vec(),
+            tail: tail.map(|(((_, options), by_user), tokens)| live::Tail { options: bytes(options), by_user, tokens }),
+        }
+    }
+
     /// Number of tokens at the end that the next turn doesn't have.
-    fn tail(&self, next: &Tokens, known: &Known, block_tokens: u32) -> Option<u32> {
+    fn tail(&self, last_ids: &[u32], next: &Tokens, known: &Known, block_tokens: u32) -> Option<u32> {
         if !self.known.is_complete {
             return known.blocks.starts_with(&self.known.blocks).then_some(0);
         }
-        let compared = next.ids.get((self.known.tokens as usize).checked_sub(self.last_ids.len())?..)?;
-        let tail =
-            (self.last_ids.len() - self.last_ids.iter().zip(compared).take_while(|(a, b)| a == b).count()) as u32;
+        let compared = next.ids.get((self.known.tokens as usize).checked_sub(last_ids.len())?..)?;
+        let tail = (last_ids.len() - last_ids.iter().zip(compared).take_while(|(a, b)| a == b).count()) as u32;
         let stable = (self.known.tokens - tail).checked_div(block_tokens)? as usize;
         known.blocks.starts_with(self.known.blocks.get(..stable)?).then_some(tail)
     }

@@ -1,45 +1,88 @@
-//! The cost function, in tokens. docs/ROUTING.md explains its terms.
+//! The cost function, in tokens of a typical engine. docs/ROUTING.md explains its terms.
 
-/// Queued tokens on the least busy engine at which cached tokens count twice.
-const QUEUE_SCALE_TOKENS: f64 = 2_000.0;
+use crate::pick::input::Role;
+
+/// Weight of a token that a running request holds in the KV cache. Each step of the engine reads it.
+const RUNNING_WEIGHT: f64 = 0.03;
 /// Weight of the tokens that were sent to an engine recently. It spreads requests although no engine is busy.
 const SENT_WEIGHT: f64 = 0.03;
+/// Weight of the uncached tokens sent recently, while a candidate has no load report.
+const BLIND_WEIGHT: f64 = 0.2;
+/// Cost of computing a rare token again, besides its time.
+const RARE_WEIGHT: f64 = 1.0;
+/// Queued tokens on the least busy engine at which that cost is 1 more.
+const QUEUE_SCALE_TOKENS: f64 = 2_000.0;
+/// Uncached tokens from which a separate prefill is worth the transfer of its result.
+const PREFILL_MIN_TOKENS: f64 = 512.0;
 
-/// Cost of a request on one engine.
+/// What is known of one candidate.
 #[derive(Copy, Clone, Debug)]
-pub(super) struct Cost {
-    /// Work that is queued there.
+pub(super) struct Terms {
+    pub(super) role: Role,
+    /// Tokens that it has to compute before it begins the prompt.
     pub(super) queued: f64,
-    /// Tokens of the prompts that were sent there recently.
-    pub(super) sent: f64,
-    /// Tokens of the prompt that it has to compute.
+    /// Tokens of the prompt that it has to compute, and their equivalent for those that it has to load.
     pub(super) uncached: f64,
-    /// Leading tokens that it has, sent ones included.
-    pub(super) cached: u32,
+    /// Tokens of its running requests, if it reports its load.
+    pub(super) running: Option<f64>,
+    /// Tokens of the requests that gateways show to be in flight there.
+    pub(super) followed: f64,
+    /// Tokens that it got recently, and the uncached ones of them.
+    pub(super) sent: f64,
+    pub(super) sent_uncached: f64,
+    /// Its time for a token, relative to a typical engine.
+    pub(super) pace: f64,
 }
 
 /// The parts of the cost function that depend on all candidates.
-pub(super) struct Weights {
+pub(super) struct Costs {
     least_queued: f64,
     /// Tokens of the prompt that at most one engine has: what the engine with the second longest match lacks. What two
     /// engines have will be used by many more requests, so computing it once more pays off.
     rare: f64,
+    /// Running tokens of the engines that report them, on average; `None` if all do.
+    assumed_running: Option<f64>,
 }
 
-impl Weights {
-    /// `None` if there is no candidate.
-    pub(super) fn new(costs: &[Cost]) -> Option<Self> {
-        let smallest = |(least, second): (f64, f64), cost: &Cost| match cost.uncached < least {
-            true => (cost.uncached, least),
-            false => (least, second.min(cost.uncached)),
+impl Costs {
+    pub(super) fn new(all: &[Terms]) -> Self {
+        let smallest = |(least, second): (f64, f64), terms: &Terms| match terms.uncached < least {
+            true => (terms.uncached, least),
+            false => (least, second.min(terms.uncached)),
         };
-        let least_queued = costs.iter().map(|cost| cost.queued).min_by(f64::total_cmp)?;
-        Some(Self { least_queued, rare: costs.iter().fold((f64::INFINITY, f64::INFINITY), smallest).1 })
+        let running = || all.iter().filter_map(|terms| terms.running);
+        let reporting = running().count();
+        Self {
+            least_queued: all.iter().map(|terms| terms.queued * terms.pace).fold(f64::INFINITY, f64::min),
+            rare: all.iter().fold((f64::INFINITY, f64::INFINITY), smallest).1,
+            assumed_running: (reporting < all.len()).then(|| running().sum::<f64>() / reporting.max(1) as f64),
+        }
     }
 
-    /// Adds up the terms of a cost.
-    pub(super) fn total(&self, cost: &Cost) -> f64 {
-        let rare_uncached = cost.uncached.min(self.rare);
-        cost.queued + SENT_WEIGHT * cost.sent + cost.uncached + rare_uncached * self.least_queued / QUEUE_SCALE_TOKENS
+    /// Cost of computing the prompt on an engine.
+    pub(super) fn prefill(&self, terms: &Terms) -> f64 {
+        let recomputed = terms.uncached.min(self.rare) * (RARE_WEIGHT + self.least_queued / QUEUE_SCALE_TOKENS);
+        let blind = self.assumed_running.map_or(0.0, |_| BLIND_WEIGHT * terms.sent_uncached);
+        terms.pace * (terms.queued + terms.uncached + SENT_WEIGHT * terms.sent + blind) + recomputed
+    }
+
+    /// Cost of generating the answer on an engine. One without a load report is taken to be as busy as the others, plus
+    /// what the gateways show; that then counts for all, so that none is preferred for it.
+    fn decode(&self, terms: &Terms) -> f64 {
+        let running = match self.assumed_running {
+            Some(assumed) => terms.running.unwrap_or(assumed) + terms.followed,
+            None => terms.running.unwrap_or(0.0),
+        };
+        RUNNING_WEIGHT * terms.pace * running
+    }
+
+    /// Cost of sending the request to an engine, and whether another one then computes the prompt. `separate_prefill` is
+    /// the lowest cost of that.
+    pub(super) fn total(&self, terms: &Terms, separate_prefill: Option<f64>) -> (f64, bool) {
+        match separate_prefill.filter(|_| terms.role == Role::Decode && terms.uncached >= PREFILL_MIN_TOKENS) {
+            // The transferred tokens take as much room as running ones.
+            Some(prefill) => (prefill + self.decode(terms) + RUNNING_WEIGHT * terms.uncached, true),
+            None => (self.prefill(terms) + self.decode(terms), false),
+        }
     }
 }

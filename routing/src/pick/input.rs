@@ -1,9 +1,23 @@
-//! Inputs of the cost function: the prompt, the candidates and their load reports.
+//! What a ledger is told: requests, their candidates, their progress, and the load reports of engines.
 
 use std::sync::Arc;
 
 /// Older reports are ignored.
 const REPORT_VALID_US: u64 = 5_000_000;
+/// Blocks at the beginning of a prompt that are all marks, and the tokens between two later marks.
+const DENSE_MARKS: usize = 32;
+const MARK_TOKENS: u32 = 256;
+
+/// Phases of a request that an engine works on.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// Prefill and decode.
+    Both,
+    /// Prefill only.
+    Prefill,
+    /// Decode only.
+    Decode,
+}
 
 /// Load that an engine reported.
 #[derive(Copy, Clone, Debug, PartialEq)]
@@ -12,50 +26,125 @@ pub struct LoadReport {
     pub reported_us: u64,
     /// Requests that wait in the engine's queue.
     pub waiting_requests: u32,
-    /// Tokens in the KV cache that belong to running requests.
+    /// Requests that it works on.
+    pub running_requests: u32,
+    /// Tokens in the KV cache that belong to them.
     pub running_tokens: f64,
-    /// True if the engine says that no request runs or waits.
-    pub is_idle: bool,
 }
 
 impl LoadReport {
+    /// True if the engine has nothing to do.
+    pub fn is_idle(&self) -> bool {
+        self.waiting_requests == 0 && self.running_requests == 0
+    }
+
     /// False if the report is too old to say anything about the engine.
     pub fn is_valid(&self, now_us: u64) -> bool {
         now_us <= self.reported_us + REPORT_VALID_US
     }
 }
 
-/// Prompt of a request.
-#[derive(Clone, Debug)]
-pub struct PromptBlocks {
-    /// Number of tokens, at least 1.
+/// Id of a request in the whole cluster.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct RequestId {
+    /// Random id of the process that got the request.
+    pub origin: u64,
+    /// Number of the request there.
+    pub number: u64,
+}
+
+/// A beginning of a prompt. Two prompts with an equal mark are equal up to there.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub struct Mark {
+    /// Its length.
     pub tokens: u32,
-    /// Tokens of a full block.
-    pub block_tokens: u32,
-    /// Hashes of the full blocks. Each stands for its block and all blocks before it.
-    pub blocks: Arc<[u64]>,
-    /// False if only the beginning of the prompt is known, so that `blocks` lacks the last full block.
-    pub is_complete: bool,
-    /// Decides near-ties if there are no blocks. It is the same for all turns of a conversation.
+    /// Hash of its last block, or a digest of its text.
+    pub hash: u64,
+}
+
+impl Mark {
+    /// The marks of a prompt with these blocks: a sample that is the same for all prompts, and the last block.
+    pub fn of_blocks(blocks: &[u64], block_tokens: u32) -> Arc<[Self]> {
+        let stride = (MARK_TOKENS / block_tokens.max(1)).max(1) as usize;
+        let is_mark = |count: usize| count <= DENSE_MARKS || count.is_multiple_of(stride) || count == blocks.len();
+        let mark =
+            |(hash, count): (&u64, usize)| Self { tokens: block_tokens.saturating_mul(count as u32), hash: *hash };
+        blocks.iter().zip(1..).filter(|(_, count)| is_mark(*count)).map(mark).collect()
+    }
+}
+
+/// What the marks of a prompt are.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub enum MarkKind {
+    /// Digests of its text, with estimated lengths.
+    #[default]
+    Digests,
+    /// Blocks at its beginning.
+    FirstBlocks,
+    /// Blocks up to its last full one, so that the index shows when it is computed.
+    AllBlocks,
+}
+
+/// A request that needs an engine.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Request {
+    /// Id.
+    pub id: RequestId,
+    /// Tokens of the prompt, at least 1.
+    pub tokens: u32,
+    /// Beginnings of the prompt, the shortest first.
+    pub marks: Arc<[Mark]>,
+    /// What the marks are.
+    pub mark_kind: MarkKind,
+    /// Adapter under which the index has the blocks; empty for the base model.
+    pub adapter: Arc<str>,
+    /// Decides ties. It is the same for all turns of a conversation.
     pub conversation: u64,
 }
 
-/// Engine that may get the request.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub struct Candidate<'a> {
+/// Engine that may get a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Candidate {
     /// Name of the engine.
-    pub engine: &'a Arc<str>,
+    pub engine: Arc<str>,
+    /// Its role.
+    pub role: Role,
     /// True if the index shows what the engine computes.
     pub reports_cache: bool,
-    /// Leading blocks of the prompt that the engine has, according to the index.
-    pub cached_blocks: u32,
-    /// Tokens that it has according to other knowledge. The larger amount counts.
-    pub expected_tokens: u32,
+    /// Leading tokens of the prompt that the engine has, in any tier.
+    pub cached_tokens: u32,
+    /// Time to load those of them that aren't on the GPU, as the tokens that could be computed in it.
+    pub load_tokens: u32,
 }
 
-impl Candidate<'_> {
-    /// Tokens of a prompt that the engine has, if it has this number of its blocks.
-    pub(super) fn tokens(&self, prompt: &PromptBlocks, blocks: u32) -> u32 {
-        blocks.saturating_mul(prompt.block_tokens).max(self.expected_tokens)
-    }
+/// A request with its engine. It has all that another node needs to count the request.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Booking {
+    /// The request, with only the marks that the engine lacked.
+    pub request: Request,
+    /// Engine that computes the prompt.
+    pub engine: Arc<str>,
+    /// Engine that generates the answer, if that is another one.
+    pub decoder: Option<Arc<str>>,
+    /// Tokens that the engine has to compute.
+    pub uncached: u32,
+    /// True if the index shows what the engine computes.
+    pub reports_cache: bool,
+}
+
+/// What has become of a request.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Progress {
+    /// The marks are known up to the last block, so that the end of the prefill can be recognized in the index.
+    Tokenized(Arc<[Mark]>),
+    /// The origin will tell when the request has ended.
+    Followed,
+    /// The origin sees no more of the request, which may go on.
+    Unfollowed,
+    /// The first token of a stream has arrived.
+    FirstToken,
+    /// The engine didn't work on the request.
+    Rejected,
+    /// The request is no longer in flight.
+    Ended,
 }

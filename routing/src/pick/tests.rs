@@ -1,137 +1,228 @@
 use super::*;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 
 const BLOCK: u32 = 16;
 const SECOND: u64 = 1_000_000;
 
-/// Picker with a simple index of what each engine has.
-struct Pool {
-    picker: Picker,
-    names: Vec<Arc<str>>,
+/// Engines with a simple index of what each has.
+pub(super) struct Fleet {
+    pub(super) names: Vec<Arc<str>>,
+    pub(super) roles: Vec<Role>,
     /// Engines at and after this position have no sidecar.
     sidecars: usize,
-    index: Vec<HashSet<u64>>,
+    pub(super) index: HashMap<Arc<str>, HashSet<u64>>,
+}
+
+impl Fleet {
+    pub(super) fn new(engines: usize) -> Self {
+        let names: Vec<Arc<str>> = (0..engines).map(|n| format!("engine-{n}").into()).collect();
+        let index = names.iter().map(|name| (Arc::clone(name), HashSet::new())).collect();
+        Self { names, roles: vec![Role::Both; engines], sidecars: usize::MAX, index }
+    }
+
+    pub(super) fn candidates(&self, blocks: &[u64]) -> Vec<Candidate> {
+        let candidate = |(at, engine): (usize, &Arc<str>)| Candidate {
+            engine: Arc::clone(engine),
+            role: self.roles[at],
+            reports_cache: at < self.sidecars,
+            cached_tokens: blocks.iter().take_while(|block| self.index[engine].contains(block)).count() as u32 * BLOCK,
+            load_tokens: 0,
+        };
+        self.names.iter().enumerate().map(candidate).collect()
+    }
+
+    pub(super) fn is_cached(&self) -> impl Fn(&str, &str, u64) -> bool {
+        |engine, _, block| self.index[engine].contains(&block)
+    }
+
+    pub(super) fn store(&mut self, engine: usize, blocks: &[u64]) {
+        self.index.get_mut(&self.names[engine]).unwrap().extend(blocks);
+    }
+}
+
+/// One node in front of a fleet.
+struct Pool {
+    ledger: Ledger,
+    fleet: Fleet,
     now_us: u64,
+    last: RequestId,
 }
 
 impl Pool {
     fn new(engines: usize) -> Self {
-        let names = (0..engines).map(|n| format!("engine-{n}").into()).collect();
-        Self {
-            picker: Picker::default(),
-            names,
-            sidecars: usize::MAX,
-            index: vec![HashSet::new(); engines],
-            now_us: SECOND,
-        }
+        Self { ledger: Ledger::default(), fleet: Fleet::new(engines), now_us: SECOND, last: RequestId::default() }
     }
 
-    /// Sends a prompt of these blocks, and returns the chosen engine.
+    /// Sends a prompt of these blocks.
     fn pick(&mut self, blocks: &[u64]) -> Choice {
-        self.send(&prompt(blocks))
+        self.send(request(blocks), &self.fleet.candidates(blocks))
     }
 
-    fn send(&mut self, prompt: &PromptBlocks) -> Choice {
-        let index = &self.index;
-        let candidate = |(at, engine): (usize, _)| {
-            let cached_blocks = prompt.blocks.iter().take_while(|block| index[at].contains(block)).count() as u32;
-            Candidate { engine, reports_cache: at < self.sidecars, cached_blocks, expected_tokens: 0 }
-        };
-        let candidates: Vec<_> = self.names.iter().enumerate().map(candidate).collect();
-        self.picker.pick(self.now_us, prompt, &candidates, |engine, block| index[engine].contains(&block)).unwrap()
+    fn send(&mut self, request: Request, candidates: &[Candidate]) -> Choice {
+        self.last.number += 1;
+        let request = Request { id: self.last, ..request };
+        let choice = self.ledger.choose(self.now_us, &request, candidates, self.fleet.is_cached()).unwrap();
+        self.ledger.book(self.now_us, choice.booking(&request, candidates).unwrap());
+        choice
+    }
+
+    /// Tells how the last request goes on.
+    fn update(&mut self, progress: &Progress) {
+        self.ledger.update(self.now_us, self.last, progress);
+    }
+
+    fn wait(&mut self, us: u64) {
+        self.now_us += us;
+        self.ledger.maintain(self.now_us, self.fleet.is_cached());
     }
 
     /// Queued tokens of the first engine.
-    fn work(&mut self) -> f64 {
-        let is_cached = |block| self.index[0].contains(&block);
-        let work = self.picker.queue(&self.names[0]).queued_work(self.now_us, 0.0, true, is_cached);
-        comparable(&[work]).sum()
+    fn queued(&mut self) -> f64 {
+        self.ledger.work(self.now_us, &self.fleet.names[0]).queued_tokens
     }
 
     /// Sends 200 new prompts in 20 s to engines that compute them at once. Returns how many each got.
     fn shares(&mut self) -> Vec<usize> {
-        let mut sent = vec![0; self.names.len()];
+        let mut sent = vec![0; self.fleet.names.len()];
         for name in 1_000..1_200 {
-            (0..self.sidecars.min(sent.len())).for_each(|engine| self.report(engine, 0, 0.0));
+            (0..self.fleet.sidecars.min(sent.len())).for_each(|engine| self.report(engine, 0, 0.0));
             let chat = blocks(0, name, 20);
             let engine = self.pick(&chat).engine;
             sent[engine] += 1;
-            if engine < self.sidecars {
-                self.index[engine].extend(chat);
+            if engine < self.fleet.sidecars {
+                self.fleet.store(engine, &chat);
             }
-            self.now_us += SECOND / 10;
+            self.wait(SECOND / 10);
         }
         sent
     }
 
     /// Tells the index that an engine has computed these blocks.
     fn computed(&mut self, engine: usize, blocks: &[u64]) {
-        self.index[engine].extend(blocks);
-        self.now_us += SECOND;
+        self.fleet.store(engine, blocks);
+        self.wait(SECOND / 10);
     }
 
     fn report(&mut self, engine: usize, waiting_requests: u32, running_tokens: f64) {
-        let report = LoadReport { reported_us: self.now_us, waiting_requests, running_tokens, is_idle: false };
-        self.picker.report(&self.names[engine], report);
+        let report = LoadReport { reported_us: self.now_us, waiting_requests, running_requests: 1, running_tokens };
+        self.ledger.report(&self.fleet.names[engine], report);
     }
 }
 
-fn prompt(blocks: &[u64]) -> PromptBlocks {
-    let tokens = blocks.len() as u32 * BLOCK + 5;
-    PromptBlocks { tokens, block_tokens: BLOCK, blocks: blocks.into(), is_complete: true, conversation: 0 }
+pub(super) fn request(blocks: &[u64]) -> Request {
+    let (tokens, marks) = (blocks.len() as u32 * BLOCK + 5, Mark::of_blocks(blocks, BLOCK));
+    Request { tokens, marks, mark_kind: MarkKind::AllBlocks, ..Request::default() }
 }
 
 /// Blocks of a prompt with its own name and `shared` blocks that others have too.
-fn blocks(shared: u64, name: u64, own: u64) -> Vec<u64> {
+pub(super) fn blocks(shared: u64, name: u64, own: u64) -> Vec<u64> {
     (0..shared).chain((1..=own).map(|block| name * 1_000_000 + block)).collect()
 }
 
 #[test]
 fn prefers_the_engine_that_has_the_prompt() {
     for name in 1..20 {
-        let mut pool = Pool::new(8);
-        let chat = blocks(0, name, 100);
+        let (mut pool, chat) = (Pool::new(8), blocks(0, name, 100));
         pool.computed(3, &chat);
-        let choice = pool.pick(&chat);
-        assert_eq!((choice.engine, choice.cached_tokens), (3, 100 * BLOCK));
+        assert_eq!(pool.pick(&chat), Choice { engine: 3, prefill: None, uncached: 5 });
     }
 }
 
 #[test]
 fn an_engine_always_computes_one_token() {
-    let mut pool = Pool::new(1);
-    let chat = blocks(0, 1, 10);
+    let (mut pool, chat) = (Pool::new(1), blocks(0, 1, 10));
     pool.computed(0, &chat);
-    let prompt = PromptBlocks { tokens: 10 * BLOCK, ..prompt(&chat) };
-    let choice = pool.send(&prompt);
-    assert_eq!(choice.cached_tokens, 10 * BLOCK - 1);
+    assert_eq!(pool.send(Request { tokens: 10 * BLOCK, ..request(&chat) }, &pool.fleet.candidates(&chat)).uncached, 1);
 }
 
 #[test]
-fn a_conversation_stays_although_pickers_do_not_talk() {
-    for name in 1..50 {
-        let chat = blocks(20, name, 100);
-        let chosen: HashSet<usize> = (0..5).map(|_| Pool::new(8).pick(&chat).engine).collect();
-        assert_eq!(chosen.len(), 1);
+fn parallel_requests_on_a_new_prefix_stay_together() {
+    for mark_kind in [MarkKind::AllBlocks, MarkKind::Digests] {
+        let mut pool = Pool::new(8);
+        let mut ask = |name| {
+            let chat = blocks(400, name, 15);
+            pool.send(Request { mark_kind, ..request(&chat) }, &pool.fleet.candidates(&chat)).engine
+        };
+        assert_eq!((1..=8).map(&mut ask).collect::<HashSet<_>>().len(), 1, "{mark_kind:?}");
     }
+}
+
+#[test]
+fn requests_for_two_adapters_share_nothing() {
+    let (mut pool, chat) = (Pool::new(2), blocks(0, 1, 100));
+    let first = pool.pick(&chat).engine;
+    assert_ne!(
+        pool.send(Request { adapter: "a".into(), ..request(&chat) }, &pool.fleet.candidates(&chat)).engine,
+        first
+    );
+}
+
+#[test]
+fn a_conversation_moves_only_if_that_pays() {
+    for (queued_blocks, stays) in [(150, true), (250, false)] {
+        let (mut pool, chat, other) = (Pool::new(2), blocks(0, 1, 100), blocks(0, 2, queued_blocks));
+        pool.computed(0, &chat);
+        pool.send(request(&other), &pool.fleet.candidates(&other)[..1]);
+        assert_eq!(pool.pick(&chat).engine == 0, stays, "{queued_blocks} blocks are queued");
+    }
+}
+
+#[test]
+fn a_tier_counts_for_what_it_saves() {
+    for (load_tokens, expected) in [(320, 0), (1_120, 1)] {
+        let (mut pool, chat) = (Pool::new(2), blocks(0, 1, 100));
+        pool.computed(0, &chat);
+        pool.computed(1, &chat[..60]);
+        let mut candidates = pool.fleet.candidates(&chat);
+        candidates[0].load_tokens = load_tokens;
+        assert_eq!(pool.send(request(&chat), &candidates).engine, expected);
+    }
+}
+
+#[test]
+fn a_slow_engine_gets_less_until_it_is_fast_again() {
+    let mut pool = Pool::new(2);
+    // One request at a time, so that no queue shows the difference.
+    let mut shares = |first_name: u64, us_per_token: [u64; 2]| {
+        let mut sent = [0; 2];
+        for name in first_name..first_name + 600 {
+            let engine = pool.pick(&blocks(0, name, 250)).engine;
+            sent[engine] += usize::from(name >= first_name + 500);
+            pool.now_us += 4_005 * us_per_token[engine];
+            pool.update(&Progress::FirstToken);
+            pool.wait(SECOND / 2);
+        }
+        sent
+    };
+    let sent = shares(1, [100, 300]);
+    assert!((20..=35).contains(&sent[1]), "{sent:?}");
+    let sent = shares(1_000, [100, 100]);
+    assert!(sent[1] >= 45, "{sent:?}");
+}
+
+#[test]
+fn prefill_engines_count_their_queue_and_decode_engines_their_running_tokens() {
+    let mut pool = Pool::new(4);
+    pool.fleet.roles = vec![Role::Prefill, Role::Prefill, Role::Decode, Role::Decode];
+    [900_000.0, 0.0, 50_000.0, 0.0].into_iter().zip(0..).for_each(|(running, engine)| pool.report(engine, 0, running));
+    let choices: Vec<Choice> = (1..=8).map(|name| pool.pick(&blocks(0, name, 100))).collect();
+    assert!(choices.iter().all(|choice| choice.engine == 3), "{choices:?}");
+    assert_eq!(choices.iter().filter(|choice| choice.prefill == Some(0)).count(), 4, "{choices:?}");
+    assert_eq!(pool.ledger.work(pool.now_us, &pool.fleet.names[3]).queued_tokens, 0.0);
+
+    let chat = blocks(0, 9, 2_000);
+    pool.computed(2, &chat[..1_990]);
+    assert_eq!(pool.pick(&chat), Choice { engine: 2, prefill: None, uncached: 165 }, "a short rest isn't transferred");
 }
 
 #[test]
 fn new_prompts_are_spread_although_all_begin_alike() {
     let mut pool = Pool::new(4);
-    let system = blocks(100, 0, 0);
-    pool.computed(0, &system);
+    pool.computed(0, &blocks(100, 0, 0));
     let mut sent = [0; 4];
-    for name in 1..=200 {
-        let chat = blocks(100, name, 50);
-        let engine = pool.pick(&chat).engine;
-        sent[engine] += 1;
-        if name % 20 == 0 {
-            // The engines have computed everything.
-            (0..4).for_each(|engine| pool.computed(engine, &chat));
-        }
-    }
-    assert!(sent.iter().all(|count| (25..=80).contains(count)), "{sent:?}");
+    (1..=200).for_each(|name| sent[pool.pick(&blocks(100, name, 50)).engine] += 1);
+    assert!(sent.iter().all(|count| (40..=60).contains(count)), "{sent:?}");
 }
 
 #[test]
@@ -141,12 +232,11 @@ fn idle_engines_get_equal_shares_although_one_has_most_system_prompts() {
     (0..4).for_each(|number| pool.computed(usize::from(number == 3), &system(number)));
     let mut sent = [0; 2];
     for name in 100..500 {
-        let mut chat = system(name % 4);
-        chat.extend(blocks(0, name, 3));
+        let chat = [system(name % 4), blocks(0, name, 3)].concat();
         let engine = pool.pick(&chat).engine;
         sent[engine] += 1;
-        pool.index[engine].extend(chat);
-        pool.now_us += SECOND / 20;
+        pool.fleet.store(engine, &chat);
+        pool.wait(SECOND / 20);
     }
     assert!(sent.iter().all(|count| (180..=220).contains(count)), "{sent:?}");
 }
@@ -155,11 +245,10 @@ fn idle_engines_get_equal_shares_although_one_has_most_system_prompts() {
 fn busy_fleets_recompute_only_what_many_requests_share() {
     for holders in [1, 2] {
         let mut pool = Pool::new(4);
-        let system = blocks(100, 0, 0);
-        (0..holders).for_each(|engine| pool.computed(engine, &system));
+        (0..holders).for_each(|engine| pool.computed(engine, &blocks(100, 0, 0)));
         for engine in 0..4 {
-            let running_tokens = if engine < holders { 460_000.0 } else { 400_000.0 };
-            pool.report(engine, 0, running_tokens);
+            let queued = blocks(0, 10 + engine as u64, if engine < holders { 1_500 } else { 1_000 });
+            pool.send(request(&queued), &pool.fleet.candidates(&queued)[engine..=engine]);
         }
         let engine = pool.pick(&blocks(100, 1, 50)).engine;
         assert_eq!(engine < holders, holders == 1, "{holders} engines have the system prompt: {engine} is chosen");
@@ -167,115 +256,119 @@ fn busy_fleets_recompute_only_what_many_requests_share() {
 }
 
 #[test]
-fn queued_prompts_count_until_the_index_has_them() {
+fn queued_prompts_count_as_far_as_the_index_lacks_them() {
+    let (mut pool, long) = (Pool::new(1), blocks(0, 1, 1_000));
+    pool.pick(&long);
+    assert_eq!(pool.queued(), 16_005.0);
+    pool.computed(0, &long[..640]);
+    assert_eq!(pool.queued(), 5_765.0);
+    assert_eq!(pool.ledger.take_working(), []);
+    pool.computed(0, &long);
+    assert_eq!((pool.queued(), pool.ledger.take_working()), (0.0, pool.fleet.names));
+}
+
+#[test]
+fn a_huge_prompt_counts_fully_only_once_its_engine_works_on_it() {
+    let (mut pool, huge) = (Pool::new(1), blocks(0, 1, 64_000));
+    pool.pick(&huge);
+    assert_eq!(pool.queued(), 131_072.0);
+    pool.computed(0, &huge[..1_600]);
+    assert_eq!(pool.queued(), 998_400.0);
+}
+
+#[test]
+fn the_first_token_shows_the_pace_of_an_engine_without_a_sidecar() {
     let mut pool = Pool::new(2);
-    let long = blocks(0, 1, 1_000);
-    let busy = pool.pick(&long).engine;
-    for name in 2..6 {
-        assert_eq!(pool.pick(&blocks(0, name, 50)).engine, 1 - busy);
+    pool.fleet.sidecars = 0;
+    for (name, engine) in (1..=20).zip([0, 1].into_iter().cycle()) {
+        let chat = blocks(0, name, 250);
+        pool.send(request(&chat), &pool.fleet.candidates(&chat)[engine..=engine]);
+        pool.wait([SECOND / 2, 3 * SECOND / 2][engine]);
+        pool.update(&Progress::FirstToken);
     }
-    pool.computed(busy, &long);
-    let others: HashSet<usize> = (10..30).map(|name| pool.pick(&blocks(0, name, 10)).engine).collect();
-    assert!(others.contains(&busy));
+    let [fast, slow] = [0, 1].map(|engine| pool.ledger.work(pool.now_us, &pool.fleet.names[engine]).pace);
+    assert!(slow > 1.3 * fast, "{fast} and {slow}");
 }
 
 #[test]
 fn sent_blocks_count_as_cached_for_a_while() {
-    let mut pool = Pool::new(4);
-    let chat = blocks(0, 1, 100);
+    let (mut pool, chat) = (Pool::new(4), blocks(0, 1, 96));
     let first = pool.pick(&chat);
-    // The index has only the last block yet: the prompt is no longer queued.
-    pool.computed(first.engine, &chat[99..]);
-    let mut next = chat.clone();
-    next.extend([7, 8]);
-    let second = pool.pick(&next);
-    assert_eq!((second.engine, second.cached_tokens), (first.engine, 100 * BLOCK));
-    pool.now_us += 31 * SECOND;
-    assert_eq!(pool.pick(&next).cached_tokens, 0);
+    pool.update(&Progress::FirstToken);
+    let next = [chat, vec![7, 8]].concat();
+    assert_eq!(pool.pick(&next), Choice { uncached: 2 * BLOCK + 5, ..first });
+    pool.wait(31 * SECOND);
+    assert_eq!(pool.pick(&next).uncached, 98 * BLOCK + 5);
 }
 
 #[test]
-fn reports_show_the_load_of_other_pickers() {
+fn reports_show_the_load_that_passes_no_node() {
     let mut pool = Pool::new(2);
     for (waiting, running) in [(5, 0.0), (0, 1e6)] {
         for busy in [0, 1] {
-            pool.now_us += SECOND;
+            pool.wait(SECOND);
             pool.report(busy, waiting, running);
             pool.report(1 - busy, 0, 0.0);
-            let name = pool.now_us + waiting as u64;
-            assert_eq!(pool.pick(&blocks(0, name, 3)).engine, 1 - busy, "{waiting} {running}");
+            let chat = blocks(0, pool.now_us, 30);
+            pool.ledger.update(pool.now_us, pool.last, &Progress::Ended);
+            let chosen = pool.pick(&chat).engine;
+            assert!(chosen == 1 - busy || pool.last.number == 1, "{waiting} {running}");
         }
     }
     // Old reports don't count.
     pool.report(0, 1_000, 0.0);
-    pool.now_us += 60 * SECOND;
-    let chosen: HashSet<usize> = (1..30).map(|name| pool.pick(&blocks(0, name, 1)).engine).collect();
-    assert_eq!(chosen.len(), 2);
-}
-
-#[test]
-fn requests_since_the_report_count_for_other_gateways_too() {
-    let mut pool = Pool::new(1);
-    pool.pick(&blocks(0, 1, 10));
-    assert_eq!(pool.work(), 165.0 + 0.2 * 165.0, "nothing is known of others without reports");
-    pool.report(0, 0, 0.0);
-    assert_eq!(pool.work(), 2.0 * 165.0);
-    pool.now_us += SECOND;
-    pool.report(0, 0, 0.0);
-    assert_eq!(pool.work(), 165.0);
+    pool.wait(60 * SECOND);
+    assert_eq!((1..30).map(|name| pool.pick(&blocks(0, name, 1)).engine).collect::<HashSet<_>>().len(), 2);
 }
 
 #[test]
 fn reports_end_requests_that_the_index_never_shows() {
     let mut pool = Pool::new(1);
-    for name in 1..=5 {
-        pool.pick(&blocks(0, name, 10));
-    }
-    pool.now_us += SECOND;
+    (1..=5).for_each(|name| _ = pool.pick(&blocks(0, name, 10)));
+    pool.wait(2 * SECOND);
     pool.report(0, 2, 0.0);
-    assert_eq!(pool.work(), 3.0 * 165.0, "two wait, and one is in flight");
+    assert_eq!(pool.queued(), 3.0 * 165.0, "two wait, and one is in progress");
 }
 
 #[test]
-fn requests_without_a_known_end_count_until_the_next_report() {
-    let mut pool = Pool::new(1);
-    pool.report(0, 0, 0.0);
-    let chat = blocks(0, 1, 10);
-    let prompt = PromptBlocks { is_complete: false, ..prompt(&chat) };
-    pool.send(&prompt);
-    let completed = pool.send(&prompt);
-    pool.picker.update("engine-0", &completed.booking, Progress::Tokenized(&[1, 2].into()));
-    assert!(pool.work() > 160.0);
-    pool.now_us += SECOND;
-    pool.report(0, 0, 0.0);
-    assert!(pool.work() > 0.0);
-    pool.computed(0, &[2]);
-    assert_eq!(pool.work(), 0.0);
-}
-
-#[test]
-fn engines_keep_their_state_when_the_list_changes() {
-    let mut pool = Pool::new(2);
-    let busy = pool.pick(&blocks(0, 1, 1_000)).engine;
-    pool.names = ["engine-1", "new", "engine-0"].map(Arc::from).into();
-    pool.index.push(HashSet::new());
-    let name = format!("engine-{busy}");
-    for other in 2..20 {
-        let chosen = pool.pick(&blocks(0, other, 1)).engine;
-        assert_ne!(*pool.names[chosen], *name);
+fn a_prompt_without_its_last_block_counts_for_the_time_that_it_should_take() {
+    for is_tokenized_later in [false, true] {
+        let (mut pool, chat) = (Pool::new(1), blocks(0, 1, 100));
+        let known = Request { tokens: 1_600, mark_kind: MarkKind::FirstBlocks, ..request(&chat[..10]) };
+        pool.send(known, &pool.fleet.candidates(&chat));
+        if is_tokenized_later {
+            pool.update(&Progress::Tokenized(request(&chat).marks));
+        }
+        pool.wait(SECOND / 10);
+        assert_eq!(pool.queued(), if is_tokenized_later { 1_600.0 } else { 600.0 });
+        pool.computed(0, &chat);
+        assert_eq!(pool.queued(), 0.0);
     }
 }
 
 #[test]
-fn there_is_no_choice_without_candidates() {
-    let mut pool = Pool::new(1);
-    assert_eq!(pool.picker.pick(0, &prompt(&[1]), &[], |_, _| false), None);
+fn there_is_no_choice_without_an_engine_that_answers() {
+    let (mut pool, chat) = (Pool::new(1), [1]);
+    pool.fleet.roles[0] = Role::Prefill;
+    for candidates in [Vec::new(), pool.fleet.candidates(&chat)] {
+        assert_eq!(pool.ledger.choose(0, &request(&chat), &candidates, |_, _, _| false), None);
+    }
+}
+
+#[test]
+fn the_shortlist_has_the_engine_that_would_be_chosen() {
+    let (mut pool, chat) = (Pool::new(200), blocks(0, 1, 100));
+    pool.computed(150, &chat);
+    let best = pool.ledger.shortlist(pool.now_us, &request(&chat), &pool.fleet.candidates(&chat), 8);
+    assert!(best.len() == 8 && best.contains(&150) && best.is_sorted(), "{best:?}");
 }
 
 #[test]
 fn engines_without_a_sidecar_get_their_share() {
     for sidecars in 0..=4 {
-        let sent = Pool { sidecars, ..Pool::new(4) }.shares();
+        let mut pool = Pool::new(4);
+        pool.fleet.sidecars = sidecars;
+        let sent = pool.shares();
         assert!(sent.iter().all(|count| (40..=60).contains(count)), "{sidecars} sidecars: {sent:?}");
     }
 }
@@ -285,32 +378,43 @@ fn prompts_that_engines_reject_soon_count_no_more() {
     for is_told in [false, true] {
         let mut pool = Pool::new(4);
         for name in 1..=3 {
-            let choice = pool.pick(&blocks(0, name, 6_000));
+            pool.pick(&blocks(0, name, 6_000));
             if is_told {
-                pool.picker.update(
-                    &pool.names[choice.engine],
-                    &choice.booking,
-                    Progress::Rejected { now_us: pool.now_us },
-                );
+                pool.update(&Progress::Rejected);
             }
         }
-        if !is_told {
-            pool.now_us += 10 * SECOND;
-        }
+        pool.wait(if is_told { 0 } else { 10 * SECOND });
         let sent = pool.shares();
         assert!(sent.iter().all(|count| (40..=60).contains(count)), "{sent:?}");
-        assert_eq!(pool.picker.take_lost().len(), if is_told { 0 } else { 3 });
+        let lost = pool.fleet.names.iter().filter(|name| pool.ledger.take_lost(name)).count();
+        assert_eq!(lost, if is_told { 0 } else { 3 });
     }
 }
 
 #[test]
 fn a_request_counts_until_its_first_token_and_its_end() {
     let mut pool = Pool::new(1);
-    let booking = pool.pick(&blocks(0, 1, 10)).booking;
+    pool.pick(&blocks(0, 1, 10));
     let mut work_after = |progress| {
-        pool.picker.update("engine-0", &booking, progress);
-        pool.work() / 165.0
+        pool.update(&progress);
+        let work = pool.ledger.work(pool.now_us, &pool.fleet.names[0]);
+        (work.queued_tokens, work.followed_tokens)
     };
-    let works = [Progress::Started, Progress::FirstToken, Progress::Ended].map(&mut work_after);
-    assert_eq!(works.map(|work| (work * 100.0).round()), [125.0, 25.0, 20.0]);
+    let works = [Progress::Followed, Progress::FirstToken, Progress::Ended, Progress::Followed].map(&mut work_after);
+    assert_eq!(works, [(165.0, 165.0), (0.0, 165.0), (0.0, 0.0), (0.0, 0.0)]);
+}
+
+#[test]
+fn a_choice_counts_only_if_its_origin_confirms_it() {
+    let (chat, fleet) = (blocks(0, 1, 10), Fleet::new(2));
+    let (request, candidates) = (request(&chat), fleet.candidates(&chat));
+    for confirmed in [None, Some(0), Some(1)] {
+        let mut ledger = Ledger::default();
+        let choice = ledger.choose(SECOND, &request, &candidates, fleet.is_cached()).unwrap();
+        let booked = confirmed.and_then(|engine| Choice { engine, ..choice }.booking(&request, &candidates));
+        booked.into_iter().for_each(|booking| ledger.book(SECOND, booking));
+        ledger.maintain(3 * SECOND, fleet.is_cached());
+        let queued = [0, 1].map(|engine| ledger.work(3 * SECOND, &fleet.names[engine]).queued_tokens);
+        assert_eq!(queued, [0, 1].map(|engine| if confirmed == Some(engine) { 165.0 } else { 0.0 }));
+    }
 }

@@ -3,7 +3,7 @@
 //! 1. Parse the body into a prompt.
 //! 2. Find the members of the pool (`members`), and filter them by model, role, health and queue length.
 //! 3. Identify the prompt: its conversation, its tokens and its blocks.
-//! 4. Match its blocks in the index, and pick the replica that gives the first token soonest (`select`).
+//! 4. Match its blocks in the index (`select`), and have the owner of the model pick a replica ([`crate::live`]).
 //! 5. Follow the request to its end (`ticket`).
 //!
 //! If a step fails, the choice is made without its result, or left to the gateway. [`Reason::refusal_status`] has the
@@ -19,14 +19,16 @@ use crate::accuracy::Comparison;
 use crate::engines::config::EngineConfig;
 use crate::engines::engine::Engine;
 use crate::engines::filter::{self, Filters, Replicas, Serving, Subset};
-use crate::engines::pool::{Replica, Reports, Role};
+use crate::engines::pool::{Replica, Reports};
 use crate::engines::registry::PoolRegistry;
 use crate::engines::tenant::Tenant;
 use crate::identify::ancestors::ancestors;
 use crate::identify::blocks::BlockScheme;
 use crate::identify::{Identified, Identifier, Known, Need};
+use crate::live::{Live, LiveState};
 use crate::metrics::{RouterMetrics, TokenKind};
-use crate::pick::Progress;
+use crate::outbox::Outbox;
+use crate::pick::{Mark, Progress, Role};
 use crate::reason::RecentReasons;
 use crate::request::body::RequestBody;
 use crate::request::memory::BodyMemory;
@@ -95,8 +97,9 @@ pub struct RouterConfig {
 /// Chooses engines.
 pub struct Router {
     index: ReadIndex,
-    pools: PoolRegistry,
-    identifier: Identifier,
+    pools: Arc<PoolRegistry>,
+    identifier: Arc<Identifier>,
+    live: Live,
     max_waiting_requests: u32,
     body_memory: BodyMemory,
     metrics: Arc<RouterMetrics>,
@@ -112,11 +115,24 @@ impl fmt::Debug for Router {
 impl Router {
     /// Creates a router that reads an index. It watches the engines with tasks on `runtime`, until that ends.
     pub fn new(index: ReadIndex, local: LocalModels, config: RouterConfig, runtime: Handle) -> Arc<Self> {
-        let metrics = Arc::default();
+        let (metrics, outbox) = (Arc::default(), Outbox::default());
+        let pools =
+            PoolRegistry::new(Arc::clone(&index), config.engines, runtime, Arc::clone(&metrics), outbox.clone());
+        let identifier =
+            Identifier::new(PromptTokenizer::new(local, config.tokens), Arc::clone(&metrics), outbox.clone());
+        let (pools, identifier) = (Arc::new(pools), Arc::new(identifier));
+        let state = LiveState {
+            origin: rand::random(),
+            index: Arc::clone(&index),
+            pools: Arc::clone(&pools),
+            identifier: Arc::clone(&identifier),
+            outbox,
+        };
         Arc::new(Self {
-            pools: PoolRegistry::new(Arc::clone(&index), config.engines, runtime, Arc::clone(&metrics)),
             index,
-            identifier: Identifier::new(PromptTokenizer::new(local, config.tokens), Arc::clone(&metrics)),
+            pools,
+            identifier,
+            live: Live::new(state, Arc::clone(&metrics)),
             max_waiting_requests: config.max_waiting_requests,
             body_memory: BodyMemory::default(),
             metrics,
@@ -137,6 +153,11 @@ impl Router {
     /// Engines of the tenants.
     pub fn pools(&self) -> &PoolRegistry {
         &self.pools
+    }
+
+    /// State that is shared with the other nodes.
+    pub fn live(&self) -> &Live {
+        &self.live
     }
 
     /// Creates the body of a tenant's request, whose memory counts towards the limit of all requests.
@@ -200,11 +221,11 @@ impl Router {
 
     /// Starts to follow a request, for a caller that may see its response.
     pub(crate) fn follow(&self, route: &Route, authorization: Option<Arc<str>>) -> Ticket {
-        Ticket::new(route, authorization, Arc::clone(&self.index), Arc::clone(&self.metrics))
+        Ticket::new(route, authorization, Arc::clone(&self.metrics))
     }
 
     /// Chooses engines for the prefill and the decode of a prompt that is given by its tokens, or else by the hash of a
-    /// prefix with this number of tokens.
+    /// prefix with this number of tokens. Like a lookup, it waits for no other node.
     ///
     /// # Errors
     /// The reason why no engine can be named.
@@ -226,7 +247,9 @@ impl Router {
                 candidates.matches(&index, known, Vec::new)
             }
         };
-        candidates.pick(&index, &[matches], 0, None)
+        let sequences = [matches];
+        let (request, described) = candidates.describe(self.live.next_id(), &sequences, rand::random());
+        candidates.route(&sequences, &request, self.live.choose_here(&candidates.tenant, &request, &described), None)
     }
 
     async fn choose(&self, request: &RouteRequest<'_>) -> Result<Route, Reason> {
@@ -255,7 +278,7 @@ impl Router {
             Some(prompt) => self.pick(&candidates, &prompt, request).await?,
             None => {
                 let unknown = [Matches::none(Known::of_size(body_bytes))];
-                let route = candidates.pick(&self.index(), &unknown, rand::random(), request.authorization)?;
+                let route = self.select(&candidates, &unknown, rand::random(), request).await?;
                 Route { reason: without_prompt, ..route }
             }
         };
@@ -285,11 +308,13 @@ impl Router {
         let has_tokens = sequences.first().is_some_and(|first| first.is_complete || !first.blocks.is_empty());
         let index = self.index();
         let matches = sequences.into_iter().zip(&prompt.sequences).map(|(known, sequence)| match prompt.reads_cache {
-            true => candidates.matches(&index, known, || identifier.placements(scheme, sequence, index.now_us)),
+            true => candidates
+                .matches(&index, known, || identifier.placements(scheme, sequence, index.now_us))
+                .with_digests(&sequence.digests),
             false => Matches::none(known),
         });
         let conversation = prompt.sequences.first().map_or(0, |first| first.digests.conversation as u64);
-        let mut route = candidates.pick(&index, &matches.collect::<Vec<_>>(), conversation, request.authorization)?;
+        let mut route = self.select(candidates, &matches.collect::<Vec<_>>(), conversation, request).await?;
         identifier.record(scheme, prompt, &route.computing().key, index.now_us);
         route.reason = match route.reason {
             Reason::Load if !has_reports => Reason::NoCacheReports,
@@ -298,14 +323,30 @@ impl Router {
         };
         route.token_ids = token_ids.filter(|_| request.wants_token_ids);
         if let Some(rest) = rest {
-            let bookings = route.bookings.clone();
+            let (booked, block_tokens) = (route.booked.clone(), scheme.block_tokens);
             tokio::spawn(async move {
-                if let Some(first) = rest.await.ok().flatten().as_ref().and_then(|found| found.sequences.first()) {
-                    bookings.update(Progress::Tokenized(&first.blocks));
+                if let Some(first) = rest.await.ok().flatten().as_ref().and_then(|found| found.sequences.first())
+                    && first.is_complete
+                {
+                    booked.update(&Progress::Tokenized(Mark::of_blocks(&first.blocks, block_tokens)));
                 }
             });
         }
         Ok(route)
+    }
+
+    /// Chooses among the candidates for the sequences of a prompt.
+    async fn select(
+        &self,
+        candidates: &Candidates,
+        sequences: &[Matches],
+        conversation: u64,
+        client: &RouteRequest<'_>,
+    ) -> Result<Route, Reason> {
+        let (request, described) = candidates.describe(self.live.next_id(), sequences, conversation);
+        let model = candidates.model.as_ref().map_or("", |model| &model.name);
+        let chosen = self.live.choose(&candidates.tenant, model, &request, &described).await;
+        candidates.route(sequences, &request, chosen, client.authorization)
     }
 
     /// Applies the filters for role, health and queue length. `name` is the model or adapter of the request.
@@ -319,10 +360,11 @@ impl Router {
         let filters =
             Filters { now_us: self.index().now_us, are_ready, max_waiting_requests: self.max_waiting_requests };
         let decode = filters.candidates(&serving.replicas, Role::Decode)?;
-        let prefill = match decode.iter().any(|replica| replica.role == Role::Decode) {
+        let mut prefill = match decode.iter().any(|replica| replica.role == Role::Decode) {
             true => filters.candidates(&serving.replicas, Role::Prefill).unwrap_or_default(),
             false => Replicas::new(),
         };
+        prefill.retain(|replica| replica.role == Role::Prefill);
         let adapter = if serving.is_adapter { name } else { "" };
         let scheme = BlockScheme::new(Arc::clone(&tenant.name), serving.model.as_deref(), adapter);
         Ok(Candidates { tenant, model: serving.model, scheme, decode, prefill })
@@ -347,7 +389,7 @@ impl Router {
         }
         self.metrics.prompt_tokens(TokenKind::BestCached).inc_by(route.best_cached_tokens.into());
         let key = (route.replica.model_name().cloned().unwrap_or_default(), Arc::clone(&route.replica.id));
-        *route.bookings.tenant.requests.lock().entry(key).or_default() += 1;
+        *route.booked.tenant.requests.lock().entry(key).or_default() += 1;
     }
 }
 

@@ -2,6 +2,7 @@
 
 use crate::Reason;
 use crate::engines::health::Condition;
+use crate::pick::Work;
 use crate::router::Router;
 use crate::tokenize::check::TokenizerState;
 use prefixd_index::engine::EngineStatus;
@@ -43,6 +44,18 @@ impl Router {
             );
         }
         all.sort();
+        all
+    }
+
+    /// Tenant, replica id and work of each replica in a pool, as this node's ledgers have it.
+    pub fn work(&self) -> BTreeMap<(Arc<str>, Arc<str>), Work> {
+        let (mut all, now_us) = (BTreeMap::new(), self.index().now_us);
+        for tenant in self.pools.tenants() {
+            let (pools, mut ledger) = (tenant.pools(), tenant.ledger.lock());
+            for replica in pools.registered.iter().chain(pools.defined.values().flatten()) {
+                all.insert((Arc::clone(&tenant.name), Arc::clone(&replica.id)), ledger.work(now_us, &replica.key));
+            }
+        }
         all
     }
 

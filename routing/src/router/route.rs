@@ -2,8 +2,7 @@
 
 use crate::Reason;
 use crate::engines::pool::Replica;
-use crate::engines::tenant::Tenant;
-use crate::pick::{Booking, Progress};
+use crate::live::Booked;
 use std::sync::Arc;
 
 /// Header with the address of the chosen engine.
@@ -33,26 +32,12 @@ pub struct Route {
     pub has_exact_length: bool,
     /// The engine's token ids of the whole prompt, if the caller wants them and they are known.
     pub token_ids: Option<Arc<[u32]>>,
-    pub(super) bookings: Bookings,
+    pub(super) booked: Booked,
 }
 
 /// Reason of an answer, with or without an engine.
 pub(crate) fn reason_of(route: &Result<Route, Reason>) -> Reason {
     route.as_ref().map_or_else(|reason| *reason, |route| route.reason)
-}
-
-/// What the picker has counted for a request, on each of its replicas.
-#[derive(Clone)]
-pub(super) struct Bookings {
-    pub(super) tenant: Arc<Tenant>,
-    pub(super) replicas: Vec<(Arc<str>, Booking)>,
-}
-
-impl Bookings {
-    pub(super) fn update(&self, progress: Progress<'_>) {
-        let mut picker = self.tenant.picker.lock();
-        self.replicas.iter().for_each(|(key, booking)| picker.update(key, booking, progress));
-    }
 }
 
 impl Route {

@@ -1,11 +1,11 @@
-//! Follows a request from the choice to its end, where a gateway shows the response. That tells the picker what is no
+//! Follows a request from the choice to its end, where a gateway shows the response. That tells the ledger what is no
 //! longer queued, and health whether the engine works.
 
-use crate::ReadIndex;
 use crate::engines::engine::Engine;
+use crate::live::Booked;
 use crate::metrics::RouterMetrics;
 use crate::pick::Progress;
-use crate::router::route::{Bookings, Route};
+use crate::router::route::Route;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,10 +14,9 @@ const MIN_WAIT: Duration = Duration::from_millis(500);
 
 /// A request in flight. Dropping it ends the request. Events may be missing or repeated.
 pub(crate) struct Ticket {
-    bookings: Bookings,
+    booked: Booked,
     engine: Arc<Engine>,
     authorization: Option<Arc<str>>,
-    index: ReadIndex,
     metrics: Arc<RouterMetrics>,
     state: State,
     /// When the state was entered.
@@ -30,21 +29,17 @@ enum State {
     /// The response has a successful status. A stream has it before its prompt is computed.
     Accepted,
     Answered,
+    Complete,
     /// The engine doesn't work on the request.
-    Closed,
+    Failed,
 }
 
 impl Ticket {
-    pub(super) fn new(
-        route: &Route,
-        authorization: Option<Arc<str>>,
-        index: ReadIndex,
-        metrics: Arc<RouterMetrics>,
-    ) -> Self {
-        let (bookings, engine, since) = (route.bookings.clone(), Arc::clone(&route.replica.engine), Instant::now());
-        bookings.update(Progress::Started);
+    pub(super) fn new(route: &Route, authorization: Option<Arc<str>>, metrics: Arc<RouterMetrics>) -> Self {
+        let (booked, engine, since) = (route.booked.clone(), Arc::clone(&route.replica.engine), Instant::now());
+        booked.update(&Progress::Followed);
         engine.health().record_request(authorization.as_ref(), since);
-        Self { bookings, engine, authorization, index, metrics, state: State::Sent, since }
+        Self { booked, engine, authorization, metrics, state: State::Sent, since }
     }
 
     /// Records the status of the response. A gateway that couldn't connect, or had to try another engine, gives 502.
@@ -62,8 +57,8 @@ impl Ticket {
             (self.state, self.since) = (State::Accepted, Instant::now());
             return;
         }
-        self.state = State::Closed;
-        self.bookings.update(Progress::Rejected { now_us: (self.index)().now_us });
+        self.state = State::Failed;
+        self.booked.update(&Progress::Rejected);
         let mut health = self.engine.health();
         if status >= 500 {
             health.record_failure(self.authorization.as_ref());
@@ -71,20 +66,29 @@ impl Ticket {
         health.stop_waiting();
     }
 
-    /// Records the first token, or a whole response.
+    /// Records the first token of a stream.
     pub(crate) fn first_token(&mut self) {
+        self.answer(State::Answered, &Progress::FirstToken);
+    }
+
+    /// Records that the engine has generated the whole response.
+    pub(crate) fn complete(&mut self) {
+        self.answer(State::Complete, &Progress::Ended);
+    }
+
+    fn answer(&mut self, state: State, progress: &Progress) {
         self.status(200);
-        if self.state == State::Accepted {
-            self.state = State::Answered;
-            self.bookings.update(Progress::FirstToken);
+        if matches!(self.state, State::Accepted | State::Answered) && self.state != state {
+            self.state = state;
+            self.booked.update(progress);
             self.engine.health().record_answer(Instant::now());
         }
     }
 
     /// Records the id under which the engine has stored the response.
     pub(crate) fn stored_response(&self, id: &str) {
-        if self.state != State::Closed {
-            self.bookings.tenant.responses.remember(id, self.engine.address);
+        if self.state != State::Failed {
+            self.booked.tenant.responses.remember(id, self.engine.address);
         }
     }
 
@@ -96,9 +100,13 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        self.bookings.update(Progress::Ended);
-        if matches!(self.state, State::Sent | State::Accepted) && self.since.elapsed() < MIN_WAIT {
-            self.engine.health().stop_waiting();
+        match self.state {
+            State::Sent | State::Accepted if self.since.elapsed() < MIN_WAIT => {
+                self.booked.update(&Progress::Unfollowed);
+                self.engine.health().stop_waiting();
+            }
+            State::Sent | State::Accepted | State::Answered => self.booked.update(&Progress::Ended),
+            State::Complete | State::Failed => {}
         }
     }
 }

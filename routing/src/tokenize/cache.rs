@@ -52,17 +52,22 @@ impl Default for PieceCache {
 impl PieceCache {
     /// Token ids of a text, without the special tokens that the tokenizer adds. `scope` has the tenant, the model and the
     /// salt, without which the time of an answer would tell that another user has sent a text.
-    pub(super) fn encode(&self, model: &LocalModel, scope: [&str; 3], text: &str) -> Result<Vec<u32>, RenderError> {
+    pub(super) fn encode(&self, model: &LocalModel, scope: [&str; 3], text: &str) -> Result<Arc<[u32]>, RenderError> {
         let scope = Sha256::new_with_prefix(format!("{scope:?}"));
-        let mut ids = Vec::with_capacity(text.len() / 4);
-        for piece in model.pieces(text, PIECE_BYTES) {
+        let ids_of = |piece: &str| {
+            let encode = || model.encode(piece, false).map(Arc::from);
             if piece.len() < PIECE_BYTES {
-                ids.extend(model.encode(piece, false)?);
-                continue;
+                return encode();
             }
-            let key: [u8; 32] = scope.clone().chain_update(piece).finalize().into();
-            ids.extend_from_slice(&self.0.get_or_insert_with(&key, || model.encode(piece, false).map(Arc::from))?);
+            self.0.get_or_insert_with(&<[u8; 32]>::from(scope.clone().chain_update(piece).finalize()), encode)
+        };
+        let pieces = model.pieces(text, PIECE_BYTES).into_iter().map(ids_of).collect::<Result<Vec<_>, _>>()?;
+        // An iterator of known length fills the result in place.
+        let mut all: Arc<[u32]> = std::iter::repeat_n(0, pieces.iter().map(|ids| ids.len()).sum()).collect();
+        let mut rest = Arc::make_mut(&mut all);
+        for ids in &pieces {
+            rest.split_off_mut(..ids.len()).unwrap_or_default().copy_from_slice(ids);
         }
-        Ok(ids)
+        Ok(all)
     }
 }

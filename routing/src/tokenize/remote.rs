@@ -177,7 +177,7 @@ async fn tokenize_first(to: &Target, engine: &Engine, prompt: &Prompt) -> Result
             engine.record_path(TOKENIZE, false);
         }
     })?;
-    Ok(Tokens::of_template(tokens, is_complete, is_faithful).truncated(prompt.truncation))
+    Ok(Tokens::of_template(tokens.into(), is_complete, is_faithful).truncated(prompt.truncation))
 }
 
 async fn post<T: DeserializeOwned + Send + 'static>(

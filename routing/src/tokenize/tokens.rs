@@ -35,9 +35,9 @@ impl Tokens {
     }
 
     /// Ids that a chat template gave, which may not be how the engine renders this chat.
-    pub(super) fn of_template(ids: Vec<u32>, is_complete: bool, is_faithful: bool) -> Self {
+    pub(super) fn of_template(ids: Arc<[u32]>, is_complete: bool, is_faithful: bool) -> Self {
         let is_exact = is_complete && is_faithful && !ids.starts_with(&HARMONY_START);
-        Self { ids: ids.into(), media: Vec::new(), is_complete, is_exact }
+        Self { ids, media: Vec::new(), is_complete, is_exact }
     }
 
     /// Cuts the ids as the engine does. They are no longer exact if that depends on its settings.

@@ -57,21 +57,21 @@ pub(super) fn body(frame: Bytes) -> Body {
 /// Tenant and model.
 type StateKey = (String, String);
 
-/// Answers to GetCacheState that are being sent, with the log index that they show.
+/// Answers to GetCacheState that are being sent, with the version of the state that they show.
 #[derive(Default)]
 pub(super) struct CacheStates(Mutex<HashMap<StateKey, (u64, Weak<CountedAnswer>)>>);
 
 impl CacheStates {
-    fn at(&self, key: &StateKey, index: u64) -> Option<EncodedAnswer> {
+    fn at(&self, key: &StateKey, version: u64) -> Option<EncodedAnswer> {
         let answers = self.0.lock();
-        let (_, answer) = answers.get(key).filter(|(at, _)| *at == index)?;
+        let (_, answer) = answers.get(key).filter(|(at, _)| *at == version)?;
         answer.upgrade().map(EncodedAnswer)
     }
 
-    fn insert(&self, key: StateKey, index: u64, answer: &EncodedAnswer) {
+    fn insert(&self, key: StateKey, version: u64, answer: &EncodedAnswer) {
         let mut answers = self.0.lock();
         answers.retain(|_, (_, answer)| answer.strong_count() > 0);
-        answers.insert(key, (index, Arc::downgrade(&answer.0)));
+        answers.insert(key, (version, Arc::downgrade(&answer.0)));
     }
 }
 
@@ -88,14 +88,14 @@ impl GrpcContext {
     /// Handles GetCacheState.
     pub(super) fn cache_state(&self, request: GetCacheStateRequest, caller: Caller) -> Result<EncodedAnswer, Status> {
         let view = self.node.view();
-        // Read first, so that the answer shows at least this index.
-        let index = view.status().applied_index;
+        // Read first, so that the answer shows at least this version.
+        let version = view.status().applied_index + view.heartbeat_count();
         let key = (request.tenant_id, request.model_id);
-        if let Some(answer) = self.cache_states.at(&key, index) {
+        if let Some(answer) = self.cache_states.at(&key, version) {
             return Ok(answer);
         }
         let answer = self.encode_answer(&lookups::cache_state(view.cache_state(&key.0, &key.1)), caller)?;
-        self.cache_states.insert(key, index, &answer);
+        self.cache_states.insert(key, version, &answer);
         Ok(answer)
     }
 }

@@ -1,11 +1,12 @@
 //! EngineReports: registrations and reports of sidecars. The log decides whether a report applies; this service tells the sidecar
-//! by comparing what the index has of its replica afterwards.
+//! by comparing what the index has of its replica afterwards. Heartbeats, and reports without changes, stay out of the log.
 
 use crate::auth::tenants::Right;
 use crate::grpc::GrpcContext;
 use crate::grpc::service::authorize;
 use prefixd_index::command::Command;
-use prefixd_index::delta::Delta;
+use prefixd_index::delta::{Delta, Heartbeat};
+use prefixd_index::engine::ReplicaId;
 use prefixd_proto::engine as wire;
 use prefixd_proto::engine::engine_reports_server::EngineReports;
 use prefixd_proto::engine::report_response::Result as ReportResult;
@@ -13,6 +14,9 @@ use prefixd_proto::engines;
 use prefixd_proto::ingest::DropCounts;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
+
+/// Time without a leader after which a node doesn't trust what its index says of an engine, in milliseconds.
+const MAX_STALE_MS: u64 = 2_000;
 
 /// EngineReports service of one node.
 pub(super) struct EngineReportsService(pub(super) Arc<GrpcContext>);
@@ -32,6 +36,19 @@ impl EngineReports for EngineReportsService {
         authorize(&self.0, &request, tenant, Right::Report)?;
         let result = self.0.engine_report(request.into_inner()).await?;
         Ok(Response::new(wire::ReportResponse { result: result as i32 }))
+    }
+
+    async fn heartbeat(
+        &self,
+        request: Request<wire::HeartbeatRequest>,
+    ) -> Result<Response<wire::HeartbeatResponse>, Status> {
+        authorize(&self.0, &request, &request.get_ref().tenant_id, Right::Report)?;
+        self.0.check_not_stopping()?;
+        self.0.metrics.ingest.update();
+        let heartbeat = request.into_inner();
+        let needs_report = self.0.needs_report(&engines::heartbeat(&heartbeat, 0).0, heartbeat.epoch);
+        self.0.router.live().record_heartbeat(heartbeat);
+        Ok(Response::new(wire::HeartbeatResponse { needs_report }))
     }
 
     async fn find_ancestors(
@@ -76,8 +93,15 @@ impl GrpcContext {
         let mut drops = DropCounts::default();
         let report = engines::report(message, &mut drops);
         self.metrics.ingest.drops(&drops);
-        let report = report.map_err(Status::invalid_argument)?;
-        let (id, epoch) = (report.replica_id(), report.epoch);
+        let mut report = report.map_err(Status::invalid_argument)?;
+        let (id, epoch, stats) = (report.replica_id(), report.epoch, report.update.stats.take());
+        if stats.is_some() || report.is_empty() {
+            let heartbeat = Heartbeat { epoch, at_us: 0, current_us: 0, stats };
+            self.router.live().record_heartbeat(engines::heartbeat_message(id.clone(), &heartbeat));
+        }
+        if report.is_empty() && !self.needs_report(&id, epoch) {
+            return Ok(ReportResult::Accepted);
+        }
         let submitted = self.node.submit(vec![Delta::Engine(Box::new(report))]).await;
         submitted.map_err(|error| self.submit_status(error))?;
         Ok(match self.node.view().engine(&id).map(|summary| summary.engine.epoch) {
@@ -85,6 +109,11 @@ impl GrpcContext {
             Some(current) if current > epoch => ReportResult::Replaced,
             _ => ReportResult::NotRegistered,
         })
+    }
+
+    /// True if a report must be logged even without changes. If this node is cut off, that makes the sidecar try another.
+    fn needs_report(&self, id: &ReplicaId, epoch: u64) -> bool {
+        self.health.sample().stale_ms() > MAX_STALE_MS || self.node.view().needs_report(id, epoch, self.node.now_us())
     }
 
     fn check_not_stopping(&self) -> Result<(), Status> {

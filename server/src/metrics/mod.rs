@@ -120,10 +120,13 @@ impl Collector for NodeCollector {
 pub fn registry(metrics: Arc<Metrics>, node: Node, credentials: Arc<Credentials>) -> Registry {
     let scrape = move || {
         let view = node.view();
+        let mut published = view.status();
+        let with_stats = view.heartbeats().into_iter().filter(|(_, heartbeat)| heartbeat.stats.is_some());
+        published.totals.stats_rows += with_stats.count() as u64;
         Scrape {
             status: node.status(),
             figures: node.figures(),
-            published: view.status(),
+            published,
             models: view.models(),
             policies_pushed: view.policy_source() == PolicySource::Pushed,
             engine_loads: routes::engine_loads(&view),

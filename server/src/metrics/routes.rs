@@ -4,6 +4,7 @@ use crate::metrics::MAX_LABEL_VALUES;
 use crate::metrics::sample::{counters, gauges};
 use prefixd_index::View;
 use prefixd_index::delta::Stats;
+use prefixd_routing::pick::Work;
 use prefixd_routing::router::Router;
 use prometheus_client::encoding::DescriptorEncoder;
 use std::collections::{BTreeMap, BTreeSet};
@@ -79,6 +80,26 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, router: &Router) -> fm
         engines.iter().map(|(tenant, address, condition)| {
             ([("tenant", &**tenant), ("endpoint", &**address), ("condition", condition.as_str())], 1.0)
         }),
+    )?;
+    let work = router.work();
+    let mut family = |name, help, value: fn(&Work) -> f64| {
+        let all = work.iter().take(MAX_LABEL_VALUES);
+        gauges(
+            encoder,
+            name,
+            help,
+            all.map(|((tenant, id), work)| ([("tenant", &**tenant), ("replica", &**id)], value(work))),
+        )
+    };
+    family(
+        "prefixd_replica_queued_tokens",
+        "Prompt tokens that a replica has yet to compute, for all nodes",
+        |work| work.queued_tokens,
+    )?;
+    family(
+        "prefixd_replica_pace_ratio",
+        "Time that a replica takes for a prompt token, relative to the others",
+        |work| work.pace,
     )?;
     counters(
         encoder,

@@ -38,6 +38,7 @@ fn render(metrics: &Arc<Metrics>) -> String {
     let view = Arc::new(Index::new(1).view());
     let limits = TokenLimits { max_bytes: 0, max_concurrent: 0, timeout: Duration::ZERO };
     let index = Arc::new(move || prefixd_routing::IndexView {
+        stale_us: 0,
         view: Arc::clone(&view),
         now_us: 0,
         freshness: prefixd_routing::Freshness::Current,

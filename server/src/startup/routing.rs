@@ -4,7 +4,7 @@ use crate::auth::TenantTokens;
 use crate::auth::tenants::Right;
 use crate::config::Config;
 use crate::config::credentials::Credentials;
-use crate::health::{HealthSampler, Readiness, STOPPING};
+use crate::health::{HealthSampler, Readiness, SAMPLE_INTERVAL, STOPPING};
 use crate::startup::listeners::FrontListeners;
 use prefixd_net::certificates::PortCertificates;
 use prefixd_net::http_server::{self, HttpLimits};
@@ -19,10 +19,12 @@ use prefixd_routing::api::ext_proc::EndpointPicker;
 use prefixd_routing::api::route;
 use prefixd_routing::api::sglang::SglKvIndexer;
 use prefixd_routing::engines::config::EngineConfig;
+use prefixd_routing::live::{Frames, Transport};
 use prefixd_routing::router::{Router, RouterConfig};
 use prefixd_routing::tokenize::TokenLimits;
 use prefixd_routing::tokenize::local::LocalModels;
 use prefixd_routing::{Freshness, IndexView};
+use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
@@ -76,12 +78,44 @@ pub fn router(
             staleness if staleness > max_staleness => Freshness::Stale,
             _ => Freshness::Current,
         };
-        IndexView { view: index.view(), now_us: index.now_us(), freshness }
+        IndexView {
+            view: index.view(),
+            now_us: index.now_us(),
+            freshness,
+            stale_us: sample.stale_ms().saturating_mul(1_000),
+        }
     };
     let router = Router::new(Arc::new(read_index), models, router, runtime.handle().clone());
     let weak = Arc::downgrade(&router);
     node.set_warnings(move || weak.upgrade().map(|router| router.warnings()).unwrap_or_default());
+    let weak = Arc::downgrade(&router);
+    node.set_publisher(move |requests| Some(weak.upgrade()?.live().serve(requests)));
     router
+}
+
+/// Keeps the live state of a router current with that of the other members, until `closing` is cancelled.
+pub(crate) async fn share_live_state(router: Arc<Router>, node: Node, closing: CancellationToken) {
+    let share = async {
+        // The live state refers to registered engines, which the index of a node that is catching up may lack.
+        while !node.readiness().0 {
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
+        }
+        router.live().run(Members(node.clone())).await;
+    };
+    closing.run_until_cancelled(share).await;
+}
+
+/// The node port, as the transport of the live state.
+struct Members(Node);
+
+impl Transport for Members {
+    fn members(&self) -> Option<(u64, BTreeMap<u64, String>)> {
+        self.0.other_members()
+    }
+
+    async fn subscribe(&self, member: u64, requests: Frames) -> Result<Frames, String> {
+        self.0.subscribe(member, requests).await
+    }
 }
 
 /// Starts the ports. They close when `draining` is cancelled, after the calls in progress.

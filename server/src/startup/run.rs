@@ -150,7 +150,6 @@ impl RunningNode {
         let tls = credentials.node.as_ref().and_then(PortCertificates::node_tls);
         let node = Node::start(NodeConfig { tls, ..config.node() }, listeners.node).await?;
         let health = HealthSampler::new(&node, stopping.clone());
-        tokio::spawn(health.clone().run(node.clone()));
         let registry = metrics::registry(metrics.clone(), node.clone(), credentials.clone());
         http.set_node(&node, LoadedNode { health: health.clone(), registry });
         if let Some(file) = config.policy_file.clone() {
@@ -167,6 +166,8 @@ impl RunningNode {
         let engines_runtime = PortRuntime::start("engines")?;
         let router = routing::router(config, &node, health.clone(), models, &credentials, &engines_runtime);
         let _ = metrics.router.set(Arc::clone(&router));
+        tokio::spawn(routing::share_live_state(Arc::clone(&router), node.clone(), closing.clone()));
+        tokio::spawn(health.clone().run(node.clone(), router.live().synced()));
         let (traffic, ended) = (metrics.clone(), closing.clone());
         tokio::spawn(async move { ended.run_until_cancelled(traffic.record_traffic()).await });
         let state = (health.readiness(), &draining);

@@ -57,6 +57,14 @@ impl Sidecar {
         }
     }
 
+    /// Sends a heartbeat. Returns true if the node wants a report.
+    async fn heartbeat(&mut self, pressure: f32, report_delay_ms: u64) -> bool {
+        let (tenant_id, model_id, replica_id) = ("t".into(), "m".into(), "r1".into());
+        let (epoch, stats) = (self.epoch, Some(wire::ReplicaStats { pressure, ..Default::default() }));
+        let request = api::HeartbeatRequest { tenant_id, model_id, replica_id, epoch, stats, report_delay_ms };
+        self.client.heartbeat(request).await.unwrap().into_inner().needs_report
+    }
+
     async fn send(&mut self, request: api::ReportRequest) -> ReportResult {
         self.client.report(request).await.unwrap().into_inner().result()
     }
@@ -118,6 +126,43 @@ async fn silent_and_leaving_engines_are_not_recommended() {
     assert_eq!(sidecar.send(leaving).await, ReportResult::Accepted);
     assert_eq!(matched(&server, lookup("a")).await, None);
     assert_eq!(state(&server).await.unwrap().state(), State::Leaving);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn lookups_see_the_load_although_it_is_not_logged() {
+    let server = Server::start().await;
+    let mut sidecar = Sidecar::register(&server, 1, true).await;
+    assert!(sidecar.heartbeat(0.0, 0).await, "the first report must be logged");
+    sidecar.report(&["a"], &[]).await;
+    let score =
+        async || server.client().await.lookup_route(lookup("a")).await.unwrap().into_inner().replica_scores[0].score;
+    let (idle, before) = (score().await, server.running.node.applied_index());
+    for _ in 0..20 {
+        assert!(!sidecar.heartbeat(0.25, 0).await);
+        let mut report = sidecar.next(&[], &[]);
+        report.update.as_mut().unwrap().stats = Some(wire::ReplicaStats { pressure: 0.5, ..Default::default() });
+        assert_eq!(sidecar.send(report).await, ReportResult::Accepted);
+    }
+    assert!((score().await / idle - 0.5).abs() < 0.05, "the pressure halves the score");
+    let request = wire::GetCacheStateRequest { tenant_id: "t".into(), model_id: "m".into() };
+    assert_eq!(server.client().await.get_cache_state(request).await.unwrap().into_inner().replicas[0].pressure, 0.5);
+    assert!(server.running.node.applied_index() - before < 20, "the leader logs a few entries by itself");
+    assert_eq!(server.running.node.totals().stats_rows, 0, "the replicated state has no stats");
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn heartbeats_keep_an_engine_active_only_while_its_reports_arrive() {
+    let server = Server::start_with(&[("replica_timeout", "1s")]).await;
+    let mut sidecar = Sidecar::register(&server, 1, true).await;
+    sidecar.report(&["a"], &[]).await;
+    let reported_us = state(&server).await.unwrap().last_report_us;
+    sidecar.heartbeat(0.0, 0).await;
+    assert!(state(&server).await.unwrap().last_report_us > reported_us, "this decides who is silent");
+    let sidecar = tokio::sync::Mutex::new(sidecar);
+    wait_until("the node wants a report", async || sidecar.lock().await.heartbeat(0.0, 60_000).await).await;
+    assert_eq!(state(&server).await.unwrap().state(), State::Silent);
     server.stop().await;
 }
 

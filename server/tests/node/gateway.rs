@@ -60,6 +60,11 @@ pub(super) fn engine(name: &str, address: &str) -> RegisteredReplica {
 
 /// Registers an engine that has a prompt with these tokens.
 pub(super) async fn register(server: &Server, replica: RegisteredReplica, tokens: &[u32]) {
+    register_in_tiers(server, replica, &[(tokens, wire::CacheTier::T1)]).await;
+}
+
+/// Registers an engine that has prompts in some tiers. A later one takes the blocks that it shares with an earlier one.
+async fn register_in_tiers(server: &Server, replica: RegisteredReplica, prompts: &[(&[u32], wire::CacheTier)]) {
     let mut client = EngineReportsClient::new(server.channel().await);
     let name = replica.replica_id.clone();
     let request = RegisterRequest {
@@ -70,14 +75,14 @@ pub(super) async fn register(server: &Server, replica: RegisteredReplica, tokens
         registration_id: 1,
     };
     let epoch = client.register(request).await.unwrap().into_inner().epoch;
-    let hashes: Vec<_> =
-        fingerprint::chain(tokens, BLOCK as usize).map(|hash| fingerprint::to_bytes(hash).to_vec().into()).collect();
-    let entry = wire::PrefixEntry {
-        block_token_counts: vec![BLOCK as i32; hashes.len()],
-        block_hashes: hashes,
-        ..Default::default()
+    let entry = |(tokens, tier): &(&[u32], wire::CacheTier)| {
+        let hashes = fingerprint::chain(tokens, BLOCK as usize).map(|hash| fingerprint::to_bytes(hash).to_vec().into());
+        let block_hashes: Vec<_> = hashes.collect();
+        let block_token_counts = vec![BLOCK as i32; block_hashes.len()];
+        wire::PrefixEntry { block_token_counts, block_hashes, tier: (*tier).into(), ..Default::default() }
     };
-    let update = wire::CacheStateUpdate { replica_id: name, prefixes: vec![entry], ..update("", 0) };
+    let update =
+        wire::CacheStateUpdate { replica_id: name, prefixes: prompts.iter().map(entry).collect(), ..update("", 0) };
     let report = ReportRequest { epoch, sequence: 1, update: Some(update), ..Default::default() };
     client.report(report).await.unwrap();
 }
@@ -132,6 +137,32 @@ async fn routes_requests_of_the_openai_api() {
     }
     assert!(server.metric("prefixd_route_requests_total{reason=\"cached_prefix\"}").await.unwrap() >= 2.0);
     assert!(server.metric("prefixd_route_prompt_tokens_total{kind=\"cached\"}").await.unwrap() >= 80.0);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_tier_counts_for_what_it_saves() {
+    use wire::CacheTier::{T1, T2, T3};
+    let (server, _) = start(&[]).await;
+    // Of each prompt, one engine has 60% on its GPU. The other has all of it, but only this part on its GPU.
+    let cases = [(T2, 0, "offloaded"), (T3, 0, "gpu"), (T3, 3_200, "offloaded")];
+    let prompts = [1, 2, 3].map(|token| vec![token; 4_000]);
+    let on_gpu: Vec<_> = prompts.iter().map(|prompt| (&prompt[..2_400], T1)).collect();
+    let offloaded =
+        cases.iter().zip(&prompts).flat_map(|((tier, gpu, _), prompt)| [(&prompt[..], *tier), (&prompt[..*gpu], T1)]);
+    register_in_tiers(&server, engine("gpu", "127.0.0.1:10"), &on_gpu).await;
+    register_in_tiers(&server, engine("offloaded", "127.0.0.1:11"), &offloaded.collect::<Vec<_>>()).await;
+    let url = format!("http://{}/v1/route", server.bound.route.unwrap());
+    let ask = |endpoints: &str, prompt: &[u32]| {
+        let request = ureq::post(&url).header("x-prefixd-endpoints", endpoints);
+        let body = json!({"model": "m", "prompt": prompt}).to_string();
+        let send = move || request.send(body).unwrap().body_mut().read_to_string().unwrap();
+        async { serde_json::from_str::<serde_json::Value>(&tokio::task::spawn_blocking(send).await.unwrap()).unwrap() }
+    };
+    wait_until("the engines are known", async || ask("127.0.0.1:11", &[0]).await["replica"] == "offloaded").await;
+    for ((tier, gpu, expected), prompt) in cases.iter().zip(&prompts) {
+        assert_eq!(ask("127.0.0.1:10,127.0.0.1:11", prompt).await["replica"], *expected, "{tier:?} after {gpu} tokens");
+    }
     server.stop().await;
 }
 

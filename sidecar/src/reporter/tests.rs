@@ -118,6 +118,25 @@ fn an_engine_that_is_down_leaves_until_it_is_back() {
 }
 
 #[test]
+fn heartbeats_tell_how_long_a_report_is_unanswered() {
+    let mut run = Run::new();
+    run.update(&Update::Current);
+    assert_eq!(run.reporter.heartbeat(None, run.now), None, "not registered");
+    run.register();
+    run.report();
+    let delay_ms = |run: &Run| run.reporter.heartbeat(None, run.now).map(|heartbeat| heartbeat.report_delay_ms);
+    run.now += Duration::from_secs(2);
+    assert!(matches!(run.reporter.next(run.now), Step::Wait(Some(_))));
+    assert_eq!(delay_ms(&run), Some(0));
+    run.reporter.needs_report(run.now);
+    assert!(matches!(run.reporter.next(run.now), Step::Report(_)));
+    run.now += Duration::from_secs(3);
+    assert_eq!(delay_ms(&run), Some(3_000));
+    run.update(&Update::Down);
+    assert_eq!(delay_ms(&run), None);
+}
+
+#[test]
 fn everything_is_sent_again_after_entries_may_have_expired() {
     let mut run = Run::new();
     run.update(&Update::Current);
@@ -142,11 +161,12 @@ fn all_blocks_are_renewed_in_time_and_evenly() {
     let total = run.reporter.map().held();
     let mut reported_at: BTreeMap<Bytes, Instant> = BTreeMap::new();
     let began = run.now;
-    let (mut sent, mut largest, mut whole) = (0, 0, 0);
+    let (mut sent, mut largest, mut whole, mut reports) = (0, 0, 0, 0);
     while run.now < began + TIME_TO_LIVE * 3 {
         let report = run.report();
         let hashes = hashes(&report);
         if reported_at.len() == total {
+            reports += 1;
             sent += hashes.len();
             largest = largest.max(hashes.len());
             whole += report.update.unwrap().prefixes.iter().map(|entry| entry.block_hashes.len()).sum::<usize>();
@@ -161,7 +181,8 @@ fn all_blocks_are_renewed_in_time_and_evenly() {
     // Each block is due eight times in three times to live.
     assert!(sent < total * 10, "{sent} blocks were sent again");
     assert!(whole > 0, "no chain was whole");
-    assert!(largest < 2 * usize::try_from(BLOCKS).unwrap(), "{largest} blocks in one report");
+    assert!(largest < total / 5, "{largest} blocks in one report");
+    assert!(reports <= 3 * 16 + 2, "{reports} reports of an idle engine");
     let distinct: BTreeSet<&Bytes> = reported_at.keys().collect();
     assert_eq!(distinct.len(), total);
 }

@@ -3,8 +3,8 @@
 use prefixd_proto::engine::engine_reports_server::{EngineReports, EngineReportsServer};
 use prefixd_proto::engine::report_response::Result as ReportResult;
 use prefixd_proto::engine::{
-    Ancestors, FindAncestorsRequest, FindAncestorsResponse, RegisterRequest, RegisterResponse, ReportRequest,
-    ReportResponse,
+    Ancestors, FindAncestorsRequest, FindAncestorsResponse, HeartbeatRequest, HeartbeatResponse, RegisterRequest,
+    RegisterResponse, ReportRequest, ReportResponse,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -112,6 +112,12 @@ impl EngineReports for Cluster {
             replica.hashes.extend(hashes.map(|bytes| hash(bytes)));
         }
         answer(ReportResult::Accepted)
+    }
+
+    async fn heartbeat(&self, request: Request<HeartbeatRequest>) -> Result<Response<HeartbeatResponse>, Status> {
+        let (request, state) = (request.into_inner(), self.0.lock().unwrap());
+        let is_known = state.replicas.get(&request.replica_id).is_some_and(|replica| replica.epoch == request.epoch);
+        Ok(Response::new(HeartbeatResponse { needs_report: state.is_down || !is_known }))
     }
 
     async fn find_ancestors(

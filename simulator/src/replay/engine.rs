@@ -6,7 +6,6 @@
 
 use crate::replay::kv_cache::{CacheChange, KvCache, StoredBlocks};
 use crate::replay::model::{MAX_RUNNING, Model, STEP_TOKENS, Step};
-use crate::replay::trace::BLOCK_TOKENS;
 use crate::replay::workload::Request;
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -81,6 +80,11 @@ impl<'a> Engine<'a> {
         self.waiting.iter().map(|request| self.requests[*request].tokens).sum()
     }
 
+    /// Returns the number of requests that were admitted.
+    pub fn running_requests(&self) -> usize {
+        self.prompts.len() + self.answers.len()
+    }
+
     /// Returns the tokens that running requests hold in the KV cache.
     pub fn running_tokens(&self) -> u64 {
         self.cache.running_tokens()
@@ -105,12 +109,12 @@ impl<'a> Engine<'a> {
     /// Admits the request that has waited longest, if there is memory for it.
     fn admit_next(&mut self) -> bool {
         let Some(&number) = self.waiting.front() else { return false };
-        if self.prompts.len() + self.answers.len() >= MAX_RUNNING {
+        if self.running_requests() >= MAX_RUNNING {
             return false;
         }
         let request = &self.requests[number];
         let cached = self.cache.cached_prefix(&request.blocks);
-        let cached_tokens = cached as u64 * BLOCK_TOKENS;
+        let cached_tokens = cached as u64 * self.model.block_tokens;
         let private_tokens = request.tokens - cached_tokens + request.answer_tokens;
         let Some(evicted) = self.cache.admit(&request.blocks[..cached], private_tokens) else { return false };
         self.waiting.pop_front();
@@ -142,7 +146,7 @@ impl<'a> Engine<'a> {
             let request = &self.requests[number];
             self.answers.pop();
             self.answer_context -= request.tokens + request.answer_tokens;
-            self.cache.release(&request.blocks, request.tokens % BLOCK_TOKENS + request.answer_tokens);
+            self.cache.release(&request.blocks, request.tokens % self.model.block_tokens + request.answer_tokens);
             self.result.finished.push(number);
         }
         std::mem::take(&mut self.result)
@@ -152,7 +156,7 @@ impl<'a> Engine<'a> {
     fn store_blocks(&mut self) {
         for prompt in self.prompts.iter_mut().take_while(|prompt| prompt.step_tokens > 0) {
             prompt.done_tokens += std::mem::take(&mut prompt.step_tokens);
-            let complete = (prompt.done_tokens / BLOCK_TOKENS) as usize;
+            let complete = (prompt.done_tokens / self.model.block_tokens) as usize;
             if complete > prompt.stored_blocks {
                 let new = prompt.stored_blocks..complete;
                 let prompt_blocks = &self.requests[prompt.request].blocks;

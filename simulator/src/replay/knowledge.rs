@@ -7,7 +7,7 @@ use std::collections::HashSet;
 /// Time between two reports of an engine.
 pub const REPORT_INTERVAL_US: u64 = 1_000_000;
 /// Shortest and longest delay until the index has a change of a cache.
-const DELAY_US: (f64, f64) = (30_000.0, 1_000_000.0);
+const DELAY_US: (f64, f64) = (10_000.0, 100_000.0);
 
 /// Load that an engine reported last.
 #[derive(Debug, Default, Clone, Copy, PartialEq)]
@@ -18,7 +18,9 @@ pub struct Report {
     pub waiting_requests: u32,
     /// Prompt tokens of these requests.
     pub waiting_tokens: u64,
-    /// Tokens in the KV cache that belonged to running requests.
+    /// Requests that ran.
+    pub running_requests: u32,
+    /// Tokens in the KV cache that belonged to them.
     pub running_tokens: u64,
 }
 
@@ -88,9 +90,9 @@ mod tests {
         assert!(times.is_sorted());
         for (at, time) in times.iter().enumerate() {
             let delay = time - at as u64 * 10_000;
-            assert!((30_000..=1_000_000).contains(&delay), "{delay}");
+            assert!((10_000..=100_000).contains(&delay), "{delay}");
         }
-        assert!(knowledge.arrival_us(0, 1, &mut rng) <= 1_000_000, "engines don't wait for each other");
+        assert!(knowledge.arrival_us(0, 1, &mut rng) <= 100_000, "engines don't wait for each other");
     }
 
     #[test]

@@ -4,7 +4,6 @@
 //! so that a block is always evicted before its predecessor.
 
 use crate::replay::model::Model;
-use crate::replay::trace::BLOCK_TOKENS;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -17,6 +16,7 @@ type EvictionKey = (u64, Reverse<usize>);
 pub struct KvCache {
     max_running_tokens: u64,
     max_blocks: u64,
+    block_tokens: u64,
     blocks: HashMap<u64, Block>,
     /// Blocks that no running request uses.
     unused: BTreeMap<EvictionKey, u64>,
@@ -53,7 +53,8 @@ impl KvCache {
     pub fn new(model: &Model) -> Self {
         Self {
             max_running_tokens: model.running_tokens,
-            max_blocks: model.cached_blocks,
+            max_blocks: model.cache_tokens / model.block_tokens,
+            block_tokens: model.block_tokens,
             blocks: HashMap::new(),
             unused: BTreeMap::new(),
             private_tokens: 0,
@@ -68,14 +69,14 @@ impl KvCache {
 
     /// Returns the tokens that running requests hold.
     pub fn running_tokens(&self) -> u64 {
-        (self.blocks.len() - self.unused.len()) as u64 * BLOCK_TOKENS + self.private_tokens
+        (self.blocks.len() - self.unused.len()) as u64 * self.block_tokens + self.private_tokens
     }
 
     /// Reserves memory for a request that uses these cached blocks, and needs `private_tokens` more. Returns the evicted blocks, or
     /// `None` if there isn't enough memory. A request that is alone always gets it.
     pub fn admit(&mut self, cached: &[u64], private_tokens: u64) -> Option<Vec<u64>> {
         let is_unused = |block: &&u64| self.blocks.get(block).is_some_and(|block| block.users == 0);
-        let newly_used = cached.iter().filter(is_unused).count() as u64 * BLOCK_TOKENS;
+        let newly_used = cached.iter().filter(is_unused).count() as u64 * self.block_tokens;
         let running = self.running_tokens();
         if running > 0 && running + newly_used + private_tokens > self.max_running_tokens {
             return None;
@@ -85,7 +86,7 @@ impl KvCache {
         }
         self.private_tokens += private_tokens;
         let mut evicted = Vec::new();
-        while self.blocks.len() as u64 + self.private_tokens.div_ceil(BLOCK_TOKENS) > self.max_blocks
+        while self.blocks.len() as u64 + self.private_tokens.div_ceil(self.block_tokens) > self.max_blocks
             && let Some((_, block)) = self.unused.pop_first()
         {
             self.blocks.remove(&block);
@@ -96,7 +97,7 @@ impl KvCache {
 
     /// Caches a block that a running request has computed, unless another request did so before.
     pub fn store(&mut self, block: u64) {
-        self.private_tokens -= BLOCK_TOKENS;
+        self.private_tokens -= self.block_tokens;
         self.add_user(block);
     }
 
@@ -129,9 +130,11 @@ mod tests {
     use super::*;
     use crate::replay::model::MODEL_8B;
 
+    const BLOCK_TOKENS: u64 = MODEL_8B.block_tokens;
+
     fn cache(running_blocks: u64, cached_blocks: u64) -> KvCache {
         let mut model = MODEL_8B;
-        (model.running_tokens, model.cached_blocks) = (running_blocks * BLOCK_TOKENS, cached_blocks);
+        (model.running_tokens, model.cache_tokens) = (running_blocks * BLOCK_TOKENS, cached_blocks * BLOCK_TOKENS);
         KvCache::new(&model)
     }
 

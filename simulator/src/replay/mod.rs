@@ -1,7 +1,7 @@
 //! Simulates how long the requests of a trace wait for their first token, for several ways to choose the engine.
 //!
 //! - [`workload`] makes requests of the trace, [`engine`] serves them with a [`kv_cache`] and the speed of a [`model`].
-//! - [`policies`] choose engines; [`knowledge`] and [`own_requests`] are all that they know.
+//! - [`policies`] choose engines; [`knowledge`] and [`known_requests`] are all that they know.
 //! - [`nodes`] asks a running cluster instead of a simulated index, and [`sidecar`] reports to it.
 //! - [`simulation`] runs all that with the virtual clock of an [`event_queue`], [`full_load`] finds the rate to compare at, and
 //!   [`results`] computes the figures.
@@ -10,10 +10,10 @@ mod engine;
 mod event_queue;
 mod full_load;
 mod knowledge;
+mod known_requests;
 mod kv_cache;
 mod model;
 mod nodes;
-mod own_requests;
 mod policies;
 mod results;
 mod sidecar;
@@ -21,7 +21,7 @@ mod simulation;
 pub mod trace;
 mod workload;
 
-pub use model::{MODEL_8B, MODEL_70B, Model};
+pub use model::{MODEL_8B, MODEL_70B, MODEL_RACE, Model};
 use nodes::Nodes;
 pub use nodes::{Cluster, Lookups};
 use policies::PREFIXD;
@@ -34,6 +34,10 @@ use simulation::{Setup, simulate, simulate_with_nodes};
 pub struct Options {
     /// Number of engines.
     pub engines: usize,
+    /// Number of gateways, at least 1. Each gets a random part of the requests.
+    pub gateways: usize,
+    /// Copies of the trace. `None`: one for every four engines, as far as the limit of requests allows.
+    pub copies: Option<usize>,
     /// Speed and memory of the engines.
     pub model: Model,
     /// Loads; 1 is `full_rate`.
@@ -63,9 +67,11 @@ pub fn run(
     cluster: Option<&Cluster>,
     mut on_start: impl FnMut(&str, f64),
 ) -> Result<Results, Interrupted> {
-    let Options { engines, model, seed, .. } = *options;
-    let requests = workload::requests(trace, engines, simulation::GATEWAYS, seed);
-    let setup = Setup { requests: &requests, model, engines, seed };
+    let Options { engines, gateways, model, seed, .. } = *options;
+    let (wanted_copies, copies) =
+        options.copies.map_or_else(|| workload::copies(trace.len(), engines), |set| (set, set));
+    let requests = workload::requests(trace, model.block_tokens, copies, gateways, seed);
+    let setup = Setup { requests: &requests, model, engines, gateways, seed };
     let full_rate = options.full_rate.unwrap_or_else(|| full_load::highest_rate(setup));
     let mut loads = Vec::new();
     for &load in &options.loads {
@@ -76,7 +82,7 @@ pub fn run(
             let outcomes = match cluster.filter(|_| policy.name == PREFIXD.name) {
                 None => simulate(setup, policy, rate),
                 Some(cluster) => {
-                    let mut nodes = Nodes::new(cluster, engines);
+                    let mut nodes = Nodes::new(cluster, engines, model.block_tokens);
                     let outcomes = simulate_with_nodes(setup, policy, rate, &mut nodes);
                     result.lookups = Some(nodes.finish());
                     if cluster.stop.is_cancelled() {
@@ -89,7 +95,16 @@ pub fn run(
         }
         loads.push(result);
     }
-    Ok(Results { engines, requests: requests.len(), seed, full_load_requests_per_s: full_rate, loads })
+    Ok(Results {
+        engines,
+        gateways,
+        copies,
+        wanted_copies,
+        requests: requests.len(),
+        seed,
+        full_load_requests_per_s: full_rate,
+        loads,
+    })
 }
 
 #[cfg(test)]

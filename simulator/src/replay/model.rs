@@ -1,6 +1,6 @@
 //! Speed and memory of the simulated engines.
 
-use crate::replay::trace::BLOCK_TOKENS;
+use crate::replay::trace::MOONCAKE_BLOCK_TOKENS;
 
 /// Most tokens that an engine processes in one step, the default of vLLM.
 pub const STEP_TOKENS: u64 = 2048;
@@ -24,8 +24,10 @@ pub struct Model {
     kv_read: f64,
     /// Tokens that running requests can hold.
     pub running_tokens: u64,
-    /// Blocks that can be cached, those of running requests included.
-    pub cached_blocks: u64,
+    /// Tokens that can be cached, those of running requests included.
+    pub cache_tokens: u64,
+    /// Tokens of a block, in the cache and in the trace.
+    pub block_tokens: u64,
 }
 
 /// 8 billion parameters on one GPU, with 134 GB of main memory for the cache.
@@ -36,7 +38,8 @@ pub const MODEL_8B: Model = Model {
     attention: 0.001_33,
     kv_read: 0.06,
     running_tokens: 409_600,
-    cached_blocks: 1_433_600 / BLOCK_TOKENS,
+    cache_tokens: 1_433_600,
+    block_tokens: MOONCAKE_BLOCK_TOKENS,
 };
 
 /// 70 billion parameters on eight GPUs.
@@ -47,7 +50,20 @@ pub const MODEL_70B: Model = Model {
     attention: 0.000_95,
     kv_read: 0.02,
     running_tokens: 1_280_000,
-    cached_blocks: 1_280_000 / BLOCK_TOKENS,
+    cache_tokens: 1_280_000,
+    block_tokens: MOONCAKE_BLOCK_TOKENS,
+};
+
+/// The engine of benches/race, whose figures are made up.
+pub const MODEL_RACE: Model = Model {
+    overhead: 15_000.0,
+    weights: 0.0,
+    token: 100.0,
+    attention: 0.0,
+    kv_read: 0.1,
+    running_tokens: 262_144,
+    cache_tokens: 262_144,
+    block_tokens: MOONCAKE_BLOCK_TOKENS,
 };
 
 /// Work of one step.
@@ -70,6 +86,17 @@ impl Step {
 }
 
 impl Model {
+    /// Returns the model with a cache of this size, which also limits the running requests.
+    #[must_use]
+    pub fn with_cache_tokens(self, cache_tokens: u64) -> Self {
+        Self { cache_tokens, running_tokens: self.running_tokens.min(cache_tokens), ..self }
+    }
+
+    /// Returns the prompt tokens that an engine computes in a second, at the beginning of a prompt.
+    pub fn prefill_tokens_per_s(&self) -> f64 {
+        STEP_TOKENS as f64 * 1e6 / self.step_us(&Step { tokens: STEP_TOKENS, ..Step::default() }) as f64
+    }
+
     /// Returns the duration of a step in microseconds.
     pub fn step_us(&self, step: &Step) -> u64 {
         let dense = self.weights.max(step.tokens as f64 * self.token);

@@ -3,7 +3,6 @@
 
 use crate::replay::kv_cache::CacheChange;
 use crate::replay::sidecar::{self, Scope, Sidecars};
-use crate::replay::trace::BLOCK_TOKENS;
 use prefixd_client::Client;
 use serde::Serialize;
 use std::collections::HashSet;
@@ -25,6 +24,7 @@ pub struct Cluster {
 pub struct Nodes {
     cluster: Cluster,
     engines: usize,
+    block_tokens: u64,
     sidecars: Sidecars,
     /// Blocks that each engine has ever reported.
     ever_reported: Vec<HashSet<u64>>,
@@ -49,10 +49,10 @@ pub struct Lookups {
 
 impl Nodes {
     /// Starts to report the caches of the engines, which are empty.
-    pub fn new(cluster: &Cluster, engines: usize) -> Self {
+    pub fn new(cluster: &Cluster, engines: usize, block_tokens: u64) -> Self {
         let sidecars = Sidecars::start(&cluster.client, &cluster.scope, engines);
         let ever_reported = vec![HashSet::new(); engines];
-        Self { cluster: cluster.clone(), engines, sidecars, ever_reported, lookups: Lookups::default() }
+        Self { cluster: cluster.clone(), engines, block_tokens, sidecars, ever_reported, lookups: Lookups::default() }
     }
 
     /// True if the user wants to stop.
@@ -66,9 +66,10 @@ impl Nodes {
             self.ever_reported[engine].extend(&stored.prompt[stored.new.clone()]);
         }
         let evicted = sidecar::CacheChange { evicted: change.evicted, ..Default::default() };
+        let block_tokens = self.block_tokens as i32;
         let stored = change.stored.into_iter().map(|stored| sidecar::CacheChange {
             chain: stored.prompt[..stored.new.end].to_vec(),
-            token_counts: vec![BLOCK_TOKENS as i32; stored.new.end],
+            token_counts: vec![block_tokens; stored.new.end],
             hit_blocks: stored.new.start,
             evicted: Vec::new(),
         });
@@ -81,7 +82,7 @@ impl Nodes {
 
     /// Asks how many leading blocks of a prompt each engine has. `reported` has the right answer.
     pub fn cached_blocks(&mut self, prompt: &[u64], reported: &[u32]) -> Vec<u32> {
-        let request = self.cluster.scope.lookup(prompt, vec![BLOCK_TOKENS as i32; prompt.len()]);
+        let request = self.cluster.scope.lookup(prompt, vec![self.block_tokens as i32; prompt.len()]);
         let response = Handle::current().block_on(async {
             self.sidecars.wait_for_blocks(prompt).await;
             self.cluster.client.lookup(request).await
@@ -93,7 +94,7 @@ impl Nodes {
             return cached;
         };
         for score in response.message.replica_scores.iter().filter(|score| score.matched_tokens > 0) {
-            let blocks = (score.matched_tokens as u32).div_ceil(BLOCK_TOKENS as u32);
+            let blocks = (score.matched_tokens as u32).div_ceil(self.block_tokens as u32);
             let engine = sidecar::engine_of(&score.replica_id).filter(|engine| *engine < self.engines);
             let had_blocks = |engine: &usize| {
                 let matched = prompt.get(..blocks as usize);
@@ -141,7 +142,7 @@ mod tests {
         let (index, cluster) = start(fault).await;
         let requests = conversations();
         let result = tokio::task::block_in_place(|| {
-            let mut nodes = Nodes::new(&cluster, 3);
+            let mut nodes = Nodes::new(&cluster, 3, 512);
             (simulate_with_nodes(setup(&requests, 3), PREFIXD, 10.0, &mut nodes), nodes.finish())
         });
         assert!(index.is_empty(), "cleared at the end");
@@ -168,7 +169,7 @@ mod tests {
     async fn ignored_evictions_cause_stale_hints() {
         let (_, cluster) = start(Fault::IgnoresEvictions).await;
         let lookups = tokio::task::block_in_place(|| {
-            let mut nodes = Nodes::new(&cluster, 2);
+            let mut nodes = Nodes::new(&cluster, 2, 512);
             let stored = |prompt: &[u64]| vec![StoredBlocks { prompt: prompt.into(), new: 0..prompt.len() }];
             nodes.report(0, CacheChange { evicted: vec![], stored: stored(&[1, 2]) });
             nodes.report(1, CacheChange { evicted: vec![], stored: stored(&[7]) });
@@ -183,7 +184,7 @@ mod tests {
     async fn a_stopped_replay_removes_its_data() {
         let (index, cluster) = start(Fault::None).await;
         let lookups = tokio::task::block_in_place(|| {
-            let mut nodes = Nodes::new(&cluster, 3);
+            let mut nodes = Nodes::new(&cluster, 3, 512);
             let stored = vec![StoredBlocks { prompt: [1].into(), new: 0..1 }];
             nodes.report(0, CacheChange { evicted: vec![], stored });
             cluster.stop.cancel();

@@ -45,6 +45,12 @@ pub struct LoadResult {
 pub struct Results {
     /// Number of engines.
     pub engines: usize,
+    /// Number of gateways.
+    pub gateways: usize,
+    /// Copies of the trace.
+    pub copies: usize,
+    /// Copies that a fleet of this size should get. With fewer, each engine has fewer conversations.
+    pub wanted_copies: usize,
     /// Number of requests, copies of the trace included.
     pub requests: usize,
     /// Seed of random choices and delays.

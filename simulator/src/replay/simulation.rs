@@ -3,16 +3,18 @@
 use crate::replay::engine::Engine;
 use crate::replay::event_queue::EventQueue;
 use crate::replay::knowledge::{Knowledge, REPORT_INTERVAL_US, Report};
+use crate::replay::known_requests::KnownRequests;
 use crate::replay::kv_cache::CacheChange;
 use crate::replay::model::Model;
 use crate::replay::nodes::Nodes;
-use crate::replay::own_requests::OwnRequests;
-use crate::replay::policies::{NamedPolicy, Policy, View};
+use crate::replay::policies::{NamedPolicy, Policy, Sharing, View};
 use crate::replay::workload::Request;
 use rand::{SeedableRng, rngs::StdRng};
 
-/// Number of gateways. Each gets a random part of the requests, and none knows what the others do.
-pub const GATEWAYS: usize = 3;
+/// Time until a gateway hears what another one has broadcast.
+const BROADCAST_US: u64 = 2_000;
+/// Interval of the policies' periodic work.
+const TICK_US: u64 = 100_000;
 /// Time between an answer and the next request of the conversation, at least.
 const THINK_US: u64 = 1_000_000;
 
@@ -25,6 +27,8 @@ pub struct Setup<'a> {
     pub model: Model,
     /// Number of engines.
     pub engines: usize,
+    /// Number of gateways.
+    pub gateways: usize,
     /// Seed of random choices and delays.
     pub seed: u64,
 }
@@ -42,7 +46,7 @@ pub struct Outcome {
     pub finished_us: u64,
     /// Prompt tokens that were cached.
     pub cached_tokens: u64,
-    /// Prompt tokens that weren't cached, according to the index.
+    /// Prompt tokens that weren't cached, according to the gateway.
     expected_uncached_tokens: u64,
 }
 
@@ -51,6 +55,17 @@ enum Event {
     EndOfStep(usize),
     Report(usize),
     IndexChange(usize, CacheChange),
+    /// The other gateways hear of a request.
+    Broadcast(usize, News),
+    Tick,
+}
+
+/// What a gateway sees of a request.
+#[derive(Clone, Copy)]
+enum News {
+    Sent,
+    Answered,
+    Finished,
 }
 
 struct Simulation<'a> {
@@ -61,6 +76,7 @@ struct Simulation<'a> {
     engines: Vec<Engine<'a>>,
     is_busy: Vec<bool>,
     knowledge: Knowledge,
+    sharing: Sharing,
     gateways: Vec<Gateway>,
     outcomes: Vec<Outcome>,
     /// Requests that wait for the answer of an earlier one.
@@ -71,7 +87,7 @@ struct Simulation<'a> {
 
 struct Gateway {
     policy: Box<dyn Policy>,
-    own: Vec<OwnRequests>,
+    known: Vec<KnownRequests>,
 }
 
 /// Simulates a policy at a number of requests per second. Returns the outcome of each request.
@@ -98,6 +114,7 @@ fn run(mut simulation: Simulation<'_>, requests_per_s: f64) -> Vec<Outcome> {
         let first_us = REPORT_INTERVAL_US * (engine as u64 + 1) / setup.engines as u64;
         simulation.events.add(first_us, Event::Report(engine));
     }
+    simulation.events.add(TICK_US, Event::Tick);
     while simulation.finished < setup.requests.len()
         && !simulation.nodes.as_ref().is_some_and(|nodes| nodes.is_stopped())
         && let Some((now_us, event)) = simulation.events.next()
@@ -111,7 +128,7 @@ impl<'a> Simulation<'a> {
     fn new(setup: Setup<'a>, policy: NamedPolicy, nodes: Option<&'a mut Nodes>) -> Self {
         let gateway = |_| Gateway {
             policy: (policy.create)(setup.engines),
-            own: (0..setup.engines).map(|_| OwnRequests::default()).collect(),
+            known: (0..setup.engines).map(|_| KnownRequests::default()).collect(),
         };
         Self {
             setup,
@@ -120,7 +137,8 @@ impl<'a> Simulation<'a> {
             engines: (0..setup.engines).map(|_| Engine::new(setup.model, setup.requests)).collect(),
             is_busy: vec![false; setup.engines],
             knowledge: Knowledge::new(setup.engines),
-            gateways: (0..GATEWAYS).map(gateway).collect(),
+            sharing: policy.sharing,
+            gateways: (0..if policy.sharing == Sharing::OnePicker { 1 } else { setup.gateways }).map(gateway).collect(),
             outcomes: vec![Outcome::default(); setup.requests.len()],
             next: vec![Vec::new(); setup.requests.len()],
             finished: 0,
@@ -138,15 +156,24 @@ impl<'a> Simulation<'a> {
                     nodes.report(engine, change);
                 }
             }
+            Event::Broadcast(number, news) => {
+                let origin = self.gateway_of(number);
+                (0..self.gateways.len()).filter(|at| *at != origin).for_each(|at| self.tell(now_us, at, number, news));
+            }
+            Event::Tick => {
+                self.gateways.iter_mut().for_each(|gateway| gateway.policy.tick(now_us, &self.knowledge));
+                self.events.add(now_us + TICK_US, Event::Tick);
+            }
             Event::Report(engine) => {
                 self.knowledge.reports[engine] = Report {
                     reported_us: now_us,
                     waiting_requests: self.engines[engine].waiting_requests() as u32,
                     waiting_tokens: self.engines[engine].waiting_tokens(),
+                    running_requests: self.engines[engine].running_requests() as u32,
                     running_tokens: self.engines[engine].running_tokens(),
                 };
                 for gateway in &mut self.gateways {
-                    gateway.own[engine].reported(now_us);
+                    gateway.known[engine].reported(now_us);
                 }
                 self.events.add(now_us + REPORT_INTERVAL_US, Event::Report(engine));
             }
@@ -169,22 +196,45 @@ impl<'a> Simulation<'a> {
         if let Some(nodes) = &mut self.nodes {
             cached_blocks = nodes.cached_blocks(&request.blocks, &cached_blocks);
         }
-        let gateway = &mut self.gateways[request.gateway];
+        let gateway = self.gateway_of(number);
+        let gateway = &mut self.gateways[gateway];
         let view = View {
             now_us,
             request,
             cached_blocks: &cached_blocks,
             knowledge: &self.knowledge,
-            own: &gateway.own,
-            max_running_tokens: self.setup.model.running_tokens,
+            known: &gateway.known,
+            model: &self.setup.model,
         };
         let engine = gateway.policy.choose(&view, &mut self.rng);
-        let expected_uncached_tokens = request.tokens - view.cached_tokens(engine);
-        gateway.own[engine].sent(now_us, request, expected_uncached_tokens);
+        let expected_uncached_tokens = request.tokens - view.cached_or_sent_tokens(engine);
         self.outcomes[number] = Outcome { engine, arrived_us: now_us, expected_uncached_tokens, ..Outcome::default() };
+        self.announce(now_us, number, News::Sent);
         self.engines[engine].submit(number);
         if !self.is_busy[engine] {
             self.begin_step(now_us, engine);
+        }
+    }
+
+    fn gateway_of(&self, number: usize) -> usize {
+        self.setup.requests[number].gateway % self.gateways.len()
+    }
+
+    /// Tells the gateway of a request what has become of it, and the others if it broadcasts.
+    fn announce(&mut self, now_us: u64, number: usize, news: News) {
+        self.tell(now_us, self.gateway_of(number), number, news);
+        if self.sharing == Sharing::Broadcast {
+            self.events.add(now_us + BROADCAST_US, Event::Broadcast(number, news));
+        }
+    }
+
+    fn tell(&mut self, now_us: u64, gateway: usize, number: usize, news: News) {
+        let (request, outcome) = (&self.setup.requests[number], &self.outcomes[number]);
+        let known = &mut self.gateways[gateway].known[outcome.engine];
+        match news {
+            News::Sent => known.sent(now_us, request, outcome.expected_uncached_tokens),
+            News::Answered => known.answered(outcome.expected_uncached_tokens),
+            News::Finished => known.finished(request),
         }
     }
 
@@ -202,16 +252,13 @@ impl<'a> Simulation<'a> {
             self.outcomes[number].cached_tokens = cached_tokens;
         }
         for number in result.answered {
-            let outcome = &mut self.outcomes[number];
-            outcome.answered_us = now_us;
-            let gateway = &mut self.gateways[self.setup.requests[number].gateway];
-            gateway.own[engine].answered(outcome.expected_uncached_tokens);
+            self.outcomes[number].answered_us = now_us;
+            self.announce(now_us, number, News::Answered);
         }
         for number in result.finished {
-            let request = &self.setup.requests[number];
             self.outcomes[number].finished_us = now_us;
             self.finished += 1;
-            self.gateways[request.gateway].own[engine].finished(request);
+            self.announce(now_us, number, News::Finished);
             for next in std::mem::take(&mut self.next[number]) {
                 self.events.add(now_us + THINK_US, Event::Arrival(next));
             }

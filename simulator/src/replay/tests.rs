@@ -2,8 +2,9 @@ use super::*;
 
 fn example(loads: &[f64], full_rate: Option<f64>) -> Results {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/trace.jsonl.gz");
-    let trace = trace::read(std::path::Path::new(path), None).unwrap();
-    let options = Options { engines: 4, model: MODEL_70B, loads: loads.to_vec(), full_rate, seed: 1 };
+    let trace = trace::read(std::path::Path::new(path), 512, None).unwrap();
+    let options =
+        Options { engines: 4, gateways: 3, copies: None, model: MODEL_70B, loads: loads.to_vec(), full_rate, seed: 1 };
     run(&options, &trace, None, |_, _| {}).unwrap()
 }
 
@@ -16,6 +17,7 @@ fn prefixd_is_not_slower_than_others_on_the_example_trace() {
     for other in ["round robin", "least loaded", "longest match"] {
         assert!(mean("prefixd") <= mean(other), "{results:#?}");
     }
+    assert!(policies.iter().all(|other| mean("prefixd") <= 1.1 * other.mean_s), "{results:#?}");
     assert!(policies[0].p50_s <= policies[0].p90_s && policies[0].p90_s <= policies[0].p99_s, "{results:#?}");
 }
 

@@ -8,8 +8,8 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 
-/// Tokens per full block, fixed by the format.
-pub const BLOCK_TOKENS: u64 = 512;
+/// Tokens per full block in the traces of Mooncake.
+pub const MOONCAKE_BLOCK_TOKENS: u64 = 512;
 
 /// Maximum length of a line; enough for 65,536 ids of 20 digits.
 const LINE_BYTES_MAX: u64 = 2 << 20;
@@ -56,17 +56,21 @@ pub enum Error {
     Empty,
 }
 
-/// Reads at most `limit` requests of a plain or compressed file.
+/// Reads at most `limit` requests of a plain or compressed file whose ids stand for `block_tokens` each.
 ///
 /// # Errors
 /// A file that can't be read, and the first invalid line.
-pub fn read(path: &Path, limit: Option<usize>) -> Result<Vec<Request>, Error> {
+pub fn read(path: &Path, block_tokens: u64, limit: Option<usize>) -> Result<Vec<Request>, Error> {
     let mut file = BufReader::new(File::open(path)?);
     let is_gzip = file.fill_buf()?.starts_with(&[0x1f, 0x8b]);
-    if is_gzip { parse(BufReader::new(flate2::bufread::MultiGzDecoder::new(file)), limit) } else { parse(file, limit) }
+    if is_gzip {
+        parse(BufReader::new(flate2::bufread::MultiGzDecoder::new(file)), block_tokens, limit)
+    } else {
+        parse(file, block_tokens, limit)
+    }
 }
 
-fn parse(mut lines: impl BufRead, limit: Option<usize>) -> Result<Vec<Request>, Error> {
+fn parse(mut lines: impl BufRead, block_tokens: u64, limit: Option<usize>) -> Result<Vec<Request>, Error> {
     let mut requests: Vec<Request> = Vec::new();
     let mut parents: HashMap<u64, Option<u64>> = HashMap::new();
     let mut text = Vec::new();
@@ -86,7 +90,7 @@ fn parse(mut lines: impl BufRead, limit: Option<usize>) -> Result<Vec<Request>, 
             continue;
         }
         let raw: Line = serde_json::from_slice(&text).map_err(|error| fail(error.to_string()))?;
-        let request = validate(raw, &mut parents).map_err(fail)?;
+        let request = validate(raw, block_tokens, &mut parents).map_err(fail)?;
         if requests.last().is_some_and(|last| last.arrival_ms > request.arrival_ms) {
             return Err(fail("timestamp is before the previous one; requests must be in order of arrival".into()));
         }
@@ -95,17 +99,17 @@ fn parse(mut lines: impl BufRead, limit: Option<usize>) -> Result<Vec<Request>, 
     if requests.is_empty() { Err(Error::Empty) } else { Ok(requests) }
 }
 
-fn validate(raw: Line, parents: &mut HashMap<u64, Option<u64>>) -> Result<Request, String> {
+fn validate(raw: Line, block_tokens: u64, parents: &mut HashMap<u64, Option<u64>>) -> Result<Request, String> {
     if !(raw.timestamp.is_finite() && raw.timestamp >= 0.0) {
         return Err(format!("invalid timestamp {}", raw.timestamp));
     }
     if raw.input_length > i32::MAX as u64 {
         return Err(format!("input_length {} is too large for a lookup", raw.input_length));
     }
-    let blocks = raw.input_length.div_ceil(BLOCK_TOKENS);
+    let blocks = raw.input_length.div_ceil(block_tokens);
     if blocks != raw.hash_ids.len() as u64 {
         return Err(format!(
-            "{} hash_ids for {} tokens; expected {blocks}, one per {BLOCK_TOKENS} tokens",
+            "{} hash_ids for {} tokens; expected {blocks}, one per {block_tokens} tokens (--block-tokens)",
             raw.hash_ids.len(),
             raw.input_length
         ));
@@ -139,7 +143,7 @@ mod tests {
                        {\"timestamp\": 7, \"input_length\": 1024, \"output_length\": 5, \"hash_ids\": [1, 3]}";
 
     fn assert_error(text: &str, part: &str) {
-        let error = parse(text.as_bytes(), None).unwrap_err().to_string();
+        let error = parse(text.as_bytes(), 512, None).unwrap_err().to_string();
         assert!(error.contains(part), "{part:?} is not in {error:?}");
     }
 
@@ -151,11 +155,11 @@ mod tests {
         let mut encoder = flate2::write::GzEncoder::new(File::create(&packed).unwrap(), flate2::Compression::fast());
         encoder.write_all(TWO.as_bytes()).unwrap();
         encoder.finish().unwrap();
-        let requests = read(&plain, None).unwrap();
-        assert_eq!(requests, read(&packed, None).unwrap());
+        let requests = read(&plain, 512, None).unwrap();
+        assert_eq!(requests, read(&packed, 512, None).unwrap());
         assert_eq!(requests.len(), 2);
         assert_eq!(requests[1], Request { arrival_ms: 7, input_tokens: 1024, output_tokens: 5, blocks: vec![1, 3] });
-        assert_eq!(read(&plain, Some(1)).unwrap().len(), 1);
+        assert_eq!(read(&plain, 512, Some(1)).unwrap().len(), 1);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Requests of a simulation: those of the trace, several times for large fleets.
 
-use crate::replay::trace::{self, BLOCK_TOKENS};
+use crate::replay::trace;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -29,10 +29,21 @@ pub struct Request {
     pub gateway: usize,
 }
 
-/// Creates the requests for a fleet, in order of arrival.
-pub fn requests(trace: &[trace::Request], engines: usize, gateways: usize, seed: u64) -> Vec<Request> {
+/// Copies of a trace that a fleet should get, and that it gets within the limit of requests.
+pub fn copies(trace_requests: usize, engines: usize) -> (usize, usize) {
+    let wanted = (engines / ENGINES_PER_COPY).max(1);
+    (wanted, wanted.min(MAX_REQUESTS / trace_requests.max(1)).max(1))
+}
+
+/// Creates the requests of some copies of a trace, in order of arrival.
+pub fn requests(
+    trace: &[trace::Request],
+    block_tokens: u64,
+    copies: usize,
+    gateways: usize,
+    seed: u64,
+) -> Vec<Request> {
     let mut rng = StdRng::seed_from_u64(seed);
-    let copies = (engines / ENGINES_PER_COPY).min(MAX_REQUESTS / trace.len().max(1)).max(1);
     let mut arrivals: Vec<(u64, usize, usize)> = Vec::new();
     for copy in 0..copies {
         let shift_ms = if copy == 0 { 0 } else { rng.random_range(0..MAX_SHIFT_MS) };
@@ -47,7 +58,7 @@ pub fn requests(trace: &[trace::Request], engines: usize, gateways: usize, seed:
     let mut requests: Vec<Request> = Vec::with_capacity(arrivals.len());
     for (arrival_ms, copy, at) in arrivals {
         let Some(request) = trace.get(at) else { continue };
-        let full = (request.input_tokens / BLOCK_TOKENS) as usize;
+        let full = (request.input_tokens / block_tokens) as usize;
         let blocks: Arc<[u64]> = request.blocks.iter().take(full).map(|&id| block_id(&mut ids, copy, id)).collect();
         requests.push(Request {
             arrival_s: (arrival_ms - first_ms) as f64 * seconds_per_ms,
@@ -93,7 +104,7 @@ mod tests {
             request(2_500, 600, &[9, 6]),
             request(5_000, 2_000, &[9, 8, 5, 4]),
         ];
-        let requests = requests(&trace, 3, 1, 1);
+        let requests = requests(&trace, 512, 1, 1, 1);
         assert_eq!(requests.iter().map(|r| r.arrival_s).collect::<Vec<_>>(), [0.0, 1.0, 1.5, 4.0]);
         assert_eq!(requests.iter().map(|r| r.previous).collect::<Vec<_>>(), [None, None, None, Some(1)]);
         assert_eq!(requests.iter().map(|r| r.blocks.len()).collect::<Vec<_>>(), [2, 2, 1, 3], "full blocks only");
@@ -103,7 +114,8 @@ mod tests {
     #[test]
     fn large_fleets_get_copies_with_their_own_blocks() {
         let trace = [request(0, 512, &[1]), request(1_000_000, 512, &[1])];
-        let requests = requests(&trace, 13, 3, 1);
+        assert_eq!([copies(2, 3), copies(2, 13), copies(16_000, 13)], [(1, 1), (3, 3), (3, 2)]);
+        let requests = requests(&trace, 512, 3, 3, 1);
         let mut blocks: Vec<u64> = requests.iter().map(|request| request.blocks[0]).collect();
         blocks.sort_unstable();
         assert_eq!(blocks, [0, 0, 1, 1, 2, 2]);

@@ -3,7 +3,8 @@
 use super::{Client, ClientResponse, Kind};
 use crate::Error;
 use prefixd_proto::engine::{
-    FindAncestorsRequest, FindAncestorsResponse, RegisterRequest, RegisterResponse, ReportRequest, ReportResponse,
+    FindAncestorsRequest, FindAncestorsResponse, HeartbeatRequest, HeartbeatResponse, RegisterRequest,
+    RegisterResponse, ReportRequest, ReportResponse,
 };
 
 impl Client {
@@ -27,6 +28,18 @@ impl Client {
         self.call(Kind::EngineReport, |node, timeout| {
             let (mut stub, request) = (node.engine_stub.clone(), self.timed(request.clone(), timeout));
             async move { stub.report(request).await }
+        })
+        .await
+    }
+
+    /// Tells that a registered engine is alive, and its load. It needs no quorum.
+    ///
+    /// # Errors
+    /// No node answers.
+    pub async fn heartbeat(&self, request: HeartbeatRequest) -> Result<ClientResponse<HeartbeatResponse>, Error> {
+        self.call(Kind::EngineReport, |node, timeout| {
+            let (mut stub, request) = (node.engine_stub.clone(), self.timed(request.clone(), timeout));
+            async move { stub.heartbeat(request).await }
         })
         .await
     }

@@ -32,7 +32,7 @@ impl Observer {
                 let status = header(":status").and_then(|status| status.parse().ok()).unwrap_or(200);
                 self.ticket.status(if was_retried { 502 } else { status });
                 if !header("content-type").is_some_and(|kind| kind.starts_with("text/event-stream")) {
-                    self.ticket.first_token();
+                    self.ticket.complete();
                 }
                 (Response::ResponseHeaders(HeadersResponse::default()), headers.end_of_stream)
             }

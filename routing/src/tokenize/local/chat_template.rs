@@ -9,6 +9,8 @@ use serde_json::json;
 
 /// Maximum work to render one chat: steps of the template, and one more for each 64 bytes of text.
 const MAX_STEPS: u64 = 2_000_000;
+/// Bytes that a template is expected to add to a message.
+const MARKUP_BYTES: usize = 128;
 const NAME: &str = "chat template";
 /// Text that marks the end of the message that the model continues. A template may remove the space.
 const END_MARK: &str = "<end of the last message> ";
@@ -78,6 +80,9 @@ impl ChatTemplate {
         ];
         let variables =
             Value::from_pairs([("documents", Value::from(()))].into_iter().chain(arguments).chain(variables));
-        Ok(self.environment.get_template(NAME)?.render(variables)?)
+        // A buffer that grows would copy a long chat several times.
+        let mut text = Vec::with_capacity(messages.iter().map(|message| message.text_bytes() + MARKUP_BYTES).sum());
+        self.environment.get_template(NAME)?.render_captured_to(variables, &mut text)?;
+        String::from_utf8(text).map_err(|error| RenderError::Messages(error.utf8_error().to_string()))
     }
 }

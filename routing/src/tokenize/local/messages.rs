@@ -88,6 +88,14 @@ impl<'a> Message<'a> {
         })
     }
 
+    /// Size of the texts of the content.
+    pub(super) fn text_bytes(&self) -> usize {
+        match &self.content {
+            Content::Text(text) => text.len(),
+            Content::Parts(parts) => parts.iter().map(|part| part.text.len()).sum(),
+        }
+    }
+
     /// Appends to the last text of the content; `None` if there is none.
     pub(super) fn append(&mut self, end: &str) -> Option<()> {
         let text = match &mut self.content {

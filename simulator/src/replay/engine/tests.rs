@@ -3,7 +3,7 @@ use crate::replay::model::MODEL_8B;
 
 /// Request with this many prompt and answer tokens. Its blocks have the numbers from `first`.
 fn request(tokens: u64, answer_tokens: u64, first: u64) -> Request {
-    let blocks = (first..first + tokens / BLOCK_TOKENS).collect();
+    let blocks = (first..first + tokens / MODEL_8B.block_tokens).collect();
     Request { arrival_s: 0.0, tokens, answer_tokens, blocks, previous: None, gateway: 0 }
 }
 

@@ -1,16 +1,17 @@
-//! Ways to choose the engine for a request. Each gateway has an instance of its own; they share nothing.
+//! Ways to choose the engine for a request. Each runs as its makers recommend for several gateways.
 //!
 //! Those of other projects were written anew from their published sources. They model the choice, not the rest of the software.
 
 mod dynamo;
 mod llm_d;
+mod lmetric;
 mod prefixd;
 mod simple;
 mod smg;
 
 use crate::replay::knowledge::Knowledge;
-use crate::replay::own_requests::OwnRequests;
-use crate::replay::trace::BLOCK_TOKENS;
+use crate::replay::known_requests::KnownRequests;
+use crate::replay::model::Model;
 use crate::replay::workload::Request;
 use rand::{RngExt, rngs::StdRng};
 
@@ -24,22 +25,28 @@ pub struct View<'a> {
     pub cached_blocks: &'a [u32],
     /// Index and newest reports.
     pub knowledge: &'a Knowledge,
-    /// Requests that this gateway has sent to each engine.
-    pub own: &'a [OwnRequests],
-    /// Tokens that running requests of an engine can hold.
-    pub max_running_tokens: u64,
+    /// Requests on each engine that this gateway knows of.
+    pub known: &'a [KnownRequests],
+    /// Speed and memory of the engines.
+    pub model: &'a Model,
 }
 
 impl View<'_> {
     /// Returns the tokens of the prompt that an engine has cached, according to the index.
     pub fn cached_tokens(&self, engine: usize) -> u64 {
-        self.cached_blocks.get(engine).map_or(0, |blocks| u64::from(*blocks) * BLOCK_TOKENS)
+        self.cached_blocks.get(engine).map_or(0, |blocks| u64::from(*blocks) * self.model.block_tokens)
+    }
+
+    /// Returns the tokens of the prompt that an engine has cached, or got in a recent request.
+    pub fn cached_or_sent_tokens(&self, engine: usize) -> u64 {
+        let sent = self.known[engine].sent_blocks(self.now_us, &self.request.blocks);
+        self.cached_tokens(engine).max(sent as u64 * self.model.block_tokens)
     }
 
     /// Returns the engine with the lowest cost; of several, a random one.
     fn lowest(&self, rng: &mut StdRng, mut cost: impl FnMut(usize) -> f64) -> usize {
         let (mut best, mut lowest, mut ties) = (0, f64::INFINITY, 0);
-        for engine in 0..self.own.len() {
+        for engine in 0..self.known.len() {
             let cost = cost(engine);
             if cost < lowest {
                 (best, lowest, ties) = (engine, cost, 1);
@@ -58,6 +65,20 @@ impl View<'_> {
 pub trait Policy {
     /// Chooses the engine for a request.
     fn choose(&mut self, view: &View<'_>, rng: &mut StdRng) -> usize;
+
+    /// Does the periodic work of a router.
+    fn tick(&mut self, _now_us: u64, _knowledge: &Knowledge) {}
+}
+
+/// What the gateways know of each other's requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Sharing {
+    /// Nothing.
+    None,
+    /// Each tells the others what it has done, which takes a moment.
+    Broadcast,
+    /// One picker chooses for all.
+    OnePicker,
 }
 
 /// Policy by name.
@@ -65,24 +86,31 @@ pub trait Policy {
 pub struct NamedPolicy {
     /// Name in results.
     pub name: &'static str,
-    /// Creates the policy of one gateway for a number of engines.
+    /// What its gateways share.
+    pub sharing: Sharing,
+    /// Creates the policy of one picker for a number of engines.
     pub create: fn(usize) -> Box<dyn Policy>,
 }
 
-/// The policy of prefixd.
-pub const PREFIXD: NamedPolicy =
-    NamedPolicy { name: "prefixd", create: |engines| Box::new(prefixd::Prefixd::new(engines)) };
+impl NamedPolicy {
+    const fn new(name: &'static str, sharing: Sharing, create: fn(usize) -> Box<dyn Policy>) -> Self {
+        Self { name, sharing, create }
+    }
+}
 
-/// All policies. Dynamo's and llm-d's have their default weights, and the best that were found on the Mooncake traces. No others were
-/// found for SMG's.
+/// The policy of prefixd. One node chooses for all.
+pub const PREFIXD: NamedPolicy =
+    NamedPolicy::new("prefixd", Sharing::OnePicker, |engines| Box::new(prefixd::Prefixd::new(engines)));
+
+/// All policies. Dynamo has `--router-replica-sync`, and llm-d one active picker.
 pub const ALL: [NamedPolicy; 9] = [
     PREFIXD,
-    NamedPolicy { name: "round robin", create: |_| Box::new(simple::RoundRobin::default()) },
-    NamedPolicy { name: "least loaded", create: |_| Box::new(simple::LeastLoaded) },
-    NamedPolicy { name: "longest match", create: |_| Box::new(simple::LongestMatch) },
-    NamedPolicy { name: "Dynamo", create: |_| Box::new(dynamo::DEFAULT) },
-    NamedPolicy { name: "Dynamo, tuned", create: |_| Box::new(dynamo::TUNED) },
-    NamedPolicy { name: "SMG", create: |_| Box::new(smg::Smg) },
-    NamedPolicy { name: "llm-d", create: |_| Box::new(llm_d::LlmD::new(false)) },
-    NamedPolicy { name: "llm-d, tuned", create: |_| Box::new(llm_d::LlmD::new(true)) },
+    NamedPolicy::new("round robin", Sharing::None, |_| Box::new(simple::RoundRobin::default())),
+    NamedPolicy::new("least loaded", Sharing::None, |_| Box::new(simple::LeastLoaded)),
+    NamedPolicy::new("longest match", Sharing::None, |_| Box::new(simple::LongestMatch)),
+    NamedPolicy::new("Dynamo", Sharing::Broadcast, |_| Box::new(dynamo::DEFAULT)),
+    NamedPolicy::new("Dynamo, tuned", Sharing::Broadcast, |_| Box::new(dynamo::TUNED)),
+    NamedPolicy::new("SMG", Sharing::None, |_| Box::new(smg::Smg)),
+    NamedPolicy::new("llm-d", Sharing::OnePicker, |_| Box::new(llm_d::LlmD)),
+    NamedPolicy::new("LMetric", Sharing::OnePicker, |_| Box::new(lmetric::LMetric)),
 ];

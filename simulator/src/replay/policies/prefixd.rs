@@ -1,55 +1,67 @@
-//! prefixd's choice, made by the same code as in its gateways.
+//! prefixd's choice, made by the same code as in its nodes. As behind Envoy, it sees no responses: only the index and the
+//! load reports show how requests go on.
 
 use super::{Policy, View};
-use crate::replay::trace::BLOCK_TOKENS;
-use prefixd_routing::pick::{Candidate, LoadReport, Picker, PromptBlocks};
+use crate::replay::knowledge::Knowledge;
+use prefixd_routing::pick::{Candidate, Ledger, LoadReport, Mark, MarkKind, Request, RequestId, Role};
 use rand::rngs::StdRng;
 use std::sync::Arc;
 
-/// Adapter for [`Picker`].
+/// Adapter for a [`Ledger`]. The name of an engine is its number.
 pub struct Prefixd {
-    picker: Picker,
+    ledger: Ledger,
     names: Vec<Arc<str>>,
+    requests: u64,
 }
 
 impl Prefixd {
-    /// Creates a picker for this number of engines.
+    /// Creates the policy for this number of engines.
     pub fn new(engines: usize) -> Self {
-        Self {
-            picker: Picker::default(),
-            names: (0..engines).map(|engine| format!("engine-{engine}").into()).collect(),
-        }
+        let names = (0..engines).map(|engine| engine.to_string().into()).collect();
+        Self { ledger: Ledger::default(), names, requests: 0 }
     }
 }
 
 impl Policy for Prefixd {
     fn choose(&mut self, view: &View<'_>, _: &mut StdRng) -> usize {
-        for (engine, report) in view.knowledge.reports.iter().enumerate().filter(|(_, report)| report.reported_us > 0) {
+        self.requests += 1;
+        let request = Request {
+            id: RequestId { origin: 0, number: self.requests },
+            tokens: view.request.tokens as u32,
+            marks: Mark::of_blocks(&view.request.blocks, view.model.block_tokens as u32),
+            mark_kind: MarkKind::AllBlocks,
+            adapter: "".into(),
+            conversation: self.requests,
+        };
+        let candidate = |(at, engine): (usize, &Arc<str>)| Candidate {
+            engine: Arc::clone(engine),
+            role: Role::Both,
+            reports_cache: true,
+            cached_tokens: view.cached_tokens(at) as u32,
+            load_tokens: 0,
+        };
+        let candidates: Vec<_> = self.names.iter().enumerate().map(candidate).collect();
+        let Some(choice) = self.ledger.choose(view.now_us, &request, &candidates, is_cached(view.knowledge)) else {
+            return 0;
+        };
+        choice.booking(&request, &candidates).into_iter().for_each(|booking| self.ledger.book(view.now_us, booking));
+        choice.engine
+    }
+
+    fn tick(&mut self, now_us: u64, knowledge: &Knowledge) {
+        for (name, report) in self.names.iter().zip(&knowledge.reports).filter(|(_, report)| report.reported_us > 0) {
             let report = LoadReport {
                 reported_us: report.reported_us,
                 waiting_requests: report.waiting_requests,
                 running_tokens: report.running_tokens as f64,
-                is_idle: report.waiting_requests == 0 && report.running_tokens == 0,
+                running_requests: report.running_requests,
             };
-            self.picker.report(&self.names[engine], report);
+            self.ledger.report(name, report);
         }
-        let prompt = PromptBlocks {
-            tokens: view.request.tokens as u32,
-            block_tokens: BLOCK_TOKENS as u32,
-            blocks: Arc::clone(&view.request.blocks),
-            is_complete: true,
-            conversation: 0,
-        };
-        let candidate = |(engine, blocks): (_, &u32)| Candidate {
-            engine,
-            reports_cache: true,
-            cached_blocks: *blocks,
-            expected_tokens: 0,
-        };
-        let candidates: Vec<_> = self.names.iter().zip(view.cached_blocks.iter()).map(candidate).collect();
-        let choice =
-            self.picker.pick(view.now_us, &prompt, &candidates, |engine, block| view.knowledge.has(engine, block));
-        self.picker.take_lost();
-        choice.map_or(0, |choice| choice.engine)
+        self.ledger.maintain(now_us, is_cached(knowledge));
     }
+}
+
+fn is_cached(knowledge: &Knowledge) -> impl Fn(&str, &str, u64) -> bool {
+    |engine, _, block| engine.parse().is_ok_and(|engine| knowledge.has(engine, block))
 }

@@ -12,16 +12,16 @@ pub struct RoundRobin {
 impl Policy for RoundRobin {
     fn choose(&mut self, view: &View<'_>, _: &mut StdRng) -> usize {
         self.next += 1;
-        (self.next - 1) % view.own.len()
+        (self.next - 1) % view.known.len()
     }
 }
 
-/// The engine with the fewest requests of this gateway.
+/// The engine with the fewest requests in flight.
 pub struct LeastLoaded;
 
 impl Policy for LeastLoaded {
     fn choose(&mut self, view: &View<'_>, rng: &mut StdRng) -> usize {
-        view.lowest(rng, |engine| f64::from(view.own[engine].in_flight))
+        view.lowest(rng, |engine| f64::from(view.known[engine].in_flight))
     }
 }
 
@@ -32,7 +32,7 @@ impl Policy for LongestMatch {
     fn choose(&mut self, view: &View<'_>, rng: &mut StdRng) -> usize {
         let longest = view.cached_blocks.iter().max();
         view.lowest(rng, |engine| match view.cached_blocks.get(engine) == longest {
-            true => f64::from(view.own[engine].in_flight),
+            true => f64::from(view.known[engine].in_flight),
             false => f64::INFINITY,
         })
     }

@@ -21,7 +21,7 @@ pub fn conversations() -> Vec<Request> {
 
 /// Setup with these requests.
 pub fn setup(requests: &[Request], engines: usize) -> Setup<'_> {
-    Setup { requests, model: MODEL_8B, engines, seed: 1 }
+    Setup { requests, model: MODEL_8B, engines, gateways: 3, seed: 1 }
 }
 
 #[test]

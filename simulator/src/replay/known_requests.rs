@@ -1,11 +1,15 @@
-//! Requests that a gateway has sent to one engine. It knows exactly when they get their first and their last token.
+//! Requests to one engine that a gateway knows of. It knows exactly when they get their first and their last token.
 
 use crate::replay::workload::Request;
 use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
 
-/// Requests of one gateway on one engine.
+/// Time for which a sent prompt may count as cached.
+const REMEMBER_US: u64 = 5_000_000;
+
+/// Requests on one engine: those of one gateway, or of all if they tell each other.
 #[derive(Debug, Default)]
-pub struct OwnRequests {
+pub struct KnownRequests {
     /// Requests without their last token.
     pub in_flight: u32,
     /// Tokens to compute for requests without their first token.
@@ -14,9 +18,11 @@ pub struct OwnRequests {
     blocks: HashMap<u64, u32>,
     /// Time and prompt tokens of requests that the engine may not have reported yet.
     since_report: VecDeque<(u64, u64)>,
+    /// Time and blocks of the latest prompts.
+    recent: VecDeque<(u64, Arc<[u64]>)>,
 }
 
-impl OwnRequests {
+impl KnownRequests {
     /// Adds a request.
     pub fn sent(&mut self, now_us: u64, request: &Request, uncached_tokens: u64) {
         self.in_flight += 1;
@@ -25,6 +31,8 @@ impl OwnRequests {
             *self.blocks.entry(*block).or_default() += 1;
         }
         self.since_report.push_back((now_us, request.tokens));
+        while self.recent.pop_front_if(|(sent_us, _)| now_us > *sent_us + REMEMBER_US).is_some() {}
+        self.recent.push_back((now_us, Arc::clone(&request.blocks)));
     }
 
     /// Records the first token of a request.
@@ -52,9 +60,15 @@ impl OwnRequests {
         }
     }
 
-    /// Returns the number of requests sent since the newest report, and their prompt tokens.
-    pub fn since_report(&self) -> (usize, u64) {
-        (self.since_report.len(), self.since_report.iter().map(|(_, tokens)| tokens).sum())
+    /// Returns the prompt tokens of the requests sent since the newest report.
+    pub fn tokens_since_report(&self) -> u64 {
+        self.since_report.iter().map(|(_, tokens)| tokens).sum()
+    }
+
+    /// Returns how many leading blocks of a prompt were sent here recently.
+    pub fn sent_blocks(&self, now_us: u64, blocks: &[u64]) -> usize {
+        let recent = self.recent.iter().filter(|(sent_us, _)| now_us <= sent_us + REMEMBER_US);
+        recent.map(|(_, sent)| sent.iter().zip(blocks).take_while(|(a, b)| a == b).count()).max().unwrap_or(0)
     }
 
     /// Returns the number of distinct blocks in flight if a request is added.

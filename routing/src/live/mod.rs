@@ -1,0 +1,149 @@
+//! State that nodes share outside the Raft log: requests in flight, heartbeats and health of engines, and where each
+//! conversation went. It needs no quorum, and never changes the replicated state.
+//!
+//! Every node subscribes to every other (`link`), and gets its state and then its updates (`state`). One node, the *owner*,
+//! chooses the engines of a model for all (`peers`), so that two requests at the same instant see each other. If it doesn't
+//! answer in time, the node that got the request chooses from its own copy. Two owners only make choices worse, so there
+//! is no consensus on who it is.
+
+mod link;
+mod peers;
+mod state;
+mod wire;
+
+pub use link::{Frames, Transport};
+pub(crate) use state::LiveState;
+
+use crate::engines::tenant::Tenant;
+use crate::metrics::{Chooser, RouterMetrics};
+use crate::pick::{Candidate, Choice, Progress, Request, RequestId};
+use futures::{StreamExt, stream};
+use peers::Peers;
+use prefixd_proto::engine::HeartbeatRequest;
+use prefixd_proto::live::update::Kind;
+use std::borrow::Cow;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use tokio_util::sync::CancellationToken;
+
+/// Most candidates of each role that the owner is told. It knows little more than this node's copy does.
+const SHORTLIST: usize = 64;
+
+/// The live state of one node, and its exchange with the others.
+pub struct Live {
+    state: Arc<LiveState>,
+    peers: Arc<Peers>,
+    metrics: Arc<RouterMetrics>,
+    requests: AtomicU64,
+    /// Cancelled when the state of the peers has arrived, or isn't waited for any longer.
+    synced: CancellationToken,
+}
+
+/// A request that has been counted, to tell all nodes how it goes on.
+#[derive(Clone)]
+pub(crate) struct Booked {
+    state: Arc<LiveState>,
+    pub(crate) tenant: Arc<Tenant>,
+    id: RequestId,
+}
+
+impl Booked {
+    pub(crate) fn update(&self, progress: &Progress) {
+        self.tenant.update(self.id, progress);
+        self.state.outbox.publish(&self.tenant.name, || Kind::Progress(wire::progress(self.id, progress)));
+    }
+}
+
+impl Live {
+    pub(crate) fn new(state: LiveState, metrics: Arc<RouterMetrics>) -> Self {
+        let (peers, requests, synced) = Default::default();
+        Self { state: Arc::new(state), peers, metrics, requests, synced }
+    }
+
+    /// Subscribes to the other nodes, and stays subscribed. It never ends.
+    pub async fn run(&self, transport: impl Transport) {
+        link::follow_all(Arc::new(transport), &self.state, &self.peers, &self.metrics, &self.synced).await;
+    }
+
+    /// Is cancelled once [`Live::run`] has the state of all nodes that answer.
+    pub fn synced(&self) -> CancellationToken {
+        self.synced.clone()
+    }
+
+    /// Serves a subscriber: returns the state of this node, its updates, and the answers to the subscriber's requests. The
+    /// stream ends when the requests do, or when the subscriber has fallen behind.
+    pub fn serve(&self, requests: Frames) -> Frames {
+        self.peers.retry.notify_waiters();
+        let (state, synced) = (Arc::clone(&self.state), self.synced.clone());
+        let updates = self.state.outbox.subscribe();
+        let snapshot = stream::once(Arc::clone(&state).snapshot()).flat_map(stream::iter);
+        let answers = requests.map(move |request| state.answer(&request, synced.is_cancelled()));
+        let with_end = |frames: Frames| frames.map(Some).chain(stream::iter([None]));
+        let all = stream::select(with_end(snapshot.chain(updates).boxed()), with_end(answers.boxed()));
+        all.scan((), |(), frame| std::future::ready(frame)).boxed()
+    }
+
+    /// Records a sidecar's heartbeat, and tells the other nodes.
+    pub fn record_heartbeat(&self, mut heartbeat: HeartbeatRequest) {
+        heartbeat.stats.iter_mut().for_each(|stats| (stats.replica_id, stats.client_version) = Default::default());
+        let heartbeat = prefixd_proto::live::Heartbeat { heartbeat: Some(heartbeat), age_us: 0 };
+        if self.state.record_heartbeat(&heartbeat) {
+            self.state.outbox.publish("", || Kind::Heartbeat(heartbeat));
+        }
+    }
+
+    /// Id for a new request.
+    pub(crate) fn next_id(&self) -> RequestId {
+        RequestId { origin: self.state.origin, number: self.requests.fetch_add(1, Ordering::Relaxed) }
+    }
+
+    /// Has the owner of a model choose the engines for a request, and counts the request on all nodes.
+    pub(crate) async fn choose(
+        &self,
+        tenant: &Arc<Tenant>,
+        model: &str,
+        request: &Request,
+        candidates: &[Candidate],
+    ) -> Option<(Choice, Booked)> {
+        let Some(owner) = self.peers.owner(&tenant.name, model).filter(|_| candidates.len() > 1) else {
+            return self.choose_here(tenant, request, candidates);
+        };
+        let positions = (candidates.len() > SHORTLIST).then(|| tenant.shortlist(request, candidates, SHORTLIST));
+        let told: Cow<'_, [Candidate]> = match &positions {
+            Some(positions) => positions.iter().map(|at| candidates[*at].clone()).collect(),
+            None => candidates.into(),
+        };
+        let position = |at: usize| positions.as_ref().map_or(Some(at), |positions| positions.get(at).copied());
+        let answer = owner.ask(wire::choose(&tenant.name, request, &told)).await;
+        let chosen = answer.and_then(|answer| wire::read_choice(&answer, position));
+        match chosen.and_then(|choice| self.book(tenant, request, candidates, choice, Chooser::Peer)) {
+            None => self.book(tenant, request, candidates, tenant.choose(request, candidates)?, Chooser::Fallback),
+            booked => booked,
+        }
+    }
+
+    /// Like [`Live::choose`], but never asks another node.
+    pub(crate) fn choose_here(
+        &self,
+        tenant: &Arc<Tenant>,
+        request: &Request,
+        candidates: &[Candidate],
+    ) -> Option<(Choice, Booked)> {
+        self.book(tenant, request, candidates, tenant.choose(request, candidates)?, Chooser::Own)
+    }
+
+    fn book(
+        &self,
+        tenant: &Arc<Tenant>,
+        request: &Request,
+        candidates: &[Candidate],
+        choice: Choice,
+        chooser: Chooser,
+    ) -> Option<(Choice, Booked)> {
+        let booking = choice.booking(request, candidates)?;
+        self.state.outbox.publish(&tenant.name, || Kind::Booked(wire::booking(&booking)));
+        tenant.book(booking);
+        self.metrics.choices(chooser).inc();
+        Some((choice, Booked { state: Arc::clone(&self.state), tenant: Arc::clone(tenant), id: request.id }))
+    }
+}

@@ -1,0 +1,102 @@
+//! Reads and changes the live state of this node on behalf of the others.
+
+use crate::ReadIndex;
+use crate::engines::registry::PoolRegistry;
+use crate::identify::Identifier;
+use crate::live::wire;
+use crate::outbox::{Outbox, encode};
+use bytes::Bytes;
+use prefixd_proto::engines;
+use prefixd_proto::live::update::Kind;
+use prefixd_proto::live::{self, Choose, Heartbeat, Synced};
+use prost::Message;
+use std::sync::Arc;
+
+/// The parts of a router that have live state.
+pub(crate) struct LiveState {
+    /// Random id of this process.
+    pub(crate) origin: u64,
+    pub(crate) index: ReadIndex,
+    pub(crate) pools: Arc<PoolRegistry>,
+    pub(crate) identifier: Arc<Identifier>,
+    pub(crate) outbox: Outbox,
+}
+
+impl LiveState {
+    /// All that this node knows, as updates. The blocks of conversations are left out: they are large, and a node gets them
+    /// again by tokenizing one turn.
+    pub(super) async fn snapshot(self: Arc<Self>) -> Vec<Bytes> {
+        tokio::task::spawn_blocking(move || {
+            let (index, mut updates) = ((self.index)(), Vec::new());
+            for (id, heartbeat) in index.view.heartbeats() {
+                let age_us = index.now_us.saturating_sub(heartbeat.at_us);
+                let heartbeat = Some(engines::heartbeat_message(id, &heartbeat));
+                updates.push(encode("", Kind::Heartbeat(Heartbeat { heartbeat, age_us })));
+            }
+            for tenant in self.pools.tenants() {
+                let (histories, open) = {
+                    let ledger = tenant.ledger.lock();
+                    (ledger.histories(index.now_us), ledger.open_requests(index.now_us, self.origin))
+                };
+                let histories = histories.iter().map(|(engine, history)| Kind::History(wire::history(engine, history)));
+                let open = open.iter().map(|open| Kind::Open(wire::open_request(open)));
+                let faults = tenant.engines().into_iter().filter_map(|engine| engine.fault()).map(Kind::Health);
+                updates.extend(histories.chain(open).chain(faults).map(|kind| encode(&tenant.name, kind)));
+            }
+            let placements = self.identifier.all_placements(index.now_us).into_iter();
+            updates.extend(placements.map(|placements| encode("", Kind::Placements(placements))));
+            updates.push(encode("", Kind::Synced(Synced { origin: self.origin })));
+            updates
+        })
+        .await
+        .unwrap_or_default()
+    }
+
+    /// Applies an update of another node. `None` if it is invalid, or about something that this node doesn't know.
+    pub(super) fn apply(&self, tenant: &str, kind: Kind) -> Option<()> {
+        let (tenant, now_us) = (|| self.pools.tenant(tenant), || (self.index)().now_us);
+        match kind {
+            Kind::Booked(booking) => tenant()?.book(wire::read_booking(booking)?),
+            Kind::Open(open) => tenant()?.ledger.lock().restore(now_us(), wire::read_open_request(open)?),
+            Kind::Progress(progress) => {
+                let (id, progress) = wire::read_progress(progress)?;
+                tenant()?.update(id, &progress);
+            }
+            Kind::History(history) => {
+                let (engine, history) = wire::read_history(history);
+                tenant()?.ledger.lock().merge_history(now_us(), &engine, history);
+            }
+            Kind::Heartbeat(heartbeat) => self.record_heartbeat(&heartbeat).then_some(())?,
+            Kind::Health(fault) => tenant()?.known_engine(fault.address.parse().ok()?)?.hear_fault(&fault),
+            Kind::Placements(placements) => self.identifier.hear_placements(&placements, now_us()),
+            Kind::Turn(turn) => self.identifier.hear_turn(&turn)?,
+            Kind::Synced(_) | Kind::Choice(_) => return None,
+        }
+        Some(())
+    }
+
+    /// Answers a request for a choice. A node that lacks the state of its peers declines.
+    pub(super) fn answer(&self, request: &[u8], is_synced: bool) -> Bytes {
+        let Choose { tenant, request, candidates } = Choose::decode(request).unwrap_or_default();
+        let request = request.and_then(wire::read_request).unwrap_or_default();
+        let candidates: Vec<_> = candidates.into_iter().map(wire::read_candidate).collect();
+        let tenant = self.pools.tenant(&tenant).filter(|_| is_synced);
+        let choice = tenant.and_then(|tenant| tenant.choose(&request, &candidates)).map(wire::choice);
+        encode("", Kind::Choice(live::Choice { number: request.id.number, ..choice.unwrap_or_default() }))
+    }
+
+    /// Returns false if the engine isn't registered with this epoch.
+    pub(super) fn record_heartbeat(&self, message: &Heartbeat) -> bool {
+        let (index, Some(heartbeat)) = ((self.index)(), &message.heartbeat) else { return false };
+        let (id, mut heartbeat) = engines::heartbeat(heartbeat, index.now_us.saturating_sub(message.age_us));
+        // The index of a node without a leader lacks the engine's changes, however well the sidecar delivers them.
+        heartbeat.current_us = heartbeat.current_us.min(index.now_us.saturating_sub(index.stale_us));
+        index.view.record_heartbeat(&id, heartbeat)
+    }
+
+    /// Records that nothing more will be heard of the requests of a process.
+    pub(super) fn lose_origin(&self, origin: u64) {
+        let now_us = (self.index)().now_us;
+        self.pools.tenants().iter().for_each(|tenant| tenant.ledger.lock().lose_origin(now_us, origin));
+    }
+}

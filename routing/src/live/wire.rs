@@ -1,0 +1,186 @@
+//! Converts between the types of the ledger and the messages of `live.proto`. A `read_` function returns `None` if a field
+//! is missing.
+
+use crate::pick::{
+    Booking, Candidate, Choice, History, Mark, MarkKind, OpenRequest, Progress, Request, RequestId, Role,
+};
+use prefixd_proto::live as wire;
+use prefixd_proto::live::progress::Kind;
+use std::sync::Arc;
+
+pub(super) fn choose(tenant: &str, own: &Request, candidates: &[Candidate]) -> wire::Choose {
+    let candidates = candidates.iter().map(candidate).collect();
+    wire::Choose { tenant: tenant.to_owned(), request: Some(request(own)), candidates }
+}
+
+pub(super) fn choice(Choice { engine, prefill, uncached }: Choice) -> wire::Choice {
+    let position = |at: usize| u32::try_from(at).ok();
+    wire::Choice { number: 0, engine: position(engine), prefill: prefill.and_then(position), uncached }
+}
+
+/// `position` converts one among the candidates that were sent to one among all.
+pub(super) fn read_choice(choice: &wire::Choice, position: impl Fn(usize) -> Option<usize>) -> Option<Choice> {
+    let prefill = match choice.prefill {
+        Some(at) => Some(position(at as usize)?),
+        None => None,
+    };
+    Some(Choice { engine: position(choice.engine? as usize)?, prefill, uncached: choice.uncached })
+}
+
+fn request(request: &Request) -> wire::Request {
+    let mark_kind = match request.mark_kind {
+        MarkKind::Digests => wire::request::MarkKind::Digests,
+        MarkKind::FirstBlocks => wire::request::MarkKind::FirstBlocks,
+        MarkKind::AllBlocks => wire::request::MarkKind::AllBlocks,
+    };
+    wire::Request {
+        id: Some(id(request.id)),
+        tokens: request.tokens,
+        marks: Some(marks(&request.marks)),
+        mark_kind: mark_kind.into(),
+        adapter: request.adapter.to_string(),
+        conversation: request.conversation,
+    }
+}
+
+pub(super) fn read_request(request: wire::Request) -> Option<Request> {
+    Some(Request {
+        id: read_id(request.id?),
+        tokens: request.tokens,
+        mark_kind: match request.mark_kind() {
+            wire::request::MarkKind::Digests => MarkKind::Digests,
+            wire::request::MarkKind::FirstBlocks => MarkKind::FirstBlocks,
+            wire::request::MarkKind::AllBlocks => MarkKind::AllBlocks,
+        },
+        marks: read_marks(request.marks?),
+        adapter: request.adapter.into(),
+        conversation: request.conversation,
+    })
+}
+
+fn candidate(candidate: &Candidate) -> wire::Candidate {
+    let Candidate { reports_cache, cached_tokens, load_tokens, .. } = *candidate;
+    let role = match candidate.role {
+        Role::Both => wire::candidate::Role::Both,
+        Role::Prefill => wire::candidate::Role::Prefill,
+        Role::Decode => wire::candidate::Role::Decode,
+    };
+    wire::Candidate {
+        engine: candidate.engine.to_string(),
+        role: role.into(),
+        reports_cache,
+        cached_tokens,
+        load_tokens,
+    }
+}
+
+pub(super) fn read_candidate(candidate: wire::Candidate) -> Candidate {
+    let wire::Candidate { reports_cache, cached_tokens, load_tokens, .. } = candidate;
+    let role = match candidate.role() {
+        wire::candidate::Role::Both => Role::Both,
+        wire::candidate::Role::Prefill => Role::Prefill,
+        wire::candidate::Role::Decode => Role::Decode,
+    };
+    Candidate { engine: candidate.engine.into(), role, reports_cache, cached_tokens, load_tokens }
+}
+
+pub(super) fn booking(booking: &Booking) -> wire::Booking {
+    let Booking { uncached, reports_cache, .. } = *booking;
+    let (engine, decoder) = (booking.engine.to_string(), booking.decoder.as_deref().map(str::to_owned));
+    wire::Booking { request: Some(request(&booking.request)), engine, decoder, uncached, reports_cache }
+}
+
+pub(super) fn read_booking(booking: wire::Booking) -> Option<Booking> {
+    let wire::Booking { request, engine, decoder, uncached, reports_cache } = booking;
+    let (engine, decoder) = (engine.into(), decoder.map(Arc::from));
+    Some(Booking { request: read_request(request?)?, engine, decoder, uncached, reports_cache })
+}
+
+pub(super) fn open_request(open: &OpenRequest) -> wire::OpenRequest {
+    wire::OpenRequest { booking: Some(booking(&open.booking)), age_us: open.age_us, followed: open.is_followed }
+}
+
+pub(super) fn read_open_request(open: wire::OpenRequest) -> Option<OpenRequest> {
+    Some(OpenRequest { booking: read_booking(open.booking?)?, age_us: open.age_us, is_followed: open.followed })
+}
+
+pub(super) fn progress(request: RequestId, progress: &Progress) -> wire::Progress {
+    let (kind, marks) = match progress {
+        Progress::Tokenized(all) => (Kind::Tokenized, Some(marks(all))),
+        Progress::Followed => (Kind::Followed, None),
+        Progress::Unfollowed => (Kind::Unfollowed, None),
+        Progress::FirstToken => (Kind::FirstToken, None),
+        Progress::Rejected => (Kind::Rejected, None),
+        Progress::Ended => (Kind::Ended, None),
+    };
+    wire::Progress { id: Some(id(request)), kind: kind.into(), marks }
+}
+
+pub(super) fn read_progress(message: wire::Progress) -> Option<(RequestId, Progress)> {
+    let progress = match message.kind() {
+        Kind::Unspecified => return None,
+        Kind::Tokenized => Progress::Tokenized(read_marks(message.marks?)),
+        Kind::Followed => Progress::Followed,
+        Kind::Unfollowed => Progress::Unfollowed,
+        Kind::FirstToken => Progress::FirstToken,
+        Kind::Rejected => Progress::Rejected,
+        Kind::Ended => Progress::Ended,
+    };
+    Some((read_id(message.id?), progress))
+}
+
+pub(super) fn history(engine: &str, history: &History) -> wire::History {
+    let History { sent_tokens, sent_uncached, pace_weight, pace_product } = *history;
+    wire::History { engine: engine.to_owned(), sent_tokens, sent_uncached, pace_weight, pace_product }
+}
+
+pub(super) fn read_history(history: wire::History) -> (Arc<str>, History) {
+    let wire::History { engine, sent_tokens, sent_uncached, pace_weight, pace_product } = history;
+    (engine.into(), History { sent_tokens, sent_uncached, pace_weight, pace_product })
+}
+
+fn id(RequestId { origin, number }: RequestId) -> wire::RequestId {
+    wire::RequestId { origin, number }
+}
+
+fn read_id(wire::RequestId { origin, number }: wire::RequestId) -> RequestId {
+    RequestId { origin, number }
+}
+
+fn marks(marks: &[Mark]) -> wire::Marks {
+    let (tokens, hashes) = marks.iter().map(|mark| (mark.tokens, mark.hash)).unzip();
+    wire::Marks { tokens, hashes }
+}
+
+fn read_marks(marks: wire::Marks) -> Arc<[Mark]> {
+    marks.tokens.into_iter().zip(marks.hashes).map(|(tokens, hash)| Mark { tokens, hash }).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_what_was_written() {
+        let (id, marks) = (RequestId { origin: 1, number: 2 }, Mark::of_blocks(&[7, 8], 16));
+        for mark_kind in [MarkKind::Digests, MarkKind::FirstBlocks, MarkKind::AllBlocks] {
+            let request =
+                Request { id, tokens: 3, marks: marks.clone(), mark_kind, adapter: "a".into(), conversation: 4 };
+            let (engine, decoder) = ("e".into(), Some("d".into()));
+            let booking = Booking { request, engine, decoder, uncached: 5, reports_cache: true };
+            let open = OpenRequest { booking, age_us: 9, is_followed: true };
+            assert_eq!(read_open_request(open_request(&open)), Some(open));
+        }
+        for role in [Role::Both, Role::Prefill, Role::Decode] {
+            let one = Candidate { engine: "e".into(), role, reports_cache: true, cached_tokens: 1, load_tokens: 2 };
+            assert_eq!(read_candidate(candidate(&one)), one);
+        }
+        use Progress::*;
+        for one in [Tokenized(marks), Followed, Unfollowed, FirstToken, Rejected, Ended] {
+            assert_eq!(read_progress(progress(id, &one)), Some((id, one)));
+        }
+        let one = Choice { engine: 1, prefill: Some(0), uncached: 2 };
+        assert_eq!(read_choice(&choice(one), Some), Some(one));
+        assert_eq!(read_choice(&choice(one), |at| [5].get(at).copied()), None, "a position that wasn't sent");
+    }
+}

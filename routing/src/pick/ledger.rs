@@ -1,0 +1,400 @@
+//! The requests in flight of one tenant, on all its engines and through all nodes.
+//!
+//! Every node has a ledger. Only the node that got a request, its *origin*, tells the others what becomes of it. Its
+//! messages may be lost, late or repeated: a repeated one changes nothing, and what a lost one would have said is also
+//! seen in the index, or expires.
+
+use crate::pick::cost::{Costs, Terms};
+use crate::pick::engine::{EngineWork, History, marks_after};
+use crate::pick::input::{Booking, Candidate, LoadReport, MarkKind, Progress, Request, RequestId, Role};
+use crate::pick::pace::Pace;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+/// Requests over which the mean of uncached tokens is taken.
+const MEAN_REQUESTS: f64 = 50.0;
+/// Most tokens that count for a request that may be rejected unseen, so that it does little harm then.
+const MAX_UNSEEN_TOKENS: u32 = 8_192;
+/// The same for any other, until the index shows that its engine works on it.
+const MAX_UNPROVEN_TOKENS: u32 = 128 << 10;
+/// Time after which a choice is withdrawn that the origin hasn't confirmed.
+const CONFIRM_US: u64 = 1_000_000;
+/// Time for which a request is known after the last that is expected of it, so that a late message doesn't bring it back.
+const KNOWN_US: u64 = 10_000_000;
+/// Longest time that a request counts as running.
+const FOLLOW_US: u64 = 1_800_000_000;
+/// Time without a request after which an engine is forgotten that this node has in no pool.
+const UNUSED_US: u64 = 60_000_000;
+/// Interval at which old requests are removed.
+const SWEEP_INTERVAL_US: u64 = 500_000;
+/// Most requests that are known. Further ones get an engine, but aren't counted.
+const MAX_REQUESTS: usize = 250_000;
+
+/// Engines for a request.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub struct Choice {
+    /// Position among the candidates of the engine that gets the request.
+    pub engine: usize,
+    /// Position of the engine that computes the prompt for it, if that is another one.
+    pub prefill: Option<usize>,
+    /// Tokens that have to be computed.
+    pub uncached: u32,
+}
+
+impl Choice {
+    /// What is to be counted for the request; `None` if the positions aren't those of these candidates.
+    pub fn booking(self, request: &Request, candidates: &[Candidate]) -> Option<Booking> {
+        let (chosen, computing) = (candidates.get(self.engine)?, candidates.get(self.prefill.unwrap_or(self.engine))?);
+        let is_seen = computing.reports_cache && request.mark_kind != MarkKind::Digests;
+        let limit = if is_seen { MAX_UNPROVEN_TOKENS } else { MAX_UNSEEN_TOKENS };
+        let marks = marks_after(&request.marks, computing.cached_tokens).into();
+        Some(Booking {
+            request: Request { marks, tokens: request.tokens.min(limit), ..request.clone() },
+            engine: Arc::clone(&computing.engine),
+            decoder: self.prefill.map(|_| Arc::clone(&chosen.engine)),
+            uncached: self.uncached.min(limit),
+            reports_cache: computing.reports_cache,
+        })
+    }
+}
+
+/// A request in flight, for a node that has missed its messages.
+#[derive(Clone, Debug, PartialEq)]
+pub struct OpenRequest {
+    /// The request. If its prompt is computed, it has neither marks nor uncached tokens.
+    pub booking: Booking,
+    /// Time since it was sent, in microseconds.
+    pub age_us: u64,
+    /// True if its origin will tell when it has ended.
+    pub is_followed: bool,
+}
+
+/// What a ledger counts for an engine.
+#[derive(Copy, Clone, Debug, PartialEq)]
+pub struct Work {
+    /// Prompt tokens that it has yet to compute.
+    pub queued_tokens: f64,
+    /// Prompt tokens of the requests that gateways show to be in flight.
+    pub followed_tokens: f64,
+    /// Its time for a token, relative to a typical engine.
+    pub pace: f64,
+}
+
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+enum State {
+    /// This ledger has chosen the engine, but the origin may have given up waiting for that.
+    Proposed,
+    Sent,
+    Followed,
+    Ended,
+}
+
+#[derive(Debug)]
+struct Entry {
+    state: State,
+    /// The engine that computes the prompt, and the one that holds the request until its end.
+    engine: Arc<str>,
+    holder: Arc<str>,
+    tokens: u32,
+    sent_us: u64,
+    expires_us: u64,
+}
+
+/// What a node knows of the work of a tenant's engines, which it tells apart by name.
+#[derive(Debug, Default)]
+pub struct Ledger {
+    engines: BTreeMap<Arc<str>, EngineWork>,
+    requests: HashMap<RequestId, Entry>,
+    /// Uncached tokens of a request, as a moving average.
+    mean_uncached: f64,
+    /// Requests in that average.
+    averaged: f64,
+    /// Microseconds for a token on a typical engine, as of the last sweep.
+    typical_pace: Option<f64>,
+    swept_us: u64,
+}
+
+impl Ledger {
+    /// Forgets the engines for whose names `keep` returns false, unless they still get requests through other nodes.
+    pub fn retain(&mut self, now_us: u64, keep: impl Fn(&str) -> bool) {
+        self.engines.retain(|name, engine| keep(name) || now_us < engine.used_us + UNUSED_US);
+    }
+
+    /// Records the newest load of an engine.
+    pub fn report(&mut self, engine: &Arc<str>, report: LoadReport) {
+        self.engine(engine).report(report);
+    }
+
+    /// Chooses the engines for a request, and counts it until [`Ledger::book`] confirms or changes that. `is_cached` tells
+    /// whether an engine has the block of an adapter, according to the index. `None` if no candidate generates answers.
+    pub fn choose(
+        &mut self,
+        now_us: u64,
+        request: &Request,
+        candidates: &[Candidate],
+        is_cached: impl Fn(&str, &str, u64) -> bool,
+    ) -> Option<Choice> {
+        let terms = self.terms(now_us, request, candidates, is_cached);
+        let costs = Costs::new(&terms);
+        let lowest = |cost: &dyn Fn(&Terms) -> f64, excluded: Role| {
+            let all = terms.iter().zip(candidates).enumerate().filter(|(_, (terms, _))| terms.role != excluded);
+            let key = request.marks.last().map_or(request.conversation, |mark| mark.hash);
+            let rated = all.map(|(at, (terms, one))| (cost(terms), xxh3_64_with_seed(one.engine.as_bytes(), key), at));
+            rated.min_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1))).map(|(cost, _, at)| (cost, at))
+        };
+        let has_decoders = terms.iter().any(|terms| terms.role == Role::Decode);
+        let prefill = has_decoders.then(|| lowest(&|terms| costs.prefill(terms), Role::Decode)).flatten();
+        let total = |terms: &Terms| costs.total(terms, prefill.map(|(cost, _)| cost));
+        let (_, engine) = lowest(&|terms| total(terms).0, Role::Prefill)?;
+        let prefill = prefill.filter(|_| total(&terms[engine]).1).map(|(_, at)| at);
+
+        let uncached = terms[prefill.unwrap_or(engine)].uncached;
+        let choice = Choice { engine, prefill, uncached: uncached as u32 };
+        if !self.requests.contains_key(&request.id) {
+            self.insert(now_us, 0, choice.booking(request, candidates)?, State::Proposed);
+        }
+        Some(choice)
+    }
+
+    /// Positions of the `count` best candidates of each role, in their order. It counts nothing.
+    pub fn shortlist(&mut self, now_us: u64, request: &Request, candidates: &[Candidate], count: usize) -> Vec<usize> {
+        let terms = self.terms_without_progress(now_us, request, candidates);
+        let (costs, mut best) = (Costs::new(&terms), Vec::new());
+        for role in [Role::Both, Role::Prefill, Role::Decode] {
+            let of_role = terms.iter().enumerate().filter(|(_, terms)| terms.role == role);
+            let mut rated: Vec<_> = of_role.map(|(at, terms)| (costs.total(terms, Some(0.0)).0, at)).collect();
+            if rated.len() > count {
+                rated.select_nth_unstable_by(count, |a, b| a.0.total_cmp(&b.0));
+            }
+            best.extend(rated.into_iter().take(count).map(|(_, at)| at));
+        }
+        best.sort_unstable();
+        best
+    }
+
+    /// Counts a request that its origin has just sent.
+    pub fn book(&mut self, now_us: u64, booking: Booking) {
+        let id = booking.request.id;
+        if let Some(entry) = self.requests.get_mut(&id) {
+            if entry.state != State::Proposed {
+                return;
+            }
+            if entry.engine == booking.engine && entry.holder == *booking.decoder.as_ref().unwrap_or(&booking.engine) {
+                (entry.state, entry.expires_us) = (State::Sent, now_us + KNOWN_US);
+                return;
+            }
+            self.update(now_us, id, &Progress::Rejected);
+        }
+        self.insert(now_us, 0, booking, State::Sent);
+    }
+
+    /// Records how a request goes on.
+    pub fn update(&mut self, now_us: u64, id: RequestId, progress: &Progress) {
+        let typical_pace = self.typical_pace(now_us);
+        let Some(entry) = self.requests.get_mut(&id).filter(|entry| entry.state != State::Ended) else {
+            return;
+        };
+        let state = match progress {
+            // The engine isn't certain, so the choice is left to expire.
+            Progress::Followed | Progress::Unfollowed if entry.state == State::Proposed => return,
+            Progress::Followed => State::Followed,
+            Progress::Unfollowed => State::Sent,
+            Progress::Rejected | Progress::Ended => State::Ended,
+            Progress::Tokenized(_) | Progress::FirstToken => entry.state,
+        };
+        if let Some(engine) = self.engines.get_mut(&entry.engine) {
+            match progress {
+                Progress::Tokenized(marks) => engine.tokenized(id, marks),
+                Progress::FirstToken => engine.first_token(now_us, id, typical_pace),
+                Progress::Rejected => engine.cancel(now_us, id),
+                Progress::Ended => engine.ended(now_us, id),
+                Progress::Followed | Progress::Unfollowed => {}
+            }
+        }
+        if let Some(holder) = self.engines.get_mut(&entry.holder) {
+            let tokens = |counts: bool| if counts { f64::from(entry.tokens) } else { 0.0 };
+            let change = tokens(state == State::Followed) - tokens(entry.state == State::Followed);
+            holder.followed_tokens = (holder.followed_tokens + change).max(0.0);
+            holder.tokens_since_report -= tokens(state == State::Ended);
+        }
+        if state != std::mem::replace(&mut entry.state, state) {
+            entry.expires_us = now_us + if state == State::Followed { FOLLOW_US } else { KNOWN_US };
+        }
+    }
+
+    /// Records that nothing more will be heard of the requests of an origin.
+    pub fn lose_origin(&mut self, now_us: u64, origin: u64) {
+        let followed = self.requests.iter().filter(|(id, entry)| id.origin == origin && entry.state == State::Followed);
+        for id in followed.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.update(now_us, id, &Progress::Unfollowed);
+        }
+    }
+
+    /// Follows the progress of all engines, and forgets old requests. Call it a few times a second. `is_cached` is as for
+    /// [`Ledger::choose`].
+    pub fn maintain(&mut self, now_us: u64, is_cached: impl Fn(&str, &str, u64) -> bool) {
+        let typical_pace = self.typical_pace(now_us);
+        for (name, engine) in &mut self.engines {
+            engine.advance(now_us, typical_pace, |adapter, block| is_cached(name, adapter, block));
+        }
+        if now_us < self.swept_us + SWEEP_INTERVAL_US {
+            return;
+        }
+        (self.swept_us, self.typical_pace) = (now_us, None);
+        let overdue = self.requests.iter().filter(|(_, entry)| now_us >= entry.expires_us);
+        for (id, state) in overdue.map(|(id, entry)| (*id, entry.state)).collect::<Vec<_>>() {
+            match state {
+                State::Proposed => self.update(now_us, id, &Progress::Rejected),
+                State::Followed => self.update(now_us, id, &Progress::Unfollowed),
+                State::Sent | State::Ended => {}
+            }
+            self.requests.remove(&id);
+        }
+    }
+
+    /// Returns true, once, if a request was lost at an engine: its prompt never appeared in the index.
+    pub fn take_lost(&mut self, engine: &str) -> bool {
+        self.engines.get_mut(engine).is_some_and(|engine| std::mem::take(&mut engine.has_lost_request))
+    }
+
+    /// The engines at which the index has shown a prompt to be computed since the last call.
+    pub fn take_working(&mut self) -> Vec<Arc<str>> {
+        let working = |(name, engine): (&Arc<str>, &mut EngineWork)| {
+            std::mem::take(&mut engine.has_computed).then(|| Arc::clone(name))
+        };
+        self.engines.iter_mut().filter_map(working).collect()
+    }
+
+    /// The requests whose prompts aren't computed yet, and those that this node follows; the oldest first. `origin` is that
+    /// of this node, which can't vouch for the end of others.
+    pub fn open_requests(&self, now_us: u64, origin: u64) -> Vec<OpenRequest> {
+        let state = |id: &RequestId| self.requests.get(id).map_or(State::Sent, |entry| entry.state);
+        let is_followed = |id: &RequestId| id.origin == origin && state(id) == State::Followed;
+        let open = |booking: Booking, sent_us: u64| OpenRequest {
+            is_followed: is_followed(&booking.request.id),
+            age_us: now_us.saturating_sub(sent_us),
+            booking,
+        };
+        let queued = self.engines.values().flat_map(EngineWork::queue);
+        let queued = queued.filter(|queued| state(&queued.booking.request.id) != State::Proposed);
+        let mut all: HashMap<RequestId, OpenRequest> =
+            queued.map(|queued| (queued.booking.request.id, open(queued.booking.clone(), queued.sent_us))).collect();
+        for (id, entry) in self.requests.iter().filter(|(id, _)| is_followed(id)) {
+            let booking = || Booking {
+                request: Request { id: *id, tokens: entry.tokens, ..Request::default() },
+                engine: Arc::clone(&entry.holder),
+                decoder: None,
+                uncached: 0,
+                reports_cache: false,
+            };
+            all.entry(*id).or_insert_with(|| open(booking(), entry.sent_us));
+        }
+        let mut all: Vec<_> = all.into_values().collect();
+        all.sort_by_key(|open| (std::cmp::Reverse(open.age_us), open.booking.request.id.number));
+        all
+    }
+
+    /// Counts a request that another node knows, unless this one knows it too.
+    pub fn restore(&mut self, now_us: u64, open: OpenRequest) {
+        let id = open.booking.request.id;
+        if self.requests.get(&id).is_some_and(|entry| entry.state == State::Proposed) {
+            self.book(now_us, open.booking);
+        } else if !self.requests.contains_key(&id) {
+            self.insert(now_us, open.age_us.max(1), open.booking, State::Sent);
+        }
+        if open.is_followed {
+            self.update(now_us, id, &Progress::Followed);
+        }
+    }
+
+    /// What each engine has got and done recently.
+    pub fn histories(&self, now_us: u64) -> Vec<(Arc<str>, History)> {
+        self.engines.iter().map(|(name, engine)| (Arc::clone(name), engine.history(now_us))).collect()
+    }
+
+    /// Takes over what another node knows of an engine, as far as that is more.
+    pub fn merge_history(&mut self, now_us: u64, engine: &Arc<str>, history: History) {
+        self.engine(engine).merge(now_us, history);
+        self.typical_pace = None;
+    }
+
+    /// What is counted for an engine.
+    pub fn work(&mut self, now_us: u64, engine: &Arc<str>) -> Work {
+        let (typical, mean_uncached) = (self.typical_pace(now_us), self.mean_uncached);
+        let engine = self.engine(engine);
+        let queued_tokens = engine.queued_tokens(now_us, engine.pace.us_per_token(now_us, typical), mean_uncached);
+        Work { queued_tokens, followed_tokens: engine.followed_tokens, pace: engine.pace.relative(now_us, typical) }
+    }
+
+    fn insert(&mut self, now_us: u64, age_us: u64, booking: Booking, state: State) {
+        let (id, sent_us) = (booking.request.id, now_us.saturating_sub(age_us));
+        if self.requests.len() >= MAX_REQUESTS || self.engine(&booking.engine).has(id) {
+            return;
+        }
+        let entry = Entry {
+            state,
+            engine: Arc::clone(&booking.engine),
+            holder: Arc::clone(booking.decoder.as_ref().unwrap_or(&booking.engine)),
+            tokens: booking.request.tokens,
+            sent_us,
+            expires_us: now_us + if state == State::Proposed { CONFIRM_US } else { KNOWN_US },
+        };
+        if age_us == 0 {
+            self.engine(&entry.holder).tokens_since_report += f64::from(entry.tokens);
+            self.averaged = (self.averaged + 1.0).min(MEAN_REQUESTS);
+            self.mean_uncached += (f64::from(booking.uncached) - self.mean_uncached) / self.averaged;
+        }
+        if booking.uncached > 0 {
+            self.engine(&entry.engine).add(now_us, sent_us, booking, age_us == 0);
+        }
+        self.requests.insert(id, entry);
+    }
+
+    fn terms(
+        &mut self,
+        now_us: u64,
+        request: &Request,
+        candidates: &[Candidate],
+        is_cached: impl Fn(&str, &str, u64) -> bool,
+    ) -> Vec<Terms> {
+        let typical_pace = self.typical_pace(now_us);
+        for Candidate { engine, .. } in candidates {
+            if let Some(work) = self.engines.get_mut(engine) {
+                work.advance(now_us, typical_pace, |adapter, block| is_cached(engine, adapter, block));
+            }
+        }
+        self.terms_without_progress(now_us, request, candidates)
+    }
+
+    fn terms_without_progress(&mut self, now_us: u64, request: &Request, candidates: &[Candidate]) -> Vec<Terms> {
+        let (typical, mean_uncached) = (self.typical_pace(now_us), self.mean_uncached);
+        let unused = EngineWork::default();
+        let terms = |candidate: &Candidate| {
+            let engine = self.engines.get(&candidate.engine).unwrap_or(&unused);
+            let us_per_token = engine.pace.us_per_token(now_us, typical);
+            // An engine always computes at least the last token.
+            let uncached =
+                request.tokens.saturating_sub(engine.with_sent_marks(request, candidate.cached_tokens)).max(1);
+            Terms {
+                role: candidate.role,
+                queued: engine.queued_tokens(now_us, us_per_token, mean_uncached),
+                uncached: f64::from(uncached) + f64::from(candidate.load_tokens),
+                running: engine.running_tokens(now_us),
+                followed: engine.followed_tokens,
+                sent: engine.sent_tokens.at(now_us),
+                sent_uncached: engine.sent_uncached.at(now_us),
+                pace: engine.pace.relative(now_us, typical),
+            }
+        };
+        candidates.iter().map(terms).collect()
+    }
+
+    fn typical_pace(&mut self, now_us: u64) -> f64 {
+        *self.typical_pace.get_or_insert_with(|| Pace::typical(now_us, self.engines.values().map(|one| &one.pace)))
+    }
+
+    fn engine(&mut self, name: &Arc<str>) -> &mut EngineWork {
+        self.engines.entry(Arc::clone(name)).or_default()
+    }
+}

@@ -1,0 +1,58 @@
+//! The time that an engine takes for a prompt token, learned from how long its prefills took.
+
+use crate::pick::fading::FadingSum;
+
+/// Microseconds for a token before anything is known.
+const USUAL_US_PER_TOKEN: f64 = 100.0;
+/// What is assumed counts like one sample of this many tokens.
+const PRIOR_TOKENS: f64 = 8_000.0;
+/// Most tokens that a sample counts for, so that no single request decides.
+const MAX_SAMPLE_TOKENS: f64 = 16_000.0;
+/// Largest factor between a sample and the estimate before it.
+const MAX_SURPRISE: f64 = 4.0;
+/// Factor between an engine and the pool that is taken for noise, and the largest one that counts.
+const NOISE: f64 = 1.2;
+const MAX_RATIO: f64 = 8.0;
+
+/// Least-squares fit of `time = pace × tokens`. Long prefills count most, in which the delays of the network and of the
+/// index hardly matter. Old samples fade, so an engine that has become faster is tried again.
+#[derive(Copy, Clone, Debug, Default)]
+pub(super) struct Pace {
+    /// Sum of the squared tokens.
+    pub(super) weight: FadingSum<60>,
+    /// Sum of tokens × microseconds.
+    pub(super) product: FadingSum<60>,
+}
+
+impl Pace {
+    /// Records that a number of tokens took a time.
+    pub(super) fn add(&mut self, now_us: u64, tokens: f64, took_us: u64, expected: f64) {
+        let pace = (took_us as f64 / tokens.max(1.0)).clamp(expected / MAX_SURPRISE, expected * MAX_SURPRISE);
+        let weight = tokens.min(MAX_SAMPLE_TOKENS).powi(2);
+        self.weight.add(now_us, weight);
+        self.product.add(now_us, weight * pace);
+    }
+
+    /// Microseconds for a token, given those of a typical engine of the pool.
+    pub(super) fn us_per_token(&self, now_us: u64, typical: f64) -> f64 {
+        fit(self.weight.at(now_us), self.product.at(now_us), typical)
+    }
+
+    /// Time for a token, as a multiple of that of a typical engine.
+    pub(super) fn relative(&self, now_us: u64, typical: f64) -> f64 {
+        let ratio = (self.us_per_token(now_us, typical) / typical).clamp(1.0 / MAX_RATIO, MAX_RATIO);
+        ratio / ratio.clamp(1.0 / NOISE, NOISE)
+    }
+
+    /// Microseconds for a token on a typical one of some engines.
+    pub(super) fn typical<'p>(now_us: u64, all: impl Iterator<Item = &'p Self>) -> f64 {
+        let add = |(weight, product), one: &Self| (weight + one.weight.at(now_us), product + one.product.at(now_us));
+        let (weight, product) = all.fold((0.0, 0.0), add);
+        fit(weight, product, USUAL_US_PER_TOKEN)
+    }
+}
+
+fn fit(weight: f64, product: f64, assumed: f64) -> f64 {
+    let prior = PRIOR_TOKENS.powi(2);
+    (product + prior * assumed) / (weight + prior)
+}

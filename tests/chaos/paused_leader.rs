@@ -11,8 +11,9 @@ use std::time::{Duration, Instant};
 
 const NODES: usize = 3;
 const MEDIAN_UNTIL_WRITE: Duration = Duration::from_millis(1_000);
-/// Range of the pauses in ms, by default round. In a long run it is 0.5 to 20 s.
-const DEFAULT_PAUSES_MS: [(u64, u64); 3] = [(500, 900), (2_500, 4_000), (7_000, 10_000)];
+/// Range of the pauses in ms, by default round; only the second is sure to cause an election. In a long run it is 0.5 to
+/// 20 s.
+const DEFAULT_PAUSES_MS: [(u64, u64); 3] = [(500, 900), (7_000, 10_000), (2_500, 4_000)];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_paused_leader_continues_without_stale_acknowledgements() {

@@ -1,8 +1,8 @@
-//! The fields of a body that can decide its prompt. Each is parsed only when a parser asks for it, and only if there is
-//! memory for it.
+//! The fields of a body that can decide its prompt. Each is parsed only if there is memory for it, and all but the
+//! messages only when a parser asks for them.
 
 use crate::request::memory::HeldBytes;
-use memchr::{memchr, memchr_iter, memchr2};
+use memchr::{memchr, memchr_iter};
 use serde::de::{DeserializeOwned, Deserializer, MapAccess, Visitor};
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -26,20 +26,29 @@ pub(super) struct Invalid;
 
 /// Fields of a body that aren't null.
 pub(super) struct Fields<'a> {
-    raw: BTreeMap<String, &'a RawValue>,
+    all: BTreeMap<String, Field<'a>>,
     pub(super) memory: Option<HeldBytes>,
+}
+
+enum Field<'a> {
+    Raw(&'a RawValue),
+    /// Parsed in the first pass over the body, and null once it was asked for.
+    Parsed(Value),
 }
 
 impl<'a> Fields<'a> {
     /// Finds the fields of a JSON object. `memory` gets the memory of those that are parsed.
     pub(super) fn new(body: &'a [u8], memory: Option<HeldBytes>) -> Option<Self> {
-        let mut json = serde_json::Deserializer::from_slice(body);
-        let raw = json.deserialize_map(FieldsVisitor).ok()?;
-        json.end().ok().map(|()| Self { raw, memory })
+        let (text, mut fields) = (str::from_utf8(body).ok()?, Self { all: BTreeMap::new(), memory });
+        // The messages are most of a long body, so a second pass over them would cost as much as the first.
+        let mut is_reserved = None;
+        let may_parse = || *is_reserved.get_or_insert_with(|| fields.reserve_value(text).is_ok());
+        fields.all = read_fields(text, may_parse).or_else(|| read_fields(text, || false))?;
+        Some(fields)
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
-        self.raw.contains_key(name)
+        self.all.contains_key(name)
     }
 
     /// Parses a field whose type takes at most a few times the memory of its text.
@@ -82,7 +91,11 @@ impl<'a> Fields<'a> {
         name: &str,
         bytes: fn(&[u8]) -> Result<usize, Invalid>,
     ) -> Result<Option<T>, Invalid> {
-        let Some(json) = self.raw.get(name).map(|raw| raw.get()) else { return Ok(None) };
+        let json = match self.all.get_mut(name) {
+            None => return Ok(None),
+            Some(Field::Parsed(value)) => return serde_json::from_value(value.take()).map(Some).map_err(|_| Invalid),
+            Some(&mut Field::Raw(raw)) => raw.get(),
+        };
         self.reserve(bytes(json.as_bytes())?)?;
         serde_json::from_str(json).map(Some).map_err(|_| Invalid)
     }
@@ -98,24 +111,38 @@ pub(super) fn object<const N: usize>(fields: [(&str, Value); N]) -> Value {
     fields.into_iter().filter(|(_, value)| !value.is_null()).collect()
 }
 
-struct FieldsVisitor;
+/// Reads the fields of an object. Its messages are parsed if `may_parse` allows it.
+fn read_fields(text: &str, may_parse: impl FnMut() -> bool) -> Option<BTreeMap<String, Field<'_>>> {
+    let mut json = serde_json::Deserializer::from_str(text);
+    let fields = json.deserialize_map(FieldsVisitor(may_parse)).ok()?;
+    json.end().ok().map(|()| fields)
+}
 
-impl<'de> Visitor<'de> for FieldsVisitor {
-    type Value = BTreeMap<String, &'de RawValue>;
+struct FieldsVisitor<F>(F);
+
+impl<'de, F: FnMut() -> bool> Visitor<'de> for FieldsVisitor<F> {
+    type Value = BTreeMap<String, Field<'de>>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("an object")
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self::Value, A::Error> {
         let mut fields = BTreeMap::new();
-        while let Some((name, value)) = map.next_entry::<String, &RawValue>()? {
+        while let Some(name) = map.next_key::<String>()? {
             if fields.len() == MAX_FIELDS {
                 return Err(serde::de::Error::custom("too many fields"));
             }
-            fields.insert(name, value);
+            let field = match name == "messages" && self.0() {
+                true => Field::Parsed(map.next_value()?),
+                false => Field::Raw(map.next_value()?),
+            };
+            fields.insert(name, field);
         }
-        fields.retain(|_, value| value.get() != "null");
+        fields.retain(|_, field| match field {
+            Field::Raw(raw) => raw.get() != "null",
+            Field::Parsed(value) => !value.is_null(),
+        });
         Ok(fields)
     }
 }
@@ -151,9 +178,10 @@ fn is_reserved(key: &[u8]) -> bool {
 fn skip_string(json: &[u8]) -> Option<&[u8]> {
     let mut rest = json.get(1..)?;
     loop {
-        match rest.get(memchr2(b'"', b'\\', rest)?..)? {
-            [b'"', after @ ..] => return Some(after),
-            escape => rest = escape.get(2..)?,
+        let (before, after) = rest.split_at(memchr(b'"', rest)?);
+        rest = &after[1..];
+        if before.iter().rev().take_while(|byte| **byte == b'\\').count().is_multiple_of(2) {
+            return Some(rest);
         }
     }
 }
@@ -161,6 +189,16 @@ fn skip_string(json: &[u8]) -> Option<&[u8]> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn messages_that_are_not_safe_to_parse_leave_the_other_fields() {
+        let deep = format!("{}{}", "[".repeat(200), "]".repeat(200));
+        for messages in [&*deep, r#"[{"$serde_json::private::RawValue": "1"}]"#] {
+            let body = format!(r#"{{"messages": {messages}, "model": "m"}}"#);
+            let mut fields = Fields::new(body.as_bytes(), None).unwrap();
+            assert_eq!((fields.list("messages"), fields.get("model")), (Err(Invalid), Ok(Some("m".to_owned()))));
+        }
+    }
 
     #[test]
     fn text_is_no_value() {

@@ -4,6 +4,11 @@
 default:
     @{{ just_executable() }} --list --unsorted
 
+# Show what prefixd does, with three nodes and simulated engines
+[group('run')]
+demo:
+    cargo run -- demo
+
 # Run a single node on 127.0.0.1
 [group('run')]
 serve *FLAGS:
@@ -143,6 +148,11 @@ profile +ARGS:
 [group('release')]
 debian BINARY:
     deploy/debian/build.sh {{ BINARY }}
+
+# Build a wheel with the binary, and try it
+[group('release')]
+wheel *FLAGS:
+    deploy/wheel/build.sh {{ FLAGS }}
 
 # Build the files of a release
 [group('release')]

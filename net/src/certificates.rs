@@ -96,6 +96,17 @@ impl PortCertificates {
         PortTls { server: Arc::new(move || configs.current().server.clone()), failures: self.failed_handshakes.clone() }
     }
 
+    /// Returns the configuration for accepting HTTP/1.1 connections with the same certificates.
+    pub fn http_tls(&self) -> PortTls {
+        let PortTls { server, failures } = self.server_tls();
+        let for_http = move || {
+            let mut config = Arc::unwrap_or_clone(server());
+            config.alpn_protocols = vec![ALPN_HTTP.to_vec()];
+            Arc::new(config)
+        };
+        PortTls { server: Arc::new(for_http), failures }
+    }
+
     /// Returns the configuration of the node port and of connections to other nodes; `None` for other ports.
     pub fn node_tls(&self) -> Option<NodeTls> {
         let first = self.configs.current().client.clone()?;

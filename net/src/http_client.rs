@@ -1,10 +1,10 @@
-//! The HTTP client of all crates. Every request has a timeout and a limit for the size of the response. It follows no
+//! The HTTP client for whole responses. Every request has a timeout and a limit for the size of the response. It follows no
 //! redirect and uses no proxy, so a request only reaches the server that it names.
 
 use crate::BaseUrl;
 use crate::tls_config::client_config;
 use bytes::Bytes;
-use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
+use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, VIA};
 use reqwest::{Client, Method, redirect};
 use rustls::{ClientConfig, RootCertStore};
 use std::error::Error;
@@ -16,9 +16,9 @@ pub use reqwest::StatusCode;
 
 /// Default limit of a response, such as the token ids of a long prompt with their texts.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for which an unused connection is kept. vLLM and SGLang close theirs after 5 s.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// HTTP/1.1 client that keeps connections alive. Clones share them. By default it trusts the CAs of the system, or
 /// those in the file that the variable `SSL_CERT_FILE` names.
@@ -39,6 +39,7 @@ pub struct HttpRequest<'a> {
     path: &'a str,
     json: Option<Bytes>,
     authorization: Option<&'a str>,
+    via: Option<&'a str>,
     max_bytes: usize,
 }
 
@@ -76,7 +77,15 @@ impl HttpClient {
 
     /// Prepares a GET request. `path` is empty or begins with a slash.
     pub fn get<'a>(&'a self, server: &'a BaseUrl, path: &'a str) -> HttpRequest<'a> {
-        HttpRequest { client: self, server, path, json: None, authorization: None, max_bytes: MAX_RESPONSE_BYTES }
+        HttpRequest {
+            client: self,
+            server,
+            path,
+            json: None,
+            authorization: None,
+            via: None,
+            max_bytes: MAX_RESPONSE_BYTES,
+        }
     }
 
     /// Prepares a POST request with a JSON body.
@@ -92,7 +101,7 @@ impl HttpClient {
     fn build(&self, is_https: bool) -> Result<Client, String> {
         let mut tls = Arc::unwrap_or_clone(match &self.tls {
             Some(tls) => Arc::clone(tls),
-            None => client_config(if is_https { system_roots() } else { RootCertStore::empty() }, None, None)?,
+            None => default_tls(is_https)?,
         });
         // The configuration may be one for gRPC.
         tls.alpn_protocols.clear();
@@ -105,16 +114,24 @@ impl HttpClient {
     }
 }
 
-fn system_roots() -> RootCertStore {
+/// Trusts the CAs of the system, which are only loaded for `https`.
+pub(crate) fn default_tls(is_https: bool) -> Result<Arc<ClientConfig>, String> {
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    roots
+    if is_https {
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    }
+    client_config(roots, None, None)
 }
 
 impl<'a> HttpRequest<'a> {
     /// Sets the value of the Authorization header.
     pub fn authorization(self, authorization: Option<&'a str>) -> Self {
         Self { authorization, ..self }
+    }
+
+    /// Sets the value of the Via header, for a request that is made on behalf of another.
+    pub fn via(self, via: &'a str) -> Self {
+        Self { via: Some(via), ..self }
     }
 
     /// Sets the size limit of the response's body.
@@ -144,6 +161,9 @@ impl<'a> HttpRequest<'a> {
         if let Some(json) = self.json {
             request = request.header(CONTENT_TYPE, "application/json").body(json);
         }
+        if let Some(via) = self.via {
+            request = request.header(VIA, via);
+        }
         if let Some(authorization) = self.authorization {
             let value = HeaderValue::from_str(authorization);
             let mut value =
@@ -168,16 +188,21 @@ impl<'a> HttpRequest<'a> {
     }
 }
 
-/// Converts an error. Only its innermost cause says what happened.
 fn classify(error: reqwest::Error) -> HttpError {
-    let mut cause: &(dyn Error + 'static) = &error;
-    while let Some(source) = cause.source() {
-        cause = source;
-    }
-    match cause.downcast_ref::<io::Error>().map(io::Error::kind) {
-        Some(io::ErrorKind::ConnectionRefused) => HttpError::Refused,
-        _ if error.is_connect() => HttpError::Connect(cause.to_string()),
-        _ => HttpError::Invalid(cause.to_string()),
+    HttpError::new(&error, error.is_connect())
+}
+
+impl HttpError {
+    /// Converts the error of a library. Only its innermost cause says what happened.
+    pub(crate) fn new(mut cause: &(dyn Error + 'static), is_connect: bool) -> Self {
+        while let Some(source) = cause.source() {
+            cause = source;
+        }
+        match cause.downcast_ref::<io::Error>().map(io::Error::kind) {
+            Some(io::ErrorKind::ConnectionRefused) => Self::Refused,
+            _ if is_connect => Self::Connect(cause.to_string()),
+            _ => Self::Invalid(cause.to_string()),
+        }
     }
 }
 

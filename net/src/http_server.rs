@@ -21,6 +21,9 @@ use tokio_stream::StreamExt;
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
+/// Size of each buffer of a connection, and so of the largest headers.
+pub(crate) const MAX_BUFFER_BYTES: usize = 64 << 10;
+
 /// Limits of one HTTP port.
 #[derive(Clone, Debug)]
 pub struct HttpLimits {
@@ -28,6 +31,15 @@ pub struct HttpLimits {
     pub connections: ConnectionLimiter,
     /// Timeout for reading headers and bodies, for idle connections and for stalled writes.
     pub timeout: Duration,
+}
+
+/// Timeouts of a connection.
+#[derive(Copy, Clone, Debug)]
+pub struct Timeouts {
+    /// For the headers of the next request.
+    pub read: Duration,
+    /// For a client that doesn't read its response.
+    pub write: Duration,
 }
 
 /// Serves the port until `closing` is cancelled, then waits for the running requests.
@@ -41,12 +53,23 @@ pub async fn serve(
     limits: HttpLimits,
     closing: CancellationToken,
 ) -> io::Result<()> {
-    let mut incoming = tls::incoming(listener, tls, limits.connections)?;
+    let incoming = tls::incoming(listener, tls, limits.connections)?;
+    serve_incoming(incoming, routes, Timeouts { read: limits.timeout, write: limits.timeout }, closing).await;
+    Ok(())
+}
+
+/// Like [`serve`], for the connections of one of several runtimes.
+pub async fn serve_incoming(
+    mut incoming: tls::Incoming,
+    routes: Router,
+    timeouts: Timeouts,
+    closing: CancellationToken,
+) {
     let graceful = GracefulShutdown::new();
     while let Some(accepted) = closing.run_until_cancelled(incoming.next()).await {
         match accepted {
             Some(Ok(connection)) => {
-                tokio::spawn(serve_connection(connection, routes.clone(), limits.timeout, graceful.watcher()));
+                tokio::spawn(serve_connection(connection, routes.clone(), timeouts, graceful.watcher()));
             }
             // Already logged where connections are accepted.
             Some(Err(_)) => {}
@@ -55,14 +78,13 @@ pub async fn serve(
     }
     drop(incoming);
     graceful.shutdown().await;
-    Ok(())
 }
 
 /// Serves one connection until it ends or is evicted.
-async fn serve_connection(connection: Connection, routes: Router, timeout: Duration, watcher: Watcher) {
+async fn serve_connection(connection: Connection, routes: Router, timeouts: Timeouts, watcher: Watcher) {
     let slot = connection.slot().clone();
     let mut io = TimeoutWriter::new(connection);
-    io.set_timeout(Some(timeout));
+    io.set_timeout(Some(timeouts.write));
     let service = service_fn(|request: Request<Incoming>| {
         let (routes, guard) = (routes.clone(), slot.begin_request());
         async move {
@@ -72,7 +94,7 @@ async fn serve_connection(connection: Connection, routes: Router, timeout: Durat
         }
     });
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(timeout);
+    http.timer(TokioTimer::new()).header_read_timeout(timeouts.read).max_buf_size(MAX_BUFFER_BYTES);
     let served = http.serve_connection(TokioIo::new(Box::pin(io)), service);
     tokio::select! {
         result = watcher.watch(served) => {

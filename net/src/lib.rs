@@ -10,6 +10,7 @@ pub mod engine_metrics;
 mod flag_file;
 pub mod http_client;
 pub mod http_server;
+pub mod http_stream;
 pub mod ledger;
 pub mod metrics_text;
 mod pem;

@@ -25,6 +25,8 @@ pub use generated::kv_indexer::v1 as kv_indexer;
 pub use generated::prefixd::admin::v1 as admin;
 /// Calls of sidecars, `prefixd.engine.v1`.
 pub use generated::prefixd::engine::v1 as engine;
+/// Calls between nodes that follow engines, `prefixd.follow.v1`.
+pub use generated::prefixd::follow::v1 as follow;
 /// Live state that nodes share, `prefixd.live.v1`.
 pub use generated::prefixd::live::v1 as live;
 /// Calls between nodes, `prefixd.node.v1`.

@@ -50,10 +50,10 @@ impl Comparison {
         let cause = match (self.estimated > self.asked / 2.0, predicted > found) {
             (true, true) => {
                 "most requests are routed by their conversation alone, which doesn't see evictions: turn on the engines' \
-                 events, run their sidecars, and start vLLM with --enable-scale-out"
+                 events, and start vLLM with --enable-scale-out"
             }
             (true, false) => {
-                "most prompts have no exact tokens or no reports: turn on the engines' events, run their sidecars, and \
+                "most prompts have no exact tokens or no reports: turn on the engines' events, and \
                  start vLLM with --enable-scale-out"
             }
             (false, true) => {

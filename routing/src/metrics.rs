@@ -24,6 +24,9 @@ pub struct RouterMetrics {
     responses: Counters,
     choices: Counters,
     pub(crate) live_peers: Gauge,
+    pub(crate) proxy_in_flight: Gauge,
+    proxy_errors: Counters,
+    proxy_retries: Counters,
 }
 
 /// The node that chose the engine for a request.
@@ -67,6 +70,9 @@ impl Default for RouterMetrics {
             responses: Family::default(),
             choices: Family::default(),
             live_peers: Gauge::default(),
+            proxy_in_flight: Gauge::default(),
+            proxy_errors: Family::default(),
+            proxy_retries: Family::default(),
         };
         _ = Reason::ALL.map(|reason| metrics.requests(reason));
         _ = [Chooser::Own, Chooser::Peer, Chooser::Fallback].map(|chooser| metrics.choices(chooser));
@@ -113,6 +119,16 @@ impl RouterMetrics {
         self.responses.get_or_create_owned(&[("outcome", outcome)])
     }
 
+    /// Counter of the requests that the proxy has failed with an error code.
+    pub(crate) fn proxy_errors(&self, code: &'static str) -> Counter {
+        self.proxy_errors.get_or_create_owned(&[("code", code)])
+    }
+
+    /// Counter of the proxy's failed attempts, by what followed.
+    pub(crate) fn proxy_retries(&self, result: &'static str) -> Counter {
+        self.proxy_retries.get_or_create_owned(&[("result", result)])
+    }
+
     /// Counter of the choices of a node.
     pub(crate) fn choices(&self, chooser: Chooser) -> Counter {
         let by = match chooser {
@@ -128,7 +144,7 @@ impl RouterMetrics {
     /// # Errors
     /// The encoder fails.
     pub fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let families: [(&str, &str, &dyn EncodeMetric); 9] = [
+        let families: [(&str, &str, &dyn EncodeMetric); 12] = [
             (
                 "prefixd_route_requests",
                 "Requests of gateways by the reason for the chosen engine, or for none",
@@ -158,6 +174,17 @@ impl RouterMetrics {
             ("prefixd_route_responses", "Responses that gateways have shown, by outcome", &self.responses),
             ("prefixd_route_choices", "Requests of this node by the node that chose their engine", &self.choices),
             ("prefixd_live_peers", "Other nodes whose live state this node receives", &self.live_peers),
+            (
+                "prefixd_proxy_requests_in_flight",
+                "Requests on the proxy port whose response hasn't ended",
+                &self.proxy_in_flight,
+            ),
+            (
+                "prefixd_proxy_errors",
+                "Requests that the proxy itself has failed, by the error's code",
+                &self.proxy_errors,
+            ),
+            ("prefixd_proxy_retries", "Failed attempts of the proxy: retried, or why not", &self.proxy_retries),
         ];
         for (name, help, metric) in families {
             metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)?;

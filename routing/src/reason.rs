@@ -112,7 +112,10 @@ impl Reason {
                 "The body was not understood",
                 "let the gateway send the whole JSON body, of at most 10 MiB, in the chat, completions, Responses or Messages API",
             ),
-            Self::NoCacheReports => ("No engine of the model reports its cache", "start their sidecars"),
+            Self::NoCacheReports => (
+                "No engine of the model reports its cache",
+                "start the engines with --kv-events-config, and list them in --engines or run their sidecars",
+            ),
             Self::NoEngine => {
                 ("No engine is known", "start sidecars for the gateway's tenant, or list the engines in --engines")
             }

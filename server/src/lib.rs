@@ -6,8 +6,10 @@
 pub mod advice;
 pub mod auth;
 pub mod config;
+mod follow;
 pub mod grpc;
 pub mod health;
 pub mod http;
 pub mod metrics;
 pub mod startup;
+mod trace_context;

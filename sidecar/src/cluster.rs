@@ -1,70 +1,48 @@
-//! Client of the cluster. It reads the files of its flags again after a failure, because tokens and certificates expire.
+//! Where the reports of an engine go. A sidecar sends them over the network, and a node that follows engines itself takes
+//! them directly.
 
-use parking_lot::Mutex;
-use prefixd_client::flags::Target;
-use prefixd_client::{Client, ClientConfig};
-use std::sync::Arc;
-use std::time::Duration;
+use crate::reporter::Identity;
+use prefixd_proto::engine::report_response::Result as ReportResult;
+use prefixd_proto::engine::{
+    FindAncestorsRequest, FindAncestorsResponse, HeartbeatRequest, RegisterRequest, RegisterResponse, ReportRequest,
+};
 
-/// Timeout of a call to the cluster. All calls are repeated, and an early error shows a wrong address soon.
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout of a call to one node, which is not repeated.
-const NODE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Client that all replicas share.
-#[derive(Clone)]
-pub struct Cluster {
-    target: Arc<Target>,
-    clients: Arc<Mutex<Clients>>,
+/// Failure of a call.
+#[derive(Debug, thiserror::Error)]
+pub enum CallError {
+    /// The cluster calls the request invalid, which no retry would change.
+    #[error("{0}")]
+    Invalid(String),
+    /// Any other failure. The request may have been applied, and is safe to repeat.
+    #[error("{0}")]
+    Unavailable(String),
 }
 
-struct Clients {
-    /// Calls any node.
-    cluster: Client,
-    /// Each calls only one.
-    nodes: Vec<Client>,
-}
-
-impl Clients {
-    fn new(target: &Target) -> Result<Self, String> {
-        let config = target.config()?;
-        let node = |endpoint: &String| {
-            let endpoints = vec![endpoint.clone()];
-            Client::new(ClientConfig { endpoints, attempts_max: 1, write_deadline: NODE_TIMEOUT, ..config.clone() })
-                .ok()
-        };
-        Ok(Self { cluster: target.client()?, nodes: config.endpoints.iter().filter_map(node).collect() })
-    }
-}
-
-impl Cluster {
-    /// Creates a client without connecting.
+/// The calls of the service EngineReports.
+#[tonic::async_trait]
+pub trait Cluster: Send + Sync {
+    /// Registers a replica.
     ///
     /// # Errors
-    /// An invalid address, and files that can't be read or parsed.
-    pub fn new(target: Target) -> Result<Self, String> {
-        let target = target.with_default_timeout(CALL_TIMEOUT);
-        let clients = Arc::new(Mutex::new(Clients::new(&target)?));
-        Ok(Self { target: Arc::new(target), clients })
-    }
+    /// See [`CallError`].
+    async fn register(&self, request: RegisterRequest) -> Result<RegisterResponse, CallError>;
 
-    /// Returns the current client.
-    pub fn client(&self) -> Client {
-        self.clients.lock().cluster.clone()
-    }
+    /// Reports changes of a replica's cache.
+    ///
+    /// # Errors
+    /// See [`CallError`].
+    async fn report(&self, request: ReportRequest) -> Result<ReportResult, CallError>;
 
-    /// Returns a client for each address.
-    pub(crate) fn nodes(&self) -> Vec<Client> {
-        self.clients.lock().nodes.clone()
-    }
+    /// Sends a heartbeat. Returns true if the cluster wants a report. So does a failure: the report is repeated until a
+    /// node answers, and tells the operator why none does.
+    async fn heartbeat(&self, request: HeartbeatRequest) -> bool;
 
-    /// Creates a new client with the current files. The old one stays if they are invalid.
-    pub fn reload(&self) {
-        match Clients::new(&self.target) {
-            Ok(clients) => *self.clients.lock() = clients,
-            Err(error) => {
-                tracing::error!(error, "can't read the files for the connection to the cluster: using the earlier ones")
-            }
-        }
-    }
+    /// Asks all nodes for the ancestors of orphans, and returns the answers that came.
+    async fn find_ancestors(&self, request: FindAncestorsRequest) -> Vec<FindAncestorsResponse>;
+
+    /// Is called when somebody else has registered the replica. Returns when it may be registered again.
+    async fn replaced(&self, identity: &Identity);
+
+    /// True if the engine stays in use when its reports stop, so that the cluster isn't told that it leaves.
+    fn has_successor(&self) -> bool;
 }

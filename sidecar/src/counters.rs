@@ -7,6 +7,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
@@ -70,6 +71,11 @@ impl Replicas {
         Arc::clone(self.0.lock().entry(replica_id.to_owned()).or_default())
     }
 
+    /// Adds the metrics to a page. Without replicas, there are none.
+    pub fn register(self: Arc<Self>, registry: &mut Registry) {
+        registry.sub_registry_with_prefix("prefixd_sidecar").register_collector(Box::new(self));
+    }
+
     /// Removes a replica that the engine doesn't have any more.
     pub fn remove(&self, replica_id: &str) {
         self.0.lock().remove(replica_id);
@@ -85,6 +91,9 @@ impl Replicas {
 impl Collector for Replicas {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let (replicas, example) = (self.0.lock(), Counters::default());
+        if replicas.is_empty() {
+            return Ok(());
+        }
         for (name, help, metric) in FAMILIES {
             let mut family = encoder.encode_descriptor(name, help, None, metric(&example).metric_type())?;
             for (replica, counters) in replicas.iter() {

@@ -1,24 +1,19 @@
 //! Sends what a [`Reporter`] decides, one call at a time, until a node answers.
 
 use crate::blocks::Orphan;
-use crate::cluster::Cluster;
+use crate::cluster::{CallError, Cluster};
 use crate::counters::Counters;
 use crate::reporter::{Identity, Reporter, Step};
 use crate::state_file::StateFile;
 use crate::subscription::Update;
-use futures::future::{BoxFuture, FutureExt, join_all};
-use prefixd_client::{Client, ClientResponse, Error};
+use futures::future::{BoxFuture, FutureExt};
 use prefixd_proto::engine::report_response::Result as ReportResult;
-use prefixd_proto::engine::{
-    self, FindAncestorsRequest, HeartbeatRequest, RegisterRequest, RegisterResponse, ReportRequest,
-};
-use prefixd_proto::inferencecache::registered_replica::State;
-use prefixd_proto::inferencecache::{GetCacheStateRequest, ReplicaStats};
+use prefixd_proto::engine::{self, FindAncestorsRequest, RegisterRequest, RegisterResponse, ReportRequest};
+use prefixd_proto::inferencecache::ReplicaStats;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
-use tonic::Code;
 
 /// Longest time between two heartbeats. New statistics, which come every second, cause one at once.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(1_100);
@@ -26,8 +21,6 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(1_100);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Time between two log lines about the same failure.
 const REPEAT_LOG: Duration = Duration::from_secs(60);
-/// Time between two checks whether another sidecar still reports this replica.
-const TAKEOVER_PAUSE: Duration = Duration::from_secs(2);
 /// Time for the last report when the sidecar stops.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause after a search for the ancestors of orphans that found none.
@@ -52,10 +45,10 @@ enum Answer {
     Registered(RegisterResponse),
     Reported(ReportResult),
     /// The cluster calls the registration invalid.
-    InvalidRegistration(Error),
+    InvalidRegistration(String),
     /// The cluster calls the report invalid.
-    InvalidReport(Error),
-    /// No other sidecar reports this replica any more.
+    InvalidReport(String),
+    /// Nobody else reports this replica any more.
     Available,
 }
 
@@ -63,7 +56,7 @@ enum Answer {
 pub async fn run(
     mut reporter: Reporter,
     mut file: Option<StateFile>,
-    cluster: Cluster,
+    cluster: Arc<dyn Cluster>,
     mut inputs: Inputs,
     counters: Arc<Counters>,
 ) {
@@ -85,12 +78,13 @@ pub async fn run(
         if heartbeat.is_none() && Instant::now() >= heartbeat_at {
             heartbeat_at = Instant::now() + HEARTBEAT_INTERVAL;
             let request = reporter.heartbeat(inputs.stats.borrow_and_update().clone(), Instant::now());
-            heartbeat = request.map(|request| send_heartbeat(cluster.client(), request).boxed());
+            let cluster = Arc::clone(&cluster);
+            heartbeat = request.map(|request| async move { cluster.heartbeat(request).await }.boxed());
         }
         if search.is_none() {
             let orphans = Some(reporter.take_orphans()).filter(|orphans| !orphans.is_empty());
             search =
-                orphans.map(|orphans| find_ancestors(cluster.nodes(), reporter.identity().clone(), orphans).boxed());
+                orphans.map(|orphans| find_ancestors(cluster.clone(), reporter.identity().clone(), orphans).boxed());
         }
         tokio::select! {
             Some(found) = async { search.as_mut()?.await.into() } => {
@@ -133,17 +127,17 @@ pub async fn run(
     if let Some(file) = file {
         file.close(&reporter).await;
     }
-    leave(&cluster, reporter, call).await;
-}
-
-/// Returns true if the cluster wants a report. So does a failure: the report is repeated until a node answers, and tells
-/// the operator why none does.
-async fn send_heartbeat(client: Client, request: HeartbeatRequest) -> bool {
-    client.heartbeat(request).await.map_or(true, |response| response.message.needs_report)
+    if !cluster.has_successor() {
+        leave(&*cluster, reporter, call).await;
+    }
 }
 
 /// Asks all nodes for the ancestors of orphans. Returns those on which the nodes that know any agree.
-async fn find_ancestors(nodes: Vec<Client>, identity: Identity, orphans: Vec<Orphan>) -> Vec<(Orphan, Vec<u64>)> {
+async fn find_ancestors(
+    cluster: Arc<dyn Cluster>,
+    identity: Identity,
+    orphans: Vec<Orphan>,
+) -> Vec<(Orphan, Vec<u64>)> {
     let on_wire = |orphan: &Orphan| engine::Orphan {
         adapter_id: orphan.adapter.clone(),
         content_hashes: orphan.content_hashes.clone(),
@@ -154,9 +148,9 @@ async fn find_ancestors(nodes: Vec<Client>, identity: Identity, orphans: Vec<Orp
         replica_id: identity.replica.replica_id,
         orphans: orphans.iter().map(on_wire).collect(),
     };
-    let answers = join_all(nodes.iter().map(|node| node.find_ancestors(request.clone()))).await;
+    let answers = cluster.find_ancestors(request).await;
     let agreed = |(at, orphan): (usize, Orphan)| {
-        let all = answers.iter().flatten().filter_map(|answer| Some(&answer.message.ancestors.get(at)?.prefix_hashes));
+        let all = answers.iter().filter_map(|answer| Some(&answer.ancestors.get(at)?.prefix_hashes));
         let mut known = all.filter(|hashes| !hashes.is_empty());
         let first = known.next()?;
         known.all(|other| other == first).then(|| (orphan, first.clone()))
@@ -179,7 +173,7 @@ async fn sleep_until(wake: Option<Instant>) {
 fn handle(
     answer: Answer,
     reporter: &mut Reporter,
-    cluster: &Cluster,
+    cluster: &Arc<dyn Cluster>,
     counters: &Arc<Counters>,
 ) -> Option<BoxFuture<'static, Answer>> {
     let now = Instant::now();
@@ -204,12 +198,9 @@ fn handle(
         }
         Answer::Reported(ReportResult::Replaced) => {
             counters.reporting.set(0);
-            tracing::error!(
-                replica,
-                "another sidecar reports this replica: give each engine its own --replica-id. This one waits until the other is silent"
-            );
             reporter.forgotten();
-            return Some(until_available(cluster.clone(), identity).boxed());
+            let cluster = Arc::clone(cluster);
+            return Some(async move { cluster.replaced(&identity).await }.map(|()| Answer::Available).boxed());
         }
         Answer::Reported(ReportResult::NotRegistered | ReportResult::Unspecified) => {
             tracing::warn!(replica, "the cluster doesn't know the engine any more: registering it again");
@@ -232,87 +223,61 @@ fn handle(
     None
 }
 
-async fn register(cluster: Cluster, request: RegisterRequest, counters: Arc<Counters>) -> Answer {
-    let replica = request.replica.as_ref().map(|replica| replica.replica_id.clone()).unwrap_or_default();
-    let response = until_answered(&replica, &cluster, &counters, |client| {
-        let request = request.clone();
-        async move { client.register(request).await }
-    })
-    .await;
+async fn register(cluster: Arc<dyn Cluster>, request: RegisterRequest, counters: Arc<Counters>) -> Answer {
+    let replica = request.replica.as_ref().map_or("", |replica| &replica.replica_id);
+    let response = until_answered(replica, &counters, || cluster.register(request.clone())).await;
     response.map_or_else(Answer::InvalidRegistration, Answer::Registered)
 }
 
-async fn report(cluster: Cluster, request: ReportRequest, counters: Arc<Counters>) -> Answer {
-    let replica = request.update.as_ref().map(|update| update.replica_id.clone()).unwrap_or_default();
-    let response = until_answered(&replica, &cluster, &counters, |client| {
-        let request = request.clone();
-        async move { client.report_changes(request).await }
-    })
-    .await;
-    response.map_or_else(Answer::InvalidReport, |response| Answer::Reported(response.result()))
+async fn report(cluster: Arc<dyn Cluster>, request: ReportRequest, counters: Arc<Counters>) -> Answer {
+    let replica = request.update.as_ref().map_or("", |update| &update.replica_id);
+    let result = until_answered(replica, &counters, || cluster.report(request.clone())).await;
+    result.map_or_else(Answer::InvalidReport, Answer::Reported)
 }
 
-/// Retries a call until a node answers. Fails with INVALID_ARGUMENT only, which no retry would change.
-async fn until_answered<T, F, Fut>(replica: &str, cluster: &Cluster, counters: &Counters, call: F) -> Result<T, Error>
-where
-    F: Fn(Client) -> Fut,
-    Fut: Future<Output = Result<ClientResponse<T>, Error>>,
-{
+/// Retries a call until a node answers. Fails only if the request is invalid.
+async fn until_answered<'c, T>(
+    replica: &str,
+    counters: &Counters,
+    call: impl Fn() -> BoxFuture<'c, Result<T, CallError>>,
+) -> Result<T, String> {
     let mut logged: Option<Instant> = None;
     loop {
-        match call(cluster.client()).await {
+        match call().await {
             Ok(response) => {
                 counters.reporting.set(1);
                 if logged.is_some() {
                     tracing::info!(replica, "the cluster accepts reports again");
                 }
-                return Ok(response.message);
+                return Ok(response);
             }
-            Err(error) if error.status().is_some_and(|status| status.code() == Code::InvalidArgument) => {
-                return Err(error);
-            }
-            Err(error) => {
+            Err(CallError::Invalid(error)) => return Err(error),
+            Err(CallError::Unavailable(error)) => {
                 counters.delivery_errors.inc();
                 counters.reporting.set(0);
                 if logged.is_none_or(|logged| logged.elapsed() >= REPEAT_LOG) {
                     logged = Some(Instant::now());
                     tracing::error!(replica, %error, "can't report to the cluster: trying again until it answers; no change is lost");
                 }
-                cluster.reload();
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
         }
     }
 }
 
-/// Waits until the cluster gets no reports of this replica from another sidecar.
-async fn until_available(cluster: Cluster, identity: Identity) -> Answer {
-    loop {
-        tokio::time::sleep(TAKEOVER_PAUSE).await;
-        let request =
-            GetCacheStateRequest { model_id: identity.model_id.clone(), tenant_id: identity.tenant_id.clone() };
-        let Ok(response) = cluster.client().cache_state(request).await else { continue };
-        let mut replicas = response.message.registered_replicas.iter();
-        let other = replicas.find(|replica| replica.replica_id == identity.replica.replica_id);
-        if other.is_none_or(|other| other.state() != State::Active) {
-            return Answer::Available;
-        }
-    }
-}
-
 /// Waits for the call in flight, and says that the replica is leaving.
-async fn leave(cluster: &Cluster, mut reporter: Reporter, call: Option<BoxFuture<'static, Answer>>) {
+async fn leave(cluster: &dyn Cluster, mut reporter: Reporter, call: Option<BoxFuture<'static, Answer>>) {
     let last_calls = async {
         if let Some(call) = call {
             call.await;
         }
         if let Some(report) = reporter.leave(Instant::now()) {
-            let outcome = cluster.client().report_changes(*report).await;
+            let outcome = cluster.report(*report).await;
             let replica = reporter.identity().replica.replica_id.as_str();
             match outcome {
                 Ok(_) => tracing::info!(
                     replica,
-                    "told the cluster that the engine is leaving: it will not be recommended until a sidecar reports it again"
+                    "told the cluster that this replica is leaving: it will not be recommended until it is reported again"
                 ),
                 Err(error) => tracing::warn!(replica, %error, "could not tell the cluster that the engine is leaving"),
             }

@@ -69,6 +69,8 @@ pub struct Engine {
     pub block_tokens: u32,
     /// Where the events come from.
     pub events: Events,
+    /// False if `events` has the usual ports, because the engine doesn't tell its own.
+    pub has_told_sockets: bool,
     /// True if there is a metrics page.
     pub has_metrics: bool,
     /// True if the engine says that it doesn't reuse prefixes.
@@ -144,6 +146,7 @@ pub async fn discover(api: &EngineApi) -> Result<Engine, DiscoveryError> {
         bootstrap_port: 0,
         block_tokens: block_tokens.unwrap_or(0),
         events: Events::Off,
+        has_told_sockets: true,
         has_metrics: metrics.is_some(),
         is_prefix_caching_off: ranks().any(|rank| rank.is_prefix_caching_off),
         started_at: metrics.as_ref().and_then(|metrics| metrics.started_at),
@@ -159,6 +162,7 @@ pub async fn discover(api: &EngineApi) -> Result<Engine, DiscoveryError> {
     engine.events = match json(api, "/kv_event_sources").await? {
         Some(sources) => vllm_events(&sources, api.url.host()),
         None => {
+            engine.has_told_sockets = false;
             let ranks = metrics.map_or_else(|| vec![0], |metrics| metrics.ranks.into_keys().collect());
             Events::On(ranks.into_iter().map(|rank| (rank, usual_sockets(api.url.host(), rank))).collect())
         }

@@ -3,18 +3,18 @@
 use crate::cluster::Cluster;
 use crate::counters::{Counters, Replicas};
 use crate::delivery::{self, Inputs};
-use crate::discovery::{Engine, discover};
+use crate::discovery::{Engine, Events, discover};
 use crate::reporter::{Identity, Reporter};
-use crate::settings::EngineSettings;
+use crate::settings::{EngineSettings, InPool};
 use crate::state_file::{Saved, StateFile};
 use crate::stats::StatsTracker;
-use crate::subscription::{Sockets, Subscription};
+use crate::subscription::{Sockets, Subscription, probe_events};
 use prefixd_net::engine_metrics::Metrics;
 use prefixd_proto::inferencecache::ReplicaStats;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Once};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -25,6 +25,10 @@ const METRICS_PERIOD: Duration = Duration::from_secs(1);
 const DISCOVERY_PERIOD: Duration = Duration::from_secs(30);
 /// Time between two attempts to reach an engine that doesn't answer yet.
 const START_PERIOD: Duration = Duration::from_secs(1);
+/// Time between two attempts if the engine answers, but sends no events.
+const NO_EVENTS_PERIOD: Duration = Duration::from_secs(5);
+/// Limits the advice to turn events on to one line, however many engines a node has.
+static EVENTS_ADVICE: Once = Once::new();
 /// Updates that wait for the delivery. Further messages wait in the connection to the engine.
 const UPDATES_MAX: usize = 64;
 
@@ -44,20 +48,27 @@ struct Rank {
 /// Connection to one engine.
 struct Connection {
     settings: EngineSettings,
-    cluster: Cluster,
+    cluster: Arc<dyn Cluster>,
     replicas: Arc<Replicas>,
     ranks: BTreeMap<u32, Rank>,
     /// Time of the last successful discovery; `None` if it is due.
     discovered_at: Option<Instant>,
     /// Reason why the engine isn't reported, as it was logged.
     problem: String,
+    /// True if that reason is that it sends no events.
+    lacks_events: bool,
     metrics_at: Instant,
     /// Latest start of the engine's process that its metrics told.
     started_at: Option<f64>,
 }
 
 /// Reports an engine until `stop` is cancelled.
-pub async fn run(settings: EngineSettings, cluster: Cluster, replicas: Arc<Replicas>, stop: CancellationToken) {
+pub async fn follow(
+    settings: EngineSettings,
+    cluster: Arc<dyn Cluster>,
+    replicas: Arc<Replicas>,
+    stop: CancellationToken,
+) {
     let mut connection = Connection {
         settings,
         cluster,
@@ -65,6 +76,7 @@ pub async fn run(settings: EngineSettings, cluster: Cluster, replicas: Arc<Repli
         ranks: BTreeMap::new(),
         discovered_at: None,
         problem: String::new(),
+        lacks_events: false,
         metrics_at: Instant::now(),
         started_at: None,
     };
@@ -72,7 +84,7 @@ pub async fn run(settings: EngineSettings, cluster: Cluster, replicas: Arc<Repli
         () = connection.follow() => {}
         () = stop.cancelled() => {}
     }
-    stop_ranks(connection.ranks).await;
+    stop_ranks(connection.ranks, &connection.replicas).await;
 }
 
 impl Connection {
@@ -82,9 +94,9 @@ impl Connection {
                 self.discover().await;
             }
             if self.ranks.is_empty() {
-                tokio::time::sleep(START_PERIOD).await;
+                tokio::time::sleep(if self.lacks_events { NO_EVENTS_PERIOD } else { START_PERIOD }).await;
             } else {
-                tokio::time::sleep(METRICS_PERIOD).await;
+                tokio::time::sleep_until((last_multiple(METRICS_PERIOD) + METRICS_PERIOD).into()).await;
                 self.read_metrics().await;
             }
         }
@@ -92,8 +104,10 @@ impl Connection {
 
     /// Asks the engine what it is, and starts and ends the tasks of its ranks accordingly.
     async fn discover(&mut self) {
-        let problem = match discover(&self.settings.api).await {
-            Err(error) => error.to_string(),
+        let found = self.describe().await;
+        self.lacks_events = found.as_ref().is_ok_and(|engine| self.settings.sockets(engine).is_empty());
+        let problem = match found {
+            Err(error) => error,
             Ok(engine) => match self.settings.problem(&engine) {
                 Some(problem) => problem,
                 None => {
@@ -107,8 +121,33 @@ impl Connection {
             // A running engine may be too busy to answer.
             self.discovered_at = Some(Instant::now());
         } else if problem != self.problem {
-            tracing::warn!(engine = %self.settings.api, "waiting for the engine: {problem}");
+            self.log_problem(&problem);
             self.problem = problem;
+        }
+    }
+
+    /// What the engine says of itself. For an engine of a pool, the usual ports only count if something publishes there.
+    async fn describe(&self) -> Result<Engine, String> {
+        let mut engine = discover(&self.settings.api).await.map_err(|error| error.to_string())?;
+        if let Some(InPool { shares_host }) = self.settings.in_pool
+            && !engine.has_told_sockets
+            && let Some(sockets) = self.settings.sockets(&engine).values().next()
+            && (shares_host || probe_events(&sockets.events).await.is_err())
+        {
+            engine.events = Events::Off;
+        }
+        Ok(engine)
+    }
+
+    fn log_problem(&self, problem: &str) {
+        let engine = &self.settings.api;
+        match self.settings.in_pool {
+            None => tracing::warn!(%engine, "waiting for the engine: {problem}"),
+            Some(_) if self.lacks_events => {
+                tracing::info!(%engine, "an engine is routed by conversation and load, since it sends no events");
+                EVENTS_ADVICE.call_once(|| tracing::warn!(%engine, "cache hits are estimated, because {problem}"));
+            }
+            Some(_) => tracing::warn!(%engine, "can't follow the cache of an engine yet: {problem}"),
         }
     }
 
@@ -120,8 +159,7 @@ impl Connection {
             sockets.get(number) != Some(&rank.sockets) || !identity(*number).is_same_replica(&rank.identity.borrow())
         };
         let gone: BTreeMap<u32, Rank> = self.ranks.extract_if(.., is_gone).collect();
-        gone.values().for_each(|rank| self.replicas.remove(&rank.identity.borrow().replica.replica_id));
-        stop_ranks(gone).await;
+        stop_ranks(gone, &self.replicas).await;
         for (number, rank_sockets) in &sockets {
             let identity = identity(*number);
             if let Some(rank) = self.ranks.get(number) {
@@ -132,9 +170,48 @@ impl Connection {
                 });
             } else {
                 let state = open_state(self.settings.state_dir.clone(), identity.clone()).await;
-                let rank = start_rank(rank_sockets.clone(), identity, state, self.cluster.clone(), &self.replicas);
+                let rank = self.start_rank(rank_sockets.clone(), identity, state);
                 self.ranks.insert(*number, rank);
             }
+        }
+    }
+
+    fn start_rank(&self, sockets: Sockets, identity: Identity, state: State) -> Rank {
+        let replica_id = identity.replica.replica_id.clone();
+        let counters = self.replicas.add(&replica_id);
+        let (updates, received_updates) = mpsc::channel(UPDATES_MAX);
+        let (stats, received_stats) = watch::channel(None);
+        let restarted = Arc::new(Notify::new());
+        let stop = CancellationToken::new();
+        let mut subscription =
+            Subscription::new(replica_id, sockets.clone(), updates, Arc::clone(&restarted), Arc::clone(&counters));
+        let (file, saved) = state.unzip();
+        let mut reporter = match saved.flatten() {
+            Some((started_at, position, map)) => {
+                subscription.resume_after(position, started_at.is_some() && started_at == identity.started_at);
+                Reporter::with_map(map, identity.clone(), Instant::now())
+            }
+            None => Reporter::new(identity.clone(), Instant::now()),
+        };
+        let interval = self.settings.report_interval;
+        reporter.set_schedule(last_multiple(interval), interval);
+        let (identity, received_identity) = watch::channel(identity);
+        let inputs = Inputs {
+            updates: received_updates,
+            identity: received_identity,
+            stats: received_stats,
+            stop: stop.clone(),
+        };
+        Rank {
+            sockets,
+            identity,
+            stats,
+            restarted,
+            tracker: StatsTracker::default(),
+            counters: Arc::clone(&counters),
+            stop,
+            delivery: tokio::spawn(delivery::run(reporter, file, Arc::clone(&self.cluster), inputs, counters)),
+            subscription: tokio::spawn(subscription.run()),
         }
     }
 
@@ -171,44 +248,19 @@ async fn open_state(dir: Option<PathBuf>, identity: Identity) -> State {
     tokio::task::spawn_blocking(open).await.ok()?.ok()
 }
 
-fn start_rank(sockets: Sockets, identity: Identity, state: State, cluster: Cluster, replicas: &Replicas) -> Rank {
-    let replica_id = identity.replica.replica_id.clone();
-    let counters = replicas.add(&replica_id);
-    let (updates, received_updates) = mpsc::channel(UPDATES_MAX);
-    let (stats, received_stats) = watch::channel(None);
-    let restarted = Arc::new(Notify::new());
-    let stop = CancellationToken::new();
-    let mut subscription =
-        Subscription::new(replica_id, sockets.clone(), updates, Arc::clone(&restarted), Arc::clone(&counters));
-    let (file, saved) = state.unzip();
-    let reporter = match saved.flatten() {
-        Some((started_at, position, map)) => {
-            subscription.resume_after(position, started_at.is_some() && started_at == identity.started_at);
-            Reporter::with_map(map, identity.clone(), Instant::now())
-        }
-        None => Reporter::new(identity.clone(), Instant::now()),
-    };
-    let (identity, received_identity) = watch::channel(identity);
-    let inputs =
-        Inputs { updates: received_updates, identity: received_identity, stats: received_stats, stop: stop.clone() };
-    Rank {
-        sockets,
-        identity,
-        stats,
-        restarted,
-        tracker: StatsTracker::default(),
-        counters: Arc::clone(&counters),
-        stop,
-        delivery: tokio::spawn(delivery::run(reporter, file, cluster, inputs, counters)),
-        subscription: tokio::spawn(subscription.run()),
-    }
+/// The latest time at which the system's clock showed a multiple of an interval. Work that is timed by it happens together
+/// for all engines and on all nodes, which saves wake-ups and log entries.
+fn last_multiple(interval: Duration) -> Instant {
+    let (now, since_epoch) = (Instant::now(), SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
+    now.checked_sub(Duration::from_nanos_u128(since_epoch.as_nanos() % interval.as_nanos().max(1))).unwrap_or(now)
 }
 
-/// Tells the cluster that the ranks are leaving, all at the same time.
-async fn stop_ranks(ranks: BTreeMap<u32, Rank>) {
+/// Stops the tasks of ranks, all at the same time.
+async fn stop_ranks(ranks: BTreeMap<u32, Rank>, replicas: &Replicas) {
     ranks.values().for_each(|rank| rank.stop.cancel());
     for (_, rank) in ranks {
         _ = rank.delivery.await;
         rank.subscription.abort();
+        replicas.remove(&rank.identity.borrow().replica.replica_id);
     }
 }

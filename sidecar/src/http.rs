@@ -38,8 +38,8 @@ async fn health(State(replicas): State<Arc<Replicas>>) -> (StatusCode, &'static 
 }
 
 async fn metrics(State(replicas): State<Arc<Replicas>>) -> Result<String, StatusCode> {
-    let (mut registry, mut page) = (Registry::with_prefix("prefixd_sidecar"), String::new());
-    registry.register_collector(Box::new(replicas));
+    let (mut registry, mut page) = (Registry::default(), String::new());
+    replicas.register(&mut registry);
     prometheus_text::encode(&mut page, &registry).map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
     Ok(page)
 }

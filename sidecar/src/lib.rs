@@ -1,8 +1,8 @@
 //! Reports to the index what inference engines have cached.
 //!
 //! For each data-parallel rank of an engine, [`subscription`] follows the events, [`decode`] reads them, [`blocks`] keeps what
-//! the engine holds, [`reporter`] decides what to send, and [`delivery`] sends it. [`decode`], [`blocks`] and [`reporter`] do no
-//! IO. `state_file` keeps the blocks across a restart of the sidecar.
+//! the engine holds, [`reporter`] decides what to send, and `delivery` sends it. [`decode`], [`blocks`] and [`reporter`] do no
+//! IO. [`state_file`] keeps the blocks across a restart. [`run`] is a whole sidecar; a node calls [`follow`] for each engine.
 
 #![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
 
@@ -17,17 +17,19 @@ pub mod drops;
 mod engine;
 pub mod engine_http;
 mod http;
+mod remote;
 pub mod reporter;
 mod settings;
-mod state_file;
+pub mod state_file;
 mod stats;
 pub mod subscription;
 
-pub use settings::{EngineSettings, default_replica_id};
-pub use state_file::default_state_dir;
+pub use cluster::{CallError, Cluster};
+pub use counters::Replicas;
+pub use engine::follow;
+pub use remote::RemoteCluster;
+pub use settings::{EngineSettings, InPool, default_replica_id};
 
-pub use cluster::Cluster;
-use counters::Replicas;
 use std::net::TcpListener;
 use std::sync::Arc;
 use tokio::task::JoinSet;
@@ -37,11 +39,11 @@ use tokio_util::sync::CancellationToken;
 /// and `/metrics` on `http`.
 pub async fn run(
     engines: Vec<EngineSettings>,
-    cluster: Cluster,
+    cluster: RemoteCluster,
     http: Option<TcpListener>,
     stopped: impl Future<Output = ()>,
 ) {
-    let replicas = Arc::new(Replicas::default());
+    let (cluster, replicas) = (Arc::new(cluster), Arc::new(Replicas::default()));
     let mut tasks = JoinSet::new();
     if let Some(listener) = http {
         tasks.spawn(http::serve(listener, Arc::clone(&replicas)));
@@ -49,7 +51,7 @@ pub async fn run(
     let stop = CancellationToken::new();
     let mut running = JoinSet::new();
     for engine in engines {
-        running.spawn(engine::run(engine, cluster.clone(), Arc::clone(&replicas), stop.clone()));
+        running.spawn(follow(engine, cluster.clone(), Arc::clone(&replicas), stop.clone()));
     }
     stopped.await;
     tracing::info!("stopping the sidecar");

@@ -12,10 +12,10 @@ use prefixd_proto::engines::MAX_REPORT_BYTES;
 use prefixd_proto::inferencecache as pb;
 use std::time::{Duration, Instant};
 
-/// Longest wait of a change for others that are sent with it.
-const BATCH_DELAY: Duration = Duration::from_millis(10);
-/// Number of changes that are sent without waiting for more.
-const BATCH_BLOCKS: usize = 256;
+/// Default time between two reports of changes.
+pub const REPORT_INTERVAL: Duration = Duration::from_millis(10);
+/// Number of changes that are sent without waiting for more, since they fill a report.
+const BATCH_BLOCKS: usize = 4_096;
 /// Largest part of a report for changes.
 const CHANGES_MAX_BYTES: usize = MAX_REPORT_BYTES / 2;
 /// Largest part of a report for blocks that are reported again.
@@ -96,6 +96,8 @@ pub struct Reporter {
     /// True if the cluster was told that the engine is down.
     has_left: bool,
     changed_at: Option<Instant>,
+    /// Changes are reported at multiples of the interval after the time.
+    schedule: (Instant, Duration),
     /// When the next report is due, even without changes.
     report_at: Instant,
     /// Start of the call in flight.
@@ -128,6 +130,7 @@ impl Reporter {
             is_down: false,
             has_left: false,
             changed_at: None,
+            schedule: (now, REPORT_INTERVAL),
             report_at: now,
             sent_at: None,
             renewed_at: now,
@@ -135,6 +138,11 @@ impl Reporter {
             accepted_at: now,
             started_at: now,
         }
+    }
+
+    /// Reports changes at multiples of `interval` after `start`, which must have passed.
+    pub fn set_schedule(&mut self, start: Instant, interval: Duration) {
+        self.schedule = (start, interval);
     }
 
     /// Blocks of the engine.
@@ -245,7 +253,11 @@ impl Reporter {
         }
         let batch_at = match self.changed_at {
             Some(_) if self.map.changed() >= BATCH_BLOCKS => Some(now),
-            Some(changed) => Some(changed + BATCH_DELAY),
+            Some(changed) => {
+                let (start, interval) = self.schedule;
+                let passed = (changed - start).as_nanos() % interval.as_nanos().max(1);
+                Some(changed + interval - Duration::from_nanos_u128(passed))
+            }
             None => None,
         };
         let due = batch_at.map_or(self.report_at, |batch| batch.min(self.report_at));

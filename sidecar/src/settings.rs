@@ -2,7 +2,7 @@
 
 use crate::discovery::{Engine, Events, of_rank};
 use crate::engine_http::EngineApi;
-use crate::reporter::Identity;
+use crate::reporter::{Identity, REPORT_INTERVAL};
 use crate::subscription::Sockets;
 use prefixd_index::limits::MAX_REGISTRATION_BYTES;
 use prefixd_net::BaseUrl;
@@ -10,6 +10,7 @@ use prefixd_proto::inferencecache::RegisteredReplica;
 use prefixd_proto::inferencecache::registered_replica::Role;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::Duration;
 
 /// Settings of one engine.
 #[derive(Clone, Debug)]
@@ -34,6 +35,17 @@ pub struct EngineSettings {
     pub replay: Option<String>,
     /// Folder in which the blocks are kept across a restart; `None` if they aren't.
     pub state_dir: Option<PathBuf>,
+    /// Time between two reports of changes.
+    pub report_interval: Duration,
+    /// Set if a node follows the engine, which gets requests whether or not it sends events.
+    pub in_pool: Option<InPool>,
+}
+
+/// What a node knows of an engine in one of its pools.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub struct InPool {
+    /// True if another engine has the same host, so that events at the usual ports may be its own.
+    pub shares_host: bool,
 }
 
 /// Host and port of the engine. A loopback address is the same on all machines, so it is replaced by the host's name.
@@ -56,6 +68,8 @@ impl EngineSettings {
             events: None,
             replay: None,
             state_dir: None,
+            report_interval: REPORT_INTERVAL,
+            in_pool: None,
         }
     }
 
@@ -77,7 +91,13 @@ impl EngineSettings {
     /// Returns the reason why the engine can't be reported, and what to do.
     pub fn problem(&self, engine: &Engine) -> Option<String> {
         if self.sockets(engine).is_empty() {
-            return Some(format!("{}: start it with {}", engine.events_problem(), engine.kind.events_flag()));
+            let needs_sidecar = !engine.has_told_sockets && self.in_pool.is_some_and(|pool| pool.shares_host);
+            let more = if needs_sidecar {
+                ". It doesn't tell its ports and shares its host, so it also needs a `prefixd sidecar` with --events"
+            } else {
+                ""
+            };
+            return Some(format!("{}: start it with {}{more}", engine.events_problem(), engine.kind.events_flag()));
         }
         let has_model = self.model.is_some() || !engine.models.is_empty();
         (!has_model).then(|| "the engine lists no model: name it with --model".to_owned())
@@ -140,6 +160,7 @@ mod tests {
             bootstrap_port: 0,
             block_tokens: 16,
             events: Events::On([(0, sockets(5)), (1, sockets(6))].into()),
+            has_told_sockets: true,
             has_metrics: true,
             is_prefix_caching_off: false,
             started_at: None,

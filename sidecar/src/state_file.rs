@@ -6,18 +6,20 @@ use crate::reporter::{Identity, Reporter};
 use crate::subscription::Position;
 use prefixd_storage::atomic_file::{read_synced, write_atomically};
 use prefixd_storage::codec::{self, Magic};
-use std::fs::{self, DirBuilder};
+use std::collections::HashMap;
+use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 use tokio::task::JoinHandle;
 use xxhash_rust::xxh3::xxh3_128;
 
 const MAGIC: Magic = *b"PXSB";
 /// Version of the format. Raise it with every change of [`BlockMap`]'s fields; files of other versions are ignored.
 const VERSION: u16 = 1;
-const MAX_BYTES: usize = 2 << 30;
+/// Largest file.
+pub const MAX_BYTES: usize = 2 << 30;
 const EXTENSION: &str = "blocks";
 /// Minimum interval between two writes. It grows with the map, to limit the rate to 400 KB/s.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -31,6 +33,39 @@ pub(crate) type Saved = (Option<f64>, Position, BlockMap);
 /// The default folder of the files, for the current user.
 pub fn default_state_dir() -> PathBuf {
     std::env::temp_dir().join(format!("prefixd-sidecar-{}", rustix::process::geteuid().as_raw()))
+}
+
+/// The files in a folder by name, each with the time at which it was saved, in microseconds since the Unix epoch. It blocks.
+pub fn saved_files(dir: &Path) -> HashMap<String, u64> {
+    let saved = |entry: fs::DirEntry| {
+        let name = entry.file_name().into_string().ok().filter(|name| is_file_name(name))?;
+        let since_epoch = entry.metadata().ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok()?;
+        Some((name, u64::try_from(since_epoch.as_micros()).ok()?))
+    };
+    fs::read_dir(dir).into_iter().flatten().flatten().filter_map(saved).collect()
+}
+
+/// Stores a file of another machine with its time, and creates the folder. It blocks.
+///
+/// # Errors
+/// The name is not that of such a file, or it can't be written.
+pub fn store_copy(dir: &Path, name: &str, saved_us: u64, content: &[u8]) -> io::Result<()> {
+    if !is_file_name(name) {
+        return Err(io::Error::other(format!("{name:?} is no file of blocks")));
+    }
+    let path = dir.join(name);
+    write(&path, content)?;
+    File::options().write(true).open(path)?.set_modified(UNIX_EPOCH + Duration::from_micros(saved_us))
+}
+
+/// Replaces a file. Its folder is created, unless the one above it is gone too.
+fn write(path: &Path, content: &[u8]) -> io::Result<()> {
+    path.parent().into_iter().for_each(|dir| _ = DirBuilder::new().mode(0o700).create(dir));
+    write_atomically(path, content)
+}
+
+fn is_file_name(name: &str) -> bool {
+    name.split_once('.').is_some_and(|(hash, rest)| rest == EXTENSION && hash.bytes().all(|b| b.is_ascii_hexdigit()))
 }
 
 /// The file of one replica.
@@ -91,7 +126,7 @@ impl StateFile {
         let content = (reporter.identity().started_at, position, reporter.map());
         let bytes = codec::encode_within(MAGIC, VERSION, &content, MAX_BYTES).map_err(io::Error::other);
         self.writing = Some(tokio::task::spawn_blocking(move || {
-            if let Err(error) = bytes.and_then(|bytes| write_atomically(&path, &bytes))
+            if let Err(error) = bytes.and_then(|bytes| write(&path, &bytes))
                 && is_first
             {
                 tracing::warn!(file = %path.display(), %error, "can't save the engine's blocks: check --state-dir");
@@ -105,6 +140,14 @@ fn read(path: &Path) -> io::Result<Option<Saved>> {
     let (started_at, position, map): Saved =
         codec::decode_within(MAGIC, VERSION..=VERSION, &bytes, MAX_BYTES).map_err(io::Error::other)?;
     Ok(Some((started_at, position, map.restored())))
+}
+
+/// Removes the files in the subfolders of a folder that nobody has written for a week, and then empty subfolders. It blocks.
+pub fn remove_old_folders(dir: &Path) {
+    for folder in fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()) {
+        remove_old_files(&folder);
+        _ = fs::remove_dir(folder);
+    }
 }
 
 fn remove_old_files(dir: &Path) {

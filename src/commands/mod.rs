@@ -3,6 +3,7 @@
 pub mod backup;
 pub mod bench;
 pub mod ctl;
+pub mod demo;
 pub mod dev;
 pub mod doctor;
 pub mod generate;
@@ -21,7 +22,7 @@ use prefixd_server::config::ServeArgs;
 use prefixd_server::startup::allocator_env::unset_variables;
 use std::process::ExitCode;
 
-/// prefixd tells LLM gateways which inference engine has a prompt's prefix in its KV cache.
+/// prefixd sends each LLM request to the inference engine that has its prefix in the KV cache.
 #[derive(Debug, Parser)]
 #[command(name = "prefixd", version, arg_required_else_help = true)]
 pub struct Cli {
@@ -34,7 +35,11 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Run a node; without flags, a one-node cluster that listens on 127.0.0.1 only
+    #[command(after_long_help = serve::EXAMPLES)]
     Serve(Box<ServeArgs>),
+    /// Show what prefixd does, with three nodes and simulated engines
+    #[command(long_about = demo::LONG_ABOUT, after_long_help = demo::EXAMPLES)]
+    Demo(demo::Args),
     /// Inspect and administer a node or cluster
     Ctl(ctl::Args),
     /// Show the cluster, its engines and their load, refreshed every second
@@ -82,6 +87,7 @@ pub async fn run(command: Command) -> ExitCode {
     if matches!(command, Command::Serve(_) | Command::SimulatedEngine(_)) {
         dev::exit_with_parent();
     }
+    let environment = || unset_variables(|name| std::env::var_os(name).is_some()).collect();
     let (name, result) = match command {
         Command::Serve(args) => ("serve", serve::run(*args).await),
         Command::Ctl(args) => ("ctl", ctl::run(args).await),
@@ -89,9 +95,8 @@ pub async fn run(command: Command) -> ExitCode {
         Command::Recover(args) => ("recover", recover::run(args).await),
         Command::Backup(args) => ("backup", backup::run(args).await),
         Command::Restore(args) => ("restore", restore::run(args).await),
-        Command::Dev(args) => {
-            ("dev", dev::run(args, unset_variables(|name| std::env::var_os(name).is_some()).collect()).await)
-        }
+        Command::Demo(args) => ("demo", demo::run(args, environment()).await),
+        Command::Dev(args) => ("dev", dev::run(args, environment()).await),
         Command::Lookup(args) => ("lookup", lookup::run(args).await),
         Command::Doctor(args) => ("doctor", doctor::run(*args).await),
         Command::Report(args) => ("report", report::run(args).await),
@@ -113,6 +118,7 @@ mod tests {
     fn long_help_of_each_tool_has_a_description_and_examples() {
         let mut prefixd = Cli::command();
         for name in [
+            "demo",
             "top",
             "recover",
             "restore",

@@ -11,6 +11,12 @@ use std::net::IpAddr;
 use std::os::unix::process::CommandExt;
 use std::process::ExitCode;
 
+/// The examples in `--help`.
+pub const EXAMPLES: &str = "\
+Examples:
+  prefixd serve --engines http://gpu1:8000,http://gpu2:8000 --proxy-addr 127.0.0.1:8000
+  prefixd serve --config prefixd.toml --check";
+
 /// Runs a node until it is told to stop. Exit code: 0 after a graceful stop, 1 after a failure, 2 for an invalid
 /// configuration.
 pub(super) async fn run(args: ServeArgs) -> Result<ExitCode> {
@@ -85,6 +91,7 @@ fn print_addresses(config: &Config, bound: &BoundAddrs) {
         ctl_tls_flags(config)
     ));
     let gateways = [
+        ("proxy", bound.proxy, "for clients: the base URL of the OpenAI and Anthropic APIs"),
         ("picker", bound.endpoint_picker, "for Envoy and the Gateway API: picks the engine of each request"),
         ("route", bound.route, "for other proxies: POST /v1/route"),
         ("indexer", bound.kv_indexer, "for SGLang's router (experimental)"),

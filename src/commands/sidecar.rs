@@ -7,7 +7,8 @@ use prefixd_client::flags::Target;
 use prefixd_proto::inferencecache::registered_replica::Role;
 use prefixd_server::startup::telemetry::Telemetry;
 use prefixd_sidecar::engine_http::EngineApi;
-use prefixd_sidecar::{Cluster, EngineSettings, default_replica_id, default_state_dir};
+use prefixd_sidecar::state_file::default_state_dir;
+use prefixd_sidecar::{EngineSettings, RemoteCluster, default_replica_id};
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -121,7 +122,6 @@ impl Args {
             Ok(EngineSettings {
                 replica_id: value(&self.replica_id).unwrap_or_else(|| default_replica_id(&api.url)),
                 address: value(&self.address).unwrap_or_else(|| api.to_string()),
-                api,
                 tenant: self.tenant.clone(),
                 model: self.model.clone(),
                 hash_scheme: self.hash_scheme.clone(),
@@ -129,6 +129,7 @@ impl Args {
                 events: value(&self.events),
                 replay: value(&self.replay),
                 state_dir: Some(self.state_dir.clone().unwrap_or_else(default_state_dir)),
+                ..EngineSettings::new(api)
             })
         };
         let engines: Vec<EngineSettings> = self.engine.iter().enumerate().map(engine).collect::<Result<_, String>>()?;
@@ -147,7 +148,7 @@ impl Args {
 /// Runs the subcommand until SIGTERM or SIGINT.
 pub(super) async fn run(args: Args) -> Result<ExitCode> {
     Telemetry::start(&args.log_format, &args.log_level, None, "sidecar").map_err(usage)?;
-    let (engines, cluster) = (args.engines().map_err(usage)?, Cluster::new(args.target).map_err(usage)?);
+    let (engines, cluster) = (args.engines().map_err(usage)?, RemoteCluster::new(args.target).map_err(usage)?);
     if args.check {
         return Ok(doctor::check_sidecar(&engines, &cluster.client()).await);
     }

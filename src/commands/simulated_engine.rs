@@ -7,7 +7,7 @@ use anyhow::Result;
 use prefixd_client::flags::Target;
 use prefixd_server::startup::telemetry::Telemetry;
 use prefixd_sidecar::engine_http::EngineApi;
-use prefixd_sidecar::{Cluster, EngineSettings};
+use prefixd_sidecar::{EngineSettings, RemoteCluster};
 use prefixd_simulator::engine::{self, Config};
 use std::net::SocketAddr;
 use std::process::ExitCode;
@@ -58,7 +58,7 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     let settings =
         EngineSettings { tenant, ..EngineSettings::new(EngineApi::new(&addr.to_string(), None).map_err(usage)?) };
     let servers = target.config().map_err(usage)?.endpoints.join(",");
-    let (cluster, stopped) = (Cluster::new(target).map_err(usage)?, stop_signal()?);
+    let (cluster, stopped) = (RemoteCluster::new(target).map_err(usage)?, stop_signal()?);
     let config = Config { addr, model, cache_tokens, prefill_rate, decode_rate };
     let server = tokio::spawn(engine::bind(&config).await.map_err(|error| usage(format!("{addr}: {error}")))?);
     if no_sidecar {

@@ -2,9 +2,11 @@
 
 #![expect(clippy::unwrap_used, reason = "a test may panic")]
 
+mod demo;
 mod doctor;
 mod exit_codes;
 mod explain;
+mod replicas;
 mod templates;
 mod top;
 mod wrong_ports;

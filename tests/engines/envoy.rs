@@ -9,8 +9,8 @@ use std::process::{Child, Command, Stdio};
 
 /// Port of the endpoint picker on the address of each node.
 pub const PICKER_PORT: u16 = 9002;
-/// Response header with the address of the engine that answered.
-pub const ENGINE_HEADER: &str = "x-engine";
+/// Response header with the address of the engine that answered, as the proxy of a node names it.
+pub const ENGINE_HEADER: &str = "x-prefixd-engine";
 
 /// A running Envoy. It is killed when the value is dropped.
 pub struct Envoy {

@@ -16,7 +16,7 @@ const WORKSPACE: [(&str, &[&str]); 13] = [
     ("client", &["index", "proto", "net"]),
     ("routing", &["index", "proto", "net"]),
     ("sidecar", &["client", "index", "storage", "proto", "net"]),
-    ("server", &["raft", "routing", "index", "storage", "proto", "net"]),
+    ("server", &["raft", "routing", "sidecar", "index", "storage", "proto", "net"]),
     ("simulator", &["client", "routing", "index", "proto"]),
     ("prefixd", &["server", "simulator", "sidecar", "routing", "client", "raft", "proto", "net", "storage", "index"]),
     ("test-support", &[]),

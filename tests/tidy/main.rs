@@ -51,7 +51,7 @@ const LAYERS: [(&str, &[&[&str]]); 5] = [
         "routing/src",
         &[&["api"], &["router"], &["live"], &["identify"], &["tokenize"], &["engines"], &["pick"], &["request"]],
     ),
-    ("server/src", &[&["startup"], &["grpc", "http"], &["metrics"], &["config"], &["auth", "advice"]]),
+    ("server/src", &[&["startup"], &["follow"], &["grpc", "http"], &["metrics"], &["config"], &["auth", "advice"]]),
     ("src", &[&["commands"]]),
 ];
 

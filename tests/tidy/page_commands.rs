@@ -10,10 +10,9 @@ use std::process::Command;
 const BINARY: &str = env!("CARGO_BIN_EXE_prefixd");
 
 /// Parts of commands that are parsed but not run, and why.
-const NOT_RUN: [(&str, &str); 3] = [
+const NOT_RUN: [(&str, &str); 2] = [
     ("cargo install", "takes minutes, and makes the binary that is tested here"),
     ("Qwen/Qwen3-0.6B", "needs vLLM and a model"),
-    ("prefixd sidecar", "needs the vLLM servers"),
 ];
 
 /// Commands that keep running, and what they print when they are ready.

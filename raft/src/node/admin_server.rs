@@ -90,6 +90,12 @@ impl Node {
     }
 }
 
+/// The first of the distinct tenants and models of replicas.
+fn tenant_models(replicas: impl Iterator<Item = prefixd_index::engine::ReplicaId>) -> Vec<wire::TenantModel> {
+    let distinct: BTreeSet<(String, String)> = replicas.map(|id| (id.tenant, id.model)).collect();
+    distinct.into_iter().take(MAX_KNOWN).map(|(tenant, model)| wire::TenantModel { tenant, model }).collect()
+}
+
 #[tonic::async_trait]
 impl Admin for AdminService {
     type BackupStream = backup::take::Parts;
@@ -186,12 +192,8 @@ impl Admin for AdminService {
         let wire::ListReplicasRequest { tenant, model } = request.into_inner();
         let view = self.0.view();
         let state = view.cache_state(&tenant, &model);
-        let known: BTreeSet<(String, String)> = view
-            .engines()
-            .into_iter()
-            .map(|engine| engine.engine.registration.id)
-            .map(|id| (id.tenant, id.model))
-            .collect();
+        let known = tenant_models(view.engines().into_iter().map(|engine| engine.engine.registration.id));
+        let all = if tenant.is_empty() { view.replicas() } else { Vec::new() };
         let replicas = state.replicas.iter().map(|(name, stats)| wire::Replica {
             name: name.to_string(),
             cache_memory_bytes: stats.cache_memory_bytes,
@@ -207,11 +209,8 @@ impl Admin for AdminService {
             prefixes: state.total_prefixes,
             time_us: i64::try_from(self.0.now_us()).unwrap_or(i64::MAX),
             registered: state.engines.into_iter().map(engines::registered_replica).collect(),
-            known: known
-                .into_iter()
-                .take(MAX_KNOWN)
-                .map(|(tenant, model)| wire::TenantModel { tenant, model })
-                .collect(),
+            known,
+            reported: tenant_models(all.into_iter().map(|replica| replica.id)),
         }))
     }
 

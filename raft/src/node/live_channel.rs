@@ -1,12 +1,14 @@
-//! Streams between members for state that isn't in the log. They need no leader, and this crate doesn't read them.
+//! Streams and calls between members for state that isn't in the log. They need no leader, and this crate doesn't read them.
 
 use crate::node::{Inner, Node};
 use crate::transport::channels::{Purpose, describe_error};
 use crate::types::current_members;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, Stream, StreamExt};
-use prefixd_proto::node::Frame;
+use prefixd_proto::node::node_client::NodeClient;
+use prefixd_proto::node::{Frame, PeerHeader};
 use std::collections::BTreeMap;
+use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 /// Messages in one direction. The stream ends when the connection fails.
@@ -17,6 +19,12 @@ impl Node {
     /// `None` to refuse. Only the first call has an effect.
     pub fn set_publisher(&self, publisher: impl Fn(Frames) -> Option<Frames> + Send + Sync + 'static) {
         _ = self.inner.publisher.set(Box::new(publisher));
+    }
+
+    /// Sets the function that answers the calls of other members, or refuses them with `None`. Only the first call has an
+    /// effect.
+    pub fn set_responder(&self, responder: impl Fn(Bytes) -> Option<Frames> + Send + Sync + 'static) {
+        _ = self.inner.responder.set(Box::new(responder));
     }
 
     /// The id of this node, and the names of the other members by id; `None` while it belongs to no cluster.
@@ -33,22 +41,43 @@ impl Node {
     /// # Errors
     /// Why the member can't be reached or refuses, as the end of a sentence that begins with it.
     pub async fn subscribe(&self, member: u64, requests: Frames) -> Result<Frames, String> {
+        let (mut client, header) = self.live_client(member, Purpose::Live)?;
+        let subscribed = client.subscribe(with_header(Frame { header, message: Bytes::new() }, requests)).await;
+        Ok(messages(subscribed.map_err(|status| describe_error(&status))?.into_inner()))
+    }
+
+    /// Sends a message to the responder of a member. The answer may be large.
+    ///
+    /// # Errors
+    /// Why the member can't be reached or refuses, as the end of a sentence that begins with it.
+    pub async fn call(&self, member: u64, message: Bytes) -> Result<Frames, String> {
+        let (mut client, header) = self.live_client(member, Purpose::Bulk)?;
+        let answer = client.call(Frame { header, message }).await;
+        Ok(messages(answer.map_err(|status| describe_error(&status))?.into_inner()))
+    }
+
+    fn live_client(&self, member: u64, purpose: Purpose) -> Result<(NodeClient<Channel>, Option<PeerHeader>), String> {
         let context = &self.inner.context;
         let (me, _) = context.raft().ok_or_else(|| context.no_raft_reason())?;
         let addr = context.metrics().and_then(|metrics| context.addr_of(&metrics, member)).unwrap_or_default();
-        let first = Frame { header: Some(me.header(member)), message: Bytes::new() };
-        let requests = with_header(first, requests);
-        let subscribed = context.dialer.node_client(&addr, Purpose::Live)?.subscribe(requests).await;
-        Ok(messages(subscribed.map_err(|status| describe_error(&status))?.into_inner()))
+        Ok((context.dialer.node_client(&addr, purpose)?, Some(me.header(member))))
     }
 }
 
+/// Frames of a response.
+type Response = BoxStream<'static, Result<Frame, Status>>;
+
 /// Serves a subscriber whose first frame was admitted, until this node stops.
-pub(super) fn serve(
-    node: &Inner,
-    requests: Streaming<Frame>,
-) -> Result<BoxStream<'static, Result<Frame, Status>>, Status> {
-    let frames = node.publisher.get().and_then(|publish| publish(messages(requests)));
+pub(super) fn serve(node: &Inner, requests: Streaming<Frame>) -> Result<Response, Status> {
+    response(node, node.publisher.get().and_then(|publish| publish(messages(requests))))
+}
+
+/// Answers a call that was admitted.
+pub(super) fn answer(node: &Inner, message: Bytes) -> Result<Response, Status> {
+    response(node, node.responder.get().and_then(|respond| respond(message)))
+}
+
+fn response(node: &Inner, frames: Option<Frames>) -> Result<Response, Status> {
     let frames = frames.ok_or_else(|| Status::unavailable("this node is starting or stopping"))?;
     Ok(frames.map(frame).map(Ok).take_until(node.context.stopping.clone().cancelled_owned()).boxed())
 }

@@ -55,7 +55,12 @@ pub(crate) struct Inner {
     pub(crate) warnings: OnceLock<WarningSource>,
     /// See [`Node::set_publisher`].
     pub(crate) publisher: OnceLock<Publisher>,
+    /// See [`Node::set_responder`].
+    pub(crate) responder: OnceLock<Responder>,
 }
+
+/// Answers a call.
+pub(crate) type Responder = Box<dyn Fn(Bytes) -> Option<BoxStream<'static, Bytes>> + Send + Sync>;
 
 /// Serves a subscriber.
 pub(crate) type Publisher = Box<dyn Fn(BoxStream<'static, Bytes>) -> Option<BoxStream<'static, Bytes>> + Send + Sync>;

@@ -254,6 +254,14 @@ impl Node for NodeService {
         live_channel::serve(&self.0, frames).map(Response::new)
     }
 
+    type CallStream = BoxStream<'static, Result<wire::Frame, Status>>;
+
+    async fn call(&self, request: Request<wire::Frame>) -> Result<Response<Self::CallStream>, Status> {
+        let wire::Frame { header, message } = request.into_inner();
+        self.admit(header.as_ref())?;
+        live_channel::answer(&self.0, message).map(Response::new)
+    }
+
     type FetchSnapshotStream = SnapshotStream;
 
     async fn fetch_snapshot(

@@ -119,6 +119,7 @@ fn assemble(
         health,
         warnings: OnceLock::new(),
         publisher: OnceLock::new(),
+        responder: OnceLock::new(),
     })
 }
 

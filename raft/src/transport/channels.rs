@@ -33,7 +33,7 @@ pub(crate) enum Purpose {
     Raft,
     /// Forwarded commands, status, bootstrap and membership.
     Requests,
-    /// Snapshots.
+    /// Snapshots, and the saved blocks of engines.
     Bulk,
     /// Live state.
     Live,

@@ -5,6 +5,7 @@
 use crate::runtime::Runtime;
 use crate::write::error::{ProposeError, ProposeResult, SubmitError};
 use crate::write::in_flight::InFlight;
+use crate::write::linger::{FOLLOWER_LINGER, are_engine_reports, linger};
 use prefixd_index::command::{Batch, Command};
 use std::collections::VecDeque;
 use std::future::Future;
@@ -71,6 +72,10 @@ impl ForwardTask {
         let mut waiting: VecDeque<Item> = VecDeque::new();
         let mut in_flight = InFlight::new(IN_FLIGHT);
         while in_flight.wait(&mut self.queue, |item| waiting.push_back(item)).await {
+            let are_reports = !waiting.is_empty() && waiting.iter().all(|item| are_engine_reports(&item.batches));
+            if in_flight.count() == 0 && are_reports {
+                linger(&*forwarder, FOLLOWER_LINGER, &mut self.queue, |item| waiting.push_back(item)).await;
+            }
             while in_flight.has_room()
                 && in_flight.is_large_enough(waiting.iter().map(|item| item.bytes).sum())
                 && let Some(call) = take(&mut waiting, self.call_bytes)

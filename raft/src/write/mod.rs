@@ -10,6 +10,7 @@ pub(crate) mod error;
 pub(crate) mod forwarding;
 pub(crate) mod in_flight;
 pub(crate) mod ingest_queue;
+mod linger;
 pub(crate) mod path;
 pub(crate) mod proposer;
 pub(crate) mod routing;

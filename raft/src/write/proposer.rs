@@ -1,6 +1,6 @@
 //! The leader's side of a write: gives commands their timestamp and joins them into log entries of limited size.
 //! Commands only wait to be joined while another entry is in flight. So an idle cluster commits as fast as its
-//! disks, and a busy one writes large entries.
+//! disks, and a busy one writes large entries. Reports of engines are the exception (`linger`).
 
 use crate::entry_codec;
 use crate::node_status::Histogram;
@@ -8,6 +8,7 @@ use crate::runtime::Runtime;
 use crate::types::{Proposal, Reply};
 use crate::write::error::{CommittedCommand, ProposeError, ProposeResult, SubmitError};
 use crate::write::in_flight::InFlight;
+use crate::write::linger::{LEADER_LINGER, are_engine_reports, linger};
 use openraft::RaftTypeConfig;
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::storage::RaftStateMachine;
@@ -102,6 +103,10 @@ impl EntryBatch {
         self.items.first().is_some_and(|item| matches!(item.command, Command::Deltas(_)))
     }
 
+    fn has_only_engine_reports(&self) -> bool {
+        self.items.iter().all(|item| matches!(&item.command, Command::Deltas(batches) if are_engine_reports(batches)))
+    }
+
     /// Joins the commands into one.
     fn into_command(self) -> Option<(Command, Vec<oneshot::Sender<ProposeResult>>)> {
         let mut replies = Vec::with_capacity(self.items.len());
@@ -123,6 +128,10 @@ impl ProposerTask {
         let mut batches: VecDeque<EntryBatch> = VecDeque::new();
         let mut in_flight = InFlight::new(IN_FLIGHT);
         while in_flight.wait(&mut self.queue, |item| add_to_batch(&mut batches, item, self.entry_bytes)).await {
+            if in_flight.count() == 0 && batches.len() == 1 && batches.iter().all(EntryBatch::has_only_engine_reports) {
+                let take = |item| add_to_batch(&mut batches, item, self.entry_bytes);
+                linger(&*node, LEADER_LINGER, &mut self.queue, take).await;
+            }
             while self.may_send(&batches, &in_flight) {
                 let Some(batch) = batches.pop_front() else { break };
                 let (bytes, stamp_us) = (batch.bytes, node.timestamp().await);

@@ -1,9 +1,11 @@
-//! Protocols in which gateways call the router. Each front only converts messages; every decision is in
+//! Protocols in which gateways call the router, and the proxy for clients. Each front only converts messages; every decision is in
 //! [`crate::router`].
 
 pub mod authorize;
 pub mod ext_proc;
 mod http_errors;
+pub mod proxy;
+mod response_id;
 pub mod route;
 pub mod sglang;
 mod tickets;

@@ -61,7 +61,7 @@ async fn route(
     let tenant = names.tenant.as_deref().unwrap_or(&api.tenant);
     let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let authorization = match (api.authorize)(&headers, tenant) {
-        Ok(Credential::TenantToken) => None,
+        Ok(Credential::TenantToken | Credential::ForeignToken) => None,
         Ok(Credential::Other) => header(AUTHORIZATION.as_str()).map(Arc::from),
         Err(status) => return unauthorized(&status),
     };
@@ -73,6 +73,7 @@ async fn route(
         // Proxies pass a client's headers on by default, but not its query.
         pool: query.iter().flat_map(|query| query.split('&')).find_map(|pair| pair.strip_prefix("pool=")),
         subset: subset.as_ref(),
+        excluded: &[],
         path: header("x-prefixd-path").unwrap_or_default(),
         body: &body,
         body_bytes: header(CONTENT_LENGTH.as_str()).and_then(|length| length.parse().ok()).unwrap_or(0),

@@ -45,6 +45,18 @@ impl Default for EngineConfig {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StaticPools(pub(crate) BTreeMap<String, Vec<BaseUrl>>);
 
+impl StaticPools {
+    /// The URLs of all pools.
+    pub fn urls(&self) -> impl Iterator<Item = &BaseUrl> {
+        self.0.values().flatten()
+    }
+
+    /// True if there is no pool.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
 impl FromStr for StaticPools {
     type Err = String;
 

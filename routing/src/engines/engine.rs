@@ -40,6 +40,8 @@ struct State {
     shared_condition: Condition,
     /// The engine's `/v1/models`, and when it was read.
     models: Option<(Vec<ServedModel>, Instant)>,
+    /// The list of a process that has ended.
+    former_models: Option<Vec<ServedModel>>,
     models_asked_at: Option<Instant>,
     needs_key: bool,
     is_asleep: bool,
@@ -142,6 +144,16 @@ impl Engine {
         })
     }
 
+    /// Whether the engine served a name before it went down; `None` if that isn't known.
+    pub(crate) fn served_before(&self, name: &str) -> Option<bool> {
+        Some(self.state.lock().former_models.as_ref()?.iter().any(|model| model.id == name))
+    }
+
+    /// All names that the engine serves; `None` if they aren't known.
+    pub(crate) fn model_names(&self) -> Option<Vec<String>> {
+        Some(self.state.lock().models.as_ref()?.0.iter().map(|model| model.id.clone()).collect())
+    }
+
     /// First name of the engine's base model, if it is known.
     pub(crate) fn base_model(&self) -> Option<String> {
         let state = self.state.lock();
@@ -240,7 +252,8 @@ impl Engine {
         self.update(|state| {
             if found == Condition::Unreachable {
                 // The next process at this address may have another model.
-                (state.models, state.models_asked_at, state.metrics_asked_at) = (None, None, None);
+                state.former_models = state.models.take().map(|(models, _)| models).or(state.former_models.take());
+                (state.models_asked_at, state.metrics_asked_at) = (None, None);
                 state.paths.clear();
             }
             let found = if found == Condition::Healthy && state.is_asleep { Condition::Asleep } else { found };

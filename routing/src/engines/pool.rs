@@ -8,6 +8,7 @@ use crate::pick::{LoadReport, Role};
 use prefixd_index::engine::{EngineState, EngineStatus, RegisteredEngine};
 use prefixd_index::sgl_router;
 use prefixd_net::BaseUrl;
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,6 +67,10 @@ pub struct Replica {
     pub(crate) model: Option<(Arc<RegisteredModel>, usize)>,
     adapters: Vec<String>,
     pub(crate) reports: Reports,
+    /// True if a node has registered it, not a sidecar.
+    pub(crate) is_followed: bool,
+    /// Cluster time of its latest report or heartbeat; 0 if there is none.
+    pub(crate) last_report_us: u64,
     /// Its latest load, however old.
     pub(crate) load: Option<LoadReport>,
 }
@@ -77,6 +82,14 @@ pub(super) struct Registered {
     pub(super) last_report_us: u64,
     pub(super) url: BaseUrl,
     pub(super) engine: Arc<Engine>,
+}
+
+impl Registered {
+    /// True if a node has registered it. Nodes use the engine's URL as the replica id, and sidecars a name.
+    fn is_followed(&self) -> bool {
+        let registration = &self.record.registration;
+        registration.id.replica.starts_with(&registration.info.address)
+    }
 }
 
 impl Reports {
@@ -116,15 +129,19 @@ impl Replica {
             model: None,
             adapters: Vec::new(),
             reports: Reports::None,
+            is_followed: false,
+            last_report_us: 0,
             load: None,
         }
     }
 
     /// Creates the replicas of one model. `loads` has their load reports by replica id.
     pub(super) fn of_model(mut all: Vec<Registered>, loads: &HashMap<Arc<str>, LoadReport>) -> Vec<Arc<Self>> {
-        // A pod that got the address of an earlier one has another replica id.
+        // A sidecar takes precedence over a node. A pod that got the address of an earlier one has another replica id.
         let place = |one: &Registered| (one.engine.address, one.record.registration.info.rank);
-        all.sort_by_key(|one| (place(one), std::cmp::Reverse(one.last_report_us)));
+        all.sort_by_key(|one| {
+            (place(one), one.reports == Reports::None, one.is_followed(), Reverse(one.last_report_us))
+        });
         all.dedup_by_key(|one| place(one));
         // The reporting engine that registered first decides what a block is.
         let with_blocks = all.iter().filter(|one| one.record.registration.info.block_tokens > 0);
@@ -140,7 +157,10 @@ impl Replica {
         let ranks = all.chunk_by(|a, b| a.engine.address == b.engine.address);
         let has_ranks: Vec<bool> = ranks.flat_map(|ranks| std::iter::repeat_n(ranks.len() > 1, ranks.len())).collect();
         let replica = |(position, (one, has_ranks)): (usize, (Registered, bool))| {
-            let Registered { record, reports, url, engine, .. } = one;
+            let is_followed = one.is_followed();
+            let Registered { record, reports, last_report_us, url, engine } = one;
+            // A node that stops following an engine says nothing about the engine itself.
+            let reports = if is_followed && reports == Reports::Draining { Reports::None } else { reports };
             let (id, info) = (record.registration.id.replica, record.registration.info);
             Arc::new(Self {
                 load: loads.get(id.as_str()).copied(),
@@ -160,6 +180,8 @@ impl Replica {
                 model: Some((Arc::clone(&model), position)),
                 adapters: info.adapters,
                 reports,
+                is_followed,
+                last_report_us,
             })
         };
         all.into_iter().zip(has_ranks).enumerate().map(replica).collect()
@@ -183,6 +205,11 @@ impl Replica {
             Some(_) if self.adapters.iter().any(|adapter| adapter == name) => Some(Serves::Adapter),
             Some(_) => Some(Serves::No),
         })
+    }
+
+    /// Like [`Replica::serves`], but for an engine that is down, what it served before.
+    pub(crate) fn has_served(&self, name: &str) -> Option<bool> {
+        self.serves(name).map(|serves| serves != Serves::No).or_else(|| self.engine.served_before(name))
     }
 
     /// False if both the sidecar and the engine have gone, as after scaling down.

@@ -9,10 +9,10 @@ use serde_json::json;
 use std::time::Duration;
 
 /// Timeout for a page that takes no work.
-const TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
 const CANARY_TIMEOUT: Duration = Duration::from_secs(4);
 /// Largest list of models, and largest metrics page. An engine chooses their size, and may belong to a tenant.
-const MAX_MODELS_BYTES: usize = 1 << 20;
+pub(crate) const MAX_MODELS_BYTES: usize = 1 << 20;
 const MAX_METRICS_BYTES: usize = 4 << 20;
 
 /// Requests to one engine.

@@ -2,11 +2,13 @@
 
 use crate::ReadIndex;
 use crate::engines::config::EngineConfig;
+use crate::engines::pool::Reports;
 use crate::engines::tenant::Tenant;
 use crate::engines::watch::watch;
 use crate::metrics::RouterMetrics;
 use crate::outbox::Outbox;
 use parking_lot::RwLock;
+use prefixd_net::BaseUrl;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,6 +16,17 @@ use tokio::runtime::Handle;
 
 /// Time without a request after which a tenant is no longer watched, unless it is the gateway tenant.
 const IDLE_LIMIT: Duration = Duration::from_secs(600);
+
+/// Who reports the cache of an engine.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum ReportedBy {
+    /// Nobody has recently.
+    Nobody,
+    /// A node, which was last heard this long ago.
+    Node(Duration),
+    /// A sidecar, or one that has just said that the engine leaves.
+    Sidecar,
+}
 
 /// Engines of all tenants that have requests.
 pub struct PoolRegistry {
@@ -47,6 +60,23 @@ impl PoolRegistry {
     /// Starts to watch the engines of the gateway tenant, so that their health is known before the first request.
     pub fn watch_gateway_tenant(&self) {
         self.watched(&self.config.gateway_tenant);
+    }
+
+    /// The engines in the operator's pools, each with who reports it.
+    pub fn listed_engines(&self) -> HashMap<BaseUrl, ReportedBy> {
+        let Some(tenant) = self.tenant(&self.config.gateway_tenant) else { return HashMap::new() };
+        let (pools, now_us, mut all) = (tenant.pools(), (self.index)().now_us, HashMap::new());
+        for replica in pools.defined.values().flatten() {
+            let by = all.entry(replica.engine.url.clone()).or_insert(ReportedBy::Nobody);
+            *by = match (*by, replica.reports, replica.is_followed) {
+                (_, Reports::Current | Reports::Draining, false) => ReportedBy::Sidecar,
+                (ReportedBy::Nobody, Reports::Current, true) => {
+                    ReportedBy::Node(Duration::from_micros(now_us.saturating_sub(replica.last_report_us)))
+                }
+                (by, ..) => by,
+            };
+        }
+        all
     }
 
     /// Engines of a tenant, for a request. A tenant without engines takes no memory.

@@ -20,6 +20,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tower::retry::budget::TpsBudget;
 
 /// Minimum interval between refreshes of the pools. It grows with the number of replicas, to limit the CPU time.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
@@ -33,6 +34,10 @@ const MODELS_WAIT: Duration = Duration::from_millis(300);
 const MODELS_INTERVAL: Duration = Duration::from_millis(50);
 const MODELS_INTERVAL_PER_ENGINE: Duration = Duration::from_millis(5);
 const MODELS_CONCURRENCY: usize = 32;
+/// The retry budget: a share of the requests within the window, and a fixed rate in addition.
+const RETRY_WINDOW: Duration = Duration::from_secs(10);
+const RETRY_SHARE: f32 = 0.2;
+const MIN_RETRIES_PER_SECOND: u32 = 10;
 
 /// Engines of a tenant.
 pub(crate) struct Tenant {
@@ -43,6 +48,8 @@ pub(crate) struct Tenant {
     pub(crate) accuracy: Mutex<Accuracy>,
     /// Client for the calls that requests wait for.
     pub(crate) client: HttpClient,
+    /// Retries that the proxy may still make.
+    pub(crate) retries: TpsBudget,
     /// Requests by model and replica id, for the replicas that exist.
     pub(crate) requests: Mutex<HashMap<ModelReplica, u64>>,
     /// Time of the last request.
@@ -76,6 +83,11 @@ pub(crate) struct Pools {
 }
 
 impl Pools {
+    /// The members of all pools. A replica may come more than once.
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<Replica>> {
+        self.registered.iter().chain(self.defined.values().flatten())
+    }
+
     /// True if the index has the block of an adapter for the replica with a key.
     fn has_block(&self, index: &IndexView, key: &str, adapter: &str, block: u64) -> bool {
         let Some((model, position)) = self.by_key.get(key).and_then(|replica| replica.model.as_ref()) else {
@@ -93,6 +105,7 @@ impl Tenant {
             responses: StoredResponses::default(),
             accuracy: Mutex::default(),
             client: HttpClient::default(),
+            retries: TpsBudget::new(RETRY_WINDOW, MIN_RETRIES_PER_SECOND, RETRY_SHARE),
             requests: Mutex::default(),
             used_at: Mutex::default(),
             hosts: Hosts::default(),
@@ -246,8 +259,7 @@ impl Tenant {
 
         let mut named = self.named.lock();
         named.retain(|_, (_, named_at)| named_at.elapsed() < NAMED_LIMIT);
-        let in_pools = pools.registered.iter().chain(pools.defined.values().flatten());
-        let all: Vec<&Arc<Replica>> = in_pools.chain(named.values().map(|(replica, _)| replica)).collect();
+        let all: Vec<&Arc<Replica>> = pools.all().chain(named.values().map(|(replica, _)| replica)).collect();
         let addresses: HashSet<SocketAddr> = all.iter().map(|replica| replica.engine.address).collect();
         self.engines.lock().retain(|address, _| addresses.contains(address));
         let ids: HashSet<(&str, &str)> =

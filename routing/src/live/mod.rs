@@ -70,6 +70,16 @@ impl Live {
         self.synced.clone()
     }
 
+    /// Ids of the other nodes whose state this one receives.
+    pub fn peers(&self) -> Vec<u64> {
+        self.peers.ids()
+    }
+
+    /// Position of this node among these, in an order that depends on a name and is the same on all nodes.
+    pub fn rank(&self, name: &str) -> usize {
+        self.peers.rank(name)
+    }
+
     /// Serves a subscriber: returns the state of this node, its updates, and the answers to the subscriber's requests. The
     /// stream ends when the requests do, or when the subscriber has fallen behind.
     pub fn serve(&self, requests: Frames) -> Frames {

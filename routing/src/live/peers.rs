@@ -69,12 +69,28 @@ impl Peers {
 
     /// The owner of a tenant's model, by rendezvous hashing among the nodes that answer; `None` if it is this node.
     pub(super) fn owner(&self, tenant: &str, model: &str) -> Option<Arc<Peer>> {
-        let key = xxh3_64_with_seed(model.as_bytes(), xxh3_64_with_seed(tenant.as_bytes(), 0));
-        let (members, weight) = (self.members.read(), |id: u64| xxh3_64_with_seed(&id.to_be_bytes(), key));
+        let (members, weight) = (self.members.read(), weights(tenant, model));
         let answering = members.synced.iter().filter(|(_, peer)| peer.answers());
         let (id, peer) = answering.max_by_key(|(id, _)| weight(**id))?;
         (weight(*id) > weight(members.own_id)).then(|| Arc::clone(peer))
     }
+
+    /// Number of subscribed nodes that come before this one for a name, by rendezvous hashing.
+    pub(super) fn rank(&self, name: &str) -> usize {
+        let (members, weight) = (self.members.read(), weights("", name));
+        members.synced.keys().filter(|id| weight(**id) > weight(members.own_id)).count()
+    }
+
+    /// Ids of the subscribed nodes.
+    pub(super) fn ids(&self) -> Vec<u64> {
+        self.members.read().synced.keys().copied().collect()
+    }
+}
+
+/// The weight of each node id for a name.
+fn weights(tenant: &str, name: &str) -> impl Fn(u64) -> u64 {
+    let key = xxh3_64_with_seed(name.as_bytes(), xxh3_64_with_seed(tenant.as_bytes(), 0));
+    move |id| xxh3_64_with_seed(&id.to_be_bytes(), key)
 }
 
 impl Peer {

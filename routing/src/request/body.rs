@@ -13,9 +13,11 @@ use tokio::time::Instant;
 /// Longest body that is read for the choice.
 pub(crate) const MAX_BYTES: usize = 10 << 20;
 /// Longest body that is read to its end.
-const MAX_DISCARDED_BYTES: usize = 64 << 20;
+pub(crate) const MAX_RECEIVED_BYTES: usize = 64 << 20;
 /// Pieces below this size are copied, since they would keep the gateway's whole message in memory.
 const MIN_SHARED_BYTES: usize = 4 << 10;
+/// Memory of a piece, however short it is.
+const PIECE_BYTES: usize = 64;
 /// Time after which an unfinished body must give its memory back if that is scarce, and how often this is checked.
 const STALL_LIMIT: Duration = Duration::from_secs(1);
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -44,7 +46,7 @@ impl RequestBody {
     /// takes longer than the timeout.
     pub(crate) async fn receive(mut self, mut body: Body, timeout: Duration) -> Option<Self> {
         let received = async {
-            while self.bytes <= MAX_DISCARDED_BYTES {
+            while self.bytes <= MAX_RECEIVED_BYTES {
                 match self.unless_stalled(body.frame()).await {
                     Some(Some(Ok(frame))) => _ = frame.into_data().map(|piece| self.push(piece)),
                     Some(_) => break,
@@ -62,7 +64,7 @@ impl RequestBody {
     /// Adds a piece. Returns false if the body can't be read for the choice.
     pub(crate) fn push(&mut self, piece: Bytes) -> bool {
         self.bytes += piece.len();
-        self.is_readable &= self.held.grow(piece.len()) && self.bytes <= MAX_BYTES;
+        self.is_readable &= self.held.grow(piece.len().max(PIECE_BYTES)) && self.bytes <= MAX_BYTES;
         self.pieces.push(if piece.len() < MIN_SHARED_BYTES { Bytes::copy_from_slice(&piece) } else { piece });
         self.is_readable
     }
@@ -88,6 +90,16 @@ impl RequestBody {
     /// The pieces that are held.
     pub(crate) fn pieces(&self) -> &[Bytes] {
         &self.pieces
+    }
+
+    /// True if the memory for the bodies of the tenant is scarce.
+    pub(crate) fn is_memory_scarce(&self) -> bool {
+        self.held.is_scarce()
+    }
+
+    /// The pieces, and the memory that they count as.
+    pub(crate) fn into_pieces(self) -> (Vec<Bytes>, HeldBytes) {
+        (self.pieces, self.held)
     }
 
     /// Removes all pieces, and gives their memory back.

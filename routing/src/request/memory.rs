@@ -39,6 +39,14 @@ impl HeldBytes {
         Self::new(self.memory.clone(), Arc::clone(&self.tenant))
     }
 
+    pub(crate) fn tenant(&self) -> &Arc<str> {
+        &self.tenant
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Adds bytes. Returns false if the tenant may not hold that much.
     pub(crate) fn grow(&mut self, bytes: usize) -> bool {
         let is_added = self.memory.0.lock().add_within_share(&self.tenant, bytes, MAX_HELD_BYTES);

@@ -10,6 +10,7 @@ mod digest;
 mod fields;
 pub(crate) mod memory;
 mod messages;
+pub(crate) mod model_field;
 pub(crate) mod parse;
 pub(crate) mod prompt;
 mod responses;

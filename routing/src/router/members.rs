@@ -28,9 +28,11 @@ pub(super) fn members(
         return Err(Reason::UnknownPool);
     }
     let all = defined.unwrap_or(&pools.registered);
-    let allowed = all.iter().filter(|replica| subset.is_none_or(|subset| subset.contains(replica.engine.address)));
-    let mut replicas: Replicas = allowed.cloned().collect();
     let trusted = subset.filter(|subset| subset.is_trusted && defined.is_none());
+    // Nodes register the members of named pools, which doesn't put them into the default one.
+    let all = all.iter().filter(|replica| defined.is_some() || trusted.is_some() || !replica.is_followed);
+    let allowed = all.clone().filter(|replica| subset.is_none_or(|subset| subset.contains(replica.engine.address)));
+    let mut replicas: Replicas = allowed.cloned().collect();
     if let Some(subset) = trusted.filter(|subset| {
         replicas.len() != subset.addresses.len() + subset.hosts.len() || replicas.iter().any(|one| one.rank.is_some())
     }) {
@@ -47,7 +49,7 @@ pub(super) fn members(
     if !are_listed && freshness == Freshness::Stale {
         return Err(Reason::StaleIndex);
     }
-    match (replicas.is_empty(), all.is_empty()) {
+    match (replicas.is_empty(), all.clone().next().is_none()) {
         (false, _) => Ok(Members { replicas, are_listed }),
         (true, false) => Err(Reason::NoneAllowed),
         (true, true) => Err(Reason::NoEngine),

@@ -6,9 +6,10 @@
 //! 4. Match its blocks in the index (`select`), and have the owner of the model pick a replica ([`crate::live`]).
 //! 5. Follow the request to its end (`ticket`).
 //!
-//! If a step fails, the choice is made without its result, or left to the gateway. [`Reason::refusal_status`] has the
+//! If a step fails, the choice is made without its result, or left to the gateway; the proxy has `destination` for that. [`Reason::refusal_status`] has the
 //! only cases in which a request is refused.
 
+pub(crate) mod destination;
 mod members;
 mod report;
 pub mod route;
@@ -44,6 +45,7 @@ use prefixd_proto::engine::{Ancestors, FindAncestorsRequest, FindAncestorsRespon
 use route::{Route, reason_of};
 use select::{Candidates, Matches};
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use ticket::Ticket;
 use tokio::runtime::Handle;
@@ -55,6 +57,8 @@ pub(crate) struct RouteRequest<'a> {
     /// Name of the pool; `None` for the default one.
     pub(crate) pool: Option<&'a str>,
     pub(crate) subset: Option<&'a Subset>,
+    /// Engines that have already failed this request.
+    pub(crate) excluded: &'a [SocketAddr],
     /// Path of the request; empty if it is unknown.
     pub(crate) path: &'a str,
     pub(crate) body: &'a RequestBody,
@@ -141,7 +145,7 @@ impl Router {
     }
 
     /// Metrics of the choices.
-    pub fn metrics(&self) -> &RouterMetrics {
+    pub fn metrics(&self) -> &Arc<RouterMetrics> {
         &self.metrics
     }
 
@@ -207,7 +211,19 @@ impl Router {
 
     /// Chooses the engine for a request, or says why there is none.
     pub(crate) async fn route(&self, request: &RouteRequest<'_>) -> Result<Route, Reason> {
-        let route = self.choose(request).await.map_err(|reason| match reason {
+        let prompt = request.body.parse(request.path).await;
+        let model = prompt.as_ref().map_or("", |prompt| &prompt.model);
+        self.route_parsed(request, prompt.as_ref(), model).await
+    }
+
+    /// Like [`Router::route`], for a body that has been parsed. `model` is empty if the request is not known to name one.
+    async fn route_parsed(
+        &self,
+        request: &RouteRequest<'_>,
+        prompt: Option<&Arc<Prompt>>,
+        model: &str,
+    ) -> Result<Route, Reason> {
+        let route = self.choose(request, prompt, model).await.map_err(|reason| match reason {
             Reason::NoEngine | Reason::NoneAllowed | Reason::UnknownModel
                 if self.index().freshness == Freshness::Starting =>
             {
@@ -252,30 +268,34 @@ impl Router {
         candidates.route(&sequences, &request, self.live.choose_here(&candidates.tenant, &request, &described), None)
     }
 
-    async fn choose(&self, request: &RouteRequest<'_>) -> Result<Route, Reason> {
+    async fn choose(
+        &self,
+        request: &RouteRequest<'_>,
+        prompt: Option<&Arc<Prompt>>,
+        name: &str,
+    ) -> Result<Route, Reason> {
         if request.subset.is_some_and(|subset| subset.is_empty) {
             return Err(Reason::EmptyPool);
         }
         let tenant = self.pools.tenant(request.tenant).ok_or(Reason::NoEngine)?;
-        let prompt = request.body.parse(request.path).await;
         let body_bytes = request.body.len().max(request.body_bytes);
-        let is_other = prompt.as_ref().is_some_and(|prompt| prompt.api == Api::Other);
+        let is_other = prompt.is_some_and(|prompt| prompt.api == Api::Other);
         let without_prompt = if body_bytes == 0 || is_other { Reason::NoPrompt } else { Reason::UnknownBody };
         let mut members = members(&tenant, request.pool, request.subset, self.index().freshness)?;
-        let is_stored = narrow_to_stored_response(&tenant, &mut members, request, prompt.as_deref()).await;
-        let name = prompt.as_ref().map_or("", |prompt| prompt.model.as_str());
-        let serving = match name {
+        let is_stored = narrow_to_stored_response(&tenant, &mut members, request, prompt.map(|prompt| &**prompt)).await;
+        let mut serving = match name {
             "" if filter::have_one_model(&members.replicas) || body_bytes == 0 && members.are_listed => {
                 Serving::any(members.replicas)
             }
-            "" if prompt.as_ref().is_some_and(|prompt| prompt.api != Api::Unknown) => return Err(Reason::UnknownModel),
+            "" if prompt.is_some_and(|prompt| prompt.api != Api::Unknown) => return Err(Reason::UnknownModel),
             "" => return Err(without_prompt),
             name => find_model(&tenant, &members.replicas, name, request).await.ok_or(Reason::UnknownModel)?,
         };
+        serving.replicas.retain(|replica| !request.excluded.contains(&replica.engine.address));
         let are_ready = request.subset.is_some_and(|subset| subset.is_trusted);
         let candidates = self.candidates(tenant, serving, name, are_ready)?;
         let mut route = match prompt.filter(|prompt| !prompt.sequences.is_empty()) {
-            Some(prompt) => self.pick(&candidates, &prompt, request).await?,
+            Some(prompt) => self.pick(&candidates, prompt, request).await?,
             None => {
                 let unknown = [Matches::none(Known::of_size(body_bytes))];
                 let route = self.select(&candidates, &unknown, rand::random(), request).await?;

@@ -2,6 +2,7 @@
 
 use crate::Reason;
 use crate::engines::health::Condition;
+use crate::engines::pool::Replica;
 use crate::pick::Work;
 use crate::router::Router;
 use crate::tokenize::check::TokenizerState;
@@ -47,12 +48,28 @@ impl Router {
         all
     }
 
+    /// Tenant, address, model and condition of the engines in the operator's pools that nobody has registered.
+    pub fn unregistered_engines(&self) -> Vec<(Arc<str>, SocketAddr, String, Condition)> {
+        let mut all = BTreeSet::new();
+        for tenant in self.pools.tenants() {
+            for Replica { engine, .. } in tenant.pools().all().map(|one| &**one).filter(|one| one.model.is_none()) {
+                all.insert((
+                    Arc::clone(&tenant.name),
+                    engine.address,
+                    engine.base_model().unwrap_or_default(),
+                    engine.condition(),
+                ));
+            }
+        }
+        all.into_iter().collect()
+    }
+
     /// Tenant, replica id and work of each replica in a pool, as this node's ledgers have it.
     pub fn work(&self) -> BTreeMap<(Arc<str>, Arc<str>), Work> {
         let (mut all, now_us) = (BTreeMap::new(), self.index().now_us);
         for tenant in self.pools.tenants() {
             let (pools, mut ledger) = (tenant.pools(), tenant.ledger.lock());
-            for replica in pools.registered.iter().chain(pools.defined.values().flatten()) {
+            for replica in pools.all() {
                 all.insert((Arc::clone(&tenant.name), Arc::clone(&replica.id)), ledger.work(now_us, &replica.key));
             }
         }

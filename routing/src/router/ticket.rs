@@ -21,6 +21,8 @@ pub(crate) struct Ticket {
     state: State,
     /// When the state was entered.
     since: Instant,
+    /// True if dropping the ticket cancels the request at its engine.
+    cancels: bool,
 }
 
 #[derive(Copy, Clone, PartialEq, Eq)]
@@ -39,7 +41,13 @@ impl Ticket {
         let (booked, engine, since) = (route.booked.clone(), Arc::clone(&route.replica.engine), Instant::now());
         booked.update(&Progress::Followed);
         engine.health().record_request(authorization.as_ref(), since);
-        Self { booked, engine, authorization, metrics, state: State::Sent, since }
+        Self { booked, engine, authorization, metrics, state: State::Sent, since, cancels: false }
+    }
+
+    /// Marks the ticket of a caller that holds the connection to the engine, so that the request ends with the ticket.
+    pub(crate) fn cancelling(mut self) -> Self {
+        self.cancels = true;
+        self
     }
 
     /// Records the status of the response. A gateway that couldn't connect, or had to try another engine, gives 502.
@@ -100,13 +108,16 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
+        let (is_waiting, is_early) =
+            (matches!(self.state, State::Sent | State::Accepted), self.since.elapsed() < MIN_WAIT);
         match self.state {
-            State::Sent | State::Accepted if self.since.elapsed() < MIN_WAIT => {
-                self.booked.update(&Progress::Unfollowed);
-                self.engine.health().stop_waiting();
-            }
-            State::Sent | State::Accepted | State::Answered => self.booked.update(&Progress::Ended),
             State::Complete | State::Failed => {}
+            _ if is_waiting && self.cancels => self.booked.update(&Progress::Rejected),
+            _ if is_waiting && is_early => self.booked.update(&Progress::Unfollowed),
+            _ => self.booked.update(&Progress::Ended),
+        }
+        if is_waiting && is_early {
+            self.engine.health().stop_waiting();
         }
     }
 }

@@ -56,8 +56,10 @@ pub struct Verdict {
 /// Engines by what they report.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub struct EngineCounts {
-    /// All that are known.
+    /// All that the index knows.
     pub total: usize,
+    /// Further ones in the pools, which are routed by conversation and load.
+    pub without_events: usize,
     /// Those that don't report any more.
     pub silent: usize,
     /// Those that said that they stop.
@@ -173,13 +175,23 @@ impl Verdict {
 
     /// Returns the worse of this verdict and the problems of the engines.
     pub fn with_engines(self, engines: &EngineCounts) -> Self {
-        let EngineCounts { total, silent, leaving, conflicting } = *engines;
+        let EngineCounts { total, without_events, silent, leaving, conflicting } = *engines;
         let reporting = total.saturating_sub(silent + leaving);
         // Without reports, the reason why there are none comes first.
         let found = if self.level == Level::Degraded && total == 0 {
             return self;
+        } else if total == 0 && without_events > 0 {
+            if self.level != Level::Ok {
+                return self;
+            }
+            let summary = format!("{}, and engines are chosen by conversation and load", self.summary);
+            return Self {
+                summary,
+                next_step: "start them with --kv-events-config to make the predictions exact".into(),
+                ..self
+            };
         } else if total == 0 {
-            let next_step = "connect one with `prefixd sidecar`";
+            let next_step = "list one in --engines, or connect it with `prefixd sidecar`";
             Self::new(Level::NoHints, "No engine has reported its cache yet", "there is nothing to look up", next_step)
         } else if leaving == total {
             let summary = format!("all {total} engines have said that they stop");
@@ -331,7 +343,13 @@ mod tests {
 
     #[test]
     fn the_worst_problem_wins() {
-        let counts = |total, silent, leaving, conflicting| EngineCounts { total, silent, leaving, conflicting };
+        let counts = |total, silent, leaving, conflicting| EngineCounts {
+            total,
+            silent,
+            leaving,
+            conflicting,
+            without_events: 0,
+        };
         for (members, engines, title, explanation) in [
             ("n0+ n1+ n2+", counts(9, 0, 1, 0), "All is well", "3 of 3 voters answer, n0 leads, 8 engines report."),
             (

@@ -28,7 +28,8 @@ impl clap::Args for ServeArgs {
             .long("check")
             .action(ArgAction::SetTrue)
             .help("Validate the configuration, print it with the source of each value, and exit");
-        SPECS.iter().fold(command.arg(config).arg(check), |command, spec| command.arg(argument(spec)))
+        let command = SPECS.iter().fold(command, |command, spec| command.arg(argument(spec)));
+        command.arg(config).arg(check).after_help("`prefixd serve --help` lists all settings.")
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -69,13 +70,16 @@ impl ServeArgs {
     }
 }
 
+/// The flag of a setting. `-h` shows only those of the first group.
 fn argument(spec: &SettingSpec) -> Arg {
     let default = if (spec.default)().is_empty() { String::new() } else { format!(" [default: {}]", (spec.default)()) };
-    let argument = Arg::new(spec.key).long(spec.flag()).help_heading(spec.group).help(format!(
-        "{}{default} [env: {}=]",
-        spec.help,
-        spec.variable()
-    ));
+    let summary = spec.help.split_once(". ").map_or(spec.help, |(first, _)| first).trim_end_matches('.');
+    let argument = Arg::new(spec.key)
+        .long(spec.flag())
+        .help_heading(spec.group)
+        .hide_short_help(spec.group != SPECS[0].group)
+        .help(format!("{summary}{default}"))
+        .long_help(format!("{}{default} [env: {}=]", spec.help, spec.variable()));
     if spec.switch {
         let values = PossibleValuesParser::new(["true", "false"]);
         return argument

@@ -19,6 +19,11 @@ use raw::{RawSetting, RawSettings};
 use settings::SPECS;
 pub use settings::Settings;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// Default of `--stop-timeout`: the time that a node may take to stop, and the longer one with a proxy to drain.
+pub const NODE_STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const PROXY_STOP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A valid configuration.
 #[derive(Clone, Debug)]
@@ -111,6 +116,12 @@ impl Config {
         let policy_file =
             policy_file.map_err(|error| ConfigError::Problems(vec![Problem::new("policy_file", &error)]))?;
         Ok(Self { settings, bootstrap: resolved.bootstrap, node_name: resolved.node_name, policy_file, raw })
+    }
+
+    /// Time limit for a graceful shutdown: the setting, or its default for this configuration.
+    pub fn stop_timeout(&self) -> Duration {
+        let default = if self.settings.proxy_addr.is_some() { PROXY_STOP_TIMEOUT } else { NODE_STOP_TIMEOUT };
+        self.settings.stop_timeout.unwrap_or(default)
     }
 
     /// True if a node with an empty data directory would join its peers, and never create a cluster beside theirs.

@@ -84,36 +84,48 @@ const NONE: Duration = Duration::ZERO;
 const MAX: u64 = u64::MAX;
 
 settings! {
-    "Node" {
+    "Common" {
+        #[doc = "Engines, as [POOL=]URL separated by commas, such as `http://gpu1:8000,canary=http://canary.svc:8000`. A host name stands for all its addresses. The nodes follow the KV events of those that have no sidecar. Items without a name form the pool of requests that name none; without such items, that pool is the gateway's subset, or else the engines with sidecars."]
+        engines: StaticPools = "", parse::pools;
+        #[doc = "HTTP address that clients use as their OpenAI or Anthropic base URL. The node passes each request to the best engine. Off by default."]
+        proxy_addr: Option<SocketAddr> = "", parse::optional(parse::bind_addr);
+        #[doc = "File with the API key of the engines, for the node's own requests and for proxied ones with a tenant token. Unset: the node uses the key of the request that it routes, and can't follow engines that need one."]
+        engine_key_file: Option<PathBuf> = "", parse::optional(parse::path);
         #[doc = "Directory of this node's identity, log and snapshots."]
         data_dir: PathBuf = "./prefixd-data", parse::path;
-        #[doc = "Name of this node in the cluster. Default: the host name if --peers is set, otherwise \"prefixd\"."]
-        node_name: Option<String> = "", parse::optional(parse::member_name);
         #[doc = "All members including this node, as name=host:port,… with the address of each node port."]
         peers: Vec<Peer> = "", parse::peers;
+        #[doc = "Name of this node in the cluster. Default: the host name if --peers is set, otherwise \"prefixd\"."]
+        node_name: Option<String> = "", parse::optional(parse::member_name);
+        #[doc = "gRPC address for the other nodes and for `prefixd ctl` (the node port)."]
+        node_addr: SocketAddr = "127.0.0.1:9091", parse::bind_addr;
+        #[doc = "HTTP address for the overview in a browser, and for the controller: /snapshot, /policy, /probe, /explain and /overview."]
+        internal_addr: SocketAddr = "127.0.0.1:8081", parse::bind_addr;
+        #[doc = "Tokens of tenants for --grpc-addr, --proxy-addr and the ports for gateways. Each line has a token, a space, and the tenants that it may use, separated by commas (* for all). If unset, every client may use any tenant_id."]
+        tenant_token_file: Option<PathBuf> = "", parse::optional(parse::path);
+        #[doc = "Log level: error, warn, info, debug or trace, or a filter such as info,prefixd=debug."]
+        log_level: String = "info", parse::log_level;
+    }
+    "Node" {
         #[doc = "How a node with an empty data directory becomes a member. solo: create a one-node cluster. peers: create a cluster with all --peers, or join theirs if it exists. never: only join an existing cluster. Default: peers if --peers is set, solo if --node-addr is a loopback address, otherwise required."]
         bootstrap: Option<BootstrapMode> = "", parse::optional(parse::bootstrap);
         #[doc = "Write the bound addresses to this file, as JSON, once all ports are bound."]
         addr_file: Option<PathBuf> = "", parse::optional(parse::path);
-        #[doc = "Time limit for a graceful shutdown after SIGTERM; the process exits when it has passed."]
-        stop_timeout: Duration = "10s", parse::duration(ms(100)..=days(1));
+        #[doc = "Time limit for a graceful shutdown after SIGTERM; the process exits when it has passed. Default: 10s, or 2m with --proxy-addr, whose responses can take long."]
+        stop_timeout: Option<Duration> = "", parse::optional(parse::duration(ms(100)..=days(1)));
     }
     "Addresses" {
         #[doc = "gRPC address for gateways and for producers, which report what engines have cached."]
         grpc_addr: SocketAddr = "127.0.0.1:9090", parse::bind_addr;
         #[doc = "HTTP address for /healthz, /readyz and /metrics."]
         http_addr: SocketAddr = "127.0.0.1:8080", parse::bind_addr;
-        #[doc = "HTTP address for the overview in a browser, and for the controller: /snapshot, /policy, /probe, /explain and /overview."]
-        internal_addr: SocketAddr = "127.0.0.1:8081", parse::bind_addr;
-        #[doc = "gRPC address for the other nodes and for `prefixd ctl` (the node port)."]
-        node_addr: SocketAddr = "127.0.0.1:9091", parse::bind_addr;
         #[doc = "The host:port at which the other nodes reach this node's node port. Default: the address that --node-addr was bound to."]
         node_advertise_addr: Option<String> = "", parse::optional(parse::host_port);
         #[doc = "Allow --internal-addr without tokens and --node-addr without mutual TLS on addresses that aren't loopback."]
         insecure_disable_auth: bool = "false", parse::switch;
     }
     "TLS and tokens" {
-        #[doc = "Certificate chain for --grpc-addr in PEM, leaf certificate first; without it, TLS is off. This and all files below are reloaded when they change."]
+        #[doc = "Certificate chain for --grpc-addr, --proxy-addr and --route-addr in PEM, leaf certificate first; without it, TLS is off. All files with certificates, keys and tokens are reloaded when they change."]
         tls_cert_file: Option<PathBuf> = "", parse::optional(parse::path);
         #[doc = "Private key of --tls-cert-file in PEM."]
         tls_key_file: Option<PathBuf> = "", parse::optional(parse::path);
@@ -149,16 +161,12 @@ settings! {
         token_review_timeout: Duration = "5s", parse::duration(ms(10)..=ms(60_000));
         #[doc = "How long to cache an accepted token; 0 reviews the token of every request."]
         token_review_remember: Duration = "10s", parse::duration(NONE..=ms(300_000));
-        #[doc = "Tokens of tenants for --grpc-addr. Each line has a token, a space, and the tenants that it may use, separated by commas (* for all). If unset, every client may use any tenant_id."]
-        tenant_token_file: Option<PathBuf> = "", parse::optional(parse::path);
-        #[doc = "How often the files above are checked for changes."]
+        #[doc = "How often the files with certificates, keys and tokens are checked for changes."]
         reload_interval: Duration = "2s", parse::duration(ms(10)..=ms(3_600_000));
     }
     "Logs and traces" {
         #[doc = "Log format: text or json."]
         log_format: &'static str = "text", parse::word(&["text", "json"]);
-        #[doc = "Log level: error, warn, info, debug or trace, or a filter such as info,prefixd=debug."]
-        log_level: String = "info", parse::log_level;
         #[doc = "Send traces to this OTLP collector (gRPC), e.g. http://127.0.0.1:4317. Off by default."]
         otlp_endpoint: Option<String> = "", parse::optional(parse::endpoint);
     }
@@ -227,17 +235,15 @@ settings! {
         kv_indexer_addr: Option<SocketAddr> = "", parse::optional(parse::bind_addr);
         #[doc = "Model of the requests on --kv-indexer-addr."]
         kv_indexer_model: Option<String> = "", parse::optional(parse::text);
-        #[doc = "Tenant of the requests on these addresses. HTTP requests can name another one: /t/TENANT/v1/route."]
+        #[doc = "Tenant of --engines, and of the requests on --proxy-addr and on these addresses. HTTP requests can name another one: /t/TENANT/v1/route."]
         gateway_tenant: String = "default", parse::text;
-        #[doc = "Pools of --gateway-tenant, as [POOL=]URL separated by commas, such as `http://gpu1:8000,canary=http://canary.svc:8000`. A host name stands for all its addresses. Items without a name form the pool of requests that name none; without such items, that pool is the gateway's subset, or else the registered engines."]
-        engines: StaticPools = "", parse::pools;
         #[doc = "Networks in which registered engines, and those of a gateway's subset, may be, as CIDR blocks separated by commas. Nodes send them prompts. Unset: all but link-local addresses."]
         engine_networks: Networks = "", parse::networks;
-        #[doc = "File with the API key of the engines of --gateway-tenant, for the node's own requests. Unset: it uses the key of the request that it routes."]
-        engine_key_file: Option<PathBuf> = "", parse::optional(parse::path);
+        #[doc = "Longest time that the proxy waits for an engine's response, or for its next bytes. It then answers 504, or closes the connection."]
+        proxy_timeout: Duration = "30m", parse::duration(ms(100)..=days(1));
         #[doc = "Requests get status 429 when all engines have this many waiting requests; 0 for no limit."]
         max_waiting_requests: u64 = "0", parse::whole(0..=u32::MAX as u64);
-        #[doc = "Allow the addresses of this group on other addresses than loopback without --tenant-token-file, and don't check tokens there. Most gateways can't send one."]
+        #[doc = "Allow --proxy-addr and the addresses of this group on other addresses than loopback without --tenant-token-file, and don't check tokens there. Most gateways can't send one."]
         insecure_gateway_ports: bool = "false", parse::switch;
     }
     "Prompt texts" {
@@ -259,7 +265,7 @@ settings! {
         max_message_bytes: usize = "8MiB", parse::bytes(64 << 10..=1 << 30);
         #[doc = "Maximum bytes of unacknowledged updates per ingest stream; above it, the node stops reading the stream until some are committed."]
         max_unacked_bytes: usize = "8MiB", parse::bytes(64 << 10..=1 << 30);
-        #[doc = "Maximum connections on --grpc-addr; further ones are closed before the handshake."]
+        #[doc = "Maximum connections on --grpc-addr, on --proxy-addr, and on each port for gateways; further ones are closed before the handshake."]
         max_grpc_connections: u64 = "8192", parse::whole(1..=1_000_000);
         #[doc = "Maximum concurrent calls per gRPC connection."]
         max_concurrent_streams: u64 = "1024", parse::whole(1..=1_000_000);
@@ -279,7 +285,7 @@ settings! {
         grpc_keepalive_timeout: Duration = "10s", parse::duration(ms(100)..=days(1));
         #[doc = "Maximum connections on each of --http-addr and --internal-addr; above the limit, the oldest connection is closed."]
         max_http_connections: u64 = "512", parse::whole(1..=65_536);
-        #[doc = "Timeout for HTTP headers, bodies, idle connections and stalled responses."]
+        #[doc = "Timeout for HTTP headers, bodies, idle connections and stalled responses. On --proxy-addr it applies to each piece of a body, and a response may stall six times as long."]
         http_timeout: Duration = "10s", parse::duration(ms(100)..=days(1));
     }
     "Replication" {

@@ -1,6 +1,7 @@
 //! Formats the configuration: as TOML with the source of each value for `--check`, and as docs/CONFIGURATION.md.
 
 use crate::config::Config;
+use crate::config::parse::format_duration;
 use crate::config::settings::SPECS;
 use prefixd_raft::BootstrapMode;
 use std::fmt::Write;
@@ -28,7 +29,9 @@ impl Config {
     /// Returns the text and the source of a setting, or of the default that was resolved for it.
     fn effective(&self, key: &str) -> (String, &str) {
         let (text, source) = self.raw.get(key).map(|s| (s.text.as_str(), s.source.as_str())).unwrap_or(("", "default"));
+        let stop_timeout = format_duration(self.stop_timeout());
         let effective = match key {
+            "stop_timeout" => &stop_timeout,
             "node_name" => self.node_name.as_str(),
             "bootstrap" => match self.bootstrap {
                 BootstrapMode::Solo => "solo",

@@ -63,8 +63,10 @@ fn output_of_check_is_a_valid_config_file() {
     let line = "--peers a=h:1,b=h:2 --node-name b --routing-floor-score 0.25 --affinity-routing=false --otlp-endpoint http://c:4317";
     let first = resolve(line).unwrap();
     let second = with_file("", &first.to_toml()).unwrap();
-    let values = |c: &Config| format!("{:?}", c.settings).replace("Some(Peers)", "None");
-    assert_eq!(values(&first), values(&second).replace("Some(Peers)", "None"));
+    // The file spells out the defaults that depend on other settings.
+    let values = |c: &Config| format!("{:?}", Settings { bootstrap: None, stop_timeout: None, ..c.settings.clone() });
+    assert_eq!(values(&first), values(&second));
+    assert_eq!(first.stop_timeout(), second.stop_timeout());
     assert_eq!((first.bootstrap, first.node_name), (second.bootstrap, second.node_name));
 }
 
@@ -123,6 +125,8 @@ fn rejects_settings_that_contradict_each_other() {
         ("--election-min 2s --election-max 2s", "--election-max: must be longer"),
         ("--require-chain --chain-matching=false", "--require-chain: contradicts --chain-matching=false"),
         ("--internal-addr 0.0.0.0:8081", "--internal-addr: 0.0.0.0:8081 is not a loopback address"),
+        ("--proxy-addr 0.0.0.0:8000", "--proxy-addr: 0.0.0.0:8000 is not a loopback address"),
+        ("--engines localhost:8000 --proxy-addr 127.0.0.1:8000", "is the address of the engine"),
         ("--propose-timeout 31s", "--call-timeout: must be at least --propose-timeout"),
         ("--policy-file /nonexistent/p.json", "--policy-file: /nonexistent/p.json: No such file"),
         ("--http-addr 127.0.0.1:9090", "--http-addr: 127.0.0.1:9090 is already used"),

@@ -2,6 +2,7 @@
 
 use crate::config::Problem;
 use crate::config::settings::Settings;
+use prefixd_net::BaseUrl;
 use prefixd_raft::{BootstrapMode, MEMBERS_MAX};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -79,6 +80,7 @@ fn gateway_addrs(settings: &Settings) -> impl Iterator<Item = (&'static str, Soc
         ("endpoint_picker_addr", settings.endpoint_picker_addr),
         ("endpoint_picker_health_addr", settings.endpoint_picker_health_addr),
         ("route_addr", settings.route_addr),
+        ("proxy_addr", settings.proxy_addr),
         ("kv_indexer_addr", settings.kv_indexer_addr),
     ];
     addrs.into_iter().filter_map(|(key, addr)| Some((key, addr?)))
@@ -89,14 +91,27 @@ fn check_gateways(settings: &Settings, problems: &mut Vec<Problem>) {
     if settings.kv_indexer_addr.is_some() && settings.kv_indexer_model.is_none() {
         problems.push(Problem::new("kv_indexer_addr", "needs --kv-indexer-model, because its requests name no model"));
     }
+    if let Some(proxy) = settings.proxy_addr {
+        let is_here = |url: &BaseUrl| match url.ip() {
+            Some(ip) if !proxy.ip().is_unspecified() => ip == proxy.ip(),
+            _ => url.is_loopback() && (proxy.ip().is_loopback() || proxy.ip().is_unspecified()),
+        };
+        if let Some(url) = settings.engines.urls().find(|url| url.port() == proxy.port() && is_here(url)) {
+            problems.push(Problem::new("proxy_addr", &format!("is the address of the engine {url}: use another port")));
+        }
+    }
     if settings.insecure_gateway_ports || settings.tenant_token_file.is_some() {
         return;
     }
     for (key, addr) in gateway_addrs(settings).filter(|(key, addr)| !key.contains("health") && !addr.ip().is_loopback())
     {
+        let risk = match key {
+            "proxy_addr" => "can send any request to the engines",
+            _ => "learns which engine has a prompt cached",
+        };
         let reason = format!(
             "{addr} is not a loopback address and needs no token: set --tenant-token-file, or bind 127.0.0.1, or accept \
-             with --insecure-gateway-ports that everyone who can connect learns which engine has a prompt cached"
+             with --insecure-gateway-ports that everyone who can connect {risk}"
         );
         problems.push(Problem::new(key, &reason));
     }

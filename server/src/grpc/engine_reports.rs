@@ -43,11 +43,7 @@ impl EngineReports for EngineReportsService {
         request: Request<wire::HeartbeatRequest>,
     ) -> Result<Response<wire::HeartbeatResponse>, Status> {
         authorize(&self.0, &request, &request.get_ref().tenant_id, Right::Report)?;
-        self.0.check_not_stopping()?;
-        self.0.metrics.ingest.update();
-        let heartbeat = request.into_inner();
-        let needs_report = self.0.needs_report(&engines::heartbeat(&heartbeat, 0).0, heartbeat.epoch);
-        self.0.router.live().record_heartbeat(heartbeat);
+        let needs_report = self.0.engine_heartbeat(request.into_inner())?;
         Ok(Response::new(wire::HeartbeatResponse { needs_report }))
     }
 
@@ -64,7 +60,10 @@ impl EngineReports for EngineReportsService {
 }
 
 impl GrpcContext {
-    async fn register_engine(&self, message: wire::RegisterRequest) -> Result<wire::RegisterResponse, Status> {
+    pub(crate) async fn register_engine(
+        &self,
+        message: wire::RegisterRequest,
+    ) -> Result<wire::RegisterResponse, Status> {
         self.check_not_stopping()?;
         let registration = engines::registration(message).map_err(Status::invalid_argument)?;
         // A replica without an address is found by lookups, but is in no pool.
@@ -87,7 +86,16 @@ impl GrpcContext {
         }
     }
 
-    async fn engine_report(&self, message: wire::ReportRequest) -> Result<ReportResult, Status> {
+    /// Returns true if the sidecar should send a report.
+    pub(crate) fn engine_heartbeat(&self, heartbeat: wire::HeartbeatRequest) -> Result<bool, Status> {
+        self.check_not_stopping()?;
+        self.metrics.ingest.update();
+        let needs_report = self.needs_report(&engines::heartbeat(&heartbeat, 0).0, heartbeat.epoch);
+        self.router.live().record_heartbeat(heartbeat);
+        Ok(needs_report)
+    }
+
+    pub(crate) async fn engine_report(&self, message: wire::ReportRequest) -> Result<ReportResult, Status> {
         self.check_not_stopping()?;
         self.metrics.ingest.update();
         let mut drops = DropCounts::default();
@@ -114,6 +122,12 @@ impl GrpcContext {
     /// True if a report must be logged even without changes. If this node is cut off, that makes the sidecar try another.
     fn needs_report(&self, id: &ReplicaId, epoch: u64) -> bool {
         self.health.sample().stale_ms() > MAX_STALE_MS || self.node.view().needs_report(id, epoch, self.node.now_us())
+    }
+
+    /// True if this node has caught up with the log, and has recently heard of a leader.
+    pub(crate) fn has_leader(&self) -> bool {
+        let sample = self.health.sample();
+        sample.has_been_ready && sample.stale_ms() <= MAX_STALE_MS
     }
 
     fn check_not_stopping(&self) -> Result<(), Status> {

@@ -57,6 +57,9 @@ const CONNECTION_WINDOW_BYTES: u32 = 2 << 20;
 /// Long lookups that are decoded at a time. They yield to the other calls of their thread.
 const MAX_LONG_LOOKUPS: usize = 4;
 
+/// Response header of GetCacheState with the addresses of all ports of the node.
+pub const ADDRESSES_HEADER: &str = "x-prefixd-addresses";
+
 /// State shared by all calls.
 pub struct GrpcContext {
     node: Node,
@@ -71,6 +74,7 @@ pub struct GrpcContext {
     ingest_streams: Arc<IngestStreams>,
     open_streams: OpenStreams,
     samples: MetricSamples,
+    addresses: String,
     rank: RankConfig,
     max_token_ids: usize,
     max_prompt_bytes: usize,
@@ -99,6 +103,8 @@ pub struct GrpcParts {
     pub registry: Registry,
     /// Tokens of the tenants.
     pub tenants: Arc<TenantTokens>,
+    /// Addresses of all ports of the node, as in `--addr-file`.
+    pub addresses: String,
     /// Cancelled when the streams must end.
     pub stopping: CancellationToken,
 }
@@ -106,7 +112,7 @@ pub struct GrpcParts {
 impl GrpcContext {
     /// Creates the state from the configuration of a node.
     pub fn new(config: &Config, parts: GrpcParts) -> Arc<Self> {
-        let GrpcParts { node, router, health, metrics, registry, tenants, stopping } = parts;
+        let GrpcParts { node, router, health, metrics, registry, tenants, addresses, stopping } = parts;
         let settings = &config.settings;
         let max_ingest_streams = usize::try_from(settings.max_ingest_streams).unwrap_or(usize::MAX);
         Arc::new(Self {
@@ -116,6 +122,7 @@ impl GrpcContext {
             ingest_streams: IngestStreams::new(max_ingest_streams, settings.ingest_idle_timeout, metrics.clone()),
             open_streams: OpenStreams::default(),
             samples: MetricSamples::new(registry),
+            addresses,
             node,
             router,
             health,

@@ -6,7 +6,7 @@ use crate::auth::{ALL_TENANTS, CallerToken};
 use crate::grpc::call_bytes::Caller;
 use crate::grpc::streams::Responses;
 use crate::grpc::trace_layer::HeadersArrived;
-use crate::grpc::{GrpcContext, deadline};
+use crate::grpc::{ADDRESSES_HEADER, GrpcContext, deadline};
 use prefixd_index::{LookupRequest, Prompt};
 use prefixd_proto::inferencecache as wire;
 use prefixd_proto::ingest::Report;
@@ -111,6 +111,9 @@ impl InferenceCache for InferenceCacheService {
         let caller = Caller::of(request.extensions());
         let mut response = Response::new(wire::GetCacheStateResponse::default());
         response.extensions_mut().insert(self.0.cache_state(request.into_inner(), caller)?);
+        if let Ok(addresses) = self.0.addresses.parse() {
+            response.metadata_mut().insert(ADDRESSES_HEADER, addresses);
+        }
         Ok(response)
     }
 

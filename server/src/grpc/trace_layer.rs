@@ -1,15 +1,14 @@
 //! Layer around every call. It records when the headers arrived, so that a deadline includes the time to read the body,
 //! and opens a span that continues the caller's trace. The span is disabled when no subscriber wants it.
 
-use opentelemetry::propagation::Extractor;
+use crate::trace_context::continue_trace;
 use std::task::{Context, Poll};
 use std::time::Instant;
 use tonic::codegen::Service;
-use tonic::codegen::http::{HeaderMap, Request};
+use tonic::codegen::http::Request;
 use tower::Layer;
 use tracing::Instrument;
 use tracing::instrument::Instrumented;
-use tracing_opentelemetry::OpenTelemetrySpanExt;
 
 /// Request extension: arrival time of the headers. Set only on calls with a `grpc-timeout`.
 #[derive(Copy, Clone, Debug)]
@@ -54,23 +53,6 @@ impl<S: Service<Request<B>>, B> Service<Request<B>> for RpcTrace<S> {
 fn span<B>(request: &Request<B>) -> tracing::Span {
     let path = request.uri().path();
     let span = tracing::debug_span!(target: "prefixd::rpc", "rpc", otel.name = path, otel.kind = "server");
-    if !span.is_disabled() {
-        let parent = opentelemetry::global::get_text_map_propagator(|p| p.extract(&Headers(request.headers())));
-        // Fails only without an exporter; then there is no trace to continue.
-        let _ = span.set_parent(parent);
-    }
+    continue_trace(&span, request.headers());
     span
-}
-
-/// Adapter that lets the trace propagator read request headers.
-struct Headers<'a>(&'a HeaderMap);
-
-impl Extractor for Headers<'_> {
-    fn get(&self, key: &str) -> Option<&str> {
-        self.0.get(key)?.to_str().ok()
-    }
-
-    fn keys(&self) -> Vec<&str> {
-        self.0.keys().map(|key| key.as_str()).collect()
-    }
 }

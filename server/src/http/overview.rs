@@ -69,7 +69,7 @@ pub struct NodeRow {
 }
 
 /// Engine with its latest report.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub struct EngineRow {
     /// Tenant.
     pub tenant: String,
@@ -77,7 +77,8 @@ pub struct EngineRow {
     pub model: String,
     /// Name, as lookups return it.
     pub replica: String,
-    /// active, silent or leaving; unregistered if a producer reports for it without a registration.
+    /// active, silent or leaving; unregistered if a producer reports for it without a registration. An engine of
+    /// `--engines` that nobody reports has "no events", or "down".
     pub state: String,
     /// URL for gateways; empty if it isn't registered.
     pub address: String,
@@ -140,7 +141,21 @@ impl Overviews {
 
 fn encode(node: &Node, members: &ListMembersResponse, metrics: &Metrics) -> Option<EncodedOverview> {
     let status = node.admin_status();
-    let (engines, counts) = engines(node.view().replicas(), node.now_us());
+    let (mut engines, mut counts) = engines(node.view().replicas(), node.now_us());
+    for (tenant, address, model, condition) in
+        metrics.router.get().iter().flat_map(|router| router.unregistered_engines())
+    {
+        counts.without_events += 1;
+        let state = if condition.problem().is_some() { "down" } else { "no events" }.to_owned();
+        let row = EngineRow {
+            tenant: tenant.to_string(),
+            model,
+            replica: address.to_string(),
+            state,
+            ..EngineRow::default()
+        };
+        engines.extend((engines.len() < MAX_ENGINES).then_some(row));
+    }
     let verdict = Verdict::of_cluster(&status, members).with_engines(&counts);
     let overview = Overview {
         node: status.node_name,
@@ -153,7 +168,7 @@ fn encode(node: &Node, members: &ListMembersResponse, metrics: &Metrics) -> Opti
         },
         nodes: members.members.iter().map(|member| node_row(member, members.leader)).collect(),
         engines,
-        engine_count: counts.total,
+        engine_count: counts.total + counts.without_events,
         traffic: metrics.last_hour(),
     };
     Some(EncodedOverview { verdict, json: serde_json::to_vec(&overview).ok()?.into() })

@@ -30,6 +30,7 @@ use prefixd_index::IndexStatus;
 use prefixd_index::policy::PolicySource;
 use prefixd_raft::{Node, NodeFigures, NodeStatus};
 use prefixd_routing::router::Router;
+use prefixd_sidecar::Replicas;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::registry::Registry;
@@ -61,6 +62,8 @@ pub struct Metrics {
     pub policies: PolicyCounters,
     /// Router of the node, set when the node has loaded its state.
     pub router: OnceLock<Arc<Router>>,
+    /// Engines that the node follows itself.
+    pub followed: Arc<Replicas>,
     model_labels: Mutex<ModelLabels>,
     traffic: TrafficHistory,
 }
@@ -140,7 +143,9 @@ pub fn registry(metrics: Arc<Metrics>, node: Node, credentials: Arc<Credentials>
 
 fn registry_of(collector: NodeCollector) -> Registry {
     let mut registry = Registry::default();
+    let followed = Arc::clone(&collector.metrics.followed);
     registry.register_collector(Box::new(collector));
+    followed.register(&mut registry);
     registry
 }
 

@@ -1,11 +1,14 @@
 //! Binds all ports of the node before anything else starts, and writes their addresses to a file.
 
 use crate::config::Config;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
+
+/// Connections that may wait to be accepted. The system may allow fewer.
+const BACKLOG: i32 = 4_096;
 
 /// Listeners of all ports of a node.
 #[derive(Debug)]
@@ -35,10 +38,12 @@ pub struct FrontListeners {
     pub route: Option<TcpListener>,
     /// gRPC for SGLang's router.
     pub kv_indexer: Option<TcpListener>,
+    /// HTTP for clients of the engines.
+    pub proxy: Option<TcpListener>,
 }
 
 /// Addresses of all ports of a node; also the format of --addr-file.
-#[derive(Copy, Clone, Debug, Serialize)]
+#[derive(Copy, Clone, Debug, Serialize, Deserialize)]
 pub struct BoundAddrs {
     /// gRPC for gateways and producers.
     pub grpc: SocketAddr,
@@ -60,6 +65,9 @@ pub struct BoundAddrs {
     /// gRPC for SGLang's router.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kv_indexer: Option<SocketAddr>,
+    /// HTTP for clients of the engines.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub proxy: Option<SocketAddr>,
 }
 
 /// An error of binding the ports or writing their addresses.
@@ -100,6 +108,7 @@ impl Listeners {
         let health = bind_optional("--endpoint-picker-health-addr", settings.endpoint_picker_health_addr)?;
         let route = bind_optional("--route-addr", settings.route_addr)?;
         let kv_indexer = bind_optional("--kv-indexer-addr", settings.kv_indexer_addr)?;
+        let proxy = bind_optional("--proxy-addr", settings.proxy_addr)?;
         let bound = BoundAddrs {
             grpc: grpc_addr,
             http: http_addr,
@@ -109,12 +118,14 @@ impl Listeners {
             endpoint_picker_health: health.1,
             route: route.1,
             kv_indexer: kv_indexer.1,
+            proxy: proxy.1,
         };
         let fronts = FrontListeners {
             endpoint_picker: picker.0,
             endpoint_picker_health: health.0,
             route: route.0,
             kv_indexer: kv_indexer.0,
+            proxy: proxy.0,
         };
         Ok(Self { grpc, http, internal, node, fronts, bound })
     }
@@ -130,6 +141,8 @@ fn bind_optional(
 fn bind(flag: &'static str, addr: SocketAddr) -> Result<(TcpListener, SocketAddr), ListenError> {
     let listen = || {
         let listener = TcpListener::bind(addr)?;
+        // The default of 128 is too short for a burst of new clients.
+        socket2::SockRef::from(&listener).listen(BACKLOG)?;
         listener.set_nonblocking(true)?;
         let addr = listener.local_addr()?;
         Ok((listener, addr))

@@ -6,8 +6,10 @@ use crate::config::Config;
 use crate::config::credentials::Credentials;
 use crate::health::{HealthSampler, Readiness, SAMPLE_INTERVAL, STOPPING};
 use crate::startup::listeners::FrontListeners;
+use crate::trace_context::trace_proxy;
+use futures::FutureExt;
 use prefixd_net::certificates::PortCertificates;
-use prefixd_net::http_server::{self, HttpLimits};
+use prefixd_net::http_server::{self, HttpLimits, Timeouts};
 use prefixd_net::port_runtime::PortRuntime;
 use prefixd_net::tls::{self, ConnectionLimiter, PortTls};
 use prefixd_net::{ALPN_GRPC, Identity, server_config};
@@ -16,6 +18,7 @@ use prefixd_proto::kv_indexer::kv_indexer_server::KvIndexerServer;
 use prefixd_raft::Node;
 use prefixd_routing::api::authorize::{Authorize, Credential};
 use prefixd_routing::api::ext_proc::EndpointPicker;
+use prefixd_routing::api::proxy::{Proxy, ProxyConfig};
 use prefixd_routing::api::route;
 use prefixd_routing::api::sglang::SglKvIndexer;
 use prefixd_routing::engines::config::EngineConfig;
@@ -30,7 +33,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic_health::ServingStatus::{NotServing, Serving};
@@ -40,6 +43,9 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Longest message from Envoy, which may have a whole request body.
 const MAX_PROCESSING_BYTES: usize = 64 << 20;
+
+/// Time for which a client of the proxy may not read, as a multiple of `--http-timeout`.
+const STALL_TIMEOUTS: u32 = 6;
 
 /// Names under which gateways ask for the health of the endpoint picker. The first one tells only whether the process runs.
 const HEALTH_SERVICES: [&str; 5] =
@@ -118,7 +124,18 @@ impl Transport for Members {
     }
 }
 
-/// Starts the ports. They close when `draining` is cancelled, after the calls in progress.
+/// What the ports know of the node's start and stop.
+pub(crate) struct Lifecycle<'a> {
+    pub(crate) readiness: watch::Receiver<Readiness>,
+    /// Cancelled when the node is about to stop.
+    pub(crate) stopping: &'a CancellationToken,
+    /// Cancelled when the ports are to close, after the calls in progress.
+    pub(crate) draining: &'a CancellationToken,
+    /// Dropped when the proxy has sent its last response.
+    pub(crate) proxying: Arc<DropGuard>,
+}
+
+/// Starts the ports.
 ///
 /// # Errors
 /// A thread or a certificate can't be created.
@@ -128,10 +145,11 @@ pub(crate) async fn start(
     router: &Arc<Router>,
     credentials: &Credentials,
     servers: &mut JoinSet<Result<(), BoxError>>,
-    (readiness, draining): (watch::Receiver<Readiness>, &CancellationToken),
+    lifecycle: Lifecycle<'_>,
 ) -> Result<Vec<PortRuntime>, BoxError> {
-    let FrontListeners { endpoint_picker, endpoint_picker_health, route, kv_indexer } = listeners;
-    if [&endpoint_picker, &endpoint_picker_health, &route, &kv_indexer].iter().all(|port| port.is_none()) {
+    let FrontListeners { endpoint_picker, endpoint_picker_health, route, kv_indexer, proxy } = listeners;
+    let Lifecycle { readiness, stopping, draining, proxying } = lifecycle;
+    if [&endpoint_picker, &endpoint_picker_health, &route, &kv_indexer, &proxy].iter().all(|port| port.is_none()) {
         return Ok(Vec::new());
     }
     let settings = &config.settings;
@@ -140,8 +158,8 @@ pub(crate) async fn start(
     router.pools().watch_gateway_tenant();
     let runtimes = PortRuntime::start_per_core("gateway")?;
     let max_connections = usize::try_from(settings.max_grpc_connections).unwrap_or(usize::MAX);
+    let handles: Vec<_> = runtimes.iter().map(PortRuntime::handle).cloned().collect();
     let mut serve_grpc = |listener: TcpListener, tls: Option<PortTls>, routes: Routes| {
-        let handles: Vec<_> = runtimes.iter().map(PortRuntime::handle).cloned().collect();
         let incoming = tls::incoming_balanced(listener, tls, ConnectionLimiter::new(max_connections), &handles)?;
         for (incoming, runtime) in incoming.into_iter().zip(&handles) {
             let server = Server::builder()
@@ -175,7 +193,26 @@ pub(crate) async fn start(
         let indexer = SglKvIndexer::new(Arc::clone(router), tenant, model, Arc::clone(&authorize));
         serve_grpc(listener, None, Routes::new(KvIndexerServer::new(indexer)))?;
     }
-    let timeout = settings.http_timeout;
+    let (timeout, tls) = (settings.http_timeout, credentials.grpc.as_ref().map(PortCertificates::http_tls));
+    if let Some(listener) = proxy {
+        let config = ProxyConfig {
+            tenant: tenant.into(),
+            authorize: Arc::clone(&authorize),
+            read_timeout: timeout,
+            response_timeout: settings.proxy_timeout,
+            stopping: stopping.clone(),
+        };
+        let (proxy, timeouts) =
+            (Proxy::new(Arc::clone(router), config), Timeouts { read: timeout, write: STALL_TIMEOUTS * timeout });
+        let incoming =
+            tls::incoming_balanced(listener, tls.clone(), ConnectionLimiter::new(max_connections), &handles)?;
+        for (incoming, runtime) in incoming.into_iter().zip(&handles) {
+            let routes = proxy.routes().layer(axum::middleware::from_fn(trace_proxy));
+            let (server, proxying) =
+                (http_server::serve_incoming(incoming, routes, timeouts, draining.clone()), Arc::clone(&proxying));
+            servers.spawn_on(server.map(|()| drop(proxying)).map(Ok), runtime);
+        }
+    }
     if let (Some(listener), Some(runtime)) = (route, runtimes.first()) {
         let routes = route::routes(Arc::clone(router), tenant, authorize, timeout);
         // The limits of the public HTTP port close old connections in favor of new ones; clients of these ports keep theirs.
@@ -191,10 +228,13 @@ pub(crate) async fn start(
 fn authorize(tokens: &Arc<TenantTokens>, is_insecure: bool) -> Authorize {
     let tokens = Arc::clone(tokens);
     Arc::new(move |headers, tenant| {
-        if !is_insecure {
-            tokens.authorize(&tokens.authenticate(headers)?, tenant, Right::Lookup)?;
+        let check = || tokens.authorize(&tokens.authenticate(headers)?, tenant, Right::Lookup);
+        match tokens.has_token(headers) {
+            false if is_insecure => Ok(Credential::Other),
+            false => check().map(|()| Credential::Other),
+            true if is_insecure => Ok(check().map_or(Credential::ForeignToken, |()| Credential::TenantToken)),
+            true => check().map(|()| Credential::TenantToken),
         }
-        Ok(if tokens.has_token(headers) { Credential::TenantToken } else { Credential::Other })
     })
 }
 

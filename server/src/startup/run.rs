@@ -1,7 +1,8 @@
 //! Starts the parts of a node in order, waits for a signal or a failure, and stops them in order.
 
 use crate::config::credentials::Credentials;
-use crate::config::{Config, ServeArgs};
+use crate::config::{Config, NODE_STOP_TIMEOUT, ServeArgs};
+use crate::follow::Followers;
 use crate::grpc;
 use crate::health::HealthSampler;
 use crate::http::overview::Overviews;
@@ -9,28 +10,29 @@ use crate::http::{self, LoadedNode};
 use crate::metrics::{self, Metrics};
 use crate::startup::listeners::{BoundAddrs, Listeners};
 use crate::startup::local_models;
-use crate::startup::routing;
+use crate::startup::routing::{self, Lifecycle};
 use prefixd_net::certificates::PortCertificates;
 use prefixd_net::http_server::{self, HttpLimits};
 use prefixd_net::port_runtime::PortRuntime;
 use prefixd_net::tls::{ConnectionLimiter, PortTls};
 use prefixd_raft::{Node, NodeConfig};
 use rustix::fs::{Access, access};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::net::TcpListener;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::task::JoinSet;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 /// Time limit for ending open connections after the node has stopped, and then again for sending the last traces.
 pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which a stopping node checks whether reports are still in progress.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Time for which the endpoint picker still answers after it has said that it stops. Gateways poll its health, and in
-/// full duplex Envoy fails a request that it sends to a closed port.
-const PICKER_NOTICE: Duration = Duration::from_secs(2);
+/// Time for which the endpoint picker and the proxy still take requests after the node has said that it stops. Gateways
+/// and load balancers poll its health, and in full duplex Envoy fails a request that it sends to a closed port.
+const NOTICE: Duration = Duration::from_secs(2);
 /// Exit code after a second signal: that of a process killed by SIGINT.
 const EXIT_SECOND_SIGNAL: i32 = 130;
 
@@ -65,6 +67,7 @@ pub async fn serve(
     on_bound: impl FnOnce(&BoundAddrs),
 ) -> Result<Ended, BoxError> {
     credentials.log_warnings(config);
+    raise_file_limit();
     let mut signals = Signals::new()?;
     let listeners = Listeners::bind(config)?;
     let bound = listeners.bound;
@@ -86,7 +89,7 @@ pub async fn serve(
         tracing::info!("stopping");
         tokio::spawn(signals.exit_on_next());
     }
-    let stopped = running.stop(config.settings.stop_timeout).await;
+    let stopped = running.stop(config.stop_timeout()).await;
     if let Err(error) = &ended
         && node.is_disk_rejected()
         && config.can_rejoin()
@@ -115,7 +118,12 @@ pub struct RunningNode {
     /// Cancelled when the node stops: it accepts no more reports.
     ingest_ended: CancellationToken,
     metrics: Arc<Metrics>,
-    has_picker: bool,
+    /// True if callers must learn that the node stops before its ports close.
+    needs_notice: bool,
+    /// Cancelled when the proxy has sent its last response, or if there is none.
+    proxy_ended: CancellationToken,
+    /// The task that follows engines, and the token that stops it.
+    followers: Option<(JoinHandle<()>, CancellationToken)>,
     /// Cancelled when the node has stopped: the servers end.
     closing: CancellationToken,
     /// Threads of the HTTP ports and of the ports for gateways.
@@ -135,7 +143,9 @@ impl RunningNode {
     /// the start; lookups are answered as soon as the state is loaded, even while the node isn't ready.
     async fn start_with(config: &Config, listeners: Listeners, credentials: Credentials) -> Result<Self, BoxError> {
         let credentials = Arc::new(credentials);
-        let (stopping, has_picker) = (CancellationToken::new(), config.settings.endpoint_picker_addr.is_some());
+        let (settings, stopping, proxy_ended) = (&config.settings, CancellationToken::new(), CancellationToken::new());
+        let needs_notice =
+            settings.endpoint_picker_addr.is_some() || settings.proxy_addr.is_some() && settings.peers.len() > 1;
         let (draining, ingest_ended) = (CancellationToken::new(), CancellationToken::new());
         let closing = CancellationToken::new();
         credentials.watch(closing.clone());
@@ -170,25 +180,47 @@ impl RunningNode {
         tokio::spawn(health.clone().run(node.clone(), router.live().synced()));
         let (traffic, ended) = (metrics.clone(), closing.clone());
         tokio::spawn(async move { ended.run_until_cancelled(traffic.record_traffic()).await });
-        let state = (health.readiness(), &draining);
+        let proxying = Arc::new(proxy_ended.clone().drop_guard());
+        let state = Lifecycle { readiness: health.readiness(), stopping: &stopping, draining: &draining, proxying };
         let mut gateway_runtimes =
             routing::start(config, listeners.fronts, &router, &credentials, &mut servers, state).await?;
         let registry = metrics::registry(metrics.clone(), node.clone(), credentials.clone());
         let parts = grpc::GrpcParts {
             node: node.clone(),
-            router,
+            router: Arc::clone(&router),
             health,
             metrics: metrics.clone(),
             registry,
             tenants,
+            addresses: serde_json::to_string(&listeners.bound)?,
             stopping: ingest_ended.clone(),
         };
         let context = grpc::GrpcContext::new(config, parts);
+        let mut followers = None;
+        if !settings.engines.is_empty() {
+            let (runtime, counters) = (PortRuntime::start("follow")?, Arc::clone(&metrics.followed));
+            let engines = Followers::new(Arc::clone(&context), node.clone(), router, &settings.data_dir, counters);
+            let stop = CancellationToken::new();
+            followers = Some((runtime.handle().spawn(engines.run(stop.clone())), stop));
+            gateway_runtimes.push(runtime);
+        }
         let (tls, grpc_closing) = (credentials.grpc.as_ref().map(PortCertificates::server_tls), draining.clone());
         servers.spawn(async move { Ok(grpc::serve(context, listeners.grpc, tls, connections, grpc_closing).await?) });
         gateway_runtimes.push(engines_runtime);
         let runtimes = (http_runtime, gateway_runtimes);
-        Ok(Self { node, servers, stopping, draining, ingest_ended, metrics, has_picker, closing, _runtimes: runtimes })
+        Ok(Self {
+            node,
+            servers,
+            stopping,
+            draining,
+            ingest_ended,
+            metrics,
+            needs_notice,
+            proxy_ended,
+            followers,
+            closing,
+            _runtimes: runtimes,
+        })
     }
 
     /// Waits until one of the servers ends, which happens only after a failure.
@@ -200,7 +232,7 @@ impl RunningNode {
         }
     }
 
-    /// Stops in order: readiness, leadership, ingest, then the Raft node, then the servers. Reports that arrive until then are
+    /// Stops in order: readiness, leadership, the proxy, ingest, then the Raft node, then the servers. Reports that arrive until then are
     /// forwarded to the next leader, and calls in progress are answered.
     ///
     /// # Errors
@@ -208,17 +240,31 @@ impl RunningNode {
     pub async fn stop(mut self, timeout: Duration) -> Result<(), BoxError> {
         let started = Instant::now();
         self.stopping.cancel();
-        let _ = tokio::time::timeout(timeout * 3 / 10, self.node.transfer_leadership()).await;
-        if self.has_picker {
-            tokio::time::sleep(PICKER_NOTICE.min(timeout / 5).saturating_sub(started.elapsed())).await;
+        // What `timeout` has beyond this is for the responses of the proxy.
+        let own = timeout.min(NODE_STOP_TIMEOUT);
+        let _ = tokio::time::timeout(own * 3 / 10, self.node.transfer_leadership()).await;
+        if self.needs_notice {
+            tokio::time::sleep(NOTICE.min(own / 5).saturating_sub(started.elapsed())).await;
         }
         self.draining.cancel();
+        if tokio::time::timeout_at((started + timeout - own * 3 / 10).into(), self.proxy_ended.cancelled())
+            .await
+            .is_err()
+        {
+            tracing::warn!("responses of the proxy will be cut off: raise --stop-timeout to let them end");
+        }
+        let blocks_saved = async {
+            if let Some((task, stop)) = self.followers.take() {
+                stop.cancel();
+                _ = task.await;
+            }
+        };
         let reports_answered = async {
             while self.metrics.ingest.open_streams() > 0 {
                 tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
             }
         };
-        let _ = tokio::time::timeout(timeout / 10, reports_answered).await;
+        let _ = tokio::time::timeout(own / 10, async { tokio::join!(reports_answered, blocks_saved) }).await;
         self.ingest_ended.cancel();
         let left = timeout.saturating_sub(started.elapsed());
         let stopped = tokio::time::timeout(left, self.node.stop_within(left)).await;
@@ -321,6 +367,14 @@ fn check_directories(config: &Config) -> Result<(), String> {
         access(dir, Access::WRITE_OK | Access::EXEC_OK).map_err(|e| format!("{flag}: {}: {e}", dir.display()))?;
     }
     Ok(())
+}
+
+/// Raises the limit of open files as far as it may be. The usual 1,024 are enough for 500 proxied requests only.
+fn raise_file_limit() {
+    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
+        tracing::debug!(%error, "can't raise the limit of open files");
+    }
 }
 
 fn host_name() -> Option<String> {

@@ -17,6 +17,7 @@ mod page;
 mod policy_file;
 mod pools;
 mod prompt_text;
+mod proxy;
 mod recorded;
 mod streams;
 mod tls;

@@ -39,7 +39,7 @@ impl Sidecar {
         let defaults = EngineSettings::new(EngineApi::new(url, None).unwrap());
         let settings = EngineSettings { replica_id: "engine".into(), tenant: "acme".into(), state_dir, ..defaults };
         let target = Command::parse_from(["sidecar", "--server", &server.to_string()]).target;
-        let cluster = prefixd_sidecar::Cluster::new(target).unwrap();
+        let cluster = prefixd_sidecar::RemoteCluster::new(target).unwrap();
         let (stop, stopped) = oneshot::channel();
         let task = tokio::spawn(prefixd_sidecar::run(vec![settings], cluster, None, async { _ = stopped.await }));
         Self { stop, task }

@@ -17,9 +17,7 @@ use clap::Subcommand;
 use member::MemberCommand;
 use node_port::NodePort;
 use policy::PolicyCommand;
-use prefixd_proto::admin::{
-    DigestRequest, ListMembersRequest, ListReplicasRequest, StatusRequest, StatusResponse, SweepRequest,
-};
+use prefixd_proto::admin::{DigestRequest, ListMembersRequest, StatusRequest, StatusResponse, SweepRequest};
 use prefixd_proto::call_failure::CallFailure;
 use prefixd_server::advice::verdict::{Level, Verdict};
 use prefixd_server::config::parse;
@@ -67,14 +65,14 @@ enum Command {
         #[arg(long, value_name = "INDEX")]
         at: Option<u64>,
     },
-    /// List the engines (replicas) that reported stats for a tenant and model
+    /// List the engines (replicas) with their state and load
     Replicas {
-        /// The tenant
+        /// Only those of this tenant [default: all]
         #[arg(long, value_name = "NAME")]
-        tenant: String,
-        /// The model
+        tenant: Option<String>,
+        /// Only those of this model [default: all]
         #[arg(long, value_name = "NAME")]
-        model: String,
+        model: Option<String>,
     },
     /// Remove all expired entries now
     Sweep,
@@ -148,9 +146,8 @@ pub async fn execute(args: &Args) -> Result<bool> {
             Ok(true)
         }
         Command::Replicas { tenant, model } => {
-            let request = ListReplicasRequest { tenant: tenant.clone(), model: model.clone() };
-            let list = node.list_replicas(request).await.map_err(failed)?.into_inner();
-            print::line(&if args.json { replicas::json(&list) } else { replicas::table(&list) });
+            let lists = replicas::read(node, tenant.as_deref(), model.as_deref()).await.map_err(failed)?;
+            print::line(&if args.json { replicas::json(&lists) } else { replicas::text(&lists) });
             Ok(true)
         }
         Command::Sweep => {

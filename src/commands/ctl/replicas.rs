@@ -1,12 +1,39 @@
-//! `prefixd ctl replicas`: formats the engines of a tenant and model.
+//! `prefixd ctl replicas`: lists the engines by tenant and model.
 
 use crate::print::pretty_json;
-use prefixd_proto::admin::{ListReplicasResponse, Replica};
+use prefixd_proto::admin::admin_client::AdminClient;
+use prefixd_proto::admin::{ListReplicasRequest, ListReplicasResponse, Replica, TenantModel};
 use prefixd_proto::inferencecache::RegisteredReplica;
 use prefixd_proto::inferencecache::registered_replica::{Role, State};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
+use tonic::Status;
+use tonic::transport::Channel;
+
+/// The replicas of each tenant and model.
+type Lists = Vec<(TenantModel, ListReplicasResponse)>;
+
+/// Reads the replicas of a tenant and a model. `None` stands for all.
+pub(super) async fn read(
+    mut node: AdminClient<Channel>,
+    tenant: Option<&str>,
+    model: Option<&str>,
+) -> Result<Lists, Status> {
+    let mut names = match (tenant, model) {
+        (Some(tenant), Some(model)) => vec![TenantModel { tenant: tenant.into(), model: model.into() }],
+        _ => node.list_replicas(ListReplicasRequest::default()).await?.into_inner().reported,
+    };
+    names.retain(|name| {
+        tenant.is_none_or(|tenant| name.tenant == tenant) && model.is_none_or(|model| name.model == model)
+    });
+    let mut lists = Lists::new();
+    for name in names {
+        let request = ListReplicasRequest { tenant: name.tenant.clone(), model: name.model.clone() };
+        lists.push((name, node.list_replicas(request).await?.into_inner()));
+    }
+    Ok(lists)
+}
 
 /// A replica with what is known of it: its registration, its stats, or both.
 type Row<'a> = (Option<&'a RegisteredReplica>, Option<&'a Replica>);
@@ -22,14 +49,23 @@ fn rows(list: &ListReplicasResponse) -> BTreeMap<&str, Row<'_>> {
     rows
 }
 
-/// Formats the list as a table; unknown values are dashes.
-pub(super) fn table(list: &ListReplicasResponse) -> String {
-    let rows = rows(list);
-    if rows.is_empty() {
-        return "no replica of this tenant and model is registered or has reported stats; \
-            `prefixd sidecar --help` tells how to connect an engine"
+/// Formats a table for each tenant and model.
+pub(super) fn text(lists: &Lists) -> String {
+    let tables = lists.iter().filter(|(_, list)| !rows(list).is_empty());
+    let tables: Vec<_> = tables
+        .map(|(name, list)| format!("tenant {:?}, model {:?}\n{}", name.tenant, name.model, table(list)))
+        .collect();
+    if tables.is_empty() {
+        return "no such replica is registered or has reported stats. Engines in --engines are listed once they send KV \
+            events; `prefixd sidecar --help` tells how to connect others"
             .into();
     }
+    tables.join("\n\n")
+}
+
+/// Formats a list as a table; unknown values are dashes.
+fn table(list: &ListReplicasResponse) -> String {
+    let rows = rows(list);
     let width = rows.keys().map(|name| name.len()).max().unwrap_or(0).max(7);
     let mut out = format!(
         "{:width$}  {:7}  {:16}  {:>5}  {:>6}  {:>8}  {:>8}  {:>7}  {:>7}  {:>8}  {:>11}",
@@ -84,10 +120,12 @@ fn state(replica: &RegisteredReplica) -> &'static str {
     }
 }
 
-/// Formats the list as JSON; unknown values are null.
-pub(super) fn json(list: &ListReplicasResponse) -> String {
-    let replicas = rows(list).into_iter().map(|(name, (registered, stats))| {
+/// Formats the lists as JSON; unknown values are null.
+pub(super) fn json(lists: &Lists) -> String {
+    let all = lists.iter().flat_map(|(of, list)| rows(list).into_iter().map(move |row| (of, row)));
+    let replicas = all.map(|(of, (name, (registered, stats)))| {
         json!({
+            "tenant": of.tenant, "model": of.model,
             "name": name, "registration": registered.map(registration),
             "cache_memory_bytes": stats.map(|stats| stats.cache_memory_bytes),
             "hit_rate": stats.map(|stats| stats.hit_rate), "pressure": stats.map(|stats| stats.pressure),
@@ -97,7 +135,8 @@ pub(super) fn json(list: &ListReplicasResponse) -> String {
             "kv_capacity_tokens": stats.and_then(|stats| stats.kv_capacity_tokens),
         })
     });
-    pretty_json(&json!({"replicas": replicas.collect::<Vec<_>>(), "prefixes": list.prefixes}))
+    let prefixes: u64 = lists.iter().map(|(_, list)| list.prefixes).sum();
+    pretty_json(&json!({"replicas": replicas.collect::<Vec<_>>(), "prefixes": prefixes}))
 }
 
 fn registration(replica: &RegisteredReplica) -> Value {
@@ -146,7 +185,7 @@ mod tests {
         assert_eq!(words(1), ["engine-1", "-", "-", "-", "-", "0.50", "0.00", "7", "-", "-", "-"]);
         assert_eq!(words(2), ["engine-2", "silent", "vllm", "0.32.0", "16", "42s", "-", "-", "-", "-", "-", "-"]);
         assert_eq!(shown.lines().nth(3), Some("CONFLICT: engine-2: wrong block size"));
-        let shown: Value = serde_json::from_str(&json(&list)).unwrap();
+        let shown: Value = serde_json::from_str(&json(&vec![(TenantModel::default(), list)])).unwrap();
         assert_eq!(shown["replicas"][0]["running_requests"], 7);
         assert!(shown["replicas"][0]["kv_usage"].is_null() && shown["prefixes"] == 3);
         assert_eq!(shown["replicas"][1]["registration"]["state"], "silent");

@@ -4,6 +4,7 @@ use crate::commands::dev::{Environment, PARENT_VARIABLE};
 use crate::print;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fmt;
+use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
@@ -64,19 +65,22 @@ impl StopSignal {
 
 impl Child {
     /// Starts a process in a process group of its own, so that Ctrl-C on the terminal doesn't reach it directly.
+    /// Its output goes to `log`, or else is printed.
     pub fn start(
         executable: &Path,
         (name, arguments): (&str, &[String]),
         environment: &Environment,
+        log: Option<&File>,
     ) -> io::Result<Self> {
+        let output = || log.map_or_else(|| Ok(Stdio::piped()), |log| log.try_clone().map(Stdio::from));
         let mut process = Command::new(executable)
             .args(arguments)
             .env(PARENT_VARIABLE, std::process::id().to_string())
             .env_remove("PREFIXD_ADDR_FILE")
             .envs(environment.iter().copied())
             .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
+            .stdout(output()?)
+            .stderr(output()?)
             .process_group(0)
             .kill_on_drop(true)
             .spawn()?;
@@ -97,6 +101,12 @@ impl Child {
         };
         let _ = tokio::time::timeout(OUTPUT_TIMEOUT, self.output).await;
         reason
+    }
+
+    /// Sends SIGKILL, and waits until the process has ended.
+    pub async fn kill(mut self) {
+        // Fails only if it has ended.
+        _ = self.process.kill().await;
     }
 
     async fn stop(&mut self, signal: &StopSignal) -> ExitReason {

@@ -2,9 +2,9 @@
 //! and ports. Nodes that end are not restarted, so that failures can be tried out. [`plan`] decides the flags of the
 //! nodes, [`child`] starts and stops one process.
 
-mod child;
-mod plan;
-mod ready;
+pub(super) mod child;
+pub(super) mod plan;
+pub(super) mod ready;
 
 use crate::error::usage;
 use crate::print;
@@ -37,6 +37,7 @@ The nodes are called n0, n1, … and keep their data in DIR/n0, DIR/n1, … Node
   base port + 10 * i + 3  node port, for `prefixd ctl`
   base port + 10 * i + 4  with --engines: POST /v1/route, which returns the engine for a request
   base port + 10 * i + 5  with --engines: endpoint picker for Envoy
+  base port + 10 * i + 6  with --engines: proxy for clients of the OpenAI and Anthropic APIs
 The HTTP APIs of the engines follow, in steps of 10.
 
 Ctrl-C or SIGTERM stops all nodes gracefully, a second one kills them. The same --data-dir continues the same cluster. \
@@ -146,7 +147,7 @@ async fn run_cluster(
     let (sender, events) = mpsc::channel(processes.len() * 2);
     for (index, (name, http, arguments)) in processes.iter().enumerate() {
         // Must run on the main thread, see `exit_with_parent`.
-        match Child::start(executable, (name, arguments), environment) {
+        match Child::start(executable, (name, arguments), environment, None) {
             Ok(child) => {
                 let stop_signal = if index < nodes.len() { &stop_signals.nodes } else { &stop_signals.engines };
                 watch(index, *http, child, stop_signal, &sender);
@@ -197,7 +198,8 @@ fn prepare(args: &Args) -> Result<(Vec<Node>, Vec<Engine>), String> {
     Ok((nodes, engines))
 }
 
-fn is_in_use(addr: &SocketAddr) -> bool {
+/// True if a process listens at an address.
+pub(super) fn is_in_use(addr: &SocketAddr) -> bool {
     TcpStream::connect_timeout(addr, PORT_CHECK_TIMEOUT).is_ok()
 }
 

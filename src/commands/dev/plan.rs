@@ -5,11 +5,13 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 /// Distance between the ports of two nodes.
-const PORT_STEP: u16 = 10;
+pub const PORT_STEP: u16 = 10;
 /// Distance of the port for POST /v1/route from the first port of a node.
 const ROUTE_PORT: u16 = 4;
 /// Distance of the port of the endpoint picker.
 const PICKER_PORT: u16 = 5;
+/// Distance of the port of the proxy.
+const PROXY_PORT: u16 = 6;
 
 /// A planned node.
 #[derive(Debug, Clone)]
@@ -28,6 +30,13 @@ pub struct Node {
     pub data_dir: PathBuf,
     /// Arguments of the executable.
     pub arguments: Vec<String>,
+}
+
+impl Node {
+    /// Address for the node's proxy.
+    pub fn proxy(&self) -> SocketAddr {
+        SocketAddr::new(self.grpc.ip(), self.grpc.port().saturating_add(PROXY_PORT))
+    }
 }
 
 /// A planned simulated engine.
@@ -53,6 +62,7 @@ pub fn engines(count: u16, nodes: &mut [Node]) -> Result<Vec<Engine>, String> {
             let port = node.grpc.port();
             node.arguments.insert(1, format!("--route-addr=127.0.0.1:{}", port + ROUTE_PORT));
             node.arguments.insert(2, format!("--endpoint-picker-addr=127.0.0.1:{}", port + PICKER_PORT));
+            node.arguments.insert(3, format!("--proxy-addr={}", node.proxy()));
         }
     }
     let engine = |number: u16| {
@@ -143,7 +153,9 @@ pub fn hint(nodes: &[Node], engines: &[Engine]) -> String {
     if let (Some(first), [_, ..]) = (nodes.first(), engines) {
         let route = SocketAddr::new(first.grpc.ip(), first.grpc.port() + ROUTE_PORT);
         hint += &format!(
-            "\n  for gateways:   curl http://{route}/v1/route -d '{{\"model\": \"simulated\", \"prompt\": \"Once upon a time\"}}'"
+            "\n  for gateways:   curl http://{route}/v1/route -d '{{\"model\": \"simulated\", \"prompt\": \"Once upon a time\"}}'\n  \
+             proxy:          http://{}/v1",
+            first.proxy()
         );
     }
     hint

@@ -27,6 +27,8 @@ pub(super) struct Inspection {
 pub(super) enum Effect {
     /// No request can be routed by its cache.
     NoHits,
+    /// The engine sends no events.
+    NoEvents,
     /// The events can't be received on this machine.
     EventsUnreachable,
     /// Hits are possible, but fewer than there could be.
@@ -39,7 +41,7 @@ pub(super) async fn inspect(settings: &EngineSettings) -> Result<Inspection, Pro
     let found = discover(api).await.map_err(|error| {
         Problem::new(
             error.to_string(),
-            "Start the engine, or correct its address: --engine here, --address at its sidecar.",
+            "Start the engine, or correct its address: --engine here, --engines at the nodes, --address at its sidecar.",
         )
     })?;
     let sockets = settings.sockets(&found);
@@ -61,7 +63,7 @@ pub(super) async fn inspect(settings: &EngineSettings) -> Result<Inspection, Pro
         );
     }
     if sockets.is_empty() {
-        add(Effect::NoHits, &found.events_problem(), format!("Start it with {}", found.kind.events_flag()));
+        add(Effect::NoEvents, &found.events_problem(), format!("Start it with {}", found.kind.events_flag()));
     }
     if let Some(cure) = found.prefix_caching_problem() {
         add(Effect::NoHits, "the engine doesn't reuse prefixes", format!("Turn prefix caching on: {cure}."));

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 /// Tenants and models that are shown in a message.
 const SHOWN_NAMES: usize = 5;
 /// Reason to skip the checks of engines.
-const NOT_REGISTERED: &str = "another program than `prefixd sidecar` reports what engines have cached";
+const NOT_REGISTERED: &str = "no engine is followed by a node or a sidecar";
 
 /// Asks each engine what it is, and whether it sends events.
 pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem> {
@@ -23,6 +23,7 @@ pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem>
     if urls.is_empty() {
         return Ok(Outcome::Skipped(NOT_REGISTERED.to_owned()));
     }
+    let in_pools = setup.pool_engines();
     for url in urls {
         let api = EngineApi::new(&url, setup.engine_key.as_deref());
         let api = api.map_err(|error| Problem::new(error, "Correct --engine, or the --address of the sidecar."))?;
@@ -30,9 +31,16 @@ pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem>
         if setup.model.is_empty() {
             setup.model = found.models.first().cloned().unwrap_or_default();
         }
+        let is_listed = in_pools.contains(&url);
+        let lacks_events =
+            faults.iter().any(|(effect, _)| matches!(effect, Effect::NoEvents | Effect::EventsUnreachable));
         for (effect, problem) in faults {
             match effect {
-                Effect::NoHits => return Err(problem),
+                Effect::NoEvents | Effect::EventsUnreachable if is_listed => {
+                    let what = format!("{}. It is routed by conversation and load", problem.what);
+                    warning = Some(Problem::new(what, problem.cure));
+                }
+                Effect::NoHits | Effect::NoEvents => return Err(problem),
                 // The sidecar may use another address, or may be the only one that is let through.
                 Effect::EventsUnreachable => {
                     if setup.cache_state(&setup.model).await?.summary.is_none_or(|summary| summary.total_prefixes == 0)
@@ -40,10 +48,12 @@ pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem>
                         return Err(problem);
                     }
                 }
-                Effect::FewerHits => warning = Some(problem),
+                Effect::FewerHits => _ = warning.get_or_insert(problem),
             }
         }
-        setup.engines.push(Engine { api, found, replicas: Vec::new(), prompt });
+        if !(is_listed && lacks_events) {
+            setup.engines.push(Engine { api, found, replicas: Vec::new(), prompt });
+        }
     }
     let names = setup
         .engines
@@ -53,7 +63,8 @@ pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem>
     Ok(warning.map_or(Outcome::Ok(text), Outcome::Warning))
 }
 
-/// URLs of the engines to check: those of the flag, or else those that are registered. Also finds the model.
+/// URLs of the engines to check: those of the flag, or else those that are registered, or else those in the pools of
+/// the nodes, without a scheme. Also finds the model.
 async fn engine_urls(setup: &mut Setup) -> Result<Vec<String>, Problem> {
     setup.model = setup.args.model.clone().unwrap_or_default();
     if !setup.args.engine.is_empty() {
@@ -64,7 +75,8 @@ async fn engine_urls(setup: &mut Setup) -> Result<Vec<String>, Problem> {
         let mut models =
             known.iter().filter(|known| known.tenant == setup.args.tenant).map(|known| known.model.as_str());
         let first = models.next().unwrap_or_default().to_owned();
-        if let Some(second) = models.next() {
+        // A proxy serves all models, so any of them is worth checking.
+        if let Some(second) = models.next().filter(|_| setup.ports.iter().all(|ports| ports.proxy.is_none())) {
             return Err(Problem::new(
                 format!("the tenant has engines of several models, such as {first:?} and {second:?}"),
                 "Name the one of the gateway's requests with --model.",
@@ -75,6 +87,9 @@ async fn engine_urls(setup: &mut Setup) -> Result<Vec<String>, Problem> {
             setup.explain(&setup.lookup_request()).await.and_then(|names| names.known_names.into_iter().next());
         setup.model = if first.is_empty() { reported.unwrap_or_default() } else { first };
     }
+    if setup.model.is_empty() && !setup.pool_engines().is_empty() {
+        return Ok(setup.pool_engines().into_iter().collect());
+    }
     if setup.model.is_empty() && setup.admin.is_none() {
         return Err(Problem::new(
             "no node port tells which engines the tenant has",
@@ -84,6 +99,9 @@ async fn engine_urls(setup: &mut Setup) -> Result<Vec<String>, Problem> {
     let state = setup.cache_state(&setup.model).await?;
     let has_prefixes = state.summary.is_some_and(|summary| summary.total_prefixes > 0);
     if state.registered_replicas.is_empty() && !has_prefixes {
+        if known.is_empty() && !setup.pool_engines().is_empty() {
+            return Ok(setup.pool_engines().into_iter().collect());
+        }
         return Err(not_registered(setup, "an engine", "http://ENGINE:PORT", &known));
     }
     let addresses = current(state.registered_replicas).into_iter().map(|replica| replica.address);
@@ -201,7 +219,12 @@ fn not_registered(setup: &Setup, what: &str, url: &str, known: &[TenantModel]) -
     let others = known.iter().map(|known| format!("{:?} with {:?}", known.tenant, known.model));
     let others = others.take(SHOWN_NAMES).collect::<Vec<_>>().join(", ");
     match others.is_empty() {
-        true => Problem::new(what, format!("Run this beside the engine, first with --check: {run}")),
+        true => Problem::new(
+            what,
+            format!(
+                "If it is in --engines, the node's log says why it isn't followed. Else run this beside it, first with --check: {run}"
+            ),
+        ),
         false => Problem::new(
             format!("{what}. Tenants and models that have engines: {others}"),
             format!(

@@ -1,5 +1,6 @@
-//! Checks of the ports for gateways: the endpoint picker and POST /v1/route.
+//! Checks of the ports for gateways: the endpoint picker, POST /v1/route and the proxy.
 
+use super::ports::Ports;
 use super::report::{Outcome, Problem};
 use super::setup::Setup;
 use prefixd_net::BaseUrl;
@@ -24,11 +25,51 @@ use tonic::{Code, Status};
 const TIMEOUT: Duration = Duration::from_secs(10);
 const DESTINATION: &str = "x-gateway-destination-endpoint";
 
-/// Sends a request to /v1/route, with a prompt that an engine has cached if one is known.
+/// Checks /v1/route at the given URL, or else on the first node that has it.
 pub(super) async fn check_route(setup: &Setup) -> Result<Outcome, Problem> {
-    let Some(server) = &setup.args.route else {
-        return Ok(Outcome::Skipped("--route isn't given".to_owned()));
+    match (&setup.args.route, setup.http_url(|ports| &ports.route)) {
+        (Some(given), _) => ask_route(setup, given).await,
+        (None, Some(found)) => Ok(ask_route(setup, &found).await.unwrap_or_else(Outcome::Warning)),
+        (None, None) => Ok(not_open("--route-addr")),
+    }
+}
+
+/// Checks the endpoint picker at the given address, or else on the first node that has one.
+pub(super) async fn check_picker(setup: &Setup) -> Result<Outcome, Problem> {
+    match (&setup.args.picker, setup.ports.iter().find_map(|ports| ports.picker.as_ref())) {
+        (Some(given), _) => ask_picker(setup, given).await,
+        // The tenant's gateway may use another port.
+        (None, Some(found)) => Ok(ask_picker(setup, found).await.unwrap_or_else(Outcome::Warning)),
+        (None, None) => Ok(not_open("--endpoint-picker-addr")),
+    }
+}
+
+/// Lists the models through the proxy of the first node that has one.
+pub(super) async fn check_proxy(setup: &Setup) -> Outcome {
+    let Some(url) = setup.http_url(|ports| &ports.proxy) else { return not_open("--proxy-addr") };
+    let (client, engine_key) = (HttpClient::with_tls(setup.config.tls.clone()), setup.engine_key.as_ref());
+    let token = setup.config.authorization.as_ref().and_then(|token| token.to_str().ok()).map(str::to_owned);
+    let key = token.or_else(|| Some(format!("Bearer {}", engine_key?)));
+    let what = match client.get(&url, "/v1/models").authorization(key.as_deref()).send(TIMEOUT).await {
+        Ok(HttpResponse { status: StatusCode::OK, body }) => {
+            let list: Value = serde_json::from_slice(&body).unwrap_or_default();
+            let names = list["data"].as_array().into_iter().flatten().filter_map(|model| model["id"].as_str());
+            return Outcome::Ok(format!("{url} serves {}", names.collect::<Vec<_>>().join(", ")));
+        }
+        Ok(HttpResponse { status, body }) => format!("answers {status}: {}", String::from_utf8_lossy(&body)),
+        Err(error) => format!("doesn't answer: {error}"),
     };
+    let cure =
+        "Check --engines and --gateway-tenant of the nodes, and give their key with --token-file or --engine-key-file.";
+    Outcome::Warning(Problem::new(format!("{url}/v1/models {what}"), cure))
+}
+
+fn not_open(flag: &str) -> Outcome {
+    Outcome::Skipped(format!("the nodes have no {flag}, or one on loopback only"))
+}
+
+/// Sends a request to /v1/route, with a prompt that an engine has cached if one is known.
+async fn ask_route(setup: &Setup, server: &BaseUrl) -> Result<Outcome, Problem> {
     let path = if server.path().ends_with("/v1/route") { "" } else { "/v1/route" };
     let url = format!("{server}{path}");
     let authorization = setup.config.authorization.as_ref().and_then(|token| token.to_str().ok());
@@ -56,10 +97,7 @@ pub(super) async fn check_route(setup: &Setup) -> Result<Outcome, Problem> {
 }
 
 /// Sends a request to the endpoint picker, as Envoy does.
-pub(super) async fn check_picker(setup: &Setup) -> Result<Outcome, Problem> {
-    let Some(address) = &setup.args.picker else {
-        return Ok(Outcome::Skipped("--picker isn't given".to_owned()));
-    };
+async fn ask_picker(setup: &Setup, address: &str) -> Result<Outcome, Problem> {
     let unreachable = |error: String| {
         Problem::new(
             format!("the endpoint picker at {address} can't be reached: {error}"),
@@ -148,6 +186,13 @@ fn token_problem(what: &str) -> Problem {
 }
 
 impl Setup {
+    /// URL for the tenant on an HTTP port for gateways. It has TLS if the gRPC port has.
+    fn http_url(&self, port: impl Fn(&Ports) -> &Option<String>) -> Option<BaseUrl> {
+        let address = self.ports.iter().find_map(|ports| port(ports).as_ref())?;
+        let scheme = if self.config.tls.is_some() { "https" } else { "http" };
+        format!("{scheme}://{address}/t/{}", self.args.tenant).parse().ok()
+    }
+
     /// Request of the OpenAI API whose prompt an engine has cached, if one is known.
     fn openai_request(&self) -> Value {
         let prompt = self.engines.iter().map(|engine| &engine.prompt).max_by_key(|prompt| prompt.len());
@@ -160,7 +205,8 @@ impl Setup {
     /// Judges the engine that a port has chosen. Those of another tenant are a mistake.
     fn chosen(&self, what: &str, endpoint: &str, reason: &str) -> Result<Outcome, Problem> {
         let port = |address: &str| address.parse::<BaseUrl>().map(|url| url.port()).ok();
-        match self.registered.iter().any(|replica| port(&replica.address) == port(endpoint)) {
+        let is_registered = self.registered.iter().any(|replica| port(&replica.address) == port(endpoint));
+        match is_registered || self.pool_engines().contains(endpoint) {
             true => Ok(Outcome::Ok(format!("{what} chooses {endpoint} ({reason})"))),
             false => {
                 Err(self.other_tenant(format!("{what} chooses {endpoint}, which is none of the tenant's engines")))

@@ -10,6 +10,7 @@ mod hit_rate;
 mod lookups;
 mod node_metrics;
 mod nodes;
+mod ports;
 mod report;
 mod request;
 mod setup;
@@ -29,7 +30,8 @@ pub use tokenizer::TOKENIZER_TEXT;
 /// The description in `--help`.
 pub const LONG_ABOUT: &str = "\
 Finds out why a gateway gets no cache hits. Checks the nodes, the engines with their events, the sidecars, the names and the policy that \
-lookups use, and the ports for gateways, in this order. Stops at the first thing that prevents hits, and says what to do.
+lookups use, and the ports for gateways, in this order. Stops at the first thing that prevents hits, and says what to do. The gRPC address of one \
+node is enough: it tells its other ports.
 
 Engines get no requests unless you add --send-request. Run it where the gateway runs, with the gateway's settings.
 
@@ -38,6 +40,7 @@ Exit code: 0 if hits are possible, 1 if something prevents them, 2 for invalid f
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\
 Examples:
+  prefixd doctor
   prefixd doctor --server prefixd:9090 --tenant acme
   prefixd doctor --server node1:9090,node2:9090 --tenant acme --engine http://10.0.0.7:8000 --send-request
   prefixd doctor --server prefixd:9090 --tenant acme --picker prefixd:9002 --route http://prefixd:8090";
@@ -60,6 +63,7 @@ async fn check(setup: &mut Setup, report: &mut Report) -> Result<(), Failed> {
     report.add("lookups", lookups::check(setup).await)?;
     report.add("picker", gateway::check_picker(setup).await)?;
     report.add("route", gateway::check_route(setup).await)?;
+    report.add("proxy", Ok(gateway::check_proxy(setup).await))?;
     report.add("request", request::check(setup).await)?;
     report.add("hit rate", Ok(hit_rate::check(&setup.pages, &setup.model)))
 }

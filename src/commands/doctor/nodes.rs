@@ -1,6 +1,7 @@
 //! Checks of the nodes: connections, tokens, quorum and clocks.
 
 use super::node_metrics::MetricsPage;
+use super::ports::Ports;
 use super::report::{Outcome, Problem};
 use super::setup::Setup;
 use crate::commands::ctl::format::hex;
@@ -12,11 +13,10 @@ use prefixd_proto::admin::{ListMembersRequest, StatusRequest};
 use prefixd_proto::call_failure::{CallFailure, ServerPort};
 use prefixd_proto::inferencecache::GetCacheStateRequest;
 use prefixd_server::advice::verdict::Verdict;
+use prefixd_server::grpc::ADDRESSES_HEADER;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tonic::{Code, Status};
 
-const HTTP_PORT: u16 = 8080;
-const NODE_PORT: u16 = 9091;
 /// Timeout of calls to the node port, which may ask other nodes.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Attempts of a call to one node, in case that a connection breaks.
@@ -33,7 +33,11 @@ pub(super) async fn check_access(setup: &mut Setup) -> Result<Outcome, Problem> 
         let Ok(client) = Client::new(config) else { continue };
         let request = GetCacheStateRequest { tenant_id: tenant.clone(), model_id: String::new() };
         match client.cache_state(request).await {
-            Ok(_) => setup.nodes.push((address, client)),
+            Ok(answer) => {
+                let header = answer.headers.get(ADDRESSES_HEADER).and_then(|header| header.to_str().ok());
+                setup.ports.extend(header.and_then(|header| Ports::new(&address, header)));
+                setup.nodes.push((address, client));
+            }
             Err(error) => problems.push(access_problem(setup, &address, &error).await),
         }
     }
@@ -111,24 +115,18 @@ fn without_scheme(address: &str) -> &str {
     address.split_once("://").map_or(address, |(_, rest)| rest)
 }
 
-/// Replaces the port of an address.
-fn with_port(address: &str, port: u16) -> String {
-    let address = without_scheme(address);
-    format!("{}:{port}", address.rsplit_once(':').map_or(address, |(host, _)| host))
-}
-
 /// Asks a node port whether the cluster has a quorum, or else reads the metrics of the nodes.
 pub(super) async fn check_quorum(setup: &mut Setup) -> Result<Outcome, Problem> {
     let pages = match setup.args.http.as_slice() {
-        [] => setup.nodes.iter().map(|(address, _)| with_port(address, HTTP_PORT)).collect(),
+        [] => setup.ports.iter().filter_map(|ports| ports.http.clone()).collect(),
         given => given.to_vec(),
     };
     for address in pages {
         setup.pages.extend(MetricsPage::read(&address).await.ok());
     }
-    let first_node = setup.nodes.first().map(|(address, _)| with_port(address, NODE_PORT));
+    let first_node = setup.ports.iter().find_map(|ports| ports.node.clone());
     let Some(address) = setup.args.admin.clone().or(first_node) else {
-        return Ok(Outcome::Skipped("no node answers".into()));
+        return quorum_by_metrics(&setup.pages, "the node ports are only open on the nodes' machines");
     };
     let port = setup.args.admin_tls.node_port(address.clone());
     let mut admin = match port.connect(ADMIN_TIMEOUT).await {
@@ -226,15 +224,6 @@ fn seconds_since_epoch() -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn other_ports_are_on_the_same_host() {
-        for (address, expected) in
-            [("n0:9090", "n0:8080"), ("https://n0:9090", "n0:8080"), ("[::1]:9090", "[::1]:8080")]
-        {
-            assert_eq!(with_port(address, HTTP_PORT), expected);
-        }
-    }
 
     #[test]
     fn without_a_node_port_the_metrics_tell_whether_there_is_a_leader() {

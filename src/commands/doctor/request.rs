@@ -16,7 +16,9 @@ pub(super) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
     if !setup.args.send_request {
         return Ok(Outcome::Skipped("engines get requests only with --send-request".to_owned()));
     }
-    let Some(engine) = setup.engines.first() else { return Ok(Outcome::Skipped("no engine answers".to_owned())) };
+    let Some(engine) = setup.engines.first() else {
+        return Ok(Outcome::Skipped("no engine with events is known".to_owned()));
+    };
     let words: Vec<String> = (0..WORDS).map(|_| rand::random_range(100..1_000).to_string()).collect();
     let messages = json!([{"role": "user", "content": format!("Say yes. {}", words.join(" "))}]);
     let tokens = match setup.tokenize(engine, &messages).await {

@@ -1,6 +1,7 @@
 //! Flags of the command, and what the checks have found out so far.
 
 use super::node_metrics::MetricsPage;
+use super::ports::Ports;
 use super::report::Problem;
 use crate::commands::ctl::node_port::AdminTls;
 use prefixd_client::flags::Target;
@@ -13,6 +14,7 @@ use prefixd_proto::inferencecache::{
 use prefixd_server::config::parse;
 use prefixd_sidecar::discovery;
 use prefixd_sidecar::engine_http::EngineApi;
+use std::collections::BTreeSet;
 use std::num::NonZeroU16;
 use std::path::PathBuf;
 use tonic::transport::Channel;
@@ -34,25 +36,25 @@ pub struct Args {
     /// Tokens per block, if the gateway computes the hashes itself
     #[arg(long, value_name = "N")]
     pub(super) block_tokens: Option<NonZeroU16>,
-    /// URL of an engine's HTTP API; repeat it for several engines [default: the engines that are registered]
+    /// URL of an engine's HTTP API; repeat it for several engines [default: those that the nodes know]
     #[arg(long, value_name = "URL", env = "PREFIXD_ENGINE", value_delimiter = ',')]
     pub(super) engine: Vec<String>,
     /// File with the API key of the engines
     #[arg(long, value_name = "FILE", env = "PREFIXD_ENGINE_KEY_FILE")]
     pub(super) engine_key_file: Option<PathBuf>,
-    /// Address of the endpoint picker (--endpoint-picker-addr), if the gateway uses it
+    /// Address of the endpoint picker (--endpoint-picker-addr) [default: that of the first node]
     #[arg(long, value_name = "HOST:PORT", value_parser = parse::argument(parse::host_port))]
     pub(super) picker: Option<String>,
-    /// URL of the port for POST /v1/route (--route-addr), if the gateway uses it
+    /// URL of the port for POST /v1/route (--route-addr) [default: that of the first node]
     #[arg(long, value_name = "URL")]
     pub(super) route: Option<BaseUrl>,
     /// Send a short chat to an engine, twice, and look it up
     #[arg(long)]
     pub(super) send_request: bool,
-    /// HTTP ports of the nodes (--http-addr) [default: port 8080 of each node]
+    /// HTTP ports of the nodes (--http-addr) [default: what each node says]
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = parse::argument(parse::host_port))]
     pub(super) http: Vec<String>,
-    /// Address of a node port (--node-addr) [default: port 9091 of a node]
+    /// Address of a node port (--node-addr) [default: what the first node says]
     #[arg(long, value_name = "HOST:PORT", env = "PREFIXD_ADMIN", value_parser = parse::argument(parse::host_port))]
     pub(super) admin: Option<String>,
     #[command(flatten)]
@@ -70,6 +72,8 @@ pub(super) struct Setup {
     pub(super) engine_key: Option<String>,
     /// Nodes that answer, by their address.
     pub(super) nodes: Vec<(String, Client)>,
+    /// The other ports of each of them.
+    pub(super) ports: Vec<Ports>,
     /// Node port of one of them.
     pub(super) admin: Option<AdminClient<Channel>>,
     pub(super) pages: Vec<MetricsPage>,
@@ -113,12 +117,20 @@ impl Setup {
             args,
             config,
             nodes: Vec::new(),
+            ports: Vec::new(),
             admin: None,
             pages: Vec::new(),
             model: String::new(),
             engines: Vec::new(),
             registered: Vec::new(),
         })
+    }
+
+    /// Addresses of the tenant's engines in the pools of the nodes, whether or not they are registered.
+    pub(super) fn pool_engines(&self) -> BTreeSet<String> {
+        let samples = self.pages.iter().flat_map(|page| page.series("prefixd_engine_condition"));
+        let of_tenant = samples.filter(|sample| sample.has_label("tenant", &self.args.tenant));
+        of_tenant.filter_map(|sample| Some(sample.label("endpoint")?.to_string())).collect()
     }
 
     /// Client of a node that answers.

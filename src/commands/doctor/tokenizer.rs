@@ -11,7 +11,7 @@ pub const TOKENIZER_TEXT: &str = "What's 12 + 30? \"Forty-two\", écrit en lettr
 /// Compares the tokenizer and chat template of a node with those of an engine.
 pub(super) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
     let (Some(client), Some(engine)) = (setup.client(), setup.engines.first()) else {
-        return Ok(Outcome::Skipped("no engine answers".to_owned()));
+        return Ok(Outcome::Skipped("no engine with events is known".to_owned()));
     };
     let request = LookupRouteRequest { prompt_text: TOKENIZER_TEXT.to_owned(), ..setup.lookup_request() };
     let ours = client.lookup(request).await.map(|response| response.message.token_ids).unwrap_or_default();

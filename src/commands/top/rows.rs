@@ -51,7 +51,7 @@ pub(super) fn engines(overview: &Overview) -> Vec<[String; 9]> {
 
 /// True if lookups don't return the engine, or can't match it.
 pub(super) fn has_problem(engine: &EngineRow) -> bool {
-    engine.state == "silent" || engine.state == "leaving" || engine.conflict.is_some()
+    ["silent", "down", "leaving"].contains(&engine.state.as_str()) || engine.conflict.is_some()
 }
 
 /// Summary of the traffic.

@@ -146,5 +146,5 @@ async fn accepts_producers_that_register_no_engines() {
     let reported = prefixd(&[&["report", "--server", &server], &names[..]].concat()).await;
     assert!(reported.succeeded, "{}", reported.text());
     let output = doctor(&cluster, &[]).await;
-    assert!(output.succeeded && output.stdout.contains("another program than"), "{}", output.text());
+    assert!(output.succeeded && output.stdout.contains("no engine is followed by"), "{}", output.text());
 }

@@ -15,6 +15,7 @@ fn open_gateway_ports(cluster: &mut Cluster, tenant: &str) {
     for node in &mut cluster.nodes {
         node.flags.push(format!("--endpoint-picker-addr={}:9002", node.host));
         node.flags.push(format!("--route-addr={}:8090", node.host));
+        node.flags.push(format!("--proxy-addr={}:8000", node.host));
         node.flags.push(format!("--gateway-tenant={tenant}"));
     }
 }
@@ -46,13 +47,22 @@ async fn finds_nothing_wrong_with_a_sound_set_up() {
     cluster.nodes.iter_mut().for_each(|node| node.flags.push(format!("--tokenizer-models-dir={}", models.display())));
     cluster.start().await;
     let _engines = [start_engine(&cluster, 0, TENANT, MODEL).await, start_engine(&cluster, 1, TENANT, MODEL).await];
-    let host = &cluster.nodes[0].host;
-    let (picker, route) = (format!("{host}:9002"), format!("http://{host}:8090"));
-    let output = doctor(&cluster, &["--picker", &picker, "--route", &route, "--send-request"]).await;
+    let output = doctor(&cluster, &["--send-request"]).await;
     println!("{}", output.text());
     assert!(output.succeeded, "{}\n{}", output.text(), cluster.logs());
-    let checks =
-        ["nodes", "quorum", "clocks", "engines", "sidecars", "tokenizer", "lookups", "picker", "route", "request"];
+    let checks = [
+        "nodes",
+        "quorum",
+        "clocks",
+        "engines",
+        "sidecars",
+        "tokenizer",
+        "lookups",
+        "picker",
+        "route",
+        "proxy",
+        "request",
+    ];
     for (line, check) in output.stdout.lines().zip(checks) {
         assert!(line.starts_with(&format!("{check:9}  ok ")), "{check}:\n{}", output.text());
     }

@@ -126,3 +126,16 @@ async fn prints_json_for_scripts() {
     assert_eq!((&last["name"], &last["result"]), (&json!("engines"), &json!("failed")));
     assert!(last["cure"].as_str().unwrap().contains("enable_kv_cache_events"), "{last}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn finds_the_other_ports_and_the_engines_without_events() {
+    let (engine, any) = (serve_engine_pages("m", json!({}), "").await, "127.0.0.1:0");
+    let flags = [("engines", &*engine), ("proxy_addr", any), ("route_addr", any), ("endpoint_picker_addr", any)];
+    let server = crate::Server::start_with(&flags).await;
+    let output = prefixd(&["doctor", "--server", &server.bound.grpc.to_string()]).await;
+    for part in
+        ["quorum     ok", "clocks     ok", "enable_kv_cache_events", "picker     ok", "route      ok", "serves m"]
+    {
+        assert!(output.succeeded && output.stdout.contains(part), "{part}:\n{}", output.text());
+    }
+}

@@ -1,6 +1,6 @@
-//! Routing through prefixd is never worse than routing without it. Two Envoys are in front of the same simulated
-//! engines, and only one asks the nodes. Both get the same requests at the same time, while nodes, sidecars and engines
-//! fail at random.
+//! Routing through prefixd is never worse than routing without it. An Envoy that doesn't ask the nodes is in front of
+//! the same simulated engines as one that does, or as the nodes' proxies. Both get the same requests at the same time, while
+//! nodes, sidecars and engines fail at random.
 
 mod requests;
 mod site;
@@ -8,14 +8,14 @@ mod site;
 use prefixd_harness::options::{number, rounds, seeded_rng};
 use rand::seq::SliceRandom;
 use requests::{Outcome, Requests};
-use site::{Fault, Site};
+use site::{Fault, Front, Site};
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
 /// Requests of one step, and the time between two of them.
 const STEP_REQUESTS: usize = 100;
 const REQUEST_INTERVAL: Duration = Duration::from_millis(40);
-/// Longer than any request takes on a busy machine, and the shorter wait of steps in which an engine may be frozen.
+/// Longer than any request takes on a busy machine, and the shorter wait of steps in which an engine or a proxy may be frozen.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const FROZEN_TIMEOUT: Duration = Duration::from_secs(8);
 /// Faults that overlap. Each lasts for as many steps.
@@ -51,7 +51,7 @@ async fn play(
         }
         pace.tick().await;
         let request = requests.next(site.has_other_model(), change.is_none() && site.all_engines_work());
-        calls.push([&site.envoy, &site.envoy_alone].map(|envoy| request.send(envoy.url(), timeout)));
+        calls.push(site.gateways(number).map(|gateways| request.send(gateways, timeout)));
     }
     let mut step = Step::default();
     for [with, without] in calls {
@@ -63,18 +63,32 @@ async fn play(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Envoy: tests/engines/install-envoy.sh"]
-async fn no_more_requests_fail_with_prefixd_than_without() {
+async fn no_more_requests_fail_with_the_picker_than_without() {
+    compare(Front::Picker).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Envoy: tests/engines/install-envoy.sh"]
+async fn no_more_requests_fail_with_the_proxy_than_without() {
+    compare(Front::Proxy).await;
+}
+
+async fn compare(front: Front) {
     let (seed, mut rng) = seeded_rng("fail_open");
-    let (mut site, mut requests) = (Site::start(seed).await, Requests::new(seed));
+    let (mut site, mut requests) = (Site::start(front, seed).await, Requests::new(seed));
     let duration = Duration::from_secs(number("PREFIXD_CHAOS_SECONDS").unwrap_or(rounds(0, 1_800).into()));
     let (began, mut active, mut idle_steps) = (Instant::now(), VecDeque::<(Fault, usize)>::new(), HashMap::new());
     let (mut steps, mut failed_with, mut failed_without) = (0, 0, 0);
     // If the nodes were away whenever an engine failed, both Envoys chose at random, and one round decides nothing.
-    while began.elapsed() < duration || (failed_with >= failed_without && steps < 3 * Fault::ALL.len()) {
-        let mut faults = Fault::ALL;
+    while began.elapsed() < duration || (failed_with >= failed_without && steps < 3 * front.faults().len()) {
+        let mut faults = front.faults();
         faults.shuffle(&mut rng);
         for fault in faults {
-            let may_hang = active.iter().map(|(old, _)| *old).chain([fault]).any(|one| one == Fault::EngineFrozen);
+            let may_hang = active
+                .iter()
+                .map(|(old, _)| *old)
+                .chain([fault])
+                .any(|one| one == Fault::EngineFrozen || one == Fault::NodeFrozen && front == Front::Proxy);
             let timeout = if may_hang { FROZEN_TIMEOUT } else { TIMEOUT };
             let change = async |site: &mut Site| {
                 while let Some((old, target)) = active.front().copied()
@@ -104,7 +118,7 @@ async fn no_more_requests_fail_with_prefixd_than_without() {
         }
     }
     println!(
-        "CHAOS fail_open seed={seed} seconds={} faults={steps} requests={} failed_with={failed_with} \
+        "CHAOS fail_open front={front:?} seed={seed} seconds={} faults={steps} requests={} failed_with={failed_with} \
          failed_without={failed_without}",
         began.elapsed().as_secs(),
         steps * STEP_REQUESTS,

@@ -94,16 +94,18 @@ impl Requests {
 }
 
 impl Request {
-    /// Sends the request to a gateway, from a thread of its own.
-    pub fn send(&self, gateway: String, timeout: Duration) -> JoinHandle<Outcome> {
+    /// Sends the request from a thread of its own, to one gateway after the other until one gives a response.
+    pub fn send(&self, gateways: Vec<String>, timeout: Duration) -> JoinHandle<Outcome> {
         let Self { path, content_type, body, status } = self.clone();
         tokio::task::spawn_blocking(move || {
             let config = ureq::Agent::config_builder().timeout_global(Some(timeout)).http_status_as_error(false);
-            let (agent, url) = (config.build().new_agent(), gateway + path);
-            let response = match body {
-                Some(body) => agent.post(url).content_type(content_type).send(&*body),
-                None => agent.get(url).call(),
+            let agent = config.build().new_agent();
+            let send = |gateway: &String| match &body {
+                Some(body) => agent.post(format!("{gateway}{path}")).content_type(content_type).send(&**body),
+                None => agent.get(format!("{gateway}{path}")).call(),
             };
+            let response =
+                gateways[1..].iter().fold(send(&gateways[0]), |response, next| response.or_else(|_| send(next)));
             let mut response = match response {
                 Ok(response) => response,
                 Err(error) => return Outcome { engine: String::new(), failure: Some(format!("{path}: {error}")) },

@@ -1,4 +1,4 @@
-//! Three nodes, simulated engines with their sidecars, two Envoys, and the faults of all these.
+//! Three nodes, simulated engines with their sidecars, gateways with and without prefixd, and the faults of all these.
 
 use crate::engine::get;
 use crate::envoy::{Envoy, PICKER_PORT};
@@ -16,7 +16,25 @@ use std::net::SocketAddr;
 pub const MODEL: &str = "model";
 pub const OTHER_MODEL: &str = "other";
 const ENGINES: usize = 4;
+const PROXY_PORT: u16 = 8000;
 const REGISTERED: &str = "registered the engine";
+
+/// How requests get to the engines that prefixd chooses.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Front {
+    /// Envoy asks the endpoint picker.
+    Picker,
+    /// Clients call the proxies of the nodes, and another one if the first gives no response.
+    Proxy,
+}
+
+impl Front {
+    /// The faults that it can hide. A proxy can't work without any node, or without the right engines.
+    pub fn faults(self) -> Vec<Fault> {
+        let is_fatal = |fault: &Fault| matches!(fault, Fault::AllNodesKilled | Fault::NodeWithWrongEngines);
+        Fault::ALL.into_iter().filter(|fault| self == Self::Picker || !is_fatal(fault)).collect()
+    }
+}
 
 /// What goes wrong with a node, a sidecar or an engine.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -49,7 +67,7 @@ enum Part {
 }
 
 impl Fault {
-    pub const ALL: [Self; 17] = [
+    const ALL: [Self; 17] = [
         Self::NodeKilled,
         Self::NodeFrozen,
         Self::NodeIsolated,
@@ -97,8 +115,9 @@ impl Fault {
 
 /// All processes of the test.
 pub struct Site {
-    pub envoy: Envoy,
-    pub envoy_alone: Envoy,
+    /// `None` for [`Front::Proxy`].
+    envoy: Option<Envoy>,
+    envoy_alone: Envoy,
     pub cluster: Cluster,
     network: Proxy,
     addresses: [SocketAddr; ENGINES],
@@ -111,14 +130,16 @@ pub struct Site {
 }
 
 impl Site {
-    /// Starts everything. For even seeds the nodes have a list of the engines, and else they know the registered ones.
-    pub async fn start(seed: u64) -> Self {
+    /// Starts everything. For even seeds and for the proxy, the nodes have a list of the engines. Else they know the
+    /// registered ones.
+    pub async fn start(front: Front, seed: u64) -> Self {
         let addresses: [SocketAddr; ENGINES] = std::array::from_fn(|_| reserve_addr());
         let (mut cluster, network) = Cluster::with_proxy(3, &["--replica-timeout=3s", "--max-staleness=3s"], seed);
         for node in &mut cluster.nodes {
             node.flags.push(format!("--endpoint-picker-addr={}:{PICKER_PORT}", node.host));
+            node.flags.push(format!("--proxy-addr={}:{PROXY_PORT}", node.host));
             node.env.push(("PREFIXD_GATEWAY_TENANT".to_owned(), TENANT.to_owned()));
-            if seed.is_multiple_of(2) {
+            if seed.is_multiple_of(2) || front == Front::Proxy {
                 node.env.push(("PREFIXD_ENGINES".to_owned(), addresses.map(|at| at.to_string()).join(",")));
             }
         }
@@ -128,7 +149,7 @@ impl Site {
             (0..ENGINES).map(|at| Process::new(format!("{name}-{at}"), Vec::new(), &cluster)).collect::<Vec<_>>()
         };
         let mut site = Self {
-            envoy: Envoy::with_picker(&cluster, &ports).await,
+            envoy: if front == Front::Picker { Some(Envoy::with_picker(&cluster, &ports).await) } else { None },
             envoy_alone: Envoy::without_picker(&cluster, &ports).await,
             engines: processes("engine"),
             sidecars: processes("sidecar"),
@@ -208,6 +229,17 @@ impl Site {
         }
     }
 
+    /// The URLs that a request tries with prefixd, and without.
+    pub fn gateways(&self, request: usize) -> [Vec<String>; 2] {
+        let nodes = self.cluster.nodes.iter().cycle().skip(request).take(self.cluster.nodes.len());
+        let with = match &self.envoy {
+            Some(envoy) => vec![envoy.url()],
+            None => nodes.map(|node| format!("http://{}:{PROXY_PORT}", node.host)).collect(),
+        };
+        let without = vec![self.envoy_alone.url(); with.len()];
+        [with, without]
+    }
+
     pub fn has_other_model(&self) -> bool {
         matches!(self.engine_fault, Some((_, Fault::EngineOfOtherModel)))
     }
@@ -234,7 +266,12 @@ impl Site {
 
     /// The last lines of all logs, for the message of a failure.
     pub fn logs(&self) -> String {
-        self.sidecars.iter().map(Process::log_tail).chain([self.envoy.log_tail(), self.cluster.logs()]).collect()
+        self.sidecars
+            .iter()
+            .map(Process::log_tail)
+            .chain(self.envoy.iter().map(Envoy::log_tail))
+            .chain([self.cluster.logs()])
+            .collect()
     }
 
     fn restart_node(&mut self, at: usize, flag: String) {

@@ -1,14 +1,11 @@
 //! What the endpoint picker learns from the response to a request.
 
 use crate::api::ext_proc::messages;
+use crate::api::response_id::response_id;
 use crate::router::ticket::Ticket;
-use memchr::memmem;
 use prefixd_proto::ext_proc::processing_request::Request;
 use prefixd_proto::ext_proc::processing_response::Response;
 use prefixd_proto::ext_proc::{BodyResponse, HeadersResponse, ProcessingRequest, TrailersResponse};
-
-/// Bytes at the beginning of a response in which its id is looked for.
-const ID_WINDOW_BYTES: usize = 512;
 
 /// Reads the messages that follow the choice.
 pub(super) struct Observer {
@@ -47,29 +44,5 @@ impl Observer {
             Request::RequestTrailers(_) => (Response::RequestTrailers(TrailersResponse::default()), false),
             Request::RequestHeaders(_) | Request::RequestBody(_) => return None,
         })
-    }
-}
-
-/// Id of a response of the Responses API, which comes first in its JSON and in its first event.
-fn response_id(body: &[u8]) -> Option<&str> {
-    let head = &body[..body.len().min(ID_WINDOW_BYTES)];
-    let mut texts = head[memmem::find(head, b"\"id\"")?..].split(|byte| *byte == b'"');
-    std::str::from_utf8(texts.nth(3)?).ok().filter(|id| id.starts_with("resp_") && texts.next().is_some())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn finds_the_id_of_a_stored_response() {
-        for (body, id) in [
-            (r#"{"id":"resp_1","object":"response"}"#, Some("resp_1")),
-            ("event: response.created\ndata: {\"response\": {\"id\": \"resp_2\",", Some("resp_2")),
-            (r#"{"id":"chatcmpl-1","content":"resp_3"}"#, None),
-            (r#"{"id":"resp_"#, None),
-        ] {
-            assert_eq!(response_id(body.as_bytes()), id, "{body}");
-        }
     }
 }

@@ -216,6 +216,7 @@ impl Session {
             authorization: self.authorization.as_ref(),
             pool: self.pool.as_deref(),
             subset: self.subset.as_ref(),
+            excluded: &[],
             path: &self.path,
             wants_token_ids: false,
         };

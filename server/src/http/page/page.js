@@ -93,7 +93,7 @@ const NODE_COLUMNS = [
   { name: "Memory", isNumber: true, cell: (node) => known(node.memory_bytes, bytes) },
 ];
 
-const STATES = { active: "ok", silent: "bad", leaving: "warning" };
+const STATES = { active: "ok", silent: "bad", down: "bad", leaving: "warning" };
 
 const ENGINE_COLUMNS = [
   { name: "Engine", key: (engine) => engine.replica, cell: (engine) => ({ text: engine.replica, note: engine.address }) },
@@ -116,7 +116,7 @@ const ENGINE_COLUMNS = [
   { name: "Report", isNumber: true, key: (engine) => engine.last_report_s, cell: (engine) => known(engine.last_report_s, (s) => `${duration(s)} ago`) },
 ];
 
-const needsAttention = (engine) => engine.state === "silent" || engine.state === "leaving" || Boolean(engine.conflict);
+const needsAttention = (engine) => ["silent", "down", "leaving"].includes(engine.state) || Boolean(engine.conflict);
 
 /** Engines in the order of the chosen column; without one, those with a problem first. */
 function sorted(engines) {
@@ -128,7 +128,7 @@ function sorted(engines) {
 
 function showEngines() {
   const { engines, engine_count: count } = overview;
-  const active = engines.filter((engine) => engine.state !== "silent" && engine.state !== "leaving").length;
+  const active = engines.filter((engine) => !["silent", "down", "leaving"].includes(engine.state)).length;
   const sum = (field) => compact.format(engines.reduce((total, engine) => total + (engine[field] ?? 0), 0));
   const unlisted = count > engines.length ? `, of which ${engines.length} are listed` : "";
   $("engines-summary").textContent = engines.length

@@ -1,0 +1,31 @@
+//! Lets the reports of engines wait briefly for each other. All engines are reported at the same times, and a log entry
+//! costs much more than a report.
+
+use crate::runtime::Runtime;
+use prefixd_index::command::Batch;
+use prefixd_index::delta::Delta;
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+/// Wait of a follower for its own further reports, and of the leader for those of the followers.
+pub(crate) const FOLLOWER_LINGER: Duration = Duration::from_millis(1);
+pub(crate) const LEADER_LINGER: Duration = Duration::from_millis(4);
+
+/// True if batches have reports of engines, and nothing else.
+pub(crate) fn are_engine_reports(batches: &[Batch]) -> bool {
+    let mut deltas = batches.iter().flat_map(|batch| &batch.deltas).peekable();
+    deltas.peek().is_some() && deltas.all(|delta| matches!(delta, Delta::Engine(_)))
+}
+
+/// Waits for a time, and then takes all items that are in a queue.
+pub(crate) async fn linger<T>(
+    runtime: &impl Runtime,
+    time: Duration,
+    queue: &mut mpsc::Receiver<T>,
+    mut take: impl FnMut(T),
+) {
+    runtime.sleep(time).await;
+    while let Ok(item) = queue.try_recv() {
+        take(item);
+    }
+}

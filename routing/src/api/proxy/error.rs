@@ -1,0 +1,122 @@
+//! The errors that the proxy answers itself, in the JSON of the API that was called.
+
+use crate::Reason;
+use crate::api::proxy::headers::REASON;
+use axum::Json;
+use axum::http::header::{RETRY_AFTER, WWW_AUTHENTICATE};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::response::{IntoResponse, Response};
+use serde_json::json;
+use tonic::{Code, Status};
+
+/// Why a client gets no response of an engine.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(super) enum ProxyError {
+    #[error("a tenant token is required as the API key")]
+    Unauthenticated,
+    #[error("the token may not use this tenant")]
+    Forbidden,
+    #[error("the proxy supports neither CONNECT nor other transfer codings than chunked")]
+    Unsupported,
+    #[error("the request has come back to this proxy: remove its address from --engines")]
+    Loop,
+    #[error("the request's body didn't arrive in time")]
+    BodyTimeout,
+    #[error("the request's body is incomplete")]
+    BrokenBody,
+    #[error("{}", no_engine_text(*.0))]
+    NoEngine(Reason),
+    #[error("the engine failed: {0}")]
+    Engine(String),
+    #[error("the engine didn't answer in time")]
+    EngineTimeout,
+}
+
+/// Form of an error's JSON.
+#[derive(Copy, Clone, Debug)]
+pub(super) enum ErrorForm {
+    OpenAi,
+    Anthropic,
+}
+
+impl ErrorForm {
+    /// The form for a request with this path, which has no tenant in it.
+    pub(super) fn of(path: &str, headers: &HeaderMap) -> Self {
+        let is_anthropic = path.starts_with("/v1/messages") || headers.contains_key("anthropic-version");
+        if is_anthropic { Self::Anthropic } else { Self::OpenAi }
+    }
+}
+
+impl From<Reason> for ProxyError {
+    fn from(reason: Reason) -> Self {
+        Self::NoEngine(reason)
+    }
+}
+
+impl From<Status> for ProxyError {
+    fn from(status: Status) -> Self {
+        if status.code() == Code::PermissionDenied { Self::Forbidden } else { Self::Unauthenticated }
+    }
+}
+
+fn no_engine_text(reason: Reason) -> &'static str {
+    match reason {
+        Reason::UnknownModel => "no engine serves this model; /v1/models lists those that exist",
+        Reason::UnknownPool => "the pool in the header x-prefixd-pool doesn't exist",
+        Reason::Busy => "all engines have too many waiting requests",
+        Reason::NoHealthyEngine => "no engine answers",
+        _ => "no engine is known for this tenant",
+    }
+}
+
+impl ProxyError {
+    /// Name in the JSON and in metrics.
+    pub(super) fn code(&self) -> &'static str {
+        self.status_and_code().1
+    }
+
+    fn status_and_code(&self) -> (StatusCode, &'static str) {
+        match self {
+            Self::Unauthenticated => (StatusCode::UNAUTHORIZED, "invalid_api_key"),
+            Self::Forbidden => (StatusCode::FORBIDDEN, "forbidden"),
+            Self::Unsupported => (StatusCode::NOT_IMPLEMENTED, "not_implemented"),
+            Self::Loop => (StatusCode::LOOP_DETECTED, "loop_detected"),
+            Self::BodyTimeout => (StatusCode::REQUEST_TIMEOUT, "body_timeout"),
+            Self::BrokenBody => (StatusCode::BAD_REQUEST, "incomplete_body"),
+            Self::NoEngine(Reason::UnknownModel) => (StatusCode::NOT_FOUND, "model_not_found"),
+            Self::NoEngine(Reason::UnknownPool) => (StatusCode::NOT_FOUND, "pool_not_found"),
+            Self::NoEngine(Reason::Busy) => (StatusCode::TOO_MANY_REQUESTS, "busy"),
+            Self::NoEngine(_) => (StatusCode::SERVICE_UNAVAILABLE, "no_engine"),
+            Self::Engine(_) => (StatusCode::BAD_GATEWAY, "engine_failed"),
+            Self::EngineTimeout => (StatusCode::GATEWAY_TIMEOUT, "engine_timeout"),
+        }
+    }
+
+    pub(super) fn into_response(self, form: ErrorForm) -> Response {
+        let ((status, code), message) = (self.status_and_code(), format!("prefixd: {self}"));
+        let kind = match (status, form) {
+            (StatusCode::UNAUTHORIZED, _) => "authentication_error",
+            (StatusCode::FORBIDDEN, _) => "permission_error",
+            (StatusCode::TOO_MANY_REQUESTS, _) => "rate_limit_error",
+            (StatusCode::NOT_FOUND, ErrorForm::Anthropic) => "not_found_error",
+            _ if status.is_client_error() => "invalid_request_error",
+            (_, ErrorForm::Anthropic) => "api_error",
+            (_, ErrorForm::OpenAi) => "server_error",
+        };
+        let body = match form {
+            ErrorForm::OpenAi => json!({"error": {"message": message, "type": kind, "param": null, "code": code}}),
+            ErrorForm::Anthropic => json!({"type": "error", "error": {"type": kind, "message": message}}),
+        };
+        let mut response = (status, Json(body)).into_response();
+        let headers = response.headers_mut();
+        match self {
+            Self::Unauthenticated => _ = headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer")),
+            Self::NoEngine(reason) => _ = headers.insert(REASON, HeaderValue::from_static(reason.as_str())),
+            _ => {}
+        }
+        if matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
+            headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));
+        }
+        response
+    }
+}

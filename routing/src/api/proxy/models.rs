@@ -1,0 +1,63 @@
+//! `GET /v1/models`: the models of all pools. The engines are asked with the client's key, so they decide who sees them.
+
+use crate::Reason;
+use crate::api::proxy::call::Call;
+use crate::api::proxy::error::ProxyError;
+use crate::engines::engine::Engine;
+use crate::engines::probe::{MAX_MODELS_BYTES, TIMEOUT};
+use axum::Json;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
+use futures::future::join_all;
+use prefixd_net::http_client::{HttpResponse, StatusCode};
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+
+/// Most engines that are asked for one request.
+const MAX_ENGINES: usize = 64;
+/// Engines with the same models of which one must answer.
+const ATTEMPTS: usize = 2;
+
+/// Merges the lists of the engines. If none gives one, the client gets the first refusal.
+pub(super) async fn list(call: &Call) -> Result<Response, ProxyError> {
+    let ask = async |engines: Vec<Arc<Engine>>| {
+        for engine in engines.iter().take(ATTEMPTS) {
+            let request =
+                call.tenant.client.get(&engine.url, "/v1/models").authorization(call.authorization.as_deref());
+            match request.via(&call.via).max_bytes(MAX_MODELS_BYTES).send(TIMEOUT).await {
+                Ok(response) if !response.status.is_server_error() => return Some(response),
+                _ => {}
+            }
+        }
+        None
+    };
+    let answers = join_all(groups(call)?.into_iter().map(ask)).await.into_iter().flatten();
+    let (lists, refusals): (Vec<_>, Vec<_>) = answers.partition(|answer| answer.status == StatusCode::OK);
+    if lists.is_empty() {
+        let HttpResponse { status, body } = refusals.into_iter().next().ok_or(Reason::NoHealthyEngine)?;
+        return Ok((status, [(CONTENT_TYPE, "application/json")], body).into_response());
+    }
+    let (mut models, mut ids) = (Vec::new(), HashSet::new());
+    for list in lists.iter().filter_map(|list| serde_json::from_slice::<Value>(&list.body).ok()) {
+        let items = list["data"].as_array().into_iter().flatten();
+        models.extend(items.filter(|model| model["id"].as_str().is_some_and(|id| ids.insert(id.to_owned()))).cloned());
+    }
+    Ok(Json(json!({"object": "list", "data": models})).into_response())
+}
+
+/// The engines that work, or else all, grouped by their models. One whose models are unknown is a group by itself.
+fn groups(call: &Call) -> Result<Vec<Vec<Arc<Engine>>>, Reason> {
+    let pools = call.tenant.pools();
+    let named = call.pool.as_ref().map(|name| pools.defined.get(name).ok_or(Reason::UnknownPool)).transpose()?;
+    let replicas: Vec<_> = named.map_or_else(|| pools.all().collect(), |replicas| replicas.iter().collect());
+    let engines: BTreeMap<_, _> =
+        replicas.into_iter().map(|replica| (replica.engine.address, &replica.engine)).collect();
+    let works = |engine: &Engine| engine.condition().problem().is_none();
+    let any_works = engines.values().any(|engine| works(engine));
+    let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (address, engine) in engines.into_iter().filter(|(_, engine)| !any_works || works(engine)) {
+        groups.entry(engine.model_names().ok_or(address)).or_default().push(Arc::clone(engine));
+    }
+    Ok(groups.into_values().take(MAX_ENGINES).collect())
+}

@@ -1,0 +1,170 @@
+//! The body of a request on its way from the client to an engine. Its beginning is read for the choice, and the rest is
+//! streamed. A copy of what was sent allows a retry, as far as there is memory for it.
+
+use crate::api::proxy::error::ProxyError;
+use crate::request::body::{MAX_BYTES, MAX_RECEIVED_BYTES, RequestBody};
+use crate::request::memory::{BodyMemory, HeldBytes};
+use crate::router::Router;
+use axum::body::{Body, HttpBody};
+use bytes::Bytes;
+use futures::stream::{self, BoxStream, StreamExt};
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+/// Memory that a piece of a copy counts as at least. A short piece keeps the buffer that it was read into.
+const MIN_PIECE_BYTES: usize = 4 << 10;
+
+/// The part of a body that the client has yet to send.
+type Rest = BoxStream<'static, Result<Bytes, ProxyError>>;
+
+/// A body that no engine is getting.
+pub(super) struct Received {
+    /// What has been read.
+    pub(super) head: RequestBody,
+    /// `None` if that is all.
+    rest: Option<Rest>,
+    /// Size of the whole body, if the client has announced it.
+    announced_bytes: Option<u64>,
+}
+
+impl Received {
+    /// Starts with an empty `head`. Each piece of `body` must arrive within `timeout` of being asked for.
+    pub(super) fn new(head: RequestBody, body: Body, timeout: Duration) -> Self {
+        let announced_bytes = body.size_hint().exact();
+        let next = move |mut pieces: axum::body::BodyDataStream| async move {
+            let piece = match tokio::time::timeout(timeout, pieces.next()).await {
+                Ok(piece) => piece?.map_err(|_| ProxyError::BrokenBody),
+                Err(_) => Err(ProxyError::BodyTimeout),
+            };
+            Some((piece, pieces))
+        };
+        let rest = (!body.is_end_stream()).then(|| stream::unfold(body.into_data_stream(), next).boxed());
+        Self { head, rest, announced_bytes }
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.rest.is_none()
+    }
+
+    /// Reads the body as long as it can be parsed.
+    pub(super) async fn read_prompt(&mut self) -> Result<(), ProxyError> {
+        let mut is_readable = self.announced_bytes.is_none_or(|bytes| bytes <= MAX_BYTES as u64);
+        while is_readable
+            && let Some(rest) = &mut self.rest
+            && let Some(piece) = self.head.unless_stalled(rest.next()).await
+        {
+            is_readable = self.add(piece)?;
+        }
+        Ok(())
+    }
+
+    /// Reads as much of the body as there is plenty of memory for, to find its model.
+    pub(super) async fn read_more(&mut self) -> Result<(), ProxyError> {
+        while self.head.len() < MAX_RECEIVED_BYTES
+            && !self.head.is_memory_scarce()
+            && let Some(rest) = &mut self.rest
+        {
+            let piece = rest.next().await;
+            self.add(piece)?;
+        }
+        Ok(())
+    }
+
+    /// Returns false if the body can't be parsed any more.
+    fn add(&mut self, piece: Option<Result<Bytes, ProxyError>>) -> Result<bool, ProxyError> {
+        let piece = piece.transpose()?;
+        self.rest.take_if(|_| piece.is_none());
+        Ok(piece.is_none_or(|piece| self.head.push(piece)))
+    }
+}
+
+/// A body that an engine is getting.
+pub(super) struct Upload(Arc<Mutex<State>>);
+
+struct State {
+    tenant: Arc<str>,
+    /// Pieces that were read but not sent, and their memory.
+    unsent: VecDeque<Bytes>,
+    unsent_memory: HeldBytes,
+    rest: Option<Rest>,
+    /// All pieces that were sent, and their memory; `None` if they aren't kept.
+    copy: Option<(Vec<Bytes>, HeldBytes)>,
+    /// Why the client's body has failed.
+    error: Option<ProxyError>,
+}
+
+impl Upload {
+    /// Returns the body for the engine too. The copy counts towards `copies`.
+    pub(super) fn start(received: Received, copies: &BodyMemory) -> (Self, Body) {
+        let is_empty = received.is_complete() && received.head.len() == 0;
+        let (unsent, unsent_memory) = received.head.into_pieces();
+        let tenant = Arc::clone(unsent_memory.tenant());
+        let copy = Some((Vec::new(), HeldBytes::new(copies.clone(), Arc::clone(&tenant))));
+        let state = State { tenant, unsent: unsent.into(), unsent_memory, rest: received.rest, copy, error: None };
+        let state = Arc::new(Mutex::new(state));
+        let upload = Self(Arc::clone(&state));
+        let pieces = stream::poll_fn(move |context| state.lock().poll_next(context));
+        (upload, if is_empty { Body::empty() } else { Body::from_stream(pieces) })
+    }
+
+    /// True if the body can be sent again.
+    pub(super) fn has_copy(&self) -> bool {
+        self.0.lock().copy.is_some()
+    }
+
+    /// The error of the client's body, if it had one.
+    pub(super) fn error(&self) -> Option<ProxyError> {
+        self.0.lock().error.clone()
+    }
+
+    /// Ends the upload to this engine, and returns the body for another; `None` without a copy.
+    pub(super) fn take_back(self, router: &Router) -> Option<Received> {
+        let mut state = self.0.lock();
+        let (sent, _) = state.copy.take()?;
+        state.error = Some(ProxyError::BrokenBody);
+        state.unsent_memory.release();
+        let mut head = router.new_body(Arc::clone(&state.tenant));
+        sent.into_iter().chain(state.unsent.drain(..)).for_each(|piece| _ = head.push(piece));
+        Some(Received { head, rest: state.rest.take(), announced_bytes: None })
+    }
+}
+
+/// The engine goes on getting the body, but no copy is kept.
+impl Drop for Upload {
+    fn drop(&mut self) {
+        self.0.lock().copy = None;
+    }
+}
+
+impl State {
+    fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, ProxyError>>> {
+        if let Some(error) = &self.error {
+            return Poll::Ready(Some(Err(error.clone())));
+        }
+        let piece = match (self.unsent.pop_front(), &mut self.rest) {
+            (Some(piece), _) => Some(Ok(piece)),
+            (None, Some(rest)) => ready!(rest.poll_next_unpin(context)),
+            (None, None) => None,
+        };
+        if self.unsent.is_empty() {
+            self.unsent_memory.release();
+        }
+        match &piece {
+            Some(Ok(piece)) => self.keep(piece),
+            Some(Err(error)) => self.error = Some(error.clone()),
+            None => self.rest = None,
+        }
+        Poll::Ready(piece)
+    }
+
+    fn keep(&mut self, piece: &Bytes) {
+        let Some((pieces, memory)) = &mut self.copy else { return };
+        match memory.bytes() < MAX_RECEIVED_BYTES && memory.grow(piece.len().max(MIN_PIECE_BYTES)) {
+            true => pieces.push(piece.clone()),
+            false => self.copy = None,
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! Follows the events of the engines in `--engines`, with the code of the sidecar. Each engine is followed by one node
+//! (`turn`), unless it has a sidecar.
+//!
+//! That node saves the engine's blocks in its data directory, and the node that would succeed it copies the files
+//! (`peer_calls`). A successor continues from its copy, with the events that the engine repeats.
+
+mod peer_calls;
+mod reports;
+mod turn;
+
+use crate::grpc::GrpcContext;
+use futures::future::join_all;
+use peer_calls::PeerCalls;
+use prefixd_net::BaseUrl;
+use prefixd_raft::Node;
+use prefixd_routing::router::Router;
+use prefixd_sidecar::engine_http::EngineApi;
+use prefixd_sidecar::state_file::remove_old_folders;
+use prefixd_sidecar::{EngineSettings, InPool, Replicas};
+use reports::OwnReports;
+use std::collections::HashMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use turn::{Situation, Step, Turn};
+
+/// Folder of the saved blocks in the data directory.
+const FOLDER: &str = "engines";
+/// How often the engines are assigned.
+const TICK: Duration = Duration::from_millis(500);
+/// Time between two reports of an engine's changes. The router knows what it has sent in the meantime.
+const REPORT_INTERVAL: Duration = Duration::from_millis(250);
+/// How often a successor asks for newer blocks.
+const COPY_INTERVAL: Duration = Duration::from_secs(5);
+/// How often the blocks of engines that are long gone are removed.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(3_600);
+
+/// The engines of the operator's pools, as far as this node follows them.
+pub(crate) struct Followers {
+    context: Arc<GrpcContext>,
+    router: Arc<Router>,
+    peers: Arc<PeerCalls>,
+    counters: Arc<Replicas>,
+}
+
+/// State of one engine.
+struct Listed {
+    turn: Turn,
+    follower: Option<Follower>,
+    /// The task that uses the engine's files: that of a follower, even after it was stopped, or one that copies them.
+    task: Option<JoinHandle<()>>,
+    copied_at: Instant,
+}
+
+struct Follower {
+    reports: Arc<OwnReports>,
+    stop: CancellationToken,
+    /// The Authorization header that it was started with.
+    key: Option<Arc<str>>,
+}
+
+impl Listed {
+    fn new(now: Instant) -> Self {
+        Self { turn: Turn::new(now), follower: None, task: None, copied_at: now }
+    }
+
+    /// Stops following. Without a successor, the cluster is told that this node's registration has ended.
+    fn stop(&mut self, has_successor: bool) {
+        if let Some(Follower { reports, stop, .. }) = self.follower.take() {
+            if has_successor {
+                reports.hand_over();
+            }
+            stop.cancel();
+        }
+    }
+
+    fn is_idle(&self) -> bool {
+        self.task.as_ref().is_none_or(JoinHandle::is_finished)
+    }
+}
+
+impl Followers {
+    /// Prepares to follow engines. `counters` gets their metrics.
+    pub(crate) fn new(
+        context: Arc<GrpcContext>,
+        node: Node,
+        router: Arc<Router>,
+        data_dir: &Path,
+        counters: Arc<Replicas>,
+    ) -> Self {
+        let peers = PeerCalls::start(node, Arc::clone(&router), data_dir.join(FOLDER));
+        Self { context, router, peers, counters }
+    }
+
+    /// Follows engines until `stop` is cancelled, and then saves their blocks. They stay registered.
+    pub(crate) async fn run(self, stop: CancellationToken) {
+        let mut engines = HashMap::new();
+        let assign = async {
+            self.router.live().synced().cancelled().await;
+            loop {
+                self.assign(&mut engines);
+                tokio::time::sleep(TICK).await;
+            }
+        };
+        let clean = async {
+            loop {
+                tokio::time::sleep(CLEANUP_INTERVAL).await;
+                let dir = self.peers.dir().to_owned();
+                _ = tokio::task::spawn_blocking(move || remove_old_folders(&dir)).await;
+            }
+        };
+        stop.run_until_cancelled(async { tokio::join!(assign, clean) }).await;
+        engines.retain(|_, engine| engine.follower.is_some());
+        engines.values_mut().for_each(|engine| engine.stop(true));
+        join_all(engines.into_values().filter_map(|engine| engine.task)).await;
+    }
+
+    fn assign(&self, engines: &mut HashMap<BaseUrl, Listed>) {
+        let (listed, now) = (self.router.pools().listed_engines(), Instant::now());
+        let (has_leader, key) = (self.context.has_leader(), (self.router.pools().config().key)());
+        engines.extract_if(|url, _| !listed.contains_key(url)).for_each(|(_, mut engine)| engine.stop(false));
+        for (url, reported_by) in &listed {
+            let (name, engine) = (url.to_string(), engines.entry(url.clone()).or_insert_with(|| Listed::new(now)));
+            if engine.follower.as_ref().is_some_and(|follower| follower.key != key) {
+                engine.stop(true);
+            }
+            let situation = Situation { rank: self.router.live().rank(&name), reported_by: *reported_by, has_leader };
+            let stage = engine.follower.as_ref().map(|follower| follower.reports.stage());
+            let may_copy = stage.is_none() && situation.rank <= 1 && now >= engine.copied_at + COPY_INTERVAL;
+            match engine.turn.next(situation, stage, now) {
+                Step::Start if engine.is_idle() => {
+                    let shares_host = listed.keys().any(|other| other != url && other.host() == url.host());
+                    self.start(engine, name, InPool { shares_host }, key.clone());
+                }
+                Step::HandOver => {
+                    tracing::info!(engine = name, "another node follows an engine");
+                    engine.stop(true);
+                }
+                Step::Withdraw => {
+                    tracing::info!(engine = name, "a sidecar follows an engine");
+                    engine.stop(false);
+                }
+                Step::Wait if may_copy && engine.is_idle() => {
+                    let peers = Arc::clone(&self.peers);
+                    engine.task = Some(tokio::spawn(async move { peers.fetch_blocks(&name).await }));
+                    engine.copied_at = now;
+                }
+                Step::Start | Step::Wait => {}
+            }
+        }
+    }
+
+    fn start(&self, engine: &mut Listed, url: String, in_pool: InPool, key: Option<Arc<str>>) {
+        let Ok(api) = EngineApi::new(&url, key.as_deref().and_then(|header| header.strip_prefix("Bearer "))) else {
+            return;
+        };
+        let settings = EngineSettings {
+            replica_id: url.clone(),
+            tenant: self.router.pools().config().gateway_tenant.to_string(),
+            state_dir: Some(self.peers.dir_of(&url)),
+            report_interval: REPORT_INTERVAL,
+            in_pool: Some(in_pool),
+            ..EngineSettings::new(api)
+        };
+        let (peers, counters, stop) = (Arc::clone(&self.peers), Arc::clone(&self.counters), CancellationToken::new());
+        let reports = Arc::new(OwnReports::new(Arc::clone(&self.context), Arc::clone(&peers)));
+        engine.follower = Some(Follower { reports: Arc::clone(&reports), stop: stop.clone(), key });
+        engine.task = Some(tokio::spawn(async move {
+            stop.run_until_cancelled(peers.fetch_blocks(&url)).await;
+            prefixd_sidecar::follow(settings, reports, counters, stop).await;
+        }));
+    }
+}

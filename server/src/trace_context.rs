@@ -1,0 +1,71 @@
+//! Reads and writes the W3C trace context in HTTP headers. Without an exporter, spans are disabled, and the headers stay
+//! as they are.
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::{HeaderMap, HeaderName};
+use axum::middleware::Next;
+use axum::response::Response;
+use http_body_util::BodyExt;
+use opentelemetry::global::get_text_map_propagator;
+use opentelemetry::propagation::{Extractor, Injector};
+use tracing::{Instrument, Span};
+use tracing_opentelemetry::OpenTelemetrySpanExt;
+
+/// Makes a span the child of the caller's.
+pub(crate) fn continue_trace(span: &Span, headers: &HeaderMap) {
+    if !span.is_disabled() {
+        // Fails only without an exporter; then there is no trace to continue.
+        _ = span.set_parent(get_text_map_propagator(|propagator| propagator.extract(&Headers(headers))));
+    }
+}
+
+/// Middleware of the proxy: a span from the request to the end of its response, which is the parent of the engine's.
+pub(crate) async fn trace_proxy(mut request: Request, next: Next) -> Response {
+    let span = tracing::debug_span!(
+        target: "prefixd::proxy",
+        "proxy",
+        otel.kind = "server",
+        http.request.method = %request.method(),
+        url.path = request.uri().path(),
+        http.response.status_code = tracing::field::Empty,
+        prefixd.engine = tracing::field::Empty,
+        prefixd.reason = tracing::field::Empty,
+    );
+    if span.is_disabled() {
+        return next.run(request).await;
+    }
+    continue_trace(&span, request.headers());
+    get_text_map_propagator(|propagator| {
+        propagator.inject_context(&span.context(), &mut Headers(request.headers_mut()))
+    });
+    let response = next.run(request).instrument(span.clone()).await;
+    let headers = Headers(response.headers());
+    span.record("http.response.status_code", response.status().as_u16());
+    span.record("prefixd.engine", headers.get("x-prefixd-engine"));
+    span.record("prefixd.reason", headers.get("x-prefixd-reason"));
+    response.map(|body| {
+        Body::new(body.inspect_err(move |error| span.in_scope(|| tracing::debug!(%error, "a response failed"))))
+    })
+}
+
+/// Adapter between headers and the propagator.
+struct Headers<H>(H);
+
+impl Extractor for Headers<&HeaderMap> {
+    fn get(&self, key: &str) -> Option<&str> {
+        self.0.get(key)?.to_str().ok()
+    }
+
+    fn keys(&self) -> Vec<&str> {
+        self.0.keys().map(HeaderName::as_str).collect()
+    }
+}
+
+impl Injector for Headers<&mut HeaderMap> {
+    fn set(&mut self, key: &str, value: String) {
+        if let (Ok(name), Ok(value)) = (HeaderName::try_from(key), value.try_into()) {
+            self.0.insert(name, value);
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! An engine whose responses the test writes itself, and a client of the proxy.
+
+use axum::body::Body;
+use axum::extract::{ConnectInfo, Request, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use futures::StreamExt;
+use prefixd_harness::in_process::{Server, TIMEOUT, wait_until};
+use prefixd_net::http_stream::StreamingClient;
+use serde_json::{Value, json};
+use std::io;
+use std::net::SocketAddr;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinHandle;
+use tokio_stream::wrappers::ReceiverStream;
+
+/// A request that has reached an engine.
+pub struct Arrival {
+    pub engine: SocketAddr,
+    /// Address of the proxy's connection.
+    pub from: SocketAddr,
+    pub request: Request,
+    pub respond: oneshot::Sender<Response>,
+}
+
+impl Arrival {
+    pub async fn body(&mut self) -> Bytes {
+        bytes(std::mem::take(self.request.body_mut())).await
+    }
+
+    /// Reads the body, and answers.
+    pub async fn answer(mut self, response: impl IntoResponse) {
+        self.body().await;
+        self.respond.send(response.into_response()).unwrap();
+    }
+
+    /// Answers with a stream of events, and returns the sender of its pieces.
+    pub async fn stream(self) -> Pieces {
+        let (pieces, body) = channel();
+        self.answer(([("content-type", "text/event-stream")], body)).await;
+        pieces
+    }
+}
+
+/// Sender of a body.
+pub type Pieces = mpsc::Sender<io::Result<Bytes>>;
+
+pub fn channel() -> (Pieces, Body) {
+    let (pieces, received) = mpsc::channel(1);
+    (pieces, Body::from_stream(ReceiverStream::new(received)))
+}
+
+pub async fn bytes(body: Body) -> Bytes {
+    axum::body::to_bytes(body, usize::MAX).await.unwrap()
+}
+
+pub async fn json(response: Response) -> Value {
+    serde_json::from_slice(&bytes(response.into_body()).await).unwrap()
+}
+
+/// Reads a body until it has given this text.
+pub async fn expect_text(body: &mut Body, text: &str) {
+    let (mut pieces, mut read) = (std::mem::take(body).into_data_stream(), Vec::new());
+    while read.len() < text.len() {
+        read.extend(pieces.next().await.unwrap().unwrap());
+    }
+    assert_eq!(read, text.as_bytes());
+    *body = Body::from_stream(pieces);
+}
+
+/// A node with a proxy, in front of engines.
+pub struct Site {
+    pub server: Server,
+    pub engines: Vec<SocketAddr>,
+    arrivals: mpsc::UnboundedReceiver<Arrival>,
+}
+
+impl Site {
+    /// Starts an engine for each `POOL=MODEL` or `MODEL`, and waits until the node has probed them.
+    pub async fn start(models: &[&'static str], flags: &[(&str, &str)]) -> Self {
+        let ((arrived, arrivals), mut engines, mut listed) = (mpsc::unbounded_channel(), Vec::new(), Vec::new());
+        for model in models {
+            let (pool, model) = model.split_once('=').unwrap_or(("default", model));
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let address = listener.local_addr().unwrap();
+            let routes = axum::Router::new().fallback(answer).with_state((address, model, arrived.clone()));
+            tokio::spawn(
+                axum::serve(listener, routes.into_make_service_with_connect_info::<SocketAddr>()).into_future(),
+            );
+            engines.push(address);
+            listed.push(format!("{pool}={address}"));
+        }
+        let server =
+            Server::start_with(&[&[("engines", &*listed.join(",")), ("proxy_addr", "127.0.0.1:0")], flags].concat())
+                .await;
+        for engine in &engines {
+            let series =
+                format!("prefixd_engine_condition{{tenant=\"default\",endpoint=\"{engine}\",condition=\"healthy\"}}");
+            wait_until(&series, async || server.metric(&series).await.is_some()).await;
+        }
+        Self { server, engines, arrivals }
+    }
+
+    /// Sends a request to the proxy, on a connection of its own.
+    pub fn send(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: impl Into<Body>,
+    ) -> JoinHandle<Response> {
+        // The engines tell the requests of the test from those of the node by this header.
+        let request = Request::builder().method(method).uri(path).header("x-test", "1");
+        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+        let (proxy, request) = (self.server.bound.proxy.unwrap().into(), request.body(body.into()).unwrap());
+        tokio::spawn(async move { StreamingClient::default().send(&proxy, request).await.unwrap() })
+    }
+
+    /// Sends a chat for a model.
+    pub fn chat(&self, model: &str, headers: &[(&str, &str)]) -> JoinHandle<Response> {
+        let body = json!({"model": model, "messages": [{"role": "user", "content": "Hello"}]});
+        self.send("POST", "/v1/chat/completions", headers, body.to_string())
+    }
+
+    /// The next request that reaches an engine.
+    pub async fn arrival(&mut self) -> Arrival {
+        tokio::time::timeout(TIMEOUT, self.arrivals.recv()).await.unwrap().unwrap()
+    }
+
+    /// Answers all attempts of a request with a status, and returns what the client gets.
+    pub async fn answer_all(&mut self, mut call: JoinHandle<Response>, status: StatusCode) -> Response {
+        loop {
+            tokio::select! {
+                response = &mut call => return response.unwrap(),
+                arrival = self.arrival() => arrival.answer((status, "from the engine")).await,
+            }
+        }
+    }
+}
+
+async fn answer(
+    State((engine, model, arrived)): State<(SocketAddr, &'static str, mpsc::UnboundedSender<Arrival>)>,
+    ConnectInfo(from): ConnectInfo<SocketAddr>,
+    request: Request,
+) -> Response {
+    if request.headers().contains_key("x-test") {
+        let (respond, response) = oneshot::channel();
+        _ = arrived.send(Arrival { engine, from, request, respond });
+        return response.await.unwrap_or_default();
+    }
+    match request.uri().path() {
+        "/v1/models" if request.headers().get("authorization").is_some_and(|key| key == "Bearer wrong") => {
+            StatusCode::UNAUTHORIZED.into_response()
+        }
+        "/v1/models" => json!({"data": [{"id": model, "max_model_len": 7}]}).to_string().into_response(),
+        "/health" | "/v1/completions" | "/kv_event_sources" => "{}".into_response(),
+        _ => StatusCode::NOT_FOUND.into_response(),
+    }
+}

@@ -1,0 +1,130 @@
+//! The cluster of a sidecar. It reads the files of its flags again after a failure, because tokens and certificates expire.
+
+use crate::cluster::{CallError, Cluster};
+use crate::reporter::Identity;
+use futures::future::join_all;
+use parking_lot::Mutex;
+use prefixd_client::flags::Target;
+use prefixd_client::{Client, ClientConfig, ClientResponse, Error};
+use prefixd_proto::engine::report_response::Result as ReportResult;
+use prefixd_proto::engine::{
+    FindAncestorsRequest, FindAncestorsResponse, HeartbeatRequest, RegisterRequest, RegisterResponse, ReportRequest,
+};
+use prefixd_proto::inferencecache::GetCacheStateRequest;
+use prefixd_proto::inferencecache::registered_replica::State;
+use std::time::Duration;
+use tonic::Code;
+
+/// Timeout of a call to the cluster. All calls are repeated, and an early error shows a wrong address soon.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout of a call to one node, which is not repeated.
+const NODE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time between two checks whether another sidecar still reports a replica.
+const TAKEOVER_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Client that all replicas share.
+pub struct RemoteCluster {
+    target: Target,
+    clients: Mutex<Clients>,
+}
+
+struct Clients {
+    /// Calls any node.
+    cluster: Client,
+    /// Each calls only one.
+    nodes: Vec<Client>,
+}
+
+impl Clients {
+    fn new(target: &Target) -> Result<Self, String> {
+        let config = target.config()?;
+        let node = |endpoint: &String| {
+            let endpoints = vec![endpoint.clone()];
+            Client::new(ClientConfig { endpoints, attempts_max: 1, write_deadline: NODE_TIMEOUT, ..config.clone() })
+                .ok()
+        };
+        Ok(Self { cluster: target.client()?, nodes: config.endpoints.iter().filter_map(node).collect() })
+    }
+}
+
+impl RemoteCluster {
+    /// Creates a client without connecting.
+    ///
+    /// # Errors
+    /// An invalid address, and files that can't be read or parsed.
+    pub fn new(target: Target) -> Result<Self, String> {
+        let target = target.with_default_timeout(CALL_TIMEOUT);
+        let clients = Mutex::new(Clients::new(&target)?);
+        Ok(Self { target, clients })
+    }
+
+    /// Returns the current client.
+    pub fn client(&self) -> Client {
+        self.clients.lock().cluster.clone()
+    }
+
+    /// Converts the outcome of a call.
+    fn answer<T>(&self, outcome: Result<ClientResponse<T>, Error>) -> Result<T, CallError> {
+        outcome.map(|response| response.message).map_err(|error| {
+            if error.status().is_some_and(|status| status.code() == Code::InvalidArgument) {
+                return CallError::Invalid(error.to_string());
+            }
+            self.reload();
+            CallError::Unavailable(error.to_string())
+        })
+    }
+
+    /// Creates a new client with the current files. The old one stays if they are invalid.
+    fn reload(&self) {
+        match Clients::new(&self.target) {
+            Ok(clients) => *self.clients.lock() = clients,
+            Err(error) => {
+                tracing::error!(error, "can't read the files for the connection to the cluster: using the earlier ones")
+            }
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Cluster for RemoteCluster {
+    async fn register(&self, request: RegisterRequest) -> Result<RegisterResponse, CallError> {
+        self.answer(self.client().register(request).await)
+    }
+
+    async fn report(&self, request: ReportRequest) -> Result<ReportResult, CallError> {
+        self.answer(self.client().report_changes(request).await).map(|response| response.result())
+    }
+
+    async fn heartbeat(&self, request: HeartbeatRequest) -> bool {
+        self.client().heartbeat(request).await.map_or(true, |response| response.message.needs_report)
+    }
+
+    async fn find_ancestors(&self, request: FindAncestorsRequest) -> Vec<FindAncestorsResponse> {
+        let nodes = self.clients.lock().nodes.clone();
+        let answers = join_all(nodes.iter().map(|node| node.find_ancestors(request.clone()))).await;
+        answers.into_iter().flatten().map(|answer| answer.message).collect()
+    }
+
+    /// Waits until the cluster gets no reports of this replica from another sidecar.
+    async fn replaced(&self, identity: &Identity) {
+        let replica = identity.replica.replica_id.as_str();
+        tracing::error!(
+            replica,
+            "another sidecar reports this replica: give each engine its own --replica-id. This one waits until the other is silent"
+        );
+        loop {
+            tokio::time::sleep(TAKEOVER_INTERVAL).await;
+            let request =
+                GetCacheStateRequest { model_id: identity.model_id.clone(), tenant_id: identity.tenant_id.clone() };
+            let Ok(response) = self.client().cache_state(request).await else { continue };
+            let other = response.message.registered_replicas.into_iter().find(|other| other.replica_id == replica);
+            if other.is_none_or(|other| other.state() != State::Active) {
+                return;
+            }
+        }
+    }
+
+    fn has_successor(&self) -> bool {
+        false
+    }
+}

@@ -1,0 +1,142 @@
+//! The nodes and engines of the demo. The engines run in this process, and the nodes follow them without sidecars.
+
+use crate::commands::dev::child::Child;
+use crate::commands::dev::plan::{self, Node, PORT_STEP};
+use crate::commands::dev::{Environment, is_in_use, ready};
+use anyhow::{Context, Result, anyhow};
+use futures::future::join_all;
+use prefixd_net::BaseUrl;
+use prefixd_net::http_client::HttpClient;
+use prefixd_net::metrics_text::{Sample, samples};
+use prefixd_simulator::engine::{self, Config};
+use std::fs::File;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+use tempfile::TempDir;
+
+pub(super) const NODES: u16 = 3;
+/// Engines behind the nodes. As many more get their requests round-robin.
+pub(super) const ENGINES: u16 = 4;
+pub(super) const MODEL: &str = "simulated";
+/// The first port is that of `prefixd dev`, or the next multiple of [`PORTS`] after it from which all are free.
+const BASE_PORT: u16 = 19_000;
+const PORTS: u16 = 50;
+const PORT_RANGES: u16 = 100;
+/// Longest wait for the nodes, on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Lines of each log that an error shows.
+const LOG_LINES: usize = 5;
+
+/// All that the demo runs.
+pub(super) struct Site {
+    /// Each node with its process, if it runs.
+    nodes: Vec<(Node, Option<Child>)>,
+    plain_engines: Vec<BaseUrl>,
+    environment: Environment,
+    folder: TempDir,
+}
+
+impl Site {
+    /// Starts the engines, and plans the nodes.
+    pub(super) async fn new(environment: Environment) -> Result<Self> {
+        let folder = tempfile::Builder::new().prefix("prefixd-demo-").tempdir();
+        let folder = folder.map_err(|error| anyhow!("can't create a folder for the data: {error}"))?;
+        let loopback = |port: u16| SocketAddr::from(([127, 0, 0, 1], port));
+        let mut bases = (0..PORT_RANGES).map(|range| BASE_PORT + range * PORTS);
+        let base = bases.find(|base| !(*base..base + PORTS).any(|port| is_in_use(&loopback(port))));
+        let base = base.context("there are no free ports")?;
+        let mut engines: Vec<BaseUrl> = Vec::new();
+        for addr in (0..2 * ENGINES).map(|number| loopback(base + NODES * PORT_STEP + number)) {
+            let config =
+                Config { addr, model: MODEL.into(), cache_tokens: 100_000, prefill_rate: 5_000, decode_rate: 200 };
+            tokio::spawn(engine::bind(&config).await.map_err(|error| anyhow!("{addr}: {error}"))?);
+            engines.push(addr.into());
+        }
+        let plain_engines = engines.split_off(ENGINES.into());
+        let listed = format!("--engines={}", engines.iter().map(ToString::to_string).collect::<Vec<_>>().join(","));
+        let mut nodes = plan::nodes(NODES, base, folder.path(), &[listed]).map_err(anyhow::Error::msg)?;
+        nodes.iter_mut().for_each(|node| node.arguments.push(format!("--proxy-addr={}", node.proxy())));
+        Ok(Self { nodes: nodes.into_iter().map(|node| (node, None)).collect(), plain_engines, environment, folder })
+    }
+
+    /// Starts all nodes, and waits until they are ready and follow all engines. It must run on the main thread, see
+    /// [`crate::commands::dev::exit_with_parent`].
+    pub(super) async fn start_nodes(&mut self) -> Result<()> {
+        let executable = std::env::current_exe()?;
+        for (node, child) in &mut self.nodes {
+            let log = File::options().create(true).append(true).open(node.data_dir.with_extension("log"))?;
+            *child = Some(Child::start(&executable, (&node.name, &node.arguments), &self.environment, Some(&log))?);
+        }
+        let started = join_all(self.nodes.iter().map(async |(node, _)| {
+            ready::wait(node.http).await;
+            while count(node, |sample| sample.name == "prefixd_replica_hit_rate_ratio").await < ENGINES.into() {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }));
+        let started = tokio::time::timeout(TIMEOUT, started).await.map(drop);
+        started.map_err(|_| anyhow!("the nodes weren't ready within {TIMEOUT:?}\n{}", self.last_log_lines()))
+    }
+
+    /// Kills the leader, and returns its name.
+    pub(super) async fn kill_leader(&mut self) -> Result<String> {
+        let is_leader = |role: &Sample<'_>| {
+            role.name == "prefixd_raft_role" && role.has_label("role", "leader") && role.value > 0.0
+        };
+        let kill = async {
+            loop {
+                for (node, child) in &mut self.nodes {
+                    if count(node, is_leader).await > 0
+                        && let Some(child) = child.take()
+                    {
+                        child.kill().await;
+                        return node.name.clone();
+                    }
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::time::timeout(TIMEOUT, kill).await.context("the nodes have no leader")
+    }
+
+    pub(super) async fn kill_all(&mut self) {
+        join_all(self.nodes.iter_mut().filter_map(|(_, child)| child.take()).map(Child::kill)).await;
+    }
+
+    /// The proxies of the nodes that run.
+    pub(super) fn proxies(&self) -> Vec<BaseUrl> {
+        self.nodes.iter().filter(|(_, child)| child.is_some()).map(|(node, _)| node.proxy().into()).collect()
+    }
+
+    /// The engines that no node knows.
+    pub(super) fn plain_engines(&self) -> &[BaseUrl] {
+        &self.plain_engines
+    }
+
+    pub(super) fn first_node(&self) -> &Node {
+        &self.nodes[0].0
+    }
+
+    /// Folder with the data and the logs of the nodes.
+    pub(super) fn folder(&self) -> &Path {
+        self.folder.path()
+    }
+
+    /// The end of each node's log, for an error message.
+    pub(super) fn last_log_lines(&self) -> String {
+        let mut text = String::new();
+        for (node, _) in &self.nodes {
+            let log = std::fs::read_to_string(node.data_dir.with_extension("log")).unwrap_or_default();
+            let last = log.lines().skip(log.lines().count().saturating_sub(LOG_LINES));
+            text.extend(last.map(|line| format!("{} | {line}\n", node.name)));
+        }
+        text
+    }
+}
+
+/// Number of such samples on a node's metrics page; 0 if it doesn't answer.
+async fn count(node: &Node, is_wanted: impl Fn(&Sample<'_>) -> bool) -> usize {
+    let page = HttpClient::default().get(&node.http.into(), "/metrics").send(TIMEOUT).await;
+    page.map_or(0, |page| samples(&String::from_utf8_lossy(&page.body)).filter(is_wanted).count())
+}

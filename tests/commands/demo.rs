@@ -1,0 +1,30 @@
+//! `prefixd demo`, the first command of the README.
+
+use rustix::process::{Pid, Signal, kill_process};
+use std::path::Path;
+use std::process::Stdio;
+use tokio::io::{AsyncBufReadExt, BufReader};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hits_survive_the_kills_and_the_addresses_work() {
+    let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_prefixd"));
+    let mut demo = command.arg("demo").stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+    let (mut lines, mut output) = (BufReader::new(demo.stdout.take().unwrap()).lines(), String::new());
+    while !output.contains("  logs ") {
+        output += &(lines.next_line().await.unwrap().unwrap_or_else(|| panic!("the demo has ended:\n{output}")) + "\n");
+    }
+    let rows = output.lines().filter(|line| line.ends_with(" ms"));
+    let shares =
+        |row: &str| row.split(' ').filter_map(|word| word.strip_suffix('%')?.parse().ok()).collect::<Vec<u32>>();
+    let shares: Vec<_> = rows.map(shares).collect();
+    assert!(shares.len() == 3 && shares[2][0] > shares[2][1], "{output}");
+
+    let value = |name: &str| output.lines().find_map(|line| line.trim().strip_prefix(name)).unwrap().trim();
+    for (url, part) in [(value("page ").to_owned(), "<html"), (format!("{}/models", value("proxy ")), "simulated")] {
+        let page = tokio::task::block_in_place(|| ureq::get(&url).call().unwrap().body_mut().read_to_string().unwrap());
+        assert!(page.contains(part), "{url}: {page}");
+    }
+    kill_process(Pid::from_raw(demo.id().unwrap() as i32).unwrap(), Signal::INT).unwrap();
+    assert!(demo.wait().await.unwrap().success());
+    assert!(!Path::new(value("logs ")).exists());
+}

@@ -89,7 +89,7 @@ async fn a_rolling_restart_fails_no_request_and_keeps_the_hits() {
         (possible, cached)
     };
     let restart = async {
-        for at in 0..NODES {
+        for (at, host) in hosts.iter().enumerate() {
             let is_exact =
                 async |node: &Node| metric(node, "prefixd_route_requests_total{reason=\"cached_prefix\"}").await > 0.0;
             let attempt = async || {
@@ -99,7 +99,7 @@ async fn a_rolling_restart_fails_no_request_and_keeps_the_hits() {
             restarting.store(at, Relaxed);
             cluster.nodes[at].stop_cleanly().await;
             cluster.nodes[at].start();
-            let url = format!("http://{}:8080/readyz", hosts[at]);
+            let url = format!("http://{host}:8080/readyz");
             cluster.wait("the node to be ready", async || tokio::task::block_in_place(|| ureq::get(&url).call())).await;
             restarting.store(NODES, Relaxed);
         }

@@ -24,7 +24,7 @@ const QUESTION_WORDS: usize = 200;
 const ANSWER_WORDS: usize = 16;
 /// Messages after which a conversation starts again.
 const MAX_MESSAGES: usize = 21;
-/// Longest time between an answer and the next question.
+/// Longest time between an answer and the next turn.
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_secs(60);
 

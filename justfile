@@ -134,6 +134,11 @@ bench:
 race *ARGS:
     benches/race/run.sh {{ ARGS }}
 
+# Measure what a fleet of a thousand engines and more costs
+[group('measure')]
+scale *ARGS:
+    benches/scale/run.sh {{ ARGS }}
+
 # Measure the time that the picker adds to a request through Envoy
 [group('measure')]
 picker-latency:

@@ -252,6 +252,7 @@ fn commands() -> Vec<Command> {
         }),
         Command::Deltas(vec![batch(3, vec![event(EventKind::AllCleared)])]),
         Command::RegisterEngine(Box::new(Registration {
+            cluster_id: 1,
             number: 5,
             id: ReplicaId { tenant: "t".into(), model: "m".into(), replica: "r".into() },
             is_new_cache: false,

@@ -92,7 +92,7 @@ func (n *fakeNode) ReportCacheState(stream grpc.ClientStreamingServer[inferencec
 }
 
 func (n *fakeNode) Register(ctx context.Context, request *engine.RegisterRequest) (*engine.RegisterResponse, error) {
-	return &engine.RegisterResponse{Epoch: 7, TtlMs: 1000}, nil
+	return &engine.RegisterResponse{Epoch: 7}, nil
 }
 
 func (n *fakeNode) Report(ctx context.Context, request *engine.ReportRequest) (*engine.ReportResponse, error) {

@@ -3,7 +3,6 @@ package prefixd
 import (
 	"context"
 	"math/rand/v2"
-	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -31,7 +30,7 @@ type Changes struct {
 	Cleared bool
 	// Evicted has the prefixes that the engine no longer holds.
 	Evicted []*engine.RemovedPrefixes
-	// Cached has the prefixes that the engine holds. They expire after [Reporter.TTL] if they aren't reported again.
+	// Cached has the prefixes that the engine holds. They don't expire while the engine is active.
 	Cached []*inferencecache.PrefixEntry
 	// Stats has the current statistics of the engine; nil if they have not changed.
 	Stats *inferencecache.ReplicaStats
@@ -56,9 +55,6 @@ func (c *Client) RegisterEngine(ctx context.Context, request *engine.RegisterReq
 	reporter.sequence <- 0
 	return reporter, nil
 }
-
-// TTL returns the time after which prefixes expire that aren't reported again; 0 if they don't.
-func (r *Reporter) TTL() time.Duration { return time.Duration(r.answer.GetTtlMs()) * time.Millisecond }
 
 // Conflict returns a contradiction between this registration and others, for people. It is empty if there is none.
 func (r *Reporter) Conflict() string { return r.answer.GetConflict() }

@@ -32,16 +32,18 @@ tests:
         eval_time: 15m
         exp_samples:
           - { labels: 'ALERTS{alertname="PrefixdQuorumMargin",alertstate="firing",namespace="p",severity="warning"}', value: 1 }
-  - name: an idle node's snapshot grows old without an alert; a busy one's doesn't
+  - name: a log that snapshots shorten and one that they don't; evictions by the cap and by age
     interval: 1m
     input_series:
-      - { series: 'prefixd_storage_snapshot_age_seconds{namespace="p",pod="idle"}', values: "0+60x600" }
-      - { series: 'prefixd_raft_applied_index{namespace="p",pod="idle"}', values: "100x600" }
-      - { series: 'prefixd_raft_snapshot_index{namespace="p",pod="idle"}', values: "100x600" }
-      - { series: 'prefixd_storage_snapshot_age_seconds{namespace="p",pod="busy"}', values: "0+60x600" }
-      - { series: 'prefixd_raft_applied_index{namespace="p",pod="busy"}', values: "100+1000x600" }
-      - { series: 'prefixd_raft_snapshot_index{namespace="p",pod="busy"}', values: "100x600" }
+      - { series: 'prefixd_storage_log_growth_ratio{namespace="p",pod="idle"}', values: "0.9x600" }
+      - { series: 'prefixd_storage_log_growth_ratio{namespace="p",pod="busy"}', values: "0+0.01x600" }
+      - { series: 'inferencecache_index_evictions_total{namespace="p",pod="a",reason="cap"}', values: "0+10x600" }
+      - { series: 'inferencecache_index_evictions_total{namespace="q",pod="a",reason="ttl"}', values: "0+10x600" }
     promql_expr_test:
+      - expr: ALERTS{alertname="PrefixdIndexFull",alertstate="firing"}
+        eval_time: 30m
+        exp_samples:
+          - { labels: 'ALERTS{alertname="PrefixdIndexFull",alertstate="firing",namespace="p",severity="warning"}', value: 1 }
       - expr: ALERTS{alertname="PrefixdSnapshotOld",alertstate="firing"}
         eval_time: 9h
         exp_samples:

@@ -10,7 +10,6 @@ pub fn run(mut data: &[u8]) {
     let mut map = BlockMap::default();
     // Number of blocks of each prefix that were reported. Different names can stand for the same tokens.
     let mut reported: BTreeMap<(u16, u64), u8> = BTreeMap::new();
-    let mut now = 0u8;
     while let Some((length, rest)) = data.split_first_chunk() {
         let (message, rest) = rest.split_at(rest.len().min(u16::from_be_bytes(*length).into()));
         data = rest;
@@ -19,7 +18,7 @@ pub fn run(mut data: &[u8]) {
             continue;
         };
         batch.events.iter().for_each(|event| map.apply(event));
-        let changes = map.take_changes(usize::MAX, now);
+        let changes = map.take_changes(usize::MAX);
         if changes.cleared {
             reported.clear();
         }
@@ -31,8 +30,6 @@ pub fn run(mut data: &[u8]) {
             reported.extend(chain.hashes.iter().map(|hash| ((chain.adapter, *hash), chain.tier)));
         }
         assert!(reported.len() <= map.held(), "more prefixes are reported than held");
-        now = now.wrapping_add(1);
-        let renewed = map.renew(&mut map.slots(), usize::MAX, 1, now);
-        assert_eq!(renewed.iter().map(|chain| chain.hashes.len()).sum::<usize>(), map.held());
+        map.start_period();
     }
 }

@@ -1,5 +1,6 @@
 //! Results of applying a log entry, for waiting streams and for metrics. They aren't part of the state.
 
+use crate::period::Period;
 use std::collections::BTreeMap;
 
 /// Result of one batch.
@@ -53,8 +54,6 @@ pub struct Totals {
     pub reserved_entries: u64,
     /// Distinct prefixes, those of the reserved tenant included. Prefixes of dead entries count until they are purged.
     pub prefixes: u64,
-    /// Estimated bytes, without the reserved tenant (see `size_estimate`).
-    pub bytes: u64,
     /// Dead entries: their replica was cleared and they aren't purged yet.
     pub dead_entries: u64,
     /// Stats rows.
@@ -76,4 +75,8 @@ pub struct IndexStatus {
     pub digest: u128,
     /// Size of the index.
     pub totals: Totals,
+    /// Memory of the entries in bytes. It depends on their layout, and so differs a little between nodes.
+    pub bytes: u64,
+    /// Current period.
+    pub period: Period,
 }

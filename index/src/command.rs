@@ -86,7 +86,7 @@ pub struct ClusterMeta {
     pub default_ttl_us: u64,
     /// Maximum number of entries, without the reserved tenant; 0 for no limit.
     pub max_entries: u64,
-    /// Maximum size in estimated bytes; 0 for no limit.
+    /// Memory for the entries in bytes; 0 for no limit. Applying ignores it: the leader derives `max_entries` from it.
     pub max_bytes: u64,
     /// Maximum number of entries removed by a Sweep, or at once by an ALL_CLEARED event.
     pub slice_entries: u32,
@@ -116,7 +116,7 @@ impl Default for ClusterMeta {
         Self {
             feature_level: 1,
             default_ttl_us: 30 * 60 * 1_000_000,
-            max_entries: 1_000_000,
+            max_entries: 0,
             max_bytes: 0,
             slice_entries: 2_048,
             session_ttl_us: 3_600 * 1_000_000,

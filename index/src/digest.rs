@@ -121,7 +121,7 @@ fn optional<const N: usize>(bytes: &mut Vec<u8>, value: Option<[u8; N]>) {
 /// Digest of a registered engine.
 pub(crate) fn engine(engine: &RegisteredEngine, state: &EngineState) -> u128 {
     let RegisteredEngine { registration, epoch, registered_us, displaced } = engine;
-    let Registration { number, id, is_new_cache, info } = registration;
+    let Registration { number, cluster_id: _, id, is_new_cache, info } = registration;
     let (displaced, displaced_us) = displaced.as_ref().map_or(("", 0), |(address, at_us)| (address.as_str(), *at_us));
     let mut names = vec![&*id.tenant, &id.model, &id.replica, &info.address, &info.engine, &info.version, &info.scheme];
     names.push(displaced);

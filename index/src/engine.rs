@@ -19,6 +19,8 @@ pub struct ReplicaId {
 pub struct Registration {
     /// Random number of this registration. Registering again with the same number changes nothing.
     pub number: u64,
+    /// Cluster in which it was made. A cluster that was restored or recovered from that one may lack reports.
+    pub cluster_id: u128,
     /// Replica.
     pub id: ReplicaId,
     /// True if the first report removes all earlier entries of the replica.
@@ -77,7 +79,8 @@ pub enum EngineStatus {
 pub struct EngineState {
     /// Number of the last report that was applied; 0 before the first one.
     pub sequence: u64,
-    /// Cluster time of the last report or registration in microseconds. In a [`crate::View`], heartbeats count too.
+    /// Cluster time of the last report or registration in microseconds, or the start of its silence.
+    /// In a [`crate::View`], heartbeats count too.
     pub last_report_us: u64,
     /// Whether the replica is recommended.
     pub status: EngineStatus,
@@ -92,6 +95,8 @@ pub struct SilentEngine {
     pub epoch: u64,
     /// Number of the last report that the leader saw. The command has no effect if another one came since.
     pub sequence: u64,
+    /// Cluster time since which the leader knows the engine to be silent, in microseconds.
+    pub since_us: u64,
 }
 
 /// Engine that is registered, in memory and in snapshots.

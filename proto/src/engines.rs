@@ -18,11 +18,11 @@ pub const MAX_ORPHANS: usize = 16;
 /// Blocks of an orphan that FindAncestors compares.
 pub const MAX_ORPHAN_BLOCKS: usize = 8;
 
-/// Converts a registration.
+/// Converts a registration in a cluster.
 ///
 /// # Errors
 /// The name of the invalid field, and what is wrong with it.
-pub fn registration(message: wire::RegisterRequest) -> Result<Registration, String> {
+pub fn registration(message: wire::RegisterRequest, cluster_id: u128) -> Result<Registration, String> {
     let wire::RegisterRequest { tenant_id, model_id, replica, new_cache, registration_id } = message;
     let replica = replica.ok_or("replica is missing")?;
     check_ids(&tenant_id, &model_id, &replica.replica_id)?;
@@ -32,6 +32,7 @@ pub fn registration(message: wire::RegisterRequest) -> Result<Registration, Stri
     }
     let registration = Registration {
         number: registration_id,
+        cluster_id,
         id: ReplicaId { tenant: tenant_id, model: model_id, replica: replica.replica_id },
         is_new_cache: new_cache,
         info: EngineInfo {
@@ -59,7 +60,7 @@ pub fn registration(message: wire::RegisterRequest) -> Result<Registration, Stri
 /// # Errors
 /// The name of the invalid field, and what is wrong with it.
 pub fn report(message: wire::ReportRequest, drops: &mut DropCounts) -> Result<EngineReport, String> {
-    let wire::ReportRequest { epoch, sequence, cleared, removed, update, leaving } = message;
+    let wire::ReportRequest { epoch, sequence, cleared, removed, update, leaving, period } = message;
     let fields = update.ok_or("update is missing")?;
     check_ids(&fields.tenant_id, &fields.model_id, &fields.replica_id)?;
     if sequence == 0 {
@@ -68,6 +69,7 @@ pub fn report(message: wire::ReportRequest, drops: &mut DropCounts) -> Result<En
     Ok(EngineReport {
         epoch,
         sequence,
+        period_us: period,
         is_cleared: cleared,
         removed: removed.into_iter().map(removed_hashes).collect::<Result<_, _>>()?,
         update: convert_update(&fields, drops)?,

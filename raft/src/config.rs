@@ -44,7 +44,7 @@ pub struct Timing {
     pub audit_interval: Duration,
     /// Time without contact with a leader after which this node is not ready, if its peers have a leader.
     pub max_staleness: Duration,
-    /// Time after which the leader hides a registered engine that doesn't report; 0 for never.
+    /// Time after which the leader hides a registered engine that doesn't report; 0 for the default TTL.
     pub replica_timeout: Duration,
 }
 
@@ -70,13 +70,14 @@ pub struct Limits {
     pub entry_bytes: usize,
     /// Maximum bytes of deltas that wait on this node; above it, submissions get [`crate::SubmitError::QueueFull`].
     pub queue_bytes: usize,
-    /// Log entries after the last snapshot that trigger the next one.
-    pub snapshot_log_entries: u64,
+    /// Log entries after the last snapshot that trigger the next one, even if they are few bytes.
+    pub snapshot_log_entries: Option<u64>,
     /// Log entries kept before the last snapshot, for peers that were away for a short time.
     pub keep_log_entries: u64,
     /// Maximum number of log entries that a ready node may lag behind.
     pub max_lag_entries: u64,
-    /// Maximum number of pre-images that a snapshot in progress may hold before it is aborted and retried.
+    /// Maximum number of pre-images that a snapshot in progress may hold before it is aborted and retried,
+    /// unless half of all entries are more.
     pub snapshot_preimage_entries: usize,
     /// Free bytes of the disk below which this node rejects writes. `None`: space for one snapshot and two log records
     /// (docs/STORAGE.md). 0: no reserve.
@@ -88,7 +89,7 @@ impl Default for Limits {
         Self {
             entry_bytes: 1 << 20,
             queue_bytes: 64 << 20,
-            snapshot_log_entries: 20_000,
+            snapshot_log_entries: None,
             keep_log_entries: 5_000,
             max_lag_entries: 10_000,
             snapshot_preimage_entries: 1_000_000,

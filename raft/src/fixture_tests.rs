@@ -15,6 +15,7 @@ use prefixd_index::delta::{
     Chain, Delta, EngineLoad, EngineReport, EntryGroup, Event, EventKind, PackedHashes, RemovedHashes, Stats, Update,
 };
 use prefixd_index::engine::{EngineInfo, EngineState, RegisteredEngine, Registration, ReplicaId, SilentEngine};
+use prefixd_index::period::Period;
 use prefixd_index::policy::{EvictionPolicy, PolicySet, PolicySource, Strategy, TenantPolicy};
 use prefixd_index::snapshot::{EntryPage, EntryRun, PartitionName, ReplicaName, SessionRow, SnapshotHeader, StatsRow};
 use prefixd_index::template::{Template, TemplateChange, TemplateId};
@@ -80,7 +81,15 @@ fn deltas() -> Vec<Batch> {
     let report = {
         let removed = vec![RemovedHashes { adapter: "sql".into(), hashes: hashes() }];
         let (is_cleared, is_leaving, update) = (true, true, update.clone());
-        Delta::Engine(Box::new(EngineReport { epoch: 7, sequence: 8, is_cleared, removed, update, is_leaving }))
+        Delta::Engine(Box::new(EngineReport {
+            epoch: 7,
+            sequence: 8,
+            period_us: 9,
+            is_cleared,
+            removed,
+            update,
+            is_leaving,
+        }))
     };
     let deltas = vec![
         Delta::Update(update),
@@ -94,6 +103,7 @@ fn deltas() -> Vec<Batch> {
 
 fn registration() -> Registration {
     Registration {
+        cluster_id: 3,
         number: 1 << 60,
         id: ReplicaId { tenant: "acme".into(), model: "llama".into(), replica: "engine-1".into() },
         is_new_cache: true,
@@ -131,7 +141,7 @@ fn policies() -> PolicySet {
 
 fn meta() -> ClusterMeta {
     let tenant_limits = TenantLimits { entries_per_prefix: 7, max_replicas: 300 };
-    ClusterMeta { max_bytes: 1 << 33, tenant_limits, ..ClusterMeta::default() }
+    ClusterMeta { max_entries: 1_000_000, max_bytes: 1 << 33, tenant_limits, ..ClusterMeta::default() }
 }
 
 /// Name and example of each command.
@@ -160,7 +170,10 @@ fn commands() -> [(&'static str, Command); 12] {
         ("probe", Command::Probe(probe)),
         ("offer-policy", Command::OfferPolicy(policies())),
         ("register-engine", Command::RegisterEngine(Box::new(registration()))),
-        ("silence-engine", Command::SilenceEngine(SilentEngine { id: registration().id, epoch: 4, sequence: 5 })),
+        (
+            "silence-engine",
+            Command::SilenceEngine(SilentEngine { id: registration().id, epoch: 4, sequence: 5, since_us: 6 }),
+        ),
         ("set-template", template(Some("Hello {{ name }}"))),
         ("remove-template", template(None)),
     ]
@@ -206,13 +219,13 @@ fn snapshot_records() -> Vec<(&'static str, SnapshotRecord)> {
         entries: 1,
         reserved_entries: 2,
         prefixes: 3,
-        bytes: 4,
         dead_entries: 5,
         stats_rows: 6,
         replicas: 7,
         sessions: 8,
     };
     let header = SnapshotHeader {
+        period: Period { start_us: 2, added: 3, has_evictions: true, full_us: 4 },
         version: 1,
         time_us: 1_700_000_000_000_000,
         meta: meta(),

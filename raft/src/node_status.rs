@@ -116,6 +116,10 @@ pub struct NodeStatus {
     pub process_stalls: u64,
     /// Size of the newest snapshot in bytes.
     pub snapshot_bytes: u64,
+    /// Size of the log after it, as a share of the size at which the next one is taken.
+    pub log_growth: f64,
+    /// Maximum number of entries; 0 for no limit.
+    pub max_entries: u64,
     /// Age of the newest snapshot in seconds; `None` for no snapshot.
     pub snapshot_age_seconds: Option<u64>,
     /// Digest of the state at `applied_index`.

@@ -2,9 +2,9 @@
 //! them directly.
 
 use crate::reporter::Identity;
-use prefixd_proto::engine::report_response::Result as ReportResult;
 use prefixd_proto::engine::{
-    FindAncestorsRequest, FindAncestorsResponse, HeartbeatRequest, RegisterRequest, RegisterResponse, ReportRequest,
+    FindAncestorsRequest, FindAncestorsResponse, HeartbeatRequest, HeartbeatResponse, RegisterRequest,
+    RegisterResponse, ReportRequest, ReportResponse,
 };
 
 /// Failure of a call.
@@ -31,11 +31,10 @@ pub trait Cluster: Send + Sync {
     ///
     /// # Errors
     /// See [`CallError`].
-    async fn report(&self, request: ReportRequest) -> Result<ReportResult, CallError>;
+    async fn report(&self, request: ReportRequest) -> Result<ReportResponse, CallError>;
 
-    /// Sends a heartbeat. Returns true if the cluster wants a report. So does a failure: the report is repeated until a
-    /// node answers, and tells the operator why none does.
-    async fn heartbeat(&self, request: HeartbeatRequest) -> bool;
+    /// Sends a heartbeat. `None` if it fails.
+    async fn heartbeat(&self, request: HeartbeatRequest) -> Option<HeartbeatResponse>;
 
     /// Asks all nodes for the ancestors of orphans, and returns the answers that came.
     async fn find_ancestors(&self, request: FindAncestorsRequest) -> Vec<FindAncestorsResponse>;

@@ -8,7 +8,9 @@ use crate::state_file::StateFile;
 use crate::subscription::Update;
 use futures::future::{BoxFuture, FutureExt};
 use prefixd_proto::engine::report_response::Result as ReportResult;
-use prefixd_proto::engine::{self, FindAncestorsRequest, RegisterRequest, RegisterResponse, ReportRequest};
+use prefixd_proto::engine::{
+    self, FindAncestorsRequest, RegisterRequest, RegisterResponse, ReportRequest, ReportResponse,
+};
 use prefixd_proto::inferencecache::ReplicaStats;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -43,7 +45,7 @@ pub struct Inputs {
 /// Answer to a call.
 enum Answer {
     Registered(RegisterResponse),
-    Reported(ReportResult),
+    Reported(ReportResponse),
     /// The cluster calls the registration invalid.
     InvalidRegistration(String),
     /// The cluster calls the report invalid.
@@ -62,7 +64,7 @@ pub async fn run(
 ) {
     let mut search: Option<BoxFuture<'static, _>> = None;
     let mut call: Option<BoxFuture<'static, Answer>> = None;
-    let (mut heartbeat, mut heartbeat_at) = (None::<BoxFuture<'static, bool>>, Instant::now());
+    let (mut heartbeat, mut heartbeat_at) = (None::<BoxFuture<'static, _>>, Instant::now());
     let mut updates = Vec::with_capacity(UPDATES_AT_ONCE);
     loop {
         let mut wake = None;
@@ -102,10 +104,12 @@ pub async fn run(
                     call = handle(answer, &mut reporter, &cluster, &counters);
                 }
             }
-            Some(needs_report) = async { heartbeat.as_mut()?.await.into() } => {
+            Some(response) = async { Some(heartbeat.as_mut()?.await) } => {
                 heartbeat = None;
-                if needs_report {
-                    reporter.needs_report(Instant::now());
+                response.iter().for_each(|response| reporter.set_period(response.period));
+                // After a failure, the report is repeated until a node answers, and tells the operator why none does.
+                if response.is_none_or(|response| response.needs_report) {
+                    reporter.needs_report();
                 }
             }
             Ok(()) = inputs.stats.changed() => heartbeat_at = Instant::now(),
@@ -176,7 +180,6 @@ fn handle(
     cluster: &Arc<dyn Cluster>,
     counters: &Arc<Counters>,
 ) -> Option<BoxFuture<'static, Answer>> {
-    let now = Instant::now();
     let identity = reporter.identity().clone();
     let replica = identity.replica.replica_id.as_str();
     match answer {
@@ -190,19 +193,19 @@ fn handle(
                     "registered the engine, but it contradicts others: change its settings, or --replica-id"
                 );
             }
-            reporter.registered(&response, now);
+            reporter.registered(&response);
         }
-        Answer::Reported(ReportResult::Accepted) => {
+        Answer::Reported(response) if response.result() == ReportResult::Accepted => {
             counters.reports.inc();
-            reporter.accepted(now);
+            reporter.set_period(response.period);
         }
-        Answer::Reported(ReportResult::Replaced) => {
+        Answer::Reported(response) if response.result() == ReportResult::Replaced => {
             counters.reporting.set(0);
             reporter.forgotten();
             let cluster = Arc::clone(cluster);
             return Some(async move { cluster.replaced(&identity).await }.map(|()| Answer::Available).boxed());
         }
-        Answer::Reported(ReportResult::NotRegistered | ReportResult::Unspecified) => {
+        Answer::Reported(_) => {
             tracing::warn!(replica, "the cluster doesn't know the engine any more: registering it again");
             reporter.forgotten();
         }

@@ -6,9 +6,9 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use prefixd_client::flags::Target;
 use prefixd_client::{Client, ClientConfig, ClientResponse, Error};
-use prefixd_proto::engine::report_response::Result as ReportResult;
 use prefixd_proto::engine::{
-    FindAncestorsRequest, FindAncestorsResponse, HeartbeatRequest, RegisterRequest, RegisterResponse, ReportRequest,
+    FindAncestorsRequest, FindAncestorsResponse, HeartbeatRequest, HeartbeatResponse, RegisterRequest,
+    RegisterResponse, ReportRequest, ReportResponse,
 };
 use prefixd_proto::inferencecache::GetCacheStateRequest;
 use prefixd_proto::inferencecache::registered_replica::State;
@@ -91,12 +91,12 @@ impl Cluster for RemoteCluster {
         self.answer(self.client().register(request).await)
     }
 
-    async fn report(&self, request: ReportRequest) -> Result<ReportResult, CallError> {
-        self.answer(self.client().report_changes(request).await).map(|response| response.result())
+    async fn report(&self, request: ReportRequest) -> Result<ReportResponse, CallError> {
+        self.answer(self.client().report_changes(request).await)
     }
 
-    async fn heartbeat(&self, request: HeartbeatRequest) -> bool {
-        self.client().heartbeat(request).await.map_or(true, |response| response.message.needs_report)
+    async fn heartbeat(&self, request: HeartbeatRequest) -> Option<HeartbeatResponse> {
+        self.client().heartbeat(request).await.ok().map(|response| response.message)
     }
 
     async fn find_ancestors(&self, request: FindAncestorsRequest) -> Vec<FindAncestorsResponse> {

@@ -12,24 +12,12 @@ use prefixd_proto::engines::MAX_REPORT_BYTES;
 use prefixd_proto::inferencecache as pb;
 use std::time::{Duration, Instant};
 
-/// Default time between two reports of changes.
-pub const REPORT_INTERVAL: Duration = Duration::from_millis(10);
+/// Default time between two reports of changes. The router counts what it has just sent as cached, so it needs them no sooner.
+pub const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of changes that are sent without waiting for more, since they fill a report.
 const BATCH_BLOCKS: usize = 4_096;
 /// Largest part of a report for changes.
-const CHANGES_MAX_BYTES: usize = MAX_REPORT_BYTES / 2;
-/// Largest part of a report for blocks that are reported again.
-const RENEWAL_MAX_BYTES: usize = MAX_REPORT_BYTES / 4;
-
-/// Unit of the ages of reports: this part of the time to live.
-const AGE_UNITS: u32 = 256;
-/// All blocks are visited once in this time, in units, to report them again.
-const RENEWAL_ROUND: u32 = 96;
-/// Reports over which a round is spread, and the least time between two of them.
-const RENEWAL_STEPS: u32 = 6;
-const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
-/// Blocks that were reported a shorter time ago are skipped. They are visited again before half of the time to live is over.
-const RENEWAL_AGE_MIN: u8 = 24;
+const CHANGES_MAX_BYTES: usize = MAX_REPORT_BYTES * 3 / 4;
 
 /// Engine as the cluster knows it.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -71,7 +59,7 @@ pub enum Step {
 struct Session {
     epoch: u64,
     sequence: u64,
-    time_to_live: Duration,
+    period: u64,
     registered: Identity,
 }
 
@@ -98,15 +86,10 @@ pub struct Reporter {
     changed_at: Option<Instant>,
     /// Changes are reported at multiples of the interval after the time.
     schedule: (Instant, Duration),
-    /// When the next report is due, even without changes.
-    report_at: Instant,
+    /// True if a report is due, even without changes.
+    is_due: bool,
     /// Start of the call in flight.
     sent_at: Option<Instant>,
-    renewed_at: Instant,
-    /// Number of slots of the map that are due to be reported again.
-    renewals: usize,
-    accepted_at: Instant,
-    started_at: Instant,
 }
 
 impl Reporter {
@@ -131,12 +114,8 @@ impl Reporter {
             has_left: false,
             changed_at: None,
             schedule: (now, REPORT_INTERVAL),
-            report_at: now,
+            is_due: false,
             sent_at: None,
-            renewed_at: now,
-            renewals: 0,
-            accepted_at: now,
-            started_at: now,
         }
     }
 
@@ -192,10 +171,8 @@ impl Reporter {
     }
 
     /// Handles the answer that the cluster wants a report, even without changes.
-    pub fn needs_report(&mut self, now: Instant) {
-        if self.sent_at.is_none() {
-            self.report_at = now;
-        }
+    pub fn needs_report(&mut self) {
+        self.is_due |= self.sent_at.is_none();
     }
 
     /// Applies news of the engine.
@@ -213,9 +190,7 @@ impl Reporter {
             Update::Lost => self.map.lose_track(),
             Update::Current => {
                 (self.is_current, self.is_down) = (true, false);
-                if self.has_left {
-                    self.report_at = now;
-                }
+                self.is_due |= self.has_left;
             }
             Update::Down => self.is_down = true,
         }
@@ -242,25 +217,19 @@ impl Reporter {
             return if self.has_left || self.session.is_none() { Step::Wait(None) } else { self.report(now, true) };
         }
         let Some(session) = &self.session else { return self.register() };
-        let time_to_live = session.time_to_live;
         if session.registered != self.identity {
             return self.register();
         }
-        if !time_to_live.is_zero() && now - self.accepted_at > time_to_live / 4 {
-            // The cluster was away for so long that entries may have expired meanwhile.
-            self.is_new_cache = true;
-            return self.register();
-        }
-        let batch_at = match self.changed_at {
-            Some(_) if self.map.changed() >= BATCH_BLOCKS => Some(now),
+        let due = match self.changed_at {
+            _ if self.is_due => now,
+            Some(_) if self.map.changed() >= BATCH_BLOCKS => now,
             Some(changed) => {
                 let (start, interval) = self.schedule;
                 let passed = (changed - start).as_nanos() % interval.as_nanos().max(1);
-                Some(changed + interval - Duration::from_nanos_u128(passed))
+                changed + interval - Duration::from_nanos_u128(passed)
             }
-            None => None,
+            None => return Step::Wait(None),
         };
-        let due = batch_at.map_or(self.report_at, |batch| batch.min(self.report_at));
         if due <= now { self.report(now, false) } else { Step::Wait(Some(due)) }
     }
 
@@ -274,23 +243,26 @@ impl Reporter {
     }
 
     /// Handles the answer to a registration.
-    pub fn registered(&mut self, response: &RegisterResponse, now: Instant) {
+    pub fn registered(&mut self, response: &RegisterResponse) {
         if std::mem::take(&mut self.is_new_cache) {
             self.map.report_all();
         }
         self.session = Some(Session {
             epoch: response.epoch,
             sequence: 0,
-            time_to_live: Duration::from_millis(response.ttl_ms),
+            period: response.period,
             registered: self.identity.clone(),
         });
-        self.has_left = false;
-        (self.report_at, self.renewed_at, self.accepted_at) = (now, now, now);
+        self.map.start_period();
+        (self.has_left, self.is_due) = (false, true);
     }
 
-    /// Handles an accepted report.
-    pub fn accepted(&mut self, now: Instant) {
-        self.accepted_at = now;
+    /// Handles the period that the cluster has named. A node that is behind may name an earlier one.
+    pub fn set_period(&mut self, period: u64) {
+        if let Some(session) = self.session.as_mut().filter(|session| period > session.period) {
+            session.period = period;
+            self.map.start_period();
+        }
     }
 
     /// Handles the answer that the cluster doesn't know the registration any more.
@@ -319,13 +291,12 @@ impl Reporter {
     }
 
     fn report(&mut self, now: Instant, leaving: bool) -> Step {
-        let age = self.age(now);
-        let changes = self.map.take_changes(CHANGES_MAX_BYTES, age);
+        let changes = self.map.take_changes(CHANGES_MAX_BYTES);
         self.changed_at = (self.map.changed() > 0).then_some(now);
-        if changes.is_empty() && self.report_at > now && !leaving {
-            return Step::Wait(Some(self.report_at));
+        if changes.is_empty() && !self.is_due && !leaving {
+            return Step::Wait(None);
         }
-        let mut update = pb::CacheStateUpdate {
+        let update = pb::CacheStateUpdate {
             replica_id: self.identity.replica.replica_id.clone(),
             model_id: self.identity.model_id.clone(),
             tenant_id: self.identity.tenant_id.clone(),
@@ -333,15 +304,7 @@ impl Reporter {
             prefixes: self.prefixes(&changes.stored),
             ..Default::default()
         };
-        if self.report_at <= now {
-            self.report_at = now + self.renewal_interval();
-            let chains = self.renew(now, age);
-            if self.renewals > 0 {
-                self.report_at = now;
-            }
-            update.prefixes.extend(self.prefixes(&chains));
-        }
-        self.has_left = leaving;
+        (self.has_left, self.is_due) = (leaving, false);
         let removed = self.removed(&changes);
         let Some(session) = &mut self.session else { return Step::Wait(None) };
         session.sequence += 1;
@@ -352,33 +315,8 @@ impl Reporter {
             removed,
             update: Some(update),
             leaving,
+            period: session.period,
         }))
-    }
-
-    fn renewal_interval(&self) -> Duration {
-        let time_to_live = self.session.as_ref().map_or(Duration::ZERO, |session| session.time_to_live);
-        (time_to_live / AGE_UNITS * RENEWAL_ROUND / RENEWAL_STEPS).max(MIN_RENEWAL_INTERVAL)
-    }
-
-    /// Time in units of the age of reports.
-    fn age(&self, now: Instant) -> u8 {
-        let time_to_live = self.session.as_ref().map_or(Duration::ZERO, |session| session.time_to_live);
-        let unit = (time_to_live / AGE_UNITS).as_nanos().max(1);
-        // Only differences count.
-        (((now - self.started_at).as_nanos() / unit) % u128::from(AGE_UNITS)).try_into().unwrap_or(0)
-    }
-
-    /// Returns blocks that must be reported again, evenly spread over time.
-    fn renew(&mut self, now: Instant, age: u8) -> Vec<Chain> {
-        let time_to_live = self.session.as_ref().map_or(Duration::ZERO, |session| session.time_to_live);
-        if time_to_live.is_zero() {
-            return Vec::new();
-        }
-        let round = time_to_live / AGE_UNITS * RENEWAL_ROUND;
-        let part = (now - self.renewed_at).as_secs_f64() / round.as_secs_f64().max(f64::MIN_POSITIVE);
-        self.renewed_at = now;
-        self.renewals += (self.map.slots() as f64 * part).ceil() as usize;
-        self.map.renew(&mut self.renewals, RENEWAL_MAX_BYTES, RENEWAL_AGE_MIN, age)
     }
 
     /// Entries for blocks that the engine holds. A chain that begins with the prompt is one entry; others are an entry for each block.

@@ -7,6 +7,10 @@ use prefixd_harness::command_line::prefixd;
 use prefixd_harness::durations::Durations;
 use prefixd_harness::options::rounds;
 use prefixd_harness::producer::{Availability, Producer};
+use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
+use prefixd_proto::engine::report_response::Result as ReportResult;
+use prefixd_proto::engine::{RegisterRequest, ReportRequest};
+use prefixd_proto::inferencecache::{CacheStateUpdate, RegisteredReplica};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -179,4 +183,28 @@ async fn never_serves_an_interrupted_restore() {
     cluster.start().await;
     assert_eq!(producer.assert_all_found(&cluster).await as u64, CHAINS);
     cluster.assert_no_panic();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn engines_register_again_with_a_restored_cluster() {
+    let mut cluster = Cluster::new(1, &[]);
+    cluster.start().await;
+    let connect =
+        |cluster: &Cluster| EngineReportsClient::new(prefixd_harness::cluster::channel(&cluster.nodes[0].host, 9090));
+    let [tenant_id, model_id, replica_id, hash_scheme] = ["t", "m", "r", "s"].map(str::to_owned);
+    let replica = Some(RegisteredReplica { replica_id: replica_id.clone(), hash_scheme, ..Default::default() });
+    let update =
+        CacheStateUpdate { tenant_id: tenant_id.clone(), model_id: model_id.clone(), replica_id, ..Default::default() };
+    let registration = RegisterRequest { tenant_id, model_id, replica, new_cache: true, registration_id: 1 };
+    let epoch = connect(&cluster).register(registration).await.unwrap().into_inner().epoch;
+    let report = |sequence| ReportRequest { epoch, sequence, update: Some(update.clone()), ..Default::default() };
+    assert_eq!(connect(&cluster).report(report(1)).await.unwrap().get_ref().result(), ReportResult::Accepted);
+    let (file, data_dir) = (cluster.root().join("one.pfbk"), cluster.nodes[0].data_dir.clone());
+    prefixd(&["ctl", "--admin", &cluster.nodes[0].node_addr(), "backup", text(&file), "--json"]).await.json();
+    cluster.nodes[0].kill();
+    cluster.nodes[0].delete_data();
+    assert!(prefixd(&["restore", text(&file), "--data-dir", text(&data_dir), "--node-name", "n0"]).await.succeeded);
+    cluster.start().await;
+    let answer = connect(&cluster).report(report(2)).await.unwrap();
+    assert_eq!(answer.get_ref().result(), ReportResult::NotRegistered, "the backup may lack its evictions");
 }

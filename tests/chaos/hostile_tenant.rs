@@ -1,6 +1,6 @@
 //! A tenant that sends the most expensive valid messages all the time. Memory stays within the bounds of docs/LIMITS.md,
-//! a tenant that keeps its quota loses nothing, and a byte of the attacker costs at most as much CPU time as some bytes of
-//! an equally busy tenant that sends ordinary messages.
+//! and a tenant that keeps its quota loses nothing, and waits little longer than beside an equally busy tenant that sends
+//! ordinary messages.
 
 use futures::future::join_all;
 use prefixd_harness::cluster::Cluster;
@@ -30,8 +30,8 @@ const REPLICAS: usize = 500;
 const MAX_GROWTH_BYTES: u64 = (2 * (32 + 16) + 100) * MIB;
 /// CPU time for each byte of the attacker, compared with that of ordinary messages.
 const MAX_CPU_RATIO: f64 = 5.0;
-/// The same for [`crowded`]. The work depends on the number of blocks, and its blocks take 5 bytes instead of 19.
-const MAX_CROWDED_CPU_RATIO: f64 = MAX_CPU_RATIO * 19.0 / 5.0;
+/// Time of the honest tenant's reports beside the attacker, compared with that beside a tenant with ordinary messages.
+const MAX_LATENCY_RATIO: f64 = 2.0;
 /// Replicas that share the blocks of [`crowded`], and the blocks.
 const CROWDED_REPLICAS: u64 = 2_000;
 const CROWDED_BLOCKS: u16 = 91;
@@ -268,12 +268,8 @@ async fn a_hostile_tenant_stays_within_its_limits() {
     honest.assert_all_found(&cluster).await;
     cluster.assert_digests_equal().await;
     cluster.assert_no_panic();
-    let phases = [
-        ("a busy tenant", &busy, 1.0),
-        ("large messages", &large, MAX_CPU_RATIO),
-        ("blocks on many replicas", &many, MAX_CROWDED_CPU_RATIO),
-    ];
-    for (name, phase, _) in phases {
+    let phases = [("a busy tenant", &busy), ("large messages", &large), ("blocks on many replicas", &many)];
+    for (name, phase) in phases {
         println!(
             "CHAOS beside {name} | CPU {:.3} s/MiB | memory {} MiB | others' lookups {} | reports {}",
             phase.cpu_per_mib,
@@ -282,11 +278,15 @@ async fn a_hostile_tenant_stays_within_its_limits() {
             phase.reports.summary(),
         );
     }
-    for (name, phase, max_ratio) in phases {
+    // In a short run, p99 would be the slowest of some dozen reports.
+    let percent = if duration.as_secs() >= 60 { 99.0 } else { 75.0 };
+    for (name, phase) in phases {
         let growth = phase.memory.saturating_sub(busy.memory);
         assert!(growth <= MAX_GROWTH_BYTES, "{name}: memory grew by {growth} bytes");
-        assert!(phase.cpu_per_mib <= busy.cpu_per_mib * max_ratio, "{name}: the bytes are too expensive");
+        let ratio = phase.reports.percentile(percent).div_duration_f64(busy.reports.percentile(percent));
+        assert!(ratio <= MAX_LATENCY_RATIO, "{name}: p{percent} of the others' reports is {ratio:.1} times as long");
     }
+    assert!(large.cpu_per_mib <= busy.cpu_per_mib * MAX_CPU_RATIO, "the bytes of large messages are too expensive");
 }
 
 /// Sends calls to the first node, several times. Returns the CPU time of a round and the growth of the log on disk.

@@ -6,7 +6,6 @@ from prefixd._proto import engine_pb2 as engine_pb
 from prefixd._proto import inferencecache_pb2 as pb
 
 T1 = prefixd.CacheTier.T1
-TIME_TO_LIVE_S = 900.0
 
 
 def registered() -> CachedBlocks:
@@ -19,7 +18,7 @@ def register(blocks: CachedBlocks, epoch: int) -> None:
     request = blocks.registration()
     assert request.new_cache
     assert request.registration_id > 0
-    blocks.registered(engine_pb.RegisterResponse(epoch=epoch, ttl_ms=int(TIME_TO_LIVE_S * 1000)))
+    blocks.registered(engine_pb.RegisterResponse(epoch=epoch))
 
 
 def added(report: engine_pb.ReportRequest) -> list[tuple[bytes, int]]:
@@ -53,18 +52,6 @@ def test_changes_are_committed_when_all_of_them_were_accepted() -> None:
         reports += 1
     assert 2 < reports < 20
     assert blocks.wait_s(0) == HEARTBEAT_S
-
-
-def test_all_blocks_are_reported_again_before_they_expire() -> None:
-    blocks = registered()
-    blocks.add("", [b"a"], 16, T1)
-    assert added(blocks.report(0)) == [(b"a", 16)]
-    blocks.add("", [b"b"], 16, T1)
-    assert added(blocks.report(200)) == [(b"b", 16)]
-    assert added(blocks.report(299)) == []
-    assert added(blocks.report(301)) == [(b"a", 16)]
-    assert added(blocks.report(501)) == [(b"b", 16)]
-    assert added(blocks.report(602)) == [(b"a", 16)]
 
 
 def test_all_blocks_are_reported_to_a_cluster_that_forgot_the_engine() -> None:

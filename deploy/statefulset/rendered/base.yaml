@@ -1,4 +1,4 @@
-# Rendered by `kubectl kustomize base`, do not edit. Digests: sources aa70de6a02f9090b, this file 6378c7619c348ddc
+# Rendered by `kubectl kustomize base`, do not edit. Digests: sources c742fe6cb128ee3c, this file 6378c7619c348ddc
 apiVersion: v1
 automountServiceAccountToken: false
 kind: ServiceAccount

@@ -1,4 +1,4 @@
-# Rendered by `kubectl kustomize overlays/dev`, do not edit. Digests: sources aa70de6a02f9090b, this file 6a4a74d29d5ef610
+# Rendered by `kubectl kustomize overlays/dev`, do not edit. Digests: sources c742fe6cb128ee3c, this file bee62116c2c6b07d
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -27,7 +27,6 @@ data:
   PREFIXD_INTERNAL_ADDR: 127.0.0.1:8081
   PREFIXD_LOG_FORMAT: json
   PREFIXD_LOG_LEVEL: info,prefixd=debug
-  PREFIXD_MAX_INDEX_ENTRIES: "100000"
   PREFIXD_NODE_ADDR: 0.0.0.0:9091
   PREFIXD_NODE_TLS_CA_FILE: ""
   PREFIXD_NODE_TLS_CERT_FILE: ""
@@ -38,7 +37,7 @@ kind: ConfigMap
 metadata:
   labels:
     app.kubernetes.io/part-of: prefixd
-  name: prefixd-settings-62d6b76h47
+  name: prefixd-settings-f5k7f7m5f7
   namespace: prefixd-dev
 ---
 apiVersion: v1
@@ -153,7 +152,7 @@ spec:
           value: 127.0.0.1:9091
         envFrom:
         - configMapRef:
-            name: prefixd-settings-62d6b76h47
+            name: prefixd-settings-f5k7f7m5f7
         image: prefixd:0.1.0
         lifecycle:
           preStop:

@@ -1,4 +1,4 @@
-# Rendered by `kubectl kustomize overlays/gateway`, do not edit. Digests: sources aa70de6a02f9090b, this file 80ef29e22f2bc1fb
+# Rendered by `kubectl kustomize overlays/gateway`, do not edit. Digests: sources c742fe6cb128ee3c, this file b1795dcda73b3287
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -28,7 +28,6 @@ data:
   PREFIXD_INSECURE_GATEWAY_PORTS: "true"
   PREFIXD_INTERNAL_ADDR: 127.0.0.1:8081
   PREFIXD_LOG_FORMAT: json
-  PREFIXD_MAX_INDEX_ENTRIES: "10000000"
   PREFIXD_NODE_ADDR: 0.0.0.0:9091
   PREFIXD_NODE_TLS_CA_FILE: /tls/node/ca.crt
   PREFIXD_NODE_TLS_CERT_FILE: /tls/node/tls.crt
@@ -39,7 +38,7 @@ kind: ConfigMap
 metadata:
   labels:
     app.kubernetes.io/part-of: prefixd
-  name: prefixd-settings-6hk5t6bmbt
+  name: prefixd-settings-65b4f7b84k
   namespace: prefixd
 ---
 apiVersion: v1
@@ -202,7 +201,7 @@ spec:
           value: /tls/node/tls.key
         envFrom:
         - configMapRef:
-            name: prefixd-settings-6hk5t6bmbt
+            name: prefixd-settings-65b4f7b84k
         image: registry.example.com/prefixd:0.1.0
         lifecycle:
           preStop:
@@ -598,6 +597,18 @@ spec:
       for: 10m
       labels:
         severity: warning
+    - alert: PrefixdIndexFull
+      annotations:
+        description: It evicts blocks that engines still have, so hits are lost. Give
+          the nodes more memory, or raise --max-index-bytes or --max-index-entries
+          if one is set.
+        runbook: deploy/statefulset/README.md#index-full
+        summary: The index of prefixd in {{ $labels.namespace }} is full
+      expr: sum by (namespace) (rate(inferencecache_index_evictions_total{reason="cap"}[10m]))
+        > 0
+      for: 15m
+      labels:
+        severity: warning
     - alert: PrefixdReportsStopped
       annotations:
         description: Hints end with the time to live of the entries. Requests are
@@ -690,13 +701,11 @@ spec:
         severity: warning
     - alert: PrefixdSnapshotOld
       annotations:
-        description: More than twice --snapshot-log-entries were applied since then.
-          The log grows, and a restart replays all of it.
+        description: The log has grown by {{ $value | humanize }} times as much as
+          calls for one. It fills the disk, and a restart replays all of it.
         runbook: deploy/statefulset/README.md#snapshot-old
-        summary: prefixd node {{ $labels.pod }} took its last snapshot {{ $value |
-          humanizeDuration }} ago
-      expr: prefixd_storage_snapshot_age_seconds > 21600 and prefixd_raft_applied_index
-        - prefixd_raft_snapshot_index > 40000
+        summary: A snapshot of prefixd node {{ $labels.pod }} is overdue
+      expr: prefixd_storage_log_growth_ratio > 2
       for: 15m
       labels:
         severity: warning

@@ -1,4 +1,4 @@
-# Rendered by `kubectl kustomize jobs/recover`, do not edit. Digests: sources aa70de6a02f9090b, this file 69beb2070f2e29a4
+# Rendered by `kubectl kustomize jobs/recover`, do not edit. Digests: sources c742fe6cb128ee3c, this file 69beb2070f2e29a4
 apiVersion: batch/v1
 kind: Job
 metadata:

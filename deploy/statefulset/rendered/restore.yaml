@@ -1,4 +1,4 @@
-# Rendered by `kubectl kustomize jobs/restore`, do not edit. Digests: sources aa70de6a02f9090b, this file c800dc01ca3f64d3
+# Rendered by `kubectl kustomize jobs/restore`, do not edit. Digests: sources c742fe6cb128ee3c, this file c800dc01ca3f64d3
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

@@ -39,7 +39,7 @@ impl Index {
             }
             let edit = self.store.add_accesses(slab, slot, (position, end), count, &mut digest);
             if let Some(edit) = edit.filter(|edit| edit.changed) {
-                self.count_edit(number, partition.number, &edit, 0);
+                self.count_edit(number, partition.number, &edit);
                 self.split_crowded_slabs();
             }
         }

@@ -4,25 +4,12 @@
 use crate::apply::Index;
 use crate::apply::registry::CatalogGuard;
 use crate::catalog::names::{Domain, Replica};
-use crate::size_estimate;
 use crate::store::SlabEdit;
 use std::sync::Arc;
 
 impl Index {
-    /// Estimated bytes of an entry in a slab.
-    pub(crate) fn entry_bytes(&self, slab: u32, partition: u32) -> u64 {
-        self.bytes_of(self.store.width_of(slab), partition)
-    }
-
-    /// Estimated bytes of an entry whose hash has `width` bytes.
-    pub(crate) fn bytes_of(&self, width: u64, partition: u32) -> u64 {
-        let partition = &self.partitions[partition].shared;
-        size_estimate::entry_bytes(width, &partition.scheme, &partition.adapter)
-    }
-
-    /// Counts the result of one change to a replica's entries in a partition. `bytes` is the estimated size of each
-    /// entry.
-    pub(crate) fn count_edit(&mut self, number: u32, partition_number: u32, edit: &SlabEdit, bytes: u64) {
+    /// Counts the result of one change to a replica's entries in a partition.
+    pub(crate) fn count_edit(&mut self, number: u32, partition_number: u32, edit: &SlabEdit) {
         let (added, removed) = (u64::from(edit.added), u64::from(edit.removed));
         let partition = &mut self.partitions[partition_number];
         partition.entries = partition.entries + added - removed;
@@ -37,11 +24,10 @@ impl Index {
         } else {
             replica.digest = replica.digest.wrapping_add(edit.digest);
             self.digest = self.digest.wrapping_add(edit.digest);
-            replica.bytes = replica.bytes + added * bytes - removed * bytes;
             if added != removed {
                 self.count_in_scope(&shared, scope_number, added, removed);
-                self.count_visible(&shared.domain, added, added * bytes);
-                self.uncount_visible(&shared.domain, removed, removed * bytes);
+                self.count_visible(&shared.domain, added);
+                self.uncount_visible(&shared.domain, removed);
             }
         }
         if edit.prefixes_added != edit.prefixes_removed {
@@ -68,32 +54,28 @@ impl Index {
         }
     }
 
-    fn count_visible(&mut self, domain: &Domain, entries: u64, bytes: u64) {
+    fn count_visible(&mut self, domain: &Domain, entries: u64) {
         domain.entries.add(entries);
         domain.tenant.entries.add(entries);
         self.totals.entries += entries;
         if domain.tenant.reserved {
             self.totals.reserved_entries += entries;
         } else {
-            self.totals.bytes += bytes;
-            self.entry_bytes += bytes;
             self.tables.entries.add(entries);
-            self.resize_tenant(domain.tenant.number, bytes, 0);
+            self.resize_tenant(domain.tenant.number);
         }
     }
 
     /// Subtracts entries that are removed or no longer visible.
-    pub(crate) fn uncount_visible(&mut self, domain: &Domain, entries: u64, bytes: u64) {
+    pub(crate) fn uncount_visible(&mut self, domain: &Domain, entries: u64) {
         domain.entries.sub(entries);
         domain.tenant.entries.sub(entries);
         self.totals.entries -= entries;
         if domain.tenant.reserved {
             self.totals.reserved_entries -= entries;
         } else {
-            self.totals.bytes -= bytes;
-            self.entry_bytes -= bytes;
             self.tables.entries.sub(entries);
-            self.resize_tenant(domain.tenant.number, 0, bytes);
+            self.resize_tenant(domain.tenant.number);
         }
     }
 

@@ -3,9 +3,8 @@
 
 use crate::applied::Applied;
 use crate::apply::Index;
-use crate::apply::ingest::PendingRun;
 use crate::apply::registry::CatalogGuard;
-use crate::catalog::engines::{EngineCatalog, SharedEngine};
+use crate::catalog::engines::SharedEngine;
 use crate::catalog::names::Replica;
 use crate::catalog::settings;
 use crate::delta::{EngineReport, EventKind, Update};
@@ -14,6 +13,9 @@ use crate::engine::{EngineState, EngineStatus, RegisteredEngine, Registration, R
 use crate::limits::{MAX_ENGINES, MAX_ID_BYTES, MAX_REGISTRATION_BYTES, RESERVED_TENANT};
 use std::sync::Arc;
 
+/// Longest time that an engine stays registered after it has said that it stops, in microseconds.
+const MAX_LEAVING_US: u64 = 180_000_000;
+
 impl Index {
     /// Registers an engine. `index` is that of the log entry.
     pub(crate) fn register_engine(&mut self, index: u64, new: &Registration, applied: &mut Applied) {
@@ -21,7 +23,7 @@ impl Index {
         if old.as_ref().is_some_and(|old| old.engine.registration.number == new.number) {
             return;
         }
-        if !self.admits_engine(new, old.is_some()) {
+        if !is_valid(new) || old.is_none() && !self.make_room_for_engine(&new.id.tenant) {
             applied.refused += 1;
             return;
         }
@@ -44,31 +46,33 @@ impl Index {
             displaced,
         };
         let status = old.map_or(EngineStatus::Active, |(_, state)| state.status);
-        self.set_engine(engine, EngineState { sequence: 0, last_report_us: self.time_us, status });
+        self.set_engines(vec![(engine, EngineState { sequence: 0, last_report_us: self.time_us, status })]);
     }
 
-    fn admits_engine(&self, new: &Registration, is_known: bool) -> bool {
-        let ReplicaId { tenant, model, replica } = &new.id;
-        let are_ids =
-            [tenant, model, replica, &new.info.scheme].iter().all(|id| (1..=MAX_ID_BYTES).contains(&id.len()));
-        let engines = self.tables.engines.load();
+    /// True if a tenant may register another engine. At a limit, it replaces the one that has been away longest.
+    fn make_room_for_engine(&mut self, tenant: &str) -> bool {
+        let engines = self.tables.engines.load_full();
         let limit = match self.meta.tenant_limits.max_replicas {
-            0 => usize::MAX,
+            0 => MAX_ENGINES,
             limit => limit as usize,
         };
-        are_ids
-            && tenant != RESERVED_TENANT
-            && new.estimated_bytes() <= MAX_REGISTRATION_BYTES
-            && (is_known || engines.len() < MAX_ENGINES && engines.of_tenant(tenant).take(limit).count() < limit)
+        if engines.len() < limit.min(MAX_ENGINES)
+            || engines.len() < MAX_ENGINES && engines.of_tenant(tenant).count() < limit
+        {
+            return true;
+        }
+        let away = engines.of_tenant(tenant).filter(|engine| engine.is_hidden());
+        let Some(oldest) = away.min_by_key(|engine| engine.state.load().last_report_us) else { return false };
+        let tables = Arc::clone(&self.tables);
+        self.remove_engines(&CatalogGuard::new(&tables), &[oldest]);
+        true
     }
 
     /// Applies a report of a registered engine.
-    pub(crate) fn apply_engine_report<'u>(
+    pub(crate) fn apply_engine_report(
         &mut self,
         guard: &CatalogGuard<'_>,
-        report: &'u EngineReport,
-        stamp_us: u64,
-        run: &mut PendingRun<'u>,
+        report: &EngineReport,
         applied: &mut Applied,
     ) {
         let Some(engine) = self.engine(&report.replica_id()) else {
@@ -80,19 +84,12 @@ impl Index {
             applied.stale_reports += 1;
             return;
         }
-        self.write_run(guard, run, applied);
-        self.evict_deferred(guard, applied);
         let Update { tenant, model, replica, .. } = &report.update;
         if report.is_cleared || engine.engine.registration.is_new_cache && last.sequence == 0 {
-            self.apply_event(guard, (tenant, model, replica), &EventKind::AllCleared, stamp_us, applied);
+            self.apply_event(guard, (tenant, model, replica), &EventKind::AllCleared, self.time_us, applied);
         }
-        for removed in &report.removed {
-            for hash in removed.hashes.iter() {
-                self.evict_reported(guard, (tenant, model, replica), hash, Some(&removed.adapter));
-            }
-        }
-        self.apply_update(guard, &report.update, stamp_us, run, applied);
-        self.write_run(guard, run, applied);
+        report.removed.iter().for_each(|removed| self.remove_blocks(guard, &report.update, removed));
+        self.store_blocks(guard, report, engine.engine.registration.info.block_tokens, applied);
         let status = if report.is_leaving { EngineStatus::Leaving } else { EngineStatus::Active };
         let state = EngineState { sequence: report.sequence, last_report_us: self.time_us, status };
         self.set_engine_state(&engine, state);
@@ -105,50 +102,58 @@ impl Index {
         let state = **engine.state.load();
         if (engine.engine.epoch, state.sequence, state.status) == (silent.epoch, silent.sequence, EngineStatus::Active)
         {
-            self.set_engine_state(&engine, EngineState { status: EngineStatus::Silent, ..state });
+            let last_report_us = silent.since_us.min(self.time_us).max(state.last_report_us);
+            self.set_engine_state(&engine, EngineState { status: EngineStatus::Silent, last_report_us, ..state });
             let tables = Arc::clone(&self.tables);
             self.update_visibility(&CatalogGuard::new(&tables), &engine);
         }
     }
 
-    /// Removes registrations of engines that have been away for longer than their tenant's TTL. Returns how many.
+    /// Removes engines that have been away for their tenant's TTL, or have left a few minutes ago. Returns how many.
     pub(crate) fn expire_engines(&mut self, guard: &CatalogGuard<'_>, limit: u64) -> u64 {
         let engines = self.tables.engines.load_full();
         let is_expired = |engine: &&Arc<SharedEngine>| {
             let ttl_us =
                 settings::policy_ttl_us(&self.policies, &engine.id().tenant).unwrap_or(self.meta.default_ttl_us);
-            engine.is_hidden() && self.time_us.saturating_sub(engine.state.load().last_report_us) >= ttl_us
+            let state = engine.state.load();
+            let away_us = self.time_us.saturating_sub(state.last_report_us);
+            match state.status {
+                EngineStatus::Active => false,
+                EngineStatus::Silent => away_us >= ttl_us,
+                EngineStatus::Leaving => away_us >= ttl_us.min(MAX_LEAVING_US),
+            }
         };
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-        let expired: Vec<Arc<SharedEngine>> = engines.iter().filter(is_expired).take(limit).cloned().collect();
-        if expired.is_empty() {
-            return 0;
-        }
-        let mut left = (*engines).clone();
-        for engine in &expired {
-            self.digest = self.digest.wrapping_sub(digest::engine(&engine.engine, &engine.state.load()));
-            left.remove(engine.id());
-        }
-        self.tables.engines.store(Arc::new(left));
-        for engine in &expired {
-            // Another producer may still report for the replica.
-            let ReplicaId { tenant, model, replica } = engine.id();
-            if let Some(replica) = self.find_replica(guard, tenant, model, replica) {
-                self.set_hidden(&replica, false);
-            }
+        let expired: Vec<_> = engines.iter().filter(is_expired).take(limit).collect();
+        if !expired.is_empty() {
+            self.remove_engines(guard, &expired);
         }
         expired.len() as u64
     }
 
-    /// Adds a registered engine, or replaces it.
-    pub(crate) fn set_engine(&mut self, engine: RegisteredEngine, state: EngineState) {
-        let mut engines = EngineCatalog::clone(&self.tables.engines.load());
-        if let Some(old) = engines.get(&engine.registration.id) {
-            self.digest = self.digest.wrapping_sub(digest::engine(&old.engine, &old.state.load()));
+    /// Removes registrations, and clears their replicas.
+    fn remove_engines(&mut self, guard: &CatalogGuard<'_>, gone: &[&Arc<SharedEngine>]) {
+        let left = self.tables.engines.load().without(gone.iter().map(|engine| engine.id()));
+        for engine in gone {
+            self.digest = self.digest.wrapping_sub(digest::engine(&engine.engine, &engine.state.load()));
+            let ReplicaId { tenant, model, replica } = engine.id();
+            if let Some(replica) = self.find_replica(guard, tenant, model, replica) {
+                self.clear_replica(guard, &replica);
+            }
         }
-        self.digest = self.digest.wrapping_add(digest::engine(&engine, &state));
-        engines.insert(engine, state);
-        self.tables.engines.store(Arc::new(engines));
+        self.tables.engines.store(Arc::new(left));
+    }
+
+    /// Adds registered engines, or replaces them.
+    pub(crate) fn set_engines(&mut self, new: Vec<(RegisteredEngine, EngineState)>) {
+        let engines = self.tables.engines.load_full();
+        for (engine, state) in &new {
+            if let Some(old) = engines.get(&engine.registration.id) {
+                self.digest = self.digest.wrapping_sub(digest::engine(&old.engine, &old.state.load()));
+            }
+            self.digest = self.digest.wrapping_add(digest::engine(engine, state));
+        }
+        self.tables.engines.store(Arc::new(engines.with(new)));
     }
 
     fn set_engine_state(&mut self, shared: &SharedEngine, new: EngineState) {
@@ -177,9 +182,7 @@ impl Index {
         if engines.len() == 0 {
             return;
         }
-        let (tenant, model) = (replica.domain.tenant.name.to_string(), replica.domain.model.to_string());
-        let id = ReplicaId { tenant, model, replica: replica.name.to_string() };
-        if engines.get(&id).is_some_and(|engine| engine.is_hidden()) {
+        if engines.get(&replica.id()).is_some_and(|engine| engine.is_hidden()) {
             self.set_hidden(replica, true);
         }
     }
@@ -206,4 +209,11 @@ impl Index {
             self.set_serving(scope, replica, !is_hidden);
         }
     }
+}
+
+fn is_valid(registration: &Registration) -> bool {
+    let ReplicaId { tenant, model, replica } = &registration.id;
+    [tenant, model, replica, &registration.info.scheme].iter().all(|id| (1..=MAX_ID_BYTES).contains(&id.len()))
+        && tenant != RESERVED_TENANT
+        && registration.estimated_bytes() <= MAX_REGISTRATION_BYTES
 }

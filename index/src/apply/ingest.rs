@@ -53,13 +53,20 @@ impl<'u> PendingRun<'u> {
 }
 
 /// True if the name has a valid length.
-fn is_id(id: &str) -> bool {
+pub(super) fn is_id(id: &str) -> bool {
     (1..=MAX_ID_BYTES).contains(&id.len())
 }
 
 /// True if the hash has a valid length.
-fn is_hash(hash: &[u8]) -> bool {
+pub(super) fn is_hash(hash: &[u8]) -> bool {
     (1..=MAX_HASH_BYTES).contains(&hash.len())
+}
+
+/// Tier of a group's entries; `None` if the group is invalid.
+pub(super) fn valid_tier(group: &EntryGroup) -> Option<i32> {
+    let EntryGroup { adapter, chain, singles, tier } = group;
+    let is_valid = chain.as_ref().map_or(!singles.is_empty(), |chain| chain.is_valid(MAX_HASH_BYTES, MAX_CHAIN_BLOCKS));
+    (is_valid && adapter.len() <= MAX_ID_BYTES).then_some(if *tier == 0 { 1 } else { *tier })
 }
 
 impl Index {
@@ -88,7 +95,13 @@ impl Index {
                 let names = (event.tenant.as_str(), event.model.as_str(), event.replica.as_str());
                 self.apply_event(guard, names, &event.kind, stamp_us, applied);
             }
-            Delta::Engine(report) => self.apply_engine_report(guard, report, stamp_us, run, applied),
+            Delta::Engine(report) => {
+                self.write_run(guard, run, applied);
+                run.owner = None;
+                self.finish_pending_eviction(guard);
+                self.evict_deferred(guard, applied);
+                self.apply_engine_report(guard, report, applied);
+            }
         }
     }
 
@@ -103,7 +116,7 @@ impl Index {
         }
     }
 
-    pub(crate) fn apply_update<'u>(
+    fn apply_update<'u>(
         &mut self,
         guard: &CatalogGuard<'_>,
         update: &'u Update,
@@ -139,18 +152,27 @@ impl Index {
         } else {
             applied.refused += update.entries.len() as u64;
         }
+        self.apply_stats(guard, update, at_us);
+        if !self.defer(added, &update.tenant, at_us) {
+            self.enforce_limits(guard, &update.tenant, added, applied);
+        }
+    }
+
+    /// Replaces the stats of a replica, if the update has any.
+    pub(super) fn apply_stats(&mut self, guard: &CatalogGuard<'_>, update: &Update, at_us: u64) {
         if let Some(stats) = &update.stats
             && let Some(replica) = self.ensure_replica(guard, &update.tenant, &update.model, &update.replica)
         {
             self.replace_stats(&replica, stats, at_us);
         }
-        if self.defer(added, &update.tenant, at_us) {
-            return;
-        }
+    }
+
+    /// Removes entries after an update of a tenant has added some.
+    pub(super) fn enforce_limits(&mut self, guard: &CatalogGuard<'_>, tenant: &str, added: u64, applied: &mut Applied) {
         // Purge dead entries as fast as new ones come in, so that they don't accumulate if there are no sweeps.
         applied.purged += self.purge(guard, added);
         let budget = added.saturating_add(self.slice_entries());
-        self.enforce_quota(guard, &update.tenant, budget, applied);
+        self.enforce_quota(guard, tenant, budget, applied);
         self.evict_deferred(guard, applied);
         self.enforce_cap(guard, budget, applied);
     }
@@ -166,13 +188,10 @@ impl Index {
         applied: &mut Applied,
     ) -> u64 {
         let EntryGroup { adapter, chain, singles, .. } = group;
-        let is_valid =
-            chain.as_ref().map_or(!singles.is_empty(), |chain| chain.is_valid(MAX_HASH_BYTES, MAX_CHAIN_BLOCKS));
-        if !is_valid || adapter.len() > MAX_ID_BYTES {
+        let Some(tier) = valid_tier(group) else {
             applied.refused += 1;
             return 0;
-        }
-        let tier = if group.tier == 0 { 1 } else { group.tier };
+        };
         let mut added = 0;
         if let Some(chain) = chain {
             added += self.write_run(guard, run, applied);
@@ -225,7 +244,7 @@ impl Index {
 
     /// True if the tenant has this replica or may have another one. The deferred evictions may remove replicas, so they
     /// are made before one is rejected.
-    fn admits_replica(&mut self, guard: &CatalogGuard<'_>, update: &Update, applied: &mut Applied) -> bool {
+    pub(super) fn admits_replica(&mut self, guard: &CatalogGuard<'_>, update: &Update, applied: &mut Applied) -> bool {
         let limit = self.meta.tenant_limits.max_replicas;
         if limit == 0 {
             return true;
@@ -244,11 +263,11 @@ impl Index {
     /// True if an update of the tenant can't cause a removal, nor would `more` additional entries.
     fn is_free_of_limits(&self, tenant: &str, more: usize) -> bool {
         let fits = self.meta.max_entries == 0 || self.capped_entries() + more as u64 <= self.meta.max_entries;
-        fits && self.meta.max_bytes == 0 && !self.has_cleared_replicas() && !self.policies.quotas.contains_key(tenant)
+        fits && !self.has_cleared_replicas() && !self.policies.quotas.contains_key(tenant)
     }
 
     /// Writes the entries of the run. Returns the number of new ones.
-    pub(crate) fn write_run(
+    pub(super) fn write_run(
         &mut self,
         guard: &CatalogGuard<'_>,
         run: &mut PendingRun<'_>,
@@ -267,7 +286,7 @@ impl Index {
 
     /// Returns the owner of blocks that were just written. If the store had no space for any of them, and the replica has no other
     /// entries, it is removed: a replica without entries isn't in snapshots.
-    fn kept_owner(
+    pub(super) fn kept_owner(
         &mut self,
         guard: &CatalogGuard<'_>,
         owner: EntryOwner,
@@ -288,7 +307,7 @@ impl Index {
         found.is_some_and(|(slab, at)| self.store.has_older(slab, owner.replica.slot, (at, at + 1), seen_us))
     }
 
-    fn find_owner(
+    pub(super) fn find_owner(
         &mut self,
         guard: &CatalogGuard<'_>,
         update: &Update,
@@ -342,6 +361,6 @@ impl Index {
 }
 
 /// Time of a report. Missing timestamps and those after the log entry are replaced by the time of the log entry.
-fn effective_time_us(timestamp_us: u64, stamp_us: u64) -> u64 {
+pub(super) fn effective_time_us(timestamp_us: u64, stamp_us: u64) -> u64 {
     if timestamp_us == 0 { stamp_us } else { timestamp_us.min(stamp_us) }
 }

@@ -1,7 +1,8 @@
 //! Applies the log to the index, in one thread. The result depends only on the state and the log entry: time comes from
 //! the log, ties are broken by value, and no hash seed, slot or internal id has an influence.
 //!
-//! - `ingest` applies reports of producers, `engines` those of registered engines; `access_counts`, `policy`, `stats`, `probe` and `templates` the other commands.
+//! - `ingest` applies reports of producers, `engines` and `engine_blocks` those of registered engines; `access_counts`,
+//!   `policy`, `stats`, `probe` and `templates` the other commands.
 //! - `write` writes and removes entries; `accounting` updates every count that depends on them; `crowded_slabs` limits what a
 //!   change costs.
 //! - `registry` creates and removes tenants, partitions and replicas with their first and last entry; `replica_lists` tells lookups which
@@ -15,9 +16,11 @@ mod accounting;
 mod arena;
 pub mod changes;
 mod crowded_slabs;
+mod engine_blocks;
 mod engines;
 pub(crate) mod evict;
 mod ingest;
+mod open_chains;
 pub(crate) mod order;
 mod policy;
 mod probe;
@@ -35,6 +38,7 @@ use crate::catalog::names::{Partition, Replica};
 use crate::catalog::tables::Tables;
 use crate::command::{Batch, ClusterMeta, Command, StampedCommand};
 use crate::lookup::view::View;
+use crate::period::Period;
 use crate::policy::{PolicySet, PolicySource};
 use crate::snapshot::walk::SnapshotWalk;
 use crate::store::{SlabEdit, Store};
@@ -101,8 +105,9 @@ pub struct Index {
     totals: Totals,
     /// Changes of the last log entry.
     changes: RecordedChanges,
-    /// Estimated bytes of visible entries alone, without the reserved tenant.
-    entry_bytes: u64,
+    /// Memory of all partitions in bytes.
+    partition_bytes: u64,
+    pub(crate) period: Period,
     pub(crate) sweep_was_full: bool,
 }
 
@@ -145,7 +150,8 @@ impl Index {
             digest: 0,
             totals: Totals::default(),
             changes: RecordedChanges::default(),
-            entry_bytes: 0,
+            partition_bytes: 0,
+            period: Period::default(),
             sweep_was_full: false,
         };
         index.publish_settings();
@@ -180,6 +186,9 @@ impl Index {
             Command::SilenceEngine(silent) => self.silence_engine(silent),
             Command::ChangeTemplate(change) => self.change_template(index, change),
         }
+        let evictions = &applied.evictions;
+        let has_evictions = evictions.lru_cap > 0 || evictions.lfu_cap > 0 || !evictions.over_quota.is_empty();
+        self.period.advance(self.time_us, self.meta.max_entries, has_evictions);
         self.sync_orders();
         self.publish_status(index);
         applied
@@ -217,6 +226,8 @@ impl Index {
             time_us: self.time_us,
             digest: self.digest,
             totals: self.totals(),
+            bytes: self.store.bytes() + self.partition_bytes,
+            period: self.period,
         }));
     }
 
@@ -268,7 +279,6 @@ impl Index {
     /// True if the next Sweep should follow at once: there are dead entries, the last one reached its limit, or entries
     /// above the cap can be evicted.
     pub fn wants_sweep(&self) -> bool {
-        let can_trim = self.is_over_cap() && self.capped_entries() > 0;
-        !self.cleared.is_empty() || self.sweep_was_full || can_trim
+        !self.cleared.is_empty() || self.sweep_was_full || self.excess_entries() > 0
     }
 }

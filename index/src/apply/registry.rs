@@ -19,7 +19,6 @@ use crate::catalog::settings;
 use crate::catalog::tables::{NameKey, NameKind, NameRef, Tables};
 use crate::digest::{self, NameHash};
 use crate::limits::RESERVED_TENANT;
-use crate::size_estimate;
 use papaya::LocalGuard;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,8 +33,6 @@ pub(crate) struct TenantState {
     domains: u32,
     /// Replicas with visible entries or stats, counted once for each model.
     pub(crate) replicas: u32,
-    /// Estimated bytes of the tenant's visible entries.
-    pub(crate) entry_bytes: u64,
     /// True if `tenant_sizes` doesn't have the current size.
     pub(crate) is_resized: bool,
     /// Slabs ordered by their oldest prefix. Only kept while the tenant has a quota, from the first time it is
@@ -104,6 +101,11 @@ impl<'t> CatalogGuard<'t> {
     }
 }
 
+/// Memory of a partition in bytes, as if it had a scope of its own.
+fn partition_bytes(partition: &Partition) -> u64 {
+    (512 + partition.scheme.len() + partition.adapter.len()) as u64
+}
+
 /// Finds the counts of a model over all tenants, or creates them.
 fn ensure_model(guard: &CatalogGuard<'_>, name: &str) -> Arc<Model> {
     if let Some(model) = guard.tables.model(name, &guard.names) {
@@ -151,9 +153,6 @@ impl Index {
         self.set_slot(&replica, true);
         self.totals.replicas += 1;
         self.tenants[replica.domain.tenant.number].replicas += 1;
-        if !replica.domain.tenant.reserved {
-            self.totals.bytes += size_estimate::replica_bytes(tenant, model, name);
-        }
         self.hide_if_inactive(&replica);
         Some(replica)
     }
@@ -277,7 +276,6 @@ impl Index {
             is_lfu: settings::is_lfu(&self.policies, name),
             domains: 0,
             replicas: 0,
-            entry_bytes: 0,
             is_resized: false,
             prefixes: None,
             cleared: BTreeSet::new(),
@@ -335,6 +333,7 @@ impl Index {
             name_hash: digest::partition(scheme, adapter),
             entries: 0,
         })?;
+        self.partition_bytes += partition_bytes(&partition);
         self.scopes[scope.number].partitions += 1;
         self.domains[domain.number].partitions += 1;
         Some(partition)
@@ -364,6 +363,7 @@ impl Index {
     pub(crate) fn remove_partition(&mut self, guard: &CatalogGuard<'_>, number: u32) {
         let Some(partition) = self.partitions.remove(number) else { return };
         self.last_partition = None;
+        self.partition_bytes -= partition_bytes(&partition.shared);
         if let Some(domain) = self.domains.get_mut(partition.shared.domain.number) {
             domain.partitions -= 1;
         }
@@ -383,10 +383,6 @@ impl Index {
         self.set_slot(replica, false);
         self.totals.replicas -= 1;
         self.tenants[replica.domain.tenant.number].replicas -= 1;
-        let (tenant, model) = (&replica.domain.tenant, &replica.domain.model);
-        if !tenant.reserved {
-            self.totals.bytes -= size_estimate::replica_bytes(&tenant.name, model, &replica.name);
-        }
     }
 
     /// Removes a replica without name, entries and stats, and its domain and tenant if they have no other.

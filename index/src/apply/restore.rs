@@ -34,6 +34,16 @@ struct PendingEntries<'p> {
     blocks: Vec<(&'p [u8], i32)>,
 }
 
+impl PendingEntries<'_> {
+    /// True if an entry can be written with these. That includes the next run if its token counts go on rising, so that
+    /// single blocks that shared a slab do so again.
+    fn is_continued_by(&self, entry: &PageEntry<'_>) -> bool {
+        let fields = |run: &EntryRun| (run.replica, run.partition, run.last_seen_us, run.tier, run.accesses);
+        let rises = || self.blocks.last().is_some_and(|(_, tokens)| *tokens <= entry.tokens);
+        self.run.is_some_and(|run| std::ptr::eq(run, entry.run) || fields(run) == fields(entry.run) && rises())
+    }
+}
+
 impl SnapshotLoader {
     /// Creates an empty loader. See [`Index::new`] for `hash_seed`.
     pub fn new(hash_seed: u64) -> Self {
@@ -74,7 +84,7 @@ impl SnapshotLoader {
             }
             SnapshotRecord::Stats(rows) => rows.iter().try_for_each(|row| self.stats(row)).map_err(LoadError::Record),
             SnapshotRecord::Engines(rows) => {
-                rows.into_iter().for_each(|(engine, state)| self.index.set_engine(engine, state));
+                self.index.set_engines(rows);
                 Ok(())
             }
             SnapshotRecord::Templates(rows) => {
@@ -111,6 +121,7 @@ impl SnapshotLoader {
         self.index.time_us = header.time_us;
         self.index.next_clear_number = header.next_clear_number;
         self.index.sweep_was_full = header.sweep_was_full;
+        self.index.period = header.period;
         self.index.set_meta(&header.meta);
         self.header = Some(header);
         Ok(())
@@ -138,7 +149,7 @@ impl SnapshotLoader {
             if !(1..=MAX_HASH_BYTES).contains(&entry.hash.len()) || entry.tokens < 0 {
                 return Err("an entry has an invalid hash length or token count");
             }
-            if pending.run.is_none_or(|run| !std::ptr::eq(run, entry.run)) {
+            if !pending.is_continued_by(&entry) {
                 self.write_pending(&mut pending)?;
                 let owner = match pending.owner.take() {
                     Some((replica, partition, owner)) if (replica, partition) == (entry.replica, entry.partition) => {

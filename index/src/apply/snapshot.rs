@@ -72,6 +72,7 @@ impl Index {
             meta: self.meta().clone(),
             next_clear_number: self.next_clear_number,
             sweep_was_full: self.sweep_was_full,
+            period: self.period,
             digest: info.digest,
             totals: info.totals,
         })]);

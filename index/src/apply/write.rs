@@ -93,9 +93,7 @@ impl Index {
         self.replicas[number].tail = tail;
         let mut added = 0;
         for edit in edits.iter().filter(|edit| edit.changed) {
-            // The slab may have been merged into another one since, so the width comes from the edit.
-            let bytes = if edit.added > 0 { self.bytes_of(u64::from(edit.width), partition_number) } else { 0 };
-            self.count_edit(number, partition_number, edit, bytes);
+            self.count_edit(number, partition_number, edit);
             self.update_orders(number, edit, attributes.seen_us);
             self.update_prefix_order(&owner.replica, edit, attributes.seen_us);
             added += u64::from(edit.added);
@@ -114,7 +112,6 @@ impl Index {
         ranges: &[(u32, u32)],
     ) -> u64 {
         let Some(partition_number) = self.store.partition_of(slab) else { return 0 };
-        let bytes = self.entry_bytes(slab, partition_number);
         let replica = &self.replicas[number];
         let shared = Arc::clone(&replica.shared);
         let mut digest = EntryDigester::new(&replica.name_hash, &self.partitions[partition_number].name_hash);
@@ -125,7 +122,7 @@ impl Index {
             self.changes.removed(&shared, &self.partitions[partition_number].shared, hashes);
         }
         let Some(edit) = self.store.remove(slab, shared.slot, ranges, wanted) else { return 0 };
-        self.count_edit(number, partition_number, &edit, bytes);
+        self.count_edit(number, partition_number, &edit);
         if edit.removed > edit.prefixes_removed {
             self.note_prefix_change(&shared, slab);
         }

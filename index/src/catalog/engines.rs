@@ -21,8 +21,12 @@ pub(crate) struct SharedEngine {
 }
 
 /// All registered engines by tenant, model and replica.
-#[derive(Clone, Default)]
-pub(crate) struct EngineCatalog(BTreeMap<Arc<ReplicaId>, Arc<SharedEngine>>);
+#[derive(Default)]
+pub(crate) struct EngineCatalog {
+    all: BTreeMap<Arc<ReplicaId>, Arc<SharedEngine>>,
+    /// The first engine with a block size in each scope, sorted by scope. The others must agree with it.
+    references: Vec<Arc<SharedEngine>>,
+}
 
 /// Registered engine with its current state.
 #[derive(Clone, Debug, PartialEq)]
@@ -37,25 +41,45 @@ pub struct EngineSummary {
 
 impl EngineCatalog {
     pub(crate) fn get(&self, id: &ReplicaId) -> Option<&Arc<SharedEngine>> {
-        self.0.get(id)
+        self.all.get(id)
     }
 
-    pub(crate) fn insert(&mut self, engine: RegisteredEngine, state: EngineState) {
-        let id = Arc::new(engine.registration.id.clone());
-        let (state, heartbeat) = (ArcSwap::from_pointee(state), ArcSwapOption::empty());
-        self.0.insert(id, Arc::new(SharedEngine { engine, state, heartbeat }));
+    /// Returns a copy in which these engines are added or replaced.
+    pub(crate) fn with(&self, engines: Vec<(RegisteredEngine, EngineState)>) -> Self {
+        let mut all = self.all.clone();
+        for (engine, state) in engines {
+            let id = Arc::new(engine.registration.id.clone());
+            let (state, heartbeat) = (ArcSwap::from_pointee(state), ArcSwapOption::empty());
+            all.insert(id, Arc::new(SharedEngine { engine, state, heartbeat }));
+        }
+        Self::new(all)
     }
 
-    pub(crate) fn remove(&mut self, id: &ReplicaId) {
-        self.0.remove(id);
+    /// Returns a copy without these engines.
+    pub(crate) fn without<'i>(&self, ids: impl Iterator<Item = &'i ReplicaId>) -> Self {
+        let mut all = self.all.clone();
+        ids.for_each(|id| drop(all.remove(id)));
+        Self::new(all)
+    }
+
+    fn new(all: BTreeMap<Arc<ReplicaId>, Arc<SharedEngine>>) -> Self {
+        let mut references = BTreeMap::new();
+        for engine in all.values().filter(|engine| engine.engine.registration.info.block_tokens > 0) {
+            let first = references.entry(engine.scope()).or_insert(engine);
+            if engine.engine.registered_us < first.engine.registered_us {
+                *first = engine;
+            }
+        }
+        let references = references.into_values().cloned().collect();
+        Self { all, references }
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.0.len()
+        self.all.len()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<SharedEngine>> {
-        self.0.values()
+        self.all.values()
     }
 
     /// Engines of a tenant, of all models.
@@ -71,29 +95,24 @@ impl EngineCatalog {
 
     fn starting_at(&self, tenant: &str, model: &str) -> impl Iterator<Item = &Arc<SharedEngine>> {
         let first = ReplicaId { tenant: tenant.to_owned(), model: model.to_owned(), replica: String::new() };
-        self.0.range(first..).map(|(_, engine)| engine)
+        self.all.range(first..).map(|(_, engine)| engine)
     }
 
     /// Tokens of a block in a scope: those of the engine that registered first. `None` if no engine is registered.
     pub(crate) fn block_tokens(&self, tenant: &str, model: &str, scheme: &str) -> Option<u32> {
-        if self.0.is_empty() {
-            return None;
-        }
         self.reference(tenant, model, scheme).map(|first| first.engine.registration.info.block_tokens)
     }
 
     /// Engine that the others of its scope must agree with.
     fn reference(&self, tenant: &str, model: &str, scheme: &str) -> Option<&Arc<SharedEngine>> {
-        let in_scope = self.of_model(tenant, model).filter(|engine| engine.engine.registration.info.scheme == scheme);
-        in_scope
-            .filter(|engine| engine.engine.registration.info.block_tokens > 0)
-            .min_by_key(|engine| engine.engine.registered_us)
+        let at = self.references.binary_search_by_key(&(tenant, model, scheme), |engine| engine.scope());
+        self.references.get(at.ok()?)
     }
 
     /// Contradiction between an update of another producer and the engines that are registered for its scope, for people. Only looks at
     /// the first entry.
     pub(crate) fn contradiction(&self, update: &Update) -> Option<String> {
-        let first = update.entries.first().filter(|_| !self.0.is_empty())?;
+        let first = update.entries.first()?;
         let engine = self.reference(&update.tenant, &update.model, &update.scheme)?;
         let (engine, block_tokens) = (&engine.id().replica, engine.engine.registration.info.block_tokens);
         let (width, tokens) = match &first.chain {
@@ -115,32 +134,15 @@ impl EngineCatalog {
 
     /// Engine with its state, and what contradicts it.
     pub(crate) fn summary(&self, shared: &SharedEngine, now_us: u64) -> EngineSummary {
-        let Registration { id, info, .. } = &shared.engine.registration;
-        summary(shared, self.reference(&id.tenant, &id.model, &info.scheme), now_us)
+        let ((tenant, model, scheme), engine) = (shared.scope(), shared.engine.clone());
+        let conflict = conflict(&engine, self.reference(tenant, model, scheme), now_us);
+        EngineSummary { engine, state: shared.live_state(), conflict }
     }
 
-    /// Summaries of all engines by tenant, model and replica. Takes linear time.
+    /// Summaries of all engines by tenant, model and replica.
     pub(crate) fn summaries(&self, now_us: u64) -> Vec<EngineSummary> {
-        let scope = |engine: &SharedEngine| {
-            let Registration { id, info, .. } = &engine.engine.registration;
-            (id.tenant.clone(), id.model.clone(), info.scheme.clone())
-        };
-        let mut references = BTreeMap::<_, &Arc<SharedEngine>>::new();
-        for engine in self.iter().filter(|engine| engine.engine.registration.info.block_tokens > 0) {
-            let first = references.entry(scope(engine)).or_insert(engine);
-            if engine.engine.registered_us < first.engine.registered_us {
-                *first = engine;
-            }
-        }
-        self.iter().map(|engine| summary(engine, references.get(&scope(engine)).copied(), now_us)).collect()
+        self.iter().map(|engine| self.summary(engine, now_us)).collect()
     }
-}
-
-/// Engine with its state, and what contradicts it. `reference` is the engine that the others of its scope must agree with.
-fn summary(shared: &SharedEngine, reference: Option<&Arc<SharedEngine>>, now_us: u64) -> EngineSummary {
-    let engine = shared.engine.clone();
-    let conflict = conflict(&engine, reference, now_us);
-    EngineSummary { engine, state: shared.live_state(), conflict }
 }
 
 /// Contradiction between an engine and the others, for people.
@@ -163,6 +165,12 @@ fn conflict(engine: &RegisteredEngine, reference: Option<&Arc<SharedEngine>>, no
 }
 
 impl SharedEngine {
+    /// Tenant, model and hash scheme.
+    fn scope(&self) -> (&str, &str, &str) {
+        let Registration { id, info, .. } = &self.engine.registration;
+        (&id.tenant, &id.model, &info.scheme)
+    }
+
     pub(crate) fn id(&self) -> &ReplicaId {
         &self.engine.registration.id
     }

@@ -4,6 +4,7 @@
 use crate::catalog::live_stats::LiveStats;
 use crate::catalog::pressure_cell::PressureCell;
 use crate::delta::Stats;
+use crate::engine::ReplicaId;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -278,4 +279,12 @@ pub(crate) struct StatsReport {
     pub(crate) stats: Stats,
     pub(crate) payload_us: u64,
     pub(crate) liveness_us: u64,
+}
+
+impl Replica {
+    /// Names of the replica.
+    pub(crate) fn id(&self) -> ReplicaId {
+        let Domain { tenant, model, .. } = &*self.domain;
+        ReplicaId { tenant: tenant.name.to_string(), model: model.to_string(), replica: self.name.to_string() }
+    }
 }

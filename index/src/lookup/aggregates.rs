@@ -7,6 +7,7 @@ use crate::catalog::tables::{NameKind, SeededHash, Tables};
 use crate::delta::Stats;
 use crate::engine::ReplicaId;
 use crate::limits::RESERVED_TENANT;
+use crate::period::REGISTERED;
 use crate::store::chain_lookup::for_each_span;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -227,9 +228,15 @@ fn entries_per_replica(tables: &Tables, hash_seed: u64) -> Vec<(Arc<Replica>, u6
             *sum = (replica, sum.1 + entries, sum.2.max(seen_us));
         }
     });
+    // The entries of a registered engine have no time of their own.
+    let engines = tables.engines.load();
+    let time_us = |replica: &Replica, newest_us: u64| match newest_us & REGISTERED {
+        0 => newest_us,
+        _ => engines.get(&replica.id()).map_or(0, |engine| engine.state.load().last_report_us),
+    };
     entries_per_replica
         .into_values()
-        .map(|(replica, entries, newest_us)| (Arc::clone(replica), entries, newest_us))
+        .map(|(replica, entries, newest_us)| (Arc::clone(replica), entries, time_us(replica, newest_us)))
         .collect()
 }
 

@@ -29,13 +29,9 @@ pub(crate) fn record(tables: &Tables, id: &ReplicaId, heartbeat: Heartbeat) -> b
 }
 
 /// True if a report of this epoch must be logged even if it has no changes.
-pub(crate) fn needs_report(tables: &Tables, id: &ReplicaId, epoch: u64, now_us: u64) -> bool {
-    // A registration expires one TTL after its last logged report, as soon as its engine is silent.
-    let max_age_us = tables.settings.load().ttl_us(&id.tenant) / 4;
+pub(crate) fn needs_report(tables: &Tables, id: &ReplicaId, epoch: u64) -> bool {
     tables.engines.load().get(id).is_none_or(|engine| {
         let state = engine.state.load();
-        (engine.engine.epoch, state.status) != (epoch, EngineStatus::Active)
-            || state.sequence == 0
-            || now_us.saturating_sub(state.last_report_us) > max_age_us
+        (engine.engine.epoch, state.status) != (epoch, EngineStatus::Active) || state.sequence == 0
     })
 }

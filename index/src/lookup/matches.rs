@@ -1,34 +1,69 @@
 //! Finds how many leading blocks of a chain each replica holds, without ranking them.
 
+use crate::catalog::names::{NO_SLOTS, ReplicaSlots};
 use crate::catalog::tables::Tables;
+use crate::limits::RESERVED_TENANT;
 use crate::lookup::request::LookupRequest;
 use crate::lookup::resume_points;
 use crate::lookup::scoring::Freshness;
 use crate::lookup::scratch::LookupScratch;
-use crate::store::chain_lookup::{self, ChainProbe};
+use crate::store::chain_lookup::{self, ChainProbe, Match};
 use crate::store::span;
 use crate::store::work_limit::WorkLimit;
 use std::sync::Arc;
 
-/// Calls `each` with every replica that holds the first blocks of the request's chain, the number of these blocks,
-/// and their coldest tier. Without a chain, these are the replicas that hold its single hash.
-pub(crate) fn for_each<B: AsRef<[u8]>>(
+/// The replicas that hold the first blocks of a chain.
+#[derive(Copy, Clone)]
+pub struct Holders<'a> {
+    /// Ascending by slot.
+    matches: &'a [Match],
+    slots: &'a ReplicaSlots,
+}
+
+/// The first blocks of a chain that a replica holds.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub struct HeldBlocks {
+    /// Their number.
+    pub blocks: u32,
+    /// The coldest tier among them.
+    pub tier: i32,
+}
+
+impl<'a> Holders<'a> {
+    /// All replicas with their blocks, in any order.
+    pub fn iter(self) -> impl Iterator<Item = (&'a Arc<str>, HeldBlocks)> {
+        self.matches.iter().filter_map(|found| Some((&self.slots.get(found.slot)?.name, held(found))))
+    }
+
+    /// The blocks of one replica. Takes logarithmic time.
+    pub fn get(self, replica: &str) -> Option<HeldBlocks> {
+        let sorted = Some(self.slots.sorted()).filter(|_| !self.matches.is_empty())?;
+        let slot = sorted.get(sorted.binary_search_by(|one| (*one.name).cmp(replica)).ok()?)?.replica.slot;
+        self.matches.get(self.matches.binary_search_by_key(&slot, |found| found.slot).ok()?).map(held)
+    }
+}
+
+fn held(found: &Match) -> HeldBlocks {
+    HeldBlocks { blocks: found.depth, tier: span::reported_tier(found.coldness) }
+}
+
+/// See [`crate::View::matches`].
+pub(crate) fn find<B: AsRef<[u8]>, R>(
     tables: &Tables,
     request: &LookupRequest<'_, B>,
     now_us: u64,
     scratch: &mut LookupScratch,
-    mut each: impl FnMut(&Arc<str>, u32, i32),
-) {
+    take: impl FnOnce(Holders<'_>) -> R,
+) -> R {
     let LookupScratch { ranking, scope_cache, hint, .. } = scratch;
     let matches = &mut ranking.matches;
     let hashes = request.block_hashes;
     chain_lookup::prefetch_first_hashes(hashes);
-    let Some(names) = scope_cache.find(tables, request) else { return };
-    let Some(partition) = &names.partition else { return };
     let first = hashes.first().map_or(request.prefix_hash, AsRef::as_ref);
-    if first.is_empty() {
-        return;
-    }
+    let names = scope_cache.find(tables, request).filter(|_| !first.is_empty() && request.tenant != RESERVED_TENANT);
+    let Some((names, partition)) = names.and_then(|names| Some((names, names.partition.as_ref()?))) else {
+        return take(Holders { matches: &[], slots: &NO_SLOTS });
+    };
     let freshness = Freshness::new(now_us, tables.settings.load().ttl_us(request.tenant));
     let probe = ChainProbe { domain: names.domain.id, partition: partition.id, oldest_us: freshness.oldest_us() };
     probe.prefetch(&tables.store, first);
@@ -42,9 +77,5 @@ pub(crate) fn for_each<B: AsRef<[u8]>>(
         probe.chain(&tables.store, hashes, matches, &mut WorkLimit::new(&|| false));
         resume_points::shorten(&probe, &tables.store, hashes, matches);
     }
-    for found in matches.iter() {
-        if let Some(slot) = slots.get(found.slot) {
-            each(&slot.name, found.depth, span::reported_tier(found.coldness));
-        }
-    }
+    take(Holders { matches, slots: &slots })
 }

@@ -12,7 +12,7 @@ use crate::lookup::aggregates::{CacheState, IndexSummary, ReplicaStatus};
 use crate::lookup::config::{LookupRules, RankConfig};
 use crate::lookup::explanation::Explanation;
 use crate::lookup::heartbeats;
-use crate::lookup::matches;
+use crate::lookup::matches::{self, Holders};
 use crate::lookup::request::{LookupAnswer, LookupRequest};
 use crate::lookup::resolve;
 use crate::lookup::response::AnswerRef;
@@ -96,19 +96,16 @@ impl View {
         Search { tables: &self.tables, settings: &settings, config, request, now_us, is_interrupted }.explain()
     }
 
-    /// Calls `each` with every replica that holds the first blocks of the request's chain (`block_hashes`), the number of these
-    /// blocks, and their coldest tier. For callers that choose a replica themselves: thresholds don't apply, and there
-    /// are no scores and no order.
-    pub fn matches<B: AsRef<[u8]>>(
+    /// Gives `take` the replicas that hold the first blocks of the request's chain (`block_hashes`), or without one its single
+    /// hash. For callers that choose a replica themselves: thresholds don't apply, and there are no scores and no order.
+    pub fn matches<B: AsRef<[u8]>, R>(
         &self,
         request: &LookupRequest<'_, B>,
         now_us: u64,
         scratch: &mut LookupScratch,
-        each: impl FnMut(&Arc<str>, u32, i32),
-    ) {
-        if request.tenant != RESERVED_TENANT {
-            matches::for_each(&self.tables, request, now_us, scratch, each);
-        }
+        take: impl FnOnce(Holders<'_>) -> R,
+    ) -> R {
+        matches::find(&self.tables, request, now_us, scratch, take)
     }
 
     /// Lookup timeout of a tenant in milliseconds.
@@ -160,9 +157,14 @@ impl View {
         engines.iter().filter_map(|engine| Some((engine.id().clone(), **engine.heartbeat.load().as_ref()?))).collect()
     }
 
-    /// True if an engine's report of this epoch must be logged at cluster time `now_us`, even if it has no changes.
-    pub fn needs_report(&self, id: &ReplicaId, epoch: u64, now_us: u64) -> bool {
-        heartbeats::needs_report(&self.tables, id, epoch, now_us)
+    /// True if an engine's report of this epoch must be logged even if it has no changes.
+    pub fn needs_report(&self, id: &ReplicaId, epoch: u64) -> bool {
+        heartbeats::needs_report(&self.tables, id, epoch)
+    }
+
+    /// Epoch and cluster id of a replica's registration.
+    pub fn epoch(&self, id: &ReplicaId) -> Option<(u64, u128)> {
+        self.tables.engines.load().get(id).map(|shared| (shared.engine.epoch, shared.engine.registration.cluster_id))
     }
 
     /// Registered engine of a replica.

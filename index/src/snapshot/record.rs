@@ -7,6 +7,7 @@ use crate::applied::Totals;
 use crate::command::ClusterMeta;
 use crate::delta::{PackedHashes, Stats};
 use crate::engine::{EngineState, RegisteredEngine};
+use crate::period::Period;
 use crate::policy::{PolicySource, TenantPolicy};
 use crate::snapshot::LoadError;
 use crate::template::Template;
@@ -53,6 +54,8 @@ pub struct SnapshotHeader {
     pub next_clear_number: u64,
     /// True if the last sweep reached its limit before everything was removed.
     pub sweep_was_full: bool,
+    /// Current period.
+    pub period: Period,
     /// Digest of the state.
     pub digest: u128,
     /// Sizes of the state.

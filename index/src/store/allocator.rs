@@ -103,7 +103,6 @@ impl Allocator {
     }
 
     /// Granules in use.
-    #[cfg(test)]
     pub(crate) fn used_granules(&self) -> u64 {
         self.used_granules
     }

@@ -84,6 +84,13 @@ use table::TableWriter;
 /// may change a slab with many spans thousands of times, and each change can retire 2 MiB.
 const MAX_RETIRED_GRANULES: u64 = 1 << 14;
 
+/// Memory of a key in the table, whose buckets of 64 bytes have between 4.8 and 6 keys.
+const KEY_BYTES: u64 = 12;
+/// Memory of a slab in its directory and in the heaps that order slabs, on average.
+const SLAB_RECORD_BYTES: u64 = 64;
+/// Number of hashes that the prefetching of table buckets is ahead.
+const PREFETCH_AHEAD: usize = 4;
+
 /// All entries, with what only the writer needs.
 pub(crate) struct Store {
     shared: Arc<SharedStore>,
@@ -98,6 +105,8 @@ pub(crate) struct Store {
     retired_granules: u64,
     retired: Vec<(u32, u32)>,
     pending: PendingSpans,
+    /// True while entries are removed to free memory. A slab is then compacted after it has lost an eighth, not two thirds.
+    pub(crate) compacts_early: bool,
     /// Pre-images for the snapshot in progress.
     pub(crate) preimages: Option<Preimages>,
     old: Vec<Span>,
@@ -138,11 +147,20 @@ impl Store {
             retired_granules: 0,
             retired: Vec::new(),
             pending: PendingSpans::default(),
+            compacts_early: false,
             preimages: None,
             old: Vec::new(),
             new: Vec::new(),
             hashes: Vec::new(),
         }
+    }
+
+    /// Memory of the entries in bytes, without free memory that the allocator keeps. The table counts with its average
+    /// load, because it grows in steps and doesn't shrink when a few keys are removed.
+    pub(crate) fn bytes(&self) -> u64 {
+        let granules =
+            self.allocator.used_granules().saturating_sub(self.retired_granules + self.shared.table.granules());
+        granules * memory::LINE_BYTES as u64 + self.keys.total() * KEY_BYTES + self.slabs.len() * SLAB_RECORD_BYTES
     }
 
     /// Upper bound of the slab numbers in use; some below it may be free.
@@ -192,7 +210,7 @@ impl Store {
     }
 
     /// Width of a slab's hashes in bytes.
-    pub(crate) fn width_of(&self, number: u32) -> u64 {
+    fn width_of(&self, number: u32) -> u64 {
         self.slab(number).map_or(0, |slab| u64::from(slab.shape().width))
     }
 
@@ -224,6 +242,42 @@ impl Store {
             }
             false
         });
+    }
+
+    /// Finds those of some hashes that a replica slot holds in a partition: each slab with ascending ranges of it.
+    pub(crate) fn held_ranges(
+        &self,
+        (domain, partition): (u64, u64),
+        slot: u32,
+        hashes: &[&[u8]],
+    ) -> Vec<(u32, Vec<(u32, u32)>)> {
+        // Slab, start and end. Engines evict chains from their end, so most hashes precede the last one in its slab.
+        let mut runs: Vec<(u32, u32, u32)> = Vec::new();
+        for (at, hash) in hashes.iter().enumerate() {
+            match runs.last_mut() {
+                Some((slab, start, _)) if *start > 0 && self.is_at(*slab, *start - 1, hash) => *start -= 1,
+                Some((slab, _, end)) if self.is_at(*slab, *end, hash) => *end += 1,
+                _ => {
+                    hashes.get(at + PREFETCH_AHEAD).into_iter().for_each(|later| self.prefetch(domain, later));
+                    runs.extend(self.find(domain, partition, hash).map(|(slab, at)| (slab, at, at + 1)));
+                }
+            }
+        }
+        runs.sort_unstable();
+        runs.dedup_by(|(slab, start, end), last| {
+            let joins = *slab == last.0 && *start <= last.2;
+            last.2 = if joins { last.2.max(*end) } else { last.2 };
+            joins
+        });
+        let held = |runs: &[(u32, u32, u32)]| {
+            let (slab, mut ranges) = (runs.first()?.0, Vec::new());
+            for span in self.spans_of(slab, slot) {
+                let overlaps = runs.iter().map(|(_, start, end)| (span.start.max(*start), span.end.min(*end)));
+                ranges.extend(overlaps.filter(|(start, end)| start < end));
+            }
+            (!ranges.is_empty()).then_some((slab, ranges))
+        };
+        runs.chunk_by(|a, b| a.0 == b.0).filter_map(held).collect()
     }
 
     /// Prefetches the table bucket that [`Store::find`] or [`Store::find_all`] will read.

@@ -21,6 +21,8 @@ const SPARE_RECORDS: usize = 2_048;
 #[derive(Default)]
 pub(super) struct SlabDirectory {
     records: Vec<SlabRecord>,
+    /// Number of slabs.
+    len: u64,
     /// Free numbers below the end.
     free: FreeIds,
     /// Domain of each partition, by the writer's number of the partition.
@@ -44,6 +46,11 @@ impl SlabDirectory {
         }
     }
 
+    /// Number of slabs.
+    pub(super) fn len(&self) -> u64 {
+        self.len
+    }
+
     /// Highest number in use plus one.
     pub(super) fn end(&self) -> u32 {
         // Can't overflow, see `next`.
@@ -65,6 +72,7 @@ impl SlabDirectory {
 
     /// Adds a slab under the number that [`SlabDirectory::next`] returns.
     pub(super) fn insert(&mut self, record: SlabRecord) {
+        self.len += 1;
         match self.free.first() {
             Some(number) => {
                 self.free.remove(number);
@@ -85,6 +93,7 @@ impl SlabDirectory {
     /// Frees a number.
     pub(super) fn remove(&mut self, number: u32) -> Option<SlabRecord> {
         let record = std::mem::replace(self.get_mut(number)?, FREE);
+        self.len -= 1;
         self.free.insert(number);
         let end = self.free.remove_trailing(self.end());
         self.records.truncate(end as usize);

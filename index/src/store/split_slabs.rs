@@ -26,7 +26,7 @@ impl Store {
         let record = *self.record(number)?;
         let shape = slab.shape();
         let (before, after) = (slab::granules(shape.room, shape.width), slab::granules(record.held, shape.width));
-        if self.allocator.rounded(after) >= self.allocator.rounded(before) {
+        if self.allocator.rounded(after) >= self.allocator.rounded(before) && !self.compacts_early {
             return None;
         }
         let part = self.copy_part(number, slab, (0, shape.used))?;

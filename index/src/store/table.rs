@@ -147,6 +147,11 @@ impl Table {
         }
     }
 
+    /// Granules of all shards.
+    pub(crate) fn granules(&self) -> u64 {
+        self.shards.iter().map(|word| word.load(Ordering::Relaxed) & ((1 << BUCKET_BITS) - 1)).sum()
+    }
+
     /// Number of shards.
     pub(crate) fn shards(&self) -> usize {
         self.shards.len()
@@ -186,7 +191,6 @@ impl TableWriter {
     }
 
     /// Number of keys.
-    #[cfg(test)]
     pub(crate) fn total(&self) -> u64 {
         self.total
     }

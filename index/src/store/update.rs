@@ -24,8 +24,6 @@ const MAX_SPANS: usize = if cfg!(test) { 4_096 } else { CHUNK_WORDS / SPAN_WORDS
 #[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct SlabEdit {
     pub(crate) slab: u32,
-    /// Width of the slab's hashes in bytes.
-    pub(crate) width: u32,
     /// Entries added and removed.
     pub(crate) added: u32,
     pub(crate) removed: u32,
@@ -142,8 +140,7 @@ impl Store {
         let &SpanChange { low, high, old, new, .. } = span_change;
         let oldest_us = old.iter().map(|span| span.seen_us).min();
         let newest_us = old.iter().map(|span| span.seen_us).max();
-        let mut edit =
-            SlabEdit { slab: number, width: slab.shape().width, oldest_us, newest_us, ..SlabEdit::default() };
+        let mut edit = SlabEdit { slab: number, oldest_us, newest_us, ..SlabEdit::default() };
         if old == new {
             return Some(edit);
         }
@@ -175,7 +172,8 @@ impl Store {
         if new.len() > old.len() {
             edit.more_spans = pending.as_ref().map_or_else(|| slab.spans().len(), SpansCopy::used) as u32;
         }
-        if edit.prefixes_removed > 0 && held * 3 < slab.shape().used {
+        let used = slab.shape().used;
+        if edit.prefixes_removed > 0 && (held * 3 < used || self.compacts_early && held * 8 <= used * 7) {
             match pending {
                 Some(_) => self.pending.note_sparse(number),
                 None => _ = self.compact(number, slab),

@@ -186,17 +186,33 @@ impl CommandGenerator {
             hashes: PackedHashes::pack(&self.chain()).unwrap(),
         });
         let removed = removed.collect();
-        let entries = (0..self.rng.below(4)).map(|_| self.entry()).collect();
+        let mut entries: Vec<_> = (0..self.rng.below(4)).map(|_| self.entry()).collect();
+        for entry in &mut entries {
+            // Blocks of answers: some continue each other, and some are repeated.
+            for _ in 0..self.rng.below(3) * 4 {
+                entry.singles.push(&self.rng.below(40).to_be_bytes(), 16 * self.rng.below(12) as i32);
+            }
+        }
         let stats = self.rng.one_in(3).then(|| self.stats());
         let update = Update { replica, tenant, model, scheme, timestamp_us: 0, entries, stats };
         let (is_cleared, is_leaving) = (self.rng.one_in(8), self.rng.one_in(5));
-        Delta::Engine(Box::new(EngineReport { epoch: 0, sequence: 0, is_cleared, removed, update, is_leaving }))
+        let period_us = *self.rng.choose(&[0, 1, 1, self.now / 2, u64::MAX]);
+        Delta::Engine(Box::new(EngineReport {
+            epoch: 0,
+            sequence: 0,
+            period_us,
+            is_cleared,
+            removed,
+            update,
+            is_leaving,
+        }))
     }
 
     fn registration(&mut self) -> Registration {
         let (replica, tenant, model) = self.names();
         Registration {
             number: 1 + self.rng.below(1_000),
+            cluster_id: 1,
             id: ReplicaId { tenant, model, replica },
             is_new_cache: self.rng.one_in(2),
             info: EngineInfo {
@@ -262,7 +278,7 @@ impl CommandGenerator {
             feature_level: 1,
             default_ttl_us: *rng.choose(&[100, 100, 200, 1_000, 0]),
             max_entries: *rng.choose(&[0, 5, 12, 30, 60]),
-            max_bytes: *rng.choose(&[0, 0, 0, 3_000, 12_000]),
+            max_bytes: 0,
             slice_entries: *rng.choose(&[0, 1, 2, 5, 9]),
             session_ttl_us: *rng.choose(&[10, 100, 1_000_000]),
             tenant_limits: TenantLimits {

@@ -104,14 +104,7 @@ fn deferred_eviction_equals_immediate_eviction() {
         let (mut index, mut model) = (Index::new(seed), Model::default());
         let cap = *rng.choose(&[8, 20, 40, 90]);
         let slice_entries = *rng.choose(&[1, 4, 2_048]);
-        let max_bytes = *rng.choose(&[0, 0, 0, 8_000, 16_000]);
-        let meta = ClusterMeta {
-            max_entries: cap,
-            max_bytes,
-            default_ttl_us: 1_000_000,
-            slice_entries,
-            ..ClusterMeta::default()
-        };
+        let meta = ClusterMeta { max_entries: cap, default_ttl_us: 1_000_000, slice_entries, ..ClusterMeta::default() };
         let mut apply = |at: u64, stamped: StampedCommand| {
             let got = index.apply(at, &stamped);
             assert_eq!(got, model.apply(at, &stamped), "seed {seed}, command {at}: {stamped:?}");

@@ -105,10 +105,17 @@ fn names_the_replicas_whose_engines_have_stopped() {
     let tokens: Vec<u32> = (0..100).collect();
     let mut index = Index::new(1);
     let update = report(&tokens, 3);
-    let mut engine =
-        EngineReport { epoch: 1, sequence: 1, is_cleared: false, removed: vec![], update, is_leaving: false };
+    let mut engine = EngineReport {
+        epoch: 1,
+        sequence: 1,
+        period_us: 0,
+        is_cleared: false,
+        removed: vec![],
+        update,
+        is_leaving: false,
+    };
     let info = EngineInfo { block_tokens: 32, scheme: "s".into(), ..EngineInfo::default() };
-    let registration = Registration { number: 1, id: engine.replica_id(), is_new_cache: true, info };
+    let registration = Registration { number: 1, cluster_id: 1, id: engine.replica_id(), is_new_cache: true, info };
     let command = Command::RegisterEngine(Box::new(registration));
     index.apply(1, &StampedCommand { stamp_us: 1, command });
     apply(&mut index, 2, vec![Delta::Engine(Box::new(engine.clone()))]);

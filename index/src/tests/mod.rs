@@ -5,6 +5,7 @@ mod cases;
 mod commands;
 mod damage;
 mod deferred_evictions;
+mod engines;
 mod explain;
 mod model;
 mod model_lookup;

@@ -89,11 +89,12 @@ impl Model {
             Command::Audit(_) => {}
             Command::Probe(probe) => self.probe(probe, &mut out),
             Command::RegisterEngine(registration) => self.register(index, registration, &mut out),
-            Command::SilenceEngine(SilentEngine { id, epoch, sequence }) => {
+            Command::SilenceEngine(SilentEngine { id, epoch, sequence, since_us }) => {
                 if let Some((engine, state)) = self.engines.get_mut(&who(id))
                     && (engine.epoch, state.sequence, state.status) == (*epoch, *sequence, EngineStatus::Active)
                 {
                     state.status = EngineStatus::Silent;
+                    state.last_report_us = state.last_report_us.max(self.time.min(*since_us));
                 }
             }
             Command::ChangeTemplate(TemplateChange { id, text: None }) => drop(self.templates.remove(id)),
@@ -124,7 +125,10 @@ impl Model {
             return;
         }
         match delta {
-            Delta::Update(update) => self.update(update, out),
+            Delta::Update(update) => {
+                let seen = self.at(update.timestamp_us);
+                self.update(update, (seen, seen), out);
+            }
             Delta::Event(event) => self.event(event, out),
             Delta::Engine(report) => self.engine_report(report, out),
         }
@@ -139,10 +143,17 @@ impl Model {
         let of_tenant = self.engines.keys().filter(|who| who.0 == new.id.tenant).count();
         let limit = self.meta.tenant_limits.max_replicas as usize;
         let is_full = old.is_none() && limit > 0 && of_tenant >= limit;
-        if ids.iter().any(|id| id.is_empty() || id.len() > 1024) || new.id.tenant == PROBE || is_full {
+        let away = self
+            .engines
+            .iter()
+            .filter(|(who, (_, state))| who.0 == new.id.tenant && state.status != EngineStatus::Active);
+        let replaced = away.min_by_key(|(_, (_, state))| state.last_report_us).map(|(who, _)| who.clone());
+        let has_room = !is_full || replaced.is_some();
+        if ids.iter().any(|id| id.is_empty() || id.len() > 1024) || new.id.tenant == PROBE || !has_room {
             out.refused += 1;
             return;
         }
+        replaced.into_iter().filter(|_| is_full).for_each(|who| self.unregister(&who));
         let (mut registration, time) = (new.clone(), self.time);
         let mut state = EngineState { sequence: 0, last_report_us: time, status: EngineStatus::Active };
         let (mut epoch, mut registered_us, mut displaced) = (index, time, None);
@@ -160,6 +171,22 @@ impl Model {
             }
         }
         self.engines.insert(who(&new.id), (RegisteredEngine { registration, epoch, registered_us, displaced }, state));
+    }
+
+    fn unregister(&mut self, who: &Who) {
+        self.engines.remove(who);
+        self.clear(who);
+    }
+
+    fn clear(&mut self, who: &Who) {
+        self.stats.remove(who);
+        let is_it =
+            |(key, replica): &(Key, String), _: &mut Entry| (&key.0, &key.1, replica) == (&who.0, &who.1, &who.2);
+        let gone: BTreeMap<_, _> = self.live.extract_if(.., is_it).collect();
+        if !gone.is_empty() {
+            self.dead.insert(self.retirements, gone);
+            self.retirements += 1;
+        }
     }
 
     fn engine_report(&mut self, report: &EngineReport, out: &mut Applied) {
@@ -183,7 +210,12 @@ impl Model {
                 });
             }
         }
-        self.update(&report.update, out);
+        // Without a period, whole chains are as new as their report, and later blocks are the oldest of all.
+        let (chains, later) = match report.period_us.min(self.time) {
+            _ if report.period_us == 0 => (self.time, 0),
+            period => (period, period),
+        };
+        self.update(&report.update, (chains | 1 << 63, later | 1 << 63), out);
         let status = if report.is_leaving { EngineStatus::Leaving } else { EngineStatus::Active };
         let state = EngineState { sequence: report.sequence, last_report_us: self.time, status };
         self.engines.insert(id, (engine, state));
@@ -199,7 +231,8 @@ impl Model {
         if timestamp == 0 || timestamp > self.time { self.time } else { timestamp }
     }
 
-    fn update(&mut self, update: &Update, out: &mut Applied) {
+    /// Applies an update whose chains and single hashes get these last-seen times.
+    fn update(&mut self, update: &Update, (chain_seen, single_seen): (u64, u64), out: &mut Applied) {
         let limit = u64::from(self.meta.tenant_limits.max_replicas);
         let replicas = self.members().into_iter().filter(|who| who.0 == update.tenant).count() as u64;
         let is_new = !self.members().contains(&(&update.tenant, &update.model, &update.replica));
@@ -227,15 +260,15 @@ impl Model {
                 out.refused += 1;
                 continue;
             }
-            let mut write = blocks;
+            let mut write: Vec<_> = blocks.into_iter().map(|(hash, tokens)| (hash, tokens, chain_seen)).collect();
             for (hash, tokens) in entry.singles.iter() {
                 match good_hash(hash) && tokens >= 0 {
-                    true => write.push((hash.to_vec(), tokens)),
+                    true => write.push((hash.to_vec(), tokens, single_seen)),
                     false => out.refused += 1,
                 }
             }
             let tier = if entry.tier == 0 { 1 } else { entry.tier };
-            for (hash, tokens) in write {
+            for (hash, tokens, seen) in write {
                 let key = (
                     update.tenant.clone(),
                     update.model.clone(),
@@ -275,15 +308,7 @@ impl Model {
                 !named
             }),
             EventKind::AllCleared => {
-                let who = (event.tenant.clone(), event.model.clone(), event.replica.clone());
-                self.stats.remove(&who);
-                let gone: BTreeMap<_, _> =
-                    self.live.iter().filter(|((k, r), _)| is_it(k, r)).map(|(k, v)| (k.clone(), v.clone())).collect();
-                self.live.retain(|(key, replica), _| !is_it(key, replica));
-                if !gone.is_empty() {
-                    self.dead.insert(self.retirements, gone);
-                    self.retirements += 1;
-                }
+                self.clear(&(event.tenant.clone(), event.model.clone(), event.replica.clone()));
                 out.purged += self.purge(self.slice());
             }
             EventKind::ReplicaUpdated { timestamp_us } => {
@@ -409,7 +434,7 @@ impl Model {
             *out.evictions.over_quota.entry(tenant.to_owned()).or_default() += gone;
         }
         let each = u64::from(self.meta.tenant_limits.entries_per_prefix);
-        let is_over = |model: &Self| model.sizes().get(tenant).is_some_and(|size| size.0 > quota * each);
+        let is_over = |model: &Self| model.sizes().get(tenant).is_some_and(|size| *size > quota * each);
         while each > 0 && removed < budget && is_over(self) {
             self.evict_first(Some(tenant), out);
             removed += 1;
@@ -417,23 +442,17 @@ impl Model {
         removed
     }
 
-    /// Entries and bytes of each tenant's entries.
-    fn sizes(&self) -> BTreeMap<String, (u64, u64)> {
-        let mut sizes: BTreeMap<String, (u64, u64)> = BTreeMap::new();
+    /// Entries of each tenant.
+    fn sizes(&self) -> BTreeMap<String, u64> {
+        let mut sizes = BTreeMap::new();
         for (key, _) in self.live.keys().filter(|(key, _)| key.0 != PROBE) {
-            let size = sizes.entry(key.0.clone()).or_default();
-            *size = (size.0 + 1, size.1 + (192 + key.2.len() + key.3.len() + key.4.len()) as u64);
+            *sizes.entry(key.0.clone()).or_default() += 1;
         }
         sizes
     }
 
-    /// True if there are too many entries, and if they take too many bytes.
-    fn over_cap(&self) -> (bool, bool) {
-        let totals = self.totals();
-        let bytes = self.sizes().values().map(|size| size.1).sum();
-        let entries = totals.entries - totals.reserved_entries;
-        let is_over = |value, cap| cap > 0 && value > cap;
-        (is_over(entries, self.meta.max_entries), is_over(bytes, self.meta.max_bytes))
+    fn is_over_cap(&self) -> bool {
+        self.meta.max_entries > 0 && self.sizes().values().sum::<u64>() > self.meta.max_entries
     }
 
     /// Evicts the first entry of a tenant, or of all.
@@ -454,13 +473,10 @@ impl Model {
 
     fn cap(&mut self, budget: u64, out: &mut Applied) -> u64 {
         let mut removed = 0;
-        while removed < budget && self.over_cap() != (false, false) {
-            let by_entries = self.over_cap().0;
+        while removed < budget && self.is_over_cap() {
             let sizes = self.sizes();
-            let size = |(tenant, size): &(&String, &(u64, u64))| {
-                (if by_entries { size.0 } else { size.1 }, Reverse((*tenant).clone()))
-            };
-            let largest = sizes.iter().max_by_key(size).map(|(tenant, _)| tenant.as_str());
+            let largest = sizes.iter().max_by_key(|(tenant, size)| (**size, Reverse(*tenant)));
+            let largest = largest.map(|(tenant, _)| tenant.as_str());
             if !self.evict_first(largest, out) {
                 break;
             }
@@ -476,7 +492,8 @@ impl Model {
         out.purged += purged;
         left -= purged;
         while left > 0 {
-            let expired = |((key, _), e): &(&(Key, String), &Entry)| self.time - e.seen >= self.ttl(&key.0);
+            let expired =
+                |((key, _), e): &(&(Key, String), &Entry)| self.time.saturating_sub(e.seen) >= self.ttl(&key.0);
             let order = |((key, replica), e): &(&(Key, String), &Entry)| {
                 (e.seen, Reverse(e.tokens), key.clone(), replica.clone())
             };
@@ -512,10 +529,11 @@ impl Model {
         quiet.truncate(slice as usize);
         self.sessions.retain(|session, (_, stamp)| !quiet.contains(&(*stamp, *session)));
         let gone = self.engines.iter().filter(|(who, (_, state))| {
-            state.status != EngineStatus::Active && self.time - state.last_report_us >= self.ttl(&who.0)
+            let longest = if state.status == EngineStatus::Leaving { 180_000_000 } else { u64::MAX };
+            state.status != EngineStatus::Active && self.time - state.last_report_us >= self.ttl(&who.0).min(longest)
         });
         let gone: Vec<Who> = gone.take(slice as usize).map(|(who, _)| who.clone()).collect();
-        self.engines.retain(|who, _| !gone.contains(who));
+        gone.iter().for_each(|who| self.unregister(who));
         let removed = [rows.len(), quiet.len(), gone.len()];
         self.sweep_was_full = left == 0 || removed.iter().any(|removed| *removed as u64 == slice);
     }
@@ -523,8 +541,7 @@ impl Model {
     // --- results --------------------------------------------------------------------------------------------------
 
     pub(super) fn wants_sweep(&self) -> bool {
-        let victims = self.live.keys().any(|(key, _)| key.0 != PROBE);
-        !self.dead.is_empty() || self.sweep_was_full || (self.over_cap() != (false, false) && victims)
+        !self.dead.is_empty() || self.sweep_was_full || self.is_over_cap()
     }
 
     /// Tenant, model and name of each replica with entries or stats.
@@ -538,19 +555,10 @@ impl Model {
     pub(super) fn totals(&self) -> Totals {
         let members = self.members();
         let ours = |tenant: &str| tenant != PROBE;
-        let of_entries: usize = self
-            .live
-            .keys()
-            .filter(|(key, _)| ours(&key.0))
-            .map(|(key, _)| 192 + key.2.len() + key.3.len() + key.4.len())
-            .sum();
-        let of_members: usize =
-            members.iter().filter(|who| ours(who.0)).map(|who| 1024 + who.0.len() + who.1.len() + who.2.len()).sum();
         Totals {
             entries: self.live.len() as u64,
             reserved_entries: self.live.keys().filter(|(key, _)| !ours(&key.0)).count() as u64,
             prefixes: self.prefixes().len() as u64,
-            bytes: (of_entries + of_members) as u64,
             dead_entries: self.dead.values().map(|entries| entries.len() as u64).sum(),
             stats_rows: self.stats.len() as u64,
             replicas: members.len() as u64,

@@ -110,7 +110,8 @@ impl RandomRun {
     }
 
     fn silence(&mut self, engine: RegisteredEngine, sequence: u64) {
-        let silent = SilentEngine { id: engine.registration.id, epoch: engine.epoch, sequence };
+        let since_us = self.generator.rng.below(2) * self.generator.now;
+        let silent = SilentEngine { id: engine.registration.id, epoch: engine.epoch, sequence, since_us };
         self.step += 1;
         self.apply(StampedCommand { stamp_us: self.generator.now, command: Command::SilenceEngine(silent) });
     }
@@ -225,9 +226,15 @@ impl RandomRun {
     fn compare_rows(&self, at: &str) {
         let rows = self.index.view().summary();
         let mut expected: BTreeMap<(&str, &str), (u64, u64)> = BTreeMap::new();
+        let mut by_model: BTreeMap<(&str, &str, &str), (u64, u64)> = BTreeMap::new();
         for ((key, replica), entry) in self.model.live.iter().filter(|((key, _), _)| key.0 != PROBE) {
-            let row = expected.entry((&key.0, replica)).or_default();
+            let row = by_model.entry((&key.0, &key.1, replica)).or_default();
             *row = (row.0 + 1, row.1.max(entry.seen));
+        }
+        for ((tenant, model, replica), (entries, seen)) in by_model {
+            let reported = || self.model.engines[&(tenant.into(), model.into(), replica.into())].1.last_report_us;
+            let row = expected.entry((tenant, replica)).or_default();
+            *row = (row.0 + entries, row.1.max(if seen >> 63 == 1 { reported() } else { seen }));
         }
         let mut stats: BTreeMap<(&str, &str), (u64, std::cmp::Reverse<&str>)> = BTreeMap::new();
         for ((tenant, model, replica), row) in &self.model.stats {
@@ -312,9 +319,10 @@ impl RandomRun {
         let explanation = self.index.view().explain(request, now, config);
         explain::check(&explanation, (request, &ours), (&self.model, now), &at);
         if explanation.input.is_some_and(|input| input.kind == InputKind::BlockHashes) {
-            let mut matches = BTreeMap::new();
-            let add = |replica: &Arc<str>, blocks, _| _ = matches.insert(Arc::clone(replica), blocks);
-            self.index.view().matches(request, now, &mut self.scratch, add);
+            let matches: BTreeMap<_, _> = self.index.view().matches(request, now, &mut self.scratch, |holders| {
+                assert!(holders.iter().all(|(replica, held)| holders.get(replica) == Some(held)), "{at}");
+                holders.iter().map(|(replica, held)| (Arc::clone(replica), held.blocks)).collect()
+            });
             let is_active =
                 |found: &&ReplicaMatch| found.matched_blocks > 0 && found.gate != Some(Gate::InactiveReplica);
             let expected = explanation.replicas.iter().filter(is_active);

@@ -156,7 +156,6 @@ pub(super) fn policy(words: &mut Words<'_>) -> (String, TenantPolicy) {
 
 pub(super) fn meta(words: &mut Words<'_>, meta: &mut ClusterMeta) {
     meta.max_entries = words.number("cap").unwrap_or(meta.max_entries);
-    meta.max_bytes = words.number("bytes").unwrap_or(meta.max_bytes);
     meta.slice_entries = words.number("slice").unwrap_or(meta.slice_entries);
     let limits = &mut meta.tenant_limits;
     limits.entries_per_prefix = words.number("each").unwrap_or(limits.entries_per_prefix);

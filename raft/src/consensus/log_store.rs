@@ -20,24 +20,18 @@ const READ_BYTES: usize = 4 << 20;
 #[derive(Clone)]
 pub(crate) struct RaftLog {
     store: Arc<dyn LogStore>,
-    appended_bytes: Arc<AtomicU64>,
     /// First committed entry that a leader replaced; 0 for none.
     replaced_committed: Arc<AtomicU64>,
 }
 
 impl RaftLog {
     pub(crate) fn new(store: Arc<dyn LogStore>) -> Self {
-        Self { store, appended_bytes: Arc::default(), replaced_committed: Arc::default() }
+        Self { store, replaced_committed: Arc::default() }
     }
 
     /// Same log on a newly opened store. Tasks of the last Raft instance keep the store that failed.
     pub(crate) fn with_store(&self, store: Arc<dyn LogStore>) -> Self {
         Self { store, ..self.clone() }
-    }
-
-    /// Bytes of entries appended since the process started.
-    pub(crate) fn appended_bytes(&self) -> u64 {
-        self.appended_bytes.load(Ordering::Relaxed)
     }
 
     /// Index of the first committed entry that a leader replaced since the start. Only a cluster that lost committed entries does that.
@@ -87,10 +81,6 @@ impl CurrentLog {
 
     pub(crate) fn store(&self) -> Arc<dyn LogStore> {
         self.0.load().store.clone()
-    }
-
-    pub(crate) fn appended_bytes(&self) -> u64 {
-        self.0.load().appended_bytes()
     }
 }
 
@@ -160,16 +150,13 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         I: IntoIterator<Item = <TypeConfig as RaftTypeConfig>::Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let mut bytes = 0;
         let records = entries
             .into_iter()
             .map(|entry| {
                 let body = entry_codec::encode_payload(&entry.payload)?;
-                bytes += body.len() as u64;
                 Ok(LogRecord { pos: log_pos(&entry.log_id), body })
             })
             .collect::<io::Result<Vec<_>>>()?;
-        self.appended_bytes.fetch_add(bytes, Ordering::Relaxed);
         let done = Box::new(move |result: Result<(), LogError>| callback.io_completed(result.map_err(failed)));
         if self.store.has_capacity() {
             return self.store.append(records, done).map_err(failed);

@@ -28,7 +28,7 @@ pub(crate) fn update(storage: &Storage) {
     // Without a measurement the disk keeps its condition.
     let Ok(free_bytes) = prefixd_storage::disk_free_bytes(data_dir) else { return };
     let snapshot_bytes = storage.snapshots.latest().map_or(0, |generation| generation.bytes());
-    let index_bytes = context.state.published.summary().totals.bytes;
+    let index_bytes = context.state.published.view.load().status().bytes;
     let reserve_bytes =
         context.config.limits.disk_reserve_bytes.unwrap_or_else(|| default_reserve(snapshot_bytes, index_bytes));
     if !context.disk_space.update(free_bytes, reserve_bytes) {

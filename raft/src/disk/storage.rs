@@ -36,6 +36,8 @@ pub(crate) struct Storage {
     pub(crate) highest_committed: AtomicU64,
     /// Number of pauses of this process (see [`crate::health::stall_detector`]).
     pub(crate) process_stalls: AtomicU64,
+    /// Bits of [`crate::NodeStatus::log_growth`].
+    pub(crate) log_growth: AtomicU64,
 }
 
 /// Invalid snapshots, and their replacements.

@@ -39,6 +39,7 @@ enum StoredDelta<'a> {
     Engine {
         epoch: u64,
         sequence: u64,
+        period_us: u64,
         is_cleared: bool,
         removed: Vec<(NameIndex, Cow<'a, PackedHashes>)>,
         update: StoredUpdate<'a>,
@@ -93,6 +94,7 @@ impl<'a> NameTable<'a> {
             Delta::Engine(report) => StoredDelta::Engine {
                 epoch: report.epoch,
                 sequence: report.sequence,
+                period_us: report.period_us,
                 is_cleared: report.is_cleared,
                 removed: report.removed.iter().map(|removed| self.removed(removed)).collect(),
                 update: self.update(&report.update),
@@ -172,13 +174,21 @@ impl StoredDelta<'_> {
                 let kind = kind.into_owned();
                 Delta::Event(Event { kind, replica: name(replica)?, tenant: name(tenant)?, model: name(model)? })
             }
-            Self::Engine { epoch, sequence, is_cleared, removed, update, is_leaving } => {
+            Self::Engine { epoch, sequence, period_us, is_cleared, removed, update, is_leaving } => {
                 let removed = removed.into_iter().map(|(adapter, hashes)| {
                     Some(RemovedHashes { adapter: shared(names, adapter)?, hashes: hashes.into_owned() })
                 });
                 let removed = removed.collect::<Option<_>>()?;
                 let update = update.into_update(names)?;
-                Delta::Engine(Box::new(EngineReport { epoch, sequence, is_cleared, removed, update, is_leaving }))
+                Delta::Engine(Box::new(EngineReport {
+                    epoch,
+                    sequence,
+                    period_us,
+                    is_cleared,
+                    removed,
+                    update,
+                    is_leaving,
+                }))
             }
         })
     }

@@ -61,6 +61,7 @@ impl Health {
             disk_rejection,
             disk_records: context.disk_history.to_wire(),
             resident_bytes: resident_bytes().unwrap_or(0),
+            max_index_bytes: context.config.meta.max_bytes,
         }
     }
 
@@ -104,6 +105,8 @@ impl Health {
             log_write_pending_us: log_stats.writing_for.map_or(0, micros),
             process_stalls: storage.process_stalls.load(Ordering::Relaxed),
             snapshot_bytes: snapshot.as_ref().map_or(0, |generation| generation.bytes()),
+            log_growth: f64::from_bits(storage.log_growth.load(Ordering::Relaxed)),
+            max_entries: summary.meta.max_entries,
             snapshot_age_seconds: snapshot
                 .as_ref()
                 .map(|generation| now.saturating_sub(generation.manifest().taken_at_us) / 1_000_000),

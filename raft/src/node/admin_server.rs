@@ -3,6 +3,7 @@
 use crate::membership::admin_changes::ChangeRequest;
 use crate::membership::admin_forwarding::response_time_limit;
 use crate::membership::member_list::member_status_to_wire;
+use crate::node::index_cap;
 use crate::node::{Inner, Node};
 use crate::recovery::backup;
 use crate::write::error::{CommittedCommand, SubmitError};
@@ -51,6 +52,7 @@ impl Node {
     pub fn admin_status(&self) -> wire::StatusResponse {
         let status = self.status();
         let totals = self.totals();
+        let warnings = self.inner.warnings.get().map(|source| source()).unwrap_or_default();
         let members = status.members.iter().map(member_status_to_wire);
         wire::StatusResponse {
             members: members.collect(),
@@ -67,7 +69,7 @@ impl Node {
             purged_index: status.purged_index,
             entries: totals.entries,
             prefixes: totals.prefixes,
-            index_bytes: totals.bytes,
+            index_bytes: self.view().status().bytes,
             log_bytes: status.log_bytes,
             snapshot_bytes: status.snapshot_bytes,
             digest: status.digest.to_be_bytes().to_vec(),
@@ -79,7 +81,7 @@ impl Node {
             release: env!("CARGO_PKG_VERSION").into(),
             incarnation: status.incarnation,
             start_id: status.start_id,
-            warnings: self.inner.warnings.get().map(|source| source()).unwrap_or_default(),
+            warnings: index_cap::warning(&self.inner.context).into_iter().chain(warnings).collect(),
         }
     }
 

@@ -9,8 +9,8 @@ use crate::disk::{directory_monitor, leader_handoff, log_recovery, space_monitor
 use crate::health::{leader_isolation, stall_detector};
 use crate::membership::feature_level::unsupported_level;
 use crate::membership::raft_metrics::is_newly_elected;
-use crate::node::Inner;
 use crate::node::silent_engines::SilenceDetector;
+use crate::node::{Inner, index_cap};
 use crate::runtime::Ticker;
 use crate::transport::peer_statuses::POLL_INTERVAL;
 use crate::types::current_members;
@@ -31,8 +31,11 @@ const MAX_SWEEPS_IN_A_ROW: usize = 64;
 const MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval at which the record of the peers' disks is stored if only positions have changed.
 const DISK_HISTORY_INTERVAL: Duration = Duration::from_secs(10);
-/// Bytes of log after the last snapshot that trigger the next one.
-const SNAPSHOT_LOG_BYTES: u64 = 256 << 20;
+/// A snapshot is taken when the log after the last one is as large as that one, and has at least this many bytes. So
+/// snapshots at most double what is written, and what a restart reads.
+const SNAPSHOT_LOG_BYTES: u64 = 128 << 20;
+/// Interval at which a full index is logged.
+const FULL_INDEX_INTERVAL: Duration = Duration::from_secs(300);
 /// Time after which a triggered snapshot is triggered again if there is none.
 const SNAPSHOT_RETRY: Duration = Duration::from_secs(30);
 
@@ -67,8 +70,10 @@ async fn run_leader_tasks(inner: Arc<Inner>) {
         let silent_engines = silence.check(context);
         let summary = context.state.published.summary();
         let level = summary.meta.feature_level;
-        let own_meta = ClusterMeta { feature_level: level, ..context.config.meta.clone() };
         if !context.is_leader() {
+            // The cap depends on the memory of all nodes.
+            let ClusterMeta { max_entries, max_bytes, .. } = summary.meta;
+            let own_meta = ClusterMeta { feature_level: level, max_entries, max_bytes, ..context.config.meta.clone() };
             if summary.meta_was_set && summary.meta != own_meta && warned.as_ref() != Some(&summary.meta) {
                 tracing::warn!(cluster = ?summary.meta, own = ?context.config.meta,
                     "the flags of this node differ from the cluster's parameters; they would only apply if this node led");
@@ -81,6 +86,7 @@ async fn run_leader_tasks(inner: Arc<Inner>) {
         // The parameters that a new leader has applied may be outdated.
         let Some(metrics) = context.metrics().filter(|metrics| !is_newly_elected(metrics)) else { continue };
         // A state without any parameters reads as the defaults: propose them until they are in the log.
+        let own_meta = index_cap::parameters(context, &summary.meta);
         if summary.meta != own_meta || !summary.meta_was_set {
             write.propose_in_background(Command::ClusterMeta(own_meta)).await;
         }
@@ -181,23 +187,28 @@ async fn compact_log(storage: Arc<Storage>) {
     let context = &storage.context;
     let mut ticker = Ticker::new(TICK, &context.stopping);
     let mut bytes_at_snapshot = 0;
-    let mut last_snapshot = 0;
+    let mut triggered_bytes = None;
+    let mut last_snapshot = storage.snapshot_index();
     let mut triggered_at: Option<Instant> = None;
     while ticker.tick().await {
         let Some((_, raft)) = context.raft() else { continue };
         let snapshot = storage.snapshot_index();
-        let appended = storage.log.appended_bytes();
+        let applied_bytes = context.state.published.summary().applied_bytes;
         if snapshot != last_snapshot {
             last_snapshot = snapshot;
-            bytes_at_snapshot = appended;
+            bytes_at_snapshot = triggered_bytes.take().unwrap_or(applied_bytes);
             triggered_at = None;
         }
         let applied = context.state.published.applied_index();
-        let is_due = applied.saturating_sub(snapshot) >= context.config.limits.snapshot_log_entries
-            || (appended.saturating_sub(bytes_at_snapshot) >= SNAPSHOT_LOG_BYTES && applied > snapshot);
+        let due_bytes = storage.snapshots.latest().map_or(0, |latest| latest.bytes()).max(SNAPSHOT_LOG_BYTES);
+        let growth = (applied_bytes - bytes_at_snapshot) as f64 / due_bytes as f64;
+        storage.log_growth.store(growth.to_bits(), Ordering::Relaxed);
+        let is_due = growth >= 1.0
+            || context.config.limits.snapshot_log_entries.is_some_and(|most| applied.saturating_sub(snapshot) >= most);
         // openraft ignores the trigger while it builds a snapshot.
         if is_due && triggered_at.is_none_or(|at| at.elapsed() > SNAPSHOT_RETRY) {
             triggered_at = Some(Instant::now());
+            triggered_bytes.get_or_insert(applied_bytes);
             if let Err(error) = raft.trigger().snapshot().await {
                 tracing::warn!(%error, "could not trigger a snapshot");
             }
@@ -220,12 +231,14 @@ async fn purge_log(storage: &Storage) {
     }
 }
 
-/// Watches Raft for failures, a new leader, new addresses and a higher feature level, and updates the readiness.
+/// Watches Raft for failures, a new leader, new addresses and a higher feature level, logs a full index,
+/// and updates the readiness.
 async fn watch_raft(inner: Arc<Inner>) {
     let context = &inner.context;
     let mut ticker = Ticker::new(TICK, &context.stopping);
     let mut leader = None;
     let mut had_ended = false;
+    let mut warned_at: Option<Instant> = None;
     while ticker.tick().await {
         if let Some((me, raft)) = context.raft() {
             let metrics = raft.metrics().borrow_watched().clone();
@@ -252,6 +265,12 @@ async fn watch_raft(inner: Arc<Inner>) {
             if level > context.config.feature_max {
                 context.fail(unsupported_level(level, context.config.feature_max));
             }
+        }
+        if warned_at.is_none_or(|at| at.elapsed() >= FULL_INDEX_INTERVAL)
+            && let Some(warning) = index_cap::warning(context)
+        {
+            tracing::warn!("{warning}");
+            warned_at = Some(Instant::now());
         }
         inner.health.update_readiness();
     }

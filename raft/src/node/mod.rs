@@ -2,7 +2,8 @@
 
 pub(crate) mod admin_server;
 pub(crate) mod background;
-pub(crate) mod join_cluster;
+pub(crate) mod index_cap;
+mod join_cluster;
 pub(crate) mod live_channel;
 pub(crate) mod peer_server;
 pub(crate) mod silent_engines;

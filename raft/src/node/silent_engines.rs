@@ -36,8 +36,10 @@ impl SilenceDetector {
         if !can_write {
             self.writable_since = now;
         }
-        let timeout = timing.replica_timeout;
-        if timeout.is_zero() || now < self.next_check || now - self.writable_since < timeout {
+        // Entries of active engines don't expire, so even without a timeout an engine isn't active for ever.
+        let ttl = || Duration::from_micros(context.state.published.summary().meta.default_ttl_us);
+        let timeout = Some(timing.replica_timeout).filter(|timeout| !timeout.is_zero()).unwrap_or_else(ttl);
+        if now < self.next_check || now - self.writable_since < timeout {
             return Vec::new();
         }
         let interval = timeout / CHECKS;
@@ -48,15 +50,16 @@ impl SilenceDetector {
 }
 
 fn find_silent(view: &View, now_us: u64, timeout: Duration) -> Vec<SilentEngine> {
-    let is_silent = |last_report_us| u128::from(now_us.saturating_sub(last_report_us)) >= timeout.as_micros();
+    let since_us = now_us.saturating_sub(u64::try_from(timeout.as_micros()).unwrap_or(u64::MAX));
     let engines = view
         .engines()
         .into_iter()
-        .filter(|engine| engine.state.status == EngineStatus::Active && is_silent(engine.state.last_report_us));
+        .filter(|engine| engine.state.status == EngineStatus::Active && engine.state.last_report_us <= since_us);
     let silent = engines.map(|engine| SilentEngine {
         id: engine.engine.registration.id,
         epoch: engine.engine.epoch,
         sequence: engine.state.sequence,
+        since_us,
     });
     silent.collect()
 }

@@ -107,6 +107,7 @@ fn assemble(
         hash_seed,
         highest_committed: AtomicU64::default(),
         process_stalls: AtomicU64::default(),
+        log_growth: AtomicU64::default(),
     });
     let health = Arc::new(Health::new(membership.clone(), write.clone(), storage.clone()));
     let backups = Backups::new(context.clone());

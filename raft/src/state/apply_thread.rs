@@ -20,9 +20,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::state::change_history::ChangeHistory;
 use crate::state::cluster_clock::ClusterClock;
+use crate::state::tenant_costs::TenantCosts;
 
 /// Jobs that may wait for the thread.
 const QUEUE_JOBS: usize = 64;
+/// Bytes that take as long to replay as an empty log entry.
+const ENTRY_OVERHEAD_BYTES: u64 = 1_024;
 /// Most tenants with their own count of evictions by quota.
 const MAX_COUNTED_TENANTS: usize = 10_000;
 /// (log index, digest) pairs that are kept for audits and operators.
@@ -145,6 +148,8 @@ pub(crate) struct StateSummary {
     pub(crate) wants_sweep: bool,
     /// True once a ClusterMeta command was applied or a snapshot was loaded.
     pub(crate) meta_was_set: bool,
+    /// Bytes of the commands that were applied since the start, each with [`ENTRY_OVERHEAD_BYTES`].
+    pub(crate) applied_bytes: u64,
     pub(crate) sweeps: u64,
     pub(crate) audit_mismatches: u64,
     pub(crate) last_mismatch: Option<u64>,
@@ -166,6 +171,7 @@ pub(crate) struct Published {
     summary: Mutex<StateSummary>,
     digests: Mutex<VecDeque<(u64, u128)>>,
     pub(crate) changes: ChangeHistory,
+    pub(crate) costs: Mutex<TenantCosts>,
     /// True while this node leads. All nodes evict the same entries, so only the leader counts them.
     pub(crate) counts_evictions: AtomicBool,
 }
@@ -271,6 +277,7 @@ impl ApplyHandle {
             summary: Mutex::default(),
             digests: Mutex::default(),
             changes: ChangeHistory::default(),
+            costs: Mutex::default(),
             counts_evictions: AtomicBool::new(true),
         });
         let (jobs, queue) = mpsc::channel(QUEUE_JOBS);
@@ -433,10 +440,13 @@ impl ApplyThread {
                 env!("CARGO_PKG_VERSION")
             ))
         })?;
+        let began_us = self.published.mono_us();
         let applied = self.state.index.apply(pos.index, &stamped);
+        self.counters.applied_bytes += proposal.0.len() as u64 + ENTRY_OVERHEAD_BYTES;
         self.published.changes.push(pos.index, self.state.index.take_changes());
         match &stamped.command {
             Command::Audit(audit) => self.audit(audit.index, audit.digest),
+            Command::Deltas(batches) => self.published.costs.lock().record(batches, began_us, self.published.mono_us()),
             Command::Sweep => self.counters.sweeps += 1,
             Command::ClusterMeta(_) => self.counters.meta_was_set = true,
             _ => {}
@@ -498,7 +508,9 @@ impl ApplyThread {
             return None;
         }
         let began_us = self.published.mono_us();
-        let info = self.state.index.begin_snapshot(request.preimage_limit);
+        // A larger index takes longer, and more of it changes meanwhile.
+        let half = usize::try_from(self.state.index.totals().entries / 2).unwrap_or(usize::MAX);
+        let info = self.state.index.begin_snapshot(request.preimage_limit.max(half));
         self.snapshots += 1;
         self.snapshot = Some(self.snapshots);
         let start = (self.state.applied, self.state.membership_at, self.state.membership.clone());

@@ -5,3 +5,4 @@ pub(crate) mod change_history;
 pub(crate) mod cluster_clock;
 pub(crate) mod snapshot_codec;
 pub(crate) mod snapshot_load;
+pub(crate) mod tenant_costs;

@@ -74,7 +74,11 @@ impl ForwardTask {
         while in_flight.wait(&mut self.queue, |item| waiting.push_back(item)).await {
             let are_reports = !waiting.is_empty() && waiting.iter().all(|item| are_engine_reports(&item.batches));
             if in_flight.count() == 0 && are_reports {
-                linger(&*forwarder, FOLLOWER_LINGER, &mut self.queue, |item| waiting.push_back(item)).await;
+                let take = |item| {
+                    waiting.push_back(item);
+                    true
+                };
+                linger(&*forwarder, FOLLOWER_LINGER, &mut self.queue, take).await;
             }
             while in_flight.has_room()
                 && in_flight.is_large_enough(waiting.iter().map(|item| item.bytes).sum())

@@ -181,7 +181,7 @@ fn queue_of(delta: &Delta) -> usize {
 }
 
 /// Estimated size of a delta in the log.
-fn estimated_bytes(delta: &Delta) -> usize {
+pub(super) fn estimated_bytes(delta: &Delta) -> usize {
     match delta {
         Delta::Update(update) => DELTA_OVERHEAD_BYTES + update.estimated_bytes(),
         Delta::Event(event) => {

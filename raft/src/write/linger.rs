@@ -10,6 +10,8 @@ use tokio::sync::mpsc;
 /// Wait of a follower for its own further reports, and of the leader for those of the followers.
 pub(crate) const FOLLOWER_LINGER: Duration = Duration::from_millis(1);
 pub(crate) const LEADER_LINGER: Duration = Duration::from_millis(4);
+/// Least time between two log entries with reports of engines, unless they are large.
+pub(crate) const REPORT_SPACING: Duration = Duration::from_millis(25);
 
 /// True if batches have reports of engines, and nothing else.
 pub(crate) fn are_engine_reports(batches: &[Batch]) -> bool {
@@ -17,15 +19,17 @@ pub(crate) fn are_engine_reports(batches: &[Batch]) -> bool {
     deltas.peek().is_some() && deltas.all(|delta| matches!(delta, Delta::Engine(_)))
 }
 
-/// Waits for a time, and then takes all items that are in a queue.
+/// Takes the items that come within a time, as long as `take` returns true.
 pub(crate) async fn linger<T>(
     runtime: &impl Runtime,
     time: Duration,
     queue: &mut mpsc::Receiver<T>,
-    mut take: impl FnMut(T),
+    mut take: impl FnMut(T) -> bool,
 ) {
-    runtime.sleep(time).await;
-    while let Ok(item) = queue.try_recv() {
-        take(item);
-    }
+    let mut over = std::pin::pin!(runtime.sleep(time));
+    while tokio::select! {
+        biased;
+        Some(item) = queue.recv() => take(item),
+        () = &mut over => false,
+    } {}
 }

@@ -1,12 +1,13 @@
 //! The path of a write:
 //!
 //! ```text
-//! submit -> ingest_queue -> routing -> admission -> proposer -> Raft      (this node leads)
-//!                                   -> forwarding -> leader's admission   (another node leads)
+//! submit -> fair_share -> ingest_queue -> routing -> admission -> proposer -> Raft      (this node leads)
+//!                                                 -> forwarding -> leader's admission   (another node leads)
 //! ```
 
 pub(crate) mod admission;
 pub(crate) mod error;
+mod fair_share;
 pub(crate) mod forwarding;
 pub(crate) mod in_flight;
 pub(crate) mod ingest_queue;

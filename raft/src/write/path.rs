@@ -4,6 +4,7 @@ use crate::context::Context;
 use crate::entry_codec;
 use crate::node_status::Histogram;
 use crate::write::error::{CommittedCommand, SubmitError};
+use crate::write::fair_share::FairShare;
 use crate::write::ingest_queue::{CommandSubmitter, IngestLimits, IngestQueues, submit_with_retry};
 use crate::write::routing::Router;
 use prefixd_index::command::Command;
@@ -18,7 +19,7 @@ const BACKGROUND_COMMAND_BYTES: usize = 256;
 /// Takes in writes and has them committed.
 pub(crate) struct WritePath {
     pub(crate) router: Arc<Router>,
-    ingest_queues: IngestQueues,
+    ingest: Arc<FairShare>,
 }
 
 impl WritePath {
@@ -30,10 +31,10 @@ impl WritePath {
             queue_bytes: config.limits.queue_bytes,
             timeout: config.timing.propose_timeout,
         };
-        let stopped = context.stopped.clone();
+        let (stopped, published) = (context.stopped.clone(), context.state.published.clone());
         let router = Router::start(context);
         let ingest_queues = IngestQueues::start(router.clone(), limits, rand::random, &stopped);
-        Self { router, ingest_queues }
+        Self { router, ingest: FairShare::new(ingest_queues, published, limits.queue_bytes) }
     }
 
     /// Queues deltas in order of submission and returns a future of their log index. It resolves once they are committed and
@@ -44,7 +45,7 @@ impl WritePath {
     ) -> Result<impl Future<Output = Result<u64, SubmitError>> + Send + 'static + use<>, SubmitError> {
         match self.router.disk_space_error() {
             Some(error) => Err(error),
-            None => Ok(self.ingest_queues.submit(deltas)),
+            None => Ok(self.ingest.submit(deltas)),
         }
     }
 
@@ -85,12 +86,12 @@ impl WritePath {
 
     /// Bytes in the ingest queues.
     pub(crate) fn queue_bytes(&self) -> usize {
-        self.ingest_queues.waiting_bytes()
+        self.ingest.waiting_bytes()
     }
 
     /// Waits until each submission so far has its result.
     pub(crate) async fn drained(&self) {
-        self.ingest_queues.drained().await;
+        self.ingest.drained().await;
     }
 
     /// Time from the proposal of log entries until they are applied.

@@ -8,7 +8,7 @@ use crate::runtime::Runtime;
 use crate::types::{Proposal, Reply};
 use crate::write::error::{CommittedCommand, ProposeError, ProposeResult, SubmitError};
 use crate::write::in_flight::InFlight;
-use crate::write::linger::{LEADER_LINGER, are_engine_reports, linger};
+use crate::write::linger::{LEADER_LINGER, REPORT_SPACING, are_engine_reports, linger};
 use openraft::RaftTypeConfig;
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::storage::RaftStateMachine;
@@ -96,15 +96,12 @@ impl Proposer {
 struct EntryBatch {
     items: Vec<QueuedCommand>,
     bytes: usize,
+    has_only_engine_reports: bool,
 }
 
 impl EntryBatch {
     fn is_joinable(&self) -> bool {
         self.items.first().is_some_and(|item| matches!(item.command, Command::Deltas(_)))
-    }
-
-    fn has_only_engine_reports(&self) -> bool {
-        self.items.iter().all(|item| matches!(&item.command, Command::Deltas(batches) if are_engine_reports(batches)))
     }
 
     /// Joins the commands into one.
@@ -126,11 +123,21 @@ impl ProposerTask {
     /// Runs until the last handle is dropped.
     pub(crate) async fn run(mut self, node: Arc<impl RaftWriter>) {
         let mut batches: VecDeque<EntryBatch> = VecDeque::new();
-        let mut in_flight = InFlight::new(IN_FLIGHT);
+        let (mut in_flight, mut next_reports_at) = (InFlight::new(IN_FLIGHT), node.now());
         while in_flight.wait(&mut self.queue, |item| add_to_batch(&mut batches, item, self.entry_bytes)).await {
-            if in_flight.count() == 0 && batches.len() == 1 && batches.iter().all(EntryBatch::has_only_engine_reports) {
-                let take = |item| add_to_batch(&mut batches, item, self.entry_bytes);
-                linger(&*node, LEADER_LINGER, &mut self.queue, take).await;
+            let entry_bytes = self.entry_bytes;
+            let may_wait = |batches: &VecDeque<EntryBatch>| {
+                batches.len() == 1
+                    && batches.iter().all(|batch| batch.has_only_engine_reports && batch.bytes < entry_bytes / 4)
+            };
+            if in_flight.count() == 0 && may_wait(&batches) {
+                let take = |item| {
+                    add_to_batch(&mut batches, item, entry_bytes);
+                    may_wait(&batches)
+                };
+                let time = next_reports_at.saturating_duration_since(node.now()).max(LEADER_LINGER);
+                linger(&*node, time, &mut self.queue, take).await;
+                next_reports_at = node.now() + REPORT_SPACING;
             }
             while self.may_send(&batches, &in_flight) {
                 let Some(batch) = batches.pop_front() else { break };
@@ -192,16 +199,18 @@ impl ProposerTask {
 /// Adds a command to the last group if both are deltas and it has room, and otherwise starts a new group.
 fn add_to_batch(batches: &mut VecDeque<EntryBatch>, item: QueuedCommand, entry_bytes: usize) {
     let bytes = item.bytes;
+    let has_only_engine_reports = matches!(&item.command, Command::Deltas(batches) if are_engine_reports(batches));
     if matches!(item.command, Command::Deltas(_))
         && let Some(last) = batches.back_mut()
         && last.is_joinable()
         && last.bytes.saturating_add(bytes) <= entry_bytes
     {
         last.bytes += bytes;
+        last.has_only_engine_reports &= has_only_engine_reports;
         last.items.push(item);
         return;
     }
-    batches.push_back(EntryBatch { items: vec![item], bytes });
+    batches.push_back(EntryBatch { items: vec![item], bytes, has_only_engine_reports });
 }
 
 fn observe(latency: &Mutex<Histogram>, took: Duration) {
@@ -229,7 +238,7 @@ mod tests {
     #[test]
     fn small_entries_wait_for_those_in_flight() {
         let (_proposer, task) = Proposer::new(10_000, 100_000);
-        let batch = |bytes| VecDeque::from([EntryBatch { items: Vec::new(), bytes }]);
+        let batch = |bytes| VecDeque::from([EntryBatch { items: Vec::new(), bytes, has_only_engine_reports: false }]);
         let mut in_flight = InFlight::new(IN_FLIGHT);
         assert!(task.may_send(&batch(1), &in_flight), "an idle cluster sends at once");
         let _guards: Vec<_> = (1..IN_FLIGHT).map(|_| in_flight.begin(1)).collect();

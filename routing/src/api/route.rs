@@ -67,7 +67,7 @@ async fn route(
     };
     let Some(body) = api.router.new_body(tenant).receive(body, api.body_timeout).await else { return body_timeout() };
     api.tickets.expire();
-    let subset = header("x-prefixd-endpoints").map(|list| Subset::parse([list], false));
+    let subset = header("x-prefixd-endpoints").map(|list| Subset::new([list], false));
     let request = RouteRequest {
         tenant,
         // Proxies pass a client's headers on by default, but not its query.

@@ -44,19 +44,21 @@ impl KvIndexer for SglKvIndexer {
             hashes.truncate(max_blocks as usize);
         }
         let pools = self.router.pools().tenant(&self.tenant).map(|tenant| tenant.pools()).unwrap_or_default();
-        let replicas: Vec<_> =
-            pools.registered.iter().filter(|replica| replica.model_name() == Some(&self.model)).collect();
-        let Some((model, _)) = replicas.first().and_then(|replica| replica.model.as_ref()) else {
+        let replicas = || pools.registered.iter().filter(|replica| replica.model_name() == Some(&self.model));
+        let Some(model) = replicas().find_map(|replica| replica.model.as_ref()) else {
             return Ok(Response::new(MatchExternalKvPrefixResponse::default()));
         };
         let keys: Vec<[u8; 8]> = hashes.iter().map(|hash| fingerprint::to_bytes(hash.cast_unsigned())).collect();
-        let mut matches = Vec::new();
-        Scope { model, scheme: SCHEME, adapter: "" }.for_each_match(&self.router.index(), &keys, |engine, run| {
-            matches.extend(replicas.get(engine).map(|replica| WorkerMatch {
-                worker_address: replica.url.to_string(),
-                matched_prefix_blocks: run.blocks,
-                worker_id: replica.id.as_ref().to_owned(),
-            }));
+        let scope = Scope { model, scheme: SCHEME, adapter: "" };
+        let mut matches: Vec<_> = scope.holders(&self.router.index(), &keys, |holders| {
+            let found = replicas().filter_map(|replica| Some((replica, holders.get(&replica.id)?)));
+            found
+                .map(|(replica, held)| WorkerMatch {
+                    worker_address: replica.url.to_string(),
+                    matched_prefix_blocks: held.blocks,
+                    worker_id: replica.id.as_ref().to_owned(),
+                })
+                .collect()
         });
         matches.sort_by_key(|found| Reverse(found.matched_prefix_blocks));
         let best_prefix_blocks = matches.first().map_or(0, |best| best.matched_prefix_blocks);

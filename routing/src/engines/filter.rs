@@ -7,38 +7,64 @@ use crate::engines::pool::{RegisteredModel, Replica, Reports};
 use crate::pick::Role;
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
+use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 /// Replicas that are left.
 pub(crate) type Replicas = Vec<Arc<Replica>>;
 
-/// The endpoints that a gateway allows.
-#[derive(Debug, Default)]
+/// The endpoints that a gateway allows: `ip` and `ip:port`, separated by commas. Other items match nothing.
+#[derive(Debug)]
 pub(crate) struct Subset {
-    pub(crate) addresses: HashSet<SocketAddr>,
-    /// Hosts with any port.
-    pub(crate) hosts: HashSet<IpAddr>,
-    /// True if the gateway names nothing at all.
-    pub(crate) is_empty: bool,
+    list: String,
+    /// A large pool is found by its digest, and so needs them only once.
+    endpoints: OnceLock<Endpoints>,
     /// True if the list can only come from the gateway itself, which vouches for these endpoints. A header may have
     /// come from a client.
     pub(crate) is_trusted: bool,
 }
 
+/// A parsed subset.
+#[derive(Debug, Default)]
+pub(crate) struct Endpoints {
+    pub(crate) addresses: HashSet<SocketAddr>,
+    /// Hosts with any port.
+    pub(crate) hosts: HashSet<IpAddr>,
+}
+
 impl Subset {
-    /// Parses lists of `ip` and `ip:port`, separated by commas. Other items match nothing.
-    pub(crate) fn parse<'a>(lists: impl IntoIterator<Item = &'a str>, is_trusted: bool) -> Self {
-        let mut subset = Self { is_empty: true, is_trusted, ..Self::default() };
-        for item in lists.into_iter().flat_map(|list| list.split(',')).map(str::trim).filter(|item| !item.is_empty()) {
-            subset.is_empty = false;
-            match item.parse() {
-                Ok(address) => _ = subset.addresses.insert(address),
-                Err(_) => subset.hosts.extend(item.parse::<IpAddr>()),
-            }
-        }
-        subset
+    pub(crate) fn new<'a>(lists: impl IntoIterator<Item = &'a str>, is_trusted: bool) -> Self {
+        Self { list: lists.into_iter().collect::<Vec<_>>().join(","), endpoints: OnceLock::new(), is_trusted }
     }
 
+    /// True if the gateway names nothing at all.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.items().next().is_none()
+    }
+
+    pub(crate) fn digest(&self) -> u128 {
+        xxh3_128_with_seed(self.list.as_bytes(), self.is_trusted.into())
+    }
+
+    pub(crate) fn endpoints(&self) -> &Endpoints {
+        self.endpoints.get_or_init(|| {
+            let mut endpoints = Endpoints::default();
+            for item in self.items() {
+                match item.parse() {
+                    Ok(address) => _ = endpoints.addresses.insert(address),
+                    Err(_) => endpoints.hosts.extend(item.parse::<IpAddr>()),
+                }
+            }
+            endpoints
+        })
+    }
+
+    fn items(&self) -> impl Iterator<Item = &str> {
+        self.list.split(',').map(str::trim).filter(|item| !item.is_empty())
+    }
+}
+
+impl Endpoints {
     pub(crate) fn contains(&self, address: SocketAddr) -> bool {
         self.addresses.contains(&address) || self.hosts.contains(&address.ip())
     }
@@ -91,7 +117,7 @@ pub(crate) fn serving(members: &[Arc<Replica>], name: &str) -> Option<Serving> {
 /// The registered model of this name, or else the one that most of the replicas have.
 fn registered_model(replicas: &[Arc<Replica>], name: &str) -> Option<Arc<RegisteredModel>> {
     let mut counts: HashMap<&str, (usize, &Arc<RegisteredModel>)> = HashMap::new();
-    for (model, _) in replicas.iter().filter_map(|replica| replica.model.as_ref()) {
+    for model in replicas.iter().filter_map(|replica| replica.model.as_ref()) {
         if *model.name == *name {
             return Some(Arc::clone(model));
         }

@@ -2,7 +2,7 @@
 
 use crate::IndexView;
 use crate::engines::pool::RegisteredModel;
-use prefixd_index::{LookupRequest, LookupScratch};
+use prefixd_index::{HeldBlocks, Holders, LookupRequest, LookupScratch};
 use std::cell::RefCell;
 
 /// Tiers as the contract numbers them: the GPU, host memory, and remote storage or disks.
@@ -14,7 +14,8 @@ const HOST_LOAD_SHARE: f64 = 0.2;
 const STORAGE_LOAD_SHARE: f64 = 0.7;
 
 thread_local! {
-    /// Per-thread scratch buffers. A lookup never awaits, so they are never borrowed twice.
+    /// Per-thread scratch buffers. A lookup never awaits, so they are never borrowed twice
+    /// unless one is made within another.
     static SCRATCH: RefCell<LookupScratch> = RefCell::default();
 }
 
@@ -28,53 +29,38 @@ pub(crate) struct Scope<'a> {
     pub(crate) adapter: &'a str,
 }
 
-/// The first blocks of a chain that a replica can use.
-#[derive(Copy, Clone, Debug, Default)]
-pub(crate) struct Run {
-    pub(crate) blocks: u32,
-    /// The coldest tier among them.
-    tier: i32,
-}
-
 impl<'a> Scope<'a> {
     /// Where the engines of a model report the blocks of an adapter.
     pub(crate) fn new(model: &'a RegisteredModel, adapter: &'a str) -> Self {
         Self { model, scheme: &model.scheme, adapter: if model.has_router_keys() { "" } else { adapter } }
     }
 
-    /// Calls `each` with the position and the run of every replica that can use the first blocks of a chain.
-    pub(crate) fn for_each_match(self, index: &IndexView, hashes: &[[u8; 8]], each: impl FnMut(usize, Run)) {
-        self.find(index, LookupRequest { block_hashes: hashes, ..LookupRequest::default() }, each);
+    /// Gives `take` the replicas that can use the first blocks of a chain. It must not look anything up.
+    pub(crate) fn holders<R>(self, index: &IndexView, hashes: &[[u8; 8]], take: impl FnOnce(Holders<'_>) -> R) -> R {
+        self.find(index, LookupRequest { block_hashes: hashes, ..LookupRequest::default() }, take)
     }
 
-    /// The tier in which the replica at a position holds a block, whether or not it could resume a prompt there.
-    pub(crate) fn tier(self, index: &IndexView, position: usize, hash: [u8; 8]) -> Option<i32> {
-        let (request, mut tier) = (LookupRequest { prefix_hash: &hash, ..LookupRequest::default() }, None);
-        self.find(index, request, |found, run| tier = tier.or((found == position).then_some(run.tier)));
-        tier
+    /// The tier in which a replica holds a block, whether or not it could resume a prompt there.
+    pub(crate) fn tier(self, index: &IndexView, replica: &str, hash: [u8; 8]) -> Option<i32> {
+        let request = LookupRequest { prefix_hash: &hash, ..LookupRequest::default() };
+        self.find(index, request, |holders| Some(holders.get(replica)?.tier))
     }
 
     /// Time to load the blocks of a run that aren't on the GPU, as the blocks that could be computed in it. Engines evict
     /// the end of a prompt first, so the tiers of a run get colder towards its end.
-    pub(crate) fn load_blocks(self, index: &IndexView, position: usize, hashes: &[[u8; 8]], run: Run) -> f64 {
+    pub(crate) fn load_blocks(self, index: &IndexView, replica: &str, hashes: &[[u8; 8]], run: HeldBlocks) -> f64 {
         let hashes = hashes.get(..run.blocks as usize).unwrap_or_default();
         let colder_than = |tier: i32| match run.tier > tier {
-            true => hashes.len() - hashes.partition_point(|hash| self.tier(index, position, *hash) <= Some(tier)),
+            true => hashes.len() - hashes.partition_point(|hash| self.tier(index, replica, *hash) <= Some(tier)),
             false => 0,
         };
         HOST_LOAD_SHARE * colder_than(GPU_TIER) as f64
             + (STORAGE_LOAD_SHARE - HOST_LOAD_SHARE) * colder_than(HOST_TIER) as f64
     }
 
-    fn find(self, index: &IndexView, hashes: LookupRequest<'_, [u8; 8]>, mut each: impl FnMut(usize, Run)) {
+    fn find<R>(self, index: &IndexView, hashes: LookupRequest<'_, [u8; 8]>, take: impl FnOnce(Holders<'_>) -> R) -> R {
         let Self { model, scheme, adapter } = self;
         let request = LookupRequest { tenant: &model.tenant, model: &model.name, scheme, adapter, ..hashes };
-        SCRATCH.with_borrow_mut(|scratch| {
-            index.view.matches(&request, index.now_us, scratch, |replica, blocks, tier| {
-                if let Some(&position) = model.positions.get(replica) {
-                    each(position, Run { blocks, tier });
-                }
-            });
-        });
+        SCRATCH.with_borrow_mut(|scratch| index.view.matches(&request, index.now_us, scratch, take))
     }
 }

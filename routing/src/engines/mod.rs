@@ -9,6 +9,7 @@ mod dns;
 pub mod engine;
 pub(crate) mod filter;
 pub mod health;
+pub(crate) mod large_pool;
 pub(crate) mod matches;
 pub mod pool;
 pub mod probe;

@@ -38,8 +38,6 @@ pub struct RegisteredModel {
     pub(crate) scheme: Arc<str>,
     /// Tokens of a block; 0 if no engine has told.
     pub(crate) block_tokens: u32,
-    /// Number of each replica, by its id.
-    pub(crate) positions: HashMap<Arc<str>, usize>,
 }
 
 /// One cache of an engine, to which requests can be sent. An engine with data parallelism has one for each rank.
@@ -63,8 +61,8 @@ pub struct Replica {
     pub kind: String,
     /// Version of the engine; empty if it is unknown.
     pub(crate) version: String,
-    /// The model that it is registered for, and its position there.
-    pub(crate) model: Option<(Arc<RegisteredModel>, usize)>,
+    /// The model that it is registered for.
+    pub(crate) model: Option<Arc<RegisteredModel>>,
     adapters: Vec<String>,
     pub(crate) reports: Reports,
     /// True if a node has registered it, not a sidecar.
@@ -152,11 +150,10 @@ impl Replica {
             name: first.id.model.as_str().into(),
             scheme: first.info.scheme.as_str().into(),
             block_tokens: first.info.block_tokens,
-            positions: all.iter().map(|one| one.record.registration.id.replica.as_str().into()).zip(0..).collect(),
         });
         let ranks = all.chunk_by(|a, b| a.engine.address == b.engine.address);
         let has_ranks: Vec<bool> = ranks.flat_map(|ranks| std::iter::repeat_n(ranks.len() > 1, ranks.len())).collect();
-        let replica = |(position, (one, has_ranks)): (usize, (Registered, bool))| {
+        let replica = |(one, has_ranks): (Registered, bool)| {
             let is_followed = one.is_followed();
             let Registered { record, reports, last_report_us, url, engine } = one;
             // A node that stops following an engine says nothing about the engine itself.
@@ -177,19 +174,19 @@ impl Replica {
                 bootstrap_port: info.bootstrap_port,
                 kind: info.engine,
                 version: info.version,
-                model: Some((Arc::clone(&model), position)),
+                model: Some(Arc::clone(&model)),
                 adapters: info.adapters,
                 reports,
                 is_followed,
                 last_report_us,
             })
         };
-        all.into_iter().zip(has_ranks).enumerate().map(replica).collect()
+        all.into_iter().zip(has_ranks).map(replica).collect()
     }
 
     /// Name of the model that the replica is registered for.
     pub fn model_name(&self) -> Option<&Arc<str>> {
-        self.model.as_ref().map(|(model, _)| &model.name)
+        self.model.as_ref().map(|model| &model.name)
     }
 
     /// How the replica serves a name; `None` if nothing is known of its models. The engine's own list is more recent

@@ -5,6 +5,7 @@ use crate::engines::config::EngineConfig;
 use crate::engines::dns::Hosts;
 use crate::engines::engine::Engine;
 use crate::engines::health::Condition;
+use crate::engines::large_pool::{LARGE, LargePool, Memo, PoolKey};
 use crate::engines::matches::Scope;
 use crate::engines::pool::{Registered, Replica, Reports};
 use crate::engines::responses::StoredResponses;
@@ -80,6 +81,9 @@ pub(crate) struct Pools {
     pub(crate) defined: BTreeMap<String, Vec<Arc<Replica>>>,
     /// The registered replicas by their key.
     by_key: HashMap<Arc<str>, Arc<Replica>>,
+    pub(crate) large: Memo<PoolKey, Arc<LargePool>>,
+    /// The pool for requests that name a model and no pool, if there are many replicas.
+    pub(crate) of_model: Memo<String, Option<String>>,
 }
 
 impl Pools {
@@ -88,12 +92,17 @@ impl Pools {
         self.registered.iter().chain(self.defined.values().flatten())
     }
 
+    /// Number of [`Pools::all`].
+    pub(crate) fn len(&self) -> usize {
+        self.registered.len() + self.defined.values().map(Vec::len).sum::<usize>()
+    }
+
     /// True if the index has the block of an adapter for the replica with a key.
     fn has_block(&self, index: &IndexView, key: &str, adapter: &str, block: u64) -> bool {
-        let Some((model, position)) = self.by_key.get(key).and_then(|replica| replica.model.as_ref()) else {
-            return false;
+        let tier = |replica: &Arc<Replica>| {
+            Scope::new(replica.model.as_ref()?, adapter).tier(index, &replica.id, fingerprint::to_bytes(block))
         };
-        Scope::new(model, adapter).tier(index, *position, fingerprint::to_bytes(block)).is_some()
+        self.by_key.get(key).and_then(tier).is_some()
     }
 }
 
@@ -132,11 +141,16 @@ impl Tenant {
         self.is_gateway_tenant().then(|| (self.config.key)()).flatten()
     }
 
-    /// The current pools. While one caller reads them from the index again, the others get the old ones.
+    /// The current pools. The refresh of large ones is left to [`Tenant::maintain`], unless that is late.
     pub(crate) fn pools(&self) -> Arc<Pools> {
+        self.refreshed_pools(if self.pools.load().len() > LARGE { 4 } else { 1 })
+    }
+
+    /// Pools that are at most some intervals old. While one caller reads them again, the others get the old ones.
+    fn refreshed_pools(&self, intervals: u32) -> Arc<Pools> {
         if let Some(mut refreshed_at) = self.refreshed_at.try_lock() {
-            let replicas = u32::try_from(self.pools.load().registered.len()).unwrap_or(u32::MAX);
-            let interval = REFRESH_INTERVAL.max(REFRESH_INTERVAL_PER_REPLICA * replicas);
+            let replicas = u32::try_from(self.pools.load().len()).unwrap_or(u32::MAX);
+            let interval = REFRESH_INTERVAL.max(REFRESH_INTERVAL_PER_REPLICA * replicas) * intervals;
             if refreshed_at.is_none_or(|at| at.elapsed() >= interval) {
                 self.refresh();
                 *refreshed_at = Some(Instant::now());
@@ -179,7 +193,7 @@ impl Tenant {
 
     /// Refreshes the pools and the ledger. A prompt in the index counts as an answer, which gateways may not show.
     pub(super) fn maintain(&self) {
-        let (pools, index) = (self.pools(), (self.index)());
+        let (pools, index) = (self.refreshed_pools(1), (self.index)());
         self.ledger.lock().maintain(index.now_us, |key, adapter, block| pools.has_block(&index, key, adapter, block));
         let working = self.ledger.lock().take_working();
         for replica in working.iter().filter_map(|key| pools.by_key.get(key)) {
@@ -255,7 +269,7 @@ impl Tenant {
         // An engine can be registered under several names, of which one may be left over.
         let mut by_key: Vec<_> = registered.iter().map(|one| (Arc::clone(&one.key), Arc::clone(one))).collect();
         by_key.sort_by_key(|(_, replica)| replica.reports == Reports::Current);
-        let pools = Arc::new(Pools { registered, defined, by_key: by_key.into_iter().collect() });
+        let pools = Arc::new(Pools { registered, defined, by_key: by_key.into_iter().collect(), ..Pools::default() });
 
         let mut named = self.named.lock();
         named.retain(|_, (_, named_at)| named_at.elapsed() < NAMED_LIMIT);

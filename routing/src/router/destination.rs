@@ -2,14 +2,16 @@
 
 use crate::engines::config::DEFAULT_POOL;
 use crate::engines::filter::{self, Replicas};
+use crate::engines::large_pool::LARGE;
 use crate::engines::pool::Replica;
-use crate::engines::tenant::Tenant;
+use crate::engines::tenant::{Pools, Tenant};
 use crate::pick::Role;
 use crate::request::model_field::find_model;
 use crate::router::members::members;
 use crate::router::route::Route;
 use crate::router::{RouteRequest, Router};
 use crate::{Freshness, Reason};
+use prefixd_index::limits::MAX_ID_BYTES;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -89,6 +91,17 @@ async fn model_in_body(tenant: &Tenant, request: &RouteRequest<'_>) -> String {
 /// The first pool that has a model, or else the first that may have it. The default pool comes first, and is `None`.
 fn pool_of_model(tenant: &Tenant, model: &str) -> Option<String> {
     let pools = tenant.pools();
+    if pools.len() <= LARGE || model.len() > MAX_ID_BYTES {
+        return first_pool(tenant, &pools, model);
+    }
+    pools.of_model.get(&model.to_owned()).unwrap_or_else(|| {
+        let pool = first_pool(tenant, &pools, model);
+        pools.of_model.insert(model.to_owned(), pool.clone());
+        pool
+    })
+}
+
+fn first_pool(tenant: &Tenant, pools: &Pools, model: &str) -> Option<String> {
     let mut named = pools.defined.keys().filter(|name| *name != DEFAULT_POOL).peekable();
     named.peek()?;
     let certainty = |pool: Option<&String>| {

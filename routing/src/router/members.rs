@@ -28,7 +28,8 @@ pub(super) fn members(
         return Err(Reason::UnknownPool);
     }
     let all = defined.unwrap_or(&pools.registered);
-    let trusted = subset.filter(|subset| subset.is_trusted && defined.is_none());
+    let trusted = subset.filter(|subset| subset.is_trusted && defined.is_none()).map(Subset::endpoints);
+    let subset = subset.map(Subset::endpoints);
     // Nodes register the members of named pools, which doesn't put them into the default one.
     let all = all.iter().filter(|replica| defined.is_some() || trusted.is_some() || !replica.is_followed);
     let allowed = all.clone().filter(|replica| subset.is_none_or(|subset| subset.contains(replica.engine.address)));

@@ -1,7 +1,8 @@
 //! Chooses the engine for one request. All fronts use it.
 //!
 //! 1. Parse the body into a prompt.
-//! 2. Find the members of the pool (`members`), and filter them by model, role, health and queue length.
+//! 2. Find the members of the pool (`members`), and filter them by model, role, health and queue length. Of a
+//!    large pool only a sample goes on ([`crate::engines::large_pool`]).
 //! 3. Identify the prompt: its conversation, its tokens and its blocks.
 //! 4. Match its blocks in the index (`select`), and have the owner of the model pick a replica ([`crate::live`]).
 //! 5. Follow the request to its end (`ticket`).
@@ -19,17 +20,17 @@ pub(crate) mod ticket;
 use crate::accuracy::Comparison;
 use crate::engines::config::EngineConfig;
 use crate::engines::engine::Engine;
-use crate::engines::filter::{self, Filters, Replicas, Serving, Subset};
+use crate::engines::filter::{self, Filters, Serving, Subset};
+use crate::engines::large_pool::PoolKey;
 use crate::engines::pool::{Replica, Reports};
 use crate::engines::registry::PoolRegistry;
 use crate::engines::tenant::Tenant;
 use crate::identify::ancestors::ancestors;
-use crate::identify::blocks::BlockScheme;
 use crate::identify::{Identified, Identifier, Known, Need};
 use crate::live::{Live, LiveState};
 use crate::metrics::{RouterMetrics, TokenKind};
 use crate::outbox::Outbox;
-use crate::pick::{Mark, Progress, Role};
+use crate::pick::{Mark, Progress};
 use crate::reason::RecentReasons;
 use crate::request::body::RequestBody;
 use crate::request::memory::BodyMemory;
@@ -41,6 +42,7 @@ use crate::tokenize::{PromptTokenizer, Target, TokenLimits};
 use crate::{Freshness, IndexView, ReadIndex, Reason};
 use members::{Members, members};
 use parking_lot::Mutex;
+use prefixd_index::limits::MAX_ID_BYTES;
 use prefixd_proto::engine::{Ancestors, FindAncestorsRequest, FindAncestorsResponse, Orphan};
 use route::{Route, reason_of};
 use select::{Candidates, Matches};
@@ -68,6 +70,13 @@ pub(crate) struct RouteRequest<'a> {
     pub(crate) authorization: Option<&'a Arc<str>>,
     /// True if the caller wants the token ids of the whole prompt, and waits for them.
     pub(crate) wants_token_ids: bool,
+}
+
+impl RouteRequest<'_> {
+    /// Size of the body in bytes.
+    fn size(&self) -> usize {
+        self.body.len().max(self.body_bytes)
+    }
 }
 
 /// Prompt for separate prefill and decode engines.
@@ -179,7 +188,7 @@ impl Router {
     pub async fn token_ids(&self, tenant: &str, body: &[u8]) -> Option<Arc<[u32]>> {
         let (tenant, prompt) = (self.pools.tenant(tenant)?, Arc::new(parse(body.to_vec().into(), Api::Unknown, None)?));
         let serving = filter::serving(&tenant.pools().registered, &prompt.model)?;
-        let candidates = self.candidates(tenant, serving, &prompt.model, false).ok()?;
+        let candidates = Candidates::new(tenant, serving, &prompt.model, self.filters(false)).ok()?;
         let (tokens, _) = self.tokenizer().tokenize(target(&candidates, &prompt, None, None), prompt, true);
         Some(tokens.await?.into_iter().next()?.ids)
     }
@@ -247,19 +256,20 @@ impl Router {
     /// The reason why no engine can be named.
     pub fn route_prompt(&self, request: &PromptRequest<'_>) -> Result<Route, Reason> {
         let tenant = self.pools.tenant(request.tenant).ok_or(Reason::NoEngine)?;
-        let members = members(&tenant, None, None, self.index().freshness)?;
-        let mut serving = filter::serving(&members.replicas, request.model).ok_or(Reason::UnknownModel)?;
-        let mut name = request.model;
-        if !request.adapter.is_empty() {
-            name = request.adapter;
-            serving =
-                Serving { is_adapter: true, ..filter::serving(&serving.replicas, name).ok_or(Reason::UnknownModel)? };
-        }
-        let (mut candidates, index) = (self.candidates(tenant, serving, name, false)?, self.index());
+        let (model, adapter) = (request.model.to_owned(), request.adapter.to_owned());
+        let (pools, key) = (tenant.pools(), PoolKey { model, adapter, ..PoolKey::default() });
+        let (index, filters) = (self.index(), self.filters(false));
+        let mut candidates = match Candidates::sample(&tenant, (&pools, &key), rand::random(), filters) {
+            Some(sample) => sample,
+            None => {
+                prompt_candidates(tenant, request, index.freshness, filters)?.or_sample((&pools, &key), rand::random())
+            }
+        };
         let matches = match (request.token_ids, request.prefix_hash) {
             ([], Some((hash, tokens))) => candidates.matches_of_hash(&index, hash, tokens),
             (ids, _) => {
                 let known = Known::of_tokens(&Tokens::exact(ids.into()), &candidates.scheme, request.cache_salt, 0);
+                candidates.add_holders(&index, &known, Vec::new);
                 candidates.matches(&index, known, Vec::new)
             }
         };
@@ -274,32 +284,37 @@ impl Router {
         prompt: Option<&Arc<Prompt>>,
         name: &str,
     ) -> Result<Route, Reason> {
-        if request.subset.is_some_and(|subset| subset.is_empty) {
+        if request.subset.is_some_and(|subset| subset.is_empty()) {
             return Err(Reason::EmptyPool);
         }
         let tenant = self.pools.tenant(request.tenant).ok_or(Reason::NoEngine)?;
-        let body_bytes = request.body.len().max(request.body_bytes);
-        let is_other = prompt.is_some_and(|prompt| prompt.api == Api::Other);
-        let without_prompt = if body_bytes == 0 || is_other { Reason::NoPrompt } else { Reason::UnknownBody };
-        let mut members = members(&tenant, request.pool, request.subset, self.index().freshness)?;
-        let is_stored = narrow_to_stored_response(&tenant, &mut members, request, prompt.map(|prompt| &**prompt)).await;
-        let mut serving = match name {
-            "" if filter::have_one_model(&members.replicas) || body_bytes == 0 && members.are_listed => {
-                Serving::any(members.replicas)
+        let stored = stored_response_id(request, prompt);
+        let conversation =
+            prompt.and_then(|prompt| prompt.sequences.first()).map(|first| first.digests.conversation as u64);
+        let conversation = conversation.unwrap_or_else(rand::random);
+        let (pools, filters) = (tenant.pools(), self.filters(request.subset.is_some_and(|subset| subset.is_trusted)));
+        let key = (stored.is_none() && request.excluded.is_empty() && name.len() <= MAX_ID_BYTES).then(|| PoolKey {
+            pool: request.pool.map(str::to_owned),
+            subset: request.subset.map(Subset::digest),
+            model: name.to_owned(),
+            adapter: String::new(),
+            has_body: request.size() > 0,
+        });
+        let sample = key.as_ref().and_then(|key| Candidates::sample(&tenant, (&pools, key), conversation, filters));
+        let (mut candidates, is_stored) = match (sample, &key) {
+            (Some(sample), _) => (sample, false),
+            (None, key) => {
+                let (serving, is_stored) = self.serving(&tenant, request, prompt, name).await?;
+                let all = Candidates::new(tenant, serving, name, filters)?;
+                (key.iter().fold(all, |all, key| all.or_sample((&pools, key), conversation)), is_stored)
             }
-            "" if prompt.is_some_and(|prompt| prompt.api != Api::Unknown) => return Err(Reason::UnknownModel),
-            "" => return Err(without_prompt),
-            name => find_model(&tenant, &members.replicas, name, request).await.ok_or(Reason::UnknownModel)?,
         };
-        serving.replicas.retain(|replica| !request.excluded.contains(&replica.engine.address));
-        let are_ready = request.subset.is_some_and(|subset| subset.is_trusted);
-        let candidates = self.candidates(tenant, serving, name, are_ready)?;
         let mut route = match prompt.filter(|prompt| !prompt.sequences.is_empty()) {
-            Some(prompt) => self.pick(&candidates, prompt, request).await?,
+            Some(prompt) => self.pick(&mut candidates, prompt, conversation, request).await?,
             None => {
-                let unknown = [Matches::none(Known::of_size(body_bytes))];
-                let route = self.select(&candidates, &unknown, rand::random(), request).await?;
-                Route { reason: without_prompt, ..route }
+                let unknown = [Matches::none(Known::of_size(request.size()))];
+                let route = self.select(&candidates, &unknown, conversation, request).await?;
+                Route { reason: without_prompt(request, prompt), ..route }
             }
         };
         if is_stored {
@@ -308,14 +323,37 @@ impl Router {
         Ok(route)
     }
 
+    /// The replicas of a request's pool that serve a name, and whether they are those that have its stored response.
+    async fn serving(
+        &self,
+        tenant: &Tenant,
+        request: &RouteRequest<'_>,
+        prompt: Option<&Arc<Prompt>>,
+        name: &str,
+    ) -> Result<(Serving, bool), Reason> {
+        let mut members = members(tenant, request.pool, request.subset, self.index().freshness)?;
+        let is_stored = narrow_to_stored_response(tenant, &mut members, request, prompt).await;
+        let mut serving = match name {
+            "" if filter::have_one_model(&members.replicas) || request.size() == 0 && members.are_listed => {
+                Serving::any(members.replicas)
+            }
+            "" if prompt.is_some_and(|prompt| prompt.api != Api::Unknown) => return Err(Reason::UnknownModel),
+            "" => return Err(without_prompt(request, prompt)),
+            name => find_model(tenant, &members.replicas, name, request).await.ok_or(Reason::UnknownModel)?,
+        };
+        serving.replicas.retain(|replica| !request.excluded.contains(&replica.engine.address));
+        Ok((serving, is_stored))
+    }
+
     /// Identifies a prompt, and chooses among the candidates.
     async fn pick(
         &self,
-        candidates: &Candidates,
+        candidates: &mut Candidates,
         prompt: &Arc<Prompt>,
+        conversation: u64,
         request: &RouteRequest<'_>,
     ) -> Result<Route, Reason> {
-        let (identifier, scheme) = (&self.identifier, &candidates.scheme);
+        let (identifier, scheme) = (&self.identifier, &candidates.scheme.clone());
         let has_reports = candidates.all().any(|replica| replica.reports == Reports::Current);
         let need = match request.wants_token_ids {
             true => Need::TokenIds,
@@ -327,13 +365,15 @@ impl Router {
             .await;
         let has_tokens = sequences.first().is_some_and(|first| first.is_complete || !first.blocks.is_empty());
         let index = self.index();
+        if let Some((known, sequence)) = sequences.first().zip(prompt.sequences.first()) {
+            candidates.add_holders(&index, known, || identifier.placements(scheme, sequence, index.now_us));
+        }
         let matches = sequences.into_iter().zip(&prompt.sequences).map(|(known, sequence)| match prompt.reads_cache {
             true => candidates
                 .matches(&index, known, || identifier.placements(scheme, sequence, index.now_us))
                 .with_digests(&sequence.digests),
             false => Matches::none(known),
         });
-        let conversation = prompt.sequences.first().map_or(0, |first| first.digests.conversation as u64);
         let mut route = self.select(candidates, &matches.collect::<Vec<_>>(), conversation, request).await?;
         identifier.record(scheme, prompt, &route.computing().key, index.now_us);
         route.reason = match route.reason {
@@ -369,25 +409,8 @@ impl Router {
         candidates.route(sequences, &request, chosen, client.authorization)
     }
 
-    /// Applies the filters for role, health and queue length. `name` is the model or adapter of the request.
-    fn candidates(
-        &self,
-        tenant: Arc<Tenant>,
-        serving: Serving,
-        name: &str,
-        are_ready: bool,
-    ) -> Result<Candidates, Reason> {
-        let filters =
-            Filters { now_us: self.index().now_us, are_ready, max_waiting_requests: self.max_waiting_requests };
-        let decode = filters.candidates(&serving.replicas, Role::Decode)?;
-        let mut prefill = match decode.iter().any(|replica| replica.role == Role::Decode) {
-            true => filters.candidates(&serving.replicas, Role::Prefill).unwrap_or_default(),
-            false => Replicas::new(),
-        };
-        prefill.retain(|replica| replica.role == Role::Prefill);
-        let adapter = if serving.is_adapter { name } else { "" };
-        let scheme = BlockScheme::new(Arc::clone(&tenant.name), serving.model.as_deref(), adapter);
-        Ok(Candidates { tenant, model: serving.model, scheme, decode, prefill })
+    fn filters(&self, are_ready: bool) -> Filters {
+        Filters { now_us: self.index().now_us, are_ready, max_waiting_requests: self.max_waiting_requests }
     }
 
     fn count(&self, route: &Result<Route, Reason>) {
@@ -444,15 +467,42 @@ async fn find_model(
     filter::serving(members, name)
 }
 
+/// The candidates for [`Router::route_prompt`].
+fn prompt_candidates(
+    tenant: Arc<Tenant>,
+    request: &PromptRequest<'_>,
+    freshness: Freshness,
+    filters: Filters,
+) -> Result<Candidates, Reason> {
+    let members = members(&tenant, None, None, freshness)?;
+    let serving = filter::serving(&members.replicas, request.model).ok_or(Reason::UnknownModel)?;
+    if request.adapter.is_empty() {
+        return Candidates::new(tenant, serving, request.model, filters);
+    }
+    let serving = filter::serving(&serving.replicas, request.adapter).ok_or(Reason::UnknownModel)?;
+    Candidates::new(tenant, Serving { is_adapter: true, ..serving }, request.adapter, filters)
+}
+
+/// Why a request is routed without a prompt.
+fn without_prompt(request: &RouteRequest<'_>, prompt: Option<&Arc<Prompt>>) -> Reason {
+    let is_other = prompt.is_some_and(|prompt| prompt.api == Api::Other);
+    if request.size() == 0 || is_other { Reason::NoPrompt } else { Reason::UnknownBody }
+}
+
+/// Id of the stored response that a request refers to.
+fn stored_response_id<'r>(request: &RouteRequest<'r>, prompt: Option<&'r Arc<Prompt>>) -> Option<&'r str> {
+    let in_path = request.path.split_once("/v1/responses/").and_then(|(_, rest)| rest.split(['/', '?']).next());
+    prompt.and_then(|prompt| prompt.previous_response_id.as_deref()).or(in_path)
+}
+
 /// If the request refers to a stored response, keeps only the engine that has it. Returns true if one was found.
 async fn narrow_to_stored_response(
     tenant: &Tenant,
     members: &mut Members,
     request: &RouteRequest<'_>,
-    prompt: Option<&Prompt>,
+    prompt: Option<&Arc<Prompt>>,
 ) -> bool {
-    let in_path = request.path.split_once("/v1/responses/").and_then(|(_, rest)| rest.split(['/', '?']).next());
-    let Some(id) = prompt.and_then(|prompt| prompt.previous_response_id.as_deref()).or(in_path) else { return false };
+    let Some(id) = stored_response_id(request, prompt) else { return false };
     let serving = prompt.and_then(|prompt| filter::serving(&members.replicas, &prompt.model));
     let engines = engines_of(serving.as_ref().map_or(&members.replicas, |serving| &serving.replicas));
     let key = tenant.engine_key().or_else(|| request.authorization.cloned());

@@ -1,13 +1,14 @@
 //! Matches a prompt in the index, and describes the candidates for the ledger.
 
-use crate::engines::filter::Replicas;
-use crate::engines::matches::{Run, Scope};
+use crate::engines::filter::{Filters, Replicas, Serving};
+use crate::engines::large_pool::{LARGE, LargePool, PoolKey};
+use crate::engines::matches::Scope;
 use crate::engines::pool::{RegisteredModel, Replica, Reports};
-use crate::engines::tenant::Tenant;
+use crate::engines::tenant::{Pools, Tenant};
 use crate::identify::Known;
 use crate::identify::blocks::BlockScheme;
 use crate::live::Booked;
-use crate::pick::{Candidate, Choice, Mark, MarkKind, Request, RequestId};
+use crate::pick::{Candidate, Choice, Mark, MarkKind, Request, RequestId, Role};
 use crate::request::prompt::{Checkpoint, Digests, MAX_PROMPTS};
 use crate::router::route::Route;
 use crate::{IndexView, Reason};
@@ -18,6 +19,8 @@ use std::sync::Arc;
 const USUAL_BLOCK_TOKENS: u32 = 16;
 /// Share of what a replica got before that the index must show for it to count instead.
 const CONFIRMED_SHARE: f64 = 0.8;
+/// Most replicas of a large pool that are considered because they got a beginning of the prompt.
+const MAX_PLACED: usize = 12;
 /// Most checkpoints of a prompt without blocks that become marks.
 const MAX_DIGEST_MARKS: usize = 1_024;
 
@@ -30,13 +33,18 @@ pub(super) struct Candidates {
     pub(super) decode: Replicas,
     /// Those that only compute prompts, if any of the others only decodes.
     pub(super) prefill: Replicas,
+    filters: Filters,
+    /// The pool, if these are only a sample of it.
+    large: Option<Arc<LargePool>>,
 }
 
 /// Who has one sequence of a prompt.
 pub(super) struct Matches {
     known: Known,
-    /// What the index has, by the position of the replica in its model.
+    /// What the index has, for each candidate.
     runs: Vec<InIndex>,
+    /// The most blocks that any replica of the model has.
+    best_blocks: u32,
     /// Marks from the digests of its text, if it has no blocks.
     digest_marks: Arc<[Mark]>,
     /// Keys of the replicas that got the same beginning before, each with the share of the sequence that this is.
@@ -46,11 +54,11 @@ pub(super) struct Matches {
 impl Matches {
     /// A sequence that no engine finds in its cache.
     pub(super) fn none(known: Known) -> Self {
-        Self::new(Known { blocks: Arc::default(), ..known }, Vec::new(), Vec::new())
+        Self::new(Known { blocks: Arc::default(), ..known }, (Vec::new(), 0), Vec::new())
     }
 
-    fn new(known: Known, runs: Vec<InIndex>, placements: Vec<(Arc<str>, f64)>) -> Self {
-        Self { known, runs, digest_marks: Arc::default(), placements }
+    fn new(known: Known, (runs, best_blocks): (Vec<InIndex>, u32), placements: Vec<(Arc<str>, f64)>) -> Self {
+        Self { known, runs, best_blocks, digest_marks: Arc::default(), placements }
     }
 
     /// Lets parallel requests find each other by these digests, if the sequence has no blocks.
@@ -93,6 +101,56 @@ struct Cached {
 }
 
 impl Candidates {
+    /// Applies the filters for role, health and queue length. `name` is the model or adapter of the request.
+    pub(super) fn new(tenant: Arc<Tenant>, serving: Serving, name: &str, filters: Filters) -> Result<Self, Reason> {
+        let (decode, prefill) = by_phase(&serving.replicas, filters)?;
+        let adapter = if serving.is_adapter { name } else { "" };
+        let scheme = BlockScheme::new(Arc::clone(&tenant.name), serving.model.as_deref(), adapter);
+        Ok(Self { tenant, model: serving.model, scheme, decode, prefill, filters, large: None })
+    }
+
+    /// A sample of a large pool; `None` if the key is of no such pool, or none of the sample passes the filters.
+    pub(super) fn sample(
+        tenant: &Arc<Tenant>,
+        (pools, key): (&Pools, &PoolKey),
+        conversation: u64,
+        filters: Filters,
+    ) -> Option<Self> {
+        let large = pools.large.get(key)?;
+        let name = if key.adapter.is_empty() { &key.model } else { &key.adapter };
+        let sample = Self::new(Arc::clone(tenant), large.sample(conversation), name, filters).ok()?;
+        Some(Self { large: Some(large), ..sample })
+    }
+
+    /// If the candidates are many, keeps them for later requests and returns a sample. Otherwise returns all.
+    pub(super) fn or_sample(self, (pools, key): (&Pools, &PoolKey), conversation: u64) -> Self {
+        if self.all().count() <= LARGE {
+            return self;
+        }
+        let (model, is_adapter) = (self.model.clone(), !self.scheme.adapter.is_empty());
+        let large = LargePool::new(Serving { replicas: self.all().cloned().collect(), model, is_adapter });
+        pools.large.insert(key.clone(), Arc::new(large));
+        Self::sample(&self.tenant, (pools, key), conversation, self.filters).unwrap_or(self)
+    }
+
+    /// Adds the replicas to a sample that have most of a sequence, and those that `placements` names.
+    pub(super) fn add_holders(
+        &mut self,
+        index: &IndexView,
+        known: &Known,
+        placements: impl FnOnce() -> Vec<(Arc<str>, f64)>,
+    ) {
+        let Some(large) = &self.large else { return };
+        let hashes: Vec<[u8; 8]> = known.blocks.iter().copied().map(fingerprint::to_bytes).collect();
+        let best = self.scope().map(|scope| scope.holders(index, &hashes, |holders| large.best(holders)));
+        let mut all = best.unwrap_or_default();
+        all.extend(placements().iter().filter_map(|(key, _)| large.by_key(key)).take(MAX_PLACED));
+        all.extend(self.all().cloned());
+        if let Ok(phases) = by_phase(&large.serving(all).replicas, self.filters) {
+            (self.decode, self.prefill) = phases;
+        }
+    }
+
     /// All candidates.
     pub(super) fn all(&self) -> impl Iterator<Item = &Arc<Replica>> {
         self.decode.iter().chain(&self.prefill)
@@ -118,6 +176,7 @@ impl Candidates {
     pub(super) fn matches_of_hash(&mut self, index: &IndexView, hash: u64, tokens: u32) -> Matches {
         self.scheme.block_tokens = tokens;
         let known = Known { blocks: [hash].into(), tokens, is_complete: true, is_exact: true };
+        self.add_holders(index, &known, Vec::new);
         Matches::new(known, self.runs_in_index(index, &[fingerprint::to_bytes(hash)]), Vec::new())
     }
 
@@ -132,8 +191,8 @@ impl Candidates {
             sequences.first().map(|first| first.marks(self.scheme.block_tokens)).unwrap_or_default();
         let tokens = sequences.iter().fold(0, |sum: u32, one| sum.saturating_add(one.known.tokens)).max(1);
         let request = Request { id, tokens, marks, mark_kind, adapter: Arc::clone(&self.scheme.adapter), conversation };
-        let candidate = |replica: &Arc<Replica>| {
-            let cached = || sequences.iter().map(|one| self.cached(one, replica));
+        let candidate = |(at, replica): (usize, &Arc<Replica>)| {
+            let cached = || sequences.iter().map(|one| self.cached(one, at, replica));
             Candidate {
                 engine: Arc::clone(&replica.key),
                 role: replica.role,
@@ -142,7 +201,7 @@ impl Candidates {
                 load_tokens: cached().fold(0, |sum: u32, one| sum.saturating_add(one.load_tokens)),
             }
         };
-        (request, self.all().map(candidate).collect())
+        (request, self.all().enumerate().map(candidate).collect())
     }
 
     /// The route for a choice among the candidates of [`Candidates::describe`]. `authorization` is the client's header.
@@ -162,12 +221,13 @@ impl Candidates {
         let at = |position: usize| self.all().nth(position).cloned();
         let (replica, prefill) = (at(choice.engine).ok_or(Reason::NoEngine)?, choice.prefill.and_then(at));
         let computing = prefill.as_ref().unwrap_or(&replica);
-        let cached = sequences.iter().fold(0, |sum: u32, one| sum.saturating_add(self.cached(one, computing).tokens));
-        let in_index = first.runs.iter().map(|run| run.blocks * self.scheme.block_tokens).max().unwrap_or(0);
+        let cached_there = |sequence| self.cached(sequence, choice.prefill.unwrap_or(choice.engine), computing);
+        let cached = sequences.iter().fold(0, |sum: u32, one| sum.saturating_add(cached_there(one).tokens));
+        let in_index = first.best_blocks.saturating_mul(self.scheme.block_tokens);
         Ok(Route {
             reason: match cached {
                 0 => Reason::Load,
-                _ if self.cached(first, computing).is_in_index => Reason::CachedPrefix,
+                _ if cached_there(first).is_in_index => Reason::CachedPrefix,
                 _ => Reason::Conversation,
             },
             is_estimate: !self.is_reported(computing) || !sequences.iter().all(|one| one.known.is_exact),
@@ -183,9 +243,10 @@ impl Candidates {
         })
     }
 
-    fn cached(&self, sequence: &Matches, replica: &Replica) -> Cached {
+    /// What the candidate at a position has of a sequence.
+    fn cached(&self, sequence: &Matches, at: usize, replica: &Replica) -> Cached {
         let (size, known) = (self.scheme.block_tokens, &sequence.known);
-        let run = self.position(replica).and_then(|at| sequence.runs.get(at).copied()).unwrap_or_default();
+        let run = sequence.runs.get(at).copied().unwrap_or_default();
         let (in_index, load_tokens) = (run.blocks.saturating_mul(size), (run.load_blocks * f64::from(size)) as u32);
         let placed = sequence.placements.iter().find(|(key, _)| *key == replica.key);
         let share = placed.filter(|_| !known.is_exact || !self.is_reported(replica)).map_or(0.0, |(_, share)| *share);
@@ -197,24 +258,40 @@ impl Candidates {
 
     /// True if the index shows what a replica has cached.
     fn is_reported(&self, replica: &Replica) -> bool {
-        replica.reports == Reports::Current && self.position(replica).is_some()
+        replica.reports == Reports::Current && self.is_of_model(replica)
     }
 
-    /// Position of a replica in the model, if it is registered for it.
-    fn position(&self, replica: &Replica) -> Option<usize> {
-        let (own, position) = replica.model.as_ref()?;
-        Arc::ptr_eq(own, self.model.as_ref()?).then_some(*position)
+    /// True if a replica is registered for the model.
+    fn is_of_model(&self, replica: &Replica) -> bool {
+        replica.model.as_ref().zip(self.model.as_ref()).is_some_and(|(own, model)| Arc::ptr_eq(own, model))
     }
 
-    fn runs_in_index(&self, index: &IndexView, hashes: &[[u8; 8]]) -> Vec<InIndex> {
-        let Some(model) = self.model.as_deref() else { return Vec::new() };
-        let (scope, mut runs) = (Scope::new(model, &self.scheme.adapter), vec![Run::default(); model.positions.len()]);
-        scope
-            .for_each_match(index, hashes, |position, run| runs.get_mut(position).into_iter().for_each(|at| *at = run));
-        let with_load = |(position, run): (usize, Run)| InIndex {
-            blocks: run.blocks,
-            load_blocks: scope.load_blocks(index, position, hashes, run),
+    fn scope(&self) -> Option<Scope<'_>> {
+        Some(Scope::new(self.model.as_deref()?, &self.scheme.adapter))
+    }
+
+    /// What each candidate has of a chain, and the most blocks that any replica has.
+    fn runs_in_index(&self, index: &IndexView, hashes: &[[u8; 8]]) -> (Vec<InIndex>, u32) {
+        let Some(scope) = self.scope() else { return (Vec::new(), 0) };
+        let (runs, best): (Vec<_>, _) = scope.holders(index, hashes, |holders| {
+            let run = |replica: &Arc<Replica>| holders.get(&replica.id).filter(|_| self.is_of_model(replica));
+            (self.all().map(run).collect(), holders.iter().map(|(_, held)| held.blocks).max())
+        });
+        let with_load = |(replica, run): (&Arc<Replica>, Option<_>)| {
+            let run = run.unwrap_or_default();
+            InIndex { load_blocks: scope.load_blocks(index, &replica.id, hashes, run), blocks: run.blocks }
         };
-        runs.into_iter().enumerate().map(with_load).collect()
+        (self.all().zip(runs).map(with_load).collect(), best.unwrap_or(0))
     }
+}
+
+/// The replicas that may generate the answer, and those that may compute the prompt for them.
+fn by_phase(replicas: &[Arc<Replica>], filters: Filters) -> Result<(Replicas, Replicas), Reason> {
+    let decode = filters.candidates(replicas, Role::Decode)?;
+    let mut prefill = match decode.iter().any(|replica| replica.role == Role::Decode) {
+        true => filters.candidates(replicas, Role::Prefill).unwrap_or_default(),
+        false => Replicas::new(),
+    };
+    prefill.retain(|replica| replica.role == Role::Prefill);
+    Ok((decode, prefill))
 }

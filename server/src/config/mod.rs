@@ -3,6 +3,7 @@
 
 pub mod args;
 pub mod credentials;
+mod memory;
 pub mod node;
 pub mod parse;
 pub mod policy_file;

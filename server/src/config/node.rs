@@ -1,6 +1,6 @@
 //! Conversion of the settings to the configuration types of prefixd-raft and prefixd-index.
 
-use crate::config::Config;
+use crate::config::{Config, memory};
 use prefixd_index::RankConfig;
 use prefixd_index::command::{ClusterMeta, TenantLimits};
 use prefixd_index::policy::Strategy;
@@ -83,7 +83,7 @@ impl Config {
         ClusterMeta {
             default_ttl_us: micros(settings.default_ttl),
             max_entries: settings.max_index_entries,
-            max_bytes: settings.max_index_bytes as u64,
+            max_bytes: settings.max_index_bytes.map_or_else(memory::default_index_bytes, |bytes| bytes as u64),
             slice_entries: u32::try_from(settings.slice_entries).unwrap_or(u32::MAX),
             session_ttl_us: micros(settings.session_ttl),
             tenant_limits: TenantLimits {

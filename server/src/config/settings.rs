@@ -171,14 +171,14 @@ settings! {
         otlp_endpoint: Option<String> = "", parse::optional(parse::endpoint);
     }
     "Index" {
-        #[doc = "Time to live of entries and stats, for tenants whose policy sets none."]
+        #[doc = "Time to live of entries and stats, for tenants whose policy sets none. Entries of a registered engine don't expire while it is active."]
         default_ttl: Duration = "30m", parse::duration(ms(1)..=days(36_500));
         #[doc = "How often expired entries are removed in the background."]
         sweep_interval: Duration = "60s", parse::duration(ms(100)..=days(1));
-        #[doc = "Maximum number of entries; 0 for no limit."]
-        max_index_entries: u64 = "1000000", parse::whole(0..=MAX);
-        #[doc = "Maximum size of the index in bytes, as estimated by the metric prefixd_index_bytes; 0 for no limit."]
-        max_index_bytes: usize = "0", parse::bytes(0..=MAX);
+        #[doc = "Maximum number of entries; 0 for as many as --max-index-bytes allows."]
+        max_index_entries: u64 = "0", parse::whole(0..=MAX);
+        #[doc = "Memory for the entries of the index (the metric prefixd_index_bytes); 0 for no limit. The lowest value of all nodes counts. Default: 40% of the memory limit of the cgroup, or of the machine's memory."]
+        max_index_bytes: Option<usize> = "", parse::optional(parse::bytes(0..=MAX));
         #[doc = "Maximum number of entries of a tenant for each prefix of its quota; 0 for no limit. Tenants without a quota have no such limit."]
         tenant_entries_per_prefix: u64 = "64", parse::whole(0..=1_000_000);
         #[doc = "Maximum number of replicas of a tenant, counted once for each model; further ones are ignored. 0 for no limit."]
@@ -303,19 +303,19 @@ settings! {
         max_lag: u64 = prefixd_raft::Limits::default().max_lag_entries, parse::whole(1..=MAX);
         #[doc = "A node without contact with the leader for this long is not ready, if other nodes have contact with it."]
         max_staleness: Duration = "60s", parse::duration(ms(100)..=days(1));
-        #[doc = "A registered engine whose sidecar is silent for this long is not recommended until it reports again; 0 for no timeout. The leader's value counts."]
+        #[doc = "A registered engine whose sidecar is silent for this long is not recommended until it reports again; 0 for --default-ttl. The leader's value counts."]
         replica_timeout: Duration = "30s", parse::duration(ms(0)..=days(1));
         #[doc = "Maximum bytes of updates that are combined into one log entry."]
         entry_bytes: usize = "1MiB", parse::bytes(4 << 10..=16 << 20);
         #[doc = "Maximum bytes of updates waiting in this node; further ones get RESOURCE_EXHAUSTED."]
         queue_bytes: usize = "64MiB", parse::bytes(1 << 20..=16 << 30);
-        #[doc = "Take a snapshot after this many log entries."]
-        snapshot_log_entries: u64 = "20000", parse::whole(10..=1_000_000_000);
+        #[doc = "Also take a snapshot after this many log entries. By default one is taken when the log is as large as the last one, and at least 128MiB."]
+        snapshot_log_entries: Option<u64> = "", parse::optional(parse::whole(10..=1_000_000_000));
         #[doc = "Log entries to keep from before a snapshot, so that a node that was down briefly doesn't need the snapshot."]
         keep_log_entries: u64 = "5000", parse::whole(0..=1_000_000_000);
         #[doc = "Minimum free disk space. Below it, this node rejects writes but still answers lookups; 0 for no minimum. Default: the size of one snapshot plus 128MiB."]
         disk_reserve_bytes: Option<usize> = "", parse::optional(parse::bytes(0..=MAX));
-        #[doc = "Maximum number of entries that may change while a snapshot is taken; above it, the snapshot is aborted and retried."]
+        #[doc = "Maximum number of entries that may change while a snapshot is taken, unless half of all entries are more; above it, the snapshot is aborted and retried."]
         snapshot_preimage_entries: u64 = "1000000", parse::whole(1_000..=1_000_000_000);
     }
 }

@@ -29,14 +29,16 @@ fn defaults_are_valid_and_match_the_contract() {
     let config = resolve("").unwrap();
     let k = &config.settings;
     assert_eq!(k.default_ttl.as_secs(), 1_800);
-    assert_eq!((k.sweep_interval.as_secs(), k.max_index_entries), (60, 1_000_000));
+    assert_eq!((k.sweep_interval.as_secs(), k.max_index_entries), (60, 0));
     assert_eq!((k.pressure_weight, k.slo_tight_ttft_ms, k.slo_tight_bias), (1.0, 200, 1.0));
     assert_eq!((k.tenant_hot_min_hit_rate, k.tenant_hot_max_age.as_secs()), (0.1, 300));
     assert_eq!((k.minimum_matched_tokens, k.routing_floor_score, k.minimum_prefix_tokens), (64, 0.1, 0));
     assert_eq!((k.affinity_routing, k.chain_matching, k.require_chain, k.tenant_hot), (true, true, false, true));
     assert_eq!((k.engine_block_size, k.max_token_ids, k.max_message_bytes), (16, 1_048_576, 8 << 20));
     assert_eq!((config.bootstrap, config.node_name.as_str()), (BootstrapMode::Solo, "prefixd"));
-    assert_eq!(config.node().meta, prefixd_index::command::ClusterMeta::default());
+    let max_bytes = config.node().meta.max_bytes;
+    assert!(max_bytes > 0, "the default follows the memory");
+    assert_eq!(config.node().meta, prefixd_index::command::ClusterMeta { max_bytes, ..Default::default() });
     assert_eq!(config.rank(), prefixd_index::RankConfig::default());
 }
 

@@ -4,9 +4,9 @@ use crate::follow::peer_calls::PeerCalls;
 use crate::follow::turn::Stage;
 use crate::grpc::GrpcContext;
 use parking_lot::Mutex;
-use prefixd_proto::engine::report_response::Result as ReportResult;
 use prefixd_proto::engine::{
-    FindAncestorsRequest, FindAncestorsResponse, HeartbeatRequest, RegisterRequest, RegisterResponse, ReportRequest,
+    FindAncestorsRequest, FindAncestorsResponse, HeartbeatRequest, HeartbeatResponse, RegisterRequest,
+    RegisterResponse, ReportRequest, ReportResponse,
 };
 use prefixd_sidecar::reporter::Identity;
 use prefixd_sidecar::{CallError, Cluster};
@@ -59,12 +59,12 @@ impl Cluster for OwnReports {
         response.map_err(call_error)
     }
 
-    async fn report(&self, request: ReportRequest) -> Result<ReportResult, CallError> {
+    async fn report(&self, request: ReportRequest) -> Result<ReportResponse, CallError> {
         self.context.engine_report(request).await.map_err(call_error)
     }
 
-    async fn heartbeat(&self, request: HeartbeatRequest) -> bool {
-        self.context.engine_heartbeat(request).unwrap_or(true)
+    async fn heartbeat(&self, request: HeartbeatRequest) -> Option<HeartbeatResponse> {
+        self.context.engine_heartbeat(request).ok()
     }
 
     async fn find_ancestors(&self, request: FindAncestorsRequest) -> Vec<FindAncestorsResponse> {

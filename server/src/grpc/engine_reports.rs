@@ -34,8 +34,7 @@ impl EngineReports for EngineReportsService {
     async fn report(&self, request: Request<wire::ReportRequest>) -> Result<Response<wire::ReportResponse>, Status> {
         let tenant = request.get_ref().update.as_ref().map_or("", |update| &update.tenant_id);
         authorize(&self.0, &request, tenant, Right::Report)?;
-        let result = self.0.engine_report(request.into_inner()).await?;
-        Ok(Response::new(wire::ReportResponse { result: result as i32 }))
+        self.0.engine_report(request.into_inner()).await.map(Response::new)
     }
 
     async fn heartbeat(
@@ -43,8 +42,7 @@ impl EngineReports for EngineReportsService {
         request: Request<wire::HeartbeatRequest>,
     ) -> Result<Response<wire::HeartbeatResponse>, Status> {
         authorize(&self.0, &request, &request.get_ref().tenant_id, Right::Report)?;
-        let needs_report = self.0.engine_heartbeat(request.into_inner())?;
-        Ok(Response::new(wire::HeartbeatResponse { needs_report }))
+        self.0.engine_heartbeat(request.into_inner()).map(Response::new)
     }
 
     async fn find_ancestors(
@@ -65,7 +63,8 @@ impl GrpcContext {
         message: wire::RegisterRequest,
     ) -> Result<wire::RegisterResponse, Status> {
         self.check_not_stopping()?;
-        let registration = engines::registration(message).map_err(Status::invalid_argument)?;
+        let cluster_id = self.node.cluster_id().ok_or_else(|| Status::unavailable("this node is in no cluster yet"))?;
+        let registration = engines::registration(message, cluster_id).map_err(Status::invalid_argument)?;
         // A replica without an address is found by lookups, but is in no pool.
         if !registration.info.address.is_empty() {
             let checked = self.router.pools().config().networks.check(&registration.info.address);
@@ -78,7 +77,7 @@ impl GrpcContext {
         match view.engine(&id) {
             Some(summary) if summary.engine.registration.number == number => Ok(wire::RegisterResponse {
                 epoch: summary.engine.epoch,
-                ttl_ms: view.ttl_us(&id.tenant) / 1_000,
+                period: self.period(),
                 conflict: summary.conflict.unwrap_or_default(),
             }),
             Some(_) => Err(Status::aborted("another sidecar registered the same replica id at the same time")),
@@ -86,16 +85,24 @@ impl GrpcContext {
         }
     }
 
-    /// Returns true if the sidecar should send a report.
-    pub(crate) fn engine_heartbeat(&self, heartbeat: wire::HeartbeatRequest) -> Result<bool, Status> {
+    pub(crate) fn engine_heartbeat(
+        &self,
+        heartbeat: wire::HeartbeatRequest,
+    ) -> Result<wire::HeartbeatResponse, Status> {
         self.check_not_stopping()?;
         self.metrics.ingest.update();
         let needs_report = self.needs_report(&engines::heartbeat(&heartbeat, 0).0, heartbeat.epoch);
         self.router.live().record_heartbeat(heartbeat);
-        Ok(needs_report)
+        Ok(wire::HeartbeatResponse { needs_report, period: self.period() })
     }
 
-    pub(crate) async fn engine_report(&self, message: wire::ReportRequest) -> Result<ReportResult, Status> {
+    pub(crate) async fn engine_report(&self, message: wire::ReportRequest) -> Result<wire::ReportResponse, Status> {
+        let has_period = message.period > 0;
+        let result = self.submit_report(message).await?.into();
+        Ok(wire::ReportResponse { result, period: if has_period { self.period() } else { 0 } })
+    }
+
+    async fn submit_report(&self, message: wire::ReportRequest) -> Result<ReportResult, Status> {
         self.check_not_stopping()?;
         self.metrics.ingest.update();
         let mut drops = DropCounts::default();
@@ -112,7 +119,7 @@ impl GrpcContext {
         }
         let submitted = self.node.submit(vec![Delta::Engine(Box::new(report))]).await;
         submitted.map_err(|error| self.submit_status(error))?;
-        Ok(match self.node.view().engine(&id).map(|summary| summary.engine.epoch) {
+        Ok(match self.epoch(&id) {
             Some(current) if current == epoch => ReportResult::Accepted,
             Some(current) if current > epoch => ReportResult::Replaced,
             _ => ReportResult::NotRegistered,
@@ -121,7 +128,20 @@ impl GrpcContext {
 
     /// True if a report must be logged even without changes. If this node is cut off, that makes the sidecar try another.
     fn needs_report(&self, id: &ReplicaId, epoch: u64) -> bool {
-        self.health.sample().stale_ms() > MAX_STALE_MS || self.node.view().needs_report(id, epoch, self.node.now_us())
+        self.health.sample().stale_ms() > MAX_STALE_MS
+            || self.epoch(id).is_none()
+            || self.node.view().needs_report(id, epoch)
+    }
+
+    /// Epoch of a replica, if it was registered in this cluster. One that was restored or recovered may lack reports,
+    /// and gets all blocks again with a new registration.
+    fn epoch(&self, id: &ReplicaId) -> Option<u64> {
+        let (epoch, cluster_id) = self.node.view().epoch(id)?;
+        (Some(cluster_id) == self.node.cluster_id()).then_some(epoch)
+    }
+
+    fn period(&self) -> u64 {
+        self.node.view().status().period.start_us
     }
 
     /// True if this node has caught up with the log, and has recently heard of a leader.

@@ -90,6 +90,8 @@ fn storage(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, figures: &N
     gauge(encoder, "prefixd_storage_log_bytes", "Size of the log on disk", status.log_bytes as f64)?;
     let bytes = status.snapshot_bytes as f64;
     gauge(encoder, "prefixd_storage_snapshot_bytes", "Size of the newest snapshot on disk", bytes)?;
+    let growth = "Log after the newest snapshot, as a share of the size at which the next one is taken";
+    gauge(encoder, "prefixd_storage_log_growth_ratio", growth, status.log_growth)?;
     let age = status.snapshot_age_seconds.map(|seconds| ([], seconds as f64));
     gauges(encoder, "prefixd_storage_snapshot_age_seconds", "Age of the newest snapshot", age)?;
     let free = status.disk_free_bytes as f64;
@@ -134,11 +136,12 @@ fn clock(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt::Resul
 
 fn index(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, published: &IndexStatus) -> fmt::Result {
     let totals = &published.totals;
-    let per_entry = if totals.entries == 0 { 0.0 } else { totals.bytes as f64 / totals.entries as f64 };
+    let per_entry = if totals.entries == 0 { 0.0 } else { published.bytes as f64 / totals.entries as f64 };
     gauge(encoder, "prefixd_index_entries", "Entries in the index", totals.entries as f64)?;
     gauge(encoder, "prefixd_index_prefixes", "Distinct prefixes in the index", totals.prefixes as f64)?;
-    gauge(encoder, "prefixd_index_bytes", "Estimated size of the index", totals.bytes as f64)?;
-    gauge(encoder, "prefixd_index_bytes_per_entry", "Estimated size per entry", per_entry)?;
+    gauge(encoder, "prefixd_index_bytes", "Memory of the entries", published.bytes as f64)?;
+    gauge(encoder, "prefixd_index_max_entries", "Cap on the entries; 0 for no limit", status.max_entries as f64)?;
+    gauge(encoder, "prefixd_index_bytes_per_entry", "Memory of an entry", per_entry)?;
     let dead = totals.dead_entries as f64;
     gauge(encoder, "prefixd_index_dead_entries", "Entries of cleared replicas that are not removed yet", dead)?;
     gauge(encoder, "prefixd_index_stats_rows", "Replicas with stats", totals.stats_rows as f64)?;

@@ -9,7 +9,7 @@ use crate::startup::listeners::FrontListeners;
 use crate::trace_context::trace_proxy;
 use futures::FutureExt;
 use prefixd_net::certificates::PortCertificates;
-use prefixd_net::http_server::{self, HttpLimits, Timeouts};
+use prefixd_net::http_server::{self, Timeouts};
 use prefixd_net::port_runtime::PortRuntime;
 use prefixd_net::tls::{self, ConnectionLimiter, PortTls};
 use prefixd_net::{ALPN_GRPC, Identity, server_config};
@@ -213,13 +213,16 @@ pub(crate) async fn start(
             servers.spawn_on(server.map(|()| drop(proxying)).map(Ok), runtime);
         }
     }
-    if let (Some(listener), Some(runtime)) = (route, runtimes.first()) {
+    if let Some(listener) = route {
         let routes = route::routes(Arc::clone(router), tenant, authorize, timeout);
-        // The limits of the public HTTP port close old connections in favor of new ones; clients of these ports keep theirs.
-        let limits = HttpLimits { connections: ConnectionLimiter::new(max_connections), timeout };
-        let (tls, draining) = (tls.clone(), draining.clone());
-        let server = async move { Ok(http_server::serve(listener, tls, routes, limits, draining).await?) };
-        servers.spawn_on(server, runtime.handle());
+        let incoming = tls::incoming_balanced(listener, tls, ConnectionLimiter::new(max_connections), &handles)?;
+        for (incoming, runtime) in incoming.into_iter().zip(&handles) {
+            let timeouts = Timeouts { read: timeout, write: timeout };
+            servers.spawn_on(
+                http_server::serve_incoming(incoming, routes.clone(), timeouts, draining.clone()).map(Ok),
+                runtime,
+            );
+        }
     }
     Ok(runtimes)
 }

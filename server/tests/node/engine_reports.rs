@@ -34,7 +34,7 @@ impl Sidecar {
     async fn register(server: &Server, registration_id: u64, new_cache: bool) -> Self {
         let mut client = EngineReportsClient::new(server.channel().await);
         let response = client.register(registration(registration_id, new_cache)).await.unwrap().into_inner();
-        assert_eq!(response.ttl_ms, 1_800_000);
+        assert!(response.period > 0);
         Self { client, epoch: response.epoch, sequence: 0 }
     }
 
@@ -220,5 +220,21 @@ async fn conflicts_and_invalid_registrations_are_named() {
     }
     let status = sidecar.client.report(api::ReportRequest::default()).await.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_new_engine_takes_the_place_of_one_that_has_left() {
+    let server = Server::start_with(&[("tenant_max_replicas", "1")]).await;
+    let mut first = Sidecar::register(&server, 1, true).await;
+    first.report(&["a"], &[]).await;
+    let mut other = registration(2, true);
+    other.replica.as_mut().unwrap().replica_id = "r2".into();
+    assert_eq!(first.client.register(other.clone()).await.unwrap_err().code(), Code::ResourceExhausted);
+    let leaving = api::ReportRequest { leaving: true, ..first.next(&[], &[]) };
+    first.send(leaving).await;
+    first.client.register(other).await.unwrap();
+    assert_eq!(state(&server).await.unwrap().replica_id, "r2");
+    assert_eq!(first.report(&["b"], &[]).await, ReportResult::NotRegistered);
     server.stop().await;
 }

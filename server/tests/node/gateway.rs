@@ -404,3 +404,47 @@ async fn chooses_separate_engines_for_prefill_and_decode() {
     assert_eq!((&*short.prefill_replica_id, &*short.decode_replica_id), ("d", "d"), "little to compute: {short:?}");
     server.stop().await;
 }
+
+#[tokio::test]
+async fn a_sample_of_a_large_pool_has_the_engine_with_the_prompt() {
+    let (server, [a, _]) = start(&[]).await;
+    let prompt = |number: u32| TOKENS.take(8).chain(1_000 * number..1_000 * number + 401).collect::<Vec<_>>();
+    let mut addresses = Vec::new();
+    for _ in 0..=200 {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        addresses.push(listener.local_addr().unwrap().to_string());
+        tokio::spawn(axum::serve(listener, axum::Router::new().fallback(async || "")).into_future());
+    }
+    let (address, server_ref) = (|number: u32| addresses[number as usize].clone(), &server);
+    let add = |number| async move {
+        register(server_ref, engine(&format!("e{number}"), &address(number)), &prompt(number)).await
+    };
+    futures::future::join_all((1..=200).map(add)).await;
+    let endpoint =
+        async |tokens: Vec<u32>| route(&server, &json!({"model": "m", "prompt": tokens})).await["endpoint"].clone();
+    let is_known = async || server.get("/metrics").await.1.matches("prefixd_replica_queued_tokens{").count() == 202;
+    wait_until("all engines are in the pool", is_known).await;
+    for number in 1..=200 {
+        assert_eq!(endpoint(prompt(number)).await, address(number));
+    }
+    assert_eq!(endpoint(TOKENS.collect()).await, a);
+    let first = endpoint(prompt(900)).await;
+    assert_eq!(endpoint(prompt(900)).await, first, "the prompt is in flight there");
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn an_index_at_its_memory_limit_says_what_to_change() {
+    let (server, _) = start(&[("max_index_bytes", "256KiB")]).await;
+    let long: Vec<u32> = (1_000..200_000).collect();
+    for (name, tokens) in ["c", "d", "e", "f"].into_iter().zip(long.chunks(20_000)) {
+        register(&server, engine(name, "127.0.0.1:9"), tokens).await;
+    }
+    wait_until("the index fits", async || server.metric("prefixd_index_bytes").await.unwrap() <= 262_144.0).await;
+    assert!(server.metric("prefixd_index_entries").await.unwrap() > 5_000.0);
+    let node = tonic::transport::Endpoint::from_shared(format!("http://{}", server.bound.node)).unwrap();
+    let mut admin = AdminClient::new(node.connect().await.unwrap());
+    let warnings = admin.status(StatusRequest::default()).await.unwrap().into_inner().warnings;
+    assert!(warnings[0].contains("the index is full") && warnings[0].contains("--max-index-bytes"), "{warnings:?}");
+    server.stop().await;
+}

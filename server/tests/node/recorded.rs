@@ -13,7 +13,7 @@ use flate2::read::GzDecoder;
 use prefixd_net::engine_metrics::Metrics;
 use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
 use prefixd_sidecar::decode::decode;
-use prefixd_sidecar::reporter::{Identity, Reporter, Step};
+use prefixd_sidecar::reporter::{Identity, REPORT_INTERVAL, Reporter, Step};
 use prefixd_sidecar::subscription::{Position, Update};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader};
@@ -38,11 +38,11 @@ async fn render(State(case): State<Arc<Value>>, uri: Uri, body: bytes::Bytes) ->
 /// Sends everything that a reporter has to say.
 async fn flush(server: &Server, reporter: &mut Reporter, now: &mut Instant) {
     let mut client = EngineReportsClient::new(server.channel().await);
-    *now += Duration::from_millis(20);
+    *now += REPORT_INTERVAL;
     loop {
         match reporter.next(*now) {
             Step::Register(request) => {
-                reporter.registered(client.register(*request).await.unwrap().get_ref(), *now);
+                reporter.registered(client.register(*request).await.unwrap().get_ref());
                 tokio::time::sleep(POOL_REFRESH).await;
             }
             Step::Report(report) => _ = client.report(*report).await.unwrap(),

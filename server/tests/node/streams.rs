@@ -31,7 +31,7 @@ async fn streams_events_of_one_tenant_and_continues_after_any() {
     let start = events.metadata().get("x-prefixd-applied-index").unwrap().to_str().unwrap().parse().unwrap();
     let mut events = events.into_inner();
     report(&server, vec![wire::CacheStateUpdate { tenant_id: "other".into(), ..update("x", 100) }]).await;
-    report(&server, vec![update("b", 100), update("a", 100)]).await;
+    report(&server, vec![update("a", 100), update("b", 100)]).await;
     let evicted = wire::CacheEvent {
         r#type: Type::PrefixEvicted as i32,
         replica_id: "r1".into(),

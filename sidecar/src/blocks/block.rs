@@ -40,8 +40,8 @@ pub(super) struct Block {
     pub(super) reported: Tier,
     /// Flags, see below.
     flags: u8,
-    /// Time of the last report, in units of the caller.
-    pub(super) reported_at: u8,
+    /// Period of the last report.
+    pub(super) period: u8,
 }
 
 /// The block is in the queue of changes.
@@ -56,6 +56,8 @@ pub(super) const FREE: u8 = 8;
 pub(super) const INFERRED: u8 = 16;
 /// No block of the engine, but an entry that tells the index about a hybrid model.
 pub(super) const SYNTHETIC: u8 = 32;
+/// The block is to be reported again, because a later one is reported in a new period.
+pub(super) const REPEATED: u8 = 64;
 
 impl Block {
     pub(super) fn new(name: u64, fingerprint: u64, parent: Slot, end_tokens: u32, adapter: u16) -> Self {
@@ -73,7 +75,7 @@ impl Block {
             other_media: 0,
             reported: 0,
             flags: 0,
-            reported_at: 0,
+            period: 0,
         }
     }
 

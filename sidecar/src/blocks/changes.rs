@@ -1,6 +1,6 @@
 //! The net changes since the last report.
 
-use super::block::{CHANGED, NO_SLOT, Tier};
+use super::block::{CHANGED, NO_SLOT, REPEATED, Slot, Tier};
 use super::{BlockMap, slot_of};
 
 /// Changes of an engine's cache. Each prefix is in it once, with its last state.
@@ -10,7 +10,7 @@ pub struct Changes {
     pub cleared: bool,
     /// Prefixes that no storage has any more, with their adapters.
     pub removed: Vec<(u16, u64)>,
-    /// Blocks that are new, or are in another tier now.
+    /// Blocks that are new or in another tier now, and the blocks before them that weren't reported in this period.
     pub stored: Vec<Chain>,
 }
 
@@ -45,20 +45,27 @@ impl BlockMap {
         self.changed.len() + usize::from(self.cleared)
     }
 
-    /// Returns the changes since the last call, the earliest first, until they take about `max_bytes` in a report. `now` is for
-    /// [`BlockMap::renew`].
-    pub fn take_changes(&mut self, max_bytes: usize, now: u8) -> Changes {
+    /// Starts a new [period](prefixd_index::period).
+    pub fn start_period(&mut self) {
+        self.period = self.period.wrapping_add(1);
+    }
+
+    /// Returns the changes since the last call, the earliest first, until they take about `max_bytes` in a report.
+    pub fn take_changes(&mut self, max_bytes: usize) -> Changes {
         let mut changes = Changes { cleared: std::mem::take(&mut self.cleared), ..Changes::default() };
         let mut bytes = 0;
         let mut last_stored = NO_SLOT;
         while bytes < max_bytes
             && let Some(slot) = self.changed.pop_front()
         {
+            if self.queue_ancestors(slot) {
+                continue;
+            }
             let block = &mut self.blocks[slot as usize];
             block.unset(CHANGED);
             let (tier, adapter) = (block.tier(), block.adapter);
-            if tier != block.reported {
-                (block.reported, block.reported_at) = (tier, now);
+            if block.unset(REPEATED) && tier > 0 || tier != block.reported {
+                (block.reported, block.period) = (tier, self.period);
                 if tier == 0 {
                     changes.removed.push((adapter, block.fingerprint));
                 } else {
@@ -80,6 +87,30 @@ impl BlockMap {
             self.forget(slot);
         }
         changes
+    }
+
+    /// If a new block follows some of an earlier period, queues these and the block to be reported next, and returns true.
+    fn queue_ancestors(&mut self, slot: Slot) -> bool {
+        let block = &self.blocks[slot as usize];
+        if block.tier() == 0 || block.tier() == block.reported && !block.has(REPEATED) {
+            return false;
+        }
+        let (mut parent, mut is_queued) = (block.parent, false);
+        while let Some(block) = self.blocks.get_mut(parent as usize)
+            && block.period != self.period
+            && block.tier() > 0
+            && block.set(REPEATED)
+        {
+            // One that has changed is in the queue already.
+            if block.set(CHANGED) {
+                if !std::mem::replace(&mut is_queued, true) {
+                    self.changed.push_front(slot);
+                }
+                self.changed.push_front(parent);
+            }
+            parent = block.parent;
+        }
+        is_queued
     }
 
     /// Makes the next changes contain everything that is held, because the index has nothing of the engine.

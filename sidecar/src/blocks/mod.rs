@@ -14,7 +14,6 @@ mod changes;
 mod chunks;
 mod hybrid;
 mod orphans;
-mod renewal;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -73,7 +72,8 @@ pub struct BlockMap {
     unheld: VecDeque<Slot>,
     /// Number of blocks with the flag [`LOST`].
     lost: usize,
-    renewal_cursor: usize,
+    /// Number of the current period, which wraps around.
+    period: u8,
     #[serde(skip)]
     drops: DropCounts,
     /// Digests of the blocks by slot, if prefix hashes are those of SGLang's router.
@@ -112,7 +112,7 @@ impl BlockMap {
         self.held
     }
 
-    /// Number of blocks that [`BlockMap::renew`] visits in a whole round.
+    /// Number of blocks that the map has room for.
     pub fn slots(&self) -> usize {
         self.blocks.len()
     }
@@ -170,7 +170,7 @@ impl BlockMap {
         self.unheld.clear();
         self.hybrid.clear();
         (self.aliases, self.orphans) = Default::default();
-        (self.held, self.lost, self.renewal_cursor) = (0, 0, 0);
+        (self.held, self.lost) = (0, 0);
         self.cleared = true;
     }
 

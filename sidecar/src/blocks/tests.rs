@@ -30,7 +30,7 @@ impl Run {
     }
 
     fn report(&mut self) {
-        let changes = self.map.take_changes(usize::MAX, 0);
+        let changes = self.map.take_changes(usize::MAX);
         if changes.cleared {
             self.index.clear();
         }

@@ -1,8 +1,5 @@
 use super::*;
 use crate::decode::{Attention, Batch, Event, Removed, Stored};
-use std::collections::{BTreeMap, BTreeSet};
-
-const TIME_TO_LIVE: Duration = Duration::from_secs(1800);
 
 /// A reporter, and the time.
 struct Run {
@@ -29,19 +26,15 @@ impl Run {
     /// Answers a registration, which must be the next call.
     fn register(&mut self) -> RegisterRequest {
         let Step::Register(request) = self.reporter.next(self.now) else { panic!("no registration") };
-        let ttl_ms = u64::try_from(TIME_TO_LIVE.as_millis()).unwrap();
-        self.reporter.registered(&RegisterResponse { epoch: 1, ttl_ms, ..Default::default() }, self.now);
+        self.reporter.registered(&RegisterResponse { epoch: 1, period: 1, ..Default::default() });
         *request
     }
 
-    /// Takes the next report, at the time when it is due, and accepts it.
+    /// Takes the next report, at the time when it is due.
     fn report(&mut self) -> ReportRequest {
         loop {
             match self.reporter.next(self.now) {
-                Step::Report(report) => {
-                    self.reporter.accepted(self.now);
-                    return *report;
-                }
+                Step::Report(report) => return *report,
                 Step::Wait(Some(until)) => self.now = until,
                 step => panic!("no report: {step:?}"),
             }
@@ -126,9 +119,9 @@ fn heartbeats_tell_how_long_a_report_is_unanswered() {
     run.report();
     let delay_ms = |run: &Run| run.reporter.heartbeat(None, run.now).map(|heartbeat| heartbeat.report_delay_ms);
     run.now += Duration::from_secs(2);
-    assert!(matches!(run.reporter.next(run.now), Step::Wait(Some(_))));
+    assert_eq!(run.reporter.next(run.now), Step::Wait(None), "an idle engine reports nothing");
     assert_eq!(delay_ms(&run), Some(0));
-    run.reporter.needs_report(run.now);
+    run.reporter.needs_report();
     assert!(matches!(run.reporter.next(run.now), Step::Report(_)));
     run.now += Duration::from_secs(3);
     assert_eq!(delay_ms(&run), Some(3_000));
@@ -137,54 +130,25 @@ fn heartbeats_tell_how_long_a_report_is_unanswered() {
 }
 
 #[test]
-fn everything_is_sent_again_after_entries_may_have_expired() {
+fn a_prompt_is_reported_from_its_beginning_once_in_each_period() {
     let mut run = Run::new();
     run.update(&Update::Current);
     run.register();
-    run.events(vec![store(1, 3, None)]);
-    assert_eq!(hashes(&run.report()).len(), 3);
-    run.now += TIME_TO_LIVE / 2;
-    assert!(run.register().new_cache);
-    assert_eq!(hashes(&run.report()).len(), 3);
-}
-
-#[test]
-fn all_blocks_are_renewed_in_time_and_evenly() {
-    const CHAINS: u64 = 200;
-    const BLOCKS: u64 = 50;
-    let mut run = Run::new();
-    run.update(&Update::Current);
-    run.register();
-    // All prompts begin with the same blocks.
-    run.events(vec![store(1, 10, None)]);
-    run.events((1..=CHAINS).map(|chain| store(chain * 1000, BLOCKS, Some(10))).collect());
-    let total = run.reporter.map().held();
-    let mut reported_at: BTreeMap<Bytes, Instant> = BTreeMap::new();
-    let began = run.now;
-    let (mut sent, mut largest, mut whole, mut reports) = (0, 0, 0, 0);
-    while run.now < began + TIME_TO_LIVE * 3 {
-        let report = run.report();
-        let hashes = hashes(&report);
-        if reported_at.len() == total {
-            reports += 1;
-            sent += hashes.len();
-            largest = largest.max(hashes.len());
-            whole += report.update.unwrap().prefixes.iter().map(|entry| entry.block_hashes.len()).sum::<usize>();
-        }
-        hashes.into_iter().for_each(|hash| _ = reported_at.insert(hash, run.now));
-        if reported_at.len() == total {
-            let oldest = reported_at.values().min().unwrap();
-            assert!(run.now - *oldest < TIME_TO_LIVE / 2, "a block was not renewed for {:?}", run.now - *oldest);
-        }
-    }
-    assert_eq!(reported_at.len(), total);
-    // Each block is due eight times in three times to live.
-    assert!(sent < total * 10, "{sent} blocks were sent again");
-    assert!(whole > 0, "no chain was whole");
-    assert!(largest < total / 5, "{largest} blocks in one report");
-    assert!(reports <= 3 * 16 + 2, "{reports} reports of an idle engine");
-    let distinct: BTreeSet<&Bytes> = reported_at.keys().collect();
-    assert_eq!(distinct.len(), total);
+    run.events(vec![store(1, 3, None), store(10, 2, Some(2)), store(20, 5, None)]);
+    run.report();
+    run.events(vec![store(4, 1, Some(3))]);
+    assert_eq!(hashes(&run.report()).len(), 1);
+    run.reporter.set_period(7);
+    run.events(vec![store(5, 1, Some(4))]);
+    let report = run.report();
+    assert_eq!(
+        (report.period, hashes(&report).len(), report.update.unwrap().prefixes[0].block_hashes.len()),
+        (7, 5, 5)
+    );
+    run.reporter.set_period(1);
+    run.events(vec![store(6, 1, Some(5)), store(12, 1, Some(11))]);
+    let report = run.report();
+    assert_eq!((report.period, hashes(&report).len()), (7, 4), "blocks 6, 10, 11 and 12");
 }
 
 #[test]

@@ -154,8 +154,10 @@ async fn an_invalid_report_does_not_block_later_ones() {
     let url = serve_http(sockets, true).await;
     let (cluster, server) = Cluster::start().await;
     cluster.0.lock().unwrap().invalid_sequence = Some(1);
-    let _engine = publish_events(sockets).await;
+    let mut engine = publish_events(sockets).await;
     let sidecar = Sidecar::start(&url, server);
+    wait_for("the invalid report", &cluster, |_| cluster.0.lock().unwrap().invalid_sequence.is_none()).await;
+    engine.store(None, &[1], &[1, 2, 3, 4]).await;
     wait_for("the report after the invalid one", &cluster, |replica| replica.reports > 0).await;
     sidecar.stop().await;
 }

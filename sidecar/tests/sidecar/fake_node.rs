@@ -75,7 +75,7 @@ impl EngineReports for Cluster {
         replica.sequence = 0;
         replica.is_new_cache = request.new_cache;
         replica.registration = request;
-        Ok(Response::new(RegisterResponse { epoch: replica.epoch, ttl_ms: 60_000, ..Default::default() }))
+        Ok(Response::new(RegisterResponse { epoch: replica.epoch, period: 1, ..Default::default() }))
     }
 
     async fn report(&self, request: Request<ReportRequest>) -> Result<Response<ReportResponse>, Status> {
@@ -84,10 +84,10 @@ impl EngineReports for Cluster {
         if state.is_down {
             return Err(Status::unavailable("no leader"));
         }
-        if state.invalid_sequence == Some(request.sequence) {
+        if state.invalid_sequence.take_if(|sequence| *sequence == request.sequence).is_some() {
             return Err(Status::invalid_argument("a hash is too long"));
         }
-        let answer = |result: ReportResult| Ok(Response::new(ReportResponse { result: result.into() }));
+        let answer = |result: ReportResult| Ok(Response::new(ReportResponse { result: result.into(), period: 1 }));
         let update = request.update.unwrap();
         let Some(replica) = state.replicas.get_mut(&update.replica_id) else {
             return answer(ReportResult::NotRegistered);
@@ -117,7 +117,7 @@ impl EngineReports for Cluster {
     async fn heartbeat(&self, request: Request<HeartbeatRequest>) -> Result<Response<HeartbeatResponse>, Status> {
         let (request, state) = (request.into_inner(), self.0.lock().unwrap());
         let is_known = state.replicas.get(&request.replica_id).is_some_and(|replica| replica.epoch == request.epoch);
-        Ok(Response::new(HeartbeatResponse { needs_report: state.is_down || !is_known }))
+        Ok(Response::new(HeartbeatResponse { needs_report: state.is_down || !is_known, period: 1 }))
     }
 
     async fn find_ancestors(

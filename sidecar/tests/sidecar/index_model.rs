@@ -10,7 +10,7 @@ pub struct Index(pub BTreeMap<(String, u64), u8>);
 impl Index {
     /// Applies everything that waits in the map.
     pub fn take_all(&mut self, map: &mut BlockMap) {
-        let changes = map.take_changes(usize::MAX, 0);
+        let changes = map.take_changes(usize::MAX);
         self.apply(&changes, map);
     }
 

@@ -26,12 +26,12 @@ impl Node {
     }
 
     pub fn register(&mut self, request: RegisterRequest) -> RegisterResponse {
-        let registration = engines::registration(request).unwrap();
+        let registration = engines::registration(request, 1).unwrap();
         let id = registration.id.clone();
         self.apply(Command::RegisterEngine(Box::new(registration)));
         let view = self.index.view();
         let epoch = view.engine(&id).unwrap().engine.epoch;
-        RegisterResponse { epoch, ttl_ms: view.ttl_us(&id.tenant) / 1_000, ..RegisterResponse::default() }
+        RegisterResponse { epoch, period: view.status().period.start_us, ..RegisterResponse::default() }
     }
 
     pub fn report(&mut self, request: ReportRequest) -> ReportResult {

@@ -184,7 +184,7 @@ fn run(seed: u64) {
         }
         engine.events.drain(..).for_each(|event| map.apply(&event));
         let limit = engine.random.random_range(0..640);
-        let changes = map.take_changes(limit, 0);
+        let changes = map.take_changes(limit);
         index.apply(&changes, &map);
         if step % 7 == 0 {
             index.take_all(&mut map);
@@ -227,12 +227,12 @@ impl Sidecar {
         match self.reporter.next(self.now) {
             Step::Register(request) => {
                 let response = self.node.register(*request);
-                self.reporter.registered(&response, self.now);
+                self.reporter.registered(&response);
             }
             Step::Report(report) => {
                 self.sent.push((*report).clone());
                 match self.node.report(*report) {
-                    ReportResult::Accepted => self.reporter.accepted(self.now),
+                    ReportResult::Accepted => self.reporter.set_period(self.sent.len() as u64 / 5),
                     result => panic!("{result:?}"),
                 }
                 if random.random_bool(0.2) {

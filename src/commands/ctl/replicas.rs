@@ -11,6 +11,9 @@ use std::fmt::{Display, Write};
 use tonic::Status;
 use tonic::transport::Channel;
 
+/// Time for which an engine that has left is in the table, in microseconds.
+const LEAVING_SHOWN_US: i64 = 60_000_000;
+
 /// The replicas of each tenant and model.
 type Lists = Vec<(TenantModel, ListReplicasResponse)>;
 
@@ -65,7 +68,11 @@ pub(super) fn text(lists: &Lists) -> String {
 
 /// Formats a list as a table; unknown values are dashes.
 fn table(list: &ListReplicasResponse) -> String {
-    let rows = rows(list);
+    let mut rows = rows(list);
+    let has_left = |replica: &RegisteredReplica| {
+        replica.state() == State::Leaving && list.time_us - replica.last_report_us > LEAVING_SHOWN_US
+    };
+    let left = rows.extract_if(.., |_, (registered, _)| registered.is_some_and(has_left)).count();
     let width = rows.keys().map(|name| name.len()).max().unwrap_or(0).max(7);
     let mut out = format!(
         "{:width$}  {:7}  {:16}  {:>5}  {:>6}  {:>8}  {:>8}  {:>7}  {:>7}  {:>8}  {:>11}",
@@ -100,6 +107,9 @@ fn table(list: &ListReplicasResponse) -> String {
             fraction(stats.and_then(|stats| stats.kv_usage)),
             known(stats.and_then(|stats| stats.kv_capacity_tokens)),
         );
+    }
+    if left > 0 {
+        let _ = write!(out, "\nand {left} that left more than a minute ago");
     }
     for replica in list.registered.iter().filter(|replica| !replica.conflict.is_empty()) {
         let _ = write!(out, "\nCONFLICT: {}: {}", replica.replica_id, replica.conflict);

@@ -31,7 +31,7 @@ const TARGET_LABELS: [&str; 4] = ["namespace", "pod", "job", "le"];
 /// Series that Prometheus adds for every target.
 const UP: &str = "up";
 /// Parts of metric names; there must be an alert for each.
-const REQUIRED: [&str; 13] = [
+const REQUIRED: [&str; 14] = [
     "route_prompt_tokens",
     "ingest_updates",
     "leader_known",
@@ -40,7 +40,8 @@ const REQUIRED: [&str; 13] = [
     "disk_free",
     "lag_entries",
     "audit_mismatches",
-    "snapshot_age",
+    "log_growth_ratio",
+    "index_evictions",
     "quorum_margin",
     "clock_skew",
     "certificate_expiry",

@@ -14,7 +14,6 @@ HEARTBEAT_S = 1.0
 """Time between two reports without changes, which show that the engine is alive."""
 
 _CHANGES_MAX_BYTES = 128 << 10
-_RENEWAL_MAX_BYTES = 64 << 10
 _HASH_MAX_BYTES = 128
 
 Key = tuple[str, bytes]
@@ -25,7 +24,6 @@ Key = tuple[str, bytes]
 class _Block:
     token_count: int
     tier: CacheTier
-    reported: float = 0.0
 
 
 class CachedBlocks:
@@ -38,8 +36,7 @@ class CachedBlocks:
     def __init__(self, tenant: str, model: str, replica: pb.RegisteredReplica) -> None:
         self._tenant, self._model, self._replica = tenant, model, replica
         self._stats: ReplicaStats | None = None
-        # The block whose last report is the oldest comes first.
-        self._held: OrderedDict[Key, _Block] = OrderedDict()
+        self._held: dict[Key, _Block] = {}
         # Blocks to report, with the number of the change.
         self._changed: OrderedDict[Key, int] = OrderedDict()
         self._is_cleared = False
@@ -49,7 +46,6 @@ class CachedBlocks:
         """Number up to which the cluster has all changes."""
         self._pending_changes = 0
         self._epoch = self._sequence = 0
-        self._time_to_live = 0.0
         self._next_heartbeat = 0.0
 
     def add(self, adapter: str, hashes: Iterable[bytes], first_token_count: int, tier: CacheTier) -> None:
@@ -106,7 +102,7 @@ class CachedBlocks:
 
     def registered(self, response: engine_pb.RegisterResponse) -> None:
         """Handles the answer to a registration. All blocks have to be reported."""
-        self._epoch, self._sequence, self._time_to_live = response.epoch, 0, response.ttl_ms / 1000
+        self._epoch, self._sequence = response.epoch, 0
         self._changed = OrderedDict.fromkeys(self._held, self.committed + 1)
         self._next_heartbeat = 0.0
 
@@ -124,7 +120,7 @@ class CachedBlocks:
         while self._changed and size < _CHANGES_MAX_BYTES:
             key, _ = self._changed.popitem(last=False)
             if key in self._held:
-                self._add_entry(update, key, now)
+                self._add_entry(update, key)
             else:
                 removed.setdefault(key[0], []).append(key[1])
             size += _size(key)
@@ -132,8 +128,7 @@ class CachedBlocks:
         if now >= self._next_heartbeat:
             if self._stats is not None:
                 update.stats.CopyFrom(_messages.stats_message(self._stats))
-            is_done = self._renew(update, now)
-            self._next_heartbeat = now + HEARTBEAT_S if is_done else now
+            self._next_heartbeat = now + HEARTBEAT_S
         self._sequence += 1
         is_cleared, self._is_cleared = self._is_cleared, False
         return engine_pb.ReportRequest(
@@ -149,23 +144,8 @@ class CachedBlocks:
         """Handles the answer that the last report was applied."""
         self.committed = self._pending_changes
 
-    def _renew(self, update: pb.CacheStateUpdate, now: float) -> bool:
-        """Adds blocks that would expire if they weren't reported again. Returns false if there are more."""
-        size = 0
-        while self._held and self._time_to_live > 0:
-            key, block = next(iter(self._held.items()))
-            if block.reported > now - self._time_to_live / 3:
-                break
-            if size >= _RENEWAL_MAX_BYTES:
-                return False
-            self._add_entry(update, key, now)
-            size += _size(key)
-        return True
-
-    def _add_entry(self, update: pb.CacheStateUpdate, key: Key, now: float) -> None:
+    def _add_entry(self, update: pb.CacheStateUpdate, key: Key) -> None:
         block = self._held[key]
-        block.reported = now
-        self._held.move_to_end(key)
         update.prefixes.add(adapter_id=key[0], prefix_hash=key[1], token_count=block.token_count, tier=f"CACHE_TIER_{block.tier.name}")
 
 

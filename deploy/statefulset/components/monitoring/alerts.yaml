@@ -88,6 +88,14 @@ spec:
             summary: prefixd in {{ $labels.namespace }} refuses {{ $value | humanizePercentage }} of the requests, or routes them without their cache
             description: The label reason of prefixd_route_requests_total says why, and prefixd ctl status says what to do.
             runbook: deploy/statefulset/README.md#routes-blindly
+        - alert: PrefixdIndexFull
+          expr: sum by (namespace) (rate(inferencecache_index_evictions_total{reason="cap"}[10m])) > 0
+          for: 15m
+          labels: { severity: warning }
+          annotations:
+            summary: The index of prefixd in {{ $labels.namespace }} is full
+            description: It evicts blocks that engines still have, so hits are lost. Give the nodes more memory, or raise --max-index-bytes or --max-index-entries if one is set.
+            runbook: deploy/statefulset/README.md#index-full
         - alert: PrefixdReportsStopped
           expr: sum by (namespace) (rate(prefixd_ingest_updates_total[10m])) == 0 and sum by (namespace) (rate(prefixd_ingest_updates_total[10m] offset 30m)) > 0
           for: 5m
@@ -154,12 +162,12 @@ spec:
             description: Projected from the last six hours. The log is purged after snapshots, so steady growth means a growing index or failing snapshots.
             runbook: deploy/statefulset/README.md#disk-low
         - alert: PrefixdSnapshotOld
-          expr: prefixd_storage_snapshot_age_seconds > 21600 and prefixd_raft_applied_index - prefixd_raft_snapshot_index > 40000
+          expr: prefixd_storage_log_growth_ratio > 2
           for: 15m
           labels: { severity: warning }
           annotations:
-            summary: prefixd node {{ $labels.pod }} took its last snapshot {{ $value | humanizeDuration }} ago
-            description: More than twice --snapshot-log-entries were applied since then. The log grows, and a restart replays all of it.
+            summary: A snapshot of prefixd node {{ $labels.pod }} is overdue
+            description: The log has grown by {{ $value | humanize }} times as much as calls for one. It fills the disk, and a restart replays all of it.
             runbook: deploy/statefulset/README.md#snapshot-old
         - alert: PrefixdSnapshotSetAside
           expr: prefixd_storage_snapshots_set_aside_total > 0

@@ -13,6 +13,5 @@ configMapGenerator:
     literals:
       - PREFIXD_PEERS=prefixd-0=prefixd-0.prefixd-nodes:9091
       - PREFIXD_LOG_LEVEL=info,prefixd=debug
-      - PREFIXD_MAX_INDEX_ENTRIES=100000
 patches:
   - path: small.yaml

@@ -14,10 +14,5 @@ images:
   - name: prefixd
     newName: registry.example.com/prefixd
     newTag: 0.1.0
-configMapGenerator:
-  - name: prefixd-settings
-    behavior: merge
-    literals:
-      - PREFIXD_MAX_INDEX_ENTRIES=10000000
 patches:
   - path: size.yaml

@@ -25,10 +25,10 @@ impl Index {
         self.unregister_replica(guard, replica);
         let state = &mut self.replicas[replica.number];
         let scopes = std::mem::take(&mut state.scopes);
-        let (digest, bytes) = (std::mem::take(&mut state.digest), std::mem::take(&mut state.bytes));
+        let digest = std::mem::take(&mut state.digest);
         let entries = state.entries;
         self.digest = self.digest.wrapping_sub(digest);
-        self.uncount_visible(&replica.domain, entries, bytes);
+        self.uncount_visible(&replica.domain, entries);
         for (scope, in_scope) in scopes {
             self.scopes[scope].shared.entries.sub(in_scope);
             self.set_serving(scope, replica, false);

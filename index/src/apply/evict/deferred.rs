@@ -4,12 +4,12 @@
 //!
 //! The state after the log entry must be the same as with immediate eviction. So the deferred evictions are made at
 //! once before anything that could observe a difference: the refresh of an entry that might be due for eviction, an
-//! event, an update with an older timestamp or of a tenant with a quota, LFU tenants, and dead entries.
+//! event, an update with an older timestamp or of a tenant with a quota, LFU tenants, dead entries, and
+//! entries of registered engines, which are evicted after those of the current log entry.
 
 use crate::applied::Applied;
 use crate::apply::Index;
 use crate::apply::order::eviction_order::VictimClass;
-use crate::apply::order::tenant_sizes::SizeUnit;
 use crate::apply::registry::CatalogGuard;
 
 /// Evictions that are still to be made.
@@ -32,7 +32,9 @@ impl Index {
     /// Makes the deferred evictions.
     pub(crate) fn evict_deferred(&mut self, guard: &CatalogGuard<'_>, applied: &mut Applied) {
         let entries = std::mem::take(&mut self.deferred.entries);
-        self.evict_class(guard, self.deferred.class, entries, applied);
+        if self.evict_class(guard, self.deferred.class, entries, applied) > 0 {
+            self.period.full_us = self.time_us;
+        }
     }
 
     /// True if evictions may stay deferred while an update of this tenant is applied. Entries that the update refreshes
@@ -51,14 +53,14 @@ impl Index {
         let over = self.excess_entries();
         // An excess from before, say after the cap was lowered, is removed in limited steps instead.
         let is_own = over <= self.deferred.entries + added;
-        if self.excess_bytes() > 0 || !is_own || !self.can_defer(tenant, at_us) {
+        if !is_own || !self.can_defer(tenant, at_us) {
             return false;
         }
         let (class, entries) = match over > 0 {
             false => (self.deferred.class, 0),
             // All of them must come from one tenant, because updates in between change which one is the largest.
-            true => match self.largest_tenant(SizeUnit::Entries) {
-                Some((tenant, lead)) if lead >= over => {
+            true => match self.largest_tenant() {
+                Some((tenant, lead)) if lead >= over && !self.has_engines(tenant) => {
                     (VictimClass(tenant), self.tenants[tenant].shared.entries.get())
                 }
                 _ => return false,
@@ -70,6 +72,11 @@ impl Index {
             (self.deferred.entries, self.deferred.class) = (over, class);
         }
         may
+    }
+
+    fn has_engines(&self, tenant: u32) -> bool {
+        let engines = self.tables.engines.load();
+        engines.len() > 0 && engines.of_tenant(&self.tenants[tenant].shared.name).next().is_some()
     }
 
     /// Upper bound of the entries last seen at the current cluster time. All others are older.

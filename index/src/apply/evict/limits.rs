@@ -1,4 +1,4 @@
-//! Enforces the limits on size: the cap on entries and bytes, and the quotas of tenants. Entries are evicted in the
+//! Enforces the limits on size: the cap on entries, and the quotas of tenants. Entries are evicted in the
 //! order that the API contract defines. Every step has a budget.
 //!
 //! The cap evicts from the largest tenant. That is always one with more than its share of the cap, so a tenant that
@@ -8,21 +8,20 @@
 use crate::applied::Applied;
 use crate::apply::Index;
 use crate::apply::evict::quota::PrefixesBySlab;
+use crate::apply::evict::same_age::SMALL;
 use crate::apply::order::eviction_order::VictimClass;
 use crate::apply::order::replica::EvictionCandidate;
-use crate::apply::order::tenant_sizes::SizeUnit;
 use crate::apply::registry::CatalogGuard;
 use crate::catalog::names::Tenant;
-use crate::limits::{MAX_HASH_BYTES, MAX_ID_BYTES, RESERVED_TENANT};
-use crate::size_estimate;
+use crate::limits::RESERVED_TENANT;
+use crate::period::REGISTERED;
 use std::sync::Arc;
 
-/// Bytes and entries that a class of victims has to lose. Both numbers may be reached at different times; one of them is above 0.
+/// Entries that a class of victims has to lose; above 0.
 #[derive(Copy, Clone)]
 struct Excess {
     class: VictimClass,
     entries: u64,
-    bytes: u64,
 }
 
 impl Index {
@@ -41,16 +40,6 @@ impl Index {
         excess(self.capped_entries(), self.meta.max_entries)
     }
 
-    /// Bytes above the cap. Only entries count, so that stats of many replicas can't evict any.
-    pub(crate) fn excess_bytes(&self) -> u64 {
-        excess(self.entry_bytes, self.meta.max_bytes)
-    }
-
-    /// True if a cap is exceeded.
-    pub(crate) fn is_over_cap(&self) -> bool {
-        self.excess_entries() > 0 || self.excess_bytes() > 0
-    }
-
     /// Evicts entries until the index is within the cap, at most `budget`. Returns how many.
     pub(crate) fn enforce_cap(&mut self, guard: &CatalogGuard<'_>, budget: u64, applied: &mut Applied) -> u64 {
         let (mut removed, mut too_large) = (0, None);
@@ -61,6 +50,7 @@ impl Index {
                 0 => break,
                 taken => removed += taken,
             }
+            self.period.full_us = self.time_us;
         }
         removed
     }
@@ -75,7 +65,7 @@ impl Index {
     ) -> u64 {
         let (mut removed, mut too_large) = (0, None);
         while removed < entries {
-            let excess = Excess { class, entries: entries - removed, bytes: 0 };
+            let excess = Excess { class, entries: entries - removed };
             match self.evict_excess(guard, &excess, entries - removed, &mut too_large, applied) {
                 0 => break,
                 taken => removed += taken,
@@ -84,19 +74,11 @@ impl Index {
         removed
     }
 
-    /// Bytes and entries that the next class of victims has to lose for the cap; `None` if the index is within it.
+    /// Entries that the next class of victims has to lose for the cap; `None` if the index is within it.
     fn next_excess(&mut self) -> Option<Excess> {
-        let (entries, bytes) = (self.excess_entries(), self.excess_bytes());
-        if entries == 0 && bytes == 0 {
-            return None;
-        }
-        let unit = if entries > 0 { SizeUnit::Entries } else { SizeUnit::Bytes };
-        let (tenant, lead) = self.largest_tenant(unit)?;
-        let class = VictimClass(tenant);
-        Some(match unit {
-            SizeUnit::Entries => Excess { class, entries: entries.min(lead), bytes: 0 },
-            SizeUnit::Bytes => Excess { class, entries: 0, bytes: bytes.min(lead) },
-        })
+        let entries = Some(self.excess_entries()).filter(|entries| *entries > 0)?;
+        let (tenant, lead) = self.largest_tenant()?;
+        Some(Excess { class: VictimClass(tenant), entries: entries.min(lead) })
     }
 
     /// Evicts the first entries of a class: at least one, and not more than it has to lose. Returns how many.
@@ -122,8 +104,11 @@ impl Index {
             *too_large = group;
         }
         // Not more than would be evicted one by one.
-        let limit = self.entries_to_evict(excess, &candidate).clamp(1, budget);
+        let limit = excess.entries.clamp(1, budget);
+        // Engines lose the ends of many chains at once, which would free nothing for a long time.
+        self.store.compacts_early = candidate.top.first.seen_us & REGISTERED != 0;
         let taken = self.evict_from(guard, candidate, is_lfu, limit, bound);
+        self.store.compacts_early = false;
         match is_lfu {
             true => applied.evictions.lfu_cap += taken,
             false => applied.evictions.lru_cap += taken,
@@ -143,23 +128,17 @@ impl Index {
         let seen_us = candidate.top.first.seen_us;
         let victims = self.orders.victims.iter(excess.class);
         let as_old = victims.take_while(|key| key.age.last_seen_us <= seen_us && key.accesses == 0);
-        let replicas: Vec<u32> = as_old.map(|key| key.age.replica.number).collect();
-        if excess.entries < 2 || replicas.is_empty() || replicas.iter().any(|&replica| self.is_lfu(replica)) {
+        // Each replica has at least one slab, so more of them would be too large a group.
+        let most = usize::try_from(excess.entries.max(SMALL)).unwrap_or(usize::MAX);
+        let replicas: Vec<u32> = as_old.take(most.saturating_add(1)).map(|key| key.age.replica.number).collect();
+        if excess.entries < 2
+            || !(1..=most).contains(&replicas.len())
+            || replicas.iter().any(|&replica| self.is_lfu(replica))
+        {
             return None;
         }
         let taken = self.evict_same_age(guard, &replicas, seen_us, excess.entries.min(budget))?;
         Some(taken.iter().map(|(_, removed)| removed).sum())
-    }
-
-    /// Number of entries like the candidate that must be evicted at least.
-    fn entries_to_evict(&self, excess: &Excess, candidate: &EvictionCandidate) -> u64 {
-        if excess.bytes == 0 {
-            return excess.entries;
-        }
-        // Later entries may be larger. Assume the largest possible size, so that not too many are evicted.
-        let each = self.store.partition_of(candidate.top.slab).map_or(1, |at| self.entry_bytes(candidate.top.slab, at));
-        let largest = each.max(size_estimate::ENTRY_BYTES + (MAX_HASH_BYTES + 2 * MAX_ID_BYTES) as u64);
-        excess.entries.max(excess.bytes / largest)
     }
 
     /// Evicts the oldest prefixes of a tenant until it is within its quota, or until `budget` entries are removed.

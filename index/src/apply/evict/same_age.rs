@@ -12,7 +12,7 @@ use std::sync::Arc;
 /// Give up on a group with more than this many times the entries to evict.
 const MAX_SHARE: u64 = 16;
 /// Groups of up to this many entries or slabs are always searched.
-const SMALL: u64 = 64;
+pub(super) const SMALL: u64 = 64;
 
 /// Range of a replica's entries in a slab with the same last-seen time.
 struct EntryRange {

@@ -2,6 +2,7 @@
 //! replica, so that clearing one takes constant time.
 
 use crate::apply::Index;
+use crate::apply::open_chains::OpenChains;
 use crate::apply::order::eviction_order::{AgeKey, VictimClass, VictimKey};
 use crate::apply::order::lazy_heap::{HeapTop, LazyHeap};
 use crate::catalog::names::Replica;
@@ -24,12 +25,12 @@ pub(crate) struct ReplicaState {
     pub(crate) entries: u64,
     /// Sum of the digests of its entries.
     pub(crate) digest: u128,
-    /// Sum of the estimated bytes of its entries.
-    pub(crate) bytes: u64,
     /// Number of entries by scope.
     pub(crate) scopes: BTreeMap<u32, u64>,
     /// End of the chain that was written last. A single entry that continues it is appended to the same slab.
     pub(crate) tail: Option<ChainTail>,
+    /// Ends of the chains that a registered engine has reported last.
+    pub(crate) open_chains: OpenChains,
     /// Slabs with entries of the replica, by age.
     pub(crate) by_age: LazyHeap,
     /// The same slabs by access count; only for LFU tenants.
@@ -56,9 +57,9 @@ impl ReplicaState {
             is_hidden: false,
             entries: 0,
             digest: 0,
-            bytes: 0,
             scopes: BTreeMap::new(),
             tail: None,
+            open_chains: OpenChains::default(),
             by_age: LazyHeap::default(),
             uses: is_lfu.then(LazyHeap::default),
             order_keys: OrderKeys::default(),

@@ -29,8 +29,8 @@ pub(super) fn subset(metadata: &Metadata) -> Option<Subset> {
     let hint =
         metadata.filter_metadata.get("envoy.lb.subset_hint")?.fields.get("x-gateway-destination-endpoint-subset")?;
     match hint.kind.as_ref()? {
-        value::Kind::StringValue(list) => Some(Subset::parse([list.as_str()], true)),
-        value::Kind::ListValue(list) => Some(Subset::parse(list.values.iter().filter_map(text), true)),
+        value::Kind::StringValue(list) => Some(Subset::new([list.as_str()], true)),
+        value::Kind::ListValue(list) => Some(Subset::new(list.values.iter().filter_map(text), true)),
         _ => None,
     }
 }

@@ -22,30 +22,32 @@ class RegisterRequest(_message.Message):
     def __init__(self, tenant_id: _Optional[str] = ..., model_id: _Optional[str] = ..., replica: _Optional[_Union[_inferencecache_pb2.RegisteredReplica, _Mapping[str, object]]] = ..., new_cache: bool = ..., registration_id: _Optional[int] = ...) -> None: ...
 
 class RegisterResponse(_message.Message):
-    __slots__ = ("epoch", "ttl_ms", "conflict")
+    __slots__ = ("epoch", "period", "conflict")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
-    TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    PERIOD_FIELD_NUMBER: _ClassVar[int]
     CONFLICT_FIELD_NUMBER: _ClassVar[int]
     epoch: int
-    ttl_ms: int
+    period: int
     conflict: str
-    def __init__(self, epoch: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., conflict: _Optional[str] = ...) -> None: ...
+    def __init__(self, epoch: _Optional[int] = ..., period: _Optional[int] = ..., conflict: _Optional[str] = ...) -> None: ...
 
 class ReportRequest(_message.Message):
-    __slots__ = ("epoch", "sequence", "cleared", "removed", "update", "leaving")
+    __slots__ = ("epoch", "sequence", "cleared", "removed", "update", "leaving", "period")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     CLEARED_FIELD_NUMBER: _ClassVar[int]
     REMOVED_FIELD_NUMBER: _ClassVar[int]
     UPDATE_FIELD_NUMBER: _ClassVar[int]
     LEAVING_FIELD_NUMBER: _ClassVar[int]
+    PERIOD_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     sequence: int
     cleared: bool
     removed: _containers.RepeatedCompositeFieldContainer[RemovedPrefixes]
     update: _inferencecache_pb2.CacheStateUpdate
     leaving: bool
-    def __init__(self, epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., cleared: bool = ..., removed: _Optional[_Iterable[_Union[RemovedPrefixes, _Mapping[str, object]]]] = ..., update: _Optional[_Union[_inferencecache_pb2.CacheStateUpdate, _Mapping[str, object]]] = ..., leaving: bool = ...) -> None: ...
+    period: int
+    def __init__(self, epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., cleared: bool = ..., removed: _Optional[_Iterable[_Union[RemovedPrefixes, _Mapping[str, object]]]] = ..., update: _Optional[_Union[_inferencecache_pb2.CacheStateUpdate, _Mapping[str, object]]] = ..., leaving: bool = ..., period: _Optional[int] = ...) -> None: ...
 
 class RemovedPrefixes(_message.Message):
     __slots__ = ("adapter_id", "prefix_hashes")
@@ -56,7 +58,7 @@ class RemovedPrefixes(_message.Message):
     def __init__(self, adapter_id: _Optional[str] = ..., prefix_hashes: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class ReportResponse(_message.Message):
-    __slots__ = ("result",)
+    __slots__ = ("result", "period")
     class Result(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         RESULT_UNSPECIFIED: _ClassVar[ReportResponse.Result]
@@ -68,8 +70,10 @@ class ReportResponse(_message.Message):
     REPLACED: ReportResponse.Result
     NOT_REGISTERED: ReportResponse.Result
     RESULT_FIELD_NUMBER: _ClassVar[int]
+    PERIOD_FIELD_NUMBER: _ClassVar[int]
     result: ReportResponse.Result
-    def __init__(self, result: _Optional[_Union[ReportResponse.Result, str]] = ...) -> None: ...
+    period: int
+    def __init__(self, result: _Optional[_Union[ReportResponse.Result, str]] = ..., period: _Optional[int] = ...) -> None: ...
 
 class HeartbeatRequest(_message.Message):
     __slots__ = ("tenant_id", "model_id", "replica_id", "epoch", "stats", "report_delay_ms")
@@ -88,10 +92,12 @@ class HeartbeatRequest(_message.Message):
     def __init__(self, tenant_id: _Optional[str] = ..., model_id: _Optional[str] = ..., replica_id: _Optional[str] = ..., epoch: _Optional[int] = ..., stats: _Optional[_Union[_inferencecache_pb2.ReplicaStats, _Mapping[str, object]]] = ..., report_delay_ms: _Optional[int] = ...) -> None: ...
 
 class HeartbeatResponse(_message.Message):
-    __slots__ = ("needs_report",)
+    __slots__ = ("needs_report", "period")
     NEEDS_REPORT_FIELD_NUMBER: _ClassVar[int]
+    PERIOD_FIELD_NUMBER: _ClassVar[int]
     needs_report: bool
-    def __init__(self, needs_report: bool = ...) -> None: ...
+    period: int
+    def __init__(self, needs_report: bool = ..., period: _Optional[int] = ...) -> None: ...
 
 class FindAncestorsRequest(_message.Message):
     __slots__ = ("tenant_id", "model_id", "replica_id", "orphans")

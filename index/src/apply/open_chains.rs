@@ -1,0 +1,35 @@
+//! The ends of the chains that an engine may extend. It decodes many answers at once, and reports each block alone. A
+//! block is stored behind the one with the preceding token count, which is nearly always its parent. A wrong guess
+//! changes only the layout in memory.
+
+use crate::store::ChainTail;
+use std::collections::VecDeque;
+
+/// Most chains that are remembered: the default number of requests that vLLM runs at once.
+const MAX_CHAINS: usize = 256;
+
+/// Ends of chains, the latest last, each with the low bits of the number of its report.
+#[derive(Default)]
+pub(crate) struct OpenChains(VecDeque<(ChainTail, u32)>);
+
+impl OpenChains {
+    /// Adds the end of a chain.
+    pub(super) fn push(&mut self, tail: ChainTail, report: u32) {
+        if self.0.len() == MAX_CHAINS {
+            self.0.pop_front();
+        }
+        self.0.push_back((tail, report));
+    }
+
+    /// Removes and returns an end with this token count. Of several it is the first one of the latest report, because an
+    /// engine reports its requests in the same order each time.
+    pub(super) fn take(&mut self, partition_number: u32, tokens: i32) -> Option<ChainTail> {
+        let is_match =
+            |(tail, _): &(ChainTail, u32)| (tail.tokens, tail.partition_number) == (tokens, partition_number);
+        let last = self.0.iter().rposition(is_match)?;
+        let report = self.0.get(last)?.1;
+        let of_report = self.0.iter().enumerate().take(last + 1).rev().take_while(|(_, end)| end.1 == report);
+        let (first, _) = of_report.filter(|(_, end)| is_match(end)).last()?;
+        self.0.remove(first).map(|(tail, _)| tail)
+    }
+}

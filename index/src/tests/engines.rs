@@ -1,0 +1,102 @@
+//! What registered engines cost in memory, and what is left of their prompts at the cap.
+
+use crate::command::{Batch, ClusterMeta, Command, StampedCommand};
+use crate::delta::{Delta, EngineReport, EntryGroup, Update};
+use crate::engine::{EngineInfo, Registration, ReplicaId};
+use crate::tests::TestRng;
+use crate::{Index, LookupRequest, LookupScratch};
+
+/// An index with one engine, whose blocks have 16 tokens.
+struct Run {
+    index: Index,
+}
+
+/// Hash of a block of a prompt.
+fn hash(prompt: u64, block: u64) -> [u8; 8] {
+    TestRng(prompt << 32 | block).next().to_be_bytes()
+}
+
+impl Run {
+    fn new(max_entries: u64) -> Self {
+        let mut run = Self { index: Index::new(1) };
+        let id = ReplicaId { tenant: "t".into(), model: "m".into(), replica: "r".into() };
+        let info = EngineInfo { block_tokens: 16, scheme: "s".into(), ..EngineInfo::default() };
+        run.apply(Command::RegisterEngine(Box::new(Registration {
+            number: 1,
+            cluster_id: 1,
+            id,
+            is_new_cache: true,
+            info,
+        })));
+        run.apply(Command::ClusterMeta(ClusterMeta { max_entries, ..ClusterMeta::default() }));
+        run
+    }
+
+    fn apply(&mut self, command: Command) {
+        let index = self.index.applied_index() + 1;
+        self.index.apply(index, &StampedCommand { stamp_us: index * 1_000, command });
+    }
+
+    /// Reports blocks, each as its prompt and its position there.
+    fn report(&mut self, period_us: u64, blocks: impl IntoIterator<Item = (u64, u64)>) {
+        let mut entries = Vec::new();
+        for (prompt, block) in blocks {
+            EntryGroup::add(&mut entries, &"".into(), 1, None, Some((&hash(prompt, block), 16 * (block as i32 + 1))));
+        }
+        let [tenant, model, replica, scheme] = ["t", "m", "r", "s"].map(str::to_owned);
+        let update = Update { tenant, model, replica, scheme, timestamp_us: 0, entries, stats: None };
+        let (sequence, removed) = (self.index.applied_index(), Vec::new());
+        let report =
+            EngineReport { epoch: 1, sequence, period_us, is_cleared: false, removed, update, is_leaving: false };
+        self.apply(Command::Deltas(vec![Batch {
+            session: 1,
+            sequence,
+            deltas: vec![Delta::Engine(Box::new(report))],
+        }]));
+    }
+
+    /// Leading blocks of a prompt that match, a year after the reports.
+    fn matched(&self, prompt: u64) -> u32 {
+        let hashes: Vec<_> = (0..1_000).map(|block| hash(prompt, block)).collect();
+        let request =
+            LookupRequest { tenant: "t", model: "m", scheme: "s", block_hashes: &hashes, ..LookupRequest::default() };
+        let found =
+            self.index.view().matches(&request, 1 << 45, &mut LookupScratch::default(), |holders| holders.get("r"));
+        found.map_or(0, |held| held.blocks)
+    }
+}
+
+#[test]
+fn blocks_that_come_one_by_one_take_as_little_memory_as_whole_prompts() {
+    let (mut together, mut one_by_one) = (Run::new(0), Run::new(0));
+    for prompt in 0..50 {
+        together.report(1, (0..300 + prompt).map(|block| (prompt, block)));
+        one_by_one.report(1, (0..20 + prompt).map(|block| (prompt, block)));
+    }
+    (20..300).for_each(|step| one_by_one.report(1, (0..50).map(|prompt| (prompt, prompt + step))));
+    let [together, one_by_one] = [together, one_by_one].map(|run| run.index.view().status());
+    assert_eq!(together.totals.entries, one_by_one.totals.entries);
+    assert!(one_by_one.bytes * 10 <= together.bytes * 11, "{} and {} bytes", one_by_one.bytes, together.bytes);
+}
+
+#[test]
+fn the_cap_leaves_no_block_without_those_before_it() {
+    let mut run = Run::new(1_000);
+    for turn in 0..4 {
+        (0..20).for_each(|prompt| run.report(0, (25 * turn..25 * (turn + 1)).map(|block| (prompt, block))));
+    }
+    assert!((0..20).all(|prompt| run.matched(prompt) == 50));
+    assert!(run.index.view().status().period.full_us > 0);
+}
+
+#[test]
+fn the_cap_evicts_the_prompts_of_the_earliest_period_first() {
+    let mut run = Run::new(1_000);
+    for prompt in 1..=30 {
+        let period_us = run.index.view().status().period.start_us;
+        // Prompt 0 is the longest and the first, but stays in use.
+        run.report(period_us, (0..200).map(|block| (0, block)).chain((0..50).map(|block| (prompt, block))));
+    }
+    assert_eq!([0, 1, 10, 20, 30].map(|prompt| run.matched(prompt)), [200, 0, 0, 50, 50]);
+    assert_eq!((0..=30).map(|prompt| run.matched(prompt)).sum::<u32>(), 1_000);
+}

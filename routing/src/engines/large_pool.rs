@@ -1,0 +1,109 @@
+//! Pools with too many replicas to consider all of them for each request.
+//!
+//! Their filters run once after each refresh of the pools. A request is then compared on those replicas that have most of
+//! its prompt or recently got a beginning of it, and on a random sample, whose least loaded one is almost as good as the
+//! best of all (Mitzenmacher, "The Power of Two Choices in Randomized Load Balancing").
+
+use crate::engines::filter::{Replicas, Serving};
+use crate::engines::pool::{RegisteredModel, Replica};
+use crate::pick::Role;
+use parking_lot::Mutex;
+use prefixd_index::Holders;
+use rand::seq::IndexedRandom;
+use std::collections::{BinaryHeap, HashMap};
+use std::hash::Hash;
+use std::sync::Arc;
+
+/// Replicas above which a pool is large.
+pub(crate) const LARGE: usize = 128;
+/// Replicas of each role in a sample: random ones, and ones that are the same for all requests of a conversation.
+const RANDOM: usize = 32;
+const BY_CONVERSATION: usize = 4;
+/// Replicas with the longest matches that are considered.
+const HOLDERS: usize = 16;
+/// Most results that are kept until the next refresh.
+const MAX_KEPT: usize = 64;
+
+/// The candidates for all requests with the same [`PoolKey`].
+pub(crate) struct LargePool {
+    model: Option<Arc<RegisteredModel>>,
+    is_adapter: bool,
+    by_role: [Replicas; 3],
+    by_id: HashMap<Arc<str>, Arc<Replica>>,
+    by_key: HashMap<Arc<str>, Arc<Replica>>,
+}
+
+/// What the candidates of a request depend on.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct PoolKey {
+    pub(crate) pool: Option<String>,
+    /// Digest of the gateway's subset.
+    pub(crate) subset: Option<u128>,
+    pub(crate) model: String,
+    pub(crate) adapter: String,
+    pub(crate) has_body: bool,
+}
+
+/// Results that are valid until the next refresh of the pools.
+pub(crate) struct Memo<K, V>(Mutex<HashMap<K, V>>);
+
+impl<K, V> Default for Memo<K, V> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<K: Eq + Hash, V: Clone> Memo<K, V> {
+    pub(crate) fn get(&self, key: &K) -> Option<V> {
+        self.0.lock().get(key).cloned()
+    }
+
+    pub(crate) fn insert(&self, key: K, value: V) {
+        let mut kept = self.0.lock();
+        if kept.len() < MAX_KEPT {
+            kept.insert(key, value);
+        }
+    }
+}
+
+impl LargePool {
+    pub(crate) fn new(Serving { replicas, model, is_adapter }: Serving) -> Self {
+        let of_role = |role| replicas.iter().filter(|replica| replica.role == role).cloned().collect();
+        let by =
+            |name: fn(&Replica) -> &Arc<str>| replicas.iter().map(|one| (name(one).clone(), one.clone())).collect();
+        let by_role = [Role::Both, Role::Prefill, Role::Decode].map(of_role);
+        Self { model, is_adapter, by_role, by_id: by(|one| &one.id), by_key: by(|one| &one.key) }
+    }
+
+    /// A sample of each role for a request of a conversation.
+    pub(crate) fn sample(&self, conversation: u64) -> Serving {
+        let mut sample = Replicas::new();
+        for replicas in self.by_role.iter().filter(|replicas| !replicas.is_empty()) {
+            let first = (conversation % replicas.len() as u64) as usize;
+            sample.extend(replicas[first..].iter().take(BY_CONVERSATION).cloned());
+            sample.extend(replicas.sample(&mut rand::rng(), RANDOM).cloned());
+        }
+        self.serving(sample)
+    }
+
+    /// The replicas of this pool with the longest matches; random ones of those with equal matches.
+    pub(crate) fn best(&self, holders: Holders<'_>) -> Replicas {
+        let (all, seed) = (holders.iter().collect::<Vec<_>>(), rand::random::<u32>());
+        let rank = |at: usize| (all[at].1.blocks, (at as u32 ^ seed).wrapping_mul(0x9e37_79b9), at as u32);
+        let mut ranks: BinaryHeap<_> = (0..all.len()).map(rank).collect();
+        let best = std::iter::from_fn(|| ranks.pop()).filter_map(|(.., at)| self.by_id.get(all[at as usize].0));
+        best.take(HOLDERS).cloned().collect()
+    }
+
+    /// The replica with a name in the ledger, if it is in this pool.
+    pub(crate) fn by_key(&self, key: &str) -> Option<Arc<Replica>> {
+        self.by_key.get(key).cloned()
+    }
+
+    /// Some replicas of this pool, each once.
+    pub(crate) fn serving(&self, mut replicas: Replicas) -> Serving {
+        replicas.sort_unstable_by_key(|replica| (replica.engine.address, replica.rank));
+        replicas.dedup_by_key(|replica| (replica.engine.address, replica.rank));
+        Serving { replicas, model: self.model.clone(), is_adapter: self.is_adapter }
+    }
+}

@@ -49,7 +49,7 @@ test *ARGS:
 ci:
     .ci/run
 
-# Run the long checks: chaos, loom, miri, fuzz, advisories, race
+# Run the long checks: chaos, cluster, loom, miri, fuzz, advisories, race
 [group('check')]
 nightly *PARTS:
     .ci/nightly {{ PARTS }}
@@ -69,15 +69,20 @@ check-python:
 check-image *ARGS:
     deploy/check-image.sh {{ ARGS }}
 
-# Run the steps of the runbook with local processes
+# Follow the runbook under load, on a Kubernetes cluster that is started on this machine
 [group('check')]
-check-runbook:
-    deploy/statefulset/runbook.sh
+check-runbook *ARGS:
+    tests/cluster/run.sh {{ ARGS }}
 
-# Run the steps of the runbook on the cluster of your kubeconfig
+# Do the same on the cluster of your kubeconfig
 [group('check')]
 check-cluster *ARGS:
-    deploy/statefulset/try-on-cluster.sh {{ ARGS }}
+    tests/cluster/story.py {{ ARGS }}
+
+# Start, use or remove a Kubernetes cluster on this machine
+[group('check')]
+cluster *ARGS:
+    tests/cluster/cluster.sh {{ ARGS }}
 
 # Install tools of the checks, such as helm, promtool or cargo-deny
 [group('install')]

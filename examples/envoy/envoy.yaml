@@ -78,6 +78,9 @@ static_resources:
   - name: engines
     type: STATIC
     connect_timeout: 1s
+    # Closes a connection to a machine that has lost power after 10 s (TCP_USER_TIMEOUT), so that its request is repeated.
+    upstream_bind_config: { socket_options: [{ level: 6, name: 18, int_value: 10000, state: STATE_PREBIND }] }
+    upstream_connection_options: { tcp_keepalive: { keepalive_time: 5, keepalive_interval: 5 } }
     # By default only 3 requests may be repeated at a time, but all requests of an engine fail together.
     circuit_breakers: { thresholds: [{ max_retries: 10000, max_connections: 10000, max_pending_requests: 10000, max_requests: 10000 }] }
     load_balancing_policy:

@@ -37,8 +37,6 @@ pub enum Command {
     Audit(Audit),
     /// Writes or removes the block that the self-test of POST /probe looks up.
     Probe(Probe),
-    /// Replaces the policy set with that of a node's policy file, unless an API client has set one.
-    OfferPolicy(PolicySet),
     /// Registers an engine.
     RegisterEngine(Box<Registration>),
     /// Hides an engine that has been silent for too long.

@@ -4,7 +4,7 @@
 
 use crate::delta::{EngineLoad, Stats};
 use crate::engine::{EngineState, EngineStatus, RegisteredEngine, Registration};
-use crate::policy::{EvictionPolicy, PolicySet, PolicySource, TenantPolicy};
+use crate::policy::{EvictionPolicy, PolicySet, TenantPolicy};
 use crate::template::{Template, TemplateId};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -16,7 +16,6 @@ const POLICY: u8 = 3;
 const QUOTA: u8 = 4;
 const REPLICA: u8 = 5;
 const PARTITION: u8 = 6;
-const PUSHED: u8 = 7;
 const ENGINE: u8 = 8;
 const TEMPLATE: u8 = 9;
 
@@ -150,15 +149,11 @@ pub(crate) fn template(template: &Template) -> u128 {
     xxh3_128(&bytes)
 }
 
-/// Digest of a policy set and its source.
-pub(crate) fn policies(set: &PolicySet, source: PolicySource) -> u128 {
+/// Digest of a policy set.
+pub(crate) fn policies(set: &PolicySet) -> u128 {
     let policies = set.policies.iter().map(|(tenant, policy)| self::policy(tenant, policy));
     let quotas = set.quotas.iter().map(|(tenant, &quota)| self::quota(tenant, quota));
-    let source = match source {
-        PolicySource::File => 0,
-        PolicySource::Pushed => xxh3_128(&[PUSHED, VERSION]),
-    };
-    policies.chain(quotas).fold(source, u128::wrapping_add)
+    policies.chain(quotas).fold(0, u128::wrapping_add)
 }
 
 /// Digest of a tenant's policy.
@@ -231,8 +226,7 @@ mod tests {
         let mut set = PolicySet::default();
         set.policies.insert("tenant".into(), policy_of_tenant.clone());
         set.quotas.insert("tenant".into(), 10);
-        let offered = policy("tenant", &policy_of_tenant).wrapping_add(quota("tenant", 10));
-        assert_eq!(policies(&set, PolicySource::File), offered);
-        assert_ne!(policies(&set, PolicySource::Pushed), offered);
+        let sum = policy("tenant", &policy_of_tenant).wrapping_add(quota("tenant", 10));
+        assert_eq!(policies(&set), sum);
     }
 }

@@ -12,16 +12,6 @@ pub struct PolicySet {
     pub quotas: BTreeMap<String, u64>,
 }
 
-/// Source of the policy set.
-#[derive(Copy, Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub enum PolicySource {
-    /// Policy files of the nodes, or no policies at all.
-    #[default]
-    File,
-    /// An API client. Policy files are ignored.
-    Pushed,
-}
-
 /// Policy of a tenant. `None` uses the default of the node or cluster.
 #[derive(Clone, Debug, PartialEq, Default, Serialize, Deserialize)]
 pub struct TenantPolicy {

@@ -13,9 +13,10 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use std::sync::OnceLock;
 use std::time::Duration;
 
-/// Interval of TCP keepalive probes, and the number of unanswered ones after which a connection fails.
+/// Interval of TCP keepalive probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-const KEEPALIVE_PROBES: u32 = 3;
+/// Time after which a connection fails whose data or probes aren't acknowledged, as when the server has lost power.
+const USER_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Pool = Client<HttpsConnector<HttpConnector>, Body>;
 
@@ -50,7 +51,7 @@ fn pool(is_https: bool) -> Result<Pool, String> {
     tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
     tcp.set_keepalive(Some(KEEPALIVE_INTERVAL));
     tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
-    tcp.set_keepalive_retries(Some(KEEPALIVE_PROBES));
+    tcp.set_tcp_user_timeout(Some(USER_TIMEOUT));
     Ok(Client::builder(TokioExecutor::new())
         .pool_timer(TokioTimer::new())
         .pool_idle_timeout(IDLE_TIMEOUT)

@@ -14,6 +14,44 @@ const VERSIONS: std::ops::RangeInclusive<u64> = 3..=7;
 /// First version in which a missing or zero `minimumMatchedTokens` means "no minimum".
 const VERSION_OF_MATCHED_TOKENS: u64 = 4;
 
+/// Who sets the policies of a cluster.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub enum PolicySource {
+    /// A controller or an operator, through the API.
+    #[default]
+    Push,
+    /// The leader, from its policy file.
+    File,
+    /// The leader, from the CachePolicy and CacheTenant resources.
+    Kubernetes,
+}
+
+impl PolicySource {
+    /// All sources.
+    pub const ALL: [Self; 3] = [Self::Push, Self::File, Self::Kubernetes];
+
+    /// Checks that a document may be pushed.
+    ///
+    /// # Errors
+    /// The leader would replace it at once.
+    pub fn check_push(self) -> Result<(), String> {
+        match self {
+            Self::Push => Ok(()),
+            _ => Err(format!("the node has --policy-source={self}: change the policies there, or use push")),
+        }
+    }
+}
+
+impl std::fmt::Display for PolicySource {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Push => "push",
+            Self::File => "file",
+            Self::Kubernetes => "kubernetes",
+        })
+    }
+}
+
 /// A policy document that was parsed from JSON or YAML.
 #[derive(Deserialize)]
 #[serde(transparent)]

@@ -3,6 +3,7 @@
 use prefixd_index::RankConfig;
 use prefixd_index::command::ClusterMeta;
 use prefixd_net::tls::NodeTls;
+use prefixd_proto::policy::PolicySource;
 use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -125,6 +126,8 @@ pub struct NodeConfig {
     pub tls: Option<NodeTls>,
     /// Highest feature level that this node reads: [`crate::FEATURE_MAX`], except in tests of mixed releases.
     pub feature_max: u32,
+    /// Who sets the policies.
+    pub policy_source: PolicySource,
 }
 
 /// Error of a node's start.

@@ -16,7 +16,7 @@ use prefixd_index::delta::{
 };
 use prefixd_index::engine::{EngineInfo, EngineState, RegisteredEngine, Registration, ReplicaId, SilentEngine};
 use prefixd_index::period::Period;
-use prefixd_index::policy::{EvictionPolicy, PolicySet, PolicySource, Strategy, TenantPolicy};
+use prefixd_index::policy::{EvictionPolicy, PolicySet, Strategy, TenantPolicy};
 use prefixd_index::snapshot::{EntryPage, EntryRun, PartitionName, ReplicaName, SessionRow, SnapshotHeader, StatsRow};
 use prefixd_index::template::{Template, TemplateChange, TemplateId};
 use prefixd_proto::node as wire;
@@ -27,7 +27,7 @@ use std::path::{Path, PathBuf};
 
 const BACKUP_NAME: &str = "backup.pfbk";
 /// Digest of the state in the backup of each folder.
-const BACKUP_DIGESTS: [(&str, u128); 1] = [("v1", 0x3c38_59a0_d747_f33d_5332_42a1_74eb_5106)];
+const BACKUP_DIGESTS: [(&str, u128); 1] = [("v1", 0x1276_7968_ca0d_80bc_8622_b9cf_e6bf_0506)];
 
 /// Returns true if the bytes decode to the value that this release encodes.
 type Decodes = Box<dyn Fn(&[u8]) -> bool>;
@@ -145,7 +145,7 @@ fn meta() -> ClusterMeta {
 }
 
 /// Name and example of each command.
-fn commands() -> [(&'static str, Command); 12] {
+fn commands() -> [(&'static str, Command); 11] {
     let (tenant, model, scheme) = ("acme".to_owned(), "llama".to_owned(), "vllm".to_owned());
     let entry_accesses = EntryAccesses {
         tenant,
@@ -168,7 +168,6 @@ fn commands() -> [(&'static str, Command); 12] {
         ("cluster-meta", Command::ClusterMeta(meta())),
         ("audit", Command::Audit(Audit { index: 77, digest: 0xd1 << 120 })),
         ("probe", Command::Probe(probe)),
-        ("offer-policy", Command::OfferPolicy(policies())),
         ("register-engine", Command::RegisterEngine(Box::new(registration()))),
         (
             "silence-engine",
@@ -265,7 +264,6 @@ fn snapshot_records() -> Vec<(&'static str, SnapshotRecord)> {
         ("header", SnapshotRecord::Header(header)),
         ("policies", SnapshotRecord::Policies(vec![("acme".into(), policy())])),
         ("quotas", SnapshotRecord::Quotas(vec![("acme".into(), 9)])),
-        ("policy-source", SnapshotRecord::PolicySource(PolicySource::Pushed)),
         ("sessions", SnapshotRecord::Sessions(vec![SessionRow { session: 1 << 99, sequence: 4, stamp_us: 5 }])),
         ("stats", SnapshotRecord::Stats(vec![stats])),
         ("entries", SnapshotRecord::Entries(page)),

@@ -75,6 +75,7 @@ pub(crate) fn config(dir: &Path) -> NodeConfig {
         max_token_ids: 1 << 20,
         tls: None,
         feature_max: crate::FEATURE_MAX,
+        policy_source: prefixd_proto::policy::PolicySource::Push,
     }
 }
 

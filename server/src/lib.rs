@@ -10,6 +10,7 @@ mod follow;
 pub mod grpc;
 pub mod health;
 pub mod http;
+mod kubernetes;
 pub mod metrics;
 pub mod startup;
 mod trace_context;

@@ -30,7 +30,7 @@ const RESTRICTED: [(&[&str], &[&str]); 9] = [
     (&["reqwest"], &["net"]),
     (&["minijinja", "minijinja-contrib", "tokenizers"], &["routing"]),
     (&["rmp", "zeromq"], &["sidecar", "simulator"]),
-    (&["figment", "opentelemetry"], &["server"]),
+    (&["figment", "k8s-openapi", "kube", "opentelemetry"], &["server"]),
     (&["prometheus-client"], &["routing", "sidecar", "server"]),
     (&["clap"], &["client", "server", "prefixd"]),
     (&["anyhow"], &["prefixd"]),

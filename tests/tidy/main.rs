@@ -51,7 +51,10 @@ const LAYERS: [(&str, &[&[&str]]); 5] = [
         "routing/src",
         &[&["api"], &["router"], &["live"], &["identify"], &["tokenize"], &["engines"], &["pick"], &["request"]],
     ),
-    ("server/src", &[&["startup"], &["follow"], &["grpc", "http"], &["metrics"], &["config"], &["auth", "advice"]]),
+    (
+        "server/src",
+        &[&["startup"], &["follow", "kubernetes"], &["grpc", "http"], &["metrics"], &["config"], &["auth", "advice"]],
+    ),
     ("src", &[&["commands"]]),
 ];
 

@@ -39,7 +39,7 @@ use crate::catalog::tables::Tables;
 use crate::command::{Batch, ClusterMeta, Command, StampedCommand};
 use crate::lookup::view::View;
 use crate::period::Period;
-use crate::policy::{PolicySet, PolicySource};
+use crate::policy::PolicySet;
 use crate::snapshot::walk::SnapshotWalk;
 use crate::store::{SlabEdit, Store};
 use arena::Arena;
@@ -96,7 +96,6 @@ pub struct Index {
     pub(crate) sessions: Sessions,
     meta: ClusterMeta,
     policies: PolicySet,
-    policy_source: PolicySource,
     /// True if the policy of any tenant is LFU.
     has_lfu: bool,
     pub(crate) time_us: u64,
@@ -143,7 +142,6 @@ impl Index {
             sessions: Sessions::default(),
             meta: ClusterMeta::default(),
             policies: PolicySet::default(),
-            policy_source: PolicySource::default(),
             has_lfu: false,
             time_us: 0,
             applied_index: 0,
@@ -173,8 +171,7 @@ impl Index {
                 self.evict_deferred(&CatalogGuard::new(&Arc::clone(&self.tables)), &mut applied);
             }
             Command::Sweep => self.sweep(&mut applied),
-            Command::SetPolicy(policies) => self.set_policies(policies, PolicySource::Pushed),
-            Command::OfferPolicy(policies) => self.offer_policies(policies),
+            Command::SetPolicy(policies) => self.set_policies(policies),
             Command::AccessCounts(accesses) => {
                 accesses.iter().for_each(|entry_accesses| self.record_accesses(entry_accesses))
             }
@@ -259,11 +256,6 @@ impl Index {
     /// Policy set.
     pub fn policies(&self) -> &PolicySet {
         &self.policies
-    }
-
-    /// Source of the policy set.
-    pub fn policy_source(&self) -> PolicySource {
-        self.policy_source
     }
 
     /// Digest of the state.

@@ -8,18 +8,18 @@ use crate::catalog::settings::LookupSettings;
 use crate::command::ClusterMeta;
 use crate::digest;
 use crate::limits::MAX_ID_BYTES;
-use crate::policy::{EvictionPolicy, PolicySet, PolicySource};
+use crate::policy::{EvictionPolicy, PolicySet};
 use std::sync::Arc;
 
 impl Index {
     /// Replaces the policy set. Removes nothing: new quotas and TTLs take effect with the next update or sweep.
-    pub(crate) fn set_policies(&mut self, new: &PolicySet, source: PolicySource) {
+    pub(crate) fn set_policies(&mut self, new: &PolicySet) {
         let is_valid = |tenant: &String| (1..=MAX_ID_BYTES).contains(&tenant.len());
         let mut new = new.clone();
         new.policies.retain(|tenant, _| is_valid(tenant));
         new.quotas.retain(|tenant, _| is_valid(tenant));
-        let old_digest = digest::policies(&self.policies, self.policy_source);
-        let new_digest = digest::policies(&new, source);
+        let old_digest = digest::policies(&self.policies);
+        let new_digest = digest::policies(&new);
         self.digest = self.digest.wrapping_sub(old_digest).wrapping_add(new_digest);
 
         let changed: Vec<(u32, TtlClass, bool)> = self
@@ -61,15 +61,7 @@ impl Index {
         without_quota.into_iter().for_each(|number| self.tenants[number].prefixes = None);
         self.has_lfu = new.policies.values().any(|policy| policy.eviction == EvictionPolicy::Lfu);
         self.policies = new;
-        self.policy_source = source;
         self.publish_settings();
-    }
-
-    /// Applies the content of a policy file, unless an API client has set the policies.
-    pub(crate) fn offer_policies(&mut self, offered: &PolicySet) {
-        if self.policy_source == PolicySource::File {
-            self.set_policies(offered, PolicySource::File);
-        }
     }
 
     /// Adds a replica's stats row to the expiry order of its tenant's TTL, or removes it.
@@ -91,11 +83,7 @@ impl Index {
 
     /// Publishes policies and parameters to lookups.
     pub(crate) fn publish_settings(&self) {
-        let settings = LookupSettings {
-            policies: self.policies.clone(),
-            policy_source: self.policy_source,
-            default_ttl_us: self.meta.default_ttl_us,
-        };
+        let settings = LookupSettings { policies: self.policies.clone(), default_ttl_us: self.meta.default_ttl_us };
         self.tables.settings.store(Arc::new(settings));
     }
 }

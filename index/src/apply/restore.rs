@@ -6,7 +6,7 @@ use crate::apply::registry::CatalogGuard;
 use crate::apply::write::{EntryOwner, continues_chain};
 use crate::catalog::names::{Replica, StatsReport};
 use crate::limits::{MAX_HASH_BYTES, MAX_ID_BYTES};
-use crate::policy::{PolicySet, PolicySource};
+use crate::policy::PolicySet;
 use crate::snapshot::LoadError;
 use crate::snapshot::record::{
     EntryPage, EntryRun, PageEntry, PartitionName, ReplicaName, SnapshotHeader, SnapshotRecord, StatsRow,
@@ -21,7 +21,6 @@ pub struct SnapshotLoader {
     index: Index,
     header: Option<SnapshotHeader>,
     policies: PolicySet,
-    policy_source: PolicySource,
     /// Cleared replicas that still have entries, by the number of their ALL_CLEARED event.
     cleared: BTreeMap<u64, Arc<Replica>>,
 }
@@ -47,13 +46,7 @@ impl PendingEntries<'_> {
 impl SnapshotLoader {
     /// Creates an empty loader. See [`Index::new`] for `hash_seed`.
     pub fn new(hash_seed: u64) -> Self {
-        Self {
-            index: Index::new(hash_seed),
-            header: None,
-            policies: PolicySet::default(),
-            policy_source: PolicySource::default(),
-            cleared: BTreeMap::new(),
-        }
+        Self { index: Index::new(hash_seed), header: None, policies: PolicySet::default(), cleared: BTreeMap::new() }
     }
 
     /// Adds the next record.
@@ -72,10 +65,6 @@ impl SnapshotLoader {
             }
             SnapshotRecord::Quotas(quotas) => {
                 self.policies.quotas.extend(quotas);
-                Ok(())
-            }
-            SnapshotRecord::PolicySource(source) => {
-                self.policy_source = source;
                 Ok(())
             }
             SnapshotRecord::Sessions(rows) => {
@@ -101,7 +90,7 @@ impl SnapshotLoader {
     /// Records are missing, or the digest or the totals differ from the header.
     pub fn finish(mut self, log_index: u64, expected_digest: u128) -> Result<Index, LoadError> {
         let header = self.header.ok_or(LoadError::Header)?;
-        self.index.set_policies(&self.policies, self.policy_source);
+        self.index.set_policies(&self.policies);
         self.index.hide_inactive_engines();
         self.index.sync_orders();
         let found = self.index.digest();

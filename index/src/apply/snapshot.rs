@@ -3,7 +3,6 @@
 use crate::apply::Index;
 use crate::delta::EngineLoad;
 use crate::engine::{EngineState, RegisteredEngine};
-use crate::policy::PolicySource;
 use crate::snapshot::page::SnapshotNames;
 use crate::snapshot::record::{
     MAX_RECORD_BYTES, SNAPSHOT_VERSION, SessionRow, SnapshotHeader, SnapshotRecord, StatsRow,
@@ -76,9 +75,6 @@ impl Index {
             digest: info.digest,
             totals: info.totals,
         })]);
-        if self.policy_source() == PolicySource::Pushed {
-            records.push_back(SnapshotRecord::PolicySource(PolicySource::Pushed));
-        }
         let policies = self.policies().policies.iter().map(|(tenant, policy)| (tenant.clone(), policy.clone()));
         chunk(policies, |(tenant, _)| tenant.len() + 80, SnapshotRecord::Policies, &mut records);
         let quotas = self.policies().quotas.iter().map(|(tenant, &quota)| (tenant.clone(), quota));

@@ -1,13 +1,12 @@
 //! Policies and parameters for lookups. The writer publishes them with each change.
 
 use crate::limits::RESERVED_TENANT;
-use crate::policy::{EvictionPolicy, PolicySet, PolicySource};
+use crate::policy::{EvictionPolicy, PolicySet};
 
 /// Policies and parameters for lookups.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LookupSettings {
     pub(crate) policies: PolicySet,
-    pub(crate) policy_source: PolicySource,
     pub(crate) default_ttl_us: u64,
 }
 

@@ -18,7 +18,7 @@ use crate::lookup::resolve;
 use crate::lookup::response::AnswerRef;
 use crate::lookup::scratch::LookupScratch;
 use crate::lookup::search::Search;
-use crate::policy::{PolicySet, PolicySource};
+use crate::policy::PolicySet;
 use crate::store::chain_lookup;
 use crate::template::{Template, TemplateId};
 use std::sync::Arc;
@@ -237,15 +237,9 @@ impl View {
         search.has_exact_match(hash, replica)
     }
 
-    /// Current policies and their source.
-    pub fn policies(&self) -> (PolicySet, PolicySource) {
-        let settings = self.tables.settings.load();
-        (settings.policies.clone(), settings.policy_source)
-    }
-
-    /// Source of the current policies. Cheap.
-    pub fn policy_source(&self) -> PolicySource {
-        self.tables.settings.load().policy_source
+    /// Current policies.
+    pub fn policies(&self) -> PolicySet {
+        self.tables.settings.load().policies.clone()
     }
 
     /// Figures that the writer published after the last log entry.

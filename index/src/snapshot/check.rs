@@ -2,7 +2,6 @@
 //! state's digest before the snapshot is used.
 
 use crate::digest::{self, EntryFields, NameHash};
-use crate::policy::PolicySet;
 use crate::snapshot::LoadError;
 use crate::snapshot::record::{SnapshotRecord, StatsRow};
 
@@ -33,7 +32,6 @@ impl RecordDigest {
             SnapshotRecord::Quotas(rows) => {
                 rows.iter().for_each(|(tenant, quota)| self.add(digest::quota(tenant, *quota)));
             }
-            SnapshotRecord::PolicySource(source) => self.add(digest::policies(&PolicySet::default(), *source)),
             SnapshotRecord::Sessions(_) => {}
             SnapshotRecord::Engines(rows) => {
                 rows.iter().for_each(|(engine, state)| self.add(digest::engine(engine, state)));

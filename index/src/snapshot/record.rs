@@ -8,7 +8,7 @@ use crate::command::ClusterMeta;
 use crate::delta::{PackedHashes, Stats};
 use crate::engine::{EngineState, RegisteredEngine};
 use crate::period::Period;
-use crate::policy::{PolicySource, TenantPolicy};
+use crate::policy::TenantPolicy;
 use crate::snapshot::LoadError;
 use crate::template::Template;
 use serde::{Deserialize, Serialize};
@@ -33,8 +33,6 @@ pub enum SnapshotRecord {
     Stats(Vec<StatsRow>),
     /// Some of the entries.
     Entries(EntryPage),
-    /// Source of the policies. Without this record it is [`PolicySource::File`].
-    PolicySource(PolicySource),
     /// Some of the registered engines.
     Engines(Vec<(RegisteredEngine, EngineState)>),
     /// Some of the prompt templates.

@@ -325,7 +325,7 @@ impl CommandGenerator {
             88..94 => Command::AccessCounts((0..1 + self.rng.below(3)).map(|_| self.entry_accesses()).collect()),
             94..96 => Command::ChangeTemplate(self.template_change()),
             96 => Command::Audit(Audit { index: self.rng.below(1_000), digest: u128::from(self.rng.next()) }),
-            97 => Command::OfferPolicy(self.policies()),
+            97 => Command::SetPolicy(self.policies()),
             _ => Command::Probe(Probe {
                 replica: self.name(&["__probe-a", "__probe-b", ""]).to_owned(),
                 model: self.name(&MODELS).to_owned(),

@@ -38,7 +38,6 @@ pub(super) struct Model {
     pub(super) time: u64,
     pub(super) meta: ClusterMeta,
     pub(super) policies: PolicySet,
-    pub(super) was_pushed: bool,
     /// Sequence number and time of each session.
     sessions: BTreeMap<u128, (u64, u64)>,
     pub(super) live: BTreeMap<(Key, String), Entry>,
@@ -75,9 +74,7 @@ impl Model {
                 }
             }
             Command::Sweep => self.sweep(&mut out),
-            Command::OfferPolicy(_) if self.was_pushed => {}
-            Command::SetPolicy(policies) | Command::OfferPolicy(policies) => {
-                self.was_pushed |= matches!(stamped.command, Command::SetPolicy(_));
+            Command::SetPolicy(policies) => {
                 self.policies = policies.clone();
                 self.policies.policies.retain(|name, _| !name.is_empty() && name.len() <= 1024);
                 self.policies.quotas.retain(|name, _| !name.is_empty() && name.len() <= 1024);
@@ -655,9 +652,6 @@ impl Model {
             let mut bytes = text(4, &[tenant]);
             bytes.extend(quota.to_le_bytes());
             add(bytes);
-        }
-        if self.was_pushed {
-            add(vec![7, 1]);
         }
         sum
     }

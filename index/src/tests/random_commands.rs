@@ -10,7 +10,7 @@ use crate::command::{ClusterMeta, Command, StampedCommand};
 use crate::delta::Delta;
 use crate::engine::{RegisteredEngine, SilentEngine};
 use crate::lookup::config::RankConfig;
-use crate::policy::{PolicySet, PolicySource};
+use crate::policy::PolicySet;
 use crate::snapshot::SnapshotSlice;
 use crate::template::TemplateChange;
 use crate::tests::commands::{ADAPTERS, CommandGenerator, MODELS, REPLICAS, SCHEMES, TENANTS};
@@ -151,8 +151,7 @@ impl RandomRun {
             self.step += 1;
             self.apply(StampedCommand { stamp_us: self.generator.now, command: Command::Sweep });
         }
-        let pushed = crate::digest::policies(&PolicySet::default(), PolicySource::Pushed);
-        assert_eq!((self.index.totals(), self.index.digest()), (Totals::default(), pushed), "seed {}", self.seed);
+        assert_eq!((self.index.totals(), self.index.digest()), (Totals::default(), 0), "seed {}", self.seed);
         let (tables, replicas) = (&self.index.tables, &self.index.replicas);
         let store = &self.index.store;
         assert_eq!((tables.names.len(), store.keys(), replicas.iter().count()), (0, 0, 0), "seed {}", self.seed);
@@ -403,7 +402,6 @@ impl RandomRun {
         assert_eq!(loaded.totals(), self.index.totals(), "{at}");
         assert_eq!(loaded.wants_sweep(), self.index.wants_sweep(), "{at}");
         assert_eq!((loaded.meta(), loaded.policies()), (self.index.meta(), self.index.policies()), "{at}");
-        assert_eq!(loaded.policy_source(), self.index.policy_source(), "{at}");
         self.index = loaded;
         self.compare();
     }

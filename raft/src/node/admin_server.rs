@@ -9,7 +9,6 @@ use crate::recovery::backup;
 use crate::write::error::{CommittedCommand, SubmitError};
 use prefixd_index::command::Command;
 use prefixd_index::limits::MAX_TEMPLATES;
-use prefixd_index::policy::PolicySource;
 use prefixd_index::template::{Template, TemplateChange, TemplateId};
 use prefixd_proto::admin as wire;
 use prefixd_proto::admin::admin_server::{Admin, AdminServer};
@@ -139,9 +138,8 @@ impl Admin for AdminService {
     ) -> Result<Response<wire::GetPolicyResponse>, Status> {
         let view = self.0.view();
         let applied_index = view.status().applied_index;
-        let (set, source) = view.policies();
-        let pushed = source == PolicySource::Pushed;
-        Ok(Response::new(wire::GetPolicyResponse { document: policy::encode(&set), pushed, applied_index }))
+        let (set, source) = (view.policies(), self.0.policy_source().to_string());
+        Ok(Response::new(wire::GetPolicyResponse { document: policy::encode(&set), source, applied_index }))
     }
 
     async fn set_policy(
@@ -149,6 +147,7 @@ impl Admin for AdminService {
         request: Request<wire::SetPolicyRequest>,
     ) -> Result<Response<wire::SetPolicyResponse>, Status> {
         let deadline = deadline(&request);
+        self.0.policy_source().check_push().map_err(Status::failed_precondition)?;
         let document = request.into_inner().document;
         if document.len() > policy::MAX_BYTES {
             return Err(Status::invalid_argument(format!("the document is over {} bytes", policy::MAX_BYTES)));

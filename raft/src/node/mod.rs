@@ -205,6 +205,11 @@ impl Node {
         self.inner.context.readiness()
     }
 
+    /// Who sets the policies, according to this node's configuration.
+    pub fn policy_source(&self) -> prefixd_proto::policy::PolicySource {
+        self.inner.context.config.policy_source
+    }
+
     /// Status of this node and its view of the cluster.
     pub fn status(&self) -> NodeStatus {
         self.inner.health.status()

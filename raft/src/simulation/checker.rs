@@ -214,12 +214,8 @@ impl Checker {
             }
             Command::ClusterMeta(meta) => self.limits.set_meta(meta.clone()),
             Command::SetPolicy(set) => {
-                world.count("policy pushed", 0, (index, set.quotas.len() as u64));
-                self.limits.set_policies(set, true);
-            }
-            Command::OfferPolicy(set) => {
-                world.count("policy offered", 0, (index, set.quotas.len() as u64));
-                self.limits.set_policies(set, false);
+                world.count("policy set", 0, (index, set.quotas.len() as u64));
+                self.limits.set_policies(set);
             }
             Command::AccessCounts(_) => world.count("access counts", 0, (index, 0)),
             Command::Audit(_) => world.count("audit", 0, (index, 0)),

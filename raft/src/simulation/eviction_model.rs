@@ -23,7 +23,6 @@ pub(super) type Entries = BTreeMap<(u64, u8), ModelEntry>;
 #[derive(Default)]
 pub(super) struct Limits {
     policies: PolicySet,
-    is_pushed: bool,
     /// Until the log has one, the default of a new index.
     meta: ClusterMeta,
     /// Tenants whose quota was enforced since it was last changed.
@@ -37,13 +36,9 @@ impl Limits {
         self.meta = meta;
     }
 
-    /// Takes a policy set that was pushed, or offered by a node's file. An offer doesn't replace a pushed set.
-    pub(super) fn set_policies(&mut self, set: &PolicySet, is_pushed: bool) {
-        if is_pushed || !self.is_pushed {
-            self.policies = set.clone();
-            self.is_pushed |= is_pushed;
-            self.enforced.clear();
-        }
+    pub(super) fn set_policies(&mut self, set: &PolicySet) {
+        self.policies = set.clone();
+        self.enforced.clear();
     }
 
     pub(super) fn ttl_us(&self, tenant: &str) -> u64 {
@@ -145,7 +140,7 @@ mod tests {
     #[test]
     fn a_quota_marks_all_but_the_freshest_prefixes_of_its_tenant() {
         let mut limits = Limits::default();
-        limits.set_policies(&PolicySet { quotas: [("t0".into(), 2)].into(), ..PolicySet::default() }, true);
+        limits.set_policies(&PolicySet { quotas: [("t0".into(), 2)].into(), ..PolicySet::default() });
         assert_eq!(limits.max_prefixes("t0"), None, "nothing was enforced yet");
         // Clients 0 and 2 belong to t0 and share the hash 1, which is as fresh as the fresher of the two.
         let mut held = entries(&[((0, 1), 10), ((2, 1), 40), ((0, 2), 20), ((2, 3), 30), ((1, 1), 1)]);
@@ -155,8 +150,6 @@ mod tests {
         let mut held = entries(&[((0, 1), 10), ((0, 2), 20), ((0, 3), 20), ((0, 4), 20)]);
         limits.after_update("t0", &mut held);
         assert_eq!(marked(&held).len(), 4);
-        limits.set_policies(&PolicySet::default(), false);
-        assert_eq!(limits.max_prefixes("t0"), Some(2), "an offer does not replace a pushed set");
     }
 
     #[test]

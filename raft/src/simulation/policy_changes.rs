@@ -1,4 +1,4 @@
-//! Changes of what governs the index, while clients go on: policies with TTLs, eviction orders and quotas, pushed or offered, and
+//! Changes of what governs the index, while clients go on: policies with TTLs, eviction orders and quotas, and
 //! the access counts of tenants with LFU eviction.
 
 use crate::runtime::Runtime;
@@ -56,8 +56,7 @@ pub(super) async fn run(world: Arc<World>) {
         executor::sleep(executor::random_duration(Duration::from_millis(200), Duration::from_millis(1_800))).await;
         let Some(node) = random_node(&world) else { continue };
         let command = match executor::random(|rng| rng.random_range(0..10)) {
-            0..4 => Command::SetPolicy(policies()),
-            4..6 => Command::OfferPolicy(policies()),
+            0..6 => Command::SetPolicy(policies()),
             _ => Command::AccessCounts(access_counts()),
         };
         // Tried once: the next command may be another.

@@ -10,7 +10,7 @@ const SEEDS: u64 = 1_000;
 const PLANTED_SEEDS: u64 = 4_000;
 /// Events that must happen at least once in so many seeds, so that the runs prove something.
 const EXPECTED_EVENTS_SEEDS: u64 = 200;
-const EXPECTED_EVENTS: [&str; 42] = [
+const EXPECTED_EVENTS: [&str; 41] = [
     "a disk is lost",
     "a lost disk is replaced",
     "a node is added",
@@ -38,8 +38,7 @@ const EXPECTED_EVENTS: [&str; 42] = [
     "message lost",
     "not acknowledged",
     "partition",
-    "policy offered",
-    "policy pushed",
+    "policy set",
     "power loss of all",
     "process ended by a disk failure",
     "purge",

@@ -6,7 +6,6 @@ use crate::write::routing::Router;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::ReadPolicy;
 use prefixd_index::command::Command;
-use prefixd_index::policy::PolicySource;
 use tokio::time::Instant;
 
 impl Router {
@@ -27,12 +26,11 @@ impl Router {
         }
     }
 
-    /// True for a policy set that was pushed before and is still in force. Controllers push theirs again and again; the log doesn't
+    /// True for a policy set that is already in force. Controllers push theirs again and again; the log doesn't
     /// need an entry for each.
     async fn is_policy_in_force(&self, command: &Command) -> bool {
         let (Command::SetPolicy(set), Some((_, raft))) = (command, self.context.raft()) else { return false };
-        let pushed = PolicySource::Pushed;
-        let is_current = || self.context.state.published.view.load().policies() == (set.clone(), pushed);
+        let is_current = || self.context.state.published.view.load().policies() == *set;
         is_current() && raft.ensure_linearizable(ReadPolicy::ReadIndex).await.is_ok() && is_current()
     }
 

@@ -1,5 +1,6 @@
 //! What the operator says about engines: their pools, their networks and their key.
 
+use crate::engines::pods::{FoundPods, PodSource, is_name};
 use ipnet::IpNet;
 use prefixd_net::BaseUrl;
 use std::collections::BTreeMap;
@@ -20,7 +21,9 @@ pub struct EngineConfig {
     /// Tenant to which `pools` and `key` belong.
     pub gateway_tenant: Arc<str>,
     /// Pools that the operator has defined.
-    pub pools: StaticPools,
+    pub pools: DefinedPools,
+    /// The pods in these pools.
+    pub pods: Arc<FoundPods>,
     /// Networks in which registered engines may be.
     pub networks: Networks,
     /// Key of the gateway tenant's engines.
@@ -33,7 +36,8 @@ impl Default for EngineConfig {
     fn default() -> Self {
         Self {
             gateway_tenant: "default".into(),
-            pools: StaticPools::default(),
+            pools: DefinedPools::default(),
+            pods: Arc::default(),
             networks: Networks::default(),
             key: Arc::new(|| None),
             replica_timeout: Duration::ZERO,
@@ -41,14 +45,43 @@ impl Default for EngineConfig {
     }
 }
 
-/// URLs of engines by pool. A host name stands for all of its addresses.
+/// The pools of `--engines`, by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct StaticPools(pub(crate) BTreeMap<String, Vec<BaseUrl>>);
+pub struct DefinedPools(pub(crate) BTreeMap<String, DefinedPool>);
 
-impl StaticPools {
+/// What the operator has listed for one pool.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct DefinedPool {
+    /// A host name stands for all of its addresses.
+    pub(crate) urls: Vec<BaseUrl>,
+    pub(crate) pods: Vec<PodSource>,
+}
+
+impl DefinedPools {
     /// The URLs of all pools.
     pub fn urls(&self) -> impl Iterator<Item = &BaseUrl> {
-        self.0.values().flatten()
+        self.0.values().flat_map(|pool| &pool.urls)
+    }
+
+    /// The sources of pods of all pools.
+    pub fn pod_sources(&self) -> impl Iterator<Item = &PodSource> {
+        self.0.values().flat_map(|pool| &pool.pods)
+    }
+
+    /// True if there is a pool of this name.
+    pub fn contains(&self, name: &str) -> bool {
+        self.0.contains_key(name)
+    }
+
+    /// True if the pool of this name has pods.
+    pub(crate) fn has_pods(&self, name: &str) -> bool {
+        self.0.get(name).is_some_and(|pool| !pool.pods.is_empty())
+    }
+
+    /// The pool of a request that may name one. A pool of pods that is the only pool needn't be named.
+    pub(crate) fn name<'a>(&'a self, named: Option<&'a str>) -> &'a str {
+        let only = || self.0.keys().next().filter(|name| self.0.len() == 1 && self.has_pods(name));
+        named.or_else(|| only().map(String::as_str)).unwrap_or(DEFAULT_POOL)
     }
 
     /// True if there is no pool.
@@ -57,18 +90,23 @@ impl StaticPools {
     }
 }
 
-impl FromStr for StaticPools {
+impl FromStr for DefinedPools {
     type Err = String;
 
     /// Parses `[POOL=]URL` items, separated by commas.
     fn from_str(text: &str) -> Result<Self, String> {
         let mut pools = Self::default();
         for item in items(text) {
-            let (pool, url) = item.split_once('=').unwrap_or((DEFAULT_POOL, item));
-            if pool.is_empty() || !pool.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) {
+            let (pool, url) =
+                item.split_once('=').filter(|(pool, _)| !pool.contains("://")).unwrap_or((DEFAULT_POOL, item));
+            if !is_name(pool) {
                 return Err(format!("{item:?}: a pool's name has letters, digits, '-', '_' and '.'"));
             }
-            pools.0.entry(pool.to_owned()).or_default().push(engine_url(url)?);
+            let pool = pools.0.entry(pool.to_owned()).or_default();
+            match PodSource::parse(url) {
+                Some(source) => pool.pods.push(source?),
+                None => pool.urls.push(engine_url(url)?),
+            }
         }
         Ok(pools)
     }
@@ -131,11 +169,11 @@ mod tests {
 
     #[test]
     fn items_with_the_same_name_form_a_pool() {
-        let pools: StaticPools = "a:1, canary=http://b:2,https://c,canary=d:4".parse().unwrap();
-        let hosts = |pool: &str| pools.0[pool].iter().map(BaseUrl::host).collect::<Vec<_>>();
+        let pools: DefinedPools = "a:1, canary=http://b:2,https://c,canary=d:4".parse().unwrap();
+        let hosts = |pool: &str| pools.0[pool].urls.iter().map(BaseUrl::host).collect::<Vec<_>>();
         assert_eq!((hosts(DEFAULT_POOL), hosts("canary")), (vec!["a", "c"], vec!["b", "d"]));
         for wrong in ["=a:1", "a b=a:1", "a:1/v1", "p=", "http://a/?x=1"] {
-            assert!(wrong.parse::<StaticPools>().is_err(), "{wrong}");
+            assert!(wrong.parse::<DefinedPools>().is_err(), "{wrong}");
         }
     }
 

@@ -10,6 +10,7 @@ use prefixd_net::http_client::HttpClient;
 use prefixd_proto::live;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How often the list of models is read.
@@ -30,6 +31,8 @@ pub struct Engine {
     pub address: SocketAddr,
     /// URL for the node's own requests.
     pub(crate) url: BaseUrl,
+    /// See [`crate::engines::pods::PodEngine::pod`].
+    pub(crate) pod: Option<Arc<str>>,
     state: Mutex<State>,
 }
 
@@ -95,7 +98,18 @@ impl Engine {
     /// Creates an engine that hasn't been probed. Without TLS the node calls the address that was checked, not the
     /// name in `url`, which may resolve to another one later.
     pub(crate) fn new(address: SocketAddr, url: &BaseUrl) -> Self {
-        Self { address, url: if url.is_https() { url.clone() } else { address.into() }, state: Mutex::default() }
+        let url = if url.is_https() { url.clone() } else { address.into() };
+        Self { address, url, pod: None, state: Mutex::default() }
+    }
+
+    /// Makes this the engine of a pod.
+    pub(super) fn in_pod(self, pod: Arc<str>) -> Self {
+        Self { pod: Some(pod), ..self }
+    }
+
+    /// The replica id under which a node registers the engine: its URL, and its pod if it has one.
+    pub(crate) fn name(&self) -> String {
+        self.pod.as_ref().map_or_else(|| self.url.to_string(), |pod| format!("{}#{pod}", self.url))
     }
 
     /// What the node thinks of the engine.

@@ -11,6 +11,7 @@ pub(crate) mod filter;
 pub mod health;
 pub(crate) mod large_pool;
 pub(crate) mod matches;
+pub mod pods;
 pub mod pool;
 pub mod probe;
 pub mod registry;

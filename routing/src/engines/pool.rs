@@ -88,6 +88,14 @@ impl Registered {
         let registration = &self.record.registration;
         registration.id.replica.starts_with(&registration.info.address)
     }
+
+    /// True if it may be left over from an earlier pod at the address of the engine.
+    pub(super) fn is_of_former_pod(&self) -> bool {
+        self.engine.pod.as_ref().is_some_and(|pod| match self.is_followed() {
+            true => !self.record.registration.id.replica.contains(&**pod),
+            false => self.reports != Reports::Current,
+        })
+    }
 }
 
 impl Reports {
@@ -222,5 +230,5 @@ impl Replica {
 }
 
 fn key(engine: &Engine, rank: u32) -> Arc<str> {
-    format!("{}/{rank}", engine.address).into()
+    format!("{}/{rank}{}", engine.address, engine.pod.as_deref().unwrap_or_default()).into()
 }

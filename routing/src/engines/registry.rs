@@ -62,12 +62,13 @@ impl PoolRegistry {
         self.watched(&self.config.gateway_tenant);
     }
 
-    /// The engines in the operator's pools, each with who reports it.
-    pub fn listed_engines(&self) -> HashMap<BaseUrl, ReportedBy> {
+    /// The engines in the operator's pools, by the replica id that a node gives them, each with its URL and who reports it.
+    pub fn listed_engines(&self) -> HashMap<String, (BaseUrl, ReportedBy)> {
         let Some(tenant) = self.tenant(&self.config.gateway_tenant) else { return HashMap::new() };
         let (pools, now_us, mut all) = (tenant.pools(), (self.index)().now_us, HashMap::new());
         for replica in pools.defined.values().flatten() {
-            let by = all.entry(replica.engine.url.clone()).or_insert(ReportedBy::Nobody);
+            let (_, by) =
+                all.entry(replica.engine.name()).or_insert_with(|| (replica.engine.url.clone(), ReportedBy::Nobody));
             *by = match (*by, replica.reports, replica.is_followed) {
                 (_, Reports::Current | Reports::Draining, false) => ReportedBy::Sidecar,
                 (ReportedBy::Nobody, Reports::Current, true) => {

@@ -1,12 +1,13 @@
 //! The engines of one tenant, and everything that a node has learned about them. Tenants share none of it.
 
 use crate::accuracy::Accuracy;
-use crate::engines::config::EngineConfig;
+use crate::engines::config::{DEFAULT_POOL, DefinedPool, EngineConfig};
 use crate::engines::dns::Hosts;
 use crate::engines::engine::Engine;
 use crate::engines::health::Condition;
 use crate::engines::large_pool::{LARGE, LargePool, Memo, PoolKey};
 use crate::engines::matches::Scope;
+use crate::engines::pods::PodEngine;
 use crate::engines::pool::{Registered, Replica, Reports};
 use crate::engines::responses::StoredResponses;
 use crate::pick::{Booking, Candidate, Choice, Ledger, LoadReport, Progress, Request, RequestId};
@@ -249,15 +250,35 @@ impl Tenant {
         Arc::clone(engine)
     }
 
+    /// Creates the engines of new pods. Nothing that was known of an earlier one at the same address is kept.
+    fn add_pods<'p>(&self, pods: impl Iterator<Item = &'p PodEngine>) {
+        let mut engines = self.engines.lock();
+        for PodEngine { address, pod } in pods {
+            if engines.get(address).is_none_or(|engine| engine.pod.as_ref() != Some(pod)) {
+                let engine = Engine::new(*address, &(*address).into()).in_pod(Arc::clone(pod));
+                engines.insert(*address, Arc::new(engine));
+            }
+        }
+    }
+
+    /// See [`crate::engines::config::DefinedPools::name`].
+    pub(crate) fn pool_name<'a>(&'a self, named: Option<&'a str>) -> &'a str {
+        if self.is_gateway_tenant() { self.config.pools.name(named) } else { named.unwrap_or(DEFAULT_POOL) }
+    }
+
     /// Builds the pools, and forgets what is known of engines that are in none.
     fn refresh(&self) {
+        let found = self.config.pods.load();
+        self.add_pods(found.values().flatten().filter(|_| self.is_gateway_tenant()));
         let registered = self.read_registered();
         let mut by_address: HashMap<SocketAddr, Vec<Arc<Replica>>> = HashMap::new();
         let defined = self.config.pools.0.iter().filter(|_| self.is_gateway_tenant());
         if defined.clone().next().is_some() {
             registered.iter().for_each(|one| by_address.entry(one.engine.address).or_default().push(Arc::clone(one)));
         }
-        let members = |urls: &[BaseUrl]| {
+        let members = |pool: &DefinedPool| {
+            let pods = pool.pods.iter().filter_map(|source| found.get(&source.text)).flatten();
+            let urls: Vec<BaseUrl> = pool.urls.iter().cloned().chain(pods.map(|pod| pod.address.into())).collect();
             let addresses = urls.iter().flat_map(|url| self.hosts.addresses(url).into_iter().map(move |at| (at, url)));
             let replicas = |(address, url)| {
                 let unregistered = || vec![Arc::new(Replica::unregistered(self.engine(address, url)))];
@@ -265,7 +286,7 @@ impl Tenant {
             };
             addresses.collect::<BTreeMap<_, _>>().into_iter().flat_map(replicas).collect()
         };
-        let defined = defined.map(|(name, urls)| (name.clone(), members(urls))).collect();
+        let defined = defined.map(|(name, pool)| (name.clone(), members(pool))).collect();
         // An engine can be registered under several names, of which one may be left over.
         let mut by_key: Vec<_> = registered.iter().map(|one| (Arc::clone(&one.key), Arc::clone(one))).collect();
         by_key.sort_by_key(|(_, replica)| replica.reports == Reports::Current);
@@ -303,6 +324,7 @@ impl Tenant {
                 url,
             });
         });
+        all.retain(|one| !one.is_of_former_pod());
         // A silent registration doesn't count if an engine of another model now reports from its address.
         let reporting = all.iter().filter(|one| one.reports == Reports::Current);
         let models: HashSet<_> =

@@ -50,6 +50,16 @@ impl Router {
         };
         Ok(Destination { replica, reason, route, tenant, pool, model })
     }
+
+    /// A ready pod for a request that the router leaves to the gateway, which may have no load balancer to fall back on.
+    /// `None` unless the pool is one of pods.
+    pub(crate) fn ready_pod(&self, request: &RouteRequest<'_>) -> Option<SocketAddr> {
+        let tenant = self.pools.tenant(request.tenant).filter(|tenant| tenant.is_gateway_tenant())?;
+        let pool = Some(tenant.pool_name(request.pool)).filter(|name| self.pools.config().pools.has_pods(name))?;
+        let replicas = members(&tenant, Some(pool), request.subset, Freshness::Current).ok()?.replicas;
+        let best = |replica: &Arc<Replica>| (replica.role != Role::Prefill, is_working(replica), rand::random::<u32>());
+        Some(replicas.into_iter().max_by_key(best)?.engine.address)
+    }
 }
 
 impl Destination {

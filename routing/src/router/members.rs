@@ -23,7 +23,7 @@ pub(super) fn members(
     freshness: Freshness,
 ) -> Result<Members, Reason> {
     let pools = tenant.pools();
-    let defined = pools.defined.get(pool.unwrap_or(DEFAULT_POOL));
+    let defined = pools.defined.get(tenant.pool_name(pool));
     if defined.is_none() && pool.is_some_and(|name| name != DEFAULT_POOL) {
         return Err(Reason::UnknownPool);
     }

@@ -15,6 +15,7 @@ pub mod validate;
 
 use crate::config::policy_file::PolicyFile;
 pub use args::ServeArgs;
+use prefixd_proto::policy::PolicySource;
 use prefixd_raft::BootstrapMode;
 use raw::{RawSetting, RawSettings};
 use settings::SPECS;
@@ -123,6 +124,12 @@ impl Config {
     pub fn stop_timeout(&self) -> Duration {
         let default = if self.settings.proxy_addr.is_some() { PROXY_STOP_TIMEOUT } else { NODE_STOP_TIMEOUT };
         self.settings.stop_timeout.unwrap_or(default)
+    }
+
+    /// Who sets the policies: the setting, or its default for this configuration.
+    pub fn policy_source(&self) -> PolicySource {
+        let default = if self.policy_file.is_some() { PolicySource::File } else { PolicySource::Push };
+        self.settings.policy_source.unwrap_or(default)
     }
 
     /// True if a node with an empty data directory would join its peers, and never create a cluster beside theirs.

@@ -43,6 +43,7 @@ impl Config {
             max_token_ids: usize::try_from(settings.max_token_ids).unwrap_or(usize::MAX),
             tls: None,
             feature_max: prefixd_raft::FEATURE_MAX,
+            policy_source: self.policy_source(),
         }
     }
 

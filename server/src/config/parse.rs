@@ -4,8 +4,9 @@
 #![expect(clippy::missing_errors_doc, reason = "all parsers fail in the same way, see above")]
 
 use prefixd_net::BaseUrl;
+use prefixd_proto::policy::PolicySource;
 use prefixd_raft::{BootstrapMode, Peer};
-use prefixd_routing::engines::config::{Networks, StaticPools};
+use prefixd_routing::engines::config::{DefinedPools, Networks};
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -14,8 +15,8 @@ use std::time::Duration;
 /// A parsed value, or a description of the expected one.
 pub type Parsed<T> = Result<T, String>;
 
-const DURATION_UNITS: [(&str, f64); 6] =
-    [("us", 1e-6), ("ms", 1e-3), ("s", 1.0), ("m", 60.0), ("h", 3_600.0), ("d", 86_400.0)];
+const DURATION_UNITS: [(&str, f64); 8] =
+    [("ns", 1e-9), ("us", 1e-6), ("µs", 1e-6), ("ms", 1e-3), ("s", 1.0), ("m", 60.0), ("h", 3_600.0), ("d", 86_400.0)];
 const BYTE_UNITS: [(&str, u64); 5] = [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
 
 /// Parses a text that isn't empty.
@@ -108,8 +109,24 @@ pub fn bind_addr(given: &str) -> Parsed<SocketAddr> {
 }
 
 /// Parses pools of engines; an empty text has none.
-pub fn pools(given: &str) -> Parsed<StaticPools> {
+pub fn pools(given: &str) -> Parsed<DefinedPools> {
     given.parse().map_err(|why| format!("engines as [POOL=]URL, separated by commas ({why})"))
+}
+
+/// Parses addresses to listen on, each with the name of a pool.
+pub fn pool_addrs(given: &str) -> Parsed<Vec<(String, SocketAddr)>> {
+    let one = |item: &str| {
+        let (pool, addr) = item.trim().split_once('=')?;
+        Some((pool.to_owned(), bind_addr(addr).ok()?))
+    };
+    let all = given.split_terminator(',').map(one).collect::<Option<_>>();
+    all.ok_or_else(|| "items such as llama=0.0.0.0:9100, separated by commas".into())
+}
+
+/// Parses the source of the policies.
+pub fn policy_source(given: &str) -> Parsed<PolicySource> {
+    let source = PolicySource::ALL.into_iter().find(|source| source.to_string() == given);
+    source.ok_or_else(|| "push, file or kubernetes".into())
 }
 
 /// Parses networks; an empty text stands for the default.
@@ -195,7 +212,8 @@ pub fn endpoint(given: &str) -> Parsed<String> {
     if good { Ok(given.into()) } else { Err("a gRPC endpoint such as http://127.0.0.1:4317".into()) }
 }
 
-fn parse_duration(given: &str) -> Option<Duration> {
+/// Parses a duration as Go does, such as `1h30m`, but not a negative one.
+pub fn parse_duration(given: &str) -> Option<Duration> {
     if given == "0" {
         return Some(Duration::ZERO);
     }

@@ -1,9 +1,8 @@
 //! The policy file, for clusters without a controller. Each node reads and watches its own; the leader proposes the
-//! content to the cluster whenever it differs from the replicated policy set. That set alone is in effect, and once a
-//! set was pushed by the controller or an operator, files are ignored for good.
+//! content to the cluster whenever it differs from the replicated policy set. That set alone is in effect.
 
 use prefixd_index::command::Command;
-use prefixd_index::policy::{PolicySet, PolicySource};
+use prefixd_index::policy::PolicySet;
 use prefixd_proto::policy::{self, PolicyDocument};
 use prefixd_raft::Node;
 use std::fs::File;
@@ -76,22 +75,17 @@ impl PolicyFile {
             // The check doesn't panic, and is cancelled only together with the runtime.
             let Ok((file, check)) = checked.await else { return };
             self = file;
-            let (replicated, source) = node.view().policies();
-            self.log_check(&check, source, &on_read);
-            if node.leads() && source == PolicySource::File && replicated != self.set {
+            self.log_check(&check, &on_read);
+            if node.leads() && node.view().policies() != self.set {
                 self.propose(&node).await;
             }
         }
     }
 
-    fn log_check(&self, check: &Check, source: PolicySource, on_read: impl Fn(bool)) {
+    fn log_check(&self, check: &Check, on_read: impl Fn(bool)) {
         let file = self.path.display();
         match check {
             Check::Unchanged => {}
-            Check::Changed if source == PolicySource::Pushed => {
-                on_read(true);
-                tracing::warn!(%file, "ignoring the changed policy file, because a policy set was pushed");
-            }
             Check::Changed => {
                 on_read(true);
                 tracing::info!(%file, "policy file changed");
@@ -104,7 +98,7 @@ impl PolicyFile {
     }
 
     async fn propose(&self, node: &Node) {
-        match node.propose(Command::OfferPolicy(self.set.clone())).await {
+        match node.propose(Command::SetPolicy(self.set.clone())).await {
             Ok(index) => tracing::info!(file = %self.path.display(), index, "proposed the policy file to the cluster"),
             // The next check tries again.
             Err(error) => tracing::debug!(%error, "could not propose the policy file to the cluster"),

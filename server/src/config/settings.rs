@@ -9,8 +9,9 @@ use crate::config::raw::RawSettings;
 use crate::config::{Problem, parse};
 use prefixd_index::RankConfig;
 use prefixd_net::BaseUrl;
+use prefixd_proto::policy::PolicySource;
 use prefixd_raft::{BootstrapMode, Peer};
-use prefixd_routing::engines::config::{Networks, StaticPools};
+use prefixd_routing::engines::config::{DefinedPools, Networks};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -85,8 +86,8 @@ const MAX: u64 = u64::MAX;
 
 settings! {
     "Common" {
-        #[doc = "Engines, as [POOL=]URL separated by commas, such as `http://gpu1:8000,canary=http://canary.svc:8000`. A host name stands for all its addresses. The nodes follow the KV events of those that have no sidecar. Items without a name form the pool of requests that name none; without such items, that pool is the gateway's subset, or else the engines with sidecars."]
-        engines: StaticPools = "", parse::pools;
+        #[doc = "Engines, as [POOL=]URL separated by commas, such as `http://gpu1:8000,canary=http://canary.svc:8000`. A host name stands for all its addresses. `pods://NAMESPACE:PORT?LABEL=VALUE&…` and `inferencepool://NAMESPACE/NAME` stand for ready pods in Kubernetes. The nodes follow the KV events of those that have no sidecar. Items without a name form the pool of requests that name none; without such items, that pool is the gateway's subset, or else the engines with sidecars."]
+        engines: DefinedPools = "", parse::pools;
         #[doc = "HTTP address that clients use as their OpenAI or Anthropic base URL. The node passes each request to the best engine. Off by default."]
         proxy_addr: Option<SocketAddr> = "", parse::optional(parse::bind_addr);
         #[doc = "File with the API key of the engines, for the node's own requests and for proxied ones with a tenant token. Unset: the node uses the key of the request that it routes, and can't follow engines that need one."]
@@ -219,12 +220,16 @@ settings! {
         tenant_hot: bool = RankConfig::default().strategy.enable_tenant_hot, parse::switch;
     }
     "Policy" {
-        #[doc = "File with policies and quotas: the JSON of POST /policy, or YAML if the name ends in .yaml or .yml. The file is watched for changes. It is ignored once the controller or `prefixd ctl policy set` has set a policy."]
+        #[doc = "Who sets policies and quotas: `push` (POST /policy and `prefixd ctl policy set`), `file` (--policy-file), or `kubernetes` (the CachePolicy and CacheTenant resources). Default: `file` with --policy-file, otherwise `push`."]
+        policy_source: Option<PolicySource> = "", parse::optional(parse::policy_source);
+        #[doc = "File with policies and quotas: the JSON of POST /policy, or YAML if the name ends in .yaml or .yml. The file is watched for changes."]
         policy_file: Option<PathBuf> = "", parse::optional(parse::path);
     }
     "Gateways" {
         #[doc = "gRPC address for Envoy and gateways of the Kubernetes Gateway API, which ask there for the engine of each request (endpoint picker, ext_proc). Off by default."]
         endpoint_picker_addr: Option<SocketAddr> = "", parse::optional(parse::bind_addr);
+        #[doc = "Further addresses of the endpoint picker, each for one pool, as POOL=ADDR separated by commas. They serve gateways that can't name the pool."]
+        pool_picker_addrs: Vec<(String, SocketAddr)> = "", parse::pool_addrs;
         #[doc = "TLS on --endpoint-picker-addr, with --tls-cert-file or, without that, a certificate that the node makes itself."]
         endpoint_picker_tls: bool = "true", parse::switch;
         #[doc = "gRPC address for the health of the endpoint picker, without TLS. --endpoint-picker-addr has it too. Off by default."]

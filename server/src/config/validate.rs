@@ -3,6 +3,7 @@
 use crate::config::Problem;
 use crate::config::settings::Settings;
 use prefixd_net::BaseUrl;
+use prefixd_proto::policy::PolicySource;
 use prefixd_raft::{BootstrapMode, MEMBERS_MAX};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -29,6 +30,9 @@ pub fn validate(settings: &Settings, host_name: Option<&str>) -> Result<Resolved
     check_tokens(settings, &mut problems);
     check_exposure(settings, &mut problems);
     check_gateways(settings, &mut problems);
+    if settings.policy_source.is_some_and(|source| (source == PolicySource::File) != settings.policy_file.is_some()) {
+        problems.push(Problem::new("policy_source", "must be file if and only if --policy-file is set"));
+    }
     if settings.require_chain && !settings.chain_matching {
         problems.push(Problem::new("require_chain", "contradicts --chain-matching=false: no lookup could match"));
     }
@@ -83,13 +87,17 @@ fn gateway_addrs(settings: &Settings) -> impl Iterator<Item = (&'static str, Soc
         ("proxy_addr", settings.proxy_addr),
         ("kv_indexer_addr", settings.kv_indexer_addr),
     ];
-    addrs.into_iter().filter_map(|(key, addr)| Some((key, addr?)))
+    let of_pools = settings.pool_picker_addrs.iter().map(|(_, addr)| ("pool_picker_addrs", *addr));
+    addrs.into_iter().filter_map(|(key, addr)| Some((key, addr?))).chain(of_pools)
 }
 
 /// Rejects ports for gateways that other machines could use without a token, unless --insecure-gateway-ports allows it.
 fn check_gateways(settings: &Settings, problems: &mut Vec<Problem>) {
     if settings.kv_indexer_addr.is_some() && settings.kv_indexer_model.is_none() {
         problems.push(Problem::new("kv_indexer_addr", "needs --kv-indexer-model, because its requests name no model"));
+    }
+    for (pool, _) in settings.pool_picker_addrs.iter().filter(|(pool, _)| !settings.engines.contains(pool)) {
+        problems.push(Problem::new("pool_picker_addrs", &format!("--engines has no pool {pool:?}")));
     }
     if let Some(proxy) = settings.proxy_addr {
         let is_here = |url: &BaseUrl| match url.ip() {

@@ -117,12 +117,12 @@ impl Followers {
         join_all(engines.into_values().filter_map(|engine| engine.task)).await;
     }
 
-    fn assign(&self, engines: &mut HashMap<BaseUrl, Listed>) {
+    fn assign(&self, engines: &mut HashMap<String, Listed>) {
         let (listed, now) = (self.router.pools().listed_engines(), Instant::now());
         let (has_leader, key) = (self.context.has_leader(), (self.router.pools().config().key)());
-        engines.extract_if(|url, _| !listed.contains_key(url)).for_each(|(_, mut engine)| engine.stop(false));
-        for (url, reported_by) in &listed {
-            let (name, engine) = (url.to_string(), engines.entry(url.clone()).or_insert_with(|| Listed::new(now)));
+        engines.extract_if(|name, _| !listed.contains_key(name)).for_each(|(_, mut engine)| engine.stop(false));
+        for (name, (url, reported_by)) in &listed {
+            let (name, engine) = (name.clone(), engines.entry(name.clone()).or_insert_with(|| Listed::new(now)));
             if engine.follower.as_ref().is_some_and(|follower| follower.key != key) {
                 engine.stop(true);
             }
@@ -131,8 +131,8 @@ impl Followers {
             let may_copy = stage.is_none() && situation.rank <= 1 && now >= engine.copied_at + COPY_INTERVAL;
             match engine.turn.next(situation, stage, now) {
                 Step::Start if engine.is_idle() => {
-                    let shares_host = listed.keys().any(|other| other != url && other.host() == url.host());
-                    self.start(engine, name, InPool { shares_host }, key.clone());
+                    let shares_host = listed.values().any(|(other, _)| other != url && other.host() == url.host());
+                    self.start(engine, name, url, InPool { shares_host }, key.clone());
                 }
                 Step::HandOver => {
                     tracing::info!(engine = name, "another node follows an engine");
@@ -152,14 +152,16 @@ impl Followers {
         }
     }
 
-    fn start(&self, engine: &mut Listed, url: String, in_pool: InPool, key: Option<Arc<str>>) {
-        let Ok(api) = EngineApi::new(&url, key.as_deref().and_then(|header| header.strip_prefix("Bearer "))) else {
+    fn start(&self, engine: &mut Listed, name: String, url: &BaseUrl, in_pool: InPool, key: Option<Arc<str>>) {
+        let Ok(api) =
+            EngineApi::new(&url.to_string(), key.as_deref().and_then(|header| header.strip_prefix("Bearer ")))
+        else {
             return;
         };
         let settings = EngineSettings {
-            replica_id: url.clone(),
+            replica_id: name.clone(),
             tenant: self.router.pools().config().gateway_tenant.to_string(),
-            state_dir: Some(self.peers.dir_of(&url)),
+            state_dir: Some(self.peers.dir_of(&name)),
             report_interval: REPORT_INTERVAL,
             in_pool: Some(in_pool),
             ..EngineSettings::new(api)
@@ -168,7 +170,7 @@ impl Followers {
         let reports = Arc::new(OwnReports::new(Arc::clone(&self.context), Arc::clone(&peers)));
         engine.follower = Some(Follower { reports: Arc::clone(&reports), stop: stop.clone(), key });
         engine.task = Some(tokio::spawn(async move {
-            stop.run_until_cancelled(peers.fetch_blocks(&url)).await;
+            stop.run_until_cancelled(peers.fetch_blocks(&name)).await;
             prefixd_sidecar::follow(settings, reports, counters, stop).await;
         }));
     }

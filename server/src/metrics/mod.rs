@@ -27,7 +27,6 @@ use model_labels::ModelLabels;
 use parking_lot::Mutex;
 use policies::PolicyCounters;
 use prefixd_index::IndexStatus;
-use prefixd_index::policy::PolicySource;
 use prefixd_raft::{Node, NodeFigures, NodeStatus};
 use prefixd_routing::router::Router;
 use prefixd_sidecar::Replicas;
@@ -76,7 +75,6 @@ struct Scrape {
     models: Vec<(Arc<str>, u64)>,
     is_known_tenant: Box<dyn Fn(&str) -> bool>,
     credentials: Arc<Credentials>,
-    policies_pushed: bool,
     engine_loads: Vec<EngineLoad>,
     process: Option<process::ProcessResources>,
 }
@@ -113,7 +111,7 @@ impl Collector for NodeCollector {
         if let Some(router) = self.metrics.router.get() {
             routes::encode(&mut encoder, router)?;
         }
-        self.metrics.policies.encode(&mut encoder, scrape.policies_pushed)?;
+        self.metrics.policies.encode(&mut encoder)?;
         process::encode(&mut encoder, scrape.process)?;
         node::encode(&mut encoder, &scrape.status, &scrape.figures, &scrape.published)
     }
@@ -131,7 +129,6 @@ pub fn registry(metrics: Arc<Metrics>, node: Node, credentials: Arc<Credentials>
             figures: node.figures(),
             published,
             models: view.models(),
-            policies_pushed: view.policy_source() == PolicySource::Pushed,
             engine_loads: routes::engine_loads(&view),
             process: process::read().ok(),
             is_known_tenant: Box::new(move |tenant| view.has_tenant(tenant)),

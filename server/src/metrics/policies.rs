@@ -1,6 +1,6 @@
-//! Metrics about the source of the policies and the state of the policy file.
+//! Metrics about the policy file.
 
-use crate::metrics::sample::{counters, gauge};
+use crate::metrics::sample::counters;
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -19,14 +19,7 @@ impl PolicyCounters {
         counter.fetch_add(1, Relaxed);
     }
 
-    pub(super) fn encode(&self, encoder: &mut DescriptorEncoder<'_>, was_pushed: bool) -> fmt::Result {
-        let pushed = f64::from(u8::from(was_pushed));
-        gauge(
-            encoder,
-            "prefixd_policy_pushed",
-            "1 when a policy set was pushed; policy files are then ignored",
-            pushed,
-        )?;
+    pub(super) fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         counters(
             encoder,
             "prefixd_policy_file_contents",

@@ -31,7 +31,6 @@ fn render(metrics: &Arc<Metrics>) -> String {
         models: vec![("m".into(), 3)],
         is_known_tenant: Box::new(|tenant| tenant == "known"),
         credentials: Arc::default(),
-        policies_pushed: true,
         engine_loads: Vec::new(),
         process: process::read().ok(),
     };
@@ -201,7 +200,6 @@ fn limits_the_series_of_100_000_invented_models_and_tenants() {
             let view = view.clone();
             move |tenant| view.has_tenant(tenant)
         }),
-        policies_pushed: false,
         engine_loads: Vec::new(),
         process: None,
         credentials: Arc::default(),

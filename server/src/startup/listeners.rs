@@ -30,8 +30,8 @@ pub struct Listeners {
 /// Listeners of the ports for gateways that are turned on.
 #[derive(Debug)]
 pub struct FrontListeners {
-    /// gRPC for Envoy and the Kubernetes Gateway API.
-    pub endpoint_picker: Option<TcpListener>,
+    /// gRPC for Envoy and the Kubernetes Gateway API, each with its pool if it has one.
+    pub endpoint_pickers: Vec<(Option<String>, TcpListener)>,
     /// gRPC for its health.
     pub endpoint_picker_health: Option<TcpListener>,
     /// HTTP for POST /v1/route.
@@ -120,8 +120,12 @@ impl Listeners {
             kv_indexer: kv_indexer.1,
             proxy: proxy.1,
         };
+        let mut endpoint_pickers: Vec<_> = picker.0.into_iter().map(|listener| (None, listener)).collect();
+        for (pool, addr) in &settings.pool_picker_addrs {
+            endpoint_pickers.push((Some(pool.clone()), bind("--pool-picker-addrs", *addr)?.0));
+        }
         let fronts = FrontListeners {
-            endpoint_picker: picker.0,
+            endpoint_pickers,
             endpoint_picker_health: health.0,
             route: route.0,
             kv_indexer: kv_indexer.0,

@@ -5,6 +5,7 @@ use crate::auth::tenants::Right;
 use crate::config::Config;
 use crate::config::credentials::Credentials;
 use crate::health::{HealthSampler, Readiness, SAMPLE_INTERVAL, STOPPING};
+use crate::kubernetes::Kubernetes;
 use crate::startup::listeners::FrontListeners;
 use crate::trace_context::trace_proxy;
 use futures::FutureExt;
@@ -52,11 +53,12 @@ const HEALTH_SERVICES: [&str; 5] =
     ["liveness", "", "readiness", "envoy.service.ext_proc.v3.ExternalProcessor", "inference-extension"];
 
 /// Creates the router that all fronts share. It watches the engines on `runtime`.
-pub fn router(
+pub(crate) fn router(
     config: &Config,
     node: &Node,
     health: Arc<HealthSampler>,
     models: LocalModels,
+    kubernetes: Kubernetes,
     credentials: &Credentials,
     runtime: &PortRuntime,
 ) -> Arc<Router> {
@@ -65,6 +67,7 @@ pub fn router(
         engines: EngineConfig {
             gateway_tenant: settings.gateway_tenant.as_str().into(),
             pools: settings.engines.clone(),
+            pods: Arc::clone(&kubernetes.pods),
             networks: settings.engine_networks.clone(),
             key: Arc::new(move || Some(format!("Bearer {}", key.as_ref()?.current()).into())),
             replica_timeout: settings.replica_timeout,
@@ -93,7 +96,10 @@ pub fn router(
     };
     let router = Router::new(Arc::new(read_index), models, router, runtime.handle().clone());
     let weak = Arc::downgrade(&router);
-    node.set_warnings(move || weak.upgrade().map(|router| router.warnings()).unwrap_or_default());
+    node.set_warnings(move || {
+        let of_router = weak.upgrade().map(|router| router.warnings()).unwrap_or_default();
+        [kubernetes.warnings(), of_router].concat()
+    });
     let weak = Arc::downgrade(&router);
     node.set_publisher(move |requests| Some(weak.upgrade()?.live().serve(requests)));
     router
@@ -147,9 +153,11 @@ pub(crate) async fn start(
     servers: &mut JoinSet<Result<(), BoxError>>,
     lifecycle: Lifecycle<'_>,
 ) -> Result<Vec<PortRuntime>, BoxError> {
-    let FrontListeners { endpoint_picker, endpoint_picker_health, route, kv_indexer, proxy } = listeners;
+    let FrontListeners { endpoint_pickers, endpoint_picker_health, route, kv_indexer, proxy } = listeners;
     let Lifecycle { readiness, stopping, draining, proxying } = lifecycle;
-    if [&endpoint_picker, &endpoint_picker_health, &route, &kv_indexer, &proxy].iter().all(|port| port.is_none()) {
+    if endpoint_pickers.is_empty()
+        && [&endpoint_picker_health, &route, &kv_indexer, &proxy].iter().all(|port| port.is_none())
+    {
         return Ok(Vec::new());
     }
     let settings = &config.settings;
@@ -171,11 +179,11 @@ pub(crate) async fn start(
         }
         Ok::<_, BoxError>(())
     };
-    if endpoint_picker.is_some() || endpoint_picker_health.is_some() {
+    if !endpoint_pickers.is_empty() || endpoint_picker_health.is_some() {
         let health = health(readiness).await;
-        if let Some(listener) = endpoint_picker {
+        for (pool, listener) in endpoint_pickers {
             let picker = EndpointPicker::new(Arc::clone(router), tenant, Arc::clone(&authorize), draining.clone());
-            let picker = ExternalProcessorServer::new(picker)
+            let picker = ExternalProcessorServer::new(picker.with_pool(pool))
                 .max_decoding_message_size(MAX_PROCESSING_BYTES)
                 .max_encoding_message_size(usize::MAX);
             let tls = match settings.endpoint_picker_tls {

@@ -7,6 +7,7 @@ use crate::grpc;
 use crate::health::HealthSampler;
 use crate::http::overview::Overviews;
 use crate::http::{self, LoadedNode};
+use crate::kubernetes::Kubernetes;
 use crate::metrics::{self, Metrics};
 use crate::startup::listeners::{BoundAddrs, Listeners};
 use crate::startup::local_models;
@@ -144,8 +145,8 @@ impl RunningNode {
     async fn start_with(config: &Config, listeners: Listeners, credentials: Credentials) -> Result<Self, BoxError> {
         let credentials = Arc::new(credentials);
         let (settings, stopping, proxy_ended) = (&config.settings, CancellationToken::new(), CancellationToken::new());
-        let needs_notice =
-            settings.endpoint_picker_addr.is_some() || settings.proxy_addr.is_some() && settings.peers.len() > 1;
+        let has_picker = !listeners.fronts.endpoint_pickers.is_empty();
+        let needs_notice = has_picker || settings.proxy_addr.is_some() && settings.peers.len() > 1;
         let (draining, ingest_ended) = (CancellationToken::new(), CancellationToken::new());
         let closing = CancellationToken::new();
         credentials.watch(closing.clone());
@@ -174,7 +175,8 @@ impl RunningNode {
         let _ = metrics.connections.grpc.set(connections.clone());
         let tenants = credentials.tenants.clone();
         let engines_runtime = PortRuntime::start("engines")?;
-        let router = routing::router(config, &node, health.clone(), models, &credentials, &engines_runtime);
+        let kubernetes = Kubernetes::start(config, &node, engines_runtime.handle()).await?;
+        let router = routing::router(config, &node, health.clone(), models, kubernetes, &credentials, &engines_runtime);
         let _ = metrics.router.set(Arc::clone(&router));
         tokio::spawn(routing::share_live_state(Arc::clone(&router), node.clone(), closing.clone()));
         tokio::spawn(health.clone().run(node.clone(), router.live().synced()));

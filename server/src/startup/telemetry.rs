@@ -70,7 +70,9 @@ impl Telemetry {
 /// Parses the log filter. Logs of these libraries are off unless the filter names them: prefixd logs what operators need.
 fn log_filter(level: &str) -> Result<EnvFilter, TelemetryError> {
     let mut filter = EnvFilter::try_new(level)?;
-    for library in ["openraft", "zeromq"].into_iter().filter(|library| !level.contains(library)) {
+    for library in
+        ["kube_client", "kube_runtime", "openraft", "zeromq"].into_iter().filter(|library| !level.contains(library))
+    {
         filter = filter.add_directive(format!("{library}=off").parse()?);
     }
     Ok(filter)

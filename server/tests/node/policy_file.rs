@@ -1,14 +1,13 @@
 //! The policy file of a running node, and policies set through the admin API.
 
 use super::*;
-use prefixd_index::policy::PolicySource;
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::{GetPolicyRequest, SetPolicyRequest};
 use std::path::Path;
 
 /// Minimum of matched tokens in the current policy of tenant t.
 fn minimum_matched_tokens(server: &Server) -> Option<i32> {
-    server.running.node.view().policies().0.policies.get("t")?.minimum_matched_tokens
+    server.running.node.view().policies().policies.get("t")?.minimum_matched_tokens
 }
 
 fn write_policy(path: &Path, minimum: u32) {
@@ -20,7 +19,7 @@ fn write_policy(path: &Path, minimum: u32) {
 }
 
 #[tokio::test]
-async fn the_policy_file_applies_until_a_set_is_pushed() {
+async fn the_policy_file_applies_and_pushes_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("policy.yaml");
     write_policy(&path, 1);
@@ -34,16 +33,9 @@ async fn the_policy_file_applies_until_a_set_is_pushed() {
     let invalid = "prefixd_policy_file_contents_total{result=\"bad\"}";
     wait_until("the invalid content is counted", async || server.metric(invalid).await == Some(1.0)).await;
     assert_eq!(minimum_matched_tokens(&server), Some(2));
-    assert_eq!(server.metric("prefixd_policy_pushed").await, Some(0.0));
-
-    let (status, ..) = server.internal("POST", "/policy", r#"{"version":7}"#).await;
-    assert_eq!((status, minimum_matched_tokens(&server)), (204, None));
-    write_policy(&path, 3);
-    let valid = "prefixd_policy_file_contents_total{result=\"good\"}";
-    wait_until("the changed file is counted", async || server.metric(valid).await == Some(3.0)).await;
-    assert_eq!(minimum_matched_tokens(&server), None, "a pushed set must override the file");
-    assert_eq!(server.running.node.view().policy_source(), PolicySource::Pushed);
-    assert_eq!(server.metric("prefixd_policy_pushed").await, Some(1.0));
+    let (status, _, body) = server.internal("POST", "/policy", r#"{"version":7}"#).await;
+    assert_eq!((status, minimum_matched_tokens(&server)), (409, Some(2)));
+    assert!(body.contains("--policy-source=file"), "{body}");
     server.stop().await;
 }
 
@@ -53,7 +45,7 @@ async fn the_admin_api_reads_and_replaces_the_policy_set() {
     let node = format!("http://{}", server.bound.node);
     let mut admin = AdminClient::new(Endpoint::from_shared(node).unwrap().connect().await.unwrap());
     let empty = admin.get_policy(GetPolicyRequest {}).await.unwrap().into_inner();
-    assert!(!empty.pushed && empty.document.contains("\"policies\":[]"), "{empty:?}");
+    assert!(empty.source == "push" && empty.document.contains("\"policies\":[]"), "{empty:?}");
     for invalid in ["", "{}", r#"{"version":7,"x":1}"#, r#"{"version":7} x"#, r#"[7,null,null]"#] {
         let error = admin.set_policy(SetPolicyRequest { document: invalid.into() }).await.unwrap_err();
         assert_eq!(error.code(), tonic::Code::InvalidArgument, "{invalid}");
@@ -65,7 +57,7 @@ async fn the_admin_api_reads_and_replaces_the_policy_set() {
     let index = admin.set_policy(SetPolicyRequest { document }).await.unwrap().into_inner().index;
     assert_eq!(minimum_matched_tokens(&server), Some(5));
     let set = admin.get_policy(GetPolicyRequest {}).await.unwrap().into_inner();
-    assert!(set.pushed && set.applied_index >= index && set.document.contains("\"minimumMatchedTokens\":5"), "{set:?}");
+    assert!(set.applied_index >= index && set.document.contains("\"minimumMatchedTokens\":5"), "{set:?}");
     let (status, _, body) = server.internal("POST", "/policy", &set.document).await;
     assert_eq!(status, 204, "{body}");
     server.stop().await;

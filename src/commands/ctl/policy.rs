@@ -24,7 +24,7 @@ const MAX_RESPONSE_BYTES: usize = 64 << 20;
 pub(super) enum PolicyCommand {
     /// Show the current policy set, in the format that `set` accepts
     Get,
-    /// Replace the policy set; nodes ignore their --policy-file from then on
+    /// Replace the policy set, if the nodes' --policy-source is push
     Set {
         /// JSON file, or YAML if the name ends in .yaml or .yml; - reads JSON from standard input
         file: PathBuf,
@@ -85,18 +85,9 @@ pub(super) async fn get(node: AdminClient<Channel>, as_json: bool) -> Result<Res
     };
     print::line(&to_json(&response, as_json)?);
     if !as_json {
-        eprintln!("{} (log index {})", origin(&response), response.applied_index);
+        eprintln!("source: {} (log index {})", response.source, response.applied_index);
     }
     Ok(Ok(true))
-}
-
-fn origin(response: &GetPolicyResponse) -> &'static str {
-    let is_empty = policy::decode(response.document.as_bytes()).is_ok_and(|set| set == PolicySet::default());
-    match (response.pushed, is_empty) {
-        (true, _) => "set by the controller or prefixd ctl",
-        (false, false) => "set by a policy file",
-        (false, true) => "no policy set",
-    }
 }
 
 /// Formats the policy set as JSON, optionally with its origin.
@@ -104,7 +95,7 @@ fn to_json(response: &GetPolicyResponse, with_origin: bool) -> Result<String> {
     let document: Value =
         serde_json::from_str(&response.document).map_err(|error| anyhow!("the node sent invalid JSON: {error}"))?;
     Ok(pretty_json(&match with_origin {
-        true => json!({"pushed": response.pushed, "applied_index": response.applied_index, "document": document}),
+        true => json!({"source": response.source, "applied_index": response.applied_index, "document": document}),
         false => document,
     }))
 }
@@ -163,10 +154,10 @@ mod tests {
     #[test]
     fn output_of_get_is_valid_input_of_set() {
         let set = policy::decode(br#"{"version":7,"policies":[{"namespace":"t"}]}"#).unwrap();
-        let response = GetPolicyResponse { document: policy::encode(&set), pushed: true, applied_index: 9 };
+        let response = GetPolicyResponse { document: policy::encode(&set), source: "push".into(), applied_index: 9 };
         assert_eq!(policy::decode(to_json(&response, false).unwrap().as_bytes()), Ok(set));
         let value: Value = serde_json::from_str(&to_json(&response, true).unwrap()).unwrap();
-        assert_eq!((&value["pushed"], &value["applied_index"]), (&json!(true), &json!(9)));
+        assert_eq!((&value["source"], &value["applied_index"]), (&json!("push"), &json!(9)));
         assert_eq!(value["document"]["policies"][0]["namespace"], json!("t"));
     }
 }

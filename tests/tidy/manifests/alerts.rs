@@ -1,9 +1,9 @@
 //! Alerts use documented metrics and labels, link to the runbook, and look like PromQL. With promtool they are parsed,
 //! and tested with the series in deploy/statefulset/alerts.test.yaml.
 
-use super::{at, documents, folder, items, of_kind, text};
+use super::{at, documents, folder, items, text};
 use crate::pages::Page;
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::Command;
@@ -49,8 +49,7 @@ const REQUIRED: [&str; 14] = [
 ];
 
 fn rules() -> Vec<Value> {
-    let documents = documents(&text("deploy/statefulset/rendered/production.yaml"));
-    let groups = at(of_kind(&documents, "PrometheusRule")[0], "spec/groups").clone();
+    let groups = documents(&text("deploy/statefulset/alerts.yaml"))[0]["groups"].clone();
     items(&groups).iter().flat_map(|group| items(&group["rules"]).to_vec()).collect()
 }
 
@@ -261,14 +260,8 @@ fn finds_problems_in_expressions() {
 #[test]
 #[ignore = "needs promtool (Debian package prometheus)"]
 fn promtool_accepts_the_alerts_and_their_tests() {
-    let folder_of_test = tempfile::tempdir().expect("a folder");
-    let documents = documents(&text("deploy/statefulset/rendered/production.yaml"));
-    let groups = json!({"groups": at(of_kind(&documents, "PrometheusRule")[0], "spec/groups")});
-    let tests = std::fs::read(folder().join("alerts.test.yaml")).expect("the tests of the alerts");
-    std::fs::write(folder_of_test.path().join("alerts.yaml"), groups.to_string()).expect("a file");
-    std::fs::write(folder_of_test.path().join("alerts.test.yaml"), tests).expect("a file");
     for arguments in [["check", "rules", "alerts.yaml"], ["test", "rules", "alerts.test.yaml"]] {
-        let output = Command::new("promtool").args(arguments).current_dir(folder_of_test.path()).output();
+        let output = Command::new("promtool").args(arguments).current_dir(folder()).output();
         let output = output.expect("promtool runs");
         let printed = [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned()).concat();
         assert!(output.status.success(), "promtool {arguments:?}: {printed}");

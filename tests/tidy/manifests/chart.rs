@@ -1,8 +1,8 @@
-//! The Helm chart in deploy/statefulset gives the objects that Kustomize gives, and its values change them.
+//! The Helm chart in deploy/statefulset gives valid objects for all values, and the rendered file.
 
-use super::{at, commands, documents, folder, items, kind_and_name, of_kind, schema, text};
+use super::{at, commands, documents, folder, items, kind_and_name, of_kind, pods, schema, text};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::{Command, Output};
 
@@ -16,143 +16,85 @@ fn helm(command: &[&str], values: &Value) -> Output {
     output.expect("helm runs; .ci/install helm installs it")
 }
 
-/// Renders the chart. Each object must match its schema.
-fn render(values: &Value) -> Vec<Value> {
-    let output = helm(&["template", "prefixd", "--namespace=prefixd"], values);
+/// Renders the chart as a release in the namespace `default`.
+fn template(release: &str, values: &Value) -> String {
+    let output = helm(&["template", release, "--namespace=default", "--skip-tests"], values);
     assert!(output.status.success(), "{values}: {}", String::from_utf8_lossy(&output.stderr));
-    let documents = documents(&String::from_utf8(output.stdout).expect("UTF-8"));
-    let schemas = schema::Schemas::vendored();
-    let problems: Vec<_> = documents.iter().flat_map(|document| schemas.problems(document)).collect();
-    assert!(problems.is_empty(), "{values}: {problems:#?}");
-    documents
+    String::from_utf8(output.stdout).expect("UTF-8")
 }
 
-/// The objects without what Helm and Kustomize do differently.
-fn comparable(documents: Vec<Value>) -> BTreeMap<String, Value> {
-    let settings = at(of_kind(&documents, "ConfigMap")[0], "metadata/name").as_str().expect("a name").to_owned();
-    let mut objects = BTreeMap::new();
-    for document in documents.iter().filter(|document| document["kind"] != "Namespace") {
-        // Kustomize adds a digest to the name.
-        let mut object: Value =
-            document.to_string().replace(&settings, "prefixd-settings").parse().expect("the text is JSON");
-        let metadata = object["metadata"].as_object_mut().expect("metadata");
-        metadata.remove("namespace");
-        if document["kind"] == "PersistentVolumeClaim" {
-            metadata.remove("annotations");
-        }
-        if let Some(annotations) = object.pointer_mut("/spec/template/metadata/annotations") {
-            annotations.as_object_mut().expect("annotations").remove("checksum/settings");
-        }
-        objects.insert(kind_and_name(&object), object);
-    }
-    objects
-}
-
-#[test]
-#[ignore = "needs helm: .ci/install helm"]
-fn the_chart_gives_the_objects_of_kustomize() {
-    let image = "registry.example.com/prefixd:0.1.0";
-    // As in overlays/controller.
-    let controller = json!({
-        "kind": "NetworkPolicy",
-        "metadata": {"name": "prefixd-controller-port"},
-        "spec": {"ingress": [{
-            "ports": [{"port": 8081, "protocol": "TCP"}],
-            "from": [{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "inference-system"}}}],
-        }]},
-    });
-    let cases = [
-        ("base", json!({})),
-        ("dev", json!({"overlay": "dev"})),
-        ("production", json!({"overlay": "production", "image": image})),
-        ("gateway", json!({"overlay": "gateway", "image": image})),
-        ("tls", json!({"overlay": "tls", "image": image})),
-        (
-            "controller",
-            json!({"overlay": "tls", "image": image, "components": ["controller"], "patches": [controller]}),
-        ),
-    ];
-    for (name, values) in cases {
-        let rendered = render(&values);
-        let expected = comparable(documents(&text(&format!("deploy/statefulset/rendered/{name}.yaml"))));
-        let rendered = comparable(rendered);
-        assert_eq!(rendered.keys().collect::<Vec<_>>(), expected.keys().collect::<Vec<_>>(), "{name}");
-        for (object, expected) in &expected {
-            assert_eq!(&rendered[object], expected, "{name}: {object}");
-        }
-    }
-}
-
-#[test]
-#[ignore = "needs helm: .ci/install helm"]
-fn values_change_the_objects() {
-    let values = json!({
-        "image": "registry.example.com/prefixd@sha256:0123",
-        "components": ["cert-manager", "backup"],
-        "replicas": 1,
+/// Values that turn on every optional part.
+fn everything() -> Value {
+    json!({
+        "pools": {
+            "a": {"selector": {"app": "a", "version": 2}, "createInferencePool": true},
+            "b": {"inferencePool": "b", "namespace": "ml"},
+        },
+        "engineKeySecret": "key",
+        "tenantTokensSecret": "tokens",
         "settings": {"PREFIXD_MAX_INDEX_ENTRIES": 20_000_000, "PREFIXD_LOG_FORMAT": "text"},
-        "resources": {"limits": {"memory": "9Gi"}},
-        "storage": {"size": "50Gi", "class": "fast"},
-        "nodeTlsSecret": "mine",
-        "patches": [
-            {"kind": "ServiceAccount", "metadata": {"name": "prefixd"}, "imagePullSecrets": [{"name": "registry"}]},
-            {"kind": "PodDisruptionBudget", "metadata": {"name": "prefixd"}, "$patch": "delete"},
-            {"kind": "StatefulSet", "metadata": {"name": "prefixd"}, "spec": {"template": {"spec": {
-                "nodeSelector": {"disk": "fast"},
-                "topologySpreadConstraints": [{"$patch": "replace"}],
-                "containers": [{"name": "prefixd", "startupProbe": null, "env": [{"name": "TZ", "value": "UTC"}]}],
-            }}}},
-        ],
-    });
-    let rendered = render(&values);
-    let set = of_kind(&rendered, "StatefulSet")[0];
-    let pod = at(set, "spec/template/spec");
-    let container = &pod["containers"][0];
-    let volume = at(set, "spec/volumeClaimTemplates/0/spec");
-    for (value, path, expected) in [
-        (set, "spec/replicas", json!(1)),
-        (container, "image", values["image"].clone()),
-        (container, "resources/limits", json!({"memory": "9Gi", "ephemeral-storage": "256Mi"})),
-        (container, "startupProbe", Value::Null),
-        (container, "env/0", json!({"name": "TZ", "value": "UTC"})),
-        (container, "env/1/name", json!("POD_NAME")),
-        (pod, "nodeSelector", json!({"disk": "fast"})),
-        (pod, "topologySpreadConstraints", json!([])),
-        (pod, "volumes/0/secret/secretName", json!("mine")),
-        (volume, "resources/requests/storage", json!("50Gi")),
-        (volume, "storageClassName", json!("fast")),
-        (of_kind(&rendered, "ServiceAccount")[0], "imagePullSecrets", json!([{"name": "registry"}])),
-        (
-            of_kind(&rendered, "PersistentVolumeClaim")[0],
-            "metadata/annotations",
-            json!({"helm.sh/resource-policy": "keep"}),
-        ),
-    ] {
-        assert_eq!(*at(value, path), expected, "{path}");
-    }
-    assert!(of_kind(&rendered, "PodDisruptionBudget").is_empty());
-    let certificates = of_kind(&rendered, "Certificate");
-    assert!(certificates.iter().any(|certificate| at(certificate, "spec/secretName") == "mine"));
-    let backup = at(of_kind(&rendered, "CronJob")[0], "spec/jobTemplate/spec/template/spec/initContainers");
-    assert!(items(backup).iter().all(|container| container["image"] == values["image"]), "{backup}");
-    let settings = commands::checked_settings(&rendered);
-    assert_eq!(settings["max_index_entries"], "20000000");
-    assert_eq!(settings["log_format"], "text");
-    let peers = at(of_kind(&rendered, "ConfigMap")[0], "data/PREFIXD_PEERS");
-    assert_eq!(peers, "prefixd-0=prefixd-0.prefixd-nodes:9091");
+        "requireSpread": true,
+        "nodeSelector": {"disk": "fast"},
+        "tls": {"nodes": "cert-manager", "clientPortsSecret": "clients", "requireClientCertificates": true},
+        "policies": {"source": "kubernetes", "controller": {"namespace": "control", "secret": "controller"}},
+        "monitoring": {"enabled": true, "labels": {"release": "prometheus"}},
+        "backup": {"enabled": true},
+        "restore": {"file": "a.pfbk"},
+        "recover": {"node": "router-0", "lost": ["router-1", "router-2"], "confirm": true},
+    })
 }
 
 #[test]
 #[ignore = "needs helm: .ci/install helm"]
-fn changed_settings_restart_the_pods() {
-    let digest = |values: Value| {
-        let rendered = render(&values);
-        let annotations = at(of_kind(&rendered, "StatefulSet")[0], "spec/template/metadata/annotations");
-        annotations["checksum/settings"].as_str().expect("a digest").to_owned()
-    };
-    let first = digest(json!({}));
-    assert_eq!(digest(json!({"storage": {"size": "50Gi"}})), first);
-    assert_ne!(digest(json!({"settings": {"PREFIXD_LOG_LEVEL": "debug"}})), first);
+fn the_rendered_file_is_that_of_the_chart() {
+    let values = json!({"pools": {"llama": {"selector": {"app": "vllm-llama"}}}, "tls": {"nodes": "none"}});
+    let expected = format!(
+        "# Generated by `PREFIXD_WRITE_MANIFESTS=1 cargo test --test tidy -- --ignored rendered`, from the chart with the values\n\
+         # {values}\n# Only its network policy protects port 9091, since a key for TLS can't be published.\n{}",
+        template("router", &values)
+    );
+    if std::env::var_os("PREFIXD_WRITE_MANIFESTS").is_some() {
+        std::fs::write(folder().join("rendered.yaml"), &expected).expect("a file is written");
+    }
+    assert_eq!(text("deploy/statefulset/rendered.yaml"), expected, "its first line says how to render it");
+}
+
+#[test]
+#[ignore = "needs helm: .ci/install helm"]
+fn all_optional_parts_are_valid() {
+    let schemas = schema::Schemas::vendored();
+    for values in [json!({}), everything()] {
+        let objects = documents(&template("router", &values));
+        let problems: Vec<_> = objects.iter().flat_map(|document| schemas.problems(document)).collect();
+        assert!(problems.is_empty(), "{values}: {problems:#?}");
+        commands::assert_flags_exist(&objects);
+        pods::assert_pods_are_restricted(&objects);
+        pods::assert_nodes_match_their_settings(&objects);
+    }
+    let settings = commands::checked_settings(&documents(&template("router", &everything())));
+    assert_eq!(settings["engines"], "a=pods://default:8000?app=a&version=2,b=inferencepool://ml/b");
+    assert_eq!((&*settings["max_index_entries"], &*settings["log_format"]), ("20000000", "text"));
+}
+
+#[test]
+#[ignore = "needs helm: .ci/install helm"]
+fn roles_only_read_in_the_namespaces_of_the_pools() {
+    let objects = documents(&template("router", &everything()));
+    let roles = of_kind(&objects, "Role");
+    assert_eq!(roles.iter().map(|role| at(role, "metadata/namespace")).collect::<Vec<_>>(), ["default", "ml"]);
+    assert!(roles.iter().flat_map(|role| items(&role["rules"])).all(|rule| rule["verbs"] == json!(["list", "watch"])));
+    let rules = items(&of_kind(&objects, "ClusterRole")[0]["rules"]);
+    assert!(rules.iter().all(|rule| rule["apiGroups"] == json!(["inferencecache.io"])));
+    assert!(of_kind(&super::rendered(), "ClusterRole").is_empty());
+}
+
+#[test]
+#[ignore = "needs helm: .ci/install helm"]
+fn two_releases_share_only_definitions() {
+    let names = |release| documents(&template(release, &everything())).iter().map(kind_and_name).collect();
+    let (one, other): (BTreeSet<_>, BTreeSet<_>) = (names("one"), names("other"));
+    let shared: Vec<_> = one.intersection(&other).collect();
+    assert!(shared.iter().all(|name| name.starts_with("CustomResourceDefinition")), "{shared:?}");
 }
 
 #[test]
@@ -160,11 +102,13 @@ fn changed_settings_restart_the_pods() {
 fn wrong_values_are_refused() {
     for (values, expected) in [
         (json!({"replica": 5}), "replica"),
-        (json!({"overlay": "prod"}), "overlay"),
+        (json!({"replicas": 2}), "replicas"),
         (json!({"settings": {"log-level": "debug"}}), "log-level"),
-        (json!({"patches": [{"kind": "Service", "metadata": {"name": "api"}}]}), "Service api, which isn't installed"),
+        (json!({"pools": {"a": {"port": 80}}}), "pools.a needs either selector or inferencePool"),
+        (json!({"policies": {"document": {"policies": [{"namespace": "a", "evictionTTL": "1m"}]}}}), "evictionTTL"),
+        (json!({"tls": {"requireClientCertificates": true}}), "needs tls.clientPortsSecret"),
     ] {
-        let output = helm(&["template", "prefixd"], &values);
+        let output = helm(&["template", "router"], &values);
         let error = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success() && error.contains(expected), "{values}: {error}");
     }

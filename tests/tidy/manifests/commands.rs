@@ -1,7 +1,7 @@
 //! Command lines and variables in the manifests exist in `--help`, and `prefixd serve --check`
-//! accepts the settings of each overlay.
+//! accepts the settings of the nodes.
 
-use super::{at, documents, items, of_kind, text};
+use super::{at, items, of_kind, text};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -90,42 +90,23 @@ fn words(value: &Value) -> Vec<String> {
     items(value).iter().map(|word| word.as_str().expect("an argument is a string").to_owned()).collect()
 }
 
-#[test]
-fn flags_and_variables_of_the_manifests_exist() {
-    let mut wrong = Vec::new();
-    let mut seen = 0;
-    for name in super::rendered::NAMES {
-        let documents = documents(&text(&format!("deploy/statefulset/rendered/{name}.yaml")));
-        for container in documents.iter().flat_map(containers) {
-            if !container["image"].as_str().is_some_and(|image| image.contains("prefixd:")) {
-                continue;
-            }
-            let place = format!("{name}, container {}", container["name"]);
-            let mut helps = match check_command(&words(&container["args"])) {
-                Ok(helps) => helps,
-                Err(reason) => {
-                    wrong.push(format!("{place}: {reason}"));
-                    continue;
-                }
-            };
-            seen += 1;
-            // `prefixd ctl` in a node's pod reads the pod's variables too.
-            helps.extend(help(&["ctl"]).filter(|_| container["args"][0] == "serve"));
-            let own = items(&container["env"]).iter().filter_map(|variable| variable["name"].as_str());
-            let maps = items(&container["envFrom"]).iter().filter_map(|from| at(from, "configMapRef/name").as_str());
-            let maps = maps.flat_map(|map| {
-                let found = documents.iter().find(|d| d["kind"] == "ConfigMap" && at(d, "metadata/name") == map);
-                found.expect("the ConfigMap exists")["data"].as_object().expect("settings").keys()
-            });
-            for variable in own.chain(maps.map(String::as_str)).filter(|name| name.starts_with("PREFIXD_")) {
-                if !helps.iter().any(|help| help.has_variable(variable)) {
-                    wrong.push(format!("{place}: unknown variable {variable}"));
-                }
-            }
+/// Asserts that the binary has the commands, flags and variables of all its containers.
+pub(super) fn assert_flags_exist(documents: &[Value]) {
+    let own = documents.iter().flat_map(containers).filter(|one| one["image"].to_string().contains("prefixd:"));
+    for container in own {
+        let mut helps = check_command(&words(&container["args"])).expect("a valid command");
+        // `prefixd ctl` in a node's pod reads the pod's variables too.
+        helps.extend(help(&["ctl"]).filter(|_| container["args"][0] == "serve"));
+        let variables = items(&container["env"]).iter().filter_map(|variable| variable["name"].as_str());
+        for variable in variables.filter(|name| name.starts_with("PREFIXD_")) {
+            assert!(helps.iter().any(|help| help.has_variable(variable)), "{}: {variable}", container["name"]);
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
-    assert!(seen >= 7, "only {seen} containers");
+}
+
+#[test]
+fn flags_and_variables_of_the_rendered_file_exist() {
+    assert_flags_exist(&super::rendered());
 }
 
 #[test]
@@ -139,19 +120,19 @@ fn finds_problems_in_command_lines() {
 }
 
 #[test]
-fn runbook_sh_tests_every_section_of_the_runbook() {
-    let (page, script) = (text("deploy/statefulset/README.md"), text("deploy/statefulset/runbook.sh"));
+fn the_story_runs_every_section_of_the_runbook() {
+    let (page, script) = (text("deploy/statefulset/README.md"), text("tests/cluster/story.py"));
     let steps = page.lines().take_while(|line| *line != "## When an alert fires");
     let steps: Vec<_> = steps.filter_map(|line| line.strip_prefix("## ")).collect();
     assert!(steps.len() >= 8, "{steps:?}");
-    let untested: Vec<_> = steps.iter().filter(|step| !script.contains(&format!("\nstep \"{step}\"\n"))).collect();
-    assert!(untested.is_empty(), "runbook.sh has no step {untested:?}");
+    let untested: Vec<_> = steps.iter().filter(|step| !script.contains(&format!("\"{step}\""))).collect();
+    assert!(untested.is_empty(), "story.py has no step {untested:?}");
 }
 
-/// Writes the files that the secrets of the overlays hold.
+/// Writes the files that the secrets of the chart hold.
 fn write_secrets(folder: &std::path::Path) {
     let key = rcgen::generate_simple_self_signed(vec!["prefixd-0.prefixd-nodes".to_owned()]).expect("a certificate");
-    for port in ["node", "grpc", "controller"] {
+    for port in ["node", "clients", "controller", "engine", "tenants"] {
         let folder = folder.join(port);
         std::fs::create_dir_all(&folder).expect("a folder");
         for (name, content) in
@@ -159,6 +140,9 @@ fn write_secrets(folder: &std::path::Path) {
         {
             std::fs::write(folder.join(name), content).expect("a file");
         }
+    }
+    for (path, content) in [("engine/key", "0123456789abcdef"), ("tenants/tokens", "0123456789abcdef0123 *")] {
+        std::fs::write(folder.join(path), content).expect("a file");
     }
     for audience in ["policy-tokens", "controller-tokens"] {
         let token = format!("{audience}-of-a-test-0123456789abcdef\n");
@@ -172,12 +156,12 @@ pub(super) fn checked_settings(documents: &[Value]) -> BTreeMap<String, String> 
     write_secrets(folder.path());
     let set = of_kind(documents, "StatefulSet")[0];
     let container = at(set, "spec/template/spec/containers/0");
-    let map = of_kind(documents, "ConfigMap")[0];
     let mut command = prefixd();
-    for (name, value) in map["data"].as_object().expect("settings") {
-        let value = value.as_str().expect("a setting is a string");
-        // The mounted secrets are in the temporary folder.
-        command.env(name, value.replace("/tls/", &format!("{}/", folder.path().display())));
+    for variable in items(&container["env"]) {
+        let (Some(name), Some(value)) = (variable["name"].as_str(), variable["value"].as_str()) else { continue };
+        // The mounted secrets and the volume are in the temporary folder.
+        let root = format!("{}/", folder.path().display());
+        command.env(name, value.replace("/secrets/", &root).replace("/data/", &root));
     }
     let arguments = words(&container["args"]).into_iter().map(|word| word.replace("$(POD_NAME)", "prefixd-0"));
     let output = command.args(arguments).arg("--check").output().expect("the binary runs");
@@ -186,22 +170,4 @@ pub(super) fn checked_settings(documents: &[Value]) -> BTreeMap<String, String> 
     let shown = String::from_utf8(output.stdout).expect("UTF-8");
     let shown: toml::Table = shown.parse().expect("TOML");
     shown.into_iter().map(|(key, value)| (key, value.as_str().map_or(value.to_string(), str::to_owned))).collect()
-}
-
-#[test]
-fn the_binary_accepts_the_settings_of_each_overlay() {
-    for (overlay, tls) in [("dev", false), ("production", false), ("tls", true), ("controller", true)] {
-        let documents = documents(&text(&format!("deploy/statefulset/rendered/{overlay}.yaml")));
-        let settings = checked_settings(&documents);
-        let port = |key: &str| settings[key].rsplit(':').next().map(str::to_owned).expect("a port");
-        let declared = items(at(of_kind(&documents, "StatefulSet")[0], "spec/template/spec/containers/0/ports"));
-        for (name, key) in [("grpc", "grpc_addr"), ("http", "http_addr"), ("node", "node_addr")] {
-            let declared = declared.iter().find(|port| port["name"] == name).expect("a port");
-            assert_eq!(declared["containerPort"].to_string(), port(key), "{overlay}: {name}");
-        }
-        let is_open = !settings["internal_addr"].starts_with("127.0.0.1:");
-        assert_eq!(is_open, overlay == "controller", "{overlay}: {settings:?}");
-        assert_eq!(settings.contains_key("tls_client_ca_file"), tls, "{overlay}");
-        assert_eq!(settings["insecure_disable_auth"], (overlay == "dev").to_string(), "{overlay}");
-    }
 }

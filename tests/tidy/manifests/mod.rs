@@ -6,7 +6,6 @@ mod alerts;
 mod chart;
 mod commands;
 mod pods;
-mod rendered;
 mod schema;
 
 use serde_json::Value;
@@ -21,6 +20,11 @@ fn folder() -> PathBuf {
 /// Text of a file, by its path from the root.
 fn text(path: &str) -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).expect(path)
+}
+
+/// Documents of the rendered file.
+fn rendered() -> Vec<Value> {
+    documents(&text("deploy/statefulset/rendered.yaml"))
 }
 
 /// Documents of a YAML file.

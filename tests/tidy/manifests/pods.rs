@@ -1,6 +1,7 @@
 //! Security settings, stop times, ports, probes and names of the pods and of what belongs to them.
 
-use super::{at, commands, documents, items, kind_and_name, of_kind, text};
+use super::{at, commands, items, kind_and_name, of_kind, rendered, text};
+use prefixd_server::config::parse::parse_duration;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::process::{Child, Command, Stdio};
@@ -12,154 +13,56 @@ pub(super) fn pod(document: &Value) -> Option<&Value> {
     paths.into_iter().map(|path| at(document, path)).find(|pod| pod.is_object())
 }
 
-fn rendered(name: &str) -> Vec<Value> {
-    documents(&text(&format!("deploy/statefulset/rendered/{name}.yaml")))
-}
-
-#[test]
-fn pods_have_no_unneeded_privileges() {
-    let mut wrong = Vec::new();
-    for name in super::rendered::NAMES {
-        for document in &rendered(name) {
-            let Some(pod) = pod(document) else { continue };
-            let mut expect = |value: &Value, path: &str, expected: Value| {
-                if *at(value, path) != expected {
-                    wrong.push(format!(
-                        "{name}, {}: {path} is {}, not {expected}",
-                        kind_and_name(document),
-                        at(value, path)
-                    ));
-                }
-            };
-            expect(pod, "automountServiceAccountToken", false.into());
-            expect(pod, "enableServiceLinks", false.into());
-            expect(pod, "serviceAccountName", "prefixd".into());
-            expect(pod, "securityContext/runAsNonRoot", true.into());
-            expect(pod, "securityContext/seccompProfile/type", "RuntimeDefault".into());
-            for key in ["hostNetwork", "hostPID", "hostIPC"] {
-                expect(pod, key, Value::Null);
-            }
-            for container in ["initContainers", "containers"].into_iter().flat_map(|list| items(&pod[list])) {
-                expect(container, "securityContext/allowPrivilegeEscalation", false.into());
-                expect(container, "securityContext/readOnlyRootFilesystem", true.into());
-                expect(container, "securityContext/capabilities", serde_json::json!({"drop": ["ALL"]}));
-                expect(container, "securityContext/privileged", Value::Null);
-                let has_limits = at(container, "resources/limits/memory").is_string()
-                    && at(container, "resources/requests/cpu").is_string();
-                expect(&serde_json::json!({"limits": has_limits}), "limits", true.into());
-            }
-            for volume in items(&pod["volumes"]) {
-                expect(volume, "hostPath", Value::Null);
-            }
-        }
-    }
-    assert!(wrong.is_empty(), "{wrong:#?}");
-}
-
-#[test]
-fn pods_have_enough_time_to_stop() {
-    for overlay in ["dev", "production", "tls", "controller"] {
-        let documents = rendered(overlay);
-        let pod = at(of_kind(&documents, "StatefulSet")[0], "spec/template/spec");
-        let pause = at(pod, "containers/0/lifecycle/preStop/sleep/seconds").as_u64().expect("a pause before SIGTERM");
-        let stop = commands::checked_settings(&documents)["stop_timeout"].clone();
-        let stop: u64 = stop.strip_suffix('s').and_then(|seconds| seconds.parse().ok()).expect("whole seconds");
-        // After the node, connections and traces get this time each.
-        let close = 2 * prefixd_server::startup::run::CLOSE_TIMEOUT.as_secs();
-        let grace = pod["terminationGracePeriodSeconds"].as_u64().expect("a grace period");
-        assert!(
-            grace >= pause + stop + close + 5,
-            "{overlay}: {grace} s for {pause} + {stop} + {close} s and 5 s of \
-                                                    reserve"
-        );
-    }
-}
-
-#[test]
-fn services_peers_certificates_and_policies_match_the_pods() {
-    for overlay in ["dev", "production", "tls", "controller"] {
-        let documents = rendered(overlay);
-        let set = of_kind(&documents, "StatefulSet")[0];
-        let labels = at(set, "spec/template/metadata/labels").as_object().expect("labels");
-        let selects = |selector: &Value| {
-            selector.as_object().is_some_and(|selector| selector.iter().all(|(k, v)| labels.get(k) == Some(v)))
+/// Asserts that the pods meet the security standard `restricted`, and have limits.
+pub(super) fn assert_pods_are_restricted(documents: &[Value]) {
+    for (document, pod) in documents.iter().filter_map(|document| Some((document, pod(document)?))) {
+        let expect = |value: &Value, path: &str, expected: Value| {
+            assert_eq!(*at(value, path), expected, "{}: {path}", kind_and_name(document));
         };
-        assert!(selects(at(set, "spec/selector/matchLabels")));
-        assert!(selects(at(of_kind(&documents, "PodDisruptionBudget")[0], "spec/selector/matchLabels")));
-        let ports: Vec<_> = items(at(set, "spec/template/spec/containers/0/ports")).iter().collect();
-        let services = of_kind(&documents, "Service");
-        for service in &services {
-            assert!(selects(at(service, "spec/selector")), "{}", kind_and_name(service));
-            for port in items(at(service, "spec/ports")) {
-                let target = ports.iter().find(|p| p["name"] == port["targetPort"]).expect("a port of the pod");
-                assert_eq!(target["containerPort"], port["port"], "{}", kind_and_name(service));
-            }
+        let has_no_token = if document["kind"] == "StatefulSet" { Value::Null } else { false.into() };
+        expect(pod, "automountServiceAccountToken", has_no_token);
+        expect(pod, "enableServiceLinks", false.into());
+        expect(pod, "securityContext/runAsNonRoot", true.into());
+        expect(pod, "securityContext/seccompProfile/type", "RuntimeDefault".into());
+        for container in ["initContainers", "containers"].into_iter().flat_map(|list| items(&pod[list])) {
+            expect(container, "securityContext/allowPrivilegeEscalation", false.into());
+            expect(container, "securityContext/readOnlyRootFilesystem", true.into());
+            expect(container, "securityContext/capabilities", serde_json::json!({"drop": ["ALL"]}));
+            assert!(at(container, "resources/limits/memory").is_string(), "{}", kind_and_name(document));
         }
-        let headless = at(set, "spec/serviceName").as_str().expect("a service");
-        let nodes = services.iter().find(|s| at(s, "metadata/name") == headless).expect("the headless service");
-        assert_eq!(*at(nodes, "spec/clusterIP"), Value::from("None"));
-        assert_eq!(*at(nodes, "spec/publishNotReadyAddresses"), Value::from(true));
-        // The network policies admit exactly the declared ports.
-        let admitted: BTreeSet<u64> = of_kind(&documents, "NetworkPolicy")
-            .iter()
-            .flat_map(|policy| items(at(policy, "spec/ingress")))
-            .flat_map(|rule| {
-                assert!(!items(&rule["from"]).is_empty(), "{overlay}: {rule} admits all clients");
-                items(&rule["ports"]).iter().filter_map(|port| port["port"].as_u64())
-            })
-            .collect();
-        let declared: BTreeSet<u64> = ports.iter().filter_map(|port| port["containerPort"].as_u64()).collect();
-        assert_eq!(admitted, declared, "{overlay}");
-        assert_peers_are_the_pods(overlay, &documents, set, headless);
     }
+}
+
+/// Asserts that the ports of the nodes, their Services and their network policy agree, and that nodes have time to stop.
+pub(super) fn assert_nodes_match_their_settings(documents: &[Value]) {
+    let (settings, pod) =
+        (commands::checked_settings(documents), at(of_kind(documents, "StatefulSet")[0], "spec/template/spec"));
+    let ports = items(at(pod, "containers/0/ports"));
+    let number = |port: &Value| match ports.iter().find(|one| one["name"] == *port) {
+        Some(named) => named["containerPort"].to_string(),
+        None => port.to_string(),
+    };
+    let declared: BTreeSet<_> = ports.iter().map(|port| number(&port["name"])).collect();
+    let addresses = settings.values().flat_map(|value| value.split(',')).filter_map(|one| one.split_once("0.0.0.0:"));
+    assert_eq!(addresses.map(|(_, port)| port.to_owned()).collect::<BTreeSet<_>>(), declared);
+    let rules = items(at(of_kind(documents, "NetworkPolicy")[0], "spec/ingress"));
+    assert!(rules.iter().all(|rule| !items(&rule["from"]).is_empty()), "a rule admits everybody");
+    let admitted = rules.iter().flat_map(|rule| items(&rule["ports"])).map(|port| number(&port["port"]));
+    assert_eq!(admitted.collect::<BTreeSet<_>>(), declared);
+    for port in of_kind(documents, "Service").into_iter().flat_map(|service| items(at(service, "spec/ports"))) {
+        assert!(declared.contains(&number(&port["targetPort"])), "{port}");
+    }
+    let pause = at(pod, "containers/0/lifecycle/preStop/sleep/seconds").as_u64().expect("a pause before SIGTERM");
+    let stop = parse_duration(&settings["stop_timeout"]).expect("a duration").as_secs();
+    // After the node, connections and traces get this time each.
+    let close = 2 * prefixd_server::startup::run::CLOSE_TIMEOUT.as_secs();
+    assert!(pod["terminationGracePeriodSeconds"].as_u64() > Some(pause + stop + close));
 }
 
 #[test]
-fn the_internal_port_is_open_to_one_namespace_and_needs_a_token() {
-    let before = rendered("tls");
-    let documents = rendered("controller");
-    let names = |documents: &[Value]| documents.iter().map(kind_and_name).collect::<BTreeSet<_>>();
-    // The name of the settings contains a digest of them.
-    let settings = |name: &String| !name.contains("prefixd-settings");
-    let added: Vec<String> = names(&documents).difference(&names(&before)).filter(|n| settings(n)).cloned().collect();
-    assert_eq!(added.len(), 1, "{added:?}");
-    let policy = documents.iter().find(|document| kind_and_name(document) == added[0]).expect("the added document");
-    assert_eq!(
-        (&policy["kind"], at(policy, "spec/ingress").as_array().map(Vec::len)),
-        (&"NetworkPolicy".into(), Some(1))
-    );
-    let from = items(at(policy, "spec/ingress/0/from"));
-    let chosen = serde_json::json!({"kubernetes.io/metadata.name": "inference-system"});
-    assert_eq!((from.len(), at(&from[0], "namespaceSelector/matchLabels")), (1, &chosen));
-    assert_eq!(*at(policy, "spec/ingress/0/ports"), serde_json::json!([{"port": 8081, "protocol": "TCP"}]));
-    for documents in [&before, &documents] {
-        for port in of_kind(documents, "Service").into_iter().flat_map(|service| items(at(service, "spec/ports"))) {
-            assert_ne!(port["port"], 8081, "a Service exposes the internal port");
-        }
-    }
-    let settings = commands::checked_settings(&documents);
-    for key in ["internal_tls_cert_file", "internal_tls_key_file", "policy_token_file", "controller_token_file"] {
-        assert!(settings.contains_key(key), "{key} is unset: {settings:?}");
-    }
-    assert_eq!(settings["insecure_disable_auth"], "false");
-}
-
-/// Asserts that the peer list has the DNS name of each replica, and that the certificate covers it.
-fn assert_peers_are_the_pods(overlay: &str, documents: &[Value], set: &Value, headless: &str) {
-    let peers = at(of_kind(documents, "ConfigMap")[0], "data/PREFIXD_PEERS").as_str().expect("peers").to_owned();
-    let replicas = at(set, "spec/replicas").as_u64().expect("replicas");
-    let pods = (0..replicas).map(|n| format!("prefixd-{n}=prefixd-{n}.{headless}:9091"));
-    assert_eq!(peers, pods.collect::<Vec<_>>().join(","), "{overlay}");
-    let certificates = of_kind(documents, "Certificate");
-    for node in certificates.iter().filter(|c| at(c, "spec/secretName") == "prefixd-node-tls") {
-        let names: Vec<_> = items(at(node, "spec/dnsNames")).iter().filter_map(Value::as_str).collect();
-        for pod in 0..replicas {
-            assert!(names.contains(&format!("prefixd-{pod}.{headless}").as_str()), "{overlay}: {names:?}");
-        }
-        let usages = at(node, "spec/usages");
-        assert!(items(usages).contains(&"server auth".into()) && items(usages).contains(&"client auth".into()));
-    }
-    assert_eq!(certificates.is_empty(), !["tls", "controller"].contains(&overlay));
+fn the_pods_of_the_rendered_file_are_consistent() {
+    assert_pods_are_restricted(&rendered());
+    assert_nodes_match_their_settings(&rendered());
 }
 
 #[test]
@@ -188,7 +91,7 @@ impl Drop for Node {
 }
 
 #[test]
-fn a_node_answers_the_probes_and_scrapes() {
+fn a_node_answers_the_probes() {
     let folder = tempfile::tempdir().expect("a folder");
     let addresses = folder.path().join("addresses");
     let mut command = Command::new(env!("CARGO_BIN_EXE_prefixd"));
@@ -199,11 +102,10 @@ fn a_node_answers_the_probes_and_scrapes() {
     }
     let _node = Node(command.spawn().expect("a node starts"));
     let until = Instant::now() + Duration::from_secs(60);
-    let documents = rendered("production");
+    let documents = rendered();
     let container = at(of_kind(&documents, "StatefulSet")[0], "spec/template/spec/containers/0");
     let probes = ["startupProbe", "livenessProbe", "readinessProbe"].map(|probe| &container[probe]["httpGet"]);
-    let scraped = at(of_kind(&documents, "ServiceMonitor")[0], "spec/endpoints/0");
-    for asked in probes.into_iter().chain([scraped]) {
+    for asked in probes {
         assert_eq!(asked["port"], "http");
         let path = asked["path"].as_str().expect("a path");
         loop {

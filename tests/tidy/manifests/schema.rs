@@ -1,10 +1,14 @@
 //! Validates the manifests against the vendored schemas, as strictly as `kubectl apply --validate=strict`.
 
-use super::{documents, files, folder, kind_and_name, text};
+use super::{documents, files, folder, kind_and_name};
 use jsonschema::ValidationError;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fs;
+
+/// Kinds without a vendored schema. tests/cluster gives them to an API server.
+const CHECKED_BY_A_CLUSTER: [&str; 6] =
+    ["ClusterRole", "CustomResourceDefinition", "InferencePool", "Pod", "Role", "RoleBinding"];
 
 /// The vendored schemas.
 pub(super) struct Schemas {
@@ -32,6 +36,9 @@ impl Schemas {
     /// Describes what is wrong with a document.
     pub(super) fn problems(&self, document: &Value) -> Vec<String> {
         let word = |key: &str| document[key].as_str().unwrap_or_default();
+        if CHECKED_BY_A_CLUSTER.contains(&word("kind")) {
+            return Vec::new();
+        }
         let kind = format!("{}/{}", word("apiVersion"), word("kind"));
         let Some(name) = self.kinds.get(&kind) else { return vec![format!("deploy/schemas has no schema of {kind}")] };
         let schema = json!({"$ref": format!("#/$defs/{name}"), "$defs": self.definitions});
@@ -62,14 +69,9 @@ fn make_strict(schema: &mut Value) {
 }
 
 #[test]
-fn manifests_match_their_schemas() {
+fn the_rendered_file_matches_its_schemas() {
     let schemas = Schemas::vendored();
-    let mut wrong = Vec::new();
-    for name in super::rendered::NAMES {
-        let documents = documents(&text(&format!("deploy/statefulset/rendered/{name}.yaml")));
-        assert!(!documents.is_empty(), "{name} is empty");
-        wrong.extend(documents.iter().flat_map(|document| schemas.problems(document)).map(|f| format!("{name}: {f}")));
-    }
+    let wrong: Vec<_> = super::rendered().iter().flat_map(|document| schemas.problems(document)).collect();
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 

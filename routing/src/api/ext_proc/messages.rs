@@ -11,6 +11,7 @@ use prefixd_proto::ext_proc::{
     HttpHeaders, HttpStatus, ImmediateResponse, Metadata, ProcessingResponse, StreamedBodyResponse, Struct, Value,
     body_mutation, value,
 };
+use std::net::SocketAddr;
 
 /// Namespace of the metadata with the choice.
 const LOAD_BALANCING: &str = "envoy.lb";
@@ -36,7 +37,7 @@ pub(super) fn subset(metadata: &Metadata) -> Option<Subset> {
 }
 
 /// Endpoint from which the response came, if the gateway tells.
-pub(super) fn served_by(metadata: &Metadata) -> Option<std::net::SocketAddr> {
+pub(super) fn served_by(metadata: &Metadata) -> Option<SocketAddr> {
     text(metadata.filter_metadata.get(LOAD_BALANCING)?.fields.get("x-gateway-destination-endpoint-served")?)?
         .parse()
         .ok()
@@ -71,8 +72,16 @@ pub(super) enum Part {
 }
 
 /// Answer with the choice. Without an engine the request goes on, and the gateway chooses.
-pub(super) fn choice(part: Part, route: &Result<Route, Reason>, mut remove_headers: Vec<String>) -> ProcessingResponse {
-    let headers = route.as_ref().map(Route::headers).unwrap_or_default();
+/// Without a route, the request goes to `fallback` if there is one.
+pub(super) fn choice(
+    part: Part,
+    route: &Result<Route, Reason>,
+    fallback: Option<SocketAddr>,
+    mut remove_headers: Vec<String>,
+) -> ProcessingResponse {
+    let engine = route.as_ref().map_or(fallback, |route| Some(route.replica.engine.address));
+    let only_engine = |_| engine.iter().map(|address| (DESTINATION, address.to_string())).collect();
+    let headers = route.as_ref().map_or_else(only_engine, Route::headers);
     remove_headers.retain(|name| headers.iter().all(|(set, _)| set != name));
     let set_headers = headers.iter().map(|(name, value)| set_header(name, value)).collect();
     let response = Some(CommonResponse {
@@ -84,7 +93,7 @@ pub(super) fn choice(part: Part, route: &Result<Route, Reason>, mut remove_heade
         Part::Headers => Response::RequestHeaders(HeadersResponse { response }),
         Part::Body => Response::RequestBody(BodyResponse { response }),
     };
-    ProcessingResponse { response: Some(response), dynamic_metadata: Some(metadata(route)) }
+    ProcessingResponse { response: Some(response), dynamic_metadata: Some(metadata(engine, reason_of(route))) }
 }
 
 /// Piece of the body, sent back.
@@ -120,13 +129,11 @@ fn set_header(name: &str, value: &str) -> HeaderValueOption {
 }
 
 /// Metadata with the engine, for gateways whose load balancer reads it, and with the reason.
-fn metadata(route: &Result<Route, Reason>) -> Struct {
+fn metadata(engine: Option<SocketAddr>, reason: Reason) -> Struct {
     let namespace = |name: &str, key: &str, text: String| {
         let fields = [(key.to_owned(), Value { kind: Some(value::Kind::StringValue(text)) })].into();
         (name.to_owned(), Value { kind: Some(value::Kind::StructValue(Struct { fields })) })
     };
-    let reason = reason_of(route);
-    let engine =
-        route.iter().map(|route| namespace(LOAD_BALANCING, DESTINATION, route.replica.engine.address.to_string()));
+    let engine = engine.into_iter().map(|address| namespace(LOAD_BALANCING, DESTINATION, address.to_string()));
     Struct { fields: engine.chain([namespace(OWN_NAMESPACE, "reason", reason.as_str().to_owned())]).collect() }
 }

@@ -28,6 +28,8 @@ use tonic::{Request, Response, Status, Streaming};
 pub struct EndpointPicker {
     router: Arc<Router>,
     tenant: Arc<str>,
+    /// Pool of the streams that name none.
+    pool: Option<String>,
     authorize: Authorize,
     draining: CancellationToken,
 }
@@ -35,7 +37,13 @@ pub struct EndpointPicker {
 impl EndpointPicker {
     /// Creates the service. It stops following responses when `draining` is cancelled.
     pub fn new(router: Arc<Router>, tenant: &str, authorize: Authorize, draining: CancellationToken) -> Self {
-        Self { router, tenant: tenant.into(), authorize, draining }
+        Self { router, tenant: tenant.into(), pool: None, authorize, draining }
+    }
+
+    /// Sets the pool of the streams that name none.
+    #[must_use]
+    pub fn with_pool(self, pool: Option<String>) -> Self {
+        Self { pool, ..self }
     }
 }
 
@@ -50,7 +58,8 @@ impl ExternalProcessor for EndpointPicker {
         (self.authorize)(request.metadata().as_ref(), &self.tenant)?;
         let (responses, mut stream) = mpsc::channel(16);
         // The metadata of the stream comes from the gateway's settings, never from a client.
-        let pool = request.metadata().get("x-prefixd-pool").and_then(|name| name.to_str().ok()).map(str::to_owned);
+        let pool = request.metadata().get("x-prefixd-pool").and_then(|name| name.to_str().ok());
+        let pool = pool.or(self.pool.as_deref()).map(str::to_owned);
         let session = Session::new(Arc::clone(&self.router), Arc::clone(&self.tenant), pool, responses);
         tokio::spawn(session.run(request.into_inner(), self.draining.clone()));
         // The headers of the response wait for the first answer, so that both leave in one write.

@@ -1,11 +1,9 @@
 //! One HTTP request at the endpoint picker.
 
-use crate::Reason;
 use crate::api::ext_proc::messages::{self, Part};
 use crate::api::ext_proc::response::Observer;
 use crate::engines::filter::Subset;
 use crate::request::body::RequestBody;
-use crate::router::route::Route;
 use crate::router::ticket::Ticket;
 use crate::router::{RouteRequest, Router};
 use bytes::Bytes;
@@ -167,7 +165,7 @@ impl Session {
 
     /// Sends the choice as the answer to a part of the request. Returns false if the request was refused.
     async fn choose(&mut self, part: Part, may_follow: bool) -> Result<bool, Closed> {
-        let route = self.route().await;
+        let route = self.router.route(&self.request()).await;
         if let Err(reason) = route
             && let Some(status) = reason.refusal_status()
         {
@@ -175,7 +173,8 @@ impl Session {
         }
         let followed = route.as_ref().ok().filter(|_| may_follow);
         self.ticket = followed.map(|route| self.router.follow(route, self.authorization.take()));
-        let answer = messages::choice(part, &route, std::mem::take(&mut self.reserved_headers));
+        let fallback = route.is_err().then(|| self.router.ready_pod(&self.request())).flatten();
+        let answer = messages::choice(part, &route, fallback, std::mem::take(&mut self.reserved_headers));
         self.send(answer).await.map(|()| true)
     }
 
@@ -208,8 +207,8 @@ impl Session {
         }
     }
 
-    async fn route(&self) -> Result<Route, Reason> {
-        let request = RouteRequest {
+    fn request(&self) -> RouteRequest<'_> {
+        RouteRequest {
             tenant: &self.tenant,
             body: &self.body,
             body_bytes: self.content_length,
@@ -219,8 +218,7 @@ impl Session {
             excluded: &[],
             path: &self.path,
             wants_token_ids: false,
-        };
-        self.router.route(&request).await
+        }
     }
 
     /// Sends the body back, of which the gateway keeps no copy.

@@ -65,7 +65,7 @@ fn no_engine_text(reason: Reason) -> &'static str {
         Reason::UnknownPool => "the pool in the header x-prefixd-pool doesn't exist",
         Reason::Busy => "all engines have too many waiting requests",
         Reason::NoHealthyEngine => "no engine answers",
-        _ => "no engine is known for this tenant",
+        _ => "the tenant or its pool has no engine",
     }
 }
 

@@ -3,7 +3,7 @@
 //! Raft log; this module keeps no state of its own.
 
 mod probe;
-mod snapshot;
+pub(crate) mod snapshot;
 pub mod time;
 
 use crate::advice;
@@ -185,6 +185,7 @@ async fn set_policy(State(state): State<InternalState>, request: Request) -> Res
     state.authorize(request.headers(), InternalPath::Policy).await?;
     check_method(&request, &[Method::POST, Method::PUT], "POST, PUT")?;
     let body = state.read_body(request, policy::MAX_BYTES).await?;
+    state.node()?.policy_source().check_push().map_err(|reason| ErrorResponse::new(StatusCode::CONFLICT, reason))?;
     let policies = policy::decode(&body).map_err(|reason| ErrorResponse::new(StatusCode::BAD_REQUEST, reason))?;
     let proposed = state.node()?.propose(Command::SetPolicy(policies)).await;
     proposed.map_err(|error| ErrorResponse::new(StatusCode::SERVICE_UNAVAILABLE, error))?;

@@ -9,24 +9,24 @@ use std::collections::BTreeMap;
 /// JSON document.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Document {
-    replicas: Vec<Replica>,
-    tenants: Vec<Tenant>,
-    total_prefixes: u64,
-    hot_prefixes: u64,
+pub(crate) struct Document {
+    pub(crate) replicas: Vec<Replica>,
+    pub(crate) tenants: Vec<Tenant>,
+    pub(crate) total_prefixes: u64,
+    pub(crate) hot_prefixes: u64,
 }
 
 /// Values of one replica of one tenant.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Replica {
-    replica_id: String,
+pub(crate) struct Replica {
+    pub(crate) replica_id: String,
     #[serde(skip_serializing_if = "String::is_empty")]
-    tenant: String,
-    cache_memory_bytes: i64,
-    hit_rate: f32,
-    pressure: f32,
-    last_update: String,
+    pub(crate) tenant: String,
+    pub(crate) cache_memory_bytes: i64,
+    pub(crate) hit_rate: f32,
+    pub(crate) pressure: f32,
+    pub(crate) last_update: String,
     prefix_count: u64,
     last_event_at: String,
     #[serde(skip_serializing_if = "is_false")]
@@ -40,17 +40,17 @@ struct Replica {
 /// Values of one tenant.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Tenant {
-    tenant_id: String,
-    index_entries: u64,
-    hit_rate: f64,
+pub(crate) struct Tenant {
+    pub(crate) tenant_id: String,
+    pub(crate) index_entries: u64,
+    pub(crate) hit_rate: f64,
     #[serde(skip_serializing_if = "is_false")]
     hit_rate_reported: bool,
-    memory_used: u64,
+    pub(crate) memory_used: u64,
 }
 
 /// Creates the document from the rows of the index.
-pub(super) fn document(rows: &IndexSummary) -> Document {
+pub(crate) fn document(rows: &IndexSummary) -> Document {
     Document {
         replicas: rows.replicas.iter().map(replica).collect(),
         tenants: tenants(rows),

@@ -1,0 +1,213 @@
+# `critical` should page somebody, `warning` can wait until the morning. `runbook` names the section that says what to do.
+# The chart replaces "prefixd" in the names of jobs by that of the release.
+groups:
+  - name: prefixd-cluster
+    rules:
+      - alert: PrefixdNoLeader
+        expr: max by (namespace, job) (prefixd_raft_leader_known) == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: prefixd in {{ $labels.namespace }} has no leader
+          description: Writes fail with UNAVAILABLE. Lookups are still answered, from data that gets stale. No acknowledged write is lost.
+          runbook: deploy/statefulset/README.md#no-leader
+      - alert: PrefixdLeaderChurn
+        expr: max by (namespace, job) (increase(prefixd_raft_leader_changes_total[15m])) > 5
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: prefixd in {{ $labels.namespace }} changed its leader {{ $value | humanize }} times in 15 minutes
+          description: Each change delays writes by up to two election timeouts. Usual causes are a slow disk, too little CPU, or packet loss.
+          runbook: deploy/statefulset/README.md#leader-churn
+      - alert: PrefixdQuorumMargin
+        expr: max by (namespace, job) (prefixd_raft_quorum_margin) < 1 and max by (namespace, job) (prefixd_raft_members{kind="voter"}) > 2
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: prefixd in {{ $labels.namespace }} can lose no further node
+          description: A node is down, unreachable or still catching up. Writes stop if another one fails.
+          runbook: deploy/statefulset/README.md#quorum-margin
+      - alert: PrefixdDigestMismatch
+        expr: prefixd_audit_mismatches_total > 0
+        labels: { severity: critical }
+        annotations:
+          summary: The state of prefixd node {{ $labels.pod }} differs from its leader
+          description: Their digests at the same log index differ. This is a bug or corrupted memory. The node is unready and gets no requests; the others continue.
+          runbook: deploy/statefulset/README.md#digest-mismatch
+      - alert: PrefixdMemberLags
+        expr: max by (namespace, job, member) (prefixd_raft_member_lag_entries) > 5000
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: prefixd member {{ $labels.member }} in {{ $labels.namespace }} is {{ $value | humanize }} log entries behind
+          description: Above --max-lag (10,000) it becomes unready. A quorum can't use it until it has caught up.
+          runbook: deploy/statefulset/README.md#member-lags
+      - alert: PrefixdApplyLags
+        expr: prefixd_raft_apply_lag_entries > 1000
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: prefixd node {{ $labels.pod }} is {{ $value | humanize }} committed entries behind in applying them
+          description: Entries are committed faster than the node applies them, so its lookups return older data.
+          runbook: deploy/statefulset/README.md#member-lags
+      - alert: PrefixdWritesFail
+        expr: sum by (namespace, job, code) (rate(prefixd_ingest_failures_total[5m])) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: prefixd in {{ $labels.namespace }} rejects writes with {{ $labels.code }}
+          description: 'unavailable: no leader, or no quorum in time. resource_exhausted: a queue is full, because engines report faster than the disks of a quorum can write.'
+          runbook: deploy/statefulset/README.md#writes-fail
+  - name: prefixd-routing
+    rules:
+      - alert: PrefixdHitsFell
+        expr: >-
+          sum by (namespace, job) (rate(prefixd_route_prompt_tokens_total{kind="cached"}[30m]))
+          / sum by (namespace, job) (rate(prefixd_route_prompt_tokens_total{kind="asked"}[30m]))
+          < 0.5 * sum by (namespace, job) (rate(prefixd_route_prompt_tokens_total{kind="cached"}[30m] offset 1d))
+          / sum by (namespace, job) (rate(prefixd_route_prompt_tokens_total{kind="asked"}[30m] offset 1d))
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: Only {{ $value | humanizePercentage }} of the prompt tokens in {{ $labels.namespace }} are cached, less than half of yesterday
+          description: Engines compute more of the prompts, so answers begin later.
+          runbook: deploy/statefulset/README.md#hits-fell
+      - alert: PrefixdRoutesBlindly
+        expr: >-
+          sum by (namespace, job) (rate(prefixd_route_requests_total{reason!~"cached_prefix|load|stored_response|no_prompt"}[10m]))
+          / sum by (namespace, job) (rate(prefixd_route_requests_total[10m])) > 0.25
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: prefixd in {{ $labels.namespace }} refuses {{ $value | humanizePercentage }} of the requests, or routes them without their cache
+          description: The label reason of prefixd_route_requests_total says why, and prefixd ctl status says what to do.
+          runbook: deploy/statefulset/README.md#routes-blindly
+      - alert: PrefixdIndexFull
+        expr: sum by (namespace, job) (rate(inferencecache_index_evictions_total{reason="cap"}[10m])) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: The index of prefixd in {{ $labels.namespace }} is full
+          description: It evicts blocks that engines still have, so hits are lost. Give the nodes more memory, or raise --max-index-bytes or --max-index-entries if one is set.
+          runbook: deploy/statefulset/README.md#index-full
+      - alert: PrefixdReportsStopped
+        expr: sum by (namespace, job) (rate(prefixd_ingest_updates_total[10m])) == 0 and sum by (namespace, job) (rate(prefixd_ingest_updates_total[10m] offset 30m)) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: No engine reports its cache to prefixd in {{ $labels.namespace }} any more
+          description: Hints end with the time to live of the entries. Requests are still answered, but with more prefill.
+          runbook: deploy/statefulset/README.md#reports-stopped
+  - name: prefixd-node
+    rules:
+      - alert: PrefixdNodeDown
+        expr: up{job="prefixd-nodes"} == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Prometheus can't reach prefixd node {{ $labels.pod }}
+          description: The process is down or starting, or port 8080 is blocked.
+          runbook: deploy/statefulset/README.md#node-down-or-not-ready
+      - alert: PrefixdNodeNotReady
+        expr: prefixd_ready == 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: prefixd node {{ $labels.pod }} is running but not ready
+          description: It gets no requests from clients. GET /readyz on the node returns the reason.
+          runbook: deploy/statefulset/README.md#node-down-or-not-ready
+      - alert: PrefixdSlowFsync
+        expr: histogram_quantile(0.99, sum by (namespace, job, pod, le) (rate(prefixd_storage_fsync_seconds_bucket[5m]))) > 0.1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: fsync takes {{ $value | humanizeDuration }} (p99) on prefixd node {{ $labels.pod }}
+          description: Every write waits for fsync on a quorum. Above 100 ms heartbeats get late as well, and leadership changes.
+          runbook: deploy/statefulset/README.md#slow-fsync
+      - alert: PrefixdDiskStandsStill
+        expr: prefixd_storage_log_write_pending_seconds > 10
+        labels: { severity: warning }
+        annotations:
+          summary: A log write on prefixd node {{ $labels.pod }} has been pending for {{ $value | humanizeDuration }}
+          description: The disk is stalled. The node can neither vote nor store entries. The others continue, but writes stop if another disk stalls.
+          runbook: deploy/statefulset/README.md#slow-fsync
+      - alert: PrefixdDiskShort
+        expr: sum by (namespace, job, pod) (prefixd_storage_disk_condition{condition!="ok"}) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: 'prefixd node {{ $labels.pod }} rejects writes: disk space is below the reserve'
+          description: It still answers lookups and can't lead. With two such nodes of three, all writes stop. It resumes by itself when there is space.
+          runbook: deploy/statefulset/README.md#disk-low
+      - alert: PrefixdDiskLow
+        expr: prefixd_storage_disk_free_bytes < 2 * prefixd_storage_disk_reserve_bytes
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: prefixd node {{ $labels.pod }} has {{ $value | humanize1024 }}B of disk space left
+          description: That is less than twice the reserve. Below the reserve it rejects writes.
+          runbook: deploy/statefulset/README.md#disk-low
+      - alert: PrefixdDiskFills
+        expr: predict_linear(prefixd_storage_disk_free_bytes[6h], 86400) < 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: The disk of prefixd node {{ $labels.pod }} will be full within a day
+          description: Projected from the last six hours. The log is purged after snapshots, so steady growth means a growing index or failing snapshots.
+          runbook: deploy/statefulset/README.md#disk-low
+      - alert: PrefixdSnapshotOld
+        expr: prefixd_storage_log_growth_ratio > 2
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: A snapshot of prefixd node {{ $labels.pod }} is overdue
+          description: The log has grown by {{ $value | humanize }} times as much as calls for one. It fills the disk, and a restart replays all of it.
+          runbook: deploy/statefulset/README.md#snapshot-old
+      - alert: PrefixdSnapshotSetAside
+        expr: prefixd_storage_snapshots_set_aside_total > 0
+        labels: { severity: warning }
+        annotations:
+          summary: prefixd node {{ $labels.pod }} found a corrupted snapshot
+          description: A snapshot on its disk failed verification. The node recovered without loss from an older one, its log or a peer. Replace the disk.
+          runbook: deploy/statefulset/README.md#snapshot-set-aside
+      - alert: PrefixdClockSkew
+        expr: abs(prefixd_clock_skew_seconds) > 5
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The clock of prefixd node {{ $labels.pod }} is {{ $value | humanize }} seconds off cluster time
+          description: Nothing expires early. If this node became the leader, cluster time would drift towards its clock by up to 1%. A positive value means its clock is ahead.
+          runbook: deploy/statefulset/README.md#clock-skew
+      - alert: PrefixdCertificateExpires
+        expr: prefixd_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: The {{ $labels.port }} certificate of prefixd node {{ $labels.pod }} expires in {{ $value | humanizeDuration }}
+          description: It should have been renewed by now. After it expires new connections fail; between nodes this stops writes.
+          runbook: deploy/statefulset/README.md#certificate-expires
+      - alert: PrefixdCertificateEnds
+        expr: prefixd_tls_certificate_expiry_timestamp_seconds - time() < 2 * 86400
+        labels: { severity: critical }
+        annotations:
+          summary: The {{ $labels.port }} certificate of prefixd node {{ $labels.pod }} expires in {{ $value | humanizeDuration }}
+          description: After it expires new connections fail; between nodes this stops writes.
+          runbook: deploy/statefulset/README.md#certificate-expires
+      - alert: PrefixdReloadFailed
+        expr: increase(prefixd_file_reloads_total{result="error"}[15m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: prefixd node {{ $labels.pod }} could not reload {{ $labels.file }}
+          description: It keeps using the old content. Usual causes are a key that doesn't match its certificate, an expired certificate or an invalid file; the node's log has the reason.
+          runbook: deploy/statefulset/README.md#certificate-expires
+  - name: prefixd-backup
+    rules:
+      # Uses series of kube-state-metrics, since the pod of a backup ends before it could be scraped.
+      - alert: PrefixdBackupOld
+        expr: time() - max by (namespace, cronjob) (kube_cronjob_status_last_successful_time{cronjob="prefixd-backup"} or kube_cronjob_created{cronjob="prefixd-backup"}) > 129600
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: The last successful backup of prefixd in {{ $labels.namespace }} is {{ $value | humanizeDuration }} old
+          description: Backups did not run, failed, or failed verification. Without kube-state-metrics this alert never fires.
+          runbook: deploy/statefulset/README.md#backup-old

@@ -1,0 +1,46 @@
+{{- define "prefixd.binding" -}}
+{{- $ := first . -}}
+subjects:
+  - { kind: ServiceAccount, name: {{ $.Release.Name }}, namespace: {{ $.Release.Namespace }} }
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: {{ last . }}, name: "prefixd:{{ $.Release.Namespace }}:{{ $.Release.Name }}" }
+{{- end }}
+{{- $name := printf "prefixd:%s:%s" .Release.Namespace .Release.Name | quote }}
+{{- $labels := include "prefixd.labels" . | fromYaml | toJson }}
+{{- $inferencePools := dict }}
+{{- range include "prefixd.pools" . | fromYaml }}
+{{- $_ := set $inferencePools .namespace (append (get $inferencePools .namespace | default list) .inferencePool | compact) }}
+{{- end -}}
+apiVersion: v1
+kind: ServiceAccount
+{{ include "prefixd.metadata" (list . "") }}
+{{- range $namespace, $names := $inferencePools }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: { name: {{ $name }}, namespace: {{ $namespace | quote }}, labels: {{ $labels }} }
+rules:
+  - { apiGroups: [""], resources: [pods], verbs: [list, watch] }
+  {{- with $names }}
+  - { apiGroups: [inference.networking.k8s.io], resources: [inferencepools], resourceNames: {{ toJson . }}, verbs: [list, watch] }
+  {{- end }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: { name: {{ $name }}, namespace: {{ $namespace | quote }}, labels: {{ $labels }} }
+{{ include "prefixd.binding" (list $ "Role") }}
+{{- end }}
+{{- if eq .Values.policies.source "kubernetes" }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: { name: {{ $name }}, labels: {{ $labels }} }
+rules:
+  - { apiGroups: [inferencecache.io], resources: [cachepolicies, cachetenants], verbs: [list, watch] }
+  - { apiGroups: [inferencecache.io], resources: [cacheindices], verbs: [create] }
+  - { apiGroups: [inferencecache.io], resources: [cachepolicies/status, cachetenants/status, cacheindices/status], verbs: [patch] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: { name: {{ $name }}, labels: {{ $labels }} }
+{{ include "prefixd.binding" (list . "ClusterRole") }}
+{{- end }}

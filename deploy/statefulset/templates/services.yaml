@@ -1,0 +1,71 @@
+{{- $hasTls := not (empty .Values.tls.clientPortsSecret) }}
+{{- $http := ternary "https" "http" $hasTls -}}
+# For clients: the proxy, POST /v1/route and the gRPC API.
+apiVersion: v1
+kind: Service
+{{ include "prefixd.metadata" (list . "") }}
+spec:
+  {{- with .Values.trafficDistribution }}
+  trafficDistribution: {{ . }}
+  {{- end }}
+  selector: {{- include "prefixd.nodeLabels" . | nindent 4 }}
+  ports:
+    - { name: proxy, port: 8000, targetPort: proxy, appProtocol: {{ $http }} }
+    - { name: route, port: 8090, targetPort: route, appProtocol: {{ $http }} }
+    - { name: grpc, port: 9090, targetPort: grpc, appProtocol: {{ ternary "https" "kubernetes.io/h2c" $hasTls }} }
+---
+# For Envoy, which gets the addresses of all nodes and checks their health itself.
+apiVersion: v1
+kind: Service
+{{ include "prefixd.metadata" (list . "-endpoint-picker") }}
+spec:
+  clusterIP: None
+  selector: {{- include "prefixd.nodeLabels" . | nindent 4 }}
+  ports:
+    - { name: picker, port: 9002, targetPort: picker, appProtocol: https }
+---
+# A DNS name for each pod, also for unready ones: for the other nodes and for Prometheus.
+apiVersion: v1
+kind: Service
+{{ include "prefixd.metadata" (list . "-nodes") }}
+    app.kubernetes.io/component: node
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {{- include "prefixd.nodeLabels" . | nindent 4 }}
+  ports:
+    - { name: node, port: 9091, targetPort: node }
+    - { name: http, port: 8080, targetPort: http, appProtocol: http }
+---
+# The node port of any ready node, for `prefixd ctl`.
+apiVersion: v1
+kind: Service
+{{ include "prefixd.metadata" (list . "-admin") }}
+spec:
+  selector: {{- include "prefixd.nodeLabels" . | nindent 4 }}
+  ports:
+    - { name: node, port: 9091, targetPort: node }
+{{- range $name, $pool := include "prefixd.pools" . | fromYaml }}
+---
+# The endpoint picker of one pool, for `endpointPickerRef` of an InferencePool.
+apiVersion: v1
+kind: Service
+{{ include "prefixd.metadata" (list $ (print "-pool-" $name)) }}
+spec:
+  {{- with $.Values.trafficDistribution }}
+  trafficDistribution: {{ . }}
+  {{- end }}
+  selector: {{- include "prefixd.nodeLabels" $ | nindent 4 }}
+  ports:
+    - { name: picker, port: 9002, targetPort: {{ $pool.pickerPortName }}, appProtocol: https }
+{{- if $pool.createInferencePool }}
+---
+apiVersion: inference.networking.k8s.io/v1
+kind: InferencePool
+{{ include "prefixd.metadata" (list $ (print "-" $name)) }}
+spec:
+  selector: { matchLabels: {{ toJson $pool.selector }} }
+  targetPorts: [{ number: {{ $pool.port }} }]
+  endpointPickerRef: { name: {{ $.Release.Name }}-pool-{{ $name }}, port: { number: 9002 }, failureMode: FailOpen }
+{{- end }}
+{{- end }}

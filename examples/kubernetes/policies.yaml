@@ -1,0 +1,15 @@
+# The policy of the tenant whose id is the namespace, and the quota of another tenant.
+apiVersion: inferencecache.io/v1alpha1
+kind: CachePolicy
+metadata: { name: default }
+spec:
+  evictionTTL: 1h
+  minimumMatchedTokens: 256
+  affinityRouting: Disabled
+---
+apiVersion: inferencecache.io/v1alpha1
+kind: CacheTenant
+metadata: { name: team-a }
+spec:
+  tenantID: team-a
+  quota: { maxIndexEntries: 100 }

@@ -1,0 +1,104 @@
+//! Watches of resources, and their failures.
+
+use futures::{Stream, StreamExt};
+use kube::runtime::reflector::store::Writer;
+use kube::runtime::watcher::{self, Event, watcher};
+use kube::{Api, Resource};
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use std::collections::BTreeMap;
+use std::fmt::{Debug, Display};
+use std::hash::Hash;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Time after which a watch is renewed, so that a connection to a dead API server is noticed.
+const WATCH_SECONDS: u32 = 30;
+/// Shortest wait after a failure. It is doubled at most, at random.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Time after which a failure that wasn't repeated is over. A watch that resumes has no event that says so.
+const FAILURE_LIMIT: Duration = Duration::from_secs(45);
+/// Most events that are applied before the objects are listed again.
+const MAX_BATCH: usize = 1_024;
+
+/// The calls to the API server that currently fail, by what they are for.
+#[derive(Clone, Default)]
+pub(super) struct Failures(Arc<Mutex<BTreeMap<String, (String, Instant)>>>);
+
+impl Failures {
+    /// Records the result of an attempt to do `what`, and logs a change.
+    pub(super) fn record<T>(&self, what: &str, result: &Result<T, impl Display>) {
+        let mut failures = self.0.lock();
+        match result {
+            Ok(_) if failures.remove(what).is_some() => tracing::info!("can {what} again"),
+            Err(error) if failures.insert(what.into(), (describe(error), Instant::now())).is_none() => {
+                tracing::warn!(error = describe(error), "can't {what}");
+            }
+            _ => {}
+        }
+    }
+
+    /// A warning for the node's status for each failure.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let mut failures = self.0.lock();
+        failures.retain(|_, (_, at)| at.elapsed() < FAILURE_LIMIT);
+        let warning = |(what, (error, _)): (&String, &(String, Instant))| {
+            format!("can't {what}, so what was last known stays in use: {error}")
+        };
+        failures.iter().map(warning).collect()
+    }
+}
+
+/// The first line of an error, without the dump of the API server's answer that follows its message.
+fn describe(error: &impl Display) -> String {
+    let text = error.to_string();
+    match text.lines().next().and_then(|line| line.split(" (Status {").next()).unwrap_or_default() {
+        line if line.contains("404 page not found") => "its CustomResourceDefinition isn't installed".to_owned(),
+        line => line.to_owned(),
+    }
+}
+
+/// The complete list of the objects that match `config`, at first and after each change. It never ends, and yields
+/// nothing while the API server fails. `trim` removes what needn't be kept of an object.
+pub(super) fn lists<K>(
+    (api, kind): (Api<K>, K::DynamicType),
+    config: watcher::Config,
+    trim: fn(&mut K),
+    (failures, what): (&Failures, String),
+) -> impl Stream<Item = Vec<Arc<K>>> + Send + use<K>
+where
+    K: Resource<DynamicType: Clone + Eq + Hash + Send + Sync>
+        + Clone
+        + DeserializeOwned
+        + Debug
+        + Send
+        + Sync
+        + 'static,
+{
+    let (mut writer, mut is_complete) = (Writer::new(kind), false);
+    let failure = Arc::new((failures.clone(), what));
+    let events = watcher(api, config.timeout(WATCH_SECONDS)).filter_map(move |event| {
+        let failure = Arc::clone(&failure);
+        async move {
+            // `Init` comes before the call is made.
+            if !matches!(event, Ok(Event::Init)) {
+                failure.0.record(&failure.1, &event);
+            }
+            if event.is_err() {
+                tokio::time::sleep(RETRY_DELAY.mul_f64(1.0 + rand::random::<f64>())).await;
+            }
+            event.ok()
+        }
+    });
+    events.ready_chunks(MAX_BATCH).filter_map(move |events| {
+        for mut event in events {
+            match &mut event {
+                Event::Apply(object) | Event::InitApply(object) => trim(object),
+                Event::InitDone => is_complete = true,
+                Event::Init | Event::Delete(_) => {}
+            }
+            writer.apply_watcher_event(&event);
+        }
+        std::future::ready(is_complete.then(|| writer.as_reader().state()))
+    })
+}

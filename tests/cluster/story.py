@@ -1,0 +1,289 @@
+#!/usr/bin/env python3
+"""Follows the runbook under load, in a new namespace of the cluster that the kubeconfig names. See README.md."""
+
+import argparse
+import collections
+import contextlib
+import datetime
+import json
+import os
+import re
+import subprocess
+import tempfile
+import threading
+import time
+
+import objects
+
+RUNBOOK = (objects.ROOT / "deploy/statefulset/README.md").read_text()
+NODES = "app.kubernetes.io/instance=router,app.kubernetes.io/component=node"
+# Time for the news of a pod to reach the nodes and Envoy.
+DELAY = 3
+Request = collections.namedtuple("Request", "client pool start end turn status engine reason cached error")
+
+
+def run(*command, stdin=None, check=True):
+    done = subprocess.run(command, input=stdin, capture_output=True, text=True, cwd=objects.ROOT, timeout=1200)
+    if check and done.returncode:
+        raise AssertionError(f"{' '.join(command)}\n{done.stdout}{done.stderr}")
+    return done.stdout if check else done.stdout + done.stderr
+
+
+def kubectl(line, **options):
+    return run("kubectl", *line.split(), **options)
+
+
+def apply(*items, **options):
+    return kubectl("apply -f -", stdin=json.dumps({"apiVersion": "v1", "kind": "List", "items": items}), **options)
+
+
+def on_node(number, line, **options):
+    return kubectl(f"exec router-{number} -- prefixd {line}", **options)
+
+
+def wait_until(what, condition, seconds=120):
+    deadline = time.time() + seconds
+    while not condition():
+        assert time.time() < deadline, f"not within {seconds} s: {what}"
+        time.sleep(0.5)
+
+
+class Story:
+    def __init__(self, args, namespace):
+        self.args, self.namespace, self.clients, self.backup = args, namespace, {}, ""
+        machines = json.loads(kubectl("get nodes -o json"))["items"]
+        self.machine = next(one["metadata"]["name"] for one in machines if not one["spec"].get("taints"))
+        # For each pod that has been a candidate: its pool, its address, and since and until when.
+        self.candidates = {}
+        self.watch = subprocess.Popen(
+            ["kubectl", "get", "pods", "-l", "pool", "--watch", "--no-headers", "-o", "custom-columns=NAME:.metadata.name,POOL:.metadata.labels.pool,"
+             'IP:.status.podIP,READY:.status.conditions[?(@.type=="Ready")].status,DELETED:.metadata.deletionTimestamp'],
+            stdout=subprocess.PIPE, text=True)
+        threading.Thread(target=self.record_candidates, daemon=True).start()
+
+    def record_candidates(self):
+        for line in self.watch.stdout:
+            name, pool, address, ready, deleted = line.split()
+            periods = self.candidates.setdefault(name, [])
+            was_candidate = bool(periods) and periods[-1][3] == float("inf")
+            if ready == "True" and deleted == "<none>":
+                periods += [] if was_candidate else [[pool, f"{address}:8000", time.time(), float("inf")]]
+            elif was_candidate:
+                periods[-1][3] = time.time()
+
+    def runbook(self, section, block=0):
+        """Runs a block of commands. Only the image differs from the runbook."""
+        text = re.search(rf"^#+ {section}\n(.*?)^## ", RUNBOOK, re.S | re.M)[1]
+        commands = re.findall(r"```sh\n(.*?)```", text, re.S)[block].replace("helm install ", f"helm install --set image={self.args.image} ")
+        output = run("bash", "-euo", "pipefail", "-c", f"backup={self.backup}\n{commands}echo backup=$backup")
+        self.backup = output.rsplit("backup=", 1)[1].strip()
+        return output
+
+    def is_healthy(self, voters=3):
+        return all(f"{voters} of {voters} voters answer" in on_node(n, "ctl status", check=False) for n in range(voters))
+
+    def start_clients(self, pool):
+        gateway = kubectl("get pod gateway -o jsonpath={.status.podIP}")
+        urls = {kind: f"http://{gateway}:{port}" for (of_pool, kind), port in objects.PORTS.items() if of_pool == pool}
+        for kind, url in {"proxy": "http://router:8000", **urls}.items():
+            name = f"{pool}-{kind.lower().replace('_', '-')}"
+            self.clients[name] = pool
+            apply(objects.client(name, self.machine, url, pool))
+        kubectl(f"wait --for=condition=Ready --timeout=2m pod {' '.join(self.clients)}")
+
+    def requests(self, since):
+        """The requests that have started since a time, and have ended."""
+        found, first = [], datetime.datetime.fromtimestamp(since, datetime.timezone.utc).strftime("%Y-%m-%dT%H:%M:%SZ")
+        for client, pool in self.clients.items():
+            start = 0
+            for line in kubectl(f"logs {client} --timestamps --since-time={first}").splitlines():
+                at, *fields = line.split(" ", 6)
+                at = datetime.datetime.fromisoformat(at).timestamp()
+                if fields == ["start"]:
+                    start = at
+                elif start >= since:
+                    turn, status, engine, reason, cached, error = fields
+                    found.append(Request(client, pool, start, at, int(turn), status, engine, reason, int(cached), error))
+        return found
+
+    def went_to_candidate(self, request):
+        periods = [period for periods in list(self.candidates.values()) for period in periods]
+        return any((pool, engine) == (request.pool, request.engine) and since - DELAY <= request.end and request.start <= until + DELAY
+                   for pool, engine, since, until in periods)
+
+    def have_hits(self, since):
+        hits = collections.Counter(one.client for one in self.requests(since) if one.cached and one.reason == "cached_prefix")
+        return all(hits[client] >= 3 for client in self.clients)
+
+    @contextlib.contextmanager
+    def step(self, name, may_fail=lambda request: False):
+        """Checks the requests during a step, and that each client gets cache hits after it."""
+        print(f"== {name}", flush=True)
+        start = time.time()
+        yield
+        end = time.time()
+        wait_until("every client gets cache hits", lambda: self.have_hits(end))
+        requests = self.requests(start)
+        failed, later = [one for one in requests if one.status != "200"], [one for one in requests if one.status == "200" and one.turn > 1]
+        share = sum(one.cached > 0 for one in later) / max(1, len(later))
+        print(f"   {end - start:.0f} s, {len(requests)} requests, {len(failed)} failed; {share:.0%} of the later turns were hits", flush=True)
+        unexpected = [one for one in failed if not may_fail(one)]
+        assert not unexpected, f"{len(unexpected)} requests failed: {unexpected[:5]}"
+        misrouted = [one for one in requests if one.status == "200" and not self.went_to_candidate(one)]
+        assert not misrouted, f"{len(misrouted)} requests went to no ready pod of their pool: {misrouted[:5]}"
+        assert not later or share >= 0.8, "too few hits"
+
+    def install(self):
+        apply(*objects.engines("llama", 3, self.args.image), *objects.engines("canary", 2 * self.args.all, self.args.image))
+        kubectl("rollout status deployment/vllm-llama --timeout=5m")
+        with self.step("install"):
+            assert "in its cache" in self.runbook("prefixd on Kubernetes")
+            apply(objects.gateway(self.namespace, self.machine, self.args.envoy_image))
+            kubectl("wait --for=condition=Ready --timeout=2m pod/gateway")
+            self.start_clients("llama")
+
+    def roll_engines(self):
+        with self.step("roll the engines"):
+            kubectl("rollout restart deployment/vllm-llama")
+            self.wait_for_engines(3)
+
+    def wait_for_engines(self, count):
+        kubectl("rollout status deployment/vllm-llama --timeout=5m")
+        wait_until("the old engines are gone", lambda: len(kubectl("get pods -l pool=llama -o name").split()) == count)
+
+    def scale_engines(self):
+        with self.step("scale the engines to 5, 2 and 3"):
+            for count in (5, 2, 3):
+                kubectl(f"scale deployment/vllm-llama --replicas={count}")
+                self.wait_for_engines(count)
+
+    def second_pool(self):
+        with self.step("add a pool of the same model from an InferencePool, which rolls the nodes"):
+            if "inferencepools" not in kubectl("get crd -o name"):
+                apply(objects.definition("inference.networking.k8s.io", "InferencePool", "inferencepools"))
+                kubectl("wait --for=condition=Established crd/inferencepools.inference.networking.k8s.io")
+            apply(objects.inference_pool("canary"))
+            self.runbook("Add pools and gateways")
+            self.start_clients("canary")
+
+    def policies(self):
+        lookup = f"lookup --server 127.0.0.1:9090 --tenant {self.namespace} --model m --scheme s --blocks 01,02 --block-tokens 64"
+        answers = lambda reason: all(reason in on_node(n, lookup, check=False) for n in range(3))
+        report = lambda tenant, replica, blocks: on_node(0, f"report --server 127.0.0.1:9090 --tenant {tenant} --model m --scheme s "
+                                                            f"--replica {replica} --blocks {blocks} --block-tokens 64")
+        resource = lambda kind, name, spec: {"apiVersion": "inferencecache.io/v1alpha1", "kind": kind, "metadata": {"name": name}, "spec": spec}
+        with self.step("policies and quotas from resources"):
+            report(self.namespace, "a", "01,02")
+            report(self.namespace, "b", "03")
+            wait_until("the prefix matches", lambda: answers("PREFIX_MATCH"))
+            self.runbook("Set policies and quotas")
+            wait_until("the policy applies on every node", lambda: answers("NO_HINT"))
+            report("team-a", "a", ",".join(f"{n:04x}" for n in range(150)))
+            wait_until("the quota is enforced", lambda: kubectl("get ct team-a -o jsonpath={.status.indexEntries}") == "100")
+            assert int(kubectl("get cacheindex --no-headers").split()[1]) > 100
+            assert "reserved" in apply(resource("CacheTenant", "probe", {"tenantID": "inferencecache.io/probe"}), check=False)
+            apply(resource("CachePolicy", "wrong", {"evictionTTL": "soon"}))
+            kubectl("wait --for=jsonpath={.status.conditions[0].reason}=Invalid --timeout=1m cachepolicy/wrong")
+            kubectl("delete cachepolicy/default")
+            wait_until("the policy no longer applies", lambda: answers("PREFIX_MATCH"))
+
+    def roll_nodes(self):
+        with self.step("roll the nodes"):
+            certificate = kubectl("get secret router-node-tls -o jsonpath={.data}")
+            self.runbook("Roll out a change")
+            assert kubectl("get secret router-node-tls -o jsonpath={.data}") == certificate
+
+    def scale_nodes(self):
+        with self.step("scale the nodes to 5 and back"):
+            self.runbook("Scale the nodes")
+            wait_until("five voters", lambda: self.is_healthy(5))
+            self.runbook("Scale the nodes", 1)
+            wait_until("three voters", self.is_healthy)
+
+    def lose_disk(self):
+        with self.step("lose a disk"):
+            self.runbook("Lose a disk")
+            wait_until("three voters", self.is_healthy)
+
+    def power_failure(self):
+        if not self.args.power:
+            return
+        machines = kubectl(f"get pods -l {NODES} -o jsonpath={{.items[*].spec.nodeName}}").split()
+        machine = next(one for one in machines if one != self.machine)
+        cut = time.time()
+        # An ORIGINAL_DST cluster can't repeat what was sent there before a health check had failed.
+        with self.step("cut the power of a machine", lambda one: "original-dst" in one.client and one.start < cut + 2 * DELAY):
+            run(self.args.power, "stop-node", machine.removeprefix("node"))
+            cut = time.time()
+            kubectl(f"wait --for=condition=Ready=Unknown --timeout=3m node/{machine}")
+            run(self.args.power, "start-node", machine.removeprefix("node"))
+            wait_until("three voters", self.is_healthy, 300)
+            kubectl("wait --for=condition=Ready --timeout=5m pod -l pool")
+
+    def delete_all_nodes(self):
+        with self.step("delete all nodes at once", lambda one: True):
+            kubectl(f"delete pod -l {NODES}")
+            deleted = time.time()
+            wait_until("three voters", self.is_healthy)
+        for client in (name for name in self.clients if name.endswith("proxy")):
+            first = [one for one in self.requests(deleted) if one.client == client and one.status == "200"][:5]
+            assert {one.reason for one in first} <= {"cached_prefix", "load"} and sum(one.cached > 0 for one in first) >= 3, first
+
+    def restore_and_recover(self):
+        entry = "--server 127.0.0.1:9090 --tenant kept --model m --scheme s --blocks 0a0b --block-tokens 64"
+        is_kept = lambda: all("PREFIX_MATCH" in on_node(n, f"lookup {entry}", check=False) for n in range(3))
+        on_node(0, f"report {entry} --replica a")
+        with self.step("back up"):
+            self.runbook("Back up")
+        for section in ("Restore a backup", "Lose a quorum", "Rotate certificates"):
+            with self.step(section.lower(), lambda one: True):
+                self.runbook(section)
+                wait_until("three voters with the old entries", lambda: self.is_healthy() and is_kept())
+
+    def second_release(self):
+        with self.step("a second release in the namespace, with tokens"):
+            token = os.urandom(16).hex()
+            run("kubectl", "create", "secret", "generic", "tokens", f"--from-literal=tokens={token} *", f"--from-literal=test-token={token}")
+            values = f"image={self.args.image},replicas=1,tenantTokensSecret=tokens,pools.a.selector.app=vllm-canary,pools.a.createInferencePool=true"
+            run("helm", "install", "other", "deploy/statefulset", "--wait", "--set", values)
+            run("helm", "test", "other")
+            run("helm", "uninstall", "other")
+
+    def uninstall(self):
+        self.runbook("Uninstall")
+
+
+SHORT = [Story.install, Story.roll_engines]
+ALL = [Story.install, Story.second_pool, Story.scale_engines, Story.roll_engines, Story.policies, Story.roll_nodes, Story.scale_nodes,
+       Story.power_failure, Story.lose_disk, Story.delete_all_nodes, Story.restore_and_recover, Story.second_release]
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--all", action="store_true", help="all steps, not only the first few")
+    parser.add_argument("--image", default="prefixd:0.1.0")
+    parser.add_argument("--envoy-image", default="localhost/envoy:1")
+    parser.add_argument("--power", metavar="PROGRAM", help="a program with the commands stop-node N and start-node N")
+    args, namespace = parser.parse_args(), f"prefixd-test-{os.urandom(3).hex()}"
+    with tempfile.NamedTemporaryFile("w") as kubeconfig:
+        print(kubectl("config view --raw --flatten --minify"), file=kubeconfig, flush=True)
+        os.environ["KUBECONFIG"] = kubeconfig.name
+        kubectl(f"config set-context --current --namespace={namespace}")
+        kubectl(f"create namespace {namespace}")
+        story = Story(args, namespace)
+        try:
+            for step in ALL if args.all else SHORT:
+                step(story)
+            story.uninstall()
+        except BaseException:
+            print(kubectl("get pods -o wide", check=False), kubectl(f"logs -l {NODES} --prefix --tail=40", check=False))
+            raise
+        finally:
+            story.watch.kill()
+            run("helm", "uninstall", "router", check=False)
+            kubectl(f"delete namespace {namespace} --wait=false")
+    print("== every step has passed")
+
+
+if __name__ == "__main__":
+    main()

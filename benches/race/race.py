@@ -28,6 +28,7 @@ PUBLISHED = [
     ("replicas", "conversation", [*BEST, "prefixd-one-picker"]),
     ("crash", "agents", [*BEST, "prefixd-one-picker"]),
     ("restarts", "agents", ["prefixd"]),
+    ("overload", "large-agents", ["prefixd-admission", "prefixd-proxy", *BEST[1:], "vllm-router-programs"]),
 ]
 
 

@@ -82,6 +82,14 @@ groups:
           summary: prefixd in {{ $labels.namespace }} refuses {{ $value | humanizePercentage }} of the requests, or routes them without their cache
           description: The label reason of prefixd_route_requests_total says why, and prefixd ctl status says what to do.
           runbook: deploy/statefulset/README.md#routes-blindly
+      - alert: PrefixdCachesFull
+        expr: max by (namespace, job, pool, model) (prefixd_pool_working_set_ratio) > 0.7
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: Live conversations need {{ $value | humanizePercentage }} of the caches of the pool {{ $labels.pool }} in {{ $labels.namespace }}
+          description: Near 100% they evict each other and throughput collapses, or with --admission they wait. Add engines or an offload tier, or set --admission.
+          runbook: deploy/statefulset/README.md#caches-full
       - alert: PrefixdIndexFull
         expr: sum by (namespace, job) (rate(inferencecache_index_evictions_total{reason="cap"}[10m])) > 0
         for: 15m

@@ -9,6 +9,7 @@ toolsImage: busybox:1.37.0
 #     selector: { app: vllm-llama }   # labels of the pods
 #     port: 8000                      # their HTTP port; default: 8000
 #     namespace: inference            # default: that of the release
+#     admission: true                 # new conversations wait until the caches have room (docs/ADMISSION.md)
 #     createInferencePool: true       # also create an InferencePool that names this release as its endpoint picker
 #   qwen:
 #     inferencePool: qwen             # take the labels and the ports from this InferencePool

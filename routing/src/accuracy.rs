@@ -57,8 +57,9 @@ impl Comparison {
                  start vLLM with --enable-scale-out"
             }
             (false, true) => {
-                "probably the gateway doesn't send requests to the chosen engine: check it with `prefixd doctor`. \
-                 Otherwise the engines drop blocks without events, as after a cache reset"
+                "probably the gateway doesn't send requests to the chosen engine, or the caches are so full that blocks \
+                 are evicted while their request waits. Otherwise the engines drop blocks without events, as after a \
+                 cache reset"
             }
             (false, false) => {
                 "probably the sidecars miss blocks: see prefixd_sidecar_dropped_blocks_total. Otherwise many requests reach \

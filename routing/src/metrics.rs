@@ -25,8 +25,27 @@ pub struct RouterMetrics {
     choices: Counters,
     pub(crate) live_peers: Gauge,
     pub(crate) proxy_in_flight: Gauge,
+    pub(crate) waiting: Gauge,
+    pub(crate) waits: Counter,
+    pub(crate) wait_seconds: Counter<f64, AtomicU64>,
     proxy_errors: Counters,
     proxy_retries: Counters,
+}
+
+/// Counts as a request in a gauge until it is dropped.
+pub(crate) struct InFlight(Gauge);
+
+impl InFlight {
+    pub(crate) fn new(gauge: &Gauge) -> Self {
+        gauge.inc();
+        Self(gauge.clone())
+    }
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        self.0.dec();
+    }
 }
 
 /// The node that chose the engine for a request.
@@ -71,6 +90,9 @@ impl Default for RouterMetrics {
             choices: Family::default(),
             live_peers: Gauge::default(),
             proxy_in_flight: Gauge::default(),
+            waiting: Gauge::default(),
+            waits: Counter::default(),
+            wait_seconds: Counter::default(),
             proxy_errors: Family::default(),
             proxy_retries: Family::default(),
         };
@@ -144,7 +166,7 @@ impl RouterMetrics {
     /// # Errors
     /// The encoder fails.
     pub fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let families: [(&str, &str, &dyn EncodeMetric); 12] = [
+        let families: [(&str, &str, &dyn EncodeMetric); 15] = [
             (
                 "prefixd_route_requests",
                 "Requests of gateways by the reason for the chosen engine, or for none",
@@ -184,6 +206,9 @@ impl RouterMetrics {
                 "Requests that the proxy itself has failed, by the error's code",
                 &self.proxy_errors,
             ),
+            ("prefixd_admission_waiting_requests", "Requests that this node holds until there is room", &self.waiting),
+            ("prefixd_admission_waits", "Requests that this node has begun to hold", &self.waits),
+            ("prefixd_admission_wait_seconds", "Time that it has held those that got an engine", &self.wait_seconds),
             ("prefixd_proxy_retries", "Failed attempts of the proxy: retried, or why not", &self.proxy_retries),
         ];
         for (name, help, metric) in families {

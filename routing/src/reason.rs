@@ -42,11 +42,15 @@ pub enum Reason {
     Busy,
     /// The gateway says that the pool has no endpoint.
     EmptyPool,
+    /// The caches have no room for the conversation yet, and the caller is to ask again.
+    Waiting,
+    /// The request has waited for room too long, or there is no memory to hold it.
+    Overloaded,
 }
 
 impl Reason {
     /// All reasons.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 19] = [
         Self::CachedPrefix,
         Self::Conversation,
         Self::Load,
@@ -64,6 +68,8 @@ impl Reason {
         Self::Starting,
         Self::Busy,
         Self::EmptyPool,
+        Self::Waiting,
+        Self::Overloaded,
     ];
 
     /// Name in answers and metrics.
@@ -86,22 +92,34 @@ impl Reason {
             Self::Starting => "starting",
             Self::Busy => "busy",
             Self::EmptyPool => "empty_pool",
+            Self::Waiting => "waiting",
+            Self::Overloaded => "overloaded",
         }
     }
 
     /// HTTP status with which the request is refused. With `None`, a request without an engine is left to the gateway.
     pub fn refusal_status(self) -> Option<u16> {
         match self {
-            Self::Busy => Some(429),
+            Self::Busy | Self::Overloaded => Some(429),
             Self::EmptyPool => Some(503),
             _ => None,
         }
     }
 
+    /// Value of the header `Retry-After` of a refusal, in seconds.
+    pub(crate) fn retry_after(self) -> &'static str {
+        if self == Self::Overloaded { "10" } else { "1" }
+    }
+
     /// What the node lacked, and what the operator can do about it; `None` if it lacked nothing.
     pub fn problem(self) -> Option<(&'static str, &'static str)> {
         Some(match self {
-            Self::CachedPrefix | Self::Conversation | Self::Load | Self::StoredResponse | Self::NoPrompt => {
+            Self::CachedPrefix
+            | Self::Conversation
+            | Self::Load
+            | Self::StoredResponse
+            | Self::NoPrompt
+            | Self::Waiting => {
                 return None;
             }
             Self::UnknownTokens => (
@@ -137,6 +155,9 @@ impl Reason {
             Self::Starting => ("The node was starting", "let the gateway check the health of the nodes"),
             Self::Busy => {
                 ("All engines have too many waiting requests", "add engines, or raise --max-waiting-requests")
+            }
+            Self::Overloaded => {
+                ("The caches had no room for the conversation in time", "add engines, or raise --admission-timeout")
             }
             Self::EmptyPool => ("The gateway has no ready engine", "check the engines"),
         })

@@ -35,11 +35,15 @@ the simulated time on average.
   - The other policies are models of published cost functions, and don't predict how the real programs compare. \"Tuned\" ones have \
 the weights that were best on the Mooncake traces.
 
+With --fleet-sizes it shows how many engines the trace needs instead: it plays the trace once, at its own rate, on fleets of these \
+sizes, without and with admission control. Requests wait there without a time limit.
+
 With --server, the engines report to these nodes, and prefixd's policy asks them which engines have a prompt. A hint is stale if the \
 engine's cache has changed since, and wrong if the engine never had the blocks. The data belongs to a new tenant and is removed at the end.
 
 Trace format (of the Mooncake traces): one JSON object per line, {\"timestamp\": ms, \"input_length\": tokens, \
-\"output_length\": tokens, \"hash_ids\": [id, ...]}. Each id stands for a block of --block-tokens and all blocks before it.
+\"output_length\": tokens, \"hash_ids\": [id, ...]}. Each id stands for a block of --block-tokens and all blocks before it. \
+Traces of Qwen Bailian, of kv-cache-tester and of `prefixd serve --record-trace` are recognized too.
 
 Exit code: 0 after a complete replay without a wrong hint; 1 otherwise; 2 for an invalid trace or invalid flags.";
 
@@ -47,12 +51,13 @@ Exit code: 0 after a complete replay without a wrong hint; 1 otherwise; 2 for an
 pub const EXAMPLES: &str = "\
 Examples:
   prefixd replay --trace examples/trace.jsonl.gz --engines 4 --engine-model 8b
+  prefixd replay --trace examples/trace.jsonl.gz --fleet-sizes 1,2,4
   prefixd replay --trace examples/trace.jsonl.gz --engines 4 --load 0.75 --server 127.0.0.1:9090";
 
 /// Flags of `prefixd replay`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The trace, a .jsonl or .jsonl.gz file
+    /// The trace: a .jsonl or .jsonl.gz file, or a folder with the conversations of kv-cache-tester
     #[arg(long, value_name = "FILE")]
     trace: PathBuf,
     /// Replay only the first N requests
@@ -61,6 +66,12 @@ pub struct Args {
     /// Number of simulated engines
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=1024))]
     engines: u16,
+    /// Instead of policies, compare these numbers of engines, without and with admission control
+    #[arg(long, value_name = "N[,N...]", value_delimiter = ',', num_args = 1, conflicts_with_all = ["engines", "load", "server"], value_parser = clap::value_parser!(u16).range(1..=1024))]
+    fleet_sizes: Vec<u16>,
+    /// Conversations of kv-cache-tester that run at the same time
+    #[arg(long, value_name = "N", default_value_t = 80, value_parser = clap::value_parser!(u16).range(1..))]
+    conversations: u16,
     /// Number of gateways
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=256))]
     gateways: u16,
@@ -70,7 +81,7 @@ pub struct Args {
     /// Tokens that each engine can cache [default: those of --engine-model]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1 << 40))]
     cache_tokens: Option<u64>,
-    /// Tokens of a block: what an id of the trace stands for
+    /// Tokens of a block: what an id of a Mooncake trace stands for
     #[arg(long, value_name = "N", default_value_t = trace::MOONCAKE_BLOCK_TOKENS, value_parser = clap::value_parser!(u64).range(1..=65_536))]
     block_tokens: u64,
     /// Speed and memory of the engines: Llama 3.1 8B on one H100, 70B on eight, or the engine of benches/race
@@ -86,7 +97,7 @@ pub struct Args {
         value_parser = parse_positive
     )]
     load: Vec<f64>,
-    /// Requests per second at load 1, instead of searching for that rate
+    /// Requests per second at load 1, instead of searching for that rate; with --fleet-sizes, instead of that of the trace
     #[arg(long, value_name = "N", value_parser = parse_positive)]
     rate: Option<f64>,
     /// Seed of random choices and delays
@@ -120,8 +131,12 @@ fn parse_positive(text: &str) -> Result<f64, String> {
 /// Runs the subcommand.
 pub(super) async fn run(args: Args) -> Result<ExitCode> {
     Telemetry::start("text", "warn", None, "replay").map_err(usage)?;
-    let trace = trace::read(&args.trace, args.block_tokens, args.limit)
-        .map_err(|error| usage(format!("{}: {error}", args.trace.display())))?;
+    let trace = match replay::is_agent_trace(&args.trace) {
+        true => replay::read_conversations(&args.trace, args.conversations.into(), args.limit),
+        false => trace::read(&args.trace, args.block_tokens, args.limit),
+    };
+    let trace::Trace { requests: trace, block_tokens } =
+        trace.map_err(|error| usage(format!("{}: {error}", args.trace.display())))?;
     let cluster = match args.target.is_given() {
         true => Some(connect(args.target.client().map_err(usage)?).await?),
         false => None,
@@ -131,7 +146,7 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
         EngineModel::Llama70b => MODEL_70B,
         EngineModel::Race => MODEL_RACE,
     };
-    model.block_tokens = args.block_tokens;
+    model.block_tokens = block_tokens;
     let options = Options {
         engines: args.engines.into(),
         gateways: args.gateways.into(),
@@ -141,6 +156,10 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
         full_rate: args.rate,
         seed: args.seed,
     };
+    if !args.fleet_sizes.is_empty() {
+        compare_fleets(&options, &trace, &args.fleet_sizes, args.json);
+        return Ok(ExitCode::SUCCESS);
+    }
     let progress = progress_bar(options.loads.len() * SIMULATIONS_PER_LOAD);
     let on_start = |policy: &str, load| {
         progress.set_message(format!("{policy} at load {load}"));
@@ -165,6 +184,30 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
         0 => Ok(ExitCode::SUCCESS),
         wrong => Err(anyhow!("{wrong} hints named blocks that the engine never had")),
     }
+}
+
+/// Prints a row for each number of engines, without and with admission control.
+fn compare_fleets(options: &Options, trace: &[trace::Request], sizes: &[u16], as_json: bool) {
+    let (progress, sizes) = (progress_bar(sizes.len()), sizes.iter().copied().map(usize::from).collect::<Vec<_>>());
+    let on_start = |engines| {
+        progress.set_message(format!("{engines} engines"));
+        progress.inc(1);
+    };
+    let fleets = tokio::task::block_in_place(|| replay::fleets(options, trace, &sizes, on_start));
+    progress.finish_and_clear();
+    if as_json {
+        return print::line(&serde_json::json!({"seed": options.seed, "fleets": fleets}).to_string());
+    }
+    let header = ["engines", "admission", "cached", "requests/s", "first token: mean s", "p50 s", "p99 s", "longest s"];
+    let mut rows = vec![header.map(str::to_owned)];
+    for fleet in &fleets {
+        for (admission, result) in [("off", &fleet.without_admission), ("on", &fleet.with_admission)] {
+            let [mean, p50, p99, longest] = [result.mean_s, result.p50_s, result.p99_s, result.max_s].map(seconds);
+            let (cached, rate) = (format!("{:.0}%", 100.0 * result.cached), format!("{:.2}", result.requests_per_s));
+            rows.push([fleet.engines.to_string(), admission.to_owned(), cached, rate, mean, p50, p99, longest]);
+        }
+    }
+    print::text(&table::render(&rows));
 }
 
 /// Chooses a new tenant, and checks that the cluster accepts it. Ctrl-C stops the replay from then on.
@@ -227,8 +270,11 @@ fn to_text(results: &Results) -> String {
     text
 }
 
+fn seconds(value: f64) -> String {
+    if value < 10.0 { format!("{value:.2}") } else { format!("{value:.1}") }
+}
+
 fn row(policy: &PolicyResult) -> [String; 7] {
-    let seconds = |value: f64| if value < 10.0 { format!("{value:.2}") } else { format!("{value:.1}") };
     [
         policy.name.to_owned(),
         seconds(policy.mean_s),

@@ -36,6 +36,7 @@ metadata:
   port: {{ $pool.port | default 8000 }}
   inferencePool: {{ $pool.inferencePool | default "" | quote }}
   createInferencePool: {{ $pool.createInferencePool | default false }}
+  admission: {{ $pool.admission | default false }}
   pickerPort: {{ add 9100 $number }}
   pickerPortName: pool-{{ sha256sum $name | trunc 10 }}
   selector:

@@ -2,6 +2,7 @@
 {{- define "prefixd.settings" -}}
 {{- $engines := list }}
 {{- $pickers := list }}
+{{- $admission := list }}
 {{- range $name, $pool := include "prefixd.pools" . | fromYaml }}
 {{- $labels := list }}
 {{- range $label, $value := $pool.selector }}
@@ -12,6 +13,9 @@
 {{- $url = printf "inferencepool://%s/%s" $pool.namespace $pool.inferencePool }}
 {{- end }}
 {{- $engines = append $engines (printf "%s=%s" $name $url) }}
+{{- if $pool.admission }}
+{{- $admission = append $admission $name }}
+{{- end }}
 {{- $pickers = append $pickers (printf "%s=0.0.0.0:%v" $name $pool.pickerPort) }}
 {{- end -}}
 PREFIXD_PEERS: {{ include "prefixd.peers" . }}
@@ -29,6 +33,9 @@ PREFIXD_GATEWAY_TENANT: {{ .Values.tenant | default .Release.Namespace | quote }
 {{- if $engines }}
 PREFIXD_ENGINES: {{ join "," $engines | quote }}
 PREFIXD_POOL_PICKER_ADDRS: {{ join "," $pickers | quote }}
+{{- end }}
+{{- with $admission }}
+PREFIXD_ADMISSION: {{ join "," . | quote }}
 {{- end }}
 {{- if .Values.engineKeySecret }}
 PREFIXD_ENGINE_KEY_FILE: /secrets/engine/key

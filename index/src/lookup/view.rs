@@ -136,6 +136,13 @@ impl View {
         engines.of_tenant(tenant).for_each(|engine| each(&engine.engine, engine.live_state()));
     }
 
+    /// Number of entries of a replica, in all tiers.
+    pub fn entries_of(&self, id: &ReplicaId) -> u64 {
+        let (tables, guard) = (&self.tables, self.tables.names.guard());
+        let domain = tables.domain(&id.tenant, &id.model, &guard);
+        domain.and_then(|domain| tables.replica(domain.id, &id.replica, &guard)).map_or(0, |one| one.entries.get())
+    }
+
     /// Latest stats of the replicas of a (tenant, model), and the times of their reports in microseconds, by replica.
     pub fn replica_stats(&self, tenant: &str, model: &str) -> Vec<(Arc<str>, Stats, u64)> {
         aggregates::replica_stats(&self.tables, tenant, model)

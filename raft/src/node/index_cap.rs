@@ -38,7 +38,7 @@ pub(super) fn warning(context: &Context) -> Option<String> {
     let ClusterMeta { max_entries, max_bytes, .. } = published.summary().meta;
     let next_step = match max_entries == context.config.meta.max_entries {
         true => "raise --max-index-entries".to_owned(),
-        false => format!("give all nodes more memory, or raise --max-index-bytes, which is {} MiB", max_bytes >> 20),
+        false => format!("give all nodes more memory, or raise --max-index-bytes, which is {max_bytes}"),
     };
     Some(format!(
         "the index is full at {max_entries} entries, and evicts prefixes that engines still have: {next_step}"

@@ -8,6 +8,7 @@ use crate::api::http_errors::{body_timeout, error, unauthorized};
 use crate::api::tickets::Tickets;
 use crate::engines::filter::Subset;
 use crate::router::route::{Route, reason_of};
+use crate::router::waiting::{Holder, NoRoute};
 use crate::router::{RouteRequest, Router};
 use axum::Json;
 use axum::body::Body;
@@ -79,11 +80,15 @@ async fn route(
         body_bytes: header(CONTENT_LENGTH.as_str()).and_then(|length| length.parse().ok()).unwrap_or(0),
         authorization: authorization.as_ref(),
         wants_token_ids: header("x-prefixd-token-ids") == Some("true"),
+        client: api.router.admission().http_client(&headers),
+        holder: Holder::Caller,
     };
     let route = api.router.route(&request).await;
+    let retry_after_ms = if let Err(NoRoute::Wait(wait)) = route { Some(wait.retry_us / 1_000) } else { None };
+    let route = route.map_err(NoRoute::reason);
     let followed = route.as_ref().ok().filter(|_| header("x-prefixd-ticket") == Some("true"));
     let ticket = followed.and_then(|route| api.tickets.open(tenant, api.router.follow(route, authorization)));
-    Json(answer(&route, ticket)).into_response()
+    Json(Answer { retry_after_ms, ..answer(&route, ticket) }).into_response()
 }
 
 async fn report(
@@ -119,6 +124,9 @@ struct Answer<'a> {
     token_ids: Option<&'a [u32]>,
     headers: BTreeMap<&'static str, String>,
     ticket: Option<String>,
+    /// Only with the reason `waiting`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    retry_after_ms: Option<u64>,
 }
 
 fn answer(route: &Result<Route, Reason>, ticket: Option<String>) -> Answer<'_> {
@@ -134,5 +142,6 @@ fn answer(route: &Result<Route, Reason>, ticket: Option<String>) -> Answer<'_> {
         token_ids: route.and_then(|route| route.token_ids.as_deref()),
         headers: route.iter().flat_map(|route| route.headers()).collect(),
         ticket,
+        retry_after_ms: None,
     }
 }

@@ -1,6 +1,7 @@
 //! What the operator says about engines: their pools, their networks and their key.
 
 use crate::engines::pods::{FoundPods, PodSource, is_name};
+use crate::engines::trace::TraceRecorder;
 use ipnet::IpNet;
 use prefixd_net::BaseUrl;
 use std::collections::BTreeMap;
@@ -30,6 +31,8 @@ pub struct EngineConfig {
     pub key: ReadEngineKey,
     /// Time after which a sidecar counts as silent; zero for never.
     pub replica_timeout: Duration,
+    /// Where the requests to the engines of the gateway tenant are recorded.
+    pub trace: Option<TraceRecorder>,
 }
 
 impl Default for EngineConfig {
@@ -41,6 +44,7 @@ impl Default for EngineConfig {
             networks: Networks::default(),
             key: Arc::new(|| None),
             replica_timeout: Duration::ZERO,
+            trace: None,
         }
     }
 }

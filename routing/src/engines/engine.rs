@@ -59,6 +59,8 @@ struct State {
     /// Prompt tokens that the engine has looked for and found in its cache since its start.
     cache_counters: Option<(f64, f64)>,
     comparison: Comparison,
+    /// Tokens of the KV caches of all its ranks.
+    gpu_tokens: Option<u64>,
 }
 
 /// Counts as a call for token ids until it is dropped.
@@ -82,6 +84,10 @@ impl State {
     fn record_metrics(&mut self, metrics: &Metrics) -> Comparison {
         self.is_asleep = metrics.is_asleep();
         let ranks = || metrics.ranks.values();
+        self.gpu_tokens = ranks()
+            .map(|rank| rank.capacity_tokens.map(|tokens| tokens as u64))
+            .reduce(|a, b| Some(a?.saturating_add(b?)))
+            .flatten();
         let queried: f64 = ranks().map(|rank| rank.queries()).sum();
         let found: f64 = ranks().map(|rank| rank.hit_tokens + rank.second_tier_hit_tokens).sum();
         // Counters that fall belong to another process.
@@ -166,6 +172,11 @@ impl Engine {
     /// All names that the engine serves; `None` if they aren't known.
     pub(crate) fn model_names(&self) -> Option<Vec<String>> {
         Some(self.state.lock().models.as_ref()?.0.iter().map(|model| model.id.clone()).collect())
+    }
+
+    /// Tokens of the engine's KV cache, according to its metrics.
+    pub(crate) fn gpu_tokens(&self) -> Option<u64> {
+        self.state.lock().gpu_tokens
     }
 
     /// First name of the engine's base model, if it is known.

@@ -17,4 +17,5 @@ pub mod probe;
 pub mod registry;
 pub(crate) mod responses;
 pub(crate) mod tenant;
+pub mod trace;
 mod watch;

@@ -4,7 +4,7 @@
 
 use crate::engines::engine::{Engine, Serves};
 use crate::engines::health::Condition;
-use crate::pick::{LoadReport, Role};
+use crate::pick::{LoadReport, Role, capacity_tokens};
 use prefixd_index::engine::{EngineState, EngineStatus, RegisteredEngine};
 use prefixd_index::sgl_router;
 use prefixd_net::BaseUrl;
@@ -16,6 +16,9 @@ use std::time::Duration;
 /// Time for which an engine is avoided after its sidecar said that it stops. If it is healthy after that, only the
 /// sidecar has stopped.
 const DRAIN_US: u64 = 30_000_000;
+
+/// Latest load and size of the KV cache in tokens, by replica id.
+pub(super) type Loads = HashMap<Arc<str>, (LoadReport, Option<u64>)>;
 
 /// Whether a replica's cache is known.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -71,6 +74,9 @@ pub struct Replica {
     pub(crate) last_report_us: u64,
     /// Its latest load, however old.
     pub(crate) load: Option<LoadReport>,
+    /// Tokens of its KV cache according to its reports, and the tokens that the index has for it in all tiers.
+    gpu_tokens: Option<u64>,
+    held_tokens: u64,
 }
 
 /// A registration with the engine at its address.
@@ -78,6 +84,8 @@ pub(super) struct Registered {
     pub(super) record: RegisteredEngine,
     pub(super) reports: Reports,
     pub(super) last_report_us: u64,
+    /// Its entries in the index.
+    pub(super) entries: u64,
     pub(super) url: BaseUrl,
     pub(super) engine: Arc<Engine>,
 }
@@ -138,11 +146,13 @@ impl Replica {
             is_followed: false,
             last_report_us: 0,
             load: None,
+            gpu_tokens: None,
+            held_tokens: 0,
         }
     }
 
-    /// Creates the replicas of one model. `loads` has their load reports by replica id.
-    pub(super) fn of_model(mut all: Vec<Registered>, loads: &HashMap<Arc<str>, LoadReport>) -> Vec<Arc<Self>> {
+    /// Creates the replicas of one model. `loads` has their load reports.
+    pub(super) fn of_model(mut all: Vec<Registered>, loads: &Loads) -> Vec<Arc<Self>> {
         // A sidecar takes precedence over a node. A pod that got the address of an earlier one has another replica id.
         let place = |one: &Registered| (one.engine.address, one.record.registration.info.rank);
         all.sort_by_key(|one| {
@@ -163,12 +173,14 @@ impl Replica {
         let has_ranks: Vec<bool> = ranks.flat_map(|ranks| std::iter::repeat_n(ranks.len() > 1, ranks.len())).collect();
         let replica = |(one, has_ranks): (Registered, bool)| {
             let is_followed = one.is_followed();
-            let Registered { record, reports, last_report_us, url, engine } = one;
+            let Registered { record, reports, last_report_us, entries, url, engine } = one;
             // A node that stops following an engine says nothing about the engine itself.
             let reports = if is_followed && reports == Reports::Draining { Reports::None } else { reports };
             let (id, info) = (record.registration.id.replica, record.registration.info);
             Arc::new(Self {
-                load: loads.get(id.as_str()).copied(),
+                load: loads.get(id.as_str()).map(|(load, _)| *load),
+                gpu_tokens: loads.get(id.as_str()).and_then(|(_, tokens)| *tokens),
+                held_tokens: entries.saturating_mul(info.block_tokens.into()),
                 id: id.into(),
                 key: key(&engine, info.rank),
                 engine,
@@ -221,6 +233,11 @@ impl Replica {
     pub(crate) fn is_expected_to_work(&self) -> bool {
         let is_gone = matches!(self.engine.condition(), Condition::NeverReached | Condition::Unreachable);
         self.reports == Reports::Current || !is_gone
+    }
+
+    /// See [`capacity_tokens`]; 0 if the engine hasn't told the size of its cache.
+    pub(crate) fn capacity_tokens(&self) -> u32 {
+        self.gpu_tokens.or_else(|| self.engine.gpu_tokens()).map_or(0, |gpu| capacity_tokens(gpu, self.held_tokens))
     }
 
     /// The replica's load, unless the report is too old.

@@ -8,9 +8,9 @@ use crate::engines::health::Condition;
 use crate::engines::large_pool::{LARGE, LargePool, Memo, PoolKey};
 use crate::engines::matches::Scope;
 use crate::engines::pods::PodEngine;
-use crate::engines::pool::{Registered, Replica, Reports};
+use crate::engines::pool::{Loads, Registered, Replica, Reports};
 use crate::engines::responses::StoredResponses;
-use crate::pick::{Booking, Candidate, Choice, Ledger, LoadReport, Progress, Request, RequestId};
+use crate::pick::{Booking, Candidate, Choice, Ledger, LoadReport, Progress, Request, RequestId, Wait};
 use crate::{IndexView, ReadIndex};
 use arc_swap::ArcSwap;
 use futures::StreamExt;
@@ -170,11 +170,11 @@ impl Tenant {
         self.engines.lock().get(&address).cloned()
     }
 
-    /// See [`Ledger::choose`].
-    pub(crate) fn choose(&self, request: &Request, candidates: &[Candidate]) -> Option<Choice> {
+    /// See [`Ledger::admit`].
+    pub(crate) fn admit(&self, request: &Request, candidates: &[Candidate]) -> Result<Option<Choice>, Wait> {
         let (pools, index) = (self.pools(), (self.index)());
         let is_cached = |key: &str, adapter: &str, block| pools.has_block(&index, key, adapter, block);
-        self.ledger.lock().choose(index.now_us, request, candidates, is_cached)
+        self.ledger.lock().admit(index.now_us, request, candidates, is_cached)
     }
 
     /// See [`Ledger::shortlist`].
@@ -184,7 +184,11 @@ impl Tenant {
 
     /// See [`Ledger::book`].
     pub(crate) fn book(&self, booking: Booking) {
-        self.ledger.lock().book((self.index)().now_us, booking);
+        let now_us = (self.index)().now_us;
+        if let Some(trace) = self.config.trace.as_ref().filter(|_| self.is_gateway_tenant()) {
+            trace.record(now_us, &booking.request.claim);
+        }
+        self.ledger.lock().book(now_us, booking);
     }
 
     /// See [`Ledger::update`].
@@ -320,6 +324,7 @@ impl Tenant {
                 record: record.clone(),
                 reports: Reports::of(state, index.now_us, self.started.elapsed(), self.config.replica_timeout),
                 last_report_us: state.last_report_us,
+                entries: index.view.entries_of(&record.registration.id),
                 engine: self.engine(address, &url),
                 url,
             });
@@ -345,7 +350,7 @@ impl Tenant {
 }
 
 /// Latest load reports of a model's replicas, by replica id.
-fn loads(view: &View, tenant: &str, model: &str) -> HashMap<Arc<str>, LoadReport> {
+fn loads(view: &View, tenant: &str, model: &str) -> Loads {
     let loads = view.replica_stats(tenant, model).into_iter().filter_map(|(replica, stats, reported_us)| {
         let load = stats.load;
         let usage = load.kv_usage.map(f64::from).zip(load.kv_capacity_tokens);
@@ -356,7 +361,7 @@ fn loads(view: &View, tenant: &str, model: &str) -> HashMap<Arc<str>, LoadReport
             // An engine that doesn't tell isn't known to be idle.
             running_requests: load.running_requests.unwrap_or(1),
         };
-        Some((replica, report))
+        Some((replica, (report, load.kv_capacity_tokens)))
     });
     loads.collect()
 }

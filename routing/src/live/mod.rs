@@ -16,7 +16,7 @@ pub(crate) use state::LiveState;
 
 use crate::engines::tenant::Tenant;
 use crate::metrics::{Chooser, RouterMetrics};
-use crate::pick::{Candidate, Choice, Progress, Request, RequestId};
+use crate::pick::{Candidate, Choice, Progress, Request, RequestId, Wait};
 use futures::{StreamExt, stream};
 use peers::Peers;
 use prefixd_proto::engine::HeartbeatRequest;
@@ -107,16 +107,22 @@ impl Live {
         RequestId { origin: self.state.origin, number: self.requests.fetch_add(1, Ordering::Relaxed) }
     }
 
-    /// Has the owner of a model choose the engines for a request, and counts the request on all nodes.
+    /// Has the owner of a model choose the engines for a request, and counts the request on all nodes. The error says
+    /// that it must wait for room.
     pub(crate) async fn choose(
         &self,
         tenant: &Arc<Tenant>,
         model: &str,
         request: &Request,
         candidates: &[Candidate],
-    ) -> Option<(Choice, Booked)> {
-        let Some(owner) = self.peers.owner(&tenant.name, model).filter(|_| candidates.len() > 1) else {
-            return self.choose_here(tenant, request, candidates);
+    ) -> Result<Option<(Choice, Booked)>, Wait> {
+        let here = |chooser| {
+            let choice = tenant.admit(request, candidates)?;
+            Ok(choice.and_then(|choice| self.book(tenant, request, candidates, choice, chooser)))
+        };
+        let has_a_choice = candidates.len() > 1 || request.claim.may_wait;
+        let Some(owner) = self.peers.owner(&tenant.name, model).filter(|_| has_a_choice) else {
+            return here(Chooser::Own);
         };
         let positions = (candidates.len() > SHORTLIST).then(|| tenant.shortlist(request, candidates, SHORTLIST));
         let told: Cow<'_, [Candidate]> = match &positions {
@@ -125,21 +131,22 @@ impl Live {
         };
         let position = |at: usize| positions.as_ref().map_or(Some(at), |positions| positions.get(at).copied());
         let answer = owner.ask(wire::choose(&tenant.name, request, &told)).await;
+        answer.as_ref().and_then(wire::read_wait).map_or(Ok(()), Err)?;
         let chosen = answer.and_then(|answer| wire::read_choice(&answer, position));
         match chosen.and_then(|choice| self.book(tenant, request, candidates, choice, Chooser::Peer)) {
-            None => self.book(tenant, request, candidates, tenant.choose(request, candidates)?, Chooser::Fallback),
-            booked => booked,
+            None => here(Chooser::Fallback),
+            booked => Ok(booked),
         }
     }
 
-    /// Like [`Live::choose`], but never asks another node.
+    /// Like [`Live::choose`], but never asks another node, and never waits for room.
     pub(crate) fn choose_here(
         &self,
         tenant: &Arc<Tenant>,
         request: &Request,
         candidates: &[Candidate],
     ) -> Option<(Choice, Booked)> {
-        self.book(tenant, request, candidates, tenant.choose(request, candidates)?, Chooser::Own)
+        self.book(tenant, request, candidates, tenant.admit(request, candidates).ok()??, Chooser::Own)
     }
 
     fn book(

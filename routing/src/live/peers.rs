@@ -121,7 +121,7 @@ impl Peer {
     /// Passes an answer to the request that waits for it.
     pub(super) fn receive(&self, choice: Choice) {
         let mut state = self.state.lock();
-        if std::mem::take(&mut state.is_overdue) || choice.engine.is_none() {
+        if std::mem::take(&mut state.is_overdue) || choice.engine.is_none() && choice.retry_us.is_none() {
             state.avoided_until = Some(Instant::now() + BACKOFF);
         }
         if let Some(waiting) = state.waiting.remove(&choice.number) {

@@ -34,14 +34,17 @@ impl LiveState {
                 updates.push(encode("", Kind::Heartbeat(Heartbeat { heartbeat, age_us })));
             }
             for tenant in self.pools.tenants() {
-                let (histories, open) = {
+                let (histories, open, places) = {
                     let ledger = tenant.ledger.lock();
-                    (ledger.histories(index.now_us), ledger.open_requests(index.now_us, self.origin))
+                    let places: Vec<_> = ledger.places().cloned().collect();
+                    (ledger.histories(index.now_us), ledger.open_requests(index.now_us, self.origin), places)
                 };
                 let histories = histories.iter().map(|(engine, history)| Kind::History(wire::history(engine, history)));
                 let open = open.iter().map(|open| Kind::Open(wire::open_request(open)));
                 let faults = tenant.engines().into_iter().filter_map(|engine| engine.fault()).map(Kind::Health);
-                updates.extend(histories.chain(open).chain(faults).map(|kind| encode(&tenant.name, kind)));
+                let places = places.iter().map(|place| Kind::Place(wire::place(index.now_us, place)));
+                updates
+                    .extend(histories.chain(open).chain(faults).chain(places).map(|kind| encode(&tenant.name, kind)));
             }
             let placements = self.identifier.all_placements(index.now_us).into_iter();
             updates.extend(placements.map(|placements| encode("", Kind::Placements(placements))));
@@ -58,6 +61,7 @@ impl LiveState {
         match kind {
             Kind::Booked(booking) => tenant()?.book(wire::read_booking(booking)?),
             Kind::Open(open) => tenant()?.ledger.lock().restore(now_us(), wire::read_open_request(open)?),
+            Kind::Place(place) => tenant()?.ledger.lock().restore_place(now_us(), wire::read_place(now_us(), place)?),
             Kind::Progress(progress) => {
                 let (id, progress) = wire::read_progress(progress)?;
                 tenant()?.update(id, &progress);
@@ -81,7 +85,11 @@ impl LiveState {
         let request = request.and_then(wire::read_request).unwrap_or_default();
         let candidates: Vec<_> = candidates.into_iter().map(wire::read_candidate).collect();
         let tenant = self.pools.tenant(&tenant).filter(|_| is_synced);
-        let choice = tenant.and_then(|tenant| tenant.choose(&request, &candidates)).map(wire::choice);
+        let choice = tenant.and_then(|tenant| {
+            tenant
+                .admit(&request, &candidates)
+                .map_or_else(|wait| Some(wire::wait(wait)), |choice| choice.map(wire::choice))
+        });
         encode("", Kind::Choice(live::Choice { number: request.id.number, ..choice.unwrap_or_default() }))
     }
 

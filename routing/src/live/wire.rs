@@ -2,7 +2,8 @@
 //! is missing.
 
 use crate::pick::{
-    Booking, Candidate, Choice, History, Mark, MarkKind, OpenRequest, Progress, Request, RequestId, Role,
+    Booking, Candidate, Choice, Claim, History, Mark, MarkKind, OpenRequest, Place, Progress, Request, RequestId, Role,
+    Wait,
 };
 use prefixd_proto::live as wire;
 use prefixd_proto::live::progress::Kind;
@@ -13,9 +14,24 @@ pub(super) fn choose(tenant: &str, own: &Request, candidates: &[Candidate]) -> w
     wire::Choose { tenant: tenant.to_owned(), request: Some(request(own)), candidates }
 }
 
-pub(super) fn choice(Choice { engine, prefill, uncached }: Choice) -> wire::Choice {
+pub(super) fn choice(Choice { engine, prefill, uncached, waited_us }: Choice) -> wire::Choice {
     let position = |at: usize| u32::try_from(at).ok();
-    wire::Choice { number: 0, engine: position(engine), prefill: prefill.and_then(position), uncached }
+    wire::Choice {
+        number: 0,
+        engine: position(engine),
+        prefill: prefill.and_then(position),
+        uncached,
+        waited_us,
+        retry_us: None,
+    }
+}
+
+pub(super) fn wait(Wait { retry_us, waited_us }: Wait) -> wire::Choice {
+    wire::Choice { retry_us: Some(retry_us), waited_us, ..wire::Choice::default() }
+}
+
+pub(super) fn read_wait(choice: &wire::Choice) -> Option<Wait> {
+    Some(Wait { retry_us: choice.retry_us?, waited_us: choice.waited_us })
 }
 
 /// `position` converts one among the candidates that were sent to one among all.
@@ -24,7 +40,12 @@ pub(super) fn read_choice(choice: &wire::Choice, position: impl Fn(usize) -> Opt
         Some(at) => Some(position(at as usize)?),
         None => None,
     };
-    Some(Choice { engine: position(choice.engine? as usize)?, prefill, uncached: choice.uncached })
+    Some(Choice {
+        engine: position(choice.engine? as usize)?,
+        prefill,
+        uncached: choice.uncached,
+        waited_us: choice.waited_us,
+    })
 }
 
 fn request(request: &Request) -> wire::Request {
@@ -40,7 +61,44 @@ fn request(request: &Request) -> wire::Request {
         mark_kind: mark_kind.into(),
         adapter: request.adapter.to_string(),
         conversation: request.conversation,
+        claim: Some(claim(&request.claim)),
     }
+}
+
+fn claim(claim: &Claim) -> wire::Claim {
+    let Claim { tokens, digest, pool, client, priority, may_wait, waited_us, .. } = *claim;
+    let outline = Some(marks(&claim.outline));
+    wire::Claim { outline, tokens, digest, pool, client, priority: priority.into(), may_wait, waited_us }
+}
+
+fn read_claim(claim: wire::Claim) -> Option<Claim> {
+    let wire::Claim { outline, tokens, digest, pool, client, priority, may_wait, waited_us } = claim;
+    let (outline, priority) = (read_marks(outline?), priority.try_into().ok()?);
+    Some(Claim { outline, tokens, digest, pool, client, priority, may_wait, waited_us })
+}
+
+pub(super) fn place(now_us: u64, place: &Place) -> wire::Place {
+    wire::Place {
+        engine: place.engine.to_string(),
+        capacity_tokens: place.capacity,
+        claim: Some(claim(&place.claim)),
+        request: Some(id(place.request)),
+        age_us: now_us.saturating_sub(place.since_us),
+        idle_us: now_us.saturating_sub(place.active_us),
+        recurs: place.recurs,
+    }
+}
+
+pub(super) fn read_place(now_us: u64, place: wire::Place) -> Option<Place> {
+    Some(Place {
+        engine: place.engine.into(),
+        capacity: place.capacity_tokens,
+        claim: read_claim(place.claim?)?,
+        request: read_id(place.request?),
+        since_us: now_us.saturating_sub(place.age_us),
+        active_us: now_us.saturating_sub(place.idle_us),
+        recurs: place.recurs,
+    })
 }
 
 pub(super) fn read_request(request: wire::Request) -> Option<Request> {
@@ -55,11 +113,12 @@ pub(super) fn read_request(request: wire::Request) -> Option<Request> {
         marks: read_marks(request.marks?),
         adapter: request.adapter.into(),
         conversation: request.conversation,
+        claim: read_claim(request.claim?)?,
     })
 }
 
 fn candidate(candidate: &Candidate) -> wire::Candidate {
-    let Candidate { reports_cache, cached_tokens, load_tokens, .. } = *candidate;
+    let Candidate { reports_cache, cached_tokens, load_tokens, capacity_tokens, .. } = *candidate;
     let role = match candidate.role {
         Role::Both => wire::candidate::Role::Both,
         Role::Prefill => wire::candidate::Role::Prefill,
@@ -71,29 +130,37 @@ fn candidate(candidate: &Candidate) -> wire::Candidate {
         reports_cache,
         cached_tokens,
         load_tokens,
+        capacity_tokens,
     }
 }
 
 pub(super) fn read_candidate(candidate: wire::Candidate) -> Candidate {
-    let wire::Candidate { reports_cache, cached_tokens, load_tokens, .. } = candidate;
+    let wire::Candidate { reports_cache, cached_tokens, load_tokens, capacity_tokens, .. } = candidate;
     let role = match candidate.role() {
         wire::candidate::Role::Both => Role::Both,
         wire::candidate::Role::Prefill => Role::Prefill,
         wire::candidate::Role::Decode => Role::Decode,
     };
-    Candidate { engine: candidate.engine.into(), role, reports_cache, cached_tokens, load_tokens }
+    Candidate { engine: candidate.engine.into(), role, reports_cache, cached_tokens, load_tokens, capacity_tokens }
 }
 
 pub(super) fn booking(booking: &Booking) -> wire::Booking {
-    let Booking { uncached, reports_cache, .. } = *booking;
+    let Booking { uncached, reports_cache, capacity_tokens, .. } = *booking;
     let (engine, decoder) = (booking.engine.to_string(), booking.decoder.as_deref().map(str::to_owned));
-    wire::Booking { request: Some(request(&booking.request)), engine, decoder, uncached, reports_cache }
+    wire::Booking {
+        request: Some(request(&booking.request)),
+        engine,
+        decoder,
+        uncached,
+        reports_cache,
+        capacity_tokens,
+    }
 }
 
 pub(super) fn read_booking(booking: wire::Booking) -> Option<Booking> {
-    let wire::Booking { request, engine, decoder, uncached, reports_cache } = booking;
+    let wire::Booking { request, engine, decoder, uncached, reports_cache, capacity_tokens } = booking;
     let (engine, decoder) = (engine.into(), decoder.map(Arc::from));
-    Some(Booking { request: read_request(request?)?, engine, decoder, uncached, reports_cache })
+    Some(Booking { request: read_request(request?)?, engine, decoder, uncached, reports_cache, capacity_tokens })
 }
 
 pub(super) fn open_request(open: &OpenRequest) -> wire::OpenRequest {
@@ -164,22 +231,48 @@ mod tests {
     fn reads_what_was_written() {
         let (id, marks) = (RequestId { origin: 1, number: 2 }, Mark::of_blocks(&[7, 8], 16));
         for mark_kind in [MarkKind::Digests, MarkKind::FirstBlocks, MarkKind::AllBlocks] {
-            let request =
-                Request { id, tokens: 3, marks: marks.clone(), mark_kind, adapter: "a".into(), conversation: 4 };
+            let request = Request {
+                id,
+                tokens: 3,
+                marks: marks.clone(),
+                mark_kind,
+                adapter: "a".into(),
+                conversation: 4,
+                claim: Claim {
+                    outline: marks.clone(),
+                    tokens: 1,
+                    digest: 2,
+                    pool: 3,
+                    client: 4,
+                    priority: 5,
+                    may_wait: true,
+                    waited_us: 6,
+                },
+            };
+            let (engine, claim) = ("e".into(), request.claim.clone());
+            let one = Place { engine, capacity: 1, claim, request: id, since_us: 2, active_us: 3, recurs: true };
+            assert_eq!(read_place(9, place(9, &one)), Some(one));
             let (engine, decoder) = ("e".into(), Some("d".into()));
-            let booking = Booking { request, engine, decoder, uncached: 5, reports_cache: true };
+            let booking = Booking { request, engine, decoder, uncached: 5, reports_cache: true, capacity_tokens: 6 };
             let open = OpenRequest { booking, age_us: 9, is_followed: true };
             assert_eq!(read_open_request(open_request(&open)), Some(open));
         }
         for role in [Role::Both, Role::Prefill, Role::Decode] {
-            let one = Candidate { engine: "e".into(), role, reports_cache: true, cached_tokens: 1, load_tokens: 2 };
+            let one = Candidate {
+                engine: "e".into(),
+                role,
+                reports_cache: true,
+                cached_tokens: 1,
+                load_tokens: 2,
+                capacity_tokens: 3,
+            };
             assert_eq!(read_candidate(candidate(&one)), one);
         }
         use Progress::*;
         for one in [Tokenized(marks), Followed, Unfollowed, FirstToken, Rejected, Ended] {
             assert_eq!(read_progress(progress(id, &one)), Some((id, one)));
         }
-        let one = Choice { engine: 1, prefill: Some(0), uncached: 2 };
+        let one = Choice { engine: 1, prefill: Some(0), uncached: 2, waited_us: 3 };
         assert_eq!(read_choice(&choice(one), Some), Some(one));
         assert_eq!(read_choice(&choice(one), |at| [5].get(at).copied()), None, "a position that wasn't sent");
     }

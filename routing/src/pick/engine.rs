@@ -139,6 +139,12 @@ impl EngineWork {
         (self.remaining - computed).max(0.0) + f64::from(unknown) * mean_uncached
     }
 
+    /// True if the engine has reported that it has nothing to do, and has got no request since shortly before that.
+    pub(super) fn is_idle(&self, now_us: u64) -> bool {
+        self.valid_report(now_us)
+            .is_some_and(|report| report.is_idle() && self.used_us + TRANSIT_US < report.reported_us)
+    }
+
     /// Tokens that running requests hold in the KV cache; `None` without a load report.
     pub(super) fn running_tokens(&self, now_us: u64) -> Option<f64> {
         self.valid_report(now_us).map(|report| (report.running_tokens + self.tokens_since_report).max(0.0))

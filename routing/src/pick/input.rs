@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 /// Older reports are ignored.
 const REPORT_VALID_US: u64 = 5_000_000;
+/// Time after which a waiting request is overdue.
+const OVERDUE_US: u64 = 120_000_000;
 /// Blocks at the beginning of a prompt that are all marks, and the tokens between two later marks.
 const DENSE_MARKS: usize = 32;
 const MARK_TOKENS: u32 = 256;
@@ -100,6 +102,36 @@ pub struct Request {
     pub adapter: Arc<str>,
     /// Decides ties. It is the same for all turns of a conversation.
     pub conversation: u64,
+    /// The room that it asks for in a cache.
+    pub claim: Claim,
+}
+
+/// What admission knows of a request. The default asks for no room.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Claim {
+    /// Beginnings of the prompt, about 512 tokens apart, the shortest first. Unlike blocks, they need no tokenizer.
+    pub outline: Arc<[Mark]>,
+    /// Tokens of the prompt.
+    pub tokens: u32,
+    /// Identifies the request while it waits.
+    pub digest: u64,
+    /// Hash of its pool and its model, which have one queue.
+    pub pool: u64,
+    /// Hash of its client.
+    pub client: u64,
+    /// Higher ones go first.
+    pub priority: u8,
+    /// True if admission control is on for it.
+    pub may_wait: bool,
+    /// Time that it has waited, in microseconds.
+    pub waited_us: u64,
+}
+
+impl Claim {
+    /// True if long-running conversations give up their place for the request.
+    pub(super) fn is_overdue(&self) -> bool {
+        self.priority > 0 || self.waited_us >= OVERDUE_US
+    }
 }
 
 /// Engine that may get a request.
@@ -115,6 +147,8 @@ pub struct Candidate {
     pub cached_tokens: u32,
     /// Time to load those of them that aren't on the GPU, as the tokens that could be computed in it.
     pub load_tokens: u32,
+    /// Tokens that it can keep for conversations; 0 if that isn't known.
+    pub capacity_tokens: u32,
 }
 
 /// A request with its engine. It has all that another node needs to count the request.
@@ -130,6 +164,8 @@ pub struct Booking {
     pub uncached: u32,
     /// True if the index shows what the engine computes.
     pub reports_cache: bool,
+    /// See [`Candidate::capacity_tokens`].
+    pub capacity_tokens: u32,
 }
 
 /// What has become of a request.

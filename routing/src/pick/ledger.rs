@@ -4,11 +4,13 @@
 //! messages may be lost, late or repeated: a repeated one changes nothing, and what a lost one would have said is also
 //! seen in the index, or expires.
 
+use crate::pick::admission::{EngineState, Queue, Wait};
 use crate::pick::cost::{Costs, Terms};
 use crate::pick::engine::{EngineWork, History, marks_after};
-use crate::pick::input::{Booking, Candidate, LoadReport, MarkKind, Progress, Request, RequestId, Role};
+use crate::pick::input::{Booking, Candidate, Claim, LoadReport, MarkKind, Progress, Request, RequestId, Role};
 use crate::pick::pace::Pace;
-use std::collections::{BTreeMap, HashMap};
+use crate::pick::places::{Place, Places};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -40,6 +42,8 @@ pub struct Choice {
     pub prefill: Option<usize>,
     /// Tokens that have to be computed.
     pub uncached: u32,
+    /// Time that the request has waited for room, in microseconds.
+    pub waited_us: u64,
 }
 
 impl Choice {
@@ -49,8 +53,10 @@ impl Choice {
         let is_seen = computing.reports_cache && request.mark_kind != MarkKind::Digests;
         let limit = if is_seen { MAX_UNPROVEN_TOKENS } else { MAX_UNSEEN_TOKENS };
         let marks = marks_after(&request.marks, computing.cached_tokens).into();
+        let claim = Claim { waited_us: self.waited_us, ..request.claim.clone() };
         Some(Booking {
-            request: Request { marks, tokens: request.tokens.min(limit), ..request.clone() },
+            capacity_tokens: computing.capacity_tokens,
+            request: Request { marks, claim, tokens: request.tokens.min(limit), ..request.clone() },
             engine: Arc::clone(&computing.engine),
             decoder: self.prefill.map(|_| Arc::clone(&chosen.engine)),
             uncached: self.uncached.min(limit),
@@ -113,6 +119,8 @@ pub struct Ledger {
     /// Microseconds for a token on a typical engine, as of the last sweep.
     typical_pace: Option<f64>,
     swept_us: u64,
+    places: Places,
+    queue: Queue,
 }
 
 impl Ledger {
@@ -124,6 +132,33 @@ impl Ledger {
     /// Records the newest load of an engine.
     pub fn report(&mut self, engine: &Arc<str>, report: LoadReport) {
         self.engine(engine).report(report);
+    }
+
+    /// Like [`Ledger::choose`], among the engines that have room for the request.
+    ///
+    /// # Errors
+    /// None has, and the request must wait.
+    pub fn admit(
+        &mut self,
+        now_us: u64,
+        request: &Request,
+        candidates: &[Candidate],
+        is_cached: impl Fn(&str, &str, u64) -> bool,
+    ) -> Result<Option<Choice>, Wait> {
+        let claim = Claim { waited_us: self.queue.waited_us(now_us, &request.claim), ..request.claim.clone() };
+        let state = |Candidate { engine, cached_tokens, .. }: &Candidate| {
+            let engine = self.engines.get(engine);
+            EngineState {
+                cached_tokens: engine.map_or(*cached_tokens, |engine| engine.with_sent_marks(request, *cached_tokens)),
+                is_idle: engine.is_some_and(|engine| engine.is_idle(now_us)),
+            }
+        };
+        let Some(positions) = self.queue.admit(now_us, (&self.places, &claim), candidates, state)? else {
+            return Ok(self.choose(now_us, request, candidates, is_cached));
+        };
+        let allowed: Vec<_> = positions.iter().map(|at| candidates[*at].clone()).collect();
+        let choice = self.choose(now_us, &Request { claim, ..request.clone() }, &allowed, is_cached);
+        Ok(choice.map(|choice| Choice { engine: positions[choice.engine], ..choice }))
     }
 
     /// Chooses the engines for a request, and counts it until [`Ledger::book`] confirms or changes that. `is_cached` tells
@@ -150,7 +185,7 @@ impl Ledger {
         let prefill = prefill.filter(|_| total(&terms[engine]).1).map(|(_, at)| at);
 
         let uncached = terms[prefill.unwrap_or(engine)].uncached;
-        let choice = Choice { engine, prefill, uncached: uncached as u32 };
+        let choice = Choice { engine, prefill, uncached: uncached as u32, waited_us: request.claim.waited_us };
         if !self.requests.contains_key(&request.id) {
             self.insert(now_us, 0, choice.booking(request, candidates)?, State::Proposed);
         }
@@ -212,6 +247,9 @@ impl Ledger {
                 Progress::Followed | Progress::Unfollowed => {}
             }
         }
+        if *progress == Progress::Rejected {
+            self.places.withdraw(&entry.engine, id);
+        }
         if let Some(holder) = self.engines.get_mut(&entry.holder) {
             let tokens = |counts: bool| if counts { f64::from(entry.tokens) } else { 0.0 };
             let change = tokens(state == State::Followed) - tokens(entry.state == State::Followed);
@@ -241,7 +279,16 @@ impl Ledger {
         if now_us < self.swept_us + SWEEP_INTERVAL_US {
             return;
         }
-        (self.swept_us, self.typical_pace) = (now_us, None);
+        let elapsed_us = now_us - std::mem::replace(&mut self.swept_us, now_us);
+        self.typical_pace = None;
+        self.queue.sweep(now_us);
+        let is_in_flight = |Place { request, engine, .. }: &Place| {
+            self.requests.get(request).is_some_and(|entry| entry.state == State::Followed)
+                || self.engines.get(engine).is_some_and(|engine| engine.has(*request))
+        };
+        let running =
+            |name: &str| self.engines.get(name).and_then(|engine| engine.running_tokens(now_us)).unwrap_or(0.0);
+        self.places.sweep((now_us, elapsed_us), is_in_flight, running);
         let overdue = self.requests.iter().filter(|(_, entry)| now_us >= entry.expires_us);
         for (id, state) in overdue.map(|(id, entry)| (*id, entry.state)).collect::<Vec<_>>() {
             match state {
@@ -287,6 +334,7 @@ impl Ledger {
                 decoder: None,
                 uncached: 0,
                 reports_cache: false,
+                capacity_tokens: 0,
             };
             all.entry(*id).or_insert_with(|| open(booking(), entry.sent_us));
         }
@@ -306,6 +354,22 @@ impl Ledger {
         if open.is_followed {
             self.update(now_us, id, &Progress::Followed);
         }
+    }
+
+    /// The places of the live conversations.
+    pub fn places(&self) -> impl Iterator<Item = &Place> {
+        self.places.counting()
+    }
+
+    /// Adds a place that another node knows, unless this one knows its conversation.
+    pub fn restore_place(&mut self, now_us: u64, place: Place) {
+        self.places.restore(now_us, place);
+    }
+
+    /// Tokens of the conversations that have a place on some engines, or wait for one.
+    pub fn live_tokens(&self, engines: &HashSet<&str>) -> f64 {
+        let waiting = self.queue.tokens().filter(|(engine, _)| engines.contains(&***engine));
+        waiting.map(|(_, tokens)| tokens).chain(engines.iter().map(|engine| self.places.tokens(engine))).sum()
     }
 
     /// What each engine has got and done recently.
@@ -341,6 +405,8 @@ impl Ledger {
             expires_us: now_us + if state == State::Proposed { CONFIRM_US } else { KNOWN_US },
         };
         if age_us == 0 {
+            self.queue.remove(&booking.request.claim);
+            self.places.occupy(now_us, &booking.engine, booking.capacity_tokens, id, &booking.request.claim);
             self.engine(&entry.holder).tokens_since_report += f64::from(entry.tokens);
             self.averaged = (self.averaged + 1.0).min(MEAN_REQUESTS);
             self.mean_uncached += (f64::from(booking.uncached) - self.mean_uncached) / self.averaged;

@@ -4,18 +4,24 @@
 //! and the caches, `cost` computes what a request costs on each candidate. docs/ROUTING.md explains the terms, and
 //! `prefixd replay` compares them with other ways of choosing.
 //!
+//! It also has the `places` of the live conversations, and `admission` holds back those for which there is no room.
+//!
 //! Time is an argument and nothing here does IO, so the simulator runs the same code.
 
+mod admission;
 mod cost;
 mod engine;
 mod fading;
 mod input;
 mod ledger;
 mod pace;
+mod places;
 
+pub use admission::{Wait, capacity_tokens};
 pub use engine::History;
-pub use input::{Booking, Candidate, LoadReport, Mark, MarkKind, Progress, Request, RequestId, Role};
+pub use input::{Booking, Candidate, Claim, LoadReport, Mark, MarkKind, Progress, Request, RequestId, Role};
 pub use ledger::{Choice, Ledger, OpenRequest, Work};
+pub use places::Place;
 
 #[cfg(test)]
 mod simulation;

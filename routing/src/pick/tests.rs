@@ -28,6 +28,7 @@ impl Fleet {
             reports_cache: at < self.sidecars,
             cached_tokens: blocks.iter().take_while(|block| self.index[engine].contains(block)).count() as u32 * BLOCK,
             load_tokens: 0,
+            capacity_tokens: 0,
         };
         self.names.iter().enumerate().map(candidate).collect()
     }
@@ -125,7 +126,7 @@ fn prefers_the_engine_that_has_the_prompt() {
     for name in 1..20 {
         let (mut pool, chat) = (Pool::new(8), blocks(0, name, 100));
         pool.computed(3, &chat);
-        assert_eq!(pool.pick(&chat), Choice { engine: 3, prefill: None, uncached: 5 });
+        assert_eq!(pool.pick(&chat), Choice { engine: 3, prefill: None, uncached: 5, waited_us: 0 });
     }
 }
 
@@ -213,7 +214,11 @@ fn prefill_engines_count_their_queue_and_decode_engines_their_running_tokens() {
 
     let chat = blocks(0, 9, 2_000);
     pool.computed(2, &chat[..1_990]);
-    assert_eq!(pool.pick(&chat), Choice { engine: 2, prefill: None, uncached: 165 }, "a short rest isn't transferred");
+    assert_eq!(
+        pool.pick(&chat),
+        Choice { engine: 2, prefill: None, uncached: 165, waited_us: 0 },
+        "a short rest isn't transferred"
+    );
 }
 
 #[test]

@@ -9,6 +9,7 @@ use crate::pick::Role;
 use crate::request::model_field::find_model;
 use crate::router::members::members;
 use crate::router::route::Route;
+use crate::router::waiting::NoRoute;
 use crate::router::{RouteRequest, Router};
 use crate::{Freshness, Reason};
 use prefixd_index::limits::MAX_ID_BYTES;
@@ -43,11 +44,12 @@ impl Router {
         };
         let pool = request.pool.map(str::to_owned).or_else(|| pool_of_model(&tenant, &model));
         let request = RouteRequest { pool: pool.as_deref(), ..*request };
-        let (replica, reason, route) = match self.route_parsed(&request, prompt.as_ref(), &model).await {
-            Ok(route) => (Arc::clone(&route.replica), route.reason, Some(route)),
-            Err(reason) if reason.refusal_status().is_some() => return Err(reason),
-            Err(reason) => (any_replica(&tenant, request.pool, &model, request.excluded)?, reason, None),
-        };
+        let (replica, reason, route) =
+            match self.route_parsed(&request, prompt.as_ref(), &model).await.map_err(NoRoute::reason) {
+                Ok(route) => (Arc::clone(&route.replica), route.reason, Some(route)),
+                Err(reason) if reason.refusal_status().is_some() => return Err(reason),
+                Err(reason) => (any_replica(&tenant, request.pool, &model, request.excluded)?, reason, None),
+            };
         Ok(Destination { replica, reason, route, tenant, pool, model })
     }
 

@@ -5,6 +5,7 @@
 //!    large pool only a sample goes on ([`crate::engines::large_pool`]).
 //! 3. Identify the prompt: its conversation, its tokens and its blocks.
 //! 4. Match its blocks in the index (`select`), and have the owner of the model pick a replica ([`crate::live`]).
+//!    If no engine has room for it, wait and start again at 2 (`waiting`).
 //! 5. Follow the request to its end (`ticket`).
 //!
 //! If a step fails, the choice is made without its result, or left to the gateway; the proxy has `destination` for that. [`Reason::refusal_status`] has the
@@ -16,6 +17,7 @@ mod report;
 pub mod route;
 mod select;
 pub(crate) mod ticket;
+pub(crate) mod waiting;
 
 use crate::accuracy::Comparison;
 use crate::engines::config::EngineConfig;
@@ -28,14 +30,18 @@ use crate::engines::tenant::Tenant;
 use crate::identify::ancestors::ancestors;
 use crate::identify::{Identified, Identifier, Known, Need};
 use crate::live::{Live, LiveState};
+use crate::metrics::InFlight;
 use crate::metrics::{RouterMetrics, TokenKind};
 use crate::outbox::Outbox;
+use crate::pick::{Claim, Request};
 use crate::pick::{Mark, Progress};
 use crate::reason::RecentReasons;
 use crate::request::body::RequestBody;
 use crate::request::memory::BodyMemory;
 use crate::request::parse::parse;
 use crate::request::prompt::{Api, Prompt};
+pub use crate::router::waiting::AdmissionConfig;
+use crate::router::waiting::{Client, Holder, NoRoute};
 use crate::tokenize::local::LocalModels;
 use crate::tokenize::tokens::Tokens;
 use crate::tokenize::{PromptTokenizer, Target, TokenLimits};
@@ -44,11 +50,12 @@ use members::{Members, members};
 use parking_lot::Mutex;
 use prefixd_index::limits::MAX_ID_BYTES;
 use prefixd_proto::engine::{Ancestors, FindAncestorsRequest, FindAncestorsResponse, Orphan};
-use route::{Route, reason_of};
+use route::Route;
 use select::{Candidates, Matches};
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 use ticket::Ticket;
 use tokio::runtime::Handle;
 
@@ -70,6 +77,8 @@ pub(crate) struct RouteRequest<'a> {
     pub(crate) authorization: Option<&'a Arc<str>>,
     /// True if the caller wants the token ids of the whole prompt, and waits for them.
     pub(crate) wants_token_ids: bool,
+    pub(crate) client: Client,
+    pub(crate) holder: Holder<'a>,
 }
 
 impl RouteRequest<'_> {
@@ -105,6 +114,8 @@ pub struct RouterConfig {
     pub tokens: TokenLimits,
     /// Waiting requests of an engine from which it gets no more; 0 for no limit.
     pub max_waiting_requests: u32,
+    /// Admission control.
+    pub admission: AdmissionConfig,
 }
 
 /// Chooses engines.
@@ -114,6 +125,7 @@ pub struct Router {
     identifier: Arc<Identifier>,
     live: Live,
     max_waiting_requests: u32,
+    admission: AdmissionConfig,
     body_memory: BodyMemory,
     metrics: Arc<RouterMetrics>,
     recent: Mutex<RecentReasons>,
@@ -147,6 +159,7 @@ impl Router {
             identifier,
             live: Live::new(state, Arc::clone(&metrics)),
             max_waiting_requests: config.max_waiting_requests,
+            admission: config.admission,
             body_memory: BodyMemory::default(),
             metrics,
             recent: Mutex::default(),
@@ -166,6 +179,11 @@ impl Router {
     /// Engines of the tenants.
     pub fn pools(&self) -> &PoolRegistry {
         &self.pools
+    }
+
+    /// Settings of admission control.
+    pub(crate) fn admission(&self) -> &AdmissionConfig {
+        &self.admission
     }
 
     /// State that is shared with the other nodes.
@@ -219,7 +237,7 @@ impl Router {
     }
 
     /// Chooses the engine for a request, or says why there is none.
-    pub(crate) async fn route(&self, request: &RouteRequest<'_>) -> Result<Route, Reason> {
+    pub(crate) async fn route(&self, request: &RouteRequest<'_>) -> Result<Route, NoRoute> {
         let prompt = request.body.parse(request.path).await;
         let model = prompt.as_ref().map_or("", |prompt| &prompt.model);
         self.route_parsed(request, prompt.as_ref(), model).await
@@ -231,17 +249,50 @@ impl Router {
         request: &RouteRequest<'_>,
         prompt: Option<&Arc<Prompt>>,
         model: &str,
-    ) -> Result<Route, Reason> {
-        let route = self.choose(request, prompt, model).await.map_err(|reason| match reason {
+    ) -> Result<Route, NoRoute> {
+        let route = self.choose_or_wait(request, prompt, model).await.map_err(|why| match why.reason() {
             Reason::NoEngine | Reason::NoneAllowed | Reason::UnknownModel
                 if self.index().freshness == Freshness::Starting =>
             {
-                Reason::Starting
+                Reason::Starting.into()
             }
-            reason => reason,
+            _ => why,
         });
-        self.count(&route);
+        self.count(route.as_ref().map_err(|why| why.reason()));
         route
+    }
+
+    /// Asks for an engine until one has room, if this node holds the request.
+    async fn choose_or_wait(
+        &self,
+        request: &RouteRequest<'_>,
+        prompt: Option<&Arc<Prompt>>,
+        model: &str,
+    ) -> Result<Route, NoRoute> {
+        let mut held: Option<(Instant, InFlight)> = None;
+        loop {
+            let waited = held.as_ref().map_or(Duration::ZERO, |(since, _)| since.elapsed());
+            let wait = match self.choose(request, prompt, model, waited).await {
+                Err(NoRoute::Wait(wait)) => wait,
+                route => {
+                    self.metrics.wait_seconds.inc_by(waited.as_secs_f64());
+                    return route;
+                }
+            };
+            let left = self.admission.timeout.saturating_sub(waited.max(Duration::from_micros(wait.waited_us)));
+            // Waiting bodies must leave memory for the conversations that have a place.
+            if left.is_zero() || held.is_none() && request.body.is_memory_scarce() {
+                return Err(Reason::Overloaded.into());
+            }
+            let Holder::Node(began) = request.holder else { return Err(NoRoute::Wait(wait)) };
+            held.get_or_insert_with(|| {
+                began.inspect(|began| began.notify_one());
+                self.metrics.waits.inc();
+                (Instant::now(), InFlight::new(&self.metrics.waiting))
+            });
+            let retry = tokio::time::sleep(Duration::from_micros(wait.retry_us).min(left));
+            self.admission.stopping.run_until_cancelled(retry).await;
+        }
     }
 
     /// Starts to follow a request, for a caller that may see its response.
@@ -283,9 +334,10 @@ impl Router {
         request: &RouteRequest<'_>,
         prompt: Option<&Arc<Prompt>>,
         name: &str,
-    ) -> Result<Route, Reason> {
+        waited: Duration,
+    ) -> Result<Route, NoRoute> {
         if request.subset.is_some_and(|subset| subset.is_empty()) {
-            return Err(Reason::EmptyPool);
+            return Err(Reason::EmptyPool.into());
         }
         let tenant = self.pools.tenant(request.tenant).ok_or(Reason::NoEngine)?;
         let stored = stored_response_id(request, prompt);
@@ -310,10 +362,10 @@ impl Router {
             }
         };
         let mut route = match prompt.filter(|prompt| !prompt.sequences.is_empty()) {
-            Some(prompt) => self.pick(&mut candidates, prompt, conversation, request).await?,
+            Some(prompt) => self.pick(&mut candidates, prompt, (conversation, waited), request).await?,
             None => {
                 let unknown = [Matches::none(Known::of_size(request.size()))];
-                let route = self.select(&candidates, &unknown, conversation, request).await?;
+                let route = self.select(&candidates, &unknown, (conversation, Claim::default()), request).await?;
                 Route { reason: without_prompt(request, prompt), ..route }
             }
         };
@@ -350,9 +402,9 @@ impl Router {
         &self,
         candidates: &mut Candidates,
         prompt: &Arc<Prompt>,
-        conversation: u64,
+        (conversation, waited): (u64, Duration),
         request: &RouteRequest<'_>,
-    ) -> Result<Route, Reason> {
+    ) -> Result<Route, NoRoute> {
         let (identifier, scheme) = (&self.identifier, &candidates.scheme.clone());
         let has_reports = candidates.all().any(|replica| replica.reports == Reports::Current);
         let need = match request.wants_token_ids {
@@ -364,9 +416,18 @@ impl Router {
             .identify(target(candidates, prompt, request.pool, request.authorization), scheme, prompt, need)
             .await;
         let has_tokens = sequences.first().is_some_and(|first| first.is_complete || !first.blocks.is_empty());
-        let index = self.index();
+        let (index, mut claim) = (self.index(), Claim::default());
         if let Some((known, sequence)) = sequences.first().zip(prompt.sequences.first()) {
             candidates.add_holders(&index, known, || identifier.placements(scheme, sequence, index.now_us));
+            let (pool, admission) = (candidates.tenant.pool_name(request.pool), &self.admission);
+            claim = Claim {
+                // A retry has been admitted before.
+                may_wait: admission.applies_to(pool)
+                    && request.excluded.is_empty()
+                    && !admission.stopping.is_cancelled(),
+                waited_us: u64::try_from(waited.as_micros()).unwrap_or(u64::MAX),
+                ..waiting::claim(&sequence.digests, known.tokens, request.client, (pool, &prompt.model))
+            };
         }
         let matches = sequences.into_iter().zip(&prompt.sequences).map(|(known, sequence)| match prompt.reads_cache {
             true => candidates
@@ -374,7 +435,7 @@ impl Router {
                 .with_digests(&sequence.digests),
             false => Matches::none(known),
         });
-        let mut route = self.select(candidates, &matches.collect::<Vec<_>>(), conversation, request).await?;
+        let mut route = self.select(candidates, &matches.collect::<Vec<_>>(), (conversation, claim), request).await?;
         identifier.record(scheme, prompt, &route.computing().key, index.now_us);
         route.reason = match route.reason {
             Reason::Load if !has_reports => Reason::NoCacheReports,
@@ -400,21 +461,22 @@ impl Router {
         &self,
         candidates: &Candidates,
         sequences: &[Matches],
-        conversation: u64,
+        (conversation, claim): (u64, Claim),
         client: &RouteRequest<'_>,
-    ) -> Result<Route, Reason> {
+    ) -> Result<Route, NoRoute> {
         let (request, described) = candidates.describe(self.live.next_id(), sequences, conversation);
+        let request = Request { claim, ..request };
         let model = candidates.model.as_ref().map_or("", |model| &model.name);
-        let chosen = self.live.choose(&candidates.tenant, model, &request, &described).await;
-        candidates.route(sequences, &request, chosen, client.authorization)
+        let chosen = self.live.choose(&candidates.tenant, model, &request, &described).await.map_err(NoRoute::Wait)?;
+        Ok(candidates.route(sequences, &request, chosen, client.authorization)?)
     }
 
     fn filters(&self, are_ready: bool) -> Filters {
         Filters { now_us: self.index().now_us, are_ready, max_waiting_requests: self.max_waiting_requests }
     }
 
-    fn count(&self, route: &Result<Route, Reason>) {
-        let reason = reason_of(route);
+    fn count(&self, route: Result<&Route, Reason>) {
+        let reason = route.map_or_else(|reason| reason, |route| route.reason);
         self.metrics.requests(reason).inc();
         self.recent.lock().add(reason);
         let Ok(route) = route else { return };

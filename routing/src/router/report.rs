@@ -1,13 +1,14 @@
 //! What operators see of the router: warnings for the status, and metrics of each engine.
 
 use crate::Reason;
+use crate::engines::config::DEFAULT_POOL;
 use crate::engines::health::Condition;
 use crate::engines::pool::Replica;
-use crate::pick::Work;
+use crate::pick::{Role, Work};
 use crate::router::Router;
 use crate::tokenize::check::TokenizerState;
 use prefixd_index::engine::EngineStatus;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +18,8 @@ const NOTABLE_SHARE: f64 = 0.25;
 const MIN_REQUESTS: u64 = 10;
 /// Time after a request to the gateway tenant for which it counts as being in use.
 const IN_USE: Duration = Duration::from_secs(300);
+/// Share of the caches from which the live conversations are worth a warning.
+const NOTABLE_WORKING_SET: f64 = 0.7;
 /// Most names in one warning.
 const MAX_NAMES: usize = 5;
 
@@ -25,6 +28,7 @@ impl Router {
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings: Vec<String> =
             [self.other_tenants(), self.failing_engines(), self.blind_requests()].into_iter().flatten().collect();
+        warnings.extend(self.full_caches());
         self.pools.tenants().iter().for_each(|tenant| warnings.extend(tenant.accuracy.lock().warnings()));
         let different = self.tokenizer().states().into_iter().filter(|(_, state)| *state == TokenizerState::Different);
         warnings.extend(different.map(|((tenant, model), _)| {
@@ -74,6 +78,48 @@ impl Router {
             }
         }
         all
+    }
+
+    /// Tokens of the live conversations as a share of the caches, by tenant, pool and model. Engines whose capacity isn't
+    /// known or that don't work are left out.
+    pub fn working_sets(&self) -> BTreeMap<(Arc<str>, String, String), f64> {
+        let mut all = BTreeMap::new();
+        for tenant in self.pools.tenants() {
+            let pools = tenant.pools();
+            let registered = pools.registered.iter().filter(|replica| !replica.is_followed);
+            let registered =
+                registered.filter(|_| !pools.defined.contains_key(DEFAULT_POOL)).map(|one| (DEFAULT_POOL, one));
+            let defined = pools.defined.iter().flat_map(|(name, all)| all.iter().map(move |one| (name.as_str(), one)));
+            let mut by_model: BTreeMap<_, (HashSet<&str>, f64)> = BTreeMap::new();
+            for (pool, replica) in registered.chain(defined) {
+                let model = replica.model_name().map(ToString::to_string).or_else(|| replica.engine.base_model());
+                let capacity = replica.capacity_tokens();
+                if capacity > 0 && replica.role != Role::Decode && replica.engine.condition().problem().is_none() {
+                    let (keys, sum) = by_model.entry((pool, model.unwrap_or_default())).or_default();
+                    *sum += if keys.insert(&replica.key) { f64::from(capacity) } else { 0.0 };
+                }
+            }
+            for ((pool, model), (keys, capacity)) in by_model {
+                let tokens = tenant.ledger.lock().live_tokens(&keys);
+                all.insert((Arc::clone(&tenant.name), pool.to_owned(), model), tokens / capacity);
+            }
+        }
+        all
+    }
+
+    /// Warns of the pool whose conversations are closest to evicting each other.
+    fn full_caches(&self) -> Option<String> {
+        let ((_, pool, model), share) = self.working_sets().into_iter().max_by(|a, b| a.1.total_cmp(&b.1))?;
+        let consequence = match self.admission.applies_to(&pool) {
+            true => "from 75% on, further ones wait: add engines or an offload tier",
+            false => "near 100% they evict each other: add engines or an offload tier, or set --admission",
+        };
+        (share >= NOTABLE_WORKING_SET).then(|| {
+            format!(
+                "live conversations need {:.0}% of the caches of {model} in the pool {pool}, and {consequence}",
+                100.0 * share
+            )
+        })
     }
 
     /// Requests by model and replica id, for the replicas that still exist.

@@ -190,12 +190,21 @@ impl Candidates {
         let (marks, mark_kind) =
             sequences.first().map(|first| first.marks(self.scheme.block_tokens)).unwrap_or_default();
         let tokens = sequences.iter().fold(0, |sum: u32, one| sum.saturating_add(one.known.tokens)).max(1);
-        let request = Request { id, tokens, marks, mark_kind, adapter: Arc::clone(&self.scheme.adapter), conversation };
+        let request = Request {
+            id,
+            tokens,
+            marks,
+            mark_kind,
+            adapter: Arc::clone(&self.scheme.adapter),
+            conversation,
+            ..Request::default()
+        };
         let candidate = |(at, replica): (usize, &Arc<Replica>)| {
             let cached = || sequences.iter().map(|one| self.cached(one, at, replica));
             Candidate {
                 engine: Arc::clone(&replica.key),
                 role: replica.role,
+                capacity_tokens: replica.capacity_tokens(),
                 reports_cache: replica.reports == Reports::Current,
                 cached_tokens: cached().fold(0, |sum: u32, one| sum.saturating_add(one.tokens)),
                 load_tokens: cached().fold(0, |sum: u32, one| sum.saturating_add(one.load_tokens)),

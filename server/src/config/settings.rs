@@ -7,6 +7,7 @@
 
 use crate::config::raw::RawSettings;
 use crate::config::{Problem, parse};
+use axum::http::HeaderName;
 use prefixd_index::RankConfig;
 use prefixd_net::BaseUrl;
 use prefixd_proto::policy::PolicySource;
@@ -246,6 +247,14 @@ settings! {
         engine_networks: Networks = "", parse::networks;
         #[doc = "Longest time that the proxy waits for an engine's response, or for its next bytes. It then answers 504, or closes the connection."]
         proxy_timeout: Duration = "30m", parse::duration(ms(100)..=days(1));
+        #[doc = "Pools in which a new conversation waits until the engines' caches have room for it, separated by commas; `*` for all. The pool of requests that name none is `default`."]
+        admission: Vec<String> = "", parse::pool_names;
+        #[doc = "Longest wait for room. The request then gets status 429."]
+        admission_timeout: Duration = "9m", parse::duration(ms(100)..=days(1));
+        #[doc = "Header with a request's priority for admission, from 0 to 255; higher ones go first. Set it only if your gateway keeps clients from sending it."]
+        priority_header: Option<HeaderName> = "", parse::optional(parse::header_name);
+        #[doc = "File to which the requests of all nodes are appended for `prefixd replay`, up to 1 GiB: times, lengths and keyed hashes."]
+        record_trace: Option<PathBuf> = "", parse::optional(parse::path);
         #[doc = "Requests get status 429 when all engines have this many waiting requests; 0 for no limit."]
         max_waiting_requests: u64 = "0", parse::whole(0..=u32::MAX as u64);
         #[doc = "Allow --proxy-addr and the addresses of this group on other addresses than loopback without --tenant-token-file, and don't check tokens there. Most gateways can't send one."]

@@ -5,6 +5,7 @@ use crate::config::settings::Settings;
 use prefixd_net::BaseUrl;
 use prefixd_proto::policy::PolicySource;
 use prefixd_raft::{BootstrapMode, MEMBERS_MAX};
+use prefixd_routing::engines::config::DEFAULT_POOL;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
@@ -98,6 +99,10 @@ fn check_gateways(settings: &Settings, problems: &mut Vec<Problem>) {
     }
     for (pool, _) in settings.pool_picker_addrs.iter().filter(|(pool, _)| !settings.engines.contains(pool)) {
         problems.push(Problem::new("pool_picker_addrs", &format!("--engines has no pool {pool:?}")));
+    }
+    let is_pool = |name: &&String| ["*", DEFAULT_POOL].contains(&name.as_str()) || settings.engines.contains(name);
+    for pool in settings.admission.iter().filter(|name| !is_pool(name)) {
+        problems.push(Problem::new("admission", &format!("--engines has no pool {pool:?}; * stands for all pools")));
     }
     if let Some(proxy) = settings.proxy_addr {
         let is_here = |url: &BaseUrl| match url.ip() {

@@ -81,6 +81,15 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, router: &Router) -> fm
             ([("tenant", &**tenant), ("endpoint", &**address), ("condition", condition.as_str())], 1.0)
         }),
     )?;
+    let working_sets = router.working_sets();
+    gauges(
+        encoder,
+        "prefixd_pool_working_set_ratio",
+        "Tokens of the live conversations, also of waiting ones, as a share of the caches of a pool",
+        working_sets.iter().take(MAX_LABEL_VALUES).map(|((tenant, pool, model), share)| {
+            ([("tenant", &**tenant), ("pool", pool.as_str()), ("model", model.as_str())], *share)
+        }),
+    )?;
     let work = router.work();
     let mut family = |name, help, value: fn(&Work) -> f64| {
         let all = work.iter().take(MAX_LABEL_VALUES);

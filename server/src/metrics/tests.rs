@@ -45,7 +45,12 @@ fn render(metrics: &Arc<Metrics>) -> String {
     _ = metrics.router.set(Router::new(
         index,
         LocalModels::default(),
-        RouterConfig { engines: Default::default(), tokens: limits, max_waiting_requests: 0 },
+        RouterConfig {
+            engines: Default::default(),
+            tokens: limits,
+            max_waiting_requests: 0,
+            admission: Default::default(),
+        },
         tokio::runtime::Builder::new_current_thread().build().unwrap().handle().clone(),
     ));
     let registry = registry_of(NodeCollector { metrics: metrics.clone(), scrape: Box::new(scrape) });

@@ -23,8 +23,9 @@ use prefixd_routing::api::proxy::{Proxy, ProxyConfig};
 use prefixd_routing::api::route;
 use prefixd_routing::api::sglang::SglKvIndexer;
 use prefixd_routing::engines::config::EngineConfig;
+use prefixd_routing::engines::trace::TraceRecorder;
 use prefixd_routing::live::{Frames, Transport};
-use prefixd_routing::router::{Router, RouterConfig};
+use prefixd_routing::router::{AdmissionConfig, Router, RouterConfig};
 use prefixd_routing::tokenize::TokenLimits;
 use prefixd_routing::tokenize::local::LocalModels;
 use prefixd_routing::{Freshness, IndexView};
@@ -52,7 +53,8 @@ const STALL_TIMEOUTS: u32 = 6;
 const HEALTH_SERVICES: [&str; 5] =
     ["liveness", "", "readiness", "envoy.service.ext_proc.v3.ExternalProcessor", "inference-extension"];
 
-/// Creates the router that all fronts share. It watches the engines on `runtime`.
+/// Creates the router that all fronts share. It watches the engines on `runtime`, and holds no request once
+/// `stopping` is cancelled. It fails if the trace can't be opened.
 pub(crate) fn router(
     config: &Config,
     node: &Node,
@@ -60,8 +62,9 @@ pub(crate) fn router(
     models: LocalModels,
     kubernetes: Kubernetes,
     credentials: &Credentials,
-    runtime: &PortRuntime,
-) -> Arc<Router> {
+    (runtime, stopping): (&PortRuntime, &CancellationToken),
+) -> Result<Arc<Router>, String> {
+    let record = |path| TraceRecorder::start(path).map_err(|error| format!("--record-trace: {error}"));
     let (settings, key) = (&config.settings, credentials.engine_key.clone());
     let router = RouterConfig {
         engines: EngineConfig {
@@ -71,6 +74,13 @@ pub(crate) fn router(
             networks: settings.engine_networks.clone(),
             key: Arc::new(move || Some(format!("Bearer {}", key.as_ref()?.current()).into())),
             replica_timeout: settings.replica_timeout,
+            trace: settings.record_trace.as_deref().map(record).transpose()?,
+        },
+        admission: AdmissionConfig {
+            pools: settings.admission.clone(),
+            timeout: settings.admission_timeout,
+            priority_header: settings.priority_header.clone(),
+            stopping: stopping.clone(),
         },
         tokens: TokenLimits {
             max_bytes: settings.max_prompt_bytes,
@@ -102,7 +112,7 @@ pub(crate) fn router(
     });
     let weak = Arc::downgrade(&router);
     node.set_publisher(move |requests| Some(weak.upgrade()?.live().serve(requests)));
-    router
+    Ok(router)
 }
 
 /// Keeps the live state of a router current with that of the other members, until `closing` is cancelled.

@@ -176,7 +176,15 @@ impl RunningNode {
         let tenants = credentials.tenants.clone();
         let engines_runtime = PortRuntime::start("engines")?;
         let kubernetes = Kubernetes::start(config, &node, engines_runtime.handle()).await?;
-        let router = routing::router(config, &node, health.clone(), models, kubernetes, &credentials, &engines_runtime);
+        let router = routing::router(
+            config,
+            &node,
+            health.clone(),
+            models,
+            kubernetes,
+            &credentials,
+            (&engines_runtime, &stopping),
+        )?;
         let _ = metrics.router.set(Arc::clone(&router));
         tokio::spawn(routing::share_live_state(Arc::clone(&router), node.clone(), closing.clone()));
         tokio::spawn(health.clone().run(node.clone(), router.live().synced()));

@@ -6,6 +6,7 @@
 //! - [`simulation`] runs all that with the virtual clock of an [`event_queue`], [`full_load`] finds the rate to compare at, and
 //!   [`results`] computes the figures.
 
+mod agent_trace;
 mod engine;
 mod event_queue;
 mod full_load;
@@ -21,11 +22,12 @@ mod simulation;
 pub mod trace;
 mod workload;
 
+pub use agent_trace::{is_agent_trace, read_conversations};
 pub use model::{MODEL_8B, MODEL_70B, MODEL_RACE, Model};
 use nodes::Nodes;
 pub use nodes::{Cluster, Lookups};
 use policies::PREFIXD;
-pub use results::{LoadResult, PolicyResult, Results};
+pub use results::{FleetResult, LoadResult, PolicyResult, Results};
 pub use sidecar::Scope;
 use simulation::{Setup, simulate, simulate_with_nodes};
 
@@ -55,6 +57,29 @@ pub const SIMULATIONS_PER_LOAD: usize = policies::ALL.len();
 #[derive(Debug, thiserror::Error)]
 #[error("interrupted; the data was removed from the cluster")]
 pub struct Interrupted;
+
+/// Simulates prefixd with each number of engines, without and with admission control. All get the same requests at the same
+/// rate, by default those of the trace; `options.engines` and `options.loads` don't apply. `on_start` gets the number of
+/// engines before each pair of simulations.
+pub fn fleets(
+    options: &Options,
+    trace: &[trace::Request],
+    sizes: &[usize],
+    mut on_start: impl FnMut(usize),
+) -> Vec<FleetResult> {
+    let Options { gateways, model, seed, .. } = *options;
+    let requests = workload::requests(trace, model.block_tokens, options.copies.unwrap_or(1), gateways, seed);
+    let duration_ms = trace.first().zip(trace.last()).map_or(0, |(first, last)| last.arrival_ms - first.arrival_ms);
+    let rate = options.full_rate.unwrap_or(requests.len() as f64 * 1e3 / duration_ms.max(1) as f64);
+    let fleet = |&engines: &usize| {
+        on_start(engines);
+        let setup = Setup { requests: &requests, model, engines, gateways, seed };
+        let [without_admission, with_admission] = [PREFIXD, policies::ADMISSION]
+            .map(|policy| PolicyResult::new(policy.name, setup, &simulate(setup, policy, rate)));
+        FleetResult { engines, without_admission, with_admission }
+    };
+    sizes.iter().map(fleet).collect()
+}
 
 /// Simulates all policies at each load. With a cluster, prefixd's policy asks that for the matches; this must run where
 /// a thread may block. `on_start` gets the name of the policy and the load before each simulation.

@@ -20,6 +20,10 @@ pub struct PolicyResult {
     pub p90_s: f64,
     /// 99th percentile.
     pub p99_s: f64,
+    /// Longest time to the first token of any request.
+    pub max_s: f64,
+    /// Requests per second, from the first arrival to the last token.
+    pub requests_per_s: f64,
     /// Share of the prompt tokens that were cached.
     pub cached: f64,
     /// Prompt tokens that the busiest engine computed, divided by the mean.
@@ -38,6 +42,17 @@ pub struct LoadResult {
     pub lookups: Option<Lookups>,
     /// One result per policy; prefixd is first.
     pub policies: Vec<PolicyResult>,
+}
+
+/// Results of prefixd with one number of engines.
+#[derive(Debug, Serialize)]
+pub struct FleetResult {
+    /// Number of engines.
+    pub engines: usize,
+    /// Without admission control.
+    pub without_admission: PolicyResult,
+    /// With it.
+    pub with_admission: PolicyResult,
 }
 
 /// Results of all loads.
@@ -87,6 +102,9 @@ impl PolicyResult {
             p50_s: quantile(0.5),
             p90_s: quantile(0.9),
             p99_s: quantile(0.99),
+            max_s: outcomes.iter().map(|one| one.answered_us - one.arrived_us).max().unwrap_or(0) as f64 / 1e6,
+            requests_per_s: outcomes.len() as f64 * 1e6
+                / outcomes.iter().fold(1, |end, one| one.finished_us.max(end)) as f64,
             cached: cached_tokens as f64 / tokens.max(1) as f64,
             busiest_over_mean: busiest as f64 / mean.max(1.0),
         }

@@ -52,6 +52,8 @@ pub struct Outcome {
 
 enum Event {
     Arrival(usize),
+    /// A request that has waited since a time asks again.
+    Retry(usize, u64),
     EndOfStep(usize),
     Report(usize),
     IndexChange(usize, CacheChange),
@@ -149,6 +151,7 @@ impl<'a> Simulation<'a> {
     fn handle(&mut self, now_us: u64, event: Event) {
         match event {
             Event::Arrival(request) => self.arrive(now_us, request),
+            Event::Retry(request, arrived_us) => self.route(now_us, request, arrived_us),
             Event::EndOfStep(engine) => self.end_step(now_us, engine),
             Event::IndexChange(engine, change) => {
                 self.knowledge.apply(engine, &change);
@@ -180,7 +183,7 @@ impl<'a> Simulation<'a> {
         }
     }
 
-    /// Sends a request to an engine, unless its conversation isn't that far.
+    /// Routes a request, unless its conversation isn't that far.
     fn arrive(&mut self, now_us: u64, number: usize) {
         let request = &self.setup.requests[number];
         if let Some(previous) = request.previous {
@@ -192,6 +195,12 @@ impl<'a> Simulation<'a> {
                 _ => {}
             }
         }
+        self.route(now_us, number, now_us);
+    }
+
+    /// Sends a request to an engine, unless it must wait for room.
+    fn route(&mut self, now_us: u64, number: usize, arrived_us: u64) {
+        let request = &self.setup.requests[number];
         let mut cached_blocks = self.knowledge.cached_blocks(&request.blocks);
         if let Some(nodes) = &mut self.nodes {
             cached_blocks = nodes.cached_blocks(&request.blocks, &cached_blocks);
@@ -200,15 +209,19 @@ impl<'a> Simulation<'a> {
         let gateway = &mut self.gateways[gateway];
         let view = View {
             now_us,
+            waited_us: now_us - arrived_us,
             request,
             cached_blocks: &cached_blocks,
             knowledge: &self.knowledge,
             known: &gateway.known,
             model: &self.setup.model,
         };
-        let engine = gateway.policy.choose(&view, &mut self.rng);
+        let engine = match gateway.policy.admit(&view, &mut self.rng) {
+            Ok(engine) => engine,
+            Err(retry_us) => return self.events.add(now_us + retry_us, Event::Retry(number, arrived_us)),
+        };
         let expected_uncached_tokens = request.tokens - view.cached_or_sent_tokens(engine);
-        self.outcomes[number] = Outcome { engine, arrived_us: now_us, expected_uncached_tokens, ..Outcome::default() };
+        self.outcomes[number] = Outcome { engine, arrived_us, expected_uncached_tokens, ..Outcome::default() };
         self.announce(now_us, number, News::Sent);
         self.engines[engine].submit(number);
         if !self.is_busy[engine] {

@@ -2,7 +2,7 @@ use super::*;
 
 fn example(loads: &[f64], full_rate: Option<f64>) -> Results {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/trace.jsonl.gz");
-    let trace = trace::read(std::path::Path::new(path), 512, None).unwrap();
+    let trace = trace::read(std::path::Path::new(path), 512, None).unwrap().requests;
     let options =
         Options { engines: 4, gateways: 3, copies: None, model: MODEL_70B, loads: loads.to_vec(), full_rate, seed: 1 };
     run(&options, &trace, None, |_, _| {}).unwrap()
@@ -19,6 +19,23 @@ fn prefixd_is_not_slower_than_others_on_the_example_trace() {
     }
     assert!(policies.iter().all(|other| mean("prefixd") <= 1.1 * other.mean_s), "{results:#?}");
     assert!(policies[0].p50_s <= policies[0].p90_s && policies[0].p90_s <= policies[0].p99_s, "{results:#?}");
+}
+
+#[test]
+fn admission_keeps_an_overloaded_fleet_from_collapsing() {
+    // Thirty conversations of forty turns, each of which grows from 50,000 tokens.
+    let request = |number: u64| {
+        let (conversation, blocks) = (number % 30, 100 + number / 30);
+        let ids = (0..blocks).map(|block| 1_000 * conversation + block).collect();
+        trace::Request { arrival_ms: 200 * number, input_tokens: 512 * blocks, output_tokens: 50, blocks: ids }
+    };
+    let model = MODEL_70B.with_cache_tokens(500_000);
+    let options = Options { engines: 0, gateways: 3, copies: None, model, loads: Vec::new(), full_rate: None, seed: 1 };
+    let results = fleets(&options, &(0..1_200).map(request).collect::<Vec<_>>(), &[2, 6], |_| {});
+    let [small, large] = [0, 1].map(|at| (&results[at].without_admission, &results[at].with_admission));
+    assert!(small.0.cached < 0.5 && small.1.cached > 0.85, "{results:#?}");
+    assert!(small.1.requests_per_s > 2.0 * small.0.requests_per_s, "{results:#?}");
+    assert!(large.1.mean_s <= 1.1 * large.0.mean_s, "{results:#?}");
 }
 
 #[test]

@@ -1,6 +1,6 @@
-//! Reads and validates request traces in the format of Mooncake: one JSON object per line, optionally compressed with
-//! gzip. The rest of the replay relies on the validation: an id always follows the same block, so that it stands for its
-//! block and all blocks before it.
+//! Reads and validates request traces with one JSON object per line, optionally compressed with gzip: those of Mooncake, of
+//! Qwen Bailian, and of `--record-trace`. The rest of the replay relies on the result: an id always follows the same block,
+//! so that it stands for its block and all blocks before it.
 
 use serde::Deserialize;
 use std::collections::HashMap;
@@ -11,8 +11,25 @@ use std::path::Path;
 /// Tokens per full block in the traces of Mooncake.
 pub const MOONCAKE_BLOCK_TOKENS: u64 = 512;
 
+/// The same for Qwen Bailian.
+const BAILIAN_BLOCK_TOKENS: u64 = 16;
+/// Tokens that are assumed for an answer in a recorded trace, which doesn't have them.
+const RECORDED_OUTPUT_TOKENS: u64 = 256;
+/// Most tokens of an answer.
+pub(super) const MAX_OUTPUT_TOKENS: u64 = 1 << 20;
+/// Longest time without a request. Longer ones, as between two recordings in a file, are shortened.
+const MAX_GAP_MS: u64 = 600_000;
 /// Maximum length of a line; enough for 65,536 ids of 20 digits.
 const LINE_BYTES_MAX: u64 = 2 << 20;
+
+/// A trace.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Trace {
+    /// The requests, in order of arrival.
+    pub requests: Vec<Request>,
+    /// Tokens that an id stands for.
+    pub block_tokens: u64,
+}
 
 /// A request of the trace.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,6 +52,26 @@ struct Line {
     #[serde(default)]
     output_length: u64,
     hash_ids: Vec<u64>,
+    /// Only in the traces of Qwen Bailian. Their times are in seconds, and an id may stand for its block alone.
+    chat_id: Option<i64>,
+    /// Only in recorded traces, where an id stands for so many bytes of text, and a partial block has none.
+    block_bytes: Option<u64>,
+}
+
+/// Numbers blocks by their content and the block before them.
+#[derive(Default)]
+pub(super) struct Chains(HashMap<(u64, u64), u64>);
+
+impl Chains {
+    /// The ids of a prompt whose blocks have these contents.
+    pub(super) fn ids(&mut self, contents: impl IntoIterator<Item = u64>) -> Vec<u64> {
+        let next = |parent: &mut u64, content| {
+            let new = self.0.len() as u64 + 1;
+            *parent = *self.0.entry((*parent, content)).or_insert(new);
+            Some(*parent)
+        };
+        contents.into_iter().scan(0, next).collect()
+    }
 }
 
 /// An error in a trace.
@@ -51,16 +88,25 @@ pub enum Error {
         /// The reason.
         reason: String,
     },
+    /// A file with a conversation is invalid.
+    #[error("{file}: {reason}")]
+    Conversation {
+        /// Its name.
+        file: String,
+        /// The reason.
+        reason: String,
+    },
     /// The file has no requests.
     #[error("the trace has no requests")]
     Empty,
 }
 
-/// Reads at most `limit` requests of a plain or compressed file whose ids stand for `block_tokens` each.
+/// Reads at most `limit` requests of a plain or compressed file. In the format of Mooncake, ids stand for
+/// `block_tokens` each.
 ///
 /// # Errors
 /// A file that can't be read, and the first invalid line.
-pub fn read(path: &Path, block_tokens: u64, limit: Option<usize>) -> Result<Vec<Request>, Error> {
+pub fn read(path: &Path, block_tokens: u64, limit: Option<usize>) -> Result<Trace, Error> {
     let mut file = BufReader::new(File::open(path)?);
     let is_gzip = file.fill_buf()?.starts_with(&[0x1f, 0x8b]);
     if is_gzip {
@@ -70,11 +116,11 @@ pub fn read(path: &Path, block_tokens: u64, limit: Option<usize>) -> Result<Vec<
     }
 }
 
-fn parse(mut lines: impl BufRead, block_tokens: u64, limit: Option<usize>) -> Result<Vec<Request>, Error> {
+fn parse(mut lines: impl BufRead, block_tokens: u64, limit: Option<usize>) -> Result<Trace, Error> {
     let mut requests: Vec<Request> = Vec::new();
     let mut parents: HashMap<u64, Option<u64>> = HashMap::new();
     let mut text = Vec::new();
-    let mut line = 0;
+    let (mut line, mut chains, mut format) = (0, Chains::default(), None);
     while requests.len() < limit.unwrap_or(usize::MAX) {
         line += 1;
         let fail = |reason: String| Error::Line { line, reason };
@@ -89,32 +135,74 @@ fn parse(mut lines: impl BufRead, block_tokens: u64, limit: Option<usize>) -> Re
         if text.trim_ascii().is_empty() {
             continue;
         }
-        let raw: Line = serde_json::from_slice(&text).map_err(|error| fail(error.to_string()))?;
-        let request = validate(raw, block_tokens, &mut parents).map_err(fail)?;
-        if requests.last().is_some_and(|last| last.arrival_ms > request.arrival_ms) {
+        let raw: Line = serde_json::from_slice(text.trim_ascii_end()).map_err(|error| fail(error.to_string()))?;
+        let kind = (raw.chat_id.is_some(), raw.block_bytes.is_some());
+        if *format.get_or_insert(kind) != kind {
+            return Err(fail("has another format than the first line".into()));
+        }
+        let request = match kind {
+            (false, false) => validate(raw, Some(block_tokens), &mut parents),
+            (_, true) => {
+                let hash_ids = chains.ids(raw.hash_ids);
+                validate(Line { hash_ids, output_length: RECORDED_OUTPUT_TOKENS, ..raw }, None, &mut parents)
+            }
+            (true, false) => {
+                let (timestamp, hash_ids) = (raw.timestamp * 1e3, chains.ids(raw.hash_ids));
+                validate(Line { timestamp, hash_ids, ..raw }, Some(BAILIAN_BLOCK_TOKENS), &mut parents)
+            }
+        };
+        let request = request.map_err(fail)?;
+        if kind == (false, false) && requests.last().is_some_and(|last| last.arrival_ms > request.arrival_ms) {
             return Err(fail("timestamp is before the previous one; requests must be in order of arrival".into()));
         }
         requests.push(request);
     }
-    if requests.is_empty() { Err(Error::Empty) } else { Ok(requests) }
+    requests.sort_by_key(|request| request.arrival_ms);
+    let (mut last_ms, mut skipped_ms) = (requests.first().map_or(0, |first| first.arrival_ms), 0);
+    for request in &mut requests {
+        skipped_ms += (request.arrival_ms - last_ms).saturating_sub(MAX_GAP_MS);
+        last_ms = request.arrival_ms;
+        request.arrival_ms -= skipped_ms;
+    }
+    let block_tokens = match format.ok_or(Error::Empty)? {
+        (false, false) => block_tokens,
+        (true, false) => BAILIAN_BLOCK_TOKENS,
+        (_, true) => fit_blocks(&mut requests, &mut chains),
+    };
+    Ok(Trace { requests, block_tokens })
 }
 
-fn validate(raw: Line, block_tokens: u64, parents: &mut HashMap<u64, Option<u64>>) -> Result<Request, String> {
-    if !(raw.timestamp.is_finite() && raw.timestamp >= 0.0) {
-        return Err(format!("invalid timestamp {}", raw.timestamp));
+/// Finds the mean tokens of the blocks of a recorded trace, and makes the lengths of its prompts agree with that.
+fn fit_blocks(requests: &mut [Request], chains: &mut Chains) -> u64 {
+    let tokens: f64 = requests.iter().map(|request| request.input_tokens as f64).sum();
+    let blocks: f64 = requests.iter().map(|request| request.blocks.len() as f64 + 0.5).sum();
+    let block_tokens = ((tokens / blocks).round() as u64).clamp(2, 65_536);
+    for (request, number) in requests.iter_mut().zip(1..) {
+        let full = request.blocks.len() as u64 * block_tokens;
+        request.input_tokens = request.input_tokens.clamp(full + 1, full + block_tokens - 1);
+        request.blocks.extend(chains.ids([u64::MAX - number]));
+    }
+    block_tokens
+}
+
+fn validate(raw: Line, block_tokens: Option<u64>, parents: &mut HashMap<u64, Option<u64>>) -> Result<Request, String> {
+    if !(0.0..1e18).contains(&raw.timestamp) {
+        return Err("invalid timestamp".into());
     }
     if raw.input_length > i32::MAX as u64 {
         return Err(format!("input_length {} is too large for a lookup", raw.input_length));
     }
-    let blocks = raw.input_length.div_ceil(block_tokens);
-    if blocks != raw.hash_ids.len() as u64 {
+    if let Some(block_tokens) = block_tokens
+        && let blocks = raw.input_length.div_ceil(block_tokens)
+        && blocks != raw.hash_ids.len() as u64
+    {
         return Err(format!(
             "{} hash_ids for {} tokens; expected {blocks}, one per {block_tokens} tokens (--block-tokens)",
             raw.hash_ids.len(),
             raw.input_length
         ));
     }
-    if raw.output_length > i32::MAX as u64 {
+    if raw.output_length > MAX_OUTPUT_TOKENS {
         return Err(format!("output_length {} is too large", raw.output_length));
     }
     let mut parent = None;
@@ -155,11 +243,35 @@ mod tests {
         let mut encoder = flate2::write::GzEncoder::new(File::create(&packed).unwrap(), flate2::Compression::fast());
         encoder.write_all(TWO.as_bytes()).unwrap();
         encoder.finish().unwrap();
-        let requests = read(&plain, 512, None).unwrap();
-        assert_eq!(requests, read(&packed, 512, None).unwrap());
+        let requests = read(&plain, 512, None).unwrap().requests;
+        assert_eq!(requests, read(&packed, 512, None).unwrap().requests);
         assert_eq!(requests.len(), 2);
         assert_eq!(requests[1], Request { arrival_ms: 7, input_tokens: 1024, output_tokens: 5, blocks: vec![1, 3] });
-        assert_eq!(read(&plain, 512, Some(1)).unwrap().len(), 1);
+        assert_eq!(read(&plain, 512, Some(1)).unwrap().requests.len(), 1);
+    }
+
+    #[test]
+    fn shortens_long_gaps() {
+        let requests = parse(TWO.replace(": 7,", ": 1e12,").as_bytes(), 512, None).unwrap().requests;
+        assert_eq!(requests[1].arrival_ms, MAX_GAP_MS);
+    }
+
+    #[test]
+    fn chains_the_blocks_of_bailian() {
+        let text = r#"{"chat_id": 1, "timestamp": 2.5, "input_length": 20, "output_length": 5, "hash_ids": [7, 8]}
+                      {"chat_id": 2, "timestamp": 1.0, "input_length": 40, "output_length": 5, "hash_ids": [7, 9, 8]}"#;
+        let Trace { requests, block_tokens } = parse(text.as_bytes(), 512, None).unwrap();
+        assert_eq!((block_tokens, requests[0].arrival_ms, requests[1].arrival_ms), (16, 1_000, 2_500));
+        assert_eq!((&*requests[0].blocks, &*requests[1].blocks), (&[1, 3, 4][..], &[1, 2][..]));
+    }
+
+    #[test]
+    fn finds_the_tokens_of_recorded_blocks() {
+        let text = r#"{"timestamp": 1, "input_length": 1500, "block_bytes": 2048, "hash_ids": [7, 8]}
+                      {"timestamp": 2, "input_length": 2100, "block_bytes": 2048, "hash_ids": [7, 8, 9]}"#;
+        let Trace { requests, block_tokens } = parse(text.as_bytes(), 512, None).unwrap();
+        assert_eq!((block_tokens, requests[1].input_tokens, requests[1].blocks.len()), (600, 2_100, 4));
+        assert_eq!(requests[0].blocks[..2], requests[1].blocks[..2]);
     }
 
     #[test]

@@ -88,7 +88,7 @@ async fn ask_route(setup: &Setup, server: &BaseUrl) -> Result<Outcome, Problem> 
     }
     match (answer["endpoint"].as_str(), answer["reason"].as_str()) {
         (Some(endpoint), Some(reason)) => setup.chosen(&url, endpoint, reason),
-        (None, Some(reason)) => Err(setup.not_chosen(&url, reason)),
+        (None, Some(reason)) => setup.not_chosen(&url, reason),
         _ => Err(Problem::new(
             format!("{url} answers HTTP status {status}, but no route"),
             "Correct --route: it needs the port of --route-addr.",
@@ -109,7 +109,7 @@ async fn ask_picker(setup: &Setup, address: &str) -> Result<Outcome, Problem> {
     let answer = tokio::time::timeout(TIMEOUT, pick(channel, &setup.openai_request())).await;
     match answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer"))) {
         Ok(Ok(endpoint)) => setup.chosen(&format!("the picker {transport}"), &endpoint, "its choice"),
-        Ok(Err(reason)) => Err(setup.not_chosen("the picker", &reason)),
+        Ok(Err(reason)) => setup.not_chosen("the picker", &reason),
         Err(status) => Err(match status.code() {
             Code::Unauthenticated | Code::PermissionDenied => token_problem("the picker"),
             Code::Unimplemented => Problem::new(
@@ -167,6 +167,7 @@ async fn pick(channel: Channel, request: &Value) -> Result<Result<String, String
         Some(Answer::ImmediateResponse(refusal)) => {
             Ok(Err(header(refusal.headers.as_ref(), "x-prefixd-refused").unwrap_or_default()))
         }
+        None if answer.override_message_timeout.is_some() => Ok(Err(Reason::Waiting.as_str().to_owned())),
         _ => Ok(Err("an unexpected answer".to_owned())),
     }
 }
@@ -214,13 +215,17 @@ impl Setup {
         }
     }
 
-    fn not_chosen(&self, what: &str, reason: &str) -> Problem {
+    fn not_chosen(&self, what: &str, reason: &str) -> Result<Outcome, Problem> {
+        if reason == Reason::Waiting.as_str() {
+            let what = format!("{what} lets new conversations wait, because the caches are full");
+            return Ok(Outcome::Warning(Problem::new(what, "Add engines or an offload tier.")));
+        }
         let what = format!("{what} chooses no engine: {reason}");
         let known = Reason::ALL.into_iter().find(|known| known.as_str() == reason && *known != Reason::NoEngine);
-        match known.and_then(Reason::problem) {
+        Err(match known.and_then(Reason::problem) {
             Some((problem, next_step)) => Problem::new(what, format!("{problem}: {next_step}.")),
             None => self.other_tenant(what),
-        }
+        })
     }
 
     fn other_tenant(&self, what: String) -> Problem {

@@ -4,7 +4,7 @@ use super::report::{Outcome, Problem};
 use super::setup::{Engine, Setup};
 use prefixd_client::HashChain;
 use prefixd_index::Gate;
-use prefixd_proto::admin::{ExplainRouteRequest, ExplainRouteResponse, GetPolicyRequest};
+use prefixd_proto::admin::{ExplainRouteRequest, ExplainRouteResponse, GetPolicyRequest, StatusRequest};
 use prefixd_proto::inferencecache::{LookupRouteRequest, ReplicaScore};
 use prefixd_proto::policy;
 use prefixd_server::advice::lookup::advice;
@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 /// Time in which the index must know what an engine has cached.
 const PATIENCE: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const INDEX_IS_FULL: &str = "the index is full";
 const PREFIX_MATCH: &str = "PREFIX_MATCH";
 
 /// Looks up a prompt that an engine has cached, according to its events.
@@ -99,6 +100,11 @@ impl Setup {
                 "Raise maxIndexEntries of the tenant with `prefixd ctl policy set`.",
             );
         }
+        if may_pass(&explained.gate)
+            && let Some(warning) = self.full_index().await
+        {
+            return Problem::new(format!("{what}, and {warning}"), "docs/SIZING.md tells how large it must be.");
+        }
         if may_pass(&explained.gate) && prefixes == 0 {
             return Problem::new(
                 format!("{what}, because its sidecar has reported no prefixes"),
@@ -107,6 +113,12 @@ impl Setup {
             );
         }
         Problem::new(what, advice(request, &explained))
+    }
+
+    /// The warning of a node whose index is full.
+    async fn full_index(&self) -> Option<String> {
+        let status = self.admin.clone()?.status(StatusRequest {}).await.ok()?.into_inner();
+        status.warnings.into_iter().find(|warning| warning.starts_with(INDEX_IS_FULL))
     }
 
     /// Maximum number of prefixes of the tenant.

@@ -31,7 +31,7 @@ const TARGET_LABELS: [&str; 4] = ["namespace", "pod", "job", "le"];
 /// Series that Prometheus adds for every target.
 const UP: &str = "up";
 /// Parts of metric names; there must be an alert for each.
-const REQUIRED: [&str; 14] = [
+const REQUIRED: [&str; 15] = [
     "route_prompt_tokens",
     "ingest_updates",
     "leader_known",
@@ -42,6 +42,7 @@ const REQUIRED: [&str; 14] = [
     "audit_mismatches",
     "log_growth_ratio",
     "index_evictions",
+    "working_set",
     "quorum_margin",
     "clock_skew",
     "certificate_expiry",

@@ -28,7 +28,7 @@ fn everything() -> Value {
     json!({
         "pools": {
             "a": {"selector": {"app": "a", "version": 2}, "createInferencePool": true},
-            "b": {"inferencePool": "b", "namespace": "ml"},
+            "b": {"inferencePool": "b", "namespace": "ml", "admission": true},
         },
         "engineKeySecret": "key",
         "tenantTokensSecret": "tokens",
@@ -73,6 +73,7 @@ fn all_optional_parts_are_valid() {
     }
     let settings = commands::checked_settings(&documents(&template("router", &everything())));
     assert_eq!(settings["engines"], "a=pods://default:8000?app=a&version=2,b=inferencepool://ml/b");
+    assert_eq!(settings["admission"], "b");
     assert_eq!((&*settings["max_index_entries"], &*settings["log_format"]), ("20000000", "text"));
 }
 

@@ -7,6 +7,7 @@ Environment variables: PREFIXD_ROUTE_URL has the addresses of --route-addr, like
 PREFIXD_TOKEN_FILE are optional. Without an answer, LiteLLM chooses.
 """
 
+import asyncio
 import os
 from pathlib import Path
 from typing import Any
@@ -41,7 +42,9 @@ class PrefixdRouter(CustomLogger):  # type: ignore[misc]
         # LiteLLM puts the provider in front of the engine's name of the model.
         name = healthy_deployments[0]["litellm_params"]["model"].split("/", 1)[-1]
         arguments = {key: value for key, value in (request_kwargs or {}).items() if key in _PROMPT_ARGUMENTS}
-        choice = await self._client.choose_engine({"model": name, "messages": messages, **arguments})
+        request = {"model": name, "messages": messages, **arguments}
+        while (choice := await self._client.choose_engine(request)).retry_after is not None:
+            await asyncio.sleep(choice.retry_after)
         chosen = [deployment for deployment in healthy_deployments if _endpoint(deployment) == choice.endpoint]
         return chosen or healthy_deployments
 

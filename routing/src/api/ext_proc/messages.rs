@@ -93,7 +93,11 @@ pub(super) fn choice(
         Part::Headers => Response::RequestHeaders(HeadersResponse { response }),
         Part::Body => Response::RequestBody(BodyResponse { response }),
     };
-    ProcessingResponse { response: Some(response), dynamic_metadata: Some(metadata(engine, reason_of(route))) }
+    ProcessingResponse {
+        response: Some(response),
+        dynamic_metadata: Some(metadata(engine, reason_of(route))),
+        ..Default::default()
+    }
 }
 
 /// Piece of the body, sent back.
@@ -106,7 +110,8 @@ pub(super) fn body_piece(body: Bytes, end_of_stream: bool) -> ProcessingResponse
 
 /// HTTP response to a request that is refused.
 pub(super) fn refusal(reason: Reason, status: u16) -> ProcessingResponse {
-    let set_headers = vec![set_header("x-prefixd-refused", reason.as_str())];
+    let set_headers =
+        vec![set_header("x-prefixd-refused", reason.as_str()), set_header("retry-after", reason.retry_after())];
     response(Response::ImmediateResponse(ImmediateResponse {
         status: Some(HttpStatus { code: status.into() }),
         headers: Some(HeaderMutation { set_headers, remove_headers: Vec::new() }),
@@ -117,7 +122,13 @@ pub(super) fn refusal(reason: Reason, status: u16) -> ProcessingResponse {
 
 /// Answer without metadata.
 pub(super) fn response(response: Response) -> ProcessingResponse {
-    ProcessingResponse { response: Some(response), dynamic_metadata: None }
+    ProcessingResponse { response: Some(response), ..Default::default() }
+}
+
+/// Asks the gateway to wait so long for the answer.
+pub(super) fn more_time(seconds: u64) -> ProcessingResponse {
+    let timeout = prefixd_proto::ext_proc::Duration { seconds: seconds.try_into().unwrap_or(i64::MAX) };
+    ProcessingResponse { override_message_timeout: Some(timeout), ..Default::default() }
 }
 
 fn set_header(name: &str, value: &str) -> HeaderValueOption {

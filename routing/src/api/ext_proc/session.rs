@@ -1,10 +1,13 @@
 //! One HTTP request at the endpoint picker.
 
+use crate::Reason;
 use crate::api::ext_proc::messages::{self, Part};
 use crate::api::ext_proc::response::Observer;
 use crate::engines::filter::Subset;
 use crate::request::body::RequestBody;
+use crate::router::route::Route;
 use crate::router::ticket::Ticket;
+use crate::router::waiting::{Client, Holder, NoRoute};
 use crate::router::{RouteRequest, Router};
 use bytes::Bytes;
 use prefixd_proto::ext_proc::processing_request::Request;
@@ -12,7 +15,7 @@ use prefixd_proto::ext_proc::processing_response::Response;
 use prefixd_proto::ext_proc::{BodySendMode, HttpHeaders, ProcessingRequest, ProcessingResponse, TrailersResponse};
 use std::sync::{Arc, Once};
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
@@ -22,6 +25,8 @@ const PIECE_BYTES: usize = 62_000;
 static MISSING_HEADERS: Once = Once::new();
 /// Gateways that don't tell their mode and send nothing for so long wait for an answer to the headers.
 const MODE_TIMEOUT: Duration = Duration::from_millis(20);
+/// Time that a gateway is asked to wait beyond the longest wait for room.
+const ANSWER_SECONDS: u64 = 5;
 /// Longest wait for the next message of a gateway.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -44,6 +49,9 @@ pub(super) struct Session {
     body: RequestBody,
     /// Size of the body, according to the headers.
     content_length: usize,
+    client: Client,
+    /// Notified when the request begins to wait for room.
+    waits: Notify,
 }
 
 /// End of a request's body.
@@ -80,6 +88,8 @@ impl Session {
             ticket: None,
             body,
             content_length: 0,
+            client: Client::default(),
+            waits: Notify::new(),
         }
     }
 
@@ -121,6 +131,7 @@ impl Session {
             _ => return Ok(()),
         };
         self.authorization = messages::header(headers, "authorization").map(Arc::from);
+        self.client = self.router.admission().client(|name| messages::header(headers, name));
         self.path = messages::header(headers, ":path").unwrap_or_default().to_owned();
         self.reserved_headers = messages::reserved_headers(Some(headers));
         let mode = first.protocol_config.map(|config| config.request_body_mode());
@@ -165,7 +176,7 @@ impl Session {
 
     /// Sends the choice as the answer to a part of the request. Returns false if the request was refused.
     async fn choose(&mut self, part: Part, may_follow: bool) -> Result<bool, Closed> {
-        let route = self.router.route(&self.request()).await;
+        let route = self.route().await?;
         if let Err(reason) = route
             && let Some(status) = reason.refusal_status()
         {
@@ -207,6 +218,22 @@ impl Session {
         }
     }
 
+    /// Chooses the engine. While the request waits for room, so does the gateway, unless its client leaves.
+    async fn route(&self) -> Result<Result<Route, Reason>, Closed> {
+        let gone = async {
+            self.waits.notified().await;
+            self.send(messages::more_time(self.router.admission().timeout.as_secs() + ANSWER_SECONDS)).await?;
+            self.responses.closed().await;
+            Err(Closed)
+        };
+        let request = self.request();
+        tokio::select! {
+            biased;
+            route = self.router.route(&request) => Ok(route.map_err(NoRoute::reason)),
+            gone = gone => gone,
+        }
+    }
+
     fn request(&self) -> RouteRequest<'_> {
         RouteRequest {
             tenant: &self.tenant,
@@ -218,6 +245,8 @@ impl Session {
             excluded: &[],
             path: &self.path,
             wants_token_ids: false,
+            client: self.client,
+            holder: Holder::Node(Some(&self.waits)),
         }
     }
 

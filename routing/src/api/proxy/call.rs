@@ -11,6 +11,7 @@ use crate::request::prompt::Api;
 use crate::router::RouteRequest;
 use crate::router::destination::Destination;
 use crate::router::route::DESTINATION;
+use crate::router::waiting::{Client, Holder};
 use axum::body::{Body, HttpBody};
 use axum::extract::Request;
 use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HOST, TRANSFER_ENCODING, VIA};
@@ -38,6 +39,7 @@ pub(super) struct Call {
     pub(super) authorization: Option<Arc<str>>,
     /// The proxies that the request has passed, including this one.
     pub(super) via: String,
+    client: Client,
     headers: HeaderMap,
 }
 
@@ -60,6 +62,7 @@ impl Call {
         let credential = credential(&headers, name, config)?;
         let tenant = router.pools().tenant(name).ok_or(Reason::NoEngine)?;
         let pool = headers.get(POOL).map(|pool| String::from_utf8_lossy(pool.as_bytes()).into_owned());
+        let client = router.admission().http_client(&headers);
         headers::prepare_request(&mut headers);
         _ = via.parse().map(|via| headers.insert(VIA, via));
         if credential != Credential::Other {
@@ -68,7 +71,7 @@ impl Call {
             headers.extend(key.and_then(|key| Some((AUTHORIZATION, key.parse().ok()?))));
         }
         let authorization = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()).map(Arc::from);
-        Ok(Self { tenant, method, uri: path.parse().unwrap_or_default(), pool, authorization, via, headers })
+        Ok(Self { tenant, method, uri: path.parse().unwrap_or_default(), pool, authorization, via, client, headers })
     }
 
     /// True if the body is worth reading for the choice.
@@ -98,6 +101,8 @@ impl Call {
             body_bytes: length.unwrap_or(usize::from(!received.is_complete())),
             authorization: self.authorization.as_ref(),
             wants_token_ids: false,
+            client: self.client,
+            holder: Holder::Node(None),
         }
     }
 

@@ -64,6 +64,7 @@ fn no_engine_text(reason: Reason) -> &'static str {
         Reason::UnknownModel => "no engine serves this model; /v1/models lists those that exist",
         Reason::UnknownPool => "the pool in the header x-prefixd-pool doesn't exist",
         Reason::Busy => "all engines have too many waiting requests",
+        Reason::Overloaded => "the engines have no room for another conversation",
         Reason::NoHealthyEngine => "no engine answers",
         _ => "the tenant or its pool has no engine",
     }
@@ -86,6 +87,7 @@ impl ProxyError {
             Self::NoEngine(Reason::UnknownModel) => (StatusCode::NOT_FOUND, "model_not_found"),
             Self::NoEngine(Reason::UnknownPool) => (StatusCode::NOT_FOUND, "pool_not_found"),
             Self::NoEngine(Reason::Busy) => (StatusCode::TOO_MANY_REQUESTS, "busy"),
+            Self::NoEngine(Reason::Overloaded) => (StatusCode::TOO_MANY_REQUESTS, "overloaded"),
             Self::NoEngine(_) => (StatusCode::SERVICE_UNAVAILABLE, "no_engine"),
             Self::Engine(_) => (StatusCode::BAD_GATEWAY, "engine_failed"),
             Self::EngineTimeout => (StatusCode::GATEWAY_TIMEOUT, "engine_timeout"),
@@ -114,8 +116,10 @@ impl ProxyError {
             Self::NoEngine(reason) => _ = headers.insert(REASON, HeaderValue::from_static(reason.as_str())),
             _ => {}
         }
-        if matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
-            headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));
+        if let (Self::NoEngine(reason), StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) =
+            (self, status)
+        {
+            headers.insert(RETRY_AFTER, HeaderValue::from_static(reason.retry_after()));
         }
         response
     }

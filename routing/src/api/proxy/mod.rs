@@ -12,6 +12,7 @@ mod upload;
 
 use crate::Reason;
 use crate::api::authorize::Authorize;
+use crate::metrics::InFlight;
 use crate::request::memory::BodyMemory;
 use crate::router::Router;
 use crate::router::destination::{Destination, has_several_models};
@@ -25,7 +26,6 @@ use call::{Call, split_tenant};
 use error::{ErrorForm, ProxyError};
 use http_body_util::BodyExt;
 use prefixd_net::http_stream::StreamingClient;
-use prometheus_client::metrics::gauge::Gauge;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,22 +68,6 @@ pub struct Proxy {
 struct Worker {
     proxy: Proxy,
     client: StreamingClient,
-}
-
-/// Counts as a request in flight until it is dropped.
-struct InFlight(Gauge);
-
-impl InFlight {
-    fn new(gauge: &Gauge) -> Self {
-        gauge.inc();
-        Self(gauge.clone())
-    }
-}
-
-impl Drop for InFlight {
-    fn drop(&mut self) {
-        self.0.dec();
-    }
 }
 
 impl Proxy {

@@ -15,6 +15,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 
+/// The metrics of an engine with a cache of 100,000 tokens.
+const METRICS: &str = "vllm:num_requests_running 1\nvllm:cache_config_info{kv_cache_size_tokens=\"100000\"} 1\n";
+
 /// A request that has reached an engine.
 pub struct Arrival {
     pub engine: SocketAddr,
@@ -154,6 +157,7 @@ async fn answer(
             StatusCode::UNAUTHORIZED.into_response()
         }
         "/v1/models" => json!({"data": [{"id": model, "max_model_len": 7}]}).to_string().into_response(),
+        "/metrics" => METRICS.into_response(),
         "/health" | "/v1/completions" | "/kv_event_sources" => "{}".into_response(),
         _ => StatusCode::NOT_FOUND.into_response(),
     }

@@ -1,5 +1,6 @@
 //! The proxy port, between a client and engines that the test plays itself.
 
+mod admission;
 mod engine;
 
 use axum::body::Body;

@@ -19,6 +19,8 @@ use rand::{RngExt, rngs::StdRng};
 pub struct View<'a> {
     /// Time in microseconds.
     pub now_us: u64,
+    /// Time that the request has waited for room.
+    pub waited_us: u64,
     /// The request.
     pub request: &'a Request,
     /// Leading blocks of its prompt on each engine, according to the index.
@@ -66,6 +68,11 @@ pub trait Policy {
     /// Chooses the engine for a request.
     fn choose(&mut self, view: &View<'_>, rng: &mut StdRng) -> usize;
 
+    /// Like [`Policy::choose`], unless the request must wait. The error is the time after which to ask again.
+    fn admit(&mut self, view: &View<'_>, rng: &mut StdRng) -> Result<usize, u64> {
+        Ok(self.choose(view, rng))
+    }
+
     /// Does the periodic work of a router.
     fn tick(&mut self, _now_us: u64, _knowledge: &Knowledge) {}
 }
@@ -100,7 +107,12 @@ impl NamedPolicy {
 
 /// The policy of prefixd. One node chooses for all.
 pub const PREFIXD: NamedPolicy =
-    NamedPolicy::new("prefixd", Sharing::OnePicker, |engines| Box::new(prefixd::Prefixd::new(engines)));
+    NamedPolicy::new("prefixd", Sharing::OnePicker, |engines| Box::new(prefixd::Prefixd::new(engines, false)));
+
+/// The same with admission control.
+pub const ADMISSION: NamedPolicy = NamedPolicy::new("prefixd, admission", Sharing::OnePicker, |engines| {
+    Box::new(prefixd::Prefixd::new(engines, true))
+});
 
 /// All policies. Dynamo has `--router-replica-sync`, and llm-d one active picker.
 pub const ALL: [NamedPolicy; 9] = [

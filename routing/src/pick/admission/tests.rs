@@ -1,0 +1,179 @@
+use crate::pick::{Candidate, Claim, Ledger, Mark, Progress, Request, RequestId, Role, capacity_tokens};
+
+const SECOND: u64 = 1_000_000;
+/// Tokens of the system prompt of all conversations, and of the cache.
+const SYSTEM: u32 = 10_000;
+const CAPACITY: u32 = 100_000;
+
+/// One engine, an owner, and another node that hears the bookings.
+#[derive(Default)]
+struct Site {
+    owner: Ledger,
+    other: Ledger,
+    now_us: u64,
+    requests: u64,
+    /// If true, the index shows that the engine has nothing.
+    reports_cache: bool,
+}
+
+/// A turn of a conversation that has so many thousand tokens after the system prompt.
+fn turn(conversation: u64, thousands: u32) -> Claim {
+    let tokens = SYSTEM + 1_000 * thousands;
+    let mark = |at: u32| Mark { tokens: at, hash: u64::from(at) + if at > SYSTEM { conversation << 32 } else { 0 } };
+    let outline = (500..tokens).step_by(500).map(mark).collect();
+    Claim { outline, tokens, digest: conversation, may_wait: true, ..Claim::default() }
+}
+
+impl Site {
+    /// Three conversations with two turns each, which fill 70% of the cache.
+    fn full() -> Self {
+        let mut site = Self::default();
+        for (conversation, thousands) in [(1, 19), (2, 19), (3, 19), (1, 20), (2, 20), (3, 20)] {
+            assert!(site.admits(turn(conversation, thousands)));
+        }
+        site
+    }
+
+    fn admits(&mut self, claim: Claim) -> bool {
+        self.admits_with(claim, CAPACITY)
+    }
+
+    fn admits_with(&mut self, claim: Claim, capacity_tokens: u32) -> bool {
+        self.requests += 1;
+        self.now_us += 1_000;
+        let id = RequestId { origin: 0, number: self.requests };
+        let request = Request { id, tokens: claim.tokens, claim, ..Request::default() };
+        let (engine, role) = ("e".into(), Role::Both);
+        let candidates = [Candidate {
+            engine,
+            role,
+            reports_cache: self.reports_cache,
+            cached_tokens: 0,
+            load_tokens: 0,
+            capacity_tokens,
+        }];
+        let Ok(choice) = self.owner.admit(self.now_us, &request, &candidates, |_, _, _| false) else { return false };
+        for ledger in [&mut self.owner, &mut self.other] {
+            ledger.book(self.now_us, choice.unwrap().booking(&request, &candidates).unwrap());
+            ledger.update(self.now_us, id, &Progress::Ended);
+        }
+        true
+    }
+
+    /// Lets time pass, in which these conversations go on.
+    fn pass(&mut self, seconds: u64, conversations: &[u64]) {
+        for _ in 0..seconds {
+            self.now_us += SECOND;
+            [&mut self.owner, &mut self.other].into_iter().for_each(|one| one.maintain(self.now_us, |_, _, _| false));
+            conversations.iter().for_each(|conversation| assert!(self.admits(turn(*conversation, 20))));
+        }
+    }
+
+    fn live_tokens(&self) -> f64 {
+        self.owner.live_tokens(&["e"].into())
+    }
+}
+
+#[test]
+fn a_new_conversation_waits_until_another_is_idle() {
+    let mut site = Site::full();
+    assert_eq!(site.live_tokens(), 70_000.0, "the system prompt counts once");
+    assert!(!site.admits(turn(4, 20)));
+    assert_eq!(site.live_tokens(), 90_000.0);
+    assert!(site.admits(turn(1, 25)), "a conversation with a place may grow");
+    assert!(site.admits(turn(5, 1)), "a small request doesn't queue");
+    site.pass(61, &[2, 3]);
+    assert!(site.admits(turn(4, 20)));
+}
+
+#[test]
+fn requests_pass_if_admission_is_off_or_the_capacity_is_unknown() {
+    let mut site = Site::full();
+    assert!(site.admits_with(turn(4, 20), 0));
+    assert!(site.admits(turn(5, 500)), "the engine will reject it");
+    assert!([6, 7].into_iter().all(|number| site.admits(Claim { may_wait: false, ..turn(number, 20) })));
+    assert_eq!(site.live_tokens(), 110_000.0);
+}
+
+#[test]
+fn the_order_is_priority_then_the_share_of_the_client_then_age() {
+    let first = |claims: [Claim; 2]| {
+        let mut site = Site::full();
+        site.pass(10, &[1, 2, 3]);
+        loop {
+            if let Some(admitted) = claims.iter().rev().find(|claim| site.admits((*claim).clone())) {
+                return admitted.digest;
+            }
+            site.pass(1, &[1, 2]);
+        }
+    };
+    let (old, new) = (Claim { waited_us: SECOND, ..turn(4, 20) }, turn(5, 20));
+    assert_eq!(first([old.clone(), new.clone()]), 4);
+    assert_eq!(first([Claim { client: 9, ..new.clone() }, old.clone()]), 5);
+    assert_eq!(first([Claim { priority: 1, ..new }, Claim { client: 9, ..old }]), 5);
+}
+
+#[test]
+fn new_clients_overtake_only_clients_above_their_share_and_not_for_ever() {
+    let passes = |client, waited_us| {
+        let mut site = Site::default();
+        site.pass(200, &[]);
+        assert!(site.admits(turn(1, 40)) && site.admits(Claim { client: 7, ..turn(2, 3) }));
+        assert!(!site.admits(Claim { client: 9, ..turn(3, 60) }));
+        site.admits(Claim { client, waited_us, ..turn(4, 10) })
+    };
+    assert_eq!([passes(7, SECOND), passes(0, SECOND), passes(0, 150 * SECOND)], [true, false, true]);
+}
+
+#[test]
+fn a_large_request_gets_a_nearly_empty_engine() {
+    let mut site = Site::default();
+    assert!(site.admits(turn(1, 5)) && site.admits(turn(2, 75)));
+}
+
+#[test]
+fn a_request_that_is_no_longer_asked_for_leaves_the_queue() {
+    let mut site = Site::full();
+    assert!(!site.admits(turn(4, 20)));
+    assert!(!site.admits(turn(5, 5)), "it would fit, but isn't first");
+    site.pass(3, &[1, 2, 3]);
+    assert!(site.admits(turn(5, 5)));
+}
+
+#[test]
+fn a_long_running_conversation_gives_up_its_place_on_all_nodes() {
+    let mut site = Site::full();
+    let overdue = Claim { waited_us: 200 * SECOND, ..turn(4, 20) };
+    assert!(!site.admits(overdue.clone()), "nobody has run for long");
+    site.pass(400, &[1, 2, 3]);
+    assert!(!site.admits(turn(5, 20)));
+    assert!(site.admits(overdue));
+    std::mem::swap(&mut site.owner, &mut site.other);
+    assert_eq!([1, 2, 3].map(|conversation| site.admits(turn(conversation, 21))), [false, true, true]);
+}
+
+#[test]
+fn the_least_recently_used_conversation_makes_room_for_growth() {
+    let mut site = Site::full();
+    assert!(site.admits(turn(3, 50)));
+    assert_eq!([2, 1].map(|conversation| site.admits(turn(conversation, 21))), [true, false]);
+}
+
+#[test]
+fn a_conversation_that_was_evicted_queues_again() {
+    let mut site = Site { reports_cache: true, ..Site::full() };
+    assert!(!site.admits(turn(1, 21)));
+}
+
+#[test]
+fn a_new_node_continues_with_the_same_places() {
+    let (mut site, mut new) = (Site::full(), Ledger::default());
+    site.owner.places().cloned().for_each(|place| new.restore_place(site.now_us, place));
+    site.owner = new;
+    assert_eq!([4, 1].map(|conversation| site.admits(turn(conversation, 21))), [false, true]);
+}
+
+#[test]
+fn offloaded_tokens_count_in_part() {
+    assert_eq!([500, 2_000].map(|held| capacity_tokens(1_000, held)), [1_000, 1_800]);
+}

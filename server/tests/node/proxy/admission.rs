@@ -1,0 +1,83 @@
+//! Admission control at all fronts, before one engine whose cache has room for one large conversation.
+
+use super::engine::{Pieces, Site, json};
+use crate::gateway::{body, part, post_json, process};
+use axum::http::StatusCode;
+use axum::response::Response;
+use prefixd_harness::in_process::wait_until;
+use prefixd_proto::admin::StatusRequest;
+use prefixd_proto::admin::admin_client::AdminClient;
+use prefixd_proto::ext_proc::processing_request::Request as Part;
+use prefixd_proto::ext_proc::processing_response::Response as Answer;
+use prefixd_proto::ext_proc::{HeaderMap, HeaderValue, HttpHeaders};
+use serde_json::Value;
+use tokio::task::JoinHandle;
+
+const WAITING: &str = "prefixd_admission_waiting_requests";
+const WORKING_SET: &str = r#"prefixd_pool_working_set_ratio{tenant="default",pool="default",model="m"}"#;
+
+fn prompt(conversation: u32, tokens: u32) -> String {
+    let ids: Vec<u32> = (0..tokens).map(|at| (at + conversation) % 10).collect();
+    serde_json::json!({"model": "m", "prompt": ids}).to_string()
+}
+
+fn send(site: &Site, conversation: u32, tokens: u32) -> JoinHandle<Response> {
+    site.send("POST", "/v1/completions", &[super::JSON], prompt(conversation, tokens))
+}
+
+/// Starts a node, and a response for conversation 1 that goes on until the result is dropped.
+async fn start_full(flags: &[(&str, &str)]) -> (Site, (Pieces, Response)) {
+    let mut site = Site::start(&["m"], &[&[("admission", "*")], flags].concat()).await;
+    wait_until("the capacity is known", async || site.server.metric(WORKING_SET).await == Some(0.0)).await;
+    let call = send(&site, 1, 75_000);
+    let pieces = site.arrival().await.stream().await;
+    pieces.send(Ok("data".into())).await.unwrap();
+    let response = call.await.unwrap();
+    (site, (pieces, response))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_proxy_holds_a_conversation_until_there_is_room() {
+    let dir = tempfile::tempdir().unwrap();
+    let trace = dir.path().join("trace.jsonl");
+    let (mut site, running) = start_full(&[("record_trace", trace.to_str().unwrap())]).await;
+    assert_eq!(site.server.metric(WORKING_SET).await, Some(0.75));
+    let node = tonic::transport::Endpoint::from_shared(format!("http://{}", site.server.bound.node)).unwrap();
+    let warnings = AdminClient::new(node.connect_lazy()).status(StatusRequest {}).await.unwrap().into_inner().warnings;
+    assert!(warnings.iter().any(|one| one.contains("need 75% of the caches")), "{warnings:?}");
+    let (leaves, stays) = (send(&site, 2, 50_000), send(&site, 3, 50_000));
+    wait_until("two wait", async || site.server.metric(WAITING).await == Some(2.0)).await;
+    let small = send(&site, 4, 1_000);
+    assert_eq!(site.answer_all(small, StatusCode::OK).await.status(), StatusCode::OK);
+    leaves.abort();
+    wait_until("one has left", async || site.server.metric(WAITING).await == Some(1.0)).await;
+    drop(running);
+    assert_eq!(site.answer_all(stays, StatusCode::OK).await.status(), StatusCode::OK);
+    let lines = || std::fs::read_to_string(&trace).unwrap();
+    wait_until("the trace has the requests", async || lines().matches('\n').count() == 3).await;
+    let first: Value = lines().lines().next().unwrap().parse().unwrap();
+    assert_eq!((first["input_length"].as_u64(), first["hash_ids"].as_array().unwrap().len()), (Some(75_000), 146));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_front_refuses_a_request_that_has_waited_too_long() {
+    let ports =
+        [("route_addr", "127.0.0.1:0"), ("endpoint_picker_addr", "127.0.0.1:0"), ("endpoint_picker_tls", "false")];
+    let (site, _running) = start_full(&[&ports[..], &[("admission_timeout", "500ms")]].concat()).await;
+    let response = send(&site, 2, 50_000).await.unwrap();
+    assert_eq!((response.status(), &response.headers()["retry-after"]), (StatusCode::TOO_MANY_REQUESTS, &10.into()));
+    assert_eq!(json(response).await["error"]["code"], "overloaded");
+
+    let path = HeaderValue { key: ":path".into(), value: "/v1/completions".into(), ..HeaderValue::default() };
+    let head = HttpHeaders { headers: Some(HeaderMap { headers: vec![path] }), end_of_stream: false };
+    let messages = vec![part(Part::RequestHeaders(head)), body(&prompt(3, 50_000), true)];
+    let answers = process(&site.server, messages).await;
+    assert!(answers[0].override_message_timeout.is_some(), "{answers:?}");
+    let Some(Answer::ImmediateResponse(refusal)) = &answers[1].response else { panic!("{answers:?}") };
+    assert_eq!(refusal.status.unwrap().code, 429);
+
+    let ask = async || post_json(site.server.bound.route.unwrap(), "/v1/route", prompt(4, 50_000)).await.1;
+    let answer = ask().await;
+    assert!(answer["reason"] == "waiting" && answer["retry_after_ms"].as_u64() >= Some(100), "{answer}");
+    wait_until("the caller is told to give up", async || ask().await["reason"] == "overloaded").await;
+}

@@ -43,8 +43,10 @@ class PrefixdRouter(CustomLogger):  # type: ignore[misc]
         name = healthy_deployments[0]["litellm_params"]["model"].split("/", 1)[-1]
         arguments = {key: value for key, value in (request_kwargs or {}).items() if key in _PROMPT_ARGUMENTS}
         request = {"model": name, "messages": messages, **arguments}
-        while (choice := await self._client.choose_engine(request)).retry_after is not None:
+        choice = await self._client.choose_engine(request)
+        while choice.retry_after is not None:
             await asyncio.sleep(choice.retry_after)
+            choice = await self._client.choose_engine(request)
         chosen = [deployment for deployment in healthy_deployments if _endpoint(deployment) == choice.endpoint]
         return chosen or healthy_deployments
 

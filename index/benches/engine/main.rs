@@ -6,7 +6,7 @@
 //! allocator would hide the memory use of the next.
 //!
 //! The data sets are in `sets`, measuring in `meter`, the benchmarks of lookups in `reads` and those of updates in
-//! `writes`.
+//! `writes` and `reports`.
 
 #![expect(
     clippy::disallowed_methods,
@@ -15,6 +15,7 @@
 
 mod meter;
 mod reads;
+mod reports;
 mod sets;
 mod writes;
 
@@ -25,7 +26,7 @@ const PART: &str = "PREFIXD_ENGINE_PART";
 
 fn main() {
     let wanted: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
-    let parts: [(&str, fn()); 16] = [
+    let parts: [(&str, fn()); 17] = [
         ("lookup A", || reads::lookups(sets::A, 1)),
         ("lookup B", || reads::lookups(sets::B, 1)),
         ("lookup C", || reads::lookups(sets::C, 1)),
@@ -41,6 +42,7 @@ fn main() {
         ("turnover", writes::turnover),
         ("turnover of sizes", writes::turnover_of_sizes),
         ("tails", writes::tails),
+        ("full caches", reports::full_caches),
         ("large", || reads::lookups(sets::LARGE, 1)),
     ];
     let own = std::env::var(PART).ok();

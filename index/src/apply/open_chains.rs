@@ -8,28 +8,37 @@ use std::collections::VecDeque;
 /// Most chains that are remembered: the default number of requests that vLLM runs at once.
 const MAX_CHAINS: usize = 256;
 
-/// Ends of chains, the latest last, each with the low bits of the number of its report.
+/// Ends of chains, the latest last.
 #[derive(Default)]
-pub(crate) struct OpenChains(VecDeque<(ChainTail, u32)>);
+pub(crate) struct OpenChains {
+    /// Each end with the low bits of the number of its report.
+    ends: VecDeque<(ChainTail, u32)>,
+    /// Their token counts alone, which are much faster to search.
+    tokens: VecDeque<i32>,
+}
 
 impl OpenChains {
     /// Adds the end of a chain.
     pub(super) fn push(&mut self, tail: ChainTail, report: u32) {
-        if self.0.len() == MAX_CHAINS {
-            self.0.pop_front();
+        if self.ends.len() == MAX_CHAINS {
+            self.ends.pop_front();
+            self.tokens.pop_front();
         }
-        self.0.push_back((tail, report));
+        self.ends.push_back((tail, report));
+        self.tokens.push_back(tail.tokens);
     }
 
     /// Removes and returns an end with this token count. Of several it is the first one of the latest report, because an
     /// engine reports its requests in the same order each time.
     pub(super) fn take(&mut self, partition_number: u32, tokens: i32) -> Option<ChainTail> {
+        self.tokens.contains(&tokens).then_some(())?;
         let is_match =
             |(tail, _): &(ChainTail, u32)| (tail.tokens, tail.partition_number) == (tokens, partition_number);
-        let last = self.0.iter().rposition(is_match)?;
-        let report = self.0.get(last)?.1;
-        let of_report = self.0.iter().enumerate().take(last + 1).rev().take_while(|(_, end)| end.1 == report);
+        let last = self.ends.iter().rposition(is_match)?;
+        let report = self.ends.get(last)?.1;
+        let of_report = self.ends.iter().enumerate().take(last + 1).rev().take_while(|(_, end)| end.1 == report);
         let (first, _) = of_report.filter(|(_, end)| is_match(end)).last()?;
-        self.0.remove(first).map(|(tail, _)| tail)
+        self.tokens.remove(first);
+        self.ends.remove(first).map(|(tail, _)| tail)
     }
 }

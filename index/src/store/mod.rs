@@ -78,14 +78,12 @@ use slab::Slab;
 use slab_directory::{SlabDirectory, SlabRecord};
 use std::collections::VecDeque;
 use std::sync::Arc;
-use table::TableWriter;
+use table::{KEY_BYTES, TableWriter};
 
 /// Granules of retired memory above which a change frees it at once, instead of at the end of the log entry: 1 MiB. A log entry
 /// may change a slab with many spans thousands of times, and each change can retire 2 MiB.
 const MAX_RETIRED_GRANULES: u64 = 1 << 14;
 
-/// Memory of a key in the table, whose buckets of 64 bytes have between 4.8 and 6 keys.
-const KEY_BYTES: u64 = 12;
 /// Memory of a slab in its directory and in the heaps that order slabs, on average.
 const SLAB_RECORD_BYTES: u64 = 64;
 /// Number of hashes that the prefetching of table buckets is ahead.

@@ -1,25 +1,39 @@
-//! Hash table from keys to slab positions. It is open-addressed, with 512 shards that grow and shrink one by one.
+//! Hash table from keys to slab positions. It is open-addressed, with 4,096 shards that grow and shrink one by one.
 //!
-//! - A bucket is a cache line: seven slots and an overflow count, the number of keys that are stored further on
-//!   because this bucket was full. A search ends at a bucket whose count is 0, so deletions need no tombstones.
+//! - A bucket is a cache line: seven slots and eight overflow counts. Each counts the keys with certain tags that are
+//!   stored further on because this bucket was full. A search ends at a bucket whose count for its tag is 0, so
+//!   deletions need no tombstones.
 //! - A slot has the address of the key and 28 bits of its hash (the tag). The caller compares the key itself in the
 //!   slab.
 //! - The tag determines the home bucket, so resizing a shard reads no keys.
 
+use crate::limits::MAX_INDEX_BYTES;
 use crate::store::allocator::Allocator;
 use crate::store::epoch::Readers;
-use crate::store::memory::{GRANULE_BITS, GRANULE_WORDS, Line, Memory};
+use crate::store::memory::{CHUNK_GRANULES, GRANULE_BITS, GRANULE_WORDS, Line, Memory};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-const SHARD_BITS: u32 = 9;
+const SHARD_BITS: u32 = 12;
 const SHARDS: usize = 1 << SHARD_BITS;
 const TAG_BITS: u32 = 28;
 const TAG_MASK: u64 = (1 << TAG_BITS) - 1;
 /// Slots of a bucket.
 const SLOTS: usize = GRANULE_WORDS - 1;
-/// Word of a bucket with its overflow count.
+/// Word of a bucket with its overflow counts, a byte each.
 const OVERFLOW: usize = SLOTS;
 const BUCKET_BITS: u32 = 24;
+/// Share of the slots in use above which a shard grows. Keys don't move back when others are removed, so while keys are
+/// replaced a search for an absent one reads 1.4 buckets at this load, and 14 at 86%.
+const MAX_LOAD_PERCENT: u64 = 70;
+/// Memory of a key, on average: a bucket of 64 bytes has between 3.9 and 4.9.
+pub(crate) const KEY_BYTES: u64 = 15;
+
+// A shard can't be larger than a chunk, so it stops growing at four fifths of one or more. By then the table must have
+// room for the keys of the largest index, each with a hash of at least one word.
+const _: () = {
+    let slots = SHARDS as u64 * (CHUNK_GRANULES as u64 * 4 / 5) * SLOTS as u64;
+    assert!(MAX_INDEX_BYTES / (KEY_BYTES + 8) <= slots * 3 / 4);
+};
 
 /// Address of a key: first granule of its slab, and position.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -128,7 +142,7 @@ impl Table {
             if let Some(found) = candidates(line, tag).find(|&at| is_it(at)) {
                 return Some(found);
             }
-            if line[OVERFLOW].load(Ordering::Acquire) == 0 {
+            if overflow_count(line[OVERFLOW].load(Ordering::Acquire), tag) == 0 {
                 return None;
             }
             bucket = shard.next_bucket(bucket);
@@ -171,6 +185,15 @@ fn candidates(bucket: &Line, tag: u64) -> impl Iterator<Item = KeyLocation> {
     with_tag.filter(|&slot| slot != 0).map(decode_slot)
 }
 
+/// Position of the overflow count of a tag in its word. The lowest bits choose it, which the home bucket hardly depends on.
+fn overflow_shift(tag: u64) -> u64 {
+    tag % 8 * 8
+}
+
+fn overflow_count(counts: u64, tag: u64) -> u8 {
+    (counts >> overflow_shift(tag)) as u8
+}
+
 fn fold(a: u64, b: u64) -> u64 {
     let wide = u128::from(a) * u128::from(b);
     (wide >> 64) as u64 ^ wide as u64
@@ -207,8 +230,8 @@ impl TableWriter {
         let number = (hash >> (64 - SHARD_BITS)) as usize;
         let shard = table.shard(hash);
         let count = self.counts[number] + 1;
-        if u64::from(count) * 100 > u64::from(shard.buckets) * SLOTS as u64 * 86 {
-            let buckets = (u64::from(shard.buckets) * 5 / 4 + 1).max(u64::from(count) / 6) as u32;
+        if u64::from(count) * 100 > u64::from(shard.buckets) * SLOTS as u64 * MAX_LOAD_PERCENT {
+            let buckets = shard.buckets * 5 / 4 + 1;
             if !rebuild((table, memory, allocator), number, buckets, retired) && count >= shard.buckets * SLOTS as u32 {
                 return false;
             }
@@ -229,12 +252,12 @@ impl TableWriter {
     ) {
         let number = (hash >> (64 - SHARD_BITS)) as usize;
         let (shard, word) = (table.shard(hash), encode_slot(location, tag(hash)));
-        let Some((home_bucket, bucket, index)) = find_slot(memory, shard, word) else {
+        let Some((bucket, index)) = find_slot(memory, shard, word) else {
             debug_assert!(false, "a key isn't at its address");
             return;
         };
         shard.bucket(memory, bucket)[index].store(0, Ordering::Release);
-        change_overflow(memory, shard, home_bucket, bucket, u64::wrapping_sub);
+        change_overflow(memory, shard, tag(hash), bucket, u64::wrapping_sub);
         self.counts[number] -= 1;
         self.total -= 1;
         let count = self.counts[number];
@@ -256,7 +279,7 @@ impl TableWriter {
     ) {
         let (shard, tag) = (table.shard(hash), tag(hash));
         match find_slot(memory, shard, encode_slot(old, tag)) {
-            Some((_, bucket, index)) => {
+            Some((bucket, index)) => {
                 shard.bucket(memory, bucket)[index].store(encode_slot(new, tag), Ordering::Release)
             }
             None => debug_assert!(false, "a key isn't at its address"),
@@ -264,17 +287,17 @@ impl TableWriter {
     }
 }
 
-/// Finds a slot by its value. Returns its home bucket, its bucket and its index in that.
-fn find_slot(memory: &Memory, shard: Shard, word: u64) -> Option<(u32, u32, usize)> {
-    let home_bucket = shard.home_bucket(word & TAG_MASK);
-    let mut bucket = home_bucket;
+/// Finds a slot by its value. Returns its bucket and its index in that.
+fn find_slot(memory: &Memory, shard: Shard, word: u64) -> Option<(u32, usize)> {
+    let tag = word & TAG_MASK;
+    let mut bucket = shard.home_bucket(tag);
     for _ in 0..shard.buckets {
         let line = shard.bucket(memory, bucket);
         let found = line[..SLOTS].iter().position(|slot| slot.load(Ordering::Relaxed) == word);
         if let Some(index) = found {
-            return Some((home_bucket, bucket, index));
+            return Some((bucket, index));
         }
-        if line[OVERFLOW].load(Ordering::Relaxed) == 0 {
+        if overflow_count(line[OVERFLOW].load(Ordering::Relaxed), tag) == 0 {
             return None;
         }
         bucket = shard.next_bucket(bucket);
@@ -282,25 +305,29 @@ fn find_slot(memory: &Memory, shard: Shard, word: u64) -> Option<(u32, u32, usiz
     None
 }
 
-/// Changes the overflow counts of the buckets from `home` up to, but not including, `bucket`.
-fn change_overflow(memory: &Memory, shard: Shard, home_bucket: u32, bucket: u32, change: fn(u64, u64) -> u64) {
-    let mut at = home_bucket;
+/// Changes the overflow counts of a tag from its home bucket up to, but not including, `bucket`. A count that has reached
+/// its maximum stays there until the shard is rebuilt.
+fn change_overflow(memory: &Memory, shard: Shard, tag: u64, bucket: u32, change: fn(u64, u64) -> u64) {
+    let mut at = shard.home_bucket(tag);
     while at != bucket {
         let overflow = &shard.bucket(memory, at)[OVERFLOW];
-        overflow.store(change(overflow.load(Ordering::Relaxed), 1), Ordering::Release);
+        let counts = overflow.load(Ordering::Relaxed);
+        if overflow_count(counts, tag) < u8::MAX {
+            overflow.store(change(counts, 1 << overflow_shift(tag)), Ordering::Release);
+        }
         at = shard.next_bucket(at);
     }
 }
 
 /// Stores a value in the first free slot from its home bucket on. The shard must have one.
 fn store_slot(memory: &Memory, shard: Shard, word: u64) {
-    let home_bucket = shard.home_bucket(word & TAG_MASK);
-    let mut bucket = home_bucket;
+    let tag = word & TAG_MASK;
+    let mut bucket = shard.home_bucket(tag);
     for _ in 0..shard.buckets {
         let free = shard.bucket(memory, bucket)[..SLOTS].iter().find(|slot| slot.load(Ordering::Relaxed) == 0);
         if let Some(free) = free {
             // The overflow counts come first: otherwise a reader could stop its search before this slot.
-            change_overflow(memory, shard, home_bucket, bucket, u64::wrapping_add);
+            change_overflow(memory, shard, tag, bucket, u64::wrapping_add);
             free.store(word, Ordering::Release);
             return;
         }
@@ -319,9 +346,6 @@ fn rebuild(
     let word = table.shards[number].load(Ordering::Relaxed);
     let old = Shard { granule: (word >> BUCKET_BITS) as u32, buckets: word as u32 & ((1 << BUCKET_BITS) - 1) };
     let buckets = allocator.rounded(buckets);
-    if buckets >= 1 << BUCKET_BITS {
-        return false;
-    }
     let Some(granule) = allocator.allocate(memory, buckets) else { return false };
     let new = Shard { granule, buckets };
     for bucket in 0..buckets {
@@ -364,7 +388,7 @@ mod tests {
         let mut retired = Vec::new();
         for step in 0..60_000u64 {
             // Few distinct high bits, so that some shards fill up while others stay empty.
-            let hash = shared.table.hash(1, &rng.below(9_000).to_le_bytes()) & !(0xff << 56);
+            let hash = shared.table.hash(1, &rng.below(9_000).to_le_bytes()) & !(0x7ff << 53);
             let parts = (&shared.table, &shared.memory, &mut allocator);
             let is_growing = step % 20_000 < 12_000;
             match held.get(&hash).copied() {
@@ -393,5 +417,63 @@ mod tests {
         let mut seen = 0;
         (0..shared.table.shards()).for_each(|shard| shared.table.scan(&shared.memory, shard, |_| seen += 1));
         assert_eq!(seen, held.len());
+    }
+
+    /// A table whose keys are all in the first shard.
+    struct OneShard(SharedStore, Allocator, TableWriter);
+
+    impl OneShard {
+        fn new() -> Self {
+            Self(SharedStore::new(5), Allocator::new(), TableWriter::new())
+        }
+
+        fn hash(&self, key: u32) -> u64 {
+            self.0.table.hash(1, &key.to_le_bytes()) >> SHARD_BITS
+        }
+
+        fn insert(&mut self, hash: u64, granule: u32) {
+            let Self(SharedStore { table, memory, .. }, allocator, keys) = self;
+            assert!(keys.insert((table, memory, allocator), hash, KeyLocation { granule, position: 0 }, &mut vec![]));
+        }
+
+        fn remove(&mut self, hash: u64, granule: u32) {
+            let Self(SharedStore { table, memory, .. }, allocator, keys) = self;
+            keys.remove((table, memory, allocator), hash, KeyLocation { granule, position: 0 }, &mut vec![]);
+        }
+
+        /// Number of buckets that the search for an absent key reads.
+        fn buckets_read(&self, hash: u64) -> usize {
+            let (shard, tag) = (self.0.table.shard(hash), tag(hash));
+            let counts = |bucket| shard.bucket(&self.0.memory, bucket)[OVERFLOW].load(Ordering::Relaxed);
+            let buckets = std::iter::successors(Some(shard.home_bucket(tag)), |&at| Some(shard.next_bucket(at)));
+            1 + buckets.take(shard.buckets as usize).take_while(|&at| overflow_count(counts(at), tag) > 0).count()
+        }
+    }
+
+    #[test]
+    fn searches_stay_short_while_keys_are_replaced() {
+        // These sizes span a step of the growth.
+        for size in (8_000..10_500).step_by(250) {
+            let mut table = OneShard::new();
+            for key in 1..5 * size {
+                table.insert(table.hash(key), key);
+                if key > size {
+                    table.remove(table.hash(key - size), key - size);
+                }
+            }
+            let read: usize = (0..1_000).map(|key| table.buckets_read(table.hash(!key))).sum();
+            assert!(read < 2_000, "1,000 searches among {size} keys read {read} buckets");
+        }
+    }
+
+    #[test]
+    fn finds_more_keys_with_one_tag_than_an_overflow_count_holds() {
+        let mut table = OneShard::new();
+        let hash = table.hash(0);
+        (1..=400).for_each(|granule| table.insert(hash, granule));
+        // Few enough that the shard isn't rebuilt.
+        (100..=236).for_each(|granule| table.remove(hash, granule));
+        let is_found = |granule: &u32| table.0.table.find(&table.0.memory, hash, |at| at.granule == *granule).is_some();
+        assert!((1..=400).filter(is_found).eq((1..100).chain(237..=400)));
     }
 }

@@ -274,7 +274,8 @@ fn merges_slabs_of_chains_reported_block_by_block() {
         |store: &Store| (0..store.slab_end()).filter(|number| store.partition_of(*number).is_some()).count() as u64;
     assert_eq!((slabs(&store), store.keys()), (CHAINS * BLOCKS, CHAINS * BLOCKS));
     store.reclaim();
-    let before = store.allocator.used_granules();
+    let without_table = |store: &Store| store.allocator.used_granules() - shared.table.granules();
+    let before = without_table(&store);
     let mut last = 0;
     for chain in 0..CHAINS {
         let blocks: Vec<([u8; 8], i32)> = (0..BLOCKS).map(|at| (hash(chain, at), tokens(at))).collect();
@@ -282,9 +283,8 @@ fn merges_slabs_of_chains_reported_block_by_block() {
     }
     assert_eq!((slabs(&store), store.keys(), u64::from(held)), (CHAINS, CHAINS * BLOCKS, CHAINS * BLOCKS));
     store.reclaim();
-    // The table keeps about one bucket per shard.
-    let (table, used) = (shared.table.shards() as u64, store.allocator.used_granules());
-    assert!((used - table) * 4 < before - table, "{used} of {before} granules left, {table} of them for the table");
+    let used = without_table(&store);
+    assert!(used * 4 < before, "{used} of {before} granules left");
     let mut fresh = Store::new(Arc::new(SharedStore::new(4)));
     let whole = (0..CHAINS).fold(0u128, |sum, chain| {
         let hashes: Vec<[u8; 8]> = (0..BLOCKS).map(|at| hash(chain, at)).collect();

@@ -6,6 +6,7 @@
 use crate::context::Context;
 use prefixd_index::IndexStatus;
 use prefixd_index::command::ClusterMeta;
+use prefixd_index::limits::MAX_INDEX_BYTES;
 use std::time::Duration;
 
 /// Bytes of an entry, as long as the index is too small to measure them.
@@ -36,9 +37,12 @@ pub(super) fn warning(context: &Context) -> Option<String> {
         return None;
     }
     let ClusterMeta { max_entries, max_bytes, .. } = published.summary().meta;
-    let next_step = match max_entries == context.config.meta.max_entries {
-        true => "raise --max-index-entries".to_owned(),
-        false => format!("give all nodes more memory, or raise --max-index-bytes, which is {max_bytes}"),
+    let next_step = if max_entries == context.config.meta.max_entries {
+        "raise --max-index-entries".to_owned()
+    } else if max_bytes < MAX_INDEX_BYTES {
+        format!("give all nodes more memory, or raise --max-index-bytes, which is {max_bytes}")
+    } else {
+        "it can't be larger, so divide the engines between several clusters".to_owned()
     };
     Some(format!(
         "the index is full at {max_entries} entries, and evicts prefixes that engines still have: {next_step}"

@@ -1,5 +1,6 @@
 //! The memory that a node may use.
 
+use prefixd_index::limits::MAX_INDEX_BYTES;
 use std::fs::read_to_string;
 use std::path::Path;
 
@@ -10,7 +11,7 @@ const ASSUMED_BYTES: u64 = 4 << 30;
 
 /// Default of --max-index-bytes.
 pub(super) fn default_index_bytes() -> u64 {
-    limit(Path::new("/")).unwrap_or(ASSUMED_BYTES) / 100 * INDEX_PERCENT
+    (limit(Path::new("/")).unwrap_or(ASSUMED_BYTES) / 100 * INDEX_PERCENT).min(MAX_INDEX_BYTES)
 }
 
 /// The lowest of the machine's memory and the limits of this process's cgroup and its parents, in cgroups v1 or v2.

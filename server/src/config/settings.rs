@@ -9,6 +9,7 @@ use crate::config::raw::RawSettings;
 use crate::config::{Problem, parse};
 use axum::http::HeaderName;
 use prefixd_index::RankConfig;
+use prefixd_index::limits::MAX_INDEX_BYTES;
 use prefixd_net::BaseUrl;
 use prefixd_proto::policy::PolicySource;
 use prefixd_raft::{BootstrapMode, Peer};
@@ -179,8 +180,8 @@ settings! {
         sweep_interval: Duration = "60s", parse::duration(ms(100)..=days(1));
         #[doc = "Maximum number of entries; 0 for as many as --max-index-bytes allows."]
         max_index_entries: u64 = "0", parse::whole(0..=MAX);
-        #[doc = "Memory for the entries of the index (the metric prefixd_index_bytes); 0 for no limit. The lowest value of all nodes counts. Default: 40% of the memory limit of the cgroup, or of the machine's memory."]
-        max_index_bytes: Option<usize> = "", parse::optional(parse::bytes(0..=MAX));
+        #[doc = "Memory for the entries of the index (the metric prefixd_index_bytes), at most 12GiB; 0 for no limit. The lowest value of all nodes counts. Default: 40% of the memory limit of the cgroup, or of the machine's memory."]
+        max_index_bytes: Option<usize> = "", parse::optional(parse::bytes(0..=MAX_INDEX_BYTES));
         #[doc = "Maximum number of entries of a tenant for each prefix of its quota; 0 for no limit. Tenants without a quota have no such limit."]
         tenant_entries_per_prefix: u64 = "64", parse::whole(0..=1_000_000);
         #[doc = "Maximum number of replicas of a tenant, counted once for each model; further ones are ignored. 0 for no limit."]

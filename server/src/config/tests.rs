@@ -87,6 +87,7 @@ fn errors_name_the_value_its_source_and_the_expected_format() {
             ),
         "{error}"
     );
+    assert!(error_of("--max-index-bytes 13GiB").contains(" to 12GiB "));
     assert!(error_of("--log-level warning").starts_with("--log-level: expected error, warn, info"));
     let error = error_of("--grpc-addr nowhere --max-lag -1 --routing-floor-score nan");
     assert_eq!(error.lines().count(), 3, "one line per problem: {error}");

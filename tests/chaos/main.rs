@@ -16,7 +16,6 @@ mod evictions;
 mod followed_engines;
 mod follower_catch_up;
 mod fsync_failure;
-mod hostile_tenant;
 mod kill;
 mod live_state;
 mod lost_disks;

@@ -1,6 +1,11 @@
 //! A tenant that sends the most expensive valid messages all the time. Memory stays within the bounds of docs/LIMITS.md,
 //! and a tenant that keeps its quota loses nothing, and waits little longer than beside an equally busy tenant that sends
 //! ordinary messages.
+//!
+//! These tests compare consecutive phases, so other tests must not change the load of the machine in between. That is why
+//! they aren't among the chaos tests, which run in parallel.
+
+#![expect(clippy::unwrap_used, reason = "a test that cannot go on says so by panicking")]
 
 use futures::future::join_all;
 use prefixd_harness::cluster::Cluster;
@@ -16,6 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::runtime::Builder;
+use tokio::sync::Mutex;
 use tonic::Code;
 use tonic::transport::Channel;
 
@@ -39,6 +45,9 @@ const CROWDED_BLOCKS: u16 = 91;
 const CROWDED_MESSAGES: u64 = 50;
 /// Time between two reports of the honest tenant.
 const REPORT_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Held by the test that runs.
+static MACHINE: Mutex<()> = Mutex::const_new(());
 
 /// Call of the attacker or of another tenant.
 #[derive(Clone)]
@@ -244,6 +253,7 @@ async fn run_phase(cluster: &Cluster, honest: &Producer, calls: fn(u64) -> Vec<C
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hostile_tenant_stays_within_its_limits() {
+    let _alone = MACHINE.lock().await;
     let flags = [
         "--max-index-entries=50000",
         "--max-message-bytes=4MiB",
@@ -261,8 +271,10 @@ async fn a_hostile_tenant_stays_within_its_limits() {
     let honest = Producer::new(0);
     honest.report_all(&cluster, 0, 0..HONEST_CHAINS).await;
     let duration = Duration::from_secs(number("PREFIXD_CHAOS_SECONDS").unwrap_or(if is_long() { 300 } else { 10 }));
-    let busy = run_phase(&cluster, &honest, ordinary, duration).await;
+    let mut busy = run_phase(&cluster, &honest, ordinary, duration / 2).await;
     let large = run_phase(&cluster, &honest, hostile, duration).await;
+    // The speed of a virtual machine drifts, so half of the baseline comes after the first attack.
+    busy.reports.extend(run_phase(&cluster, &honest, ordinary, duration / 2).await.reports.all());
     fill_index(&cluster).await;
     let many = run_phase(&cluster, &honest, crowded, duration).await;
     honest.assert_all_found(&cluster).await;
@@ -306,6 +318,7 @@ async fn cost(cluster: &Cluster, calls: impl Fn(u64) -> Vec<Call>) -> (Duration,
 /// The formulas of docs/LIMITS.md: the CPU time is at most that of some small calls and some ordinary messages of the same size.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_most_expensive_messages_cost_what_the_documentation_says() {
+    let _alone = MACHINE.lock().await;
     let mut cluster = Cluster::new(1, &[]);
     cluster.start().await;
     let size = |calls: &[Call]| calls.iter().map(Call::bytes).sum::<usize>();

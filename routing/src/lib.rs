@@ -17,6 +17,7 @@ pub mod metrics;
 mod outbox;
 pub mod pick;
 mod reason;
+mod recent;
 mod request;
 pub mod router;
 pub mod tokenize;

@@ -6,9 +6,9 @@
 
 use crate::engines::engine::Engine;
 use crate::engines::probe::Probe;
+use crate::recent::Recent;
 use futures::StreamExt;
 use prefixd_net::http_client::HttpClient;
-use quick_cache::sync::Cache;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,13 +24,13 @@ const TIMEOUT: Duration = Duration::from_millis(600);
 
 /// Owners of a tenant's stored responses.
 pub(crate) struct StoredResponses {
-    owners: Cache<Box<str>, SocketAddr>,
+    owners: Recent<Box<str>, SocketAddr>,
     requests: Semaphore,
 }
 
 impl Default for StoredResponses {
     fn default() -> Self {
-        Self { owners: Cache::new(MAX_IDS), requests: Semaphore::new(MAX_REQUESTS) }
+        Self { owners: Recent::new(MAX_IDS), requests: Semaphore::new(MAX_REQUESTS) }
     }
 }
 

@@ -1,10 +1,10 @@
 //! Finds the blocks before those of an event whose parent a sidecar doesn't know, among the prompts that its replica got.
 
 use crate::identify::Key;
+use crate::recent::Recent;
 use parking_lot::Mutex;
 use prefixd_index::fingerprint;
 use prefixd_proto::engines::MAX_ORPHAN_BLOCKS;
-use quick_cache::sync::Cache;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -18,17 +18,21 @@ type Sent = (Arc<str>, Key);
 type ReplicaKey = (Arc<str>, Arc<str>);
 
 /// The latest prompts of each replica.
-pub(super) struct RecentPrompts(Cache<ReplicaKey, Arc<Mutex<VecDeque<Sent>>>>);
+pub(super) struct RecentPrompts(Recent<ReplicaKey, Arc<Mutex<VecDeque<Sent>>>>);
 
 impl Default for RecentPrompts {
     fn default() -> Self {
-        Self(Cache::new(MAX_REPLICAS))
+        Self(Recent::new(MAX_REPLICAS))
     }
 }
 
 impl RecentPrompts {
     pub(super) fn record(&self, replica: &ReplicaKey, prompt: Sent) {
-        let Ok(prompts) = self.0.get_or_insert_with(replica, || Ok::<_, std::convert::Infallible>(Arc::default()));
+        let prompts = self.0.get(replica).unwrap_or_else(|| {
+            let prompts = Arc::default();
+            self.0.insert(replica.clone(), Arc::clone(&prompts));
+            prompts
+        });
         let mut prompts = prompts.lock();
         prompts.truncate(MAX_PROMPTS - 1);
         prompts.push_front(prompt);
@@ -41,7 +45,8 @@ impl RecentPrompts {
 
 /// The prefix of one of these prompts that blocks with these content hashes follow; empty unless there is exactly one.
 pub(crate) fn ancestors<'p>(prompts: impl Iterator<Item = &'p [u64]>, contents: &[u64]) -> &'p [u64] {
-    let (Some(first), mut found) = (contents.first(), &[][..]) else { return &[] };
+    let Some(first) = contents.first() else { return &[] };
+    let mut found: &[u64] = &[];
     for blocks in prompts {
         for end in (1..blocks.len()).filter(|end| fingerprint::chained(blocks[end - 1], *first) == blocks[*end]) {
             let (before, after) = blocks.split_at(end);

@@ -2,9 +2,9 @@
 //! evictions.
 
 use crate::identify::{Key, read_digest};
+use crate::recent::Recent;
 use crate::request::prompt::Digests;
 use prefixd_proto::live::Placement;
-use quick_cache::sync::Cache;
 use std::cmp::Reverse;
 use std::sync::Arc;
 
@@ -21,11 +21,11 @@ const SEARCHED_AT_END: usize = 512;
 type Holder = (Arc<str>, u64);
 
 /// Replicas by the beginnings of their prompts.
-pub(super) struct Placements(Cache<Key, Arc<[Holder]>>);
+pub(super) struct Placements(Recent<Key, Arc<[Holder]>>);
 
 impl Default for Placements {
     fn default() -> Self {
-        Self(Cache::new(MAX_BEGINNINGS))
+        Self(Recent::new(MAX_BEGINNINGS))
     }
 }
 
@@ -59,14 +59,16 @@ impl Placements {
     }
 
     fn insert(&self, key: Key, holder: Holder) {
-        let mut holders = self.0.get(&key).unwrap_or_default().to_vec();
-        match holders.iter_mut().find(|(replica, _)| *replica == holder.0) {
-            Some((_, sent_us)) => *sent_us = holder.1.max(*sent_us),
-            None => holders.push(holder),
-        }
-        holders.sort_by_key(|(_, sent_us)| Reverse(*sent_us));
-        holders.truncate(MAX_HOLDERS);
-        self.0.insert(key, holders.into());
+        self.0.update(key, |holders| {
+            let mut holders = holders.map(|holders| holders.to_vec()).unwrap_or_default();
+            match holders.iter_mut().find(|(replica, _)| *replica == holder.0) {
+                Some((_, sent_us)) => *sent_us = holder.1.max(*sent_us),
+                None => holders.push(holder),
+            }
+            holders.sort_by_key(|(_, sent_us)| Reverse(*sent_us));
+            holders.truncate(MAX_HOLDERS);
+            holders.into()
+        });
     }
 
     /// The replicas that got a beginning of a prompt, each with the share of the prompt's text that this is.

@@ -6,17 +6,15 @@
 
 use crate::identify::{Key, Known, read_digest};
 use crate::outbox::Outbox;
+use crate::recent::Recent;
 use crate::request::prompt::{Content, Conversation, Digest, Prompt, Sequence};
-use crate::tokenize::cache::weighted;
 use crate::tokenize::tokens::Tokens;
 use prefixd_proto::live::{self, update::Kind};
-use quick_cache::Weighter;
-use quick_cache::sync::Cache;
 use serde_json::Value;
 use std::sync::Arc;
 
 /// Most memory for the turns of all tenants.
-const MAX_BYTES: u64 = 256 << 20;
+const MAX_BYTES: usize = 256 << 20;
 /// Memory of a turn besides its blocks.
 const TURN_BYTES: usize = 512;
 /// Tokens at the end of a turn that are compared with the next one.
@@ -39,15 +37,6 @@ struct Turn {
     is_continuable: bool,
 }
 
-#[derive(Clone)]
-struct TurnBytes;
-
-impl Weighter<Key, Arc<Turn>> for TurnBytes {
-    fn weight(&self, _: &Key, turn: &Arc<Turn>) -> u64 {
-        (TURN_BYTES + size_of_val(&*turn.known.blocks)) as u64
-    }
-}
-
 /// The turn that a sequence continues.
 struct Previous {
     key: Key,
@@ -59,15 +48,16 @@ struct Previous {
 
 /// Turns by the digest of their last message.
 pub(super) struct Turns {
-    turns: Cache<Key, Arc<Turn>, TurnBytes>,
+    turns: Recent<Key, Arc<Turn>>,
     /// Tokens at the end of a turn that the next one doesn't have. `None` if it was more than [`TAIL_TOKENS`].
-    tails: Cache<TailKey, Option<u32>>,
+    tails: Recent<TailKey, Option<u32>>,
     outbox: Outbox,
 }
 
 impl Turns {
     pub(super) fn new(outbox: Outbox) -> Self {
-        Self { turns: weighted(MAX_BYTES, TurnBytes), tails: Cache::new(MAX_TAILS), outbox }
+        let turns = Recent::weighted(MAX_BYTES, |turn: &Arc<Turn>| TURN_BYTES + size_of_val(&*turn.known.blocks));
+        Self { turns, tails: Recent::new(MAX_TAILS), outbox }
     }
 
     /// What is known of the sequence whose last checkpoint has this key.
@@ -108,8 +98,12 @@ impl Turns {
         let tail = previous.as_ref().and_then(|Previous { turn, tail_key, .. }| {
             Some(((*tail_key)?, turn.tail(turn.last_ids.as_deref()?, tokens, &known, block_tokens)))
         });
-        tail.into_iter().for_each(|(key, tokens)| self.tails.insert(key, tokens));
-        previous.iter().for_each(|previous| _ = self.turns.remove(&previous.key));
+        if let Some((key, tokens)) = tail {
+            self.tails.insert(key, tokens);
+        }
+        if let Some(previous) = &previous {
+            self.turns.remove(&previous.key);
+        }
         let turn = Turn {
             whole: sequence.digests.whole,
             known,
@@ -131,7 +125,7 @@ impl Turns {
             self.tails.insert((key(&tail.options)?, tail.by_user), tail.tokens);
         }
         let previous = key(&message.previous).and_then(|key| self.turns.remove(&key));
-        let before = previous.as_ref().map_or(&[][..], |(_, turn)| &turn.known.blocks);
+        let before = previous.as_ref().map_or(&[][..], |turn| &turn.known.blocks);
         // A block stands for all before it.
         let (omitted, rest) = before.split_at_checked(message.omitted_blocks as usize)?;
         if !omitted.is_empty() && rest.first() != message.blocks.first() {

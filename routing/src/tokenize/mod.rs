@@ -1,7 +1,7 @@
 //! Token ids of a request's prompt. They come from the tokenizer of this node ([`local`]) where it agrees with the
 //! engine's ([`check`]), and else from an engine (`remote`). Text is neither stored nor logged.
 
-pub(crate) mod cache;
+mod cache;
 pub mod check;
 pub mod local;
 mod remote;

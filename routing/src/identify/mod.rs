@@ -163,11 +163,12 @@ impl Identifier {
 
     /// Records that a replica gets a prompt.
     pub(crate) fn record(&self, scheme: &BlockScheme, prompt: &Prompt, replica: &Arc<str>, now_us: u64) {
-        let (scope, key) = (scheme.scope(), (Arc::clone(&scheme.tenant), Arc::clone(replica)));
+        let scope = scheme.scope();
+        let key = (Arc::clone(&scheme.tenant), Arc::clone(replica));
         for Sequence { digests, .. } in &prompt.sequences {
             let placements = self.placements.record(scope, digests, replica, now_us);
             self.outbox.publish("", || Kind::Placements(live::Placements { placements }));
-            self.recent.record(&key, (Arc::clone(&scheme.adapter), (scope, digests.end.digest)));
+            self.recent.record(&key, (Arc::clone(&scheme.adapter), turns::last_key(scope, digests)));
         }
     }
 

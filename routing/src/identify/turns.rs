@@ -7,7 +7,7 @@
 use crate::identify::{Key, Known, read_digest};
 use crate::outbox::Outbox;
 use crate::recent::Recent;
-use crate::request::prompt::{Content, Conversation, Digest, Prompt, Sequence};
+use crate::request::prompt::{Content, Conversation, Digest, Digests, Prompt, Sequence, parts};
 use crate::tokenize::tokens::Tokens;
 use prefixd_proto::live::{self, update::Kind};
 use serde_json::Value;
@@ -46,7 +46,8 @@ struct Previous {
     tail_key: Option<TailKey>,
 }
 
-/// Turns by the digest of their last message.
+/// Turns by the digest of their last message, combined with that of their deferred tools. A turn that has loaded a tool
+/// therefore continues no other: only the engine's template knows whether its beginning has changed.
 pub(super) struct Turns {
     turns: Recent<Key, Arc<Turn>>,
     /// Tokens at the end of a turn that the next one doesn't have. `None` if it was more than [`TAIL_TOKENS`].
@@ -60,7 +61,7 @@ impl Turns {
         Self { turns, tails: Recent::new(MAX_TAILS), outbox }
     }
 
-    /// What is known of the sequence whose last checkpoint has this key.
+    /// What is known of the sequence that has this [`last_key`].
     pub(super) fn get(&self, key: &Key) -> Option<Known> {
         self.turns.get(key).map(|turn| turn.known.clone())
     }
@@ -68,11 +69,14 @@ impl Turns {
     /// What is known of a sequence without tokenizing it, and whether that is as good as its tokens for a choice.
     pub(super) fn find(&self, scope: u64, sequence: &Sequence, block_tokens: u32) -> Option<(Known, bool)> {
         let end = sequence.digests.end;
-        if let Some(turn) = self.turns.get(&(scope, end.digest)).filter(|turn| turn.whole == sequence.digests.whole) {
+        if let Some(turn) =
+            self.turns.get(&last_key(scope, &sequence.digests)).filter(|turn| turn.whole == sequence.digests.whole)
+        {
             return Some((turn.known.clone(), turn.known.is_exact));
         }
         let Previous { turn, bytes, tail_key, .. } = self.previous(scope, sequence)?;
-        let (before, tail) = (&turn.known, tail_key.and_then(|key| self.tails.get(&key)?));
+        let before = &turn.known;
+        let tail = tail_key.and_then(|key| self.tails.get(&key)?);
         let stable = before.tokens.saturating_sub(tail.unwrap_or(0)).checked_div(block_tokens).unwrap_or(0);
         let new_tokens = u64::from(before.tokens) * (end.bytes - bytes) as u64 / bytes.max(1) as u64;
         let known = Known {
@@ -111,7 +115,7 @@ impl Turns {
             is_continuable: prompt.truncation.is_none()
                 && prompt.conversation().is_some_and(|chat| chat.add_generation_prompt),
         };
-        let key = (scope, sequence.digests.end.digest);
+        let key = last_key(scope, &sequence.digests);
         if turn.is_continuable {
             self.outbox.publish("", || Kind::Turn(turn.message(key, previous.as_ref(), tail)));
         }
@@ -142,7 +146,7 @@ impl Turns {
         let Content::Chat(chat) = &sequence.content else { return None };
         let ends = sequence.digests.chain.iter().rev().filter_map(|at| Some((at, at.messages?)));
         ends.skip(1).take(MAX_NEW_MESSAGES).find_map(|(at, messages)| {
-            let key = (scope, at.digest);
+            let key = (scope, at.digest ^ sequence.digests.deferred_tools);
             let turn = self.turns.get(&key).filter(|turn| turn.is_continuable)?;
             let tail_key =
                 next_turn_is_by_user(chat, messages).map(|by_user| ((scope, sequence.digests.options), by_user));
@@ -153,18 +157,14 @@ impl Turns {
 
 impl Turn {
     /// The turn for other nodes, without the blocks that they have from the previous one.
-    fn message(
-        &self,
-        (scope, digest): Key,
-        previous: Option<&Previous>,
-        tail: Option<(TailKey, Option<u32>)>,
-    ) -> live::Turn {
-        let (bytes, blocks) = (|digest: Digest| digest.to_be_bytes().to_vec(), &self.known.blocks);
+    fn message(&self, key: Key, previous: Option<&Previous>, tail: Option<(TailKey, Option<u32>)>) -> live::Turn {
+        let bytes = |digest: Digest| digest.to_be_bytes().to_vec();
+        let blocks = &self.known.blocks;
         let before = previous.map_or(&[][..], |previous| &previous.turn.known.blocks);
         let omitted = blocks.iter().zip(before).take_while(|(a, b)| a == b).count().saturating_sub(1);
         live::Turn {
-            scope,
-            digest: bytes(digest),
+            scope: key.0,
+            digest: bytes(key.1),
             whole: bytes(self.whole),
             tokens: self.known.tokens,
             complete: self.known.is_complete,
@@ -188,15 +188,95 @@ impl Turn {
     }
 }
 
+/// Key under which a sequence is remembered.
+pub(super) fn last_key(scope: u64, digests: &Digests) -> Key {
+    (scope, digests.end.digest ^ digests.deferred_tools)
+}
+
+/// True if a message may have reasoning, in any of the forms in which clients send it back.
+fn has_reasoning(message: &Value) -> bool {
+    let has_end_tag = |text: &Value| text.as_str().is_some_and(|text| text.contains("</think>"));
+    let is_reasoning = |part: &Value| match part["type"].as_str() {
+        Some("text" | "input_text" | "output_text") => has_end_tag(&part["text"]),
+        Some(_) => message["role"] == "assistant",
+        None => has_end_tag(part),
+    };
+    let has_field = message.get("reasoning").is_some() || message.get("thinking").is_some();
+    has_field || has_end_tag(&message["content"]) || parts(message).iter().any(is_reasoning)
+}
+
 /// Whether a user has written any of the messages after the first `old` ones. `None` unless these are exactly one turn, and
 /// leave the old ones as they were: templates drop the reasoning before a new question.
 fn next_turn_is_by_user(chat: &Conversation, old: usize) -> Option<bool> {
     let (old, new) = chat.messages().split_at_checked(old)?;
     let is_by_user = new.iter().any(|message| message["role"] == "user");
-    let has_reasoning = |message: &Value| {
-        message.get("reasoning").is_some() || message["content"].as_str().is_some_and(|text| text.contains("</think>"))
-    };
     let mut since_question = old.iter().rev().take_while(|message| message["role"] != "user");
     let is_one_turn = new.iter().filter(|message| message["role"] == "assistant").count() <= 1;
     (is_one_turn && !(is_by_user && since_question.any(has_reasoning))).then_some(is_by_user)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::request::parse::parse;
+    use crate::request::prompt::Api;
+    use serde_json::json;
+
+    /// A chat with a question and some further turns, each with this answer.
+    fn chat(tools: &Value, answer: &Value, role: &str, turns: usize) -> Prompt {
+        let mut messages = vec![json!({"role": "user", "content": "Why?"})];
+        for _ in 0..turns {
+            messages
+                .extend([json!({"role": "assistant", "content": answer}), json!({"role": role, "content": "More"})]);
+        }
+        parse(json!({"tools": tools, "messages": messages}).to_string().into(), Api::Chat, None).unwrap()
+    }
+
+    /// Remembers a prompt as if each of its messages were one token and one block.
+    fn remember(turns: &Turns, prompt: &Prompt) {
+        let count = prompt.conversation().unwrap().messages().len() as u32;
+        let known = Known { blocks: (0..count.into()).collect(), tokens: count, is_complete: true, is_exact: true };
+        turns.insert(0, prompt, &prompt.sequences[0], &Tokens::exact((0..count).collect()), known, 1);
+    }
+
+    fn is_exact(turns: &Turns, prompt: &Prompt) -> bool {
+        turns.find(0, &prompt.sequences[0], 1).is_some_and(|(known, _)| known.is_exact)
+    }
+
+    #[test]
+    fn the_blocks_of_a_turn_are_not_used_after_a_tool_was_loaded() {
+        let turns = Turns::new(Outbox::default());
+        let answer = json!("Yes.");
+        let before = json!([{"function": {"name": "a"}}]);
+        let after = json!([{"function": {"name": "b", "defer_loading": true}}, before[0]]);
+        remember(&turns, &chat(&before, &answer, "tool", 0));
+        remember(&turns, &chat(&before, &answer, "tool", 1));
+        assert!(is_exact(&turns, &chat(&before, &answer, "tool", 2)));
+        assert!(!is_exact(&turns, &chat(&after, &answer, "tool", 1)));
+        assert!(!is_exact(&turns, &chat(&after, &answer, "tool", 2)));
+
+        remember(&turns, &chat(&after, &answer, "tool", 2));
+        assert!(is_exact(&turns, &chat(&after, &answer, "tool", 3)));
+    }
+
+    #[test]
+    fn a_question_may_remove_reasoning_of_any_form() {
+        let text = json!({"type": "text", "text": "Yes."});
+        for (first_part, expected) in [
+            (text.clone(), Some(true)),
+            (json!({"type": "text", "text": "<think>Hm.</think>"}), None),
+            (json!({"type": "thinking", "thinking": "Hm."}), None),
+            (json!({"type": "thought", "thought": "Hm."}), None),
+        ] {
+            let messages = json!([
+                {"role": "user", "content": "Why?"},
+                {"role": "assistant", "content": [first_part, text]},
+                {"role": "tool", "content": "42"},
+                {"role": "assistant", "content": "42."},
+                {"role": "user", "content": "Really?"},
+            ]);
+            let chat = Conversation { messages, ..Conversation::default() };
+            assert_eq!(next_turn_is_by_user(&chat, 3), expected, "{first_part}");
+        }
+    }
 }

@@ -2,9 +2,9 @@
 //!
 //! One SHA-256 runs over all that decides the prompt: model, salt, template arguments, tools, and then the messages. Its
 //! value is taken at the end of each message, and after each KiB of text. Two prompts with an equal checkpoint are equal up
-//! to there.
+//! to there, except for their deferred tools: agents insert these in the middle of a conversation.
 
-use crate::request::prompt::{Checkpoint, Content, Conversation, Digest, Digests, Prompt, is_text};
+use crate::request::prompt::{Checkpoint, Content, Conversation, Digest, Digests, Prompt, is_media};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
@@ -23,7 +23,9 @@ impl Digests {
         hasher.name(&prompt.model);
         hasher.name(&prompt.cache_salt);
         hasher.state.update([u8::from(prompt.add_special_tokens)]);
-        let (mut options, mut conversation) = (hasher.digest(), None);
+        let mut options = hasher.digest();
+        let mut conversation = None;
+        let mut deferred_tools = 0;
         match content {
             Content::Text(text) => hasher.text(text.as_bytes()),
             Content::TokenIds(ids) => {
@@ -32,18 +34,49 @@ impl Digests {
                     hasher.text(&ids.iter().flat_map(|id| id.to_le_bytes()).collect::<Vec<_>>());
                 }
             }
-            Content::Chat(chat) => (options, conversation) = hasher.conversation(chat),
+            Content::Chat(chat) => {
+                (options, conversation) = hasher.conversation(chat);
+                deferred_tools = deferred_tools_digest(chat);
+            }
         }
         let last_message = hasher.chain.last().copied().filter(|last| last.messages.is_some());
         let end = last_message.unwrap_or_else(|| hasher.checkpoint(None));
         hasher.name(&format!("{:?}", (prompt.api, prompt.truncation)));
         if let Content::Chat(chat) = content {
             hasher.state.update([u8::from(chat.add_generation_prompt), u8::from(chat.continue_final_message)]);
-            chat.turn_options.iter().for_each(|option| hasher.name(&option.to_string()));
+            for option in &chat.turn_options {
+                hasher.name(&option.to_string());
+            }
         }
-        let whole = hasher.digest();
-        Self { options, chain: hasher.chain, end, whole, conversation: conversation.unwrap_or(end.digest) }
+        let whole = hasher.digest() ^ deferred_tools;
+        Self {
+            options,
+            chain: hasher.chain,
+            end,
+            whole,
+            deferred_tools,
+            conversation: conversation.unwrap_or(end.digest),
+        }
     }
+}
+
+/// True if an agent has declared a tool that the model sees only once a message refers to it.
+fn is_deferred(tool: &Value) -> bool {
+    tool["defer_loading"] == true || tool["function"]["defer_loading"] == true
+}
+
+/// See [`Digests::deferred_tools`]. It covers all tools, because the position of a deferred one matters too.
+fn deferred_tools_digest(chat: &Conversation) -> Digest {
+    // Tools of the Responses API that aren't functions are among the other options.
+    let tools = chat.tools().iter().chain(&chat.other_options);
+    if !tools.clone().any(is_deferred) {
+        return 0;
+    }
+    let mut hasher = Hasher::default();
+    for tool in tools {
+        hasher.name(&tool.to_string());
+    }
+    hasher.digest()
 }
 
 #[derive(Default)]
@@ -59,7 +92,7 @@ impl Hasher {
         // Names every field, so that a new one can't be forgotten.
         let Conversation {
             messages: _,
-            tools,
+            tools: _,
             template_arguments,
             other_options,
             add_generation_prompt: _,
@@ -68,11 +101,18 @@ impl Hasher {
             is_lossy: _,
         } = chat;
         self.state.update([END, END]);
-        template_arguments.iter().for_each(|(name, value)| self.field(name, value));
-        other_options.iter().for_each(|option| self.name(&option.to_string()));
+        for (name, value) in template_arguments {
+            self.field(name, value);
+        }
+        for option in other_options.iter().filter(|option| !is_deferred(option)) {
+            self.name(&option.to_string());
+        }
         let options = self.digest();
-        // Templates print tools as JSON, in the order of their fields.
-        tools.iter().for_each(|tools| self.text(tools.to_string().as_bytes()));
+        let tools: Vec<&Value> = chat.tools().iter().filter(|tool| !is_deferred(tool)).collect();
+        if !tools.is_empty() {
+            // Templates print tools as JSON, in the order of their fields.
+            self.text(&serde_json::to_vec(&tools).unwrap_or_default());
+        }
         let mut first_question = None;
         for (message, count) in chat.messages().iter().zip(1..) {
             let mut fields: Vec<_> = message.as_object().into_iter().flatten().collect();
@@ -92,7 +132,7 @@ impl Hasher {
     }
 
     fn part(&mut self, part: &Value) {
-        if is_text(part) {
+        if !is_media(part) {
             return self.field("part", part);
         }
         self.name(&part.to_string());

@@ -2,16 +2,25 @@
 
 use crate::request::chat::{self, BILLING_HEADER};
 use crate::request::fields::{Fields, Invalid, object, take};
-use crate::request::prompt::Conversation;
+use crate::request::prompt::{Conversation, parts};
 use serde_json::Value;
 
 /// True if a body with these messages and tools has something that no chat has. Without that, both give the same prompt.
 pub(super) fn has_shape(fields: &Fields<'_>, messages: &[Value], tools: &[Value]) -> bool {
-    let kinds = ["tool_use", "tool_result", "image", "document", "thinking", "redacted_thinking"];
-    let mut blocks = messages.iter().filter_map(|message| message["content"].as_array()).flatten();
-    ["system", "stop_sequences", "output_config"].iter().any(|name| fields.has(name))
-        || tools.iter().any(|tool| tool.get("input_schema").is_some())
-        || blocks.any(|block| block["type"].as_str().is_some_and(|kind| kinds.contains(&kind)))
+    let has_own_field = ["system", "stop_sequences", "output_config"].iter().any(|name| fields.has(name));
+    if has_own_field || tools.iter().any(|tool| tool.get("input_schema").is_some()) {
+        return true;
+    }
+    let is_chat = messages.iter().any(|message| {
+        matches!(message["role"].as_str(), Some("system" | "developer" | "tool")) || message.get("tool_calls").is_some()
+    });
+    messages.iter().flat_map(parts).any(|block| match block["type"].as_str() {
+        Some("tool_use" | "tool_result" | "image" | "document") => true,
+        // Some clients put reasoning into the parts of a chat too.
+        Some("thinking") if block.get("signature").is_none() => false,
+        Some("thinking" | "redacted_thinking") => !is_chat,
+        _ => false,
+    })
 }
 
 /// Parses a request with these messages and tools.

@@ -8,6 +8,27 @@ use std::sync::Arc;
 /// Most prompts of one request that count for its routing.
 pub(crate) const MAX_PROMPTS: usize = 16;
 
+/// Types of the content parts that an engine replaces with placeholder tokens.
+const MEDIA_TYPES: [&str; 17] = [
+    "image",
+    "image_url",
+    "image_pil",
+    "image_embeds",
+    "input_image",
+    "audio",
+    "audio_url",
+    "audio_embeds",
+    "input_audio",
+    "video",
+    "video_url",
+    "video_embeds",
+    "input_video",
+    "file",
+    "input_file",
+    "document",
+    "prompt_embeds",
+];
+
 /// API of a request.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Api {
@@ -79,6 +100,9 @@ pub(crate) struct Digests {
     pub(crate) end: Checkpoint,
     /// Digest of that, and of the settings for the end of the prompt.
     pub(crate) whole: Digest,
+    /// Digest of the tools if some are deferred, and else 0. The checkpoints leave deferred tools out, as the templates that
+    /// know them do. Other templates print them, so two prompts have the same tokens only if this is equal too.
+    pub(crate) deferred_tools: Digest,
     /// Digest that all turns of a conversation have in common: that of its first question.
     pub(crate) conversation: Digest,
 }
@@ -135,16 +159,19 @@ impl Conversation {
         self.messages.as_array().map_or(&[], Vec::as_slice)
     }
 
+    pub(super) fn tools(&self) -> &[Value] {
+        self.tools.as_ref().and_then(Value::as_array).map_or(&[], Vec::as_slice)
+    }
+
     /// Position of the first message with an image or the like.
     pub(crate) fn first_media(&self) -> Option<usize> {
-        self.messages()
-            .iter()
-            .position(|message| message["content"].as_array().is_some_and(|parts| !parts.iter().all(is_text)))
+        self.messages().iter().position(|message| parts(message).iter().any(is_media))
     }
 
     /// True if only the engine's own handling of the request is sure to give the right tokens.
     pub(crate) fn needs_engine(&self) -> bool {
-        self.is_lossy || !self.other_options.is_empty() || !self.turn_options.is_empty() || self.first_media().is_some()
+        let has_only_text = self.messages().iter().flat_map(parts).all(is_text);
+        self.is_lossy || !self.other_options.is_empty() || !self.turn_options.is_empty() || !has_only_text
     }
 
     /// Adds the reasoning effort to the variables, as vLLM does.
@@ -156,8 +183,26 @@ impl Conversation {
     }
 }
 
-/// True if a part of a message's content is text.
-pub(crate) fn is_text(part: &Value) -> bool {
-    let kinds = ["text", "input_text", "output_text", "thinking", "refusal", "tool_reference"];
-    part.is_string() || part["type"].as_str().is_some_and(|kind| kinds.contains(&kind))
+/// The parts of a message's content; empty if that is a text.
+pub(crate) fn parts(message: &Value) -> &[Value] {
+    message["content"].as_array().map_or(&[], Vec::as_slice)
+}
+
+/// True if a part of a message's content is text in a form that this node can render.
+fn is_text(part: &Value) -> bool {
+    match part["type"].as_str() {
+        Some("text" | "input_text" | "output_text") => part["text"].is_string(),
+        Some(kind @ ("thinking" | "refusal")) => part[kind].is_string(),
+        _ => part.is_string(),
+    }
+}
+
+/// True if a part of a message's content is known to be an image or the like. A part of an unknown type is neither media
+/// nor text: the engine is asked for its tokens.
+pub(super) fn is_media(part: &Value) -> bool {
+    match part["type"].as_str() {
+        Some(kind) => MEDIA_TYPES.contains(&kind),
+        // vLLM accepts media without a type, by the name of their field.
+        None => MEDIA_TYPES.iter().any(|name| part.get(name).is_some()),
+    }
 }

@@ -16,6 +16,12 @@ fn the_path_or_else_the_shape_tells_the_api() {
         ("", json!({"messages": messages, "system": "s"}), Api::Messages),
         ("", json!({"messages": messages, "tools": [{"name": "f", "input_schema": {}}]}), Api::Messages),
         ("/team/v1/chat/completions", json!({"messages": messages, "system": "s"}), Api::Chat),
+        (
+            "",
+            json!({"messages": [{"role": "assistant", "content": [{"type": "thinking", "signature": ""}]}]}),
+            Api::Messages,
+        ),
+        ("", json!({"messages": [{"content": [{"type": "thinking", "thinking": "Hm."}]}]}), Api::Chat),
         ("", json!({"input": "hi"}), Api::Responses),
         ("", json!({"prompt": "hi", "messages": null}), Api::Completions),
         ("/v1/embeddings", json!({"input": "hi"}), Api::Other),
@@ -130,6 +136,9 @@ fn everything_that_changes_a_prompt_changes_its_digest() {
         ("add_special_tokens", json!(true)),
         ("truncate_prompt_tokens", json!(1)),
         ("tools", json!([{}])),
+        ("tools", json!([{"defer_loading": true}])),
+        ("tools", json!([{"defer_loading": true}, {}])),
+        ("tools", json!([{}, {"defer_loading": true}])),
         ("documents", json!([])),
         ("reasoning_effort", json!("low")),
         ("response_format", json!({"type": "json_object"})),
@@ -158,5 +167,41 @@ fn a_longer_prompt_has_the_checkpoints_of_its_beginning() {
     ] {
         let [short, long] = [&short, &long].map(|body| prompt(body).sequences.remove(0).digests.chain);
         assert_eq!(short.iter().zip(&long).take_while(|(a, b)| a == b).count(), shared);
+    }
+}
+
+#[test]
+fn a_deferred_tool_changes_no_checkpoint() {
+    let question = json!([{"role": "user", "content": "hi"}]);
+    for (field, tool, deferred) in [
+        ("messages", json!({"function": {"name": "a"}}), json!({"function": {"name": "b", "defer_loading": true}})),
+        ("messages", json!({"function": {"name": "a"}}), json!({"function": {"name": "b"}, "defer_loading": true})),
+        ("messages", json!({"name": "a", "input_schema": {}}), json!({"name": "b", "defer_loading": true})),
+        ("input", json!({"type": "function", "name": "a"}), json!({"type": "function", "defer_loading": true})),
+        ("input", json!({"type": "function", "name": "a"}), json!({"type": "mcp", "defer_loading": true})),
+    ] {
+        let digests = |tools: Value| prompt(&json!({field: question, "tools": tools})).sequences.remove(0).digests;
+        let before = digests(json!([tool]));
+        let after = digests(json!([deferred, tool]));
+        assert_eq!(before.chain, after.chain, "{deferred}");
+        assert_eq!(before.conversation, after.conversation, "{deferred}");
+        assert_ne!(before.whole, after.whole, "{deferred}");
+    }
+}
+
+#[test]
+fn only_known_types_of_parts_are_media() {
+    for (part, is_media, needs_engine) in [
+        (json!({"type": "thinking", "thinking": "Hm."}), false, false),
+        (json!({"type": "thinking", "thinking": [{"type": "text", "text": "Hm."}]}), false, true),
+        (json!({"type": "tool_reference", "name": "a"}), false, true),
+        (json!({"type": "unheard_of"}), false, true),
+        (json!({"type": "input_audio", "input_audio": {}}), true, true),
+        (json!({"image_url": "a"}), true, true),
+    ] {
+        let prompt = prompt(&json!({"messages": [{"role": "assistant", "content": [part]}]}));
+        let chat = prompt.conversation().unwrap();
+        assert_eq!(chat.first_media().is_some(), is_media, "{part}");
+        assert_eq!(chat.needs_engine(), needs_engine, "{part}");
     }
 }

@@ -6,6 +6,7 @@ use prefixd_raft::Node;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tonic::codegen::http::HeaderValue;
@@ -15,6 +16,10 @@ pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Reason for which a stopping node isn't ready.
 pub const STOPPING: &str = "stopping";
+
+/// Reasons for which a node whose index has caught up isn't ready yet.
+const LOADING_LIVE_STATE: &str = "loading the live state of its peers";
+const WARMING_UP: &str = "preparing to tokenize prompts";
 
 /// Readiness of the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,7 +74,7 @@ impl HealthSampler {
     pub fn new(node: &Node, stopping: CancellationToken) -> Arc<Self> {
         Arc::new(Self {
             sample: ArcSwap::from_pointee(Sample::take(node, false)),
-            readiness: watch::Sender::new(readiness(node, false)),
+            readiness: watch::Sender::new(readiness(node, Some(LOADING_LIVE_STATE))),
             stopping,
         })
     }
@@ -84,12 +89,20 @@ impl HealthSampler {
         self.readiness.subscribe()
     }
 
-    /// Takes samples until the node stops, then reports it as unready. It isn't ready before `live_synced` is cancelled.
-    pub async fn run(self: Arc<Self>, node: Node, live_synced: CancellationToken) {
+    /// Takes samples until the node stops, then reports it as unready. It isn't ready before `live_synced` is cancelled
+    /// and `warm_up` has ended.
+    pub async fn run(self: Arc<Self>, node: Node, live_synced: CancellationToken, warm_up: JoinHandle<()>) {
         let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while self.stopping.run_until_cancelled(ticks.tick()).await.is_some() {
-            let current = readiness(&node, live_synced.is_cancelled());
+            let pending = if !live_synced.is_cancelled() {
+                Some(LOADING_LIVE_STATE)
+            } else if !warm_up.is_finished() {
+                Some(WARMING_UP)
+            } else {
+                None
+            };
+            let current = readiness(&node, pending);
             let has_been_ready = self.sample().has_been_ready || current == Readiness::Ready;
             self.sample.store(Arc::new(Sample::take(&node, has_been_ready)));
             self.readiness.send_if_modified(|last| {
@@ -102,10 +115,10 @@ impl HealthSampler {
     }
 }
 
-fn readiness(node: &Node, has_live_state: bool) -> Readiness {
+/// `pending` is the step of the start that hasn't ended yet.
+fn readiness(node: &Node, pending: Option<&str>) -> Readiness {
     match node.readiness() {
-        (true, _) if !has_live_state => Readiness::Unready("loading the live state of its peers".into()),
-        (true, _) => Readiness::Ready,
+        (true, _) => pending.map_or(Readiness::Ready, |step| Readiness::Unready(step.into())),
         (false, reason) => Readiness::Unready(reason),
     }
 }

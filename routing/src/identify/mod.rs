@@ -26,8 +26,6 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 use turns::Turns;
 
-/// Longest time that a request waits for its tokens.
-const TOKENS_WAIT: Duration = Duration::from_millis(250);
 /// Bytes of text for each token, for prompts that couldn't be tokenized.
 const BYTES_PER_TOKEN: usize = 4;
 /// Highest such estimate. Longer prompts don't fit into the context of most models, and a request may say what it likes
@@ -104,8 +102,8 @@ pub(crate) struct Identifier {
 
 impl Identifier {
     pub(crate) fn new(tokenizer: PromptTokenizer, metrics: Arc<RouterMetrics>, outbox: Outbox) -> Self {
-        let (turns, (placements, recent)) = (Arc::new(Turns::new(outbox.clone())), Default::default());
-        Self { tokenizer, turns, placements, recent, outbox, metrics }
+        let turns = Arc::new(Turns::new(outbox.clone()));
+        Self { tokenizer, turns, placements: Placements::default(), recent: RecentPrompts::default(), outbox, metrics }
     }
 
     /// Identifies a prompt that has sequences. Never fails: at worst only their sizes are known.
@@ -116,7 +114,8 @@ impl Identifier {
         prompt: &Arc<Prompt>,
         need: Need,
     ) -> Identified {
-        let (scope, turns) = (scheme.scope(), Arc::clone(&self.turns));
+        let scope = scheme.scope();
+        let turns = Arc::clone(&self.turns);
         let given = |sequence: &Sequence| match &sequence.content {
             Content::TokenIds(ids) => Some(Tokens::exact(Arc::clone(ids)).truncated(prompt.truncation)),
             _ => None,
@@ -137,13 +136,15 @@ impl Identifier {
         }
 
         let (tokens, is_local) = self.tokenizer.tokenize(target, Arc::clone(prompt), need == Need::TokenIds);
-        let (scheme, prompt) = (scheme.clone(), Arc::clone(prompt));
+        let scheme = scheme.clone();
+        let prompt = Arc::clone(prompt);
         // The work goes on after the request has its engine, so that the next turn finds its beginning.
         let mut work = tokio::spawn(async move { Some(remember(&turns, scope, &scheme, &prompt, tokens.await?)) });
         if is_enough && !is_local {
             return Identified { sequences, token_ids: None, rest: Some(work) };
         }
-        let (started, wait) = (Instant::now(), if need == Need::TokenIds { Duration::MAX } else { TOKENS_WAIT });
+        let started = Instant::now();
+        let wait = if need == Need::TokenIds { Duration::MAX } else { self.tokenizer.max_wait() };
         let found = tokio::time::timeout(wait, &mut work).await;
         self.metrics.tokenizations.inc();
         self.metrics.tokenization_seconds.inc_by(started.elapsed().as_secs_f64());
@@ -205,10 +206,13 @@ fn read_digest(bytes: &[u8]) -> Option<Digest> {
 
 /// Hashes and remembers the first sequences of a prompt. The length of the others is estimated from theirs.
 fn remember(turns: &Turns, scope: u64, scheme: &BlockScheme, prompt: &Prompt, tokens: Vec<Tokens>) -> Identified {
-    let (mut sequences, mut bytes, mut count) = (Vec::new(), 0, 0);
+    let mut sequences = Vec::new();
+    let mut bytes = 0;
+    let mut count = 0;
     for (sequence, tokens) in prompt.sequences.iter().zip(&tokens) {
         let known = Known::of_tokens(tokens, scheme, &prompt.cache_salt, sequence.digests.end.bytes);
-        (bytes, count) = (bytes + sequence.digests.end.bytes, count + known.tokens as usize);
+        bytes += sequence.digests.end.bytes;
+        count += known.tokens as usize;
         turns.insert(scope, prompt, sequence, tokens, known.clone(), scheme.block_tokens);
         sequences.push(known);
     }

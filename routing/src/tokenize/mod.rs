@@ -18,8 +18,15 @@ use crate::tokenize::workers::TextWorkers;
 use prefixd_net::http_client::HttpClient;
 use serde_json::{Value, json};
 use std::borrow::Cow;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
+
+/// Longest time that a request waits for its tokens.
+const TOKENS_WAIT: Duration = Duration::from_millis(250);
+/// The same after a restart. Gateways wait about a second for the picker.
+const TOKENS_WAIT_AFTER_RESTART: Duration = Duration::from_millis(800);
+/// Time after a restart in which the clients of unknown conversations are expected to return.
+const RESTART_PERIOD: Duration = Duration::from_secs(30);
 
 /// The engines that may get a prompt, and how to call them.
 #[derive(Clone)]
@@ -69,6 +76,8 @@ pub struct PromptTokenizer {
     cache: PieceCache,
     limits: TokenLimits,
     workers: TextWorkers,
+    /// Time of [`PromptTokenizer::record_restart`].
+    restarted_at: OnceLock<Instant>,
 }
 
 impl PromptTokenizer {
@@ -80,6 +89,7 @@ impl PromptTokenizer {
             cache: PieceCache::default(),
             limits,
             workers: TextWorkers::new(limits.max_concurrent),
+            restarted_at: OnceLock::new(),
         }
     }
 
@@ -91,6 +101,23 @@ impl PromptTokenizer {
     /// Limits for tokenizing.
     pub fn limits(&self) -> TokenLimits {
         self.limits
+    }
+
+    /// Records that the node has started in front of engines that were already in use.
+    ///
+    /// Their clients return all at once, and only the tokens tell which engine has each conversation. So for a while,
+    /// prompts above [`TokenLimits::max_concurrent`] wait for their turn instead of being routed by load.
+    pub fn record_restart(&self) {
+        self.restarted_at.get_or_init(Instant::now);
+    }
+
+    fn has_just_restarted(&self) -> bool {
+        self.restarted_at.get().is_some_and(|at| at.elapsed() < RESTART_PERIOD)
+    }
+
+    /// Longest time that a request waits for its tokens.
+    pub(crate) fn max_wait(&self) -> Duration {
+        if self.has_just_restarted() { TOKENS_WAIT_AFTER_RESTART } else { TOKENS_WAIT }
     }
 
     /// Comparisons of the node's tokenizers with the engines.
@@ -135,9 +162,18 @@ impl PromptTokenizer {
         let source = local.as_ref().map_or(Source::Engine, |(_, verdict)| {
             verdict.borrow().map_or(Source::NodeUnchecked, |verdict| verdict.source(&prompt))
         });
-        let (cache, slot, timeout) = (self.cache.clone(), self.workers.admit(&target.tenant), self.limits.timeout);
+        let cache = self.cache.clone();
+        let timeout = self.limits.timeout;
+        let slot = self.workers.admit(&target.tenant);
+        let workers = (slot.is_none() && self.has_just_restarted()).then(|| self.workers.clone());
         let work = async move {
-            let (slot, mut source) = (slot?, source);
+            let slot = match slot {
+                Some(slot) => slot,
+                None => tokio::time::timeout(TOKENS_WAIT_AFTER_RESTART, workers?.wait_for_slot(&target.tenant))
+                    .await
+                    .ok()?,
+            };
+            let mut source = source;
             let Some((local, mut verdict)) = local else { return remote::tokenize(&target, &prompt).await };
             if wants_exact {
                 let verdict = (*verdict.wait_for(Option::is_some).await.ok()?)?;

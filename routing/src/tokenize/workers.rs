@@ -6,7 +6,7 @@ use prefixd_net::ledger::Ledger;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::thread::available_parallelism;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 
 /// Most threads. Each can need 100 MB for a text.
 const MAX_THREADS: usize = 8;
@@ -21,6 +21,8 @@ struct Shared {
     thread_count: usize,
     max_texts: usize,
     admitted: Mutex<Admitted>,
+    /// Notified when a slot is dropped.
+    released: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -51,18 +53,31 @@ impl TextWorkers {
             thread_count,
             max_texts,
             admitted: Mutex::default(),
+            released: Notify::new(),
         }))
     }
 
     /// Admits a text. `None` if the tenant has as many as are left for others.
     pub fn admit(&self, tenant: &str) -> Option<Slot> {
-        let (tenant, mut admitted) = (Arc::from(tenant), self.0.admitted.lock());
+        let tenant = Arc::from(tenant);
+        let mut admitted = self.0.admitted.lock();
         if !admitted.texts.add_within_share(&tenant, 1, self.0.max_texts) {
             return None;
         }
         let turns =
             admitted.turns.entry(Arc::clone(&tenant)).or_insert_with(|| Arc::new(Semaphore::new(self.0.thread_count)));
         Some(Slot { shared: Arc::clone(&self.0), tenant, turns: Arc::clone(turns) })
+    }
+
+    /// Waits until a text is admitted. The caller must limit the wait.
+    pub(super) async fn wait_for_slot(&self, tenant: &str) -> Slot {
+        loop {
+            let released = self.0.released.notified();
+            if let Some(slot) = self.admit(tenant) {
+                return slot;
+            }
+            released.await;
+        }
     }
 }
 
@@ -86,6 +101,8 @@ impl Drop for Slot {
         if admitted.texts.held_by(&self.tenant) == 0 {
             admitted.turns.remove(&self.tenant);
         }
+        drop(admitted);
+        self.shared.released.notify_waiters();
     }
 }
 

@@ -6,3 +6,4 @@ pub mod local_models;
 pub mod routing;
 pub mod run;
 pub mod telemetry;
+mod warm_up;

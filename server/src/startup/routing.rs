@@ -49,6 +49,9 @@ const MAX_PROCESSING_BYTES: usize = 64 << 20;
 /// Time for which a client of the proxy may not read, as a multiple of `--http-timeout`.
 const STALL_TIMEOUTS: u32 = 6;
 
+/// Longest time for which a starting node leaves the connections to its proxy waiting. An election takes about half of it.
+const MAX_PROXY_DELAY: Duration = Duration::from_secs(4);
+
 /// Names under which gateways ask for the health of the endpoint picker. The first one tells only whether the process runs.
 const HEALTH_SERVICES: [&str; 5] =
     ["liveness", "", "readiness", "envoy.service.ext_proc.v3.ExternalProcessor", "inference-extension"];
@@ -190,7 +193,7 @@ pub(crate) async fn start(
         Ok::<_, BoxError>(())
     };
     if !endpoint_pickers.is_empty() || endpoint_picker_health.is_some() {
-        let health = health(readiness).await;
+        let health = health(readiness.clone()).await;
         for (pool, listener) in endpoint_pickers {
             let picker = EndpointPicker::new(Arc::clone(router), tenant, Arc::clone(&authorize), draining.clone());
             let picker = ExternalProcessorServer::new(picker.with_pool(pool))
@@ -220,15 +223,22 @@ pub(crate) async fn start(
             response_timeout: settings.proxy_timeout,
             stopping: stopping.clone(),
         };
-        let (proxy, timeouts) =
-            (Proxy::new(Arc::clone(router), config), Timeouts { read: timeout, write: STALL_TIMEOUTS * timeout });
+        let proxy = Proxy::new(Arc::clone(router), config);
+        let timeouts = Timeouts { read: timeout, write: STALL_TIMEOUTS * timeout };
         let incoming =
             tls::incoming_balanced(listener, tls.clone(), ConnectionLimiter::new(max_connections), &handles)?;
         for (incoming, runtime) in incoming.into_iter().zip(&handles) {
             let routes = proxy.routes().layer(axum::middleware::from_fn(trace_proxy));
-            let (server, proxying) =
-                (http_server::serve_incoming(incoming, routes, timeouts, draining.clone()), Arc::clone(&proxying));
-            servers.spawn_on(server.map(|()| drop(proxying)).map(Ok), runtime);
+            let started = wait_for_start(readiness.clone());
+            let server = http_server::serve_incoming(incoming, routes, timeouts, draining.clone());
+            let proxying = Arc::clone(&proxying);
+            let serve = async move {
+                started.await;
+                server.await;
+                drop(proxying);
+                Ok(())
+            };
+            servers.spawn_on(serve, runtime);
         }
     }
     if let Some(listener) = route {
@@ -243,6 +253,17 @@ pub(crate) async fn start(
         }
     }
     Ok(runtimes)
+}
+
+/// Waits until the node is ready or stops, but at most for [`MAX_PROXY_DELAY`]: requests must flow without a quorum too.
+///
+/// Clients that ask no `/readyz` would otherwise be routed by load, away from the engines that have their conversations.
+async fn wait_for_start(mut readiness: watch::Receiver<Readiness>) {
+    let has_started = |now: &Readiness| match now {
+        Readiness::Ready => true,
+        Readiness::Unready(reason) => reason == STOPPING,
+    };
+    _ = tokio::time::timeout(MAX_PROXY_DELAY, readiness.wait_for(has_started)).await;
 }
 
 /// Check of the callers' tenant tokens. With `is_insecure`, everybody may use these ports.

@@ -12,6 +12,7 @@ use crate::metrics::{self, Metrics};
 use crate::startup::listeners::{BoundAddrs, Listeners};
 use crate::startup::local_models;
 use crate::startup::routing::{self, Lifecycle};
+use crate::startup::warm_up;
 use prefixd_net::certificates::PortCertificates;
 use prefixd_net::http_server::{self, HttpLimits};
 use prefixd_net::port_runtime::PortRuntime;
@@ -187,7 +188,9 @@ impl RunningNode {
         )?;
         let _ = metrics.router.set(Arc::clone(&router));
         tokio::spawn(routing::share_live_state(Arc::clone(&router), node.clone(), closing.clone()));
-        tokio::spawn(health.clone().run(node.clone(), router.live().synced()));
+        let warm_up = warm_up::run(Arc::clone(&router), node.clone(), settings.gateway_tenant.as_str().to_owned());
+        let warm_up = engines_runtime.handle().spawn(warm_up);
+        tokio::spawn(health.clone().run(node.clone(), router.live().synced(), warm_up));
         let (traffic, ended) = (metrics.clone(), closing.clone());
         tokio::spawn(async move { ended.run_until_cancelled(traffic.record_traffic()).await });
         let proxying = Arc::new(proxy_ended.clone().drop_guard());

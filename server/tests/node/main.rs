@@ -19,6 +19,7 @@ mod pools;
 mod prompt_text;
 mod proxy;
 mod recorded;
+mod restart;
 mod streams;
 mod tls;
 mod token_review;

@@ -1,0 +1,49 @@
+//! Prepares a node that has restarted for the requests that have piled up meanwhile. It tokenizes a short prompt at the
+//! registered engines, which opens connections, finds their `/render` paths and checks the node's own tokenizers.
+
+use crate::health::SAMPLE_INTERVAL;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use prefixd_raft::Node;
+use prefixd_routing::router::Router;
+use serde_json::json;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Longest time by which engines that don't answer delay the readiness.
+const TIMEOUT: Duration = Duration::from_secs(1);
+/// Most prompts that are tokenized.
+const MAX_PROMPTS: usize = 16;
+/// Time before the second attempt. The router reads the registrations about ten times a second, so at the first attempt
+/// it may lack those that the log has just brought.
+const RETRY_DELAY: Duration = Duration::from_millis(120);
+
+/// Waits until the index has caught up, and then for at most [`TIMEOUT`] until the prompts of a tenant can be tokenized.
+pub(super) async fn run(router: Arc<Router>, node: Node, tenant: String) {
+    while !node.readiness().0 {
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+    }
+    // Concurrent prompts go to different engines, so a model gets one for each of its engines.
+    let mut models = Vec::new();
+    node.view().for_each_engine(&tenant, |engine, _| models.push(engine.registration.id.model.clone()));
+    let step = models.len().div_ceil(MAX_PROMPTS).max(1);
+    let mut prompts: FuturesUnordered<_> =
+        models.iter().step_by(step).map(|model| tokenize(&router, &tenant, model)).collect();
+    let all = async {
+        while prompts.next().await.is_some() {
+            // If all engines hang instead, requests had better not wait for them.
+            router.tokenizer().record_restart();
+        }
+    };
+    if tokio::time::timeout(TIMEOUT, all).await.is_err() {
+        tracing::warn!("some engines didn't tokenize a prompt in time; the node takes requests all the same");
+    }
+}
+
+async fn tokenize(router: &Router, tenant: &str, model: &str) {
+    let body = json!({"model": model, "messages": [{"role": "user", "content": "Hello"}], "max_tokens": 1}).to_string();
+    if router.token_ids(tenant, body.as_bytes()).await.is_none() {
+        tokio::time::sleep(RETRY_DELAY).await;
+        router.token_ids(tenant, body.as_bytes()).await;
+    }
+}

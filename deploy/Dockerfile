@@ -19,12 +19,12 @@ RUN find . -type f ! -name Cargo.toml ! -name Cargo.lock -delete \
 FROM ${RUST_IMAGE} AS build
 WORKDIR /src
 COPY --from=manifests /src ./
-RUN cargo build --release --locked --bin prefixd
+RUN cargo build --profile dist --locked --bin prefixd
 COPY . .
 # Cargo compares times of modification; the sources may be older than the empty ones that were just compiled.
 RUN find . -name '*.rs' -not -path './target/*' -exec touch {} + \
-    && cargo build --release --locked --bin prefixd \
-    && install -D -t /out target/release/prefixd target/release/prefixd.dwp \
+    && cargo build --profile dist --locked --bin prefixd \
+    && install -D -t /out target/dist/prefixd target/dist/prefixd.dwp \
     && install -d /out/data
 
 FROM scratch AS debug-info

@@ -8,8 +8,8 @@ files=target/release-files
 
 .ci/install buildah musl-tools python3-venv
 rustup target add "$target"
-cargo build --release --locked --bin prefixd --target "$target"
-built=target/$target/release
+cargo build --profile dist --locked --bin prefixd --target "$target"
+built=target/$target/dist
 version=$("$built/prefixd" --version | cut -d' ' -f2)
 name=prefixd-$version-linux-$(uname -m)
 

@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
 # Builds a Debian package with the binary, its systemd unit, man pages and completions.
 #
-#   deploy/debian/build.sh [BINARY]      default: a release build
+#   deploy/debian/build.sh [BINARY]      default: a build with the profile `dist`
 #
 # The package is written to target/debian.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 if [ $# -eq 0 ]; then
-    cargo build --release --locked --bin prefixd
+    cargo build --profile dist --locked --bin prefixd
 fi
-binary=${1:-target/release/prefixd}
+binary=${1:-target/dist/prefixd}
 version=$("$binary" --version | cut -d' ' -f2)
 architecture=$(dpkg --print-architecture)
 # The C library that the binary was linked with, or a later one. A static binary needs none.

@@ -49,7 +49,7 @@ test *ARGS:
 ci:
     .ci/run
 
-# Run the long checks: chaos, cluster, loom, miri, fuzz, advisories, race
+# Run the long checks: chaos, cluster, loom, miri, fuzz, advisories, race, soak
 [group('check')]
 nightly *PARTS:
     .ci/nightly {{ PARTS }}
@@ -138,6 +138,16 @@ bench:
 [group('measure')]
 race *ARGS:
     benches/race/run.sh {{ ARGS }}
+
+# Measure the CPU time that the proxy takes for a request and for a streamed token
+[group('measure')]
+overhead *ROUTERS:
+    benches/overhead/run.sh overhead {{ ROUTERS }}
+
+# Send millions of requests through one node, and check its memory and its conversations
+[group('measure')]
+soak *REQUESTS:
+    benches/overhead/run.sh soak {{ REQUESTS }}
 
 # Measure what a fleet of a thousand engines and more costs
 [group('measure')]

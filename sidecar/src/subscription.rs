@@ -25,6 +25,8 @@ const REPLAY_TIMEOUT: Duration = Duration::from_secs(10);
 const DOWN_AFTER: Duration = Duration::from_secs(3);
 /// After this time without events, asks once whether one was missed.
 const QUIET: Duration = Duration::from_secs(2);
+/// After each such time without events, checks that the engine's port is still open.
+const PORT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Number that ends a replay.
 const END: u64 = u64::MAX;
 
@@ -137,6 +139,7 @@ impl Subscription {
                 message = socket.recv() => message,
                 _ = disconnected(&mut monitor) => break,
                 () = self.restarted.notified() => break,
+                () = port_closed(&self.sockets.events) => break,
                 () = tokio::time::sleep(QUIET), if !is_checked && self.can_replay => {
                     is_checked = true;
                     // If there is no answer, nothing says that events are missing.
@@ -337,6 +340,18 @@ fn options() -> SocketOptions {
 async fn disconnected(monitor: &mut Receiver<SocketEvent>) {
     while let Some(event) = monitor.next().await {
         if matches!(event, SocketEvent::Disconnected(_)) {
+            return;
+        }
+    }
+}
+
+/// Returns once a port can't be reached. A subscriber never sends, so its connection stays open if the engine's host
+/// vanishes. The kernel accepts connections however busy the engine is.
+async fn port_closed(address: &str) {
+    loop {
+        tokio::time::sleep(PORT_CHECK_INTERVAL).await;
+        // The first attempt may only have lost a packet.
+        if probe_port(address).await.is_err() && probe_port(address).await.is_err() {
             return;
         }
     }

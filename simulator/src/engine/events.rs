@@ -4,8 +4,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rmp::encode;
 use std::collections::VecDeque;
+use std::io;
 use std::sync::Arc;
-use tokio::task::AbortHandle;
+use tokio::runtime::{Builder, Runtime};
 use zeromq::{Endpoint, PubSocket, RouterSocket, Socket, SocketRecv, SocketSend, ZmqError, ZmqMessage};
 
 /// Messages that can be repeated.
@@ -22,13 +23,21 @@ struct Messages {
 pub struct EventPublisher {
     events: PubSocket,
     messages: Arc<Mutex<Messages>>,
-    replay: AbortHandle,
     ports: [u16; 2],
+    _runtime: SocketRuntime,
 }
 
-impl Drop for EventPublisher {
+/// Runs the tasks of the sockets. Dropping it closes all their connections, as the end of a process does.
+///
+/// Dropping only a socket is not enough: it goes on accepting for a moment, and a subscriber that reconnects at once
+/// gets a connection that stays open forever.
+struct SocketRuntime(Option<Runtime>);
+
+impl Drop for SocketRuntime {
     fn drop(&mut self) {
-        self.replay.abort();
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
     }
 }
 
@@ -46,11 +55,21 @@ impl EventPublisher {
     /// # Errors
     /// An address is in use or invalid.
     pub async fn bind(events_address: &str, replay_address: &str) -> Result<Self, ZmqError> {
-        let (mut events, mut replay) = (PubSocket::new(), RouterSocket::new());
-        let ports = [port(&events.bind(events_address).await?), port(&replay.bind(replay_address).await?)];
+        let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("events").enable_all().build()?;
+        let handle = runtime.handle().clone();
+        let runtime = SocketRuntime(Some(runtime));
+        let events_address = events_address.to_owned();
+        let replay_address = replay_address.to_owned();
+        let bind = async move {
+            let mut events = PubSocket::new();
+            let mut replay = RouterSocket::new();
+            let ports = [port(&events.bind(&events_address).await?), port(&replay.bind(&replay_address).await?)];
+            Ok::<_, ZmqError>((events, replay, ports))
+        };
+        let (events, replay, ports) = handle.spawn(bind).await.map_err(io::Error::other)??;
         let messages: Arc<Mutex<Messages>> = Arc::default();
-        let replay = tokio::spawn(repeat_messages(replay, Arc::clone(&messages)));
-        Ok(Self { events, messages, replay: replay.abort_handle(), ports })
+        handle.spawn(repeat_messages(replay, Arc::clone(&messages)));
+        Ok(Self { events, messages, ports, _runtime: runtime })
     }
 
     /// Ports of the events and of their repetition.

@@ -227,6 +227,23 @@ async fn nodes_choose_like_one_while_the_owner_is_paused_killed_and_restarted() 
     fleet.cluster.assert_no_panic();
 }
 
+/// A clock that jumps after the start makes the node forget the requests in flight.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restarted_node_has_the_cluster_time_when_it_is_ready() {
+    let (mut fleet, _proxy) = Fleet::start().await;
+    // Nothing is logged meanwhile, so the last timestamp gets old.
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    let follower = others(fleet.cluster.leader().await)[0];
+    let series = "prefixd_cluster_timestamp_seconds";
+    let before = metric(&fleet.cluster.nodes[follower], series).await;
+    fleet.cluster.nodes[follower].kill();
+    fleet.cluster.nodes[follower].start();
+    let url = format!("http://{}:8080/readyz", fleet.cluster.nodes[follower].host);
+    fleet.cluster.wait("the node to be ready", async || tokio::task::block_in_place(|| ureq::get(&url).call())).await;
+    let after = metric(&fleet.cluster.nodes[follower], series).await;
+    assert!(after >= before, "the cluster time was {before} s, and is {after} s after the restart");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn live_state_survives_partitions_and_needs_no_quorum() {
     let (fleet, proxy) = Fleet::start().await;

@@ -138,6 +138,17 @@ impl Node {
         self.published().now_us()
     }
 
+    /// Brings [`Node::now_us`] up to date, by having a sweep committed. After a start, the clock continues from the last
+    /// timestamp in the log, however old that is, and would jump at the next one.
+    ///
+    /// # Errors
+    /// The sweep isn't applied on this node within `timeout`.
+    pub async fn set_clock(&self, timeout: Duration) -> Result<(), SubmitError> {
+        let deadline = Instant::now() + timeout;
+        self.inner.write.propose(Command::Sweep, Some(deadline)).await?;
+        Ok(())
+    }
+
     fn published(&self) -> &Published {
         &self.inner.context.state.published
     }

@@ -32,7 +32,7 @@ use prefixd_routing::{Freshness, IndexView};
 use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -51,6 +51,10 @@ const STALL_TIMEOUTS: u32 = 6;
 
 /// Longest time for which a starting node leaves the connections to its proxy waiting. An election takes about half of it.
 const MAX_PROXY_DELAY: Duration = Duration::from_secs(4);
+
+/// Difference from the wall clock above which a starting node sets its cluster time, and its longest wait for that.
+const MAX_CLOCK_LAG: Duration = Duration::from_millis(500);
+const CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Names under which gateways ask for the health of the endpoint picker. The first one tells only whether the process runs.
 const HEALTH_SERVICES: [&str; 5] =
@@ -125,9 +129,24 @@ pub(crate) async fn share_live_state(router: Arc<Router>, node: Node, closing: C
         while !node.readiness().0 {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
+        set_clock(&node).await;
         router.live().run(Members(node.clone())).await;
     };
     closing.run_until_cancelled(share).await;
+}
+
+/// Brings the cluster time of a starting node up to date. If it jumped later, all requests in flight would look overdue,
+/// and be forgotten.
+async fn set_clock(node: &Node) {
+    let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let is_behind = wall.abs_diff(Duration::from_micros(node.now_us())) > MAX_CLOCK_LAG;
+    let has_leader = Duration::from_millis(node.stale_ms()) < CLOCK_TIMEOUT;
+    if is_behind
+        && has_leader
+        && let Err(error) = node.set_clock(CLOCK_TIMEOUT).await
+    {
+        tracing::debug!(%error, "the cluster time will be set by the next log entry");
+    }
 }
 
 /// The node port, as the transport of the live state.

@@ -1,35 +1,32 @@
 //! An engine that computes nothing, with the HTTP API and the events of vLLM. For examples and tests without a model.
+//!
+//! [`bind`] starts an engine that always works. Tests use [`bind_with`] to give it limits and faults.
 
+mod answer;
+mod behavior;
 mod cache;
 pub mod events;
+mod generation;
+mod http;
 mod text;
 
-use axum::Json;
-use axum::body::Body;
-use axum::extract::{DefaultBodyLimit, State};
-use axum::http::header::CONTENT_TYPE;
-use axum::http::{StatusCode, Uri};
-use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
+pub use behavior::{Behavior, Control, Counters, Fault};
+
 use cache::PrefixCache;
 use events::EventPublisher;
-use futures::stream;
-use prefixd_index::fingerprint;
-use serde_json::{Value, json};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::sync::atomic::AtomicU64;
+use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::net::TcpListener;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Semaphore};
+use tokio_util::sync::CancellationToken;
 
 /// Tokens of a block.
 const BLOCK: usize = 16;
-/// Tokens of an answer unless the request says otherwise.
-const ANSWER_TOKENS: u64 = 16;
-const MAX_ANSWER_TOKENS: u64 = 4_096;
-const MAX_BODY_BYTES: usize = 64 << 20;
+/// Tokens of the longest answer.
+const MAX_ANSWER_TOKENS: usize = 4_096;
 
 /// Model, size and speed of an engine.
 #[derive(Clone, Debug)]
@@ -46,234 +43,91 @@ pub struct Config {
     pub decode_rate: u32,
 }
 
+/// State of an engine from its start to its end.
 struct Engine {
-    model: String,
-    capacity: usize,
-    prefill_rate: f64,
-    decode_rate: f64,
+    config: Config,
+    behavior: Behavior,
+    control: Arc<Control>,
+    /// Seconds since the Unix epoch.
     started_at: f64,
-    event_ports: [u16; 2],
+    /// Ports of the events and of their repetition, if the engine publishes events.
+    event_ports: Option<[u16; 2]>,
+    /// Each running request holds a permit.
+    slots: Arc<Semaphore>,
     /// Held during a prefill. Requests wait for it in order.
     prefill_turn: Mutex<()>,
-    cache: Mutex<(PrefixCache, EventPublisher)>,
-    waiting: Arc<AtomicU64>,
-    running: Arc<AtomicU64>,
-    prompt_tokens: AtomicU64,
-    cached_tokens: AtomicU64,
+    /// Held while a prefill computes, if that blocks the pages.
+    page_lock: Mutex<()>,
+    blocks: Mutex<Blocks>,
+    /// Cancelled when a request crashes the engine.
+    crash: CancellationToken,
+    metrics: Metrics,
+    /// Number of the next answer.
     answers: AtomicU64,
 }
 
-/// A request that counts as waiting or running until it ends or its client goes away.
-struct Counted(Arc<AtomicU64>);
-
-impl Counted {
-    fn new(count: &Arc<AtomicU64>) -> Self {
-        count.fetch_add(1, Relaxed);
-        Self(Arc::clone(count))
-    }
+/// The KV cache, and the publisher of its changes.
+struct Blocks {
+    cache: PrefixCache,
+    publisher: Option<EventPublisher>,
 }
 
-impl Drop for Counted {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Relaxed);
-    }
+/// Values of the page `/metrics`.
+#[derive(Default)]
+struct Metrics {
+    waiting: AtomicU64,
+    running: AtomicU64,
+    prompt_tokens: AtomicU64,
+    cached_tokens: AtomicU64,
+    generation_tokens: AtomicU64,
 }
 
-/// Binds the ports of an engine, and returns the future that serves them.
+/// Binds the ports of an engine without limits and faults, and returns the future that serves them.
 ///
 /// # Errors
 /// A port can't be bound.
 pub async fn bind(config: &Config) -> io::Result<impl Future<Output = io::Result<()>> + Send + use<>> {
+    bind_with(config, Behavior::default(), Arc::default()).await
+}
+
+/// Binds the ports of an engine, and returns the future that serves them.
+///
+/// The future fails when a request crashes the engine. Connections are tasks of their own, so the caller must then drop
+/// the runtime to close them.
+///
+/// # Errors
+/// A port can't be bound.
+pub async fn bind_with(
+    config: &Config,
+    behavior: Behavior,
+    control: Arc<Control>,
+) -> io::Result<impl Future<Output = io::Result<()>> + Send + use<>> {
     let listener = TcpListener::bind(config.addr).await?;
-    let any = format!("tcp://{}", SocketAddr::new(config.addr.ip(), 0));
-    let publisher = EventPublisher::bind(&any, &any).await.map_err(io::Error::other)?;
+    let mut publisher = None;
+    if behavior.has_events {
+        let any = format!("tcp://{}", SocketAddr::new(config.addr.ip(), 0));
+        publisher = Some(EventPublisher::bind(&any, &any).await.map_err(io::Error::other)?);
+    }
+    let crash = CancellationToken::new();
     let engine = Engine {
-        model: config.model.clone(),
-        capacity: config.cache_tokens,
-        prefill_rate: config.prefill_rate.into(),
-        decode_rate: config.decode_rate.into(),
+        config: config.clone(),
+        control,
         started_at: SystemTime::now().duration_since(UNIX_EPOCH).map_or(0.0, |time| time.as_secs_f64()),
-        event_ports: publisher.ports(),
+        event_ports: publisher.as_ref().map(EventPublisher::ports),
+        slots: Arc::new(Semaphore::new(behavior.slots.unwrap_or(Semaphore::MAX_PERMITS))),
         prefill_turn: Mutex::default(),
-        cache: Mutex::new((PrefixCache::new(config.cache_tokens / BLOCK), publisher)),
-        waiting: Arc::default(),
-        running: Arc::default(),
-        prompt_tokens: AtomicU64::default(),
-        cached_tokens: AtomicU64::default(),
+        page_lock: Mutex::default(),
+        blocks: Mutex::new(Blocks { cache: PrefixCache::new(config.cache_tokens / BLOCK), publisher }),
+        crash: crash.clone(),
+        metrics: Metrics::default(),
         answers: AtomicU64::default(),
+        behavior,
     };
-    let routes = axum::Router::new()
-        .route("/readyz", get(async || "ready\n"))
-        .route("/health", get(async || ""))
-        .route("/version", get(async || Json(json!({"version": env!("CARGO_PKG_VERSION")}))))
-        .route("/v1/models", get(models))
-        .route("/kv_event_sources", get(event_sources))
-        .route("/metrics", get(metrics))
-        .route("/tokenize", post(tokenize))
-        .route("/v1/completions", post(complete))
-        .route("/v1/chat/completions", post(complete))
-        .route("/v1/responses", post(complete))
-        .route("/v1/messages", post(complete))
-        .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
-        .with_state(Arc::new(engine));
-    Ok(axum::serve(listener, routes).into_future())
-}
-
-async fn models(State(engine): State<Arc<Engine>>) -> Json<Value> {
-    Json(json!({"object": "list", "data": [{"id": engine.model, "object": "model", "owned_by": "simulated"}]}))
-}
-
-async fn event_sources(State(engine): State<Arc<Engine>>) -> Json<Value> {
-    let [events, replay] = engine.event_ports.map(|port| format!("tcp://*:{port}"));
-    let source =
-        json!({"enable_kv_cache_events": true, "publisher": "zmq", "endpoint": events, "replay_endpoint": replay});
-    Json(json!({"0": source}))
-}
-
-async fn metrics(State(engine): State<Arc<Engine>>) -> String {
-    let used = engine.running.load(Relaxed) as f64 * 1_000.0 / engine.capacity.max(1) as f64;
-    format!(
-        "process_start_time_seconds {}\nvllm:num_requests_running {}\nvllm:num_requests_waiting {}\n\
-         vllm:kv_cache_usage_perc {}\nvllm:prompt_tokens_total {prompts}\nvllm:prefix_cache_queries_total {prompts}\n\
-         vllm:prefix_cache_hits_total {}\n\
-         vllm:cache_config_info{{block_size=\"{BLOCK}\",kv_cache_size_tokens=\"{}\"}} 1\n",
-        engine.started_at,
-        engine.running.load(Relaxed),
-        engine.waiting.load(Relaxed),
-        used.min(1.0),
-        engine.cached_tokens.load(Relaxed),
-        engine.capacity,
-        prompts = engine.prompt_tokens.load(Relaxed),
-    )
-}
-
-async fn tokenize(Json(request): Json<Value>) -> Json<Value> {
-    let tokens = text::prompt(&request);
-    Json(json!({"count": tokens.len(), "tokens": tokens}))
-}
-
-/// Answers a request of any API. Only chats and completions can be streamed.
-async fn complete(State(engine): State<Arc<Engine>>, uri: Uri, Json(request): Json<Value>) -> Response {
-    if let Some(model) = request["model"].as_str().filter(|model| *model != engine.model) {
-        let message = format!("The model `{model}` does not exist.");
-        let error = json!({"error": {"message": message, "type": "NotFoundError", "param": "model", "code": 404}});
-        return (StatusCode::NOT_FOUND, Json(error)).into_response();
-    }
-    let prompt = text::prompt(&request);
-    let (cached, running) = engine.prefill(&prompt).await;
-    let limit =
-        ["max_tokens", "max_completion_tokens", "max_output_tokens"].iter().find_map(|name| request[name].as_u64());
-    let count = limit.unwrap_or(ANSWER_TOKENS).min(MAX_ANSWER_TOKENS);
-    let number = engine.answers.fetch_add(1, Relaxed);
-    let words: Vec<String> = (0..count).map(|word| format!("w{}", number * MAX_ANSWER_TOKENS + word)).collect();
-    let usage = json!({
-        "prompt_tokens": prompt.len(), "completion_tokens": count, "total_tokens": prompt.len() as u64 + count,
-        "prompt_tokens_details": {"cached_tokens": cached},
-    });
-    let is_chat = request["messages"].is_array();
-    let pause = Duration::from_secs_f64(1.0 / engine.decode_rate);
-    let model = engine.model.clone();
-    if request["stream"] != true || !uri.path().ends_with("/completions") {
-        tokio::time::sleep(pause * u32::try_from(count).unwrap_or(u32::MAX)).await;
-        let text = words.join(" ");
-        let (id, length) = (number.to_string(), prompt.len());
-        engine.store_answer(prompt, &text).await;
-        drop(running);
-        let answer = match uri.path() {
-            "/v1/messages" => json!({
-                "id": id, "type": "message", "role": "assistant", "model": model, "stop_reason": "max_tokens",
-                "content": [{"type": "text", "text": text}],
-                "usage": {"input_tokens": length - cached, "cache_read_input_tokens": cached, "output_tokens": count},
-            }),
-            "/v1/responses" => json!({
-                "id": format!("resp_{id}"), "object": "response", "model": model, "status": "completed",
-                "output": [{"type": "message", "role": "assistant", "content": [{"type": "output_text", "text": text}]}],
-                "usage": {"input_tokens": length, "input_tokens_details": {"cached_tokens": cached}, "output_tokens": count},
-            }),
-            _ if is_chat => json!({
-                "id": id, "object": "chat.completion", "model": model, "usage": usage,
-                "choices": [{"index": 0, "message": {"role": "assistant", "content": text}, "finish_reason": "length"}],
-            }),
-            _ => json!({
-                "id": id, "object": "text_completion", "model": model, "usage": usage,
-                "choices": [{"index": 0, "text": text, "finish_reason": "length"}],
-            }),
-        };
-        return Json(answer).into_response();
-    }
-    let object = if is_chat { "chat.completion.chunk" } else { "text_completion" };
-    let chunk = move |choices: Value, usage: Value| {
-        let chunk =
-            json!({"id": number.to_string(), "object": object, "model": model, "choices": choices, "usage": usage});
-        format!("data: {chunk}\n\n")
-    };
-    let text = words.join(" ");
-    let mut pieces: Vec<String> = words
-        .iter()
-        .map(|word| match is_chat {
-            true => json!([{"index": 0, "delta": {"content": format!("{word} ")}, "finish_reason": null}]),
-            false => json!([{"index": 0, "text": format!("{word} "), "finish_reason": null}]),
-        })
-        .map(|choices| chunk(choices, Value::Null))
-        .collect();
-    pieces.push(chunk(json!([]), usage) + "data: [DONE]\n\n");
-    let last = pieces.len() - 1;
-    let body = stream::unfold(
-        (pieces.into_iter().enumerate(), Some((engine, prompt, text, running))),
-        move |(mut pieces, mut end)| async move {
-            let (at, piece) = pieces.next()?;
-            if at > 0 {
-                tokio::time::sleep(pause).await;
-            }
-            if at == last
-                && let Some((engine, prompt, text, _running)) = end.take()
-            {
-                engine.store_answer(prompt, &text).await;
-            }
-            Some((Ok::<_, io::Error>(piece), (pieces, end)))
-        },
-    );
-    ([(CONTENT_TYPE, "text/event-stream")], Body::from_stream(body)).into_response()
-}
-
-impl Engine {
-    /// Computes a prompt after all earlier ones. Returns the number of tokens that were cached, and the running request.
-    async fn prefill(&self, tokens: &[u32]) -> (usize, Counted) {
-        let waiting = Counted::new(&self.waiting);
-        let _turn = self.prefill_turn.lock().await;
-        drop(waiting);
-        let running = Counted::new(&self.running);
-        let chain: Vec<u64> = fingerprint::chain(tokens, BLOCK).collect();
-        // An engine always computes the last token.
-        let found = self.cache.lock().await.0.cached_prefix(&chain);
-        let cached = found.min(tokens.len().saturating_sub(1) / BLOCK) * BLOCK;
-        let duration = Duration::from_secs_f64((tokens.len() - cached) as f64 / self.prefill_rate);
-        tokio::time::sleep(duration).await;
-        store(&mut *self.cache.lock().await, tokens, &chain).await;
-        self.prompt_tokens.fetch_add(tokens.len() as u64, Relaxed);
-        self.cached_tokens.fetch_add(cached as u64, Relaxed);
-        (cached, running)
-    }
-
-    /// Adds an answer to the cache.
-    async fn store_answer(&self, mut tokens: Vec<u32>, answer: &str) {
-        tokens.extend(text::words(answer));
-        let chain: Vec<u64> = fingerprint::chain(&tokens, BLOCK).collect();
-        store(&mut *self.cache.lock().await, &tokens, &chain).await;
-    }
-}
-
-/// Stores the blocks of a prompt, and sends the events.
-async fn store((cache, publisher): &mut (PrefixCache, EventPublisher), tokens: &[u32], chain: &[u64]) {
-    let served = cache.serve(chain);
-    if !served.evicted.is_empty() {
-        publisher.remove(&served.evicted).await;
-    }
-    let new = served.hit_blocks..served.cached_blocks;
-    if let (false, Some(names), Some(tokens)) =
-        (new.is_empty(), chain.get(new.clone()), tokens.get(new.start * BLOCK..new.end * BLOCK))
-    {
-        let parent = new.start.checked_sub(1).and_then(|parent| chain.get(parent)).copied();
-        publisher.store(parent, names, tokens).await;
-    }
+    let server = axum::serve(listener, http::routes(engine)).into_future();
+    Ok(async move {
+        tokio::select! {
+            result = server => result,
+            () = crash.cancelled() => Err(io::Error::other("a request has crashed the engine")),
+        }
+    })
 }

@@ -1,0 +1,100 @@
+//! Limits and faults that tests give an engine, and what the engine counts for them.
+
+use axum::http::StatusCode;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::watch;
+
+/// Properties that an engine has from its start. The default engine publishes events and has no limits.
+#[derive(Clone, Debug)]
+pub struct Behavior {
+    /// Whether the engine publishes KV cache events.
+    pub has_events: bool,
+    /// Whether `/health` and `/metrics` wait for the current prefill, as in a server that computes on its only thread.
+    pub has_blocking_prefill: bool,
+    /// Number of requests that can run at once. The others wait.
+    pub slots: Option<usize>,
+    /// Limit on the tokens of a prompt and its answer. It is listed as `max_model_len`, and longer requests get 400.
+    pub context_tokens: Option<usize>,
+    /// Name of a LoRA adapter that the engine serves beside its model.
+    pub adapter: Option<String>,
+    /// A word that crashes the engine when it computes a prompt with it.
+    pub fatal_word: Option<String>,
+}
+
+impl Default for Behavior {
+    fn default() -> Self {
+        Self {
+            has_events: true,
+            has_blocking_prefill: false,
+            slots: None,
+            context_tokens: None,
+            adapter: None,
+            fatal_word: None,
+        }
+    }
+}
+
+/// A fault of a running engine.
+///
+/// `/health`, `/metrics` and `/tokenize` keep answering, unless a blocking prefill stalls.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    /// The engine accepts requests, but computes nothing.
+    Stall,
+    /// Generations are refused with this status. As with a wrong API key, 401 also applies to `/v1/models`.
+    Status(StatusCode),
+    /// Streams get the status 200 and an error as their first event. Other generations get 503.
+    ErrorEvent,
+    /// The adapter is no longer listed, and its requests get 404.
+    AdapterUnloaded,
+}
+
+/// What became of an engine's requests. Requests for a single token are left out, because routers probe with them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Counters {
+    /// Requests that were answered to the end.
+    pub answered: usize,
+    /// Requests that got an error instead of an answer.
+    pub refused: usize,
+    /// Requests whose client went away before the end of the answer.
+    pub cancelled: usize,
+    /// Prompt and answer tokens that were computed for cancelled requests.
+    pub cancelled_tokens: usize,
+    /// Requests that crashed the engine.
+    pub crashes: usize,
+}
+
+/// Sets the fault of an engine and reads its counters. It can be passed on to the engine's next start.
+#[derive(Debug, Default)]
+pub struct Control {
+    fault: watch::Sender<Option<Fault>>,
+    counters: Mutex<Counters>,
+}
+
+impl Control {
+    /// Replaces the current fault. With `None` the engine works again.
+    pub fn set_fault(&self, fault: Option<Fault>) {
+        self.fault.send_replace(fault);
+    }
+
+    /// Returns the current fault.
+    pub fn fault(&self) -> Option<Fault> {
+        *self.fault.borrow()
+    }
+
+    /// Returns the current counters.
+    pub fn counters(&self) -> Counters {
+        *self.counters.lock()
+    }
+
+    /// Locks the counters for a change.
+    pub(super) fn count(&self) -> MutexGuard<'_, Counters> {
+        self.counters.lock()
+    }
+
+    /// Waits until the engine isn't stalled.
+    pub(super) async fn wait_for_end_of_stall(&self) {
+        // This fails only without a sender, and `self` is the sender.
+        _ = self.fault.subscribe().wait_for(|fault| *fault != Some(Fault::Stall)).await;
+    }
+}

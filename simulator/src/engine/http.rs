@@ -1,0 +1,202 @@
+//! The HTTP API of the engine.
+
+use super::answer::{Answer, Api};
+use super::behavior::Fault;
+use super::generation::Generation;
+use super::{BLOCK, Engine, MAX_ANSWER_TOKENS, text};
+use axum::Json;
+use axum::body::Body;
+use axum::extract::{DefaultBodyLimit, State};
+use axum::http::StatusCode;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use futures::channel::mpsc;
+use futures::{StreamExt, future, stream};
+use serde_json::{Value, json};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// Tokens of an answer unless the request says otherwise.
+const ANSWER_TOKENS: usize = 16;
+const MAX_BODY_BYTES: usize = 64 << 20;
+const EVENT_STREAM: &str = "text/event-stream";
+
+/// Returns the routes of an engine.
+pub(super) fn routes(engine: Engine) -> axum::Router {
+    let generation = |api: Api| {
+        post(move |State(engine): State<Arc<Engine>>, Json(request): Json<Value>| generate(engine, api, request))
+    };
+    axum::Router::new()
+        .route("/readyz", get(async || "ready\n"))
+        .route("/health", get(health))
+        .route("/version", get(async || Json(json!({"version": env!("CARGO_PKG_VERSION")}))))
+        .route("/v1/models", get(models))
+        .route("/kv_event_sources", get(event_sources))
+        .route("/metrics", get(metrics))
+        .route("/tokenize", post(tokenize))
+        .route("/v1/completions", generation(Api::Completions))
+        .route("/v1/chat/completions", generation(Api::Chat))
+        .route("/v1/responses", generation(Api::Responses))
+        .route("/v1/messages", generation(Api::Messages))
+        .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
+        .with_state(Arc::new(engine))
+}
+
+/// Returns the name of the adapter that the engine serves now.
+fn loaded_adapter(engine: &Engine) -> Option<&str> {
+    if engine.control.fault() == Some(Fault::AdapterUnloaded) {
+        return None;
+    }
+    engine.behavior.adapter.as_deref()
+}
+
+async fn health(State(engine): State<Arc<Engine>>) {
+    drop(engine.page_lock.lock().await);
+}
+
+async fn models(State(engine): State<Arc<Engine>>) -> Response {
+    if engine.control.fault() == Some(Fault::Status(StatusCode::UNAUTHORIZED)) {
+        return (StatusCode::UNAUTHORIZED, Json(json!({"error": "Unauthorized"}))).into_response();
+    }
+    let model = &engine.config.model;
+    let context = engine.behavior.context_tokens;
+    let mut models = vec![json!({"id": model, "object": "model", "owned_by": "simulated", "max_model_len": context})];
+    if let Some(adapter) = loaded_adapter(&engine) {
+        models.push(json!({
+            "id": adapter, "object": "model", "owned_by": "simulated", "parent": model, "max_model_len": null,
+        }));
+    }
+    Json(json!({"object": "list", "data": models})).into_response()
+}
+
+async fn event_sources(State(engine): State<Arc<Engine>>) -> Json<Value> {
+    let Some(ports) = engine.event_ports else { return Json(json!({})) };
+    let [events, replay] = ports.map(|port| format!("tcp://*:{port}"));
+    let source =
+        json!({"enable_kv_cache_events": true, "publisher": "zmq", "endpoint": events, "replay_endpoint": replay});
+    Json(json!({"0": source}))
+}
+
+async fn metrics(State(engine): State<Arc<Engine>>) -> String {
+    drop(engine.page_lock.lock().await);
+    let started_at = engine.started_at;
+    let capacity = engine.config.cache_tokens;
+    let running = engine.metrics.running.load(Relaxed);
+    let waiting = engine.metrics.waiting.load(Relaxed);
+    let prompt_tokens = engine.metrics.prompt_tokens.load(Relaxed);
+    let cached_tokens = engine.metrics.cached_tokens.load(Relaxed);
+    let generation_tokens = engine.metrics.generation_tokens.load(Relaxed);
+    let usage = (running as f64 * 1_000.0 / capacity.max(1) as f64).min(1.0);
+    format!(
+        "process_start_time_seconds {started_at}\n\
+         vllm:num_requests_running {running}\n\
+         vllm:num_requests_waiting {waiting}\n\
+         vllm:kv_cache_usage_perc {usage}\n\
+         vllm:prompt_tokens_total {prompt_tokens}\n\
+         vllm:generation_tokens_total {generation_tokens}\n\
+         vllm:prefix_cache_queries_total {prompt_tokens}\n\
+         vllm:prefix_cache_hits_total {cached_tokens}\n\
+         vllm:cache_config_info{{block_size=\"{BLOCK}\",kv_cache_size_tokens=\"{capacity}\"}} 1\n"
+    )
+}
+
+async fn tokenize(Json(request): Json<Value>) -> Json<Value> {
+    let tokens = text::prompt(&request);
+    Json(json!({"count": tokens.len(), "tokens": tokens}))
+}
+
+/// Answers a request of any API.
+async fn generate(engine: Arc<Engine>, api: Api, request: Value) -> Response {
+    let model = request["model"].as_str().unwrap_or(&engine.config.model).to_owned();
+    let is_stream = request["stream"] == true;
+    let prompt = text::prompt(&request);
+    let prompt_tokens = prompt.len();
+    let answer_tokens = answer_tokens(&request);
+
+    if let Some(Refusal { status, message }) = refusal(&engine, &model, prompt_tokens, answer_tokens) {
+        if answer_tokens > 1 {
+            engine.control.count().refused += 1;
+        }
+        if is_stream && engine.control.fault() == Some(Fault::ErrorEvent) {
+            return ([(CONTENT_TYPE, EVENT_STREAM)], api.error_stream(status, &message)).into_response();
+        }
+        return (status, Json(api.error(status, &message))).into_response();
+    }
+
+    let mut generation = Generation::new(engine, prompt, answer_tokens);
+    let mut answer = Answer::new(api, generation.number, model, prompt_tokens, answer_tokens);
+    if is_stream {
+        return ([(CONTENT_TYPE, EVENT_STREAM)], stream_body(generation, answer)).into_response();
+    }
+    answer.cached_tokens = generation.prefill().await;
+    while generation.next_word().await.is_some() {}
+    Json(answer.body(&generation.finish().await)).into_response()
+}
+
+/// Returns the length of the answer that a request asks for.
+fn answer_tokens(request: &Value) -> usize {
+    for name in ["max_tokens", "max_completion_tokens", "max_output_tokens"] {
+        if let Some(limit) = request[name].as_u64() {
+            return limit.min(MAX_ANSWER_TOKENS as u64) as usize;
+        }
+    }
+    ANSWER_TOKENS
+}
+
+/// The reason why a request gets no answer.
+struct Refusal {
+    status: StatusCode,
+    message: String,
+}
+
+/// Returns the reason to refuse a request, if there is one.
+fn refusal(engine: &Engine, model: &str, prompt_tokens: usize, answer_tokens: usize) -> Option<Refusal> {
+    match engine.control.fault() {
+        Some(Fault::Status(status)) => return Some(Refusal { status, message: "The request was refused.".to_owned() }),
+        Some(Fault::ErrorEvent) => {
+            let message = "The request queue is full.".to_owned();
+            return Some(Refusal { status: StatusCode::SERVICE_UNAVAILABLE, message });
+        }
+        Some(Fault::Stall | Fault::AdapterUnloaded) | None => {}
+    }
+    if model != engine.config.model && Some(model) != loaded_adapter(engine) {
+        let message = format!("The model `{model}` does not exist.");
+        return Some(Refusal { status: StatusCode::NOT_FOUND, message });
+    }
+    if let Some(context) = engine.behavior.context_tokens
+        && prompt_tokens + answer_tokens > context
+    {
+        let message = format!(
+            "This model's maximum context length is {context} tokens. However, you requested {answer_tokens} output \
+             tokens and your prompt contains {prompt_tokens} input tokens."
+        );
+        return Some(Refusal { status: StatusCode::BAD_REQUEST, message });
+    }
+    None
+}
+
+/// Returns a body that runs a generation while it is read. Dropping the body cancels the generation.
+fn stream_body(mut generation: Generation, mut answer: Answer) -> Body {
+    // The channel holds the events of at most `MAX_ANSWER_TOKENS` words.
+    let (sender, events) = mpsc::unbounded::<String>();
+    let work = async move {
+        let send = |events: String| {
+            if !events.is_empty() {
+                // The receiver is part of the same body, so it lives as long as this future.
+                _ = sender.unbounded_send(events);
+            }
+        };
+        send(answer.early_events());
+        answer.cached_tokens = generation.prefill().await;
+        send(answer.opening_events());
+        while let Some(word) = generation.next_word().await {
+            send(answer.word_event(&word));
+        }
+        let text = generation.finish().await;
+        send(answer.closing_events(&text));
+    };
+    let work = stream::once(work).filter_map(|()| future::ready(None));
+    Body::from_stream(stream::select(events, work).map(Ok::<_, Infallible>))
+}

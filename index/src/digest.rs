@@ -137,7 +137,7 @@ pub(crate) fn engine(engine: &RegisteredEngine, state: &EngineState) -> u128 {
     for value in [info.role.cast_unsigned(), info.rank, info.bootstrap_port, info.block_tokens] {
         bytes.extend_from_slice(&value.to_le_bytes());
     }
-    bytes.extend_from_slice(&[u8::from(*is_new_cache), status]);
+    bytes.extend_from_slice(&[u8::from(*is_new_cache), status, u8::from(info.is_from_node)]);
     xxh3_128(&bytes)
 }
 

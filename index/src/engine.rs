@@ -50,6 +50,8 @@ pub struct EngineInfo {
     pub scheme: String,
     /// Adapters that the engine serves.
     pub adapters: Vec<String>,
+    /// True if a node has registered the engine, and false if a sidecar has.
+    pub is_from_node: bool,
 }
 
 impl Registration {

@@ -27,6 +27,8 @@ pub struct RankMetrics {
     pub hit_tokens: f64,
     /// Prompt tokens that were found in the second tier.
     pub second_tier_hit_tokens: f64,
+    /// Tokens that the engine has generated, if it counts them.
+    pub generated_tokens: Option<f64>,
     prompt_tokens: f64,
     query_tokens: f64,
     second_tier_query_tokens: f64,
@@ -85,6 +87,7 @@ impl RankMetrics {
                 self.kv_usage = Some(value);
             }
             "cache_hit_rate" => self.hit_rate = Some(value),
+            "generation_tokens_total" => *self.generated_tokens.get_or_insert(0.0) += value,
             "prompt_tokens_total" => self.prompt_tokens += value,
             "prefix_cache_queries_total" | "gpu_prefix_cache_queries_total" => self.query_tokens = value,
             "prefix_cache_hits_total" | "gpu_prefix_cache_hits_total" => self.hit_tokens = value,

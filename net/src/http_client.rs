@@ -4,9 +4,11 @@
 use crate::BaseUrl;
 use crate::tls_config::client_config;
 use bytes::Bytes;
-use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, VIA};
+use parking_lot::Mutex;
+use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
 use reqwest::{Client, Method, redirect};
 use rustls::{ClientConfig, RootCertStore};
+use std::collections::HashMap;
 use std::error::Error;
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -19,6 +21,8 @@ const MAX_RESPONSE_BYTES: usize = 64 << 20;
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for which an unused connection is kept. vLLM and SGLang close theirs after 5 s.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Most TLS servers with a client of their own. Beyond that, all of these clients are created again.
+pub(crate) const MAX_TLS_SERVERS: usize = 4_096;
 
 /// HTTP/1.1 client that keeps connections alive. Clones share them. By default it trusts the CAs of the system, or
 /// those in the file that the variable `SSL_CERT_FILE` names.
@@ -28,6 +32,8 @@ pub struct HttpClient {
     /// Clients for `http` and for `https`, created at their first use, because the CAs of the system take milliseconds
     /// to load.
     clients: Arc<[OnceLock<Result<Client, String>>; 2]>,
+    /// Clients for `https` URLs with an address. A client resolves a name in one way, so each address needs its own.
+    by_address: Arc<Mutex<HashMap<BaseUrl, Client>>>,
 }
 
 /// Request that is not sent yet.
@@ -39,7 +45,7 @@ pub struct HttpRequest<'a> {
     path: &'a str,
     json: Option<Bytes>,
     authorization: Option<&'a str>,
-    via: Option<&'a str>,
+    headers: Vec<(&'static str, &'a str)>,
     max_bytes: usize,
 }
 
@@ -72,7 +78,7 @@ pub enum HttpError {
 impl HttpClient {
     /// Creates a client with its own CA and certificate for `https`. `None` gives the default.
     pub fn with_tls(tls: Option<Arc<ClientConfig>>) -> Self {
-        Self { tls, clients: Arc::default() }
+        Self { tls, ..Self::default() }
     }
 
     /// Prepares a GET request. `path` is empty or begins with a slash.
@@ -83,7 +89,7 @@ impl HttpClient {
             path,
             json: None,
             authorization: None,
-            via: None,
+            headers: Vec::new(),
             max_bytes: MAX_RESPONSE_BYTES,
         }
     }
@@ -93,19 +99,36 @@ impl HttpClient {
         HttpRequest { json: Some(json.into()), ..self.get(server, path) }
     }
 
-    fn client(&self, is_https: bool) -> Result<&Client, HttpError> {
-        let client = self.clients[usize::from(is_https)].get_or_init(|| self.build(is_https));
-        client.as_ref().map_err(|error| HttpError::Connect(error.clone()))
+    fn client(&self, server: &BaseUrl) -> Result<Client, String> {
+        let is_https = server.is_https();
+        if !is_https || server.address().is_none() {
+            return self.clients[usize::from(is_https)].get_or_init(|| self.build(server)).clone();
+        }
+        let mut clients = self.by_address.lock();
+        if let Some(client) = clients.get(server) {
+            return Ok(client.clone());
+        }
+        if clients.len() >= MAX_TLS_SERVERS {
+            clients.clear();
+        }
+        let client = self.build(server)?;
+        clients.insert(server.clone(), client.clone());
+        Ok(client)
     }
 
-    fn build(&self, is_https: bool) -> Result<Client, String> {
+    fn build(&self, server: &BaseUrl) -> Result<Client, String> {
+        let is_https = server.is_https();
         let mut tls = Arc::unwrap_or_clone(match &self.tls {
             Some(tls) => Arc::clone(tls),
             None => default_tls(is_https)?,
         });
         // The configuration may be one for gRPC.
         tls.alpn_protocols.clear();
-        let builder = Client::builder().tls_backend_preconfigured(tls).no_proxy().redirect(redirect::Policy::none());
+        let mut builder =
+            Client::builder().tls_backend_preconfigured(tls).no_proxy().redirect(redirect::Policy::none());
+        if is_https && let Some(address) = server.address() {
+            builder = builder.resolve(server.host(), address);
+        }
         builder
             .connect_timeout(CONNECT_TIMEOUT)
             .pool_idle_timeout(IDLE_TIMEOUT)
@@ -131,7 +154,13 @@ impl<'a> HttpRequest<'a> {
 
     /// Sets the value of the Via header, for a request that is made on behalf of another.
     pub fn via(self, via: &'a str) -> Self {
-        Self { via: Some(via), ..self }
+        self.header("via", via)
+    }
+
+    /// Adds a header.
+    pub fn header(mut self, name: &'static str, value: &'a str) -> Self {
+        self.headers.push((name, value));
+        self
     }
 
     /// Sets the size limit of the response's body.
@@ -157,12 +186,18 @@ impl<'a> HttpRequest<'a> {
 
     async fn start(self) -> Result<reqwest::Response, HttpError> {
         let method = if self.json.is_some() { Method::POST } else { Method::GET };
-        let mut request = self.client.client(self.server.is_https())?.request(method, self.server.page(self.path));
+        let client = self.client.client(self.server).map_err(HttpError::Connect)?;
+        let mut page = self.server.page(self.path);
+        if let Some(address) = self.server.address().filter(|_| !self.server.is_https()) {
+            // This fails only for URLs without a host.
+            _ = page.set_ip_host(address.ip());
+        }
+        let mut request = client.request(method, page).header(HOST, self.server.authority());
         if let Some(json) = self.json {
             request = request.header(CONTENT_TYPE, "application/json").body(json);
         }
-        if let Some(via) = self.via {
-            request = request.header(VIA, via);
+        for (name, value) in self.headers {
+            request = request.header(name, value);
         }
         if let Some(authorization) = self.authorization {
             let value = HeaderValue::from_str(authorization);

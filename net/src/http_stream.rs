@@ -2,15 +2,20 @@
 //! of its own except for connecting: callers set them. Dropping a request or its response closes the connection.
 
 use crate::BaseUrl;
-use crate::http_client::{CONNECT_TIMEOUT, HttpError, IDLE_TIMEOUT, default_tls};
+use crate::http_client::{CONNECT_TIMEOUT, HttpError, IDLE_TIMEOUT, MAX_TLS_SERVERS, default_tls};
 use crate::http_server::MAX_BUFFER_BYTES;
 use axum::body::Body;
+use hyper::header::{HOST, HeaderValue};
 use hyper::{Request, Response};
-use hyper_rustls::HttpsConnector;
+use hyper_rustls::{FixedServerNameResolver, HttpsConnector};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
-use std::sync::OnceLock;
+use parking_lot::Mutex;
+use rustls::pki_types::ServerName;
+use std::borrow::Cow;
+use std::collections::HashMap;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// Interval of TCP keepalive probes.
@@ -25,26 +30,54 @@ type Pool = Client<HttpsConnector<HttpConnector>, Body>;
 pub struct StreamingClient {
     /// Connections for `http` and for `https`.
     pools: [OnceLock<Result<Pool, String>>; 2],
+    /// Connections for `https` URLs with an address, by their TLS server name.
+    by_name: Mutex<HashMap<String, Pool>>,
 }
 
 impl StreamingClient {
     /// Sends a request to a server, and waits for the headers of the response. Of the request's URI only the path and
-    /// the query count.
+    /// the query count, and they are appended to the server's path. The header `Host` is set to the server's name.
     ///
     /// # Errors
     /// The server can't be reached, or closes the connection without a response. The request's body fails.
     pub async fn send(&self, server: &BaseUrl, mut request: Request<Body>) -> Result<Response<Body>, HttpError> {
-        let pool = self.pools[usize::from(server.is_https())].get_or_init(|| pool(server.is_https()));
-        let pool = pool.as_ref().map_err(|error| HttpError::Connect(error.clone()))?;
+        let pool = self.pool(server).map_err(HttpError::Connect)?;
         let path = request.uri().path_and_query().map(|path| path.as_str()).filter(|path| path.starts_with('/'));
-        let uri = format!("{server}{}", path.unwrap_or("/")).parse();
-        *request.uri_mut() = uri.map_err(|error| HttpError::new(&error, false))?;
+        let path = path.unwrap_or("/");
+        let scheme = if server.is_https() { "https" } else { "http" };
+        let uri = match server.address() {
+            Some(address) => format!("{scheme}://{address}{}{path}", server.path()),
+            None => format!("{server}{path}"),
+        };
+        *request.uri_mut() = uri.parse().map_err(|error| HttpError::new(&error, false))?;
+        let host = HeaderValue::from_str(server.authority()).map_err(|error| HttpError::new(&error, false))?;
+        request.headers_mut().insert(HOST, host);
         let response = pool.request(request).await.map_err(|error| HttpError::new(&error, error.is_connect()))?;
         Ok(response.map(Body::new))
     }
+
+    fn pool(&self, server: &BaseUrl) -> Result<Cow<'_, Pool>, String> {
+        let is_https = server.is_https();
+        if !is_https || server.address().is_none() {
+            let pool = self.pools[usize::from(is_https)].get_or_init(|| new_pool(is_https, None));
+            return pool.as_ref().map(Cow::Borrowed).map_err(String::clone);
+        }
+        let mut pools = self.by_name.lock();
+        if let Some(pool) = pools.get(server.host()) {
+            return Ok(Cow::Owned(pool.clone()));
+        }
+        if pools.len() >= MAX_TLS_SERVERS {
+            pools.clear();
+        }
+        let name = ServerName::try_from(server.host().to_owned()).map_err(|error| error.to_string())?;
+        let pool = new_pool(true, Some(name))?;
+        pools.insert(server.host().to_owned(), pool.clone());
+        Ok(Cow::Owned(pool))
+    }
 }
 
-fn pool(is_https: bool) -> Result<Pool, String> {
+/// Creates a pool of connections. Without `server_name`, TLS expects the host of each URI.
+fn new_pool(is_https: bool, server_name: Option<ServerName<'static>>) -> Result<Pool, String> {
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);
     tcp.set_nodelay(true);
@@ -52,9 +85,14 @@ fn pool(is_https: bool) -> Result<Pool, String> {
     tcp.set_keepalive(Some(KEEPALIVE_INTERVAL));
     tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
     tcp.set_tcp_user_timeout(Some(USER_TIMEOUT));
+    let tls = default_tls(is_https)?;
+    let connector = match server_name {
+        Some(name) => HttpsConnector::new(tcp, tls, true, Arc::new(FixedServerNameResolver::new(name))),
+        None => HttpsConnector::from((tcp, tls)),
+    };
     Ok(Client::builder(TokioExecutor::new())
         .pool_timer(TokioTimer::new())
         .pool_idle_timeout(IDLE_TIMEOUT)
         .http1_max_buf_size(MAX_BUFFER_BYTES)
-        .build(HttpsConnector::from((tcp, default_tls(is_https)?))))
+        .build(connector))
 }

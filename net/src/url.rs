@@ -8,7 +8,11 @@ use std::str::FromStr;
 /// URL of an HTTP server: `http` or `https`, a host, a port, and perhaps a path that all its pages are below. It has no
 /// credentials, query or fragment.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct BaseUrl(Url);
+pub struct BaseUrl {
+    url: Url,
+    /// The address that clients connect to, instead of resolving the host.
+    address: Option<SocketAddr>,
+}
 
 impl FromStr for BaseUrl {
     type Err = String;
@@ -22,7 +26,7 @@ impl FromStr for BaseUrl {
         if has_more || !matches!(url.scheme(), "http" | "https") {
             return Err(format!("{text:?}: use http://HOST:PORT or https://HOST:PORT"));
         }
-        Ok(Self(url))
+        Ok(Self { url, address: None })
     }
 }
 
@@ -31,19 +35,37 @@ impl From<SocketAddr> for BaseUrl {
     fn from(address: SocketAddr) -> Self {
         // A URL can't have the scope of an IPv6 address.
         let address = SocketAddr::new(address.ip(), address.port());
-        Self(Url::parse(&format!("http://{address}")).expect("an address is a valid host and port"))
+        let url = Url::parse(&format!("http://{address}")).expect("an address is a valid host and port");
+        Self { url, address: None }
     }
 }
 
 impl BaseUrl {
+    /// The same URL, served at one address of its host. The host remains the `Host` header and the TLS server name.
+    #[must_use]
+    pub fn at(&self, address: SocketAddr) -> Self {
+        let address = self.ip().is_none().then_some(address);
+        Self { url: self.url.clone(), address }
+    }
+
+    /// The address of [`BaseUrl::at`]; `None` if the host is an IP address, or clients resolve it.
+    pub(crate) fn address(&self) -> Option<SocketAddr> {
+        self.address
+    }
+
+    /// Value of the `Host` header: the host, and the port unless it is the default of the scheme.
+    pub fn authority(&self) -> &str {
+        self.url.authority()
+    }
+
     /// True if the server uses TLS.
     pub fn is_https(&self) -> bool {
-        self.0.scheme() == "https"
+        self.url.scheme() == "https"
     }
 
     /// Host name or IP address, an IPv6 address in brackets.
     pub fn host(&self) -> &str {
-        self.0.host_str().unwrap_or_default()
+        self.url.host_str().unwrap_or_default()
     }
 
     /// The host as an IP address; `None` if it is a name.
@@ -53,12 +75,12 @@ impl BaseUrl {
 
     /// Port, or the default of the scheme.
     pub fn port(&self) -> u16 {
-        self.0.port_or_known_default().unwrap_or_default()
+        self.url.port_or_known_default().unwrap_or_default()
     }
 
     /// Path without a slash at its end; empty if there is none.
     pub fn path(&self) -> &str {
-        self.0.path().trim_end_matches('/')
+        self.url.path().trim_end_matches('/')
     }
 
     /// True if only programs on the same machine can reach the server.
@@ -68,7 +90,7 @@ impl BaseUrl {
 
     /// URL of a page. `path` is empty or begins with a slash.
     pub(crate) fn page(&self, path: &str) -> Url {
-        let mut url = self.0.clone();
+        let mut url = self.url.clone();
         url.set_path(&format!("{}{path}", self.path()));
         url
     }
@@ -76,7 +98,7 @@ impl BaseUrl {
 
 impl fmt::Display for BaseUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.0.as_str().trim_end_matches('/'))
+        f.write_str(self.url.as_str().trim_end_matches('/'))
     }
 }
 

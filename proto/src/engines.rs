@@ -45,6 +45,7 @@ pub fn registration(message: wire::RegisterRequest, cluster_id: u128) -> Result<
             block_tokens: replica.block_tokens,
             scheme: replica.hash_scheme,
             adapters: replica.adapters,
+            is_from_node: false,
         },
     };
     match registration.estimated_bytes() {

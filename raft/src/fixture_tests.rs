@@ -114,6 +114,7 @@ fn registration() -> Registration {
             role: 1,
             rank: 2,
             bootstrap_port: 8_998,
+            is_from_node: true,
             block_tokens: 16,
             scheme: "vllm".into(),
             adapters: vec!["sql".into()],

@@ -43,7 +43,8 @@ impl AddAssign for Comparison {
 impl Comparison {
     /// How the shares differ, and the likely cause with the next step; `None` if they agree, or there were few tokens.
     pub fn problem(&self) -> Option<(String, &'static str)> {
-        let (predicted, found) = (self.predicted / self.asked, self.found / self.queried);
+        let predicted = self.predicted / self.asked;
+        let found = self.found / self.queried;
         if !self.has_enough() || (predicted - found).abs() <= TOLERANCE {
             return None;
         }
@@ -66,7 +67,8 @@ impl Comparison {
                  the engines without prefixd"
             }
         };
-        let (predicted, found) = (predicted * 100.0, found * 100.0);
+        let predicted = predicted * 100.0;
+        let found = found * 100.0;
         Some((
             format!(
                 "{predicted:.0}% of the prompt tokens were predicted to be cached, but the engines found {found:.0}%"

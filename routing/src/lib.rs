@@ -2,8 +2,8 @@
 //!
 //! A request arrives at a front in [`api`]. The [`router`] then parses it (`request`), recognizes its
 //! conversation and its blocks (`identify`, with the token ids of [`tokenize`]), asks which [`engines`] exist and what
-//! they have cached, and chooses one ([`pick`]) together with the other nodes ([`live`]). [`accuracy`] compares its
-//! predictions with what the engines find.
+//! they have cached, and chooses one ([`pick`]) together with the other nodes ([`live`]). `response` reads what the engine
+//! answers, and [`accuracy`] compares the predictions with what the engines find.
 
 #![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
 
@@ -19,6 +19,7 @@ pub mod pick;
 mod reason;
 mod recent;
 mod request;
+mod response;
 pub mod router;
 pub mod tokenize;
 

@@ -22,6 +22,7 @@ pub struct RouterMetrics {
     pub(crate) failed_tokenizations: Counter,
     pub(crate) tokenization_seconds: Gauge<f64, AtomicU64>,
     responses: Counters,
+    usage_tokens: Counters,
     choices: Counters,
     pub(crate) live_peers: Gauge,
     pub(crate) proxy_in_flight: Gauge,
@@ -87,6 +88,7 @@ impl Default for RouterMetrics {
             failed_tokenizations: Counter::default(),
             tokenization_seconds: Gauge::default(),
             responses: Family::default(),
+            usage_tokens: Family::default(),
             choices: Family::default(),
             live_peers: Gauge::default(),
             proxy_in_flight: Gauge::default(),
@@ -136,6 +138,11 @@ impl RouterMetrics {
         }
     }
 
+    /// Counter of the tokens of a kind that responses state.
+    pub(crate) fn usage_tokens(&self, kind: &'static str) -> Counter {
+        self.usage_tokens.get_or_create_owned(&[("kind", kind)])
+    }
+
     /// Counter of the responses with an outcome.
     pub(crate) fn responses(&self, outcome: &'static str) -> Counter {
         self.responses.get_or_create_owned(&[("outcome", outcome)])
@@ -166,7 +173,7 @@ impl RouterMetrics {
     /// # Errors
     /// The encoder fails.
     pub fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let families: [(&str, &str, &dyn EncodeMetric); 15] = [
+        let families: [(&str, &str, &dyn EncodeMetric); 16] = [
             (
                 "prefixd_route_requests",
                 "Requests of gateways by the reason for the chosen engine, or for none",
@@ -194,6 +201,11 @@ impl RouterMetrics {
                 &self.tokenization_seconds,
             ),
             ("prefixd_route_responses", "Responses that gateways have shown, by outcome", &self.responses),
+            (
+                "prefixd_route_usage_tokens",
+                "Tokens that these responses state in their usage, by kind",
+                &self.usage_tokens,
+            ),
             ("prefixd_route_choices", "Requests of this node by the node that chose their engine", &self.choices),
             ("prefixd_live_peers", "Other nodes whose live state this node receives", &self.live_peers),
             (

@@ -61,7 +61,8 @@ mod tests {
     #[tokio::test]
     async fn a_subscriber_that_falls_behind_is_dropped() {
         let outbox = Outbox::default();
-        let (stalled, mut reading) = (outbox.subscribe(), outbox.subscribe());
+        let stalled = outbox.subscribe();
+        let mut reading = outbox.subscribe();
         for _ in 0..40 {
             outbox.publish("t", || Kind::Turn(Turn { digest: vec![0; 1 << 20], ..Turn::default() }));
             assert!(reading.next().await.is_some());

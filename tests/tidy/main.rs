@@ -49,7 +49,17 @@ const LAYERS: [(&str, &[&[&str]]); 5] = [
     ("index/src", &[&["apply"], &["lookup", "snapshot"], &["catalog"], &["store"]]),
     (
         "routing/src",
-        &[&["api"], &["router"], &["live"], &["identify"], &["tokenize"], &["engines"], &["pick"], &["request"]],
+        &[
+            &["api"],
+            &["router"],
+            &["live"],
+            &["identify"],
+            &["tokenize"],
+            &["engines"],
+            &["pick"],
+            &["response"],
+            &["request"],
+        ],
     ),
     (
         "server/src",

@@ -220,6 +220,7 @@ impl CommandGenerator {
                 block_tokens: *self.rng.choose(&[0, 7, 16, 16]),
                 scheme: self.name(&SCHEMES).to_owned(),
                 adapters: if self.rng.one_in(3) { vec!["sql".into()] } else { Vec::new() },
+                is_from_node: self.rng.one_in(2),
                 ..EngineInfo::default()
             },
         }

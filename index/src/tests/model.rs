@@ -640,7 +640,7 @@ impl Model {
             for value in [info.role as u32, info.rank, info.bootstrap_port, info.block_tokens] {
                 bytes.extend(value.to_le_bytes());
             }
-            bytes.extend([u8::from(registration.is_new_cache), state.status as u8]);
+            bytes.extend([u8::from(registration.is_new_cache), state.status as u8, u8::from(info.is_from_node)]);
             add(bytes);
         }
         for Template { id, text: source, revision } in self.templates.values() {

@@ -195,6 +195,14 @@ impl Admin for AdminService {
         let state = view.cache_state(&tenant, &model);
         let known = tenant_models(view.engines().into_iter().map(|engine| engine.engine.registration.id));
         let all = if tenant.is_empty() { view.replicas() } else { Vec::new() };
+        let mut reported = tenant_models(all.into_iter().map(|replica| replica.id));
+        let mut without_events = self.0.inner.listed_replicas.get().map(|source| source()).unwrap_or_default();
+        for of in without_events.iter().filter_map(|replica| replica.of.as_ref()) {
+            if tenant.is_empty() && reported.len() < MAX_KNOWN && !reported.contains(of) {
+                reported.push(of.clone());
+            }
+        }
+        without_events.retain(|replica| replica.of.as_ref().is_some_and(|of| of.tenant == tenant && of.model == model));
         let replicas = state.replicas.iter().map(|(name, stats)| wire::Replica {
             name: name.to_string(),
             cache_memory_bytes: stats.cache_memory_bytes,
@@ -211,7 +219,8 @@ impl Admin for AdminService {
             time_us: i64::try_from(self.0.now_us()).unwrap_or(i64::MAX),
             registered: state.engines.into_iter().map(engines::registered_replica).collect(),
             known,
-            reported: tenant_models(all.into_iter().map(|replica| replica.id)),
+            reported,
+            without_events,
         }))
     }
 

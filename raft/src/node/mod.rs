@@ -26,7 +26,7 @@ use futures::stream::BoxStream;
 use prefixd_index::command::Command;
 use prefixd_index::delta::Delta;
 use prefixd_index::{Totals, View};
-use prefixd_proto::admin::ExplainRouteResponse;
+use prefixd_proto::admin::{ExplainRouteResponse, ListedReplica};
 use prefixd_proto::inferencecache::LookupRouteRequest;
 use prefixd_proto::{explanations, lookups};
 use std::future::Future;
@@ -54,6 +54,8 @@ pub(crate) struct Inner {
     pub(crate) health: Arc<Health>,
     /// See [`Node::set_warnings`].
     pub(crate) warnings: OnceLock<WarningSource>,
+    /// See [`Node::set_listed_replicas`].
+    pub(crate) listed_replicas: OnceLock<ListedReplicaSource>,
     /// See [`Node::set_publisher`].
     pub(crate) publisher: OnceLock<Publisher>,
     /// See [`Node::set_responder`].
@@ -69,7 +71,15 @@ pub(crate) type Publisher = Box<dyn Fn(BoxStream<'static, Bytes>) -> Option<BoxS
 /// Returns problems as sentences without a full stop.
 pub(crate) type WarningSource = Box<dyn Fn() -> Vec<String> + Send + Sync>;
 
+/// Returns the replicas that aren't in the index.
+pub(crate) type ListedReplicaSource = Box<dyn Fn() -> Vec<ListedReplica> + Send + Sync>;
+
 impl Node {
+    /// Sets the source of the replicas without events that operators see. Only the first call has an effect.
+    pub fn set_listed_replicas(&self, source: impl Fn() -> Vec<ListedReplica> + Send + Sync + 'static) {
+        _ = self.inner.listed_replicas.set(Box::new(source));
+    }
+
     /// Sets the source of the warnings in the status that operators see. Only the first call has an effect.
     pub fn set_warnings(&self, source: impl Fn() -> Vec<String> + Send + Sync + 'static) {
         _ = self.inner.warnings.set(Box::new(source));

@@ -119,6 +119,7 @@ fn assemble(
         storage,
         health,
         warnings: OnceLock::new(),
+        listed_replicas: OnceLock::new(),
         publisher: OnceLock::new(),
         responder: OnceLock::new(),
     })

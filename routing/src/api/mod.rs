@@ -5,7 +5,6 @@ pub mod authorize;
 pub mod ext_proc;
 mod http_errors;
 pub mod proxy;
-mod response_id;
 pub mod route;
 pub mod sglang;
 mod tickets;

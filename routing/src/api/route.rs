@@ -7,9 +7,11 @@ use crate::api::authorize::{Authorize, Credential};
 use crate::api::http_errors::{body_timeout, error, unauthorized};
 use crate::api::tickets::Tickets;
 use crate::engines::filter::Subset;
+use crate::router::Router;
+use crate::router::request::{Front, NO_ENGINES, RouteRequest};
 use crate::router::route::{Route, reason_of};
+use crate::router::ticket::Observer;
 use crate::router::waiting::{Holder, NoRoute};
-use crate::router::{RouteRequest, Router};
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, RawQuery, State};
@@ -70,11 +72,12 @@ async fn route(
     api.tickets.expire();
     let subset = header("x-prefixd-endpoints").map(|list| Subset::new([list], false));
     let request = RouteRequest {
+        front: Front::RouteApi,
         tenant,
         // Proxies pass a client's headers on by default, but not its query.
         pool: query.iter().flat_map(|query| query.split('&')).find_map(|pair| pair.strip_prefix("pool=")),
         subset: subset.as_ref(),
-        excluded: &[],
+        excluded: &NO_ENGINES,
         path: header("x-prefixd-path").unwrap_or_default(),
         body: &body,
         body_bytes: header(CONTENT_LENGTH.as_str()).and_then(|length| length.parse().ok()).unwrap_or(0),
@@ -85,9 +88,13 @@ async fn route(
     };
     let route = api.router.route(&request).await;
     let retry_after_ms = if let Err(NoRoute::Wait(wait)) = route { Some(wait.retry_us / 1_000) } else { None };
-    let route = route.map_err(NoRoute::reason);
-    let followed = route.as_ref().ok().filter(|_| header("x-prefixd-ticket") == Some("true"));
-    let ticket = followed.and_then(|route| api.tickets.open(tenant, api.router.follow(route, authorization)));
+    let mut route = route.map_err(NoRoute::reason);
+    let mut ticket = None;
+    if let Ok(route) = &mut route
+        && header("x-prefixd-ticket") == Some("true")
+    {
+        ticket = api.tickets.open(tenant, api.router.ticket(route, authorization, Observer::Gateway));
+    }
     Json(Answer { retry_after_ms, ..answer(&route, ticket) }).into_response()
 }
 
@@ -130,7 +137,8 @@ struct Answer<'a> {
 }
 
 fn answer(route: &Result<Route, Reason>, ticket: Option<String>) -> Answer<'_> {
-    let (reason, route) = (reason_of(route), route.as_ref().ok());
+    let reason = reason_of(route);
+    let route = route.as_ref().ok();
     Answer {
         endpoint: route.map(|route| route.replica.engine.address.to_string()),
         url: route.map(|route| route.replica.url.to_string()),

@@ -44,7 +44,9 @@ struct Entry {
 impl Tickets {
     /// Keeps a ticket, and returns its id; `None` if the tenant has too many.
     pub(super) fn open(&self, tenant: &str, ticket: Ticket) -> Option<String> {
-        let (id, tenant, mut open) = (rand::random(), Arc::from(tenant), self.0.lock());
+        let id = rand::random();
+        let tenant = Arc::from(tenant);
+        let mut open = self.0.lock();
         open.by_tenant.add_within_share(&tenant, 1, MAX_TICKETS).then(|| {
             open.by_id.insert(id, Entry { ticket, tenant, reported_at: Instant::now() });
             format!("{id:032x}")
@@ -57,13 +59,17 @@ impl Tickets {
         let Open { by_id, by_tenant, .. } = &mut *self.0.lock();
         let Some(entry) = by_id.get_mut(&id).filter(|entry| *entry.tenant == *tenant) else { return false };
         entry.reported_at = Instant::now();
-        report.status.into_iter().for_each(|status| entry.ticket.status(status));
+        if let Some(status) = report.status {
+            entry.ticket.status(status);
+        }
         match report.end {
             true if report.first_token || report.status.is_some() => entry.ticket.complete(),
             false if report.first_token => entry.ticket.first_token(),
             _ => {}
         }
-        report.response_id.iter().for_each(|id| entry.ticket.stored_response(id));
+        if let Some(id) = &report.response_id {
+            entry.ticket.stored_response(id);
+        }
         if report.end {
             by_tenant.remove(&entry.tenant, 1);
             by_id.remove(&id);
@@ -77,7 +83,9 @@ impl Tickets {
         if swept_at.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL) {
             *swept_at = Some(Instant::now());
             let expired = by_id.extract_if(|_, entry| entry.reported_at.elapsed() >= IDLE_LIMIT);
-            expired.for_each(|(_, entry)| by_tenant.remove(&entry.tenant, 1));
+            for (_, entry) in expired {
+                by_tenant.remove(&entry.tenant, 1);
+            }
         }
     }
 }

@@ -109,7 +109,7 @@ impl FromStr for DefinedPools {
             let pool = pools.0.entry(pool.to_owned()).or_default();
             match PodSource::parse(url) {
                 Some(source) => pool.pods.push(source?),
-                None => pool.urls.push(engine_url(url)?),
+                None => pool.urls.push(listed_url(url)?),
             }
         }
         Ok(pools)
@@ -159,6 +159,12 @@ impl Networks {
 
 fn items(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|item| !item.is_empty())
+}
+
+/// Parses a URL of the operator. The paths of requests are appended to it, and these begin with `/v1`.
+fn listed_url(text: &str) -> Result<BaseUrl, String> {
+    let url: BaseUrl = text.parse()?;
+    if url.path().ends_with("/v1") { Err(format!("{text:?}: leave out /v1 at the end of the path")) } else { Ok(url) }
 }
 
 /// Parses a URL without a path, so that nobody can choose which page of a server the node calls.

@@ -30,7 +30,8 @@ impl Hosts {
         if let Some(ip) = url.ip() {
             return vec![SocketAddr::new(ip.to_canonical(), url.port())];
         }
-        let (mut hosts, used_at) = (self.0.lock(), Instant::now());
+        let mut hosts = self.0.lock();
+        let used_at = Instant::now();
         let host = hosts.entry(url.clone()).or_insert(Host { addresses: Vec::new(), resolved_at: None, used_at });
         host.used_at = used_at;
         host.addresses.clone()

@@ -1,36 +1,45 @@
-//! What a node has found out about the engine at one address: its health, and the models that it serves.
+//! What a node has found out about one engine: its health, its load, and the models that it serves.
 
 use crate::accuracy::Comparison;
-use crate::engines::health::{Condition, Health};
+use crate::engines::failures::{Blame, Failures, Outcomes};
+use crate::engines::health::{Caller, Canary, Condition, Health};
+use crate::engines::load::{Load, RankLoad};
 use crate::engines::probe::{NoModels, Probe, ServedModel};
+use crate::pick::LoadReport;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use prefixd_net::BaseUrl;
-use prefixd_net::engine_metrics::Metrics;
 use prefixd_net::http_client::HttpClient;
 use prefixd_proto::live;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// How often the list of models is read.
 const MODELS_INTERVAL: Duration = Duration::from_secs(5);
 /// Time after which a list is forgotten that can't be read again.
 const MODELS_LIMIT: Duration = Duration::from_secs(60);
-/// How often the metrics are read, which take an engine some milliseconds.
-const METRICS_INTERVAL: Duration = Duration::from_secs(2);
+/// Least time between two attempts to find out how an engine numbers its ranks.
+const RANK_TEST_INTERVAL: Duration = Duration::from_secs(2);
 /// Time after which a path is tried again that the engine didn't have.
 const ABSENT_PATH_LIMIT: Duration = Duration::from_secs(60);
 /// Time for which an engine that failed to tokenize is only asked if there is no other.
 const TOKENIZER_BACKOFF: Duration = Duration::from_secs(10);
 
-/// The engine at one address, as one tenant sees it.
+/// An engine, as one tenant sees it: a name that the operator or a sidecar gave, and one address of that name.
 #[derive(Debug)]
 pub struct Engine {
+    /// Identifies the engine on all nodes: its address, preceded by its URL if other engines are at the same address.
+    pub id: Arc<str>,
     /// IP address and port.
     pub address: SocketAddr,
-    /// URL for the node's own requests.
+    /// URL for requests. They go to `address`, even if the host resolves to another one later.
     pub(crate) url: BaseUrl,
+    /// True if a stream has had a token since the last review. Setting it takes no lock.
+    has_streamed: AtomicBool,
+    /// Origin of the time of [`State::outcomes`].
+    created_at: Instant,
     /// See [`crate::engines::pods::PodEngine::pod`].
     pub(crate) pod: Option<Arc<str>>,
     state: Mutex<State>,
@@ -39,6 +48,11 @@ pub struct Engine {
 #[derive(Debug, Default)]
 struct State {
     health: Health,
+    outcomes: Outcomes,
+    load: Load,
+    rank_numbers: RankNumbers,
+    /// True if a real request has succeeded since `rank_numbers` was set.
+    are_rank_numbers_confirmed: bool,
     /// The condition that the other nodes have been told, or that one of them has told.
     shared_condition: Condition,
     /// The engine's `/v1/models`, and when it was read.
@@ -47,20 +61,34 @@ struct State {
     former_models: Option<Vec<ServedModel>>,
     models_asked_at: Option<Instant>,
     needs_key: bool,
-    is_asleep: bool,
-    metrics_asked_at: Option<Instant>,
     probed_at: Option<Instant>,
     is_probing: bool,
-    has_canary_in_flight: bool,
     /// Whether the engine has an optional path, and when that was found out.
     paths: BTreeMap<&'static str, (bool, Instant)>,
     tokenizations_in_flight: usize,
     tokenization_failed_at: Option<Instant>,
-    /// Prompt tokens that the engine has looked for and found in its cache since its start.
-    cache_counters: Option<(f64, f64)>,
     comparison: Comparison,
-    /// Tokens of the KV caches of all its ranks.
-    gpu_tokens: Option<u64>,
+}
+
+/// How an engine whose first rank isn't 0 wants its ranks to be named in a request.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+enum RankNumbers {
+    #[default]
+    Untested,
+    Testing,
+    /// The engine refused both forms at this time.
+    Refused(Instant),
+    /// From 0, as vLLM's Python server does with `--data-parallel-hybrid-lb`.
+    Local,
+    /// As in its metrics and events.
+    Global,
+}
+
+/// What the choice needs to know of an engine's health.
+#[derive(Copy, Clone, Debug)]
+pub(crate) struct Standing {
+    pub(crate) condition: Condition,
+    pub(crate) failures: Failures,
 }
 
 /// Counts as a call for token ids until it is dropped.
@@ -80,32 +108,23 @@ pub(crate) enum Serves {
     No,
 }
 
-impl State {
-    fn record_metrics(&mut self, metrics: &Metrics) -> Comparison {
-        self.is_asleep = metrics.is_asleep();
-        let ranks = || metrics.ranks.values();
-        self.gpu_tokens = ranks()
-            .map(|rank| rank.capacity_tokens.map(|tokens| tokens as u64))
-            .reduce(|a, b| Some(a?.saturating_add(b?)))
-            .flatten();
-        let queried: f64 = ranks().map(|rank| rank.queries()).sum();
-        let found: f64 = ranks().map(|rank| rank.hit_tokens + rank.second_tier_hit_tokens).sum();
-        // Counters that fall belong to another process.
-        let before =
-            self.cache_counters.replace((queried, found)).filter(|before| before.0 <= queried && before.1 <= found);
-        let (queried, found) = before.map_or((0.0, 0.0), |before| (queried - before.0, found - before.1));
-        let reported = Comparison { queried, found: found.min(queried), ..Comparison::default() };
-        self.comparison += reported;
-        reported
-    }
-}
-
 impl Engine {
-    /// Creates an engine that hasn't been probed. Without TLS the node calls the address that was checked, not the
-    /// name in `url`, which may resolve to another one later.
+    /// Creates an engine that hasn't been probed.
     pub(crate) fn new(address: SocketAddr, url: &BaseUrl) -> Self {
-        let url = if url.is_https() { url.clone() } else { address.into() };
-        Self { address, url, pod: None, state: Mutex::default() }
+        Self {
+            id: address.to_string().into(),
+            address,
+            url: url.at(address),
+            has_streamed: AtomicBool::new(false),
+            created_at: Instant::now(),
+            pod: None,
+            state: Mutex::default(),
+        }
+    }
+
+    /// Replaces the id.
+    pub(super) fn with_id(self, id: Arc<str>) -> Self {
+        Self { id, ..self }
     }
 
     /// Makes this the engine of a pod.
@@ -113,9 +132,135 @@ impl Engine {
         Self { pod: Some(pod), ..self }
     }
 
+    /// True if only the engine's URL reaches it, and its address doesn't: it has a path, or shares the address.
+    pub(crate) fn is_behind_ingress(&self) -> bool {
+        !self.url.path().is_empty() || self.id.contains('@')
+    }
+
+    /// URL for callers that resolve hosts themselves.
+    pub(crate) fn public_url(&self) -> BaseUrl {
+        if self.url.is_https() || self.is_behind_ingress() { self.url.clone() } else { self.address.into() }
+    }
+
     /// The replica id under which a node registers the engine: its URL, and its pod if it has one.
     pub(crate) fn name(&self) -> String {
-        self.pod.as_ref().map_or_else(|| self.url.to_string(), |pod| format!("{}#{pod}", self.url))
+        match &self.pod {
+            Some(pod) => format!("{}#{pod}", self.public_url()),
+            None => self.public_url().to_string(),
+        }
+    }
+
+    /// The condition of the engine or of one of its ranks, and the engine's recent failures.
+    pub(crate) fn standing(&self, rank: Option<u32>, now: Instant) -> Standing {
+        let state = self.state.lock();
+        let condition = match state.health.condition() {
+            Condition::Healthy if rank.is_some_and(|rank| state.load.is_stalled(rank)) => Condition::NoProgress,
+            condition => condition,
+        };
+        Standing { condition, failures: state.outcomes.failures(self.age_us(now)) }
+    }
+
+    /// Records that the engine has computed the prompt of a request.
+    pub(crate) fn record_success(&self, now: Instant) {
+        self.update(|state| {
+            state.health.record_progress(now);
+            state.outcomes.record_success(self.age_us(now));
+            state.are_rank_numbers_confirmed = matches!(state.rank_numbers, RankNumbers::Local | RankNumbers::Global);
+        });
+    }
+
+    /// Counts a failed request against the engine.
+    pub(crate) fn blame(&self, blame: Blame) {
+        self.state.lock().outcomes.record_failure(self.age_us(Instant::now()), blame);
+    }
+
+    /// Takes back the blame for a request that failed at a time, and that other engines have failed too.
+    pub(crate) fn withdraw_blame(&self, blame: Blame, failed_at: Instant) {
+        self.state.lock().outcomes.withdraw_failure(self.age_us(Instant::now()), self.age_us(failed_at), blame);
+    }
+
+    /// Records that the engine has called a request invalid.
+    pub(crate) fn record_rejection(&self) {
+        let outcomes = &mut self.state.lock().outcomes;
+        outcomes.rejections_in_a_row = outcomes.rejections_in_a_row.saturating_add(1);
+    }
+
+    /// True if the engine has called several requests invalid, and answered none in between.
+    pub(crate) fn keeps_rejecting(&self) -> bool {
+        self.state.lock().outcomes.rejections_in_a_row > 1
+    }
+
+    /// Records a token of a stream.
+    pub(crate) fn record_token(&self) {
+        if !self.has_streamed.load(Ordering::Relaxed) {
+            self.has_streamed.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Judges the engine's progress. `prefill_tokens` gives the uncached tokens of the longest prompt that it may be computing.
+    pub(super) fn review(&self, now: Instant, prefill_tokens: impl FnOnce() -> u32) {
+        if self.has_streamed.swap(false, Ordering::Relaxed) {
+            self.update(|state| state.health.record_progress(now));
+        }
+        let needs_review = self.health().needs_review(now);
+        if needs_review {
+            let tokens = prefill_tokens();
+            self.update(|state| state.health.review(tokens, now));
+        }
+    }
+
+    fn age_us(&self, now: Instant) -> u64 {
+        u64::try_from(now.saturating_duration_since(self.created_at).as_micros()).unwrap_or(u64::MAX)
+    }
+
+    /// Numbers of the data-parallel ranks in the engine's metrics; empty if they aren't known.
+    pub(crate) fn ranks(&self) -> Vec<u32> {
+        self.state.lock().load.ranks()
+    }
+
+    /// The load of a rank, or of the only one, according to the engine's metrics.
+    pub(crate) fn load(&self, rank: Option<u32>) -> Option<RankLoad> {
+        self.state.lock().load.of_rank(rank)
+    }
+
+    /// The same for the ledger.
+    pub(super) fn load_report(&self, rank: Option<u32>) -> Option<LoadReport> {
+        self.state.lock().load.report(rank)
+    }
+
+    /// The number by which a request names a rank; `None` while that isn't known, so that the engine chooses.
+    pub(crate) fn rank_in_request(&self, rank: u32) -> Option<u32> {
+        let state = self.state.lock();
+        match (state.load.first_of_several_ranks(), state.rank_numbers) {
+            (None, _) if state.health.condition() == Condition::Unknown => None,
+            (None | Some(0), _) | (_, RankNumbers::Global) => Some(rank),
+            (Some(first), RankNumbers::Local) => rank.checked_sub(first),
+            _ => None,
+        }
+    }
+
+    /// True if the engine's ranks can be named in two ways, and no real request has shown which one it accepts.
+    pub(crate) fn has_unconfirmed_rank_numbers(&self) -> bool {
+        let state = self.state.lock();
+        !state.are_rank_numbers_confirmed && state.load.first_of_several_ranks() > Some(0)
+    }
+
+    /// Has the numbers of the ranks tested again, after a status 400, unless a real request has confirmed them.
+    pub(crate) fn doubt_rank_numbers(&self) {
+        let mut state = self.state.lock();
+        if !state.are_rank_numbers_confirmed && matches!(state.rank_numbers, RankNumbers::Local | RankNumbers::Global) {
+            state.rank_numbers = RankNumbers::Untested;
+        }
+    }
+
+    /// Most tokens of a prompt and its answer for a model or its adapters; `None` if the engine doesn't list that.
+    pub(crate) fn context_tokens(&self) -> Option<u64> {
+        self.state.lock().models.as_ref()?.0.iter().find_map(|model| model.max_model_len.as_u64())
+    }
+
+    /// Has the list of models read again at the next probe.
+    pub(crate) fn doubt_models(&self) {
+        self.state.lock().models_asked_at = None;
     }
 
     /// What the node thinks of the engine.
@@ -131,7 +276,7 @@ impl Engine {
     /// What is wrong with the engine, for other nodes. That it was never reached may be a fault of this node alone.
     pub(crate) fn fault(&self) -> Option<live::Health> {
         let condition = Some(self.condition()).filter(|condition| Condition::SHARED.contains(condition))?;
-        Some(live::Health { address: self.address.to_string(), condition: condition.as_str().to_owned() })
+        Some(live::Health { engine: self.id.to_string(), condition: condition.as_str().to_owned() })
     }
 
     /// Returns the engine's fault if the other nodes don't know it yet.
@@ -149,8 +294,8 @@ impl Engine {
         self.update(|state| {
             if state.health.condition() != condition {
                 state.health.record_hearsay(condition, Instant::now());
-                (state.shared_condition, state.probed_at, state.metrics_asked_at) =
-                    (state.health.condition(), None, None);
+                state.shared_condition = state.health.condition();
+                state.probed_at = None;
             }
         });
     }
@@ -172,11 +317,6 @@ impl Engine {
     /// All names that the engine serves; `None` if they aren't known.
     pub(crate) fn model_names(&self) -> Option<Vec<String>> {
         Some(self.state.lock().models.as_ref()?.0.iter().map(|model| model.id.clone()).collect())
-    }
-
-    /// Tokens of the engine's KV cache, according to its metrics.
-    pub(crate) fn gpu_tokens(&self) -> Option<u64> {
-        self.state.lock().gpu_tokens
     }
 
     /// First name of the engine's base model, if it is known.
@@ -204,8 +344,10 @@ impl Engine {
         if needs_key && client_key.is_some() {
             models = probe(client_key).models().await;
         }
-        let (mut state, now) = (self.state.lock(), Instant::now());
-        (state.needs_key, state.models_asked_at) = (needs_key, Some(now));
+        let mut state = self.state.lock();
+        let now = Instant::now();
+        state.needs_key = needs_key;
+        state.models_asked_at = Some(now);
         let old = state.models.take().filter(|(_, at)| now < *at + MODELS_LIMIT);
         state.models = models.ok().map(|models| (models, now)).or(old);
     }
@@ -257,35 +399,53 @@ impl Engine {
         is_due
     }
 
-    /// Reads the engine's health, and its metrics and models if they are due. Returns what it has newly reported of its cache.
-    pub(super) async fn probe(&self, client: &HttpClient, key: Option<&str>) -> Comparison {
-        let mut reported = Comparison::default();
-        let (probe, started) = (Probe { client, url: &self.url, authorization: key }, Instant::now());
-        let found = probe.health().await;
-        if found == Condition::Healthy {
-            let is_due = |at: Option<Instant>, interval| at.is_none_or(|at| at.elapsed() >= interval);
-            if is_due(self.state.lock().models_asked_at, MODELS_INTERVAL) {
-                self.read_models(client, key, None).await;
-            }
-            if is_due(self.state.lock().metrics_asked_at, METRICS_INTERVAL) {
-                let metrics = probe.metrics().await;
-                let mut state = self.state.lock();
-                state.metrics_asked_at = Some(started);
-                reported = metrics.map(|metrics| state.record_metrics(&metrics)).unwrap_or_default();
-            }
+    /// Reads the engine's health and metrics, and its models if they are due. `now_us` is the cluster time. Returns what
+    /// the engine has newly reported of its cache.
+    pub(super) async fn probe(&self, client: &HttpClient, key: Option<&str>, now_us: u64) -> Comparison {
+        let probe = Probe { client, url: &self.url, authorization: key };
+        let started = Instant::now();
+        let (mut found, metrics) = tokio::join!(probe.health(), probe.metrics());
+        // A slow `/health` is no fault while the engine answers otherwise.
+        if found == Condition::Hanging && metrics.as_ref().is_some_and(|metrics| !metrics.ranks.is_empty()) {
+            found = Condition::Healthy;
         }
+        let are_models_due = self.state.lock().models_asked_at.is_none_or(|at| at.elapsed() >= MODELS_INTERVAL);
+        if found == Condition::Healthy && are_models_due {
+            self.read_models(client, key, None).await;
+        }
+        let mut reported = Comparison::default();
         self.update(|state| {
+            let now = Instant::now();
+            if let Some(metrics) = metrics {
+                let change = state.load.record(metrics, now_us);
+                if let Some(activity) = change.activity {
+                    state.health.record_activity(activity, now);
+                }
+                state.comparison += change.cache;
+                reported = change.cache;
+            }
             if found == Condition::Unreachable {
-                // The next process at this address may have another model.
+                // The next process at this address may have another model, and another server.
                 state.former_models = state.models.take().map(|(models, _)| models).or(state.former_models.take());
-                (state.models_asked_at, state.metrics_asked_at) = (None, None);
+                state.models_asked_at = None;
+                state.rank_numbers = RankNumbers::Untested;
                 state.paths.clear();
             }
-            let found = if found == Condition::Healthy && state.is_asleep { Condition::Asleep } else { found };
-            state.health.record_probe(found, Instant::now());
-            (state.is_probing, state.probed_at) = (false, Some(started));
+            if found == Condition::Healthy && state.load.is_asleep {
+                found = Condition::Asleep;
+            }
+            state.health.record_probe(found, now);
+            state.is_probing = false;
+            state.probed_at = Some(started);
         });
         reported
+    }
+
+    /// Reads `/health` now, to find out whether the engine has survived a request.
+    pub(crate) async fn check_survival(&self, client: &HttpClient, key: Option<&str>) {
+        if !(Probe { client, url: &self.url, authorization: key }).is_alive().await {
+            self.update(|state| state.health.record_down(Instant::now()));
+        }
     }
 
     /// Records that a connection for another purpose failed.
@@ -293,22 +453,51 @@ impl Engine {
         self.update(|state| state.health.record_probe(Condition::Unreachable, Instant::now()));
     }
 
-    /// Returns true if a canary is due, which the caller must then send.
-    pub(super) fn start_canary(&self) -> bool {
-        let mut state = self.state.lock();
-        let is_due = !state.has_canary_in_flight && state.health.needs_canary(Instant::now());
-        state.has_canary_in_flight |= is_due;
-        is_due
+    /// Sends the canary of [`Health::start_canary`], with the operator's key or else that of the caller.
+    pub(super) async fn send_canary(&self, client: &HttpClient, key: Option<&str>, caller: &Caller) {
+        // An adapter or a wrong name would let a client make the canary fail.
+        let requested = caller.model.as_deref().filter(|name| self.serves(name).is_none_or(|how| how == Serves::Model));
+        let model = requested.map(str::to_owned).or_else(|| self.base_model());
+        let probe = Probe { client, url: &self.url, authorization: key.or(caller.authorization.as_deref()) };
+        let result = probe.canary(model.as_deref(), None).await;
+        self.update(|state| state.health.record_canary(result, Instant::now()));
     }
 
-    /// Sends a canary, with the operator's key or else that of the request that made the engine suspect.
-    pub(super) async fn send_canary(&self, client: &HttpClient, key: Option<&str>) {
-        let (client_key, sent) = (self.health().authorization(), Instant::now());
-        let result = Probe { client, url: &self.url, authorization: key.or(client_key.as_deref()) }.canary().await;
-        self.update(|state| {
-            state.health.record_canary(result, sent, Instant::now());
-            state.has_canary_in_flight = false;
-        });
+    /// Returns the first rank if it is unknown how the engine numbers its ranks. The caller must then run
+    /// [`Engine::test_rank_numbers`].
+    pub(super) fn start_rank_test(&self) -> Option<u32> {
+        let mut state = self.state.lock();
+        let first = state.load.first_of_several_ranks().filter(|first| *first > 0)?;
+        let is_due = match state.rank_numbers {
+            RankNumbers::Untested => true,
+            RankNumbers::Refused(at) => at.elapsed() >= RANK_TEST_INTERVAL,
+            RankNumbers::Testing | RankNumbers::Local | RankNumbers::Global => false,
+        };
+        if !is_due || state.health.condition() != Condition::Healthy {
+            return None;
+        }
+        state.rank_numbers = RankNumbers::Testing;
+        Some(first)
+    }
+
+    /// Sends canaries to the first rank, under each of its two numbers, until the engine accepts one.
+    pub(super) async fn test_rank_numbers(&self, client: &HttpClient, key: Option<&str>, first_rank: u32) {
+        let caller = self.health().caller().clone();
+        let model = self.base_model().or(caller.model.as_deref().map(str::to_owned));
+        let probe = Probe { client, url: &self.url, authorization: key.or(caller.authorization.as_deref()) };
+        let mut accepted = None;
+        for (numbers, rank) in [(RankNumbers::Local, 0), (RankNumbers::Global, first_rank)] {
+            let result = probe.canary(model.as_deref(), Some(rank)).await;
+            if result == Canary::Passed {
+                accepted = Some(numbers);
+            }
+            if matches!(result, Canary::Passed | Canary::Unanswered) {
+                break;
+            }
+        }
+        let mut state = self.state.lock();
+        state.rank_numbers = accepted.unwrap_or(RankNumbers::Refused(Instant::now()));
+        state.are_rank_numbers_confirmed = false;
     }
 
     /// Changes the state, and logs a change of the condition.
@@ -321,9 +510,9 @@ impl Engine {
         };
         match after.problem() {
             _ if before == after => {}
-            Some(problem) => tracing::warn!(engine = %self.address, condition = after.as_str(), "an engine {problem}"),
+            Some(problem) => tracing::warn!(engine = %self.id, condition = after.as_str(), "an engine {problem}"),
             None if before != Condition::Unknown => {
-                tracing::info!(engine = %self.address, "an engine is healthy again")
+                tracing::info!(engine = %self.id, "an engine is healthy again")
             }
             None => {}
         }

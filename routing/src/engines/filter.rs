@@ -2,12 +2,14 @@
 
 use crate::Reason;
 use crate::engines::engine::Serves;
+use crate::engines::failures::Failures;
 use crate::engines::health::Condition;
 use crate::engines::pool::{RegisteredModel, Replica, Reports};
 use crate::pick::Role;
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 /// Replicas that are left.
@@ -89,7 +91,10 @@ impl Serving {
 /// Keeps the replicas that serve a model or an adapter. One whose models are unknown stays only if no other is known to
 /// lack the model, so that a request never goes to another model.
 pub(crate) fn serving(members: &[Arc<Replica>], name: &str) -> Option<Serving> {
-    let (mut replicas, mut unknown, mut is_adapter, mut is_mixed) = (Vec::new(), Vec::new(), false, false);
+    let mut replicas = Vec::new();
+    let mut unknown = Vec::new();
+    let mut is_adapter = false;
+    let mut is_mixed = false;
     for replica in members {
         match replica.serves(name) {
             Some(Serves::No) => is_mixed = true,
@@ -107,9 +112,9 @@ pub(crate) fn serving(members: &[Arc<Replica>], name: &str) -> Option<Serving> {
     // An engine can be registered under several names.
     let is_of_model = |replica: &Arc<Replica>| replica.model_name() == model.as_ref().map(|model| &model.name);
     if !replicas.iter().all(is_of_model) {
-        let taken: HashSet<SocketAddr> =
-            replicas.iter().filter(|one| is_of_model(one)).map(|one| one.engine.address).collect();
-        replicas.retain(|replica| is_of_model(replica) || !taken.contains(&replica.engine.address));
+        let taken: HashSet<Arc<str>> =
+            replicas.iter().filter(|one| is_of_model(one)).map(|one| Arc::clone(&one.engine.id)).collect();
+        replicas.retain(|replica| is_of_model(replica) || !taken.contains(&replica.engine.id));
     }
     (!replicas.is_empty()).then_some(Serving { replicas, model, is_adapter })
 }
@@ -124,6 +129,27 @@ fn registered_model(replicas: &[Arc<Replica>], name: &str) -> Option<Arc<Registe
         counts.entry(&model.name).or_insert((0, model)).0 += 1;
     }
     counts.into_values().max_by_key(|(count, model)| (*count, &model.name)).map(|(_, model)| Arc::clone(model))
+}
+
+/// Keeps the replicas that may serve a name although [`serving`] finds none that works: those that serve it or did before
+/// they went down, or else those whose models are unknown. If the tenant has only one model, its engines may accept a
+/// name that they don't list.
+pub(crate) fn may_serve(mut members: Replicas, name: &str, has_several_models: impl FnOnce() -> bool) -> Replicas {
+    if members.iter().any(|replica| replica.has_served(name) == Some(true)) {
+        members.retain(|replica| replica.has_served(name) == Some(true));
+    } else if !name.is_empty() && has_several_models() {
+        members.retain(|replica| replica.has_served(name).is_none());
+    }
+    members
+}
+
+/// Removes the replicas whose context is shorter than a number of tokens. If none is long enough, the longest stay.
+pub(crate) fn keep_long_enough(replicas: &mut Replicas, tokens: u64) {
+    let contexts: Vec<u64> =
+        replicas.iter().map(|replica| replica.engine.context_tokens().unwrap_or(u64::MAX)).collect();
+    let needed = tokens.min(contexts.iter().copied().max().unwrap_or(0));
+    let mut contexts = contexts.into_iter();
+    replicas.retain(|_| contexts.next() >= Some(needed));
 }
 
 /// True if no two replicas are known to have different models, so that any can get a request that names none.
@@ -151,18 +177,26 @@ pub(crate) struct Filters {
 
 /// How sure the node is that a replica works, the best first.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Confidence {
+pub(crate) enum Confidence {
     Works,
+    /// It fails more requests than its peers.
+    FailsOften,
     /// It has failed a canary.
     Ejected,
     /// The node can't tell, but it is registered or listed.
     Possible,
+    /// It is stuck, or too full to compute a canary.
+    NoProgress,
+    /// This node couldn't connect to it. Trying again costs no time.
+    Unreachable,
+    /// It would take a request, and fail it or leave it unanswered.
+    Broken,
 }
 
 impl Filters {
     /// Keeps the replicas that work on a phase, are healthy, and are below the queue limit.
     pub(crate) fn candidates(self, replicas: &[Arc<Replica>], phase: Role) -> Result<Replicas, Reason> {
-        let mut candidates = self.healthy(replicas.iter().filter(|replica| has_role(replica, phase)));
+        let mut candidates = self.best(replicas, phase, Confidence::NoProgress);
         if candidates.is_empty() {
             return Err(Reason::NoHealthyEngine);
         }
@@ -170,33 +204,56 @@ impl Filters {
         if candidates.is_empty() { Err(Reason::Busy) } else { Ok(candidates) }
     }
 
-    /// Keeps those that work, or if there are none, those that may. Canaries remove at most half.
-    fn healthy<'r>(self, replicas: impl Iterator<Item = &'r Arc<Replica>>) -> Replicas {
-        let mut rated: Vec<_> = replicas.filter_map(|replica| Some((self.confidence(replica)?, replica))).collect();
+    /// Keeps the replicas of a phase that are most likely to work, but none below `worst`. Failed requests and canaries
+    /// remove at most half, since clients can cause them.
+    pub(crate) fn best(self, replicas: &[Arc<Replica>], phase: Role, worst: Confidence) -> Replicas {
+        let mut rated = self.rate(replicas, phase);
         rated.sort_by_key(|(confidence, _)| *confidence);
+        let Some(best) = rated.first().map(|(confidence, _)| *confidence).filter(|best| *best <= worst) else {
+            return Replicas::new();
+        };
         let count = |worst| rated.partition_point(|(confidence, _)| *confidence <= worst);
         let kept = match count(Confidence::Ejected) {
-            0 => rated.len(),
-            probed => count(Confidence::Works).max(probed.div_ceil(2)),
+            0 => count(best),
+            answering => count(Confidence::Works).max(answering.div_ceil(2)),
         };
         rated.into_iter().take(kept).map(|(_, replica)| Arc::clone(replica)).collect()
     }
 
-    /// `None` if the replica must not get requests.
-    fn confidence(self, replica: &Replica) -> Option<Confidence> {
+    fn rate(self, replicas: &[Arc<Replica>], phase: Role) -> Vec<(Confidence, &Arc<Replica>)> {
+        let now = Instant::now();
+        let mut all = Vec::with_capacity(replicas.len());
+        for replica in replicas.iter().filter(|replica| has_role(replica, phase)) {
+            let standing = replica.engine.standing(replica.rank, now);
+            all.push((self.confidence(replica, standing.condition), standing.failures, replica));
+        }
+        let working = all.iter().filter(|(confidence, ..)| *confidence == Confidence::Works);
+        let limit = Failures::limit(working.map(|(_, failures, _)| *failures));
+        let mut rated = Vec::with_capacity(all.len());
+        for (confidence, failures, replica) in all {
+            let fails_often = confidence == Confidence::Works && failures.exceed(limit);
+            rated.push((if fails_often { Confidence::FailsOften } else { confidence }, replica));
+        }
+        rated
+    }
+
+    fn confidence(self, replica: &Replica, condition: Condition) -> Confidence {
         let is_vouched_for = self.are_ready || replica.reports == Reports::Current;
-        match replica.engine.condition() {
-            Condition::Unreachable | Condition::Hanging | Condition::Unhealthy | Condition::Asleep => None,
-            Condition::Ejected => Some(Confidence::Ejected),
-            Condition::Healthy if replica.reports == Reports::Draining && !self.are_ready => Some(Confidence::Possible),
-            Condition::Healthy => Some(Confidence::Works),
-            Condition::Unknown if is_vouched_for => Some(Confidence::Works),
-            Condition::Unknown => replica.model.is_none().then_some(Confidence::Possible),
+        match condition {
+            Condition::Hanging | Condition::Unhealthy | Condition::Asleep => Confidence::Broken,
+            Condition::Unreachable => Confidence::Unreachable,
+            Condition::NoProgress => Confidence::NoProgress,
+            Condition::Ejected => Confidence::Ejected,
+            Condition::Healthy if replica.reports == Reports::Draining && !self.are_ready => Confidence::Possible,
+            Condition::Healthy => Confidence::Works,
+            Condition::Unknown if is_vouched_for => Confidence::Works,
+            Condition::Unknown if replica.model.is_none() => Confidence::Possible,
             // Its sidecar has just read its metrics.
-            Condition::NeverReached if is_vouched_for && replica.current_load(self.now_us).is_some() => {
-                Some(Confidence::Works)
+            Condition::NeverReached if is_vouched_for && replica.reported_load(self.now_us).is_some() => {
+                Confidence::Works
             }
-            Condition::NeverReached => is_vouched_for.then_some(Confidence::Possible),
+            Condition::NeverReached if is_vouched_for => Confidence::Possible,
+            Condition::Unknown | Condition::NeverReached => Confidence::Unreachable,
         }
     }
 

@@ -1,24 +1,51 @@
 //! Decides whether an engine works. It does no IO and gets the time as an argument.
 //!
-//! There are two kinds of evidence. A *probe* reads `/health` and the sleep state, regularly. A *canary* is a request
-//! for one token, which the node sends when real requests fail or get no answer. Real requests never eject an engine
-//! themselves, because a client can make them fail.
+//! An engine is well while it makes *progress*: a token, a finished generation, a stored block, or a rising counter in its
+//! metrics. A *probe* reads `/health` and the metrics, and only shows that the process is there. A *canary* is a request for
+//! one token, which the node sends when real requests fail, or when the engine has been silent for longer than its work
+//! explains. Real requests never eject an engine themselves, because a client can make them fail.
+//!
+//! Suspicion stops new requests within seconds, since a mistake costs little. Running requests are given up only after a
+//! much longer [`Silence`].
+
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Probes in a row without an answer after which an engine counts as hanging.
 const MAX_TIMEOUTS: u32 = 2;
-/// An engine that has answered a real request this recently doesn't hang, however slow its probes are.
+/// Time for which progress outweighs slow probes, and for which metrics count.
 const RECENT: Duration = Duration::from_secs(5);
-/// Time without any answer to real requests after which a canary is sent.
+/// Time without progress, beyond that for the prefill, after which a canary is sent.
 const MAX_SILENCE: Duration = Duration::from_secs(3);
+/// Time for which that canary may wait before the engine gets no new requests.
+const CANARY_PATIENCE: Duration = Duration::from_secs(2);
 /// Least time between canaries after failures, and while the engine is ejected.
 const CANARY_INTERVAL: Duration = Duration::from_secs(1);
 /// Least time between canaries for weaker evidence, which a working engine can give all the time.
-const CANARY_BACKOFF: Duration = Duration::from_secs(10);
+const CANARY_BACKOFF: Duration = Duration::from_secs(5);
 /// Canaries in a row that an ejected engine must pass.
 const PASSES_TO_RETURN: u32 = 3;
+/// Time after which failing canaries alone no longer keep an engine ejected, so that real requests test it.
+const MAX_EJECTION: Duration = Duration::from_secs(30);
+/// Time that a prompt token may take before a prefill has been timed, and at least.
+const UNKNOWN_TIME_PER_TOKEN: Duration = Duration::from_millis(1);
+const MIN_TIME_PER_TOKEN: Duration = Duration::from_micros(200);
+/// Factor by which a prefill may be slower than those that were timed, and the least tokens of a timed one.
+const PACE_MARGIN: u32 = 4;
+const MIN_TIMED_TOKENS: u32 = 256;
+/// Longest silence that a prefill explains.
+const MAX_PREFILL: Duration = Duration::from_secs(200);
+/// Silence that is long: if the engine answers nothing at all, if its metrics show that it computes nothing, and if it
+/// may only be full. [`PREFILL_MARGIN`] times the time for the prefill is added.
+const LONG_IF_HANGING: Duration = Duration::from_secs(20);
+const LONG_IF_IDLE: Duration = Duration::from_secs(45);
+const LONG_IF_UNKNOWN: Duration = Duration::from_secs(240);
+const PREFILL_MARGIN: u32 = 3;
+/// Further silence after which an engine that computes nothing isn't expected to recover.
+const FINAL_WAIT: Duration = Duration::from_secs(180);
 
 /// What a node thinks of an engine.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,6 +65,8 @@ pub enum Condition {
     Unhealthy,
     /// It was put to sleep: it takes requests, but doesn't work on them.
     Asleep,
+    /// It passes probes, but has work and shows no progress.
+    NoProgress,
     /// It passes probes, but failed a canary.
     Ejected,
 }
@@ -57,6 +86,7 @@ impl Condition {
             Self::Hanging => "hanging",
             Self::Unhealthy => "unhealthy",
             Self::Asleep => "asleep",
+            Self::NoProgress => "no_progress",
             Self::Ejected => "ejected",
         }
     }
@@ -66,9 +96,10 @@ impl Condition {
         match self {
             Self::Unknown | Self::Healthy => None,
             Self::NeverReached | Self::Unreachable => Some("can't be reached"),
-            Self::Hanging => Some("doesn't answer /health"),
+            Self::Hanging => Some("answers neither /health nor /metrics"),
             Self::Unhealthy => Some("fails /health"),
             Self::Asleep => Some("is asleep"),
+            Self::NoProgress => Some("makes no progress on its requests"),
             Self::Ejected => Some("fails requests"),
         }
     }
@@ -77,12 +108,43 @@ impl Condition {
 /// Result of a canary.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Canary {
-    /// It got an answer, or a refusal that says nothing about the engine's health.
+    /// The engine computed it.
     Passed,
-    /// It got status 5xx.
+    /// The engine refused it, for instance because its queue is full. That says nothing about its health.
+    Refused,
+    /// It got a status for an internal error.
     Failed,
     /// It got no answer.
     Unanswered,
+}
+
+/// What the silence of an engine means for its running requests.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Silence {
+    /// They go on.
+    Short,
+    /// Those that another engine can take move there, and streams end.
+    Long,
+    /// All end.
+    Final,
+}
+
+/// What an engine's metrics show of its work.
+#[derive(Copy, Clone, Debug, Default)]
+pub(crate) struct Activity {
+    /// True if it has computed something since the last probe.
+    pub(crate) has_advanced: bool,
+    /// True if it counts generated tokens, so that any progress would show.
+    pub(crate) counts_tokens: bool,
+    /// True if requests run or wait.
+    pub(crate) has_work: bool,
+}
+
+/// What a canary copies from the request that made an engine suspect. The engine has received both before.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Caller {
+    pub(crate) authorization: Option<Arc<str>>,
+    pub(crate) model: Option<Arc<str>>,
 }
 
 /// Evidence about one engine.
@@ -90,21 +152,37 @@ pub(crate) enum Canary {
 pub(crate) struct Health {
     probed: Condition,
     timeouts: u32,
-    answered_at: Option<Instant>,
-    /// Start of the oldest request since the last answer, among those whose answers the gateway shows.
-    waiting_since: Option<Instant>,
+    /// When a probe last found the engine's process dead or stuck.
+    down_at: Option<Instant>,
+    progress_at: Option<Instant>,
+    /// Requests whose responses this node sees.
+    open_requests: u32,
+    /// Time since which the engine has had work and made no progress.
+    silent_since: Option<Instant>,
+    /// Part of that time that a prefill may take.
+    prefill: Duration,
+    /// Time for a prompt token in the recent prefills, biased towards the slowest.
+    time_per_token: Option<Duration>,
+    /// When the metrics last showed that nothing is computed.
+    idle_at: Option<Instant>,
+    is_stalled: bool,
     has_failed_request: bool,
     has_lost_request: bool,
     /// Canaries that the engine must still pass; 0 unless it is ejected.
     missing_passes: u32,
-    canary_at: Option<Instant>,
-    /// Authorization header of the request that made the engine suspect, for the canary.
-    authorization: Option<Arc<str>>,
+    /// When the last real failure led to an ejection.
+    ejected_at: Option<Instant>,
+    /// When the canary in flight was sent.
+    canary_sent_at: Option<Instant>,
+    /// When the last canary ended, and how.
+    last_canary: Option<(Instant, Canary)>,
+    caller: Caller,
 }
 
 impl Health {
     pub(crate) fn condition(&self) -> Condition {
         match self.probed {
+            Condition::Healthy if self.is_stalled => Condition::NoProgress,
             Condition::Healthy if self.missing_passes > 0 => Condition::Ejected,
             probed => probed,
         }
@@ -113,210 +191,223 @@ impl Health {
     /// Records what a probe found.
     pub(crate) fn record_probe(&mut self, found: Condition, now: Instant) {
         self.timeouts = if found == Condition::Hanging { self.timeouts.saturating_add(1) } else { 0 };
-        let is_answering = self.is_answering(now);
         self.probed = match (self.probed, found) {
             (Condition::Unknown | Condition::NeverReached, Condition::Unreachable) => Condition::NeverReached,
-            (before, Condition::Hanging) if self.timeouts < MAX_TIMEOUTS || is_answering => before,
+            (before, Condition::Hanging) if self.timeouts < MAX_TIMEOUTS || is_recent(self.progress_at, now) => before,
             (_, found) => found,
         };
+        if matches!(found, Condition::Unreachable | Condition::Unhealthy) || self.probed == Condition::Hanging {
+            self.record_down(now);
+        }
+        if found == Condition::Unreachable {
+            // The work has ended with the process.
+            self.is_stalled = false;
+            self.silent_since = (self.open_requests > 0).then_some(now);
+        }
+    }
+
+    /// Records that the engine's process is dead or stuck, without a change of its condition.
+    pub(crate) fn record_down(&mut self, now: Instant) {
+        self.down_at = Some(now);
+    }
+
+    /// True if the engine's process has been found dead or stuck since a time.
+    pub(crate) fn was_down_since(&self, since: Instant) -> bool {
+        self.down_at.is_some_and(|at| at >= since)
     }
 
     /// Records a fault that another node has found. An ejection is taken over, since only that node may have seen
     /// requests fail. What a probe can find counts only until this node has its own.
     pub(crate) fn record_hearsay(&mut self, fault: Condition, now: Instant) {
-        match (fault, self.probed) {
-            (Condition::Ejected, _) => (self.missing_passes, self.canary_at) = (PASSES_TO_RETURN, Some(now)),
-            (_, Condition::Unknown) => self.probed = fault,
-            _ => {}
+        if fault == Condition::Ejected {
+            self.missing_passes = PASSES_TO_RETURN;
+            self.ejected_at = Some(now);
+            self.last_canary = Some((now, Canary::Failed));
+        } else if self.probed == Condition::Unknown {
+            self.probed = fault;
         }
     }
 
-    /// Records a request whose answer the gateway may show.
-    pub(crate) fn record_request(&mut self, authorization: Option<&Arc<str>>, now: Instant) {
-        if self.waiting_since.is_none() {
-            self.waiting_since = Some(now);
-            self.keep(authorization);
+    /// Records the engine's metrics.
+    pub(crate) fn record_activity(&mut self, activity: Activity, now: Instant) {
+        if activity.has_advanced {
+            self.record_progress(now);
+            return;
+        }
+        self.idle_at = (activity.counts_tokens || !activity.has_work).then_some(now);
+        if activity.counts_tokens && activity.has_work {
+            self.silent_since.get_or_insert(now);
+        } else if !activity.has_work && !self.is_stalled {
+            self.stop_waiting_if_idle();
         }
     }
 
-    /// Records that the engine has computed something for a request.
-    pub(crate) fn record_answer(&mut self, now: Instant) {
-        (self.answered_at, self.has_lost_request) = (Some(now), false);
-        self.stop_waiting();
+    /// Records a request whose response this node may see. Returns true if it is the only one.
+    pub(crate) fn open_request(&mut self, caller: &Caller, now: Instant) -> bool {
+        if !self.is_suspect() && (self.silent_since.is_none() || self.caller == Caller::default()) {
+            self.caller.clone_from(caller);
+        }
+        self.silent_since.get_or_insert(now);
+        self.open_requests += 1;
+        self.open_requests == 1
     }
 
-    /// Records that no further answer is expected for now.
-    pub(crate) fn stop_waiting(&mut self) {
-        self.waiting_since = None;
-        self.forget_authorization();
+    /// Records the end of such a request. `was_unanswered` is true if its client gave up after a notable wait.
+    pub(crate) fn close_request(&mut self, was_unanswered: bool) {
+        self.open_requests = self.open_requests.saturating_sub(1);
+        if !was_unanswered && !self.is_stalled {
+            self.stop_waiting_if_idle();
+        }
     }
 
-    /// Records a request that got status 5xx, or no connection.
-    pub(crate) fn record_failure(&mut self, authorization: Option<&Arc<str>>) {
-        self.authorization = authorization.cloned();
+    /// Records that the engine has computed something.
+    pub(crate) fn record_progress(&mut self, now: Instant) {
+        self.progress_at = Some(now);
+        self.idle_at = None;
+        self.is_stalled = false;
+        self.has_lost_request = false;
+        self.silent_since = Some(now);
+        self.prefill = Duration::ZERO;
+        self.stop_waiting_if_idle();
+    }
+
+    /// Records how long the engine took for the uncached tokens of a prompt that didn't wait for others.
+    pub(crate) fn record_prefill(&mut self, tokens: u32, took: Duration) {
+        if tokens >= MIN_TIMED_TOKENS {
+            let sample = took / tokens;
+            let earlier = self.time_per_token.unwrap_or(sample);
+            self.time_per_token = Some(sample.max((earlier * 7 + sample) / 8));
+        }
+    }
+
+    /// Records a request that got an internal error, or no response.
+    pub(crate) fn record_failure(&mut self, caller: &Caller) {
+        self.caller.clone_from(caller);
         self.has_failed_request = true;
     }
 
     /// Records a request whose prompt never appeared in the engine's cache.
-    pub(crate) fn record_lost_request(&mut self, authorization: Option<&Arc<str>>) {
-        self.keep(authorization);
+    pub(crate) fn record_lost_request(&mut self, caller: &Caller) {
+        if !self.is_suspect() {
+            self.caller.clone_from(caller);
+        }
         self.has_lost_request = true;
     }
 
-    /// True if the engine should get a canary now.
-    pub(crate) fn needs_canary(&self, now: Instant) -> bool {
-        let has_waited = |interval| self.canary_at.is_none_or(|at| now >= at + interval);
-        let is_silent = self.waiting_since.is_some_and(|since| now >= since + MAX_SILENCE);
-        // Prompts also seem lost while the index is behind for a moment.
-        let is_losing = self.has_lost_request && !self.is_answering(now);
-        self.probed == Condition::Healthy
-            && ((self.has_failed_request || self.missing_passes > 0) && has_waited(CANARY_INTERVAL)
-                || (is_losing || is_silent) && has_waited(CANARY_BACKOFF))
+    /// True if the engine has been silent for so long that [`Health::review`] must judge it.
+    pub(crate) fn needs_review(&self, now: Instant) -> bool {
+        self.silent_for(now) >= MAX_SILENCE
     }
 
-    /// Authorization header for the canary. The engine has received it before.
-    pub(crate) fn authorization(&self) -> Option<Arc<str>> {
-        self.authorization.clone()
+    /// Decides whether the engine has stalled, given the uncached tokens of the longest prompt that it may be computing.
+    pub(crate) fn review(&mut self, prefill_tokens: u32, now: Instant) {
+        let timed = self.time_per_token.map(|time| (time * PACE_MARGIN).max(MIN_TIME_PER_TOKEN));
+        self.prefill = timed.unwrap_or(UNKNOWN_TIME_PER_TOKEN).saturating_mul(prefill_tokens).min(MAX_PREFILL);
+        let canary_waits = self.canary_sent_at.is_some_and(|at| now >= at + CANARY_PATIENCE);
+        let canary_was_refused = self.last_canary.is_some_and(|(at, result)| {
+            result == Canary::Refused && self.silent_since.is_some_and(|since| at > since + MAX_SILENCE)
+        });
+        let is_confirmed = canary_waits || canary_was_refused && is_recent(self.idle_at, now);
+        if self.is_silence_unexplained(now) && is_confirmed {
+            self.is_stalled = true;
+        }
+        if self.silence(now) == Silence::Final {
+            self.record_down(now);
+        }
     }
 
-    /// Records the result of a canary that was sent at `sent`.
-    pub(crate) fn record_canary(&mut self, result: Canary, sent: Instant, now: Instant) {
-        // A canary also waits in a long queue. That is no fault while other requests get answers, or might.
-        let is_silent = self.waiting_since.is_some() || self.has_failed_request || self.missing_passes > 0;
-        let is_hanging = is_silent && self.answered_at.is_none_or(|at| at < sent);
-        self.missing_passes = match result {
-            // Silence alone is no evidence against an engine that answers at once: it may only dislike the canary.
-            Canary::Failed if !self.is_suspect() => 0,
-            Canary::Failed => PASSES_TO_RETURN,
-            Canary::Unanswered if is_hanging => PASSES_TO_RETURN,
-            Canary::Unanswered | Canary::Passed => self.missing_passes.saturating_sub(1),
+    /// What the engine's silence means for its running requests.
+    pub(crate) fn silence(&self, now: Instant) -> Silence {
+        let long = match self.condition() {
+            Condition::Hanging => LONG_IF_HANGING,
+            Condition::Asleep | Condition::Unhealthy => LONG_IF_IDLE,
+            Condition::NoProgress if is_recent(self.idle_at, now) => LONG_IF_IDLE,
+            Condition::NoProgress => LONG_IF_UNKNOWN,
+            _ => return Silence::Short,
         };
-        (self.has_failed_request, self.has_lost_request, self.canary_at) = (false, false, Some(now));
-        self.stop_waiting();
+        let unexplained = self.silent_for(now).saturating_sub(self.prefill * PREFILL_MARGIN);
+        if unexplained < long {
+            Silence::Short
+        } else if unexplained < long + FINAL_WAIT || long == LONG_IF_UNKNOWN {
+            Silence::Long
+        } else {
+            Silence::Final
+        }
     }
 
-    fn is_answering(&self, now: Instant) -> bool {
-        self.answered_at.is_some_and(|at| now < at + RECENT)
+    /// If a canary is due, returns whose request it copies. The caller must then send it, and record its result.
+    pub(crate) fn start_canary(&mut self, now: Instant) -> Option<Caller> {
+        if self.probed != Condition::Healthy || self.canary_sent_at.is_some() {
+            return None;
+        }
+        let has_waited = |interval| self.last_canary.is_none_or(|(at, _)| now >= at + interval);
+        let has_failed = self.has_failed_request || self.missing_passes > 0;
+        // Prompts also seem lost while the index is behind for a moment.
+        let is_losing = self.has_lost_request && !is_recent(self.progress_at, now);
+        let is_doubtful = is_losing || self.is_stalled || self.is_silence_unexplained(now);
+        let is_due = has_failed && has_waited(CANARY_INTERVAL) || is_doubtful && has_waited(CANARY_BACKOFF);
+        if !is_due {
+            return None;
+        }
+        self.canary_sent_at = Some(now);
+        Some(self.caller.clone())
+    }
+
+    /// Records the result of the canary.
+    pub(crate) fn record_canary(&mut self, result: Canary, now: Instant) {
+        let has_real_failure = self.has_failed_request || self.has_lost_request;
+        if result == Canary::Failed && has_real_failure {
+            self.ejected_at = Some(now);
+        }
+        let stays_ejected = self.missing_passes > 0 && self.ejected_at.is_some_and(|at| now < at + MAX_EJECTION);
+        self.missing_passes = match result {
+            Canary::Failed if has_real_failure || stays_ejected => PASSES_TO_RETURN,
+            Canary::Unanswered => self.missing_passes,
+            // An engine whose real requests don't fail may only dislike the canary.
+            Canary::Failed | Canary::Passed | Canary::Refused => self.missing_passes.saturating_sub(1),
+        };
+        self.has_failed_request = false;
+        self.has_lost_request = false;
+        self.canary_sent_at = None;
+        self.last_canary = Some((now, result));
+        if result == Canary::Passed {
+            self.record_progress(now);
+        } else if result != Canary::Unanswered && self.open_requests == 0 {
+            // Only a real request can show whether this engine works.
+            self.is_stalled = false;
+            self.stop_waiting_if_idle();
+        }
+    }
+
+    /// The client whose key the node may use for its own requests to the engine.
+    pub(crate) fn caller(&self) -> &Caller {
+        &self.caller
+    }
+
+    fn silent_for(&self, now: Instant) -> Duration {
+        self.silent_since.map(|since| now.saturating_duration_since(since)).unwrap_or_default()
+    }
+
+    fn is_silence_unexplained(&self, now: Instant) -> bool {
+        self.silent_for(now) >= MAX_SILENCE + self.prefill
     }
 
     fn is_suspect(&self) -> bool {
         self.has_failed_request || self.has_lost_request || self.missing_passes > 0
     }
 
-    fn keep(&mut self, authorization: Option<&Arc<str>>) {
-        if !self.is_suspect() {
-            self.authorization = authorization.cloned();
+    /// Expects no progress if no request is open, and forgets the client's key unless a canary needs it.
+    fn stop_waiting_if_idle(&mut self) {
+        if self.open_requests > 0 {
+            return;
         }
-    }
-
-    fn forget_authorization(&mut self) {
-        self.keep(None);
+        self.silent_since = None;
+        if !self.is_suspect() {
+            self.caller = Caller::default();
+        }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::Condition::*;
-    use super::*;
-
-    fn healthy() -> (Health, impl Fn(u64) -> Instant) {
-        let (mut health, start) = (Health::default(), Instant::now());
-        health.record_probe(Healthy, start);
-        (health, move |seconds| start + Duration::from_secs(seconds))
-    }
-
-    #[test]
-    fn probes_take_an_engine_out_and_back() {
-        let rows: [(&[Condition], Condition); 7] = [
-            (&[Unreachable, Unreachable], NeverReached),
-            (&[Healthy, Unreachable], Unreachable),
-            (&[Healthy, Unhealthy], Unhealthy),
-            (&[Healthy, Asleep, Healthy], Healthy),
-            (&[Healthy, Hanging], Healthy),
-            (&[Healthy, Hanging, Healthy, Hanging], Healthy),
-            (&[Healthy, Hanging, Hanging], Hanging),
-        ];
-        for (probes, expected) in rows {
-            let mut health = Health::default();
-            probes.iter().for_each(|found| health.record_probe(*found, Instant::now()));
-            assert_eq!(health.condition(), expected, "{probes:?}");
-        }
-    }
-
-    #[test]
-    fn takes_over_an_ejection_but_trusts_its_own_probes() {
-        let (mut health, at) = healthy();
-        health.record_hearsay(Unreachable, at(0));
-        assert_eq!(health.condition(), Healthy);
-        health.record_hearsay(Ejected, at(0));
-        assert_eq!((health.condition(), health.needs_canary(at(1))), (Ejected, true));
-        let mut starting = Health::default();
-        starting.record_hearsay(Asleep, at(0));
-        assert_eq!(starting.condition(), Asleep);
-    }
-
-    #[test]
-    fn slow_probes_do_not_count_while_requests_are_answered() {
-        let (mut health, at) = healthy();
-        health.record_answer(at(1));
-        [2, 4].map(&at).into_iter().for_each(|now| health.record_probe(Hanging, now));
-        assert_eq!(health.condition(), Healthy);
-        health.record_probe(Hanging, at(7));
-        assert_eq!(health.condition(), Hanging);
-    }
-
-    #[test]
-    fn only_a_failed_canary_ejects() {
-        let (mut health, at) = healthy();
-        let key = Some(Arc::from("Bearer k"));
-        (0..100).for_each(|_| health.record_failure(key.as_ref()));
-        assert_eq!((health.condition(), health.needs_canary(at(0)), health.authorization()), (Healthy, true, key));
-        health.record_canary(Canary::Passed, at(0), at(0));
-        assert_eq!((health.condition(), health.needs_canary(at(60)), health.authorization()), (Healthy, false, None));
-
-        health.record_failure(None);
-        health.record_canary(Canary::Failed, at(1), at(1));
-        for second in 2..5 {
-            assert_eq!((health.condition(), health.needs_canary(at(second))), (Ejected, true));
-            health.record_canary(Canary::Passed, at(second), at(second));
-        }
-        assert_eq!(health.condition(), Healthy);
-    }
-
-    #[test]
-    fn a_failed_canary_does_not_eject_if_no_request_has_failed() {
-        let (mut health, at) = healthy();
-        health.record_request(None, at(0));
-        health.record_canary(Canary::Failed, at(3), at(3));
-        assert_eq!(health.condition(), Healthy);
-    }
-
-    #[test]
-    fn a_lost_request_causes_a_canary_only_if_no_other_is_answered() {
-        let (mut health, at) = healthy();
-        health.record_answer(at(0));
-        health.record_lost_request(None);
-        assert!(!health.needs_canary(at(4)) && health.needs_canary(at(5)));
-        health.record_answer(at(6));
-        assert!(!health.needs_canary(at(60)));
-    }
-
-    #[test]
-    fn an_unanswered_canary_ejects_only_if_requests_get_no_answer_either() {
-        for (answers_meanwhile, expected) in [(false, Ejected), (true, Healthy)] {
-            let (mut health, at) = healthy();
-            health.record_request(None, at(0));
-            assert!(!health.needs_canary(at(2)) && health.needs_canary(at(3)));
-            if answers_meanwhile {
-                health.record_answer(at(4));
-                health.record_request(None, at(5));
-            }
-            health.record_canary(Canary::Unanswered, at(3), at(8));
-            assert_eq!(health.condition(), expected);
-        }
-        let (mut health, at) = healthy();
-        health.record_lost_request(None);
-        health.record_canary(Canary::Unanswered, at(0), at(5));
-        assert_eq!(health.condition(), Healthy, "the gateway shows no answers, so the engine may only be busy");
-    }
+fn is_recent(time: Option<Instant>, now: Instant) -> bool {
+    time.is_some_and(|at| now < at + RECENT)
 }

@@ -60,9 +60,10 @@ impl<K: Eq + Hash, V: Clone> Memo<K, V> {
 
     pub(crate) fn insert(&self, key: K, value: V) {
         let mut kept = self.0.lock();
-        if kept.len() < MAX_KEPT {
-            kept.insert(key, value);
+        if kept.len() >= MAX_KEPT {
+            kept.clear();
         }
+        kept.insert(key, value);
     }
 }
 
@@ -88,7 +89,8 @@ impl LargePool {
 
     /// The replicas of this pool with the longest matches; random ones of those with equal matches.
     pub(crate) fn best(&self, holders: Holders<'_>) -> Replicas {
-        let (all, seed) = (holders.iter().collect::<Vec<_>>(), rand::random::<u32>());
+        let all = holders.iter().collect::<Vec<_>>();
+        let seed = rand::random::<u32>();
         let rank = |at: usize| (all[at].1.blocks, (at as u32 ^ seed).wrapping_mul(0x9e37_79b9), at as u32);
         let mut ranks: BinaryHeap<_> = (0..all.len()).map(rank).collect();
         let best = std::iter::from_fn(|| ranks.pop()).filter_map(|(.., at)| self.by_id.get(all[at as usize].0));
@@ -102,8 +104,8 @@ impl LargePool {
 
     /// Some replicas of this pool, each once.
     pub(crate) fn serving(&self, mut replicas: Replicas) -> Serving {
-        replicas.sort_unstable_by_key(|replica| (replica.engine.address, replica.rank));
-        replicas.dedup_by_key(|replica| (replica.engine.address, replica.rank));
+        replicas.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+        replicas.dedup_by(|a, b| a.key == b.key);
         Serving { replicas, model: self.model.clone(), is_adapter: self.is_adapter }
     }
 }

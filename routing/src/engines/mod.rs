@@ -1,5 +1,5 @@
-//! What the router knows of the engines. A [`pool`] says which may get a request, [`health`] which of them work, and the
-//! index what they have cached (`matches`).
+//! What the router knows of the engines. A [`pool`] says which may get a request, [`health`] and `failures` which of them
+//! work, [`load`] how busy they are, and the index what they have cached (`matches`).
 //!
 //! The [`registry`] has this knowledge for each tenant. A task for each tenant (`watch`) resolves host names and probes
 //! the engines, so that no request waits for that.
@@ -7,15 +7,18 @@
 pub mod config;
 mod dns;
 pub mod engine;
+pub(crate) mod failures;
 pub(crate) mod filter;
 pub mod health;
 pub(crate) mod large_pool;
+pub mod load;
 pub(crate) mod matches;
 pub mod pods;
 pub mod pool;
 pub mod probe;
 pub mod registry;
 pub(crate) mod responses;
+pub(crate) mod retries;
 pub(crate) mod tenant;
 pub mod trace;
 mod watch;

@@ -4,6 +4,7 @@
 
 use crate::engines::engine::{Engine, Serves};
 use crate::engines::health::Condition;
+use crate::engines::load::RankLoad;
 use crate::pick::{LoadReport, Role, capacity_tokens};
 use prefixd_index::engine::{EngineState, EngineStatus, RegisteredEngine};
 use prefixd_index::sgl_router;
@@ -46,7 +47,7 @@ pub struct RegisteredModel {
 /// One cache of an engine, to which requests can be sent. An engine with data parallelism has one for each rank.
 #[derive(Debug)]
 pub struct Replica {
-    /// Replica id; without a registration, the address.
+    /// Replica id; without a registration, the engine's id, with `-dpN` for one of several ranks.
     pub id: Arc<str>,
     /// Name in the ledger, which stays the same when the sidecar comes or goes.
     pub(crate) key: Arc<str>,
@@ -69,11 +70,11 @@ pub struct Replica {
     adapters: Vec<String>,
     pub(crate) reports: Reports,
     /// True if a node has registered it, not a sidecar.
-    pub(crate) is_followed: bool,
+    pub(crate) is_from_node: bool,
     /// Cluster time of its latest report or heartbeat; 0 if there is none.
     pub(crate) last_report_us: u64,
-    /// Its latest load, however old.
-    pub(crate) load: Option<LoadReport>,
+    /// The latest load that was reported for it, however old.
+    load: Option<LoadReport>,
     /// Tokens of its KV cache according to its reports, and the tokens that the index has for it in all tiers.
     gpu_tokens: Option<u64>,
     held_tokens: u64,
@@ -91,15 +92,13 @@ pub(super) struct Registered {
 }
 
 impl Registered {
-    /// True if a node has registered it. Nodes use the engine's URL as the replica id, and sidecars a name.
-    fn is_followed(&self) -> bool {
-        let registration = &self.record.registration;
-        registration.id.replica.starts_with(&registration.info.address)
+    fn is_from_node(&self) -> bool {
+        self.record.registration.info.is_from_node
     }
 
     /// True if it may be left over from an earlier pod at the address of the engine.
     pub(super) fn is_of_former_pod(&self) -> bool {
-        self.engine.pod.as_ref().is_some_and(|pod| match self.is_followed() {
+        self.engine.pod.as_ref().is_some_and(|pod| match self.is_from_node() {
             true => !self.record.registration.id.replica.contains(&**pod),
             false => self.reports != Reports::Current,
         })
@@ -128,22 +127,30 @@ impl RegisteredModel {
 }
 
 impl Replica {
-    /// Creates a replica of which only the address is known.
-    pub(super) fn unregistered(engine: Arc<Engine>) -> Self {
+    /// Creates the replicas of an engine that nobody has registered: one for each rank in its metrics.
+    pub(super) fn unregistered(engine: &Arc<Engine>) -> Vec<Arc<Self>> {
+        let ranks = engine.ranks();
+        if ranks.len() > 1 {
+            return ranks.into_iter().map(|rank| Arc::new(Self::of_rank(Arc::clone(engine), rank, true))).collect();
+        }
+        vec![Arc::new(Self::of_rank(Arc::clone(engine), ranks.first().copied().unwrap_or(0), false))]
+    }
+
+    fn of_rank(engine: Arc<Engine>, rank: u32, has_ranks: bool) -> Self {
         Self {
-            id: engine.address.to_string().into(),
-            key: key(&engine, 0),
-            url: engine.url.clone(),
+            id: if has_ranks { format!("{}-dp{rank}", engine.id).into() } else { Arc::clone(&engine.id) },
+            key: key(&engine, rank),
+            url: engine.public_url(),
             engine,
             role: Role::Both,
-            rank: None,
+            rank: has_ranks.then_some(rank),
             bootstrap_port: 0,
             kind: String::new(),
             version: String::new(),
             model: None,
             adapters: Vec::new(),
             reports: Reports::None,
-            is_followed: false,
+            is_from_node: false,
             last_report_us: 0,
             load: None,
             gpu_tokens: None,
@@ -154,9 +161,9 @@ impl Replica {
     /// Creates the replicas of one model. `loads` has their load reports.
     pub(super) fn of_model(mut all: Vec<Registered>, loads: &Loads) -> Vec<Arc<Self>> {
         // A sidecar takes precedence over a node. A pod that got the address of an earlier one has another replica id.
-        let place = |one: &Registered| (one.engine.address, one.record.registration.info.rank);
+        let place = |one: &Registered| (Arc::clone(&one.engine.id), one.record.registration.info.rank);
         all.sort_by_key(|one| {
-            (place(one), one.reports == Reports::None, one.is_followed(), Reverse(one.last_report_us))
+            (place(one), one.reports == Reports::None, one.is_from_node(), Reverse(one.last_report_us))
         });
         all.dedup_by_key(|one| place(one));
         // The reporting engine that registered first decides what a block is.
@@ -169,14 +176,15 @@ impl Replica {
             scheme: first.info.scheme.as_str().into(),
             block_tokens: first.info.block_tokens,
         });
-        let ranks = all.chunk_by(|a, b| a.engine.address == b.engine.address);
+        let ranks = all.chunk_by(|a, b| a.engine.id == b.engine.id);
         let has_ranks: Vec<bool> = ranks.flat_map(|ranks| std::iter::repeat_n(ranks.len() > 1, ranks.len())).collect();
         let replica = |(one, has_ranks): (Registered, bool)| {
-            let is_followed = one.is_followed();
+            let is_from_node = one.is_from_node();
             let Registered { record, reports, last_report_us, entries, url, engine } = one;
             // A node that stops following an engine says nothing about the engine itself.
-            let reports = if is_followed && reports == Reports::Draining { Reports::None } else { reports };
-            let (id, info) = (record.registration.id.replica, record.registration.info);
+            let reports = if is_from_node && reports == Reports::Draining { Reports::None } else { reports };
+            let id = record.registration.id.replica;
+            let info = record.registration.info;
             Arc::new(Self {
                 load: loads.get(id.as_str()).map(|(load, _)| *load),
                 gpu_tokens: loads.get(id.as_str()).and_then(|(_, tokens)| *tokens),
@@ -197,7 +205,7 @@ impl Replica {
                 model: Some(Arc::clone(&model)),
                 adapters: info.adapters,
                 reports,
-                is_followed,
+                is_from_node,
                 last_report_us,
             })
         };
@@ -207,6 +215,11 @@ impl Replica {
     /// Name of the model that the replica is registered for.
     pub fn model_name(&self) -> Option<&Arc<str>> {
         self.model.as_ref().map(|model| &model.name)
+    }
+
+    /// Name of the replica's base model, according to its registration or else to the engine.
+    pub(crate) fn base_model(&self) -> Option<String> {
+        self.model_name().map(ToString::to_string).or_else(|| self.engine.base_model())
     }
 
     /// How the replica serves a name; `None` if nothing is known of its models. The engine's own list is more recent
@@ -237,15 +250,26 @@ impl Replica {
 
     /// See [`capacity_tokens`]; 0 if the engine hasn't told the size of its cache.
     pub(crate) fn capacity_tokens(&self) -> u32 {
-        self.gpu_tokens.or_else(|| self.engine.gpu_tokens()).map_or(0, |gpu| capacity_tokens(gpu, self.held_tokens))
+        let gpu_tokens = self.gpu_tokens.or_else(|| self.scraped_load()?.capacity_tokens);
+        gpu_tokens.map_or(0, |gpu| capacity_tokens(gpu, self.held_tokens))
     }
 
-    /// The replica's load, unless the report is too old.
-    pub(crate) fn current_load(&self, now_us: u64) -> Option<LoadReport> {
+    /// The replica's load according to the metrics that this node has read.
+    pub(crate) fn scraped_load(&self) -> Option<RankLoad> {
+        self.engine.load(self.rank)
+    }
+
+    /// The load that a sidecar or a node has reported for the replica, unless the report is too old.
+    pub(crate) fn reported_load(&self, now_us: u64) -> Option<LoadReport> {
         self.load.filter(|load| load.is_valid(now_us))
+    }
+
+    /// The replica's load according to its reports, or else to the metrics; `None` if both are too old.
+    pub(crate) fn current_load(&self, now_us: u64) -> Option<LoadReport> {
+        self.reported_load(now_us).or_else(|| self.engine.load_report(self.rank).filter(|load| load.is_valid(now_us)))
     }
 }
 
 fn key(engine: &Engine, rank: u32) -> Arc<str> {
-    format!("{}/{rank}{}", engine.address, engine.pod.as_deref().unwrap_or_default()).into()
+    format!("{}/{rank}{}", engine.id, engine.pod.as_deref().unwrap_or_default()).into()
 }

@@ -5,12 +5,15 @@ use prefixd_net::BaseUrl;
 use prefixd_net::engine_metrics::Metrics;
 use prefixd_net::http_client::{HttpClient, HttpError, StatusCode};
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::time::Duration;
 
 /// Timeout for a page that takes no work.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
-const CANARY_TIMEOUT: Duration = Duration::from_secs(4);
+/// Timeout for a canary. It waits in the engine's queue like any request, and may make the engine load its model.
+const CANARY_TIMEOUT: Duration = Duration::from_secs(120);
+/// Header with the data-parallel rank that is to compute a request.
+pub(crate) const RANK_HEADER: &str = "x-data-parallel-rank";
 /// Largest list of models, and largest metrics page. An engine chooses their size, and may belong to a tenant.
 pub(crate) const MAX_MODELS_BYTES: usize = 1 << 20;
 const MAX_METRICS_BYTES: usize = 4 << 20;
@@ -32,6 +35,9 @@ pub(crate) struct ServedModel {
     pub(crate) id: String,
     /// Base model, if this is an adapter.
     pub(crate) parent: Option<String>,
+    /// Most tokens of a prompt and its answer. It may have any type, since only vLLM and SGLang define it.
+    #[serde(default)]
+    pub(crate) max_model_len: Value,
 }
 
 /// Reason why an engine's models aren't known.
@@ -49,6 +55,14 @@ impl Probe<'_> {
             Ok(_) => Condition::Healthy,
             Err(HttpError::Refused | HttpError::Connect(_)) => Condition::Unreachable,
             Err(HttpError::Timeout(_) | HttpError::Invalid(_)) => Condition::Hanging,
+        }
+    }
+
+    /// False if `/health` fails or breaks the connection. A slow answer is no sign of a crash.
+    pub(crate) async fn is_alive(self) -> bool {
+        match self.get("/health", MAX_MODELS_BYTES).await {
+            Ok((status, _)) => !status.is_server_error(),
+            Err(error) => matches!(error, HttpError::Timeout(_)),
         }
     }
 
@@ -74,23 +88,29 @@ impl Probe<'_> {
         }
     }
 
-    /// Asks the base model for one token, or for an embedding if it generates none.
-    pub(crate) async fn canary(self) -> Canary {
-        let models = self.models().await.unwrap_or_default();
-        let model = models.iter().find(|model| model.parent.is_none()).map(|model| &model.id);
+    /// Asks a model for one token, or for an embedding if it generates none. `rank` is the value of [`RANK_HEADER`].
+    pub(crate) async fn canary(self, model: Option<&str>, rank: Option<u32>) -> Canary {
+        let rank = rank.map(|rank| rank.to_string());
         for (path, body) in [
             ("/v1/completions", json!({"model": model, "prompt": "ping", "max_tokens": 1})),
             ("/v1/embeddings", json!({"model": model, "input": "ping"})),
         ] {
-            let request = self.client.post(self.url, path, body.to_string()).authorization(self.authorization);
-            match request.max_bytes(MAX_MODELS_BYTES).send(CANARY_TIMEOUT).await.map(|response| response.status) {
-                Ok(StatusCode::BAD_REQUEST | StatusCode::NOT_FOUND | StatusCode::NOT_IMPLEMENTED) => {}
-                Ok(status) if status.is_server_error() => return Canary::Failed,
-                Ok(_) => break,
-                Err(_) => return Canary::Unanswered,
+            let mut request = self.client.post(self.url, path, body.to_string()).authorization(self.authorization);
+            if let Some(rank) = &rank {
+                request = request.header(RANK_HEADER, rank);
+            }
+            let Ok(response) = request.max_bytes(MAX_MODELS_BYTES).send(CANARY_TIMEOUT).await else {
+                return Canary::Unanswered;
+            };
+            match response.status {
+                StatusCode::BAD_REQUEST | StatusCode::NOT_FOUND | StatusCode::NOT_IMPLEMENTED => {}
+                StatusCode::SERVICE_UNAVAILABLE => return Canary::Refused,
+                status if status.is_server_error() => return Canary::Failed,
+                status if status.is_success() => return Canary::Passed,
+                _ => return Canary::Refused,
             }
         }
-        Canary::Passed
+        Canary::Refused
     }
 
     /// True if the engine has stored a response of the Responses API.

@@ -48,7 +48,8 @@ impl PoolRegistry {
         metrics: Arc<RouterMetrics>,
         outbox: Outbox,
     ) -> Self {
-        let (config, started) = (Arc::new(config), Instant::now());
+        let config = Arc::new(config);
+        let started = Instant::now();
         Self { index, config, runtime, metrics, outbox, started, tenants: Arc::default() }
     }
 
@@ -62,14 +63,16 @@ impl PoolRegistry {
         self.watched(&self.config.gateway_tenant);
     }
 
-    /// The engines in the operator's pools, by the replica id that a node gives them, each with its URL and who reports it.
+    /// The engines in the operator's pools whose events a node can read, by the replica id that a node gives them, each with its URL and who reports it.
     pub fn listed_engines(&self) -> HashMap<String, (BaseUrl, ReportedBy)> {
         let Some(tenant) = self.tenant(&self.config.gateway_tenant) else { return HashMap::new() };
-        let (pools, now_us, mut all) = (tenant.pools(), (self.index)().now_us, HashMap::new());
-        for replica in pools.defined.values().flatten() {
+        let pools = tenant.pools();
+        let now_us = (self.index)().now_us;
+        let mut all = HashMap::new();
+        for replica in pools.defined.values().flatten().filter(|replica| tenant.can_subscribe_to(&replica.engine)) {
             let (_, by) =
-                all.entry(replica.engine.name()).or_insert_with(|| (replica.engine.url.clone(), ReportedBy::Nobody));
-            *by = match (*by, replica.reports, replica.is_followed) {
+                all.entry(replica.engine.name()).or_insert_with(|| (replica.engine.public_url(), ReportedBy::Nobody));
+            *by = match (*by, replica.reports, replica.is_from_node) {
                 (_, Reports::Current | Reports::Draining, false) => ReportedBy::Sidecar,
                 (ReportedBy::Nobody, Reports::Current, true) => {
                     ReportedBy::Node(Duration::from_micros(now_us.saturating_sub(replica.last_report_us)))
@@ -103,8 +106,9 @@ impl PoolRegistry {
         let new = Arc::new(Tenant::new(name, Arc::clone(&self.index), Arc::clone(&self.config), self.started));
         let tenant = Arc::clone(self.tenants.write().entry(Arc::clone(&new.name)).or_insert_with(|| Arc::clone(&new)));
         if Arc::ptr_eq(&tenant, &new) {
-            let (tenants, metrics, outbox) =
-                (Arc::clone(&self.tenants), Arc::clone(&self.metrics), self.outbox.clone());
+            let tenants = Arc::clone(&self.tenants);
+            let metrics = Arc::clone(&self.metrics);
+            let outbox = self.outbox.clone();
             self.runtime.spawn(async move {
                 let is_idle =
                     || !new.is_gateway_tenant() && new.used_at.lock().is_some_and(|at| at.elapsed() > IDLE_LIMIT);

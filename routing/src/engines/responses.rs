@@ -9,7 +9,6 @@ use crate::engines::probe::Probe;
 use crate::recent::Recent;
 use futures::StreamExt;
 use prefixd_net::http_client::HttpClient;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -24,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_millis(600);
 
 /// Owners of a tenant's stored responses.
 pub(crate) struct StoredResponses {
-    owners: Recent<Box<str>, SocketAddr>,
+    owners: Recent<Box<str>, Arc<str>>,
     requests: Semaphore,
 }
 
@@ -40,34 +39,36 @@ pub(crate) fn is_id(text: &str) -> bool {
 }
 
 impl StoredResponses {
-    pub(crate) fn remember(&self, id: &str, owner: SocketAddr) {
+    pub(crate) fn remember(&self, id: &str, owner: &Engine) {
         if is_id(id) {
-            self.owners.insert(id.into(), owner);
+            self.owners.insert(id.into(), Arc::clone(&owner.id));
         }
     }
 
-    /// Address of the one of these engines that has a response; `None` if none says so in time.
+    /// The one of these engines that has a response; `None` if none says so in time.
     pub(crate) async fn owner(
         &self,
         id: &str,
         engines: Vec<Arc<Engine>>,
         client: &HttpClient,
         authorization: Option<&str>,
-    ) -> Option<SocketAddr> {
+    ) -> Option<Arc<Engine>> {
         if !is_id(id) {
             return None;
         }
-        if let Some(owner) = self.owners.get(id).filter(|owner| engines.iter().any(|engine| engine.address == *owner)) {
-            return Some(owner);
+        let remembered = self.owners.get(id);
+        if let Some(owner) = engines.iter().find(|engine| Some(&engine.id) == remembered.as_ref()) {
+            return Some(Arc::clone(owner));
         }
         let ask = |engine: Arc<Engine>| async move {
             let _permit = self.requests.acquire().await.ok()?;
-            Probe { client, url: &engine.url, authorization }.has_response(id).await.then_some(engine.address)
+            let has_response = Probe { client, url: &engine.url, authorization }.has_response(id).await;
+            has_response.then_some(engine)
         };
         let answers = futures::stream::iter(engines).map(ask).buffer_unordered(MAX_REQUESTS_PER_SEARCH);
         let mut owners = answers.filter_map(std::future::ready);
         let owner = tokio::time::timeout(TIMEOUT, owners.next()).await.ok()??;
-        self.remember(id, owner);
+        self.remember(id, &owner);
         Some(owner)
     }
 }

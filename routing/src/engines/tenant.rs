@@ -1,20 +1,24 @@
 //! The engines of one tenant, and everything that a node has learned about them. Tenants share none of it.
 
 use crate::accuracy::Accuracy;
-use crate::engines::config::{DEFAULT_POOL, DefinedPool, EngineConfig};
+use crate::engines::config::{DEFAULT_POOL, EngineConfig};
 use crate::engines::dns::Hosts;
 use crate::engines::engine::Engine;
 use crate::engines::health::Condition;
 use crate::engines::large_pool::{LARGE, LargePool, Memo, PoolKey};
+use crate::engines::load::RankLoad;
 use crate::engines::matches::Scope;
 use crate::engines::pods::PodEngine;
 use crate::engines::pool::{Loads, Registered, Replica, Reports};
 use crate::engines::responses::StoredResponses;
-use crate::pick::{Booking, Candidate, Choice, Ledger, LoadReport, Progress, Request, RequestId, Wait};
+use crate::engines::retries::{FailedDeliveries, RetryBudgets};
+use crate::pick::{Booking, Candidate, Choice, Ledger, Progress, Request, RequestId, Wait};
+use crate::recent::Recent;
 use crate::{IndexView, ReadIndex};
 use arc_swap::ArcSwap;
 use futures::StreamExt;
 use parking_lot::Mutex;
+use prefixd_index::limits::MAX_ID_BYTES;
 use prefixd_index::{View, fingerprint};
 use prefixd_net::BaseUrl;
 use prefixd_net::http_client::HttpClient;
@@ -22,7 +26,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tower::retry::budget::TpsBudget;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Minimum interval between refreshes of the pools. It grows with the number of replicas, to limit the CPU time.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
@@ -36,10 +40,9 @@ const MODELS_WAIT: Duration = Duration::from_millis(300);
 const MODELS_INTERVAL: Duration = Duration::from_millis(50);
 const MODELS_INTERVAL_PER_ENGINE: Duration = Duration::from_millis(5);
 const MODELS_CONCURRENCY: usize = 32;
-/// The retry budget: a share of the requests within the window, and a fixed rate in addition.
-const RETRY_WINDOW: Duration = Duration::from_secs(10);
-const RETRY_SHARE: f32 = 0.2;
-const MIN_RETRIES_PER_SECOND: u32 = 10;
+/// Time for which a model counts as away after its last engine has left the pools, and the most such models.
+const AWAY_LIMIT: Duration = Duration::from_secs(24 * 3_600);
+const MAX_KNOWN_MODELS: usize = 4_096;
 
 /// Engines of a tenant.
 pub(crate) struct Tenant {
@@ -51,7 +54,10 @@ pub(crate) struct Tenant {
     /// Client for the calls that requests wait for.
     pub(crate) client: HttpClient,
     /// Retries that the proxy may still make.
-    pub(crate) retries: TpsBudget,
+    pub(crate) retries: RetryBudgets,
+    pub(crate) failed_deliveries: FailedDeliveries,
+    /// When an engine last served each base model.
+    known_models: Recent<String, Instant>,
     /// Requests by model and replica id, for the replicas that exist.
     pub(crate) requests: Mutex<HashMap<ModelReplica, u64>>,
     /// Time of the last request.
@@ -63,12 +69,15 @@ pub(crate) struct Tenant {
     started: Instant,
     pools: ArcSwap<Pools>,
     refreshed_at: Mutex<Option<Instant>>,
-    engines: Mutex<HashMap<SocketAddr, Arc<Engine>>>,
-    /// Endpoints that only gateways have named, and when they last did.
-    named: Mutex<HashMap<SocketAddr, (Arc<Replica>, Instant)>>,
+    /// By [`Engine::id`].
+    engines: Mutex<HashMap<Arc<str>, Arc<Engine>>>,
+    named: Mutex<HashMap<SocketAddr, NamedEndpoint>>,
     /// Start of the last round of [`Tenant::read_models`].
     models_read_at: tokio::sync::Mutex<Option<Instant>>,
 }
+
+/// The replicas of an endpoint that only gateways have named, and when they last did.
+type NamedEndpoint = (Vec<Arc<Replica>>, Instant);
 
 /// Model and replica id.
 pub(crate) type ModelReplica = (Arc<str>, Arc<str>);
@@ -115,7 +124,9 @@ impl Tenant {
             responses: StoredResponses::default(),
             accuracy: Mutex::default(),
             client: HttpClient::default(),
-            retries: TpsBudget::new(RETRY_WINDOW, MIN_RETRIES_PER_SECOND, RETRY_SHARE),
+            retries: RetryBudgets::default(),
+            failed_deliveries: FailedDeliveries::default(),
+            known_models: Recent::new(MAX_KNOWN_MODELS),
             requests: Mutex::default(),
             used_at: Mutex::default(),
             hosts: Hosts::default(),
@@ -165,14 +176,31 @@ impl Tenant {
         self.engines.lock().values().cloned().collect()
     }
 
-    /// The engine at an address, if it is in a pool.
-    pub(crate) fn known_engine(&self, address: SocketAddr) -> Option<Arc<Engine>> {
-        self.engines.lock().get(&address).cloned()
+    /// The engine with an id, if it is in a pool.
+    pub(crate) fn known_engine(&self, id: &str) -> Option<Arc<Engine>> {
+        self.engines.lock().get(id).cloned()
+    }
+
+    /// True if an engine of the tenant has served a base model within the last day.
+    pub(crate) fn has_had_model(&self, name: &str) -> bool {
+        self.known_models.get(name).is_some_and(|at| at.elapsed() < AWAY_LIMIT)
+    }
+
+    /// True if a node can read an engine's events, which takes a URL that stands for this engine alone, without a path.
+    pub(super) fn can_subscribe_to(&self, engine: &Engine) -> bool {
+        let has_ambiguous_url = engine.url.is_https() && self.hosts.addresses(&engine.url).len() > 1;
+        !engine.is_behind_ingress() && !has_ambiguous_url
+    }
+
+    /// Cluster time in microseconds.
+    pub(super) fn now_us(&self) -> u64 {
+        (self.index)().now_us
     }
 
     /// See [`Ledger::admit`].
     pub(crate) fn admit(&self, request: &Request, candidates: &[Candidate]) -> Result<Option<Choice>, Wait> {
-        let (pools, index) = (self.pools(), (self.index)());
+        let pools = self.pools();
+        let index = (self.index)();
         let is_cached = |key: &str, adapter: &str, block| pools.has_block(&index, key, adapter, block);
         self.ledger.lock().admit(index.now_us, request, candidates, is_cached)
     }
@@ -196,35 +224,47 @@ impl Tenant {
         self.ledger.lock().update((self.index)().now_us, id, progress);
     }
 
-    /// Refreshes the pools and the ledger. A prompt in the index counts as an answer, which gateways may not show.
+    /// Refreshes the pools and the ledger, and judges the progress of the engines. A prompt in the index is progress too.
     pub(super) fn maintain(&self) {
-        let (pools, index) = (self.refreshed_pools(1), (self.index)());
+        let pools = self.refreshed_pools(1);
+        let index = (self.index)();
         self.ledger.lock().maintain(index.now_us, |key, adapter, block| pools.has_block(&index, key, adapter, block));
         let working = self.ledger.lock().take_working();
+        let now = Instant::now();
         for replica in working.iter().filter_map(|key| pools.by_key.get(key)) {
-            replica.engine.health().record_answer(Instant::now());
+            replica.engine.record_token();
         }
+        for engine in self.engines() {
+            engine.review(now, || self.ledger.lock().longest_prefill(&format!("{}/", engine.id)));
+            if let Some(model) = engine.base_model().filter(|model| model.len() <= MAX_ID_BYTES) {
+                self.known_models.insert(model, now);
+            }
+        }
+        self.failed_deliveries.expire();
     }
 
     /// Replicas for endpoints that a gateway names and no sidecar has registered.
     pub(crate) fn named_replicas(&self, addresses: impl Iterator<Item = SocketAddr>) -> Vec<Arc<Replica>> {
-        let (mut named, now) = (self.named.lock(), Instant::now());
-        let replica = |address: SocketAddr| {
+        let mut named = self.named.lock();
+        let now = Instant::now();
+        let mut all = Vec::new();
+        for address in addresses.filter(|address| self.config.networks.contain(address.ip())) {
             if named.len() >= MAX_NAMED_ENDPOINTS && !named.contains_key(&address) {
-                return None;
+                continue;
             }
-            let new = || (Arc::new(Replica::unregistered(self.engine(address, &address.into()))), now);
-            let (replica, named_at) = named.entry(address).or_insert_with(new);
+            let new = || (Replica::unregistered(&self.engine(address, &address.into())), now);
+            let (replicas, named_at) = named.entry(address).or_insert_with(new);
             *named_at = now;
-            Some(Arc::clone(replica))
-        };
-        addresses.filter(|address| self.config.networks.contain(address.ip())).filter_map(replica).collect()
+            all.extend(replicas.iter().cloned());
+        }
+        all
     }
 
     /// Reads the lists of models of these engines now, for instance to find an adapter that was just loaded. Requests
     /// that wait at the same time share one round.
     pub(crate) async fn read_models(&self, engines: Vec<Arc<Engine>>, client_key: Option<&str>) {
-        let (asked_at, own_key) = (Instant::now(), self.engine_key());
+        let asked_at = Instant::now();
+        let own_key = self.engine_key();
         let count = u32::try_from(engines.len()).unwrap_or(u32::MAX);
         let round = async {
             let mut read_at = self.models_read_at.lock().await;
@@ -237,7 +277,8 @@ impl Tenant {
                 None => {}
             }
             *read_at = Some(Instant::now());
-            let (own_key, client_key) = (own_key.as_deref(), client_key.filter(|_| own_key.is_none()));
+            let own_key = own_key.as_deref();
+            let client_key = client_key.filter(|_| own_key.is_none());
             let read = |engine: Arc<Engine>| async move {
                 if engine.condition() != Condition::Hanging {
                     engine.read_models(&self.client, own_key, client_key).await;
@@ -248,21 +289,72 @@ impl Tenant {
         _ = tokio::time::timeout(MODELS_WAIT, round).await;
     }
 
+    /// The engine at an address. If there is none yet, it gets this URL.
     fn engine(&self, address: SocketAddr, url: &BaseUrl) -> Arc<Engine> {
         let mut engines = self.engines.lock();
-        let engine = engines.entry(address).or_insert_with(|| Arc::new(Engine::new(address, url)));
+        let engine = engines.entry(address.to_string().into()).or_insert_with(|| Arc::new(Engine::new(address, url)));
         Arc::clone(engine)
     }
 
-    /// Creates the engines of new pods. Nothing that was known of an earlier one at the same address is kept.
-    fn add_pods<'p>(&self, pods: impl Iterator<Item = &'p PodEngine>) {
+    /// The engine of a registration: the listed one with this URL at this address, or else the one at the address.
+    fn registered_engine(&self, address: SocketAddr, url: &BaseUrl) -> Arc<Engine> {
+        self.known_engine(&format!("{url}@{address}")).unwrap_or_else(|| self.engine(address, url))
+    }
+
+    /// The engine of a pod. Nothing that was known of an earlier pod at the same address is kept.
+    fn pod_engine(&self, PodEngine { address, pod }: &PodEngine) -> Arc<Engine> {
+        let id = address.to_string().into();
+        let is_current = |engine: &Engine| engine.pod.as_ref() == Some(pod);
+        self.engine_or_replace(id, is_current, || Engine::new(*address, &(*address).into()).in_pod(Arc::clone(pod)))
+    }
+
+    /// The engine of a URL of the operator at one of its addresses.
+    fn listed_engine(&self, address: SocketAddr, url: &BaseUrl, shares_address: bool) -> Arc<Engine> {
+        let id = if shares_address { format!("{url}@{address}") } else { address.to_string() };
+        let is_current = |engine: &Engine| engine.pod.is_some() || engine.url == url.at(address);
+        self.engine_or_replace(id.into(), is_current, || Engine::new(address, url))
+    }
+
+    fn engine_or_replace(
+        &self,
+        id: Arc<str>,
+        is_current: impl Fn(&Engine) -> bool,
+        create: impl FnOnce() -> Engine,
+    ) -> Arc<Engine> {
         let mut engines = self.engines.lock();
-        for PodEngine { address, pod } in pods {
-            if engines.get(address).is_none_or(|engine| engine.pod.as_ref() != Some(pod)) {
-                let engine = Engine::new(*address, &(*address).into()).in_pod(Arc::clone(pod));
-                engines.insert(*address, Arc::new(engine));
+        if let Some(engine) = engines.get(&id).filter(|engine| is_current(engine)) {
+            return Arc::clone(engine);
+        }
+        let engine = Arc::new(create().with_id(Arc::clone(&id)));
+        engines.insert(id, Arc::clone(&engine));
+        engine
+    }
+
+    /// The engines of the operator's pools, by the name of the pool and then by their id.
+    fn listed_engines(&self) -> BTreeMap<&String, BTreeMap<Arc<str>, Arc<Engine>>> {
+        let mut listed = BTreeMap::new();
+        if !self.is_gateway_tenant() {
+            return listed;
+        }
+        let mut urls_at: HashMap<SocketAddr, HashSet<&BaseUrl>> = HashMap::new();
+        for url in self.config.pools.urls() {
+            for address in self.hosts.addresses(url) {
+                urls_at.entry(address).or_default().insert(url);
             }
         }
+        let found = self.config.pods.load();
+        for (name, pool) in &self.config.pools.0 {
+            let pods = pool.pods.iter().filter_map(|source| found.get(&source.text)).flatten();
+            let mut engines: Vec<_> = pods.map(|pod| self.pod_engine(pod)).collect();
+            for url in &pool.urls {
+                for address in self.hosts.addresses(url) {
+                    let shares_address = urls_at.get(&address).is_some_and(|urls| urls.len() > 1);
+                    engines.push(self.listed_engine(address, url, shares_address));
+                }
+            }
+            listed.insert(name, engines.into_iter().map(|engine| (Arc::clone(&engine.id), engine)).collect());
+        }
+        listed
     }
 
     /// See [`crate::engines::config::DefinedPools::name`].
@@ -272,25 +364,22 @@ impl Tenant {
 
     /// Builds the pools, and forgets what is known of engines that are in none.
     fn refresh(&self) {
-        let found = self.config.pods.load();
-        self.add_pods(found.values().flatten().filter(|_| self.is_gateway_tenant()));
+        let listed = self.listed_engines();
         let registered = self.read_registered();
-        let mut by_address: HashMap<SocketAddr, Vec<Arc<Replica>>> = HashMap::new();
-        let defined = self.config.pools.0.iter().filter(|_| self.is_gateway_tenant());
-        if defined.clone().next().is_some() {
-            registered.iter().for_each(|one| by_address.entry(one.engine.address).or_default().push(Arc::clone(one)));
+        let mut by_engine: HashMap<&str, Vec<Arc<Replica>>> = HashMap::new();
+        if !listed.is_empty() {
+            for replica in &registered {
+                by_engine.entry(&replica.engine.id).or_default().push(Arc::clone(replica));
+            }
         }
-        let members = |pool: &DefinedPool| {
-            let pods = pool.pods.iter().filter_map(|source| found.get(&source.text)).flatten();
-            let urls: Vec<BaseUrl> = pool.urls.iter().cloned().chain(pods.map(|pod| pod.address.into())).collect();
-            let addresses = urls.iter().flat_map(|url| self.hosts.addresses(url).into_iter().map(move |at| (at, url)));
-            let replicas = |(address, url)| {
-                let unregistered = || vec![Arc::new(Replica::unregistered(self.engine(address, url)))];
-                by_address.get(&address).cloned().unwrap_or_else(unregistered)
-            };
-            addresses.collect::<BTreeMap<_, _>>().into_iter().flat_map(replicas).collect()
-        };
-        let defined = defined.map(|(name, pool)| (name.clone(), members(pool))).collect();
+        let mut defined = BTreeMap::new();
+        for (name, engines) in listed {
+            let mut members = Vec::new();
+            for (id, engine) in engines {
+                members.extend(by_engine.get(&*id).cloned().unwrap_or_else(|| Replica::unregistered(&engine)));
+            }
+            defined.insert(name.clone(), members);
+        }
         // An engine can be registered under several names, of which one may be left over.
         let mut by_key: Vec<_> = registered.iter().map(|one| (Arc::clone(&one.key), Arc::clone(one))).collect();
         by_key.sort_by_key(|(_, replica)| replica.reports == Reports::Current);
@@ -298,21 +387,49 @@ impl Tenant {
 
         let mut named = self.named.lock();
         named.retain(|_, (_, named_at)| named_at.elapsed() < NAMED_LIMIT);
-        let all: Vec<&Arc<Replica>> = pools.all().chain(named.values().map(|(replica, _)| replica)).collect();
-        let addresses: HashSet<SocketAddr> = all.iter().map(|replica| replica.engine.address).collect();
-        self.engines.lock().retain(|address, _| addresses.contains(address));
+        for (address, (replicas, _)) in named.iter_mut() {
+            *replicas = Replica::unregistered(&self.engine(*address, &(*address).into()));
+        }
+        let all: Vec<&Arc<Replica>> = pools.all().chain(named.values().flat_map(|(replicas, _)| replicas)).collect();
+        let engines: HashSet<&str> = all.iter().map(|replica| &*replica.engine.id).collect();
+        self.engines.lock().retain(|id, _| engines.contains(&**id));
         let ids: HashSet<(&str, &str)> =
             all.iter().map(|one| (one.model_name().map_or("", |name| name), &*one.id)).collect();
         self.requests.lock().retain(|(model, id), _| ids.contains(&(model, id)));
         let keys: HashSet<&str> = all.iter().map(|replica| &*replica.key).collect();
-        let mut ledger = self.ledger.lock();
-        ledger.retain((self.index)().now_us, |key| keys.contains(key));
-        all.iter().filter_map(|one| Some((&one.key, one.load?))).for_each(|(key, load)| ledger.report(key, load));
+        self.update_ledger(&pools, &all, &keys);
         self.pools.store(Arc::clone(&pools));
     }
 
+    /// Gives the ledger the pool and the load of each replica, and lets it forget those without one of these keys.
+    fn update_ledger(&self, pools: &Pools, replicas: &[&Arc<Replica>], keys: &HashSet<&str>) {
+        let mut pool_names: HashMap<&str, &str> = HashMap::new();
+        for (name, members) in &pools.defined {
+            for replica in members {
+                pool_names.entry(&replica.key).or_insert(name);
+            }
+        }
+        let now_us = self.now_us();
+        let mut updates = Vec::new();
+        for replica in replicas {
+            let pool = pool_names.get(&*replica.key).copied().unwrap_or(DEFAULT_POOL);
+            let model = replica.base_model().unwrap_or_default();
+            let pool = xxh3_64_with_seed(model.as_bytes(), xxh3_64(pool.as_bytes()));
+            updates.push((&replica.key, pool, replica.current_load(now_us)));
+        }
+        let mut ledger = self.ledger.lock();
+        ledger.retain(now_us, |key| keys.contains(key));
+        for (key, pool, load) in updates {
+            ledger.set_pool(key, pool);
+            if let Some(load) = load {
+                ledger.report(key, load);
+            }
+        }
+    }
+
     fn read_registered(&self) -> Vec<Arc<Replica>> {
-        let (index, networks) = ((self.index)(), &self.config.networks);
+        let index = (self.index)();
+        let networks = &self.config.networks;
         let mut all = Vec::new();
         index.view.for_each_engine(&self.name, |record, state| {
             // The node that took the registration may allow other networks.
@@ -325,7 +442,7 @@ impl Tenant {
                 reports: Reports::of(state, index.now_us, self.started.elapsed(), self.config.replica_timeout),
                 last_report_us: state.last_report_us,
                 entries: index.view.entries_of(&record.registration.id),
-                engine: self.engine(address, &url),
+                engine: self.registered_engine(address, &url),
                 url,
             });
         });
@@ -353,14 +470,14 @@ impl Tenant {
 fn loads(view: &View, tenant: &str, model: &str) -> Loads {
     let loads = view.replica_stats(tenant, model).into_iter().filter_map(|(replica, stats, reported_us)| {
         let load = stats.load;
-        let usage = load.kv_usage.map(f64::from).zip(load.kv_capacity_tokens);
-        let report = LoadReport {
-            reported_us,
-            waiting_requests: load.waiting_requests?,
-            running_tokens: usage.map_or(0.0, |(usage, capacity)| usage * capacity as f64),
-            // An engine that doesn't tell isn't known to be idle.
-            running_requests: load.running_requests.unwrap_or(1),
+        let rank = RankLoad {
+            running: load.running_requests,
+            waiting: load.waiting_requests,
+            kv_usage: load.kv_usage,
+            capacity_tokens: load.kv_capacity_tokens,
+            hit_rate: Some(stats.hit_rate),
         };
+        let report = rank.report(reported_us)?;
         Some((replica, (report, load.kv_capacity_tokens)))
     });
     loads.collect()

@@ -24,8 +24,8 @@ impl TraceRecorder {
     /// # Errors
     /// The file can't be opened.
     pub fn start(path: &Path) -> io::Result<Self> {
-        let (file, (sender, requests)) =
-            (File::options().create(true).append(true).open(path)?, sync_channel(MAX_QUEUED));
+        let file = File::options().create(true).append(true).open(path)?;
+        let (sender, requests) = sync_channel(MAX_QUEUED);
         std::thread::Builder::new().name("trace".into()).spawn(move || {
             if let Err(error) = write(file, &requests) {
                 tracing::warn!(%error, "stopped recording the trace");
@@ -44,7 +44,8 @@ impl TraceRecorder {
 
 fn write(mut file: File, requests: &Receiver<(u64, Claim)>) -> io::Result<()> {
     // The key is never stored, so nobody can test whether the trace has a given text.
-    let (key, mut bytes) = (rand::random(), file.metadata()?.len());
+    let key = rand::random();
+    let mut bytes = file.metadata()?.len();
     for (arrived_us, claim) in requests {
         // JSON has integers of 53 bits.
         let ids = claim.outline.iter().map(|mark| xxh3_64_with_seed(&mark.hash.to_le_bytes(), key) >> 11);

@@ -1,6 +1,7 @@
 //! The task that keeps the knowledge of a tenant's engines current.
 
 use crate::accuracy::PERIOD;
+use crate::engines::engine::Engine;
 use crate::engines::tenant::Tenant;
 use crate::metrics::RouterMetrics;
 use crate::outbox::Outbox;
@@ -32,7 +33,8 @@ pub(super) async fn watch(
         }
     };
     let probe = async {
-        let (client, mut running) = (HttpClient::default(), JoinSet::new());
+        let client = HttpClient::default();
+        let mut running = JoinSet::new();
         let mut period_started = Instant::now();
         while !is_done() {
             while running.try_join_next().is_some() {}
@@ -44,14 +46,14 @@ pub(super) async fn watch(
             let count = u32::try_from(engines.len()).unwrap_or(u32::MAX);
             let interval = PROBE_INTERVAL.max(PROBE_INTERVAL_PER_ENGINE * count);
             for engine in engines.iter().filter(|engine| engine.start_probe(interval)).take(MAX_STARTS) {
-                let (engine, client, key) = (Arc::clone(engine), client.clone(), tenant.engine_key());
+                let engine = Arc::clone(engine);
+                let client = client.clone();
+                let key = tenant.engine_key();
                 let metrics = Arc::clone(&metrics);
-                running.spawn(async move { metrics.add(engine.probe(&client, key.as_deref()).await) });
+                let now_us = tenant.now_us();
+                running.spawn(async move { metrics.add(engine.probe(&client, key.as_deref(), now_us).await) });
             }
-            for engine in engines.iter().filter(|engine| engine.start_canary()).take(MAX_STARTS) {
-                let (engine, client, key) = (Arc::clone(engine), client.clone(), tenant.engine_key());
-                running.spawn(async move { engine.send_canary(&client, key.as_deref()).await });
-            }
+            start_canaries(&tenant, &engines, &client, &mut running);
             if period_started.elapsed() >= PERIOD {
                 period_started = Instant::now();
                 let periods = engines.iter().map(|engine| (engine.base_model(), engine.take_comparison()));
@@ -63,5 +65,23 @@ pub(super) async fn watch(
     tokio::select! {
         () = resolve => {}
         () = probe => {}
+    }
+}
+
+/// Sends the canaries that are due, for health and for the numbers of ranks.
+fn start_canaries(tenant: &Tenant, engines: &[Arc<Engine>], client: &HttpClient, running: &mut JoinSet<()>) {
+    let suspects = engines.iter().filter_map(|engine| Some((engine, engine.health().start_canary(Instant::now())?)));
+    for (engine, caller) in suspects.take(MAX_STARTS) {
+        let engine = Arc::clone(engine);
+        let client = client.clone();
+        let key = tenant.engine_key();
+        running.spawn(async move { engine.send_canary(&client, key.as_deref(), &caller).await });
+    }
+    let untested = engines.iter().filter_map(|engine| Some((engine, engine.start_rank_test()?)));
+    for (engine, first_rank) in untested.take(MAX_STARTS) {
+        let engine = Arc::clone(engine);
+        let client = client.clone();
+        let key = tenant.engine_key();
+        running.spawn(async move { engine.test_rank_numbers(&client, key.as_deref(), first_rank).await });
     }
 }

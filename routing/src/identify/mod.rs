@@ -162,15 +162,30 @@ impl Identifier {
         self.placements.find(scheme.scope(), &sequence.digests, now_us)
     }
 
-    /// Records that a replica gets a prompt.
-    pub(crate) fn record(&self, scheme: &BlockScheme, prompt: &Prompt, replica: &Arc<str>, now_us: u64) {
+    /// Records that a replica gets a prompt. Returns the placements, for [`Identifier::withdraw`].
+    pub(crate) fn record(
+        &self,
+        scheme: &BlockScheme,
+        prompt: &Prompt,
+        replica: &Arc<str>,
+        now_us: u64,
+    ) -> live::Placements {
         let scope = scheme.scope();
         let key = (Arc::clone(&scheme.tenant), Arc::clone(replica));
+        let mut message = live::Placements::default();
         for Sequence { digests, .. } in &prompt.sequences {
-            let placements = self.placements.record(scope, digests, replica, now_us);
-            self.outbox.publish("", || Kind::Placements(live::Placements { placements }));
-            self.recent.record(&key, (Arc::clone(&scheme.adapter), turns::last_key(scope, digests)));
+            message.placements.extend(self.placements.record(scope, digests, replica, now_us));
+            self.recent.record(&key, (Arc::clone(&scheme.adapter), (scope, digests.end.digest)));
         }
+        self.outbox.publish("", || Kind::Placements(message.clone()));
+        message
+    }
+
+    /// Takes back, on all nodes, the placements of a prompt that its replica has failed.
+    pub(crate) fn withdraw(&self, mut message: live::Placements) {
+        message.withdrawn = true;
+        self.hear_placements(&message, 0);
+        self.outbox.publish("", || Kind::Placements(message));
     }
 
     /// All placements, in messages of limited size.
@@ -178,12 +193,18 @@ impl Identifier {
         let mut all = self.placements.all(now_us);
         let next =
             || Some(all.split_off(all.len().saturating_sub(PLACEMENTS_PER_MESSAGE))).filter(|some| !some.is_empty());
-        std::iter::from_fn(next).map(|placements| live::Placements { placements }).collect()
+        std::iter::from_fn(next).map(|placements| live::Placements { placements, withdrawn: false }).collect()
     }
 
     /// Records where another node has sent prompts.
     pub(crate) fn hear_placements(&self, message: &live::Placements, now_us: u64) {
-        message.placements.iter().for_each(|placement| self.placements.hear(placement, now_us));
+        for placement in &message.placements {
+            if message.withdrawn {
+                self.placements.withdraw(placement);
+            } else {
+                self.placements.hear(placement, now_us);
+            }
+        }
     }
 
     /// Remembers a turn that another node has tokenized. `None` if it can't be used.

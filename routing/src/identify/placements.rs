@@ -48,6 +48,15 @@ impl Placements {
         }
     }
 
+    /// Forgets that a replica got a beginning.
+    pub(super) fn withdraw(&self, placement: &Placement) {
+        let Some(digest) = read_digest(&placement.digest) else { return };
+        self.0.update((placement.scope, digest), |holders| {
+            let holders = holders.into_iter().flat_map(|holders| holders.iter());
+            holders.filter(|(replica, _)| **replica != *placement.replica).cloned().collect()
+        });
+    }
+
     /// All that haven't expired, for another node.
     pub(super) fn all(&self, now_us: u64) -> Vec<Placement> {
         let mut all = Vec::new();

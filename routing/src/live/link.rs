@@ -63,16 +63,20 @@ pub(super) async fn follow_all(
     metrics: &Arc<RouterMetrics>,
     synced: &CancellationToken,
 ) {
-    let (mut links, deadline) = (HashMap::<u64, (CancellationToken, DropGuard)>::new(), Instant::now() + SYNC_TIMEOUT);
+    let mut links: HashMap<u64, (CancellationToken, DropGuard)> = HashMap::new();
+    let deadline = Instant::now() + SYNC_TIMEOUT;
     loop {
         if let Some((own_id, members)) = transport.members() {
             peers.set_own_id(own_id);
             links.retain(|id, _| members.contains_key(id));
             for (id, name) in members {
                 links.entry(id).or_insert_with(|| {
-                    let (tried, removed) = (CancellationToken::new(), CancellationToken::new());
-                    let (transport, state) = (Arc::clone(&transport), Arc::clone(state));
-                    let (peers, metrics) = (Arc::clone(peers), Arc::clone(metrics));
+                    let tried = CancellationToken::new();
+                    let removed = CancellationToken::new();
+                    let transport = Arc::clone(&transport);
+                    let state = Arc::clone(state);
+                    let peers = Arc::clone(peers);
+                    let metrics = Arc::clone(metrics);
                     let link = Link { id, name, transport, state, peers, metrics, tried: tried.clone() };
                     tokio::spawn(link.run(removed.clone()));
                     (tried, removed.drop_guard())
@@ -93,7 +97,8 @@ impl<T: Transport> Link<T> {
     async fn run(self, removed: CancellationToken) {
         let mut backoff = MIN_BACKOFF;
         while !removed.is_cancelled() {
-            let (mut origin, retry) = (None, self.peers.retry.notified());
+            let mut origin = None;
+            let retry = self.peers.retry.notified();
             if let Some(Err(why)) = removed.run_until_cancelled(self.follow(&mut origin)).await {
                 tracing::debug!(peer = self.name, why, "can't subscribe to the live state of a peer");
             }

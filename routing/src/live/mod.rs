@@ -14,12 +14,14 @@ mod wire;
 pub use link::{Frames, Transport};
 pub(crate) use state::LiveState;
 
+use crate::engines::engine::Engine;
 use crate::engines::tenant::Tenant;
 use crate::metrics::{Chooser, RouterMetrics};
 use crate::pick::{Candidate, Choice, Progress, Request, RequestId, Wait};
 use futures::{StreamExt, stream};
 use peers::Peers;
 use prefixd_proto::engine::HeartbeatRequest;
+use prefixd_proto::live::FailedDelivery;
 use prefixd_proto::live::update::Kind;
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -84,7 +86,8 @@ impl Live {
     /// stream ends when the requests do, or when the subscriber has fallen behind.
     pub fn serve(&self, requests: Frames) -> Frames {
         self.peers.retry.notify_waiters();
-        let (state, synced) = (Arc::clone(&self.state), self.synced.clone());
+        let state = Arc::clone(&self.state);
+        let synced = self.synced.clone();
         let updates = self.state.outbox.subscribe();
         let snapshot = stream::once(Arc::clone(&state).snapshot()).flat_map(stream::iter);
         let answers = requests.map(move |request| state.answer(&request, synced.is_cancelled()));
@@ -95,11 +98,21 @@ impl Live {
 
     /// Records a sidecar's heartbeat, and tells the other nodes.
     pub fn record_heartbeat(&self, mut heartbeat: HeartbeatRequest) {
-        heartbeat.stats.iter_mut().for_each(|stats| (stats.replica_id, stats.client_version) = Default::default());
+        if let Some(stats) = &mut heartbeat.stats {
+            stats.replica_id.clear();
+            stats.client_version.clear();
+        }
         let heartbeat = prefixd_proto::live::Heartbeat { heartbeat: Some(heartbeat), age_us: 0 };
         if self.state.record_heartbeat(&heartbeat) {
             self.state.outbox.publish("", || Kind::Heartbeat(heartbeat));
         }
+    }
+
+    /// Records on all nodes that an engine has failed a request that may have crashed it.
+    pub(crate) fn record_failed_delivery(&self, tenant: &Tenant, fingerprint: u64, engine: &Arc<Engine>) {
+        tenant.failed_deliveries.record(fingerprint, engine);
+        let delivery = FailedDelivery { fingerprint, engine: engine.id.to_string() };
+        self.state.outbox.publish(&tenant.name, || Kind::FailedDelivery(delivery));
     }
 
     /// Id for a new request.
@@ -131,7 +144,9 @@ impl Live {
         };
         let position = |at: usize| positions.as_ref().map_or(Some(at), |positions| positions.get(at).copied());
         let answer = owner.ask(wire::choose(&tenant.name, request, &told)).await;
-        answer.as_ref().and_then(wire::read_wait).map_or(Ok(()), Err)?;
+        if let Some(wait) = answer.as_ref().and_then(wire::read_wait) {
+            return Err(wait);
+        }
         let chosen = answer.and_then(|answer| wire::read_choice(&answer, position));
         match chosen.and_then(|choice| self.book(tenant, request, candidates, choice, Chooser::Peer)) {
             None => here(Chooser::Fallback),

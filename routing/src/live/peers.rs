@@ -69,7 +69,8 @@ impl Peers {
 
     /// The owner of a tenant's model, by rendezvous hashing among the nodes that answer; `None` if it is this node.
     pub(super) fn owner(&self, tenant: &str, model: &str) -> Option<Arc<Peer>> {
-        let (members, weight) = (self.members.read(), weights(tenant, model));
+        let members = self.members.read();
+        let weight = weights(tenant, model);
         let answering = members.synced.iter().filter(|(_, peer)| peer.answers());
         let (id, peer) = answering.max_by_key(|(id, _)| weight(**id))?;
         (weight(*id) > weight(members.own_id)).then(|| Arc::clone(peer))
@@ -77,7 +78,8 @@ impl Peers {
 
     /// Number of subscribed nodes that come before this one for a name, by rendezvous hashing.
     pub(super) fn rank(&self, name: &str) -> usize {
-        let (members, weight) = (self.members.read(), weights("", name));
+        let members = self.members.read();
+        let weight = weights("", name);
         members.synced.keys().filter(|id| weight(**id) > weight(members.own_id)).count()
     }
 
@@ -100,7 +102,8 @@ impl Peer {
 
     /// Asks for a choice. `None` if the node doesn't answer in time.
     pub(super) async fn ask(&self, choose: Choose) -> Option<Choice> {
-        let (number, (answer, answered)) = (choose.request.as_ref()?.id?.number, oneshot::channel());
+        let number = choose.request.as_ref()?.id?.number;
+        let (answer, answered) = oneshot::channel();
         let request = choose.encode_to_vec().into();
         {
             let mut state = self.state.lock();
@@ -171,7 +174,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_node_that_answers_late_is_avoided_for_a_while() {
         let (requests, _received) = mpsc::channel(8);
-        let (peer, started) = (Peer::new(requests), Instant::now());
+        let peer = Peer::new(requests);
+        let started = Instant::now();
         let (answered, ()) = tokio::join!(peer.ask(choose(1)), async { peer.receive(answer(1)) });
         assert_eq!((answered, peer.answers()), (Some(answer(1)), true));
         assert_eq!((peer.ask(choose(2)).await, started.elapsed()), (None, ANSWER_TIMEOUT));
@@ -185,7 +189,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn nobody_waits_for_a_node_that_is_gone() {
-        let ((requests, _received), peers, started) = (mpsc::channel(8), Peers::default(), Instant::now());
+        let (requests, _received) = mpsc::channel(8);
+        let peers = Peers::default();
+        let started = Instant::now();
         let peer = Arc::new(Peer::new(requests));
         peers.insert(1, Arc::clone(&peer));
         let (answered, ()) = tokio::join!(peer.ask(choose(1)), async { peers.remove(1) });

@@ -27,7 +27,8 @@ impl LiveState {
     /// again by tokenizing one turn.
     pub(super) async fn snapshot(self: Arc<Self>) -> Vec<Bytes> {
         tokio::task::spawn_blocking(move || {
-            let (index, mut updates) = ((self.index)(), Vec::new());
+            let index = (self.index)();
+            let mut updates = Vec::new();
             for (id, heartbeat) in index.view.heartbeats() {
                 let age_us = index.now_us.saturating_sub(heartbeat.at_us);
                 let heartbeat = Some(engines::heartbeat_message(id, &heartbeat));
@@ -57,7 +58,8 @@ impl LiveState {
 
     /// Applies an update of another node. `None` if it is invalid, or about something that this node doesn't know.
     pub(super) fn apply(&self, tenant: &str, kind: Kind) -> Option<()> {
-        let (tenant, now_us) = (|| self.pools.tenant(tenant), || (self.index)().now_us);
+        let tenant = || self.pools.tenant(tenant);
+        let now_us = || (self.index)().now_us;
         match kind {
             Kind::Booked(booking) => tenant()?.book(wire::read_booking(booking)?),
             Kind::Open(open) => tenant()?.ledger.lock().restore(now_us(), wire::read_open_request(open)?),
@@ -71,7 +73,11 @@ impl LiveState {
                 tenant()?.ledger.lock().merge_history(now_us(), &engine, history);
             }
             Kind::Heartbeat(heartbeat) => self.record_heartbeat(&heartbeat).then_some(())?,
-            Kind::Health(fault) => tenant()?.known_engine(fault.address.parse().ok()?)?.hear_fault(&fault),
+            Kind::Health(fault) => tenant()?.known_engine(&fault.engine)?.hear_fault(&fault),
+            Kind::FailedDelivery(delivery) => {
+                let tenant = tenant()?;
+                tenant.failed_deliveries.record(delivery.fingerprint, &tenant.known_engine(&delivery.engine)?);
+            }
             Kind::Placements(placements) => self.identifier.hear_placements(&placements, now_us()),
             Kind::Turn(turn) => self.identifier.hear_turn(&turn)?,
             Kind::Synced(_) | Kind::Choice(_) => return None,
@@ -85,17 +91,18 @@ impl LiveState {
         let request = request.and_then(wire::read_request).unwrap_or_default();
         let candidates: Vec<_> = candidates.into_iter().map(wire::read_candidate).collect();
         let tenant = self.pools.tenant(&tenant).filter(|_| is_synced);
-        let choice = tenant.and_then(|tenant| {
-            tenant
-                .admit(&request, &candidates)
-                .map_or_else(|wait| Some(wire::wait(wait)), |choice| choice.map(wire::choice))
-        });
+        let choice = match tenant.map(|tenant| tenant.admit(&request, &candidates)) {
+            Some(Ok(choice)) => choice.map(wire::choice),
+            Some(Err(wait)) => Some(wire::wait(wait)),
+            None => None,
+        };
         encode("", Kind::Choice(live::Choice { number: request.id.number, ..choice.unwrap_or_default() }))
     }
 
     /// Returns false if the engine isn't registered with this epoch.
     pub(super) fn record_heartbeat(&self, message: &Heartbeat) -> bool {
-        let (index, Some(heartbeat)) = ((self.index)(), &message.heartbeat) else { return false };
+        let Some(heartbeat) = &message.heartbeat else { return false };
+        let index = (self.index)();
         let (id, mut heartbeat) = engines::heartbeat(heartbeat, index.now_us.saturating_sub(message.age_us));
         // The index of a node without a leader lacks the engine's changes, however well the sidecar delivers them.
         heartbeat.current_us = heartbeat.current_us.min(index.now_us.saturating_sub(index.stale_us));
@@ -105,6 +112,8 @@ impl LiveState {
     /// Records that nothing more will be heard of the requests of a process.
     pub(super) fn lose_origin(&self, origin: u64) {
         let now_us = (self.index)().now_us;
-        self.pools.tenants().iter().for_each(|tenant| tenant.ledger.lock().lose_origin(now_us, origin));
+        for tenant in self.pools.tenants() {
+            tenant.ledger.lock().lose_origin(now_us, origin);
+        }
     }
 }

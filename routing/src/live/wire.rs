@@ -61,6 +61,7 @@ fn request(request: &Request) -> wire::Request {
         mark_kind: mark_kind.into(),
         adapter: request.adapter.to_string(),
         conversation: request.conversation,
+        preamble_tokens: request.preamble_tokens,
         claim: Some(claim(&request.claim)),
     }
 }
@@ -73,7 +74,8 @@ fn claim(claim: &Claim) -> wire::Claim {
 
 fn read_claim(claim: wire::Claim) -> Option<Claim> {
     let wire::Claim { outline, tokens, digest, pool, client, priority, may_wait, waited_us } = claim;
-    let (outline, priority) = (read_marks(outline?), priority.try_into().ok()?);
+    let outline = read_marks(outline?);
+    let priority = priority.try_into().ok()?;
     Some(Claim { outline, tokens, digest, pool, client, priority, may_wait, waited_us })
 }
 
@@ -113,6 +115,7 @@ pub(super) fn read_request(request: wire::Request) -> Option<Request> {
         marks: read_marks(request.marks?),
         adapter: request.adapter.into(),
         conversation: request.conversation,
+        preamble_tokens: request.preamble_tokens,
         claim: read_claim(request.claim?)?,
     })
 }
@@ -146,7 +149,8 @@ pub(super) fn read_candidate(candidate: wire::Candidate) -> Candidate {
 
 pub(super) fn booking(booking: &Booking) -> wire::Booking {
     let Booking { uncached, reports_cache, capacity_tokens, .. } = *booking;
-    let (engine, decoder) = (booking.engine.to_string(), booking.decoder.as_deref().map(str::to_owned));
+    let engine = booking.engine.to_string();
+    let decoder = booking.decoder.as_deref().map(str::to_owned);
     wire::Booking {
         request: Some(request(&booking.request)),
         engine,
@@ -159,7 +163,8 @@ pub(super) fn booking(booking: &Booking) -> wire::Booking {
 
 pub(super) fn read_booking(booking: wire::Booking) -> Option<Booking> {
     let wire::Booking { request, engine, decoder, uncached, reports_cache, capacity_tokens } = booking;
-    let (engine, decoder) = (engine.into(), decoder.map(Arc::from));
+    let engine = engine.into();
+    let decoder = decoder.map(Arc::from);
     Some(Booking { request: read_request(request?)?, engine, decoder, uncached, reports_cache, capacity_tokens })
 }
 
@@ -178,6 +183,7 @@ pub(super) fn progress(request: RequestId, progress: &Progress) -> wire::Progres
         Progress::Unfollowed => (Kind::Unfollowed, None),
         Progress::FirstToken => (Kind::FirstToken, None),
         Progress::Rejected => (Kind::Rejected, None),
+        Progress::Failed => (Kind::Failed, None),
         Progress::Ended => (Kind::Ended, None),
     };
     wire::Progress { id: Some(id(request)), kind: kind.into(), marks }
@@ -191,6 +197,7 @@ pub(super) fn read_progress(message: wire::Progress) -> Option<(RequestId, Progr
         Kind::Unfollowed => Progress::Unfollowed,
         Kind::FirstToken => Progress::FirstToken,
         Kind::Rejected => Progress::Rejected,
+        Kind::Failed => Progress::Failed,
         Kind::Ended => Progress::Ended,
     };
     Some((read_id(message.id?), progress))
@@ -229,7 +236,8 @@ mod tests {
 
     #[test]
     fn reads_what_was_written() {
-        let (id, marks) = (RequestId { origin: 1, number: 2 }, Mark::of_blocks(&[7, 8], 16));
+        let id = RequestId { origin: 1, number: 2 };
+        let marks = Mark::of_blocks(&[7, 8], 16);
         for mark_kind in [MarkKind::Digests, MarkKind::FirstBlocks, MarkKind::AllBlocks] {
             let request = Request {
                 id,
@@ -238,6 +246,7 @@ mod tests {
                 mark_kind,
                 adapter: "a".into(),
                 conversation: 4,
+                preamble_tokens: 2,
                 claim: Claim {
                     outline: marks.clone(),
                     tokens: 1,
@@ -249,10 +258,12 @@ mod tests {
                     waited_us: 6,
                 },
             };
-            let (engine, claim) = ("e".into(), request.claim.clone());
+            let engine = "e".into();
+            let claim = request.claim.clone();
             let one = Place { engine, capacity: 1, claim, request: id, since_us: 2, active_us: 3, recurs: true };
             assert_eq!(read_place(9, place(9, &one)), Some(one));
-            let (engine, decoder) = ("e".into(), Some("d".into()));
+            let engine = "e".into();
+            let decoder = Some("d".into());
             let booking = Booking { request, engine, decoder, uncached: 5, reports_cache: true, capacity_tokens: 6 };
             let open = OpenRequest { booking, age_us: 9, is_followed: true };
             assert_eq!(read_open_request(open_request(&open)), Some(open));
@@ -269,7 +280,7 @@ mod tests {
             assert_eq!(read_candidate(candidate(&one)), one);
         }
         use Progress::*;
-        for one in [Tokenized(marks), Followed, Unfollowed, FirstToken, Rejected, Ended] {
+        for one in [Tokenized(marks), Followed, Unfollowed, FirstToken, Rejected, Failed, Ended] {
             assert_eq!(read_progress(progress(id, &one)), Some((id, one)));
         }
         let one = Choice { engine: 1, prefill: Some(0), uncached: 2, waited_us: 3 };

@@ -70,7 +70,40 @@ struct Room {
     state: EngineState,
 }
 
+/// Why a request needn't wait for an engine.
+enum Rule {
+    /// Its conversation has a place there.
+    HasPlace,
+    /// It is small or mostly cached, and stays below the high watermark.
+    IsCheap,
+    /// There is room for it and for those ahead of it, below the low watermark.
+    Fits,
+    /// It is the first in the queue, and the engine is nearly empty or has no work.
+    EngineIsIdle,
+}
+
 impl Room {
+    /// The first rule that admits a request with `ahead` others before it. `displaced` is the number of tokens that
+    /// other conversations would give up for it.
+    fn admits(&self, claim: &Claim, has_place: bool, ahead: usize, displaced: f64) -> Option<Rule> {
+        if has_place && !self.was_evicted {
+            return Some(Rule::HasPlace);
+        }
+        let is_cached = f64::from(self.state.cached_tokens) >= CACHED_SHARE * f64::from(claim.tokens);
+        let is_small = self.need <= SMALL_SHARE * self.capacity;
+        if (is_cached || is_small) && self.used + self.need <= HIGH_WATERMARK * self.capacity {
+            return Some(Rule::IsCheap);
+        }
+        if ahead < MAX_AHEAD && self.need <= self.free() + displaced {
+            return Some(Rule::Fits);
+        }
+        let is_nearly_empty = self.used <= (1.0 - LOW_WATERMARK) * self.capacity;
+        if ahead == 0 && (is_nearly_empty || self.state.is_idle) {
+            return Some(Rule::EngineIsIdle);
+        }
+        None
+    }
+
     fn free(&self) -> f64 {
         LOW_WATERMARK * self.capacity - self.used - self.reserved
     }
@@ -86,7 +119,8 @@ impl Queue {
     pub(super) fn admit(
         &mut self,
         now_us: u64,
-        (places, claim): (&Places, &Claim),
+        places: &Places,
+        claim: &Claim,
         candidates: &[Candidate],
         state: impl Fn(&Candidate) -> EngineState,
     ) -> Result<Option<Vec<usize>>, Wait> {
@@ -95,28 +129,26 @@ impl Queue {
         let since_us = now_us.saturating_sub(claim.waited_us);
         let ahead = self.ahead(places, claim, since_us, rooms.iter().map(|room| room.capacity).sum());
         for need in &ahead {
-            let roomiest = rooms.iter_mut().max_by(|a, b| a.free().total_cmp(&b.free()));
-            roomiest.into_iter().for_each(|room| room.reserved += need);
+            if let Some(roomiest) = rooms.iter_mut().max_by(|a, b| a.free().total_cmp(&b.free())) {
+                roomiest.reserved += need;
+            }
         }
-        let (own, may_be_next) = (places.engine_of(claim), ahead.len() < MAX_AHEAD);
-        let has_room = |(candidate, room): (&Candidate, &Room)| {
-            let is_cached = f64::from(room.state.cached_tokens) >= CACHED_SHARE * f64::from(claim.tokens);
-            let is_cheap = is_cached || room.need <= SMALL_SHARE * room.capacity;
+        let own_engine = places.engine_of(claim);
+        let mut allowed = Vec::new();
+        for (at, (candidate, room)) in candidates.iter().zip(&rooms).enumerate() {
+            let has_place = own_engine == Some(&candidate.engine);
             let displaced =
-                || if claim.is_overdue() { places.long_running_tokens(now_us, &candidate.engine) } else { 0.0 };
-            let is_nearly_empty = room.used <= (1.0 - LOW_WATERMARK) * room.capacity;
-            own == Some(&candidate.engine) && !room.was_evicted
-                || is_cheap && room.used + room.need <= HIGH_WATERMARK * room.capacity
-                || may_be_next && room.need <= room.free() + displaced()
-                || ahead.is_empty() && (is_nearly_empty || room.state.is_idle)
-        };
-        let allowed = candidates.iter().zip(&rooms).enumerate().filter(|(_, one)| has_room(*one));
-        let allowed: Vec<usize> = allowed.map(|(at, _)| at).collect();
+                if claim.is_overdue() { places.long_running_tokens(now_us, &candidate.engine) } else { 0.0 };
+            if room.admits(claim, has_place, ahead.len(), displaced).is_some() {
+                allowed.push(at);
+            }
+        }
         let best = candidates.iter().zip(&rooms).min_by(|a, b| a.1.need.total_cmp(&b.1.need));
         let Some((candidate, room)) = best.filter(|_| allowed.is_empty()) else { return Ok(Some(allowed)) };
         let retry_us = (RETRY_US * (1 + ahead.len() as u64)).min(MAX_RETRY_US);
         if self.0.len() < MAX_WAITING {
-            let (engine, expires_us) = (Arc::clone(&candidate.engine), now_us + retry_us + LATE_US);
+            let engine = Arc::clone(&candidate.engine);
+            let expires_us = now_us + retry_us + LATE_US;
             let Claim { pool, client, priority, .. } = *claim;
             self.0.insert(
                 claim.digest,
@@ -130,7 +162,7 @@ impl Queue {
     /// shares of the pool's `capacity`, then older ones. At most [`MAX_AHEAD`].
     fn ahead(&self, places: &Places, claim: &Claim, since_us: u64, capacity: f64) -> Vec<f64> {
         let rank = |priority, client, since_us, digest| {
-            (Reverse(priority), places.fair_shares(client, LOW_WATERMARK * capacity), since_us, digest)
+            (Reverse(priority), places.fair_shares(claim.pool, client, LOW_WATERMARK * capacity), since_us, digest)
         };
         let own = rank(claim.priority, claim.client, since_us, claim.digest);
         // Otherwise a stream of new clients could starve it.
@@ -171,7 +203,8 @@ fn rooms(
     let applies = claim.may_wait && !claim.outline.is_empty() && claim.tokens <= largest;
     let room = |candidate: &Candidate| {
         let Candidate { engine, capacity_tokens, reports_cache, .. } = candidate;
-        let (state, live) = (state(candidate), places.live_tokens(engine, claim));
+        let state = state(candidate);
+        let live = places.live_tokens(engine, claim);
         let was_evicted = *reports_cache && f64::from(state.cached_tokens) < CACHED_SHARE * f64::from(live);
         Room {
             capacity: f64::from(if *capacity_tokens == 0 { largest } else { *capacity_tokens }),

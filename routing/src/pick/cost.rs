@@ -6,8 +6,11 @@ use crate::pick::input::Role;
 const RUNNING_WEIGHT: f64 = 0.03;
 /// Weight of the tokens that were sent to an engine recently. It spreads requests although no engine is busy.
 const SENT_WEIGHT: f64 = 0.03;
-/// Weight of the uncached tokens sent recently, while a candidate has no load report.
+/// Weight of the uncached tokens sent recently, while a candidate doesn't report its cache or its load.
 const BLIND_WEIGHT: f64 = 0.2;
+/// Weight of a token of an agent's preamble that an engine lacks. All later agents there use it too, and an agent that
+/// starts on a crowded engine would have to move with its whole history.
+const PREAMBLE_WEIGHT: f64 = SENT_WEIGHT;
 /// Cost of computing a rare token again, besides its time.
 const RARE_WEIGHT: f64 = 1.0;
 /// Queued tokens on the least busy engine at which that cost is 1 more.
@@ -23,6 +26,10 @@ pub(super) struct Terms {
     pub(super) queued: f64,
     /// Tokens of the prompt that it has to compute, and their equivalent for those that it has to load.
     pub(super) uncached: f64,
+    /// The part of `uncached` that is the preamble of a new agent.
+    pub(super) preamble: f64,
+    /// True if the index shows what it computes.
+    pub(super) reports_cache: bool,
     /// Tokens of its running requests, if it reports its load.
     pub(super) running: Option<f64>,
     /// Tokens of the requests that gateways show to be in flight there.
@@ -34,36 +41,50 @@ pub(super) struct Terms {
     pub(super) pace: f64,
 }
 
+impl Terms {
+    /// Uncached tokens that serve only this conversation.
+    fn own_tokens(&self) -> f64 {
+        self.uncached - self.preamble
+    }
+}
+
 /// The parts of the cost function that depend on all candidates.
 pub(super) struct Costs {
     least_queued: f64,
     /// Tokens of the prompt that at most one engine has: what the engine with the second longest match lacks. What two
     /// engines have will be used by many more requests, so computing it once more pays off.
     rare: f64,
-    /// Running tokens of the engines that report them, on average; `None` if all do.
+    /// Running tokens of the engines that report them, on average; `None` if all report their load and their cache.
     assumed_running: Option<f64>,
 }
 
 impl Costs {
     pub(super) fn new(all: &[Terms]) -> Self {
-        let smallest = |(least, second): (f64, f64), terms: &Terms| match terms.uncached < least {
-            true => (terms.uncached, least),
-            false => (least, second.min(terms.uncached)),
-        };
-        let running = || all.iter().filter_map(|terms| terms.running);
-        let reporting = running().count();
-        Self {
-            least_queued: all.iter().map(|terms| terms.queued * terms.pace).fold(f64::INFINITY, f64::min),
-            rare: all.iter().fold((f64::INFINITY, f64::INFINITY), smallest).1,
-            assumed_running: (reporting < all.len()).then(|| running().sum::<f64>() / reporting.max(1) as f64),
+        let mut least_queued = f64::INFINITY;
+        let mut least_own = f64::INFINITY;
+        let mut rare = f64::INFINITY;
+        let mut running = 0.0;
+        let mut reporting = 0;
+        for terms in all {
+            least_queued = least_queued.min(terms.queued * terms.pace);
+            rare = rare.min(least_own.max(terms.own_tokens()));
+            least_own = least_own.min(terms.own_tokens());
+            if let Some(tokens) = terms.running {
+                running += tokens;
+                reporting += 1;
+            }
         }
+        let is_blind = reporting < all.len() || all.iter().any(|terms| !terms.reports_cache);
+        let assumed_running = is_blind.then(|| running / reporting.max(1) as f64);
+        Self { least_queued, rare, assumed_running }
     }
 
     /// Cost of computing the prompt on an engine.
     pub(super) fn prefill(&self, terms: &Terms) -> f64 {
-        let recomputed = terms.uncached.min(self.rare) * (RARE_WEIGHT + self.least_queued / QUEUE_SCALE_TOKENS);
-        let blind = self.assumed_running.map_or(0.0, |_| BLIND_WEIGHT * terms.sent_uncached);
-        terms.pace * (terms.queued + terms.uncached + SENT_WEIGHT * terms.sent + blind) + recomputed
+        let computed = terms.own_tokens() + PREAMBLE_WEIGHT * terms.preamble;
+        let recomputed = terms.own_tokens().min(self.rare) * (RARE_WEIGHT + self.least_queued / QUEUE_SCALE_TOKENS);
+        let blind = if self.assumed_running.is_some() { BLIND_WEIGHT * terms.sent_uncached } else { 0.0 };
+        terms.pace * (terms.queued + computed + SENT_WEIGHT * terms.sent + blind) + recomputed
     }
 
     /// Cost of generating the answer on an engine. One without a load report is taken to be as busy as the others, plus

@@ -24,8 +24,11 @@ const PROGRESS_INTERVAL_US: u64 = 10_000;
 /// Most prompts in the queue, and most marks that are remembered.
 const MAX_QUEUED: usize = 4_096;
 const MAX_MARKS: usize = 1 << 15;
-/// Most overdue prompts that are kept.
+/// Most tokens of a failed request that still count as sent. A prompt that is too long must not repel other requests.
+const MAX_FAILED_TOKENS: u32 = 8_192;
+/// Most overdue prompts that are kept, and for how long.
 const MAX_OVERDUE: usize = 32;
+const OVERDUE_LIMIT_US: u64 = 600_000_000;
 
 /// What an engine has got and done recently, as sums that decay. A node that starts takes it from its peers.
 #[derive(Copy, Clone, Debug, Default, PartialEq)]
@@ -77,6 +80,8 @@ struct SentMarks {
 /// What a ledger knows of one engine.
 #[derive(Debug, Default)]
 pub(super) struct EngineWork {
+    /// Hash of the engine's pool and model. Engines are only compared within a pool.
+    pub(super) pool: u64,
     /// Prompts in the order in which they were sent.
     queue: VecDeque<Queued>,
     /// The latest prompts whose time is over, but whose first token may still tell how long they took.
@@ -116,8 +121,8 @@ impl EngineWork {
         }
         self.report = Some(report);
         let sent_before = |at_us| self.queue.iter().take_while(|queued| queued.sent_us < at_us).count();
-        let (known, arrived) =
-            (sent_before(report.reported_us), sent_before(report.reported_us.saturating_sub(TRANSIT_US)));
+        let known = sent_before(report.reported_us);
+        let arrived = sent_before(report.reported_us.saturating_sub(TRANSIT_US));
         self.unknown_waiting = report.waiting_requests.saturating_sub(known as u32);
         self.tokens_since_report = self.queue.iter().skip(known).map(|one| f64::from(one.booking.request.tokens)).sum();
         // Engines work in order: of the prompts that had arrived, only one can be in progress, and those after it wait.
@@ -155,7 +160,8 @@ impl EngineWork {
         if self.mark_counts.is_empty() {
             return cached_tokens;
         }
-        let (new, adapter) = (marks_after(&request.marks, cached_tokens), xxh3_64(request.adapter.as_bytes()));
+        let new = marks_after(&request.marks, cached_tokens);
+        let adapter = xxh3_64(request.adapter.as_bytes());
         let sent = new.iter().take_while(|mark| self.mark_counts.contains_key(&(mark.hash ^ adapter)));
         sent.last().map_or(cached_tokens, |mark| mark.tokens)
     }
@@ -184,6 +190,17 @@ impl EngineWork {
         self.queue.iter()
     }
 
+    /// Uncached tokens of the longest prompt that the engine may be computing.
+    pub(super) fn longest_prefill(&self) -> u32 {
+        let unanswered = self.overdue.iter().chain(self.queue.front());
+        let uncached = |Queued { booking, .. }: &Queued| {
+            // A booking counts only the beginning of a very long prompt.
+            let uncounted = booking.request.claim.tokens.saturating_sub(booking.request.tokens);
+            booking.uncached.saturating_add(uncounted)
+        };
+        unanswered.map(uncached).max().unwrap_or(0)
+    }
+
     /// True if the prompt of a request is one of them.
     pub(super) fn has(&self, id: RequestId) -> bool {
         self.position(id).is_some()
@@ -196,16 +213,17 @@ impl EngineWork {
         };
         let cached_tokens = booking.request.tokens.saturating_sub(booking.uncached);
         let first = (marks.len() - marks_after(marks, cached_tokens).len()).min(marks.len().saturating_sub(1));
-        (booking.request.marks, booking.request.mark_kind) = (marks[first..].into(), MarkKind::AllBlocks);
-        let (sent_us, request) = (*sent_us, booking.request.clone());
+        booking.request.marks = marks[first..].into();
+        booking.request.mark_kind = MarkKind::AllBlocks;
+        let sent_us = *sent_us;
+        let request = booking.request.clone();
         self.forget_marks(id);
         self.remember_marks(sent_us, &request);
     }
 
     /// Records the first token of a request.
     pub(super) fn first_token(&mut self, now_us: u64, id: RequestId, typical_pace: f64) {
-        let overdue = self.overdue.iter().position(|queued| queued.booking.request.id == id);
-        let overdue = overdue.and_then(|at| self.overdue.remove(at));
+        let overdue = self.take_overdue(id);
         if let Some(queued) = overdue.or_else(|| self.dequeue(self.position(id)?, now_us)) {
             self.computed(now_us, now_us, &queued, typical_pace);
         }
@@ -218,16 +236,33 @@ impl EngineWork {
 
     /// Removes a prompt of which an unknown part was computed, so that the later ones tell nothing about the pace.
     fn withdraw(&mut self, now_us: u64, id: RequestId) -> Option<Queued> {
-        let position = self.position(id)?;
-        self.queue.iter_mut().skip(position).for_each(|later| later.work = None);
+        let Some(position) = self.position(id) else { return self.take_overdue(id) };
+        for later in self.queue.iter_mut().skip(position) {
+            later.work = None;
+        }
         self.dequeue(position, now_us)
+    }
+
+    fn take_overdue(&mut self, id: RequestId) -> Option<Queued> {
+        let position = self.overdue.iter().position(|queued| queued.booking.request.id == id)?;
+        self.overdue.remove(position)
     }
 
     /// Forgets a request that the engine didn't work on.
     pub(super) fn cancel(&mut self, now_us: u64, id: RequestId) {
+        self.take_back(now_us, id, 0);
+    }
+
+    /// Forgets a request that the engine failed, except that it was sent there.
+    pub(super) fn fail(&mut self, now_us: u64, id: RequestId) {
+        self.take_back(now_us, id, MAX_FAILED_TOKENS);
+    }
+
+    /// Forgets a request. Up to `kept_tokens` of it still count as sent.
+    fn take_back(&mut self, now_us: u64, id: RequestId, kept_tokens: u32) {
         if let Some(Queued { booking, sent_us, .. }) = self.withdraw(now_us, id) {
-            self.sent_tokens.remove(now_us, sent_us, f64::from(booking.request.tokens));
-            self.sent_uncached.remove(now_us, sent_us, f64::from(booking.uncached));
+            self.sent_tokens.remove(now_us, sent_us, booking.request.tokens.saturating_sub(kept_tokens).into());
+            self.sent_uncached.remove(now_us, sent_us, booking.uncached.saturating_sub(kept_tokens).into());
         }
         self.forget_marks(id);
     }
@@ -242,15 +277,20 @@ impl EngineWork {
         while let Some(old) = self.sent_marks.front().filter(|old| now_us > old.sent_us + REMEMBER_US) {
             self.forget_marks(old.id);
         }
+        while self.overdue.back().is_some_and(|old| now_us > old.sent_us + OVERDUE_LIMIT_US) {
+            self.overdue.pop_back();
+        }
         // These have passed the first one, which the engine may have rejected.
         while self.queue.get(1).is_some_and(|next| next.is_computed(&is_cached))
             && self.queue.front().is_some_and(|first| !first.is_computed(&is_cached))
         {
             self.dequeue(1, now_us);
         }
-        let (report, us_per_token) = (self.valid_report(now_us), self.pace.us_per_token(now_us, typical_pace));
+        let report = self.valid_report(now_us);
+        let us_per_token = self.pace.us_per_token(now_us, typical_pace);
         while let Some(first) = self.queue.front_mut() {
-            let (id, request) = (first.booking.request.id, &first.booking.request);
+            let id = first.booking.request.id;
+            let request = &first.booking.request;
             if !first.is_visible() {
                 let due_us = self.progress_us.max(first.sent_us) + (first.remaining * us_per_token) as u64;
                 if now_us < due_us {
@@ -258,7 +298,9 @@ impl EngineWork {
                 }
                 let overdue = self.dequeue(0, due_us);
                 self.overdue.truncate(MAX_OVERDUE - 1);
-                overdue.into_iter().for_each(|queued| self.overdue.push_front(queued));
+                if let Some(queued) = overdue {
+                    self.overdue.push_front(queued);
+                }
                 continue;
             }
             let done = request.marks.partition_point(|mark| is_cached(&request.adapter, mark.hash));
@@ -280,9 +322,12 @@ impl EngineWork {
                 let remaining = if is_longer { remaining } else { remaining.min(first.remaining) };
                 self.remaining += remaining - first.remaining;
                 self.progress_us = now_us.midpoint(checked_us.max(first.sent_us));
-                (first.remaining, first.shown) = (remaining, shown);
+                first.remaining = remaining;
+                first.shown = shown;
                 if is_longer {
-                    self.queue.iter_mut().for_each(|queued| queued.work = None);
+                    for queued in &mut self.queue {
+                        queued.work = None;
+                    }
                 }
                 return;
             }
@@ -355,12 +400,19 @@ impl EngineWork {
     }
 
     fn remember_marks(&mut self, sent_us: u64, request: &Request) {
-        if request.marks.is_empty() || self.remembered_marks + request.marks.len() > MAX_MARKS {
+        if request.marks.is_empty() || request.marks.len() > MAX_MARKS {
             return;
+        }
+        while self.remembered_marks + request.marks.len() > MAX_MARKS
+            && let Some(oldest) = self.sent_marks.front()
+        {
+            self.forget_marks(oldest.id);
         }
         let adapter = xxh3_64(request.adapter.as_bytes());
         let keys: Box<[u64]> = request.marks.iter().map(|mark| mark.hash ^ adapter).collect();
-        keys.iter().for_each(|key| *self.mark_counts.entry(*key).or_default() += 1);
+        for key in &keys {
+            *self.mark_counts.entry(*key).or_default() += 1;
+        }
         self.remembered_marks += keys.len();
         self.sent_marks.push_back(SentMarks { id: request.id, sent_us, keys });
     }

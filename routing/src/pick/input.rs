@@ -102,6 +102,8 @@ pub struct Request {
     pub adapter: Arc<str>,
     /// Decides ties. It is the same for all turns of a conversation.
     pub conversation: u64,
+    /// Tokens of the system prompt and the tools, if the request is the first turn of an agent; otherwise 0.
+    pub preamble_tokens: u32,
     /// The room that it asks for in a cache.
     pub claim: Claim,
 }
@@ -181,6 +183,9 @@ pub enum Progress {
     FirstToken,
     /// The engine didn't work on the request.
     Rejected,
+    /// The engine answered with an error, or not at all. The request still counts as sent there, so that an engine that
+    /// fails quickly doesn't look idle.
+    Failed,
     /// The request is no longer in flight.
     Ended,
 }

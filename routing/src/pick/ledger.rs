@@ -11,6 +11,7 @@ use crate::pick::input::{Booking, Candidate, Claim, LoadReport, MarkKind, Progre
 use crate::pick::pace::Pace;
 use crate::pick::places::{Place, Places};
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::ops::Bound;
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -49,7 +50,8 @@ pub struct Choice {
 impl Choice {
     /// What is to be counted for the request; `None` if the positions aren't those of these candidates.
     pub fn booking(self, request: &Request, candidates: &[Candidate]) -> Option<Booking> {
-        let (chosen, computing) = (candidates.get(self.engine)?, candidates.get(self.prefill.unwrap_or(self.engine))?);
+        let chosen = candidates.get(self.engine)?;
+        let computing = candidates.get(self.prefill.unwrap_or(self.engine))?;
         let is_seen = computing.reports_cache && request.mark_kind != MarkKind::Digests;
         let limit = if is_seen { MAX_UNPROVEN_TOKENS } else { MAX_UNSEEN_TOKENS };
         let marks = marks_after(&request.marks, computing.cached_tokens).into();
@@ -107,17 +109,24 @@ struct Entry {
     expires_us: u64,
 }
 
-/// What a node knows of the work of a tenant's engines, which it tells apart by name.
+/// What the engines of one pool and model have in common.
 #[derive(Debug, Default)]
-pub struct Ledger {
-    engines: BTreeMap<Arc<str>, EngineWork>,
-    requests: HashMap<RequestId, Entry>,
+struct PoolWork {
     /// Uncached tokens of a request, as a moving average.
     mean_uncached: f64,
     /// Requests in that average.
     averaged: f64,
     /// Microseconds for a token on a typical engine, as of the last sweep.
     typical_pace: Option<f64>,
+}
+
+/// What a node knows of the work of a tenant's engines, which it tells apart by name.
+#[derive(Debug, Default)]
+pub struct Ledger {
+    engines: BTreeMap<Arc<str>, EngineWork>,
+    requests: HashMap<RequestId, Entry>,
+    /// By [`EngineWork::pool`].
+    pools: HashMap<u64, PoolWork>,
     swept_us: u64,
     places: Places,
     queue: Queue,
@@ -127,6 +136,20 @@ impl Ledger {
     /// Forgets the engines for whose names `keep` returns false, unless they still get requests through other nodes.
     pub fn retain(&mut self, now_us: u64, keep: impl Fn(&str) -> bool) {
         self.engines.retain(|name, engine| keep(name) || now_us < engine.used_us + UNUSED_US);
+        let used: HashSet<u64> = self.engines.values().map(|engine| engine.pool).collect();
+        self.pools.retain(|pool, _| used.contains(pool));
+    }
+
+    /// Puts an engine into a pool, given by a hash. Its pace is compared with that of the other engines there.
+    pub fn set_pool(&mut self, engine: &Arc<str>, pool: u64) {
+        self.engine(engine).pool = pool;
+    }
+
+    /// Uncached tokens of the longest prompt that may be in progress, for any node, on the engines whose names have a prefix.
+    pub fn longest_prefill(&self, prefix: &str) -> u32 {
+        let from_prefix = self.engines.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+        let engines = from_prefix.take_while(|(name, _)| name.starts_with(prefix));
+        engines.map(|(_, engine)| engine.longest_prefill()).max().unwrap_or(0)
     }
 
     /// Records the newest load of an engine.
@@ -153,7 +176,7 @@ impl Ledger {
                 is_idle: engine.is_some_and(|engine| engine.is_idle(now_us)),
             }
         };
-        let Some(positions) = self.queue.admit(now_us, (&self.places, &claim), candidates, state)? else {
+        let Some(positions) = self.queue.admit(now_us, &self.places, &claim, candidates, state)? else {
             return Ok(self.choose(now_us, request, candidates, is_cached));
         };
         let allowed: Vec<_> = positions.iter().map(|at| candidates[*at].clone()).collect();
@@ -195,7 +218,8 @@ impl Ledger {
     /// Positions of the `count` best candidates of each role, in their order. It counts nothing.
     pub fn shortlist(&mut self, now_us: u64, request: &Request, candidates: &[Candidate], count: usize) -> Vec<usize> {
         let terms = self.terms_without_progress(now_us, request, candidates);
-        let (costs, mut best) = (Costs::new(&terms), Vec::new());
+        let costs = Costs::new(&terms);
+        let mut best = Vec::new();
         for role in [Role::Both, Role::Prefill, Role::Decode] {
             let of_role = terms.iter().enumerate().filter(|(_, terms)| terms.role == role);
             let mut rated: Vec<_> = of_role.map(|(at, terms)| (costs.total(terms, Some(0.0)).0, at)).collect();
@@ -216,7 +240,8 @@ impl Ledger {
                 return;
             }
             if entry.engine == booking.engine && entry.holder == *booking.decoder.as_ref().unwrap_or(&booking.engine) {
-                (entry.state, entry.expires_us) = (State::Sent, now_us + KNOWN_US);
+                entry.state = State::Sent;
+                entry.expires_us = now_us + KNOWN_US;
                 return;
             }
             self.update(now_us, id, &Progress::Rejected);
@@ -226,7 +251,8 @@ impl Ledger {
 
     /// Records how a request goes on.
     pub fn update(&mut self, now_us: u64, id: RequestId, progress: &Progress) {
-        let typical_pace = self.typical_pace(now_us);
+        let engine = self.requests.get(&id).map(|entry| &*entry.engine);
+        let typical_pace = self.typical_pace(now_us, self.pool_of(engine));
         let Some(entry) = self.requests.get_mut(&id).filter(|entry| entry.state != State::Ended) else {
             return;
         };
@@ -235,7 +261,7 @@ impl Ledger {
             Progress::Followed | Progress::Unfollowed if entry.state == State::Proposed => return,
             Progress::Followed => State::Followed,
             Progress::Unfollowed => State::Sent,
-            Progress::Rejected | Progress::Ended => State::Ended,
+            Progress::Rejected | Progress::Failed | Progress::Ended => State::Ended,
             Progress::Tokenized(_) | Progress::FirstToken => entry.state,
         };
         if let Some(engine) = self.engines.get_mut(&entry.engine) {
@@ -243,11 +269,12 @@ impl Ledger {
                 Progress::Tokenized(marks) => engine.tokenized(id, marks),
                 Progress::FirstToken => engine.first_token(now_us, id, typical_pace),
                 Progress::Rejected => engine.cancel(now_us, id),
+                Progress::Failed => engine.fail(now_us, id),
                 Progress::Ended => engine.ended(now_us, id),
                 Progress::Followed | Progress::Unfollowed => {}
             }
         }
-        if *progress == Progress::Rejected {
+        if matches!(progress, Progress::Rejected | Progress::Failed) {
             self.places.withdraw(&entry.engine, id);
         }
         if let Some(holder) = self.engines.get_mut(&entry.holder) {
@@ -272,15 +299,17 @@ impl Ledger {
     /// Follows the progress of all engines, and forgets old requests. Call it a few times a second. `is_cached` is as for
     /// [`Ledger::choose`].
     pub fn maintain(&mut self, now_us: u64, is_cached: impl Fn(&str, &str, u64) -> bool) {
-        let typical_pace = self.typical_pace(now_us);
+        let pools: HashSet<u64> = self.engines.values().map(|engine| engine.pool).collect();
+        let paces: HashMap<u64, f64> = pools.into_iter().map(|pool| (pool, self.typical_pace(now_us, pool))).collect();
         for (name, engine) in &mut self.engines {
+            let typical_pace = paces[&engine.pool];
             engine.advance(now_us, typical_pace, |adapter, block| is_cached(name, adapter, block));
         }
         if now_us < self.swept_us + SWEEP_INTERVAL_US {
             return;
         }
         let elapsed_us = now_us - std::mem::replace(&mut self.swept_us, now_us);
-        self.typical_pace = None;
+        self.forget_typical_paces();
         self.queue.sweep(now_us);
         let is_in_flight = |Place { request, engine, .. }: &Place| {
             self.requests.get(request).is_some_and(|entry| entry.state == State::Followed)
@@ -288,7 +317,7 @@ impl Ledger {
         };
         let running =
             |name: &str| self.engines.get(name).and_then(|engine| engine.running_tokens(now_us)).unwrap_or(0.0);
-        self.places.sweep((now_us, elapsed_us), is_in_flight, running);
+        self.places.sweep(now_us, elapsed_us, is_in_flight, running);
         let overdue = self.requests.iter().filter(|(_, entry)| now_us >= entry.expires_us);
         for (id, state) in overdue.map(|(id, entry)| (*id, entry.state)).collect::<Vec<_>>() {
             match state {
@@ -380,19 +409,22 @@ impl Ledger {
     /// Takes over what another node knows of an engine, as far as that is more.
     pub fn merge_history(&mut self, now_us: u64, engine: &Arc<str>, history: History) {
         self.engine(engine).merge(now_us, history);
-        self.typical_pace = None;
+        self.forget_typical_paces();
     }
 
     /// What is counted for an engine.
     pub fn work(&mut self, now_us: u64, engine: &Arc<str>) -> Work {
-        let (typical, mean_uncached) = (self.typical_pace(now_us), self.mean_uncached);
+        let pool = self.pool_of(Some(engine));
+        let typical = self.typical_pace(now_us, pool);
+        let mean_uncached = self.pool(pool).mean_uncached;
         let engine = self.engine(engine);
         let queued_tokens = engine.queued_tokens(now_us, engine.pace.us_per_token(now_us, typical), mean_uncached);
         Work { queued_tokens, followed_tokens: engine.followed_tokens, pace: engine.pace.relative(now_us, typical) }
     }
 
     fn insert(&mut self, now_us: u64, age_us: u64, booking: Booking, state: State) {
-        let (id, sent_us) = (booking.request.id, now_us.saturating_sub(age_us));
+        let id = booking.request.id;
+        let sent_us = now_us.saturating_sub(age_us);
         if self.requests.len() >= MAX_REQUESTS || self.engine(&booking.engine).has(id) {
             return;
         }
@@ -408,8 +440,9 @@ impl Ledger {
             self.queue.remove(&booking.request.claim);
             self.places.occupy(now_us, &booking.engine, booking.capacity_tokens, id, &booking.request.claim);
             self.engine(&entry.holder).tokens_since_report += f64::from(entry.tokens);
-            self.averaged = (self.averaged + 1.0).min(MEAN_REQUESTS);
-            self.mean_uncached += (f64::from(booking.uncached) - self.mean_uncached) / self.averaged;
+            let pool = self.pool(self.pool_of(Some(&entry.engine)));
+            pool.averaged = (pool.averaged + 1.0).min(MEAN_REQUESTS);
+            pool.mean_uncached += (f64::from(booking.uncached) - pool.mean_uncached) / pool.averaged;
         }
         if booking.uncached > 0 {
             self.engine(&entry.engine).add(now_us, sent_us, booking, age_us == 0);
@@ -424,7 +457,8 @@ impl Ledger {
         candidates: &[Candidate],
         is_cached: impl Fn(&str, &str, u64) -> bool,
     ) -> Vec<Terms> {
-        let typical_pace = self.typical_pace(now_us);
+        let pool = self.pool_of(candidates.first().map(|first| &*first.engine));
+        let typical_pace = self.typical_pace(now_us, pool);
         for Candidate { engine, .. } in candidates {
             if let Some(work) = self.engines.get_mut(engine) {
                 work.advance(now_us, typical_pace, |adapter, block| is_cached(engine, adapter, block));
@@ -434,18 +468,22 @@ impl Ledger {
     }
 
     fn terms_without_progress(&mut self, now_us: u64, request: &Request, candidates: &[Candidate]) -> Vec<Terms> {
-        let (typical, mean_uncached) = (self.typical_pace(now_us), self.mean_uncached);
+        let pool = self.pool_of(candidates.first().map(|first| &*first.engine));
+        let typical = self.typical_pace(now_us, pool);
+        let mean_uncached = self.pool(pool).mean_uncached;
         let unused = EngineWork::default();
         let terms = |candidate: &Candidate| {
             let engine = self.engines.get(&candidate.engine).unwrap_or(&unused);
             let us_per_token = engine.pace.us_per_token(now_us, typical);
+            let cached = engine.with_sent_marks(request, candidate.cached_tokens);
             // An engine always computes at least the last token.
-            let uncached =
-                request.tokens.saturating_sub(engine.with_sent_marks(request, candidate.cached_tokens)).max(1);
+            let uncached = request.tokens.saturating_sub(cached).max(1);
             Terms {
                 role: candidate.role,
                 queued: engine.queued_tokens(now_us, us_per_token, mean_uncached),
                 uncached: f64::from(uncached) + f64::from(candidate.load_tokens),
+                preamble: request.preamble_tokens.saturating_sub(cached).min(uncached).into(),
+                reports_cache: candidate.reports_cache,
                 running: engine.running_tokens(now_us),
                 followed: engine.followed_tokens,
                 sent: engine.sent_tokens.at(now_us),
@@ -456,8 +494,25 @@ impl Ledger {
         candidates.iter().map(terms).collect()
     }
 
-    fn typical_pace(&mut self, now_us: u64) -> f64 {
-        *self.typical_pace.get_or_insert_with(|| Pace::typical(now_us, self.engines.values().map(|one| &one.pace)))
+    /// Microseconds for a token on a typical engine of a pool.
+    fn typical_pace(&mut self, now_us: u64, pool: u64) -> f64 {
+        let paces = self.engines.values().filter(|engine| engine.pool == pool).map(|engine| &engine.pace);
+        *self.pools.entry(pool).or_default().typical_pace.get_or_insert_with(|| Pace::typical(now_us, paces))
+    }
+
+    fn forget_typical_paces(&mut self) {
+        for pool in self.pools.values_mut() {
+            pool.typical_pace = None;
+        }
+    }
+
+    /// The pool of an engine; 0 if it is in none.
+    fn pool_of(&self, engine: Option<&str>) -> u64 {
+        engine.and_then(|name| self.engines.get(name)).map_or(0, |engine| engine.pool)
+    }
+
+    fn pool(&mut self, pool: u64) -> &mut PoolWork {
+        self.pools.entry(pool).or_default()
     }
 
     fn engine(&mut self, name: &Arc<str>) -> &mut EngineWork {

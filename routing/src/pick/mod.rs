@@ -11,7 +11,7 @@
 mod admission;
 mod cost;
 mod engine;
-mod fading;
+pub(crate) mod fading;
 mod input;
 mod ledger;
 mod pace;

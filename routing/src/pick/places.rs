@@ -31,6 +31,8 @@ const SLOWDOWN: f64 = 8.0;
 const MAX_ENDED: f64 = 0.25;
 /// Time for which an idle conversation is recognized.
 const REMEMBER_US: u64 = 120_000_000;
+/// Time for which the statistics of a pool without places are kept.
+const UNUSED_POOL_US: u64 = 600_000_000;
 /// Tokens at the end of a prompt that its next turn may have changed.
 const VOLATILE_TOKENS: u32 = 128;
 /// Most marks of all places. Further conversations get none.
@@ -71,11 +73,32 @@ pub(super) struct Places {
     all: BTreeMap<u64, Place>,
     marks: usize,
     caches: HashMap<Arc<str>, Cache>,
+    /// By [`Claim::pool`].
+    pools: HashMap<u64, Traffic>,
+}
+
+/// The clients of one pool, and how their conversations go on.
+#[derive(Debug, Default)]
+struct Traffic {
     /// Prompt tokens of the places that count, by client.
     clients: HashMap<u64, u64>,
     pauses: VecDeque<u64>,
     /// Share of the recent conversations with further turns expected that had none, as a moving average.
     ended: f64,
+    /// When the pool last had a place.
+    used_us: u64,
+}
+
+impl Traffic {
+    /// Time after which a conversation is idle.
+    fn idle_us(&self) -> u64 {
+        let mut pauses: Vec<u64> = self.pauses.iter().copied().collect();
+        if pauses.len() < PAUSES / 16 {
+            return MAX_IDLE_US;
+        }
+        let at = (pauses.len() as f64 * IDLE_QUANTILE) as usize;
+        (*pauses.select_nth_unstable(at).1).clamp(MIN_IDLE_US, MAX_IDLE_US)
+    }
 }
 
 /// The last mark that the next turn will have too.
@@ -100,7 +123,8 @@ impl Cache {
         for Mark { tokens, hash } in claim.outline.iter() {
             let (places, length) = self.segments.entry(*hash).or_insert((0, tokens.saturating_sub(before)));
             self.tokens += if *places == 0 { u64::from(*length) } else { 0 };
-            (*places, before) = (*places + 1, *tokens);
+            *places += 1;
+            before = *tokens;
         }
         self.tokens += tail(claim);
     }
@@ -148,10 +172,11 @@ impl Places {
         places.filter(|place| now_us >= place.since_us + TENURE_US).map(own).sum()
     }
 
-    /// How often a client's places fill its share of so many tokens, if the clients and a new one get equal shares.
-    pub(super) fn fair_shares(&self, client: u64, tokens: f64) -> u64 {
-        let share = tokens / (self.clients.len() + 1) as f64;
-        self.clients.get(&client).map_or(0, |own| (*own as f64 / share) as u64)
+    /// How often a client's places fill its share of so many tokens, if the clients of the pool and a new one get equal shares.
+    pub(super) fn fair_shares(&self, pool: u64, client: u64, tokens: f64) -> u64 {
+        let Some(Traffic { clients, .. }) = self.pools.get(&pool) else { return 0 };
+        let share = tokens / (clients.len() + 1) as f64;
+        clients.get(&client).map_or(0, |own| (*own as f64 / share) as u64)
     }
 
     /// The engine on which the conversation of a prompt has a place that counts.
@@ -166,16 +191,26 @@ impl Places {
 
     /// Gives a request's conversation a place on an engine, instead of the one that it had.
     pub(super) fn occupy(&mut self, now_us: u64, engine: &Arc<str>, capacity: u32, request: RequestId, claim: &Claim) {
-        let (mut since_us, mut recurs) = (now_us, claim.waited_us > 0);
+        let mut since_us = now_us;
+        let mut recurs = claim.waited_us > 0;
         if let Some((key, previous)) = self.previous(claim) {
             let pause_us = now_us.saturating_sub(previous.active_us + claim.waited_us);
-            (since_us, recurs) = (if self.counts(key, previous) { previous.since_us } else { now_us }, true);
-            self.ended -= if previous.recurs { self.ended / PAUSES as f64 } else { 0.0 };
-            self.pauses.truncate(PAUSES - 1);
-            self.pauses.push_front(pause_us);
+            if self.counts(key, previous) {
+                since_us = previous.since_us;
+            }
+            recurs = true;
+            let was_expected = previous.recurs;
+            let pool = previous.claim.pool;
+            let traffic = self.pools.entry(pool).or_default();
+            if was_expected {
+                traffic.ended -= traffic.ended / PAUSES as f64;
+            }
+            traffic.pauses.truncate(PAUSES - 1);
+            traffic.pauses.push_front(pause_us);
             self.forget(key);
         }
-        let (engine, claim) = (Arc::clone(engine), claim.clone());
+        let engine = Arc::clone(engine);
+        let claim = claim.clone();
         self.insert(now_us, Place { engine, capacity, claim, request, since_us, active_us: now_us, recurs });
     }
 
@@ -190,21 +225,30 @@ impl Places {
     pub(super) fn withdraw(&mut self, engine: &str, request: RequestId) {
         let keys = self.caches.get(engine).into_iter().flat_map(|cache| &cache.keys);
         let key = keys.copied().find(|key| self.all.get(key).is_some_and(|place| place.request == request));
-        key.into_iter().for_each(|key| self.forget(key));
+        if let Some(key) = key {
+            self.forget(key);
+        }
     }
 
     /// Stops counting idle places, and forgets old ones. `elapsed_us` is the time since the last sweep. `running_tokens` gives
     /// those of an engine's running requests.
     pub(super) fn sweep(
         &mut self,
-        (now_us, elapsed_us): (u64, u64),
+        now_us: u64,
+        elapsed_us: u64,
         is_in_flight: impl Fn(&Place) -> bool,
         running_tokens: impl Fn(&str) -> f64,
     ) {
-        let (idle_us, mut idle, mut old) = (self.idle_us(), Vec::new(), Vec::new());
+        let limits: HashMap<u64, u64> = self.pools.iter().map(|(pool, traffic)| (*pool, traffic.idle_us())).collect();
+        let mut idle = Vec::new();
+        let mut old = Vec::new();
         for (key, place) in &mut self.all {
+            let idle_us = limits.get(&place.claim.pool).copied().unwrap_or(MAX_IDLE_US);
+            let traffic = self.pools.entry(place.claim.pool).or_default();
+            traffic.used_us = now_us;
             let cache = self.caches.get(&place.engine).filter(|cache| cache.keys.contains(key));
-            let (counts, persists) = (cache.is_some(), place.recurs && self.ended <= MAX_ENDED);
+            let counts = cache.is_some();
+            let persists = place.recurs && traffic.ended <= MAX_ENDED;
             if counts && is_in_flight(place) {
                 place.active_us = now_us;
             } else if let Some(cache) = cache.filter(|_| persists) {
@@ -214,7 +258,7 @@ impl Places {
             }
             match now_us.saturating_sub(place.active_us) {
                 REMEMBER_US.. => {
-                    self.ended += if place.recurs { (1.0 - self.ended) / PAUSES as f64 } else { 0.0 };
+                    traffic.ended += if place.recurs { (1.0 - traffic.ended) / PAUSES as f64 } else { 0.0 };
                     old.push(*key);
                 }
                 pause_us if counts && pause_us >= if persists { idle_us } else { idle_us.min(FIRST_IDLE_US) } => {
@@ -223,18 +267,14 @@ impl Places {
                 _ => {}
             }
         }
-        idle.into_iter().for_each(|key| self.release(key));
-        old.into_iter().for_each(|key| self.forget(key));
-        self.caches.retain(|_, cache| !cache.keys.is_empty());
-    }
-
-    fn idle_us(&self) -> u64 {
-        let mut pauses: Vec<u64> = self.pauses.iter().copied().collect();
-        if pauses.len() < PAUSES / 16 {
-            return MAX_IDLE_US;
+        for key in idle {
+            self.release(key);
         }
-        let at = (pauses.len() as f64 * IDLE_QUANTILE) as usize;
-        (*pauses.select_nth_unstable(at).1).clamp(MIN_IDLE_US, MAX_IDLE_US)
+        for key in old {
+            self.forget(key);
+        }
+        self.caches.retain(|_, cache| !cache.keys.is_empty());
+        self.pools.retain(|_, traffic| now_us < traffic.used_us + UNUSED_POOL_US);
     }
 
     /// The place of the longest earlier prompt that this one continues.
@@ -251,7 +291,9 @@ impl Places {
         let Some(key) = key(&place.claim).filter(|_| fits) else { return };
         self.forget(key);
         self.marks += place.claim.outline.len();
-        *self.clients.entry(place.claim.client).or_default() += u64::from(place.claim.tokens);
+        let traffic = self.pools.entry(place.claim.pool).or_default();
+        traffic.used_us = now_us;
+        *traffic.clients.entry(place.claim.client).or_default() += u64::from(place.claim.tokens);
         self.caches.entry(Arc::clone(&place.engine)).or_default().add(key, &place.claim);
         if place.claim.may_wait {
             self.make_room(now_us, key, &place);
@@ -279,11 +321,12 @@ impl Places {
     fn release(&mut self, key: u64) {
         let Some(Place { engine, claim, .. }) = self.all.get(&key) else { return };
         if self.caches.get_mut(engine).is_some_and(|cache| cache.remove(key, claim))
-            && let Some(tokens) = self.clients.get_mut(&claim.client)
+            && let Some(Traffic { clients, .. }) = self.pools.get_mut(&claim.pool)
+            && let Some(tokens) = clients.get_mut(&claim.client)
         {
             *tokens -= u64::from(claim.tokens);
             if *tokens == 0 {
-                self.clients.remove(&claim.client);
+                clients.remove(&claim.client);
             }
         }
     }

@@ -88,7 +88,8 @@ impl World {
         self.count += 1;
         let chat = blocks(0, self.count, self.workload.random_range(20..400));
         let id = RequestId { origin: origin as u64, number: self.count };
-        let (request, candidates) = (Request { id, ..request(&chat) }, self.fleet.candidates(&chat));
+        let request = Request { id, ..request(&chat) };
+        let candidates = self.fleet.candidates(&chat);
         let mut owner = (0..NODES).find(|node| self.are_connected(origin, *node)).unwrap();
         if owner != origin && self.rng.random_bool(self.fault_rate) {
             let at_us = self.now_us + self.rng.random_range(0..3 * SECOND);
@@ -195,7 +196,8 @@ fn a_second_owner_only_makes_choices_a_little_worse() {
         world.run(200, 1.0);
         world.take_mean_wait_us()
     };
-    let (one, two) = (mean_wait_us(None), mean_wait_us(Some(2)));
+    let one = mean_wait_us(None);
+    let two = mean_wait_us(Some(2));
     assert!(one < two && two < 2 * one, "{one} µs with one owner, {two} µs with two");
 }
 

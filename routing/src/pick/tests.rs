@@ -112,7 +112,8 @@ impl Pool {
 }
 
 pub(super) fn request(blocks: &[u64]) -> Request {
-    let (tokens, marks) = (blocks.len() as u32 * BLOCK + 5, Mark::of_blocks(blocks, BLOCK));
+    let tokens = blocks.len() as u32 * BLOCK + 5;
+    let marks = Mark::of_blocks(blocks, BLOCK);
     Request { tokens, marks, mark_kind: MarkKind::AllBlocks, ..Request::default() }
 }
 
@@ -124,7 +125,8 @@ pub(super) fn blocks(shared: u64, name: u64, own: u64) -> Vec<u64> {
 #[test]
 fn prefers_the_engine_that_has_the_prompt() {
     for name in 1..20 {
-        let (mut pool, chat) = (Pool::new(8), blocks(0, name, 100));
+        let mut pool = Pool::new(8);
+        let chat = blocks(0, name, 100);
         pool.computed(3, &chat);
         assert_eq!(pool.pick(&chat), Choice { engine: 3, prefill: None, uncached: 5, waited_us: 0 });
     }
@@ -132,7 +134,8 @@ fn prefers_the_engine_that_has_the_prompt() {
 
 #[test]
 fn an_engine_always_computes_one_token() {
-    let (mut pool, chat) = (Pool::new(1), blocks(0, 1, 10));
+    let mut pool = Pool::new(1);
+    let chat = blocks(0, 1, 10);
     pool.computed(0, &chat);
     assert_eq!(pool.send(Request { tokens: 10 * BLOCK, ..request(&chat) }, &pool.fleet.candidates(&chat)).uncached, 1);
 }
@@ -151,7 +154,8 @@ fn parallel_requests_on_a_new_prefix_stay_together() {
 
 #[test]
 fn requests_for_two_adapters_share_nothing() {
-    let (mut pool, chat) = (Pool::new(2), blocks(0, 1, 100));
+    let mut pool = Pool::new(2);
+    let chat = blocks(0, 1, 100);
     let first = pool.pick(&chat).engine;
     assert_ne!(
         pool.send(Request { adapter: "a".into(), ..request(&chat) }, &pool.fleet.candidates(&chat)).engine,
@@ -162,7 +166,9 @@ fn requests_for_two_adapters_share_nothing() {
 #[test]
 fn a_conversation_moves_only_if_that_pays() {
     for (queued_blocks, stays) in [(150, true), (250, false)] {
-        let (mut pool, chat, other) = (Pool::new(2), blocks(0, 1, 100), blocks(0, 2, queued_blocks));
+        let mut pool = Pool::new(2);
+        let chat = blocks(0, 1, 100);
+        let other = blocks(0, 2, queued_blocks);
         pool.computed(0, &chat);
         pool.send(request(&other), &pool.fleet.candidates(&other)[..1]);
         assert_eq!(pool.pick(&chat).engine == 0, stays, "{queued_blocks} blocks are queued");
@@ -172,7 +178,8 @@ fn a_conversation_moves_only_if_that_pays() {
 #[test]
 fn a_tier_counts_for_what_it_saves() {
     for (load_tokens, expected) in [(320, 0), (1_120, 1)] {
-        let (mut pool, chat) = (Pool::new(2), blocks(0, 1, 100));
+        let mut pool = Pool::new(2);
+        let chat = blocks(0, 1, 100);
         pool.computed(0, &chat);
         pool.computed(1, &chat[..60]);
         let mut candidates = pool.fleet.candidates(&chat);
@@ -262,7 +269,8 @@ fn busy_fleets_recompute_only_what_many_requests_share() {
 
 #[test]
 fn queued_prompts_count_as_far_as_the_index_lacks_them() {
-    let (mut pool, long) = (Pool::new(1), blocks(0, 1, 1_000));
+    let mut pool = Pool::new(1);
+    let long = blocks(0, 1, 1_000);
     pool.pick(&long);
     assert_eq!(pool.queued(), 16_005.0);
     pool.computed(0, &long[..640]);
@@ -274,7 +282,8 @@ fn queued_prompts_count_as_far_as_the_index_lacks_them() {
 
 #[test]
 fn a_huge_prompt_counts_fully_only_once_its_engine_works_on_it() {
-    let (mut pool, huge) = (Pool::new(1), blocks(0, 1, 64_000));
+    let mut pool = Pool::new(1);
+    let huge = blocks(0, 1, 64_000);
     pool.pick(&huge);
     assert_eq!(pool.queued(), 131_072.0);
     pool.computed(0, &huge[..1_600]);
@@ -297,7 +306,8 @@ fn the_first_token_shows_the_pace_of_an_engine_without_a_sidecar() {
 
 #[test]
 fn sent_blocks_count_as_cached_for_a_while() {
-    let (mut pool, chat) = (Pool::new(4), blocks(0, 1, 96));
+    let mut pool = Pool::new(4);
+    let chat = blocks(0, 1, 96);
     let first = pool.pick(&chat);
     pool.update(&Progress::FirstToken);
     let next = [chat, vec![7, 8]].concat();
@@ -338,7 +348,8 @@ fn reports_end_requests_that_the_index_never_shows() {
 #[test]
 fn a_prompt_without_its_last_block_counts_for_the_time_that_it_should_take() {
     for is_tokenized_later in [false, true] {
-        let (mut pool, chat) = (Pool::new(1), blocks(0, 1, 100));
+        let mut pool = Pool::new(1);
+        let chat = blocks(0, 1, 100);
         let known = Request { tokens: 1_600, mark_kind: MarkKind::FirstBlocks, ..request(&chat[..10]) };
         pool.send(known, &pool.fleet.candidates(&chat));
         if is_tokenized_later {
@@ -353,7 +364,8 @@ fn a_prompt_without_its_last_block_counts_for_the_time_that_it_should_take() {
 
 #[test]
 fn there_is_no_choice_without_an_engine_that_answers() {
-    let (mut pool, chat) = (Pool::new(1), [1]);
+    let mut pool = Pool::new(1);
+    let chat = [1];
     pool.fleet.roles[0] = Role::Prefill;
     for candidates in [Vec::new(), pool.fleet.candidates(&chat)] {
         assert_eq!(pool.ledger.choose(0, &request(&chat), &candidates, |_, _, _| false), None);
@@ -362,7 +374,8 @@ fn there_is_no_choice_without_an_engine_that_answers() {
 
 #[test]
 fn the_shortlist_has_the_engine_that_would_be_chosen() {
-    let (mut pool, chat) = (Pool::new(200), blocks(0, 1, 100));
+    let mut pool = Pool::new(200);
+    let chat = blocks(0, 1, 100);
     pool.computed(150, &chat);
     let best = pool.ledger.shortlist(pool.now_us, &request(&chat), &pool.fleet.candidates(&chat), 8);
     assert!(best.len() == 8 && best.contains(&150) && best.is_sorted(), "{best:?}");
@@ -411,8 +424,10 @@ fn a_request_counts_until_its_first_token_and_its_end() {
 
 #[test]
 fn a_choice_counts_only_if_its_origin_confirms_it() {
-    let (chat, fleet) = (blocks(0, 1, 10), Fleet::new(2));
-    let (request, candidates) = (request(&chat), fleet.candidates(&chat));
+    let chat = blocks(0, 1, 10);
+    let fleet = Fleet::new(2);
+    let request = request(&chat);
+    let candidates = fleet.candidates(&chat);
     for confirmed in [None, Some(0), Some(1)] {
         let mut ledger = Ledger::default();
         let choice = ledger.choose(SECOND, &request, &candidates, fleet.is_cached()).unwrap();
@@ -422,4 +437,34 @@ fn a_choice_counts_only_if_its_origin_confirms_it() {
         let queued = [0, 1].map(|engine| ledger.work(3 * SECOND, &fleet.names[engine]).queued_tokens);
         assert_eq!(queued, [0, 1].map(|engine| if confirmed == Some(engine) { 165.0 } else { 0.0 }));
     }
+}
+
+#[test]
+fn an_engine_that_fails_at_once_gets_no_more_than_its_share() {
+    let mut pool = Pool::new(4);
+    let mut failed = 0;
+    for name in 0..200 {
+        if pool.pick(&blocks(0, name, 20)).engine == 0 {
+            failed += 1;
+            pool.update(&Progress::Failed);
+        } else {
+            pool.update(&Progress::Ended);
+        }
+        pool.wait(SECOND / 10);
+    }
+    assert!(failed <= 55, "{failed}");
+}
+
+#[test]
+fn agents_with_one_preamble_start_on_all_engines() {
+    let mut pool = Pool::new(4);
+    let mut started = [0; 4];
+    for agent in 0..12 {
+        let prompt: Vec<u64> = (1..=200).chain((1..=20).map(|block| 1_000 * (agent + 1) + block)).collect();
+        let first_turn = Request { preamble_tokens: 200 * BLOCK, ..request(&prompt) };
+        let engine = pool.send(first_turn, &pool.fleet.candidates(&prompt)).engine;
+        started[engine] += 1;
+        pool.computed(engine, &prompt);
+    }
+    assert!(started.iter().all(|count| (2..=4).contains(count)), "{started:?}");
 }

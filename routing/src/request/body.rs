@@ -124,7 +124,9 @@ impl RequestBody {
     /// Parses the body of a request to a path, which is empty if it is unknown. Returns `None` if the body is no JSON
     /// object, or can't be read.
     pub(crate) async fn parse(&self, path: &str) -> Option<Arc<Prompt>> {
-        let (content, api, held) = (self.content()?, api_of_path(path), self.held.for_same_tenant());
+        let content = self.content()?;
+        let api = api_of_path(path);
+        let held = self.held.for_same_tenant();
         let parse = move || parse(content, api, Some(held)).map(Arc::new);
         match self.bytes <= MAX_INLINE_BYTES {
             true => parse(),

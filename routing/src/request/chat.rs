@@ -26,7 +26,9 @@ pub(super) fn conversation(
     mut tools: Vec<Value>,
 ) -> Result<Conversation, Invalid> {
     messages.iter_mut().try_for_each(normalize)?;
-    tools.iter_mut().for_each(|tool| drop(take(tool, "cache_control")));
+    for tool in &mut tools {
+        take(tool, "cache_control");
+    }
     let template_arguments = match fields.value("chat_template_kwargs")? {
         Some(Value::Object(arguments)) => arguments,
         None => serde_json::Map::new(),
@@ -59,7 +61,9 @@ fn normalize(message: &mut Value) -> Result<(), Invalid> {
         && let Value::Array(parts) = content
     {
         parts.retain(|part| !(is_system && part["text"].as_str().is_some_and(|text| text.starts_with(BILLING_HEADER))));
-        parts.iter_mut().for_each(|part| drop(take(part, "cache_control")));
+        for part in parts.iter_mut() {
+            take(part, "cache_control");
+        }
         if let [part] = parts.as_mut_slice()
             && matches!(part["type"].as_str(), Some("text" | "input_text" | "output_text"))
         {

@@ -158,7 +158,8 @@ impl Hasher {
     fn text(&mut self, mut text: &[u8]) {
         while let Some((chunk, rest)) = text.split_at_checked(CHUNK_BYTES - self.bytes % CHUNK_BYTES) {
             self.state.update(chunk);
-            (self.bytes, text) = (self.bytes + chunk.len(), rest);
+            self.bytes += chunk.len();
+            text = rest;
             self.checkpoint(None);
         }
         self.state.update(text);

@@ -39,7 +39,8 @@ enum Field<'a> {
 impl<'a> Fields<'a> {
     /// Finds the fields of a JSON object. `memory` gets the memory of those that are parsed.
     pub(super) fn new(body: &'a [u8], memory: Option<HeldBytes>) -> Option<Self> {
-        let (text, mut fields) = (str::from_utf8(body).ok()?, Self { all: BTreeMap::new(), memory });
+        let text = str::from_utf8(body).ok()?;
+        let mut fields = Self { all: BTreeMap::new(), memory };
         // The messages are most of a long body, so a second pass over them would cost as much as the first.
         let mut is_reserved = None;
         let may_parse = || *is_reserved.get_or_insert_with(|| fields.reserve_value(text).is_ok());

@@ -79,7 +79,9 @@ impl Chat {
     }
 
     fn add_blocks(&mut self, role: Value, blocks: Vec<Value>) {
-        let (mut parts, mut calls, mut reasoning) = (Vec::new(), Vec::new(), None::<String>);
+        let mut parts = Vec::new();
+        let mut calls = Vec::new();
+        let mut reasoning = None::<String>;
         for mut block in blocks {
             match take(&mut block, "type").as_str().unwrap_or_default() {
                 "text" if block["text"] == "" => {}

@@ -53,7 +53,8 @@ fn read_sequences(prompt: &mut Prompt, fields: &mut Fields<'_>) -> Result<(), In
     let (api, contents) = if prompt.api == Api::Other || is_pooling {
         (Api::Other, Vec::new())
     } else if fields.has("messages") && is_possible(&[Api::Chat, Api::Messages]) {
-        let (list, tools) = (fields.list("messages")?, fields.list("tools")?);
+        let list = fields.list("messages")?;
+        let tools = fields.list("tools")?;
         match prompt.api == Api::Messages || prompt.api == Api::Unknown && messages::has_shape(fields, &list, &tools) {
             true => (Api::Messages, one(messages::parse(fields, list, tools)?)),
             false => (Api::Chat, one(chat::parse(fields, list, tools)?)),

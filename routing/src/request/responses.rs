@@ -20,12 +20,15 @@ pub(super) fn parse(fields: &mut Fields<'_>, input: Value) -> Result<Conversatio
     let mut messages =
         Vec::from_iter(instructions.map(|text| object([("role", "system".into()), ("content", text.into())])));
     let mut is_lossy = false;
-    items.into_iter().for_each(|item| is_lossy |= !add_item(&mut messages, item));
+    for item in items {
+        is_lossy |= !add_item(&mut messages, item);
+    }
     let (functions, other_tools): (Vec<_>, Vec<_>) =
         fields.list("tools")?.into_iter().partition(|tool| tool["type"] == "function");
 
     let mut conversation = chat::conversation(fields, messages, functions.into_iter().map(tool).collect())?;
-    (conversation.add_generation_prompt, conversation.continue_final_message) = (!is_open, is_open);
+    conversation.add_generation_prompt = !is_open;
+    conversation.continue_final_message = is_open;
     conversation.set_reasoning_effort(fields.value("reasoning")?.unwrap_or_default()["effort"].as_str());
     conversation.other_options.extend(other_tools);
     conversation.other_options.extend(fields.named_values(&["previous_response_id", "previous_input_messages"])?);

@@ -57,7 +57,8 @@ fn json_within_a_text_is_not_parsed_without_limits() {
 
 #[test]
 fn reads_all_forms_of_completions() {
-    let (text, ids) = (|text: &str| Content::Text(text.into()), |ids: &[u32]| Content::TokenIds(ids.into()));
+    let text = |text: &str| Content::Text(text.into());
+    let ids = |ids: &[u32]| Content::TokenIds(ids.into());
     for (list, expected) in [
         (json!("hi"), vec![text("hi")]),
         (json!(["a", "b"]), vec![text("a"), text("b")]),
@@ -78,7 +79,8 @@ fn reads_all_forms_of_completions() {
 
 #[test]
 fn an_agent_has_the_same_digests_in_all_apis() {
-    let (schema, cached) = (json!({"type": "object"}), json!({"type": "ephemeral"}));
+    let schema = json!({"type": "object"});
+    let cached = json!({"type": "ephemeral"});
     let call = json!({"id": "1", "type": "function", "function": {"name": "read", "arguments": "{\"n\":1}"}});
     let chat = json!({
         "tools": [{"type": "function", "function": {"name": "read", "parameters": schema}}],
@@ -159,7 +161,8 @@ fn everything_that_changes_a_prompt_changes_its_digest() {
 
 #[test]
 fn a_longer_prompt_has_the_checkpoints_of_its_beginning() {
-    let (text, first) = ("word ".repeat(500), json!({"role": "user", "content": "hi"}));
+    let text = "word ".repeat(500);
+    let first = json!({"role": "user", "content": "hi"});
     for (short, long, shared) in [
         (json!({"prompt": text}), json!({"prompt": text.repeat(2)}), 2),
         (json!({"prompt": vec![7; 600]}), json!({"prompt": vec![7; 900]}), 2),

@@ -1,11 +1,14 @@
 //! Finds the members of the pool that a request may go to.
 
 use crate::engines::config::DEFAULT_POOL;
+use crate::engines::engine::Engine;
 use crate::engines::filter::{Replicas, Subset};
+use crate::engines::pool::Replica;
 use crate::engines::tenant::Tenant;
 use crate::{Freshness, Reason};
 use std::collections::HashSet;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 /// Replicas of a pool within the gateway's subset.
 pub(super) struct Members {
@@ -31,7 +34,7 @@ pub(super) fn members(
     let trusted = subset.filter(|subset| subset.is_trusted && defined.is_none()).map(Subset::endpoints);
     let subset = subset.map(Subset::endpoints);
     // Nodes register the members of named pools, which doesn't put them into the default one.
-    let all = all.iter().filter(|replica| defined.is_some() || trusted.is_some() || !replica.is_followed);
+    let all = all.iter().filter(|replica| defined.is_some() || trusted.is_some() || !replica.is_from_node);
     let allowed = all.clone().filter(|replica| subset.is_none_or(|subset| subset.contains(replica.engine.address)));
     let mut replicas: Replicas = allowed.cloned().collect();
     if let Some(subset) = trusted.filter(|subset| {
@@ -55,4 +58,11 @@ pub(super) fn members(
         (true, false) => Err(Reason::NoneAllowed),
         (true, true) => Err(Reason::NoEngine),
     }
+}
+
+/// Engines of replicas. The ranks of one engine are neighbors, and count once.
+pub(super) fn engines_of(replicas: &[Arc<Replica>]) -> Vec<Arc<Engine>> {
+    let mut engines: Vec<_> = replicas.iter().map(|replica| Arc::clone(&replica.engine)).collect();
+    engines.dedup_by(|a, b| Arc::ptr_eq(a, b));
+    engines
 }

@@ -3,13 +3,12 @@
 use crate::Reason;
 use crate::engines::config::DEFAULT_POOL;
 use crate::engines::health::Condition;
-use crate::engines::pool::Replica;
+use crate::engines::load::RankLoad;
 use crate::pick::{Role, Work};
 use crate::router::Router;
 use crate::tokenize::check::TokenizerState;
 use prefixd_index::engine::EngineStatus;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,13 +22,30 @@ const NOTABLE_WORKING_SET: f64 = 0.7;
 /// Most names in one warning.
 const MAX_NAMES: usize = 5;
 
+/// A replica in one of the operator's pools for which nobody reports events.
+#[derive(Clone, Debug)]
+pub struct UnregisteredReplica {
+    /// Tenant.
+    pub tenant: Arc<str>,
+    /// Base model; empty if it is unknown.
+    pub model: String,
+    /// Replica id.
+    pub id: Arc<str>,
+    /// Condition of its engine.
+    pub condition: Condition,
+    /// Its load; unknown values are `None`.
+    pub load: RankLoad,
+}
+
 impl Router {
     /// Says what prevents good choices, each with the next step.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings: Vec<String> =
             [self.other_tenants(), self.failing_engines(), self.blind_requests()].into_iter().flatten().collect();
         warnings.extend(self.full_caches());
-        self.pools.tenants().iter().for_each(|tenant| warnings.extend(tenant.accuracy.lock().warnings()));
+        for tenant in self.pools.tenants() {
+            warnings.extend(tenant.accuracy.lock().warnings());
+        }
         let different = self.tokenizer().states().into_iter().filter(|(_, state)| *state == TokenizerState::Different);
         warnings.extend(different.map(|((tenant, model), _)| {
             format!(
@@ -40,39 +56,48 @@ impl Router {
         warnings
     }
 
-    /// Tenant, address and condition of each engine that this node watches.
-    pub fn conditions(&self) -> Vec<(Arc<str>, SocketAddr, Condition)> {
+    /// Tenant, id and condition of each engine that this node watches.
+    pub fn conditions(&self) -> Vec<(Arc<str>, Arc<str>, Condition)> {
         let mut all = Vec::new();
         for tenant in self.pools.tenants() {
             all.extend(
-                tenant.engines().iter().map(|engine| (Arc::clone(&tenant.name), engine.address, engine.condition())),
+                tenant
+                    .engines()
+                    .iter()
+                    .map(|engine| (Arc::clone(&tenant.name), Arc::clone(&engine.id), engine.condition())),
             );
         }
         all.sort();
         all
     }
 
-    /// Tenant, address, model and condition of the engines in the operator's pools that nobody has registered.
-    pub fn unregistered_engines(&self) -> Vec<(Arc<str>, SocketAddr, String, Condition)> {
-        let mut all = BTreeSet::new();
+    /// The replicas in the operator's pools that nobody has registered, by tenant and id.
+    pub fn unregistered_replicas(&self) -> Vec<UnregisteredReplica> {
+        let mut all = BTreeMap::new();
+        let now_us = self.index().now_us;
         for tenant in self.pools.tenants() {
-            for Replica { engine, .. } in tenant.pools().all().map(|one| &**one).filter(|one| one.model.is_none()) {
-                all.insert((
-                    Arc::clone(&tenant.name),
-                    engine.address,
-                    engine.base_model().unwrap_or_default(),
-                    engine.condition(),
-                ));
+            for replica in tenant.pools().all().filter(|replica| replica.model.is_none()) {
+                let is_current = replica.current_load(now_us).is_some();
+                let described = UnregisteredReplica {
+                    tenant: Arc::clone(&tenant.name),
+                    model: replica.base_model().unwrap_or_default(),
+                    id: Arc::clone(&replica.id),
+                    condition: replica.engine.condition(),
+                    load: replica.scraped_load().filter(|_| is_current).unwrap_or_default(),
+                };
+                all.insert((Arc::clone(&tenant.name), Arc::clone(&replica.id)), described);
             }
         }
-        all.into_iter().collect()
+        all.into_values().collect()
     }
 
     /// Tenant, replica id and work of each replica in a pool, as this node's ledgers have it.
     pub fn work(&self) -> BTreeMap<(Arc<str>, Arc<str>), Work> {
-        let (mut all, now_us) = (BTreeMap::new(), self.index().now_us);
+        let mut all = BTreeMap::new();
+        let now_us = self.index().now_us;
         for tenant in self.pools.tenants() {
-            let (pools, mut ledger) = (tenant.pools(), tenant.ledger.lock());
+            let pools = tenant.pools();
+            let mut ledger = tenant.ledger.lock();
             for replica in pools.all() {
                 all.insert((Arc::clone(&tenant.name), Arc::clone(&replica.id)), ledger.work(now_us, &replica.key));
             }
@@ -86,13 +111,13 @@ impl Router {
         let mut all = BTreeMap::new();
         for tenant in self.pools.tenants() {
             let pools = tenant.pools();
-            let registered = pools.registered.iter().filter(|replica| !replica.is_followed);
+            let registered = pools.registered.iter().filter(|replica| !replica.is_from_node);
             let registered =
                 registered.filter(|_| !pools.defined.contains_key(DEFAULT_POOL)).map(|one| (DEFAULT_POOL, one));
             let defined = pools.defined.iter().flat_map(|(name, all)| all.iter().map(move |one| (name.as_str(), one)));
             let mut by_model: BTreeMap<_, (HashSet<&str>, f64)> = BTreeMap::new();
             for (pool, replica) in registered.chain(defined) {
-                let model = replica.model_name().map(ToString::to_string).or_else(|| replica.engine.base_model());
+                let model = replica.base_model();
                 let capacity = replica.capacity_tokens();
                 if capacity > 0 && replica.role != Role::Decode && replica.engine.condition().problem().is_none() {
                     let (keys, sum) = by_model.entry((pool, model.unwrap_or_default())).or_default();
@@ -126,7 +151,9 @@ impl Router {
     pub fn replica_requests(&self) -> BTreeMap<(Arc<str>, Arc<str>), u64> {
         let mut all = BTreeMap::new();
         for tenant in self.pools.tenants() {
-            tenant.requests.lock().iter().for_each(|(key, count)| *all.entry(key.clone()).or_default() += count);
+            for (key, count) in tenant.requests.lock().iter() {
+                *all.entry(key.clone()).or_default() += count;
+            }
         }
         all
     }
@@ -155,7 +182,7 @@ impl Router {
             let pools = tenant.pools();
             let reporting = pools.registered.iter().filter(|replica| replica.is_expected_to_work());
             for engine in reporting.chain(pools.defined.values().flatten()).map(|replica| &replica.engine) {
-                failing.extend(engine.condition().problem().map(|problem| format!("{} {problem}", engine.address)));
+                failing.extend(engine.condition().problem().map(|problem| format!("{} {problem}", engine.id)));
             }
         }
         (!failing.is_empty()).then(|| {
@@ -168,7 +195,8 @@ impl Router {
         let with_problem = || {
             Reason::ALL.into_iter().zip(counts).filter_map(|(reason, count)| Some((count, reason.problem()?, reason)))
         };
-        let (total, blind): (u64, u64) = (counts.iter().sum(), with_problem().map(|(count, ..)| count).sum());
+        let total: u64 = counts.iter().sum();
+        let blind: u64 = with_problem().map(|(count, ..)| count).sum();
         let (_, (what, next_step), reason) = with_problem().max_by_key(|(count, ..)| *count)?;
         (total >= MIN_REQUESTS && blind as f64 >= total as f64 * NOTABLE_SHARE).then(|| {
             format!("{blind} of the last {total} requests were not routed by their cache, most for the reason {} ({what}): {next_step}", reason.as_str())

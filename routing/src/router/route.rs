@@ -2,15 +2,18 @@
 
 use crate::Reason;
 use crate::engines::pool::Replica;
+use crate::engines::probe::RANK_HEADER;
+use crate::engines::tenant::Tenant;
 use crate::live::Booked;
+use crate::request::prompt::Api;
+use prefixd_proto::live::Placements;
 use std::sync::Arc;
 
 /// Header with the address of the chosen engine.
 pub(crate) const DESTINATION: &str = "x-gateway-destination-endpoint";
-const RANK: &str = "x-data-parallel-rank";
 const PREFILL: &str = "x-prefiller-host-port";
 /// Headers that only the picker may set. Engines and gateways act on them.
-pub(crate) const PICKER_HEADERS: [&str; 3] = [DESTINATION, RANK, PREFILL];
+pub(crate) const PICKER_HEADERS: [&str; 3] = [DESTINATION, RANK_HEADER, PREFILL];
 
 /// Choice for a request.
 pub struct Route {
@@ -32,12 +35,49 @@ pub struct Route {
     pub has_exact_length: bool,
     /// The engine's token ids of the whole prompt, if the caller wants them and they are known.
     pub token_ids: Option<Arc<[u32]>>,
+    pub(crate) subject: Subject,
+    /// False if the engine was known to have a problem before it got the request.
+    pub(crate) was_engine_well: bool,
     pub(super) booked: Booked,
+    /// Where the prompt was recorded to be, until a ticket takes that over.
+    pub(super) placements: Placements,
+}
+
+/// What a route is for. It outlasts the parsed prompt, whose memory other requests need.
+pub(crate) struct Subject {
+    /// `None` for the default pool.
+    pub(crate) pool: Option<String>,
+    /// Model or adapter; empty if the request is not known to name one.
+    pub(crate) model: Arc<str>,
+    pub(crate) api: Api,
+    pub(crate) has_body: bool,
+    /// True if the engine has to compute something for the request.
+    pub(crate) is_inference: bool,
+    pub(crate) refers_to_stored_response: bool,
+    /// A hash that is the same when a client repeats the request.
+    pub(crate) fingerprint: u64,
+}
+
+impl Default for Subject {
+    fn default() -> Self {
+        Self {
+            pool: None,
+            model: Arc::default(),
+            api: Api::Unknown,
+            has_body: false,
+            is_inference: false,
+            refers_to_stored_response: false,
+            fingerprint: 0,
+        }
+    }
 }
 
 /// Reason of an answer, with or without an engine.
 pub(crate) fn reason_of(route: &Result<Route, Reason>) -> Reason {
-    route.as_ref().map_or_else(|reason| *reason, |route| route.reason)
+    match route {
+        Ok(route) => route.reason,
+        Err(reason) => *reason,
+    }
 }
 
 impl Route {
@@ -46,11 +86,27 @@ impl Route {
         self.prefill.as_ref().unwrap_or(&self.replica)
     }
 
+    /// The tenant whose engine was chosen.
+    pub(crate) fn tenant(&self) -> &Tenant {
+        &self.booked.tenant
+    }
+
     /// Headers that tell gateways and engines about the choice.
     pub fn headers(&self) -> Vec<(&'static str, String)> {
         let mut headers = vec![(DESTINATION, self.replica.engine.address.to_string())];
-        headers.extend(self.replica.rank.map(|rank| (RANK, rank.to_string())));
-        headers.extend(self.prefill.as_ref().map(|replica| (PREFILL, replica.engine.address.to_string())));
+        headers.extend(self.engine_headers());
+        headers
+    }
+
+    /// Those of them that the engine reads.
+    pub(crate) fn engine_headers(&self) -> Vec<(&'static str, String)> {
+        let mut headers = Vec::new();
+        if let Some(rank) = self.replica.rank.and_then(|rank| self.replica.engine.rank_in_request(rank)) {
+            headers.push((RANK_HEADER, rank.to_string()));
+        }
+        if let Some(prefill) = &self.prefill {
+            headers.push((PREFILL, prefill.engine.address.to_string()));
+        }
         headers
     }
 }

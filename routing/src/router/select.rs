@@ -1,6 +1,7 @@
 //! Matches a prompt in the index, and describes the candidates for the ledger.
 
-use crate::engines::filter::{Filters, Replicas, Serving};
+use crate::engines::filter::{self, Confidence, Filters, Replicas, Serving};
+use crate::engines::health::Caller;
 use crate::engines::large_pool::{LARGE, LargePool, PoolKey};
 use crate::engines::matches::Scope;
 use crate::engines::pool::{RegisteredModel, Replica, Reports};
@@ -8,11 +9,14 @@ use crate::engines::tenant::{Pools, Tenant};
 use crate::identify::Known;
 use crate::identify::blocks::BlockScheme;
 use crate::live::Booked;
-use crate::pick::{Candidate, Choice, Mark, MarkKind, Request, RequestId, Role};
-use crate::request::prompt::{Checkpoint, Digests, MAX_PROMPTS};
-use crate::router::route::Route;
+use crate::pick::{Candidate, Choice, Mark, MarkKind, Request, Role};
+use crate::request::prompt::{Checkpoint, Digests, MAX_PROMPTS, Prompt};
+use crate::router::members::engines_of;
+use crate::router::route::{Route, Subject};
+use crate::tokenize::Target;
 use crate::{IndexView, Reason};
 use prefixd_index::fingerprint;
+use prefixd_proto::live::Placements;
 use std::sync::Arc;
 
 /// Tokens of a block of an engine that doesn't tell.
@@ -54,10 +58,10 @@ pub(super) struct Matches {
 impl Matches {
     /// A sequence that no engine finds in its cache.
     pub(super) fn none(known: Known) -> Self {
-        Self::new(Known { blocks: Arc::default(), ..known }, (Vec::new(), 0), Vec::new())
+        Self::new(Known { blocks: Arc::default(), ..known }, Vec::new(), 0, Vec::new())
     }
 
-    fn new(known: Known, (runs, best_blocks): (Vec<InIndex>, u32), placements: Vec<(Arc<str>, f64)>) -> Self {
+    fn new(known: Known, runs: Vec<InIndex>, best_blocks: u32, placements: Vec<(Arc<str>, f64)>) -> Self {
         Self { known, runs, best_blocks, digest_marks: Arc::default(), placements }
     }
 
@@ -109,10 +113,25 @@ impl Candidates {
         Ok(Self { tenant, model: serving.model, scheme, decode, prefill, filters, large: None })
     }
 
+    /// Those of some replicas that are most likely to work, however unlikely that is.
+    pub(super) fn last_resort(
+        tenant: Arc<Tenant>,
+        replicas: &[Arc<Replica>],
+        filters: Filters,
+    ) -> Result<Self, Reason> {
+        let decode = filters.best(replicas, Role::Decode, Confidence::Broken);
+        if decode.is_empty() {
+            return Err(Reason::NoHealthyEngine);
+        }
+        let scheme = BlockScheme::new(Arc::clone(&tenant.name), None, "");
+        Ok(Self { tenant, model: None, scheme, decode, prefill: Replicas::new(), filters, large: None })
+    }
+
     /// A sample of a large pool; `None` if the key is of no such pool, or none of the sample passes the filters.
     pub(super) fn sample(
         tenant: &Arc<Tenant>,
-        (pools, key): (&Pools, &PoolKey),
+        pools: &Pools,
+        key: &PoolKey,
         conversation: u64,
         filters: Filters,
     ) -> Option<Self> {
@@ -123,14 +142,15 @@ impl Candidates {
     }
 
     /// If the candidates are many, keeps them for later requests and returns a sample. Otherwise returns all.
-    pub(super) fn or_sample(self, (pools, key): (&Pools, &PoolKey), conversation: u64) -> Self {
+    pub(super) fn or_sample(self, pools: &Pools, key: &PoolKey, conversation: u64) -> Self {
         if self.all().count() <= LARGE {
             return self;
         }
-        let (model, is_adapter) = (self.model.clone(), !self.scheme.adapter.is_empty());
+        let model = self.model.clone();
+        let is_adapter = !self.scheme.adapter.is_empty();
         let large = LargePool::new(Serving { replicas: self.all().cloned().collect(), model, is_adapter });
         pools.large.insert(key.clone(), Arc::new(large));
-        Self::sample(&self.tenant, (pools, key), conversation, self.filters).unwrap_or(self)
+        Self::sample(&self.tenant, pools, key, conversation, self.filters).unwrap_or(self)
     }
 
     /// Adds the replicas to a sample that have most of a sequence, and those that `placements` names.
@@ -148,6 +168,29 @@ impl Candidates {
         all.extend(self.all().cloned());
         if let Ok(phases) = by_phase(&large.serving(all).replicas, self.filters) {
             (self.decode, self.prefill) = phases;
+        }
+    }
+
+    /// Removes the candidates whose context is shorter than a number of tokens, unless all are.
+    pub(super) fn keep_long_enough(&mut self, tokens: u64) {
+        filter::keep_long_enough(&mut self.decode, tokens);
+        filter::keep_long_enough(&mut self.prefill, tokens);
+    }
+
+    /// The engines that may tokenize a prompt: only those that could get the request itself.
+    pub(super) fn tokenizers(&self, prompt: &Prompt, pool: Option<&str>, client_key: Option<&Arc<str>>) -> Target {
+        let model = match &self.model {
+            Some(model) => Arc::clone(&model.name),
+            None => prompt.model.as_str().into(),
+        };
+        Target {
+            tenant: Arc::clone(&self.tenant.name),
+            pool: pool.unwrap_or_default().to_owned(),
+            model,
+            version: self.decode.first().map(|replica| replica.version.clone()).unwrap_or_default(),
+            engines: engines_of(&self.decode),
+            client: self.tenant.client.clone(),
+            authorization: self.tenant.engine_key().or_else(|| client_key.cloned()),
         }
     }
 
@@ -169,7 +212,8 @@ impl Candidates {
             known.blocks.iter().take(usable as usize).copied().map(fingerprint::to_bytes).collect();
         let needs_placements = !known.is_exact || self.all().any(|replica| !self.is_reported(replica));
         let placements = if needs_placements { placements() } else { Vec::new() };
-        Matches::new(known, self.runs_in_index(index, &hashes), placements)
+        let (runs, best_blocks) = self.runs_in_index(index, &hashes);
+        Matches::new(known, runs, best_blocks, placements)
     }
 
     /// Finds who has a prefix of which only the hash and the number of tokens are known.
@@ -177,28 +221,16 @@ impl Candidates {
         self.scheme.block_tokens = tokens;
         let known = Known { blocks: [hash].into(), tokens, is_complete: true, is_exact: true };
         self.add_holders(index, &known, Vec::new);
-        Matches::new(known, self.runs_in_index(index, &[fingerprint::to_bytes(hash)]), Vec::new())
+        let (runs, best_blocks) = self.runs_in_index(index, &[fingerprint::to_bytes(hash)]);
+        Matches::new(known, runs, best_blocks, Vec::new())
     }
 
-    /// Describes the sequences of a prompt and the candidates for a ledger. `conversation` is the same for all turns.
-    pub(super) fn describe(
-        &self,
-        id: RequestId,
-        sequences: &[Matches],
-        conversation: u64,
-    ) -> (Request, Vec<Candidate>) {
+    /// Describes the sequences of a prompt and the candidates for a ledger. `wanted` has the other fields of the request.
+    pub(super) fn describe(&self, sequences: &[Matches], wanted: Request) -> (Request, Vec<Candidate>) {
         let (marks, mark_kind) =
             sequences.first().map(|first| first.marks(self.scheme.block_tokens)).unwrap_or_default();
         let tokens = sequences.iter().fold(0, |sum: u32, one| sum.saturating_add(one.known.tokens)).max(1);
-        let request = Request {
-            id,
-            tokens,
-            marks,
-            mark_kind,
-            adapter: Arc::clone(&self.scheme.adapter),
-            conversation,
-            ..Request::default()
-        };
+        let request = Request { tokens, marks, mark_kind, adapter: Arc::clone(&self.scheme.adapter), ..wanted };
         let candidate = |(at, replica): (usize, &Arc<Replica>)| {
             let cached = || sequences.iter().map(|one| self.cached(one, at, replica));
             Candidate {
@@ -213,22 +245,29 @@ impl Candidates {
         (request, self.all().enumerate().map(candidate).collect())
     }
 
-    /// The route for a choice among the candidates of [`Candidates::describe`]. `authorization` is the client's header.
+    /// Tells the health of the candidates about prompts that never appeared in their caches. `authorization` is the header
+    /// of the current client, for a canary.
+    pub(super) fn report_lost_requests(&self, authorization: Option<&Arc<str>>) {
+        let mut ledger = self.tenant.ledger.lock();
+        let lost: Vec<_> = self.all().filter(|replica| ledger.take_lost(&replica.key)).collect();
+        drop(ledger);
+        for replica in lost {
+            replica.engine.health().record_lost_request(&Caller { authorization: authorization.cloned(), model: None });
+        }
+    }
+
+    /// The route for a choice among the candidates of [`Candidates::describe`].
     pub(super) fn route(
         &self,
         sequences: &[Matches],
         request: &Request,
         chosen: Option<(Choice, Booked)>,
-        authorization: Option<&Arc<str>>,
     ) -> Result<Route, Reason> {
-        let (first, (choice, booked)) = (sequences.first().ok_or(Reason::NoPrompt)?, chosen.ok_or(Reason::NoEngine)?);
-        let lost: Vec<_> = {
-            let mut ledger = self.tenant.ledger.lock();
-            self.all().filter(|replica| ledger.take_lost(&replica.key)).collect()
-        };
-        lost.iter().for_each(|replica| replica.engine.health().record_lost_request(authorization));
+        let first = sequences.first().ok_or(Reason::NoPrompt)?;
+        let (choice, booked) = chosen.ok_or(Reason::NoEngine)?;
         let at = |position: usize| self.all().nth(position).cloned();
-        let (replica, prefill) = (at(choice.engine).ok_or(Reason::NoEngine)?, choice.prefill.and_then(at));
+        let replica = at(choice.engine).ok_or(Reason::NoEngine)?;
+        let prefill = choice.prefill.and_then(at);
         let computing = prefill.as_ref().unwrap_or(&replica);
         let cached_there = |sequence| self.cached(sequence, choice.prefill.unwrap_or(choice.engine), computing);
         let cached = sequences.iter().fold(0, |sum: u32, one| sum.saturating_add(cached_there(one).tokens));
@@ -240,6 +279,7 @@ impl Candidates {
                 _ => Reason::Conversation,
             },
             is_estimate: !self.is_reported(computing) || !sequences.iter().all(|one| one.known.is_exact),
+            was_engine_well: replica.engine.condition().problem().is_none(),
             replica,
             prefill,
             prompt_tokens: request.tokens,
@@ -248,15 +288,19 @@ impl Candidates {
             has_exact_length: sequences.len() < MAX_PROMPTS
                 && sequences.iter().all(|one| one.known.is_exact && one.known.is_complete),
             token_ids: None,
+            subject: Subject::default(),
             booked,
+            placements: Placements::default(),
         })
     }
 
     /// What the candidate at a position has of a sequence.
     fn cached(&self, sequence: &Matches, at: usize, replica: &Replica) -> Cached {
-        let (size, known) = (self.scheme.block_tokens, &sequence.known);
+        let size = self.scheme.block_tokens;
+        let known = &sequence.known;
         let run = sequence.runs.get(at).copied().unwrap_or_default();
-        let (in_index, load_tokens) = (run.blocks.saturating_mul(size), (run.load_blocks * f64::from(size)) as u32);
+        let in_index = run.blocks.saturating_mul(size);
+        let load_tokens = (run.load_blocks * f64::from(size)) as u32;
         let placed = sequence.placements.iter().find(|(key, _)| *key == replica.key);
         let share = placed.filter(|_| !known.is_exact || !self.is_reported(replica)).map_or(0.0, |(_, share)| *share);
         let size = if size == 0 { USUAL_BLOCK_TOKENS } else { size };

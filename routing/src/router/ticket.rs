@@ -1,28 +1,58 @@
-//! Follows a request from the choice to its end, where a gateway shows the response. That tells the ledger what is no
-//! longer queued, and health whether the engine works.
+//! Observes one delivery of a request, from the choice to the end of the response. It tells the ledger what is no longer
+//! queued, health whether the engine works, and the placements whether the engine has the prompt.
 
 use crate::engines::engine::Engine;
+use crate::engines::failures::Blame;
+use crate::engines::health::Caller;
+use crate::identify::Identifier;
 use crate::live::Booked;
 use crate::metrics::RouterMetrics;
 use crate::pick::Progress;
+use crate::request::prompt::Api;
+use crate::response::{Ending, Form, Reader, Signal, Usage};
+use crate::router::Router;
 use crate::router::route::Route;
+use prefixd_proto::live::Placements;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// A ticket that ends sooner without a response says nothing about the engine: its gateway doesn't show responses.
 const MIN_WAIT: Duration = Duration::from_millis(500);
+/// Status of a delivery that got no response.
+pub(crate) const NO_RESPONSE: u16 = 502;
+
+/// Who holds a ticket.
+#[derive(Copy, Clone, PartialEq, Eq)]
+pub(crate) enum Observer {
+    /// A front that sees what a gateway shows it. The request may outlast the ticket.
+    Gateway,
+    /// The proxy. The request ends with the ticket, and the proxy assigns the blame for a failure after its retries.
+    Proxy,
+}
 
 /// A request in flight. Dropping it ends the request. Events may be missing or repeated.
 pub(crate) struct Ticket {
     booked: Booked,
     engine: Arc<Engine>,
-    authorization: Option<Arc<str>>,
+    caller: Caller,
+    observer: Observer,
+    /// True once the proxy has begun to pass the response on.
+    is_relayed: bool,
+    api: Api,
+    /// False for requests such as `/tokenize`, which an engine answers although it computes nothing.
+    is_inference: bool,
+    /// True while the engine's health counts the request as open.
+    is_open: bool,
+    /// Uncached tokens, if the engine had no other request of this node, so that their prefill can be timed.
+    timed_tokens: Option<u32>,
+    /// Where the prompt was recorded to be. That is tentative until the first token.
+    placements: Placements,
+    identifier: Arc<Identifier>,
     metrics: Arc<RouterMetrics>,
+    /// Set from a successful status until the end of the body.
+    reader: Option<Reader>,
     state: State,
-    /// When the state was entered.
-    since: Instant,
-    /// True if dropping the ticket cancels the request at its engine.
-    cancels: bool,
+    sent_at: Instant,
 }
 
 #[derive(Copy, Clone, PartialEq, Eq)]
@@ -36,88 +66,220 @@ enum State {
     Failed,
 }
 
+impl Router {
+    /// Starts to observe the delivery of a request. `authorization` is the client's header.
+    pub(crate) fn ticket(&self, route: &mut Route, authorization: Option<Arc<str>>, observer: Observer) -> Ticket {
+        let subject = &route.subject;
+        let engine = Arc::clone(&route.replica.engine);
+        let model = Some(Arc::clone(&subject.model)).filter(|model| !model.is_empty());
+        let caller = Caller { authorization, model };
+        let sent_at = Instant::now();
+        let is_alone = subject.is_inference && engine.health().open_request(&caller, sent_at);
+        route.booked.update(&Progress::Followed);
+        Ticket {
+            booked: route.booked.clone(),
+            engine,
+            caller,
+            observer,
+            is_relayed: false,
+            api: subject.api,
+            is_inference: subject.is_inference,
+            is_open: subject.is_inference,
+            timed_tokens: is_alone.then(|| route.prompt_tokens.saturating_sub(route.cached_tokens)),
+            placements: std::mem::take(&mut route.placements),
+            identifier: Arc::clone(&self.identifier),
+            metrics: Arc::clone(&self.metrics),
+            reader: None,
+            state: State::Sent,
+            sent_at,
+        }
+    }
+}
+
 impl Ticket {
-    pub(super) fn new(route: &Route, authorization: Option<Arc<str>>, metrics: Arc<RouterMetrics>) -> Self {
-        let (booked, engine, since) = (route.booked.clone(), Arc::clone(&route.replica.engine), Instant::now());
-        booked.update(&Progress::Followed);
-        engine.health().record_request(authorization.as_ref(), since);
-        Self { booked, engine, authorization, metrics, state: State::Sent, since, cancels: false }
+    /// Records the head of the response, and prepares to [`Ticket::read`] its body.
+    pub(crate) fn head(&mut self, status: u16, form: Form) {
+        self.status(status);
+        if self.state != State::Accepted {
+            return;
+        }
+        self.reader = Some(Reader::new(self.api, form));
+        if form == Form::Whole {
+            self.complete();
+        }
     }
 
-    /// Marks the ticket of a caller that holds the connection to the engine, so that the request ends with the ticket.
-    pub(crate) fn cancelling(mut self) -> Self {
-        self.cancels = true;
-        self
-    }
-
-    /// Records the status of the response. A gateway that couldn't connect, or had to try another engine, gives 502.
+    /// Records the status of the response. A gateway that couldn't connect, or had to try another engine, gives
+    /// [`NO_RESPONSE`].
     pub(crate) fn status(&mut self, status: u16) {
         if self.state != State::Sent {
             return;
         }
-        let outcome = match status {
-            ..400 => "ok",
-            400..500 => "rejected",
-            500.. => "failed",
-        };
-        self.metrics.responses(outcome).inc();
-        if status < 400 {
-            (self.state, self.since) = (State::Accepted, Instant::now());
-            return;
+        // Clients of inference APIs follow no redirect.
+        if status < 300 || status < 400 && !self.is_inference {
+            self.state = State::Accepted;
+        } else {
+            self.fail(status);
         }
-        self.state = State::Failed;
-        self.booked.update(&Progress::Rejected);
-        let mut health = self.engine.health();
-        if status >= 500 {
-            health.record_failure(self.authorization.as_ref());
+    }
+
+    /// Reads a piece of the body.
+    pub(crate) fn read(&mut self, piece: &[u8]) -> Signal {
+        let Some(reader) = &mut self.reader else { return Signal::None };
+        let signal = reader.read(piece);
+        if let Some(id) = reader.take_id() {
+            self.stored_response(&id);
         }
-        health.stop_waiting();
+        match signal {
+            Signal::None => {}
+            Signal::FirstToken => self.first_token(),
+            Signal::Progress if self.state == State::Answered => self.engine.record_token(),
+            Signal::Progress => {}
+            Signal::Error(status) => self.fail(status),
+        }
+        signal
+    }
+
+    /// Examines the end of the body, once.
+    pub(crate) fn finish(&mut self) -> Ending {
+        let Some(reader) = self.reader.take() else { return Ending::default() };
+        let ending = reader.finish();
+        let Usage { prompt_tokens, cached_tokens, output_tokens } = ending.usage;
+        for (kind, tokens) in [("prompt", prompt_tokens), ("cached", cached_tokens), ("output", output_tokens)] {
+            if let Some(tokens) = tokens {
+                self.metrics.usage_tokens(kind).inc_by(tokens.into());
+            }
+        }
+        if let Some(status) = ending.error {
+            self.fail(status);
+        }
+        ending
     }
 
     /// Records the first token of a stream.
     pub(crate) fn first_token(&mut self) {
-        self.answer(State::Answered, &Progress::FirstToken);
+        if !self.is_waiting() {
+            return;
+        }
+        self.state = State::Answered;
+        self.booked.update(&Progress::FirstToken);
+        if let Some(tokens) = self.timed_tokens {
+            self.engine.health().record_prefill(tokens, self.sent_at.elapsed());
+        }
+        self.record_success();
     }
 
     /// Records that the engine has generated the whole response.
     pub(crate) fn complete(&mut self) {
-        self.answer(State::Complete, &Progress::Ended);
+        if matches!(self.state, State::Complete | State::Failed) {
+            return;
+        }
+        if self.is_waiting() {
+            self.record_success();
+        }
+        self.state = State::Complete;
+        self.booked.update(&Progress::Ended);
+        self.close(false);
     }
 
-    fn answer(&mut self, state: State, progress: &Progress) {
-        self.status(200);
-        if matches!(self.state, State::Accepted | State::Answered) && self.state != state {
-            self.state = state;
-            self.booked.update(progress);
-            self.engine.health().record_answer(Instant::now());
+    /// Records an error, as a status or within the body. One after the first token leaves the prompt in the cache.
+    pub(crate) fn fail(&mut self, status: u16) {
+        if self.state == State::Complete && self.is_relayed && self.is_inference {
+            // The body has broken off after a successful head.
+            self.engine.blame(Blame::Likely);
         }
+        if matches!(self.state, State::Complete | State::Failed) {
+            return;
+        }
+        let is_late = self.state == State::Answered;
+        self.state = State::Failed;
+        if is_late {
+            self.booked.update(&Progress::Ended);
+        } else {
+            self.metrics.responses(if status < 500 { "rejected" } else { "failed" }).inc();
+            self.booked.update(&Progress::Failed);
+            if !self.placements.placements.is_empty() {
+                self.identifier.withdraw(std::mem::take(&mut self.placements));
+            }
+        }
+        if self.is_inference && status < 500 {
+            self.engine.record_rejection();
+        }
+        if status == 400 {
+            self.engine.doubt_rank_numbers();
+        }
+        if status >= 500 {
+            self.engine.health().record_failure(&self.caller);
+        }
+        if self.is_inference && (is_late || self.is_relayed) {
+            self.engine.blame(if status == 400 { Blame::Unlikely } else { Blame::Likely });
+        } else if self.is_inference && self.observer == Observer::Gateway {
+            self.engine.blame(Blame::of_status(status));
+        }
+        self.close(false);
     }
 
     /// Records the id under which the engine has stored the response.
     pub(crate) fn stored_response(&self, id: &str) {
         if self.state != State::Failed {
-            self.booked.tenant.responses.remember(id, self.engine.address);
+            self.booked.tenant.responses.remember(id, &self.engine);
         }
     }
 
-    /// The engine's address.
-    pub(crate) fn address(&self) -> std::net::SocketAddr {
-        self.engine.address
+    /// The engine that got the request.
+    pub(crate) fn engine(&self) -> &Arc<Engine> {
+        &self.engine
+    }
+
+    /// Records that the proxy passes this response on, so that no retry can judge a later failure.
+    pub(crate) fn end_retries(&mut self) {
+        self.is_relayed = true;
+    }
+
+    /// True if the engine has to compute something for the request.
+    pub(crate) fn is_inference(&self) -> bool {
+        self.is_inference
+    }
+
+    /// True until the first token or a failure.
+    pub(crate) fn is_waiting(&self) -> bool {
+        matches!(self.state, State::Sent | State::Accepted)
+    }
+
+    fn record_success(&mut self) {
+        self.metrics.responses("ok").inc();
+        self.placements = Placements::default();
+        if self.is_inference {
+            self.engine.record_success(Instant::now());
+        }
+    }
+
+    fn close(&mut self, was_unanswered: bool) {
+        if std::mem::take(&mut self.is_open) {
+            self.engine.health().close_request(was_unanswered);
+        }
     }
 }
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        let (is_waiting, is_early) =
-            (matches!(self.state, State::Sent | State::Accepted), self.since.elapsed() < MIN_WAIT);
-        match self.state {
-            State::Complete | State::Failed => {}
-            _ if is_waiting && self.cancels => self.booked.update(&Progress::Rejected),
-            _ if is_waiting && is_early => self.booked.update(&Progress::Unfollowed),
-            _ => self.booked.update(&Progress::Ended),
+        self.finish();
+        if matches!(self.state, State::Complete | State::Failed) {
+            return;
         }
-        if is_waiting && is_early {
-            self.engine.health().stop_waiting();
+        // A gateway that shows only the head of a stream can't tell more than this.
+        if self.state == State::Accepted {
+            self.metrics.responses("ok").inc();
         }
+        let has_waited = self.sent_at.elapsed() >= MIN_WAIT;
+        let progress = match self.observer {
+            _ if !self.is_waiting() => Progress::Ended,
+            Observer::Proxy if has_waited => Progress::Failed,
+            Observer::Proxy => Progress::Rejected,
+            Observer::Gateway if has_waited => Progress::Ended,
+            Observer::Gateway => Progress::Unfollowed,
+        };
+        self.booked.update(&progress);
+        self.close(self.is_waiting() && has_waited);
     }
 }

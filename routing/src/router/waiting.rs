@@ -54,6 +54,13 @@ pub(crate) struct Client {
     priority: u8,
 }
 
+impl Client {
+    /// Hash of its API key.
+    pub(crate) fn id(self) -> u64 {
+        self.id
+    }
+}
+
 /// Who keeps a request while it waits.
 #[derive(Copy, Clone)]
 pub(crate) enum Holder<'a> {
@@ -86,7 +93,7 @@ impl NoRoute {
 }
 
 /// The claim of a prompt with so many tokens, which doesn't wait.
-pub(super) fn claim(digests: &Digests, tokens: u32, client: Client, (pool, model): (&str, &str)) -> Claim {
+pub(super) fn claim(digests: &Digests, tokens: u32, client: Client, pool: &str, model: &str) -> Claim {
     let tokens_per_byte = f64::from(tokens) / digests.end.bytes.max(1) as f64;
     let marked = digests.chain.iter().filter(|at| at.messages.is_none() && at.bytes.is_multiple_of(OUTLINE_BYTES));
     let mark = |at: &Checkpoint| Mark { tokens: (at.bytes as f64 * tokens_per_byte) as u32, hash: at.digest as u64 };

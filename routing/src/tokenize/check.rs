@@ -73,10 +73,11 @@ impl Form {
 
     /// A request of this form with all that agents use.
     fn example(self) -> Value {
-        let (system, question) =
-            ("You are a helpful assistant.", "What's 12 + 30?\n\n\"Forty-two\", écrit en lettres.");
+        let system = "You are a helpful assistant.";
+        let question = "What's 12 + 30?\n\n\"Forty-two\", écrit en lettres.";
         let schema = json!({"type": "object", "properties": {"terms": {"type": "array", "description": "Numbers"}}});
-        let (id, arguments) = ("call12345", json!({"terms": [12, 30.5]}));
+        let id = "call12345";
+        let arguments = json!({"terms": [12, 30.5]});
         let parts = |kind| json!([{"type": kind, "text": question}, {"type": kind, "text": "Thanks!"}]);
         match self {
             Self::Text => json!({"prompt": question}),
@@ -150,7 +151,8 @@ impl Verdict {
     }
 
     pub(super) fn source(&self, prompt: &Prompt) -> Source {
-        let (form, needs_engine) = (Form::of(prompt), prompt.conversation().is_some_and(|chat| chat.needs_engine()));
+        let form = Form::of(prompt);
+        let needs_engine = prompt.conversation().is_some_and(|chat| chat.needs_engine());
         let is_converted = matches!(form, Form::Messages | Form::Responses);
         match self.states[form as usize] {
             // All that is known of such an engine is that the operator has named this tokenizer.
@@ -224,7 +226,9 @@ async fn compare(target: Target, local: Arc<LocalModel>, cache: PieceCache, resu
         let theirs = remote::tokenize(&target, &prompt).await.and_then(|all| all.into_iter().next());
         verdict.has_answer |= theirs.is_some();
         let Some(theirs) = theirs.filter(|theirs| theirs.is_exact) else { continue };
-        let (target, local, cache) = (target.clone(), Arc::clone(&local), cache.clone());
+        let target = target.clone();
+        let local = Arc::clone(&local);
+        let cache = cache.clone();
         let ours = tokio::task::spawn_blocking(move || local_tokens(&local, &cache, &target, &prompt, true)).await;
         verdict.states[form as usize] = match ours.ok().flatten().as_deref() {
             Some([ours]) if ours.ids == theirs.ids => TokenizerState::Equal,

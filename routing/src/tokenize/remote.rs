@@ -150,7 +150,8 @@ async fn tokenize_first(to: &Target, engine: &Engine, prompt: &Prompt) -> Result
     if engine.has_path(TOKENIZE) == Some(false) {
         return Err(Failure::Absent);
     }
-    let (model, add_special_tokens) = (&*to.model, prompt.add_special_tokens);
+    let model = &*to.model;
+    let add_special_tokens = prompt.add_special_tokens;
     let (body, is_complete, is_faithful) = match prompt.sequences.first().map(|first| &first.content) {
         Some(Content::Text(text)) => {
             let body = json!({"model": model, "prompt": text, "add_special_tokens": add_special_tokens});
@@ -225,7 +226,8 @@ mod tests {
 
     /// Starts an engine that gives the id 1 at `/tokenize`, and 2 at the other paths, with this status.
     async fn engine(render_status: StatusCode, calls: &Calls) -> Arc<Engine> {
-        let (listener, calls) = (tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap(), Arc::clone(calls));
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let calls = Arc::clone(calls);
         let address = listener.local_addr().unwrap();
         let answer = async move |request: Request| {
             let path = request.uri().path().to_owned();
@@ -246,7 +248,9 @@ mod tests {
 
     /// The first id of a body, and whether it is exact.
     async fn ask(engines: &[Arc<Engine>], body: &Value) -> Option<(u32, bool)> {
-        let (tenant, model, client) = ("t".into(), "m".into(), HttpClient::default());
+        let tenant = "t".into();
+        let model = "m".into();
+        let client = HttpClient::default();
         let (pool, version) = Default::default();
         let to = Target { tenant, pool, model, version, engines: engines.into(), client, authorization: None };
         let tokens = tokenize(&to, &parse(body.to_string().into(), Api::Unknown, None).unwrap()).await?.remove(0);
@@ -257,7 +261,8 @@ mod tests {
     async fn prefers_render_and_marks_what_tokenize_cannot_know() {
         let messages = json!([{"role": "assistant", "content": "secret", "reasoning_content": "r"}]);
         let chat = json!({"messages": messages, "reasoning_effort": "none"});
-        let (anthropic, calls) = (json!({"system": "s", "messages": messages}), Calls::default());
+        let anthropic = json!({"system": "s", "messages": messages});
+        let calls = Calls::default();
         let with_render = [engine(StatusCode::OK, &calls).await];
         assert_eq!(ask(&with_render, &anthropic).await, Some((2, true)));
         assert_eq!(calls.lock().pop().unwrap(), ("/v1/messages/render".to_owned(), anthropic.clone()));
@@ -273,7 +278,9 @@ mod tests {
 
     #[tokio::test]
     async fn avoids_engines_that_fail_or_are_busy() {
-        let (calls, busy_calls, text) = (Calls::default(), Calls::default(), json!({"prompt": "hi"}));
+        let calls = Calls::default();
+        let busy_calls = Calls::default();
+        let text = json!({"prompt": "hi"});
         let engines = [engine(StatusCode::NOT_FOUND, &calls).await, at(reserve_addr())];
         for _ in 0..20 {
             assert_eq!(ask(&engines, &text).await, Some((1, true)));

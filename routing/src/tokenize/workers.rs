@@ -113,7 +113,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_tenant_neither_takes_all_slots_nor_delays_others() {
-        let (workers, order) = (TextWorkers::with_threads(8, 1), Arc::new(Mutex::new(String::new())));
+        let workers = TextWorkers::with_threads(8, 1);
+        let order = Arc::new(Mutex::new(String::new()));
         let slots: Vec<_> =
             "aaaaaaaab".chars().filter_map(|name| Some((name, workers.admit(&name.to_string())?))).collect();
         let first = Arc::clone(&workers.0.threads).acquire_owned().await;
@@ -129,7 +130,8 @@ mod tests {
 
     #[tokio::test]
     async fn work_that_was_given_up_counts_until_it_ends() {
-        let (workers, (end, ended)) = (TextWorkers::with_threads(1, 1), std::sync::mpsc::channel::<()>());
+        let workers = TextWorkers::with_threads(1, 1);
+        let (end, ended) = std::sync::mpsc::channel::<()>();
         let mut work = Box::pin(workers.admit("a").unwrap().run(move || ended.recv()));
         assert!(futures::poll!(&mut work).is_pending());
         drop(work);

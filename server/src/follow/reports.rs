@@ -2,7 +2,7 @@
 
 use crate::follow::peer_calls::PeerCalls;
 use crate::follow::turn::Stage;
-use crate::grpc::GrpcContext;
+use crate::grpc::{GrpcContext, Registrant};
 use parking_lot::Mutex;
 use prefixd_proto::engine::{
     FindAncestorsRequest, FindAncestorsResponse, HeartbeatRequest, HeartbeatResponse, RegisterRequest,
@@ -47,7 +47,7 @@ fn call_error(status: Status) -> CallError {
 #[tonic::async_trait]
 impl Cluster for OwnReports {
     async fn register(&self, request: RegisterRequest) -> Result<RegisterResponse, CallError> {
-        let response = self.context.register_engine(request).await;
+        let response = self.context.register_engine(request, Registrant::Node).await;
         // Another node has registered it at the same time.
         if response.as_ref().is_err_and(|status| status.code() == Code::Aborted) {
             self.replaced(&Identity::default()).await;

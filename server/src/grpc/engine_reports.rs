@@ -2,8 +2,8 @@
 //! by comparing what the index has of its replica afterwards. Heartbeats, and reports without changes, stay out of the log.
 
 use crate::auth::tenants::Right;
-use crate::grpc::GrpcContext;
 use crate::grpc::service::authorize;
+use crate::grpc::{GrpcContext, Registrant};
 use prefixd_index::command::Command;
 use prefixd_index::delta::{Delta, Heartbeat};
 use prefixd_index::engine::ReplicaId;
@@ -28,7 +28,7 @@ impl EngineReports for EngineReportsService {
         request: Request<wire::RegisterRequest>,
     ) -> Result<Response<wire::RegisterResponse>, Status> {
         authorize(&self.0, &request, &request.get_ref().tenant_id, Right::Report)?;
-        self.0.register_engine(request.into_inner()).await.map(Response::new)
+        self.0.register_engine(request.into_inner(), Registrant::Sidecar).await.map(Response::new)
     }
 
     async fn report(&self, request: Request<wire::ReportRequest>) -> Result<Response<wire::ReportResponse>, Status> {
@@ -61,10 +61,12 @@ impl GrpcContext {
     pub(crate) async fn register_engine(
         &self,
         message: wire::RegisterRequest,
+        registrant: Registrant,
     ) -> Result<wire::RegisterResponse, Status> {
         self.check_not_stopping()?;
         let cluster_id = self.node.cluster_id().ok_or_else(|| Status::unavailable("this node is in no cluster yet"))?;
-        let registration = engines::registration(message, cluster_id).map_err(Status::invalid_argument)?;
+        let mut registration = engines::registration(message, cluster_id).map_err(Status::invalid_argument)?;
+        registration.info.is_from_node = registrant == Registrant::Node;
         // A replica without an address is found by lookups, but is in no pool.
         if !registration.info.address.is_empty() {
             let checked = self.router.pools().config().networks.check(&registration.info.address);

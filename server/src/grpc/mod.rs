@@ -60,6 +60,15 @@ const MAX_LONG_LOOKUPS: usize = 4;
 /// Response header of GetCacheState with the addresses of all ports of the node.
 pub const ADDRESSES_HEADER: &str = "x-prefixd-addresses";
 
+/// Who registers an engine.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Registrant {
+    /// This node, which reads the engine's events itself.
+    Node,
+    /// A caller of the gRPC port.
+    Sidecar,
+}
+
 /// State shared by all calls.
 pub struct GrpcContext {
     node: Node,

@@ -9,6 +9,7 @@ use prefixd_index::ReplicaStatus;
 use prefixd_index::engine::EngineStatus;
 use prefixd_proto::admin::{ListMembersResponse, MemberStatus};
 use prefixd_raft::Node;
+use prefixd_routing::router::UnregisteredReplica;
 use serde::{Deserialize, Serialize};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -142,19 +143,11 @@ impl Overviews {
 fn encode(node: &Node, members: &ListMembersResponse, metrics: &Metrics) -> Option<EncodedOverview> {
     let status = node.admin_status();
     let (mut engines, mut counts) = engines(node.view().replicas(), node.now_us());
-    for (tenant, address, model, condition) in
-        metrics.router.get().iter().flat_map(|router| router.unregistered_engines())
-    {
+    for replica in metrics.router.get().iter().flat_map(|router| router.unregistered_replicas()) {
         counts.without_events += 1;
-        let state = if condition.problem().is_some() { "down" } else { "no events" }.to_owned();
-        let row = EngineRow {
-            tenant: tenant.to_string(),
-            model,
-            replica: address.to_string(),
-            state,
-            ..EngineRow::default()
-        };
-        engines.extend((engines.len() < MAX_ENGINES).then_some(row));
+        if engines.len() < MAX_ENGINES {
+            engines.push(unregistered_row(replica));
+        }
     }
     let verdict = Verdict::of_cluster(&status, members).with_engines(&counts);
     let overview = Overview {
@@ -172,6 +165,20 @@ fn encode(node: &Node, members: &ListMembersResponse, metrics: &Metrics) -> Opti
         traffic: metrics.last_hour(),
     };
     Some(EncodedOverview { verdict, json: serde_json::to_vec(&overview).ok()?.into() })
+}
+
+fn unregistered_row(replica: UnregisteredReplica) -> EngineRow {
+    EngineRow {
+        tenant: replica.tenant.to_string(),
+        model: replica.model,
+        replica: replica.id.to_string(),
+        state: if replica.condition.problem().is_some() { "down" } else { "no events" }.to_owned(),
+        running: replica.load.running,
+        waiting: replica.load.waiting,
+        kv_usage: replica.load.kv_usage,
+        hit_rate: replica.load.hit_rate,
+        ..EngineRow::default()
+    }
 }
 
 fn node_row(member: &MemberStatus, leader: Option<u64>) -> NodeRow {

@@ -67,18 +67,13 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, router: &Router) -> fm
             ([("tenant", &**tenant), ("model", &**model), ("state", state.as_str())], 1.0)
         }),
     )?;
-    let engines: Vec<_> = router
-        .conditions()
-        .into_iter()
-        .take(MAX_LABEL_VALUES)
-        .map(|(tenant, address, condition)| (tenant, address.to_string(), condition))
-        .collect();
+    let engines = router.conditions();
     gauges(
         encoder,
         "prefixd_engine_condition",
         "1 for what this node thinks of each engine in a pool",
-        engines.iter().map(|(tenant, address, condition)| {
-            ([("tenant", &**tenant), ("endpoint", &**address), ("condition", condition.as_str())], 1.0)
+        engines.iter().take(MAX_LABEL_VALUES).map(|(tenant, id, condition)| {
+            ([("tenant", &**tenant), ("endpoint", &**id), ("condition", condition.as_str())], 1.0)
         }),
     )?;
     let working_sets = router.working_sets();

@@ -14,6 +14,7 @@ use prefixd_net::http_server::{self, Timeouts};
 use prefixd_net::port_runtime::PortRuntime;
 use prefixd_net::tls::{self, ConnectionLimiter, PortTls};
 use prefixd_net::{ALPN_GRPC, Identity, server_config};
+use prefixd_proto::admin::{ListedReplica, TenantModel};
 use prefixd_proto::ext_proc::external_processor_server::ExternalProcessorServer;
 use prefixd_proto::kv_indexer::kv_indexer_server::KvIndexerServer;
 use prefixd_raft::Node;
@@ -25,7 +26,7 @@ use prefixd_routing::api::sglang::SglKvIndexer;
 use prefixd_routing::engines::config::EngineConfig;
 use prefixd_routing::engines::trace::TraceRecorder;
 use prefixd_routing::live::{Frames, Transport};
-use prefixd_routing::router::{AdmissionConfig, Router, RouterConfig};
+use prefixd_routing::router::{AdmissionConfig, Router, RouterConfig, UnregisteredReplica};
 use prefixd_routing::tokenize::TokenLimits;
 use prefixd_routing::tokenize::local::LocalModels;
 use prefixd_routing::{Freshness, IndexView};
@@ -118,8 +119,26 @@ pub(crate) fn router(
         [kubernetes.warnings(), of_router].concat()
     });
     let weak = Arc::downgrade(&router);
+    node.set_listed_replicas(move || {
+        let replicas = weak.upgrade().map(|router| router.unregistered_replicas()).unwrap_or_default();
+        replicas.into_iter().map(listed_replica).collect()
+    });
+    let weak = Arc::downgrade(&router);
     node.set_publisher(move |requests| Some(weak.upgrade()?.live().serve(requests)));
     Ok(router)
+}
+
+fn listed_replica(replica: UnregisteredReplica) -> ListedReplica {
+    ListedReplica {
+        of: Some(TenantModel { tenant: replica.tenant.to_string(), model: replica.model }),
+        name: replica.id.to_string(),
+        condition: replica.condition.as_str().to_owned(),
+        hit_rate: replica.load.hit_rate,
+        running_requests: replica.load.running,
+        waiting_requests: replica.load.waiting,
+        kv_usage: replica.load.kv_usage,
+        kv_capacity_tokens: replica.load.capacity_tokens,
+    }
 }
 
 /// Keeps the live state of a router current with that of the other members, until `closing` is cancelled.

@@ -54,13 +54,13 @@ fn rows(list: &ListReplicasResponse) -> BTreeMap<&str, Row<'_>> {
 
 /// Formats a table for each tenant and model.
 pub(super) fn text(lists: &Lists) -> String {
-    let tables = lists.iter().filter(|(_, list)| !rows(list).is_empty());
+    let tables = lists.iter().filter(|(_, list)| !rows(list).is_empty() || !list.without_events.is_empty());
     let tables: Vec<_> = tables
         .map(|(name, list)| format!("tenant {:?}, model {:?}\n{}", name.tenant, name.model, table(list)))
         .collect();
     if tables.is_empty() {
-        return "no such replica is registered or has reported stats. Engines in --engines are listed once they send KV \
-            events; `prefixd sidecar --help` tells how to connect others"
+        return "no such replica is registered or has reported stats. List engines in --engines, or see \
+            `prefixd sidecar --help`"
             .into();
     }
     tables.join("\n\n")
@@ -73,7 +73,8 @@ fn table(list: &ListReplicasResponse) -> String {
         replica.state() == State::Leaving && list.time_us - replica.last_report_us > LEAVING_SHOWN_US
     };
     let left = rows.extract_if(.., |_, (registered, _)| registered.is_some_and(has_left)).count();
-    let width = rows.keys().map(|name| name.len()).max().unwrap_or(0).max(7);
+    let names = rows.keys().copied().chain(list.without_events.iter().map(|replica| &*replica.name));
+    let width = names.map(str::len).max().unwrap_or(0).max(7);
     let mut out = format!(
         "{:width$}  {:7}  {:16}  {:>5}  {:>6}  {:>8}  {:>8}  {:>7}  {:>7}  {:>8}  {:>11}",
         "replica",
@@ -92,7 +93,6 @@ fn table(list: &ListReplicasResponse) -> String {
         let engine = registered.map(|replica| format!("{} {}", replica.engine, replica.engine_version));
         let report =
             registered.map(|replica| format!("{}s", (list.time_us - replica.last_report_us).max(0) / 1_000_000));
-        let fraction = |value: Option<f32>| known(value.map(|value| format!("{value:.2}")));
         let _ = write!(
             out,
             "\n{name:width$}  {:7}  {:16}  {:>5}  {:>6}  {:>8}  {:>8}  {:>7}  {:>7}  {:>8}  {:>11}",
@@ -108,6 +108,23 @@ fn table(list: &ListReplicasResponse) -> String {
             known(stats.and_then(|stats| stats.kv_capacity_tokens)),
         );
     }
+    for replica in &list.without_events {
+        let _ = write!(
+            out,
+            "\n{:width$}  {:7}  {:16}  {:>5}  {:>6}  {:>8}  {:>8}  {:>7}  {:>7}  {:>8}  {:>11}",
+            replica.name,
+            if matches!(&*replica.condition, "healthy" | "unknown") { "active" } else { "down" },
+            "no events",
+            "-",
+            "-",
+            fraction(replica.hit_rate),
+            "-",
+            known(replica.running_requests),
+            known(replica.waiting_requests),
+            fraction(replica.kv_usage),
+            known(replica.kv_capacity_tokens),
+        );
+    }
     if left > 0 {
         let _ = write!(out, "\nand {left} that left more than a minute ago");
     }
@@ -115,6 +132,10 @@ fn table(list: &ListReplicasResponse) -> String {
         let _ = write!(out, "\nCONFLICT: {}: {}", replica.replica_id, replica.conflict);
     }
     out
+}
+
+fn fraction(value: Option<f32>) -> String {
+    known(value.map(|value| format!("{value:.2}")))
 }
 
 fn known(value: Option<impl Display>) -> String {
@@ -145,8 +166,19 @@ pub(super) fn json(lists: &Lists) -> String {
             "kv_capacity_tokens": stats.and_then(|stats| stats.kv_capacity_tokens),
         })
     });
+    let mut replicas: Vec<Value> = replicas.collect();
+    for (of, list) in lists {
+        for replica in &list.without_events {
+            replicas.push(json!({
+                "tenant": of.tenant, "model": of.model, "name": replica.name, "registration": null,
+                "condition": replica.condition, "cache_memory_bytes": null, "hit_rate": replica.hit_rate, "pressure": null,
+                "running_requests": replica.running_requests, "waiting_requests": replica.waiting_requests,
+                "kv_usage": replica.kv_usage, "kv_capacity_tokens": replica.kv_capacity_tokens,
+            }));
+        }
+    }
     let prefixes: u64 = lists.iter().map(|(_, list)| list.prefixes).sum();
-    pretty_json(&json!({"replicas": replicas.collect::<Vec<_>>(), "prefixes": prefixes}))
+    pretty_json(&json!({"replicas": replicas, "prefixes": prefixes}))
 }
 
 fn registration(replica: &RegisteredReplica) -> Value {

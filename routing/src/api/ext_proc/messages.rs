@@ -72,16 +72,9 @@ pub(super) enum Part {
 }
 
 /// Answer with the choice. Without an engine the request goes on, and the gateway chooses.
-/// Without a route, the request goes to `fallback` if there is one.
-pub(super) fn choice(
-    part: Part,
-    route: &Result<Route, Reason>,
-    fallback: Option<SocketAddr>,
-    mut remove_headers: Vec<String>,
-) -> ProcessingResponse {
-    let engine = route.as_ref().map_or(fallback, |route| Some(route.replica.engine.address));
-    let only_engine = |_| engine.iter().map(|address| (DESTINATION, address.to_string())).collect();
-    let headers = route.as_ref().map_or_else(only_engine, Route::headers);
+pub(super) fn choice(part: Part, route: &Result<Route, Reason>, mut remove_headers: Vec<String>) -> ProcessingResponse {
+    let engine = route.as_ref().ok().map(|route| route.replica.engine.address);
+    let headers = route.as_ref().map(Route::headers).unwrap_or_default();
     remove_headers.retain(|name| headers.iter().all(|(set, _)| set != name));
     let set_headers = headers.iter().map(|(name, value)| set_header(name, value)).collect();
     let response = Some(CommonResponse {

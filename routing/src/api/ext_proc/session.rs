@@ -2,13 +2,14 @@
 
 use crate::Reason;
 use crate::api::ext_proc::messages::{self, Part};
-use crate::api::ext_proc::response::Observer;
+use crate::api::ext_proc::response::observe;
 use crate::engines::filter::Subset;
 use crate::request::body::RequestBody;
+use crate::router::Router;
+use crate::router::request::{Front, NO_ENGINES, RouteRequest};
 use crate::router::route::Route;
-use crate::router::ticket::Ticket;
+use crate::router::ticket::{Observer, Ticket};
 use crate::router::waiting::{Client, Holder, NoRoute};
-use crate::router::{RouteRequest, Router};
 use bytes::Bytes;
 use prefixd_proto::ext_proc::processing_request::Request;
 use prefixd_proto::ext_proc::processing_response::Response;
@@ -100,13 +101,13 @@ impl Session {
             && let Some(ticket) = self.ticket.take()
         {
             self.body.clear();
-            draining.run_until_cancelled(self.follow(Observer::new(ticket), &mut messages)).await;
+            draining.run_until_cancelled(self.follow(ticket, &mut messages)).await;
         }
     }
 
-    async fn follow(&self, mut observer: Observer, messages: &mut Streaming<ProcessingRequest>) {
+    async fn follow(&self, mut ticket: Ticket, messages: &mut Streaming<ProcessingRequest>) {
         while let Ok(Ok(Some(message))) = tokio::time::timeout(RESPONSE_TIMEOUT, messages.message()).await
-            && let Some((answer, has_ended)) = observer.observe(message)
+            && let Some((answer, has_ended)) = observe(&mut ticket, message)
             && self.send(messages::response(answer)).await.is_ok()
             && !has_ended
         {}
@@ -176,16 +177,16 @@ impl Session {
 
     /// Sends the choice as the answer to a part of the request. Returns false if the request was refused.
     async fn choose(&mut self, part: Part, may_follow: bool) -> Result<bool, Closed> {
-        let route = self.route().await?;
+        let mut route = self.route().await?;
         if let Err(reason) = route
             && let Some(status) = reason.refusal_status()
         {
             return self.send(messages::refusal(reason, status)).await.map(|()| false);
         }
-        let followed = route.as_ref().ok().filter(|_| may_follow);
-        self.ticket = followed.map(|route| self.router.follow(route, self.authorization.take()));
-        let fallback = route.is_err().then(|| self.router.ready_pod(&self.request())).flatten();
-        let answer = messages::choice(part, &route, fallback, std::mem::take(&mut self.reserved_headers));
+        if may_follow && let Ok(route) = &mut route {
+            self.ticket = Some(self.router.ticket(route, self.authorization.take(), Observer::Gateway));
+        }
+        let answer = messages::choice(part, &route, std::mem::take(&mut self.reserved_headers));
         self.send(answer).await.map(|()| true)
     }
 
@@ -236,13 +237,14 @@ impl Session {
 
     fn request(&self) -> RouteRequest<'_> {
         RouteRequest {
+            front: Front::Picker,
             tenant: &self.tenant,
             body: &self.body,
             body_bytes: self.content_length,
             authorization: self.authorization.as_ref(),
             pool: self.pool.as_deref(),
             subset: self.subset.as_ref(),
-            excluded: &[],
+            excluded: &NO_ENGINES,
             path: &self.path,
             wants_token_ids: false,
             client: self.client,

@@ -1,152 +1,224 @@
-//! Sends a request to one engine, and tells the router what becomes of it.
+//! Sends a request to one engine, and observes the response until it is known to succeed or fail.
 
-use crate::api::proxy::call::Call;
 use crate::api::proxy::error::ProxyError;
+use crate::api::proxy::exchange::Exchange;
+use crate::api::proxy::prepare::{Upstream, prepare};
 use crate::api::proxy::upload::Upload;
-use crate::api::proxy::{Worker, headers};
-use crate::api::response_id::response_id;
-use crate::engines::health::Condition;
-use crate::metrics::RouterMetrics;
-use crate::router::destination::Destination;
-use crate::router::ticket::Ticket;
-use axum::body::{Body, BodyDataStream, HttpBody};
-use axum::http::header::CONTENT_TYPE;
-use axum::http::{StatusCode, Version};
-use axum::response::Response;
+use crate::engines::health::Silence;
+use crate::response::{Form, Signal};
+use crate::router::resolve::has_several_models;
+use crate::router::route::Route;
+use crate::router::ticket::{NO_RESPONSE, Ticket};
+use axum::body::Body;
+use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE};
+use axum::http::response::Parts;
 use bytes::Bytes;
-use futures::{StreamExt, stream};
+use http_body_util::BodyExt;
 use prefixd_net::http_client::HttpError;
-use std::net::SocketAddr;
-use std::sync::Arc;
+use std::collections::VecDeque;
 use std::time::Duration;
+use tokio::time::Instant;
 
-/// Longest time for which the headers of a response wait for its first bytes. Engines send them before they compute the
-/// prompt, and until they are passed on, the request can still go to another engine.
-const HEADERS_DELAY: Duration = Duration::from_secs(2);
-/// How often a request without a response checks the health of its engine.
-const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
+/// Longest time for which the head of a response waits for its first bytes. Engines send it before they compute the
+/// prompt, and until it is passed on, the request can still go to another engine.
+const HEAD_DELAY: Duration = Duration::from_secs(90);
+/// Longest time for which the events before the prefill wait for an error that may follow them, and their most bytes.
+const PREAMBLE_DELAY: Duration = Duration::from_millis(100);
+const MAX_PREAMBLE_BYTES: usize = 256 << 10;
+/// How often a request that gets no bytes checks the health of its engine.
+pub(super) const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why another engine may succeed.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum Failure {
     /// This one didn't get the request.
     NotConnected,
-    /// It closed the connection, hangs, or answered 5xx.
-    Failed,
+    /// It closed the connection, or had an internal error.
+    Broken,
+    /// It has made no progress for long, and the attempt was cancelled.
+    Silent,
+    /// It has no room, refuses the key, or calls one request after the other invalid.
+    Refused,
+    /// It answered 404 for a model or adapter that it was thought to serve.
+    ModelGone,
     /// It answered 404 to a request whose model is unknown.
     WrongModel,
+    /// It answered 400, and another engine has a longer context.
+    MayBeTooLong,
+    /// It answered 400, and isn't known yet to accept the number of the rank.
+    MayHaveWrongRank,
 }
 
-/// A response whose body has begun, or is late.
-type Begun = (Response, Option<Bytes>);
+/// A response of which nothing has been passed on.
+pub(super) struct Begun {
+    pub(super) head: Parts,
+    /// The pieces of the body that have been read, and the rest.
+    pub(super) first: VecDeque<Bytes>,
+    pub(super) rest: Body,
+    /// The last thing that these pieces have shown.
+    signal: Signal,
+}
 
-impl Worker {
-    /// Returns what the client gets unless the request is retried, and the failure if it may be.
-    pub(super) async fn attempt(
-        &self,
-        call: &Call,
-        destination: &Destination,
-        (upload, body): (&Upload, Body),
-        excluded: &[SocketAddr],
-    ) -> (Result<Response, ProxyError>, Option<Failure>) {
-        let (router, timeout, engine) =
-            (&self.proxy.router, self.proxy.config.response_timeout, &destination.replica.engine);
-        let mut ticket =
-            destination.route.as_ref().map(|route| router.follow(route, call.authorization.clone()).cancelling());
-        let hangs = async {
-            while !(engine.condition() == Condition::Hanging
-                && upload.has_copy()
-                && destination.has_alternative(excluded))
-            {
-                tokio::time::sleep(HEALTH_INTERVAL).await;
-            }
-        };
-        let begun = tokio::select! {
+/// The result of sending a request to one engine.
+pub(super) struct Attempt {
+    pub(super) route: Route,
+    pub(super) ticket: Ticket,
+    /// What the client gets unless the request is retried.
+    pub(super) outcome: Result<Begun, ProxyError>,
+    /// Set if a retry may help.
+    pub(super) failure: Option<Failure>,
+}
+
+/// How the wait for a response has ended.
+enum Wait {
+    Answered(Result<Begun, HttpError>),
+    /// The engine is silent, and a retry is reserved.
+    Cancelled,
+    TimedOut,
+}
+
+impl Begun {
+    /// Status of the response, or that of the error with which its stream begins.
+    fn status(&self) -> u16 {
+        match self.signal {
+            Signal::Error(status) => status,
+            _ => self.head.status.as_u16(),
+        }
+    }
+}
+
+impl Attempt {
+    /// See [`Begun::status`]; `None` without a response.
+    pub(super) fn status(&self) -> Option<u16> {
+        self.outcome.as_ref().ok().map(Begun::status)
+    }
+}
+
+impl Exchange {
+    /// Prepares and sends the request for a route. `body` is that of `upload`.
+    pub(super) async fn attempt(&mut self, route: Route, mut ticket: Ticket, upload: &Upload, body: Body) -> Attempt {
+        self.attempts += 1;
+        self.deliveries += 1;
+        let upstream = prepare(&self.call, &route, body);
+        let wait = tokio::select! {
             biased;
-            begun = self.begin(call, destination, body) => begun,
-            () = hangs => Err(HttpError::Invalid("it doesn't answer /health".into())),
-            () = tokio::time::sleep(timeout) => return (Err(ProxyError::EngineTimeout), None),
+            begun = self.send(upstream, &mut ticket) => Wait::Answered(begun),
+            wait = self.give_up(&route, upload) => wait,
         };
         if let Some(error) = upload.error() {
-            return (Err(error), None);
+            return Attempt { route, ticket, outcome: Err(error), failure: None };
         }
-        let status = begun.as_ref().map_or(StatusCode::BAD_GATEWAY, |(response, _)| response.status());
-        ticket.iter_mut().for_each(|ticket| ticket.status(status.as_u16()));
-        let failure = match &begun {
-            Err(HttpError::Refused | HttpError::Connect(_)) => Some(Failure::NotConnected),
-            _ if status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED => Some(Failure::Failed),
-            _ if status == StatusCode::NOT_FOUND && destination.same_guess().is_some() => Some(Failure::WrongModel),
-            _ => None,
-        };
-        let outcome = begun.map(|begun| relay(begun, ticket, timeout, Arc::clone(router.metrics()))).map_err(|error| {
-            tracing::debug!(engine = %engine.address, %error, "an engine failed a request of the proxy");
-            if matches!(error, HttpError::Refused) {
-                engine.record_unreachable();
+        let (outcome, failure) = match wait {
+            Wait::Answered(Ok(begun)) => {
+                if begun.signal == Signal::FirstToken {
+                    self.record.first_token();
+                }
+                let failure = failure_of_status(begun.status(), &route, self.deliveries == 1);
+                (Ok(begun), failure)
             }
-            ProxyError::Engine(error.to_string())
-        });
-        (outcome, failure)
-    }
-
-    async fn begin(&self, call: &Call, destination: &Destination, body: Body) -> Result<Begun, HttpError> {
-        let request = call.engine_request(destination, body);
-        let mut response = self.client.send(&destination.replica.engine.url, request).await?;
-        let first = tokio::time::timeout(HEADERS_DELAY, http_body_util::BodyExt::frame(response.body_mut())).await;
-        let first = first.ok().flatten().transpose().map_err(|error| HttpError::Invalid(error.to_string()))?;
-        Ok((response, first.and_then(|frame| frame.into_data().ok())))
-    }
-}
-
-/// The body of a response on its way to the client.
-struct Relay {
-    first: Option<Bytes>,
-    rest: BodyDataStream,
-    ticket: Option<Ticket>,
-    has_begun: bool,
-    timeout: Duration,
-    metrics: Arc<RouterMetrics>,
-}
-
-/// The response for the client. If its body fails, so does the client's connection, which can't take it for complete.
-fn relay(
-    (response, first): Begun,
-    mut ticket: Option<Ticket>,
-    timeout: Duration,
-    metrics: Arc<RouterMetrics>,
-) -> Response {
-    let (mut head, body) = response.into_parts();
-    headers::remove_hop_by_hop(&mut head.headers);
-    head.version = Version::HTTP_11;
-    if !head.headers.get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"text/event-stream")) {
-        ticket.iter_mut().for_each(Ticket::complete);
-    }
-    if first.is_none() && body.is_end_stream() {
-        return Response::from_parts(head, body);
-    }
-    let relay = Relay { first, rest: body.into_data_stream(), ticket, has_begun: false, timeout, metrics };
-    Response::from_parts(head, Body::from_stream(stream::unfold(relay, Relay::next)))
-}
-
-impl Relay {
-    async fn next(mut self) -> Option<(Result<Bytes, axum::Error>, Self)> {
-        let piece = match self.first.take() {
-            Some(first) => Ok(first),
-            None => tokio::time::timeout(self.timeout, self.rest.next())
-                .await
-                .unwrap_or_else(|late| Some(Err(axum::Error::new(late))))?,
-        };
-        match (&piece, &mut self.ticket) {
-            (Ok(piece), Some(ticket)) if !std::mem::replace(&mut self.has_begun, true) => {
-                ticket.first_token();
-                response_id(piece).into_iter().for_each(|id| ticket.stored_response(id));
+            Wait::Answered(Err(error)) => {
+                let failure = self.failure_of_connection(&error, &route);
+                (Err(ProxyError::Engine(error.to_string())), Some(failure))
             }
-            (Ok(_), _) => {}
-            (Err(_), _) => {
-                self.metrics.proxy_errors("incomplete_response").inc();
-                // The server drops what it hasn't written when a body fails.
-                tokio::task::yield_now().await;
+            Wait::Cancelled => (Err(ProxyError::EngineTimeout), Some(Failure::Silent)),
+            Wait::TimedOut => {
+                self.record_failed_delivery(&route);
+                (Err(ProxyError::EngineTimeout), None)
+            }
+        };
+        if outcome.is_err() {
+            ticket.fail(NO_RESPONSE);
+        }
+        Attempt { route, ticket, outcome, failure }
+    }
+
+    /// Sends a request, and reads the response up to its first token or error.
+    async fn send(&self, upstream: Upstream<'_>, ticket: &mut Ticket) -> Result<Begun, HttpError> {
+        let (head, rest) = self.worker.client.send(upstream.server, upstream.request).await?.into_parts();
+        let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
+        let form = Form::of(header(CONTENT_TYPE), header(CONTENT_ENCODING));
+        ticket.head(head.status.as_u16(), form);
+        let is_stream = form != Form::Whole && head.status.is_success();
+        let mut begun = Begun { head, first: VecDeque::new(), rest, signal: Signal::None };
+        let mut deadline = Instant::now() + if begun.head.status.is_success() { HEAD_DELAY } else { PREAMBLE_DELAY };
+        let mut bytes = 0;
+        while let Ok(frame) = tokio::time::timeout_at(deadline, begun.rest.frame()).await {
+            let Some(frame) = frame else {
+                if is_stream && bytes == 0 && ticket.is_inference() {
+                    return Err(HttpError::Invalid("its stream is empty".into()));
+                }
+                break;
+            };
+            let frame = frame.map_err(|error| HttpError::Invalid(error.to_string()))?;
+            let Ok(piece) = frame.into_data() else { break };
+            begun.signal = ticket.read(&piece);
+            bytes += piece.len();
+            begun.first.push_back(piece);
+            if !is_stream || begun.signal != Signal::None || bytes > MAX_PREAMBLE_BYTES {
+                break;
+            }
+            deadline = deadline.min(Instant::now() + PREAMBLE_DELAY);
+        }
+        Ok(begun)
+    }
+
+    /// Waits until an attempt without a response is to be given up.
+    async fn give_up(&self, route: &Route, upload: &Upload) -> Wait {
+        let deadline = Instant::now() + self.worker.proxy.config.response_timeout;
+        loop {
+            tokio::time::sleep_until(deadline.min(Instant::now() + HEALTH_INTERVAL)).await;
+            let silence = route.replica.engine.health().silence(Instant::now().into_std());
+            if silence >= Silence::Long && self.reserve_retry_of_silent(route, upload) {
+                return Wait::Cancelled;
+            }
+            if silence == Silence::Final || Instant::now() >= deadline {
+                return Wait::TimedOut;
             }
         }
-        Some((piece, self))
     }
+
+    fn failure_of_connection(&mut self, error: &HttpError, route: &Route) -> Failure {
+        let engine = &route.replica.engine;
+        tracing::debug!(engine = %engine.id, %error, "an engine failed a request of the proxy");
+        if matches!(error, HttpError::Refused) {
+            engine.record_unreachable();
+        }
+        if matches!(error, HttpError::Refused | HttpError::Connect(_)) {
+            self.deliveries -= 1;
+            return Failure::NotConnected;
+        }
+        Failure::Broken
+    }
+}
+
+/// The failure that a status shows; `None` for a success, and for an error that any engine would give.
+fn failure_of_status(status: u16, route: &Route, is_first_delivery: bool) -> Option<Failure> {
+    let subject = &route.subject;
+    match status {
+        501 => None,
+        503 => Some(Failure::Refused),
+        500.. => Some(Failure::Broken),
+        404 if subject.refers_to_stored_response => None,
+        404 if subject.model.is_empty() => is_guess(route).then_some(Failure::WrongModel),
+        _ if !subject.is_inference => None,
+        401 | 403 | 408 | 429 => Some(Failure::Refused),
+        404 if route.replica.has_served(&subject.model) != Some(false) => Some(Failure::ModelGone),
+        400 if route.replica.engine.has_unconfirmed_rank_numbers() => Some(Failure::MayHaveWrongRank),
+        400 | 413 if has_longer_context_elsewhere(route) => Some(Failure::MayBeTooLong),
+        404 => None,
+        300.. if is_first_delivery && route.replica.engine.keeps_rejecting() => Some(Failure::Refused),
+        _ => None,
+    }
+}
+
+fn has_longer_context_elsewhere(route: &Route) -> bool {
+    let Some(own) = route.replica.engine.context_tokens() else { return false };
+    let pools = route.tenant().pools();
+    let mut serving = pools.all().filter(|replica| replica.has_served(&route.subject.model) == Some(true));
+    serving.any(|replica| replica.engine.context_tokens() > Some(own))
+}
+
+/// True if a request whose model is unknown has a body, and the engines have several models.
+fn is_guess(route: &Route) -> bool {
+    route.subject.has_body && has_several_models(route.tenant())
 }

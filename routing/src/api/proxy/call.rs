@@ -2,31 +2,23 @@
 
 use crate::Reason;
 use crate::api::authorize::Credential;
-use crate::api::proxy::error::ProxyError;
+use crate::api::proxy::error::{ErrorForm, ProxyError};
 use crate::api::proxy::upload::Received;
 use crate::api::proxy::{Proxy, ProxyConfig, headers};
 use crate::engines::tenant::Tenant;
 use crate::request::parse::api_of_path;
 use crate::request::prompt::Api;
-use crate::router::RouteRequest;
-use crate::router::destination::Destination;
-use crate::router::route::DESTINATION;
+use crate::router::request::{EngineIds, Front, RouteRequest, is_inference_path};
 use crate::router::waiting::{Client, Holder};
-use axum::body::{Body, HttpBody};
-use axum::extract::Request;
-use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HOST, TRANSFER_ENCODING, VIA};
+use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING, VIA};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Uri};
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 /// Header in which a client names a pool.
 const POOL: &str = "x-prefixd-pool";
 /// Header in which Anthropic's clients send their key.
 const API_KEY: &str = "x-api-key";
-/// Ends of the paths that generate something, besides those of the APIs that the router knows.
-const OTHER_INFERENCE_PATHS: [&str; 6] =
-    ["/transcriptions", "/translations", "/speech", "/generations", "/generate", "/invocations"];
 
 /// A request that is allowed.
 pub(super) struct Call {
@@ -39,14 +31,17 @@ pub(super) struct Call {
     pub(super) authorization: Option<Arc<str>>,
     /// The proxies that the request has passed, including this one.
     pub(super) via: String,
-    client: Client,
-    headers: HeaderMap,
+    pub(super) client: Client,
+    /// The headers that engines get.
+    pub(super) headers: HeaderMap,
+    pub(super) error_form: ErrorForm,
 }
 
 impl Call {
     /// Checks the token of a request. A tenant token is replaced by the operator's key for the engines. Any other key is
     /// passed on, and the engines check it.
-    pub(super) fn new(head: Parts, Proxy { router, config, via, .. }: &Proxy) -> Result<Self, ProxyError> {
+    pub(super) fn accept(head: Parts, error_form: ErrorForm, proxy: &Proxy) -> Result<Self, ProxyError> {
+        let Proxy { router, config, via, .. } = proxy;
         let Parts { method, uri, mut headers, .. } = head;
         let is_chunked = |coding: &HeaderValue| coding.as_bytes().eq_ignore_ascii_case(b"chunked");
         if method == Method::CONNECT || !headers.get_all(TRANSFER_ENCODING).iter().all(is_chunked) {
@@ -58,20 +53,36 @@ impl Call {
         }
         let via = [&earlier[..], &[&**via]].concat().join(", ");
         let (named, path) = split_tenant(&uri);
+        if has_parent_segment(uri.path()) && router.pools().config().pools.urls().any(|url| !url.path().is_empty()) {
+            return Err(ProxyError::InvalidPath);
+        }
         let name = named.unwrap_or(&config.tenant);
         let credential = credential(&headers, name, config)?;
         let tenant = router.pools().tenant(name).ok_or(Reason::NoEngine)?;
         let pool = headers.get(POOL).map(|pool| String::from_utf8_lossy(pool.as_bytes()).into_owned());
         let client = router.admission().http_client(&headers);
         headers::prepare_request(&mut headers);
-        _ = via.parse().map(|via| headers.insert(VIA, via));
+        if let Ok(via) = via.parse() {
+            headers.insert(VIA, via);
+        }
         if credential != Credential::Other {
-            [AUTHORIZATION.as_str(), API_KEY].into_iter().for_each(|name| _ = headers.remove(name));
+            headers.remove(AUTHORIZATION);
+            headers.remove(API_KEY);
             let key = tenant.engine_key().filter(|_| credential == Credential::TenantToken);
             headers.extend(key.and_then(|key| Some((AUTHORIZATION, key.parse().ok()?))));
         }
         let authorization = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()).map(Arc::from);
-        Ok(Self { tenant, method, uri: path.parse().unwrap_or_default(), pool, authorization, via, client, headers })
+        Ok(Self {
+            tenant,
+            method,
+            uri: path.parse().unwrap_or_default(),
+            pool,
+            authorization,
+            via,
+            client,
+            headers,
+            error_form,
+        })
     }
 
     /// True if the body is worth reading for the choice.
@@ -83,15 +94,14 @@ impl Call {
     /// True if a second engine may get the request. One for another path may change the engine, as `/sleep` does.
     pub(super) fn is_repeatable(&self) -> bool {
         let path = self.uri.path();
-        self.method.is_safe()
-            || api_of_path(path) != Api::Unknown
-            || OTHER_INFERENCE_PATHS.iter().any(|end| path.ends_with(end))
+        self.method.is_safe() || api_of_path(path) != Api::Unknown || is_inference_path(path)
     }
 
     /// The request as the router takes it.
-    pub(super) fn route_request<'a>(&'a self, received: &'a Received, excluded: &'a [SocketAddr]) -> RouteRequest<'a> {
+    pub(super) fn route_request<'a>(&'a self, received: &'a Received, excluded: &'a EngineIds) -> RouteRequest<'a> {
         let length = self.headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
         RouteRequest {
+            front: Front::Proxy,
             tenant: &self.tenant.name,
             pool: self.pool.as_deref(),
             subset: None,
@@ -105,28 +115,6 @@ impl Call {
             holder: Holder::Node(None),
         }
     }
-
-    /// The request as an engine gets it.
-    pub(super) fn engine_request(&self, destination: &Destination, body: Body) -> Request {
-        let (has_body, mut request) = (!body.is_end_stream(), Request::new(body));
-        (*request.method_mut(), *request.uri_mut()) = (self.method.clone(), self.uri.clone());
-        let headers = request.headers_mut();
-        headers.clone_from(&self.headers);
-        // Without this header, the body of a GET would be left out.
-        if has_body && !headers.contains_key(CONTENT_LENGTH) {
-            headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
-        }
-        // With TLS, the host must be the name in the certificate.
-        if destination.replica.engine.url.is_https() {
-            headers.remove(HOST);
-        }
-        for (name, value) in destination.route.iter().flat_map(|route| route.headers()) {
-            if let (false, Ok(value)) = (name == DESTINATION, HeaderValue::try_from(value)) {
-                headers.insert(name, value);
-            }
-        }
-        request
-    }
 }
 
 /// Splits `/t/TENANT/rest?query` into the tenant and the rest.
@@ -136,6 +124,15 @@ pub(super) fn split_tenant(uri: &Uri) -> (Option<&str>, &str) {
         Some((tenant, _)) if !tenant.is_empty() => (Some(tenant), &whole["/t/".len() + tenant.len()..]),
         _ => (None, whole),
     }
+}
+
+/// True if a path has the segment `..` in any spelling, with which it would leave the path of an engine behind an ingress.
+fn has_parent_segment(path: &str) -> bool {
+    if !path.contains(['.', '%']) {
+        return false;
+    }
+    let decoded = path.to_ascii_lowercase().replace("%2e", ".").replace("%2f", "/").replace("%5c", "/");
+    decoded.split(['/', '\\', ';']).any(|segment| segment == "..")
 }
 
 /// Checks the token in either of the headers that clients use.

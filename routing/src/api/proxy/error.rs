@@ -18,6 +18,8 @@ pub(super) enum ProxyError {
     Forbidden,
     #[error("the proxy supports neither CONNECT nor other transfer codings than chunked")]
     Unsupported,
+    #[error("the path must not have the segment \"..\"")]
+    InvalidPath,
     #[error("the request has come back to this proxy: remove its address from --engines")]
     Loop,
     #[error("the request's body didn't arrive in time")]
@@ -30,6 +32,8 @@ pub(super) enum ProxyError {
     Engine(String),
     #[error("the engine didn't answer in time")]
     EngineTimeout,
+    #[error("two engines went down while they had this request, so it is refused for five minutes")]
+    CrashesEngines,
 }
 
 /// Form of an error's JSON.
@@ -81,6 +85,7 @@ impl ProxyError {
             Self::Unauthenticated => (StatusCode::UNAUTHORIZED, "invalid_api_key"),
             Self::Forbidden => (StatusCode::FORBIDDEN, "forbidden"),
             Self::Unsupported => (StatusCode::NOT_IMPLEMENTED, "not_implemented"),
+            Self::InvalidPath => (StatusCode::BAD_REQUEST, "invalid_path"),
             Self::Loop => (StatusCode::LOOP_DETECTED, "loop_detected"),
             Self::BodyTimeout => (StatusCode::REQUEST_TIMEOUT, "body_timeout"),
             Self::BrokenBody => (StatusCode::BAD_REQUEST, "incomplete_body"),
@@ -91,11 +96,13 @@ impl ProxyError {
             Self::NoEngine(_) => (StatusCode::SERVICE_UNAVAILABLE, "no_engine"),
             Self::Engine(_) => (StatusCode::BAD_GATEWAY, "engine_failed"),
             Self::EngineTimeout => (StatusCode::GATEWAY_TIMEOUT, "engine_timeout"),
+            Self::CrashesEngines => (StatusCode::UNPROCESSABLE_ENTITY, "crashes_engines"),
         }
     }
 
     pub(super) fn into_response(self, form: ErrorForm) -> Response {
-        let ((status, code), message) = (self.status_and_code(), format!("prefixd: {self}"));
+        let (status, code) = self.status_and_code();
+        let message = format!("prefixd: {self}");
         let kind = match (status, form) {
             (StatusCode::UNAUTHORIZED, _) => "authentication_error",
             (StatusCode::FORBIDDEN, _) => "permission_error",

@@ -38,7 +38,8 @@ pub(super) async fn list(call: &Call) -> Result<Response, ProxyError> {
         let HttpResponse { status, body } = refusals.into_iter().next().ok_or(Reason::NoHealthyEngine)?;
         return Ok((status, [(CONTENT_TYPE, "application/json")], body).into_response());
     }
-    let (mut models, mut ids) = (Vec::new(), HashSet::new());
+    let mut models = Vec::new();
+    let mut ids = HashSet::new();
     for list in lists.iter().filter_map(|list| serde_json::from_slice::<Value>(&list.body).ok()) {
         let items = list["data"].as_array().into_iter().flatten();
         models.extend(items.filter(|model| model["id"].as_str().is_some_and(|id| ids.insert(id.to_owned()))).cloned());
@@ -50,14 +51,16 @@ pub(super) async fn list(call: &Call) -> Result<Response, ProxyError> {
 fn groups(call: &Call) -> Result<Vec<Vec<Arc<Engine>>>, Reason> {
     let pools = call.tenant.pools();
     let named = call.pool.as_ref().map(|name| pools.defined.get(name).ok_or(Reason::UnknownPool)).transpose()?;
-    let replicas: Vec<_> = named.map_or_else(|| pools.all().collect(), |replicas| replicas.iter().collect());
-    let engines: BTreeMap<_, _> =
-        replicas.into_iter().map(|replica| (replica.engine.address, &replica.engine)).collect();
+    let replicas: Vec<_> = match named {
+        Some(replicas) => replicas.iter().collect(),
+        None => pools.all().collect(),
+    };
+    let engines: BTreeMap<_, _> = replicas.into_iter().map(|replica| (&replica.engine.id, &replica.engine)).collect();
     let works = |engine: &Engine| engine.condition().problem().is_none();
     let any_works = engines.values().any(|engine| works(engine));
     let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for (address, engine) in engines.into_iter().filter(|(_, engine)| !any_works || works(engine)) {
-        groups.entry(engine.model_names().ok_or(address)).or_default().push(Arc::clone(engine));
+    for (id, engine) in engines.into_iter().filter(|(_, engine)| !any_works || works(engine)) {
+        groups.entry(engine.model_names().ok_or(id)).or_default().push(Arc::clone(engine));
     }
     Ok(groups.into_values().take(MAX_ENGINES).collect())
 }

@@ -127,7 +127,9 @@ impl Upload {
         state.error = Some(ProxyError::BrokenBody);
         state.unsent_memory.release();
         let mut head = router.new_body(Arc::clone(&state.tenant));
-        sent.into_iter().chain(state.unsent.drain(..)).for_each(|piece| _ = head.push(piece));
+        for piece in sent.into_iter().chain(state.unsent.drain(..)) {
+            head.push(piece);
+        }
         Some(Received { head, rest: state.rest.take(), announced_bytes: None })
     }
 }

@@ -43,7 +43,8 @@ impl Site {
         self.now_us += 1_000;
         let id = RequestId { origin: 0, number: self.requests };
         let request = Request { id, tokens: claim.tokens, claim, ..Request::default() };
-        let (engine, role) = ("e".into(), Role::Both);
+        let engine = "e".into();
+        let role = Role::Both;
         let candidates = [Candidate {
             engine,
             role,
@@ -107,7 +108,8 @@ fn the_order_is_priority_then_the_share_of_the_client_then_age() {
             site.pass(1, &[1, 2]);
         }
     };
-    let (old, new) = (Claim { waited_us: SECOND, ..turn(4, 20) }, turn(5, 20));
+    let old = Claim { waited_us: SECOND, ..turn(4, 20) };
+    let new = turn(5, 20);
     assert_eq!(first([old.clone(), new.clone()]), 4);
     assert_eq!(first([Claim { client: 9, ..new.clone() }, old.clone()]), 5);
     assert_eq!(first([Claim { priority: 1, ..new }, Claim { client: 9, ..old }]), 5);
@@ -167,7 +169,8 @@ fn a_conversation_that_was_evicted_queues_again() {
 
 #[test]
 fn a_new_node_continues_with_the_same_places() {
-    let (mut site, mut new) = (Site::full(), Ledger::default());
+    let mut site = Site::full();
+    let mut new = Ledger::default();
     site.owner.places().cloned().for_each(|place| new.restore_place(site.now_us, place));
     site.owner = new;
     assert_eq!([4, 1].map(|conversation| site.admits(turn(conversation, 21))), [false, true]);

@@ -84,9 +84,10 @@ impl LocalModel {
             return Err(RenderError::TooLong(MAX_WORD_BYTES));
         }
         // Some files have the padding and the truncation of a training run.
-        let (padding, truncation) = (Override::Off, Override::Off);
-        let (options, mut ids) =
-            (EncodeOptions { add_special_tokens, padding, truncation, ..EncodeOptions::default() }, Vec::new());
+        let padding = Override::Off;
+        let truncation = Override::Off;
+        let options = EncodeOptions { add_special_tokens, padding, truncation, ..EncodeOptions::default() };
+        let mut ids = Vec::new();
         self.tokenizer
             .encode_into(text, &options, &mut ids)
             .map_err(|error| RenderError::Tokenizer(error.to_string()))?;
@@ -102,7 +103,10 @@ impl LocalModel {
     /// A tokenizer first splits a text at its added tokens, and then treats each part by itself. So a piece may begin
     /// wherever the tokenizer finds such a token.
     pub(crate) fn pieces<'t>(&self, text: &'t str, min_bytes: usize) -> Vec<&'t str> {
-        let (added, mut pieces, mut start, mut searched) = (self.tokenizer.get_added_vocabulary(), Vec::new(), 0, 0);
+        let added = self.tokenizer.get_added_vocabulary();
+        let mut pieces = Vec::new();
+        let mut start = 0;
+        let mut searched = 0;
         while self.has_independent_pieces
             && searched < text.len()
             && let Some(((token_start, token_end), _)) = added.extract_next(text.as_bytes(), searched, false, false)

@@ -39,10 +39,12 @@ fn texts_and_token_ids_are_those_of_transformers() {
     assert_eq!(models.names().count(), expected.len());
     for (name, cases) in expected {
         let model = models.get(name).unwrap();
-        let (mut tokens, started) = (0, Instant::now());
+        let mut tokens = 0;
+        let started = Instant::now();
         for (conversation, case) in conversations.iter().zip(cases.as_array().unwrap()) {
             let at = format!("{name}, {}", conversation["name"]);
-            let (chat, text) = (chat(conversation), case["text"].as_str());
+            let chat = chat(conversation);
+            let text = case["text"].as_str();
             if conversation["name"] == "content_parts" {
                 // Engines join the parts first, so that all templates can render them.
                 continue;

@@ -6,11 +6,14 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::StreamExt;
+use parking_lot::Mutex;
 use prefixd_harness::in_process::{Server, TIMEOUT, wait_until};
 use prefixd_net::http_stream::StreamingClient;
 use serde_json::{Value, json};
+use std::collections::HashSet;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
@@ -77,17 +80,32 @@ pub struct Site {
     pub server: Server,
     pub engines: Vec<SocketAddr>,
     arrivals: mpsc::UnboundedReceiver<Arrival>,
+    crashed: Crashed,
+}
+
+/// The engines whose `/health` fails.
+type Crashed = Arc<Mutex<HashSet<SocketAddr>>>;
+
+/// State of one engine.
+#[derive(Clone)]
+struct Engine {
+    address: SocketAddr,
+    model: &'static str,
+    arrived: mpsc::UnboundedSender<Arrival>,
+    crashed: Crashed,
 }
 
 impl Site {
     /// Starts an engine for each `POOL=MODEL` or `MODEL`, and waits until the node has probed them.
     pub async fn start(models: &[&'static str], flags: &[(&str, &str)]) -> Self {
         let ((arrived, arrivals), mut engines, mut listed) = (mpsc::unbounded_channel(), Vec::new(), Vec::new());
+        let crashed = Crashed::default();
         for model in models {
             let (pool, model) = model.split_once('=').unwrap_or(("default", model));
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap();
-            let routes = axum::Router::new().fallback(answer).with_state((address, model, arrived.clone()));
+            let engine = Engine { address, model, arrived: arrived.clone(), crashed: Arc::clone(&crashed) };
+            let routes = axum::Router::new().fallback(answer).with_state(engine);
             tokio::spawn(
                 axum::serve(listener, routes.into_make_service_with_connect_info::<SocketAddr>()).into_future(),
             );
@@ -102,7 +120,12 @@ impl Site {
                 format!("prefixd_engine_condition{{tenant=\"default\",endpoint=\"{engine}\",condition=\"healthy\"}}");
             wait_until(&series, async || server.metric(&series).await.is_some()).await;
         }
-        Self { server, engines, arrivals }
+        Self { server, engines, arrivals, crashed }
+    }
+
+    /// Lets the `/health` of an engine fail, as after the end of vLLM's core.
+    pub fn crash(&self, engine: SocketAddr) {
+        self.crashed.lock().insert(engine);
     }
 
     /// Sends a request to the proxy, on a connection of its own.
@@ -143,7 +166,7 @@ impl Site {
 }
 
 async fn answer(
-    State((engine, model, arrived)): State<(SocketAddr, &'static str, mpsc::UnboundedSender<Arrival>)>,
+    State(Engine { address: engine, model, arrived, crashed }): State<Engine>,
     ConnectInfo(from): ConnectInfo<SocketAddr>,
     request: Request,
 ) -> Response {
@@ -157,6 +180,7 @@ async fn answer(
             StatusCode::UNAUTHORIZED.into_response()
         }
         "/v1/models" => json!({"data": [{"id": model, "max_model_len": 7}]}).to_string().into_response(),
+        "/health" if crashed.lock().contains(&engine) => StatusCode::SERVICE_UNAVAILABLE.into_response(),
         "/metrics" => METRICS.into_response(),
         "/health" | "/v1/completions" | "/kv_event_sources" => "{}".into_response(),
         _ => StatusCode::NOT_FOUND.into_response(),

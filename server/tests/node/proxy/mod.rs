@@ -2,6 +2,7 @@
 
 mod admission;
 mod engine;
+mod failures;
 
 use axum::body::Body;
 use axum::http::StatusCode;
@@ -136,22 +137,6 @@ async fn retries_until_the_response_begins() {
     let response =
         site.answer_all(site.send("POST", "/sleep", &[], Body::empty()), StatusCode::INTERNAL_SERVER_ERROR).await;
     assert_eq!(response.headers()["x-prefixd-attempts"], "1");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn retries_have_a_budget() {
-    let mut site = Site::start(&["m"; 2], &[]).await;
-    let calls = futures::future::join_all((0..300).map(|_| site.chat("m", &[])));
-    let mut arrivals = Vec::new();
-    for _ in 0..300 {
-        arrivals.push(site.arrival().await);
-    }
-    futures::future::join_all(arrivals.into_iter().map(|arrival| arrival.answer(StatusCode::BAD_GATEWAY))).await;
-    site.answer_all(tokio::spawn(async { calls.await.remove(0).unwrap() }), StatusCode::OK).await;
-    for result in ["retried", "budget_exhausted"] {
-        let count = site.server.metric(&format!("prefixd_proxy_retries_total{{result=\"{result}\"}}")).await;
-        assert!(count.is_some(), "{result}");
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

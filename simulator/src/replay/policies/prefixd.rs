@@ -53,6 +53,7 @@ impl Policy for Prefixd {
             mark_kind: MarkKind::AllBlocks,
             adapter: "".into(),
             conversation: self.requests,
+            preamble_tokens: 0,
             claim,
         };
         let candidate = |(at, engine): (usize, &Arc<str>)| Candidate {

@@ -1,0 +1,102 @@
+//! One request at the proxy, from its head to the last byte of its response.
+
+use crate::Reason;
+use crate::api::proxy::Worker;
+use crate::api::proxy::call::Call;
+use crate::engines::engine::Engine;
+use crate::metrics::InFlight;
+use crate::response::Usage;
+use crate::router::request::EngineIds;
+use crate::router::route::Route;
+use axum::http::StatusCode;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tower::retry::budget::TpsBudget;
+
+/// All that is known of a request. The body of the response owns it in the end, and its drop reports the request, also
+/// if the client has gone.
+pub(super) struct Exchange {
+    pub(super) worker: Arc<Worker>,
+    pub(super) call: Call,
+    /// The retries that the client may cause.
+    pub(super) budget: Arc<TpsBudget>,
+    /// Engines that were tried, and those of them that got the request.
+    pub(super) attempts: usize,
+    pub(super) deliveries: usize,
+    /// Engines that no further attempt may go to.
+    pub(super) excluded: EngineIds,
+    pub(super) suspects: Vec<Suspect>,
+    pub(super) record: Record,
+    _in_flight: InFlight,
+}
+
+/// An engine that is at fault for its failure if another one answers the request.
+pub(super) struct Suspect {
+    pub(super) engine: Arc<Engine>,
+    /// When the failure was counted against it, if that didn't wait for the retry. The retry may take long on a full
+    /// engine, and an engine that refuses would attract requests in the meantime.
+    pub(super) blamed_at: Option<Instant>,
+}
+
+/// What is reported of a request.
+pub(super) struct Record {
+    started: Instant,
+    /// Engine whose outcome the client gets, and why it was chosen.
+    pub(super) engine: Option<(Arc<str>, Reason)>,
+    /// `None` if the client left before the response began.
+    pub(super) status: Option<StatusCode>,
+    first_token: Option<Duration>,
+    pub(super) usage: Usage,
+}
+
+impl Record {
+    /// Notes the time of the first token.
+    pub(super) fn first_token(&mut self) {
+        self.first_token = Some(self.started.elapsed());
+    }
+}
+
+impl Exchange {
+    /// Begins the exchange for a request that was accepted.
+    pub(super) fn new(worker: Arc<Worker>, call: Call) -> Self {
+        let record =
+            Record { started: Instant::now(), engine: None, status: None, first_token: None, usage: Usage::default() };
+        Self {
+            _in_flight: InFlight::new(&worker.proxy.router.metrics().proxy_in_flight),
+            budget: call.tenant.retries.of(call.client.id()),
+            worker,
+            call,
+            attempts: 0,
+            deliveries: 0,
+            excluded: EngineIds::new(),
+            suspects: Vec::new(),
+            record,
+        }
+    }
+
+    /// Tells all nodes that the request may have crashed the engine of a route.
+    pub(super) fn record_failed_delivery(&self, route: &Route) {
+        if route.subject.is_inference && route.was_engine_well {
+            let live = self.worker.proxy.router.live();
+            live.record_failed_delivery(&self.call.tenant, route.subject.fingerprint, &route.replica.engine);
+        }
+    }
+}
+
+impl Drop for Exchange {
+    fn drop(&mut self) {
+        let Record { started, engine, status, first_token, usage } = &self.record;
+        tracing::debug!(
+            engine = engine.as_ref().map(|(id, _)| &**id),
+            reason = engine.as_ref().map(|(_, reason)| reason.as_str()),
+            attempts = self.attempts,
+            status = status.map(|status| status.as_u16()),
+            prompt_tokens = usage.prompt_tokens,
+            cached_tokens = usage.cached_tokens,
+            output_tokens = usage.output_tokens,
+            first_token_ms = first_token.map(|time| time.as_millis()),
+            duration_ms = started.elapsed().as_millis(),
+            "a request of the proxy has ended"
+        );
+    }
+}

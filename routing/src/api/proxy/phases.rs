@@ -1,0 +1,192 @@
+//! Takes an exchange through its phases, and through further attempts after a failure.
+
+use crate::Reason;
+use crate::api::proxy::attempt::{Attempt, Failure};
+use crate::api::proxy::error::ProxyError;
+use crate::api::proxy::exchange::{Exchange, Suspect};
+use crate::api::proxy::upload::{Received, Upload};
+use crate::api::proxy::{headers, models, relay};
+use crate::engines::engine::Engine;
+use crate::engines::failures::Blame;
+use crate::router::request::RouteRequest;
+use crate::router::resolve::{has_several_models, is_model_away};
+use crate::router::route::Route;
+use crate::router::ticket::{Observer, Ticket};
+use crate::router::waiting::NoRoute;
+use axum::body::Body;
+use axum::http::{Method, StatusCode};
+use axum::response::Response;
+use std::sync::Arc;
+use std::time::Instant;
+use tower::retry::budget::Budget;
+
+impl Exchange {
+    /// Runs the phases of the request up to the head of its response.
+    pub(super) async fn run(mut self, body: Body) -> Response {
+        if self.call.method == Method::GET && self.call.uri.path() == "/v1/models" {
+            let listed = models::list(&self.call).await;
+            return self.answer(listed);
+        }
+        let attempt = match self.read(body).await {
+            Ok(received) => self.forward(received).await,
+            Err(error) => Err(error),
+        };
+        match attempt {
+            Ok(attempt) => self.respond(attempt),
+            Err(error) => self.answer(Err(error)),
+        }
+    }
+
+    /// Reads as much of the body as the choice needs.
+    async fn read(&self, body: Body) -> Result<Received, ProxyError> {
+        let proxy = &self.worker.proxy;
+        let head = proxy.router.new_body(Arc::clone(&self.call.tenant.name));
+        let mut received = Received::new(head, body, proxy.config.read_timeout);
+        let read = async {
+            if self.call.may_have_prompt() {
+                received.read_prompt().await?;
+            }
+            if !received.is_complete() && has_several_models(&self.call.tenant) {
+                received.read_more().await?;
+            }
+            Ok::<_, ProxyError>(())
+        };
+        tokio::time::timeout(proxy.config.response_timeout, read).await.map_err(|_| ProxyError::BodyTimeout)??;
+        Ok(received)
+    }
+
+    /// Chooses the engine for the next attempt.
+    async fn route(&self, request: RouteRequest<'_>) -> Result<(Route, Ticket), ProxyError> {
+        let router = &self.worker.proxy.router;
+        let mut route = router.route(&request).await.map_err(NoRoute::reason)?;
+        let ticket = router.ticket(&mut route, self.call.authorization.clone(), Observer::Proxy);
+        Ok((route, ticket))
+    }
+
+    /// Tries engines until one answers. If none does, returns the last attempt that reached an engine.
+    async fn forward(&mut self, mut received: Received) -> Result<Attempt, ProxyError> {
+        self.budget.deposit();
+        let request = self.call.route_request(&received, &self.excluded);
+        let (mut route, mut ticket) = self.route(request).await?;
+        if self.has_crashed_engines(&route).await {
+            return Err(ProxyError::CrashesEngines);
+        }
+        let mut earlier: Option<Attempt> = None;
+        loop {
+            let (upload, body) = Upload::start(received, &self.worker.proxy.copies);
+            let attempt = self.attempt(route, ticket, &upload, body).await;
+            let Some(failure) = attempt.failure else {
+                self.assign_blame(&attempt);
+                return Ok(attempt);
+            };
+            self.record_failure(&attempt, failure);
+            let may_retry = self.decide_on_retry(&attempt.route, &upload, failure).await;
+            let best = earlier.take().filter(|_| failure == Failure::NotConnected).unwrap_or(attempt);
+            if !may_retry {
+                self.withdraw_blame();
+                return Ok(best);
+            }
+            let Some(again) = upload.take_back(&self.worker.proxy.router) else { return Ok(best) };
+            let request = self.call.route_request(&again, &self.excluded);
+            let Ok(next) = self.route(request).await else { return Ok(best) };
+            (route, ticket) = next;
+            received = again;
+            earlier = Some(best);
+        }
+    }
+
+    /// Notes a failed attempt, and excludes the engines that would fail in the same way.
+    fn record_failure(&mut self, attempt: &Attempt, failure: Failure) {
+        let engine = &attempt.route.replica.engine;
+        self.excluded.insert(Arc::clone(&engine.id));
+        match failure {
+            Failure::NotConnected | Failure::MayHaveWrongRank => {}
+            Failure::Refused => self.suspect(attempt),
+            Failure::Broken | Failure::Silent => {
+                self.suspect(attempt);
+                self.record_failed_delivery(&attempt.route);
+            }
+            Failure::ModelGone => {
+                self.suspect(attempt);
+                engine.doubt_models();
+            }
+            Failure::WrongModel => self.exclude(|other| other.base_model() == engine.base_model()),
+            Failure::MayBeTooLong => self.exclude(|other| other.context_tokens() <= engine.context_tokens()),
+        }
+        if failure == Failure::Silent {
+            engine.health().record_down(Instant::now());
+        }
+    }
+
+    fn suspect(&mut self, attempt: &Attempt) {
+        if !attempt.route.subject.is_inference {
+            return;
+        }
+        let engine = Arc::clone(&attempt.route.replica.engine);
+        let is_likely = attempt.status().map(Blame::of_status) == Some(Blame::Likely);
+        if is_likely {
+            engine.blame(Blame::Likely);
+        }
+        self.suspects.push(Suspect { engine, blamed_at: is_likely.then(Instant::now) });
+    }
+
+    fn exclude(&mut self, is_excluded: impl Fn(&Engine) -> bool) {
+        for engine in self.call.tenant.engines().iter().filter(|engine| is_excluded(engine)) {
+            self.excluded.insert(Arc::clone(&engine.id));
+        }
+    }
+
+    /// Counts the failures against their engines, after an attempt that isn't retried. Errors that follow a request to
+    /// every engine count against none.
+    fn assign_blame(&self, last: &Attempt) {
+        if !last.route.subject.is_inference {
+            return;
+        }
+        match last.status() {
+            Some(..300) => {
+                for suspect in self.suspects.iter().filter(|suspect| suspect.blamed_at.is_none()) {
+                    suspect.engine.blame(Blame::Certain);
+                }
+            }
+            // The client has named a model or a response that doesn't exist.
+            Some(404) => self.withdraw_blame(),
+            Some(status) if self.attempts == 1 => last.route.replica.engine.blame(Blame::of_status(status)),
+            _ => self.withdraw_blame(),
+        }
+    }
+
+    fn withdraw_blame(&self) {
+        for suspect in &self.suspects {
+            if let Some(blamed_at) = suspect.blamed_at {
+                suspect.engine.withdraw_blame(Blame::Likely, blamed_at);
+            }
+        }
+    }
+
+    /// The response for the client, from the outcome of an attempt.
+    fn respond(mut self, attempt: Attempt) -> Response {
+        let is_not_found = attempt.status() == Some(StatusCode::NOT_FOUND.as_u16());
+        let Attempt { route, ticket, outcome, .. } = attempt;
+        self.record.engine = Some((Arc::clone(&route.replica.engine.id), route.reason));
+        let description = headers::of_attempt(&route, self.attempts);
+        let mut response = match outcome {
+            Ok(_) if is_not_found && is_model_away(&self.call.tenant, &route.subject.model) => {
+                self.answer(Err(Reason::NoHealthyEngine.into()))
+            }
+            Ok(begun) => {
+                self.record.status = Some(begun.head.status);
+                relay::response(self, route, ticket, begun)
+            }
+            Err(error) => self.answer(Err(error)),
+        };
+        response.headers_mut().extend(description);
+        response
+    }
+
+    /// Ends the exchange with a response of the proxy itself.
+    fn answer(mut self, result: Result<Response, ProxyError>) -> Response {
+        let response = result.unwrap_or_else(|error| self.worker.error_response(error, self.call.error_form));
+        self.record.status = Some(response.status());
+        response
+    }
+}

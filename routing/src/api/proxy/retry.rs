@@ -1,0 +1,114 @@
+//! Decides whether a failed attempt is retried on another engine.
+
+use crate::Reason;
+use crate::api::proxy::attempt::Failure;
+use crate::api::proxy::exchange::Exchange;
+use crate::api::proxy::upload::Upload;
+use crate::engines::filter::Confidence;
+use crate::engines::retries::MAX_CRASHES;
+use crate::router::route::Route;
+use futures::future::join_all;
+use std::time::Duration;
+use tower::retry::budget::Budget;
+
+/// Most engines that get one request.
+const MAX_DELIVERIES: usize = 3;
+/// Most attempts, including those that got no connection.
+const MAX_ATTEMPTS: usize = 8;
+/// Time that an engine may take to die after it has sent its error.
+const CRASH_DELAY: Duration = Duration::from_millis(100);
+
+/// Why a failed attempt isn't retried.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+enum Obstacle {
+    NoOtherEngine,
+    NotRepeatable,
+    TooManyAttempts,
+    BodyNotKept,
+    CrashesEngines,
+    BudgetExhausted,
+}
+
+impl Obstacle {
+    /// Name in metrics.
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::NoOtherEngine => "no_other_engine",
+            Self::NotRepeatable => "not_repeatable",
+            Self::TooManyAttempts => "too_many_attempts",
+            Self::BodyNotKept => "body_not_kept",
+            Self::CrashesEngines => "crashes_engines",
+            Self::BudgetExhausted => "budget_exhausted",
+        }
+    }
+}
+
+impl Exchange {
+    /// Returns true if a failed attempt is to be retried, and counts the decision.
+    pub(super) async fn decide_on_retry(&self, route: &Route, upload: &Upload, failure: Failure) -> bool {
+        let result = match failure {
+            // The retry was reserved before the attempt was cancelled.
+            Failure::Silent => Ok(()),
+            _ => self.reserve_retry(route, upload, failure).await,
+        };
+        let label = result.err().map_or("retried", Obstacle::as_str);
+        self.worker.proxy.router.metrics().proxy_retries(label).inc();
+        result.is_ok()
+    }
+
+    /// Returns true if a running attempt may be cancelled, because its retry is certain.
+    pub(super) fn reserve_retry_of_silent(&self, route: &Route, upload: &Upload) -> bool {
+        // The request may be what has stopped this engine.
+        let crashes = self.call.tenant.failed_deliveries.suspects(route.subject.fingerprint).crashes + 1;
+        crashes < MAX_CRASHES && self.check_retry(route, upload, Failure::Silent).is_ok() && self.budget.withdraw()
+    }
+
+    /// True if the request has crashed as many engines as any may. Those that have just failed it are examined first.
+    pub(super) async fn has_crashed_engines(&self, route: &Route) -> bool {
+        let tenant = &self.call.tenant;
+        let suspects = tenant.failed_deliveries.suspects(route.subject.fingerprint);
+        if suspects.crashes >= MAX_CRASHES || suspects.crashes + suspects.unconfirmed.len() < MAX_CRASHES {
+            return suspects.crashes >= MAX_CRASHES;
+        }
+        tokio::time::sleep(CRASH_DELAY).await;
+        let key = tenant.engine_key();
+        join_all(suspects.unconfirmed.iter().map(|engine| engine.check_survival(&tenant.client, key.as_deref()))).await;
+        tenant.failed_deliveries.suspects(route.subject.fingerprint).crashes >= MAX_CRASHES
+    }
+
+    async fn reserve_retry(&self, route: &Route, upload: &Upload, failure: Failure) -> Result<(), Obstacle> {
+        self.check_retry(route, upload, failure)?;
+        // An engine that got no connection has done no work, and has come to no harm.
+        if failure == Failure::NotConnected {
+            return Ok(());
+        }
+        if !self.budget.withdraw() {
+            return Err(Obstacle::BudgetExhausted);
+        }
+        if self.has_crashed_engines(route).await {
+            return Err(Obstacle::CrashesEngines);
+        }
+        Ok(())
+    }
+
+    /// Checks the conditions for a retry that cost nothing to check.
+    fn check_retry(&self, route: &Route, upload: &Upload, failure: Failure) -> Result<(), Obstacle> {
+        // An engine that this node hasn't reached is worth an attempt, but not the cancellation of another.
+        let worst = if failure == Failure::Silent { Confidence::Possible } else { Confidence::Unreachable };
+        let router = &self.worker.proxy.router;
+        if route.reason == Reason::StoredResponse || !router.has_alternative(route, &self.excluded, worst) {
+            return Err(Obstacle::NoOtherEngine);
+        }
+        let was_not_executed = matches!(failure, Failure::NotConnected | Failure::WrongModel);
+        if !was_not_executed && !self.call.is_repeatable() {
+            return Err(Obstacle::NotRepeatable);
+        }
+        if self.attempts >= MAX_ATTEMPTS || self.deliveries >= MAX_DELIVERIES {
+            return Err(Obstacle::TooManyAttempts);
+        }
+        if !upload.has_copy() {
+            return Err(Obstacle::BodyNotKept);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,170 @@
+use super::Condition::*;
+use super::*;
+
+/// Metrics of an engine that has requests and computes nothing.
+const STUCK: Activity = Activity { has_advanced: false, counts_tokens: true, has_work: true };
+
+/// A healthy engine in virtual time.
+struct Watched {
+    health: Health,
+    now: Instant,
+    canaries: u32,
+}
+
+impl Watched {
+    fn new() -> Self {
+        let mut watched = Self { health: Health::default(), now: Instant::now(), canaries: 0 };
+        watched.health.record_probe(Healthy, watched.now);
+        watched
+    }
+
+    fn with_request() -> Self {
+        let mut watched = Self::new();
+        watched.health.open_request(&Caller::default(), watched.now);
+        watched
+    }
+
+    /// Lets time pass, in which canaries have this result, or none.
+    fn pass(&mut self, seconds: u32, prefill_tokens: u32, metrics: Option<Activity>, canary: Option<Canary>) {
+        for _ in 0..seconds {
+            self.now += Duration::from_secs(1);
+            if let Some(metrics) = metrics {
+                self.health.record_activity(metrics, self.now);
+            }
+            if self.health.needs_review(self.now) {
+                self.health.review(prefill_tokens, self.now);
+            }
+            if self.health.start_canary(self.now).is_some() {
+                self.canaries += 1;
+                if let Some(result) = canary {
+                    self.health.record_canary(result, self.now);
+                }
+            }
+        }
+    }
+
+    fn verdict(&self) -> (Condition, Silence) {
+        (self.health.condition(), self.health.silence(self.now))
+    }
+}
+
+#[test]
+fn probes_take_an_engine_out_and_back() {
+    let rows: [(&[Condition], Condition); 7] = [
+        (&[Unreachable, Unreachable], NeverReached),
+        (&[Healthy, Unreachable], Unreachable),
+        (&[Healthy, Unhealthy], Unhealthy),
+        (&[Healthy, Asleep, Healthy], Healthy),
+        (&[Healthy, Hanging], Healthy),
+        (&[Healthy, Hanging, Healthy, Hanging], Healthy),
+        (&[Healthy, Hanging, Hanging], Hanging),
+    ];
+    for (probes, expected) in rows {
+        let mut health = Health::default();
+        for found in probes {
+            health.record_probe(*found, Instant::now());
+        }
+        assert_eq!(health.condition(), expected, "{probes:?}");
+    }
+}
+
+#[test]
+fn takes_over_an_ejection_but_trusts_its_own_probes() {
+    let mut engine = Watched::new();
+    engine.health.record_hearsay(Unreachable, engine.now);
+    assert_eq!(engine.health.condition(), Healthy);
+    engine.health.record_hearsay(Ejected, engine.now);
+    engine.pass(1, 0, None, None);
+    assert_eq!((engine.health.condition(), engine.canaries), (Ejected, 1));
+    let mut starting = Health::default();
+    starting.record_hearsay(Asleep, engine.now);
+    assert_eq!(starting.condition(), Asleep);
+}
+
+#[test]
+fn slow_probes_do_not_count_while_there_is_progress() {
+    let mut engine = Watched::with_request();
+    engine.health.record_progress(engine.now);
+    for expected in [Healthy, Healthy, Hanging] {
+        engine.pass(2, 0, None, None);
+        engine.health.record_probe(Hanging, engine.now);
+        assert_eq!(engine.verdict(), (expected, Silence::Short));
+    }
+    engine.pass(14, 0, None, None);
+    assert_eq!(engine.verdict(), (Hanging, Silence::Long));
+}
+
+#[test]
+fn only_a_failed_canary_after_a_failed_request_ejects() {
+    let caller = Caller { authorization: Some("Bearer k".into()), model: Some("m".into()) };
+    for (result, expected) in [(Canary::Passed, Healthy), (Canary::Refused, Healthy), (Canary::Failed, Ejected)] {
+        let mut engine = Watched::new();
+        engine.health.record_failure(&caller);
+        assert_eq!(engine.health.condition(), Healthy);
+        assert_eq!(engine.health.start_canary(engine.now), Some(caller.clone()));
+        engine.health.record_canary(result, engine.now);
+        engine.pass(2, 0, None, Some(Canary::Passed));
+        assert_eq!(engine.health.condition(), expected);
+        engine.pass(1, 0, None, Some(Canary::Passed));
+        assert_eq!((engine.health.condition(), engine.health.caller()), (Healthy, &Caller::default()));
+    }
+    let mut engine = Watched::with_request();
+    engine.pass(10, 0, None, Some(Canary::Failed));
+    assert!(engine.canaries > 0 && engine.health.condition() == Healthy);
+}
+
+#[test]
+fn an_engine_that_fails_only_canaries_returns() {
+    let mut engine = Watched::new();
+    engine.health.record_failure(&Caller::default());
+    engine.pass(30, 0, None, Some(Canary::Failed));
+    assert_eq!(engine.health.condition(), Ejected);
+    engine.pass(5, 0, None, Some(Canary::Failed));
+    assert_eq!(engine.health.condition(), Healthy);
+}
+
+#[test]
+fn a_lost_request_causes_a_canary_only_without_progress() {
+    let mut engine = Watched::new();
+    engine.health.record_progress(engine.now);
+    engine.health.record_lost_request(&Caller::default());
+    engine.pass(4, 0, None, None);
+    assert_eq!(engine.canaries, 0);
+    engine.pass(60, 0, None, None);
+    assert_eq!((engine.canaries, engine.health.condition()), (1, Healthy), "the engine may only be busy");
+}
+
+#[test]
+fn a_busy_engine_is_healthy() {
+    let generating = Activity { has_advanced: true, ..STUCK };
+    for (prefill_tokens, metrics, canary) in
+        [(100_000, Some(STUCK), None), (10, Some(generating), None), (10, None, Some(Canary::Passed))]
+    {
+        let mut engine = Watched::with_request();
+        for _ in 0..90 {
+            engine.pass(1, prefill_tokens, metrics, canary);
+            assert_eq!(engine.verdict(), (Healthy, Silence::Short), "{prefill_tokens}, {metrics:?}");
+        }
+    }
+    let mut slow = Watched::with_request();
+    slow.health.record_prefill(1_000, Duration::from_secs(5));
+    slow.pass(60, 4_000, Some(STUCK), None);
+    assert_eq!(slow.verdict(), (Healthy, Silence::Short));
+}
+
+#[test]
+fn a_stalled_engine_loses_new_requests_soon_and_running_ones_late() {
+    for canary in [None, Some(Canary::Refused)] {
+        let mut engine = Watched::with_request();
+        for (seconds, silence) in [(6, Silence::Short), (40, Silence::Short), (5, Silence::Long), (180, Silence::Final)]
+        {
+            engine.pass(seconds, 1_000, Some(STUCK), canary);
+            assert_eq!(engine.verdict(), (NoProgress, silence), "{canary:?}");
+        }
+        engine.health.record_progress(engine.now);
+        assert_eq!(engine.verdict(), (Healthy, Silence::Short));
+    }
+    let mut without_metrics = Watched::with_request();
+    without_metrics.pass(200, 1_000, None, None);
+    assert_eq!(without_metrics.verdict(), (NoProgress, Silence::Short), "it may only be full");
+}

@@ -1,0 +1,211 @@
+//! The load of an engine's data-parallel ranks, as a node reads it from the metrics. It needs no events.
+
+use crate::accuracy::Comparison;
+use crate::engines::health::Activity;
+use crate::pick::LoadReport;
+use prefixd_net::engine_metrics::{Metrics, RankMetrics};
+use std::collections::BTreeMap;
+
+/// Most ranks of an engine. One that reports more counts as having a single cache of unknown load.
+const MAX_RANKS: usize = 256;
+/// Time after which one of several ranks counts as stalled if it has work and shows no progress.
+const RANK_SILENCE_US: u64 = 10_000_000;
+/// Most prompt tokens between two readings. More are a fault of the metrics.
+const MAX_NEW_TOKENS: f64 = 1e9;
+/// Prompt tokens over which the hit rate is averaged.
+const HIT_RATE_TOKENS: f64 = 200_000.0;
+
+/// Load of one rank; `None` where the metrics don't say.
+#[derive(Copy, Clone, Debug, Default, PartialEq)]
+pub struct RankLoad {
+    /// Requests that it works on.
+    pub running: Option<u32>,
+    /// Requests in its queue.
+    pub waiting: Option<u32>,
+    /// Used part of its KV cache, from 0 to 1.
+    pub kv_usage: Option<f32>,
+    /// Size of its KV cache in tokens.
+    pub capacity_tokens: Option<u64>,
+    /// Share of the recent prompt tokens that it found in its cache.
+    pub hit_rate: Option<f32>,
+}
+
+/// The latest metrics of an engine.
+#[derive(Debug, Default)]
+pub(super) struct Load {
+    ranks: BTreeMap<u32, Rank>,
+    /// Cluster time at which they were requested, in microseconds.
+    read_us: u64,
+    pub(super) is_asleep: bool,
+}
+
+#[derive(Debug, Default)]
+struct Rank {
+    metrics: RankMetrics,
+    /// Recent prompt tokens that it has looked for in its cache, and found.
+    queried: f64,
+    found: f64,
+    /// Cluster time since which it has had work, and its counters have shown no progress.
+    silent_since_us: Option<u64>,
+}
+
+/// What has changed between two readings of the metrics.
+#[derive(Default)]
+pub(super) struct Change {
+    /// `None` if the metrics aren't those of a known engine.
+    pub(super) activity: Option<Activity>,
+    pub(super) cache: Comparison,
+}
+
+impl Load {
+    /// Replaces the metrics by those that were requested at a cluster time.
+    pub(super) fn record(&mut self, metrics: Metrics, read_us: u64) -> Change {
+        let mut earlier = std::mem::take(&mut self.ranks);
+        self.read_us = read_us;
+        self.is_asleep = metrics.is_asleep();
+        let mut change = Change::default();
+        if metrics.ranks.len() > MAX_RANKS {
+            return change;
+        }
+        for (number, now) in metrics.ranks {
+            let mut rank = Rank { queried: now.queries(), found: hits(&now), ..Rank::default() };
+            let has_work = now.running > Some(0.0) || now.waiting > Some(0.0);
+            let mut has_advanced = false;
+            // Counters that fall belong to another process.
+            if let Some(before) = earlier.remove(&number).filter(|before| before.metrics.queries() <= now.queries()) {
+                let queried = (now.queries() - before.metrics.queries()).min(MAX_NEW_TOKENS);
+                let found = (hits(&now) - hits(&before.metrics)).max(0.0).min(queried);
+                change.cache += Comparison { queried, found, ..Comparison::default() };
+                let kept = (HIT_RATE_TOKENS / before.queried).min(1.0);
+                rank.queried = kept * before.queried + queried;
+                rank.found = kept * before.found + found;
+                has_advanced = shows_progress(&before.metrics, &now);
+                if has_work && !has_advanced && now.generated_tokens.is_some() {
+                    rank.silent_since_us = before.silent_since_us.or(Some(read_us));
+                }
+            }
+            if now.running.is_some() || now.waiting.is_some() {
+                let activity = change.activity.get_or_insert_default();
+                activity.has_advanced |= has_advanced;
+                activity.counts_tokens |= now.generated_tokens.is_some();
+                activity.has_work |= has_work;
+            }
+            self.ranks.insert(number, Rank { metrics: now, ..rank });
+        }
+        change
+    }
+
+    /// True if a rank has work and computes nothing. The progress of other ranks would hide that from the engine's health.
+    pub(super) fn is_stalled(&self, number: u32) -> bool {
+        let silent_since_us = self.ranks.get(&number).and_then(|rank| rank.silent_since_us);
+        silent_since_us.is_some_and(|since_us| self.read_us >= since_us + RANK_SILENCE_US)
+    }
+
+    /// Numbers of the ranks, in ascending order; empty if they aren't known.
+    pub(super) fn ranks(&self) -> Vec<u32> {
+        self.ranks.keys().copied().collect()
+    }
+
+    /// The number of the first rank, if there are several.
+    pub(super) fn first_of_several_ranks(&self) -> Option<u32> {
+        self.ranks.keys().next().copied().filter(|_| self.ranks.len() > 1)
+    }
+
+    /// The load of a rank, or of the only one.
+    pub(super) fn of_rank(&self, number: Option<u32>) -> Option<RankLoad> {
+        let Rank { metrics, queried, found, .. } = match number {
+            Some(number) => self.ranks.get(&number)?,
+            None => self.ranks.values().next().filter(|_| self.ranks.len() == 1)?,
+        };
+        let hit_rate = if *queried > 0.0 { Some(found / queried) } else { metrics.hit_rate };
+        Some(RankLoad {
+            running: metrics.running.map(|count| count as u32),
+            waiting: metrics.waiting.map(|count| count as u32),
+            kv_usage: metrics.kv_usage.and_then(share),
+            capacity_tokens: metrics.capacity_tokens.map(|tokens| tokens as u64),
+            hit_rate: hit_rate.and_then(share),
+        })
+    }
+
+    /// The load of a rank for the ledger.
+    pub(super) fn report(&self, number: Option<u32>) -> Option<LoadReport> {
+        self.of_rank(number)?.report(self.read_us)
+    }
+}
+
+impl RankLoad {
+    /// The load for the ledger, as of a cluster time; `None` if the length of the queue isn't known.
+    pub(super) fn report(self, reported_us: u64) -> Option<LoadReport> {
+        let usage = f64::from(self.kv_usage.unwrap_or(0.0));
+        let capacity = self.capacity_tokens.unwrap_or(0).min(u32::MAX.into());
+        Some(LoadReport {
+            reported_us,
+            waiting_requests: self.waiting?,
+            // An engine that doesn't tell isn't known to be idle.
+            running_requests: self.running.unwrap_or(1),
+            running_tokens: usage * capacity as f64,
+        })
+    }
+}
+
+fn hits(metrics: &RankMetrics) -> f64 {
+    metrics.hit_tokens + metrics.second_tier_hit_tokens
+}
+
+fn share(value: f64) -> Option<f32> {
+    value.is_finite().then(|| value.clamp(0.0, 1.0) as f32)
+}
+
+/// True if a rank has generated tokens, or computed a further chunk of a long prompt. vLLM counts prompt tokens only at
+/// the end of a prefill, but allocates the KV cache for each chunk.
+fn shows_progress(before: &RankMetrics, now: &RankMetrics) -> bool {
+    let has_generated = now.generated_tokens > before.generated_tokens;
+    let has_allocated = now.kv_usage > before.kv_usage && now.running <= before.running;
+    has_generated || has_allocated
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn page(running: u32, usage: f64, generated: u32, hits: u32) -> Metrics {
+        let mut text = String::new();
+        for rank in [2, 3] {
+            let values = [
+                ("num_requests_running", f64::from(running)),
+                ("num_requests_waiting", f64::from(rank)),
+                ("kv_cache_usage_perc", usage),
+                ("generation_tokens_total", generated.into()),
+                ("prefix_cache_queries_total", 4.0 * f64::from(hits)),
+                ("prefix_cache_hits_total", hits.into()),
+            ];
+            for (name, value) in values {
+                text += &format!("vllm:{name}{{engine=\"{rank}\"}} {value}\n");
+            }
+        }
+        Metrics::parse(&text).unwrap()
+    }
+
+    #[test]
+    fn tokens_and_chunks_are_progress_and_new_requests_are_not() {
+        let mut load = Load::default();
+        for (metrics, has_advanced) in [
+            (page(1, 0.1, 5, 0), false),
+            (page(1, 0.1, 5, 0), false),
+            (page(2, 0.2, 5, 10), false),
+            (page(2, 0.3, 5, 10), true),
+            (page(2, 0.3, 6, 10), true),
+        ] {
+            assert_eq!(load.record(metrics, 1).activity.unwrap().has_advanced, has_advanced);
+        }
+        let rank = load.of_rank(Some(3)).unwrap();
+        assert_eq!((load.ranks(), rank.waiting, rank.hit_rate), (vec![2, 3], Some(3), Some(0.25)));
+        assert_eq!(load.of_rank(None), None);
+        for (read_us, generated, is_stalled) in
+            [(2, 6, false), (2 + RANK_SILENCE_US, 6, true), (3 + RANK_SILENCE_US, 7, false)]
+        {
+            load.record(page(2, 0.3, generated, 10), read_us);
+            assert_eq!(load.is_stalled(3), is_stalled);
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! Limits that keep retries from multiplying harm: a budget for each client, and a record of the requests that crash
+//! engines.
+
+use crate::engines::engine::Engine;
+use crate::recent::Recent;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tower::retry::budget::TpsBudget;
+
+/// The retry budget: a share of the requests within the window, and a fixed rate in addition.
+const RETRY_WINDOW: Duration = Duration::from_secs(10);
+const RETRY_SHARE: f32 = 0.2;
+const MIN_RETRIES_PER_SECOND: u32 = 10;
+/// Most clients with a budget. The least recently active one starts again with a full budget.
+const MAX_CLIENTS: usize = 10_000;
+/// Engines that one request may crash.
+pub(crate) const MAX_CRASHES: usize = 2;
+/// Time after a failed delivery within which the end of its engine is attributed to it.
+const CRASH_WINDOW: Duration = Duration::from_secs(10);
+/// Time for which a crash is remembered.
+const CRASH_MEMORY: Duration = Duration::from_secs(300);
+/// Most requests with failed deliveries, and most deliveries of each. Those without a crash expire within seconds.
+const MAX_REQUESTS: usize = 100_000;
+const MAX_DELIVERIES: usize = 16;
+
+/// The retries that the clients of a tenant may still cause.
+pub(crate) struct RetryBudgets(Recent<u64, Arc<TpsBudget>>);
+
+impl Default for RetryBudgets {
+    fn default() -> Self {
+        Self(Recent::new(MAX_CLIENTS))
+    }
+}
+
+impl RetryBudgets {
+    /// The budget of the client with this id.
+    pub(crate) fn of(&self, client: u64) -> Arc<TpsBudget> {
+        if let Some(budget) = self.0.get(&client) {
+            return budget;
+        }
+        let budget = Arc::new(TpsBudget::new(RETRY_WINDOW, MIN_RETRIES_PER_SECOND, RETRY_SHARE));
+        self.0.insert(client, Arc::clone(&budget));
+        budget
+    }
+}
+
+/// Deliveries that ended with an internal error or a broken connection, by the fingerprint of their request.
+#[derive(Default)]
+pub(crate) struct FailedDeliveries(Mutex<HashMap<u64, Vec<Delivery>>>);
+
+struct Delivery {
+    engine: Arc<Engine>,
+    failed_at: Instant,
+    has_crashed: bool,
+}
+
+/// What is known of the engines that have failed a request.
+#[derive(Default)]
+pub(crate) struct Suspects {
+    /// Number of those that went down.
+    pub(crate) crashes: usize,
+    /// Those that failed it just now, and aren't known to be down.
+    pub(crate) unconfirmed: Vec<Arc<Engine>>,
+}
+
+impl FailedDeliveries {
+    /// Records that an engine has just failed a request.
+    pub(crate) fn record(&self, fingerprint: u64, engine: &Arc<Engine>) {
+        let mut all = self.0.lock();
+        if all.len() >= MAX_REQUESTS && !all.contains_key(&fingerprint) {
+            return;
+        }
+        let deliveries = all.entry(fingerprint).or_default();
+        deliveries.retain_mut(|earlier| earlier.has_crashed() || earlier.engine.id != engine.id);
+        // The copies of a request that were on one engine together have crashed it once.
+        let is_same_crash =
+            |earlier: &Delivery| earlier.engine.id == engine.id && earlier.failed_at.elapsed() < CRASH_WINDOW;
+        if deliveries.len() < MAX_DELIVERIES && !deliveries.iter().any(is_same_crash) {
+            deliveries.push(Delivery { engine: Arc::clone(engine), failed_at: Instant::now(), has_crashed: false });
+        }
+    }
+
+    /// The engines that have failed a request.
+    pub(crate) fn suspects(&self, fingerprint: u64) -> Suspects {
+        let mut suspects = Suspects::default();
+        for delivery in self.0.lock().get_mut(&fingerprint).into_iter().flatten() {
+            if delivery.has_crashed() {
+                suspects.crashes += 1;
+            } else {
+                suspects.unconfirmed.push(Arc::clone(&delivery.engine));
+            }
+        }
+        suspects
+    }
+
+    /// Forgets the deliveries whose engines have survived, and old crashes.
+    pub(super) fn expire(&self) {
+        self.0.lock().retain(|_, deliveries| {
+            deliveries.retain_mut(|delivery| {
+                let limit = if delivery.has_crashed() { CRASH_MEMORY } else { CRASH_WINDOW };
+                delivery.failed_at.elapsed() < limit
+            });
+            !deliveries.is_empty()
+        });
+    }
+}
+
+impl Delivery {
+    fn has_crashed(&mut self) -> bool {
+        self.has_crashed = self.has_crashed || self.engine.health().was_down_since(self.failed_at);
+        self.has_crashed
+    }
+}

@@ -1,0 +1,101 @@
+use super::*;
+
+fn stream(events: &[&str]) -> String {
+    events.iter().map(|data| format!("event: any\r\ndata: {data}\r\n\r\n")).collect()
+}
+
+/// The first signal of a text that is read in pieces of a size.
+fn first_signal(reader: &mut Reader, text: &str, size: usize) -> Signal {
+    let signals: Vec<Signal> = text.as_bytes().chunks(size).map(|piece| reader.read(piece)).collect();
+    signals.into_iter().find(|signal| *signal != Signal::None).unwrap_or(Signal::None)
+}
+
+#[test]
+fn events_before_the_prefill_are_no_tokens() {
+    let long =
+        format!(r#"{{"response":{{"id":"resp_1","instructions":"{}"}},"type":"response.created"}}"#, "a".repeat(9_000));
+    let rows: [(Api, &[&str], &str); 4] = [
+        (
+            Api::Chat,
+            &[r#"{"choices":[{"delta":{"role":"assistant","content":""}}]}"#],
+            r#"{"choices":[{"delta":{"content":"error"}}]}"#,
+        ),
+        (Api::Completions, &[], r#"{"choices":[{"text":"a"}]}"#),
+        (
+            Api::Responses,
+            &[&long, r#"{"type":"response.in_progress","response":{"error":null}}"#],
+            r#"{"type":"response.output_text.delta"}"#,
+        ),
+        (Api::Messages, &[r#"{"type":"message_start"}"#, r#"{"type": "ping"}"#], r#"{"type":"content_block_start"}"#),
+    ];
+    for (api, preamble, token) in rows {
+        for size in [1, 7, 100_000] {
+            let mut reader = Reader::new(api, Form::Events);
+            assert_eq!(first_signal(&mut reader, &(stream(preamble) + ": ping\n\n"), size), Signal::None, "{api:?}");
+            assert_eq!(first_signal(&mut reader, &stream(&[token]), size), Signal::FirstToken, "{api:?}");
+            assert_eq!(reader.read(b": ping\n\n"), Signal::None);
+            assert_eq!(reader.read(stream(&[token]).as_bytes()), Signal::Progress);
+            assert_eq!(reader.finish().error, None);
+        }
+    }
+}
+
+#[test]
+fn finds_errors_before_and_after_the_first_token() {
+    for (api, error, status) in [
+        (Api::Chat, r#"{"error":{"message":"full","code":503}}"#, 503),
+        (Api::Chat, r#"{"error":{"type":"invalid_request_error","code":"context_length_exceeded"}}"#, 400),
+        (Api::Completions, r#"{"object":"error","code":429}"#, 429),
+        (Api::Responses, r#"{"response":{"error":{"code":"server_error"}},"type":"response.failed"}"#, 500),
+        (Api::Responses, r#"{"type":"error","code":"rate_limit_exceeded"}"#, 429),
+        (Api::Messages, r#"{"type":"error","error":{"type":"overloaded_error"}}"#, 503),
+    ] {
+        let mut refused = Reader::new(api, Form::Events);
+        assert_eq!(first_signal(&mut refused, &stream(&[error]), 5), Signal::Error(status), "{error}");
+        let mut broken = Reader::new(api, Form::Events);
+        let text = stream(&["{}"; 1_000]) + &stream(&[error, "[DONE]"]);
+        assert_eq!(first_signal(&mut broken, &text, 50), Signal::FirstToken);
+        assert_eq!(broken.finish().error, Some(status), "{error}");
+        assert!(broken.tail.len() <= 2 * TAIL_BYTES);
+    }
+}
+
+#[test]
+fn reads_the_usage_of_each_api() {
+    let chat = r#"{"text":"\"usage\":{}","usage":{"prompt_tokens":9,"completion_tokens":2,"prompt_tokens_details":{"cached_tokens":4}}}"#;
+    let responses =
+        r#"{"usage": {"input_tokens":9,"input_tokens_details":{"cached_tokens":4},"output_tokens":2},"user":null}"#;
+    let messages = stream(&[
+        r#"{"type":"message_start","message":{"usage":{"input_tokens":5,"cache_read_input_tokens":4,"output_tokens":0}}}"#,
+        r#"{"type":"message_delta","usage":{"output_tokens":2}}"#,
+    ]);
+    for (api, form, body) in [
+        (Api::Chat, Form::Whole, " ".repeat(10_000) + chat),
+        (Api::Chat, Form::Events, stream(&[r#"{"usage":null}"#, chat, "[DONE]"])),
+        (Api::Responses, Form::Whole, responses.to_owned()),
+        (Api::Messages, Form::Events, messages),
+    ] {
+        let mut reader = Reader::new(api, form);
+        first_signal(&mut reader, &body, 3_000);
+        let expected = Usage { prompt_tokens: Some(9), cached_tokens: Some(4), output_tokens: Some(2) };
+        assert_eq!(reader.finish().usage, expected, "{api:?}, {form:?}");
+    }
+}
+
+#[test]
+fn finds_the_id_of_a_stored_response() {
+    for (body, id) in [
+        (r#"{"id":"resp_1","object":"response"}"#, Some("resp_1")),
+        ("event: response.created\ndata: {\"response\": {\"id\": \"resp_2\",", Some("resp_2")),
+        (r#"{"id":"chatcmpl-1","content":"resp_3"}"#, None),
+        (r#"{"id":"resp_"#, None),
+    ] {
+        let mut reader = Reader::new(Api::Responses, Form::Whole);
+        let mut ids = Vec::new();
+        for byte in body.bytes() {
+            reader.read(&[byte]);
+            ids.extend(reader.take_id());
+        }
+        assert_eq!(ids, Vec::from_iter(id), "{body}");
+    }
+}

@@ -1,0 +1,66 @@
+//! The numbers of tokens that a response states.
+
+use crate::request::prompt::Api;
+use memchr::memmem;
+use serde::Deserialize;
+
+const KEY: &[u8] = b"\"usage\"";
+
+/// Tokens of a request according to its engine; `None` where the response doesn't say.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Usage {
+    /// The whole prompt, including its cached tokens.
+    pub(crate) prompt_tokens: Option<u32>,
+    pub(crate) cached_tokens: Option<u32>,
+    pub(crate) output_tokens: Option<u32>,
+}
+
+/// The field `usage` of all APIs.
+#[derive(Deserialize)]
+struct Fields {
+    prompt_tokens: Option<u32>,
+    completion_tokens: Option<u32>,
+    prompt_tokens_details: Option<Details>,
+    input_tokens: Option<u32>,
+    output_tokens: Option<u32>,
+    input_tokens_details: Option<Details>,
+    cache_read_input_tokens: Option<u32>,
+    cache_creation_input_tokens: Option<u32>,
+}
+
+#[derive(Deserialize)]
+struct Details {
+    cached_tokens: Option<u32>,
+}
+
+impl Usage {
+    /// Reads the last field `usage` in a part of a body. Within a JSON string its quotes would be escaped.
+    pub(super) fn last_in(json: &[u8], api: Api) -> Self {
+        let Some(fields) = last_fields(json) else { return Self::default() };
+        let details = fields.prompt_tokens_details.or(fields.input_tokens_details);
+        let cached_tokens = details.and_then(|details| details.cached_tokens).or(fields.cache_read_input_tokens);
+        let mut prompt_tokens = fields.prompt_tokens.or(fields.input_tokens);
+        // The Messages API counts cached tokens separately.
+        if api == Api::Messages {
+            let read = fields.cache_read_input_tokens.unwrap_or(0);
+            let written = fields.cache_creation_input_tokens.unwrap_or(0);
+            prompt_tokens = prompt_tokens.map(|tokens| tokens.saturating_add(read).saturating_add(written));
+        }
+        Self { prompt_tokens, cached_tokens, output_tokens: fields.completion_tokens.or(fields.output_tokens) }
+    }
+
+    /// Fills the unknown numbers from an earlier statement.
+    pub(super) fn or(self, earlier: Self) -> Self {
+        Self {
+            prompt_tokens: self.prompt_tokens.or(earlier.prompt_tokens),
+            cached_tokens: self.cached_tokens.or(earlier.cached_tokens),
+            output_tokens: self.output_tokens.or(earlier.output_tokens),
+        }
+    }
+}
+
+fn last_fields(json: &[u8]) -> Option<Fields> {
+    let after_key = &json[memmem::rfind(json, KEY)? + KEY.len()..];
+    let value = after_key.trim_ascii_start().strip_prefix(b":")?;
+    Fields::deserialize(&mut serde_json::Deserializer::from_slice(value)).ok()
+}

@@ -1,0 +1,388 @@
+//! The steps from a request to its route.
+
+use crate::accuracy::Comparison;
+use crate::engines::filter::{self, Confidence, Filters, Replicas, Serving, Subset};
+use crate::engines::large_pool::PoolKey;
+use crate::engines::pool::{Replica, Reports};
+use crate::engines::tenant::Tenant;
+use crate::identify::{Identified, Known, Need};
+use crate::metrics::{InFlight, TokenKind};
+use crate::pick::{Claim, Mark, Progress, Request, Role};
+use crate::request::parse::api_of_path;
+use crate::request::prompt::{Api, Prompt};
+use crate::router::Router;
+use crate::router::members::{engines_of, members};
+use crate::router::request::{EngineIds, Front, RouteRequest, is_inference_path};
+use crate::router::resolve::{Resolved, has_several_models, is_model_away};
+use crate::router::route::{Route, Subject};
+use crate::router::select::{Candidates, Matches};
+use crate::router::waiting::{self, Holder, NoRoute};
+use crate::{Freshness, Reason};
+use prefixd_index::limits::MAX_ID_BYTES;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::task::JoinHandle;
+
+/// Factor by which a prompt may have more tokens than estimated, for the comparison with an engine's context length.
+const ESTIMATE_MARGIN: f64 = 1.25;
+
+impl Router {
+    /// Chooses the engine for a request, or says why there is none.
+    pub(crate) async fn route(&self, request: &RouteRequest<'_>) -> Result<Route, NoRoute> {
+        let Some(tenant) = self.pools.tenant(request.tenant) else {
+            let reason = self.unless_starting(Reason::NoEngine);
+            self.count_reason(reason);
+            return Err(reason.into());
+        };
+        let resolved = Resolved::new(tenant, request).await;
+        let mut route = match self.wait_for_room(&resolved).await {
+            Ok(route) => {
+                self.count_reason(route.reason);
+                self.count_tokens(&route);
+                route
+            }
+            Err(NoRoute::Because(reason)) => {
+                let reason = self.unless_starting(reason);
+                self.count_reason(reason);
+                self.last_resort(&resolved, reason).await?
+            }
+            Err(wait) => {
+                self.count_reason(wait.reason());
+                return Err(wait);
+            }
+        };
+        route.subject = subject(resolved);
+        Ok(route)
+    }
+
+    /// True if an engine that isn't excluded may serve the request of a route, with at least this confidence.
+    pub(crate) fn has_alternative(&self, route: &Route, excluded: &EngineIds, worst: Confidence) -> bool {
+        let Subject { pool, model, .. } = &route.subject;
+        let Ok(mut replicas) = may_serve(route.tenant(), pool.as_deref(), model) else { return false };
+        replicas
+            .retain(|replica| replica.engine.id != route.replica.engine.id && !excluded.contains(&replica.engine.id));
+        !self.filters(None).best(&replicas, Role::Decode, worst).is_empty()
+    }
+
+    /// The reason for having no engine, unless the node has just started and may only not know it yet.
+    fn unless_starting(&self, reason: Reason) -> Reason {
+        let may_be_unknown = matches!(reason, Reason::NoEngine | Reason::NoneAllowed | Reason::UnknownModel);
+        if may_be_unknown && self.index().freshness == Freshness::Starting { Reason::Starting } else { reason }
+    }
+
+    /// Asks for an engine until one has room, if this node holds the request.
+    async fn wait_for_room(&self, resolved: &Resolved<'_>) -> Result<Route, NoRoute> {
+        let request = resolved.request;
+        let mut held: Option<(Instant, InFlight)> = None;
+        loop {
+            let waited = held.as_ref().map(|(since, _)| since.elapsed()).unwrap_or_default();
+            let wait = match self.choose(resolved, waited).await {
+                Err(NoRoute::Wait(wait)) => wait,
+                route => {
+                    self.metrics.wait_seconds.inc_by(waited.as_secs_f64());
+                    return route;
+                }
+            };
+            let left = self.admission.timeout.saturating_sub(waited.max(Duration::from_micros(wait.waited_us)));
+            // Waiting bodies must leave memory for the conversations that have a place.
+            let lacks_memory = held.is_none() && request.body.is_memory_scarce();
+            if left.is_zero() || lacks_memory {
+                return Err(Reason::Overloaded.into());
+            }
+            let Holder::Node(began) = request.holder else { return Err(NoRoute::Wait(wait)) };
+            if held.is_none() {
+                if let Some(began) = began {
+                    began.notify_one();
+                }
+                self.metrics.waits.inc();
+                held = Some((Instant::now(), InFlight::new(&self.metrics.waiting)));
+            }
+            let retry = tokio::time::sleep(Duration::from_micros(wait.retry_us).min(left));
+            self.admission.stopping.run_until_cancelled(retry).await;
+        }
+    }
+
+    /// Filters the pool, and chooses among the candidates by their caches and their load.
+    async fn choose(&self, resolved: &Resolved<'_>, waited: Duration) -> Result<Route, NoRoute> {
+        if resolved.request.subset.is_some_and(Subset::is_empty) {
+            return Err(Reason::EmptyPool.into());
+        }
+        let first_sequence = resolved.prompt.as_ref().and_then(|prompt| prompt.sequences.first());
+        let conversation = match first_sequence {
+            Some(first) => first.digests.conversation as u64,
+            None => rand::random(),
+        };
+        let mut candidates = self.candidates(resolved, conversation).await?;
+        let mut route = match resolved.prompt.as_ref().filter(|prompt| !prompt.sequences.is_empty()) {
+            Some(prompt) => self.choose_by_cache(resolved, prompt, &mut candidates, conversation, waited).await?,
+            None => self.choose_by_load(resolved, &candidates, resolved.reason_without_prompt()).await?,
+        };
+        if resolved.owner.is_some() {
+            route.reason = Reason::StoredResponse;
+        }
+        Ok(route)
+    }
+
+    /// Chooses among the engines that are most likely to serve a request, for a front that has no other way to choose.
+    /// `reason` says why the usual rules found none.
+    async fn last_resort(&self, resolved: &Resolved<'_>, reason: Reason) -> Result<Route, NoRoute> {
+        let Resolved { request, tenant, model, pool, .. } = resolved;
+        let has_pods =
+            tenant.is_gateway_tenant() && self.pools.config().pools.has_pods(tenant.pool_name(pool.as_deref()));
+        let mut replicas = match request.front {
+            _ if reason.refusal_status().is_some() => return Err(reason.into()),
+            Front::Proxy => may_serve(tenant, pool.as_deref(), model)?,
+            Front::Picker if has_pods => members(tenant, pool.as_deref(), request.subset, Freshness::Current)?.replicas,
+            Front::Picker | Front::RouteApi => return Err(reason.into()),
+        };
+        replicas.retain(|replica| !request.excluded.contains(&replica.engine.id));
+        let filters = self.filters(request.subset);
+        let candidates = Candidates::last_resort(Arc::clone(tenant), &replicas, filters)?;
+        self.choose_by_load(resolved, &candidates, reason).await
+    }
+
+    /// The replicas that pass all filters, or a sample of them if they are many.
+    async fn candidates(&self, resolved: &Resolved<'_>, conversation: u64) -> Result<Candidates, Reason> {
+        let Resolved { request, tenant, model, .. } = resolved;
+        let filters = self.filters(request.subset);
+        let is_usual = resolved.owner.is_none() && request.excluded.is_empty() && model.len() <= MAX_ID_BYTES;
+        if !is_usual {
+            return Candidates::new(Arc::clone(tenant), self.serving(resolved).await?, model, filters);
+        }
+        let pools = tenant.pools();
+        let key = PoolKey {
+            pool: resolved.pool.clone(),
+            subset: request.subset.map(Subset::digest),
+            model: model.clone(),
+            adapter: String::new(),
+            has_body: request.size() > 0,
+        };
+        if let Some(sample) = Candidates::sample(tenant, &pools, &key, conversation, filters) {
+            return Ok(sample);
+        }
+        let all = Candidates::new(Arc::clone(tenant), self.serving(resolved).await?, model, filters)?;
+        Ok(all.or_sample(&pools, &key, conversation))
+    }
+
+    /// The replicas of a request's pool that serve its model, and have its stored response if it refers to one.
+    async fn serving(&self, resolved: &Resolved<'_>) -> Result<Serving, Reason> {
+        let Resolved { request, tenant, model, .. } = resolved;
+        let mut members = members(tenant, resolved.pool.as_deref(), request.subset, self.index().freshness)?;
+        if let Some(owner) = &resolved.owner {
+            members.replicas.retain(|replica| replica.engine.id == owner.id);
+        }
+        let mut serving = if !model.is_empty() {
+            find_model(tenant, &members.replicas, model, request).await.ok_or(Reason::UnknownModel)?
+        } else if filter::have_one_model(&members.replicas) || request.size() == 0 && members.are_listed {
+            Serving::any(members.replicas)
+        } else if resolved.prompt.as_ref().is_some_and(|prompt| prompt.api != Api::Unknown) {
+            return Err(Reason::UnknownModel);
+        } else {
+            return Err(resolved.reason_without_prompt());
+        };
+        serving.replicas.retain(|replica| !request.excluded.contains(&replica.engine.id));
+        Ok(serving)
+    }
+
+    /// Identifies a prompt, matches it in the caches, and chooses among the candidates.
+    async fn choose_by_cache(
+        &self,
+        resolved: &Resolved<'_>,
+        prompt: &Arc<Prompt>,
+        candidates: &mut Candidates,
+        conversation: u64,
+        waited: Duration,
+    ) -> Result<Route, NoRoute> {
+        let request = resolved.request;
+        let scheme = &candidates.scheme.clone();
+        let has_reports = candidates.all().any(|replica| replica.reports == Reports::Current);
+        let need = match request.wants_token_ids {
+            true => Need::TokenIds,
+            false if has_reports => Need::Blocks,
+            false => Need::None,
+        };
+        let target = candidates.tokenizers(prompt, resolved.pool.as_deref(), request.authorization);
+        let Identified { sequences, token_ids, rest } = self.identifier.identify(target, scheme, prompt, need).await;
+        let known = sequences.first().ok_or(Reason::NoPrompt)?;
+        let sequence = prompt.sequences.first().ok_or(Reason::NoPrompt)?;
+        let has_tokens = known.is_complete || !known.blocks.is_empty();
+        let index = self.index();
+        candidates.add_holders(&index, known, || self.identifier.placements(scheme, sequence, index.now_us));
+        candidates.keep_long_enough(needed_context(&sequences));
+
+        let pool = resolved.tenant.pool_name(resolved.pool.as_deref());
+        let is_retry = !request.excluded.is_empty();
+        let claim = Claim {
+            may_wait: self.admission.applies_to(pool) && !is_retry && !self.admission.stopping.is_cancelled(),
+            waited_us: u64::try_from(waited.as_micros()).unwrap_or(u64::MAX),
+            ..waiting::claim(&sequence.digests, known.tokens, request.client, pool, &prompt.model)
+        };
+        let wanted =
+            Request { conversation, preamble_tokens: preamble_tokens(prompt, known), claim, ..Request::default() };
+        let mut matches = Vec::with_capacity(sequences.len());
+        for (known, sequence) in sequences.into_iter().zip(&prompt.sequences) {
+            if !prompt.reads_cache {
+                matches.push(Matches::none(known));
+                continue;
+            }
+            let placements = || self.identifier.placements(scheme, sequence, index.now_us);
+            matches.push(candidates.matches(&index, known, placements).with_digests(&sequence.digests));
+        }
+
+        let mut route = self.select(resolved, candidates, &matches, wanted).await?;
+        route.placements = self.identifier.record(scheme, prompt, &route.computing().key, index.now_us);
+        route.reason = match route.reason {
+            Reason::Load if !has_reports => Reason::NoCacheReports,
+            Reason::Load if !has_tokens => Reason::UnknownTokens,
+            reason => reason,
+        };
+        route.token_ids = token_ids.filter(|_| request.wants_token_ids);
+        if let Some(rest) = rest {
+            book_when_tokenized(&route, rest, scheme.block_tokens);
+        }
+        Ok(route)
+    }
+
+    /// Chooses among the candidates for a request of which only the size counts.
+    async fn choose_by_load(
+        &self,
+        resolved: &Resolved<'_>,
+        candidates: &Candidates,
+        reason: Reason,
+    ) -> Result<Route, NoRoute> {
+        let unknown = [Matches::none(Known::of_size(resolved.request.size()))];
+        let wanted = Request { conversation: rand::random(), ..Request::default() };
+        let route = self.select(resolved, candidates, &unknown, wanted).await?;
+        Ok(Route { reason, ..route })
+    }
+
+    /// Has the owner of the model pick among the candidates. `wanted` has the fields of the request that the sequences don't give.
+    async fn select(
+        &self,
+        resolved: &Resolved<'_>,
+        candidates: &Candidates,
+        sequences: &[Matches],
+        wanted: Request,
+    ) -> Result<Route, NoRoute> {
+        let (request, described) = candidates.describe(sequences, Request { id: self.live.next_id(), ..wanted });
+        let model = candidates.model.as_ref().map(|model| &*model.name).unwrap_or_default();
+        let chosen = self.live.choose(&candidates.tenant, model, &request, &described).await.map_err(NoRoute::Wait)?;
+        candidates.report_lost_requests(resolved.request.authorization);
+        Ok(candidates.route(sequences, &request, chosen)?)
+    }
+
+    /// The filters for a request with this subset of a gateway.
+    pub(super) fn filters(&self, subset: Option<&Subset>) -> Filters {
+        Filters {
+            now_us: self.index().now_us,
+            are_ready: subset.is_some_and(|subset| subset.is_trusted),
+            max_waiting_requests: self.max_waiting_requests,
+        }
+    }
+
+    fn count_reason(&self, reason: Reason) {
+        self.metrics.requests(reason).inc();
+        self.recent.lock().add(reason);
+    }
+
+    fn count_tokens(&self, route: &Route) {
+        // The size of other bodies says nothing about their prompts.
+        if !matches!(route.reason, Reason::UnknownBody | Reason::NoPrompt) {
+            let asked = f64::from(route.prompt_tokens);
+            let estimated = if route.is_estimate { asked } else { 0.0 };
+            let tokens =
+                Comparison { asked, predicted: route.cached_tokens.into(), estimated, ..Comparison::default() };
+            self.metrics.add(tokens);
+            route.computing().engine.compare(tokens);
+        }
+        self.metrics.prompt_tokens(TokenKind::BestCached).inc_by(route.best_cached_tokens.into());
+        let key = (route.replica.model_name().cloned().unwrap_or_default(), Arc::clone(&route.replica.id));
+        *route.tenant().requests.lock().entry(key).or_default() += 1;
+    }
+}
+
+/// What remains of a request after its prompt has been dropped.
+fn subject(resolved: Resolved<'_>) -> Subject {
+    let request = resolved.request;
+    let prompt = resolved.prompt.as_deref();
+    let has_sequences = prompt.is_some_and(|prompt| !prompt.sequences.is_empty());
+    Subject {
+        api: prompt.map(|prompt| prompt.api).filter(|_| has_sequences).unwrap_or_else(|| api_of_path(request.path)),
+        has_body: request.size() > 0,
+        is_inference: has_sequences || request.size() > 0 && is_inference_path(request.path),
+        refers_to_stored_response: resolved.stored_response_id().is_some(),
+        fingerprint: request.fingerprint(prompt),
+        model: resolved.model.into(),
+        pool: resolved.pool,
+    }
+}
+
+/// The members of a pool that may serve a model, whatever their health.
+fn may_serve(tenant: &Tenant, pool: Option<&str>, model: &str) -> Result<Replicas, Reason> {
+    let members = members(tenant, pool, None, Freshness::Current)?;
+    let replicas = filter::may_serve(members.replicas, model, || has_several_models(tenant));
+    match replicas.is_empty() {
+        false => Ok(replicas),
+        true if is_model_away(tenant, model) => Err(Reason::NoHealthyEngine),
+        true => Err(Reason::UnknownModel),
+    }
+}
+
+/// Keeps the replicas that serve a name. If none is known to, the engines are asked for their models first.
+async fn find_model(
+    tenant: &Tenant,
+    members: &[Arc<Replica>],
+    name: &str,
+    request: &RouteRequest<'_>,
+) -> Option<Serving> {
+    let serving = filter::serving(members, name);
+    let client_key = request.authorization.map(|key| &**key);
+    // Without a key of its own, the node can only learn the models of an unregistered engine with a client's.
+    let needs_key = |replica: &Arc<Replica>| replica.model.is_none() && replica.engine.needs_key_for_models();
+    let can_learn_more = client_key.is_some() && tenant.engine_key().is_none() && members.iter().any(needs_key);
+    if serving.is_some() && !can_learn_more {
+        return serving;
+    }
+    tenant.read_models(engines_of(members), client_key).await;
+    filter::serving(members, name)
+}
+
+/// Context length that the longest sequence of a prompt needs, with one token of its answer.
+fn needed_context(sequences: &[Known]) -> u64 {
+    let mut longest = 0;
+    for known in sequences {
+        let margin = if known.is_complete { 1.0 } else { ESTIMATE_MARGIN };
+        longest = longest.max((f64::from(known.tokens) * margin) as u64);
+    }
+    longest + 1
+}
+
+/// Tokens of the tools and the system prompt if a prompt is the first turn of an agent, and else 0. A request with tools
+/// is all but certain to have further turns, whereas a system prompt alone may be a document that is asked about once.
+fn preamble_tokens(prompt: &Prompt, known: &Known) -> u32 {
+    let Some(chat) = prompt.conversation() else { return 0 };
+    let Some(sequence) = prompt.sequences.first() else { return 0 };
+    let Some(tools) = &chat.tools else { return 0 };
+    if chat.messages().iter().any(|message| message["role"] == "assistant") {
+        return 0;
+    }
+    let instructions = chat.messages().iter().take_while(|message| message["role"] != "user").count();
+    let bytes = match sequence.digests.chain.iter().find(|at| at.messages == Some(instructions)) {
+        Some(checkpoint) => checkpoint.bytes,
+        None => tools.to_string().len(),
+    };
+    let share = bytes as f64 / sequence.digests.end.bytes.max(1) as f64;
+    (f64::from(known.tokens) * share.min(1.0)) as u32
+}
+
+/// Completes the booking of a request once the rest of its prompt is tokenized.
+fn book_when_tokenized(route: &Route, rest: JoinHandle<Option<Identified>>, block_tokens: u32) {
+    let booked = route.booked.clone();
+    tokio::spawn(async move {
+        if let Ok(Some(found)) = rest.await
+            && let Some(first) = found.sequences.first().filter(|first| first.is_complete)
+        {
+            booked.update(&Progress::Tokenized(Mark::of_blocks(&first.blocks, block_tokens)));
+        }
+    });
+}

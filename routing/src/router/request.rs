@@ -1,0 +1,112 @@
+//! What the fronts ask the router.
+
+use crate::engines::filter::Subset;
+use crate::request::body::RequestBody;
+use crate::request::parse::api_of_path;
+use crate::request::prompt::{Api, Prompt};
+use crate::router::waiting::{Client, Holder};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use xxhash_rust::xxh3::Xxh3;
+
+/// Ends of the paths at which an engine computes something, besides those of the APIs with prompts.
+const OTHER_INFERENCE_PATHS: [&str; 11] = [
+    "/embeddings",
+    "/pooling",
+    "/classify",
+    "/score",
+    "/rerank",
+    "/transcriptions",
+    "/translations",
+    "/speech",
+    "/generations",
+    "/generate",
+    "/invocations",
+];
+
+/// Ids of engines.
+pub(crate) type EngineIds = BTreeSet<Arc<str>>;
+/// The excluded engines of a first attempt.
+pub(crate) static NO_ENGINES: EngineIds = EngineIds::new();
+
+/// Who asks, which decides what happens if the router can't choose by its usual rules.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Front {
+    /// The caller of `/v1/route` then chooses.
+    RouteApi,
+    /// The gateway then chooses, unless the pool is one of pods, for which it may have no load balancer.
+    Picker,
+    /// Nobody else can choose, nor name the pool.
+    Proxy,
+}
+
+/// A client's request, as a front describes it.
+#[derive(Clone, Copy)]
+pub(crate) struct RouteRequest<'a> {
+    pub(crate) front: Front,
+    pub(crate) tenant: &'a str,
+    /// Name of the pool; `None` for the default one.
+    pub(crate) pool: Option<&'a str>,
+    pub(crate) subset: Option<&'a Subset>,
+    /// Engines that have failed this request, or would.
+    pub(crate) excluded: &'a EngineIds,
+    /// Path of the request; empty if it is unknown.
+    pub(crate) path: &'a str,
+    pub(crate) body: &'a RequestBody,
+    /// Size of the whole body, if it was not received.
+    pub(crate) body_bytes: usize,
+    /// The client's Authorization header for the engine.
+    pub(crate) authorization: Option<&'a Arc<str>>,
+    /// True if the caller wants the token ids of the whole prompt, and waits for them.
+    pub(crate) wants_token_ids: bool,
+    pub(crate) client: Client,
+    pub(crate) holder: Holder<'a>,
+}
+
+impl RouteRequest<'_> {
+    /// Size of the body in bytes.
+    pub(super) fn size(&self) -> usize {
+        self.body.len().max(self.body_bytes)
+    }
+
+    /// A hash that is the same when a client repeats the request.
+    pub(super) fn fingerprint(&self, prompt: Option<&Prompt>) -> u64 {
+        let mut hasher = Xxh3::new();
+        hasher.update(self.path.as_bytes());
+        hasher.update(&self.size().to_le_bytes());
+        let sequences = prompt.map(|prompt| prompt.sequences.as_slice()).unwrap_or_default();
+        for sequence in sequences {
+            hasher.update(&sequence.digests.whole.to_le_bytes());
+        }
+        if sequences.is_empty() {
+            for piece in self.body.pieces() {
+                hasher.update(piece);
+            }
+        }
+        hasher.digest()
+    }
+}
+
+/// True if a request to a path makes an engine compute something.
+pub(crate) fn is_inference_path(path: &str) -> bool {
+    let path = path.split('?').next().unwrap_or_default();
+    !matches!(api_of_path(path), Api::Other | Api::Unknown)
+        || OTHER_INFERENCE_PATHS.iter().any(|end| path.ends_with(end))
+}
+
+/// Prompt for separate prefill and decode engines.
+#[derive(Clone, Debug, Default)]
+pub struct PromptRequest<'a> {
+    /// Tenant.
+    pub tenant: &'a str,
+    /// Model.
+    pub model: &'a str,
+    /// Adapter; empty for the base model.
+    pub adapter: &'a str,
+    /// Token ids, or none.
+    pub token_ids: &'a [u32],
+    /// Cache salt of the prompt; empty if it has none.
+    pub cache_salt: &'a str,
+    /// Hash of a prefix and the number of its tokens.
+    pub prefix_hash: Option<(u64, u32)>,
+}

@@ -1,0 +1,178 @@
+//! Finds out, once for each attempt, what a request asks for: its prompt, its model and its pool.
+
+use crate::engines::config::DEFAULT_POOL;
+use crate::engines::engine::Engine;
+use crate::engines::filter::{self, Replicas};
+use crate::engines::large_pool::LARGE;
+use crate::engines::pool::Replica;
+use crate::engines::tenant::{Pools, Tenant};
+use crate::request::model_field::find_model;
+use crate::request::prompt::{Api, Prompt};
+use crate::router::members::{engines_of, members};
+use crate::router::request::{Front, RouteRequest};
+use crate::{Freshness, Reason};
+use prefixd_index::limits::MAX_ID_BYTES;
+use std::sync::Arc;
+
+/// A request with all that its choice depends on.
+pub(super) struct Resolved<'a> {
+    pub(super) request: &'a RouteRequest<'a>,
+    pub(super) tenant: Arc<Tenant>,
+    /// `None` if the body is no JSON object, or wasn't read.
+    pub(super) prompt: Option<Arc<Prompt>>,
+    /// Model or adapter; empty if the request is not known to name one.
+    pub(super) model: String,
+    /// `None` for the default pool.
+    pub(super) pool: Option<String>,
+    /// The engine that has the stored response to which the request refers.
+    pub(super) owner: Option<Arc<Engine>>,
+}
+
+/// How likely a pool has a model, the most likely first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Likelihood {
+    Serves,
+    MayServe,
+    Unlikely,
+}
+
+impl<'a> Resolved<'a> {
+    /// Parses a request. At the proxy, one that names no pool gets the first that has its stored response or its model.
+    pub(super) async fn new(tenant: Arc<Tenant>, request: &'a RouteRequest<'a>) -> Self {
+        let prompt = request.body.parse(request.path).await;
+        let model = match &prompt {
+            Some(prompt) => prompt.model.clone(),
+            None if request.front == Front::Proxy => model_of_other_request(&tenant, request).await,
+            None => String::new(),
+        };
+        let mut resolved = Self { request, tenant, prompt, model, pool: request.pool.map(str::to_owned), owner: None };
+        let is_pool_open = request.front == Front::Proxy && request.pool.is_none();
+        resolved.owner = resolved.find_owner(is_pool_open).await;
+        if is_pool_open {
+            resolved.pool = match &resolved.owner {
+                Some(owner) => pool_of_engine(&resolved.tenant, owner),
+                None => pool_of_model(&resolved.tenant, &resolved.model),
+            };
+        }
+        resolved
+    }
+
+    /// Id of the stored response that the request refers to.
+    pub(super) fn stored_response_id(&self) -> Option<&str> {
+        let in_body = self.prompt.as_ref().and_then(|prompt| prompt.previous_response_id.as_deref());
+        let in_path =
+            self.request.path.split_once("/v1/responses/").and_then(|(_, rest)| rest.split(['/', '?']).next());
+        in_body.or(in_path)
+    }
+
+    /// Why the request is routed without a prompt.
+    pub(super) fn reason_without_prompt(&self) -> Reason {
+        let is_other = self.prompt.as_ref().is_some_and(|prompt| prompt.api == Api::Other);
+        if self.request.size() == 0 || is_other { Reason::NoPrompt } else { Reason::UnknownBody }
+    }
+
+    /// The engine that has the request's stored response, in its pool or in any.
+    async fn find_owner(&self, in_any_pool: bool) -> Option<Arc<Engine>> {
+        let id = self.stored_response_id()?;
+        let pools = self.tenant.pools();
+        let names = if in_any_pool { pool_names(&pools).collect() } else { vec![self.pool.as_deref()] };
+        let mut replicas = Replicas::new();
+        for name in names {
+            if let Ok(members) = members(&self.tenant, name, self.request.subset, Freshness::Current) {
+                replicas.extend(members.replicas);
+            }
+        }
+        if let Some(serving) = filter::serving(&replicas, &self.model).filter(|_| !self.model.is_empty()) {
+            replicas = serving.replicas;
+        }
+        let key = self.tenant.engine_key().or_else(|| self.request.authorization.cloned());
+        self.tenant.responses.owner(id, engines_of(&replicas), &self.tenant.client, key.as_deref()).await
+    }
+}
+
+/// True if the choice for a request depends on its model.
+pub(crate) fn has_several_models(tenant: &Tenant) -> bool {
+    !filter::have_one_model(&tenant.pools().all().cloned().collect::<Replicas>())
+}
+
+/// True if no engine serves a model now, but one that is away may. Clients should then try again.
+pub(crate) fn is_model_away(tenant: &Tenant, model: &str) -> bool {
+    let pools = tenant.pools();
+    let serves = |replica: &Arc<Replica>| !is_down(replica) && replica.has_served(model) == Some(true);
+    if model.is_empty() || pools.all().any(serves) {
+        return false;
+    }
+    let may_have = |replica: &Arc<Replica>| is_down(replica) && replica.has_served(model) != Some(false);
+    tenant.has_had_model(model) || pools.all().any(may_have) || pools.defined.values().any(Vec::is_empty)
+}
+
+fn is_down(replica: &Replica) -> bool {
+    replica.engine.condition().problem().is_some()
+}
+
+/// The model of a request without a JSON body that was parsed; empty if none is found, or if it doesn't matter.
+async fn model_of_other_request(tenant: &Tenant, request: &RouteRequest<'_>) -> String {
+    if let Some(name) = request.path.strip_prefix("/v1/models/") {
+        return name.replace("%2F", "/");
+    }
+    if request.body.pieces().is_empty() || !has_several_models(tenant) {
+        return String::new();
+    }
+    let pools = tenant.pools();
+    let pieces = request.body.pieces().to_vec();
+    let is_served = move |name: &str| pools.all().any(|replica| replica.has_served(name) == Some(true));
+    let found = tokio::task::spawn_blocking(move || find_model(&pieces.concat(), is_served)).await;
+    found.ok().flatten().unwrap_or_default()
+}
+
+/// Names of all pools. The default pool comes first, and is `None`.
+fn pool_names(pools: &Pools) -> impl Iterator<Item = Option<&str>> {
+    let named = pools.defined.keys().map(String::as_str).filter(|name| *name != DEFAULT_POOL);
+    [None].into_iter().chain(named.map(Some))
+}
+
+/// The first pool that has an engine.
+fn pool_of_engine(tenant: &Tenant, engine: &Engine) -> Option<String> {
+    for name in pool_names(&tenant.pools()) {
+        let Ok(members) = members(tenant, name, None, Freshness::Current) else { continue };
+        if members.replicas.iter().any(|replica| replica.engine.id == engine.id) {
+            return name.map(str::to_owned);
+        }
+    }
+    None
+}
+
+/// The first pool that has a model, or else the first that may have it.
+fn pool_of_model(tenant: &Tenant, model: &str) -> Option<String> {
+    let pools = tenant.pools();
+    // Without a named pool, there is no choice.
+    pool_names(&pools).nth(1)?;
+    if pools.len() <= LARGE || model.len() > MAX_ID_BYTES {
+        return likeliest_pool(tenant, &pools, model);
+    }
+    if let Some(pool) = pools.of_model.get(&model.to_owned()) {
+        return pool;
+    }
+    let pool = likeliest_pool(tenant, &pools, model);
+    pools.of_model.insert(model.to_owned(), pool.clone());
+    pool
+}
+
+fn likeliest_pool(tenant: &Tenant, pools: &Pools, model: &str) -> Option<String> {
+    let mut rated = Vec::new();
+    for name in pool_names(pools) {
+        if let Ok(members) = members(tenant, name, None, Freshness::Current) {
+            rated.push((likelihood(&members.replicas, model), name));
+        }
+    }
+    let (_, name) = rated.into_iter().min_by(|a, b| a.0.cmp(&b.0))?;
+    name.map(str::to_owned)
+}
+
+fn likelihood(replicas: &[Arc<Replica>], model: &str) -> Likelihood {
+    if replicas.iter().any(|replica| replica.has_served(model) == Some(true)) {
+        return Likelihood::Serves;
+    }
+    let may_serve = |replica: &Arc<Replica>| replica.has_served(model).is_none() && !is_down(replica);
+    if !model.is_empty() && replicas.iter().any(may_serve) { Likelihood::MayServe } else { Likelihood::Unlikely }
+}

@@ -5,7 +5,6 @@ use crate::envoy::{Envoy, PICKER_PORT};
 use crate::ports::reserve_addr;
 use crate::process::{Process, TENANT, server_flag};
 use prefixd_harness::cluster::Cluster;
-use prefixd_harness::http::metric;
 use prefixd_harness::network::Network;
 use prefixd_harness::proxy::Proxy;
 use rand::RngExt;
@@ -168,23 +167,7 @@ impl Site {
             let is_registered = || sidecar.has_logged(REGISTERED).then_some(());
             site.cluster.wait("a registration", async || is_registered().ok_or_else(|| sidecar.log_tail())).await;
         }
-        if front == Front::Proxy {
-            site.wait_for_probes().await;
-        }
         site
-    }
-
-    /// Waits until each node has reached each engine. The nodes start first, and retry only on engines that they know to work.
-    async fn wait_for_probes(&self) {
-        for node in &self.cluster.nodes {
-            for address in self.addresses {
-                let series = format!(
-                    r#"prefixd_engine_condition{{tenant="{TENANT}",endpoint="{address}",condition="healthy"}}"#
-                );
-                let is_healthy = async || (metric(node, &series).await > 0.0).then_some(()).ok_or(&series);
-                self.cluster.wait("a probe of each engine", is_healthy).await;
-            }
-        }
     }
 
     /// Begins a fault, and returns the number of the node or engine that it concerns.

@@ -5,7 +5,7 @@
 mod requests;
 mod site;
 
-use prefixd_harness::options::{number, rounds, seeded_rng};
+use prefixd_harness::options::{rounds, seeded_rng};
 use rand::seq::SliceRandom;
 use requests::{Outcome, Requests};
 use site::{Fault, Front, Site};
@@ -23,6 +23,9 @@ const CONCURRENT_FAULTS: usize = 2;
 /// Consecutive steps in which a working engine may get no request. Its last load report counts for five seconds, and
 /// the prompts that a failed sidecar never reported for three.
 const MAX_IDLE_STEPS: usize = 2;
+/// The first faults of a run, during which all nodes work. If the nodes were away whenever an engine failed, both Envoys
+/// would choose at random, and chance would decide the comparison of the totals.
+const OPENING_FAULTS: [Fault; 2] = [Fault::EngineOfOtherModel; 2];
 
 /// Outcomes of the same requests with and without prefixd.
 #[derive(Default)]
@@ -76,13 +79,14 @@ async fn no_more_requests_fail_with_the_proxy_than_without() {
 async fn compare(front: Front) {
     let (seed, mut rng) = seeded_rng("fail_open");
     let (mut site, mut requests) = (Site::start(front, seed).await, Requests::new(seed));
-    let duration = Duration::from_secs(number("PREFIXD_CHAOS_SECONDS").unwrap_or(rounds(0, 1_800).into()));
     let (began, mut active, mut idle_steps) = (Instant::now(), VecDeque::<(Fault, usize)>::new(), HashMap::new());
     let (mut steps, mut failed_with, mut failed_without) = (0, 0, 0);
-    // If the nodes were away whenever an engine failed, both Envoys chose at random, and one round decides nothing.
-    while began.elapsed() < duration || (failed_with >= failed_without && steps < 3 * front.faults().len()) {
+    for round in 0..rounds(1, 20) {
         let mut faults = front.faults();
         faults.shuffle(&mut rng);
+        if round == 0 {
+            faults.splice(0..0, OPENING_FAULTS);
+        }
         for fault in faults {
             let may_hang = active
                 .iter()

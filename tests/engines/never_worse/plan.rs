@@ -1,0 +1,215 @@
+//! The behaviors that rounds are drawn from, and the plan of a round: its engines, their faults and the requests.
+//!
+//! To add a behavior, add an entry to [`BEHAVIORS`].
+
+use super::requests::{Clients, Request, text};
+use axum::http::StatusCode;
+use prefixd_simulator::engine::{Behavior, Fault};
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom, SliceRandom};
+use rand::{RngExt, SeedableRng};
+use std::time::Duration;
+
+/// Engines of a fleet.
+pub const ENGINES: usize = 4;
+/// Requests of a round, and the time between two of them.
+const REQUESTS: usize = 120;
+pub const REQUEST_INTERVAL: Duration = Duration::from_millis(160);
+/// Faults and unusual requests begin within this many requests.
+const EARLY_REQUESTS: usize = 24;
+/// Tokens in a second of an ordinary engine.
+const PREFILL_RATE: u32 = 2_000;
+const DECODE_RATE: u32 = 25;
+const FEW_SLOTS: usize = 2;
+const ADAPTER: &str = "adapter";
+const FATAL_WORD: &str = "fatal";
+
+/// Something that real engines or their clients do.
+pub struct NamedBehavior {
+    /// The name in the output, and in PREFIXD_CHAOS_BEHAVIORS.
+    pub name: &'static str,
+    /// Changes a plan. A behavior of a single engine applies to the one with the given number.
+    apply: fn(&mut Plan, usize),
+}
+
+/// All behaviors. Engines without events, and early events in the Responses API, are part of every round.
+pub const BEHAVIORS: &[NamedBehavior] = &[
+    NamedBehavior { name: "few_slots", apply: few_slots },
+    NamedBehavior { name: "slow", apply: slow },
+    NamedBehavior { name: "short_context", apply: short_context },
+    NamedBehavior { name: "long_prefill", apply: long_prefill },
+    NamedBehavior { name: "blocking_prefill", apply: blocking_prefill },
+    NamedBehavior { name: "full_engines", apply: full_engines },
+    NamedBehavior { name: "short_stall", apply: short_stall },
+    NamedBehavior { name: "stall", apply: |plan, engine| plan.fail(engine, Fault::Stall) },
+    NamedBehavior { name: "error_event", apply: |plan, engine| plan.fail(engine, Fault::ErrorEvent) },
+    NamedBehavior { name: "status_401", apply: |plan, engine| plan.refuse(engine, StatusCode::UNAUTHORIZED) },
+    NamedBehavior { name: "status_429", apply: |plan, engine| plan.refuse(engine, StatusCode::TOO_MANY_REQUESTS) },
+    NamedBehavior { name: "status_5xx", apply: server_error },
+    NamedBehavior { name: "status_4xx", apply: client_error },
+    NamedBehavior { name: "adapter_unloaded", apply: adapter_unloaded },
+    NamedBehavior { name: "fatal_request", apply: fatal_request },
+];
+
+/// One engine of both fleets.
+#[derive(Clone)]
+pub struct EnginePlan {
+    pub behavior: Behavior,
+    pub prefill_rate: u32,
+    pub decode_rate: u32,
+}
+
+/// A fault that begins or ends.
+pub struct Change {
+    /// Number of the request before which it happens.
+    pub before_request: usize,
+    pub engine: usize,
+    pub fault: Option<Fault>,
+}
+
+/// Everything that happens in a round, to both fleets alike.
+pub struct Plan {
+    /// The behaviors and their engines, for the output.
+    pub description: String,
+    pub engines: Vec<EnginePlan>,
+    pub changes: Vec<Change>,
+    pub requests: Vec<Request>,
+    /// Number of engines that can't take their full share of the requests at some time.
+    pub impaired_engines: usize,
+    rng: StdRng,
+}
+
+impl Plan {
+    /// Draws a round in which each of the behaviors has an engine of its own.
+    pub fn draw(seed: u64, behaviors: &[&NamedBehavior]) -> Self {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut clients = Clients::new(rng.random());
+        let requests = (0..REQUESTS).map(|_| clients.next_request()).collect();
+
+        let with_events = *[0, ENGINES / 2, ENGINES].choose(&mut rng).unwrap();
+        let mut engines = Vec::new();
+        for number in 0..ENGINES {
+            let behavior = Behavior { has_events: number < with_events, ..Behavior::default() };
+            engines.push(EnginePlan { behavior, prefill_rate: PREFILL_RATE, decode_rate: DECODE_RATE });
+        }
+
+        let mut targets: Vec<usize> = (0..ENGINES).collect();
+        targets.shuffle(&mut rng);
+        let description = format!("events={with_events}");
+        let mut plan = Self { description, engines, changes: Vec::new(), requests, impaired_engines: 0, rng };
+        for (behavior, engine) in behaviors.iter().zip(targets) {
+            plan.description += &format!(" {}@{engine}", behavior.name);
+            (behavior.apply)(&mut plan, engine);
+        }
+        plan
+    }
+
+    /// Returns the number of a request near the start of the round.
+    fn early_request(&mut self) -> usize {
+        self.rng.random_range(..EARLY_REQUESTS)
+    }
+
+    /// Gives an engine a fault from an early request to the end of the round.
+    fn fail(&mut self, engine: usize, fault: Fault) {
+        let before_request = self.early_request();
+        self.changes.push(Change { before_request, engine, fault: Some(fault) });
+        self.impaired_engines += 1;
+    }
+
+    /// Lets an engine answer with a status from an early request to the end of the round.
+    fn refuse(&mut self, engine: usize, status: StatusCode) {
+        self.description += &format!("({})", status.as_u16());
+        self.fail(engine, Fault::Status(status));
+    }
+}
+
+fn few_slots(plan: &mut Plan, engine: usize) {
+    plan.engines[engine].behavior.slots = Some(FEW_SLOTS);
+    plan.impaired_engines += 1;
+}
+
+fn slow(plan: &mut Plan, engine: usize) {
+    plan.engines[engine].prefill_rate /= 2;
+    plan.engines[engine].decode_rate /= 2;
+    plan.impaired_engines += 1;
+}
+
+/// Only the first two turns of a conversation fit into the engine's context.
+fn short_context(plan: &mut Plan, engine: usize) {
+    plan.engines[engine].behavior.context_tokens = Some(400);
+    plan.impaired_engines += 1;
+}
+
+/// One prompt blocks its engine for twelve seconds.
+fn long_prefill(plan: &mut Plan, _engine: usize) {
+    // A new node needs a moment to subscribe to the events, and only then can it miss those of the prompt.
+    let number = EARLY_REQUESTS / 2 + plan.early_request() / 2;
+    plan.requests[number].turns = vec![text(&mut plan.rng, 12 * PREFILL_RATE as usize)];
+    plan.impaired_engines += 1;
+}
+
+/// During a long prefill, its engine doesn't answer `/health` and `/metrics` either.
+fn blocking_prefill(plan: &mut Plan, engine: usize) {
+    for engine in &mut plan.engines {
+        engine.behavior.has_blocking_prefill = true;
+    }
+    long_prefill(plan, engine);
+}
+
+/// All engines have few slots, and there is an answer of ten seconds for each slot. None of these answers is streamed.
+fn full_engines(plan: &mut Plan, _engine: usize) {
+    for engine in &mut plan.engines {
+        engine.behavior.slots = Some(FEW_SLOTS);
+    }
+    let first = plan.early_request();
+    for request in &mut plan.requests[first..first + ENGINES * FEW_SLOTS] {
+        request.answer_tokens = 10 * DECODE_RATE as usize;
+        request.is_stream = false;
+    }
+    // An engine that gets more of these answers than it has slots is full for twice as long.
+    plan.impaired_engines += 1;
+}
+
+/// The engine computes nothing for about six seconds, and then answers all its requests.
+fn short_stall(plan: &mut Plan, engine: usize) {
+    let first = plan.early_request();
+    plan.changes.push(Change { before_request: first, engine, fault: Some(Fault::Stall) });
+    plan.changes.push(Change { before_request: first + 40, engine, fault: None });
+    plan.impaired_engines += 1;
+}
+
+fn server_error(plan: &mut Plan, engine: usize) {
+    let statuses = [StatusCode::INTERNAL_SERVER_ERROR, StatusCode::BAD_GATEWAY, StatusCode::SERVICE_UNAVAILABLE];
+    let status = *statuses.choose(&mut plan.rng).unwrap();
+    plan.refuse(engine, status);
+}
+
+/// The engine blames requests that the other engines answer, as with a wrong chat template or a wrong ingress.
+fn client_error(plan: &mut Plan, engine: usize) {
+    let statuses = [StatusCode::BAD_REQUEST, StatusCode::FORBIDDEN, StatusCode::NOT_FOUND];
+    let status = *statuses.choose(&mut plan.rng).unwrap();
+    plan.refuse(engine, status);
+}
+
+/// All requests are for an adapter, which one engine unloads.
+fn adapter_unloaded(plan: &mut Plan, engine: usize) {
+    for engine in &mut plan.engines {
+        engine.behavior.adapter = Some(ADAPTER.to_owned());
+    }
+    for request in &mut plan.requests {
+        request.model = ADAPTER;
+    }
+    plan.fail(engine, Fault::AdapterUnloaded);
+}
+
+/// One request crashes every engine that computes it. Its client repeats it twice, as those of OpenAI and Anthropic do.
+fn fatal_request(plan: &mut Plan, _engine: usize) {
+    for engine in &mut plan.engines {
+        engine.behavior.fatal_word = Some(FATAL_WORD.to_owned());
+    }
+    // It comes after the early requests, so that no other behavior changes it.
+    let number = EARLY_REQUESTS + ENGINES * FEW_SLOTS + plan.early_request();
+    plan.requests[number].turns = vec![format!("{} {FATAL_WORD}", text(&mut plan.rng, 50))];
+    plan.requests[number].attempts = 3;
+    plan.impaired_engines += 2;
+}

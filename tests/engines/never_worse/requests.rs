@@ -1,0 +1,177 @@
+//! Conversations in all APIs, with and without streams, and whether a request was answered.
+
+use axum::body::Body;
+use axum::http::header::CONTENT_TYPE;
+use prefixd_net::BaseUrl;
+use prefixd_net::http_stream::StreamingClient;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+use serde_json::{Value, json};
+
+/// The model of all engines.
+pub const MODEL: &str = "model";
+const CONVERSATIONS: usize = 16;
+const MAX_TURNS: usize = 5;
+const SYSTEM_WORDS: usize = 128;
+const TURN_WORDS: usize = 100;
+const ANSWER_TOKENS: usize = 8;
+/// What the assistant has said in every earlier turn. It is fixed, so that both fleets get the same requests.
+const EARLIER_ANSWER: &str = "Yes.";
+
+/// An API that generates text.
+#[derive(Clone, Copy, Debug)]
+enum Api {
+    Completions,
+    Chat,
+    Responses,
+    Messages,
+}
+
+impl Api {
+    const ALL: [Self; 4] = [Self::Completions, Self::Chat, Self::Responses, Self::Messages];
+
+    fn path(self) -> &'static str {
+        match self {
+            Self::Completions => "/v1/completions",
+            Self::Chat => "/v1/chat/completions",
+            Self::Responses => "/v1/responses",
+            Self::Messages => "/v1/messages",
+        }
+    }
+
+    /// Text that only the last event of a complete stream has.
+    fn end_of_stream(self) -> &'static str {
+        match self {
+            Self::Completions | Self::Chat => "data: [DONE]",
+            Self::Responses => "event: response.completed",
+            Self::Messages => "event: message_stop",
+        }
+    }
+}
+
+/// Request of a client.
+#[derive(Clone)]
+pub struct Request {
+    api: Api,
+    pub model: &'static str,
+    pub is_stream: bool,
+    system: String,
+    /// What the user has said so far.
+    pub turns: Vec<String>,
+    pub answer_tokens: usize,
+    /// How often the client sends the request while it fails.
+    pub attempts: usize,
+}
+
+/// Clients whose conversations begin with the same system prompt.
+pub struct Clients {
+    rng: StdRng,
+    /// The latest request of each conversation.
+    conversations: Vec<Request>,
+}
+
+impl Clients {
+    /// Creates the same number of clients for each API.
+    pub fn new(seed: u64) -> Self {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let system = text(&mut rng, SYSTEM_WORDS);
+        let mut conversations = Vec::new();
+        for api in Api::ALL.into_iter().cycle().take(CONVERSATIONS) {
+            conversations.push(Request {
+                api,
+                model: MODEL,
+                is_stream: false,
+                system: system.clone(),
+                turns: Vec::new(),
+                answer_tokens: ANSWER_TOKENS,
+                attempts: 1,
+            });
+        }
+        Self { rng, conversations }
+    }
+
+    /// Returns the next turn of a random conversation.
+    pub fn next_request(&mut self) -> Request {
+        let request = &mut self.conversations[self.rng.random_range(..CONVERSATIONS)];
+        if request.turns.len() == MAX_TURNS {
+            request.turns.clear();
+        }
+        request.turns.push(text(&mut self.rng, TURN_WORDS));
+        request.is_stream = self.rng.random();
+        request.clone()
+    }
+}
+
+/// Returns random words. Each is one token, and has the four bytes that are usual for a token.
+pub fn text(rng: &mut StdRng, words: usize) -> String {
+    let letters: Vec<char> = ('a'..='z').collect();
+    let mut text = String::new();
+    for _ in 0..words {
+        text.extend(letters.sample(rng, 3));
+        text.push(' ');
+    }
+    text
+}
+
+impl Request {
+    /// Sends the request, and reads the whole response.
+    ///
+    /// # Errors
+    /// The status isn't 200, or the answer is incomplete or has an error event.
+    pub async fn send(&self, server: &BaseUrl) -> Result<(), String> {
+        let path = self.api.path();
+        let request = axum::http::Request::post(path).header(CONTENT_TYPE, "application/json");
+        let request = request.body(Body::from(self.body().to_string())).unwrap();
+        // Each request has a connection of its own, because a server may close an idle one just as it is used again.
+        let client = StreamingClient::default();
+        let response = client.send(server, request).await.map_err(|error| format!("{path}: {error}"))?;
+        let status = response.status();
+        let body = axum::body::to_bytes(response.into_body(), usize::MAX).await;
+        let body = body.map_err(|error| format!("{path}: {status}, and then {error}"))?;
+        let body = String::from_utf8_lossy(&body);
+        if status.is_success() && self.is_answered_by(&body) {
+            return Ok(());
+        }
+        Err(format!("{path}: {status} {:.200}", body.replace('\n', " ")))
+    }
+
+    fn is_answered_by(&self, body: &str) -> bool {
+        if !self.is_stream {
+            return serde_json::from_str::<Value>(body).is_ok_and(|answer| answer["usage"].is_object());
+        }
+        for line in body.lines() {
+            if let Some(data) = line.strip_prefix("data: ")
+                && let Ok(event) = serde_json::from_str::<Value>(data)
+                && (event["type"] == "error" || !event["error"].is_null())
+            {
+                return false;
+            }
+        }
+        body.contains(self.api.end_of_stream())
+    }
+
+    fn body(&self) -> Value {
+        let mut messages = Vec::new();
+        for turn in &self.turns {
+            if !messages.is_empty() {
+                messages.push(json!({"role": "assistant", "content": EARLIER_ANSWER}));
+            }
+            messages.push(json!({"role": "user", "content": turn}));
+        }
+        let system = &self.system;
+        let tokens = self.answer_tokens;
+        let mut body = match self.api {
+            Api::Completions => json!({"prompt": system.clone() + &self.turns.concat(), "max_tokens": tokens}),
+            Api::Chat => {
+                messages.insert(0, json!({"role": "system", "content": system}));
+                json!({"messages": messages, "max_tokens": tokens})
+            }
+            Api::Responses => json!({"instructions": system, "input": messages, "max_output_tokens": tokens}),
+            Api::Messages => json!({"system": system, "messages": messages, "max_tokens": tokens}),
+        };
+        body["model"] = self.model.into();
+        body["stream"] = self.is_stream.into();
+        body
+    }
+}

@@ -1,6 +1,7 @@
 //! What a node has found out about one engine: its health, its load, and the models that it serves.
 
 use crate::accuracy::Comparison;
+use crate::engines::discovery::Discovered;
 use crate::engines::failures::{Blame, Failures, Outcomes};
 use crate::engines::health::{Caller, Canary, Condition, Health};
 use crate::engines::load::{Load, RankLoad};
@@ -122,14 +123,9 @@ impl Engine {
         }
     }
 
-    /// Replaces the id.
-    pub(super) fn with_id(self, id: Arc<str>) -> Self {
-        Self { id, ..self }
-    }
-
-    /// Makes this the engine of a pod.
-    pub(super) fn in_pod(self, pod: Arc<str>) -> Self {
-        Self { pod: Some(pod), ..self }
+    /// Creates an engine that the operator has listed.
+    pub(super) fn listed(id: Arc<str>, found: &Discovered) -> Self {
+        Self { id, pod: found.pod.clone(), ..Self::new(found.address, &found.url) }
     }
 
     /// True if only the engine's URL reaches it, and its address doesn't: it has a path, or shares the address.

@@ -5,14 +5,17 @@
 //! the engines, so that no request waits for that.
 
 pub mod config;
+mod discovery;
 mod dns;
 pub mod engine;
 pub(crate) mod failures;
 pub(crate) mod filter;
 pub mod health;
+pub(crate) mod inventory;
 pub(crate) mod large_pool;
 pub mod load;
 pub(crate) mod matches;
+pub(crate) mod models;
 pub mod pods;
 pub mod pool;
 pub mod probe;

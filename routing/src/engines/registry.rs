@@ -69,7 +69,9 @@ impl PoolRegistry {
         let pools = tenant.pools();
         let now_us = (self.index)().now_us;
         let mut all = HashMap::new();
-        for replica in pools.defined.values().flatten().filter(|replica| tenant.can_subscribe_to(&replica.engine)) {
+        for replica in
+            pools.defined.values().flatten().filter(|replica| tenant.inventory.can_subscribe_to(&replica.engine))
+        {
             let (_, by) =
                 all.entry(replica.engine.name()).or_insert_with(|| (replica.engine.public_url(), ReportedBy::Nobody));
             *by = match (*by, replica.reports, replica.is_from_node) {

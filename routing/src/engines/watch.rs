@@ -28,7 +28,7 @@ pub(super) async fn watch(
 ) {
     let resolve = async {
         loop {
-            tenant.hosts.resolve().await;
+            tenant.inventory.hosts.resolve().await;
             tokio::time::sleep(TICK).await;
         }
     };
@@ -39,7 +39,7 @@ pub(super) async fn watch(
         while !is_done() {
             while running.try_join_next().is_some() {}
             tenant.maintain();
-            let engines = tenant.engines();
+            let engines = tenant.inventory.engines();
             for fault in engines.iter().filter_map(|engine| engine.take_new_fault()) {
                 outbox.publish(&tenant.name, || Kind::Health(fault));
             }

@@ -42,7 +42,8 @@ impl LiveState {
                 };
                 let histories = histories.iter().map(|(engine, history)| Kind::History(wire::history(engine, history)));
                 let open = open.iter().map(|open| Kind::Open(wire::open_request(open)));
-                let faults = tenant.engines().into_iter().filter_map(|engine| engine.fault()).map(Kind::Health);
+                let faults =
+                    tenant.inventory.engines().into_iter().filter_map(|engine| engine.fault()).map(Kind::Health);
                 let places = places.iter().map(|place| Kind::Place(wire::place(index.now_us, place)));
                 updates
                     .extend(histories.chain(open).chain(faults).chain(places).map(|kind| encode(&tenant.name, kind)));
@@ -73,10 +74,10 @@ impl LiveState {
                 tenant()?.ledger.lock().merge_history(now_us(), &engine, history);
             }
             Kind::Heartbeat(heartbeat) => self.record_heartbeat(&heartbeat).then_some(())?,
-            Kind::Health(fault) => tenant()?.known_engine(&fault.engine)?.hear_fault(&fault),
+            Kind::Health(fault) => tenant()?.inventory.get(&fault.engine)?.hear_fault(&fault),
             Kind::FailedDelivery(delivery) => {
                 let tenant = tenant()?;
-                tenant.failed_deliveries.record(delivery.fingerprint, &tenant.known_engine(&delivery.engine)?);
+                tenant.failed_deliveries.record(delivery.fingerprint, &tenant.inventory.get(&delivery.engine)?);
             }
             Kind::Placements(placements) => self.identifier.hear_placements(&placements, now_us()),
             Kind::Turn(turn) => self.identifier.hear_turn(&turn)?,

@@ -42,6 +42,11 @@ pub(super) struct Terms {
 }
 
 impl Terms {
+    /// True if another engine should compute the prompt for this one.
+    pub(super) fn wants_separate_prefill(&self) -> bool {
+        self.role == Role::Decode && self.uncached >= PREFILL_MIN_TOKENS
+    }
+
     /// Uncached tokens that serve only this conversation.
     fn own_tokens(&self) -> f64 {
         self.uncached - self.preamble
@@ -97,13 +102,14 @@ impl Costs {
         RUNNING_WEIGHT * terms.pace * running
     }
 
-    /// Cost of sending the request to an engine, and whether another one then computes the prompt. `separate_prefill` is
-    /// the lowest cost of that.
-    pub(super) fn total(&self, terms: &Terms, separate_prefill: Option<f64>) -> (f64, bool) {
-        match separate_prefill.filter(|_| terms.role == Role::Decode && terms.uncached >= PREFILL_MIN_TOKENS) {
+    /// Cost of sending the request to an engine. `separate_prefill` is the lowest cost of computing the prompt on another.
+    pub(super) fn total(&self, terms: &Terms, separate_prefill: Option<f64>) -> f64 {
+        match separate_prefill {
             // The transferred tokens take as much room as running ones.
-            Some(prefill) => (prefill + self.decode(terms) + RUNNING_WEIGHT * terms.uncached, true),
-            None => (self.prefill(terms) + self.decode(terms), false),
+            Some(prefill) if terms.wants_separate_prefill() => {
+                prefill + self.decode(terms) + RUNNING_WEIGHT * terms.uncached
+            }
+            _ => self.prefill(terms) + self.decode(terms),
         }
     }
 }

@@ -169,12 +169,12 @@ impl Ledger {
         is_cached: impl Fn(&str, &str, u64) -> bool,
     ) -> Result<Option<Choice>, Wait> {
         let claim = Claim { waited_us: self.queue.waited_us(now_us, &request.claim), ..request.claim.clone() };
-        let state = |Candidate { engine, cached_tokens, .. }: &Candidate| {
-            let engine = self.engines.get(engine);
-            EngineState {
-                cached_tokens: engine.map_or(*cached_tokens, |engine| engine.with_sent_marks(request, *cached_tokens)),
-                is_idle: engine.is_some_and(|engine| engine.is_idle(now_us)),
-            }
+        let state = |candidate: &Candidate| match self.engines.get(&candidate.engine) {
+            Some(engine) => EngineState {
+                cached_tokens: engine.with_sent_marks(request, candidate.cached_tokens),
+                is_idle: engine.is_idle(now_us),
+            },
+            None => EngineState { cached_tokens: candidate.cached_tokens, is_idle: false },
         };
         let Some(positions) = self.queue.admit(now_us, &self.places, &claim, candidates, state)? else {
             return Ok(self.choose(now_us, request, candidates, is_cached));
@@ -195,17 +195,14 @@ impl Ledger {
     ) -> Option<Choice> {
         let terms = self.terms(now_us, request, candidates, is_cached);
         let costs = Costs::new(&terms);
-        let lowest = |cost: &dyn Fn(&Terms) -> f64, excluded: Role| {
-            let all = terms.iter().zip(candidates).enumerate().filter(|(_, (terms, _))| terms.role != excluded);
-            let key = request.marks.last().map_or(request.conversation, |mark| mark.hash);
-            let rated = all.map(|(at, (terms, one))| (cost(terms), xxh3_64_with_seed(one.engine.as_bytes(), key), at));
-            rated.min_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1))).map(|(cost, _, at)| (cost, at))
-        };
-        let has_decoders = terms.iter().any(|terms| terms.role == Role::Decode);
-        let prefill = has_decoders.then(|| lowest(&|terms| costs.prefill(terms), Role::Decode)).flatten();
-        let total = |terms: &Terms| costs.total(terms, prefill.map(|(cost, _)| cost));
-        let (_, engine) = lowest(&|terms| total(terms).0, Role::Prefill)?;
-        let prefill = prefill.filter(|_| total(&terms[engine]).1).map(|(_, at)| at);
+        let has_decoders = candidates.iter().any(|candidate| candidate.role == Role::Decode);
+        let mut best_prefill = None;
+        if has_decoders {
+            best_prefill = cheapest(request, candidates, Role::Decode, |at| costs.prefill(&terms[at]));
+        }
+        let prefill_cost = best_prefill.map(|at| costs.prefill(&terms[at]));
+        let engine = cheapest(request, candidates, Role::Prefill, |at| costs.total(&terms[at], prefill_cost))?;
+        let prefill = best_prefill.filter(|_| terms[engine].wants_separate_prefill());
 
         let uncached = terms[prefill.unwrap_or(engine)].uncached;
         let choice = Choice { engine, prefill, uncached: uncached as u32, waited_us: request.claim.waited_us };
@@ -222,7 +219,7 @@ impl Ledger {
         let mut best = Vec::new();
         for role in [Role::Both, Role::Prefill, Role::Decode] {
             let of_role = terms.iter().enumerate().filter(|(_, terms)| terms.role == role);
-            let mut rated: Vec<_> = of_role.map(|(at, terms)| (costs.total(terms, Some(0.0)).0, at)).collect();
+            let mut rated: Vec<_> = of_role.map(|(at, terms)| (costs.total(terms, Some(0.0)), at)).collect();
             if rated.len() > count {
                 rated.select_nth_unstable_by(count, |a, b| a.0.total_cmp(&b.0));
             }
@@ -278,12 +275,18 @@ impl Ledger {
             self.places.withdraw(&entry.engine, id);
         }
         if let Some(holder) = self.engines.get_mut(&entry.holder) {
-            let tokens = |counts: bool| if counts { f64::from(entry.tokens) } else { 0.0 };
-            let change = tokens(state == State::Followed) - tokens(entry.state == State::Followed);
-            holder.followed_tokens = (holder.followed_tokens + change).max(0.0);
-            holder.tokens_since_report -= tokens(state == State::Ended);
+            let tokens = f64::from(entry.tokens);
+            if entry.state == State::Followed {
+                holder.followed_tokens = (holder.followed_tokens - tokens).max(0.0);
+            }
+            match state {
+                State::Followed => holder.followed_tokens += tokens,
+                State::Ended => holder.tokens_since_report -= tokens,
+                State::Proposed | State::Sent => {}
+            }
         }
-        if state != std::mem::replace(&mut entry.state, state) {
+        if state != entry.state {
+            entry.state = state;
             entry.expires_us = now_us + if state == State::Followed { FOLLOW_US } else { KNOWN_US };
         }
     }
@@ -336,10 +339,13 @@ impl Ledger {
 
     /// The engines at which the index has shown a prompt to be computed since the last call.
     pub fn take_working(&mut self) -> Vec<Arc<str>> {
-        let working = |(name, engine): (&Arc<str>, &mut EngineWork)| {
-            std::mem::take(&mut engine.has_computed).then(|| Arc::clone(name))
-        };
-        self.engines.iter_mut().filter_map(working).collect()
+        let mut working = Vec::new();
+        for (name, engine) in &mut self.engines {
+            if std::mem::take(&mut engine.has_computed) {
+                working.push(Arc::clone(name));
+            }
+        }
+        working
     }
 
     /// The requests whose prompts aren't computed yet, and those that this node follows; the oldest first. `origin` is that
@@ -352,10 +358,13 @@ impl Ledger {
             age_us: now_us.saturating_sub(sent_us),
             booking,
         };
-        let queued = self.engines.values().flat_map(EngineWork::queue);
-        let queued = queued.filter(|queued| state(&queued.booking.request.id) != State::Proposed);
-        let mut all: HashMap<RequestId, OpenRequest> =
-            queued.map(|queued| (queued.booking.request.id, open(queued.booking.clone(), queued.sent_us))).collect();
+        let mut all = HashMap::new();
+        for queued in self.engines.values().flat_map(EngineWork::queue) {
+            let id = queued.booking.request.id;
+            if state(&id) != State::Proposed {
+                all.insert(id, open(queued.booking.clone(), queued.sent_us));
+            }
+        }
         for (id, entry) in self.requests.iter().filter(|(id, _)| is_followed(id)) {
             let booking = || Booking {
                 request: Request { id: *id, tokens: entry.tokens, ..Request::default() },
@@ -397,8 +406,13 @@ impl Ledger {
 
     /// Tokens of the conversations that have a place on some engines, or wait for one.
     pub fn live_tokens(&self, engines: &HashSet<&str>) -> f64 {
-        let waiting = self.queue.tokens().filter(|(engine, _)| engines.contains(&***engine));
-        waiting.map(|(_, tokens)| tokens).chain(engines.iter().map(|engine| self.places.tokens(engine))).sum()
+        let mut sum = engines.iter().map(|engine| self.places.tokens(engine)).sum();
+        for (engine, tokens) in self.queue.tokens() {
+            if engines.contains(&**engine) {
+                sum += tokens;
+            }
+        }
+        sum
     }
 
     /// What each engine has got and done recently.
@@ -518,4 +532,20 @@ impl Ledger {
     fn engine(&mut self, name: &Arc<str>) -> &mut EngineWork {
         self.engines.entry(Arc::clone(name)).or_default()
     }
+}
+
+/// Position of the candidate with the lowest cost, leaving out one role. A hash of the prompt decides ties.
+fn cheapest(request: &Request, candidates: &[Candidate], excluded: Role, cost: impl Fn(usize) -> f64) -> Option<usize> {
+    let seed = request.marks.last().map_or(request.conversation, |mark| mark.hash);
+    let tiebreaker = |at: usize| xxh3_64_with_seed(candidates[at].engine.as_bytes(), seed);
+    let mut best = None;
+    let mut lowest_cost = f64::INFINITY;
+    for at in (0..candidates.len()).filter(|at| candidates[*at].role != excluded) {
+        let cost = cost(at);
+        if best.is_none_or(|best| cost < lowest_cost || cost == lowest_cost && tiebreaker(at) < tiebreaker(best)) {
+            best = Some(at);
+            lowest_cost = cost;
+        }
+    }
+    best
 }

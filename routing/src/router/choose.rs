@@ -343,7 +343,7 @@ async fn find_model(
     if serving.is_some() && !can_learn_more {
         return serving;
     }
-    tenant.read_models(engines_of(members), client_key).await;
+    tenant.models.read(engines_of(members), &tenant.client, tenant.engine_key().as_deref(), client_key).await;
     filter::serving(members, name)
 }
 

@@ -2,7 +2,7 @@
 
 use crate::engines::config::DEFAULT_POOL;
 use crate::engines::engine::Engine;
-use crate::engines::filter::{Replicas, Subset};
+use crate::engines::filter::{Endpoints, Replicas, Subset};
 use crate::engines::pool::Replica;
 use crate::engines::tenant::Tenant;
 use crate::{Freshness, Reason};
@@ -37,27 +37,37 @@ pub(super) fn members(
     let all = all.iter().filter(|replica| defined.is_some() || trusted.is_some() || !replica.is_from_node);
     let allowed = all.clone().filter(|replica| subset.is_none_or(|subset| subset.contains(replica.engine.address)));
     let mut replicas: Replicas = allowed.cloned().collect();
-    if let Some(subset) = trusted.filter(|subset| {
-        replicas.len() != subset.addresses.len() + subset.hosts.len() || replicas.iter().any(|one| one.rank.is_some())
-    }) {
-        let known: HashSet<SocketAddr> = replicas.iter().map(|replica| replica.engine.address).collect();
-        // The pods of a pool have the same ports.
-        let ports: HashSet<u16> = known.iter().map(SocketAddr::port).collect();
-        let port = ports.iter().next().filter(|_| ports.len() == 1);
-        let hosts = subset.hosts.iter().filter_map(|ip| Some(SocketAddr::new(*ip, *port?)));
-        replicas.extend(
-            tenant.named_replicas(subset.addresses.iter().copied().chain(hosts).filter(|at| !known.contains(at))),
-        );
+    if let Some(subset) = trusted {
+        let unknown = unknown_addresses(subset, &replicas);
+        replicas.extend(tenant.inventory.named_replicas(unknown.into_iter()));
     }
     let are_listed = defined.is_some() || trusted.is_some();
     if !are_listed && freshness == Freshness::Stale {
         return Err(Reason::StaleIndex);
     }
-    match (replicas.is_empty(), all.clone().next().is_none()) {
-        (false, _) => Ok(Members { replicas, are_listed }),
-        (true, false) => Err(Reason::NoneAllowed),
-        (true, true) => Err(Reason::NoEngine),
+    if replicas.is_empty() {
+        return Err(if all.count() == 0 { Reason::NoEngine } else { Reason::NoneAllowed });
     }
+    Ok(Members { replicas, are_listed })
+}
+
+/// The addresses in a subset at which none of its known replicas is.
+fn unknown_addresses(subset: &Endpoints, replicas: &[Arc<Replica>]) -> Vec<SocketAddr> {
+    let has_ranks = replicas.iter().any(|replica| replica.rank.is_some());
+    if !has_ranks && replicas.len() == subset.addresses.len() + subset.hosts.len() {
+        return Vec::new();
+    }
+    let known: HashSet<SocketAddr> = replicas.iter().map(|replica| replica.engine.address).collect();
+    let mut addresses: Vec<SocketAddr> = subset.addresses.iter().copied().collect();
+    // The pods of a pool have the same ports.
+    let ports: HashSet<u16> = known.iter().map(SocketAddr::port).collect();
+    if ports.len() == 1
+        && let Some(port) = ports.into_iter().next()
+    {
+        addresses.extend(subset.hosts.iter().map(|ip| SocketAddr::new(*ip, port)));
+    }
+    addresses.retain(|address| !known.contains(address));
+    addresses
 }
 
 /// Engines of replicas. The ranks of one engine are neighbors, and count once.

@@ -62,6 +62,7 @@ impl Router {
         for tenant in self.pools.tenants() {
             all.extend(
                 tenant
+                    .inventory
                     .engines()
                     .iter()
                     .map(|engine| (Arc::clone(&tenant.name), Arc::clone(&engine.id), engine.condition())),

@@ -3,9 +3,10 @@
 use crate::engines::config::DEFAULT_POOL;
 use crate::engines::engine::Engine;
 use crate::engines::filter::{self, Replicas};
+use crate::engines::inventory::Pools;
 use crate::engines::large_pool::LARGE;
 use crate::engines::pool::Replica;
-use crate::engines::tenant::{Pools, Tenant};
+use crate::engines::tenant::Tenant;
 use crate::request::model_field::find_model;
 use crate::request::prompt::{Api, Prompt};
 use crate::router::members::{engines_of, members};
@@ -103,7 +104,7 @@ pub(crate) fn is_model_away(tenant: &Tenant, model: &str) -> bool {
         return false;
     }
     let may_have = |replica: &Arc<Replica>| is_down(replica) && replica.has_served(model) != Some(false);
-    tenant.has_had_model(model) || pools.all().any(may_have) || pools.defined.values().any(Vec::is_empty)
+    tenant.models.was_served(model) || pools.all().any(may_have) || pools.defined.values().any(Vec::is_empty)
 }
 
 fn is_down(replica: &Replica) -> bool {

@@ -2,10 +2,11 @@
 
 use crate::engines::filter::{self, Confidence, Filters, Replicas, Serving};
 use crate::engines::health::Caller;
+use crate::engines::inventory::Pools;
 use crate::engines::large_pool::{LARGE, LargePool, PoolKey};
 use crate::engines::matches::Scope;
 use crate::engines::pool::{RegisteredModel, Replica, Reports};
-use crate::engines::tenant::{Pools, Tenant};
+use crate::engines::tenant::Tenant;
 use crate::identify::Known;
 use crate::identify::blocks::BlockScheme;
 use crate::live::Booked;
@@ -77,6 +78,15 @@ impl Matches {
         self
     }
 
+    /// Leading tokens that a replica got before, in whole blocks and without the last token.
+    fn sent_tokens(&self, replica: &Replica, block_tokens: u32) -> u32 {
+        let Some((_, share)) = self.placements.iter().find(|(key, _)| *key == replica.key) else { return 0 };
+        let sent = (f64::from(self.known.tokens) * share) as u32;
+        let usable = sent.min(self.known.tokens.saturating_sub(1));
+        let block_tokens = if block_tokens == 0 { USUAL_BLOCK_TOKENS } else { block_tokens };
+        usable - usable % block_tokens
+    }
+
     fn marks(&self, block_tokens: u32) -> (Arc<[Mark]>, MarkKind) {
         match &*self.known.blocks {
             [] => (Arc::clone(&self.digest_marks), MarkKind::Digests),
@@ -95,7 +105,7 @@ struct InIndex {
 }
 
 /// Tokens of a sequence that a replica has.
-#[derive(Copy, Clone)]
+#[derive(Copy, Clone, Default)]
 struct Cached {
     tokens: u32,
     /// Time to load them, as tokens.
@@ -231,18 +241,19 @@ impl Candidates {
             sequences.first().map(|first| first.marks(self.scheme.block_tokens)).unwrap_or_default();
         let tokens = sequences.iter().fold(0, |sum: u32, one| sum.saturating_add(one.known.tokens)).max(1);
         let request = Request { tokens, marks, mark_kind, adapter: Arc::clone(&self.scheme.adapter), ..wanted };
-        let candidate = |(at, replica): (usize, &Arc<Replica>)| {
-            let cached = || sequences.iter().map(|one| self.cached(one, at, replica));
-            Candidate {
+        let mut candidates = Vec::with_capacity(self.decode.len() + self.prefill.len());
+        for (at, replica) in self.all().enumerate() {
+            let cached = self.cached_in_all(sequences, at, replica);
+            candidates.push(Candidate {
                 engine: Arc::clone(&replica.key),
                 role: replica.role,
                 capacity_tokens: replica.capacity_tokens(),
                 reports_cache: replica.reports == Reports::Current,
-                cached_tokens: cached().fold(0, |sum: u32, one| sum.saturating_add(one.tokens)),
-                load_tokens: cached().fold(0, |sum: u32, one| sum.saturating_add(one.load_tokens)),
-            }
-        };
-        (request, self.all().enumerate().map(candidate).collect())
+                cached_tokens: cached.tokens,
+                load_tokens: cached.load_tokens,
+            });
+        }
+        (request, candidates)
     }
 
     /// Tells the health of the candidates about prompts that never appeared in their caches. `authorization` is the header
@@ -269,13 +280,12 @@ impl Candidates {
         let replica = at(choice.engine).ok_or(Reason::NoEngine)?;
         let prefill = choice.prefill.and_then(at);
         let computing = prefill.as_ref().unwrap_or(&replica);
-        let cached_there = |sequence| self.cached(sequence, choice.prefill.unwrap_or(choice.engine), computing);
-        let cached = sequences.iter().fold(0, |sum: u32, one| sum.saturating_add(cached_there(one).tokens));
+        let cached = self.cached_in_all(sequences, choice.prefill.unwrap_or(choice.engine), computing);
         let in_index = first.best_blocks.saturating_mul(self.scheme.block_tokens);
         Ok(Route {
-            reason: match cached {
+            reason: match cached.tokens {
                 0 => Reason::Load,
-                _ if cached_there(first).is_in_index => Reason::CachedPrefix,
+                _ if cached.is_in_index => Reason::CachedPrefix,
                 _ => Reason::Conversation,
             },
             is_estimate: !self.is_reported(computing) || !sequences.iter().all(|one| one.known.is_exact),
@@ -283,8 +293,8 @@ impl Candidates {
             replica,
             prefill,
             prompt_tokens: request.tokens,
-            cached_tokens: cached,
-            best_cached_tokens: in_index.max(cached),
+            cached_tokens: cached.tokens,
+            best_cached_tokens: in_index.max(cached.tokens),
             has_exact_length: sequences.len() < MAX_PROMPTS
                 && sequences.iter().all(|one| one.known.is_exact && one.known.is_complete),
             token_ids: None,
@@ -294,17 +304,26 @@ impl Candidates {
         })
     }
 
+    /// What the candidate at a position has of all sequences. The first one decides whether the index shows it.
+    fn cached_in_all(&self, sequences: &[Matches], at: usize, replica: &Replica) -> Cached {
+        let Some((first, others)) = sequences.split_first() else { return Cached::default() };
+        let mut sum = self.cached(first, at, replica);
+        for sequence in others {
+            let cached = self.cached(sequence, at, replica);
+            sum.tokens = sum.tokens.saturating_add(cached.tokens);
+            sum.load_tokens = sum.load_tokens.saturating_add(cached.load_tokens);
+        }
+        sum
+    }
+
     /// What the candidate at a position has of a sequence.
     fn cached(&self, sequence: &Matches, at: usize, replica: &Replica) -> Cached {
         let size = self.scheme.block_tokens;
-        let known = &sequence.known;
         let run = sequence.runs.get(at).copied().unwrap_or_default();
         let in_index = run.blocks.saturating_mul(size);
         let load_tokens = (run.load_blocks * f64::from(size)) as u32;
-        let placed = sequence.placements.iter().find(|(key, _)| *key == replica.key);
-        let share = placed.filter(|_| !known.is_exact || !self.is_reported(replica)).map_or(0.0, |(_, share)| *share);
-        let size = if size == 0 { USUAL_BLOCK_TOKENS } else { size };
-        let sent = ((f64::from(known.tokens) * share) as u32).min(known.tokens.saturating_sub(1)) / size * size;
+        let can_index_tell = sequence.known.is_exact && self.is_reported(replica);
+        let sent = if can_index_tell { 0 } else { sequence.sent_tokens(replica, size) };
         let is_in_index = f64::from(in_index) >= CONFIRMED_SHARE * f64::from(sent);
         Cached { tokens: if is_in_index { in_index } else { sent }, load_tokens, is_in_index }
     }
@@ -326,15 +345,18 @@ impl Candidates {
     /// What each candidate has of a chain, and the most blocks that any replica has.
     fn runs_in_index(&self, index: &IndexView, hashes: &[[u8; 8]]) -> (Vec<InIndex>, u32) {
         let Some(scope) = self.scope() else { return (Vec::new(), 0) };
-        let (runs, best): (Vec<_>, _) = scope.holders(index, hashes, |holders| {
-            let run = |replica: &Arc<Replica>| holders.get(&replica.id).filter(|_| self.is_of_model(replica));
-            (self.all().map(run).collect(), holders.iter().map(|(_, held)| held.blocks).max())
+        let mut held = Vec::new();
+        let best_blocks = scope.holders(index, hashes, |holders| {
+            for replica in self.all() {
+                held.push(holders.get(&replica.id).filter(|_| self.is_of_model(replica)).unwrap_or_default());
+            }
+            holders.iter().map(|(_, run)| run.blocks).max().unwrap_or(0)
         });
-        let with_load = |(replica, run): (&Arc<Replica>, Option<_>)| {
-            let run = run.unwrap_or_default();
-            InIndex { load_blocks: scope.load_blocks(index, &replica.id, hashes, run), blocks: run.blocks }
-        };
-        (self.all().zip(runs).map(with_load).collect(), best.unwrap_or(0))
+        let mut runs = Vec::with_capacity(held.len());
+        for (replica, run) in self.all().zip(held) {
+            runs.push(InIndex { blocks: run.blocks, load_blocks: scope.load_blocks(index, &replica.id, hashes, run) });
+        }
+        (runs, best_blocks)
     }
 }
 

@@ -131,7 +131,7 @@ impl Exchange {
     }
 
     fn exclude(&mut self, is_excluded: impl Fn(&Engine) -> bool) {
-        for engine in self.call.tenant.engines().iter().filter(|engine| is_excluded(engine)) {
+        for engine in self.call.tenant.inventory.engines().iter().filter(|engine| is_excluded(engine)) {
             self.excluded.insert(Arc::clone(&engine.id));
         }
     }

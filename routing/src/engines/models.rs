@@ -1,0 +1,81 @@
+//! The models of a tenant's engines, beyond what the latest probes have found.
+
+use crate::engines::engine::Engine;
+use crate::engines::health::Condition;
+use crate::recent::Recent;
+use futures::StreamExt;
+use prefixd_index::limits::MAX_ID_BYTES;
+use prefixd_net::http_client::HttpClient;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+/// Longest time that a request waits for the engines' lists of models.
+const MAX_WAIT: Duration = Duration::from_millis(300);
+/// Minimum interval between two rounds of these requests, which any client can cause. It grows with the pool.
+const INTERVAL: Duration = Duration::from_millis(50);
+const INTERVAL_PER_ENGINE: Duration = Duration::from_millis(5);
+const CONCURRENCY: usize = 32;
+/// Time for which a model counts as away after its last engine has left the pools, and the most such models.
+const AWAY_LIMIT: Duration = Duration::from_secs(24 * 3_600);
+const MAX_KNOWN_MODELS: usize = 4_096;
+
+/// Remembers former models, and reads new ones on demand.
+pub(crate) struct Models {
+    /// When an engine last served each base model.
+    served_at: Recent<String, Instant>,
+    /// Start of the last round of [`Models::read`].
+    read_at: Mutex<Option<Instant>>,
+}
+
+impl Default for Models {
+    fn default() -> Self {
+        Self { served_at: Recent::new(MAX_KNOWN_MODELS), read_at: Mutex::default() }
+    }
+}
+
+impl Models {
+    /// Records the base model that an engine serves now.
+    pub(super) fn record(&self, engine: &Engine) {
+        if let Some(model) = engine.base_model().filter(|model| model.len() <= MAX_ID_BYTES) {
+            self.served_at.insert(model, Instant::now());
+        }
+    }
+
+    /// True if an engine has served a base model within the last day.
+    pub(crate) fn was_served(&self, name: &str) -> bool {
+        self.served_at.get(name).is_some_and(|at| at.elapsed() < AWAY_LIMIT)
+    }
+
+    /// Reads the lists of models of these engines now, for instance to find an adapter that was just loaded. Requests
+    /// that wait at the same time share one round.
+    pub(crate) async fn read(
+        &self,
+        engines: Vec<Arc<Engine>>,
+        client: &HttpClient,
+        own_key: Option<&str>,
+        client_key: Option<&str>,
+    ) {
+        let asked_at = Instant::now();
+        let count = u32::try_from(engines.len()).unwrap_or(u32::MAX);
+        let interval = INTERVAL.max(INTERVAL_PER_ENGINE * count);
+        let client_key = client_key.filter(|_| own_key.is_none());
+        let round = async {
+            let mut read_at = self.read_at.lock().await;
+            match *read_at {
+                Some(at) if at >= asked_at => return,
+                Some(at) => tokio::time::sleep_until(at + interval).await,
+                None => {}
+            }
+            *read_at = Some(Instant::now());
+            let read = |engine: Arc<Engine>| async move {
+                if engine.condition() != Condition::Hanging {
+                    engine.read_models(client, own_key, client_key).await;
+                }
+            };
+            futures::stream::iter(engines).for_each_concurrent(CONCURRENCY, read).await;
+        };
+        _ = tokio::time::timeout(MAX_WAIT, round).await;
+    }
+}

@@ -1,7 +1,7 @@
 //! Sends a request to one engine, and observes the response until it is known to succeed or fail.
 
 use crate::api::proxy::error::ProxyError;
-use crate::api::proxy::exchange::Exchange;
+use crate::api::proxy::exchange::{Delivery, Exchange};
 use crate::api::proxy::prepare::{Upstream, prepare};
 use crate::api::proxy::upload::Upload;
 use crate::engines::health::Silence;
@@ -100,18 +100,23 @@ impl Exchange {
         self.attempts += 1;
         self.deliveries += 1;
         let upstream = prepare(&self.call, &route, body);
+        self.unanswered = Delivery::of(&route);
         let wait = tokio::select! {
             biased;
             begun = self.send(upstream, &mut ticket) => Wait::Answered(begun),
             wait = self.give_up(&route, upload) => wait,
         };
+        let is_in_prefill = matches!(wait, Wait::Answered(Ok(_))) && ticket.is_waiting();
+        if !is_in_prefill {
+            self.unanswered = None;
+        }
         if let Some(error) = upload.error() {
             return Attempt { route, ticket, outcome: Err(error), failure: None };
         }
         let (outcome, failure) = match wait {
             Wait::Answered(Ok(begun)) => {
                 if begun.signal == Signal::FirstToken {
-                    self.record.first_token();
+                    self.first_token();
                 }
                 let failure = failure_of_status(begun.status(), &route, self.deliveries == 1);
                 (Ok(begun), failure)

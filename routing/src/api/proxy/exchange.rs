@@ -26,6 +26,8 @@ pub(super) struct Exchange {
     /// Engines that no further attempt may go to.
     pub(super) excluded: EngineIds,
     pub(super) suspects: Vec<Suspect>,
+    /// The latest delivery, until its engine answers. If the client gives up first, the request may have stopped the engine.
+    pub(super) unanswered: Option<Delivery>,
     pub(super) record: Record,
     _in_flight: InFlight,
 }
@@ -38,6 +40,21 @@ pub(super) struct Suspect {
     pub(super) blamed_at: Option<Instant>,
 }
 
+/// A request for inference that was sent to an engine without a known problem.
+pub(super) struct Delivery {
+    fingerprint: u64,
+    engine: Arc<Engine>,
+}
+
+impl Delivery {
+    /// `None` if the request of this route can't be blamed for the end of its engine.
+    pub(super) fn of(route: &Route) -> Option<Self> {
+        let may_be_blamed = route.subject.is_inference && route.was_engine_well;
+        may_be_blamed
+            .then(|| Self { fingerprint: route.subject.fingerprint, engine: Arc::clone(&route.replica.engine) })
+    }
+}
+
 /// What is reported of a request.
 pub(super) struct Record {
     started: Instant,
@@ -47,13 +64,6 @@ pub(super) struct Record {
     pub(super) status: Option<StatusCode>,
     first_token: Option<Duration>,
     pub(super) usage: Usage,
-}
-
-impl Record {
-    /// Notes the time of the first token.
-    pub(super) fn first_token(&mut self) {
-        self.first_token = Some(self.started.elapsed());
-    }
 }
 
 impl Exchange {
@@ -70,21 +80,35 @@ impl Exchange {
             deliveries: 0,
             excluded: EngineIds::new(),
             suspects: Vec::new(),
+            unanswered: None,
             record,
         }
     }
 
     /// Tells all nodes that the request may have crashed the engine of a route.
     pub(super) fn record_failed_delivery(&self, route: &Route) {
-        if route.subject.is_inference && route.was_engine_well {
-            let live = self.worker.proxy.router.live();
-            live.record_failed_delivery(&self.call.tenant, route.subject.fingerprint, &route.replica.engine);
+        if let Some(delivery) = Delivery::of(route) {
+            self.publish_failure(&delivery);
         }
+    }
+
+    /// Notes the first token of the response.
+    pub(super) fn first_token(&mut self) {
+        self.unanswered = None;
+        self.record.first_token = Some(self.record.started.elapsed());
+    }
+
+    fn publish_failure(&self, delivery: &Delivery) {
+        let live = self.worker.proxy.router.live();
+        live.record_failed_delivery(&self.call.tenant, delivery.fingerprint, &delivery.engine);
     }
 }
 
 impl Drop for Exchange {
     fn drop(&mut self) {
+        if let Some(delivery) = &self.unanswered {
+            self.publish_failure(delivery);
+        }
         let Record { started, engine, status, first_token, usage } = &self.record;
         tracing::debug!(
             engine = engine.as_ref().map(|(id, _)| &**id),

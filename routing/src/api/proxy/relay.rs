@@ -67,7 +67,7 @@ impl Stream for Relay {
             Poll::Ready(Some(Ok(piece))) => {
                 self.silent_since = None;
                 if self.ticket.read(&piece) == Signal::FirstToken {
-                    self.exchange.record.first_token();
+                    self.exchange.first_token();
                 }
                 return Poll::Ready(Some(Ok(piece)));
             }

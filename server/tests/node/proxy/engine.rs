@@ -115,12 +115,18 @@ impl Site {
         let server =
             Server::start_with(&[&[("engines", &*listed.join(",")), ("proxy_addr", "127.0.0.1:0")], flags].concat())
                 .await;
-        for engine in &engines {
-            let series =
-                format!("prefixd_engine_condition{{tenant=\"default\",endpoint=\"{engine}\",condition=\"healthy\"}}");
-            wait_until(&series, async || server.metric(&series).await.is_some()).await;
+        let site = Self { server, engines, arrivals, crashed };
+        for engine in &site.engines {
+            site.wait_for_condition(*engine, "healthy").await;
         }
-        Self { server, engines, arrivals, crashed }
+        site
+    }
+
+    /// Waits until the node has found an engine in a condition.
+    pub async fn wait_for_condition(&self, engine: SocketAddr, condition: &str) {
+        let series =
+            format!("prefixd_engine_condition{{tenant=\"default\",endpoint=\"{engine}\",condition=\"{condition}\"}}");
+        wait_until(&series, async || self.server.metric(&series).await.is_some()).await;
     }
 
     /// Lets the `/health` of an engine fail, as after the end of vLLM's core.

@@ -84,6 +84,22 @@ async fn a_request_that_crashes_engines_ends_two() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_crash_counts_although_the_client_has_given_up() {
+    let mut site = Site::start(&["m"; 4], &[]).await;
+    for _ in 0..2 {
+        let call = turn(&site, 0, 0);
+        let mut arrival = site.arrival().await;
+        arrival.body().await;
+        call.abort();
+        arrival.respond.closed().await;
+        site.crash(arrival.engine);
+        site.wait_for_condition(arrival.engine, "unhealthy").await;
+    }
+    let repeated = site.answer_all(turn(&site, 0, 0), StatusCode::OK).await;
+    assert_eq!(repeated.status(), StatusCode::UNPROCESSABLE_ENTITY);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_outage_of_all_engines_is_not_the_fault_of_a_request() {
     let mut site = Site::start(&["m"; 2], &[]).await;
     for engine in site.engines.clone() {

@@ -30,6 +30,7 @@ pub use engine::follow;
 pub use remote::RemoteCluster;
 pub use settings::{EngineSettings, InPool, default_replica_id};
 
+use futures::future::BoxFuture;
 use std::net::TcpListener;
 use std::sync::Arc;
 use tokio::task::JoinSet;
@@ -37,24 +38,27 @@ use tokio_util::sync::CancellationToken;
 
 /// Reports the engines until `stopped` has ended, and then tells the cluster that they are leaving. Serves `/healthz`
 /// and `/metrics` on `http`.
-pub async fn run(
+#[inline(never)]
+pub fn run(
     engines: Vec<EngineSettings>,
     cluster: RemoteCluster,
     http: Option<TcpListener>,
-    stopped: impl Future<Output = ()>,
-) {
-    let (cluster, replicas) = (Arc::new(cluster), Arc::new(Replicas::default()));
-    let mut tasks = JoinSet::new();
-    if let Some(listener) = http {
-        tasks.spawn(http::serve(listener, Arc::clone(&replicas)));
-    }
-    let stop = CancellationToken::new();
-    let mut running = JoinSet::new();
-    for engine in engines {
-        running.spawn(follow(engine, cluster.clone(), Arc::clone(&replicas), stop.clone()));
-    }
-    stopped.await;
-    tracing::info!("stopping the sidecar");
-    stop.cancel();
-    _ = running.join_all().await;
+    stopped: BoxFuture<'static, ()>,
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let (cluster, replicas) = (Arc::new(cluster), Arc::new(Replicas::default()));
+        let mut tasks = JoinSet::new();
+        if let Some(listener) = http {
+            tasks.spawn(http::serve(listener, Arc::clone(&replicas)));
+        }
+        let stop = CancellationToken::new();
+        let mut running = JoinSet::new();
+        for engine in engines {
+            running.spawn(follow(engine, cluster.clone(), Arc::clone(&replicas), stop.clone()));
+        }
+        stopped.await;
+        tracing::info!("stopping the sidecar");
+        stop.cancel();
+        _ = running.join_all().await;
+    })
 }

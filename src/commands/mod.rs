@@ -20,7 +20,13 @@ pub mod top;
 use clap::{Parser, Subcommand};
 use prefixd_server::config::ServeArgs;
 use prefixd_server::startup::allocator_env::unset_variables;
+use std::io;
 use std::process::ExitCode;
+use std::time::Duration;
+use tokio::runtime::{Builder, Runtime};
+
+/// Longest wait for blocking tasks before the process exits.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// prefixd sends each LLM request to the inference engine that has its prefix in the KV cache.
 #[derive(Debug, Parser)]
@@ -80,6 +86,30 @@ pub enum Command {
     /// Write shell completions or man pages
     #[command(subcommand)]
     Generate(generate::Generate),
+}
+
+/// Like [`run`], on a runtime that suits the subcommand.
+pub fn run_blocking(command: Command) -> ExitCode {
+    let runtime = match build_runtime(&command) {
+        Ok(runtime) => runtime,
+        Err(error) => {
+            eprintln!("can't start the async runtime: {error}");
+            return ExitCode::FAILURE;
+        }
+    };
+    let code = runtime.block_on(run(command));
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+    code
+}
+
+/// A node runs Raft, the connections between nodes and its background tasks on one thread: a write passes through many
+/// tasks, and each move to another thread would cost two context switches. The ports have threads of their own.
+fn build_runtime(command: &Command) -> io::Result<Runtime> {
+    let mut builder = match command {
+        Command::Serve(_) => Builder::new_current_thread(),
+        _ => Builder::new_multi_thread(),
+    };
+    builder.enable_all().build()
 }
 
 /// Runs a subcommand, and prints its error. Exit code: 0 for success, 1 for a failure, 2 for invalid flags.

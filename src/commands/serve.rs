@@ -31,7 +31,7 @@ pub(super) async fn run(args: ServeArgs) -> Result<ExitCode> {
     let telemetry = Telemetry::start(settings.log_format, &settings.log_level, endpoint, &config.node_name)
         .map_err(|error| anyhow!("{error}"))?;
     let mut rejoins = false;
-    let code = match serve(&config, credentials, |bound| print_addresses(&config, bound)).await {
+    let code = match serve(&config, credentials, print_addresses).await {
         Ok(Ended::Stopped) => ExitCode::SUCCESS,
         Ok(Ended::MustRejoin) => {
             rejoins = true;

@@ -153,7 +153,7 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
         return Ok(doctor::check_sidecar(&engines, &cluster.client()).await);
     }
     let bind = |address| TcpListener::bind(address).map_err(|error| usage(format!("--http {address}: {error}")));
-    prefixd_sidecar::run(engines, cluster, args.http.map(bind).transpose()?, stop_signal()?).await;
+    prefixd_sidecar::run(engines, cluster, args.http.map(bind).transpose()?, Box::pin(stop_signal()?)).await;
     Ok(ExitCode::SUCCESS)
 }
 /// Returns a future that ends at SIGTERM or SIGINT.

@@ -66,7 +66,7 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
         stopped.await;
     } else {
         print::line(&format!("model {:?} at http://{addr}, reported to {servers}", config.model));
-        prefixd_sidecar::run(vec![settings], cluster, None, stopped).await;
+        prefixd_sidecar::run(vec![settings], cluster, None, Box::pin(stopped)).await;
     }
     server.abort();
     Ok(ExitCode::SUCCESS)

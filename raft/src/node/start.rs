@@ -17,6 +17,7 @@ use crate::node::{Inner, Node, admin_server, background, join_cluster, peer_serv
 use crate::recovery::backup::take::Backups;
 use crate::state::apply_thread::ApplyHandle;
 use crate::write::path::WritePath;
+use futures::future::BoxFuture;
 use prefixd_net::tls::{self, ConnectionLimiter};
 use prefixd_storage::{PeerDisks, peer_disks_path};
 use std::collections::BTreeSet;
@@ -37,7 +38,13 @@ impl Node {
     ///
     /// # Errors
     /// The disk can't be used; the port can't be served; the configuration contradicts itself.
-    pub async fn start(config: NodeConfig, listener: TcpListener) -> Result<Node, StartError> {
+    #[inline(never)]
+    pub fn start(config: NodeConfig, listener: TcpListener) -> BoxFuture<'static, Result<Node, StartError>> {
+        // Without the box, every crate that starts a node would compile openraft's generic code again.
+        Box::pin(Self::open_and_start(config, listener))
+    }
+
+    async fn open_and_start(config: NodeConfig, listener: TcpListener) -> Result<Node, StartError> {
         check(&config)?;
         let hash_seed = rand::random();
         let callbacks = LogCallbacks::new();

@@ -13,6 +13,7 @@ use crate::startup::listeners::{BoundAddrs, Listeners};
 use crate::startup::local_models;
 use crate::startup::routing::{self, Lifecycle};
 use crate::startup::warm_up;
+use futures::future::LocalBoxFuture;
 use prefixd_net::certificates::PortCertificates;
 use prefixd_net::http_server::{self, HttpLimits};
 use prefixd_net::port_runtime::PortRuntime;
@@ -39,6 +40,7 @@ const NOTICE: Duration = Duration::from_secs(2);
 const EXIT_SECOND_SIGNAL: i32 = 130;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
+type OnBound = fn(&Config, &BoundAddrs);
 
 /// Result of a run without an error.
 pub enum Ended {
@@ -63,11 +65,16 @@ pub fn open_config(args: &ServeArgs) -> Result<(Config, Credentials), BoxError> 
 ///
 /// # Errors
 /// The node can't start, fails, or doesn't stop in time.
-pub async fn serve(
+#[inline(never)]
+pub fn serve(
     config: &Config,
     credentials: Credentials,
-    on_bound: impl FnOnce(&BoundAddrs),
-) -> Result<Ended, BoxError> {
+    on_bound: OnBound,
+) -> LocalBoxFuture<'_, Result<Ended, BoxError>> {
+    Box::pin(run(config, credentials, on_bound))
+}
+
+async fn run(config: &Config, credentials: Credentials, on_bound: OnBound) -> Result<Ended, BoxError> {
     credentials.log_warnings(config);
     raise_file_limit();
     let mut signals = Signals::new()?;
@@ -76,7 +83,7 @@ pub async fn serve(
     if let Some(path) = &config.settings.addr_file {
         bound.write_to(path)?;
     }
-    on_bound(&bound);
+    on_bound(config, &bound);
     let mut running = tokio::select! {
         started = RunningNode::start_with(config, listeners, credentials) => started?,
         () = signals.next() => return Ok(Ended::Stopped),

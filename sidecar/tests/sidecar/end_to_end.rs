@@ -41,7 +41,8 @@ impl Sidecar {
         let target = Command::parse_from(["sidecar", "--server", &server.to_string()]).target;
         let cluster = prefixd_sidecar::RemoteCluster::new(target).unwrap();
         let (stop, stopped) = oneshot::channel();
-        let task = tokio::spawn(prefixd_sidecar::run(vec![settings], cluster, None, async { _ = stopped.await }));
+        let task =
+            tokio::spawn(prefixd_sidecar::run(vec![settings], cluster, None, Box::pin(async { _ = stopped.await })));
         Self { stop, task }
     }
 

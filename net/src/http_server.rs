@@ -7,12 +7,16 @@
 
 use crate::tls::{self, Connection, ConnectionLimiter, PortTls};
 use axum::Router;
+use axum::body::Body;
 use axum::extract::Request;
+use axum::response::{IntoResponse, Response};
+use futures::future::{BoxFuture, FutureExt};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
+use std::convert::Infallible;
 use std::io;
 use std::net::TcpListener;
 use std::time::Duration;
@@ -42,6 +46,18 @@ pub struct Timeouts {
     pub write: Duration,
 }
 
+/// Answers the requests of a port.
+pub trait Handler: Clone + Send + Sync + 'static {
+    /// Answers one request. The future is boxed, so that an idle connection doesn't hold its memory.
+    fn handle(&self, request: Request) -> BoxFuture<'static, Response>;
+}
+
+impl Handler for Router {
+    fn handle(&self, request: Request) -> BoxFuture<'static, Response> {
+        self.clone().oneshot(request).map(IntoResponse::into_response).boxed()
+    }
+}
+
 /// Serves the port until `closing` is cancelled, then waits for the running requests.
 ///
 /// # Errors
@@ -61,7 +77,7 @@ pub async fn serve(
 /// Like [`serve`], for the connections of one of several runtimes.
 pub async fn serve_incoming(
     mut incoming: tls::Incoming,
-    routes: Router,
+    routes: impl Handler,
     timeouts: Timeouts,
     closing: CancellationToken,
 ) {
@@ -81,16 +97,17 @@ pub async fn serve_incoming(
 }
 
 /// Serves one connection until it ends or is evicted.
-async fn serve_connection(connection: Connection, routes: Router, timeouts: Timeouts, watcher: Watcher) {
+async fn serve_connection(connection: Connection, routes: impl Handler, timeouts: Timeouts, watcher: Watcher) {
     let slot = connection.slot().clone();
     let mut io = TimeoutWriter::new(connection);
     io.set_timeout(Some(timeouts.write));
     let service = service_fn(|request: Request<Incoming>| {
-        let (routes, guard) = (routes.clone(), slot.begin_request());
+        let guard = slot.begin_request();
+        let response = routes.handle(request.map(Body::new));
         async move {
-            let response = routes.oneshot(request).await;
+            let response = response.await;
             drop(guard);
-            response
+            Ok::<_, Infallible>(response)
         }
     });
     let mut http = http1::Builder::new();

@@ -6,7 +6,7 @@ use crate::http_client::{CONNECT_TIMEOUT, HttpError, IDLE_TIMEOUT, MAX_TLS_SERVE
 use crate::http_server::MAX_BUFFER_BYTES;
 use axum::body::Body;
 use hyper::header::{HOST, HeaderValue};
-use hyper::{Request, Response};
+use hyper::{Request, Response, Uri};
 use hyper_rustls::{FixedServerNameResolver, HttpsConnector};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -47,9 +47,9 @@ impl StreamingClient {
         let scheme = if server.is_https() { "https" } else { "http" };
         let uri = match server.address() {
             Some(address) => format!("{scheme}://{address}{}{path}", server.path()),
-            None => format!("{server}{path}"),
+            None => [scheme, "://", server.authority(), server.path(), path].concat(),
         };
-        *request.uri_mut() = uri.parse().map_err(|error| HttpError::new(&error, false))?;
+        *request.uri_mut() = Uri::try_from(uri).map_err(|error| HttpError::new(&error, false))?;
         let host = HeaderValue::from_str(server.authority()).map_err(|error| HttpError::new(&error, false))?;
         request.headers_mut().insert(HOST, host);
         let response = pool.request(request).await.map_err(|error| HttpError::new(&error, error.is_connect()))?;

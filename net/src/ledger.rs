@@ -1,7 +1,7 @@
 //! Counts how much of a limited resource each caller holds, such as bytes or streams. Each limit has its own rule for
 //! whom to refuse.
 
-use std::collections::HashMap;
+use hashbrown::HashMap;
 use std::hash::Hash;
 
 /// Amounts by caller. A caller that holds nothing takes no memory.

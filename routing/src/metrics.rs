@@ -77,6 +77,10 @@ pub enum TokenKind {
     BestCached,
 }
 
+impl TokenKind {
+    const ALL: [Self; 6] = [Self::Asked, Self::Cached, Self::Estimated, Self::Queried, Self::Found, Self::BestCached];
+}
+
 impl Default for RouterMetrics {
     /// Creates all series whose labels are known, so that their first increase shows in a rate.
     fn default() -> Self {
@@ -100,8 +104,7 @@ impl Default for RouterMetrics {
         };
         _ = Reason::ALL.map(|reason| metrics.requests(reason));
         _ = [Chooser::Own, Chooser::Peer, Chooser::Fallback].map(|chooser| metrics.choices(chooser));
-        metrics.add(Comparison::default());
-        metrics.prompt_tokens(TokenKind::BestCached);
+        _ = TokenKind::ALL.map(|kind| metrics.prompt_tokens(kind));
         metrics
     }
 }
@@ -134,7 +137,9 @@ impl RouterMetrics {
             (TokenKind::Queried, tokens.queried),
             (TokenKind::Found, tokens.found),
         ] {
-            self.prompt_tokens(kind).inc_by(count as u64);
+            if count > 0.0 {
+                self.prompt_tokens(kind).inc_by(count as u64);
+            }
         }
     }
 

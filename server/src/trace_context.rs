@@ -4,11 +4,12 @@
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderName};
-use axum::middleware::Next;
 use axum::response::Response;
+use futures::future::{BoxFuture, FutureExt};
 use http_body_util::BodyExt;
 use opentelemetry::global::get_text_map_propagator;
 use opentelemetry::propagation::{Extractor, Injector};
+use prefixd_net::http_server::Handler;
 use tracing::{Instrument, Span};
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
@@ -20,26 +21,36 @@ pub(crate) fn continue_trace(span: &Span, headers: &HeaderMap) {
     }
 }
 
-/// Middleware of the proxy: a span from the request to the end of its response, which is the parent of the engine's.
-pub(crate) async fn trace_proxy(mut request: Request, next: Next) -> Response {
-    let span = tracing::debug_span!(
-        target: "prefixd::proxy",
-        "proxy",
-        otel.kind = "server",
-        http.request.method = %request.method(),
-        url.path = request.uri().path(),
-        http.response.status_code = tracing::field::Empty,
-        prefixd.engine = tracing::field::Empty,
-        prefixd.reason = tracing::field::Empty,
-    );
-    if span.is_disabled() {
-        return next.run(request).await;
+/// The proxy, with a span from each request to the end of its response. That span is the parent of the engine's.
+#[derive(Clone)]
+pub(crate) struct Traced<H>(pub(crate) H);
+
+impl<H: Handler> Handler for Traced<H> {
+    fn handle(&self, mut request: Request) -> BoxFuture<'static, Response> {
+        let span = tracing::debug_span!(
+            target: "prefixd::proxy",
+            "proxy",
+            otel.kind = "server",
+            http.request.method = %request.method(),
+            url.path = request.uri().path(),
+            http.response.status_code = tracing::field::Empty,
+            prefixd.engine = tracing::field::Empty,
+            prefixd.reason = tracing::field::Empty,
+        );
+        if span.is_disabled() {
+            return self.0.handle(request);
+        }
+        continue_trace(&span, request.headers());
+        get_text_map_propagator(|propagator| {
+            propagator.inject_context(&span.context(), &mut Headers(request.headers_mut()))
+        });
+        let response = self.0.handle(request).instrument(span.clone());
+        response.map(|response| end_with_body(span, response)).boxed()
     }
-    continue_trace(&span, request.headers());
-    get_text_map_propagator(|propagator| {
-        propagator.inject_context(&span.context(), &mut Headers(request.headers_mut()))
-    });
-    let response = next.run(request).instrument(span.clone()).await;
+}
+
+/// Describes a response in its span, and keeps the span open until the end of the body.
+fn end_with_body(span: Span, response: Response) -> Response {
     let headers = Headers(response.headers());
     span.record("http.response.status_code", response.status().as_u16());
     span.record("prefixd.engine", headers.get("x-prefixd-engine"));

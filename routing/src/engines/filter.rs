@@ -91,7 +91,7 @@ impl Serving {
 /// Keeps the replicas that serve a model or an adapter. One whose models are unknown stays only if no other is known to
 /// lack the model, so that a request never goes to another model.
 pub(crate) fn serving(members: &[Arc<Replica>], name: &str) -> Option<Serving> {
-    let mut replicas = Vec::new();
+    let mut replicas = Vec::with_capacity(members.len());
     let mut unknown = Vec::new();
     let mut is_adapter = false;
     let mut is_mixed = false;

@@ -9,7 +9,7 @@ use crate::metrics::RouterMetrics;
 use crate::outbox::Outbox;
 use parking_lot::RwLock;
 use prefixd_net::BaseUrl;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
@@ -36,7 +36,7 @@ pub struct PoolRegistry {
     metrics: Arc<RouterMetrics>,
     outbox: Outbox,
     started: Instant,
-    tenants: Arc<RwLock<HashMap<Arc<str>, Arc<Tenant>>>>,
+    tenants: Arc<RwLock<BTreeMap<Arc<str>, Arc<Tenant>>>>,
 }
 
 impl PoolRegistry {
@@ -99,9 +99,7 @@ impl PoolRegistry {
 
     /// All tenants that are watched, by name.
     pub(crate) fn tenants(&self) -> Vec<Arc<Tenant>> {
-        let mut tenants: Vec<_> = self.tenants.read().values().cloned().collect();
-        tenants.sort_by(|a, b| a.name.cmp(&b.name));
-        tenants
+        self.tenants.read().values().cloned().collect()
     }
 
     fn watched(&self, name: &str) -> Arc<Tenant> {

@@ -11,9 +11,9 @@ use crate::engines::responses::StoredResponses;
 use crate::engines::retries::{FailedDeliveries, RetryBudgets};
 use crate::pick::{Booking, Candidate, Choice, Ledger, Progress, Request, RequestId, Wait};
 use arc_swap::ArcSwap;
+use hashbrown::{HashMap, HashSet};
 use parking_lot::Mutex;
 use prefixd_net::http_client::HttpClient;
-use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -164,7 +164,7 @@ impl Tenant {
         for replica in &replicas {
             ids.insert((replica.model_name().map_or("", |name| name), &replica.id));
         }
-        self.requests.lock().retain(|(model, id), _| ids.contains(&(model, id)));
+        self.requests.lock().retain(|(model, id), _| ids.contains(&(&**model, &**id)));
         self.update_ledger(&pools, &replicas);
         self.pools.store(pools);
     }

@@ -14,30 +14,22 @@ pub(crate) struct BlockScheme {
     pub(crate) block_tokens: u32,
     /// Adapter; empty for the base model.
     pub(crate) adapter: Arc<str>,
-    model: Option<Arc<str>>,
+    /// Hash of the model and the other fields, which is the same on all nodes. Tenants can't make theirs collide.
+    pub(super) scope: u64,
     has_router_keys: bool,
 }
 
 impl BlockScheme {
     pub(crate) fn new(tenant: Arc<str>, model: Option<&RegisteredModel>, adapter: &str) -> Self {
-        Self {
-            tenant,
-            block_tokens: model.map_or(0, |model| model.block_tokens),
-            adapter: adapter.into(),
-            model: model.map(|model| Arc::clone(&model.name)),
-            has_router_keys: model.is_some_and(RegisteredModel::has_router_keys),
-        }
-    }
-
-    /// Hash of all fields, which is the same on all nodes. Tenants can't make theirs collide.
-    pub(super) fn scope(&self) -> u64 {
-        let Self { tenant, block_tokens, adapter, model, has_router_keys } = self;
-        let mut hasher = Sha256::new_with_prefix(block_tokens.to_be_bytes()).chain_update([u8::from(*has_router_keys)]);
-        for name in [tenant, adapter, model.as_deref().unwrap_or_default()] {
+        let block_tokens = model.map_or(0, |model| model.block_tokens);
+        let has_router_keys = model.is_some_and(RegisteredModel::has_router_keys);
+        let mut hasher = Sha256::new_with_prefix(block_tokens.to_be_bytes()).chain_update([u8::from(has_router_keys)]);
+        for name in [&*tenant, adapter, model.map_or("", |model| &model.name)] {
             hasher.update((name.len() as u64).to_be_bytes());
             hasher.update(name);
         }
-        hasher.finalize().first_chunk().map_or(0, |first| u64::from_be_bytes(*first))
+        let scope = hasher.finalize().first_chunk().map_or(0, |first| u64::from_be_bytes(*first));
+        Self { tenant, block_tokens, adapter: adapter.into(), scope, has_router_keys }
     }
 
     /// Hashes of the full blocks.

@@ -12,6 +12,8 @@ pub(crate) mod blocks;
 mod placements;
 mod turns;
 
+pub(crate) use placements::Placed;
+
 use crate::metrics::RouterMetrics;
 use crate::outbox::Outbox;
 use crate::request::prompt::{Content, Digest, Prompt, Sequence};
@@ -109,12 +111,12 @@ impl Identifier {
     /// Identifies a prompt that has sequences. Never fails: at worst only their sizes are known.
     pub(crate) async fn identify(
         &self,
-        target: Target,
+        target: impl FnOnce() -> Target,
         scheme: &BlockScheme,
         prompt: &Arc<Prompt>,
         need: Need,
     ) -> Identified {
-        let scope = scheme.scope();
+        let scope = scheme.scope;
         let turns = Arc::clone(&self.turns);
         let given = |sequence: &Sequence| match &sequence.content {
             Content::TokenIds(ids) => Some(Tokens::exact(Arc::clone(ids)).truncated(prompt.truncation)),
@@ -135,7 +137,7 @@ impl Identifier {
             return Identified { sequences, ..Identified::default() };
         }
 
-        let (tokens, is_local) = self.tokenizer.tokenize(target, Arc::clone(prompt), need == Need::TokenIds);
+        let (tokens, is_local) = self.tokenizer.tokenize(target(), Arc::clone(prompt), need == Need::TokenIds);
         let scheme = scheme.clone();
         let prompt = Arc::clone(prompt);
         // The work goes on after the request has its engine, so that the next turn finds its beginning.
@@ -159,31 +161,25 @@ impl Identifier {
 
     /// The replicas that got a beginning of a sequence, each with the share of its text that this is.
     pub(crate) fn placements(&self, scheme: &BlockScheme, sequence: &Sequence, now_us: u64) -> Vec<(Arc<str>, f64)> {
-        self.placements.find(scheme.scope(), &sequence.digests, now_us)
+        self.placements.find(scheme.scope, &sequence.digests, now_us)
     }
 
     /// Records that a replica gets a prompt. Returns the placements, for [`Identifier::withdraw`].
-    pub(crate) fn record(
-        &self,
-        scheme: &BlockScheme,
-        prompt: &Prompt,
-        replica: &Arc<str>,
-        now_us: u64,
-    ) -> live::Placements {
-        let scope = scheme.scope();
+    pub(crate) fn record(&self, scheme: &BlockScheme, prompt: &Prompt, replica: &Arc<str>, now_us: u64) -> Placed {
+        let scope = scheme.scope;
         let key = (Arc::clone(&scheme.tenant), Arc::clone(replica));
-        let mut message = live::Placements::default();
+        let mut placed = Placed { replica: Arc::clone(replica), keys: Vec::new() };
         for Sequence { digests, .. } in &prompt.sequences {
-            message.placements.extend(self.placements.record(scope, digests, replica, now_us));
+            self.placements.record(scope, digests, &mut placed, now_us);
             self.recent.record(&key, (Arc::clone(&scheme.adapter), (scope, digests.end.digest)));
         }
-        self.outbox.publish("", || Kind::Placements(message.clone()));
-        message
+        self.outbox.publish("", || Kind::Placements(placed.message()));
+        placed
     }
 
     /// Takes back, on all nodes, the placements of a prompt that its replica has failed.
-    pub(crate) fn withdraw(&self, mut message: live::Placements) {
-        message.withdrawn = true;
+    pub(crate) fn withdraw(&self, placed: &Placed) {
+        let message = live::Placements { withdrawn: true, ..placed.message() };
         self.hear_placements(&message, 0);
         self.outbox.publish("", || Kind::Placements(message));
     }

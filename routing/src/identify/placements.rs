@@ -4,7 +4,7 @@
 use crate::identify::{Key, read_digest};
 use crate::recent::Recent;
 use crate::request::prompt::Digests;
-use prefixd_proto::live::Placement;
+use prefixd_proto::live::{self, Placement};
 use std::cmp::Reverse;
 use std::sync::Arc;
 
@@ -23,6 +23,20 @@ type Holder = (Arc<str>, u64);
 /// Replicas by the beginnings of their prompts.
 pub(super) struct Placements(Recent<Key, Arc<[Holder]>>);
 
+/// The beginnings of one request that were recorded for its replica.
+pub(crate) struct Placed {
+    pub(super) replica: Arc<str>,
+    pub(super) keys: Vec<Key>,
+}
+
+impl Placed {
+    /// The same for other nodes.
+    pub(super) fn message(&self) -> live::Placements {
+        let placements = self.keys.iter().map(|key| message(*key, &self.replica, 0)).collect();
+        live::Placements { placements, withdrawn: false }
+    }
+}
+
 impl Default for Placements {
     fn default() -> Self {
         Self(Recent::new(MAX_BEGINNINGS))
@@ -31,13 +45,11 @@ impl Default for Placements {
 
 impl Placements {
     /// Records that a replica got a prompt: its end, which the next turn has, and some beginnings that others may share.
-    /// Returns the same for other nodes.
-    pub(super) fn record(&self, scope: u64, digests: &Digests, replica: &Arc<str>, now_us: u64) -> Vec<Placement> {
-        let record = |(key, _): (Key, usize)| {
-            self.insert(key, (Arc::clone(replica), now_us));
-            message(key, replica, 0)
-        };
-        sampled(scope, digests, 2).map(record).collect()
+    pub(super) fn record(&self, scope: u64, digests: &Digests, placed: &mut Placed, now_us: u64) {
+        for (key, _) in sampled(scope, digests, 2) {
+            self.insert(key, (Arc::clone(&placed.replica), now_us));
+            placed.keys.push(key);
+        }
     }
 
     /// Records what another node has told.
@@ -69,6 +81,10 @@ impl Placements {
 
     fn insert(&self, key: Key, holder: Holder) {
         self.0.update(key, |holders| {
+            let is_replaced = |(replica, sent_us): &Holder| *replica == holder.0 && *sent_us <= holder.1;
+            if holders.is_none_or(|holders| holders.iter().all(is_replaced)) {
+                return Arc::new([holder]);
+            }
             let mut holders = holders.map(|holders| holders.to_vec()).unwrap_or_default();
             match holders.iter_mut().find(|(replica, _)| *replica == holder.0) {
                 Some((_, sent_us)) => *sent_us = holder.1.max(*sent_us),
@@ -84,7 +100,8 @@ impl Placements {
     pub(super) fn find(&self, scope: u64, digests: &Digests, now_us: u64) -> Vec<(Arc<str>, f64)> {
         let mut found: Vec<(Arc<str>, f64)> = Vec::new();
         for (key, bytes) in sampled(scope, digests, SEARCHED_AT_END) {
-            for (replica, sent_us) in self.0.get(&key).iter().flat_map(|holders| holders.iter()) {
+            let Some(holders) = self.0.get(&key) else { continue };
+            for (replica, sent_us) in holders.iter() {
                 if now_us <= sent_us + EXPIRE_US && found.iter().all(|(other, _)| other != replica) {
                     found.push((Arc::clone(replica), bytes as f64 / digests.end.bytes.max(1) as f64));
                 }

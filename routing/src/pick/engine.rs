@@ -6,7 +6,8 @@
 use crate::pick::fading::FadingSum;
 use crate::pick::input::{Booking, LoadReport, Mark, MarkKind, Request, RequestId};
 use crate::pick::pace::Pace;
-use std::collections::{HashMap, VecDeque};
+use hashbrown::HashMap;
+use std::collections::VecDeque;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Time after which a request is forgotten whose last block never appeared in the index.

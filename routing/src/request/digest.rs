@@ -41,7 +41,10 @@ impl Digests {
         }
         let last_message = hasher.chain.last().copied().filter(|last| last.messages.is_some());
         let end = last_message.unwrap_or_else(|| hasher.checkpoint(None));
-        hasher.name(&format!("{:?}", (prompt.api, prompt.truncation)));
+        hasher.state.update([END, prompt.api as u8]);
+        if let Some(truncation) = prompt.truncation {
+            hasher.name(&format!("{truncation:?}"));
+        }
         if let Content::Chat(chat) = content {
             hasher.state.update([u8::from(chat.add_generation_prompt), u8::from(chat.continue_final_message)]);
             for option in &chat.turn_options {

@@ -2,7 +2,7 @@
 //! messages only when a parser asks for them.
 
 use crate::request::memory::HeldBytes;
-use memchr::{memchr, memchr_iter};
+use memchr::memchr;
 use serde::de::{DeserializeOwned, Deserializer, MapAccess, Visitor};
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -59,6 +59,9 @@ impl<'a> Fields<'a> {
 
     /// Parses a field of any type.
     pub(super) fn value(&mut self, name: &str) -> Result<Option<Value>, Invalid> {
+        if let Some(Field::Parsed(value)) = self.all.get_mut(name) {
+            return Ok(Some(value.take()));
+        }
         self.parse(name, value_bytes)
     }
 
@@ -158,8 +161,13 @@ fn count_values(mut json: &[u8]) -> Result<usize, Invalid> {
     let mut values = 1;
     while !json.is_empty() {
         let (before, string) = json.split_at(memchr(b'"', json).unwrap_or(json.len()));
-        let count = |byte| memchr_iter(byte, before).count();
-        values += count(b',') + CONTAINER_VALUES * (count(b'[') + count(b'{'));
+        for byte in before {
+            match byte {
+                b',' => values += 1,
+                b'[' | b'{' => values += CONTAINER_VALUES,
+                _ => {}
+            }
+        }
         json = skip_string(string).unwrap_or_default();
         if json.trim_ascii_start().starts_with(b":") && is_reserved(&string[..string.len() - json.len()]) {
             return Err(Invalid);

@@ -62,7 +62,9 @@ impl HeldBytes {
 
     /// Gives all bytes back.
     pub(crate) fn release(&mut self) {
-        self.memory.0.lock().remove(&self.tenant, std::mem::take(&mut self.bytes));
+        if self.bytes > 0 {
+            self.memory.0.lock().remove(&self.tenant, std::mem::take(&mut self.bytes));
+        }
     }
 }
 

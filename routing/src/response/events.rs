@@ -2,14 +2,19 @@
 
 use crate::request::prompt::Api;
 use crate::response::first_text;
-use memchr::memmem;
+use memchr::memmem::Finder;
 use serde_json::Value;
+use std::sync::LazyLock;
 
 /// Status of an error that names none.
 const INTERNAL_ERROR: u16 = 500;
 /// Types of the events that precede the prefill: of the Responses API, and of the Messages API.
 const RESPONSES_PREAMBLE: [&str; 3] = ["response.created", "response.queued", "response.in_progress"];
 const MESSAGES_PREAMBLE: [&str; 2] = ["message_start", "ping"];
+
+/// Texts without which an event needn't be parsed.
+static ROLE: LazyLock<Finder<'_>> = LazyLock::new(|| Finder::new("\"role\""));
+static ERRORS: LazyLock<[Finder<'_>; 2]> = LazyLock::new(|| ["\"error\"", "\"response.failed\""].map(Finder::new));
 
 /// Meaning of one line of a stream.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -43,13 +48,16 @@ impl Event {
 
 /// Status of the last error among the lines at the end of a stream.
 pub(super) fn last_error(tail: &[u8]) -> Option<u16> {
+    if !may_have_error(tail) {
+        return None;
+    }
     let mut lines = tail.rsplit(|byte| *byte == b'\n');
     lines.find_map(|line| error_status(line.strip_prefix(b"data:")?))
 }
 
 /// True for the chunk that opens a chat: it has the role, and no text yet.
 fn is_only_role(data: &[u8]) -> bool {
-    if memmem::find(data, b"\"role\"").is_none() {
+    if ROLE.find(data).is_none() {
         return false;
     }
     let Ok(chunk) = serde_json::from_slice::<Value>(data) else { return false };
@@ -74,7 +82,7 @@ fn is_messages_preamble(data: &[u8]) -> bool {
 
 /// The HTTP status that corresponds to an error event of any API; `None` for other events.
 fn error_status(data: &[u8]) -> Option<u16> {
-    if memmem::find(data, b"\"error\"").is_none() && memmem::find(data, b"\"response.failed\"").is_none() {
+    if !may_have_error(data) {
         return None;
     }
     let Ok(event) = serde_json::from_slice::<Value>(data) else {
@@ -95,6 +103,10 @@ fn error_status(data: &[u8]) -> Option<u16> {
     }
     let named = [&error["code"], &error["type"]].into_iter().find_map(|name| status_of_name(name.as_str()?));
     Some(named.unwrap_or(INTERNAL_ERROR))
+}
+
+fn may_have_error(bytes: &[u8]) -> bool {
+    ERRORS.iter().any(|text| text.find(bytes).is_some())
 }
 
 fn status_of_name(name: &str) -> Option<u16> {

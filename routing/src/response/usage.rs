@@ -1,10 +1,11 @@
 //! The numbers of tokens that a response states.
 
 use crate::request::prompt::Api;
-use memchr::memmem;
+use memchr::memmem::Finder;
 use serde::Deserialize;
+use std::sync::LazyLock;
 
-const KEY: &[u8] = b"\"usage\"";
+static KEY: LazyLock<Finder<'_>> = LazyLock::new(|| Finder::new("\"usage\""));
 
 /// Tokens of a request according to its engine; `None` where the response doesn't say.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
@@ -60,7 +61,7 @@ impl Usage {
 }
 
 fn last_fields(json: &[u8]) -> Option<Fields> {
-    let after_key = &json[memmem::rfind(json, KEY)? + KEY.len()..];
+    let after_key = &json[KEY.find_iter(json).last()? + KEY.needle().len()..];
     let value = after_key.trim_ascii_start().strip_prefix(b":")?;
     Fields::deserialize(&mut serde_json::Deserializer::from_slice(value)).ok()
 }

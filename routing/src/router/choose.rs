@@ -44,7 +44,7 @@ impl Router {
             Err(NoRoute::Because(reason)) => {
                 let reason = self.unless_starting(reason);
                 self.count_reason(reason);
-                self.last_resort(&resolved, reason).await?
+                Box::pin(self.last_resort(&resolved, reason)).await?
             }
             Err(wait) => {
                 self.count_reason(wait.reason());
@@ -201,7 +201,7 @@ impl Router {
             false if has_reports => Need::Blocks,
             false => Need::None,
         };
-        let target = candidates.tokenizers(prompt, resolved.pool.as_deref(), request.authorization);
+        let target = || candidates.tokenizers(prompt, resolved.pool.as_deref(), request.authorization);
         let Identified { sequences, token_ids, rest } = self.identifier.identify(target, scheme, prompt, need).await;
         let known = sequences.first().ok_or(Reason::NoPrompt)?;
         let sequence = prompt.sequences.first().ok_or(Reason::NoPrompt)?;
@@ -230,7 +230,7 @@ impl Router {
         }
 
         let mut route = self.select(resolved, candidates, &matches, wanted).await?;
-        route.placements = self.identifier.record(scheme, prompt, &route.computing().key, index.now_us);
+        route.placements = Some(self.identifier.record(scheme, prompt, &route.computing().key, index.now_us));
         route.reason = match route.reason {
             Reason::Load if !has_reports => Reason::NoCacheReports,
             Reason::Load if !has_tokens => Reason::UnknownTokens,
@@ -343,7 +343,7 @@ async fn find_model(
     if serving.is_some() && !can_learn_more {
         return serving;
     }
-    tenant.models.read(engines_of(members), &tenant.client, tenant.engine_key().as_deref(), client_key).await;
+    Box::pin(tenant.models.read(engines_of(members), &tenant.client, tenant.engine_key().as_deref(), client_key)).await;
     filter::serving(members, name)
 }
 

@@ -31,12 +31,14 @@ pub(super) fn members(
         return Err(Reason::UnknownPool);
     }
     let all = defined.unwrap_or(&pools.registered);
+    let size = all.len();
     let trusted = subset.filter(|subset| subset.is_trusted && defined.is_none()).map(Subset::endpoints);
     let subset = subset.map(Subset::endpoints);
     // Nodes register the members of named pools, which doesn't put them into the default one.
     let all = all.iter().filter(|replica| defined.is_some() || trusted.is_some() || !replica.is_from_node);
     let allowed = all.clone().filter(|replica| subset.is_none_or(|subset| subset.contains(replica.engine.address)));
-    let mut replicas: Replicas = allowed.cloned().collect();
+    let mut replicas = Replicas::with_capacity(size);
+    replicas.extend(allowed.cloned());
     if let Some(subset) = trusted {
         let unknown = unknown_addresses(subset, &replicas);
         replicas.extend(tenant.inventory.named_replicas(unknown.into_iter()));

@@ -87,7 +87,7 @@ impl<'a> Resolved<'a> {
             replicas = serving.replicas;
         }
         let key = self.tenant.engine_key().or_else(|| self.request.authorization.cloned());
-        self.tenant.responses.owner(id, engines_of(&replicas), &self.tenant.client, key.as_deref()).await
+        Box::pin(self.tenant.responses.owner(id, engines_of(&replicas), &self.tenant.client, key.as_deref())).await
     }
 }
 

@@ -4,9 +4,9 @@ use crate::Reason;
 use crate::engines::pool::Replica;
 use crate::engines::probe::RANK_HEADER;
 use crate::engines::tenant::Tenant;
+use crate::identify::Placed;
 use crate::live::Booked;
 use crate::request::prompt::Api;
-use prefixd_proto::live::Placements;
 use std::sync::Arc;
 
 /// Header with the address of the chosen engine.
@@ -40,7 +40,7 @@ pub struct Route {
     pub(crate) was_engine_well: bool,
     pub(super) booked: Booked,
     /// Where the prompt was recorded to be, until a ticket takes that over.
-    pub(super) placements: Placements,
+    pub(super) placements: Option<Placed>,
 }
 
 /// What a route is for. It outlasts the parsed prompt, whose memory other requests need.

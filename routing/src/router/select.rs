@@ -17,7 +17,6 @@ use crate::router::route::{Route, Subject};
 use crate::tokenize::Target;
 use crate::{IndexView, Reason};
 use prefixd_index::fingerprint;
-use prefixd_proto::live::Placements;
 use std::sync::Arc;
 
 /// Tokens of a block of an engine that doesn't tell.
@@ -259,6 +258,9 @@ impl Candidates {
     /// Tells the health of the candidates about prompts that never appeared in their caches. `authorization` is the header
     /// of the current client, for a canary.
     pub(super) fn report_lost_requests(&self, authorization: Option<&Arc<str>>) {
+        if self.model.is_none() {
+            return;
+        }
         let mut ledger = self.tenant.ledger.lock();
         let lost: Vec<_> = self.all().filter(|replica| ledger.take_lost(&replica.key)).collect();
         drop(ledger);
@@ -300,7 +302,7 @@ impl Candidates {
             token_ids: None,
             subject: Subject::default(),
             booked,
-            placements: Placements::default(),
+            placements: None,
         })
     }
 

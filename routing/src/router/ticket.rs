@@ -4,7 +4,7 @@
 use crate::engines::engine::Engine;
 use crate::engines::failures::Blame;
 use crate::engines::health::Caller;
-use crate::identify::Identifier;
+use crate::identify::{Identifier, Placed};
 use crate::live::Booked;
 use crate::metrics::RouterMetrics;
 use crate::pick::Progress;
@@ -12,7 +12,6 @@ use crate::request::prompt::Api;
 use crate::response::{Ending, Form, Reader, Signal, Usage};
 use crate::router::Router;
 use crate::router::route::Route;
-use prefixd_proto::live::Placements;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -46,7 +45,7 @@ pub(crate) struct Ticket {
     /// Uncached tokens, if the engine had no other request of this node, so that their prefill can be timed.
     timed_tokens: Option<u32>,
     /// Where the prompt was recorded to be. That is tentative until the first token.
-    placements: Placements,
+    placements: Option<Placed>,
     identifier: Arc<Identifier>,
     metrics: Arc<RouterMetrics>,
     /// Set from a successful status until the end of the body.
@@ -86,7 +85,7 @@ impl Router {
             is_inference: subject.is_inference,
             is_open: subject.is_inference,
             timed_tokens: is_alone.then(|| route.prompt_tokens.saturating_sub(route.cached_tokens)),
-            placements: std::mem::take(&mut route.placements),
+            placements: route.placements.take(),
             identifier: Arc::clone(&self.identifier),
             metrics: Arc::clone(&self.metrics),
             reader: None,
@@ -198,8 +197,8 @@ impl Ticket {
         } else {
             self.metrics.responses(if status < 500 { "rejected" } else { "failed" }).inc();
             self.booked.update(&Progress::Failed);
-            if !self.placements.placements.is_empty() {
-                self.identifier.withdraw(std::mem::take(&mut self.placements));
+            if let Some(placed) = self.placements.take() {
+                self.identifier.withdraw(&placed);
             }
         }
         if self.is_inference && status < 500 {
@@ -248,7 +247,7 @@ impl Ticket {
 
     fn record_success(&mut self) {
         self.metrics.responses("ok").inc();
-        self.placements = Placements::default();
+        self.placements = None;
         if self.is_inference {
             self.engine.record_success(Instant::now());
         }

@@ -15,6 +15,7 @@ use crate::tokenize::check::{Source, TenantModel, TokenizerChecks, TokenizerStat
 use crate::tokenize::local::{Chat, LocalModel, LocalModels};
 use crate::tokenize::tokens::Tokens;
 use crate::tokenize::workers::TextWorkers;
+use futures::future::BoxFuture;
 use prefixd_net::http_client::HttpClient;
 use serde_json::{Value, json};
 use std::borrow::Cow;
@@ -154,7 +155,7 @@ impl PromptTokenizer {
         target: Target,
         prompt: Arc<Prompt>,
         wants_exact: bool,
-    ) -> (impl Future<Output = Option<Vec<Tokens>>> + Send + 'static, bool) {
+    ) -> (BoxFuture<'static, Option<Vec<Tokens>>>, bool) {
         let local = self
             .local
             .get(&target.model)
@@ -185,7 +186,7 @@ impl PromptTokenizer {
                 _ => slot.run(move || local_tokens(&local, &cache, &target, &prompt, source == Source::Node)).await?,
             }
         };
-        (async move { tokio::time::timeout(timeout, work).await.ok()? }, source != Source::Engine)
+        (Box::pin(async move { tokio::time::timeout(timeout, work).await.ok()? }), source != Source::Engine)
     }
 }
 

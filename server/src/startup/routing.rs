@@ -7,7 +7,7 @@ use crate::config::credentials::Credentials;
 use crate::health::{HealthSampler, Readiness, SAMPLE_INTERVAL, STOPPING};
 use crate::kubernetes::Kubernetes;
 use crate::startup::listeners::FrontListeners;
-use crate::trace_context::trace_proxy;
+use crate::trace_context::Traced;
 use futures::FutureExt;
 use prefixd_net::certificates::PortCertificates;
 use prefixd_net::http_server::{self, Timeouts};
@@ -266,7 +266,7 @@ pub(crate) async fn start(
         let incoming =
             tls::incoming_balanced(listener, tls.clone(), ConnectionLimiter::new(max_connections), &handles)?;
         for (incoming, runtime) in incoming.into_iter().zip(&handles) {
-            let routes = proxy.routes().layer(axum::middleware::from_fn(trace_proxy));
+            let routes = Traced(proxy.handler());
             let started = wait_for_start(readiness.clone());
             let server = http_server::serve_incoming(incoming, routes, timeouts, draining.clone());
             let proxying = Arc::clone(&proxying);

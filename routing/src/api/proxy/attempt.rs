@@ -96,7 +96,13 @@ impl Attempt {
 
 impl Exchange {
     /// Prepares and sends the request for a route. `body` is that of `upload`.
-    pub(super) async fn attempt(&mut self, route: Route, mut ticket: Ticket, upload: &Upload, body: Body) -> Attempt {
+    pub(super) async fn attempt(
+        &mut self,
+        route: Route,
+        mut ticket: Ticket,
+        upload: &Upload,
+        body: Body,
+    ) -> Box<Attempt> {
         self.attempts += 1;
         self.deliveries += 1;
         let upstream = prepare(&self.call, &route, body);
@@ -111,7 +117,7 @@ impl Exchange {
             self.unanswered = None;
         }
         if let Some(error) = upload.error() {
-            return Attempt { route, ticket, outcome: Err(error), failure: None };
+            return Box::new(Attempt { route, ticket, outcome: Err(error), failure: None });
         }
         let (outcome, failure) = match wait {
             Wait::Answered(Ok(begun)) => {
@@ -134,7 +140,7 @@ impl Exchange {
         if outcome.is_err() {
             ticket.fail(NO_RESPONSE);
         }
-        Attempt { route, ticket, outcome, failure }
+        Box::new(Attempt { route, ticket, outcome, failure })
     }
 
     /// Sends a request, and reads the response up to its first token or error.

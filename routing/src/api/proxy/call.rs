@@ -12,13 +12,14 @@ use crate::router::request::{EngineIds, Front, RouteRequest, is_inference_path};
 use crate::router::waiting::{Client, Holder};
 use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING, VIA};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, Method, Uri};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
+use memchr::memmem;
 use std::sync::Arc;
 
 /// Header in which a client names a pool.
-const POOL: &str = "x-prefixd-pool";
+const POOL: HeaderName = HeaderName::from_static("x-prefixd-pool");
 /// Header in which Anthropic's clients send their key.
-const API_KEY: &str = "x-api-key";
+const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
 
 /// A request that is allowed.
 pub(super) struct Call {
@@ -29,8 +30,6 @@ pub(super) struct Call {
     pub(super) pool: Option<String>,
     /// Authorization header for the engines.
     pub(super) authorization: Option<Arc<str>>,
-    /// The proxies that the request has passed, including this one.
-    pub(super) via: String,
     pub(super) client: Client,
     /// The headers that engines get.
     pub(super) headers: HeaderMap,
@@ -47,11 +46,7 @@ impl Call {
         if method == Method::CONNECT || !headers.get_all(TRANSFER_ENCODING).iter().all(is_chunked) {
             return Err(ProxyError::Unsupported);
         }
-        let earlier: Vec<&str> = headers.get_all(VIA).iter().filter_map(|list| list.to_str().ok()).collect();
-        if earlier.iter().any(|list| list.contains(&**via)) {
-            return Err(ProxyError::Loop);
-        }
-        let via = [&earlier[..], &[&**via]].concat().join(", ");
+        let via = extend_via(&headers, via)?;
         let (named, path) = split_tenant(&uri);
         if has_parent_segment(uri.path()) && router.pools().config().pools.urls().any(|url| !url.path().is_empty()) {
             return Err(ProxyError::InvalidPath);
@@ -62,9 +57,7 @@ impl Call {
         let pool = headers.get(POOL).map(|pool| String::from_utf8_lossy(pool.as_bytes()).into_owned());
         let client = router.admission().http_client(&headers);
         headers::prepare_request(&mut headers);
-        if let Ok(via) = via.parse() {
-            headers.insert(VIA, via);
-        }
+        headers.insert(VIA, via);
         if credential != Credential::Other {
             headers.remove(AUTHORIZATION);
             headers.remove(API_KEY);
@@ -75,10 +68,9 @@ impl Call {
         Ok(Self {
             tenant,
             method,
-            uri: path.parse().unwrap_or_default(),
+            uri: if named.is_some() { path.parse().unwrap_or_default() } else { uri },
             pool,
             authorization,
-            via,
             client,
             headers,
             error_form,
@@ -115,6 +107,23 @@ impl Call {
             holder: Holder::Node(None),
         }
     }
+}
+
+/// The proxies that a request has passed, followed by this one.
+fn extend_via(headers: &HeaderMap, own: &HeaderValue) -> Result<HeaderValue, ProxyError> {
+    let mut all = Vec::new();
+    for earlier in headers.get_all(VIA) {
+        all.extend_from_slice(earlier.as_bytes());
+        all.extend_from_slice(b", ");
+    }
+    if all.is_empty() {
+        return Ok(own.clone());
+    }
+    if memmem::find(&all, own.as_bytes()).is_some() {
+        return Err(ProxyError::Loop);
+    }
+    all.extend_from_slice(own.as_bytes());
+    Ok(HeaderValue::from_bytes(&all).unwrap_or_else(|_| own.clone()))
 }
 
 /// Splits `/t/TENANT/rest?query` into the tenant and the rest.

@@ -8,10 +8,15 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue};
 const HOP_BY_HOP: [&str; 7] =
     ["connection", "keep-alive", "proxy-authorization", "proxy-connection", "te", "transfer-encoding", "upgrade"];
 /// Header with the reason for the engine, or for having none.
-pub(super) const REASON: &str = "x-prefixd-reason";
+pub(super) const REASON: HeaderName = HeaderName::from_static("x-prefixd-reason");
+const ENGINE: HeaderName = HeaderName::from_static("x-prefixd-engine");
+const ATTEMPTS: HeaderName = HeaderName::from_static("x-prefixd-attempts");
 
 /// Removes the headers that concern only the connection on which a message came.
 pub(super) fn remove_hop_by_hop(headers: &mut HeaderMap) {
+    if !headers.keys().any(|name| HOP_BY_HOP.contains(&name.as_str())) {
+        return;
+    }
     let lists = headers.get_all(CONNECTION).iter().filter_map(|list| list.to_str().ok());
     let named: Vec<HeaderName> =
         lists.flat_map(|list| list.split(',')).filter_map(|name| name.trim().parse().ok()).collect();
@@ -39,13 +44,11 @@ pub(super) fn prepare_request(headers: &mut HeaderMap) {
     }
 }
 
-/// Headers that tell the client whose outcome it gets, why that engine was chosen, and how many were tried.
-pub(super) fn of_attempt(route: &Route, attempts: usize) -> HeaderMap {
-    let mut headers = HeaderMap::new();
+/// Tells the client whose outcome it gets, why that engine was chosen, and how many were tried.
+pub(super) fn describe_attempt(headers: &mut HeaderMap, route: &Route, attempts: usize) {
     if let Ok(id) = HeaderValue::from_str(&route.replica.engine.id) {
-        headers.insert("x-prefixd-engine", id);
+        headers.insert(ENGINE, id);
     }
     headers.insert(REASON, HeaderValue::from_static(route.reason.as_str()));
-    headers.insert("x-prefixd-attempts", attempts.into());
-    headers
+    headers.insert(ATTEMPTS, attempts.into());
 }

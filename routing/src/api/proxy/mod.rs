@@ -10,6 +10,8 @@
 //! | prepare | `prepare` | the request that this engine gets |
 //! | send | `attempt` | the response up to its first token. After a failure, `retry` may go back to the phase route |
 //! | observe | `relay` | the rest of the response, on its way to the client |
+//!
+//! Steps that few requests take are boxed. Their state would otherwise be part of every request's future.
 
 mod attempt;
 mod call;
@@ -26,13 +28,15 @@ mod upload;
 use crate::api::authorize::Authorize;
 use crate::request::memory::BodyMemory;
 use crate::router::Router;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::HeaderValue;
 use axum::http::header::CONNECTION;
 use axum::response::Response;
 use call::{Call, split_tenant};
 use error::{ErrorForm, ProxyError};
 use exchange::Exchange;
+use futures::future::BoxFuture;
+use prefixd_net::http_server::Handler;
 use prefixd_net::http_stream::StreamingClient;
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,7 +65,7 @@ pub struct Proxy {
     /// Memory for the copies of bodies that were sent. It is separate, so that long responses don't take that of the choice.
     copies: BodyMemory,
     /// Entry of this process in the header `Via`, by which it recognizes its own requests.
-    via: Arc<str>,
+    via: HeaderValue,
 }
 
 /// The proxy on one thread.
@@ -77,22 +81,30 @@ impl Proxy {
             router,
             config,
             copies: BodyMemory::default(),
-            via: format!("1.1 prefixd-{:016x}", rand::random::<u64>()).into(),
+            via: format!("1.1 prefixd-{:016x}", rand::random::<u64>()).parse().expect("the text is ASCII"),
         }
     }
 
-    /// A service for all paths and methods, with connections of its own to the engines. Each thread should have one.
-    pub fn routes(&self) -> axum::Router {
-        let worker = Worker { proxy: self.clone(), client: StreamingClient::default() };
-        axum::Router::new().fallback(handle).with_state(Arc::new(worker))
+    /// A handler for all paths and methods, with connections of its own to the engines. Each thread should have one.
+    pub fn handler(&self) -> impl Handler + use<> {
+        WorkerHandler(Arc::new(Worker { proxy: self.clone(), client: StreamingClient::default() }))
     }
 }
 
-async fn handle(State(worker): State<Arc<Worker>>, request: Request) -> Response {
+#[derive(Clone)]
+struct WorkerHandler(Arc<Worker>);
+
+impl Handler for WorkerHandler {
+    fn handle(&self, request: Request) -> BoxFuture<'static, Response> {
+        Box::pin(handle(Arc::clone(&self.0), request))
+    }
+}
+
+async fn handle(worker: Arc<Worker>, request: Request) -> Response {
     let (head, body) = request.into_parts();
     let error_form = ErrorForm::of(split_tenant(&head.uri).1, &head.headers);
     let mut response = match Call::accept(head, error_form, &worker.proxy) {
-        Ok(call) => Exchange::new(Arc::clone(&worker), call).run(body).await,
+        Ok(call) => Box::new(Exchange::new(Arc::clone(&worker), call)).run(body).await,
         Err(error) => worker.error_response(error, error_form),
     };
     if worker.proxy.config.stopping.is_cancelled() {

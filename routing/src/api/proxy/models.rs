@@ -6,7 +6,7 @@ use crate::api::proxy::error::ProxyError;
 use crate::engines::engine::Engine;
 use crate::engines::probe::{MAX_MODELS_BYTES, TIMEOUT};
 use axum::Json;
-use axum::http::header::CONTENT_TYPE;
+use axum::http::header::{CONTENT_TYPE, VIA};
 use axum::response::{IntoResponse, Response};
 use futures::future::join_all;
 use prefixd_net::http_client::{HttpResponse, StatusCode};
@@ -21,11 +21,12 @@ const ATTEMPTS: usize = 2;
 
 /// Merges the lists of the engines. If none gives one, the client gets the first refusal.
 pub(super) async fn list(call: &Call) -> Result<Response, ProxyError> {
+    let via = call.headers.get(VIA).and_then(|via| via.to_str().ok()).unwrap_or_default();
     let ask = async |engines: Vec<Arc<Engine>>| {
         for engine in engines.iter().take(ATTEMPTS) {
             let request =
                 call.tenant.client.get(&engine.url, "/v1/models").authorization(call.authorization.as_deref());
-            match request.via(&call.via).max_bytes(MAX_MODELS_BYTES).send(TIMEOUT).await {
+            match request.via(via).max_bytes(MAX_MODELS_BYTES).send(TIMEOUT).await {
                 Ok(response) if !response.status.is_server_error() => return Some(response),
                 _ => {}
             }

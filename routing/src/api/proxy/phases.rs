@@ -22,9 +22,9 @@ use tower::retry::budget::Budget;
 
 impl Exchange {
     /// Runs the phases of the request up to the head of its response.
-    pub(super) async fn run(mut self, body: Body) -> Response {
+    pub(super) async fn run(mut self: Box<Self>, body: Body) -> Response {
         if self.call.method == Method::GET && self.call.uri.path() == "/v1/models" {
-            let listed = models::list(&self.call).await;
+            let listed = Box::pin(models::list(&self.call)).await;
             return self.answer(listed);
         }
         let attempt = match self.read(body).await {
@@ -32,7 +32,7 @@ impl Exchange {
             Err(error) => Err(error),
         };
         match attempt {
-            Ok(attempt) => self.respond(attempt),
+            Ok(attempt) => self.respond(*attempt),
             Err(error) => self.answer(Err(error)),
         }
     }
@@ -64,14 +64,14 @@ impl Exchange {
     }
 
     /// Tries engines until one answers. If none does, returns the last attempt that reached an engine.
-    async fn forward(&mut self, mut received: Received) -> Result<Attempt, ProxyError> {
+    async fn forward(&mut self, mut received: Received) -> Result<Box<Attempt>, ProxyError> {
         self.budget.deposit();
         let request = self.call.route_request(&received, &self.excluded);
         let (mut route, mut ticket) = self.route(request).await?;
         if self.has_crashed_engines(&route).await {
             return Err(ProxyError::CrashesEngines);
         }
-        let mut earlier: Option<Attempt> = None;
+        let mut earlier: Option<Box<Attempt>> = None;
         loop {
             let (upload, body) = Upload::start(received, &self.worker.proxy.copies);
             let attempt = self.attempt(route, ticket, &upload, body).await;
@@ -164,27 +164,29 @@ impl Exchange {
     }
 
     /// The response for the client, from the outcome of an attempt.
-    fn respond(mut self, attempt: Attempt) -> Response {
+    fn respond(mut self: Box<Self>, attempt: Attempt) -> Response {
         let is_not_found = attempt.status() == Some(StatusCode::NOT_FOUND.as_u16());
         let Attempt { route, ticket, outcome, .. } = attempt;
         self.record.engine = Some((Arc::clone(&route.replica.engine.id), route.reason));
-        let description = headers::of_attempt(&route, self.attempts);
-        let mut response = match outcome {
+        let attempts = self.attempts;
+        let error = match outcome {
             Ok(_) if is_not_found && is_model_away(&self.call.tenant, &route.subject.model) => {
-                self.answer(Err(Reason::NoHealthyEngine.into()))
+                Reason::NoHealthyEngine.into()
             }
-            Ok(begun) => {
+            Ok(mut begun) => {
                 self.record.status = Some(begun.head.status);
-                relay::response(self, route, ticket, begun)
+                headers::describe_attempt(&mut begun.head.headers, &route, attempts);
+                return relay::response(self, route, ticket, begun);
             }
-            Err(error) => self.answer(Err(error)),
+            Err(error) => error,
         };
-        response.headers_mut().extend(description);
+        let mut response = self.answer(Err(error));
+        headers::describe_attempt(response.headers_mut(), &route, attempts);
         response
     }
 
-    /// Ends the exchange with a response of the proxy itself.
-    fn answer(mut self, result: Result<Response, ProxyError>) -> Response {
+    /// Records a response of the proxy itself.
+    fn answer(&mut self, result: Result<Response, ProxyError>) -> Response {
         let response = result.unwrap_or_else(|error| self.worker.error_response(error, self.call.error_form));
         self.record.status = Some(response.status());
         response

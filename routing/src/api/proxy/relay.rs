@@ -30,11 +30,11 @@ struct Relay {
     silent_since: Option<Instant>,
     ticket: Ticket,
     route: Route,
-    exchange: Exchange,
+    exchange: Box<Exchange>,
 }
 
 /// The response for the client. If its body fails, so does the client's connection, which can't take it for complete.
-pub(super) fn response(exchange: Exchange, route: Route, mut ticket: Ticket, begun: Begun) -> Response {
+pub(super) fn response(exchange: Box<Exchange>, route: Route, mut ticket: Ticket, begun: Begun) -> Response {
     let Begun { mut head, first, rest, .. } = begun;
     ticket.end_retries();
     headers::remove_hop_by_hop(&mut head.headers);

@@ -75,9 +75,15 @@ impl Received {
 
     /// Returns false if the body can't be parsed any more.
     fn add(&mut self, piece: Option<Result<Bytes, ProxyError>>) -> Result<bool, ProxyError> {
-        let piece = piece.transpose()?;
-        self.rest.take_if(|_| piece.is_none());
-        Ok(piece.is_none_or(|piece| self.head.push(piece)))
+        let Some(piece) = piece.transpose()? else {
+            self.rest = None;
+            return Ok(true);
+        };
+        let is_readable = self.head.push(piece);
+        if self.announced_bytes == Some(self.head.len() as u64) {
+            self.rest = None;
+        }
+        Ok(is_readable)
     }
 }
 

@@ -17,7 +17,7 @@ pools: {}
 
 # Tenant of the pools' engines and of the gateways' requests. Default: the namespace of the release.
 tenant: ""
-# Secret whose entry `key` is the API key of the engines, if they need one.
+# Secret whose entry `key` is the API key of the pools' engines, if they need one.
 engineKeySecret: ""
 # Secret whose entry `tokens` is a file of tenant tokens (docs/SECURITY.md), which clients then need. Its entry
 # `test-token` is the one for `helm test`.

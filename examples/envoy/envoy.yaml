@@ -21,6 +21,10 @@ static_resources:
               - remove: x-gateway-destination-endpoint
               - remove: x-prefiller-host-port
               - remove: x-data-parallel-rank
+              - remove: x-data-parallel-host-port
+              - remove: x-encoder-hosts-ports
+              - remove: x-kv-cache-source-host-port
+              - remove: x-vllm-priority
               - remove_on_match: { key_matcher: { prefix: x-prefixd- } }
           route_config:
             virtual_hosts:

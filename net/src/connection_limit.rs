@@ -1,33 +1,95 @@
 //! Connection limit of a port.
 //!
-//! When the limit is reached, one of two things happens:
+//! When the limit is reached, one of three things happens:
 //!
 //! - [`ConnectionLimiter::new`]: the new connection is closed. Right for gRPC, whose clients try another node.
-//! - [`ConnectionLimiter::evicting_oldest`]: an old connection is closed, preferably one without a request. Right for HTTP,
-//!   where probes and scrapers need this node and no other.
+//! - [`ConnectionLimiter::evicting_oldest`]: an old connection is closed, preferably one without a request. Right for
+//!   probes and scrapers, which need this node and no other.
+//! - [`ConnectionLimiter::evicting_strangers`]: a connection without an authorized request is closed, or an idle one. Right
+//!   for the proxy, whose responses must not be cut off.
 //!
 //! This module doesn't close connections. The task that serves one must watch [`ConnectionSlot::evicted`].
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::time::Instant;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-/// Connections by number, the oldest first, without those that were evicted.
-type ConnectionsByAge = BTreeMap<u64, ConnectionSlot>;
+/// One in so many connections may be unauthorized before idle ones are spared. New clients need time for their first request.
+const NEWCOMER_SHARE: usize = 8;
 
 /// Limits the number of connections of a port.
 #[derive(Clone, Debug)]
 pub struct ConnectionLimiter {
     free: Arc<Semaphore>,
     limit: usize,
+    rule: Rule,
     /// Number of connections closed because of the limit.
     closed: Arc<AtomicU64>,
-    /// Connections that may be evicted; `None` if new connections are rejected instead.
-    evictable: Option<Arc<Mutex<ConnectionsByAge>>>,
-    next_number: Arc<AtomicU64>,
+    connections: Arc<Mutex<Connections>>,
+}
+
+/// What happens at the limit.
+#[derive(Copy, Clone, Debug)]
+enum Rule {
+    Reject,
+    EvictOldest,
+    EvictStrangers,
+}
+
+/// The connections that weren't evicted, by number, the oldest first.
+#[derive(Debug, Default)]
+struct Connections {
+    strangers: BTreeMap<u64, Arc<State>>,
+    authorized: BTreeMap<u64, Arc<State>>,
+    next_number: u64,
+}
+
+#[derive(Debug)]
+struct State {
+    number: u64,
+    eviction: CancellationToken,
+    requests: AtomicUsize,
+    is_authorized: AtomicBool,
+    /// End of the last request.
+    used_at: Mutex<Instant>,
+}
+
+impl State {
+    fn is_idle(&self) -> bool {
+        self.requests.load(Ordering::Relaxed) == 0
+    }
+}
+
+impl Connections {
+    fn len(&self) -> usize {
+        self.strangers.len() + self.authorized.len()
+    }
+
+    fn remove(&mut self, number: u64) -> Option<Arc<State>> {
+        self.strangers.remove(&number).or_else(|| self.authorized.remove(&number))
+    }
+
+    /// The number of the connection that makes room for a new one.
+    fn victim(&self, rule: Rule) -> Option<u64> {
+        let oldest_stranger = self.strangers.values().next();
+        let victim = match rule {
+            Rule::Reject => None,
+            Rule::EvictOldest => {
+                let mut older_half = self.strangers.values().take(self.len().div_ceil(2));
+                older_half.find(|state| state.is_idle()).or(oldest_stranger)
+            }
+            Rule::EvictStrangers if self.strangers.len() > self.len() / NEWCOMER_SHARE => oldest_stranger,
+            Rule::EvictStrangers => {
+                let idle = self.authorized.values().filter(|state| state.is_idle());
+                idle.min_by_key(|state| *state.used_at.lock()).or(oldest_stranger)
+            }
+        };
+        victim.map(|state| state.number)
+    }
 }
 
 impl ConnectionLimiter {
@@ -35,13 +97,20 @@ impl ConnectionLimiter {
     pub fn new(limit: usize) -> Self {
         let limit = limit.min(Semaphore::MAX_PERMITS);
         let free = Arc::new(Semaphore::new(limit));
-        Self { free, limit, closed: Arc::default(), evictable: None, next_number: Arc::default() }
+        Self { free, limit, rule: Rule::Reject, closed: Arc::default(), connections: Arc::default() }
     }
 
     /// Accepts up to `limit` connections and evicts an old one for each further one: the oldest idle connection of the
     /// older half, else the oldest. The younger half is spared because new connections had no time to send a request.
     pub fn evicting_oldest(limit: usize) -> Self {
-        Self { evictable: Some(Arc::default()), ..Self::new(limit) }
+        Self { rule: Rule::EvictOldest, ..Self::new(limit) }
+    }
+
+    /// Accepts up to `limit` connections. For each further one it evicts the oldest that has had no
+    /// [authorized](ConnectionSlot::authorize) request, or, if these are few, the one that has been idle longest. It never
+    /// evicts an authorized connection during a request.
+    pub fn evicting_strangers(limit: usize) -> Self {
+        Self { rule: Rule::EvictStrangers, ..Self::new(limit) }
     }
 
     /// Number of open connections.
@@ -54,15 +123,6 @@ impl ConnectionLimiter {
         self.closed.load(Ordering::Relaxed)
     }
 
-    /// Maximum number of concurrent handshakes, at least `default`. With eviction, each connection can be in its
-    /// handshake, and the new one must still get to its own.
-    pub(crate) fn max_handshakes(&self, default: usize) -> usize {
-        match self.evictable {
-            None => default,
-            Some(_) => default.max(self.limit + 1).min(Semaphore::MAX_PERMITS),
-        }
-    }
-
     /// Admits a new connection, or returns `None` if it must be closed. Waits until an evicted connection has closed.
     /// Must be called by one task at a time.
     pub(crate) async fn admit(&self) -> Option<ConnectionPermit> {
@@ -73,79 +133,79 @@ impl ConnectionLimiter {
                 self.free.clone().acquire_owned().await.ok()?
             }
         };
-        let slot = ConnectionSlot::default();
-        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
-        let registration = self.evictable.clone().map(|connections| {
-            lock(&connections).insert(number, slot.clone());
-            (connections, number)
+        let mut connections = self.connections.lock();
+        connections.next_number += 1;
+        let state = Arc::new(State {
+            number: connections.next_number,
+            eviction: CancellationToken::new(),
+            requests: AtomicUsize::new(0),
+            is_authorized: AtomicBool::new(false),
+            used_at: Mutex::new(Instant::now()),
         });
-        Some(ConnectionPermit { registration, slot, _free: free })
+        connections.strangers.insert(state.number, Arc::clone(&state));
+        let slot = ConnectionSlot { state, connections: Arc::clone(&self.connections) };
+        Some(ConnectionPermit { slot, _free: free })
     }
 
     /// Evicts one connection, or returns `None` if the new one must be rejected.
     fn evict_one(&self) -> Option<()> {
-        let Some(evictable) = &self.evictable else {
-            self.closed.fetch_add(1, Ordering::Relaxed);
-            return None;
-        };
-        let mut connections = lock(evictable);
+        let mut connections = self.connections.lock();
         if connections.len() < self.limit {
-            // An evicted connection is still closing.
+            // A connection is still closing.
             return Some(());
         }
-        let mut older_half = connections.iter().take(self.limit.div_ceil(2));
-        let idle = older_half.find(|(_, slot)| slot.is_idle()).map(|(number, _)| *number);
-        let chosen = idle.or_else(|| connections.keys().next().copied());
-        if let Some(slot) = chosen.and_then(|number| connections.remove(&number)) {
-            self.closed.fetch_add(1, Ordering::Relaxed);
-            slot.eviction.cancel();
-        }
+        self.closed.fetch_add(1, Ordering::Relaxed);
+        let victim = connections.victim(self.rule)?;
+        connections.remove(victim)?.eviction.cancel();
         Some(())
     }
 }
 
-fn lock(connections: &Mutex<ConnectionsByAge>) -> MutexGuard<'_, ConnectionsByAge> {
-    connections.lock()
-}
-
 /// A connection as its limiter sees it, shared with the task that serves it.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct ConnectionSlot {
-    eviction: CancellationToken,
-    requests: Arc<AtomicUsize>,
+    state: Arc<State>,
+    connections: Arc<Mutex<Connections>>,
 }
 
 impl ConnectionSlot {
     /// Resolves when the connection must be closed for a new one.
     pub async fn evicted(&self) {
-        self.eviction.cancelled().await;
+        self.state.eviction.cancelled().await;
     }
 
     /// Marks the connection as busy until the guard is dropped.
     pub fn begin_request(&self) -> RequestGuard {
-        self.requests.fetch_add(1, Ordering::Relaxed);
-        RequestGuard(self.requests.clone())
+        self.state.requests.fetch_add(1, Ordering::Relaxed);
+        RequestGuard(Arc::clone(&self.state))
     }
 
-    fn is_idle(&self) -> bool {
-        self.requests.load(Ordering::Relaxed) == 0
+    /// Records that the connection has had an authorized request.
+    pub fn authorize(&self) {
+        if self.state.is_authorized.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let mut connections = self.connections.lock();
+        if let Some(state) = connections.strangers.remove(&self.state.number) {
+            connections.authorized.insert(state.number, state);
+        }
     }
 }
 
 /// A request in progress.
 #[derive(Debug)]
-pub struct RequestGuard(Arc<AtomicUsize>);
+pub struct RequestGuard(Arc<State>);
 
 impl Drop for RequestGuard {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
+        *self.0.used_at.lock() = Instant::now();
+        self.0.requests.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// Permission for one connection. Dropping it makes room for another.
 #[derive(Debug)]
 pub(crate) struct ConnectionPermit {
-    registration: Option<(Arc<Mutex<ConnectionsByAge>>, u64)>,
     slot: ConnectionSlot,
     _free: OwnedSemaphorePermit,
 }
@@ -158,9 +218,7 @@ impl ConnectionPermit {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        if let Some((connections, number)) = &self.registration {
-            lock(connections).remove(number);
-        }
+        self.slot.connections.lock().remove(self.slot.state.number);
     }
 }
 
@@ -204,6 +262,24 @@ mod tests {
         assert_eq!((limiter.open(), limiter.closed()), (3, 2));
         drop((first_request, busy));
         assert!(fifth.await.is_some());
+    }
+
+    #[tokio::test]
+    async fn evicts_strangers_then_idle_clients_but_no_request() {
+        let limiter = ConnectionLimiter::evicting_strangers(2);
+        let idle = admitted(&limiter).await;
+        idle.slot().authorize();
+        let stranger = admitted(&limiter).await;
+        let mut busy = Vec::new();
+        for victim in [stranger, idle] {
+            let mut next = Box::pin(limiter.admit());
+            assert!(next.as_mut().now_or_never().is_none() && is_evicted(&victim));
+            drop(victim);
+            let client = next.await.expect("the connection is rejected");
+            client.slot().authorize();
+            busy.push((client.slot().begin_request(), client));
+        }
+        assert!(limiter.admit().await.is_none());
     }
 
     #[tokio::test]

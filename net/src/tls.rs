@@ -1,7 +1,7 @@
 //! Accepts and opens connections, with or without TLS.
 //!
 //! The TLS configurations are callbacks of the caller, so that renewed certificates take effect with the next
-//! connection. Handshakes are limited in number and time.
+//! connection. Handshakes are limited in time, and count as connections.
 
 use crate::connection_limit::ConnectionPermit;
 pub use crate::connection_limit::{ConnectionLimiter, ConnectionSlot, RequestGuard};
@@ -18,16 +18,13 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
 /// Time limit of a TLS handshake. Without TLS, time limit for the first bytes of the client.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent handshakes of a port. It is the connection limit of the node port, so that stalled
-/// handshakes there delay no other. Further connections wait in the backlog of the operating system.
-const MAX_HANDSHAKES: usize = 1_024;
 /// Accepted connections that may wait for the server.
 const ACCEPTED_QUEUE: usize = 16;
 /// Pause after a failed accept, usually for lack of file descriptors.
@@ -177,19 +174,16 @@ async fn accept(
     limiter: ConnectionLimiter,
     runtimes: Vec<ServingRuntime>,
 ) {
-    let handshakes = Arc::new(Semaphore::new(limiter.max_handshakes(MAX_HANDSHAKES)));
     let mut log = FailureLog::default();
     let (failed, mut failures) = mpsc::channel::<(&str, String)>(1);
     let mut server_ended = select_all(runtimes.iter().map(|runtime| Box::pin(runtime.accepted.closed())));
     loop {
-        let handshake = handshakes.clone().acquire_owned();
         let accepted = tokio::select! {
             _ = &mut server_ended => return,
             Some((what, why)) = failures.recv() => { log.warn(what, &why); continue }
-            accepted = async { (handshake.await, listener.accept().await) } => accepted,
+            accepted = listener.accept() => accepted,
         };
-        let (Ok(handshake), tcp) = accepted else { return };
-        let tcp = tcp.and_then(|(tcp, _)| tcp.into_std());
+        let tcp = accepted.and_then(|(tcp, _)| tcp.into_std());
         let Ok(tcp) = tcp.map_err(|error| log.warn("could not accept a connection", &error.to_string())) else {
             tokio::time::sleep(ACCEPT_PAUSE).await;
             continue;
@@ -210,7 +204,6 @@ async fn accept(
                 // Fails if another failure waits to be logged.
                 Err(failure) => drop(failed.try_send(failure)),
             }
-            drop(handshake);
         });
     }
 }

@@ -12,6 +12,8 @@ pub mod api;
 pub mod engines;
 mod identify;
 mod index_view;
+pub mod keys;
+mod limits;
 pub mod live;
 pub mod metrics;
 mod outbox;
@@ -24,4 +26,5 @@ pub mod router;
 pub mod tokenize;
 
 pub use index_view::{Freshness, IndexView, ReadIndex};
+pub use limits::MemoryLimits;
 pub use reason::Reason;

@@ -10,14 +10,16 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-/// Most bytes that wait for one subscriber. One that falls further behind loses its subscription, and starts again.
-const MAX_BYTES: usize = 32 << 20;
 /// Memory of a waiting update besides its bytes.
 const UPDATE_BYTES: usize = 128;
 
 /// The queues of all subscribers. Clones share them.
-#[derive(Clone, Default)]
-pub(crate) struct Outbox(Arc<Mutex<Vec<Subscriber>>>);
+#[derive(Clone)]
+pub(crate) struct Outbox {
+    subscribers: Arc<Mutex<Vec<Subscriber>>>,
+    /// Most bytes that wait for one subscriber. One that falls further behind loses its subscription, and starts again.
+    max_bytes: usize,
+}
 
 struct Subscriber {
     updates: mpsc::UnboundedSender<(Bytes, OwnedSemaphorePermit)>,
@@ -25,14 +27,18 @@ struct Subscriber {
 }
 
 impl Outbox {
+    pub(crate) fn new(max_bytes: usize) -> Self {
+        Self { subscribers: Arc::default(), max_bytes }
+    }
+
     /// Sends an update to all subscribers, without waiting. `kind` is only called if there are any.
     pub(crate) fn publish(&self, tenant: &str, kind: impl FnOnce() -> Kind) {
-        if self.0.lock().is_empty() {
+        if self.subscribers.lock().is_empty() {
             return;
         }
         let update = encode(tenant, kind());
         let bytes = u32::try_from(update.len() + UPDATE_BYTES).unwrap_or(u32::MAX);
-        self.0.lock().retain(|Subscriber { updates, room }| {
+        self.subscribers.lock().retain(|Subscriber { updates, room }| {
             Arc::clone(room)
                 .try_acquire_many_owned(bytes)
                 .is_ok_and(|room| updates.send((update.clone(), room)).is_ok())
@@ -42,9 +48,9 @@ impl Outbox {
     /// All updates from now on. The stream ends if one had to be dropped.
     pub(crate) fn subscribe(&self) -> impl Stream<Item = Bytes> + use<> {
         let (updates, received) = mpsc::unbounded_channel();
-        let mut subscribers = self.0.lock();
+        let mut subscribers = self.subscribers.lock();
         subscribers.retain(|subscriber| !subscriber.updates.is_closed());
-        subscribers.push(Subscriber { updates, room: Arc::new(Semaphore::new(MAX_BYTES)) });
+        subscribers.push(Subscriber { updates, room: Arc::new(Semaphore::new(self.max_bytes)) });
         UnboundedReceiverStream::new(received).map(|(update, _)| update)
     }
 }
@@ -60,7 +66,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_subscriber_that_falls_behind_is_dropped() {
-        let outbox = Outbox::default();
+        const MAX_BYTES: usize = 32 << 20;
+        let outbox = Outbox::new(MAX_BYTES);
         let stalled = outbox.subscribe();
         let mut reading = outbox.subscribe();
         for _ in 0..40 {

@@ -10,6 +10,7 @@ use http_body_util::BodyExt;
 use opentelemetry::global::get_text_map_propagator;
 use opentelemetry::propagation::{Extractor, Injector};
 use prefixd_net::http_server::Handler;
+use prefixd_net::tls::ConnectionSlot;
 use tracing::{Instrument, Span};
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
@@ -26,7 +27,7 @@ pub(crate) fn continue_trace(span: &Span, headers: &HeaderMap) {
 pub(crate) struct Traced<H>(pub(crate) H);
 
 impl<H: Handler> Handler for Traced<H> {
-    fn handle(&self, mut request: Request) -> BoxFuture<'static, Response> {
+    fn handle(&self, mut request: Request, connection: &ConnectionSlot) -> BoxFuture<'static, Response> {
         let span = tracing::debug_span!(
             target: "prefixd::proxy",
             "proxy",
@@ -38,13 +39,13 @@ impl<H: Handler> Handler for Traced<H> {
             prefixd.reason = tracing::field::Empty,
         );
         if span.is_disabled() {
-            return self.0.handle(request);
+            return self.0.handle(request, connection);
         }
         continue_trace(&span, request.headers());
         get_text_map_propagator(|propagator| {
             propagator.inject_context(&span.context(), &mut Headers(request.headers_mut()))
         });
-        let response = self.0.handle(request).instrument(span.clone());
+        let response = self.0.handle(request, connection).instrument(span.clone());
         response.map(|response| end_with_body(span, response)).boxed()
     }
 }

@@ -31,6 +31,8 @@ PREFIXD_GRPC_ADDR: 0.0.0.0:9090
 PREFIXD_NODE_ADDR: 0.0.0.0:9091
 PREFIXD_GATEWAY_TENANT: {{ .Values.tenant | default .Release.Namespace | quote }}
 {{- if $engines }}
+# Only the pods of the pools get prompts, whatever is registered on the gRPC port.
+PREFIXD_ENGINE_NETWORKS: none
 PREFIXD_ENGINES: {{ join "," $engines | quote }}
 PREFIXD_POOL_PICKER_ADDRS: {{ join "," $pickers | quote }}
 {{- end }}

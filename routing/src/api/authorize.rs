@@ -1,4 +1,4 @@
-//! Check of callers, which the binary provides.
+//! Check of gateways, which the binary provides.
 
 use axum::http::HeaderMap;
 use std::sync::Arc;
@@ -7,10 +7,8 @@ use tonic::Status;
 /// What the Authorization header of an allowed call is.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Credential {
-    /// A token of prefixd for the tenant, which no engine may get.
+    /// A token of prefixd, which no engine may get.
     TenantToken,
-    /// One for other tenants only, on a port that requires none.
-    ForeignToken,
     /// Anything else, or nothing.
     Other,
 }

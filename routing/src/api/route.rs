@@ -7,18 +7,20 @@ use crate::api::authorize::{Authorize, Credential};
 use crate::api::http_errors::{body_timeout, error, unauthorized};
 use crate::api::tickets::Tickets;
 use crate::engines::filter::Subset;
+use crate::keys::ClientId;
 use crate::router::Router;
 use crate::router::request::{Front, NO_ENGINES, RouteRequest};
 use crate::router::route::{Route, reason_of};
 use crate::router::ticket::Observer;
 use crate::router::waiting::{Holder, NoRoute};
-use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
+use axum::{Extension, Json};
+use prefixd_net::tls::ConnectionSlot;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -58,17 +60,21 @@ async fn route(
     State(api): State<Arc<RouteApi>>,
     Path(names): Path<Names>,
     RawQuery(query): RawQuery,
+    Extension(connection): Extension<ConnectionSlot>,
     headers: HeaderMap,
     body: Body,
 ) -> Response {
     let tenant = names.tenant.as_deref().unwrap_or(&api.tenant);
     let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let authorization = match (api.authorize)(&headers, tenant) {
-        Ok(Credential::TenantToken | Credential::ForeignToken) => None,
+        Ok(Credential::TenantToken) => None,
         Ok(Credential::Other) => header(AUTHORIZATION.as_str()).map(Arc::from),
         Err(status) => return unauthorized(&status),
     };
-    let Some(body) = api.router.new_body(tenant).receive(body, api.body_timeout).await else { return body_timeout() };
+    let Some(body) = api.router.new_body(ClientId::of_tenant(tenant)).receive(body, api.body_timeout).await else {
+        return body_timeout();
+    };
+    connection.authorize();
     api.tickets.expire();
     let subset = header("x-prefixd-endpoints").map(|list| Subset::new([list], false));
     let request = RouteRequest {
@@ -81,6 +87,7 @@ async fn route(
         path: header("x-prefixd-path").unwrap_or_default(),
         body: &body,
         body_bytes: header(CONTENT_LENGTH.as_str()).and_then(|length| length.parse().ok()).unwrap_or(0),
+        is_size_known: true,
         authorization: authorization.as_ref(),
         wants_token_ids: header("x-prefixd-token-ids") == Some("true"),
         client: api.router.admission().http_client(&headers),

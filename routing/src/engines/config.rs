@@ -1,11 +1,12 @@
 //! What the operator says about engines: their pools, their networks and their key.
 
+use crate::MemoryLimits;
+use crate::engines::networks::{Networks, items};
 use crate::engines::pods::{FoundPods, PodSource, is_name};
 use crate::engines::trace::TraceRecorder;
-use ipnet::IpNet;
 use prefixd_net::BaseUrl;
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +28,15 @@ pub struct EngineConfig {
     pub pods: Arc<FoundPods>,
     /// Networks in which registered engines may be.
     pub networks: Networks,
-    /// Key of the gateway tenant's engines.
+    /// The ports of this node, which no registration may name.
+    pub own_ports: Vec<SocketAddr>,
+    /// True if tenants have tokens, so that one must not register the engine of another.
+    pub separates_tenants: bool,
+    /// True if clients may send the fields and headers by which a router instructs an engine.
+    pub trusts_clients: bool,
+    /// Sizes of buffers and tables.
+    pub memory: MemoryLimits,
+    /// Key of the engines in `pools`.
     pub key: ReadEngineKey,
     /// Time after which a sidecar counts as silent; zero for never.
     pub replica_timeout: Duration,
@@ -42,6 +51,10 @@ impl Default for EngineConfig {
             pools: DefinedPools::default(),
             pods: Arc::default(),
             networks: Networks::default(),
+            own_ports: Vec::new(),
+            separates_tenants: false,
+            trusts_clients: false,
+            memory: MemoryLimits::default(),
             key: Arc::new(|| None),
             replica_timeout: Duration::ZERO,
             trace: None,
@@ -116,61 +129,10 @@ impl FromStr for DefinedPools {
     }
 }
 
-/// Networks in which engines may be. By default these are all but link-local ones, where clouds serve credentials.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Networks(Vec<IpNet>);
-
-impl FromStr for Networks {
-    type Err = String;
-
-    /// Parses networks in CIDR notation, separated by commas.
-    fn from_str(text: &str) -> Result<Self, String> {
-        let network = |item: &str| item.parse().map_err(|_| format!("{item:?} is no network"));
-        items(text).map(network).collect::<Result<_, _>>().map(Self)
-    }
-}
-
-impl Networks {
-    /// True if an engine may have this address.
-    pub fn contain(&self, ip: IpAddr) -> bool {
-        let ip = ip.to_canonical();
-        let is_link_local = match ip {
-            IpAddr::V4(ip) => ip.is_link_local(),
-            IpAddr::V6(ip) => ip.is_unicast_link_local(),
-        };
-        match self.0.as_slice() {
-            [] => !is_link_local && !ip.is_multicast() && !ip.is_unspecified(),
-            networks => networks.iter().any(|network| network.contains(&ip)),
-        }
-    }
-
-    /// Parses the address in a registration. The addresses of a host name are checked when it is resolved.
-    ///
-    /// # Errors
-    /// The address has more than a scheme, a host and a port, or is outside these networks.
-    pub fn check(&self, address: &str) -> Result<BaseUrl, String> {
-        let url = engine_url(address)?;
-        match url.ip() {
-            Some(ip) if !self.contain(ip) => Err(format!("{address:?} is outside the nodes' --engine-networks")),
-            _ => Ok(url),
-        }
-    }
-}
-
-fn items(text: &str) -> impl Iterator<Item = &str> {
-    text.split(',').map(str::trim).filter(|item| !item.is_empty())
-}
-
 /// Parses a URL of the operator. The paths of requests are appended to it, and these begin with `/v1`.
 fn listed_url(text: &str) -> Result<BaseUrl, String> {
     let url: BaseUrl = text.parse()?;
     if url.path().ends_with("/v1") { Err(format!("{text:?}: leave out /v1 at the end of the path")) } else { Ok(url) }
-}
-
-/// Parses a URL without a path, so that nobody can choose which page of a server the node calls.
-fn engine_url(text: &str) -> Result<BaseUrl, String> {
-    let url: BaseUrl = text.parse()?;
-    if url.path().is_empty() { Ok(url) } else { Err(format!("{text:?} has a path: use http://HOST:PORT")) }
 }
 
 #[cfg(test)]
@@ -184,26 +146,6 @@ mod tests {
         assert_eq!((hosts(DEFAULT_POOL), hosts("canary")), (vec!["a", "c"], vec!["b", "d"]));
         for wrong in ["=a:1", "a b=a:1", "a:1/v1", "p=", "http://a/?x=1"] {
             assert!(wrong.parse::<DefinedPools>().is_err(), "{wrong}");
-        }
-    }
-
-    #[test]
-    fn an_address_is_a_scheme_a_host_and_a_port_in_an_allowed_network() {
-        for (networks, address, is_allowed) in [
-            ("", "http://10.0.0.7:8000/", true),
-            ("", "https://engine", true),
-            ("", "http://10.0.0.7:9901/quitquitquit?x=", false),
-            ("", "http://10.0.0.7:9901/quitquitquit", false),
-            ("", "http://10.0.0.7:9901#", false),
-            ("", "http://10.0.0.7:9901\\sleep", false),
-            ("", "http://169.254.169.254", false),
-            ("", "http://2852039166", false),
-            ("", "http://[::ffff:169.254.169.254]", false),
-            ("", "http://0.0.0.0:9901", false),
-            ("10.0.0.0/8,fd00::/8", "http://[fd00::7]:1", true),
-            ("10.0.0.0/8,fd00::/8", "http://127.0.0.1:1", false),
-        ] {
-            assert_eq!(networks.parse::<Networks>().unwrap().check(address).is_ok(), is_allowed, "{address}");
         }
     }
 }

@@ -48,6 +48,10 @@ pub struct Engine {
 
 #[derive(Debug, Default)]
 struct State {
+    /// True while the engine is in one of the operator's pools.
+    is_listed: bool,
+    /// Authorization header with the operator's key, which only listed engines get.
+    key: Option<Arc<str>>,
     health: Health,
     outcomes: Outcomes,
     load: Load,
@@ -126,6 +130,23 @@ impl Engine {
     /// Creates an engine that the operator has listed.
     pub(super) fn listed(id: Arc<str>, found: &Discovered) -> Self {
         Self { id, pod: found.pod.clone(), ..Self::new(found.address, &found.url) }
+    }
+
+    /// Records whether the operator lists the engine, and the operator's key.
+    pub(super) fn set_listed(&self, is_listed: bool, key: Option<&Arc<str>>) {
+        let mut state = self.state.lock();
+        state.is_listed = is_listed;
+        state.key = key.filter(|_| is_listed).cloned();
+    }
+
+    /// True if the engine is in one of the operator's pools.
+    pub(crate) fn is_listed(&self) -> bool {
+        self.state.lock().is_listed
+    }
+
+    /// Authorization header with the operator's key; `None` if there is none, or the engine isn't listed.
+    pub(crate) fn key(&self) -> Option<Arc<str>> {
+        self.state.lock().key.clone()
     }
 
     /// True if only the engine's URL reaches it, and its address doesn't: it has a path, or shares the address.
@@ -329,15 +350,18 @@ impl Engine {
     /// True if the list of models is old, and can only be read with a client's key.
     pub(crate) fn needs_key_for_models(&self) -> bool {
         let state = self.state.lock();
-        state.needs_key && state.models.as_ref().is_none_or(|(_, at)| at.elapsed() >= 2 * MODELS_INTERVAL)
+        state.needs_key
+            && state.key.is_none()
+            && state.models.as_ref().is_none_or(|(_, at)| at.elapsed() >= 2 * MODELS_INTERVAL)
     }
 
-    /// Reads the list of models. `client_key` is only sent if the engine refuses the request with the operator's.
-    pub(crate) async fn read_models(&self, client: &HttpClient, own_key: Option<&str>, client_key: Option<&str>) {
+    /// Reads the list of models. `client_key` is only sent if the engine needs a key and has none of the operator.
+    pub(crate) async fn read_models(&self, client: &HttpClient, client_key: Option<&str>) {
+        let own_key = self.key();
         let probe = |authorization| Probe { client, url: &self.url, authorization };
-        let mut models = probe(own_key).models().await;
+        let mut models = probe(own_key.as_deref()).models().await;
         let needs_key = matches!(models, Err(NoModels::NeedsKey));
-        if needs_key && client_key.is_some() {
+        if needs_key && own_key.is_none() && client_key.is_some() {
             models = probe(client_key).models().await;
         }
         let mut state = self.state.lock();
@@ -397,8 +421,9 @@ impl Engine {
 
     /// Reads the engine's health and metrics, and its models if they are due. `now_us` is the cluster time. Returns what
     /// the engine has newly reported of its cache.
-    pub(super) async fn probe(&self, client: &HttpClient, key: Option<&str>, now_us: u64) -> Comparison {
-        let probe = Probe { client, url: &self.url, authorization: key };
+    pub(super) async fn probe(&self, client: &HttpClient, now_us: u64) -> Comparison {
+        let key = self.key();
+        let probe = Probe { client, url: &self.url, authorization: key.as_deref() };
         let started = Instant::now();
         let (mut found, metrics) = tokio::join!(probe.health(), probe.metrics());
         // A slow `/health` is no fault while the engine answers otherwise.
@@ -407,7 +432,7 @@ impl Engine {
         }
         let are_models_due = self.state.lock().models_asked_at.is_none_or(|at| at.elapsed() >= MODELS_INTERVAL);
         if found == Condition::Healthy && are_models_due {
-            self.read_models(client, key, None).await;
+            self.read_models(client, None).await;
         }
         let mut reported = Comparison::default();
         self.update(|state| {
@@ -438,8 +463,9 @@ impl Engine {
     }
 
     /// Reads `/health` now, to find out whether the engine has survived a request.
-    pub(crate) async fn check_survival(&self, client: &HttpClient, key: Option<&str>) {
-        if !(Probe { client, url: &self.url, authorization: key }).is_alive().await {
+    pub(crate) async fn check_survival(&self, client: &HttpClient) {
+        let key = self.key();
+        if !(Probe { client, url: &self.url, authorization: key.as_deref() }).is_alive().await {
             self.update(|state| state.health.record_down(Instant::now()));
         }
     }
@@ -450,11 +476,12 @@ impl Engine {
     }
 
     /// Sends the canary of [`Health::start_canary`], with the operator's key or else that of the caller.
-    pub(super) async fn send_canary(&self, client: &HttpClient, key: Option<&str>, caller: &Caller) {
+    pub(super) async fn send_canary(&self, client: &HttpClient, caller: &Caller) {
+        let key = self.key();
         // An adapter or a wrong name would let a client make the canary fail.
         let requested = caller.model.as_deref().filter(|name| self.serves(name).is_none_or(|how| how == Serves::Model));
         let model = requested.map(str::to_owned).or_else(|| self.base_model());
-        let probe = Probe { client, url: &self.url, authorization: key.or(caller.authorization.as_deref()) };
+        let probe = Probe { client, url: &self.url, authorization: key.as_deref().or(caller.authorization.as_deref()) };
         let result = probe.canary(model.as_deref(), None).await;
         self.update(|state| state.health.record_canary(result, Instant::now()));
     }
@@ -477,10 +504,11 @@ impl Engine {
     }
 
     /// Sends canaries to the first rank, under each of its two numbers, until the engine accepts one.
-    pub(super) async fn test_rank_numbers(&self, client: &HttpClient, key: Option<&str>, first_rank: u32) {
+    pub(super) async fn test_rank_numbers(&self, client: &HttpClient, first_rank: u32) {
+        let key = self.key();
         let caller = self.health().caller().clone();
         let model = self.base_model().or(caller.model.as_deref().map(str::to_owned));
-        let probe = Probe { client, url: &self.url, authorization: key.or(caller.authorization.as_deref()) };
+        let probe = Probe { client, url: &self.url, authorization: key.as_deref().or(caller.authorization.as_deref()) };
         let mut accepted = None;
         for (numbers, rank) in [(RankNumbers::Local, 0), (RankNumbers::Global, first_rank)] {
             let result = probe.canary(model.as_deref(), Some(rank)).await;

@@ -2,6 +2,7 @@
 //! from the subsets of gateways. An engine that several of these name exists once.
 
 use crate::IndexView;
+use crate::engines::addresses::Addresses;
 use crate::engines::config::EngineConfig;
 use crate::engines::discovery::{self, Discovered};
 use crate::engines::dns::Hosts;
@@ -9,8 +10,10 @@ use crate::engines::engine::Engine;
 use crate::engines::large_pool::{LargePool, Memo, PoolKey};
 use crate::engines::load::RankLoad;
 use crate::engines::matches::Scope;
+use crate::engines::networks::engine_url;
 use crate::engines::pool::{Loads, Registered, Replica, Reports};
 use parking_lot::Mutex;
+use prefixd_index::engine::EngineStatus;
 use prefixd_index::{View, fingerprint};
 use prefixd_net::BaseUrl;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -26,6 +29,9 @@ const NAMED_LIMIT: Duration = Duration::from_secs(60);
 pub(crate) struct Inventory {
     tenant: Arc<str>,
     config: Arc<EngineConfig>,
+    addresses: Arc<Addresses>,
+    /// Registered addresses that the tenant may not use, each with the reason.
+    pub(crate) refused: Mutex<Vec<String>>,
     /// Start of the node.
     started: Instant,
     pub(super) hosts: Hosts,
@@ -72,10 +78,12 @@ impl Pools {
 }
 
 impl Inventory {
-    pub(super) fn new(tenant: &str, config: Arc<EngineConfig>, started: Instant) -> Self {
+    pub(super) fn new(tenant: &str, config: Arc<EngineConfig>, addresses: Arc<Addresses>, started: Instant) -> Self {
         Self {
             tenant: tenant.into(),
             config,
+            addresses,
+            refused: Mutex::default(),
             started,
             hosts: Hosts::default(),
             engines: Mutex::default(),
@@ -104,7 +112,7 @@ impl Inventory {
         let mut named = self.named.lock();
         let now = Instant::now();
         let mut all = Vec::new();
-        for address in addresses.filter(|address| self.config.networks.contain(address.ip())) {
+        for address in addresses.filter(|address| self.addresses.check(&self.tenant, *address).is_ok()) {
             if named.len() >= MAX_NAMED_ENDPOINTS && !named.contains_key(&address) {
                 continue;
             }
@@ -190,6 +198,12 @@ impl Inventory {
             }
             listed.insert(*name, engines);
         }
+        self.addresses.set_listed(pools.values().flatten().map(|found| found.address).collect());
+        let key = (self.config.key)();
+        for engine in self.engines() {
+            let is_listed = listed.values().any(|engines| engines.contains_key(&engine.id));
+            engine.set_listed(is_listed, key.as_ref());
+        }
         listed
     }
 
@@ -235,14 +249,21 @@ impl Inventory {
     }
 
     fn registrations(&self, index: &IndexView) -> Vec<Registered> {
-        let networks = &self.config.networks;
+        let mut refused = Vec::new();
         let mut all = Vec::new();
         index.view.for_each_engine(&self.tenant, |record, state| {
-            // The node that took the registration may allow other networks.
-            let Ok(url) = networks.check(&record.registration.info.address) else { return };
-            let Some(address) = self.hosts.addresses(&url).into_iter().find(|at| networks.contain(at.ip())) else {
-                return;
-            };
+            let Ok(url) = engine_url(&record.registration.info.address) else { return };
+            let mut allowed = None;
+            for address in self.hosts.addresses(&url) {
+                match self.addresses.check(&self.tenant, address) {
+                    Ok(()) => allowed = allowed.or(Some(address)),
+                    Err(refusal) if state.status == EngineStatus::Active && !record.registration.info.is_from_node => {
+                        refused.push(format!("{url} {refusal}"));
+                    }
+                    Err(_) => {}
+                }
+            }
+            let Some(address) = allowed else { return };
             all.push(Registered {
                 record: record.clone(),
                 reports: Reports::of(state, index.now_us, self.started.elapsed(), self.config.replica_timeout),
@@ -252,6 +273,7 @@ impl Inventory {
                 url,
             });
         });
+        *self.refused.lock() = refused;
         all.retain(|one| !one.is_of_former_pod());
         all
     }

@@ -4,6 +4,8 @@
 //! The [`registry`] has this knowledge for each tenant. A task for each tenant (`watch`) resolves host names and probes
 //! the engines, so that no request waits for that.
 
+mod addresses;
+pub(crate) mod client_keys;
 pub mod config;
 mod discovery;
 mod dns;
@@ -16,6 +18,7 @@ pub(crate) mod large_pool;
 pub mod load;
 pub(crate) mod matches;
 pub(crate) mod models;
+pub mod networks;
 pub mod pods;
 pub mod pool;
 pub mod probe;

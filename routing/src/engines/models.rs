@@ -50,17 +50,10 @@ impl Models {
 
     /// Reads the lists of models of these engines now, for instance to find an adapter that was just loaded. Requests
     /// that wait at the same time share one round.
-    pub(crate) async fn read(
-        &self,
-        engines: Vec<Arc<Engine>>,
-        client: &HttpClient,
-        own_key: Option<&str>,
-        client_key: Option<&str>,
-    ) {
+    pub(crate) async fn read(&self, engines: Vec<Arc<Engine>>, client: &HttpClient, client_key: Option<&str>) {
         let asked_at = Instant::now();
         let count = u32::try_from(engines.len()).unwrap_or(u32::MAX);
         let interval = INTERVAL.max(INTERVAL_PER_ENGINE * count);
-        let client_key = client_key.filter(|_| own_key.is_none());
         let round = async {
             let mut read_at = self.read_at.lock().await;
             match *read_at {
@@ -71,7 +64,7 @@ impl Models {
             *read_at = Some(Instant::now());
             let read = |engine: Arc<Engine>| async move {
                 if engine.condition() != Condition::Hanging {
-                    engine.read_models(client, own_key, client_key).await;
+                    engine.read_models(client, client_key).await;
                 }
             };
             futures::stream::iter(engines).for_each_concurrent(CONCURRENCY, read).await;

@@ -1,7 +1,9 @@
 //! The tenants whose engines a node watches.
 
 use crate::ReadIndex;
+use crate::engines::addresses::Addresses;
 use crate::engines::config::EngineConfig;
+use crate::engines::inventory::Inventory;
 use crate::engines::pool::Reports;
 use crate::engines::tenant::Tenant;
 use crate::engines::watch::watch;
@@ -32,6 +34,7 @@ pub enum ReportedBy {
 pub struct PoolRegistry {
     index: ReadIndex,
     config: Arc<EngineConfig>,
+    addresses: Arc<Addresses>,
     runtime: Handle,
     metrics: Arc<RouterMetrics>,
     outbox: Outbox,
@@ -50,12 +53,35 @@ impl PoolRegistry {
     ) -> Self {
         let config = Arc::new(config);
         let started = Instant::now();
-        Self { index, config, runtime, metrics, outbox, started, tenants: Arc::default() }
+        let addresses = Arc::new(Addresses::new(Arc::clone(&config), Arc::clone(&index)));
+        if config.separates_tenants {
+            runtime.spawn(Arc::clone(&addresses).watch());
+        }
+        Self { index, config, addresses, runtime, metrics, outbox, started, tenants: Arc::default() }
     }
 
     /// Settings of the engines.
     pub fn config(&self) -> &EngineConfig {
         &self.config
+    }
+
+    /// Checks the address in a tenant's registration.
+    ///
+    /// # Errors
+    /// The address has a path, is outside the allowed networks, is a port of this node, or is an engine of another tenant.
+    pub fn check_registration(&self, tenant: &str, address: &str) -> Result<(), String> {
+        self.addresses.register(tenant, address)
+    }
+
+    /// True if a tenant has registered an engine, whether or not that works.
+    pub(crate) fn has_registrations(&self, name: &str) -> bool {
+        let watched = self.tenants.read().get(name).cloned();
+        if watched.is_some_and(|tenant| !tenant.pools().registered.is_empty()) {
+            return true;
+        }
+        let mut has_any = false;
+        (self.index)().view.for_each_engine(name, |_, _| has_any = true);
+        has_any
     }
 
     /// Starts to watch the engines of the gateway tenant, so that their health is known before the first request.
@@ -89,8 +115,7 @@ impl PoolRegistry {
     pub(crate) fn tenant(&self, name: &str) -> Option<Arc<Tenant>> {
         let known = self.tenants.read().get(name).cloned();
         let tenant = known.or_else(|| {
-            let mut has_engines = *self.config.gateway_tenant == *name;
-            (self.index)().view.for_each_engine(name, |_, _| has_engines = true);
+            let has_engines = *self.config.gateway_tenant == *name || self.has_registrations(name);
             has_engines.then(|| self.watched(name))
         })?;
         *tenant.used_at.lock() = Some(Instant::now());
@@ -103,7 +128,8 @@ impl PoolRegistry {
     }
 
     fn watched(&self, name: &str) -> Arc<Tenant> {
-        let new = Arc::new(Tenant::new(name, Arc::clone(&self.index), Arc::clone(&self.config), self.started));
+        let inventory = Inventory::new(name, Arc::clone(&self.config), Arc::clone(&self.addresses), self.started);
+        let new = Arc::new(Tenant::new(name, inventory, Arc::clone(&self.index), Arc::clone(&self.config)));
         let tenant = Arc::clone(self.tenants.write().entry(Arc::clone(&new.name)).or_insert_with(|| Arc::clone(&new)));
         if Arc::ptr_eq(&tenant, &new) {
             let tenants = Arc::clone(&self.tenants);

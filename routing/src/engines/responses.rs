@@ -3,9 +3,13 @@
 //!
 //! A node remembers the ids that gateways show it. For any other id it asks the engines, which works whichever node
 //! routed the first request, and after a restart.
+//!
+//! At the proxy, a response belongs to the client that made it. For a tenant token the proxy proposes a *tagged* id, which
+//! contains a hash of the client and so needs no memory. The nodes tell each other the clients of all other ids.
 
 use crate::engines::engine::Engine;
 use crate::engines::probe::Probe;
+use crate::keys::{self, ClientId};
 use crate::recent::Recent;
 use futures::StreamExt;
 use prefixd_net::http_client::HttpClient;
@@ -13,8 +17,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// Most ids that are remembered for a tenant.
-const MAX_IDS: usize = 100_000;
+/// Memory of an id in both tables.
+const ID_BYTES: usize = 320;
+/// Beginning of a tagged id, and the hexadecimal digits of its random part.
+const TAGGED: &str = "resp_pd";
+const NONCE_DIGITS: usize = 24;
+/// Names below `/v1/responses` that are no ids.
+const OPERATIONS: [&str; 3] = ["compact", "input_tokens", "render"];
 /// Most requests to engines at a time, for all searches of a tenant and for one.
 const MAX_REQUESTS: usize = 256;
 const MAX_REQUESTS_PER_SEARCH: usize = 32;
@@ -24,13 +33,25 @@ const TIMEOUT: Duration = Duration::from_millis(600);
 /// Owners of a tenant's stored responses.
 pub(crate) struct StoredResponses {
     owners: Recent<Box<str>, Arc<str>>,
+    clients: Recent<Box<str>, ClientId>,
     requests: Semaphore,
 }
 
-impl Default for StoredResponses {
-    fn default() -> Self {
-        Self { owners: Recent::new(MAX_IDS), requests: Semaphore::new(MAX_REQUESTS) }
-    }
+/// A new id that shows to which client it belongs.
+pub(crate) fn tagged_id(client: ClientId) -> String {
+    let random = format!("{:032x}", rand::random::<u128>());
+    tag(&random[..NONCE_DIGITS], client)
+}
+
+fn tag(nonce: &str, client: ClientId) -> String {
+    let hash = keys::hash(&[nonce.as_bytes(), &client.0.to_be_bytes()]) as u64;
+    format!("{TAGGED}{nonce}{hash:016x}")
+}
+
+/// The id of the stored response that a path refers to.
+pub(crate) fn id_in_path(path: &str) -> Option<&str> {
+    let (_, rest) = path.split_once("/v1/responses/")?;
+    rest.split(['/', '?']).next().filter(|name| !OPERATIONS.contains(name))
 }
 
 /// True if a text can be the id of a response. An id becomes part of a path.
@@ -39,6 +60,33 @@ pub(crate) fn is_id(text: &str) -> bool {
 }
 
 impl StoredResponses {
+    pub(super) fn new(max_bytes: usize) -> Self {
+        let max_ids = max_bytes / ID_BYTES;
+        Self { owners: Recent::new(max_ids), clients: Recent::new(max_ids), requests: Semaphore::new(MAX_REQUESTS) }
+    }
+
+    /// Whether a client has made a response; `None` if it isn't known who has.
+    pub(crate) fn is_made_by(&self, id: &str, client: ClientId) -> Option<bool> {
+        match id.strip_prefix(TAGGED) {
+            Some(rest) => Some(rest.get(..NONCE_DIGITS).is_some_and(|nonce| tag(nonce, client) == id)),
+            None => Some(self.clients.get(id)? == client),
+        }
+    }
+
+    /// Records the client of a response, unless that is known. Returns true if it was recorded.
+    pub(crate) fn assign(&self, id: &str, client: ClientId) -> bool {
+        let is_new = is_id(id) && self.is_made_by(id, client).is_none();
+        if is_new {
+            self.clients.insert(id.into(), client);
+        }
+        is_new
+    }
+
+    /// The recorded clients, by the id of their response.
+    pub(crate) fn clients(&self) -> impl Iterator<Item = (Box<str>, ClientId)> {
+        self.clients.iter()
+    }
+
     pub(crate) fn remember(&self, id: &str, owner: &Engine) {
         if is_id(id) {
             self.owners.insert(id.into(), Arc::clone(&owner.id));
@@ -62,6 +110,8 @@ impl StoredResponses {
         }
         let ask = |engine: Arc<Engine>| async move {
             let _permit = self.requests.acquire().await.ok()?;
+            let key = engine.key();
+            let authorization = key.as_deref().or(authorization);
             let has_response = Probe { client, url: &engine.url, authorization }.has_response(id).await;
             has_response.then_some(engine)
         };

@@ -2,6 +2,7 @@
 //! engines.
 
 use crate::engines::engine::Engine;
+use crate::keys::ClientId;
 use crate::recent::Recent;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -26,7 +27,7 @@ const MAX_REQUESTS: usize = 100_000;
 const MAX_DELIVERIES: usize = 16;
 
 /// The retries that the clients of a tenant may still cause.
-pub(crate) struct RetryBudgets(Recent<u64, Arc<TpsBudget>>);
+pub(crate) struct RetryBudgets(Recent<ClientId, Arc<TpsBudget>>);
 
 impl Default for RetryBudgets {
     fn default() -> Self {
@@ -36,7 +37,7 @@ impl Default for RetryBudgets {
 
 impl RetryBudgets {
     /// The budget of the client with this id.
-    pub(crate) fn of(&self, client: u64) -> Arc<TpsBudget> {
+    pub(crate) fn of(&self, client: ClientId) -> Arc<TpsBudget> {
         if let Some(budget) = self.0.get(&client) {
             return budget;
         }

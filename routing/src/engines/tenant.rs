@@ -2,6 +2,7 @@
 
 use crate::ReadIndex;
 use crate::accuracy::Accuracy;
+use crate::engines::client_keys::ClientKeys;
 use crate::engines::config::{DEFAULT_POOL, EngineConfig};
 use crate::engines::inventory::{Inventory, Pools};
 use crate::engines::large_pool::LARGE;
@@ -35,6 +36,7 @@ pub(crate) struct Tenant {
     /// Retries that the proxy may still make.
     pub(crate) retries: RetryBudgets,
     pub(crate) failed_deliveries: FailedDeliveries,
+    pub(crate) client_keys: ClientKeys,
     pub(crate) models: Models,
     /// Requests by model and replica id, for the replicas that exist.
     pub(crate) requests: Mutex<HashMap<ModelReplica, u64>>,
@@ -50,12 +52,13 @@ pub(crate) struct Tenant {
 pub(crate) type ModelReplica = (Arc<str>, Arc<str>);
 
 impl Tenant {
-    pub(super) fn new(name: &str, index: ReadIndex, config: Arc<EngineConfig>, started: Instant) -> Self {
+    pub(super) fn new(name: &str, inventory: Inventory, index: ReadIndex, config: Arc<EngineConfig>) -> Self {
         let tenant = Self {
             name: name.into(),
-            inventory: Inventory::new(name, Arc::clone(&config), started),
-            ledger: Mutex::default(),
-            responses: StoredResponses::default(),
+            inventory,
+            client_keys: ClientKeys::default(),
+            ledger: Mutex::new(Ledger::with_place_bytes(config.memory.place_bytes())),
+            responses: StoredResponses::new(config.memory.stored_response_bytes()),
             accuracy: Mutex::default(),
             client: HttpClient::default(),
             retries: RetryBudgets::default(),
@@ -75,11 +78,6 @@ impl Tenant {
     /// True if the operator's pools and key belong to this tenant.
     pub(crate) fn is_gateway_tenant(&self) -> bool {
         self.name == self.config.gateway_tenant
-    }
-
-    /// Authorization header with the operator's key. The engines of other tenants never get it.
-    pub(crate) fn engine_key(&self) -> Option<Arc<str>> {
-        self.is_gateway_tenant().then(|| (self.config.key)()).flatten()
     }
 
     /// The current pools. The refresh of large ones is left to [`Tenant::maintain`], unless that is late.

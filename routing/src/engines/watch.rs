@@ -48,12 +48,11 @@ pub(super) async fn watch(
             for engine in engines.iter().filter(|engine| engine.start_probe(interval)).take(MAX_STARTS) {
                 let engine = Arc::clone(engine);
                 let client = client.clone();
-                let key = tenant.engine_key();
                 let metrics = Arc::clone(&metrics);
                 let now_us = tenant.now_us();
-                running.spawn(async move { metrics.add(engine.probe(&client, key.as_deref(), now_us).await) });
+                running.spawn(async move { metrics.add(engine.probe(&client, now_us).await) });
             }
-            start_canaries(&tenant, &engines, &client, &mut running);
+            start_canaries(&engines, &client, &mut running);
             if period_started.elapsed() >= PERIOD {
                 period_started = Instant::now();
                 let periods = engines.iter().map(|engine| (engine.base_model(), engine.take_comparison()));
@@ -69,19 +68,17 @@ pub(super) async fn watch(
 }
 
 /// Sends the canaries that are due, for health and for the numbers of ranks.
-fn start_canaries(tenant: &Tenant, engines: &[Arc<Engine>], client: &HttpClient, running: &mut JoinSet<()>) {
+fn start_canaries(engines: &[Arc<Engine>], client: &HttpClient, running: &mut JoinSet<()>) {
     let suspects = engines.iter().filter_map(|engine| Some((engine, engine.health().start_canary(Instant::now())?)));
     for (engine, caller) in suspects.take(MAX_STARTS) {
         let engine = Arc::clone(engine);
         let client = client.clone();
-        let key = tenant.engine_key();
-        running.spawn(async move { engine.send_canary(&client, key.as_deref(), &caller).await });
+        running.spawn(async move { engine.send_canary(&client, &caller).await });
     }
     let untested = engines.iter().filter_map(|engine| Some((engine, engine.start_rank_test()?)));
     for (engine, first_rank) in untested.take(MAX_STARTS) {
         let engine = Arc::clone(engine);
         let client = client.clone();
-        let key = tenant.engine_key();
-        running.spawn(async move { engine.test_rank_numbers(&client, key.as_deref(), first_rank).await });
+        running.spawn(async move { engine.test_rank_numbers(&client, first_rank).await });
     }
 }

@@ -14,6 +14,7 @@ mod turns;
 
 pub(crate) use placements::Placed;
 
+use crate::MemoryLimits;
 use crate::metrics::RouterMetrics;
 use crate::outbox::Outbox;
 use crate::request::prompt::{Content, Digest, Prompt, Sequence};
@@ -103,9 +104,21 @@ pub(crate) struct Identifier {
 }
 
 impl Identifier {
-    pub(crate) fn new(tokenizer: PromptTokenizer, metrics: Arc<RouterMetrics>, outbox: Outbox) -> Self {
-        let turns = Arc::new(Turns::new(outbox.clone()));
-        Self { tokenizer, turns, placements: Placements::default(), recent: RecentPrompts::default(), outbox, metrics }
+    pub(crate) fn new(
+        tokenizer: PromptTokenizer,
+        metrics: Arc<RouterMetrics>,
+        outbox: Outbox,
+        memory: MemoryLimits,
+    ) -> Self {
+        let turns = Arc::new(Turns::new(memory.turn_bytes(), outbox.clone()));
+        Self {
+            tokenizer,
+            turns,
+            placements: Placements::new(memory.placement_bytes()),
+            recent: RecentPrompts::default(),
+            outbox,
+            metrics,
+        }
     }
 
     /// Identifies a prompt that has sequences. Never fails: at worst only their sizes are known.

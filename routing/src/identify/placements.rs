@@ -8,8 +8,8 @@ use prefixd_proto::live::{self, Placement};
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-/// Most beginnings that are remembered for all tenants. Each takes about 150 bytes.
-const MAX_BEGINNINGS: usize = 400_000;
+/// Memory of one beginning.
+const BEGINNING_BYTES: usize = 168;
 /// Most replicas that are remembered for one beginning.
 const MAX_HOLDERS: usize = 8;
 /// Time after which an engine has probably evicted a prompt.
@@ -37,13 +37,11 @@ impl Placed {
     }
 }
 
-impl Default for Placements {
-    fn default() -> Self {
-        Self(Recent::new(MAX_BEGINNINGS))
-    }
-}
-
 impl Placements {
+    pub(super) fn new(max_bytes: usize) -> Self {
+        Self(Recent::new(max_bytes / BEGINNING_BYTES))
+    }
+
     /// Records that a replica got a prompt: its end, which the next turn has, and some beginnings that others may share.
     pub(super) fn record(&self, scope: u64, digests: &Digests, placed: &mut Placed, now_us: u64) {
         for (key, _) in sampled(scope, digests, 2) {

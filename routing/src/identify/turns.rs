@@ -13,8 +13,6 @@ use prefixd_proto::live::{self, update::Kind};
 use serde_json::Value;
 use std::sync::Arc;
 
-/// Most memory for the turns of all tenants.
-const MAX_BYTES: usize = 256 << 20;
 /// Memory of a turn besides its blocks.
 const TURN_BYTES: usize = 512;
 /// Tokens at the end of a turn that are compared with the next one.
@@ -56,8 +54,8 @@ pub(super) struct Turns {
 }
 
 impl Turns {
-    pub(super) fn new(outbox: Outbox) -> Self {
-        let turns = Recent::weighted(MAX_BYTES, |turn: &Arc<Turn>| TURN_BYTES + size_of_val(&*turn.known.blocks));
+    pub(super) fn new(max_bytes: usize, outbox: Outbox) -> Self {
+        let turns = Recent::weighted(max_bytes, |turn: &Arc<Turn>| TURN_BYTES + size_of_val(&*turn.known.blocks));
         Self { turns, tails: Recent::new(MAX_TAILS), outbox }
     }
 
@@ -245,7 +243,7 @@ mod tests {
 
     #[test]
     fn the_blocks_of_a_turn_are_not_used_after_a_tool_was_loaded() {
-        let turns = Turns::new(Outbox::default());
+        let turns = Turns::new(1 << 20, Outbox::new(0));
         let answer = json!("Yes.");
         let before = json!([{"function": {"name": "a"}}]);
         let after = json!([{"function": {"name": "b", "defer_loading": true}}, before[0]]);

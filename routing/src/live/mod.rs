@@ -16,13 +16,14 @@ pub(crate) use state::LiveState;
 
 use crate::engines::engine::Engine;
 use crate::engines::tenant::Tenant;
+use crate::keys::ClientId;
 use crate::metrics::{Chooser, RouterMetrics};
 use crate::pick::{Candidate, Choice, Progress, Request, RequestId, Wait};
 use futures::{StreamExt, stream};
 use peers::Peers;
 use prefixd_proto::engine::HeartbeatRequest;
-use prefixd_proto::live::FailedDelivery;
 use prefixd_proto::live::update::Kind;
+use prefixd_proto::live::{FailedDelivery, StoredResponse};
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -50,6 +51,14 @@ pub(crate) struct Booked {
 }
 
 impl Booked {
+    /// Records on all nodes that a client has made a stored response.
+    pub(crate) fn assign_response(&self, id: &str, client: ClientId) {
+        if self.tenant.responses.assign(id, client) {
+            let response = StoredResponse { id: id.to_owned(), client: client.0 };
+            self.state.outbox.publish(&self.tenant.name, || Kind::StoredResponse(response));
+        }
+    }
+
     pub(crate) fn update(&self, progress: &Progress) {
         self.tenant.update(self.id, progress);
         self.state.outbox.publish(&self.tenant.name, || Kind::Progress(wire::progress(self.id, progress)));

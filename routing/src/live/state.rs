@@ -3,6 +3,7 @@
 use crate::ReadIndex;
 use crate::engines::registry::PoolRegistry;
 use crate::identify::Identifier;
+use crate::keys::ClientId;
 use crate::live::wire;
 use crate::outbox::{Outbox, encode};
 use bytes::Bytes;
@@ -47,6 +48,10 @@ impl LiveState {
                 let places = places.iter().map(|place| Kind::Place(wire::place(index.now_us, place)));
                 updates
                     .extend(histories.chain(open).chain(faults).chain(places).map(|kind| encode(&tenant.name, kind)));
+                for (id, client) in tenant.responses.clients() {
+                    let response = live::StoredResponse { id: id.into(), client: client.0 };
+                    updates.push(encode(&tenant.name, Kind::StoredResponse(response)));
+                }
             }
             let placements = self.identifier.all_placements(index.now_us).into_iter();
             updates.extend(placements.map(|placements| encode("", Kind::Placements(placements))));
@@ -80,6 +85,7 @@ impl LiveState {
                 tenant.failed_deliveries.record(delivery.fingerprint, &tenant.inventory.get(&delivery.engine)?);
             }
             Kind::Placements(placements) => self.identifier.hear_placements(&placements, now_us()),
+            Kind::StoredResponse(response) => _ = tenant()?.responses.assign(&response.id, ClientId(response.client)),
             Kind::Turn(turn) => self.identifier.hear_turn(&turn)?,
             Kind::Synced(_) | Kind::Choice(_) => return None,
         }

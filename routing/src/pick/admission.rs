@@ -5,14 +5,18 @@
 
 use crate::pick::input::{Candidate, Claim, Role};
 use crate::pick::places::{HIGH_WATERMARK, LOW_WATERMARK, Places};
+use hashbrown::HashMap;
 use std::cmp::Reverse;
-use std::collections::HashMap;
 use std::sync::Arc;
 
 /// Share of a cache up to which a request is small, and needn't queue.
 const SMALL_SHARE: f64 = 0.02;
 /// Share of a prompt that an engine must have for it to count as cached.
 const CACHED_SHARE: f64 = 0.8;
+/// Share of its tokens by which a conversation may grow in one turn while others wait. A larger step queues.
+const MAX_GROWTH: f64 = 0.5;
+/// Share of a cache that a request counts as if it seems larger than any cache. Its size may only be an estimate.
+const OVERSIZED_SHARE: f64 = 0.25;
 /// Time until the first request asks again. Each one before it adds as much, up to the maximum.
 const RETRY_US: u64 = 100_000;
 const MAX_RETRY_US: u64 = 2_000_000;
@@ -20,7 +24,7 @@ const MAX_RETRY_US: u64 = 2_000_000;
 const LATE_US: u64 = 2_000_000;
 /// Most requests that are admitted before those ahead of them have asked again.
 const MAX_AHEAD: usize = 64;
-/// Most requests in the queue. Further ones wait behind all of them.
+/// Most requests in the queue. Beyond it, the newest one of the client with the most loses its position.
 const MAX_WAITING: usize = 10_000;
 
 /// The answer to a request for which there is no room.
@@ -64,6 +68,8 @@ struct Room {
     /// Set aside for the requests that are ahead.
     reserved: f64,
     need: f64,
+    /// Tokens of the prompt that places on the engine have.
+    live: f64,
     /// True if the engine has evicted what the places have of the prompt. Its conversation then queues like a new one, since
     /// computing it again would evict the next.
     was_evicted: bool,
@@ -86,11 +92,12 @@ impl Room {
     /// The first rule that admits a request with `ahead` others before it. `displaced` is the number of tokens that
     /// other conversations would give up for it.
     fn admits(&self, claim: &Claim, has_place: bool, ahead: usize, displaced: f64) -> Option<Rule> {
-        if has_place && !self.was_evicted {
+        let is_small = self.need <= SMALL_SHARE * self.capacity;
+        let may_grow = ahead == 0 || is_small || self.need <= MAX_GROWTH * self.live;
+        if has_place && may_grow && !self.was_evicted {
             return Some(Rule::HasPlace);
         }
         let is_cached = f64::from(self.state.cached_tokens) >= CACHED_SHARE * f64::from(claim.tokens);
-        let is_small = self.need <= SMALL_SHARE * self.capacity;
         if (is_cached || is_small) && self.used + self.need <= HIGH_WATERMARK * self.capacity {
             return Some(Rule::IsCheap);
         }
@@ -146,16 +153,25 @@ impl Queue {
         let best = candidates.iter().zip(&rooms).min_by(|a, b| a.1.need.total_cmp(&b.1.need));
         let Some((candidate, room)) = best.filter(|_| allowed.is_empty()) else { return Ok(Some(allowed)) };
         let retry_us = (RETRY_US * (1 + ahead.len() as u64)).min(MAX_RETRY_US);
-        if self.0.len() < MAX_WAITING {
-            let engine = Arc::clone(&candidate.engine);
-            let expires_us = now_us + retry_us + LATE_US;
-            let Claim { pool, client, priority, .. } = *claim;
-            self.0.insert(
-                claim.digest,
-                Waiting { pool, client, priority, engine, need: room.need, since_us, expires_us },
-            );
+        let engine = Arc::clone(&candidate.engine);
+        let expires_us = now_us + retry_us + LATE_US;
+        let Claim { pool, client, priority, .. } = *claim;
+        self.0.insert(claim.digest, Waiting { pool, client, priority, engine, need: room.need, since_us, expires_us });
+        if self.0.len() > MAX_WAITING {
+            self.remove_newest_of_largest_client();
         }
         Err(Wait { retry_us, waited_us: claim.waited_us })
+    }
+
+    fn remove_newest_of_largest_client(&mut self) {
+        let mut counts: HashMap<u64, usize> = HashMap::new();
+        for waiting in self.0.values() {
+            *counts.entry(waiting.client).or_default() += 1;
+        }
+        let last = self.0.iter().max_by_key(|(digest, one)| (counts[&one.client], one.since_us, **digest));
+        if let Some((&digest, _)) = last {
+            self.0.remove(&digest);
+        }
     }
 
     /// What the requests need that go before one: those with a higher priority, then those of clients that have fewer fair
@@ -200,17 +216,19 @@ fn rooms(
     state: impl Fn(&Candidate) -> EngineState,
 ) -> Option<Vec<Room>> {
     let largest = candidates.iter().map(|one| one.capacity_tokens).max()?;
-    let applies = claim.may_wait && !claim.outline.is_empty() && claim.tokens <= largest;
+    let applies = claim.may_wait && !claim.outline.is_empty() && largest > 0;
     let room = |candidate: &Candidate| {
         let Candidate { engine, capacity_tokens, reports_cache, .. } = candidate;
         let state = state(candidate);
         let live = places.live_tokens(engine, claim);
         let was_evicted = *reports_cache && f64::from(state.cached_tokens) < CACHED_SHARE * f64::from(live);
+        let lacking = claim.tokens.saturating_sub(if was_evicted { state.cached_tokens } else { live });
         Room {
             capacity: f64::from(if *capacity_tokens == 0 { largest } else { *capacity_tokens }),
             used: places.tokens(engine),
             reserved: 0.0,
-            need: claim.tokens.saturating_sub(if was_evicted { state.cached_tokens } else { live }).into(),
+            need: if claim.tokens > largest { OVERSIZED_SHARE * f64::from(largest) } else { lacking.into() },
+            live: live.into(),
             was_evicted,
             state,
         }

@@ -134,6 +134,13 @@ pub struct Ledger {
 }
 
 impl Ledger {
+    /// Creates a ledger whose places take at most so many bytes.
+    pub fn with_place_bytes(max_bytes: usize) -> Self {
+        let mut ledger = Self::default();
+        ledger.places.max_bytes = Some(max_bytes);
+        ledger
+    }
+
     /// Forgets the engines for whose names `keep` returns false, unless they still get requests through other nodes.
     pub fn retain(&mut self, now_us: u64, keep: impl Fn(&str) -> bool) {
         self.engines.retain(|name, engine| keep(name) || now_us < engine.used_us + UNUSED_US);

@@ -35,8 +35,9 @@ const REMEMBER_US: u64 = 120_000_000;
 const UNUSED_POOL_US: u64 = 600_000_000;
 /// Tokens at the end of a prompt that its next turn may have changed.
 const VOLATILE_TOKENS: u32 = 128;
-/// Most marks of all places. Further conversations get none.
-const MAX_MARKS: usize = 1 << 21;
+/// Memory of a mark in its outline and its cache, and of a place besides its marks, in marks.
+const MARK_BYTES: usize = 48;
+const MARKS_PER_PLACE: usize = 5;
 
 /// The place of one conversation.
 #[derive(Clone, Debug, PartialEq)]
@@ -72,6 +73,8 @@ pub(super) struct Places {
     /// By [`key`], also those that don't count any more.
     all: BTreeMap<u64, Place>,
     marks: usize,
+    /// Memory from which further conversations get no place; `None` for no limit.
+    pub(super) max_bytes: Option<usize>,
     caches: HashMap<Arc<str>, Cache>,
     /// By [`Claim::pool`].
     pools: HashMap<u64, Traffic>,
@@ -287,7 +290,8 @@ impl Places {
     }
 
     fn insert(&mut self, now_us: u64, place: Place) {
-        let fits = place.claim.tokens <= place.capacity && self.marks + place.claim.outline.len() <= MAX_MARKS;
+        let bytes = (self.marks + place.claim.outline.len() + MARKS_PER_PLACE * self.all.len()) * MARK_BYTES;
+        let fits = place.claim.tokens <= place.capacity && self.max_bytes.is_none_or(|max_bytes| bytes <= max_bytes);
         let Some(key) = key(&place.claim).filter(|_| fits) else { return };
         self.forget(key);
         self.marks += place.claim.outline.len();

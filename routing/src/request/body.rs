@@ -1,5 +1,6 @@
 //! Bodies of requests.
 
+use crate::keys::ClientId;
 use crate::request::memory::{BodyMemory, HeldBytes};
 use crate::request::parse::{api_of_path, parse};
 use crate::request::prompt::Prompt;
@@ -23,6 +24,9 @@ const STALL_LIMIT: Duration = Duration::from_secs(1);
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Longest body that is parsed on a thread that serves connections.
 const MAX_INLINE_BYTES: usize = 64 << 10;
+/// Size from which a body waits for its turn to be read, and its longest wait.
+pub(crate) const LARGE_BYTES: usize = 1 << 20;
+const MAX_TURN_WAIT: Duration = Duration::from_secs(3);
 
 /// Body of a request, as far as it was received. The pieces of a body that is too long, or for which there is no memory, are only kept to be
 /// sent on.
@@ -36,9 +40,9 @@ pub struct RequestBody {
 }
 
 impl RequestBody {
-    /// Creates an empty body of a tenant's request.
-    pub(crate) fn new(memory: &BodyMemory, tenant: Arc<str>) -> Self {
-        let held = HeldBytes::new(memory.clone(), tenant);
+    /// Creates an empty body that counts towards an account.
+    pub(crate) fn new(memory: &BodyMemory, account: ClientId) -> Self {
+        let held = HeldBytes::new(memory.clone(), account);
         Self { held, pieces: Vec::new(), bytes: 0, is_readable: true, started: Instant::now() }
     }
 
@@ -61,6 +65,23 @@ impl RequestBody {
         Some(self)
     }
 
+    /// Prepares to read a body of so many bytes. A large one waits while many others are being read or sent. If that
+    /// takes too long and these are of the same account, it isn't read for the choice.
+    pub(crate) async fn wait_for_turn(&mut self, bytes: usize) {
+        if bytes > MAX_BYTES {
+            self.is_readable = false;
+        } else if bytes >= LARGE_BYTES {
+            let turn = Box::pin(tokio::time::timeout(MAX_TURN_WAIT, self.held.wait_for_turn(bytes))).await;
+            self.is_readable = turn.is_ok() || !self.held.takes_most_turns();
+            self.started = Instant::now();
+        }
+    }
+
+    /// See [`HeldBytes::end_turn`].
+    pub(crate) fn end_turn(&self) {
+        self.held.end_turn();
+    }
+
     /// Adds a piece. Returns false if the body can't be read for the choice.
     pub(crate) fn push(&mut self, piece: Bytes) -> bool {
         self.bytes += piece.len();
@@ -80,11 +101,16 @@ impl RequestBody {
         };
         let next = tokio::select! {
             biased;
-            () = stalled, if self.is_readable && self.bytes > 0 => None,
             next = next => Some(next),
+            () = stalled, if self.is_readable && self.bytes > 0 => None,
         };
         self.is_readable &= next.is_some();
         next
+    }
+
+    /// False if the body is too long to be parsed, or there is no memory for it.
+    pub(crate) fn is_readable(&self) -> bool {
+        self.is_readable
     }
 
     /// The pieces that are held.
@@ -92,7 +118,7 @@ impl RequestBody {
         &self.pieces
     }
 
-    /// True if the memory for the bodies of the tenant is scarce.
+    /// True if the memory for the bodies of the account is scarce.
     pub(crate) fn is_memory_scarce(&self) -> bool {
         self.held.is_scarce()
     }
@@ -124,9 +150,13 @@ impl RequestBody {
     /// Parses the body of a request to a path, which is empty if it is unknown. Returns `None` if the body is no JSON
     /// object, or can't be read.
     pub(crate) async fn parse(&self, path: &str) -> Option<Arc<Prompt>> {
+        let mut held = self.held.for_same_account();
+        let needs_copy = self.pieces.len() > 1;
+        if needs_copy && !held.grow(self.bytes) {
+            return None;
+        }
         let content = self.content()?;
         let api = api_of_path(path);
-        let held = self.held.for_same_tenant();
         let parse = move || parse(content, api, Some(held)).map(Arc::new);
         match self.bytes <= MAX_INLINE_BYTES {
             true => parse(),
@@ -138,13 +168,15 @@ impl RequestBody {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::MemoryLimits;
+    use futures::FutureExt;
 
     fn body(memory: &BodyMemory, pieces: &[&[u8]]) -> RequestBody {
         body_of("a", memory, pieces)
     }
 
     fn body_of(tenant: &str, memory: &BodyMemory, pieces: &[&[u8]]) -> RequestBody {
-        let mut body = RequestBody::new(memory, tenant.into());
+        let mut body = RequestBody::new(memory, ClientId::of_tenant(tenant));
         for piece in pieces {
             body.push(Bytes::copy_from_slice(piece));
         }
@@ -153,21 +185,21 @@ mod tests {
 
     #[tokio::test]
     async fn parses_bodies_in_pieces() {
-        let request = body(&BodyMemory::default(), &[b"{\"model\": ", b"\"m\"}"]).parse("").await.unwrap();
+        let request = body(&BodyMemory::new(256 << 20), &[b"{\"model\": ", b"\"m\"}"]).parse("").await.unwrap();
         assert_eq!(request.model, "m");
     }
 
     #[tokio::test]
     async fn long_bodies_are_not_parsed() {
         let long = format!("{{\"model\": \"{}\"}}", "m".repeat(MAX_BYTES));
-        assert!(body(&BodyMemory::default(), &[long.as_bytes()]).parse("").await.is_none(), "in one piece");
+        assert!(body(&BodyMemory::new(256 << 20), &[long.as_bytes()]).parse("").await.is_none(), "in one piece");
         let (first, second) = long.as_bytes().split_at(MAX_BYTES / 2);
-        assert!(body(&BodyMemory::default(), &[first, second]).parse("").await.is_none(), "in two");
+        assert!(body(&BodyMemory::new(256 << 20), &[first, second]).parse("").await.is_none(), "in two");
     }
 
     #[tokio::test]
     async fn bodies_of_one_tenant_leave_memory_for_others() {
-        let memory = BodyMemory::default();
+        let memory = BodyMemory::new(256 << 20);
         let held: Vec<_> = (0..32).map(|_| body(&memory, &[&vec![b' '; MAX_BYTES]])).collect();
         let long: [&[u8]; 2] = [b"{\"model\": \"m\"}", &vec![b' '; MAX_BYTES * 3 / 4]];
         assert!(body(&memory, &long).parse("").await.is_none());
@@ -179,7 +211,7 @@ mod tests {
 
     #[tokio::test]
     async fn many_small_values_need_memory_for_each() {
-        let memory = BodyMemory::default();
+        let memory = BodyMemory::new(256 << 20);
         let values = |count: usize| format!("{{\"messages\": [{}{{}}]}}", "{},".repeat(count - 1));
         assert!(body(&memory, &[values(1_000_000).as_bytes()]).parse("").await.unwrap().sequences.is_empty());
         let parsed = body(&memory, &[values(100_000).as_bytes()]).parse("").await.unwrap();
@@ -189,8 +221,20 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn large_bodies_are_read_one_after_the_other_on_a_small_node() {
+        let memory = BodyMemory::new(MemoryLimits::new(256 << 20).body_bytes());
+        let mut first = body(&memory, &[]);
+        let mut second = body(&memory, &[]);
+        assert!(first.wait_for_turn(4 << 20).now_or_never().is_some());
+        assert!(second.wait_for_turn(4 << 10).now_or_never().is_some());
+        assert!(second.wait_for_turn(4 << 20).now_or_never().is_none());
+        drop(first);
+        assert!(second.wait_for_turn(4 << 20).now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn stalled_uploads_give_up_only_when_memory_is_scarce() {
-        let memory = BodyMemory::default();
+        let memory = BodyMemory::new(256 << 20);
         let mut stalled = body(&memory, &[b"{"]);
         let next_piece = || tokio::time::sleep(Duration::from_secs(30));
         assert!(stalled.unless_stalled(next_piece()).await.is_some());

@@ -7,6 +7,7 @@
 use crate::request::prompt::{Checkpoint, Content, Conversation, Digest, Digests, Prompt, is_media};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
+use std::io;
 
 /// Bytes of text between two checkpoints within a message.
 const CHUNK_BYTES: usize = 1 << 10;
@@ -89,6 +90,18 @@ struct Hasher {
     chain: Vec<Checkpoint>,
 }
 
+/// Hashes an image without a copy of it.
+impl io::Write for Hasher {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.state.update(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 impl Hasher {
     /// Adds a conversation. Returns the digest of its options, and that of its first question.
     fn conversation(&mut self, chat: &Conversation) -> (Digest, Option<Digest>) {
@@ -138,7 +151,9 @@ impl Hasher {
         if !is_media(part) {
             return self.field("part", part);
         }
-        self.name(&part.to_string());
+        // Writing to a hash can't fail.
+        _ = serde_json::to_writer(&mut *self, part);
+        self.state.update([END]);
         self.bytes += MEDIA_BYTES;
     }
 

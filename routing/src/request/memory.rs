@@ -1,70 +1,105 @@
 //! Memory that the bodies of all requests share.
 
+use crate::keys::ClientId;
 use parking_lot::Mutex;
 use prefixd_net::ledger::Ledger;
 use std::sync::Arc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Bodies and what was parsed of them, all together.
-const MAX_HELD_BYTES: usize = 256 << 20;
+/// One in so many bytes of the budget are for the large bodies that are being read or sent.
+const LARGE_SHARE: usize = 8;
 
-/// Memory for the bodies of all requests. A tenant's usage may not exceed the free part of the budget, so one tenant
-/// gets at most half.
-#[derive(Clone, Debug, Default)]
-pub struct BodyMemory(Arc<Mutex<Ledger<Arc<str>>>>);
+/// Memory for the bodies of all requests. It is counted by *account*: a checked key, or else a tenant. An account's usage
+/// may not exceed the free part of the budget, so one account gets at most half.
+#[derive(Clone, Debug)]
+pub(crate) struct BodyMemory(Arc<Shared>);
 
-#[cfg(test)]
+#[derive(Debug)]
+struct Shared {
+    max_bytes: usize,
+    used: Mutex<Ledger<ClientId>>,
+    large_bytes: Arc<Semaphore>,
+}
+
 impl BodyMemory {
-    /// Bytes that all tenants hold.
+    pub(crate) fn new(max_bytes: usize) -> Self {
+        let large_bytes = Arc::new(Semaphore::new(max_bytes / LARGE_SHARE));
+        Self(Arc::new(Shared { max_bytes, used: Mutex::default(), large_bytes }))
+    }
+
+    /// Bytes that all accounts hold.
+    #[cfg(test)]
     pub(crate) fn used(&self) -> usize {
-        self.0.lock().total()
+        self.0.used.lock().total()
     }
 }
 
-/// Bytes of a tenant that count until dropped.
+/// Bytes of an account that count until dropped.
 #[derive(Debug)]
-pub struct HeldBytes {
+pub(crate) struct HeldBytes {
     memory: BodyMemory,
-    tenant: Arc<str>,
+    account: ClientId,
     bytes: usize,
+    /// See [`HeldBytes::wait_for_turn`].
+    turn: Mutex<Option<OwnedSemaphorePermit>>,
 }
 
 impl HeldBytes {
-    /// Starts to count bytes of a tenant.
-    pub(crate) fn new(memory: BodyMemory, tenant: Arc<str>) -> Self {
-        Self { memory, tenant, bytes: 0 }
+    /// Starts to count bytes of an account.
+    pub(crate) fn new(memory: BodyMemory, account: ClientId) -> Self {
+        Self { memory, account, bytes: 0, turn: Mutex::default() }
     }
 
-    /// Starts to count other bytes of the same tenant.
-    pub(crate) fn for_same_tenant(&self) -> Self {
-        Self::new(self.memory.clone(), Arc::clone(&self.tenant))
+    /// Starts to count other bytes of the same account.
+    pub(crate) fn for_same_account(&self) -> Self {
+        Self::new(self.memory.clone(), self.account)
     }
 
-    pub(crate) fn tenant(&self) -> &Arc<str> {
-        &self.tenant
+    pub(crate) fn account(&self) -> ClientId {
+        self.account
     }
 
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Adds bytes. Returns false if the tenant may not hold that much.
+    /// Waits until few enough other large bodies are in memory. If all were read at once, none would fit.
+    pub(crate) async fn wait_for_turn(&mut self, bytes: usize) {
+        let Shared { max_bytes, large_bytes, .. } = &*self.memory.0;
+        let permits = u32::try_from(bytes.min(max_bytes / LARGE_SHARE)).unwrap_or(u32::MAX);
+        *self.turn.get_mut() = Arc::clone(large_bytes).acquire_many_owned(permits).await.ok();
+    }
+
+    /// True if the account holds as much as half of all large bodies may.
+    pub(crate) fn takes_most_turns(&self) -> bool {
+        self.memory.0.used.lock().held_by(&self.account) >= self.memory.0.max_bytes / LARGE_SHARE / 2
+    }
+
+    /// Lets the next large body be read.
+    pub(crate) fn end_turn(&self) {
+        self.turn.lock().take();
+    }
+
+    /// Adds bytes. Returns false if the account may not hold that much.
     pub(crate) fn grow(&mut self, bytes: usize) -> bool {
-        let is_added = self.memory.0.lock().add_within_share(&self.tenant, bytes, MAX_HELD_BYTES);
+        let Shared { max_bytes, used, .. } = &*self.memory.0;
+        let is_added = used.lock().add_within_share(&self.account, bytes, *max_bytes);
         self.bytes += if is_added { bytes } else { 0 };
         is_added
     }
 
-    /// True if the tenant has used half of what it may hold.
+    /// True if the account has used half of what it may hold.
     pub(crate) fn is_scarce(&self) -> bool {
-        let used = self.memory.0.lock();
-        used.held_by(&self.tenant) + used.total() > MAX_HELD_BYTES / 2
+        let used = self.memory.0.used.lock();
+        used.held_by(&self.account) + used.total() > self.memory.0.max_bytes / 2
     }
 
     /// Gives all bytes back.
     pub(crate) fn release(&mut self) {
         if self.bytes > 0 {
-            self.memory.0.lock().remove(&self.tenant, std::mem::take(&mut self.bytes));
+            self.memory.0.used.lock().remove(&self.account, std::mem::take(&mut self.bytes));
         }
+        self.turn.get_mut().take();
     }
 }
 

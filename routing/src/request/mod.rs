@@ -14,5 +14,6 @@ pub(crate) mod model_field;
 pub(crate) mod parse;
 pub(crate) mod prompt;
 mod responses;
+pub(crate) mod sanitize;
 #[cfg(test)]
 mod tests;

@@ -37,12 +37,12 @@ pub(crate) fn parse(body: Bytes, api: Api, memory: Option<HeldBytes>) -> Option<
         add_special_tokens: false,
         truncation: None,
         body: body.clone(),
-        _memory: None,
+        memory: None,
     };
     if read_sequences(&mut prompt, &mut fields).is_err() {
         prompt.api = Api::Unknown;
     }
-    Some(Prompt { _memory: fields.memory, ..prompt })
+    Some(Prompt { memory: fields.memory, ..prompt })
 }
 
 fn read_sequences(prompt: &mut Prompt, fields: &mut Fields<'_>) -> Result<(), Invalid> {

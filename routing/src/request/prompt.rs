@@ -66,7 +66,7 @@ pub(crate) struct Prompt {
     /// The unchanged body.
     pub(crate) body: Bytes,
     /// Memory that is reserved for this prompt.
-    pub(crate) _memory: Option<HeldBytes>,
+    pub(crate) memory: Option<HeldBytes>,
 }
 
 /// One sequence of tokens.

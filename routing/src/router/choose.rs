@@ -9,22 +9,32 @@ use crate::identify::{Identified, Known, Need};
 use crate::metrics::{InFlight, TokenKind};
 use crate::pick::{Claim, Mark, Progress, Request, Role};
 use crate::request::parse::api_of_path;
-use crate::request::prompt::{Api, Prompt};
+use crate::request::prompt::{Api, MAX_PROMPTS, Prompt};
 use crate::router::Router;
+use crate::router::held::Held;
 use crate::router::members::{engines_of, members};
 use crate::router::request::{EngineIds, Front, RouteRequest, is_inference_path};
 use crate::router::resolve::{Resolved, has_several_models, is_model_away};
 use crate::router::route::{Route, Subject};
 use crate::router::select::{Candidates, Matches};
-use crate::router::waiting::{self, Holder, NoRoute};
+use crate::router::waiting::{Demand, Holder, NoRoute};
 use crate::{Freshness, Reason};
 use prefixd_index::limits::MAX_ID_BYTES;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::task::JoinHandle;
 
 /// Factor by which a prompt may have more tokens than estimated, for the comparison with an engine's context length.
 const ESTIMATE_MARGIN: f64 = 1.25;
+
+/// One attempt to choose an engine for a request.
+#[derive(Copy, Clone)]
+struct Round {
+    /// Time for which this node has held the request.
+    waited: Duration,
+    /// True if the request has been told to wait. No engine is then asked about it again.
+    is_repeated: bool,
+}
 
 impl Router {
     /// Chooses the engine for a request, or says why there is none.
@@ -35,22 +45,12 @@ impl Router {
             return Err(reason.into());
         };
         let resolved = Resolved::new(tenant, request).await;
-        let mut route = match self.wait_for_room(&resolved).await {
-            Ok(route) => {
-                self.count_reason(route.reason);
-                self.count_tokens(&route);
-                route
-            }
-            Err(NoRoute::Because(reason)) => {
-                let reason = self.unless_starting(reason);
-                self.count_reason(reason);
-                Box::pin(self.last_resort(&resolved, reason)).await?
-            }
-            Err(wait) => {
-                self.count_reason(wait.reason());
-                return Err(wait);
-            }
-        };
+        let chosen = self.wait_for_room(&resolved).await;
+        self.count_reason(match &chosen {
+            Ok(route) => route.reason,
+            Err(no_route) => no_route.reason(),
+        });
+        let mut route = chosen?;
         route.subject = subject(resolved);
         Ok(route)
     }
@@ -73,10 +73,14 @@ impl Router {
     /// Asks for an engine until one has room, if this node holds the request.
     async fn wait_for_room(&self, resolved: &Resolved<'_>) -> Result<Route, NoRoute> {
         let request = resolved.request;
-        let mut held: Option<(Instant, InFlight)> = None;
+        let mut held: Option<(Held<'_>, InFlight)> = None;
+        let is_deferred = matches!(request.holder, Holder::Caller)
+            && !self.admission.pools.is_empty()
+            && self.waiting.is_deferred(resolved.fingerprint());
         loop {
-            let waited = held.as_ref().map(|(since, _)| since.elapsed()).unwrap_or_default();
-            let wait = match self.choose(resolved, waited).await {
+            let waited = held.as_ref().map(|(held, _)| held.since.elapsed()).unwrap_or_default();
+            let round = Round { waited, is_repeated: is_deferred || held.is_some() };
+            let wait = match self.choose_or_guess(resolved, round).await {
                 Err(NoRoute::Wait(wait)) => wait,
                 route => {
                     self.metrics.wait_seconds.inc_by(waited.as_secs_f64());
@@ -84,26 +88,45 @@ impl Router {
                 }
             };
             let left = self.admission.timeout.saturating_sub(waited.max(Duration::from_micros(wait.waited_us)));
-            // Waiting bodies must leave memory for the conversations that have a place.
-            let lacks_memory = held.is_none() && request.body.is_memory_scarce();
-            if left.is_zero() || lacks_memory {
+            if left.is_zero() {
                 return Err(Reason::Overloaded.into());
             }
-            let Holder::Node(began) = request.holder else { return Err(NoRoute::Wait(wait)) };
-            if held.is_none() {
+            let Holder::Node(began) = request.holder else {
+                self.waiting.defer(resolved.fingerprint());
+                return Err(NoRoute::Wait(wait));
+            };
+            let (held, _) = held.get_or_insert_with(|| {
                 if let Some(began) = began {
                     began.notify_one();
                 }
+                request.body.end_turn();
                 self.metrics.waits.inc();
-                held = Some((Instant::now(), InFlight::new(&self.metrics.waiting)));
+                (self.waiting.hold(request.client.id, resolved.held_bytes()), InFlight::new(&self.metrics.waiting))
+            });
+            tokio::select! {
+                () = held.refusal.cancelled() => return Err(Reason::Overloaded.into()),
+                () = self.admission.stopping.cancelled() => {}
+                () = tokio::time::sleep(Duration::from_micros(wait.retry_us).min(left)) => {}
             }
-            let retry = tokio::time::sleep(Duration::from_micros(wait.retry_us).min(left));
-            self.admission.stopping.run_until_cancelled(retry).await;
+        }
+    }
+
+    /// Chooses by the usual rules, or else by the last resort.
+    async fn choose_or_guess(&self, resolved: &Resolved<'_>, round: Round) -> Result<Route, NoRoute> {
+        match self.choose(resolved, round).await {
+            Ok(route) => {
+                self.count_tokens(&route);
+                Ok(route)
+            }
+            Err(NoRoute::Because(reason)) => {
+                Box::pin(self.last_resort(resolved, self.unless_starting(reason), round)).await
+            }
+            wait => wait,
         }
     }
 
     /// Filters the pool, and chooses among the candidates by their caches and their load.
-    async fn choose(&self, resolved: &Resolved<'_>, waited: Duration) -> Result<Route, NoRoute> {
+    async fn choose(&self, resolved: &Resolved<'_>, round: Round) -> Result<Route, NoRoute> {
         if resolved.request.subset.is_some_and(Subset::is_empty) {
             return Err(Reason::EmptyPool.into());
         }
@@ -112,10 +135,10 @@ impl Router {
             Some(first) => first.digests.conversation as u64,
             None => rand::random(),
         };
-        let mut candidates = self.candidates(resolved, conversation).await?;
+        let mut candidates = self.candidates(resolved, conversation, round).await?;
         let mut route = match resolved.prompt.as_ref().filter(|prompt| !prompt.sequences.is_empty()) {
-            Some(prompt) => self.choose_by_cache(resolved, prompt, &mut candidates, conversation, waited).await?,
-            None => self.choose_by_load(resolved, &candidates, resolved.reason_without_prompt()).await?,
+            Some(prompt) => self.choose_by_cache(resolved, prompt, &mut candidates, conversation, round).await?,
+            None => self.choose_by_load(resolved, &candidates, resolved.reason_without_prompt(), round).await?,
         };
         if resolved.owner.is_some() {
             route.reason = Reason::StoredResponse;
@@ -125,7 +148,7 @@ impl Router {
 
     /// Chooses among the engines that are most likely to serve a request, for a front that has no other way to choose.
     /// `reason` says why the usual rules found none.
-    async fn last_resort(&self, resolved: &Resolved<'_>, reason: Reason) -> Result<Route, NoRoute> {
+    async fn last_resort(&self, resolved: &Resolved<'_>, reason: Reason, round: Round) -> Result<Route, NoRoute> {
         let Resolved { request, tenant, model, pool, .. } = resolved;
         let has_pods =
             tenant.is_gateway_tenant() && self.pools.config().pools.has_pods(tenant.pool_name(pool.as_deref()));
@@ -138,16 +161,16 @@ impl Router {
         replicas.retain(|replica| !request.excluded.contains(&replica.engine.id));
         let filters = self.filters(request.subset);
         let candidates = Candidates::last_resort(Arc::clone(tenant), &replicas, filters)?;
-        self.choose_by_load(resolved, &candidates, reason).await
+        self.choose_by_load(resolved, &candidates, reason, round).await
     }
 
     /// The replicas that pass all filters, or a sample of them if they are many.
-    async fn candidates(&self, resolved: &Resolved<'_>, conversation: u64) -> Result<Candidates, Reason> {
+    async fn candidates(&self, resolved: &Resolved<'_>, conversation: u64, round: Round) -> Result<Candidates, Reason> {
         let Resolved { request, tenant, model, .. } = resolved;
         let filters = self.filters(request.subset);
         let is_usual = resolved.owner.is_none() && request.excluded.is_empty() && model.len() <= MAX_ID_BYTES;
         if !is_usual {
-            return Candidates::new(Arc::clone(tenant), self.serving(resolved).await?, model, filters);
+            return Candidates::new(Arc::clone(tenant), self.serving(resolved, round).await?, model, filters);
         }
         let pools = tenant.pools();
         let key = PoolKey {
@@ -160,18 +183,20 @@ impl Router {
         if let Some(sample) = Candidates::sample(tenant, &pools, &key, conversation, filters) {
             return Ok(sample);
         }
-        let all = Candidates::new(Arc::clone(tenant), self.serving(resolved).await?, model, filters)?;
+        let all = Candidates::new(Arc::clone(tenant), self.serving(resolved, round).await?, model, filters)?;
         Ok(all.or_sample(&pools, &key, conversation))
     }
 
     /// The replicas of a request's pool that serve its model, and have its stored response if it refers to one.
-    async fn serving(&self, resolved: &Resolved<'_>) -> Result<Serving, Reason> {
+    async fn serving(&self, resolved: &Resolved<'_>, round: Round) -> Result<Serving, Reason> {
         let Resolved { request, tenant, model, .. } = resolved;
         let mut members = members(tenant, resolved.pool.as_deref(), request.subset, self.index().freshness)?;
         if let Some(owner) = &resolved.owner {
             members.replicas.retain(|replica| replica.engine.id == owner.id);
         }
-        let mut serving = if !model.is_empty() {
+        let mut serving = if !model.is_empty() && round.is_repeated {
+            filter::serving(&members.replicas, model).ok_or(Reason::UnknownModel)?
+        } else if !model.is_empty() {
             find_model(tenant, &members.replicas, model, request).await.ok_or(Reason::UnknownModel)?
         } else if filter::have_one_model(&members.replicas) || request.size() == 0 && members.are_listed {
             Serving::any(members.replicas)
@@ -191,14 +216,14 @@ impl Router {
         prompt: &Arc<Prompt>,
         candidates: &mut Candidates,
         conversation: u64,
-        waited: Duration,
+        round: Round,
     ) -> Result<Route, NoRoute> {
         let request = resolved.request;
         let scheme = &candidates.scheme.clone();
         let has_reports = candidates.all().any(|replica| replica.reports == Reports::Current);
         let need = match request.wants_token_ids {
             true => Need::TokenIds,
-            false if has_reports => Need::Blocks,
+            false if has_reports && !round.is_repeated => Need::Blocks,
             false => Need::None,
         };
         let target = || candidates.tokenizers(prompt, resolved.pool.as_deref(), request.authorization);
@@ -210,13 +235,8 @@ impl Router {
         candidates.add_holders(&index, known, || self.identifier.placements(scheme, sequence, index.now_us));
         candidates.keep_long_enough(needed_context(&sequences));
 
-        let pool = resolved.tenant.pool_name(resolved.pool.as_deref());
-        let is_retry = !request.excluded.is_empty();
-        let claim = Claim {
-            may_wait: self.admission.applies_to(pool) && !is_retry && !self.admission.stopping.is_cancelled(),
-            waited_us: u64::try_from(waited.as_micros()).unwrap_or(u64::MAX),
-            ..waiting::claim(&sequence.digests, known.tokens, request.client, pool, &prompt.model)
-        };
+        let demand = Demand::of_prompt(&sequence.digests, known.tokens, total_tokens(&sequences, request.size()));
+        let claim = self.claim(resolved, candidates, demand, round);
         let wanted =
             Request { conversation, preamble_tokens: preamble_tokens(prompt, known), claim, ..Request::default() };
         let mut matches = Vec::with_capacity(sequences.len());
@@ -249,11 +269,32 @@ impl Router {
         resolved: &Resolved<'_>,
         candidates: &Candidates,
         reason: Reason,
+        round: Round,
     ) -> Result<Route, NoRoute> {
-        let unknown = [Matches::none(Known::of_size(resolved.request.size()))];
-        let wanted = Request { conversation: rand::random(), ..Request::default() };
+        let request = resolved.request;
+        let unknown = [Matches::none(Known::of_size(request.size()))];
+        let mut wanted = Request { conversation: rand::random(), ..Request::default() };
+        let has_admission = self.admission.applies_to(resolved.pool_name());
+        if has_admission && resolved.may_generate() && reason != Reason::NoHealthyEngine && !request.client.is_doubtful
+        {
+            let bytes = if request.is_size_known { request.size() } else { usize::MAX };
+            let demand = Demand::of_size(Known::of_size(bytes).tokens, resolved.fingerprint());
+            wanted.claim = self.claim(resolved, candidates, demand, round);
+        }
         let route = self.select(resolved, candidates, &unknown, wanted).await?;
         Ok(Route { reason, ..route })
+    }
+
+    /// What admission is told about a request. All names and adapters of a model have the same queue.
+    fn claim(&self, resolved: &Resolved<'_>, candidates: &Candidates, demand: Demand, round: Round) -> Claim {
+        let pool = resolved.pool_name();
+        let model = candidates.all().find_map(|replica| replica.base_model()).unwrap_or_default();
+        let is_retry = !resolved.request.excluded.is_empty();
+        Claim {
+            may_wait: self.admission.applies_to(pool) && !is_retry && !self.admission.stopping.is_cancelled(),
+            waited_us: u64::try_from(round.waited.as_micros()).unwrap_or(u64::MAX),
+            ..demand.claim(resolved.request.client, pool, &model)
+        }
     }
 
     /// Has the owner of the model pick among the candidates. `wanted` has the fields of the request that the sequences don't give.
@@ -311,7 +352,7 @@ fn subject(resolved: Resolved<'_>) -> Subject {
         has_body: request.size() > 0,
         is_inference: has_sequences || request.size() > 0 && is_inference_path(request.path),
         refers_to_stored_response: resolved.stored_response_id().is_some(),
-        fingerprint: request.fingerprint(prompt),
+        fingerprint: resolved.fingerprint(),
         model: resolved.model.into(),
         pool: resolved.pool,
     }
@@ -339,12 +380,19 @@ async fn find_model(
     let client_key = request.authorization.map(|key| &**key);
     // Without a key of its own, the node can only learn the models of an unregistered engine with a client's.
     let needs_key = |replica: &Arc<Replica>| replica.model.is_none() && replica.engine.needs_key_for_models();
-    let can_learn_more = client_key.is_some() && tenant.engine_key().is_none() && members.iter().any(needs_key);
+    let can_learn_more = client_key.is_some() && members.iter().any(needs_key);
     if serving.is_some() && !can_learn_more {
         return serving;
     }
-    Box::pin(tenant.models.read(engines_of(members), &tenant.client, tenant.engine_key().as_deref(), client_key)).await;
+    Box::pin(tenant.models.read(engines_of(members), &tenant.client, client_key)).await;
     filter::serving(members, name)
+}
+
+/// Tokens of all sequences of a prompt whose body has this size.
+fn total_tokens(sequences: &[Known], body_bytes: usize) -> u32 {
+    let sum = sequences.iter().fold(0, |sum: u32, known| sum.saturating_add(known.tokens));
+    let may_have_more = sequences.len() == MAX_PROMPTS;
+    if may_have_more { sum.max(Known::of_size(body_bytes).tokens) } else { sum }
 }
 
 /// Context length that the longest sequence of a prompt needs, with one token of its answer.

@@ -12,6 +12,7 @@
 //! engines that are most likely to work. [`Reason::refusal_status`] has the only cases in which a request is refused.
 
 mod choose;
+mod held;
 mod members;
 mod report;
 pub(crate) mod request;
@@ -33,6 +34,7 @@ use crate::engines::registry::PoolRegistry;
 use crate::engines::tenant::Tenant;
 use crate::identify::ancestors::ancestors;
 use crate::identify::{Identifier, Known};
+use crate::keys::ClientId;
 use crate::live::{Live, LiveState};
 use crate::metrics::RouterMetrics;
 use crate::outbox::Outbox;
@@ -46,6 +48,7 @@ use crate::tokenize::local::LocalModels;
 use crate::tokenize::tokens::Tokens;
 use crate::tokenize::{PromptTokenizer, TokenLimits};
 use crate::{Freshness, IndexView, ReadIndex, Reason};
+use held::WaitingRequests;
 use members::members;
 use parking_lot::Mutex;
 use prefixd_proto::engine::{Ancestors, FindAncestorsRequest, FindAncestorsResponse, Orphan};
@@ -77,6 +80,7 @@ pub struct Router {
     max_waiting_requests: u32,
     admission: AdmissionConfig,
     body_memory: BodyMemory,
+    waiting: WaitingRequests,
     metrics: Arc<RouterMetrics>,
     recent: Mutex<RecentReasons>,
 }
@@ -91,11 +95,12 @@ impl Router {
     /// Creates a router that reads an index. It watches the engines with tasks on `runtime`, until that ends.
     pub fn new(index: ReadIndex, local: LocalModels, config: RouterConfig, runtime: Handle) -> Arc<Self> {
         let metrics = Arc::default();
-        let outbox = Outbox::default();
+        let memory = config.engines.memory;
+        let outbox = Outbox::new(memory.outbox_bytes());
         let pools =
             PoolRegistry::new(Arc::clone(&index), config.engines, runtime, Arc::clone(&metrics), outbox.clone());
-        let identifier =
-            Identifier::new(PromptTokenizer::new(local, config.tokens), Arc::clone(&metrics), outbox.clone());
+        let tokenizer = PromptTokenizer::new(local, config.tokens, memory.token_cache_bytes());
+        let identifier = Identifier::new(tokenizer, Arc::clone(&metrics), outbox.clone(), memory);
         let pools = Arc::new(pools);
         let identifier = Arc::new(identifier);
         let state = LiveState {
@@ -112,7 +117,8 @@ impl Router {
             live: Live::new(state, Arc::clone(&metrics)),
             max_waiting_requests: config.max_waiting_requests,
             admission: config.admission,
-            body_memory: BodyMemory::default(),
+            body_memory: BodyMemory::new(memory.body_bytes()),
+            waiting: WaitingRequests::new(memory.waiting_bytes()),
             metrics,
             recent: Mutex::default(),
         })
@@ -143,9 +149,9 @@ impl Router {
         &self.live
     }
 
-    /// Creates the body of a tenant's request, whose memory counts towards the limit of all requests.
-    pub(crate) fn new_body(&self, tenant: impl Into<Arc<str>>) -> RequestBody {
-        RequestBody::new(&self.body_memory, tenant.into())
+    /// Creates the body of a request, whose memory counts towards an account.
+    pub(crate) fn new_body(&self, account: ClientId) -> RequestBody {
+        RequestBody::new(&self.body_memory, account)
     }
 
     /// The index and the cluster time.

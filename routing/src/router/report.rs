@@ -45,6 +45,10 @@ impl Router {
         warnings.extend(self.full_caches());
         for tenant in self.pools.tenants() {
             warnings.extend(tenant.accuracy.lock().warnings());
+            let refused = tenant.inventory.refused.lock().clone();
+            if !refused.is_empty() {
+                warnings.push(format!("the tenant {} has registered addresses that get no requests, because {}: check its sidecars' --address", tenant.name, some_of(refused)));
+            }
         }
         let different = self.tokenizer().states().into_iter().filter(|(_, state)| *state == TokenizerState::Different);
         warnings.extend(different.map(|((tenant, model), _)| {

@@ -55,6 +55,8 @@ pub(crate) struct RouteRequest<'a> {
     pub(crate) body: &'a RequestBody,
     /// Size of the whole body, if it was not received.
     pub(crate) body_bytes: usize,
+    /// False if more of the body will follow, and the client hasn't said how much.
+    pub(crate) is_size_known: bool,
     /// The client's Authorization header for the engine.
     pub(crate) authorization: Option<&'a Arc<str>>,
     /// True if the caller wants the token ids of the whole prompt, and waits for them.

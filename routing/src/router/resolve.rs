@@ -6,20 +6,23 @@ use crate::engines::filter::{self, Replicas};
 use crate::engines::inventory::Pools;
 use crate::engines::large_pool::LARGE;
 use crate::engines::pool::Replica;
+use crate::engines::responses;
 use crate::engines::tenant::Tenant;
+use crate::request::memory::HeldBytes;
 use crate::request::model_field::find_model;
+use crate::request::parse::api_of_path;
 use crate::request::prompt::{Api, Prompt};
 use crate::router::members::{engines_of, members};
 use crate::router::request::{Front, RouteRequest};
 use crate::{Freshness, Reason};
 use prefixd_index::limits::MAX_ID_BYTES;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// A request with all that its choice depends on.
 pub(super) struct Resolved<'a> {
     pub(super) request: &'a RouteRequest<'a>,
     pub(super) tenant: Arc<Tenant>,
-    /// `None` if the body is no JSON object, or wasn't read.
+    /// `None` if the body is no JSON object, or wasn't read, or if the client's key is doubtful.
     pub(super) prompt: Option<Arc<Prompt>>,
     /// Model or adapter; empty if the request is not known to name one.
     pub(super) model: String,
@@ -27,6 +30,7 @@ pub(super) struct Resolved<'a> {
     pub(super) pool: Option<String>,
     /// The engine that has the stored response to which the request refers.
     pub(super) owner: Option<Arc<Engine>>,
+    fingerprint: OnceLock<u64>,
 }
 
 /// How likely a pool has a model, the most likely first.
@@ -46,7 +50,16 @@ impl<'a> Resolved<'a> {
             None if request.front == Front::Proxy => model_of_other_request(&tenant, request).await,
             None => String::new(),
         };
-        let mut resolved = Self { request, tenant, prompt, model, pool: request.pool.map(str::to_owned), owner: None };
+        let prompt = prompt.filter(|_| !request.client.is_doubtful);
+        let mut resolved = Self {
+            request,
+            tenant,
+            prompt,
+            model,
+            pool: request.pool.map(str::to_owned),
+            owner: None,
+            fingerprint: OnceLock::new(),
+        };
         let is_pool_open = request.front == Front::Proxy && request.pool.is_none();
         resolved.owner = resolved.find_owner(is_pool_open).await;
         if is_pool_open {
@@ -61,15 +74,43 @@ impl<'a> Resolved<'a> {
     /// Id of the stored response that the request refers to.
     pub(super) fn stored_response_id(&self) -> Option<&str> {
         let in_body = self.prompt.as_ref().and_then(|prompt| prompt.previous_response_id.as_deref());
-        let in_path =
-            self.request.path.split_once("/v1/responses/").and_then(|(_, rest)| rest.split(['/', '?']).next());
-        in_body.or(in_path)
+        in_body.or_else(|| responses::id_in_path(self.request.path))
+    }
+
+    /// Name of the pool.
+    pub(super) fn pool_name(&self) -> &str {
+        self.tenant.pool_name(self.pool.as_deref())
+    }
+
+    /// A hash that is the same when a client repeats the request.
+    pub(super) fn fingerprint(&self) -> u64 {
+        *self.fingerprint.get_or_init(|| self.request.fingerprint(self.prompt.as_deref()))
+    }
+
+    /// Memory of the body and the prompt.
+    pub(super) fn held_bytes(&self) -> usize {
+        let parsed = self.prompt.as_ref().and_then(|prompt| prompt.memory.as_ref());
+        self.request.body.len() + parsed.map_or(0, HeldBytes::bytes)
+    }
+
+    /// True if the request may make an engine generate text, whether or not its prompt was understood.
+    pub(super) fn may_generate(&self) -> bool {
+        match api_of_path(self.request.path) {
+            Api::Other => false,
+            Api::Unknown if self.request.path.ends_with("/generate") => true,
+            Api::Unknown => self.prompt.as_ref().is_some_and(|prompt| prompt.api != Api::Other),
+            Api::Chat | Api::Completions | Api::Responses | Api::Messages => self.request.size() > 0,
+        }
     }
 
     /// Why the request is routed without a prompt.
     pub(super) fn reason_without_prompt(&self) -> Reason {
         let is_other = self.prompt.as_ref().is_some_and(|prompt| prompt.api == Api::Other);
-        if self.request.size() == 0 || is_other { Reason::NoPrompt } else { Reason::UnknownBody }
+        if self.request.size() == 0 || is_other || self.request.client.is_doubtful {
+            Reason::NoPrompt
+        } else {
+            Reason::UnknownBody
+        }
     }
 
     /// The engine that has the request's stored response, in its pool or in any.
@@ -86,7 +127,7 @@ impl<'a> Resolved<'a> {
         if let Some(serving) = filter::serving(&replicas, &self.model).filter(|_| !self.model.is_empty()) {
             replicas = serving.replicas;
         }
-        let key = self.tenant.engine_key().or_else(|| self.request.authorization.cloned());
+        let key = self.request.authorization.cloned();
         Box::pin(self.tenant.responses.owner(id, engines_of(&replicas), &self.tenant.client, key.as_deref())).await
     }
 }

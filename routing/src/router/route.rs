@@ -12,8 +12,21 @@ use std::sync::Arc;
 /// Header with the address of the chosen engine.
 pub(crate) const DESTINATION: &str = "x-gateway-destination-endpoint";
 const PREFILL: &str = "x-prefiller-host-port";
-/// Headers that only the picker may set. Engines and gateways act on them.
-pub(crate) const PICKER_HEADERS: [&str; 3] = [DESTINATION, RANK_HEADER, PREFILL];
+/// Headers with which a router instructs an engine, or the proxy for prefill and decode beside it.
+const INSTRUCTIONS: [&str; 6] = [
+    RANK_HEADER,
+    PREFILL,
+    "x-vllm-priority",
+    "x-encoder-hosts-ports",
+    "x-data-parallel-host-port",
+    "x-kv-cache-source-host-port",
+];
+
+/// The headers that a client may not send, besides those that begin with `x-prefixd-`.
+pub(crate) fn reserved_headers(trusts_clients: bool) -> impl Iterator<Item = &'static str> {
+    let instructions = if trusts_clients { &[] } else { &INSTRUCTIONS[..] };
+    std::iter::once(DESTINATION).chain(instructions.iter().copied())
+}
 
 /// Choice for a request.
 pub struct Route {

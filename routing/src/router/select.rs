@@ -199,7 +199,7 @@ impl Candidates {
             version: self.decode.first().map(|replica| replica.version.clone()).unwrap_or_default(),
             engines: engines_of(&self.decode),
             client: self.tenant.client.clone(),
-            authorization: self.tenant.engine_key().or_else(|| client_key.cloned()),
+            authorization: client_key.cloned(),
         }
     }
 

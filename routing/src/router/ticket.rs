@@ -5,6 +5,7 @@ use crate::engines::engine::Engine;
 use crate::engines::failures::Blame;
 use crate::engines::health::Caller;
 use crate::identify::{Identifier, Placed};
+use crate::keys::ClientId;
 use crate::live::Booked;
 use crate::metrics::RouterMetrics;
 use crate::pick::Progress;
@@ -34,6 +35,8 @@ pub(crate) struct Ticket {
     booked: Booked,
     engine: Arc<Engine>,
     caller: Caller,
+    /// The client to which a stored response will belong.
+    pub(crate) author: Option<ClientId>,
     observer: Observer,
     /// True once the proxy has begun to pass the response on.
     is_relayed: bool,
@@ -79,6 +82,7 @@ impl Router {
             booked: route.booked.clone(),
             engine,
             caller,
+            author: None,
             observer,
             is_relayed: false,
             api: subject.api,
@@ -220,8 +224,12 @@ impl Ticket {
 
     /// Records the id under which the engine has stored the response.
     pub(crate) fn stored_response(&self, id: &str) {
-        if self.state != State::Failed {
-            self.booked.tenant.responses.remember(id, &self.engine);
+        if self.state == State::Failed {
+            return;
+        }
+        self.booked.tenant.responses.remember(id, &self.engine);
+        if let Some(client) = self.author.filter(|_| self.is_inference) {
+            self.booked.assign_response(id, client);
         }
     }
 

@@ -2,9 +2,11 @@
 
 use crate::Reason;
 use crate::engines::trace::OUTLINE_BYTES;
+use crate::keys::ClientId;
 use crate::pick::{Claim, Mark, Wait};
 use crate::request::prompt::{Checkpoint, Digests};
 use axum::http::{HeaderMap, HeaderName};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -12,6 +14,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Most marks of an outline. The rest of a longer prompt counts as its own.
 const MAX_OUTLINE: usize = 1_024;
+/// Most tokens of a request without an outline that needs no place.
+const MAX_UNPLACED_TOKENS: u32 = 1_024;
 /// The name that stands for all pools.
 const ALL_POOLS: &str = "*";
 
@@ -35,9 +39,9 @@ impl AdmissionConfig {
 
     /// The client of a request, by a function that returns the value of a header.
     pub(crate) fn client<'h>(&self, header: impl Fn(&str) -> Option<&'h str>) -> Client {
-        let key = header("authorization").or_else(|| header("x-api-key")).unwrap_or_default();
+        let id = ClientId::of_headers(header("authorization"), header("x-api-key"));
         let priority = self.priority_header.as_ref().and_then(|name| header(name.as_str())?.trim().parse().ok());
-        Client { id: xxh3_64(key.as_bytes()), priority: priority.map_or(0, |given: u64| given.min(255) as u8) }
+        Client { id, is_doubtful: false, priority: priority.map_or(0, |given: u64| given.min(255) as u8) }
     }
 
     /// The same for the headers of an HTTP request.
@@ -49,16 +53,10 @@ impl AdmissionConfig {
 /// Who sent a request, for the order of the queue.
 #[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct Client {
-    /// Hash of its API key.
-    id: u64,
+    pub(crate) id: ClientId,
+    /// True if the engines probably refuse its key. Nothing about its request may then depend on the prompts of others.
+    pub(crate) is_doubtful: bool,
     priority: u8,
-}
-
-impl Client {
-    /// Hash of its API key.
-    pub(crate) fn id(self) -> u64 {
-        self.id
-    }
 }
 
 /// Who keeps a request while it waits.
@@ -92,18 +90,43 @@ impl NoRoute {
     }
 }
 
-/// The claim of a prompt with so many tokens, which doesn't wait.
-pub(super) fn claim(digests: &Digests, tokens: u32, client: Client, pool: &str, model: &str) -> Claim {
-    let tokens_per_byte = f64::from(tokens) / digests.end.bytes.max(1) as f64;
-    let marked = digests.chain.iter().filter(|at| at.messages.is_none() && at.bytes.is_multiple_of(OUTLINE_BYTES));
-    let mark = |at: &Checkpoint| Mark { tokens: (at.bytes as f64 * tokens_per_byte) as u32, hash: at.digest as u64 };
-    Claim {
-        outline: marked.take(MAX_OUTLINE).map(mark).collect(),
-        tokens,
-        digest: digests.whole as u64 ^ client.id,
-        pool: xxh3_64_with_seed(model.as_bytes(), xxh3_64(pool.as_bytes())),
-        client: client.id,
-        priority: client.priority,
-        ..Claim::default()
+/// The room that a request needs.
+pub(super) struct Demand {
+    outline: Arc<[Mark]>,
+    tokens: u32,
+    /// A hash that is the same when the request is repeated.
+    digest: u64,
+}
+
+impl Demand {
+    /// The demand of a prompt, from the digests and the tokens of its first sequence and the tokens of all.
+    pub(super) fn of_prompt(digests: &Digests, first_tokens: u32, tokens: u32) -> Self {
+        let tokens_per_byte = f64::from(first_tokens) / digests.end.bytes.max(1) as f64;
+        let marked = digests.chain.iter().filter(|at| at.messages.is_none() && at.bytes.is_multiple_of(OUTLINE_BYTES));
+        let mark =
+            |at: &Checkpoint| Mark { tokens: (at.bytes as f64 * tokens_per_byte) as u32, hash: at.digest as u64 };
+        let outline: Arc<[Mark]> = marked.take(MAX_OUTLINE).map(mark).collect();
+        let digest = digests.whole as u64;
+        if outline.is_empty() { Self::of_size(tokens, digest) } else { Self { outline, tokens, digest } }
+    }
+
+    /// The demand of a request that shares nothing with others, as far as is known.
+    pub(super) fn of_size(tokens: u32, digest: u64) -> Self {
+        let needs_place = tokens > MAX_UNPLACED_TOKENS;
+        let outline = if needs_place { Arc::from([Mark { tokens: 1, hash: digest }]) } else { Arc::default() };
+        Self { outline, tokens, digest }
+    }
+
+    /// The claim of a client in the queue of a pool and a base model. It doesn't wait.
+    pub(super) fn claim(self, client: Client, pool: &str, model: &str) -> Claim {
+        Claim {
+            outline: self.outline,
+            tokens: self.tokens,
+            digest: self.digest ^ client.id.0,
+            pool: xxh3_64_with_seed(model.as_bytes(), xxh3_64(pool.as_bytes())),
+            client: client.id.0,
+            priority: client.priority,
+            ..Claim::default()
+        }
     }
 }

@@ -6,8 +6,6 @@ use crate::tokenize::local::{LocalModel, RenderError};
 use sha2::{Digest, Sha256};
 use std::sync::Arc;
 
-/// Most bytes of cached token ids.
-const MAX_BYTES: usize = 256 << 20;
 /// Least size of a piece.
 const PIECE_BYTES: usize = 4 << 10;
 /// Memory of an entry besides its ids.
@@ -17,13 +15,11 @@ const ENTRY_BYTES: usize = 128;
 #[derive(Clone)]
 pub(super) struct PieceCache(Arc<Recent<[u8; 32], Arc<[u32]>>>);
 
-impl Default for PieceCache {
-    fn default() -> Self {
-        Self(Arc::new(Recent::weighted(MAX_BYTES, |ids| ENTRY_BYTES + size_of_val(&**ids))))
-    }
-}
-
 impl PieceCache {
+    pub(super) fn new(max_bytes: usize) -> Self {
+        Self(Arc::new(Recent::weighted(max_bytes, |ids| ENTRY_BYTES + size_of_val(&**ids))))
+    }
+
     /// Token ids of a text, without the special tokens that the tokenizer adds. `scope` has the tenant, the model and the
     /// salt, without which the time of an answer would tell that another user has sent a text.
     pub(super) fn encode(&self, model: &LocalModel, scope: [&str; 3], text: &str) -> Result<Arc<[u32]>, RenderError> {

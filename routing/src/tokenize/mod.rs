@@ -41,6 +41,7 @@ pub(crate) struct Target {
     pub(crate) version: String,
     pub(crate) engines: Vec<Arc<Engine>>,
     pub(crate) client: HttpClient,
+    /// The client's header, for engines that have no key of the operator.
     pub(crate) authorization: Option<Arc<str>>,
 }
 
@@ -83,11 +84,11 @@ pub struct PromptTokenizer {
 
 impl PromptTokenizer {
     /// Creates a tokenizer that prefers the models of this node to the engines.
-    pub(crate) fn new(local: LocalModels, limits: TokenLimits) -> Self {
+    pub(crate) fn new(local: LocalModels, limits: TokenLimits, cache_bytes: usize) -> Self {
         Self {
             local,
             checks: TokenizerChecks::default(),
-            cache: PieceCache::default(),
+            cache: PieceCache::new(cache_bytes),
             limits,
             workers: TextWorkers::new(limits.max_concurrent),
             restarted_at: OnceLock::new(),
@@ -240,7 +241,7 @@ mod tests {
         write_model(&dir.path().join("m"));
         let limited = |max_bytes, max_concurrent| {
             let limits = TokenLimits { max_bytes, max_concurrent, timeout: Duration::ZERO };
-            PromptTokenizer::new(LocalModels::load(dir.path()).unwrap(), limits)
+            PromptTokenizer::new(LocalModels::load(dir.path()).unwrap(), limits, 0)
         };
         let later = Instant::now() + Duration::from_secs(60);
         let busy = PromptTokenizer { workers: TextWorkers::with_threads(1, 0), ..limited(2, 1) };

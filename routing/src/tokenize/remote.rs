@@ -188,7 +188,8 @@ async fn post<T: DeserializeOwned + Send + 'static>(
     body: Bytes,
 ) -> Result<T, Failure> {
     let max_bytes = (RESPONSE_BYTES_PER_BYTE * body.len() + MIN_RESPONSE_BYTES).min(MAX_RESPONSE_BYTES);
-    let request = to.client.post(&engine.url, path, body).authorization(to.authorization.as_deref());
+    let key = engine.key().or_else(|| to.authorization.clone());
+    let request = to.client.post(&engine.url, path, body).authorization(key.as_deref());
     let response = request.max_bytes(max_bytes).send(TIMEOUT).await.map_err(|error| {
         tracing::debug!(engine = %engine.address, path, %error, "an engine didn't tokenize a prompt");
         if matches!(error, HttpError::Refused) {

@@ -3,32 +3,23 @@
 //! docs/SECURITY.md describes the whole.
 
 pub mod http_tokens;
+pub mod tenant_file;
 pub mod tenants;
 pub mod token_review;
 pub mod token_set;
 
 pub use http_tokens::{AuthError, HttpTokens};
+pub use prefixd_routing::keys::{MAX_TOKEN_BYTES, bearer};
 pub use tenants::{ALL_TENANTS, CallerToken, TenantTokens};
 pub use token_review::Audience;
 
 use sha2::{Digest, Sha256};
-
-/// Maximum length of a token.
-pub const MAX_TOKEN_BYTES: usize = 16 << 10;
 
 /// SHA-256 of a token.
 type TokenHash = [u8; 32];
 
 fn token_hash(token: &str) -> TokenHash {
     Sha256::digest(token.as_bytes()).into()
-}
-
-/// Extracts the bearer token from an Authorization header.
-pub fn bearer(header: &[u8]) -> Option<&str> {
-    let (scheme, token) = std::str::from_utf8(header).ok()?.trim().split_once(' ')?;
-    let token = token.trim();
-    let fits = !token.is_empty() && token.len() <= MAX_TOKEN_BYTES;
-    (scheme.eq_ignore_ascii_case("bearer") && fits).then_some(token)
 }
 
 /// Lines of a token file with their numbers from 1, without empty lines and comments.

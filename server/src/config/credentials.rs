@@ -1,9 +1,10 @@
 //! All certificates and tokens of a node: opened before a port is bound, reloaded while the node runs. TLS is in
 //! [`prefixd_net::certificates`], the verification of tokens in [`crate::auth`].
 
+use crate::auth::tenant_file::TenantTable;
 use crate::auth::token_review::{TokenReviewConfig, TokenReviewer};
 use crate::auth::token_set::TokenSet;
-use crate::auth::{HttpTokens, TenantTokens, tenants};
+use crate::auth::{HttpTokens, TenantTokens};
 use crate::config::{Config, Settings};
 use prefixd_net::certificates::{self, PortCertificates};
 use prefixd_net::reload::{Reload, Reloadable, reload_periodically};
@@ -62,7 +63,7 @@ impl Credentials {
         let controller = open("controller-token-file", controller, TokenSet::parse, &mut reloadable)?;
         let http_tokens = HttpTokens::new(policy, controller, open_token_reviewer(settings, &mut reloadable)?);
         let tenants = settings.tenant_token_file.as_ref();
-        let tenants = open("tenant-token-file", tenants, tenants::TenantTable::parse, &mut reloadable)?;
+        let tenants = open("tenant-token-file", tenants, TenantTable::parse, &mut reloadable)?;
         Ok(Self {
             grpc,
             internal,

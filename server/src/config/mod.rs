@@ -3,7 +3,8 @@
 
 pub mod args;
 pub mod credentials;
-mod memory;
+mod limits;
+pub mod memory;
 pub mod node;
 pub mod parse;
 pub mod policy_file;

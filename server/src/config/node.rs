@@ -32,7 +32,7 @@ impl Config {
             },
             limits: Limits {
                 entry_bytes: settings.entry_bytes,
-                queue_bytes: settings.queue_bytes,
+                queue_bytes: self.queue_bytes(),
                 snapshot_log_entries: settings.snapshot_log_entries,
                 keep_log_entries: settings.keep_log_entries,
                 max_lag_entries: settings.max_lag,

@@ -6,7 +6,9 @@
 use prefixd_net::BaseUrl;
 use prefixd_proto::policy::PolicySource;
 use prefixd_raft::{BootstrapMode, Peer};
-use prefixd_routing::engines::config::{DefinedPools, Networks};
+use prefixd_routing::api::proxy::InferencePaths;
+use prefixd_routing::engines::config::DefinedPools;
+use prefixd_routing::engines::networks::Networks;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -138,6 +140,11 @@ pub fn header_name(given: &str) -> Parsed<axum::http::HeaderName> {
 pub fn policy_source(given: &str) -> Parsed<PolicySource> {
     let source = PolicySource::ALL.into_iter().find(|source| source.to_string() == given);
     source.ok_or_else(|| "push, file or kubernetes".into())
+}
+
+/// Parses further inference paths.
+pub fn inference_paths(given: &str) -> Parsed<InferencePaths> {
+    given.parse().map_err(|why| format!("paths such as /invocations or /jobs/*, separated by commas ({why})"))
 }
 
 /// Parses networks; an empty text stands for the default.

@@ -13,7 +13,9 @@ use prefixd_index::limits::MAX_INDEX_BYTES;
 use prefixd_net::BaseUrl;
 use prefixd_proto::policy::PolicySource;
 use prefixd_raft::{BootstrapMode, Peer};
-use prefixd_routing::engines::config::{DefinedPools, Networks};
+use prefixd_routing::api::proxy::InferencePaths;
+use prefixd_routing::engines::config::DefinedPools;
+use prefixd_routing::engines::networks::Networks;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -92,7 +94,7 @@ settings! {
         engines: DefinedPools = "", parse::pools;
         #[doc = "HTTP address that clients use as their OpenAI or Anthropic base URL. The node passes each request to the best engine. Off by default."]
         proxy_addr: Option<SocketAddr> = "", parse::optional(parse::bind_addr);
-        #[doc = "File with the API key of the engines, for the node's own requests and for proxied ones with a tenant token. Unset: the node uses the key of the request that it routes, and can't follow engines that need one."]
+        #[doc = "File with the API key of the engines in --engines, for the node's own requests and for proxied ones with a tenant token. Unset: the node uses the key of the request that it routes, and can't follow engines that need one."]
         engine_key_file: Option<PathBuf> = "", parse::optional(parse::path);
         #[doc = "Directory of this node's identity, log and snapshots."]
         data_dir: PathBuf = "./prefixd-data", parse::path;
@@ -104,7 +106,7 @@ settings! {
         node_addr: SocketAddr = "127.0.0.1:9091", parse::bind_addr;
         #[doc = "HTTP address for the overview in a browser, and for the controller: /snapshot, /policy, /probe, /explain and /overview."]
         internal_addr: SocketAddr = "127.0.0.1:8081", parse::bind_addr;
-        #[doc = "Tokens of tenants for --grpc-addr, --proxy-addr and the ports for gateways. Each line has a token, a space, and the tenants that it may use, separated by commas (* for all). If unset, every client may use any tenant_id."]
+        #[doc = "Tokens of tenants for --grpc-addr, --proxy-addr and the ports for gateways. Each line has a token, a space, and the tenants that it may use, separated by commas (* for all); docs/SECURITY.md has its rights, names and cache salts. If unset, every client may use any tenant_id."]
         tenant_token_file: Option<PathBuf> = "", parse::optional(parse::path);
         #[doc = "Log level: error, warn, info, debug or trace, or a filter such as info,prefixd=debug."]
         log_level: String = "info", parse::log_level;
@@ -244,8 +246,12 @@ settings! {
         kv_indexer_model: Option<String> = "", parse::optional(parse::text);
         #[doc = "Tenant of --engines, and of the requests on --proxy-addr and on these addresses. HTTP requests can name another one: /t/TENANT/v1/route."]
         gateway_tenant: String = "default", parse::text;
-        #[doc = "Networks in which registered engines, and those of a gateway's subset, may be, as CIDR blocks separated by commas. Nodes send them prompts. Unset: all but link-local addresses."]
+        #[doc = "Networks in which registered engines, and those of a gateway's subset, may be, as CIDR blocks separated by commas. `TENANT=CIDR` reserves one for a tenant, and `none` allows only the addresses of --engines. Nodes send these engines prompts. Unset: all but link-local addresses."]
         engine_networks: Networks = "", parse::networks;
+        #[doc = "Paths that the proxy forwards for every client besides its inference paths, separated by commas. `*` stands for one segment, and `**` at the end for one or more."]
+        proxy_paths: InferencePaths = "", parse::inference_paths;
+        #[doc = "Pass on the fields and headers with which a router instructs an engine, such as kv_transfer_params, priorities and ranks. With them, a client can make an engine connect to any address."]
+        trust_clients: bool = "false", parse::switch;
         #[doc = "Longest time that the proxy waits for an engine's response, or for its next bytes. It then answers 504, or closes the connection."]
         proxy_timeout: Duration = "30m", parse::duration(ms(100)..=days(1));
         #[doc = "Pools in which a new conversation waits until the engines' caches have room for it, separated by commas; `*` for all. The pool of requests that name none is `default`."]
@@ -280,8 +286,8 @@ settings! {
         max_message_bytes: usize = "8MiB", parse::bytes(64 << 10..=1 << 30);
         #[doc = "Maximum bytes of unacknowledged updates per ingest stream; above it, the node stops reading the stream until some are committed."]
         max_unacked_bytes: usize = "8MiB", parse::bytes(64 << 10..=1 << 30);
-        #[doc = "Maximum connections on --grpc-addr, on --proxy-addr, and on each port for gateways; further ones are closed before the handshake."]
-        max_grpc_connections: u64 = "8192", parse::whole(1..=1_000_000);
+        #[doc = "Maximum connections on --grpc-addr, on --proxy-addr, and on each port for gateways; further ones are closed before the handshake, or on HTTP ports replace an unauthorized or idle one. Default: one for each 512KiB of the node's memory, at most 8192."]
+        max_grpc_connections: Option<u64> = "", parse::optional(parse::whole(1..=1_000_000));
         #[doc = "Maximum concurrent calls per gRPC connection."]
         max_concurrent_streams: u64 = "1024", parse::whole(1..=1_000_000);
         #[doc = "Maximum concurrent calls on --grpc-addr, not counting ReportCacheState. Above it, LookupRoute returns TIMEOUT and other calls get RESOURCE_EXHAUSTED."]
@@ -290,8 +296,8 @@ settings! {
         max_ingest_streams: u64 = "4096", parse::whole(1..=1_000_000);
         #[doc = "Maximum time that an ingest stream waits for a whole message; it then ends with UNAVAILABLE."]
         ingest_idle_timeout: Duration = "60s", parse::duration(ms(100)..=days(1));
-        #[doc = "Maximum bytes of requests that are being received and answers that are not yet sent on --grpc-addr, not counting messages up to 16KiB. Above it, calls of the caller that holds most are rejected: LookupRoute returns TIMEOUT, other calls get RESOURCE_EXHAUSTED."]
-        max_call_bytes: usize = "256MiB", parse::bytes(256 << 10..=1 << 40);
+        #[doc = "Maximum bytes of requests that are being received and answers that are not yet sent on --grpc-addr, not counting messages up to 16KiB. Above it, calls of the caller that holds most are rejected: LookupRoute returns TIMEOUT, other calls get RESOURCE_EXHAUSTED. Default: a sixteenth of the node's memory, at most 256MiB, but twice --max-message-bytes or more."]
+        max_call_bytes: Option<usize> = "", parse::optional(parse::bytes(256 << 10..=1 << 40));
         #[doc = "Timeout of calls on --grpc-addr, except ReportCacheState. LookupRoute then returns TIMEOUT, other calls get DEADLINE_EXCEEDED."]
         call_timeout: Duration = "30s", parse::duration(ms(10)..=days(1));
         #[doc = "Idle time of a gRPC connection before a keepalive ping is sent."]
@@ -300,7 +306,7 @@ settings! {
         grpc_keepalive_timeout: Duration = "10s", parse::duration(ms(100)..=days(1));
         #[doc = "Maximum connections on each of --http-addr and --internal-addr; above the limit, the oldest connection is closed."]
         max_http_connections: u64 = "512", parse::whole(1..=65_536);
-        #[doc = "Timeout for HTTP headers, bodies, idle connections and stalled responses. On --proxy-addr it applies to each piece of a body, and a response may stall six times as long."]
+        #[doc = "Timeout for HTTP headers, bodies, idle connections and stalled responses. On --proxy-addr it applies to each piece of a body, and a response may stall six times as long. There and on --route-addr, a connection may be idle for 620s."]
         http_timeout: Duration = "10s", parse::duration(ms(100)..=days(1));
     }
     "Replication" {
@@ -322,8 +328,8 @@ settings! {
         replica_timeout: Duration = "30s", parse::duration(ms(0)..=days(1));
         #[doc = "Maximum bytes of updates that are combined into one log entry."]
         entry_bytes: usize = "1MiB", parse::bytes(4 << 10..=16 << 20);
-        #[doc = "Maximum bytes of updates waiting in this node; further ones get RESOURCE_EXHAUSTED."]
-        queue_bytes: usize = "64MiB", parse::bytes(1 << 20..=16 << 30);
+        #[doc = "Maximum bytes of updates waiting in this node; further ones get RESOURCE_EXHAUSTED. Default: a sixteenth of the node's memory, from 16MiB to 64MiB."]
+        queue_bytes: Option<usize> = "", parse::optional(parse::bytes(1 << 20..=16 << 30));
         #[doc = "Also take a snapshot after this many log entries. By default one is taken when the log is as large as the last one, and at least 128MiB."]
         snapshot_log_entries: Option<u64> = "", parse::optional(parse::whole(10..=1_000_000_000));
         #[doc = "Log entries to keep from before a snapshot, so that a node that was down briefly doesn't need the snapshot."]

@@ -59,7 +59,7 @@ fn check_timing(settings: &Settings, problems: &mut Vec<Problem>) {
 }
 
 fn check_sizes(settings: &Settings, problems: &mut Vec<Problem>) {
-    if settings.max_call_bytes / 2 < settings.max_message_bytes {
+    if settings.max_call_bytes.is_some_and(|bytes| bytes / 2 < settings.max_message_bytes) {
         problems.push(Problem::new("max_call_bytes", "must be at least twice --max-message-bytes"));
     }
 }
@@ -119,7 +119,7 @@ fn check_gateways(settings: &Settings, problems: &mut Vec<Problem>) {
     for (key, addr) in gateway_addrs(settings).filter(|(key, addr)| !key.contains("health") && !addr.ip().is_loopback())
     {
         let risk = match key {
-            "proxy_addr" => "can send any request to the engines",
+            "proxy_addr" => "can send prompts to the engines",
             _ => "learns which engine has a prompt cached",
         };
         let reason = format!(

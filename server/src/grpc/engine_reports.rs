@@ -69,7 +69,7 @@ impl GrpcContext {
         registration.info.is_from_node = registrant == Registrant::Node;
         // A replica without an address is found by lookups, but is in no pool.
         if !registration.info.address.is_empty() {
-            let checked = self.router.pools().config().networks.check(&registration.info.address);
+            let checked = self.router.pools().check_registration(&registration.id.tenant, &registration.info.address);
             checked.map_err(|why| Status::invalid_argument(format!("replica.address: {why}")))?;
         }
         let (id, number) = (registration.id.clone(), registration.number);

@@ -125,7 +125,7 @@ impl GrpcContext {
         let settings = &config.settings;
         let max_ingest_streams = usize::try_from(settings.max_ingest_streams).unwrap_or(usize::MAX);
         Arc::new(Self {
-            call_bytes: ByteBudget::new(settings.max_call_bytes, metrics.clone()),
+            call_bytes: ByteBudget::new(config.max_call_bytes(), metrics.clone()),
             cache_states: CacheStates::default(),
             long_lookups: Semaphore::new(MAX_LONG_LOOKUPS),
             ingest_streams: IngestStreams::new(max_ingest_streams, settings.ingest_idle_timeout, metrics.clone()),

@@ -50,14 +50,18 @@ type MetricsPages = SingleFlight<Option<Bytes>>;
 
 /// Routes of the public port. `loaded` is set when the node has loaded its state.
 pub fn public(loaded: Arc<OnceLock<LoadedNode>>, overviews: Arc<Overviews>) -> Router {
+    health_and_metrics(loaded).merge(page::verdict_routes(overviews)).layer(trace_layer())
+}
+
+/// The routes that the proxy port has too. `/health` is for load balancers that were set up for an engine.
+pub fn health_and_metrics(loaded: Arc<OnceLock<LoadedNode>>) -> Router {
     let plain = MetricsPages::default();
     let openmetrics = plain.with_same_permit();
     Router::new()
         .route("/healthz", get(async || "ok\n"))
+        .route("/health", get(ready))
         .route("/readyz", get(ready))
         .route("/metrics", get(metrics))
-        .merge(page::verdict_routes(overviews))
-        .layer(trace_layer())
         .with_state(PublicState { loaded, plain, openmetrics })
 }
 

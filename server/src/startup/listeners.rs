@@ -133,6 +133,15 @@ impl Listeners {
         };
         Ok(Self { grpc, http, internal, node, fronts, bound })
     }
+
+    /// The addresses of all ports.
+    pub(super) fn addresses(&self) -> Vec<SocketAddr> {
+        let FrontListeners { endpoint_pickers, endpoint_picker_health, route, kv_indexer, proxy } = &self.fronts;
+        let mut all = vec![&self.grpc, &self.http, &self.internal, &self.node];
+        all.extend(endpoint_pickers.iter().map(|(_, listener)| listener));
+        all.extend([endpoint_picker_health, route, kv_indexer, proxy].into_iter().flatten());
+        all.into_iter().filter_map(|listener| listener.local_addr().ok()).collect()
+    }
 }
 
 fn bind_optional(

@@ -4,6 +4,7 @@ use crate::auth::TenantTokens;
 use crate::auth::tenants::Right;
 use crate::config::Config;
 use crate::config::credentials::Credentials;
+use crate::config::memory::node_bytes;
 use crate::health::{HealthSampler, Readiness, SAMPLE_INTERVAL, STOPPING};
 use crate::kubernetes::Kubernetes;
 use crate::startup::listeners::FrontListeners;
@@ -29,9 +30,9 @@ use prefixd_routing::live::{Frames, Transport};
 use prefixd_routing::router::{AdmissionConfig, Router, RouterConfig, UnregisteredReplica};
 use prefixd_routing::tokenize::TokenLimits;
 use prefixd_routing::tokenize::local::LocalModels;
-use prefixd_routing::{Freshness, IndexView};
+use prefixd_routing::{Freshness, IndexView, MemoryLimits};
 use std::collections::BTreeMap;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::watch;
@@ -50,6 +51,10 @@ const MAX_PROCESSING_BYTES: usize = 64 << 20;
 /// Time for which a client of the proxy may not read, as a multiple of `--http-timeout`.
 const STALL_TIMEOUTS: u32 = 6;
 
+/// Time for which an idle connection stays open. A load balancer fails a request if the connection closes just as it is
+/// reused. Most reuse one for 60 s, and Google Cloud's for 600 s.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(620);
+
 /// Longest time for which a starting node leaves the connections to its proxy waiting. An election takes about half of it.
 const MAX_PROXY_DELAY: Duration = Duration::from_secs(4);
 
@@ -61,8 +66,16 @@ const CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 const HEALTH_SERVICES: [&str; 5] =
     ["liveness", "", "readiness", "envoy.service.ext_proc.v3.ExternalProcessor", "inference-extension"];
 
-/// Creates the router that all fronts share. It watches the engines on `runtime`, and holds no request once
-/// `stopping` is cancelled. It fails if the trace can't be opened.
+/// What the router needs of the process that it runs in.
+pub(crate) struct Process<'a> {
+    /// Where the engines are watched.
+    pub(crate) runtime: &'a PortRuntime,
+    /// Once this is cancelled, no request is held.
+    pub(crate) stopping: &'a CancellationToken,
+    pub(crate) own_ports: Vec<SocketAddr>,
+}
+
+/// Creates the router that all fronts share. It fails if the trace can't be opened.
 pub(crate) fn router(
     config: &Config,
     node: &Node,
@@ -70,8 +83,9 @@ pub(crate) fn router(
     models: LocalModels,
     kubernetes: Kubernetes,
     credentials: &Credentials,
-    (runtime, stopping): (&PortRuntime, &CancellationToken),
+    process: Process<'_>,
 ) -> Result<Arc<Router>, String> {
+    let Process { runtime, stopping, own_ports } = process;
     let record = |path| TraceRecorder::start(path).map_err(|error| format!("--record-trace: {error}"));
     let (settings, key) = (&config.settings, credentials.engine_key.clone());
     let router = RouterConfig {
@@ -80,6 +94,10 @@ pub(crate) fn router(
             pools: settings.engines.clone(),
             pods: Arc::clone(&kubernetes.pods),
             networks: settings.engine_networks.clone(),
+            own_ports,
+            separates_tenants: settings.tenant_token_file.is_some(),
+            trusts_clients: settings.trust_clients,
+            memory: MemoryLimits::new(node_bytes()),
             key: Arc::new(move || Some(format!("Bearer {}", key.as_ref()?.current()).into())),
             replica_timeout: settings.replica_timeout,
             trace: settings.record_trace.as_deref().map(record).transpose()?,
@@ -184,6 +202,8 @@ impl Transport for Members {
 /// What the ports know of the node's start and stop.
 pub(crate) struct Lifecycle<'a> {
     pub(crate) readiness: watch::Receiver<Readiness>,
+    /// The pages for health and metrics.
+    pub(crate) pages: axum::Router,
     /// Cancelled when the node is about to stop.
     pub(crate) stopping: &'a CancellationToken,
     /// Cancelled when the ports are to close, after the calls in progress.
@@ -205,7 +225,7 @@ pub(crate) async fn start(
     lifecycle: Lifecycle<'_>,
 ) -> Result<Vec<PortRuntime>, BoxError> {
     let FrontListeners { endpoint_pickers, endpoint_picker_health, route, kv_indexer, proxy } = listeners;
-    let Lifecycle { readiness, stopping, draining, proxying } = lifecycle;
+    let Lifecycle { readiness, pages, stopping, draining, proxying } = lifecycle;
     if endpoint_pickers.is_empty()
         && [&endpoint_picker_health, &route, &kv_indexer, &proxy].iter().all(|port| port.is_none())
     {
@@ -216,7 +236,7 @@ pub(crate) async fn start(
     let authorize = authorize(&credentials.tenants, settings.insecure_gateway_ports);
     router.pools().watch_gateway_tenant();
     let runtimes = PortRuntime::start_per_core("gateway")?;
-    let max_connections = usize::try_from(settings.max_grpc_connections).unwrap_or(usize::MAX);
+    let max_connections = config.max_connections();
     let handles: Vec<_> = runtimes.iter().map(PortRuntime::handle).cloned().collect();
     let mut serve_grpc = |listener: TcpListener, tls: Option<PortTls>, routes: Routes| {
         let incoming = tls::incoming_balanced(listener, tls, ConnectionLimiter::new(max_connections), &handles)?;
@@ -256,15 +276,23 @@ pub(crate) async fn start(
     if let Some(listener) = proxy {
         let config = ProxyConfig {
             tenant: tenant.into(),
-            authorize: Arc::clone(&authorize),
+            find_key: credentials.tenants.keys(),
+            requires_key: settings.tenant_token_file.is_some() && !settings.insecure_gateway_ports,
+            paths: settings.proxy_paths.clone(),
+            pages,
+            max_connections,
             read_timeout: timeout,
             response_timeout: settings.proxy_timeout,
             stopping: stopping.clone(),
         };
         let proxy = Proxy::new(Arc::clone(router), config);
-        let timeouts = Timeouts { read: timeout, write: STALL_TIMEOUTS * timeout };
-        let incoming =
-            tls::incoming_balanced(listener, tls.clone(), ConnectionLimiter::new(max_connections), &handles)?;
+        let timeouts = Timeouts { read: timeout, idle: IDLE_TIMEOUT, write: STALL_TIMEOUTS * timeout };
+        let incoming = tls::incoming_balanced(
+            listener,
+            tls.clone(),
+            ConnectionLimiter::evicting_strangers(max_connections),
+            &handles,
+        )?;
         for (incoming, runtime) in incoming.into_iter().zip(&handles) {
             let routes = Traced(proxy.handler());
             let started = wait_for_start(readiness.clone());
@@ -281,9 +309,10 @@ pub(crate) async fn start(
     }
     if let Some(listener) = route {
         let routes = route::routes(Arc::clone(router), tenant, authorize, timeout);
-        let incoming = tls::incoming_balanced(listener, tls, ConnectionLimiter::new(max_connections), &handles)?;
+        let incoming =
+            tls::incoming_balanced(listener, tls, ConnectionLimiter::evicting_strangers(max_connections), &handles)?;
         for (incoming, runtime) in incoming.into_iter().zip(&handles) {
-            let timeouts = Timeouts { read: timeout, write: timeout };
+            let timeouts = Timeouts { read: timeout, idle: IDLE_TIMEOUT, write: timeout };
             servers.spawn_on(
                 http_server::serve_incoming(incoming, routes.clone(), timeouts, draining.clone()).map(Ok),
                 runtime,
@@ -308,13 +337,10 @@ async fn wait_for_start(mut readiness: watch::Receiver<Readiness>) {
 fn authorize(tokens: &Arc<TenantTokens>, is_insecure: bool) -> Authorize {
     let tokens = Arc::clone(tokens);
     Arc::new(move |headers, tenant| {
-        let check = || tokens.authorize(&tokens.authenticate(headers)?, tenant, Right::Lookup);
-        match tokens.has_token(headers) {
-            false if is_insecure => Ok(Credential::Other),
-            false => check().map(|()| Credential::Other),
-            true if is_insecure => Ok(check().map_or(Credential::ForeignToken, |()| Credential::TenantToken)),
-            true => check().map(|()| Credential::TenantToken),
+        if !is_insecure {
+            tokens.authorize(&tokens.authenticate(headers)?, tenant, Right::Lookup)?;
         }
+        Ok(if tokens.has_token(headers) { Credential::TenantToken } else { Credential::Other })
     })
 }
 

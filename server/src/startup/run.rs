@@ -161,6 +161,7 @@ impl RunningNode {
         let metrics = Arc::new(Metrics::default());
         let mut servers = JoinSet::new();
         let http_runtime = PortRuntime::start("http")?;
+        let own_ports = listeners.addresses();
         let ports = (listeners.http, listeners.internal);
         let http = HttpServers::start(config, ports, &credentials, &metrics, &http_runtime, &mut servers, &closing);
 
@@ -178,8 +179,7 @@ impl RunningNode {
             );
         }
 
-        let connections =
-            ConnectionLimiter::new(usize::try_from(config.settings.max_grpc_connections).unwrap_or(usize::MAX));
+        let connections = ConnectionLimiter::new(config.max_connections());
         let _ = metrics.connections.grpc.set(connections.clone());
         let tenants = credentials.tenants.clone();
         let engines_runtime = PortRuntime::start("engines")?;
@@ -191,7 +191,7 @@ impl RunningNode {
             models,
             kubernetes,
             &credentials,
-            (&engines_runtime, &stopping),
+            routing::Process { runtime: &engines_runtime, stopping: &stopping, own_ports },
         )?;
         let _ = metrics.router.set(Arc::clone(&router));
         tokio::spawn(routing::share_live_state(Arc::clone(&router), node.clone(), closing.clone()));
@@ -201,7 +201,9 @@ impl RunningNode {
         let (traffic, ended) = (metrics.clone(), closing.clone());
         tokio::spawn(async move { ended.run_until_cancelled(traffic.record_traffic()).await });
         let proxying = Arc::new(proxy_ended.clone().drop_guard());
-        let state = Lifecycle { readiness: health.readiness(), stopping: &stopping, draining: &draining, proxying };
+        let pages = http::health_and_metrics(Arc::clone(&http.public));
+        let state =
+            Lifecycle { readiness: health.readiness(), pages, stopping: &stopping, draining: &draining, proxying };
         let mut gateway_runtimes =
             routing::start(config, listeners.fronts, &router, &credentials, &mut servers, state).await?;
         let registry = metrics::registry(metrics.clone(), node.clone(), credentials.clone());

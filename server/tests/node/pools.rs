@@ -309,20 +309,24 @@ async fn the_subset_of_a_gateway_is_its_pool_and_only_its_members_get_prompts() 
 }
 
 #[tokio::test]
-async fn engines_get_the_key_of_the_operator_or_else_of_the_client() {
+async fn listed_engines_get_the_key_of_the_operator_and_others_that_of_the_client() {
     let files = prefixd_test_support::certs::TestFiles::new();
     let (key, tokens) = (files.write("key", "own\n"), files.write("tokens", "token-0123456789abcdef t"));
-    let rows: [(&[_], _, _); 3] = [
-        (&[], "Bearer user", "Bearer user"),
-        (&[("engine_key_file", key.as_str())], "Bearer user", "Bearer own"),
+    let rows: [(&[_], _, _, _); 4] = [
+        (&[], false, "Bearer user", "Bearer user"),
+        (&[("engine_key_file", key.as_str())], true, "Bearer user", "Bearer own"),
+        (&[("engine_key_file", key.as_str())], false, "Bearer user", "Bearer user"),
         (
             &[("tenant_token_file", tokens.as_str()), ("insecure_gateway_ports", "true")],
+            false,
             "Bearer token-0123456789abcdef",
             "",
         ),
     ];
-    for (flags, sent, expected) in rows {
-        let (fake, server) = (FakeEngine::start("m").await, start(&[], flags).await);
+    for (flags, is_listed, sent, expected) in rows {
+        let fake = FakeEngine::start("m").await;
+        let listed = is_listed.then_some(("default", &fake));
+        let server = start(listed.as_slice(), flags).await;
         let mut request = tonic::Request::new(registration("t", &format!("http://{}", fake.address)));
         request.metadata_mut().insert("authorization", sent.parse().unwrap());
         EngineReportsClient::new(server.channel().await).register(request).await.unwrap();
@@ -339,7 +343,7 @@ async fn engines_get_the_key_of_the_operator_or_else_of_the_client() {
     }
 }
 
-fn registration(tenant: &str, address: &str) -> RegisterRequest {
+pub(super) fn registration(tenant: &str, address: &str) -> RegisterRequest {
     let replica = wire::RegisteredReplica { address: address.into(), ..engine("e", "") };
     RegisterRequest {
         tenant_id: tenant.into(),

@@ -6,7 +6,7 @@ use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
 use prefixd_test_support::certs::TestFiles;
 use tonic::{Code, Request};
 
-fn with_token<T>(message: T, token: &str) -> Request<T> {
+pub(super) fn with_token<T>(message: T, token: &str) -> Request<T> {
     let mut request = Request::new(message);
     if !token.is_empty() {
         request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());

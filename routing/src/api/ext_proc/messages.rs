@@ -2,7 +2,8 @@
 
 use crate::Reason;
 use crate::engines::filter::Subset;
-use crate::router::route::{DESTINATION, PICKER_HEADERS, Route, reason_of};
+use crate::request::sanitize::Violation;
+use crate::router::route::{self, DESTINATION, Route, reason_of};
 use bytes::Bytes;
 use prefixd_proto::ext_proc::header_value_option::HeaderAppendAction;
 use prefixd_proto::ext_proc::processing_response::Response;
@@ -51,10 +52,10 @@ fn text(value: &Value) -> Option<&str> {
 }
 
 /// Headers to remove from a request. The picker's own are removed whether or not the gateway shows them.
-pub(super) fn reserved_headers(headers: Option<&HttpHeaders>) -> Vec<String> {
+pub(super) fn reserved_headers(headers: Option<&HttpHeaders>, trusts_clients: bool) -> Vec<String> {
     let names = headers.iter().flat_map(|headers| &headers.headers).flat_map(|map| &map.headers);
     let own = names.map(|header| header.key.to_ascii_lowercase()).filter(|name| name.starts_with("x-prefixd-"));
-    own.chain(PICKER_HEADERS.map(str::to_owned)).collect()
+    own.chain(route::reserved_headers(trusts_clients).map(str::to_owned)).collect()
 }
 
 /// Answer to the headers that only removes some, while the choice waits for the body.
@@ -65,10 +66,10 @@ pub(super) fn without_headers(remove_headers: Vec<String>) -> ProcessingResponse
 }
 
 /// Message of a request that an answer belongs to.
-#[derive(Copy, Clone)]
 pub(super) enum Part {
     Headers,
-    Body,
+    /// The whole body, and its replacement if it has one.
+    Body(Option<Bytes>),
 }
 
 /// Answer with the choice. Without an engine the request goes on, and the gateway chooses.
@@ -77,14 +78,18 @@ pub(super) fn choice(part: Part, route: &Result<Route, Reason>, mut remove_heade
     let headers = route.as_ref().map(Route::headers).unwrap_or_default();
     remove_headers.retain(|name| headers.iter().all(|(set, _)| set != name));
     let set_headers = headers.iter().map(|(name, value)| set_header(name, value)).collect();
-    let response = Some(CommonResponse {
+    let mut common = CommonResponse {
         header_mutation: Some(HeaderMutation { set_headers, remove_headers }),
         body_mutation: None,
         clear_route_cache: true,
-    });
+    };
     let response = match part {
-        Part::Headers => Response::RequestHeaders(HeadersResponse { response }),
-        Part::Body => Response::RequestBody(BodyResponse { response }),
+        Part::Headers => Response::RequestHeaders(HeadersResponse { response: Some(common) }),
+        Part::Body(replacement) => {
+            common.body_mutation =
+                replacement.map(|body| BodyMutation { mutation: Some(body_mutation::Mutation::Body(body)) });
+            Response::RequestBody(BodyResponse { response: Some(common) })
+        }
     };
     ProcessingResponse {
         response: Some(response),
@@ -110,6 +115,16 @@ pub(super) fn refusal(reason: Reason, status: u16) -> ProcessingResponse {
         headers: Some(HeaderMutation { set_headers, remove_headers: Vec::new() }),
         body: format!("{}\n", reason.problem().map_or("", |(what, _)| what)).into(),
         details: format!("prefixd_{}", reason.as_str()),
+    }))
+}
+
+/// HTTP response to a request whose body may not reach an engine.
+pub(super) fn invalid_body(violation: Violation) -> ProcessingResponse {
+    response(Response::ImmediateResponse(ImmediateResponse {
+        status: Some(HttpStatus { code: 400 }),
+        headers: None,
+        body: format!("{violation}\n").into(),
+        details: "prefixd_invalid_body".to_owned(),
     }))
 }
 

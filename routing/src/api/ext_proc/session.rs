@@ -4,7 +4,11 @@ use crate::Reason;
 use crate::api::ext_proc::messages::{self, Part};
 use crate::api::ext_proc::response::observe;
 use crate::engines::filter::Subset;
+use crate::keys::ClientId;
 use crate::request::body::RequestBody;
+use crate::request::parse::api_of_path;
+use crate::request::prompt::Api;
+use crate::request::sanitize::{Rules, Sanitizer};
 use crate::router::Router;
 use crate::router::request::{Front, NO_ENGINES, RouteRequest};
 use crate::router::route::Route;
@@ -48,6 +52,7 @@ pub(super) struct Session {
     /// The request, if its response is to be followed.
     ticket: Option<Ticket>,
     body: RequestBody,
+    sanitizer: Sanitizer,
     /// Size of the body, according to the headers.
     content_length: usize,
     client: Client,
@@ -66,7 +71,7 @@ enum BodyEnd {
     TooLong,
 }
 
-/// The gateway has gone.
+/// The gateway has gone, or the request was refused.
 struct Closed;
 
 impl Session {
@@ -76,7 +81,8 @@ impl Session {
         pool: Option<String>,
         responses: mpsc::Sender<Result<ProcessingResponse, Status>>,
     ) -> Self {
-        let body = router.new_body(Arc::clone(&tenant));
+        let body = router.new_body(ClientId::of_tenant(&tenant));
+        let trusts_clients = router.pools().config().trusts_clients;
         Self {
             router,
             tenant,
@@ -85,7 +91,8 @@ impl Session {
             subset: None,
             path: String::new(),
             authorization: None,
-            reserved_headers: messages::reserved_headers(None),
+            reserved_headers: messages::reserved_headers(None, trusts_clients),
+            sanitizer: sanitizer("", trusts_clients),
             ticket: None,
             body,
             content_length: 0,
@@ -134,7 +141,9 @@ impl Session {
         self.authorization = messages::header(headers, "authorization").map(Arc::from);
         self.client = self.router.admission().client(|name| messages::header(headers, name));
         self.path = messages::header(headers, ":path").unwrap_or_default().to_owned();
-        self.reserved_headers = messages::reserved_headers(Some(headers));
+        let trusts_clients = self.router.pools().config().trusts_clients;
+        self.reserved_headers = messages::reserved_headers(Some(headers), trusts_clients);
+        self.sanitizer = sanitizer(&self.path, trusts_clients);
         let mode = first.protocol_config.map(|config| config.request_body_mode());
         let has_whole_body = matches!(
             mode,
@@ -171,8 +180,21 @@ impl Session {
     /// Chooses an engine for a request whose body comes in one message.
     async fn answer_body(&mut self, message: ProcessingRequest, may_follow: bool) -> Result<(), Closed> {
         let Some(Request::RequestBody(body)) = message.request else { return Err(Closed) };
-        self.body.push(body.body);
-        self.choose(Part::Body, may_follow).await.map(drop)
+        self.add_piece(&body.body, true).await?;
+        let replacement = self.body.pieces().first().filter(|sanitized| **sanitized != body.body).cloned();
+        drop(body);
+        self.choose(Part::Body(replacement), may_follow).await.map(drop)
+    }
+
+    /// Sanitizes a piece and adds it to the body, or refuses the request. Returns false if the body can't be read.
+    async fn add_piece(&mut self, piece: &[u8], is_last: bool) -> Result<bool, Closed> {
+        match self.sanitizer.push(piece, is_last) {
+            Ok(piece) => Ok(self.body.push(piece)),
+            Err(violation) => {
+                self.send(messages::invalid_body(violation)).await?;
+                Err(Closed)
+            }
+        }
     }
 
     /// Sends the choice as the answer to a part of the request. Returns false if the request was refused.
@@ -206,7 +228,7 @@ impl Session {
             };
             match message.request {
                 Some(Request::RequestBody(piece)) => {
-                    let is_readable = self.body.push(piece.body);
+                    let is_readable = self.add_piece(&piece.body, piece.end_of_stream).await?;
                     match (piece.end_of_stream, is_readable) {
                         (true, _) => return Ok(BodyEnd::LastPiece),
                         (false, false) => return Ok(BodyEnd::TooLong),
@@ -241,6 +263,7 @@ impl Session {
             tenant: &self.tenant,
             body: &self.body,
             body_bytes: self.content_length,
+            is_size_known: self.body.is_readable(),
             authorization: self.authorization.as_ref(),
             pool: self.pool.as_deref(),
             subset: self.subset.as_ref(),
@@ -275,7 +298,7 @@ impl Session {
             match next(messages).await?.request {
                 Some(Request::RequestBody(piece)) => {
                     end = if piece.end_of_stream { BodyEnd::LastPiece } else { BodyEnd::TooLong };
-                    self.body.push(piece.body);
+                    self.add_piece(&piece.body, piece.end_of_stream).await?;
                 }
                 Some(Request::RequestTrailers(_)) => end = BodyEnd::Trailers,
                 _ => return Err(Closed),
@@ -293,6 +316,11 @@ impl Session {
     async fn send(&self, response: ProcessingResponse) -> Result<(), Closed> {
         self.responses.send_timeout(Ok(response), IDLE_TIMEOUT).await.map_err(|_| Closed)
     }
+}
+
+fn sanitizer(path: &str, trusts_clients: bool) -> Sanitizer {
+    let expects_json = api_of_path(path) != Api::Unknown;
+    Sanitizer::new(Rules { removes_instructions: !trusts_clients, expects_json, ..Rules::default() })
 }
 
 async fn next(messages: &mut Streaming<ProcessingRequest>) -> Result<ProcessingRequest, Closed> {

@@ -1,16 +1,20 @@
 //! A client's request without its body: its tenant, its pool, and the headers that engines get.
 
-use crate::Reason;
-use crate::api::authorize::Credential;
+use crate::api::proxy::access::API_KEY;
 use crate::api::proxy::error::{ErrorForm, ProxyError};
+use crate::api::proxy::shares::Share;
 use crate::api::proxy::upload::Received;
-use crate::api::proxy::{Proxy, ProxyConfig, headers};
+use crate::api::proxy::{Proxy, headers};
+use crate::engines::engine::Engine;
+use crate::engines::responses::{id_in_path, tagged_id};
 use crate::engines::tenant::Tenant;
+use crate::keys::{ClientId, Key, Right};
 use crate::request::parse::api_of_path;
 use crate::request::prompt::Api;
+use crate::request::sanitize::{Rules, Violation};
 use crate::router::request::{EngineIds, Front, RouteRequest, is_inference_path};
 use crate::router::waiting::{Client, Holder};
-use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING, VIA};
+use axum::http::header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING, VIA};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
 use memchr::memmem;
@@ -18,8 +22,6 @@ use std::sync::Arc;
 
 /// Header in which a client names a pool.
 const POOL: HeaderName = HeaderName::from_static("x-prefixd-pool");
-/// Header in which Anthropic's clients send their key.
-const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
 
 /// A request that is allowed.
 pub(super) struct Call {
@@ -28,53 +30,122 @@ pub(super) struct Call {
     /// Path and query, without the tenant.
     pub(super) uri: Uri,
     pub(super) pool: Option<String>,
-    /// Authorization header for the engines.
+    /// Id of the engine that the request administers; `None` for inference.
+    pub(super) administered: Option<String>,
+    /// The client's key, if it is in the token file.
+    pub(super) key: Option<Arc<Key>>,
+    /// Otherwise the client's Authorization header, which the engines get.
     pub(super) authorization: Option<Arc<str>>,
     pub(super) client: Client,
     /// The headers that engines get.
     pub(super) headers: HeaderMap,
     pub(super) error_form: ErrorForm,
+    _share: Option<Share>,
 }
 
 impl Call {
-    /// Checks the token of a request. A tenant token is replaced by the operator's key for the engines. Any other key is
-    /// passed on, and the engines check it.
+    /// Checks the key and the path of a request.
     pub(super) fn accept(head: Parts, error_form: ErrorForm, proxy: &Proxy) -> Result<Self, ProxyError> {
-        let Proxy { router, config, via, .. } = proxy;
-        let Parts { method, uri, mut headers, .. } = head;
+        let Proxy { router, config, .. } = proxy;
+        let Parts { method, uri: given, mut headers, .. } = head;
         let is_chunked = |coding: &HeaderValue| coding.as_bytes().eq_ignore_ascii_case(b"chunked");
         if method == Method::CONNECT || !headers.get_all(TRANSFER_ENCODING).iter().all(is_chunked) {
             return Err(ProxyError::Unsupported);
         }
-        let via = extend_via(&headers, via)?;
-        let (named, path) = split_tenant(&uri);
-        if has_parent_segment(uri.path()) && router.pools().config().pools.urls().any(|url| !url.path().is_empty()) {
+        let via = extend_via(&headers, &proxy.via)?;
+        let (named, path) = split_tenant(&given);
+        let uri = if named.is_some() { path.parse().unwrap_or_default() } else { given.clone() };
+        if has_parent_segment(uri.path()) {
             return Err(ProxyError::InvalidPath);
         }
-        let name = named.unwrap_or(&config.tenant);
-        let credential = credential(&headers, name, config)?;
-        let tenant = router.pools().tenant(name).ok_or(Reason::NoEngine)?;
-        let pool = headers.get(POOL).map(|pool| String::from_utf8_lossy(pool.as_bytes()).into_owned());
-        let client = router.admission().http_client(&headers);
-        headers::prepare_request(&mut headers);
-        headers.insert(VIA, via);
-        if credential != Credential::Other {
+        let key = proxy.key(&headers);
+        let right = if config.paths.contain(&method, uri.path()) { Right::Infer } else { Right::Admin };
+        let tenant = proxy.authorize(key.as_deref(), right, named)?;
+        let text = |name| headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
+        let pool = text(POOL);
+        let administered = (right == Right::Admin).then(|| text(headers::ENGINE).unwrap_or_default());
+        headers::remove_hop_by_hop(&mut headers);
+        if key.is_some() {
             headers.remove(AUTHORIZATION);
             headers.remove(API_KEY);
-            let key = tenant.engine_key().filter(|_| credential == Credential::TenantToken);
-            headers.extend(key.and_then(|key| Some((AUTHORIZATION, key.parse().ok()?))));
         }
+        let mut client = router.admission().http_client(&headers);
+        let mut share = None;
+        if let Some(key) = &key {
+            client.id = key.client;
+            share = Some(proxy.shares.take(key.client, config.max_connections).ok_or(ProxyError::TooManyRequests)?);
+        }
+        headers::remove_reserved(&mut headers, router.pools().config().trusts_clients);
+        headers.insert(VIA, via);
         let authorization = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()).map(Arc::from);
-        Ok(Self {
+        let call = Self {
             tenant,
             method,
-            uri: if named.is_some() { path.parse().unwrap_or_default() } else { uri },
+            uri,
             pool,
+            administered,
+            key,
             authorization,
             client,
             headers,
             error_form,
-        })
+            _share: share,
+        };
+        call.check_stored_response()?;
+        Ok(call)
+    }
+
+    /// Checks that a stored response in the path is the client's. A key of the token file gets none of an unknown client.
+    fn check_stored_response(&self) -> Result<(), Violation> {
+        let Some(id) = id_in_path(self.uri.path()).filter(|_| self.method != Method::OPTIONS) else { return Ok(()) };
+        let is_author = self.tenant.responses.is_made_by(id, self.client.id);
+        if is_author.unwrap_or(self.key.is_none()) { Ok(()) } else { Err(Violation::ForeignResponse) }
+    }
+
+    /// The Authorization header that an engine gets: the operator's key instead of one of the token file.
+    pub(super) fn authorization_for(&self, engine: &Engine) -> Option<Arc<str>> {
+        if self.key.is_some() { engine.key() } else { self.authorization.clone() }
+    }
+
+    /// The account for the memory of the body.
+    pub(super) fn account(&self) -> ClientId {
+        if self.key.is_some() { self.client.id } else { ClientId::of_tenant(&self.tenant.name) }
+    }
+
+    /// The length of the body according to the headers.
+    pub(super) fn content_length(&self) -> Option<usize> {
+        self.headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
+    }
+
+    /// Removes the header `Content-Encoding`, and returns true if the body must be decompressed for that.
+    pub(super) fn take_gzip_coding(&mut self) -> Result<bool, ProxyError> {
+        let Some(coding) = self.headers.remove(CONTENT_ENCODING) else { return Ok(false) };
+        match coding.as_bytes().to_ascii_lowercase().as_slice() {
+            b"gzip" | b"x-gzip" => Ok(true),
+            b"identity" | b"" => Ok(false),
+            _ => Err(ProxyError::UnsupportedCoding),
+        }
+    }
+
+    /// What is done to the body.
+    pub(super) fn body_rules(&self, trusts_clients: bool) -> Rules {
+        let api = api_of_path(self.uri.path());
+        let mut rules = Rules {
+            removes_instructions: !trusts_clients,
+            expects_json: self.may_have_prompt() || is_inference_path(self.uri.path()),
+            salt: self.key.as_ref().and_then(|key| key.salt.clone()),
+            requires_author: self.key.is_some(),
+            ..Rules::default()
+        };
+        if api == Api::Responses && self.key.is_some() {
+            rules.response_id = Some(tagged_id(self.client.id));
+        }
+        if !matches!(api, Api::Chat | Api::Completions | Api::Messages) {
+            let tenant = Arc::clone(&self.tenant);
+            let client = self.client.id;
+            rules.is_author = Some(Box::new(move |id| tenant.responses.is_made_by(id, client)));
+        }
+        rules
     }
 
     /// True if the body is worth reading for the choice.
@@ -83,7 +154,7 @@ impl Call {
         api_of_path(self.uri.path()) != Api::Unknown || kind.contains("json")
     }
 
-    /// True if a second engine may get the request. One for another path may change the engine, as `/sleep` does.
+    /// True if a second engine may get the request. One for a path that the operator has added may have any effect.
     pub(super) fn is_repeatable(&self) -> bool {
         let path = self.uri.path();
         self.method.is_safe() || api_of_path(path) != Api::Unknown || is_inference_path(path)
@@ -91,7 +162,7 @@ impl Call {
 
     /// The request as the router takes it.
     pub(super) fn route_request<'a>(&'a self, received: &'a Received, excluded: &'a EngineIds) -> RouteRequest<'a> {
-        let length = self.headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
+        let length = self.content_length();
         RouteRequest {
             front: Front::Proxy,
             tenant: &self.tenant.name,
@@ -101,6 +172,7 @@ impl Call {
             path: self.uri.path(),
             body: &received.head,
             body_bytes: length.unwrap_or(usize::from(!received.is_complete())),
+            is_size_known: length.is_some() || received.is_complete(),
             authorization: self.authorization.as_ref(),
             wants_token_ids: false,
             client: self.client,
@@ -135,24 +207,11 @@ pub(super) fn split_tenant(uri: &Uri) -> (Option<&str>, &str) {
     }
 }
 
-/// True if a path has the segment `..` in any spelling, with which it would leave the path of an engine behind an ingress.
+/// True if a path has the segment `..` in any spelling, which an ingress would resolve to another path.
 fn has_parent_segment(path: &str) -> bool {
     if !path.contains(['.', '%']) {
         return false;
     }
     let decoded = path.to_ascii_lowercase().replace("%2e", ".").replace("%2f", "/").replace("%5c", "/");
     decoded.split(['/', '\\', ';']).any(|segment| segment == "..")
-}
-
-/// Checks the token in either of the headers that clients use.
-fn credential(headers: &HeaderMap, tenant: &str, config: &ProxyConfig) -> Result<Credential, ProxyError> {
-    let bearer =
-        headers.get(API_KEY).and_then(|key| HeaderValue::from_bytes(&[b"Bearer ", key.as_bytes()].concat()).ok());
-    let check = |headers: &HeaderMap| (config.authorize)(headers, tenant);
-    let Some(bearer) = bearer else { return Ok(check(headers)?) };
-    let of_key = check(&HeaderMap::from_iter([(AUTHORIZATION, bearer)]));
-    Ok(match of_key {
-        Ok(Credential::Other) | Err(_) if headers.contains_key(AUTHORIZATION) => check(headers),
-        of_key => of_key,
-    }?)
 }

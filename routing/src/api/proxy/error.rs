@@ -2,20 +2,32 @@
 
 use crate::Reason;
 use crate::api::proxy::headers::REASON;
+use crate::request::sanitize::Violation;
 use axum::Json;
 use axum::http::header::{RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
-use tonic::{Code, Status};
 
 /// Why a client gets no response of an engine.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(super) enum ProxyError {
     #[error("a tenant token is required as the API key")]
     Unauthenticated,
-    #[error("the token may not use this tenant")]
-    Forbidden,
+    #[error("the key lacks the right {0}: for this tenant")]
+    Forbidden(&'static str),
+    #[error("this is no inference path: it needs a key with the right admin:, or an entry in --proxy-paths")]
+    PathNotAllowed,
+    #[error("this is no inference path: name an engine of the tenant in the header x-prefixd-engine, as IP:PORT")]
+    UnknownEngine,
+    #[error("the requests of this key take nearly all connections of the node")]
+    TooManyRequests,
+    #[error(transparent)]
+    Violation(#[from] Violation),
+    #[error("the only supported content coding is gzip")]
+    UnsupportedCoding,
+    #[error("the body is no valid gzip, or is longer than 64 MiB when decompressed")]
+    InvalidGzip,
     #[error("the proxy supports neither CONNECT nor other transfer codings than chunked")]
     Unsupported,
     #[error("the path must not have the segment \"..\"")]
@@ -57,12 +69,6 @@ impl From<Reason> for ProxyError {
     }
 }
 
-impl From<Status> for ProxyError {
-    fn from(status: Status) -> Self {
-        if status.code() == Code::PermissionDenied { Self::Forbidden } else { Self::Unauthenticated }
-    }
-}
-
 fn no_engine_text(reason: Reason) -> &'static str {
     match reason {
         Reason::UnknownModel => "no engine serves this model; /v1/models lists those that exist",
@@ -83,7 +89,13 @@ impl ProxyError {
     fn status_and_code(&self) -> (StatusCode, &'static str) {
         match self {
             Self::Unauthenticated => (StatusCode::UNAUTHORIZED, "invalid_api_key"),
-            Self::Forbidden => (StatusCode::FORBIDDEN, "forbidden"),
+            Self::Forbidden(_) => (StatusCode::FORBIDDEN, "forbidden"),
+            Self::PathNotAllowed => (StatusCode::FORBIDDEN, "path_not_allowed"),
+            Self::UnknownEngine => (StatusCode::NOT_FOUND, "engine_not_found"),
+            Self::TooManyRequests => (StatusCode::TOO_MANY_REQUESTS, "too_many_requests"),
+            Self::Violation(Violation::ForeignResponse) => (StatusCode::NOT_FOUND, "response_not_found"),
+            Self::Violation(_) | Self::InvalidGzip => (StatusCode::BAD_REQUEST, "invalid_body"),
+            Self::UnsupportedCoding => (StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported_encoding"),
             Self::Unsupported => (StatusCode::NOT_IMPLEMENTED, "not_implemented"),
             Self::InvalidPath => (StatusCode::BAD_REQUEST, "invalid_path"),
             Self::Loop => (StatusCode::LOOP_DETECTED, "loop_detected"),

@@ -9,6 +9,7 @@ use crate::response::Usage;
 use crate::router::request::EngineIds;
 use crate::router::route::Route;
 use axum::http::StatusCode;
+use prefixd_net::tls::{ConnectionSlot, RequestGuard};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tower::retry::budget::TpsBudget;
@@ -29,6 +30,9 @@ pub(super) struct Exchange {
     /// The latest delivery, until its engine answers. If the client gives up first, the request may have stopped the engine.
     pub(super) unanswered: Option<Delivery>,
     pub(super) record: Record,
+    connection: ConnectionSlot,
+    /// Set once the connection must not be closed for another.
+    protection: Option<RequestGuard>,
     _in_flight: InFlight,
 }
 
@@ -68,12 +72,12 @@ pub(super) struct Record {
 
 impl Exchange {
     /// Begins the exchange for a request that was accepted.
-    pub(super) fn new(worker: Arc<Worker>, call: Call) -> Self {
+    pub(super) fn new(worker: Arc<Worker>, call: Call, connection: ConnectionSlot) -> Self {
         let record =
             Record { started: Instant::now(), engine: None, status: None, first_token: None, usage: Usage::default() };
         Self {
             _in_flight: InFlight::new(&worker.proxy.router.metrics().proxy_in_flight),
-            budget: call.tenant.retries.of(call.client.id()),
+            budget: call.tenant.retries.of(call.client.id),
             worker,
             call,
             attempts: 0,
@@ -82,6 +86,8 @@ impl Exchange {
             suspects: Vec::new(),
             unanswered: None,
             record,
+            connection,
+            protection: None,
         }
     }
 
@@ -90,6 +96,12 @@ impl Exchange {
         if let Some(delivery) = Delivery::of(route) {
             self.publish_failure(&delivery);
         }
+    }
+
+    /// Keeps the client's connection from being closed at the limit of the port, until this request ends.
+    pub(super) fn protect_connection(&mut self) {
+        self.protection.get_or_insert_with(|| self.connection.begin_request());
+        self.connection.authorize();
     }
 
     /// Notes the first token of the response.
@@ -111,6 +123,7 @@ impl Drop for Exchange {
         }
         let Record { started, engine, status, first_token, usage } = &self.record;
         tracing::debug!(
+            key = self.call.key.as_ref().map(|key| &*key.name),
             engine = engine.as_ref().map(|(id, _)| &**id),
             reason = engine.as_ref().map(|(_, reason)| reason.as_str()),
             attempts = self.attempts,

@@ -1,6 +1,6 @@
 //! The headers that the proxy removes and adds.
 
-use crate::router::route::{PICKER_HEADERS, Route};
+use crate::router::route::{Route, reserved_headers};
 use axum::http::header::{CONNECTION, CONTENT_LENGTH, EXPECT, TRANSFER_ENCODING};
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 
@@ -9,7 +9,8 @@ const HOP_BY_HOP: [&str; 7] =
     ["connection", "keep-alive", "proxy-authorization", "proxy-connection", "te", "transfer-encoding", "upgrade"];
 /// Header with the reason for the engine, or for having none.
 pub(super) const REASON: HeaderName = HeaderName::from_static("x-prefixd-reason");
-const ENGINE: HeaderName = HeaderName::from_static("x-prefixd-engine");
+/// Header with the engine that has answered, or that a client wants to administer.
+pub(super) const ENGINE: HeaderName = HeaderName::from_static("x-prefixd-engine");
 const ATTEMPTS: HeaderName = HeaderName::from_static("x-prefixd-attempts");
 
 /// Removes the headers that concern only the connection on which a message came.
@@ -33,10 +34,10 @@ pub(super) fn remove_hop_by_hop(headers: &mut HeaderMap) {
 }
 
 /// Removes what no client may send to an engine.
-pub(super) fn prepare_request(headers: &mut HeaderMap) {
-    remove_hop_by_hop(headers);
+pub(super) fn remove_reserved(headers: &mut HeaderMap, trusts_clients: bool) {
     let is_reserved = |name: &&HeaderName| {
-        *name == EXPECT || PICKER_HEADERS.contains(&name.as_str()) || name.as_str().starts_with("x-prefixd-")
+        let is_for_routers = reserved_headers(trusts_clients).any(|reserved| reserved == name.as_str());
+        is_for_routers || *name == EXPECT || name.as_str().starts_with("x-prefixd-")
     };
     let reserved: Vec<HeaderName> = headers.keys().filter(is_reserved).cloned().collect();
     for name in reserved {

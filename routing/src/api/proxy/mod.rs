@@ -1,11 +1,11 @@
-//! The proxy: takes the requests of clients themselves, and passes each to its engine. Bodies are never changed.
+//! The proxy: takes the requests of clients themselves, and passes each to its engine.
 //!
 //! One value, the `exchange`, follows a request through these `phases`:
 //!
 //! | phase | module | result |
 //! |---|---|---|
-//! | accept | `call` | the tenant, the client, and the headers for engines |
-//! | read | `upload` | as much of the body as the choice needs |
+//! | accept | `call`, `access`, `paths` | the right, the tenant, the client, and the headers for engines |
+//! | read | `incoming`, `upload` | as much of the sanitized body as the choice needs |
 //! | route | [`crate::router`] | the engine |
 //! | prepare | `prepare` | the request that this engine gets |
 //! | send | `attempt` | the response up to its first token. After a failure, `retry` may go back to the phase route |
@@ -13,19 +13,26 @@
 //!
 //! Steps that few requests take are boxed. Their state would otherwise be part of every request's future.
 
+mod access;
+mod admin;
 mod attempt;
 mod call;
 mod error;
 mod exchange;
 mod headers;
+mod incoming;
 mod models;
+mod paths;
 mod phases;
 mod prepare;
 mod relay;
 mod retry;
+mod shares;
 mod upload;
 
-use crate::api::authorize::Authorize;
+pub use paths::InferencePaths;
+
+use crate::keys::FindKey;
 use crate::request::memory::BodyMemory;
 use crate::router::Router;
 use axum::extract::Request;
@@ -38,6 +45,8 @@ use exchange::Exchange;
 use futures::future::BoxFuture;
 use prefixd_net::http_server::Handler;
 use prefixd_net::http_stream::StreamingClient;
+use prefixd_net::tls::ConnectionSlot;
+use shares::Shares;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -47,8 +56,16 @@ use tokio_util::sync::CancellationToken;
 pub struct ProxyConfig {
     /// Tenant of the requests whose path names none.
     pub tenant: Arc<str>,
-    /// Check of the clients.
-    pub authorize: Authorize,
+    /// The token file, if there is one.
+    pub find_key: Option<FindKey>,
+    /// True if every client needs a key of that file.
+    pub requires_key: bool,
+    /// The paths that need only the right to infer.
+    pub paths: InferencePaths,
+    /// The node's own pages for health and metrics.
+    pub pages: axum::Router,
+    /// Connection limit of the port.
+    pub max_connections: usize,
     /// Longest wait for the next bytes of a request's body.
     pub read_timeout: Duration,
     /// Longest wait for the next bytes of an engine's response.
@@ -64,6 +81,7 @@ pub struct Proxy {
     config: ProxyConfig,
     /// Memory for the copies of bodies that were sent. It is separate, so that long responses don't take that of the choice.
     copies: BodyMemory,
+    shares: Shares,
     /// Entry of this process in the header `Via`, by which it recognizes its own requests.
     via: HeaderValue,
 }
@@ -78,9 +96,10 @@ impl Proxy {
     /// Creates the proxy.
     pub fn new(router: Arc<Router>, config: ProxyConfig) -> Self {
         Self {
+            copies: BodyMemory::new(router.pools().config().memory.copy_bytes()),
             router,
             config,
-            copies: BodyMemory::default(),
+            shares: Shares::default(),
             via: format!("1.1 prefixd-{:016x}", rand::random::<u64>()).parse().expect("the text is ASCII"),
         }
     }
@@ -95,16 +114,25 @@ impl Proxy {
 struct WorkerHandler(Arc<Worker>);
 
 impl Handler for WorkerHandler {
-    fn handle(&self, request: Request) -> BoxFuture<'static, Response> {
-        Box::pin(handle(Arc::clone(&self.0), request))
+    fn handle(&self, request: Request, connection: &ConnectionSlot) -> BoxFuture<'static, Response> {
+        let worker = &self.0;
+        let access = match request.uri().path() {
+            "/health" | "/healthz" | "/readyz" => Ok(()),
+            "/metrics" => worker.proxy.authorize_metrics(request.headers()),
+            _ => return Box::pin(handle(Arc::clone(worker), request, connection.clone())),
+        };
+        match access {
+            Ok(()) => worker.proxy.config.pages.handle(request, connection),
+            Err(error) => Box::pin(std::future::ready(worker.error_response(error, ErrorForm::OpenAi))),
+        }
     }
 }
 
-async fn handle(worker: Arc<Worker>, request: Request) -> Response {
+async fn handle(worker: Arc<Worker>, request: Request, connection: ConnectionSlot) -> Response {
     let (head, body) = request.into_parts();
     let error_form = ErrorForm::of(split_tenant(&head.uri).1, &head.headers);
     let mut response = match Call::accept(head, error_form, &worker.proxy) {
-        Ok(call) => Box::new(Exchange::new(Arc::clone(&worker), call)).run(body).await,
+        Ok(call) => Box::new(Exchange::new(Arc::clone(&worker), call, connection)).run(body).await,
         Err(error) => worker.error_response(error, error_form),
     };
     if worker.proxy.config.stopping.is_cancelled() {

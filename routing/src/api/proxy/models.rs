@@ -10,7 +10,9 @@ use axum::http::header::{CONTENT_TYPE, VIA};
 use axum::response::{IntoResponse, Response};
 use futures::future::join_all;
 use prefixd_net::http_client::{HttpResponse, StatusCode};
-use serde_json::{Value, json};
+use prefixd_net::http_server::FOR_ENGINES_ONLY;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
@@ -19,13 +21,30 @@ const MAX_ENGINES: usize = 64;
 /// Engines with the same models of which one must answer.
 const ATTEMPTS: usize = 2;
 
+/// A list whose models stay text, since parsed JSON can take a hundred times the memory.
+#[derive(Deserialize, Serialize)]
+struct List<'a> {
+    #[serde(skip_deserializing)]
+    object: &'a str,
+    #[serde(borrow)]
+    data: Vec<&'a RawValue>,
+}
+
+#[derive(Deserialize)]
+struct Model {
+    id: String,
+}
+
 /// Merges the lists of the engines. If none gives one, the client gets the first refusal.
 pub(super) async fn list(call: &Call) -> Result<Response, ProxyError> {
     let via = call.headers.get(VIA).and_then(|via| via.to_str().ok()).unwrap_or_default();
     let ask = async |engines: Vec<Arc<Engine>>| {
         for engine in engines.iter().take(ATTEMPTS) {
-            let request =
-                call.tenant.client.get(&engine.url, "/v1/models").authorization(call.authorization.as_deref());
+            let authorization = call.authorization_for(engine);
+            let mut request = call.tenant.client.get(&engine.url, "/v1/models").authorization(authorization.as_deref());
+            if !engine.is_listed() {
+                request = request.header(FOR_ENGINES_ONLY, "true");
+            }
             match request.via(via).max_bytes(MAX_MODELS_BYTES).send(TIMEOUT).await {
                 Ok(response) if !response.status.is_server_error() => return Some(response),
                 _ => {}
@@ -41,11 +60,14 @@ pub(super) async fn list(call: &Call) -> Result<Response, ProxyError> {
     }
     let mut models = Vec::new();
     let mut ids = HashSet::new();
-    for list in lists.iter().filter_map(|list| serde_json::from_slice::<Value>(&list.body).ok()) {
-        let items = list["data"].as_array().into_iter().flatten();
-        models.extend(items.filter(|model| model["id"].as_str().is_some_and(|id| ids.insert(id.to_owned()))).cloned());
+    for list in lists.iter().filter_map(|list| serde_json::from_slice::<List<'_>>(&list.body).ok()) {
+        for model in list.data {
+            if serde_json::from_str(model.get()).is_ok_and(|Model { id }| ids.insert(id)) {
+                models.push(model);
+            }
+        }
     }
-    Ok(Json(json!({"object": "list", "data": models})).into_response())
+    Ok(Json(List { object: "list", data: models }).into_response())
 }
 
 /// The engines that work, or else all, grouped by their models. One whose models are unknown is a group by itself.
@@ -54,6 +76,8 @@ fn groups(call: &Call) -> Result<Vec<Vec<Arc<Engine>>>, Reason> {
     let named = call.pool.as_ref().map(|name| pools.defined.get(name).ok_or(Reason::UnknownPool)).transpose()?;
     let replicas: Vec<_> = match named {
         Some(replicas) => replicas.iter().collect(),
+        // With such a pool, no request goes to an engine that is only registered.
+        None if pools.defined.contains_key(call.tenant.pool_name(None)) => pools.defined.values().flatten().collect(),
         None => pools.all().collect(),
     };
     let engines: BTreeMap<_, _> = replicas.into_iter().map(|replica| (&replica.engine.id, &replica.engine)).collect();

@@ -2,18 +2,22 @@
 
 use crate::Reason;
 use crate::api::proxy::attempt::{Attempt, Failure};
+use crate::api::proxy::call::Call;
 use crate::api::proxy::error::ProxyError;
 use crate::api::proxy::exchange::{Exchange, Suspect};
 use crate::api::proxy::upload::{Received, Upload};
-use crate::api::proxy::{headers, models, relay};
+use crate::api::proxy::{headers, incoming, models, relay};
+use crate::engines::client_keys::Validity;
 use crate::engines::engine::Engine;
 use crate::engines::failures::Blame;
+use crate::keys::ClientId;
 use crate::router::request::RouteRequest;
 use crate::router::resolve::{has_several_models, is_model_away};
 use crate::router::route::Route;
 use crate::router::ticket::{Observer, Ticket};
 use crate::router::waiting::NoRoute;
-use axum::body::Body;
+use axum::body::{Body, HttpBody};
+use axum::http::header::CONTENT_LENGTH;
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use std::sync::Arc;
@@ -23,10 +27,18 @@ use tower::retry::budget::Budget;
 impl Exchange {
     /// Runs the phases of the request up to the head of its response.
     pub(super) async fn run(mut self: Box<Self>, body: Body) -> Response {
+        if self.call.key.is_some() {
+            self.protect_connection();
+        }
+        if let Some(engine) = &self.call.administered {
+            let answered = Box::pin(self.administer(engine, body)).await;
+            return self.answer(answered);
+        }
         if self.call.method == Method::GET && self.call.uri.path() == "/v1/models" {
             let listed = Box::pin(models::list(&self.call)).await;
             return self.answer(listed);
         }
+        self.check_passed_key().await;
         let attempt = match self.read(body).await {
             Ok(received) => self.forward(received).await,
             Err(error) => Err(error),
@@ -37,14 +49,50 @@ impl Exchange {
         }
     }
 
+    /// Finds out whether the engines accept a key that is only passed on.
+    async fn check_passed_key(&mut self) {
+        let Call { tenant, client, authorization, key: None, .. } = &mut self.call else { return };
+        let pools = tenant.pools();
+        let validity = tenant.client_keys.check(client.id, authorization.as_deref(), &pools, &tenant.client).await;
+        client.is_doubtful = validity == Validity::Doubtful;
+        if client.is_doubtful {
+            // An invented key gets no retries of its own.
+            self.budget = tenant.retries.of(ClientId::default());
+        }
+    }
+
+    /// Learns from the engines' last status whether they accept a key that is only passed on.
+    fn record_key(&mut self, attempt: &Attempt) {
+        let Call { tenant, client, method, uri, .. } = &mut self.call;
+        // vLLM checks no key elsewhere.
+        let was_checked = *method == Method::POST && uri.path().starts_with("/v1/");
+        match attempt.status() {
+            Some(401 | 403) => {
+                tenant.client_keys.forget(client.id);
+                client.is_doubtful = true;
+            }
+            Some(200..300) if client.is_doubtful && was_checked => {
+                tenant.client_keys.accept(client.id);
+                client.is_doubtful = false;
+            }
+            _ => {}
+        }
+    }
+
     /// Reads as much of the body as the choice needs.
-    async fn read(&self, body: Body) -> Result<Received, ProxyError> {
+    async fn read(&mut self, body: Body) -> Result<Received, ProxyError> {
         let proxy = &self.worker.proxy;
-        let head = proxy.router.new_body(Arc::clone(&self.call.tenant.name));
-        let mut received = Received::new(head, body, proxy.config.read_timeout);
+        let head = proxy.router.new_body(self.call.account());
+        if body.is_end_stream() {
+            return Ok(Received::new(head, None));
+        }
+        let is_gzip = self.call.take_gzip_coding()?;
+        let rules = self.call.body_rules(proxy.router.pools().config().trusts_clients);
+        let may_change_length = is_gzip || rules.add_fields();
+        let mut received = Received::new(head, Some(incoming::pieces(body, is_gzip, rules, proxy.config.read_timeout)));
         let read = async {
             if self.call.may_have_prompt() {
-                received.read_prompt().await?;
+                received.read_prompt(self.call.content_length().unwrap_or(0)).await?;
             }
             if !received.is_complete() && has_several_models(&self.call.tenant) {
                 received.read_more().await?;
@@ -52,6 +100,12 @@ impl Exchange {
             Ok::<_, ProxyError>(())
         };
         tokio::time::timeout(proxy.config.response_timeout, read).await.map_err(|_| ProxyError::BodyTimeout)??;
+        if may_change_length {
+            self.call.headers.remove(CONTENT_LENGTH);
+            if received.is_complete() {
+                self.call.headers.insert(CONTENT_LENGTH, received.head.len().into());
+            }
+        }
         Ok(received)
     }
 
@@ -59,12 +113,17 @@ impl Exchange {
     async fn route(&self, request: RouteRequest<'_>) -> Result<(Route, Ticket), ProxyError> {
         let router = &self.worker.proxy.router;
         let mut route = router.route(&request).await.map_err(NoRoute::reason)?;
-        let ticket = router.ticket(&mut route, self.call.authorization.clone(), Observer::Proxy);
+        let mut ticket = router.ticket(&mut route, self.call.authorization.clone(), Observer::Proxy);
+        ticket.author = Some(self.call.client.id);
         Ok((route, ticket))
     }
 
     /// Tries engines until one answers. If none does, returns the last attempt that reached an engine.
     async fn forward(&mut self, mut received: Received) -> Result<Box<Attempt>, ProxyError> {
+        // Without a checked key, a client that never completes its request is a stranger.
+        if received.is_complete() && !self.call.client.is_doubtful {
+            self.protect_connection();
+        }
         self.budget.deposit();
         let request = self.call.route_request(&received, &self.excluded);
         let (mut route, mut ticket) = self.route(request).await?;
@@ -165,6 +224,13 @@ impl Exchange {
 
     /// The response for the client, from the outcome of an attempt.
     fn respond(mut self: Box<Self>, attempt: Attempt) -> Response {
+        if self.call.key.is_none() {
+            self.record_key(&attempt);
+        }
+        let is_authorized = !self.call.client.is_doubtful;
+        if is_authorized {
+            self.protect_connection();
+        }
         let is_not_found = attempt.status() == Some(StatusCode::NOT_FOUND.as_u16());
         let Attempt { route, ticket, outcome, .. } = attempt;
         self.record.engine = Some((Arc::clone(&route.replica.engine.id), route.reason));
@@ -175,13 +241,17 @@ impl Exchange {
             }
             Ok(mut begun) => {
                 self.record.status = Some(begun.head.status);
-                headers::describe_attempt(&mut begun.head.headers, &route, attempts);
+                if is_authorized {
+                    headers::describe_attempt(&mut begun.head.headers, &route, attempts);
+                }
                 return relay::response(self, route, ticket, begun);
             }
             Err(error) => error,
         };
         let mut response = self.answer(Err(error));
-        headers::describe_attempt(response.headers_mut(), &route, attempts);
+        if is_authorized {
+            headers::describe_attempt(response.headers_mut(), &route, attempts);
+        }
         response
     }
 

@@ -71,8 +71,7 @@ impl Exchange {
             return suspects.crashes >= MAX_CRASHES;
         }
         tokio::time::sleep(CRASH_DELAY).await;
-        let key = tenant.engine_key();
-        join_all(suspects.unconfirmed.iter().map(|engine| engine.check_survival(&tenant.client, key.as_deref()))).await;
+        join_all(suspects.unconfirmed.iter().map(|engine| engine.check_survival(&tenant.client))).await;
         tenant.failed_deliveries.suspects(route.subject.fingerprint).crashes >= MAX_CRASHES
     }
 

@@ -2,61 +2,47 @@
 //! streamed. A copy of what was sent allows a retry, as far as there is memory for it.
 
 use crate::api::proxy::error::ProxyError;
-use crate::request::body::{MAX_BYTES, MAX_RECEIVED_BYTES, RequestBody};
+use crate::api::proxy::incoming::Pieces;
+use crate::request::body::{LARGE_BYTES, MAX_RECEIVED_BYTES, RequestBody};
 use crate::request::memory::{BodyMemory, HeldBytes};
 use crate::router::Router;
-use axum::body::{Body, HttpBody};
+use axum::body::Body;
 use bytes::Bytes;
-use futures::stream::{self, BoxStream, StreamExt};
+use futures::stream::{self, StreamExt};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
-/// Memory that a piece of a copy counts as at least. A short piece keeps the buffer that it was read into.
-const MIN_PIECE_BYTES: usize = 4 << 10;
-
-/// The part of a body that the client has yet to send.
-type Rest = BoxStream<'static, Result<Bytes, ProxyError>>;
+/// Memory that a piece of a copy counts as at least.
+const MIN_PIECE_BYTES: usize = 256;
 
 /// A body that no engine is getting.
 pub(super) struct Received {
     /// What has been read.
     pub(super) head: RequestBody,
     /// `None` if that is all.
-    rest: Option<Rest>,
-    /// Size of the whole body, if the client has announced it.
-    announced_bytes: Option<u64>,
+    rest: Option<Pieces>,
 }
 
 impl Received {
-    /// Starts with an empty `head`. Each piece of `body` must arrive within `timeout` of being asked for.
-    pub(super) fn new(head: RequestBody, body: Body, timeout: Duration) -> Self {
-        let announced_bytes = body.size_hint().exact();
-        let next = move |mut pieces: axum::body::BodyDataStream| async move {
-            let piece = match tokio::time::timeout(timeout, pieces.next()).await {
-                Ok(piece) => piece?.map_err(|_| ProxyError::BrokenBody),
-                Err(_) => Err(ProxyError::BodyTimeout),
-            };
-            Some((piece, pieces))
-        };
-        let rest = (!body.is_end_stream()).then(|| stream::unfold(body.into_data_stream(), next).boxed());
-        Self { head, rest, announced_bytes }
+    /// Starts with an empty `head`.
+    pub(super) fn new(head: RequestBody, rest: Option<Pieces>) -> Self {
+        Self { head, rest }
     }
 
     pub(super) fn is_complete(&self) -> bool {
         self.rest.is_none()
     }
 
-    /// Reads the body as long as it can be parsed.
-    pub(super) async fn read_prompt(&mut self) -> Result<(), ProxyError> {
-        let mut is_readable = self.announced_bytes.is_none_or(|bytes| bytes <= MAX_BYTES as u64);
-        while is_readable
+    /// Reads the body as long as it can be parsed. `announced_bytes` is 0 if the client hasn't told its size.
+    pub(super) async fn read_prompt(&mut self, announced_bytes: usize) -> Result<(), ProxyError> {
+        self.head.wait_for_turn(announced_bytes).await;
+        while self.head.is_readable()
             && let Some(rest) = &mut self.rest
             && let Some(piece) = self.head.unless_stalled(rest.next()).await
         {
-            is_readable = self.add(piece)?;
+            self.add(piece)?;
         }
         Ok(())
     }
@@ -73,17 +59,12 @@ impl Received {
         Ok(())
     }
 
-    /// Returns false if the body can't be parsed any more.
-    fn add(&mut self, piece: Option<Result<Bytes, ProxyError>>) -> Result<bool, ProxyError> {
-        let Some(piece) = piece.transpose()? else {
-            self.rest = None;
-            return Ok(true);
-        };
-        let is_readable = self.head.push(piece);
-        if self.announced_bytes == Some(self.head.len() as u64) {
-            self.rest = None;
+    fn add(&mut self, piece: Option<Result<Bytes, ProxyError>>) -> Result<(), ProxyError> {
+        match piece.transpose()? {
+            Some(piece) => _ = self.head.push(piece),
+            None => self.rest = None,
         }
-        Ok(is_readable)
+        Ok(())
     }
 }
 
@@ -91,11 +72,10 @@ impl Received {
 pub(super) struct Upload(Arc<Mutex<State>>);
 
 struct State {
-    tenant: Arc<str>,
     /// Pieces that were read but not sent, and their memory.
     unsent: VecDeque<Bytes>,
     unsent_memory: HeldBytes,
-    rest: Option<Rest>,
+    rest: Option<Pieces>,
     /// All pieces that were sent, and their memory; `None` if they aren't kept.
     copy: Option<(Vec<Bytes>, HeldBytes)>,
     /// Why the client's body has failed.
@@ -107,9 +87,8 @@ impl Upload {
     pub(super) fn start(received: Received, copies: &BodyMemory) -> (Self, Body) {
         let is_empty = received.is_complete() && received.head.len() == 0;
         let (unsent, unsent_memory) = received.head.into_pieces();
-        let tenant = Arc::clone(unsent_memory.tenant());
-        let copy = Some((Vec::new(), HeldBytes::new(copies.clone(), Arc::clone(&tenant))));
-        let state = State { tenant, unsent: unsent.into(), unsent_memory, rest: received.rest, copy, error: None };
+        let copy = Some((Vec::new(), HeldBytes::new(copies.clone(), unsent_memory.account())));
+        let state = State { unsent: unsent.into(), unsent_memory, rest: received.rest, copy, error: None };
         let state = Arc::new(Mutex::new(state));
         let upload = Self(Arc::clone(&state));
         let pieces = stream::poll_fn(move |context| state.lock().poll_next(context));
@@ -132,11 +111,11 @@ impl Upload {
         let (sent, _) = state.copy.take()?;
         state.error = Some(ProxyError::BrokenBody);
         state.unsent_memory.release();
-        let mut head = router.new_body(Arc::clone(&state.tenant));
+        let mut head = router.new_body(state.unsent_memory.account());
         for piece in sent.into_iter().chain(state.unsent.drain(..)) {
             head.push(piece);
         }
-        Some(Received { head, rest: state.rest.take(), announced_bytes: None })
+        Some(Received { head, rest: state.rest.take() })
     }
 }
 
@@ -170,9 +149,12 @@ impl State {
 
     fn keep(&mut self, piece: &Bytes) {
         let Some((pieces, memory)) = &mut self.copy else { return };
-        match memory.bytes() < MAX_RECEIVED_BYTES && memory.grow(piece.len().max(MIN_PIECE_BYTES)) {
-            true => pieces.push(piece.clone()),
-            false => self.copy = None,
+        // Large bodies leave half of the memory to the many small ones.
+        let may_grow = memory.bytes() < LARGE_BYTES || !memory.is_scarce();
+        if may_grow && memory.grow(piece.len().max(MIN_PIECE_BYTES)) {
+            pieces.push(piece.clone());
+        } else {
+            self.copy = None;
         }
     }
 }

@@ -91,7 +91,6 @@ fn a_new_conversation_waits_until_another_is_idle() {
 fn requests_pass_if_admission_is_off_or_the_capacity_is_unknown() {
     let mut site = Site::full();
     assert!(site.admits_with(turn(4, 20), 0));
-    assert!(site.admits(turn(5, 500)), "the engine will reject it");
     assert!([6, 7].into_iter().all(|number| site.admits(Claim { may_wait: false, ..turn(number, 20) })));
     assert_eq!(site.live_tokens(), 110_000.0);
 }
@@ -179,4 +178,18 @@ fn a_new_node_continues_with_the_same_places() {
 #[test]
 fn offloaded_tokens_count_in_part() {
     assert_eq!([500, 2_000].map(|held| capacity_tokens(1_000, held)), [1_000, 1_800]);
+}
+
+#[test]
+fn a_request_that_seems_larger_than_the_cache_waits_only_while_that_is_full() {
+    assert!(Site::default().admits(turn(5, 500)));
+    assert!(!Site::full().admits(turn(5, 500)));
+}
+
+#[test]
+fn a_small_first_turn_gives_no_right_to_a_large_second_one() {
+    let mut site = Site::full();
+    assert!(!site.admits(turn(4, 20)));
+    assert!(site.admits(turn(5, 1)));
+    assert!(!site.admits(turn(5, 20)));
 }

@@ -81,3 +81,22 @@ async fn every_front_refuses_a_request_that_has_waited_too_long() {
     assert!(answer["reason"] == "waiting" && answer["retry_after_ms"].as_u64() >= Some(100), "{answer}");
     wait_until("the caller is told to give up", async || ask().await["reason"] == "overloaded").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_form_of_a_request_jumps_the_queue() {
+    let (mut site, _running) = start_full(&[("admission_timeout", "200ms")]).await;
+    let text = "word ".repeat(20_000);
+    let fields: String = (0..300).map(|number| format!(r#""x{number}": 0, "#)).collect();
+    for (form, body) in [
+        ("many fields", format!(r#"{{"model": "m", {fields} "prompt": "{text}"}}"#)),
+        ("not quite JSON", format!(r#"{{"model": "m", "seed": NaN, "prompt": "{text}"}}"#)),
+        ("an invalid option", format!(r#"{{"model": "m", "truncation_side": 1, "prompt": "{text}"}}"#)),
+        ("a second prompt", format!(r#"{{"model": "m", "prompt": ["a", "{text}"]}}"#)),
+        ("many prompts", format!(r#"{{"model": "m", "prompt": [{} "{text}"]}}"#, r#""a", "#.repeat(20))),
+        ("an unlisted model", format!(r#"{{"model": "x", "prompt": "{text}"}}"#)),
+        ("padding", format!(r#"{{"model": "m", "prompt": "{text}{}"}}"#, " ".repeat(500_000))),
+    ] {
+        let response = site.answer_all(site.send("POST", "/v1/completions", &[], body), StatusCode::OK).await;
+        assert_eq!(response.status(), StatusCode::TOO_MANY_REQUESTS, "{form}");
+    }
+}

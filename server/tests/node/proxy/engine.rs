@@ -9,6 +9,7 @@ use futures::StreamExt;
 use parking_lot::Mutex;
 use prefixd_harness::in_process::{Server, TIMEOUT, wait_until};
 use prefixd_net::http_stream::StreamingClient;
+use prefixd_test_support::certs::TestFiles;
 use serde_json::{Value, json};
 use std::collections::HashSet;
 use std::io;
@@ -127,6 +128,15 @@ impl Site {
         let series =
             format!("prefixd_engine_condition{{tenant=\"default\",endpoint=\"{engine}\",condition=\"{condition}\"}}");
         wait_until(&series, async || self.server.metric(&series).await.is_some()).await;
+    }
+
+    /// Like [`Site::start`], with a token file and the key `secret` for the engines.
+    pub async fn with_tokens(models: &[&'static str], tokens: &str, flags: &[(&str, &str)]) -> Self {
+        let files = TestFiles::new();
+        let tokens = files.write("tokens", tokens);
+        let key = files.write("key", "secret");
+        let own = [("tenant_token_file", &*tokens), ("engine_key_file", &*key), ("reload_interval", "1h")];
+        Self::start(models, &[&own, flags].concat()).await
     }
 
     /// Lets the `/health` of an engine fail, as after the end of vLLM's core.

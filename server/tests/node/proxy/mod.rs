@@ -1,8 +1,11 @@
 //! The proxy port, between a client and engines that the test plays itself.
 
 mod admission;
+mod connections;
 mod engine;
 mod failures;
+mod keys;
+mod rights;
 
 use axum::body::Body;
 use axum::http::StatusCode;
@@ -40,11 +43,11 @@ fn form(model: &str) -> Bytes {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn passes_all_methods_paths_and_bodies_unchanged() {
-    let mut site = Site::start(&["m"], &[]).await;
+async fn passes_all_methods_and_bodies_unchanged() {
+    let mut site = Site::start(&["m"], &[("proxy_paths", "/a/**")]).await;
     let (mut connections, trace) = (BTreeSet::new(), "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01");
     let small = ["GET", "DELETE", "PATCH", "OPTIONS", "PUT", "GET"]
-        .map(|method| (method, "/a/../%2e//b?c=%20&d", JSON, Bytes::new()));
+        .map(|method| (method, "/a/x%2Fy/b?c=%20&d", JSON, Bytes::new()));
     let large = [
         ("POST", "/v1/chat/completions", JSON, "{\"model\": ".into()),
         ("POST", "/v1/chat/completions", JSON, long_chat("m", 1 << 20)),
@@ -79,7 +82,7 @@ async fn passes_all_methods_paths_and_bodies_unchanged() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn streams_both_ways_and_cancels_when_the_client_goes() {
-    let mut site = Site::start(&["m"], &[]).await;
+    let mut site = Site::start(&["m"], &[("proxy_paths", "/upload")]).await;
     let (upload, body) = channel();
     let call = site.send("GET", "/upload", &[("transfer-encoding", "chunked")], body);
     upload.send(Ok("up".into())).await.unwrap();
@@ -109,7 +112,7 @@ async fn streams_both_ways_and_cancels_when_the_client_goes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn retries_until_the_response_begins() {
-    let mut site = Site::start(&["m"; 4], &[]).await;
+    let mut site = Site::start(&["m"; 4], &[("proxy_paths", "/sleep")]).await;
     for body in [long_chat("m", 100), long_chat("m", 12 << 20)] {
         let call = site.send("POST", "/v1/chat/completions", &[JSON], body.clone());
         let first = site.arrival().await;
@@ -201,18 +204,19 @@ async fn a_request_that_comes_back_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tenant_token_is_replaced_by_the_key_of_the_engines() {
     let files = TestFiles::new();
-    let tokens = files.write("tokens", "own-token-0123456789 default\nother-token-0123456789 other\n");
+    let tokens = files.write("tokens", "own-token-0123456789 default\nother-token-0123456789 other engines=own\n");
     let key = files.write("key", "secret");
     let (own, other) = (("authorization", "Bearer own-token-0123456789"), ("x-api-key", "other-token-0123456789"));
     let flags = [("tenant_token_file", &*tokens), ("engine_key_file", &*key), ("insecure_gateway_ports", "true")];
     let mut site = Site::start(&["m"], &flags[..2]).await;
-    for (headers, status) in [(&[][..], 401), (&[("authorization", "Bearer secret")], 401), (&[other], 403)] {
+    for (headers, status) in [(&[][..], 401), (&[("authorization", "Bearer secret")], 401), (&[other], 503)] {
         assert_eq!(site.chat("m", headers).await.unwrap().status(), status, "{headers:?}");
     }
-    assert_eq!(site.send("GET", "/t/other/health", &[other], Body::empty()).await.unwrap().status(), 503);
+    assert_eq!(site.send("GET", "/t/default/version", &[other], Body::empty()).await.unwrap().status(), 403);
     let key_at_engine = async |site: &mut Site, header| {
-        let (call, arrival) = (site.send("GET", "/t/default/a?b", &[header], Body::empty()), site.arrival().await);
-        assert_eq!(arrival.request.uri(), "/a?b");
+        let (call, arrival) =
+            (site.send("GET", "/t/default/version?b", &[header], Body::empty()), site.arrival().await);
+        assert_eq!(arrival.request.uri(), "/version?b");
         let keys = ["authorization", "x-api-key"].map(|name| arrival.request.headers().get(name).cloned());
         arrival.answer(()).await;
         call.await.unwrap();
@@ -222,7 +226,8 @@ async fn a_tenant_token_is_replaced_by_the_key_of_the_engines() {
         assert_eq!(key_at_engine(&mut site, header).await, "Bearer secret");
     }
     let mut open = Site::start(&["m"], &flags).await;
-    for (header, expected) in [(own, "Bearer secret"), (other, ""), (("x-api-key", "mine"), "mine"), (JSON, "")] {
+    assert_eq!(open.chat("m", &[other]).await.unwrap().status(), 503);
+    for (header, expected) in [(own, "Bearer secret"), (("x-api-key", "mine"), "mine"), (JSON, "")] {
         assert_eq!(key_at_engine(&mut open, header).await, expected, "{header:?}");
     }
 }

@@ -1,0 +1,140 @@
+//! The paths that the proxy forwards for inference. docs/PROXY.md lists them.
+
+use axum::http::Method;
+use std::str::FromStr;
+
+/// Paths by method. `*` stands for one segment, and `**` at the end for one or more.
+const POST: [&str; 29] = [
+    "/v1/chat/completions",
+    "/v1/completions",
+    "/v1/messages",
+    "/v1/messages/count_tokens",
+    "/v1/responses",
+    "/v1/responses/compact",
+    "/v1/responses/input_tokens",
+    "/v1/responses/*/cancel",
+    "/v1/embeddings",
+    "/v2/embed",
+    "/pooling",
+    "/classify",
+    "/v1/classify",
+    "/score",
+    "/v1/score",
+    "/rerank",
+    "/v1/rerank",
+    "/v2/rerank",
+    "/v1/audio/transcriptions",
+    "/v1/audio/translations",
+    "/v1/audio/speech",
+    "/v1/images/generations",
+    "/v1/images/edits",
+    "/v1/videos",
+    "/generate",
+    "/tokenize",
+    "/v1/tokenize",
+    "/detokenize",
+    "/v1/detokenize",
+];
+const GET: [&str; 7] = [
+    "/v1/models",
+    "/v1/models/**",
+    "/v1/responses/*",
+    "/v1/responses/*/input_items",
+    "/v1/videos/*",
+    "/v1/videos/*/content",
+    "/version",
+];
+const DELETE: [&str; 1] = ["/v1/responses/*"];
+
+/// The inference paths, with those that the operator has added for all methods.
+#[derive(Clone, Debug, Default)]
+pub struct InferencePaths(Vec<String>);
+
+impl FromStr for InferencePaths {
+    type Err = String;
+
+    /// Parses further paths, separated by commas.
+    fn from_str(text: &str) -> Result<Self, String> {
+        let mut paths = Vec::new();
+        for path in text.split_terminator(',').map(str::trim) {
+            let fixed = path.strip_suffix("/**").unwrap_or(path);
+            let is_valid = |segment: &str| segment == "*" || is_plain(segment);
+            if !path.starts_with('/') || !fixed.split('/').skip(1).all(is_valid) {
+                return Err(format!("{path:?} is no path"));
+            }
+            paths.push(path.to_owned());
+        }
+        Ok(Self(paths))
+    }
+}
+
+impl InferencePaths {
+    /// True if any client may call a path, which has no query. Browsers ask with `OPTIONS` before they call it.
+    pub(super) fn contain(&self, method: &Method, path: &str) -> bool {
+        let path = path.strip_suffix('/').unwrap_or(path);
+        let is_in = |patterns: &[&str]| patterns.iter().any(|pattern| matches(pattern, path));
+        let is_built_in = match *method {
+            Method::POST => is_in(&POST),
+            Method::GET | Method::HEAD => is_in(&GET),
+            Method::DELETE => is_in(&DELETE),
+            Method::OPTIONS => is_in(&POST) || is_in(&GET),
+            _ => false,
+        };
+        is_built_in || self.0.iter().any(|pattern| matches(pattern, path))
+    }
+}
+
+fn matches(pattern: &str, path: &str) -> bool {
+    let mut segments = path.split('/');
+    for expected in pattern.split('/') {
+        let Some(segment) = segments.next() else { return false };
+        match expected {
+            "**" => return is_plain_name(segment) && segments.all(is_plain_name),
+            "*" if is_plain(segment) => {}
+            _ if expected == segment => {}
+            _ => return false,
+        }
+    }
+    segments.next().is_none()
+}
+
+/// True for a segment that means the same to every server: it has no escapes or parameters, and isn't `.` or `..`.
+fn is_plain(segment: &str) -> bool {
+    let is_unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~:@+".contains(&byte);
+    segment.bytes().all(is_unreserved) && segment.bytes().any(|byte| byte != b'.')
+}
+
+/// The same, but with the escapes that clients use in the name of a model, which may be a path.
+fn is_plain_name(segment: &str) -> bool {
+    let decoded = segment.to_ascii_lowercase().replace("%3a", ":");
+    decoded.split("%2f").all(|part| part.is_empty() || is_plain(part))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_one_spelling_of_a_listed_path_passes() {
+        let paths: InferencePaths = "/jobs/*, /api/**".parse().unwrap();
+        for path in ["/v1/models/Qwen/Qwen3-0.6B", "/v1/models/a%2Fb", "/v1/responses/resp_1", "/jobs/1", "/api/a/b"] {
+            assert!(paths.contain(&Method::GET, path), "{path}");
+        }
+        for path in [
+            "/v1/completions",
+            "/v1/models/../../sleep",
+            "/v1/models/%2e%2e/x",
+            "/v1/models/..%2F..%2Fsleep",
+            "/v1/models/..;/x",
+            "/v1/responses/%72esp_1",
+            "//v1/responses/resp_1",
+            "/jobs/1/2",
+            "/api",
+        ] {
+            assert!(!paths.contain(&Method::GET, path), "{path}");
+        }
+        for wrong in ["jobs", "/a/**/b", "/a*", "/a?b"] {
+            assert!(wrong.parse::<InferencePaths>().is_err(), "{wrong}");
+        }
+    }
+}

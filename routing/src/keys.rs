@@ -1,0 +1,119 @@
+//! The keys of clients, and their rights. The server reads them from its token file.
+
+use sha2::{Digest, Sha256};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// Maximum length of a token.
+pub const MAX_TOKEN_BYTES: usize = 16 << 10;
+/// The name that stands for all tenants.
+pub const ANY_TENANT: &str = "*";
+
+/// What a caller may do with a tenant.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Right {
+    /// Send requests for inference through the proxy.
+    Infer,
+    /// Read the index, or ask for an engine.
+    Lookup,
+    /// Change the index, or register an engine, which then receives prompts.
+    Report,
+    /// Call any path of a named engine through the proxy.
+    Admin,
+    /// Read the node's metrics on the proxy port. They concern all tenants.
+    Metrics,
+}
+
+/// Identifies a client on all nodes, for its fair share, its retries and its stored responses. The default stands for
+/// all clients without a key.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct ClientId(pub(crate) u64);
+
+impl ClientId {
+    /// The client that has this token.
+    pub fn of_token(token: &str) -> Self {
+        Self(hash(&[b"token", token.as_bytes()]) as u64)
+    }
+
+    /// The client that has all tokens with this name.
+    pub fn of_name(name: &str) -> Self {
+        Self(hash(&[b"name", name.as_bytes()]) as u64)
+    }
+
+    /// All clients of a tenant whose keys aren't checked, for limits that an invented key must not raise.
+    pub(crate) fn of_tenant(tenant: &str) -> Self {
+        Self(xxh3_64(tenant.as_bytes()))
+    }
+
+    /// The client with these values of `Authorization` and `x-api-key`, however they are spelled.
+    pub(crate) fn of_headers(authorization: Option<&str>, api_key: Option<&str>) -> Self {
+        let Some(value) = authorization.or(api_key) else { return Self::default() };
+        Self::of_token(bearer(value.as_bytes()).unwrap_or(value.trim()))
+    }
+}
+
+/// What the token file says about a token.
+#[derive(Clone, Debug)]
+pub struct Key {
+    /// Name in logs and metrics.
+    pub name: Arc<str>,
+    /// The client that the key belongs to.
+    pub client: ClientId,
+    /// Tenants for each right, or [`ANY_TENANT`].
+    pub tenants: BTreeMap<Right, BTreeSet<Box<str>>>,
+    /// Keys with different salts share no cached prompt.
+    pub salt: Option<Arc<str>>,
+    /// True if the key may use the operator's engines while its tenant has none of its own.
+    pub shares_engines: bool,
+}
+
+impl Key {
+    /// True if the key has a right for a tenant.
+    pub fn allows(&self, right: Right, tenant: &str) -> bool {
+        self.tenants.get(&right).is_some_and(|tenants| tenants.contains(ANY_TENANT) || tenants.contains(tenant))
+    }
+
+    /// The tenant of a request that names none: `preferred` if the key may use it, or else its first by name.
+    pub(crate) fn default_tenant<'a>(&'a self, right: Right, preferred: &'a str) -> &'a str {
+        match self.tenants.get(&right).and_then(BTreeSet::first) {
+            Some(first) if !self.allows(right, preferred) => first,
+            _ => preferred,
+        }
+    }
+}
+
+/// Returns the key of a token in the current token file.
+pub type FindKey = Arc<dyn Fn(&str) -> Option<Arc<Key>> + Send + Sync>;
+
+/// The first half of the SHA-256 of some texts, each with its length.
+pub(crate) fn hash(parts: &[&[u8]]) -> u128 {
+    let mut hasher = Sha256::new();
+    for part in parts {
+        hasher.update((part.len() as u64).to_be_bytes());
+        hasher.update(part);
+    }
+    hasher.finalize().first_chunk().map_or(0, |half| u128::from_be_bytes(*half))
+}
+
+/// Extracts the bearer token from an Authorization header.
+pub fn bearer(header: &[u8]) -> Option<&str> {
+    let (scheme, token) = std::str::from_utf8(header).ok()?.trim().split_once(' ')?;
+    let token = token.trim();
+    let fits = !token.is_empty() && token.len() <= MAX_TOKEN_BYTES;
+    (scheme.eq_ignore_ascii_case("bearer") && fits).then_some(token)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_spelling_of_a_header_makes_no_other_client() {
+        let client = ClientId::of_headers(None, Some("key"));
+        for spelling in ["Bearer key", "bearer   key", "BEARER key "] {
+            assert_eq!(ClientId::of_headers(Some(spelling), Some("other")), client);
+        }
+        assert_ne!(ClientId::of_headers(Some("Bearer other"), None), client);
+    }
+}

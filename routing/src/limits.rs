@@ -1,0 +1,78 @@
+//! The sizes of the router's buffers and tables, as shares of the node's memory. docs/SIZING.md lists them.
+
+const MIB: usize = 1 << 20;
+/// Memory that a connection of a client counts as, with that to its engine, their buffers and the headers.
+const CONNECTION_BYTES: usize = 128 << 10;
+
+/// Limits that follow from the memory of a node. The default is for a node with plenty of memory.
+#[derive(Copy, Clone, Debug)]
+pub struct MemoryLimits {
+    node_bytes: usize,
+}
+
+impl Default for MemoryLimits {
+    fn default() -> Self {
+        Self::new(u64::MAX)
+    }
+}
+
+impl MemoryLimits {
+    /// Limits for a node that may use so many bytes.
+    pub fn new(node_bytes: u64) -> Self {
+        Self { node_bytes: usize::try_from(node_bytes).unwrap_or(usize::MAX) }
+    }
+
+    /// Connections of a port for clients or gateways.
+    pub fn connections(self) -> usize {
+        self.node_bytes / 4 / CONNECTION_BYTES
+    }
+
+    /// Bytes for the bodies of requests, and for their parsed prompts.
+    pub(crate) fn body_bytes(self) -> usize {
+        self.share(8, 256 * MIB)
+    }
+
+    /// The part of [`MemoryLimits::body_bytes`] for requests that wait for admission.
+    pub(crate) fn waiting_bytes(self) -> usize {
+        self.body_bytes() / 4
+    }
+
+    /// Bytes for the copies of bodies that are kept for retries.
+    pub(crate) fn copy_bytes(self) -> usize {
+        self.share(16, 128 * MIB)
+    }
+
+    /// Bytes for the blocks of conversations.
+    pub(crate) fn turn_bytes(self) -> usize {
+        self.share(16, 256 * MIB)
+    }
+
+    /// Bytes for the engines of conversations.
+    pub(crate) fn placement_bytes(self) -> usize {
+        self.share(16, 64 * MIB)
+    }
+
+    /// Bytes for the places of a tenant's live conversations.
+    pub(crate) fn place_bytes(self) -> usize {
+        self.share(32, 96 * MIB)
+    }
+
+    /// Bytes for the cache of the node's own tokenizers.
+    pub(crate) fn token_cache_bytes(self) -> usize {
+        self.share(32, 256 * MIB)
+    }
+
+    /// Bytes for the ids of a tenant's stored responses.
+    pub(crate) fn stored_response_bytes(self) -> usize {
+        self.share(64, 32 * MIB)
+    }
+
+    /// Bytes of live state that wait for one other node.
+    pub(crate) fn outbox_bytes(self) -> usize {
+        self.share(64, 32 * MIB)
+    }
+
+    fn share(self, divisor: usize, max_bytes: usize) -> usize {
+        (self.node_bytes / divisor).min(max_bytes)
+    }
+}

@@ -1,0 +1,353 @@
+//! Removes the fields from a JSON body that only a router may send, and adds those that belong to the client's key.
+//!
+//! It scans the top-level fields while the body passes, instead of parsing it. So it also covers bodies that are too
+//! large for the parser, and those that only an engine accepts, such as one with `NaN`. A removed field is replaced by
+//! spaces: the length of a body changes only if a field is added.
+
+#[cfg(test)]
+mod tests;
+
+use crate::keys;
+use bytes::Bytes;
+use memchr::memchr2;
+use serde::de::IgnoredAny;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Fields with which a router tells vLLM or SGLang where to transfer a cache, which rank computes, and what goes first.
+const INSTRUCTIONS: [&str; 11] = [
+    "kv_transfer_params",
+    "ec_transfer_params",
+    "priority",
+    "data_parallel_rank",
+    "routed_dp_rank",
+    "disagg_prefill_dp_rank",
+    "bootstrap_host",
+    "bootstrap_port",
+    "bootstrap_room",
+    "bootstrap_pair_key",
+    "decode_tp_size",
+];
+/// Beginning of the cache salts that prefixd sets.
+const SALT_PREFIX: &str = "prefixd-";
+/// Most bytes of a name that matters, with all its characters escaped.
+const MAX_NAME_BYTES: usize = 256;
+/// Most bytes of a field whose value is examined.
+const MAX_FIELD_BYTES: usize = 16 << 10;
+
+/// Whether the client has made the stored response with an id; `None` if that isn't known.
+pub(crate) type IsAuthor = Box<dyn Fn(&str) -> Option<bool> + Send + Sync>;
+
+/// What is done to a body. The default changes nothing.
+#[derive(Default)]
+pub(crate) struct Rules {
+    pub(crate) removes_instructions: bool,
+    /// True if the engine reads the body as JSON, so that it must be UTF-8. Python also reads UTF-16 and UTF-32.
+    pub(crate) expects_json: bool,
+    /// Salt of the client's key. It is combined with the salt in the body.
+    pub(crate) salt: Option<Arc<str>>,
+    /// Id under which the engine is to store its response.
+    pub(crate) response_id: Option<String>,
+    /// Set if the request can refer to a stored response.
+    pub(crate) is_author: Option<IsAuthor>,
+    /// True if a stored response of an unknown client is refused.
+    pub(crate) requires_author: bool,
+}
+
+/// Why a body may not reach an engine.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Violation {
+    #[error("a JSON body must be encoded in UTF-8")]
+    NotUtf8,
+    #[error("an id, the cache salt or vllm_xargs is longer than 16 KiB")]
+    LongField,
+    #[error("cache_salt must not begin with {SALT_PREFIX:?}")]
+    ReservedSalt,
+    #[error("no response with this id was made with this key")]
+    ForeignResponse,
+}
+
+/// Applies [`Rules`] to one body.
+pub(crate) struct Sanitizer {
+    rules: Rules,
+    position: Position,
+    /// Open arrays and objects within the current value.
+    depth: usize,
+    is_in_string: bool,
+    is_escaped: bool,
+    /// The current field from its comma on, until it is known whether the field stays.
+    pending: Vec<u8>,
+    /// Where in `pending` the name begins, and later where it ends.
+    mark: usize,
+    /// True once a field has stayed. The first one must have no comma.
+    has_field: bool,
+    /// The client's own salt.
+    client_salt: String,
+}
+
+#[derive(Copy, Clone, PartialEq, Eq)]
+enum Position {
+    BeforeObject,
+    BeforeName,
+    InName,
+    InValue(Action),
+    /// After the object, or in a body that is none.
+    Outside,
+}
+
+#[derive(Copy, Clone, PartialEq, Eq)]
+enum Action {
+    Keep,
+    Remove,
+    Examine(Examined),
+}
+
+/// The fields whose value decides.
+#[derive(Copy, Clone, PartialEq, Eq)]
+enum Examined {
+    Salt,
+    /// vLLM reads instructions from its extra arguments too.
+    ExtraArguments,
+    PreviousResponse,
+    /// An engine would overwrite the stored response with this id.
+    NewResponse,
+}
+
+impl Rules {
+    /// True if the length of a body can change.
+    pub(crate) fn add_fields(&self) -> bool {
+        self.salt.is_some() || self.response_id.is_some()
+    }
+
+    fn action(&self, name: &str) -> Action {
+        match name {
+            "cache_salt" => Action::Examine(Examined::Salt),
+            "vllm_xargs" if self.removes_instructions => Action::Examine(Examined::ExtraArguments),
+            "previous_response_id" if self.is_author.is_some() => Action::Examine(Examined::PreviousResponse),
+            "request_id" if self.response_id.is_some() => Action::Remove,
+            "request_id" if self.is_author.is_some() => Action::Examine(Examined::NewResponse),
+            _ if self.removes_instructions && INSTRUCTIONS.contains(&name) => Action::Remove,
+            _ => Action::Keep,
+        }
+    }
+}
+
+impl Sanitizer {
+    pub(crate) fn new(rules: Rules) -> Self {
+        Self {
+            rules,
+            position: Position::BeforeObject,
+            depth: 0,
+            is_in_string: false,
+            is_escaped: false,
+            pending: Vec::new(),
+            mark: 0,
+            has_field: false,
+            client_salt: String::new(),
+        }
+    }
+
+    /// Takes the next piece, which may end anywhere. Returns the bytes that may pass now.
+    pub(crate) fn push(&mut self, mut piece: &[u8], is_last: bool) -> Result<Bytes, Violation> {
+        let mut output = Vec::with_capacity(self.pending.len() + piece.len());
+        while let Some(&byte) = piece.first() {
+            let taken = match self.position {
+                Position::BeforeObject => self.before_object(byte, &mut output)?,
+                Position::BeforeName => self.before_name(byte, &mut output)?,
+                Position::InName => self.in_name(piece, &mut output),
+                Position::InValue(action) => self.in_value(action, piece, &mut output)?,
+                Position::Outside => {
+                    output.extend_from_slice(piece);
+                    piece.len()
+                }
+            };
+            piece = &piece[taken..];
+        }
+        // An object that is still open is invalid for any engine.
+        if is_last {
+            output.append(&mut self.pending);
+        }
+        Ok(output.into())
+    }
+
+    /// This and the next three functions return the number of bytes that they have taken.
+    fn before_object(&mut self, byte: u8, output: &mut Vec<u8>) -> Result<usize, Violation> {
+        match byte {
+            b'{' => self.position = Position::BeforeName,
+            0 | 0xfe | 0xff if self.rules.expects_json => return Err(Violation::NotUtf8),
+            // The byte order mark of UTF-8.
+            0xef | 0xbb | 0xbf => {}
+            _ if byte.is_ascii_whitespace() => {}
+            _ => self.position = Position::Outside,
+        }
+        output.push(byte);
+        Ok(1)
+    }
+
+    fn before_name(&mut self, byte: u8, output: &mut Vec<u8>) -> Result<usize, Violation> {
+        match byte {
+            0 => return Err(Violation::NotUtf8),
+            b'"' => {
+                self.mark = self.pending.len();
+                self.pending.push(byte);
+                self.is_in_string = true;
+                self.position = Position::InName;
+            }
+            b'}' => self.close_object(output),
+            _ if !byte.is_ascii_whitespace() => {
+                output.append(&mut self.pending);
+                output.push(byte);
+                self.position = Position::Outside;
+            }
+            _ if self.pending.len() < MAX_FIELD_BYTES / 2 => self.pending.push(byte),
+            _ => output.push(byte),
+        }
+        Ok(1)
+    }
+
+    fn in_name(&mut self, piece: &[u8], output: &mut Vec<u8>) -> usize {
+        let taken = self.skip_string(&piece[..piece.len().min(MAX_NAME_BYTES)]);
+        self.pending.extend_from_slice(&piece[..taken]);
+        let quoted = &self.pending[self.mark..];
+        if self.is_in_string && quoted.len() <= MAX_NAME_BYTES {
+            return taken;
+        }
+        let action = match serde_json::from_slice::<String>(quoted) {
+            Ok(name) => self.rules.action(&name),
+            Err(_) => Action::Keep,
+        };
+        match action {
+            Action::Keep => self.keep_pending(output),
+            Action::Remove => self.remove_pending(output),
+            Action::Examine(_) => self.mark = self.pending.len(),
+        }
+        self.position = Position::InValue(action);
+        taken
+    }
+
+    fn in_value(&mut self, action: Action, piece: &[u8], output: &mut Vec<u8>) -> Result<usize, Violation> {
+        let length = self.skip_value(piece);
+        match action {
+            Action::Keep => output.extend_from_slice(&piece[..length]),
+            Action::Remove => output.resize(output.len() + length, b' '),
+            Action::Examine(_) if self.pending.len() + length > MAX_FIELD_BYTES => return Err(Violation::LongField),
+            Action::Examine(_) => self.pending.extend_from_slice(&piece[..length]),
+        }
+        let Some(&separator) = piece.get(length) else { return Ok(length) };
+        if let Action::Examine(field) = action {
+            if self.may_stay(field)? {
+                self.keep_pending(output);
+            } else {
+                self.remove_pending(output);
+            }
+        }
+        if separator == b',' {
+            self.pending.push(separator);
+            self.position = Position::BeforeName;
+        } else {
+            self.close_object(output);
+        }
+        Ok(length + 1)
+    }
+
+    /// Length of a piece up to the comma or brace that ends the current field.
+    fn skip_value(&mut self, piece: &[u8]) -> usize {
+        let mut at = 0;
+        while at < piece.len() {
+            if self.is_in_string {
+                at += self.skip_string(&piece[at..]);
+                continue;
+            }
+            match piece[at] {
+                b',' | b'}' if self.depth == 0 => break,
+                b'"' => self.is_in_string = true,
+                b'{' | b'[' => self.depth += 1,
+                b'}' | b']' => self.depth = self.depth.saturating_sub(1),
+                _ => {}
+            }
+            at += 1;
+        }
+        at
+    }
+
+    /// Length of a piece up to and including the quote that ends the current string.
+    fn skip_string(&mut self, piece: &[u8]) -> usize {
+        let mut at = 0;
+        while at < piece.len() && self.is_in_string {
+            if std::mem::take(&mut self.is_escaped) {
+                at += 1;
+                continue;
+            }
+            let Some(found) = memchr2(b'"', b'\\', &piece[at..]) else { return piece.len() };
+            self.is_escaped = piece[at + found] == b'\\';
+            self.is_in_string = self.is_escaped;
+            at += found + 1;
+        }
+        at
+    }
+
+    /// Examines the pending field.
+    fn may_stay(&mut self, field: Examined) -> Result<bool, Violation> {
+        let value = self.pending[self.mark..].trim_ascii_start().strip_prefix(b":").unwrap_or_default();
+        let text: String = serde_json::from_slice(value).unwrap_or_default();
+        match field {
+            Examined::Salt if self.rules.salt.is_some() => {
+                self.client_salt = text;
+                Ok(false)
+            }
+            // SGLang also takes a list, with a salt for each prompt.
+            Examined::Salt if self.rules.removes_instructions && has_reserved_salt(value) => {
+                Err(Violation::ReservedSalt)
+            }
+            Examined::Salt => Ok(true),
+            Examined::ExtraArguments => {
+                let Ok(arguments) = serde_json::from_slice::<BTreeMap<String, IgnoredAny>>(value) else {
+                    return Ok(false);
+                };
+                Ok(!INSTRUCTIONS.iter().any(|name| arguments.contains_key(*name)))
+            }
+            Examined::PreviousResponse | Examined::NewResponse => {
+                let is_author = self.rules.is_author.as_ref().and_then(|is_author| is_author(&text));
+                let may_be_unknown = text.is_empty() || field == Examined::NewResponse || !self.rules.requires_author;
+                if is_author.unwrap_or(may_be_unknown) { Ok(true) } else { Err(Violation::ForeignResponse) }
+            }
+        }
+    }
+
+    fn keep_pending(&mut self, output: &mut Vec<u8>) {
+        if !self.has_field && self.pending.starts_with(b",") {
+            self.pending[0] = b' ';
+        }
+        self.has_field = true;
+        output.append(&mut self.pending);
+    }
+
+    fn remove_pending(&mut self, output: &mut Vec<u8>) {
+        self.pending.fill(b' ');
+        output.append(&mut self.pending);
+    }
+
+    fn close_object(&mut self, output: &mut Vec<u8>) {
+        output.append(&mut self.pending);
+        if let Some(salt) = &self.rules.salt {
+            let hash = keys::hash(&[salt.as_bytes(), self.client_salt.as_bytes()]);
+            self.pending = format!(r#","cache_salt":"{SALT_PREFIX}{hash:032x}""#).into_bytes();
+            self.keep_pending(output);
+        }
+        if let Some(id) = &self.rules.response_id {
+            self.pending = format!(r#","request_id":"{id}""#).into_bytes();
+            self.keep_pending(output);
+        }
+        output.push(b'}');
+        self.position = Position::Outside;
+    }
+}
+
+/// True if a string within a JSON value begins with [`SALT_PREFIX`], in any spelling.
+fn has_reserved_salt(value: &[u8]) -> bool {
+    memchr::memchr_iter(b'"', value).any(|quote| {
+        let mut strings = serde_json::Deserializer::from_slice(&value[quote..value.len().min(quote + MAX_NAME_BYTES)])
+            .into_iter::<String>();
+        strings.next().and_then(Result::ok).is_some_and(|salt| salt.starts_with(SALT_PREFIX))
+    })
+}

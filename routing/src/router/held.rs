@@ -1,0 +1,115 @@
+//! The requests that wait for admission at this node, within a limit of memory. At the limit, the client that holds most
+//! loses its newest request.
+
+use crate::keys::ClientId;
+use crate::recent::Recent;
+use parking_lot::Mutex;
+use prefixd_net::ledger::Ledger;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+use tokio_util::sync::CancellationToken;
+
+/// Memory of a waiting request besides its body and its prompt.
+const REQUEST_BYTES: usize = 32 << 10;
+/// Most requests that are known to wait at their callers, and the time within which these ask again.
+const MAX_DEFERRED: usize = 10_000;
+const DEFERRED_LIMIT: Duration = Duration::from_secs(5);
+
+/// The waiting requests of all tenants.
+pub(super) struct WaitingRequests {
+    max_bytes: usize,
+    state: Mutex<State>,
+    /// When a caller was last told to ask again, by the fingerprint of its request.
+    deferred_at: Recent<u64, Instant>,
+}
+
+#[derive(Default)]
+struct State {
+    bytes: Ledger<ClientId>,
+    /// By number, the oldest first.
+    requests: BTreeMap<u64, Entry>,
+    next_number: u64,
+}
+
+struct Entry {
+    client: ClientId,
+    bytes: usize,
+    refusal: CancellationToken,
+}
+
+/// A request that this node holds. It counts until it is dropped.
+pub(super) struct Held<'a> {
+    all: &'a WaitingRequests,
+    number: u64,
+    pub(super) since: Instant,
+    /// Cancelled when the request must give up its memory.
+    pub(super) refusal: CancellationToken,
+}
+
+impl WaitingRequests {
+    pub(super) fn new(max_bytes: usize) -> Self {
+        Self { max_bytes, state: Mutex::default(), deferred_at: Recent::new(MAX_DEFERRED) }
+    }
+
+    /// Adds a request whose body and prompt take so many bytes. This request or others may be refused for it.
+    pub(super) fn hold(&self, client: ClientId, bytes: usize) -> Held<'_> {
+        let bytes = bytes + REQUEST_BYTES;
+        let refusal = CancellationToken::new();
+        let mut state = self.state.lock();
+        let number = state.next_number;
+        state.next_number += 1;
+        state.bytes.add(&client, bytes);
+        state.requests.insert(number, Entry { client, bytes, refusal: refusal.clone() });
+        while state.bytes.total() > self.max_bytes
+            && let Some(newest) = state.newest_of_largest_client()
+            && let Some(entry) = state.remove(newest)
+        {
+            entry.refusal.cancel();
+        }
+        Held { all: self, number, since: Instant::now(), refusal }
+    }
+
+    /// Records that the caller keeps a request, and will ask again.
+    pub(super) fn defer(&self, fingerprint: u64) {
+        self.deferred_at.insert(fingerprint, Instant::now());
+    }
+
+    /// True if a caller asks again for a request that it keeps.
+    pub(super) fn is_deferred(&self, fingerprint: u64) -> bool {
+        self.deferred_at.get(&fingerprint).is_some_and(|at| at.elapsed() < DEFERRED_LIMIT)
+    }
+}
+
+impl State {
+    fn newest_of_largest_client(&self) -> Option<u64> {
+        let (_, most) = self.bytes.largest()?;
+        let (number, _) = self.requests.iter().rfind(|(_, entry)| self.bytes.held_by(&entry.client) == most)?;
+        Some(*number)
+    }
+
+    fn remove(&mut self, number: u64) -> Option<Entry> {
+        let entry = self.requests.remove(&number)?;
+        self.bytes.remove(&entry.client, entry.bytes);
+        Some(entry)
+    }
+}
+
+impl Drop for Held<'_> {
+    fn drop(&mut self) {
+        self.all.state.lock().remove(self.number);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_client_that_holds_most_loses_its_newest_request() {
+        let waiting = WaitingRequests::new(3 * REQUEST_BYTES);
+        let held = [1, 1, 1, 1, 2, 2].map(|client| waiting.hold(ClientId(client), 0));
+        assert_eq!(held.each_ref().map(|one| one.refusal.is_cancelled()), [false, false, true, true, false, true]);
+        drop(held);
+        assert_eq!(waiting.state.lock().bytes.total(), 0);
+    }
+}

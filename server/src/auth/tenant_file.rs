@@ -1,0 +1,168 @@
+//! The file of `--tenant-token-file`. Each line is `TOKEN [RIGHT:]TENANT,… [OPTION=VALUE]…`, and a token on several lines
+//! has the rights of all. docs/SECURITY.md explains the rights and the options.
+
+use crate::auth::{TokenHash, check_token, token_hash, token_lines};
+use prefixd_routing::keys::{ANY_TENANT, ClientId, Key, Right};
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+/// Maximum tokens in the file.
+const MAX_TOKENS: usize = 100_000;
+/// Maximum tenants in the file, summed over its lines.
+const MAX_TENANTS: usize = 1_000_000;
+
+/// Content of the token file. Keyed by hash, so that the time of a lookup reveals nothing about the tokens.
+#[derive(Debug, Default)]
+pub struct TenantTable(HashMap<TokenHash, Arc<Key>>);
+
+impl TenantTable {
+    /// Parses the content of the token file.
+    ///
+    /// # Errors
+    /// There is no token, too many, or an invalid line. The error never contains a token.
+    pub fn parse(content: &[u8]) -> Result<Self, String> {
+        let mut table = HashMap::new();
+        let mut tenants = 0;
+        for (number, line) in token_lines(content)? {
+            let (token, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
+            check_token(number, token)?;
+            let key = table.entry(token_hash(token)).or_insert_with(|| Arc::new(new_key(token)));
+            tenants += extend(Arc::make_mut(key), rest).map_err(|problem| format!("line {number} {problem}"))?;
+            if table.len() > MAX_TOKENS || tenants > MAX_TENANTS {
+                return Err(format!("contains more than {MAX_TOKENS} tokens or {MAX_TENANTS} tenants"));
+            }
+        }
+        if table.is_empty() { Err("contains no token".into()) } else { Ok(Self(table)) }
+    }
+
+    pub(super) fn get(&self, token: &TokenHash) -> Option<&Arc<Key>> {
+        self.0.get(token)
+    }
+
+    /// True if the token has a right for the tenant; `None` for an unknown token.
+    pub(super) fn allows(&self, token: &TokenHash, tenant: &str, right: Right) -> Option<bool> {
+        Some(self.get(token)?.allows(right, tenant))
+    }
+}
+
+fn new_key(token: &str) -> Key {
+    Key {
+        name: Arc::default(),
+        client: ClientId::of_token(token),
+        tenants: BTreeMap::new(),
+        salt: None,
+        shares_engines: true,
+    }
+}
+
+/// Adds the tenants and the options of a line to a key, and returns the number of tenants.
+fn extend(key: &mut Key, text: &str) -> Result<usize, &'static str> {
+    let mut words = Vec::new();
+    for word in text.split_whitespace() {
+        match word.split_once('=') {
+            Some((option, value)) => set_option(key, option, value)?,
+            None => words.push(word),
+        }
+    }
+    if words.is_empty() {
+        return Err("has no tenant; expected a token, a space and tenants");
+    }
+    let list = words.join(" ");
+    for item in list.split(',') {
+        grant(key, item.trim())?;
+    }
+    Ok(list.split(',').count())
+}
+
+fn set_option(key: &mut Key, option: &str, value: &str) -> Result<(), &'static str> {
+    match option {
+        "name" if !value.is_empty() => {
+            key.name = value.into();
+            key.client = ClientId::of_name(value);
+        }
+        "salt" if !value.is_empty() => key.salt = Some(value.into()),
+        "engines" if value == "own" => key.shares_engines = false,
+        _ => return Err("has an invalid option; expected name=NAME, salt=TEXT or engines=own"),
+    }
+    Ok(())
+}
+
+fn grant(key: &mut Key, item: &str) -> Result<(), &'static str> {
+    let (rights, tenant): (&[Right], _) = match item.split_once(':') {
+        Some(("infer", tenant)) => (&[Right::Infer], tenant),
+        Some(("lookup", tenant)) => (&[Right::Infer, Right::Lookup], tenant),
+        Some(("report", tenant)) => (&[Right::Report], tenant),
+        Some(("admin", tenant)) => (&[Right::Admin], tenant),
+        Some(("metrics", ANY_TENANT)) => (&[Right::Metrics], ANY_TENANT),
+        Some(("metrics", _)) => return Err("names a tenant for the metrics, which concern all; expected metrics:*"),
+        _ => (&[Right::Infer, Right::Lookup, Right::Report], item),
+    };
+    if tenant.is_empty() {
+        return Err("has an empty tenant");
+    }
+    if key.name.is_empty() {
+        key.name = tenant.into();
+    }
+    for right in rights {
+        key.tenants.entry(*right).or_default().insert(tenant.into());
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_a_token_and_its_tenants_per_line() {
+        let table = TenantTable::parse(b"# gateways\na t1, t2\nb *\na\tt3\n").unwrap();
+        for (token, tenant, allowed) in [
+            ("a", "t1", Some(true)),
+            ("a", "t2", Some(true)),
+            ("a", "t3", Some(true)),
+            ("a", "t4", Some(false)),
+            ("a", "", Some(false)),
+            ("b", "anyone", Some(true)),
+            ("c", "t1", None),
+        ] {
+            assert_eq!(table.allows(&token_hash(token), tenant, Right::Report), allowed, "{token} {tenant}");
+        }
+    }
+
+    #[test]
+    fn a_prefix_gives_one_right() {
+        let table = TenantTable::parse(b"gateway lookup:*\nsidecar report:t,u").unwrap();
+        let rights = |token, tenant| {
+            [Right::Lookup, Right::Report].map(|right| table.allows(&token_hash(token), tenant, right).unwrap())
+        };
+        assert_eq!(
+            [rights("gateway", "t"), rights("sidecar", "t"), rights("sidecar", "u")],
+            [[true, false], [false, true], [true, true]]
+        );
+    }
+
+    #[test]
+    fn tokens_with_the_same_name_are_one_client() {
+        let table = TenantTable::parse(b"a t name=x salt=s\nb infer:t name=x engines=own\nc infer:t\nd t").unwrap();
+        let [a, b, c, d] = ["a", "b", "c", "d"].map(|token| table.get(&token_hash(token)).unwrap());
+        assert!(a.client == b.client && c.client != d.client);
+        assert_eq!((&*a.name, &*c.name, a.salt.as_deref()), ("x", "t", Some("s")));
+        assert!(a.shares_engines && !b.shares_engines);
+    }
+
+    #[test]
+    fn rejects_invalid_files_without_quoting_a_token() {
+        for (content, part) in [
+            ("", "no token"),
+            ("a t\nsecret", "line 2 has no tenant"),
+            ("secret t,,u", "line 1 has an empty tenant"),
+            ("secret name=a", "line 1 has no tenant"),
+            ("a t secret=1", "line 1 has an invalid option"),
+            ("a t salt=", "line 1 has an invalid option"),
+            ("a metrics:t", "metrics:*"),
+        ] {
+            let error = TenantTable::parse(content.as_bytes()).unwrap_err();
+            assert!(error.contains(part) && !error.contains("secret"), "{error}");
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! What an engine gets of a client's request, and what one client can learn about another.
+
+use super::engine::{Site, bytes};
+use crate::gateway::{body, process};
+use axum::body::Body;
+use axum::http::StatusCode;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use prefixd_proto::ext_proc::body_mutation::Mutation;
+use prefixd_proto::ext_proc::processing_response::Response as Answer;
+use prefixd_test_support::certs::TestFiles;
+use serde_json::{Value, json};
+use std::io::Write;
+
+const CHAT: &str = "/v1/chat/completions";
+const RESPONSES: &str = "/v1/responses";
+
+/// The body that an engine gets for a request. The engine answers with the id that it was told, if it `obeys`.
+async fn at_engine(site: &mut Site, path: &str, headers: &[(&str, &str)], body: impl Into<Body>, obeys: bool) -> Value {
+    let call = site.send("POST", path, headers, body);
+    let mut arrival = site.arrival().await;
+    let mut received: Value = serde_json::from_slice(&arrival.body().await).unwrap();
+    if !obeys {
+        received["request_id"] = "resp_1".into();
+    }
+    arrival.answer(json!({"id": received["request_id"]}).to_string()).await;
+    bytes(call.await.unwrap().into_body()).await;
+    received
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn instructions_for_engines_pass_only_from_trusted_clients() {
+    for is_trusted in [false, true] {
+        let flags = [
+            ("trust_clients", &*is_trusted.to_string()),
+            ("endpoint_picker_addr", "127.0.0.1:0"),
+            ("endpoint_picker_tls", "false"),
+        ];
+        let mut site = Site::start(&["m"], &flags).await;
+        let request =
+            |length| format!(r#"{{"model": "m", "prompt": "{}", "kv_transfer_params": {{}}}}"#, "a".repeat(length));
+        let mut compressed = GzEncoder::new(Vec::new(), Compression::fast());
+        compressed.write_all(request(100_000).as_bytes()).unwrap();
+        for (coding, body) in [
+            ("identity", request(1).into()),
+            ("identity", request(11 << 20).into()),
+            ("gzip", compressed.finish().unwrap()),
+        ] {
+            let received = at_engine(&mut site, "/v1/completions", &[("content-encoding", coding)], body, true).await;
+            assert_eq!((received.get("kv_transfer_params").is_some(), &received["model"]), (is_trusted, &json!("m")));
+        }
+        assert_eq!(site.chat("m", &[("content-encoding", "br")]).await.unwrap().status(), 415);
+        assert_eq!(site.chat("m", &[("content-encoding", "gzip")]).await.unwrap().status(), 400);
+
+        let answers = process(&site.server, vec![body(&request(1), true)]).await;
+        let Some(Answer::RequestBody(answer)) = answers[0].response.clone() else { panic!("{answers:?}") };
+        let expected = Mutation::Body(request(1).replace(r#", "kv_transfer_params": {}"#, &" ".repeat(26)).into());
+        assert_eq!(
+            answer.response.unwrap().body_mutation.and_then(|body| body.mutation),
+            (!is_trusted).then_some(expected)
+        );
+
+        let _call = site.chat("m", &[("x-vllm-priority", "-1"), ("x-data-parallel-rank", "1")]);
+        let arrival = site.arrival().await;
+        assert_eq!(
+            ["x-vllm-priority", "x-data-parallel-rank"].map(|name| arrival.request.headers().contains_key(name)),
+            [is_trusted; 2]
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_with_different_salts_share_no_prompt() {
+    let mut site = Site::with_tokens(&["m"], "a team-a salt=a\nb team-b salt=b\nc team-c", &[]).await;
+    let chat = json!({"model": "m", "messages": [{"role": "user", "content": "word ".repeat(1_000)}]}).to_string();
+    let salted = at_engine(&mut site, CHAT, &[("x-api-key", "a")], chat.clone(), true).await;
+    for (key, is_known) in [("a", true), ("b", false), ("c", false)] {
+        let response =
+            site.answer_all(site.send("POST", CHAT, &[("x-api-key", key)], chat.clone()), StatusCode::OK).await;
+        assert_eq!(response.headers()["x-prefixd-reason"] == "conversation", is_known, "{key}");
+    }
+    let copied = at_engine(&mut site, CHAT, &[("x-api-key", "b")], salted.to_string(), true).await;
+    assert_ne!(copied["cache_salt"], salted["cache_salt"]);
+    let forged = site.send("POST", CHAT, &[("x-api-key", "c")], salted.to_string());
+    assert_eq!(site.answer_all(forged, StatusCode::OK).await.status(), StatusCode::BAD_REQUEST);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stored_response_belongs_to_its_key() {
+    let tokens = "old team name=a\nnew team name=a\nother team";
+    let mut site = Site::with_tokens(&["m"], tokens, &[]).await;
+    let mut restarted = Site::with_tokens(&["m"], tokens, &[]).await;
+    for obeys in [true, false] {
+        let request = r#"{"model": "m", "input": "Hello", "request_id": "resp_of_another"}"#;
+        let received = at_engine(&mut site, RESPONSES, &[("x-api-key", "old")], request, obeys).await;
+        let id = received["request_id"].as_str().unwrap();
+        assert_ne!(id, "resp_of_another");
+        let next = json!({"model": "m", "input": "Repeat", "previous_response_id": id}).to_string();
+        let path = format!("{RESPONSES}/{id}");
+        for (method, path, body) in
+            [("GET", &*path, ""), ("POST", &format!("{path}/cancel"), ""), ("POST", RESPONSES, &next)]
+        {
+            let succeeds = async |site: &mut Site, key| {
+                let call = site.send(method, path, &[("x-api-key", key)], body.to_owned());
+                site.answer_all(call, StatusCode::OK).await.status() == StatusCode::OK
+            };
+            assert!(succeeds(&mut site, "new").await, "{path}");
+            assert_eq!(succeeds(&mut restarted, "new").await, obeys, "{path}");
+            assert!(!succeeds(&mut site, "other").await && !succeeds(&mut restarted, "other").await, "{path}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_prompt_of_a_wrong_key_is_not_examined() {
+    let files = TestFiles::new();
+    let mut site = Site::start(&["m"], &[("engine_key_file", &files.write("key", "secret"))]).await;
+    let chat = json!({"model": "m", "messages": [{"role": "user", "content": "word ".repeat(1_000)}]}).to_string();
+    for (key, status, reason) in [
+        ("Bearer secret", StatusCode::OK, Some("no_cache_reports")),
+        ("Bearer wrong", StatusCode::UNAUTHORIZED, None),
+        ("Bearer secret", StatusCode::OK, Some("conversation")),
+    ] {
+        let response = site.answer_all(site.send("POST", CHAT, &[("authorization", key)], chat.clone()), status).await;
+        assert_eq!(response.headers().get("x-prefixd-reason").map(|value| value.to_str().unwrap()), reason);
+        assert_eq!(response.headers().contains_key("x-prefixd-engine"), reason.is_some());
+    }
+    assert_eq!(site.server.metric("prefixd_route_requests_total{reason=\"conversation\"}").await, Some(1.0));
+}

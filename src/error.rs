@@ -1,5 +1,6 @@
 //! Errors of commands. A command returns an [`anyhow::Error`], and [`exit_code`] prints it.
 
+use prefixd_net::log_writer::STDERR;
 use std::fmt::Display;
 use std::process::ExitCode;
 
@@ -16,7 +17,7 @@ pub(crate) fn usage(error: impl Display) -> anyhow::Error {
 /// Prints the error of a command, if it has one, and returns the exit code: 2 for invalid flags, 1 for other errors.
 pub(crate) fn exit_code(command: &str, result: anyhow::Result<ExitCode>) -> ExitCode {
     result.unwrap_or_else(|error| {
-        eprintln!("prefixd {command}: {error}");
+        STDERR.send(format!("prefixd {command}: {error}\n"));
         if error.is::<UsageError>() { ExitCode::from(2) } else { ExitCode::FAILURE }
     })
 }

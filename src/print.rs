@@ -1,6 +1,7 @@
 //! Writes to standard output. Errors are ignored, because `println!` would panic when the reader has gone away (as in
 //! `prefixd lookup | head -1`). Control characters are escaped, because the text may contain ids from clients.
 
+use prefixd_net::log_writer::STDOUT;
 use std::borrow::Cow;
 use std::io::Write;
 
@@ -13,6 +14,11 @@ pub fn text(text: &str) {
 /// Writes a line, with control characters other than newlines escaped.
 pub fn line(line: &str) {
     text(&format!("{line}\n"));
+}
+
+/// Like [`text`], but never blocks, even if nobody reads the output.
+pub fn queued(text: &str) {
+    STDOUT.send(escape(text).as_bytes());
 }
 
 /// Formats a value as indented JSON.

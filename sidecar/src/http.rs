@@ -5,8 +5,10 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::get;
 use prefixd_net::http_server::{self, HttpLimits};
+use prefixd_net::log_writer::STDERR;
 use prefixd_net::tls::ConnectionLimiter;
 use prometheus_client::encoding::prometheus_text;
+use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::registry::Registry;
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -40,6 +42,8 @@ async fn health(State(replicas): State<Arc<Replicas>>) -> (StatusCode, &'static 
 async fn metrics(State(replicas): State<Arc<Replicas>>) -> Result<String, StatusCode> {
     let (mut registry, mut page) = (Registry::default(), String::new());
     replicas.register(&mut registry);
+    let dropped_lines = ConstCounter::new(STDERR.dropped_lines());
+    registry.register("prefixd_log_dropped_lines", "Log lines that could not be written", dropped_lines);
     prometheus_text::encode(&mut page, &registry).map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
     Ok(page)
 }

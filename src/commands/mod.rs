@@ -99,6 +99,7 @@ pub fn run_blocking(command: Command) -> ExitCode {
     };
     let code = runtime.block_on(run(command));
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+    prefixd_net::log_writer::flush_standard_streams();
     code
 }
 

@@ -45,6 +45,7 @@ pub(super) async fn run(args: ServeArgs) -> Result<ExitCode> {
     let sent = tokio::task::spawn_blocking(move || telemetry.stop());
     let _ = tokio::time::timeout(CLOSE_TIMEOUT, sent).await;
     if rejoins {
+        prefixd_net::log_writer::flush_standard_streams();
         // Replaces this process by a new one with the same arguments, and returns only if that fails.
         let error = std::process::Command::new("/proc/self/exe").args(std::env::args_os().skip(1)).exec();
         bail!("the node could not restart itself: {error}");
@@ -82,14 +83,14 @@ fn print_addresses(config: &Config, bound: &BoundAddrs) {
         return;
     }
     let scheme = if config.settings.internal_tls_cert_file.is_some() { "https" } else { "http" };
-    print::line(&format!(
+    let mut text = format!(
         "prefixd {version}, node {node:?}, data in {data}\n\
          \x20 gRPC      {grpc:<21}  for gateways and producers: InferenceCache, health, reflection\n\
          \x20 HTTP      {http:<21}  /healthz /readyz /metrics\n\
          \x20 internal  {internal:<21}  for people: {scheme}://{internal}/, for the controller: /snapshot /policy /probe\n\
-         \x20 node      {node_port:<21}  for other nodes and operators: prefixd ctl --admin {node_port}{} status",
+         \x20 node      {node_port:<21}  for other nodes and operators: prefixd ctl --admin {node_port}{} status\n",
         ctl_tls_flags(config)
-    ));
+    );
     let gateways = [
         ("proxy", bound.proxy, "for clients: the base URL of the OpenAI and Anthropic APIs"),
         ("picker", bound.endpoint_picker, "for Envoy and the Gateway API: picks the engine of each request"),
@@ -98,7 +99,8 @@ fn print_addresses(config: &Config, bound: &BoundAddrs) {
     ];
     for (name, addr, purpose) in gateways {
         if let Some(addr) = addr {
-            print::line(&format!("  {name:<8}  {:<21}  {purpose}", addr.to_string()));
+            text += &format!("  {name:<8}  {:<21}  {purpose}\n", addr.to_string());
         }
     }
+    print::queued(&text);
 }

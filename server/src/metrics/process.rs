@@ -1,6 +1,7 @@
 //! Metrics that Prometheus clients have in common: CPU time, memory and files of the process, as reported by the kernel.
 
-use crate::metrics::sample::gauge;
+use crate::metrics::sample::{counter, gauge};
+use prefixd_net::log_writer::STDERR;
 use procfs::process::{LimitValue, Process};
 use procfs::{ProcResult, boot_time_secs, page_size, ticks_per_second};
 use prometheus_client::encoding::DescriptorEncoder;
@@ -40,6 +41,7 @@ pub fn read() -> ProcResult<ProcessResources> {
 }
 
 pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, process: Option<ProcessResources>) -> fmt::Result {
+    counter(encoder, "prefixd_log_dropped_lines", "Log lines that could not be written", STDERR.dropped_lines())?;
     let Some(process) = process else { return Ok(()) };
     let help = "User and system CPU time of the process";
     let mut cpu = encoder.encode_descriptor("process_cpu_seconds", help, None, MetricType::Counter)?;

@@ -370,7 +370,8 @@ impl Signals {
 
     async fn exit_on_next(mut self) {
         self.next().await;
-        eprintln!("second signal, exiting immediately");
+        tracing::warn!("second signal, exiting immediately");
+        prefixd_net::log_writer::flush_standard_streams();
         std::process::exit(EXIT_SECOND_SIGNAL);
     }
 }

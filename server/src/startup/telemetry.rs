@@ -1,10 +1,11 @@
-//! Logs and traces. Logs go to standard error; traces are sent only if an OTLP endpoint is configured.
+//! Logs and traces. Logs go to standard error through a queue; traces are sent only if an OTLP endpoint is configured.
 
 use opentelemetry::trace::TracerProvider;
 use opentelemetry_otlp::{SpanExporter, WithExportConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::SdkTracerProvider;
+use prefixd_net::log_writer::STDERR;
 use std::io::IsTerminal;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
@@ -43,7 +44,7 @@ impl Telemetry {
         node_name: &str,
     ) -> Result<Self, TelemetryError> {
         let filter = log_filter(level)?;
-        let logs = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
+        let logs = tracing_subscriber::fmt::layer().with_writer(|| &*STDERR);
         let logs = match format {
             "json" => logs.json().with_filter(filter).boxed(),
             _ => logs.with_ansi(std::io::stderr().is_terminal()).with_filter(filter).boxed(),

@@ -1,0 +1,129 @@
+//! Writes lines on a thread of its own, so that a full pipe or a stalled disk never blocks the code that logs.
+
+use parking_lot::{Condvar, Mutex};
+use std::io::{self, Write};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::sync::{Arc, LazyLock};
+use std::time::{Duration, Instant};
+
+/// Most bytes that wait for one destination.
+const MAX_PENDING_BYTES: usize = 1 << 20;
+/// Longest time by which the last lines delay the end of the process.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The writer of standard error.
+pub static STDERR: LazyLock<LogWriter> = LazyLock::new(|| LogWriter::start("stderr", io::stderr()));
+/// The writer of standard output.
+pub static STDOUT: LazyLock<LogWriter> = LazyLock::new(|| LogWriter::start("stdout", io::stdout()));
+
+/// Waits for a limited time until [`STDERR`] and [`STDOUT`] have written their lines. Call it before the process ends.
+pub fn flush_standard_streams() {
+    let deadline = Instant::now() + FLUSH_TIMEOUT;
+    for stream in [&STDERR, &STDOUT] {
+        if let Some(writer) = LazyLock::get(stream) {
+            writer.flush_until(deadline);
+        }
+    }
+}
+
+/// A bounded queue of lines for one destination. Each call of [`Write::write`] counts as one line.
+#[derive(Debug)]
+pub struct LogWriter {
+    lines: Sender<Vec<u8>>,
+    counts: Arc<Counts>,
+}
+
+#[derive(Debug, Default)]
+struct Counts {
+    /// Bytes that are queued or being written.
+    pending_bytes: Mutex<usize>,
+    /// Notified after each line.
+    written: Condvar,
+    dropped_lines: AtomicU64,
+}
+
+impl LogWriter {
+    /// Starts a thread that writes to `destination` until the writer is dropped. If the system refuses the thread, all
+    /// lines are dropped.
+    pub fn start(thread_name: &str, destination: impl Write + Send + 'static) -> Self {
+        let (lines, queue) = mpsc::channel();
+        let counts = Arc::new(Counts::default());
+        let writer = Self { lines, counts: Arc::clone(&counts) };
+        _ = std::thread::Builder::new().name(thread_name.into()).spawn(move || write_all(queue, destination, &counts));
+        writer
+    }
+
+    /// Queues a line, which includes its newline, or drops it if the queue is full.
+    pub fn send(&self, line: impl Into<Vec<u8>>) {
+        let line = line.into();
+        let bytes = line.len();
+        let mut pending_bytes = self.counts.pending_bytes.lock();
+        if *pending_bytes + bytes <= MAX_PENDING_BYTES && self.lines.send(line).is_ok() {
+            *pending_bytes += bytes;
+        } else {
+            self.counts.dropped_lines.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Number of lines that didn't fit into the queue, or whose write failed.
+    pub fn dropped_lines(&self) -> u64 {
+        self.counts.dropped_lines.load(Ordering::Relaxed)
+    }
+
+    /// Blocks until the queue is empty or the deadline has passed.
+    pub fn flush_until(&self, deadline: Instant) {
+        let mut pending_bytes = self.counts.pending_bytes.lock();
+        self.counts.written.wait_while_until(&mut pending_bytes, |bytes| *bytes > 0, deadline);
+    }
+}
+
+impl Write for &LogWriter {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        self.send(line);
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn write_all(queue: Receiver<Vec<u8>>, mut destination: impl Write, counts: &Counts) {
+    for line in queue {
+        if destination.write_all(&line).is_err() {
+            counts.dropped_lines.fetch_add(1, Ordering::Relaxed);
+        }
+        *counts.pending_bytes.lock() -= line.len();
+        counts.written.notify_all();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_line_is_written_whole_or_counted() {
+        const LINES: u64 = 4_000;
+        let (reader, pipe) = io::pipe().unwrap();
+        let writer = LogWriter::start("test", pipe);
+        let line = "x".repeat(999) + "\n";
+        for _ in 0..LINES {
+            writer.send(line.as_str());
+        }
+        writer.flush_until(Instant::now());
+        let dropped = writer.dropped_lines();
+        assert!(dropped > 0);
+        drop(writer);
+        assert!(io::read_to_string(reader).unwrap() == line.repeat((LINES - dropped) as usize));
+    }
+
+    #[test]
+    fn counts_failed_writes() {
+        let writer = LogWriter::start("test", io::Cursor::new([0; 0]));
+        writer.send("line\n");
+        writer.flush_until(Instant::now() + Duration::from_secs(60));
+        assert_eq!(writer.dropped_lines(), 1);
+    }
+}

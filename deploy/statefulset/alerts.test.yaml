@@ -64,6 +64,8 @@ tests:
       - { series: 'prefixd_storage_disk_condition{namespace="p",pod="a",condition="low"}', values: "0x60" }
       - { series: 'prefixd_storage_disk_condition{namespace="p",pod="c",condition="ok"}', values: "0x60" }
       - { series: 'prefixd_storage_disk_condition{namespace="p",pod="c",condition="low"}', values: "1x60" }
+      - { series: 'prefixd_storage_disk_condition{namespace="p",pod="d",condition="failed"}', values: "1x60" }
+      - { series: 'prefixd_storage_damaged_directories{namespace="p",pod="d"}', values: "1x60" }
       - { series: 'prefixd_storage_snapshots_set_aside_total{namespace="p",pod="c"}', values: "0x30 1x30" }
       - { series: 'prefixd_clock_skew_seconds{namespace="p",pod="a"}', values: "-3600x60" }
       - { series: 'prefixd_clock_skew_seconds{namespace="p",pod="b"}', values: "0.2x60" }
@@ -76,6 +78,7 @@ tests:
         exp_samples:
           - { labels: '{alertname="PrefixdDigestMismatch",pod="a"}', value: 1 }
           - { labels: '{alertname="PrefixdDiskShort",pod="c"}', value: 1 }
+          - { labels: '{alertname="PrefixdDiskFailed",pod="d"}', value: 1 }
       - expr: count by (alertname, pod) (ALERTS{alertstate="firing",severity="warning"})
         eval_time: 45m
         exp_samples:
@@ -84,6 +87,7 @@ tests:
           - { labels: '{alertname="PrefixdClockSkew",pod="a"}', value: 1 }
           - { labels: '{alertname="PrefixdDiskLow",pod="a"}', value: 1 }
           - { labels: '{alertname="PrefixdSnapshotSetAside",pod="c"}', value: 1 }
+          - { labels: '{alertname="PrefixdDataMovedAside",pod="d"}', value: 1 }
       - expr: count by (alertname, pod) (ALERTS{alertstate="firing",alertname="PrefixdCertificateExpires"})
         eval_time: 2h
         exp_samples:

@@ -140,13 +140,27 @@ groups:
           description: The disk is stalled. The node can neither vote nor store entries. The others continue, but writes stop if another disk stalls.
           runbook: deploy/statefulset/README.md#slow-fsync
       - alert: PrefixdDiskShort
-        expr: sum by (namespace, job, pod) (prefixd_storage_disk_condition{condition!="ok"}) > 0
+        expr: sum by (namespace, job, pod) (prefixd_storage_disk_condition{condition!="ok",condition!="failed"}) > 0
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: 'prefixd node {{ $labels.pod }} rejects writes: disk space is below the reserve'
           description: It still answers lookups and can't lead. With two such nodes of three, all writes stop. It resumes by itself when there is space.
           runbook: deploy/statefulset/README.md#disk-low
+      - alert: PrefixdDiskFailed
+        expr: prefixd_storage_disk_condition{condition="failed"} > 0
+        labels: { severity: critical }
+        annotations:
+          summary: prefixd node {{ $labels.pod }} runs without its disk
+          description: It rejects writes, and routes by conversation and load until it is restarted with a working disk.
+          runbook: deploy/statefulset/README.md#disk-failed
+      - alert: PrefixdDataMovedAside
+        expr: prefixd_storage_damaged_directories > 0
+        labels: { severity: warning }
+        annotations:
+          summary: prefixd node {{ $labels.pod }} found its data directory damaged
+          description: It moved the files aside and started with an empty index, without its policies and templates.
+          runbook: deploy/statefulset/README.md#disk-failed
       - alert: PrefixdDiskLow
         expr: prefixd_storage_disk_free_bytes < 2 * prefixd_storage_disk_reserve_bytes
         for: 5m

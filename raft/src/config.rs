@@ -128,6 +128,8 @@ pub struct NodeConfig {
     pub feature_max: u32,
     /// Who sets the policies.
     pub policy_source: PolicySource,
+    /// True for a single node that routes requests. It starts and stays ready even if its disk can't be used.
+    pub standalone: bool,
 }
 
 /// Error of a node's start.
@@ -136,6 +138,12 @@ pub enum StartError {
     /// The data directory can't be used. The message says what to do.
     #[error("{0}")]
     Disk(String),
+    /// Files of the data directory are damaged or missing.
+    #[error("{0}")]
+    Damaged(String),
+    /// The data directory can't be read or written. Its content may be intact.
+    #[error("{0}")]
+    DiskFailed(String),
     /// The node port can't be served.
     #[error("node port: {0}")]
     Port(std::io::Error),
@@ -145,6 +153,11 @@ pub enum StartError {
 }
 
 impl StartError {
+    /// [`StartError::DiskFailed`] with the text of another error.
+    pub(crate) fn disk_failed(error: impl fmt::Display) -> Self {
+        Self::DiskFailed(error.to_string())
+    }
+
     /// [`StartError::Disk`] with the text of another error.
     pub(crate) fn disk(error: impl fmt::Display) -> Self {
         Self::Disk(error.to_string())

@@ -5,6 +5,8 @@
 
 use crate::node_status::DiskCondition;
 use parking_lot::Mutex;
+use prefixd_storage::RejoinHelp;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -45,6 +47,8 @@ pub(crate) struct DiskSpace {
     failures: watch::Sender<(u64, String)>,
     /// Number of failures after which the log was reopened.
     reopened: AtomicU64,
+    /// The problem for operators, once the condition is [`DiskCondition::Failed`].
+    failure: OnceLock<String>,
 }
 
 impl DiskSpace {
@@ -57,6 +61,7 @@ impl DiskSpace {
             no_peer_has_space: AtomicBool::new(false),
             failures: watch::Sender::new((0, String::new())),
             reopened: AtomicU64::new(0),
+            failure: OnceLock::new(),
         }
     }
 
@@ -128,11 +133,35 @@ impl DiskSpace {
         self.reopened.load(SeqCst)
     }
 
+    /// Gives up the disk until the process ends, and logs that once.
+    pub(crate) fn set_failed(&self, why: &str) {
+        let problem = format!(
+            "the index can't be stored ({}), so writes are rejected and requests are routed by conversation and load: \
+             check the data directory and its disk, and then restart this node",
+            RejoinHelp::strip(why)
+        );
+        if self.failure.set(problem.clone()).is_ok() {
+            tracing::error!("{problem}");
+        }
+    }
+
+    pub(crate) fn has_failed(&self) -> bool {
+        self.failure.get().is_some()
+    }
+
+    /// Free bytes at the last measurement; `None` before the first.
+    pub(crate) fn free_bytes(&self) -> Option<u64> {
+        Some(self.free_bytes.load(Relaxed)).filter(|bytes| *bytes != u64::MAX)
+    }
+
     pub(crate) fn reserve_bytes(&self) -> u64 {
         self.reserve_bytes.load(Relaxed)
     }
 
     pub(crate) fn condition(&self) -> DiskCondition {
+        if self.has_failed() {
+            return DiskCondition::Failed;
+        }
         match (self.is_reopening(), self.is_low()) {
             (true, _) => DiskCondition::Reopening,
             (false, true) => DiskCondition::Low,
@@ -144,6 +173,7 @@ impl DiskSpace {
     pub(crate) fn problem(&self) -> Option<String> {
         match self.condition() {
             DiskCondition::Ok => None,
+            DiskCondition::Failed => self.failure.get().cloned(),
             DiskCondition::Low => Some(format!(
                 "the disk is low on space: {} bytes free, the reserve is {} (--disk-reserve-bytes); writes resume at {} \
                  bytes free",

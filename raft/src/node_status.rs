@@ -10,11 +10,14 @@ pub enum DiskCondition {
     Low,
     /// The disk was full, and the log is being reopened. The node answers lookups.
     Reopening,
+    /// The node has given up its disk until it is restarted. It routes requests, but neither votes nor accepts writes.
+    Failed,
 }
 
 impl DiskCondition {
     /// All conditions.
-    pub const ALL: [DiskCondition; 3] = [DiskCondition::Ok, DiskCondition::Low, DiskCondition::Reopening];
+    pub const ALL: [DiskCondition; 4] =
+        [DiskCondition::Ok, DiskCondition::Low, DiskCondition::Reopening, DiskCondition::Failed];
 
     /// Value of the metric label `condition`.
     pub fn as_str(self) -> &'static str {
@@ -22,6 +25,7 @@ impl DiskCondition {
             DiskCondition::Ok => "ok",
             DiskCondition::Low => "low",
             DiskCondition::Reopening => "reopening",
+            DiskCondition::Failed => "failed",
         }
     }
 }
@@ -150,6 +154,8 @@ pub struct NodeStatus {
     pub log_reopenings: u64,
     /// Invalid snapshots set aside since the start.
     pub snapshots_set_aside: u64,
+    /// Number of subdirectories of the data directory with damaged files that were moved aside.
+    pub damaged_dirs: u64,
     /// Snapshots fetched from a peer because no local one was valid, since the start.
     pub snapshots_fetched: u64,
     /// Sweeps applied since the start.

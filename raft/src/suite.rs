@@ -76,6 +76,7 @@ pub(crate) fn config(dir: &Path) -> NodeConfig {
         tls: None,
         feature_max: crate::FEATURE_MAX,
         policy_source: prefixd_proto::policy::PolicySource::Push,
+        standalone: false,
     }
 }
 

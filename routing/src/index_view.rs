@@ -24,6 +24,8 @@ pub enum Freshness {
     Current,
     /// It hasn't for too long.
     Stale,
+    /// Its disk takes no writes. Registrations remain in force, but the index doesn't know what the engines have cached.
+    ReadOnly,
 }
 
 /// Returns the current state of the index.

@@ -45,6 +45,8 @@ pub struct Sample {
     pub cluster: HeaderValue,
     /// True once the node has been ready.
     pub has_been_ready: bool,
+    /// See [`Node::has_disk_problem`].
+    pub has_disk_problem: bool,
     stale_ms: u64,
     taken_at: Instant,
 }
@@ -55,6 +57,7 @@ impl Sample {
         Self {
             cluster: cluster.unwrap_or_else(|| HeaderValue::from_static("")),
             has_been_ready,
+            has_disk_problem: node.has_disk_problem(),
             stale_ms: node.stale_ms(),
             taken_at: Instant::now(),
         }

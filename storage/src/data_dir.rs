@@ -9,6 +9,7 @@
 //! | `log.mark`, `log.redb` | log and vote | [`crate::log`] |
 //! | `snapshots/` | snapshot generations | [`crate::snapshot`] |
 //! | `restoring` | mark of an unfinished restore | `restoring` |
+//! | `damaged-N/` | files that were moved aside | `damaged` |
 //!
 //! A directory in which a file is missing is refused. Otherwise a node that has lost its vote would start as a new one.
 
@@ -24,9 +25,11 @@ use crate::identity::{Identity, IdentityError, Promise};
 use crate::log::{LogOptions, OpenError, RedbLog, STORE_FILE_NAME, WITNESS_FILE_NAME, is_unused_witness};
 use crate::rejected_dir::RejoinHelp;
 
+mod damaged;
 mod restoring;
 mod watch;
 
+pub use damaged::{count_damaged_dirs, move_damaged_files, stored_bytes};
 pub use watch::DataDirWatch;
 
 const LOCK_FILE_NAME: &str = "lock";

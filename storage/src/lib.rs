@@ -25,7 +25,10 @@ mod small_disk;
 
 pub use backup::{BackupEnd, BackupError, BackupHeader, BackupReader, BackupWriter};
 pub use codec::CodecError;
-pub use data_dir::{DataDir, DataDirError, DataDirWatch, Presence, disk_free_bytes, peer_disks_path};
+pub use data_dir::{
+    DataDir, DataDirError, DataDirWatch, Presence, count_damaged_dirs, disk_free_bytes, move_damaged_files,
+    peer_disks_path, stored_bytes,
+};
 pub use failure::{FailureKind, StorageFailure};
 pub use identity::{Identity, IdentityError, PeerDisk, PeerDisks, Promise};
 pub use log::{

@@ -9,16 +9,29 @@ use std::path::{Path, PathBuf};
 /// Suffix of the name to which the data directory is moved.
 const REFUSED_SUFFIX: &str = ".refused";
 
+/// First words of [`RejoinHelp`].
+const HELP_START: &str = "Acknowledged data may be lost";
+
 /// Prints how to replace a refused data directory: the command to run, and the flag to start the node with.
 #[derive(Copy, Clone, Debug)]
 pub struct RejoinHelp<'a>(pub &'a Path);
+
+impl RejoinHelp<'_> {
+    /// Returns an error message without these instructions, for a node that has no cluster to rejoin.
+    pub fn strip(message: &str) -> &str {
+        match message.split_once(HELP_START) {
+            Some((problem, _)) => problem.trim_end_matches(['.', ' ']),
+            None => message,
+        }
+    }
+}
 
 impl fmt::Display for RejoinHelp<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let path = std::path::absolute(self.0).unwrap_or_else(|_| self.0.to_owned());
         let dir = path.display().to_string();
         let dir = dir.trim_end_matches('/');
-        f.write_str("Acknowledged data may be lost, so this node must rejoin as a new member: stop it, ")?;
+        write!(f, "{HELP_START}, so this node must rejoin as a new member: stop it, ")?;
         if path.exists() {
             let (from, to) = (shell_quote(dir), shell_quote(&unused_name(dir)).into_owned());
             write!(f, "run `mv {from} {to}` (or empty the volume that is mounted there), ")?;

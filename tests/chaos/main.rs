@@ -26,6 +26,7 @@ mod policy_file;
 mod policy_push;
 mod power_loss;
 mod proxy;
+mod proxy_without_disk;
 mod quorum_recovery;
 mod random_faults;
 mod rolling_restart;

@@ -19,14 +19,20 @@ use std::time::Duration;
 const PROXY_PORT: u16 = 8000;
 const NODES: usize = 3;
 
-async fn start(nodes: usize, engines: &[String]) -> Cluster {
+/// Nodes with proxies in front of engines. None is started.
+pub(crate) fn with_proxies(nodes: usize, engines: &[String]) -> Cluster {
     let mut cluster = Cluster::new(nodes as u32, &[&format!("--engines={}", engines.join(","))]);
     cluster.nodes.iter_mut().for_each(|node| node.flags.push(format!("--proxy-addr={}:{PROXY_PORT}", node.host)));
+    cluster
+}
+
+async fn start(nodes: usize, engines: &[String]) -> Cluster {
+    let mut cluster = with_proxies(nodes, engines);
     cluster.start().await;
     cluster
 }
 
-async fn chat(host: &str, messages: &[Value]) -> Response {
+pub(crate) async fn chat(host: &str, messages: &[Value]) -> Response {
     let body = json!({"model": "m", "messages": messages, "max_tokens": 40}).to_string();
     let request = Request::post("/v1/chat/completions").header("content-type", "application/json");
     let proxy = format!("{host}:{PROXY_PORT}").parse().unwrap();
@@ -34,7 +40,7 @@ async fn chat(host: &str, messages: &[Value]) -> Response {
 }
 
 /// Starts a server that lists the model, and answers chats with bodies of its own.
-async fn plain_engine(answer: fn() -> Body) -> String {
+pub(crate) async fn plain_engine(answer: fn() -> Body) -> String {
     let routes = axum::Router::new()
         .route("/v1/models", get(async || json!({"data": [{"id": "m"}]}).to_string()))
         .route("/kv_event_sources", get(async || "{}"))
@@ -47,7 +53,7 @@ async fn plain_engine(answer: fn() -> Body) -> String {
     address
 }
 
-fn message(role: &str, content: &str) -> Value {
+pub(crate) fn message(role: &str, content: &str) -> Value {
     json!({"role": role, "content": content})
 }
 

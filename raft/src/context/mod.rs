@@ -109,11 +109,17 @@ impl Context {
     /// Why there is no Raft instance.
     pub(crate) fn no_raft_reason(&self) -> String {
         let no_cluster = || format!("this node belongs to no cluster yet: {}", self.readiness().1);
-        self.disk_space.problem().filter(|_| self.identity.get().is_some()).unwrap_or_else(no_cluster)
+        let is_due_to_disk = self.identity.get().is_some() || self.disk_space.has_failed();
+        self.disk_space.problem().filter(|_| is_due_to_disk).unwrap_or_else(no_cluster)
     }
 
     pub(crate) fn metrics(&self) -> Option<RaftMetrics<TypeConfig>> {
         self.raft().map(|(_, raft)| raft.metrics().borrow_watched().clone())
+    }
+
+    /// True if the node is configured as standalone, and no other node has joined it.
+    pub(crate) fn is_standalone(&self) -> bool {
+        self.config.standalone && self.state.published.summary().membership.nodes().count() <= 1
     }
 
     pub(crate) fn is_leader(&self) -> bool {
@@ -134,7 +140,7 @@ impl Context {
         std::mem::replace(&mut *self.readiness.lock(), readiness)
     }
 
-    /// Ends the process: its owner waits on [`crate::Node::failed`].
+    /// Reports a fatal error to the owner of the node, who waits on [`crate::Node::failed`].
     pub(crate) fn fail(&self, why: String) {
         if self.stopping.is_cancelled() {
             return;
@@ -142,7 +148,7 @@ impl Context {
         self.fatal_error.send_if_modified(|error| {
             let is_first = error.is_none();
             if is_first {
-                tracing::error!(why, "fatal error, this node must stop");
+                tracing::error!(why, "fatal error, this node can't continue to replicate");
                 *error = Some(why);
             }
             is_first

@@ -26,6 +26,7 @@ pub(crate) enum OpenLogError {
 pub(crate) fn log_or_placeholder(log: Result<RedbLog, String>, disk_space: &DiskSpace) -> Arc<dyn LogStore> {
     match log {
         Ok(log) => Arc::new(log),
+        Err(why) if disk_space.has_failed() => Arc::new(UnopenedLog(why)),
         Err(why) => {
             disk_space.log_failed_disk_full(why.clone());
             Arc::new(UnopenedLog(why))

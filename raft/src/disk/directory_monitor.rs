@@ -1,13 +1,26 @@
-//! Stops a node whose data directory was deleted or replaced.
+//! Fails a node whose data directory was deleted or replaced, and reports damaged files that were moved aside.
 
 use crate::disk::storage::Storage;
 use crate::runtime::Ticker;
-use prefixd_storage::{DataDirWatch, RejoinHelp};
+use prefixd_storage::{DataDirWatch, RejoinHelp, count_damaged_dirs};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Interval of the checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Warning for operators, until they remove the damaged files.
+pub(crate) fn warning(storage: &Storage) -> Option<String> {
+    if storage.damaged_dirs.load(Ordering::Relaxed) == 0 {
+        return None;
+    }
+    Some(format!(
+        "damaged files were moved to {}, and the node started with an empty index: check the disk, set policies and \
+         templates again, and then remove these files",
+        storage.context.config.data_dir.join("damaged-*").display()
+    ))
+}
 
 /// Checks the files of the data directory until the node stops.
 pub(crate) async fn run(storage: Arc<Storage>) {
@@ -19,6 +32,10 @@ pub(crate) async fn run(storage: Arc<Storage>) {
     let Ok(watch) = tokio::task::spawn_blocking(move || Arc::new(DataDirWatch::new(&data_dir))).await else { return };
     let mut ticker = Ticker::new(CHECK_INTERVAL, &context.stopping);
     while ticker.tick().await {
+        let data_dir = context.config.data_dir.clone();
+        if let Ok(count) = tokio::task::spawn_blocking(move || count_damaged_dirs(&data_dir)).await {
+            storage.damaged_dirs.store(count, Ordering::Relaxed);
+        }
         let watch = watch.clone();
         let missing = tokio::task::spawn_blocking(move || watch.find_missing().cloned()).await;
         if let Ok(Some(path)) = missing {

@@ -8,4 +8,5 @@ pub(crate) mod log_recovery;
 pub(crate) mod open;
 pub(crate) mod snapshot_fetch;
 pub(crate) mod space_monitor;
+pub(crate) mod standalone;
 pub(crate) mod storage;

@@ -14,7 +14,7 @@ pub(crate) async fn run(storage: Arc<Storage>) {
     let context = &storage.context;
     let mut ticker = Ticker::new(CHECK_INTERVAL, &context.stopping);
     while ticker.tick().await {
-        update(&storage);
+        update(&storage).await;
         if let Some((_, raft)) = context.raft() {
             raft.runtime_config().elect(!context.disk_space.is_low());
         }
@@ -22,11 +22,16 @@ pub(crate) async fn run(storage: Arc<Storage>) {
 }
 
 /// Measures the free space once, and logs a change of the disk's condition.
-pub(crate) fn update(storage: &Storage) {
+pub(crate) async fn update(storage: &Storage) {
     let context = &storage.context;
     let data_dir = &context.config.data_dir;
+    if context.disk_space.has_failed() {
+        return;
+    }
+    let path = data_dir.clone();
+    let measured = tokio::task::spawn_blocking(move || prefixd_storage::disk_free_bytes(&path)).await;
     // Without a measurement the disk keeps its condition.
-    let Ok(free_bytes) = prefixd_storage::disk_free_bytes(data_dir) else { return };
+    let Ok(Ok(free_bytes)) = measured else { return };
     let snapshot_bytes = storage.snapshots.latest().map_or(0, |generation| generation.bytes());
     let index_bytes = context.state.published.view.load().status().bytes;
     let reserve_bytes =

@@ -57,6 +57,11 @@ impl Health {
                 ),
             );
         }
+        // No other node could take the requests, neither during a problem of the disk nor while Raft starts after it.
+        let was_ready = context.readiness().0;
+        if context.is_standalone() && (was_ready || self.disk_problem().is_some()) {
+            return (true, String::new());
+        }
         if let Some(reason) = self.lagging_for_lack_of_space() {
             return (false, reason);
         }

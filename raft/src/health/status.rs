@@ -65,6 +65,15 @@ impl Health {
         }
     }
 
+    /// Describes why the disk takes no writes now: it is low on space, has failed, or is stalled.
+    pub(crate) fn disk_problem(&self) -> Option<String> {
+        if let Some(problem) = self.context.disk_space.problem() {
+            return Some(problem);
+        }
+        let writing_for = self.storage.log.store().stats().writing_for;
+        stall_detector::problem(writing_for, self.context.config.timing.election_min)
+    }
+
     /// Status for operators and metrics.
     pub(crate) fn status(&self) -> NodeStatus {
         let (context, storage) = (&self.context, &self.storage);
@@ -78,11 +87,7 @@ impl Health {
         let log = storage.log.store().state();
         let log_stats = storage.log.store().stats();
         let (ready, mut unready_reason) = context.readiness();
-        let disk_problem = || {
-            let stalled = || stall_detector::problem(log_stats.writing_for, context.config.timing.election_min);
-            context.disk_space.problem().or_else(stalled)
-        };
-        if ready && let Some(problem) = disk_problem() {
+        if ready && let Some(problem) = self.disk_problem() {
             unready_reason = problem;
         }
         let wall = wall_us();
@@ -119,11 +124,12 @@ impl Health {
             unready_reason,
             feature_level: summary.meta.feature_level,
             queue_bytes: self.write.queue_bytes() as u64,
-            disk_free_bytes: prefixd_storage::disk_free_bytes(&context.config.data_dir).unwrap_or(0),
+            disk_free_bytes: context.disk_space.free_bytes().unwrap_or(0),
             disk_reserve_bytes: context.disk_space.reserve_bytes(),
             disk_condition: context.disk_space.condition(),
             log_reopenings: context.disk_space.reopenings(),
             snapshots_set_aside: storage.snapshot_repairs.set_aside.load(Ordering::Relaxed),
+            damaged_dirs: storage.damaged_dirs.load(Ordering::Relaxed),
             snapshots_fetched: storage.snapshot_repairs.fetched.load(Ordering::Relaxed),
             sweeps: summary.sweeps,
             audit_mismatches: summary.audit_mismatches,

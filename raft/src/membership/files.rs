@@ -5,16 +5,24 @@ use crate::membership::bootstrap_state::{Disk, DiskFailure};
 use crate::membership::promise::Promise;
 use prefixd_storage::{DataDir, Identity};
 
-/// Holds the lock of the data directory.
-pub(crate) struct IdentityFiles(DataDir);
+/// The files of a node's identity and promise.
+pub(crate) enum IdentityFiles {
+    /// Holds the lock of the data directory.
+    Locked(DataDir),
+    /// The node runs without its data directory. Every write fails.
+    Unavailable { node_id: u64 },
+}
 
 impl IdentityFiles {
-    pub(crate) fn new(dir: DataDir) -> Self {
-        Self(dir)
+    fn dir(&self) -> Result<&DataDir, DiskFailure> {
+        match self {
+            Self::Locked(dir) => Ok(dir),
+            Self::Unavailable { .. } => Err(DiskFailure::new("the data directory is not open")),
+        }
     }
 
     fn identity(&self) -> Result<Identity, DiskFailure> {
-        let path = self.0.identity_path();
+        let path = self.dir()?.identity_path();
         let identity = Identity::read(&path).map_err(DiskFailure::new)?;
         identity.ok_or_else(|| DiskFailure::new(format!("{} is gone", path.display())))
     }
@@ -22,8 +30,11 @@ impl IdentityFiles {
 
 impl Disk for IdentityFiles {
     fn read(&self) -> Result<DiskState, DiskFailure> {
+        if let Self::Unavailable { node_id } = *self {
+            return Ok(DiskState { node_id, cluster_id: None, promise: None });
+        }
         let identity = self.identity()?;
-        let promise = self.0.promise().map_err(DiskFailure::new)?;
+        let promise = self.dir()?.promise().map_err(DiskFailure::new)?;
         let promise = promise.map(|held| Promise::new(held.cluster_id, held.members)).transpose();
         Ok(DiskState {
             node_id: identity.node_id,
@@ -34,15 +45,15 @@ impl Disk for IdentityFiles {
 
     fn make_promise(&self, promise: &Promise) -> Result<(), DiskFailure> {
         let stored = prefixd_storage::Promise { cluster_id: promise.cluster_id(), members: promise.members().to_vec() };
-        stored.make(&self.0.promise_path()).map_err(DiskFailure::new)
+        stored.make(&self.dir()?.promise_path()).map_err(DiskFailure::new)
     }
 
     fn clear_promise(&self) -> Result<(), DiskFailure> {
-        prefixd_storage::Promise::clear(&self.0.promise_path()).map_err(DiskFailure::new)
+        prefixd_storage::Promise::clear(&self.dir()?.promise_path()).map_err(DiskFailure::new)
     }
 
     fn adopt(&self, cluster_id: u128) -> Result<(), DiskFailure> {
         let identity = Identity { cluster_id: Some(cluster_id), ..self.identity()? };
-        identity.write(&self.0.identity_path()).map_err(DiskFailure::new)
+        identity.write(&self.dir()?.identity_path()).map_err(DiskFailure::new)
     }
 }

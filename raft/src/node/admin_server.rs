@@ -1,5 +1,6 @@
 //! The admin service: calls of operators on the node port.
 
+use crate::disk::directory_monitor;
 use crate::membership::admin_changes::ChangeRequest;
 use crate::membership::admin_forwarding::response_time_limit;
 use crate::membership::member_list::member_status_to_wire;
@@ -51,7 +52,8 @@ impl Node {
     pub fn admin_status(&self) -> wire::StatusResponse {
         let status = self.status();
         let totals = self.totals();
-        let warnings = self.inner.warnings.get().map(|source| source()).unwrap_or_default();
+        let mut warnings = self.inner.warnings.get().map(|source| source()).unwrap_or_default();
+        warnings.extend(directory_monitor::warning(&self.inner.storage));
         let members = status.members.iter().map(member_status_to_wire);
         wire::StatusResponse {
             members: members.collect(),

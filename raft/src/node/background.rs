@@ -52,6 +52,7 @@ pub(crate) fn start(inner: &Arc<Inner>) {
     tokio::spawn(leader_isolation::run(inner.context.clone()));
     tokio::spawn(log_recovery::run(inner.storage.clone()));
     tokio::spawn(stall_detector::run(inner.storage.clone()));
+    tokio::spawn(stop_raft_without_disk(inner.context.clone()));
     tokio::spawn(watch_raft(inner.clone()));
 }
 
@@ -228,6 +229,19 @@ async fn purge_log(storage: &Storage) {
         && let Err(error) = raft.trigger().purge_log(up_to).await
     {
         tracing::warn!(%error, up_to, "could not trigger a purge of the log");
+    }
+}
+
+/// Stops Raft once the node has given up its disk, including an instance that was still starting at that time.
+async fn stop_raft_without_disk(context: Arc<Context>) {
+    let mut ticker = Ticker::new(TICK, &context.stopping);
+    while ticker.tick().await {
+        if context.disk_space.has_failed()
+            && context.raft().is_some()
+            && let Err(error) = context.raft.stop().await
+        {
+            tracing::warn!(error, "Raft did not stop cleanly");
+        }
     }
 }
 

@@ -207,13 +207,31 @@ impl Node {
         }
     }
 
-    /// Waits for a fatal error and returns it. The process must end then.
+    /// Waits for a fatal error and returns it. The process must then end, or call [`Node::give_up_disk_if_failed`].
     pub async fn failed(&self) -> String {
         let mut fatal_error = self.inner.context.fatal_error.subscribe();
         match fatal_error.wait_for(Option::is_some).await {
             Ok(why) => why.clone().unwrap_or_default(),
             Err(_) => std::future::pending().await,
         }
+    }
+
+    /// After a fatal error, rejects all further writes and stops Raft. The index can still be read.
+    pub fn give_up_disk_if_failed(&self) {
+        let context = &self.inner.context;
+        if let Some(why) = context.fatal_error.borrow().as_deref() {
+            context.disk_space.set_failed(why);
+        }
+    }
+
+    /// True if [`crate::NodeConfig::standalone`] is set, and no other node has joined this one.
+    pub fn is_standalone(&self) -> bool {
+        self.inner.context.is_standalone()
+    }
+
+    /// True while the index can't be updated, because the disk is low on space, has failed, or is stalled.
+    pub fn has_disk_problem(&self) -> bool {
+        self.inner.health.disk_problem().is_some()
     }
 
     /// True if this node failed because a peer rejected its data directory as an older copy. The node can rejoin with an empty one.

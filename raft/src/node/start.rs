@@ -7,11 +7,9 @@ use crate::context::{Context, ContextParts};
 use crate::disk::deferred_open::log_or_placeholder;
 use crate::disk::log_callbacks::LogCallbacks;
 use crate::disk::open::{OpenedDisk, open_disk};
-use crate::disk::space_monitor;
 use crate::disk::storage::{SnapshotRepairCounts, Storage};
+use crate::disk::{space_monitor, standalone};
 use crate::health::state::Health;
-use crate::membership::bootstrap_state::BootstrapState;
-use crate::membership::files::IdentityFiles;
 use crate::membership::state::MembershipState;
 use crate::node::{Inner, Node, admin_server, background, join_cluster, peer_server};
 use crate::recovery::backup::take::Backups;
@@ -48,12 +46,10 @@ impl Node {
         check(&config)?;
         let hash_seed = rand::random();
         let callbacks = LogCallbacks::new();
-        let (for_disk, for_log) = (config.clone(), callbacks.clone());
-        let opened = tokio::task::spawn_blocking(move || open_disk(&for_disk, &for_log, hash_seed)).await;
-        let opened = opened.map_err(|e| StartError::disk(format!("opening the disk failed: {e}")))??;
+        let opened = open(&config, &callbacks, hash_seed).await?;
         let bound = listener.local_addr().map_err(StartError::Port)?;
         let node = Node { inner: Arc::new(assemble(config, opened, bound.to_string(), hash_seed, callbacks)?) };
-        space_monitor::update(&node.inner.storage);
+        space_monitor::update(&node.inner.storage).await;
         if let Err(error) = serve(&node, listener) {
             // Ends the tasks of the write path.
             node.inner.context.stopped.cancel();
@@ -63,6 +59,16 @@ impl Node {
         tokio::spawn(join_cluster::run(node.inner.clone()));
         Ok(node)
     }
+}
+
+async fn open(config: &NodeConfig, callbacks: &LogCallbacks, hash_seed: u64) -> Result<OpenedDisk, StartError> {
+    if config.standalone {
+        return standalone::open(config, callbacks, hash_seed).await;
+    }
+    let config = config.clone();
+    let callbacks = callbacks.clone();
+    let opened = tokio::task::spawn_blocking(move || open_disk(&config, &callbacks, hash_seed)).await;
+    opened.map_err(|e| StartError::disk(format!("opening the disk failed: {e}")))?
 }
 
 fn check(config: &NodeConfig) -> Result<(), StartError> {
@@ -83,10 +89,10 @@ fn assemble(
     hash_seed: u64,
     log_callbacks: LogCallbacks,
 ) -> Result<Inner, StartError> {
-    let OpenedDisk { identity, data_dir, log, snapshots, loaded } = opened;
+    let OpenedDisk { identity, bootstrap_state, log, snapshots, loaded } = opened;
     let (disk_space, fatal_error) = (log_callbacks.disk_space.clone(), log_callbacks.fatal_error.clone());
     let (log, log_open) = (log_or_placeholder(log, &disk_space), CancellationToken::new());
-    if !disk_space.is_reopening() {
+    if !disk_space.is_reopening() && !disk_space.has_failed() {
         log_open.cancel();
     }
     let on_end = fatal_error.clone();
@@ -94,7 +100,6 @@ fn assemble(
         on_end.send_if_modified(|error| error.is_none().then(|| *error = Some(why)).is_some());
     });
     let state = state.map_err(|e| StartError::disk(format!("could not start the index thread: {e}")))?;
-    let bootstrap_state = BootstrapState::open(IdentityFiles::new(data_dir)).map_err(StartError::disk)?;
     let advertise_addr = config.advertise_addr.clone().unwrap_or(bound);
     let context = Arc::new(Context::new(ContextParts { config, advertise_addr, state, disk_space, fatal_error }));
     load_disk_history(&context, bootstrap_state.state().cluster_id);
@@ -114,6 +119,7 @@ fn assemble(
         hash_seed,
         highest_committed: AtomicU64::default(),
         process_stalls: AtomicU64::default(),
+        damaged_dirs: AtomicU64::default(),
         log_growth: AtomicU64::default(),
     });
     let health = Arc::new(Health::new(membership.clone(), write.clone(), storage.clone()));
@@ -134,6 +140,9 @@ fn assemble(
 
 /// Loads what this node knew of its peers' disks. Without it, only copies that are put back while nodes run are recognized.
 fn load_disk_history(context: &Context, cluster_id: Option<u128>) {
+    if context.disk_space.has_failed() {
+        return;
+    }
     match PeerDisks::read(&peer_disks_path(&context.config.data_dir)) {
         Ok(Some(known)) if Some(known.cluster_id) == cluster_id => context.disk_history.load(known.disks),
         Ok(_) => {}

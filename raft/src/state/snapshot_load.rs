@@ -43,15 +43,18 @@ pub(crate) fn load_snapshot(
                 return Ok(LoadedSnapshot { state, set_aside: bad, missing_up_to: None });
             }
             Ok(_) => {
-                bad += set_aside(snapshots, &generation, "it belongs to another cluster").map_err(StartError::disk)?
+                bad += set_aside(snapshots, &generation, "it belongs to another cluster")
+                    .map_err(StartError::disk_failed)?
             }
-            Err(error) => bad += set_aside(snapshots, &generation, &error.to_string()).map_err(StartError::disk)?,
+            Err(error) => {
+                bad += set_aside(snapshots, &generation, &error.to_string()).map_err(StartError::disk_failed)?
+            }
         }
     }
     if let Some(purged) = purged
         && (identity.cluster_id.is_none() || !has_peers)
     {
-        return Err(StartError::disk(format!(
+        return Err(StartError::Damaged(format!(
             "{}: the log is purged up to index {}, no snapshot that reaches it is whole, and there is no peer to fetch \
              one from. {}",
             data_dir.display(),

@@ -11,7 +11,11 @@ use tokio::time::Instant;
 impl Router {
     /// Error for writes if the disk of this node is the reason to reject them.
     pub(crate) fn disk_space_error(&self) -> Option<SubmitError> {
-        self.context.disk_space.problem().map(SubmitError::NoDiskSpace)
+        let problem = self.context.disk_space.problem()?;
+        if self.context.disk_space.has_failed() {
+            return Some(SubmitError::Unavailable(problem));
+        }
+        Some(SubmitError::NoDiskSpace(problem))
     }
 
     /// Has a command committed by this node as the leader, if there is enough disk space.

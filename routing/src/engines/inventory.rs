@@ -1,7 +1,6 @@
 //! Which engines a tenant has. They come from the operator's list ([`discovery`]), from registrations in the index, and
 //! from the subsets of gateways. An engine that several of these name exists once.
 
-use crate::IndexView;
 use crate::engines::addresses::Addresses;
 use crate::engines::config::EngineConfig;
 use crate::engines::discovery::{self, Discovered};
@@ -12,6 +11,7 @@ use crate::engines::load::RankLoad;
 use crate::engines::matches::Scope;
 use crate::engines::networks::engine_url;
 use crate::engines::pool::{Loads, Registered, Replica, Reports};
+use crate::{Freshness, IndexView};
 use parking_lot::Mutex;
 use prefixd_index::engine::EngineStatus;
 use prefixd_index::{View, fingerprint};
@@ -250,6 +250,9 @@ impl Inventory {
 
     fn registrations(&self, index: &IndexView) -> Vec<Registered> {
         let mut refused = Vec::new();
+        let is_index_read_only = index.freshness == Freshness::ReadOnly;
+        // A sidecar whose reports are rejected doesn't count as silent.
+        let timeout = if is_index_read_only { Duration::MAX } else { self.config.replica_timeout };
         let mut all = Vec::new();
         index.view.for_each_engine(&self.tenant, |record, state| {
             let Ok(url) = engine_url(&record.registration.info.address) else { return };
@@ -266,7 +269,8 @@ impl Inventory {
             let Some(address) = allowed else { return };
             all.push(Registered {
                 record: record.clone(),
-                reports: Reports::of(state, index.now_us, self.started.elapsed(), self.config.replica_timeout),
+                reports: Reports::of(state, index.now_us, self.started.elapsed(), timeout),
+                is_index_read_only,
                 last_report_us: state.last_report_us,
                 entries: index.view.entries_of(&record.registration.id),
                 engine: self.registered_engine(address, &url),

@@ -1,7 +1,7 @@
 //! Asks the index which replicas of a model have the first blocks of a prompt, and in which tier.
 
-use crate::IndexView;
 use crate::engines::pool::RegisteredModel;
+use crate::{Freshness, IndexView};
 use prefixd_index::{HeldBlocks, Holders, LookupRequest, LookupScratch};
 use std::cell::RefCell;
 
@@ -37,6 +37,8 @@ impl<'a> Scope<'a> {
 
     /// Gives `take` the replicas that can use the first blocks of a chain. It must not look anything up.
     pub(crate) fn holders<R>(self, index: &IndexView, hashes: &[[u8; 8]], take: impl FnOnce(Holders<'_>) -> R) -> R {
+        // An index that takes no reports has missed evictions.
+        let hashes = if index.freshness == Freshness::ReadOnly { &[] } else { hashes };
         self.find(index, LookupRequest { block_hashes: hashes, ..LookupRequest::default() }, take)
     }
 

@@ -69,6 +69,8 @@ pub struct Replica {
     pub(crate) model: Option<Arc<RegisteredModel>>,
     adapters: Vec<String>,
     pub(crate) reports: Reports,
+    /// True if it reports its cache, and the index takes these reports.
+    pub(crate) is_cache_known: bool,
     /// True if a node has registered it, not a sidecar.
     pub(crate) is_from_node: bool,
     /// Cluster time of its latest report or heartbeat; 0 if there is none.
@@ -84,6 +86,7 @@ pub struct Replica {
 pub(super) struct Registered {
     pub(super) record: RegisteredEngine,
     pub(super) reports: Reports,
+    pub(super) is_index_read_only: bool,
     pub(super) last_report_us: u64,
     /// Its entries in the index.
     pub(super) entries: u64,
@@ -150,6 +153,7 @@ impl Replica {
             model: None,
             adapters: Vec::new(),
             reports: Reports::None,
+            is_cache_known: false,
             is_from_node: false,
             last_report_us: 0,
             load: None,
@@ -180,7 +184,7 @@ impl Replica {
         let has_ranks: Vec<bool> = ranks.flat_map(|ranks| std::iter::repeat_n(ranks.len() > 1, ranks.len())).collect();
         let replica = |(one, has_ranks): (Registered, bool)| {
             let is_from_node = one.is_from_node();
-            let Registered { record, reports, last_report_us, entries, url, engine } = one;
+            let Registered { record, reports, is_index_read_only, last_report_us, entries, url, engine } = one;
             // A node that stops following an engine says nothing about the engine itself.
             let reports = if is_from_node && reports == Reports::Draining { Reports::None } else { reports };
             let id = record.registration.id.replica;
@@ -205,6 +209,7 @@ impl Replica {
                 model: Some(Arc::clone(&model)),
                 adapters: info.adapters,
                 reports,
+                is_cache_known: reports == Reports::Current && !is_index_read_only,
                 is_from_node,
                 last_report_us,
             })

@@ -3,7 +3,7 @@
 use crate::accuracy::Comparison;
 use crate::engines::filter::{self, Confidence, Filters, Replicas, Serving, Subset};
 use crate::engines::large_pool::PoolKey;
-use crate::engines::pool::{Replica, Reports};
+use crate::engines::pool::Replica;
 use crate::engines::tenant::Tenant;
 use crate::identify::{Identified, Known, Need};
 use crate::metrics::{InFlight, TokenKind};
@@ -220,7 +220,7 @@ impl Router {
     ) -> Result<Route, NoRoute> {
         let request = resolved.request;
         let scheme = &candidates.scheme.clone();
-        let has_reports = candidates.all().any(|replica| replica.reports == Reports::Current);
+        let has_reports = candidates.all().any(|replica| replica.is_cache_known);
         let need = match request.wants_token_ids {
             true => Need::TokenIds,
             false if has_reports && !round.is_repeated => Need::Blocks,

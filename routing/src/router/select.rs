@@ -5,7 +5,7 @@ use crate::engines::health::Caller;
 use crate::engines::inventory::Pools;
 use crate::engines::large_pool::{LARGE, LargePool, PoolKey};
 use crate::engines::matches::Scope;
-use crate::engines::pool::{RegisteredModel, Replica, Reports};
+use crate::engines::pool::{RegisteredModel, Replica};
 use crate::engines::tenant::Tenant;
 use crate::identify::Known;
 use crate::identify::blocks::BlockScheme;
@@ -247,7 +247,7 @@ impl Candidates {
                 engine: Arc::clone(&replica.key),
                 role: replica.role,
                 capacity_tokens: replica.capacity_tokens(),
-                reports_cache: replica.reports == Reports::Current,
+                reports_cache: replica.is_cache_known,
                 cached_tokens: cached.tokens,
                 load_tokens: cached.load_tokens,
             });
@@ -332,7 +332,7 @@ impl Candidates {
 
     /// True if the index shows what a replica has cached.
     fn is_reported(&self, replica: &Replica) -> bool {
-        replica.reports == Reports::Current && self.is_of_model(replica)
+        replica.is_cache_known && self.is_of_model(replica)
     }
 
     /// True if a replica is registered for the model.

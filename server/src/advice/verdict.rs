@@ -89,6 +89,12 @@ impl Verdict {
     /// Summarizes the state of the cluster. `status` is that of the node that was asked.
     pub fn of_cluster(status: &StatusResponse, list: &ListMembersResponse) -> Self {
         let voters: Vec<&MemberStatus> = list.members.iter().filter(|member| member.voter).collect();
+        // A ready node gives a reason if its disk has a problem, and lists no members if Raft has stopped for it.
+        let runs_without_disk = status.ready && !status.unready_reason.is_empty() && status.members.is_empty();
+        if runs_without_disk && voters.len() <= 1 {
+            let summary = format!("{} is ready, but {}", status.node_name, status.unready_reason);
+            return Self::new(Level::WritesDown, "The node runs without its disk", summary, "");
+        }
         if voters.is_empty() {
             let summary = format!("{} knows no members yet: {}", status.node_name, status.unready_reason);
             return Self::new(Level::NotReady, "There is no cluster yet", summary, "");

@@ -133,6 +133,16 @@ impl Config {
         self.settings.policy_source.unwrap_or(default)
     }
 
+    /// True for a single node that routes requests, and therefore keeps running without its disk.
+    pub fn is_standalone(&self) -> bool {
+        let settings = &self.settings;
+        let fronts =
+            [settings.proxy_addr, settings.endpoint_picker_addr, settings.route_addr, settings.kv_indexer_addr];
+        let has_front = fronts.iter().any(Option::is_some) || !settings.pool_picker_addrs.is_empty();
+        let has_peers = settings.peers.iter().any(|peer| peer.name != self.node_name);
+        has_front && !has_peers && self.bootstrap != BootstrapMode::Never
+    }
+
     /// True if a node with an empty data directory would join its peers, and never create a cluster beside theirs.
     pub fn can_rejoin(&self) -> bool {
         let has_peers = self.settings.peers.iter().any(|peer| peer.name != self.node_name);

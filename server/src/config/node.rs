@@ -44,6 +44,7 @@ impl Config {
             tls: None,
             feature_max: prefixd_raft::FEATURE_MAX,
             policy_source: self.policy_source(),
+            standalone: self.is_standalone(),
         }
     }
 

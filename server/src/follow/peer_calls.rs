@@ -35,7 +35,8 @@ impl PeerCalls {
     /// Answers the calls of other nodes from now on, until it is dropped.
     pub(super) fn start(node: Node, router: Arc<Router>, dir: PathBuf) -> Arc<Self> {
         // A failure shows when the first engine is followed.
-        _ = std::fs::create_dir(&dir);
+        let created = dir.clone();
+        spawn_blocking(move || std::fs::create_dir(created));
         let calls = Arc::new(Self { node, router, dir });
         let weak = Arc::downgrade(&calls);
         calls.node.set_responder(move |message| Some(weak.upgrade()?.answer(Call::decode(message).ok()?.kind?)));

@@ -149,7 +149,7 @@ impl GrpcContext {
     /// True if this node has caught up with the log, and has recently heard of a leader.
     pub(crate) fn has_leader(&self) -> bool {
         let sample = self.health.sample();
-        sample.has_been_ready && sample.stale_ms() <= MAX_STALE_MS
+        sample.has_been_ready && !sample.has_disk_problem && sample.stale_ms() <= MAX_STALE_MS
     }
 
     fn check_not_stopping(&self) -> Result<(), Status> {

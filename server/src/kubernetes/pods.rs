@@ -22,8 +22,8 @@ use tokio::sync::oneshot;
 const FILE: &str = "pods.json";
 /// Longest time that a starting node waits for the first lists.
 const FIRST_LIST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest time that the next change waits for the file.
-const SAVE_TIMEOUT: Duration = Duration::from_millis(200);
+/// Longest time that the start waits for the file.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(2);
 
 type EnginesBySource = BTreeMap<String, Vec<PodEngine>>;
 
@@ -35,7 +35,7 @@ pub(super) async fn start(client: &Client, settings: &Settings, found: &Kubernet
         return;
     }
     let path = settings.data_dir.join(FILE);
-    let mut all = load(path.clone()).await;
+    let mut all = tokio::time::timeout(LOAD_TIMEOUT, load(path.clone())).await.unwrap_or_default();
     all.retain(|source, _| unlisted.contains_key(source));
     found.pods.store(Arc::new(all.clone()));
     let watch = |(text, source): (&String, &PodSource)| {
@@ -44,6 +44,8 @@ pub(super) async fn start(client: &Client, settings: &Settings, found: &Kubernet
     };
     let mut changes = stream::select_all(unlisted.iter().map(watch));
     let (pods, (sender, listed)) = (Arc::clone(&found.pods), oneshot::channel::<()>());
+    let (to_save, latest) = tokio::sync::watch::channel(EnginesBySource::new());
+    runtime.spawn(save(path, latest));
     runtime.spawn(async move {
         let mut sender = Some(sender);
         while let Some((source, engines)) = changes.next().await {
@@ -54,7 +56,7 @@ pub(super) async fn start(client: &Client, settings: &Settings, found: &Kubernet
                 all.insert(source, engines);
                 pods.store(Arc::new(all.clone()));
                 sender.take_if(|_| unlisted.is_empty());
-                save(path.clone(), &all).await;
+                to_save.send_replace(all.clone());
             }
         }
     });
@@ -134,15 +136,18 @@ async fn load(path: PathBuf) -> EnginesBySource {
     tokio::task::spawn_blocking(read).await.ok().flatten().unwrap_or_default()
 }
 
-async fn save(path: PathBuf, all: &EnginesBySource) {
+/// Saves the latest pods, one write at a time, so that a stalled disk blocks only one thread.
+async fn save(path: PathBuf, mut latest: tokio::sync::watch::Receiver<EnginesBySource>) {
     let write = |path: &Path, text: Vec<u8>| {
         let draft = path.with_extension("tmp");
         std::fs::write(&draft, text).and_then(|()| std::fs::rename(draft, path))
     };
-    let text = serde_json::to_vec(all).unwrap_or_default();
-    let written = tokio::task::spawn_blocking(move || write(&path, text));
-    if let Ok(Ok(Err(error))) = tokio::time::timeout(SAVE_TIMEOUT, written).await {
-        tracing::debug!(%error, "can't save the pods of the pools");
+    while latest.changed().await.is_ok() {
+        let text = serde_json::to_vec(&*latest.borrow_and_update()).unwrap_or_default();
+        let path = path.clone();
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || write(&path, text)).await {
+            tracing::debug!(%error, "can't save the pods of the pools");
+        }
     }
 }
 

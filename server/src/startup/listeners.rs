@@ -176,7 +176,6 @@ impl BoundAddrs {
             let mut file = File::create(&temporary)?;
             file.write_all(&serde_json::to_vec(self)?)?;
             file.write_all(b"\n")?;
-            file.sync_all()?;
             std::fs::rename(&temporary, path)
         };
         write().map_err(|error| ListenError::AddrFile { path: path.into(), error })

@@ -116,11 +116,14 @@ pub(crate) fn router(
         max_waiting_requests: u32::try_from(settings.max_waiting_requests).unwrap_or(u32::MAX),
     };
     let (index, max_staleness) = (node.clone(), settings.max_staleness);
+    let is_standalone = config.is_standalone();
     let read_index = move || {
         let sample = health.sample();
         let freshness = match Duration::from_millis(sample.stale_ms()) {
             _ if !sample.has_been_ready => Freshness::Starting,
+            _ if sample.has_disk_problem && is_standalone => Freshness::ReadOnly,
             staleness if staleness > max_staleness => Freshness::Stale,
+            _ if sample.has_disk_problem => Freshness::ReadOnly,
             _ => Freshness::Current,
         };
         IndexView {

@@ -57,7 +57,11 @@ pub enum Ended {
 pub fn open_config(args: &ServeArgs) -> Result<(Config, Credentials), BoxError> {
     let config = Config::resolve(args, host_name().as_deref())?;
     let credentials = Credentials::open(&config)?;
-    check_directories(&config)?;
+    if args.check || !config.is_standalone() {
+        let mut ancestors = config.settings.data_dir.ancestors();
+        check_directory("--data-dir", ancestors.find(|path| path.as_os_str().is_empty() || path.exists()))?;
+    }
+    check_directory("--addr-file", config.settings.addr_file.as_deref().and_then(Path::parent))?;
     Ok((config, credentials))
 }
 
@@ -91,7 +95,7 @@ async fn run(config: &Config, credentials: Credentials, on_bound: OnBound) -> Re
     let node = running.node.clone();
     let ended = tokio::select! {
         () = signals.next() => Ok(()),
-        message = node.failed() => Err(message.into()),
+        message = must_exit(&node) => Err(message.into()),
         error = running.server_ended() => Err(error),
     };
     if ended.is_ok() {
@@ -113,6 +117,16 @@ async fn run(config: &Config, credentials: Credentials, on_bound: OnBound) -> Re
         }
     }
     ended.and(stopped).map(|()| Ended::Stopped)
+}
+
+/// Waits for a failure of the node that ends the process. A standalone node continues to route without its disk.
+async fn must_exit(node: &Node) -> String {
+    let message = node.failed().await;
+    if !node.is_standalone() {
+        return message;
+    }
+    node.give_up_disk_if_failed();
+    std::future::pending().await
 }
 
 /// A running node with its servers.
@@ -265,6 +279,11 @@ impl RunningNode {
         // What `timeout` has beyond this is for the responses of the proxy.
         let own = timeout.min(NODE_STOP_TIMEOUT);
         let _ = tokio::time::timeout(own * 3 / 10, self.node.transfer_leadership()).await;
+        let waits_for_clients = self.needs_notice || !self.proxy_ended.is_cancelled();
+        if waits_for_clients {
+            // A failed node must not vote or acknowledge log entries in the meantime.
+            self.node.give_up_disk_if_failed();
+        }
         if self.needs_notice {
             tokio::time::sleep(NOTICE.min(own / 5).saturating_sub(started.elapsed())).await;
         }
@@ -376,20 +395,14 @@ impl Signals {
     }
 }
 
-/// Checks that the directories of --data-dir and --addr-file are writable, without creating anything.
-fn check_directories(config: &Config) -> Result<(), String> {
-    let data_dir = &config.settings.data_dir;
-    let existing = data_dir.ancestors().find(|path| path.as_os_str().is_empty() || path.exists());
-    let addr_file = config.settings.addr_file.as_deref().and_then(Path::parent);
-    let directories = [("--data-dir", existing), ("--addr-file", addr_file)];
-    for (flag, dir) in directories.into_iter().filter_map(|(flag, dir)| Some((flag, dir?))) {
-        let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
-        if !dir.is_dir() {
-            return Err(format!("{flag}: {} is not a directory", dir.display()));
-        }
-        access(dir, Access::WRITE_OK | Access::EXEC_OK).map_err(|e| format!("{flag}: {}: {e}", dir.display()))?;
+/// Checks that the directory of a flag is writable, without creating anything.
+fn check_directory(flag: &str, dir: Option<&Path>) -> Result<(), String> {
+    let Some(dir) = dir else { return Ok(()) };
+    let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
+    if !dir.is_dir() {
+        return Err(format!("{flag}: {} is not a directory", dir.display()));
     }
-    Ok(())
+    access(dir, Access::WRITE_OK | Access::EXEC_OK).map_err(|e| format!("{flag}: {}: {e}", dir.display()))
 }
 
 /// Raises the limit of open files as far as it may be. The usual 1,024 are enough for 500 proxied requests only.

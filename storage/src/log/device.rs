@@ -6,6 +6,7 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
@@ -23,6 +24,7 @@ pub(super) struct Device {
     hook: Option<Arc<dyn FaultHook>>,
     observer: Option<SyncObserver>,
     first_failure: OnceLock<StorageFailure>,
+    known_len_bytes: AtomicU64,
 }
 
 impl Device {
@@ -49,6 +51,7 @@ impl Device {
             hook: options.fault_hook.clone(),
             observer: options.on_sync.clone(),
             first_failure: OnceLock::new(),
+            known_len_bytes: AtomicU64::new(0),
         }
     }
 
@@ -57,7 +60,14 @@ impl Device {
     }
 
     pub fn len_bytes(&self) -> io::Result<u64> {
-        Ok(self.file.metadata()?.len())
+        let len_bytes = self.file.metadata()?.len();
+        self.known_len_bytes.store(len_bytes, Ordering::Relaxed);
+        Ok(len_bytes)
+    }
+
+    /// Returns the length that was last read or set. It doesn't block on a stalled file system.
+    pub fn known_len_bytes(&self) -> u64 {
+        self.known_len_bytes.load(Ordering::Relaxed)
     }
 
     pub fn read_exact_at(&self, out: &mut [u8], offset: u64) -> io::Result<()> {
@@ -74,6 +84,9 @@ impl Device {
     pub fn set_len(&self, len_bytes: u64) -> io::Result<()> {
         let hooked = self.hook.as_ref().map_or(Ok(()), |hook| hook.set_len(self.kind, len_bytes));
         let result = hooked.and_then(|()| self.file.set_len(len_bytes));
+        if result.is_ok() {
+            self.known_len_bytes.store(len_bytes, Ordering::Relaxed);
+        }
         self.remember(|| format!("setting the length of {} to {len_bytes}", self.path.display()), result)
     }
 

@@ -292,7 +292,7 @@ impl LogStore for RedbLog {
     fn stats(&self) -> LogStats {
         let state = self.queue.lock();
         LogStats {
-            disk_bytes: self.store.len_bytes().unwrap_or(0) + WITNESS_FILE_BYTES as u64,
+            disk_bytes: self.store.known_len_bytes() + WITNESS_FILE_BYTES as u64,
             records: state.record_count(),
             pending_bytes: state.pending_bytes as u64,
             writing_for: state.writing_since.map(|since| since.elapsed()),

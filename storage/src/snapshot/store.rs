@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::atomic_file::sync_dir;
+use crate::codec::CodecError;
 use crate::snapshot::error::{SetAside, SnapshotError};
 use crate::snapshot::generation::Generation;
 use crate::snapshot::manifest::StoredManifest;
@@ -79,6 +80,22 @@ impl SnapshotStore {
         Ok((SnapshotStore { inner }, set_aside))
     }
 
+    /// Returns an empty store without accessing the disk, for a node that will take no snapshots.
+    pub fn unopened(dir: &Path) -> SnapshotStore {
+        let generations = Mutex::new(Generations { ranked: Vec::new(), next_number: 1 });
+        let inner = StoreInner { dir: dir.to_owned(), generations, next_temporary: AtomicU64::new(1) };
+        SnapshotStore { inner: Arc::new(inner) }
+    }
+
+    /// Returns the error for a manifest that a later release wrote, which [`SnapshotStore::open`] would set aside.
+    pub fn find_later_format(dir: &Path) -> Option<SnapshotError> {
+        let generations = numbered(dir, GENERATION_PREFIX).ok()?;
+        let mut errors = generations.into_iter().filter_map(|(_, path)| StoredManifest::read(&path).err());
+        errors.find(|error| {
+            matches!(error, SnapshotError::Manifest { source: CodecError::UnsupportedVersion { .. }, .. })
+        })
+    }
+
     /// Returns the latest generation.
     pub fn latest(&self) -> Option<Arc<Generation>> {
         self.inner.lock().ranked.first().cloned()
@@ -126,10 +143,13 @@ impl StoreInner {
     ) -> Result<Arc<Generation>, SnapshotError> {
         let mut generations = self.lock();
         let number = generations.next_number;
+        generations.next_number += 1;
+        // Async tasks take this lock, so it must not be held during a sync.
+        drop(generations);
         let path = self.dir.join(format!("{GENERATION_PREFIX}{number:020}"));
         fs::rename(&temporary.path, &path).map_err(SnapshotError::io(&path))?;
         sync_dir(&self.dir).map_err(SnapshotError::io(&self.dir))?;
-        generations.next_number += 1;
+        let mut generations = self.lock();
         let generation = Arc::new(Generation::new(number, path, stored));
         generations.ranked.push(generation.clone());
         generations.sort();

@@ -3,6 +3,13 @@
 use crate::metrics_text::{Sample, samples};
 use std::collections::BTreeMap;
 
+/// Most data-parallel ranks of an engine.
+pub const MAX_RANKS: usize = 256;
+/// Largest value of a sample. Larger and negative values are ignored, as is NaN.
+const MAX_VALUE: f64 = 1e18;
+/// Most running or waiting requests that count for a rank.
+const MAX_REQUESTS: f64 = 1e6;
+
 /// Metrics page of an engine.
 #[derive(Debug, Default, PartialEq)]
 pub struct Metrics {
@@ -48,12 +55,15 @@ fn rank_of(sample: &Sample<'_>) -> u32 {
 }
 
 impl Metrics {
-    /// Reads a metrics page. Returns `None` if it has no metrics of a known engine.
+    /// Reads a metrics page. Returns `None` if it has no metrics of a known engine, or more than [`MAX_RANKS`] ranks.
     pub fn parse(page: &str) -> Option<Self> {
         let mut metrics = Self::default();
         let is_known =
             |name: &str| ["vllm:", "sglang:", "trtllm_", "process_start"].iter().any(|prefix| name.starts_with(prefix));
         for sample in samples(page).filter(|sample| is_known(sample.name)) {
+            if !(0.0..=MAX_VALUE).contains(&sample.value) {
+                continue;
+            }
             if sample.name == "process_start_time_seconds" {
                 metrics.started_at = Some(sample.value);
                 continue;
@@ -63,6 +73,9 @@ impl Metrics {
             let is_new = existing.is_none();
             let target = existing.unwrap_or(&mut rank);
             if target.add(&sample) && is_new {
+                if metrics.ranks.len() == MAX_RANKS {
+                    return None;
+                }
                 metrics.ranks.insert(rank_of(&sample), rank);
             }
         }
@@ -81,10 +94,14 @@ impl RankMetrics {
         let value = sample.value;
         let (_, name) = sample.name.split_once(':').unwrap_or(("", sample.name));
         match name {
-            "num_requests_running" | "num_running_reqs" | "trtllm_num_requests_running" => self.running = Some(value),
-            "num_requests_waiting" | "num_queue_reqs" | "trtllm_num_requests_waiting" => self.waiting = Some(value),
+            "num_requests_running" | "num_running_reqs" | "trtllm_num_requests_running" => {
+                self.running = Some(value.min(MAX_REQUESTS))
+            }
+            "num_requests_waiting" | "num_queue_reqs" | "trtllm_num_requests_waiting" => {
+                self.waiting = Some(value.min(MAX_REQUESTS))
+            }
             "kv_cache_usage_perc" | "gpu_cache_usage_perc" | "token_usage" | "trtllm_kv_cache_utilization" => {
-                self.kv_usage = Some(value);
+                self.kv_usage = Some(value.min(1.0));
             }
             "cache_hit_rate" => self.hit_rate = Some(value),
             "generation_tokens_total" => *self.generated_tokens.get_or_insert(0.0) += value,

@@ -212,10 +212,14 @@ impl<'a> HttpRequest<'a> {
     async fn exchange(self) -> Result<HttpResponse, HttpError> {
         let max_bytes = self.max_bytes;
         let mut response = self.start().await?;
+        let too_large = || HttpError::Invalid(format!("it is larger than {max_bytes} bytes"));
+        if response.content_length().is_some_and(|length| length > max_bytes as u64) {
+            return Err(too_large());
+        }
         let mut body = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(classify)? {
             if body.len() + chunk.len() > max_bytes {
-                return Err(HttpError::Invalid(format!("it is larger than {max_bytes} bytes")));
+                return Err(too_large());
             }
             body.extend_from_slice(&chunk);
         }

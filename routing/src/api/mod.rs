@@ -3,6 +3,8 @@
 
 pub mod authorize;
 pub mod ext_proc;
+#[doc(hidden)]
+pub mod fuzzing;
 mod http_errors;
 pub mod proxy;
 pub mod route;

@@ -5,10 +5,11 @@ use crate::engines::discovery::Discovered;
 use crate::engines::failures::{Blame, Failures, Outcomes};
 use crate::engines::health::{Caller, Canary, Condition, Health};
 use crate::engines::load::{Load, RankLoad};
-use crate::engines::probe::{NoModels, Probe, ServedModel};
+use crate::engines::probe::{NoModels, Probe};
 use crate::pick::LoadReport;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use prefixd_net::BaseUrl;
+use prefixd_net::engine_models::ServedModel;
 use prefixd_net::http_client::HttpClient;
 use prefixd_proto::live;
 use std::collections::BTreeMap;
@@ -272,7 +273,7 @@ impl Engine {
 
     /// Most tokens of a prompt and its answer for a model or its adapters; `None` if the engine doesn't list that.
     pub(crate) fn context_tokens(&self) -> Option<u64> {
-        self.state.lock().models.as_ref()?.0.iter().find_map(|model| model.max_model_len.as_u64())
+        self.state.lock().models.as_ref()?.0.iter().find_map(|model| model.max_model_len)
     }
 
     /// Has the list of models read again at the next probe.

@@ -6,8 +6,6 @@ use crate::pick::LoadReport;
 use prefixd_net::engine_metrics::{Metrics, RankMetrics};
 use std::collections::BTreeMap;
 
-/// Most ranks of an engine. One that reports more counts as having a single cache of unknown load.
-const MAX_RANKS: usize = 256;
 /// Time after which one of several ranks counts as stalled if it has work and shows no progress.
 const RANK_SILENCE_US: u64 = 10_000_000;
 /// Most prompt tokens between two readings. More are a fault of the metrics.
@@ -64,9 +62,6 @@ impl Load {
         self.read_us = read_us;
         self.is_asleep = metrics.is_asleep();
         let mut change = Change::default();
-        if metrics.ranks.len() > MAX_RANKS {
-            return change;
-        }
         for (number, now) in metrics.ranks {
             let mut rank = Rank { queried: now.queries(), found: hits(&now), ..Rank::default() };
             let has_work = now.running > Some(0.0) || now.waiting > Some(0.0);

@@ -3,9 +3,9 @@
 use crate::engines::health::{Canary, Condition};
 use prefixd_net::BaseUrl;
 use prefixd_net::engine_metrics::Metrics;
+use prefixd_net::engine_models::{ServedModel, parse_models};
 use prefixd_net::http_client::{HttpClient, HttpError, StatusCode};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::time::Duration;
 
 /// Timeout for a page that takes no work.
@@ -27,17 +27,6 @@ pub struct Probe<'a> {
     pub url: &'a BaseUrl,
     /// Authorization header, if the engine needs one.
     pub authorization: Option<&'a str>,
-}
-
-/// Entry of an engine's `/v1/models`.
-#[derive(Debug, Deserialize)]
-pub(crate) struct ServedModel {
-    pub(crate) id: String,
-    /// Base model, if this is an adapter.
-    pub(crate) parent: Option<String>,
-    /// Most tokens of a prompt and its answer. It may have any type, since only vLLM and SGLang define it.
-    #[serde(default)]
-    pub(crate) max_model_len: Value,
 }
 
 /// Reason why an engine's models aren't known.
@@ -74,15 +63,10 @@ impl Probe<'_> {
 
     /// Reads the names under which the engine serves its model and its adapters.
     pub(crate) async fn models(self) -> Result<Vec<ServedModel>, NoModels> {
-        #[derive(Deserialize)]
-        struct List {
-            data: Vec<ServedModel>,
-        }
         match self.get("/v1/models", MAX_MODELS_BYTES).await {
             Ok((StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _)) => Err(NoModels::NeedsKey),
             Ok((StatusCode::OK, page)) => {
-                let models = serde_json::from_slice(&page).map(|list: List| list.data);
-                models.ok().filter(|models| !models.is_empty()).ok_or(NoModels::Unavailable)
+                parse_models(&page).filter(|models| !models.is_empty()).ok_or(NoModels::Unavailable)
             }
             _ => Err(NoModels::Unavailable),
         }

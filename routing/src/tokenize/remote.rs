@@ -1,15 +1,16 @@
 //! Asks engines for token ids: vLLM's `/render` paths, which run the code of the request itself, or else `/tokenize`.
 
 use crate::engines::engine::Engine;
-use crate::request::prompt::{Api, Content, Prompt};
-use crate::tokenize::tokens::{Media, Tokens};
+use crate::request::prompt::{Api, Content, MAX_PROMPTS, Prompt};
+use crate::tokenize::rendered::Rendered;
+use crate::tokenize::tokens::Tokens;
 use crate::tokenize::{Target, text_messages};
 use bytes::Bytes;
+use prefixd_net::bounded_json::FirstElements;
 use prefixd_net::http_client::{HttpError, StatusCode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Timeout of a call. Callers usually give up earlier.
@@ -30,25 +31,6 @@ enum Failure {
     Refused(StatusCode),
     /// It can't be reached, or has failed.
     Broken,
-}
-
-#[derive(Deserialize)]
-struct Rendered {
-    token_ids: Vec<u32>,
-    features: Option<Features>,
-}
-
-/// Identifiers and placeholders of images, by modality.
-#[derive(Deserialize)]
-struct Features {
-    mm_hashes: BTreeMap<String, Vec<String>>,
-    mm_placeholders: BTreeMap<String, Vec<Placeholder>>,
-}
-
-#[derive(Deserialize)]
-struct Placeholder {
-    offset: usize,
-    length: usize,
 }
 
 #[derive(Serialize)]
@@ -105,7 +87,7 @@ async fn render(to: &Target, engine: &Engine, prompt: &Prompt) -> Option<Vec<Tok
         Api::Other | Api::Unknown => return None,
     };
     let call = async |body: Bytes| match prompt.api {
-        Api::Completions => post::<Vec<Rendered>>(to, engine, path, body).await,
+        Api::Completions => post(to, engine, path, body).await.map(|all: FirstElements<Rendered, MAX_PROMPTS>| all.0),
         _ => post(to, engine, path, body).await.map(|rendered| vec![rendered]),
     };
     // An empty prompt finds out whether the path exists, so that no server gets a user's prompt at a path it doesn't know.
@@ -128,21 +110,8 @@ async fn render(to: &Target, engine: &Engine, prompt: &Prompt) -> Option<Vec<Tok
             engine.forget_path(path);
         }
     });
-    Some(rendered.ok()?.into_iter().map(Rendered::into_tokens).collect()).filter(|all: &Vec<_>| !all.is_empty())
-}
-
-impl Rendered {
-    fn into_tokens(self) -> Tokens {
-        let mut media = Vec::new();
-        if let Some(Features { mm_hashes, mm_placeholders }) = self.features {
-            for (modality, ids) in mm_hashes {
-                let placed = ids.into_iter().zip(mm_placeholders.get(&modality).into_iter().flatten());
-                media.extend(placed.map(|(id, &Placeholder { offset, length })| Media { id, offset, length }));
-            }
-        }
-        media.sort_by_key(|media| media.offset);
-        Tokens { media, ..Tokens::exact(self.token_ids.into()) }
-    }
+    let sequences: Option<Vec<Tokens>> = rendered.ok()?.into_iter().map(Rendered::into_tokens).collect();
+    sequences.filter(|all| !all.is_empty())
 }
 
 /// Asks `/tokenize`, which takes one text or chat. It would not tell images apart, so a chat ends before the first one.

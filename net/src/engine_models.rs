@@ -1,0 +1,50 @@
+//! Reads an engine's `/v1/models`.
+
+use crate::bounded_json::{FirstElements, Lenient};
+use serde::Deserialize;
+
+/// Most models and adapters of an engine. Further entries are ignored.
+pub const MAX_MODELS: usize = 4_096;
+/// Longest name of a model. An entry with a longer name is ignored.
+pub const MAX_NAME_BYTES: usize = 1_024;
+
+/// A model or an adapter.
+#[derive(Debug)]
+pub struct ServedModel {
+    /// Name in requests.
+    pub id: String,
+    /// Base model, if this is an adapter.
+    pub parent: Option<String>,
+    /// Name of the engine's program; empty if it is unknown.
+    pub owned_by: String,
+    /// Most tokens of a prompt and its answer. Only vLLM and SGLang define it.
+    pub max_model_len: Option<u64>,
+}
+
+#[derive(Deserialize)]
+struct Page {
+    data: FirstElements<Entry, MAX_MODELS>,
+}
+
+#[derive(Deserialize)]
+struct Entry {
+    id: Lenient<String>,
+    parent: Lenient<String>,
+    owned_by: Lenient<String>,
+    max_model_len: Lenient<u64>,
+}
+
+/// Reads the page. Returns `None` if it is no list of models.
+pub fn parse_models(page: &[u8]) -> Option<Vec<ServedModel>> {
+    let page: Page = serde_json::from_slice(page).ok()?;
+    let is_short = |name: &String| name.len() <= MAX_NAME_BYTES;
+    let mut models = Vec::new();
+    for entry in page.data.0 {
+        let Some(id) = entry.id.0.filter(is_short) else { continue };
+        if entry.parent.0.as_ref().is_none_or(is_short) {
+            let owned_by = entry.owned_by.0.filter(is_short).unwrap_or_default();
+            models.push(ServedModel { id, parent: entry.parent.0, owned_by, max_model_len: entry.max_model_len.0 });
+        }
+    }
+    Some(models)
+}

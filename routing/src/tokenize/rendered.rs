@@ -1,0 +1,59 @@
+//! The response of vLLM's `/render` paths.
+
+use crate::tokenize::tokens::{Media, Tokens};
+use prefixd_net::bounded_json::{FirstElements, SmallMap};
+use serde::Deserialize;
+
+/// Most images and the like in a sequence, and most kinds of them.
+const MAX_MEDIA: usize = 1_024;
+const MAX_MODALITIES: usize = 8;
+/// Longest identifier of an image. It is hashed for each block that the image overlaps.
+const MAX_MEDIA_ID_BYTES: usize = 256;
+
+/// Lists by modality. The element beyond the limit shows that a list is too long.
+type ByModality<T> = SmallMap<FirstElements<T, { MAX_MEDIA + 1 }>, MAX_MODALITIES>;
+
+/// One sequence.
+#[derive(Deserialize)]
+pub(crate) struct Rendered {
+    token_ids: Vec<u32>,
+    features: Option<Features>,
+}
+
+/// Identifiers and placeholders of images.
+#[derive(Deserialize)]
+struct Features {
+    mm_hashes: ByModality<String>,
+    mm_placeholders: ByModality<Placeholder>,
+}
+
+#[derive(Deserialize)]
+struct Placeholder {
+    offset: usize,
+    length: usize,
+}
+
+impl Rendered {
+    /// Returns `None` if the media exceed a limit.
+    pub(crate) fn into_tokens(self) -> Option<Tokens> {
+        let mut media = Vec::new();
+        if let Some(Features { mm_hashes, mm_placeholders }) = self.features {
+            for (modality, ids) in mm_hashes.0 {
+                let Some(placeholders) = mm_placeholders.0.get(&modality) else { continue };
+                let placed = ids.0.into_iter().zip(&placeholders.0);
+                media.extend(placed.map(|(id, &Placeholder { offset, length })| Media { id, offset, length }));
+            }
+        }
+        media.sort_by_key(|media| media.offset);
+        let has_long_id = media.iter().any(|media| media.id.len() > MAX_MEDIA_ID_BYTES);
+        if media.len() > MAX_MEDIA || has_long_id || !only_neighbours_overlap(&media) {
+            return None;
+        }
+        Some(Tokens { media, ..Tokens::exact(self.token_ids.into()) })
+    }
+}
+
+/// A video may share tokens with its sound. Further overlaps would multiply the cost of hashing each block.
+fn only_neighbours_overlap(media: &[Media]) -> bool {
+    media.windows(3).all(|three| three[0].offset.saturating_add(three[0].length) <= three[2].offset)
+}

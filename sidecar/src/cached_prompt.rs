@@ -7,6 +7,8 @@ use std::collections::HashMap;
 
 /// Maximum number of blocks that are remembered. Further ones are ignored.
 const MAX_BLOCKS: usize = 100_000;
+/// Maximum number of tokens in them, if they are equally large.
+const MAX_TOKENS: usize = 16 << 20;
 /// Maximum number of blocks of the returned prompt.
 const MAX_PROMPT_BLOCKS: usize = 1_024;
 
@@ -64,7 +66,7 @@ impl Blocks {
             Some(None) => return,
         };
         for (depth, (name, tokens)) in (depth + 1..).zip(hashes.iter().zip(tokens.chunks_exact(size))) {
-            if self.0.len() >= MAX_BLOCKS {
+            if self.0.len() >= MAX_BLOCKS.min(MAX_TOKENS / size) {
                 return;
             }
             self.0.insert(*name, Block { parent, tokens: tokens.to_vec(), depth });

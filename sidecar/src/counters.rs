@@ -18,6 +18,7 @@ pub struct Counters {
     pub(crate) messages: Counter,
     pub(crate) events: Counter,
     pub(crate) malformed: Counter,
+    pub(crate) oversized: Counter,
     pub(crate) gaps: Counter,
     pub(crate) recovered_blocks: Counter,
     pub(crate) reports: Counter,
@@ -33,10 +34,11 @@ pub struct Counters {
 /// Name, help text, and the metric of a replica.
 type Family = (&'static str, &'static str, fn(&Counters) -> &dyn EncodeMetric);
 
-const FAMILIES: [Family; 12] = [
+const FAMILIES: [Family; 13] = [
     ("messages", "Messages received from the engine", |of| &of.messages),
     ("events", "Events received from the engine", |of| &of.events),
     ("malformed_messages", "Messages of the engine that can't be decoded", |of| &of.malformed),
+    ("oversized_messages", "Messages of the engine that were skipped for their size", |of| &of.oversized),
     ("gaps", "Gaps in the engine's messages", |of| &of.gaps),
     ("recovered_blocks", "Blocks with an unknown parent, and those before them, that the nodes could place", |of| {
         &of.recovered_blocks
@@ -63,12 +65,15 @@ impl Counters {
 
 /// Metrics of all replicas, by replica id.
 #[derive(Debug, Default)]
-pub struct Replicas(Mutex<BTreeMap<String, Arc<Counters>>>);
+pub struct Replicas {
+    by_id: Mutex<BTreeMap<String, Arc<Counters>>>,
+    pub(crate) restarts: Counter,
+}
 
 impl Replicas {
     /// Returns the metrics of a replica, which go on if it existed before.
     pub fn add(&self, replica_id: &str) -> Arc<Counters> {
-        Arc::clone(self.0.lock().entry(replica_id.to_owned()).or_default())
+        Arc::clone(self.by_id.lock().entry(replica_id.to_owned()).or_default())
     }
 
     /// Adds the metrics to a page. Without replicas, there are none.
@@ -78,22 +83,24 @@ impl Replicas {
 
     /// Removes a replica that the engine doesn't have any more.
     pub fn remove(&self, replica_id: &str) {
-        self.0.lock().remove(replica_id);
+        self.by_id.lock().remove(replica_id);
     }
 
     /// Returns true if there are replicas, and the cluster accepts the reports of all.
     pub fn is_healthy(&self) -> bool {
-        let replicas = self.0.lock();
+        let replicas = self.by_id.lock();
         !replicas.is_empty() && replicas.values().all(|counters| counters.reporting.get() == 1)
     }
 }
 
 impl Collector for Replicas {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let (replicas, example) = (self.0.lock(), Counters::default());
-        if replicas.is_empty() {
+        let (replicas, example) = (self.by_id.lock(), Counters::default());
+        if replicas.is_empty() && self.restarts.get() == 0 {
             return Ok(());
         }
+        let help = "Subscriptions to engines that were started again after an internal error";
+        self.restarts.encode(encoder.encode_descriptor("restarts", help, None, MetricType::Counter)?)?;
         for (name, help, metric) in FAMILIES {
             let mut family = encoder.encode_descriptor(name, help, None, metric(&example).metric_type())?;
             for (replica, counters) in replicas.iter() {

@@ -1,11 +1,13 @@
 //! Sends what a [`Reporter`] decides, one call at a time, until a node answers.
 
 use crate::blocks::Orphan;
+use crate::budget::Share;
 use crate::cluster::{CallError, Cluster};
 use crate::counters::Counters;
+use crate::intake::Intake;
 use crate::reporter::{Identity, Reporter, Step};
 use crate::state_file::StateFile;
-use crate::subscription::Update;
+use crate::subscription::Received;
 use futures::future::{BoxFuture, FutureExt};
 use prefixd_proto::engine::report_response::Result as ReportResult;
 use prefixd_proto::engine::{
@@ -25,6 +27,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const REPEAT_LOG: Duration = Duration::from_secs(60);
 /// Time for the last report when the sidecar stops.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time for the messages that are being applied when the sidecar stops.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause after a search for the ancestors of orphans that found none.
 const SEARCH_PAUSE: Duration = Duration::from_millis(500);
 /// Updates that are applied before the next report is considered.
@@ -33,7 +37,9 @@ const UPDATES_AT_ONCE: usize = 64;
 /// What a replica's delivery gets from the other tasks.
 pub struct Inputs {
     /// News from the engine's events.
-    pub updates: mpsc::Receiver<Update>,
+    pub updates: mpsc::Receiver<Received>,
+    /// The engine's part of the memory and the CPU time.
+    pub share: Arc<Share>,
     /// Registration of the engine.
     pub identity: watch::Receiver<Identity>,
     /// Statistics of the engine.
@@ -65,8 +71,10 @@ pub async fn run(
     let mut search: Option<BoxFuture<'static, _>> = None;
     let mut call: Option<BoxFuture<'static, Answer>> = None;
     let (mut heartbeat, mut heartbeat_at) = (None::<BoxFuture<'static, _>>, Instant::now());
-    let mut updates = Vec::with_capacity(UPDATES_AT_ONCE);
+    let mut updates = Vec::new();
+    let mut intake = Intake::new(inputs.share, Arc::clone(&counters));
     loop {
+        intake.limit_memory(&mut reporter);
         let mut wake = None;
         if call.is_none() {
             match reporter.next(Instant::now()) {
@@ -118,8 +126,16 @@ pub async fn run(
                 if count == 0 {
                     break;
                 }
-                let now = Instant::now();
-                updates.drain(..).for_each(|update| reporter.update(&update, now));
+                let apply = async {
+                    for received in updates.drain(..) {
+                        intake.apply(received, &mut reporter).await;
+                    }
+                };
+                if !finishes_before_stop(apply, &inputs.stop).await {
+                    // The blocks have a part of a message, so the last file is kept.
+                    file = None;
+                    break;
+                }
             }
             Ok(()) = inputs.identity.changed() => reporter.set_identity(inputs.identity.borrow_and_update().clone()),
             () = sleep_until(wake), if wake.is_some() => {}
@@ -134,6 +150,12 @@ pub async fn run(
     if !cluster.has_successor() {
         leave(&*cluster, reporter, call).await;
     }
+}
+
+/// Runs `work`, and returns false if it hasn't finished [`APPLY_TIMEOUT`] after `stop` was cancelled.
+async fn finishes_before_stop(work: impl Future<Output = ()>, stop: &CancellationToken) -> bool {
+    let mut work = std::pin::pin!(work);
+    stop.run_until_cancelled(&mut work).await.is_some() || tokio::time::timeout(APPLY_TIMEOUT, work).await.is_ok()
 }
 
 /// Asks all nodes for the ancestors of orphans. Returns those on which the nodes that know any agree.

@@ -1,12 +1,17 @@
 //! Asks an engine over HTTP what it is, and where it sends its events.
+//!
+//! An engine chooses only the ports of its sockets. Their host is always that of its URL.
 
 use crate::engine_http::EngineApi;
 use crate::subscription::Sockets;
 use bytes::Bytes;
-use prefixd_net::engine_metrics::Metrics;
+use prefixd_net::bounded_json::{Lenient, SmallMap};
+use prefixd_net::engine_metrics::{MAX_RANKS, Metrics};
+use prefixd_net::engine_models::{ServedModel, parse_models};
 use prefixd_net::http_client::{HttpError, StatusCode};
 use prefixd_proto::inferencecache::registered_replica::Role;
-use serde_json::Value;
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -14,6 +19,8 @@ use std::fmt;
 pub const EVENTS_PORT: u16 = 5557;
 /// Port for repeated events. Engines have no default; this is the one in our examples.
 pub const REPLAY_PORT: u16 = 5657;
+/// Most characters of a version or an address that are kept.
+const MAX_TEXT_CHARS: usize = 128;
 
 /// Engine program.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -121,27 +128,73 @@ impl fmt::Display for DiscoveryError {
     }
 }
 
+/// vLLM's `/version`.
+#[derive(Deserialize)]
+struct Version {
+    version: String,
+}
+
+/// One rank in vLLM's `/kv_event_sources`.
+#[derive(Deserialize)]
+struct EventSource {
+    enable_kv_cache_events: Lenient<bool>,
+    publisher: Lenient<String>,
+    endpoint: Lenient<String>,
+    replay_endpoint: Lenient<String>,
+}
+
+/// SGLang's `/server_info`.
+#[derive(Deserialize)]
+struct ServerInfo {
+    version: Lenient<String>,
+    disaggregation_mode: Lenient<String>,
+    disaggregation_bootstrap_port: Lenient<u16>,
+    disable_radix_cache: Lenient<bool>,
+    kv_events: Lenient<SglangEvents>,
+}
+
+#[derive(Deserialize)]
+struct SglangEvents {
+    publisher: Lenient<String>,
+    endpoint_port_base: Lenient<u16>,
+    replay_endpoint_port_base: Lenient<u16>,
+    block_size: Lenient<u32>,
+    dp_size: Lenient<usize>,
+}
+
 /// Asks an engine.
 ///
 /// # Errors
 /// It can't be reached, or the URL isn't that of an engine.
 pub async fn discover(api: &EngineApi) -> Result<Engine, DiscoveryError> {
     let models = models_page(api).await?;
-    let items = models["data"].as_array().map_or(&[][..], Vec::as_slice);
-    let name = |model: &Value| model["id"].as_str().map(str::to_owned);
+    describe(models, api.url.host(), |path| page(api, path)).await
+}
+
+/// Describes the engine at `host` from its models and its further pages. `page` returns `None` for an absent page.
+///
+/// # Errors
+/// `page` fails, or the engine has too many ranks.
+pub async fn describe<F>(
+    models: Vec<ServedModel>,
+    host: &str,
+    page: impl Fn(&'static str) -> F,
+) -> Result<Engine, DiscoveryError>
+where
+    F: Future<Output = Result<Option<Bytes>, DiscoveryError>>,
+{
+    let owner = models.first().map(|model| model.owned_by.to_ascii_lowercase()).unwrap_or_default();
     // Adapters are listed with the model that they belong to.
-    let (adapters, models): (Vec<_>, Vec<_>) = items.iter().partition(|model| model["parent"].is_string());
-    let owner = items.first().and_then(|model| model["owned_by"].as_str()).unwrap_or_default();
-    let page = page(api, "/metrics").await?;
-    let metrics = page.and_then(|page| Metrics::parse(&String::from_utf8_lossy(&page)));
+    let (adapters, models): (Vec<_>, Vec<_>) = models.into_iter().partition(|model| model.parent.is_some());
+    let metrics = page("/metrics").await?.and_then(|page| Metrics::parse(&String::from_utf8_lossy(&page)));
     let ranks = || metrics.iter().flat_map(|metrics| metrics.ranks.values());
     let block_tokens = ranks().map(|rank| rank.block_tokens).max();
-    let version = json(api, "/version").await?.and_then(|page| page["version"].as_str().map(str::to_owned));
+    let version = json(page("/version").await?).map(|page: Version| shortened(&page.version));
     let mut engine = Engine {
         kind: Kind::Vllm,
         version: version.unwrap_or_default(),
-        models: models.into_iter().filter_map(name).collect(),
-        adapters: adapters.into_iter().filter_map(name).collect(),
+        models: models.into_iter().map(|model| model.id).collect(),
+        adapters: adapters.into_iter().map(|model| model.id).collect(),
         role: Role::Both,
         bootstrap_port: 0,
         block_tokens: block_tokens.unwrap_or(0),
@@ -151,26 +204,27 @@ pub async fn discover(api: &EngineApi) -> Result<Engine, DiscoveryError> {
         is_prefix_caching_off: ranks().any(|rank| rank.is_prefix_caching_off),
         started_at: metrics.as_ref().and_then(|metrics| metrics.started_at),
     };
-    let server_info = json(api, "/server_info").await?;
-    if let Some(info) = server_info.filter(|info| owner == "sglang" || !info["kv_events"].is_null()) {
-        describe_sglang(&mut engine, &info, api.url.host());
+    let server_info: Option<ServerInfo> = json(page("/server_info").await?);
+    if let Some(info) = server_info.filter(|info| owner == "sglang" || info.kv_events.0.is_some()) {
+        describe_sglang(&mut engine, info, host)?;
         return Ok(engine);
     }
-    if owner.to_ascii_lowercase().contains("tensorrt") {
+    if owner.contains("tensorrt") {
         engine.kind = Kind::TensorRtLlm;
     }
-    engine.events = match json(api, "/kv_event_sources").await? {
-        Some(sources) => vllm_events(&sources, api.url.host()),
+    let sources = page("/kv_event_sources").await?.filter(|page| serde_json::from_slice::<IgnoredAny>(page).is_ok());
+    engine.events = match sources {
+        Some(sources) => vllm_events(&sources, host)?,
         None => {
             engine.has_told_sockets = false;
             let ranks = metrics.map_or_else(|| vec![0], |metrics| metrics.ranks.into_keys().collect());
-            Events::On(ranks.into_iter().map(|rank| (rank, usual_sockets(api.url.host(), rank))).collect())
+            Events::On(ranks.into_iter().map(|rank| (rank, usual_sockets(host, rank))).collect())
         }
     };
     Ok(engine)
 }
 
-async fn models_page(api: &EngineApi) -> Result<Value, DiscoveryError> {
+async fn models_page(api: &EngineApi) -> Result<Vec<ServedModel>, DiscoveryError> {
     let explained = |reason: String| DiscoveryError(format!("{api}: {reason}"));
     let response = api.get("/v1/models").await.map_err(|error| match error {
         HttpError::Refused | HttpError::Connect(_) => {
@@ -189,10 +243,7 @@ async fn models_page(api: &EngineApi) -> Result<Value, DiscoveryError> {
             return Err(explained(reason));
         }
     };
-    serde_json::from_slice(&page)
-        .ok()
-        .filter(|models: &Value| models["data"].is_array())
-        .ok_or_else(|| explained("/v1/models isn't the page of an engine: is the URL right?".to_owned()))
+    parse_models(&page).ok_or_else(|| explained("/v1/models isn't the page of an engine: is the URL right?".to_owned()))
 }
 
 /// Requests a page that only some engines have.
@@ -203,67 +254,81 @@ async fn page(api: &EngineApi, path: &str) -> Result<Option<Bytes>, DiscoveryErr
     }
 }
 
-async fn json(api: &EngineApi, path: &str) -> Result<Option<Value>, DiscoveryError> {
-    Ok(page(api, path).await?.and_then(|page| serde_json::from_slice(&page).ok()))
+fn json<T: DeserializeOwned>(page: Option<Bytes>) -> Option<T> {
+    serde_json::from_slice(&page?).ok()
 }
 
-/// Reads the sockets of each rank from vLLM's page. vLLM listens only if the address says so.
-fn vllm_events(sources: &Value, host: &str) -> Events {
-    let endpoints = sources.as_object().into_iter().flatten().filter_map(|(_, source)| source["endpoint"].as_str());
-    if let Some(endpoint) = endpoints
-        .clone()
-        .find(|endpoint| endpoint.starts_with("tcp") && !endpoint.contains(['*']) && !endpoint.contains("::"))
-    {
-        return Events::Outgoing(endpoint.to_owned());
+/// The beginning of an engine's text, in a form that can be logged.
+fn shortened(text: &str) -> String {
+    text.chars().take(MAX_TEXT_CHARS).filter(|c| !c.is_control()).collect()
+}
+
+fn too_many_ranks() -> DiscoveryError {
+    DiscoveryError(format!("the engine has more than {MAX_RANKS} data-parallel ranks"))
+}
+
+/// Reads the sockets of each rank from vLLM's page, which is valid JSON. vLLM listens only if the address says so.
+fn vllm_events(page: &[u8], host: &str) -> Result<Events, DiscoveryError> {
+    if !page.trim_ascii_start().starts_with(b"{") {
+        return Ok(Events::Off);
     }
-    let rank = |(rank, source): (&String, &Value)| {
-        let is_on = source["enable_kv_cache_events"] == true && source["publisher"] != "null";
-        let address = |name: &str| source[name].as_str().map(|address| with_host(address, host));
-        let events = address("endpoint").filter(|_| is_on)?;
-        Some((rank.parse().ok()?, Sockets { events, replay: address("replay_endpoint") }))
-    };
-    let ranks: BTreeMap<u32, Sockets> = sources.as_object().into_iter().flatten().filter_map(rank).collect();
-    if ranks.is_empty() { Events::Off } else { Events::On(ranks) }
+    let sources: SmallMap<Lenient<EventSource>, MAX_RANKS> =
+        serde_json::from_slice(page).map_err(|_| too_many_ranks())?;
+    let mut ranks = BTreeMap::new();
+    for (rank, source) in sources.0 {
+        let Some(source) = source.0 else { continue };
+        let Some(endpoint) = source.endpoint.0 else { continue };
+        if endpoint.starts_with("tcp") && !endpoint.contains('*') && !endpoint.contains("::") {
+            return Ok(Events::Outgoing(shortened(&endpoint)));
+        }
+        let is_on = source.enable_kv_cache_events.0 == Some(true) && source.publisher.0.as_deref() != Some("null");
+        if is_on && let Ok(rank) = rank.parse() {
+            let replay = source.replay_endpoint.0.map(|address| with_host(&address, host));
+            ranks.insert(rank, Sockets { events: with_host(&endpoint, host), replay });
+        }
+    }
+    Ok(if ranks.is_empty() { Events::Off } else { Events::On(ranks) })
 }
 
 /// Reads what only SGLang tells.
-fn describe_sglang(engine: &mut Engine, info: &Value, host: &str) {
+fn describe_sglang(engine: &mut Engine, info: ServerInfo, host: &str) -> Result<(), DiscoveryError> {
     engine.kind = Kind::Sglang;
-    let number = |value: &Value| value.as_u64().and_then(|number| u32::try_from(number).ok());
-    if let Some(version) = info["version"].as_str() {
-        version.clone_into(&mut engine.version);
+    if let Some(version) = info.version.0 {
+        engine.version = shortened(&version);
     }
-    engine.role = match info["disaggregation_mode"].as_str() {
+    engine.role = match info.disaggregation_mode.0.as_deref() {
         Some("prefill") => Role::Prefill,
         Some("decode") => Role::Decode,
         _ => Role::Both,
     };
     if engine.role == Role::Prefill {
-        engine.bootstrap_port = number(&info["disaggregation_bootstrap_port"]).unwrap_or(0);
+        engine.bootstrap_port = info.disaggregation_bootstrap_port.0.map_or(0, u32::from);
     }
-    engine.is_prefix_caching_off = info["disable_radix_cache"] == true;
-    let events = &info["kv_events"];
-    let Some(port) = number(&events["endpoint_port_base"]).filter(|_| events["publisher"] != "null") else { return };
-    engine.block_tokens = number(&events["block_size"]).unwrap_or(engine.block_tokens);
-    let host = with_host(events["endpoint_host"].as_str().unwrap_or("*"), host);
-    let replay = number(&events["replay_endpoint_port_base"]);
-    let sockets = |rank| {
-        let address = |port: u32| format!("tcp://{host}:{}", port.saturating_add(rank));
-        (rank, Sockets { events: address(port), replay: replay.map(address) })
+    engine.is_prefix_caching_off = info.disable_radix_cache.0 == Some(true);
+    let Some(events) = info.kv_events.0 else { return Ok(()) };
+    let is_on = events.publisher.0.as_deref() != Some("null");
+    let Some(port) = events.endpoint_port_base.0.filter(|_| is_on) else { return Ok(()) };
+    engine.block_tokens = events.block_size.0.unwrap_or(engine.block_tokens);
+    let ranks = events.dp_size.0.unwrap_or(1).max(1);
+    if ranks > MAX_RANKS {
+        return Err(too_many_ranks());
+    }
+    let sockets = |rank: u32| {
+        let address = |port: u16| format!("tcp://{host}:{}", u32::from(port) + rank);
+        (rank, Sockets { events: address(port), replay: events.replay_endpoint_port_base.0.map(address) })
     };
-    engine.events = Events::On((0..number(&events["dp_size"]).unwrap_or(1).max(1)).map(sockets).collect());
+    engine.events = Events::On((0..).take(ranks).map(sockets).collect());
+    Ok(())
 }
 
-/// Replaces the address of a socket that listens on all addresses by the engine's host.
+/// Replaces the host of a TCP address by the engine's. Other addresses can't be connected to, and are kept for the log.
 fn with_host(address: &str, host: &str) -> String {
-    let (scheme, rest) = address.split_once("://").map_or(("", address), |(scheme, rest)| (scheme, rest));
-    let (name, port) = match rest.rsplit_once(':') {
-        Some((name, port)) if port.parse::<u16>().is_ok() => (name, port),
-        _ => (rest, ""),
-    };
-    let name = if matches!(name, "*" | "0.0.0.0" | "::" | "[::]") { host } else { name };
-    let (before, after) = (if scheme.is_empty() { "" } else { "://" }, if port.is_empty() { "" } else { ":" });
-    format!("{scheme}{before}{name}{after}{port}")
+    let address = shortened(address);
+    if !address.starts_with("tcp://") {
+        return address;
+    }
+    let port: Option<u16> = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
+    format!("tcp://{host}:{}", port.unwrap_or(0))
 }
 
 /// Returns the sockets of a rank with the usual ports.
@@ -286,15 +351,14 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_socket_on_all_addresses_gets_the_engine_s_host() {
+    fn every_socket_gets_the_engine_s_host() {
         for (address, expected) in [
             ("tcp://*:5557", "tcp://engine:5557"),
             ("tcp://0.0.0.0:1", "tcp://engine:1"),
             ("tcp://[::]:1", "tcp://engine:1"),
-            ("tcp://10.0.0.7:1", "tcp://10.0.0.7:1"),
-            ("*", "engine"),
-            ("::", "engine"),
-            ("10.0.0.7", "10.0.0.7"),
+            ("tcp://10.0.0.7:1", "tcp://engine:1"),
+            ("t\ncp://other:1", "tcp://engine:1"),
+            ("ipc:///events", "ipc:///events"),
         ] {
             assert_eq!(with_host(address, "engine"), expected, "{address}");
         }
@@ -307,8 +371,9 @@ mod tests {
                    "replay_endpoint": null, "topic": ""})
         };
         let sockets = |port: u16| Sockets { events: format!("tcp://engine:{port}"), replay: None };
-        let events = vllm_events(&json!({"0": source(5557), "1": source(5558)}), "engine");
+        let events =
+            vllm_events(json!({"0": source(5557), "1": source(5558)}).to_string().as_bytes(), "engine").unwrap();
         assert_eq!(events, Events::On([(0, sockets(5557)), (1, sockets(5558))].into()));
-        assert_eq!(vllm_events(&json!({}), "engine"), Events::Off);
+        assert_eq!(vllm_events(b"{}", "engine").unwrap(), Events::Off);
     }
 }

@@ -27,11 +27,13 @@ pub enum DropReason {
     AmbiguousName,
     /// The storage is of an unknown kind.
     UnknownMedium,
+    /// The blocks exceed the engine's memory, or another limit.
+    OverLimit,
 }
 
 impl DropReason {
     /// All reasons.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::Malformed,
         Self::UnknownEvent,
         Self::UnsupportedTokens,
@@ -44,6 +46,7 @@ impl DropReason {
         Self::UnnamedAdapter,
         Self::AmbiguousName,
         Self::UnknownMedium,
+        Self::OverLimit,
     ];
 
     /// Returns the name of the reason in metrics.
@@ -61,6 +64,7 @@ impl DropReason {
             Self::UnnamedAdapter => "unnamed_adapter",
             Self::AmbiguousName => "ambiguous_name",
             Self::UnknownMedium => "unknown_medium",
+            Self::OverLimit => "over_limit",
         }
     }
 }

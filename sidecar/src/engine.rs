@@ -1,18 +1,20 @@
 //! Connects one engine: finds out what it is, follows the events of each data-parallel rank, and reads its metrics.
 
+use crate::budget::Share;
 use crate::cluster::Cluster;
 use crate::counters::{Counters, Replicas};
 use crate::delivery::{self, Inputs};
 use crate::discovery::{Engine, Events, discover};
 use crate::reporter::{Identity, Reporter};
 use crate::settings::{EngineSettings, InPool};
-use crate::state_file::{Saved, StateFile};
+use crate::state_file::{Saved, StateFile, trim_folder};
 use crate::stats::StatsTracker;
 use crate::subscription::{Sockets, Subscription, probe_events};
+use futures::FutureExt;
 use prefixd_net::engine_metrics::Metrics;
 use prefixd_proto::inferencecache::ReplicaStats;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Once};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio::sync::{Notify, mpsc, watch};
@@ -30,7 +32,10 @@ const NO_EVENTS_PERIOD: Duration = Duration::from_secs(5);
 /// Limits the advice to turn events on to one line, however many engines a node has.
 static EVENTS_ADVICE: Once = Once::new();
 /// Updates that wait for the delivery. Further messages wait in the connection to the engine.
-const UPDATES_MAX: usize = 64;
+const UPDATES_MAX: usize = 16;
+/// Pause after a panic. It doubles with each further panic, up to the maximum.
+const MIN_RESTART_PAUSE: Duration = Duration::from_secs(1);
+const MAX_RESTART_PAUSE: Duration = Duration::from_secs(60);
 
 /// Tasks of one data-parallel rank.
 struct Rank {
@@ -50,6 +55,9 @@ struct Connection {
     settings: EngineSettings,
     cluster: Arc<dyn Cluster>,
     replicas: Arc<Replicas>,
+    share: Arc<Share>,
+    /// True after a panic. Saved blocks are then ignored, since they may have caused it.
+    has_failed: bool,
     ranks: BTreeMap<u32, Rank>,
     /// Time of the last successful discovery; `None` if it is due.
     discovered_at: Option<Instant>,
@@ -62,7 +70,7 @@ struct Connection {
     started_at: Option<f64>,
 }
 
-/// Reports an engine until `stop` is cancelled.
+/// Reports an engine until `stop` is cancelled. After a panic in any of its tasks, it starts again.
 pub async fn follow(
     settings: EngineSettings,
     cluster: Arc<dyn Cluster>,
@@ -70,6 +78,8 @@ pub async fn follow(
     stop: CancellationToken,
 ) {
     let mut connection = Connection {
+        share: settings.budget.share(),
+        has_failed: false,
         settings,
         cluster,
         replicas,
@@ -80,16 +90,34 @@ pub async fn follow(
         metrics_at: Instant::now(),
         started_at: None,
     };
-    tokio::select! {
-        () = connection.follow() => {}
-        () = stop.cancelled() => {}
+    let mut pause = MIN_RESTART_PAUSE;
+    while !stop.is_cancelled() {
+        let outcome = stop.run_until_cancelled(AssertUnwindSafe(connection.follow()).catch_unwind()).await;
+        stop_ranks(std::mem::take(&mut connection.ranks), &connection.replicas).await;
+        if outcome.is_none() {
+            return;
+        }
+        connection.replicas.restarts.inc();
+        connection.has_failed = true;
+        connection.discovered_at = None;
+        let engine = &connection.settings.api;
+        tracing::error!(%engine, ?pause, "internal error while reading an engine's events: starting again");
+        stop.run_until_cancelled(tokio::time::sleep(pause)).await;
+        pause = (pause * 2).min(MAX_RESTART_PAUSE);
     }
-    stop_ranks(connection.ranks, &connection.replicas).await;
+}
+
+impl Rank {
+    /// The tasks end by themselves only after a panic.
+    fn has_failed(&self) -> bool {
+        self.delivery.is_finished() || self.subscription.is_finished()
+    }
 }
 
 impl Connection {
+    /// Follows the engine until a task of a rank has failed.
     async fn follow(&mut self) {
-        loop {
+        while !self.ranks.values().any(Rank::has_failed) {
             if self.discovered_at.is_none_or(|at| at.elapsed() >= DISCOVERY_PERIOD) {
                 self.discover().await;
             }
@@ -169,7 +197,7 @@ impl Connection {
                     is_changed
                 });
             } else {
-                let state = open_state(self.settings.state_dir.clone(), identity.clone()).await;
+                let state = open_state(&self.settings, identity.clone()).await;
                 let rank = self.start_rank(rank_sockets.clone(), identity, state);
                 self.ranks.insert(*number, rank);
             }
@@ -183,10 +211,16 @@ impl Connection {
         let (stats, received_stats) = watch::channel(None);
         let restarted = Arc::new(Notify::new());
         let stop = CancellationToken::new();
-        let mut subscription =
-            Subscription::new(replica_id, sockets.clone(), updates, Arc::clone(&restarted), Arc::clone(&counters));
+        let mut subscription = Subscription::new(
+            replica_id,
+            sockets.clone(),
+            updates,
+            Arc::clone(&restarted),
+            Arc::clone(&counters),
+            Arc::clone(&self.share),
+        );
         let (file, saved) = state.unzip();
-        let mut reporter = match saved.flatten() {
+        let mut reporter = match saved.flatten().filter(|_| !self.has_failed) {
             Some((started_at, position, map)) => {
                 subscription.resume_after(position, started_at.is_some() && started_at == identity.started_at);
                 Reporter::with_map(map, identity.clone(), Instant::now())
@@ -198,6 +232,7 @@ impl Connection {
         let (identity, received_identity) = watch::channel(identity);
         let inputs = Inputs {
             updates: received_updates,
+            share: Arc::clone(&self.share),
             identity: received_identity,
             stats: received_stats,
             stop: stop.clone(),
@@ -238,10 +273,15 @@ impl Connection {
 /// The file of a replica, and what the last sidecar has saved in it.
 type State = Option<(StateFile, Option<Saved>)>;
 
-async fn open_state(dir: Option<PathBuf>, identity: Identity) -> State {
-    let dir = dir?;
+async fn open_state(settings: &EngineSettings, identity: Identity) -> State {
+    let dir = settings.state_dir.clone()?;
+    let max_bytes = settings.budget.block_bytes();
+    let has_own_folder = settings.in_pool.is_some();
     let open = move || {
-        StateFile::open(&dir, &identity).inspect_err(|error| {
+        if has_own_folder {
+            trim_folder(&dir, max_bytes);
+        }
+        StateFile::open(&dir, &identity, max_bytes).inspect_err(|error| {
             tracing::warn!(folder = %dir.display(), %error, "can't keep the engine's blocks across a restart: set --state-dir");
         })
     };

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 /// Timeout for a page.
 const TIMEOUT: Duration = Duration::from_secs(2);
+/// Largest page. The metrics of vLLM and the settings of SGLang grow with the number of ranks.
+const MAX_PAGE_BYTES: usize = 8 << 20;
 
 /// HTTP API of an engine.
 #[derive(Clone)]
@@ -38,7 +40,12 @@ impl EngineApi {
     /// # Errors
     /// There is no response within 2 s.
     pub async fn get(&self, path: &str) -> Result<HttpResponse, HttpError> {
-        self.client.get(&self.url, path).authorization(self.authorization.as_deref()).send(TIMEOUT).await
+        self.client
+            .get(&self.url, path)
+            .authorization(self.authorization.as_deref())
+            .max_bytes(MAX_PAGE_BYTES)
+            .send(TIMEOUT)
+            .await
     }
 
     /// Sends JSON.
@@ -46,7 +53,12 @@ impl EngineApi {
     /// # Errors
     /// There is no response within `timeout`.
     pub async fn post(&self, path: &str, json: String, timeout: Duration) -> Result<HttpResponse, HttpError> {
-        self.client.post(&self.url, path, json).authorization(self.authorization.as_deref()).send(timeout).await
+        self.client
+            .post(&self.url, path, json)
+            .authorization(self.authorization.as_deref())
+            .max_bytes(MAX_PAGE_BYTES)
+            .send(timeout)
+            .await
     }
 }
 

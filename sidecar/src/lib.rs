@@ -3,10 +3,12 @@
 //! For each data-parallel rank of an engine, [`subscription`] follows the events, [`decode`] reads them, [`blocks`] keeps what
 //! the engine holds, [`reporter`] decides what to send, and `delivery` sends it. [`decode`], [`blocks`] and [`reporter`] do no
 //! IO. [`state_file`] keeps the blocks across a restart. [`run`] is a whole sidecar; a node calls [`follow`] for each engine.
+//! [`zmtp`] reads the sockets, and [`budget`] limits what an engine can take from the others.
 
 #![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
 
 pub mod blocks;
+pub mod budget;
 pub mod cached_prompt;
 mod cluster;
 mod counters;
@@ -17,12 +19,14 @@ pub mod drops;
 mod engine;
 pub mod engine_http;
 mod http;
+mod intake;
 mod remote;
 pub mod reporter;
 mod settings;
 pub mod state_file;
 mod stats;
 pub mod subscription;
+pub mod zmtp;
 
 pub use cluster::{CallError, Cluster};
 pub use counters::Replicas;

@@ -134,6 +134,17 @@ impl Reporter {
         self.position
     }
 
+    /// See [`BlockMap::set_max_bytes`].
+    pub fn set_max_bytes(&mut self, max_bytes: usize) {
+        self.map.set_max_bytes(max_bytes);
+    }
+
+    /// See [`BlockMap::release`].
+    pub fn release_blocks(&mut self, now: Instant) {
+        self.changed_at.get_or_insert(now);
+        self.map.release();
+    }
+
     /// See [`BlockMap::take_orphans`].
     pub fn take_orphans(&mut self) -> Vec<Orphan> {
         if self.is_current { self.map.take_orphans() } else { Vec::new() }

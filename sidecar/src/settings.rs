@@ -1,5 +1,6 @@
 //! Settings of an engine, and the registrations that follow from them.
 
+use crate::budget::Budget;
 use crate::discovery::{Engine, Events, of_rank};
 use crate::engine_http::EngineApi;
 use crate::reporter::{Identity, REPORT_INTERVAL};
@@ -10,6 +11,7 @@ use prefixd_proto::inferencecache::RegisteredReplica;
 use prefixd_proto::inferencecache::registered_replica::Role;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Settings of one engine.
@@ -39,6 +41,8 @@ pub struct EngineSettings {
     pub report_interval: Duration,
     /// Set if a node follows the engine, which gets requests whether or not it sends events.
     pub in_pool: Option<InPool>,
+    /// Memory that the engine shares with the others of this process.
+    pub budget: Arc<Budget>,
 }
 
 /// What a node knows of an engine in one of its pools.
@@ -70,6 +74,7 @@ impl EngineSettings {
             state_dir: None,
             report_interval: REPORT_INTERVAL,
             in_pool: None,
+            budget: Arc::default(),
         }
     }
 

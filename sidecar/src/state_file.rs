@@ -4,6 +4,7 @@
 use crate::blocks::BlockMap;
 use crate::reporter::{Identity, Reporter};
 use crate::subscription::Position;
+use prefixd_net::engine_metrics::MAX_RANKS;
 use prefixd_storage::atomic_file::{read_synced, write_atomically};
 use prefixd_storage::codec::{self, Magic};
 use std::collections::HashMap;
@@ -19,7 +20,7 @@ const MAGIC: Magic = *b"PXSB";
 /// Version of the format. Raise it with every change of [`BlockMap`]'s fields; files of other versions are ignored.
 const VERSION: u16 = 1;
 /// Largest file.
-pub const MAX_BYTES: usize = 2 << 30;
+const MAX_BYTES: usize = 2 << 30;
 const EXTENSION: &str = "blocks";
 /// Minimum interval between two writes. It grows with the map, to limit the rate to 400 KB/s.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -77,11 +78,11 @@ pub(crate) struct StateFile {
 }
 
 impl StateFile {
-    /// Finds the file of a replica and reads it, if it exists and is valid. Creates the folder. It blocks.
+    /// Finds the file of a replica and reads it, if it is valid and within `max_bytes`. Creates the folder. It blocks.
     ///
     /// # Errors
     /// The folder can't be created, or other users can write to it.
-    pub(crate) fn open(dir: &Path, identity: &Identity) -> io::Result<(Self, Option<Saved>)> {
+    pub(crate) fn open(dir: &Path, identity: &Identity, max_bytes: usize) -> io::Result<(Self, Option<Saved>)> {
         DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         let (folder, user) = (fs::metadata(dir)?, rustix::process::geteuid().as_raw());
         if dir == default_state_dir() && (folder.uid() != user || folder.mode() & 0o022 != 0) {
@@ -90,7 +91,7 @@ impl StateFile {
         let Identity { tenant_id, model_id, replica, .. } = identity;
         let names = format!("{:?}", [tenant_id, model_id, &replica.replica_id, &replica.hash_scheme]);
         let path = dir.join(format!("{:032x}.{EXTENSION}", xxh3_128(names.as_bytes())));
-        let saved = read(&path).unwrap_or_else(|error| {
+        let saved = read(&path, max_bytes).unwrap_or_else(|error| {
             tracing::warn!(file = %path.display(), %error, "ignoring the blocks that the last sidecar saved");
             None
         });
@@ -135,11 +136,26 @@ impl StateFile {
     }
 }
 
-fn read(path: &Path) -> io::Result<Option<Saved>> {
-    let Some(bytes) = read_synced(path, MAX_BYTES)? else { return Ok(None) };
+fn read(path: &Path, max_bytes: usize) -> io::Result<Option<Saved>> {
+    let Some(bytes) = read_synced(path, max_bytes.min(MAX_BYTES))? else { return Ok(None) };
     let (started_at, position, map): Saved =
         codec::decode_within(MAGIC, VERSION..=VERSION, &bytes, MAX_BYTES).map_err(io::Error::other)?;
     Ok(Some((started_at, position, map.restored())))
+}
+
+/// Keeps only the newest files in the folder of one engine, up to `max_bytes`. An engine that keeps renaming its model
+/// would fill the disk. It blocks.
+pub fn trim_folder(dir: &Path, max_bytes: usize) {
+    let mut files: Vec<(String, u64)> = saved_files(dir).into_iter().collect();
+    files.sort_unstable_by_key(|(_, saved_us)| *saved_us);
+    let mut bytes = 0;
+    for (newer_files, (name, _)) in files.iter().rev().enumerate() {
+        let path = dir.join(name);
+        bytes += fs::metadata(&path).map_or(0, |file| file.len());
+        if newer_files >= MAX_RANKS || bytes > max_bytes as u64 {
+            _ = fs::remove_file(path);
+        }
+    }
 }
 
 /// Removes the files in the subfolders of a folder that nobody has written for a week, and then empty subfolders. It blocks.

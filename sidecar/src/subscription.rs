@@ -4,21 +4,20 @@
 //! gap, the subscription asks for all messages since the last one that it has, that one included. If it differs, the engine
 //! was restarted. Meanwhile new messages wait in the connection.
 
+use crate::budget::{Budget, Share};
 use crate::counters::Counters;
-use crate::decode::{self, Batch};
-use bytes::Bytes;
-use futures::StreamExt;
-use futures::channel::mpsc::Receiver;
+use crate::decode::Batch;
+use crate::zmtp::{self, Payload, Request, Socket, connect_tcp};
 use serde::{Deserialize, Serialize};
+use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc};
-use xxhash_rust::xxh3::xxh3_64;
-use zeromq::{DealerSocket, Socket, SocketEvent, SocketOptions, SocketRecv, SocketSend, SubSocket, ZmqMessage};
 
-/// Timeout for connecting, and longest pause between two attempts.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Pause between two attempts to connect, and least time between two replays for gaps.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// Longest pause after a connection on which the engine has exceeded a limit.
+const MAX_RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// Longest pause between two repeated messages. An engine answers between two steps, which can take seconds.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time after which an engine that can't be reached counts as stopped.
@@ -45,6 +44,15 @@ pub enum Update {
     Down,
 }
 
+/// What a subscription passes on.
+#[derive(Debug)]
+pub enum Received {
+    /// Events that are not decoded yet.
+    Message(Payload, Position),
+    /// Anything else.
+    Update(Update),
+}
+
 /// Sockets of one data-parallel rank of an engine.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Sockets {
@@ -63,12 +71,13 @@ pub struct Position {
 
 struct Message {
     number: u64,
-    payload: Bytes,
+    digest: u64,
+    payload: Option<Payload>,
 }
 
 impl Message {
     fn position(&self) -> Position {
-        Position { number: self.number, digest: xxh3_64(&self.payload) }
+        Position { number: self.number, digest: self.digest }
     }
 }
 
@@ -79,7 +88,7 @@ pub struct Subscription {
     /// Sockets of the engine.
     pub sockets: Sockets,
     /// Receiver of the updates.
-    pub updates: mpsc::Sender<Update>,
+    pub updates: mpsc::Sender<Received>,
     /// Notified when the engine's metrics say that it was restarted.
     pub restarted: Arc<Notify>,
     /// Counts messages and gaps.
@@ -90,6 +99,9 @@ pub struct Subscription {
     is_same_process: bool,
     /// False if the replay socket of this connection's engine can't be reached.
     can_replay: bool,
+    share: Arc<Share>,
+    /// Earliest time of the next replay for a gap or a new connection.
+    catch_up_at: Instant,
 }
 
 /// The receiver of the updates has ended.
@@ -108,11 +120,23 @@ impl Subscription {
     pub fn new(
         replica_id: String,
         sockets: Sockets,
-        updates: mpsc::Sender<Update>,
+        updates: mpsc::Sender<Received>,
         restarted: Arc<Notify>,
         counters: Arc<Counters>,
+        share: Arc<Share>,
     ) -> Self {
-        Self { replica_id, sockets, updates, restarted, counters, last: None, is_same_process: true, can_replay: true }
+        Self {
+            replica_id,
+            sockets,
+            updates,
+            restarted,
+            counters,
+            last: None,
+            is_same_process: true,
+            can_replay: true,
+            share,
+            catch_up_at: Instant::now(),
+        }
     }
 
     /// Continues after a message that an earlier sidecar has applied.
@@ -122,12 +146,21 @@ impl Subscription {
 
     /// Follows the engine until the receiver of the updates has ended.
     pub async fn run(mut self) {
-        while self.follow().await.is_ok() {}
+        let mut pause = RETRY_PAUSE;
+        while let Ok(reason) = self.follow().await {
+            let events = &self.sockets.events;
+            tracing::warn!(replica = self.replica_id, events, %reason, "lost the connection to the engine's events");
+            if reason.kind() == ErrorKind::InvalidData {
+                self.counters.malformed.inc();
+                tokio::time::sleep(pause).await;
+                pause = (pause * 2).min(MAX_RETRY_PAUSE);
+            }
+        }
     }
 
-    /// Follows the engine until the connection ends.
-    async fn follow(&mut self) -> Result<(), Stopped> {
-        let (mut socket, mut monitor) = self.connect().await?;
+    /// Follows the engine until the connection ends, and returns the reason.
+    async fn follow(&mut self) -> Result<io::Error, Stopped> {
+        let mut socket = self.connect().await?;
         self.can_replay = self.sockets.replay.is_some();
         self.catch_up().await?;
         tracing::info!(replica = self.replica_id, events = self.sockets.events, "following the engine's events");
@@ -136,10 +169,9 @@ impl Subscription {
         let mut is_checked = false;
         loop {
             let message = tokio::select! {
-                message = socket.recv() => message,
-                _ = disconnected(&mut monitor) => break,
-                () = self.restarted.notified() => break,
-                () = port_closed(&self.sockets.events) => break,
+                message = socket.receive() => message,
+                () = self.restarted.notified() => Err(io::Error::other("the engine was restarted")),
+                () = port_closed(&self.sockets.events) => Err(io::Error::other("the port is closed")),
                 () = tokio::time::sleep(QUIET), if !is_checked && self.can_replay => {
                     is_checked = true;
                     // If there is no answer, nothing says that events are missing.
@@ -147,27 +179,24 @@ impl Subscription {
                     continue;
                 }
             };
-            let Ok(message) = message else { break };
+            let message = match message {
+                Ok(message) => message,
+                Err(reason) => return Ok(reason),
+            };
             is_checked = false;
-            let Some(message) = parse(&message) else {
+            let Some(message) = numbered(message) else {
                 self.counters.malformed.inc();
                 continue;
             };
             self.receive(message, &mut received).await?;
         }
-        tracing::warn!(
-            replica = self.replica_id,
-            events = self.sockets.events,
-            "lost the connection to the engine's events"
-        );
-        Ok(())
     }
 
     /// Applies a message of the connection, after those that are missing before it.
     async fn receive(&mut self, message: Message, received: &mut Option<u64>) -> Result<(), Stopped> {
         let is_lower = received.is_some_and(|received| message.number <= received);
         *received = Some(message.number);
-        let expected = self.last.as_ref().map(|last| last.number + 1);
+        let expected = self.last.as_ref().map(|last| last.number.saturating_add(1));
         if is_lower || expected.is_some_and(|expected| message.number > expected) {
             self.counters.gaps.inc();
             self.catch_up().await?;
@@ -179,19 +208,14 @@ impl Subscription {
     }
 
     /// Connects to the events. Says that the engine is down if that takes long.
-    async fn connect(&self) -> Result<(SubSocket, Receiver<SocketEvent>), Stopped> {
+    async fn connect(&self) -> Result<Socket, Stopped> {
         let began = Instant::now();
         let mut is_down = false;
         loop {
-            let mut socket = SubSocket::with_options(options());
-            let monitor = socket.monitor();
-            // An empty topic is a prefix of all topics.
-            let outcome = match socket.subscribe("").await {
-                Ok(()) => socket.connect(&self.sockets.events).await,
-                error => error,
+            let error = match Socket::connect(&self.sockets.events, Request::Subscribe, Arc::clone(&self.share)).await {
+                Ok(socket) => return Ok(socket),
+                Err(error) => error,
             };
-            let Err(error) = outcome else { return Ok((socket, monitor)) };
-            drop(socket);
             if self.updates.is_closed() {
                 return Err(Stopped);
             }
@@ -205,12 +229,14 @@ impl Subscription {
                     "can't reach the engine's events: trying again until it answers; `prefixd sidecar --check` tells what may be wrong"
                 );
             }
-            tokio::time::sleep(CONNECT_TIMEOUT / 4).await;
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
 
     /// Applies all messages since the last one, as far as the engine still has them.
     async fn catch_up(&mut self) -> Result<(), Stopped> {
+        tokio::time::sleep_until(self.catch_up_at.into()).await;
+        self.catch_up_at = Instant::now() + RETRY_PAUSE;
         if let Replay::Unavailable(reason) = self.replay().await? {
             if self.last.take().is_some() {
                 tracing::warn!(
@@ -238,15 +264,14 @@ impl Subscription {
             return Ok(Replay::Unavailable("it has no replay socket".to_owned()));
         };
         loop {
-            let mut socket = DealerSocket::with_options(options());
-            if let Err(error) = socket.connect(&address).await {
-                self.can_replay = false;
-                return Ok(Replay::Unavailable(format!("{address}: {error}")));
-            }
             let first = self.last.as_ref().map_or(0, |last| last.number);
-            if let Err(error) = request_replay(&mut socket, first).await {
-                return Ok(Replay::Unavailable(format!("{address}: {error}")));
-            }
+            let mut socket = match self.request_replay(&address, first).await {
+                Ok(socket) => socket,
+                Err(error) => {
+                    self.can_replay = false;
+                    return Ok(Replay::Unavailable(format!("{address}: {error}")));
+                }
+            };
             match self.receive_replay(&mut socket, first).await? {
                 Some(replay) => return Ok(replay),
                 // The engine was restarted: its messages begin at 0 again.
@@ -259,16 +284,26 @@ impl Subscription {
         }
     }
 
+    /// Connects to the replay socket, which an engine that is starting opens just after that of the events.
+    async fn request_replay(&self, address: &str, first: u64) -> io::Result<Socket> {
+        let connect = || Socket::connect(address, Request::Replay(first), Arc::clone(&self.share));
+        if let Ok(socket) = connect().await {
+            return Ok(socket);
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+        connect().await
+    }
+
     /// Applies repeated messages. Returns `None` if they are those of another process than before.
-    async fn receive_replay(&mut self, socket: &mut DealerSocket, first: u64) -> Result<Option<Replay>, Stopped> {
+    async fn receive_replay(&mut self, socket: &mut Socket, first: u64) -> Result<Option<Replay>, Stopped> {
         let mut is_first = true;
         loop {
-            let message = match tokio::time::timeout(REPLAY_TIMEOUT, socket.recv()).await {
+            let message = match tokio::time::timeout(REPLAY_TIMEOUT, socket.receive()).await {
                 Ok(Ok(message)) => message,
                 Ok(Err(error)) => return Ok(Some(Replay::Unavailable(error.to_string()))),
                 Err(_) => return Ok(Some(Replay::Unavailable("the replay took too long".to_owned()))),
             };
-            let Some(message) = parse(&message) else {
+            let Some(message) = numbered(message) else {
                 return Ok(Some(Replay::Unavailable("the replay socket sent something else".to_owned())));
             };
             if message.number == END {
@@ -308,13 +343,11 @@ impl Subscription {
 
     async fn apply(&mut self, message: Message) -> Result<(), Stopped> {
         let position = message.position();
-        match decode::decode(&message.payload) {
-            Ok(batch) => {
-                self.counters.messages.inc();
-                self.counters.events.inc_by(batch.events.len() as u64);
-                self.send(Update::Events(batch, position)).await?;
-            }
-            Err(_) => _ = self.counters.malformed.inc(),
+        if let Some(payload) = message.payload {
+            self.updates.send(Received::Message(payload, position)).await.map_err(|_| Stopped)?;
+        } else {
+            self.counters.oversized.inc();
+            self.lose_track().await?;
         }
         self.last = Some(position);
         Ok(())
@@ -327,21 +360,7 @@ impl Subscription {
     }
 
     async fn send(&self, update: Update) -> Result<(), Stopped> {
-        self.updates.send(update).await.map_err(|_| Stopped)
-    }
-}
-
-fn options() -> SocketOptions {
-    let mut options = SocketOptions::default();
-    options.connect_timeout(CONNECT_TIMEOUT);
-    options
-}
-
-async fn disconnected(monitor: &mut Receiver<SocketEvent>) {
-    while let Some(event) = monitor.next().await {
-        if matches!(event, SocketEvent::Disconnected(_)) {
-            return;
-        }
+        self.updates.send(Received::Update(update)).await.map_err(|_| Stopped)
     }
 }
 
@@ -351,18 +370,15 @@ async fn port_closed(address: &str) {
     loop {
         tokio::time::sleep(PORT_CHECK_INTERVAL).await;
         // The first attempt may only have lost a packet.
-        if probe_port(address).await.is_err() && probe_port(address).await.is_err() {
+        if connect_tcp(address).await.is_err() && connect_tcp(address).await.is_err() {
             return;
         }
     }
 }
 
-/// Reads the last two parts: the number and the payload. Before them are the topic and, in a replay, an empty part.
-fn parse(message: &ZmqMessage) -> Option<Message> {
-    let payload = message.get(message.len().checked_sub(1)?)?;
-    let number = message.get(message.len().checked_sub(2)?)?;
-    let number = u64::from_be_bytes(number.as_ref().try_into().ok()?);
-    Some(Message { number, payload: payload.clone() })
+/// Returns `None` for a message without a number.
+fn numbered(message: zmtp::Message) -> Option<Message> {
+    Some(Message { number: message.number?, digest: message.digest, payload: message.payload })
 }
 
 /// Connects to an engine's events, and returns the reason if that fails.
@@ -370,9 +386,7 @@ fn parse(message: &ZmqMessage) -> Option<Message> {
 /// # Errors
 /// The port is closed, or doesn't speak ZeroMQ.
 pub async fn probe_events(address: &str) -> Result<(), String> {
-    probe_port(address).await?;
-    let mut socket = SubSocket::with_options(options());
-    socket.connect(address).await.map_err(|error| error.to_string())
+    connect_once(address, Request::Subscribe).await.map(drop)
 }
 
 /// Calls `read` with each message that the engine can repeat, and returns their number.
@@ -380,36 +394,26 @@ pub async fn probe_events(address: &str) -> Result<(), String> {
 /// # Errors
 /// The port is closed, doesn't speak ZeroMQ, or stops answering.
 pub async fn repeated_messages(address: &str, mut read: impl FnMut(&[u8])) -> Result<u64, String> {
-    probe_port(address).await?;
-    let mut socket = DealerSocket::with_options(options());
-    socket.connect(address).await.map_err(|error| error.to_string())?;
-    request_replay(&mut socket, 0).await.map_err(|error| error.to_string())?;
+    let mut socket = connect_once(address, Request::Replay(0)).await?;
     let mut messages = 0;
     loop {
-        let message = tokio::time::timeout(REPLAY_TIMEOUT, socket.recv()).await;
+        let message = tokio::time::timeout(REPLAY_TIMEOUT, socket.receive()).await;
         let message = message.map_err(|_| "no answer".to_owned())?.map_err(|error| error.to_string())?;
-        match parse(&message) {
+        match numbered(message) {
             Some(message) if message.number == END => return Ok(messages),
             Some(message) => {
                 messages += 1;
-                read(&message.payload);
+                if let Some(payload) = message.payload {
+                    read(&payload.bytes);
+                }
             }
             None => return Err("this is another kind of socket".to_owned()),
         }
     }
 }
 
-async fn request_replay(socket: &mut DealerSocket, first: u64) -> zeromq::ZmqResult<()> {
-    let mut request = ZmqMessage::from(Bytes::new());
-    request.push_back(first.to_be_bytes().to_vec().into());
-    socket.send(request).await
-}
-
-/// Connects to the port without ZeroMQ, which tries again until its timeout and doesn't tell why.
-async fn probe_port(address: &str) -> Result<(), String> {
-    let Some(address) = address.strip_prefix("tcp://") else { return Err("use tcp://HOST:PORT".to_owned()) };
-    match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
-        Ok(outcome) => outcome.map(drop).map_err(|error| error.to_string()),
-        Err(_) => Err("no answer".to_owned()),
-    }
+/// Connects for a check, with a budget of its own.
+async fn connect_once(address: &str, request: Request) -> Result<Socket, String> {
+    let share = Arc::new(Budget::default()).share();
+    Socket::connect(address, request, share).await.map_err(|error| error.to_string())
 }

@@ -5,13 +5,16 @@ use crate::error::usage;
 use anyhow::{Result, anyhow};
 use prefixd_client::flags::Target;
 use prefixd_proto::inferencecache::registered_replica::Role;
+use prefixd_server::config::memory::node_bytes;
 use prefixd_server::startup::telemetry::Telemetry;
+use prefixd_sidecar::budget::Budget;
 use prefixd_sidecar::engine_http::EngineApi;
 use prefixd_sidecar::state_file::default_state_dir;
 use prefixd_sidecar::{EngineSettings, RemoteCluster, default_replica_id};
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::Arc;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// The description in `--help`.
@@ -115,6 +118,8 @@ impl Args {
                 ));
             }
         }
+        // Saving the blocks takes a copy of them.
+        let budget = Arc::new(Budget::new(node_bytes() / 2));
         let engine = |(index, url): (usize, &String)| {
             let api = EngineApi::new(url.trim(), key.as_deref().map(str::trim))
                 .map_err(|error| format!("--engine: {error}"))?;
@@ -129,6 +134,7 @@ impl Args {
                 events: value(&self.events),
                 replay: value(&self.replay),
                 state_dir: Some(self.state_dir.clone().unwrap_or_else(default_state_dir)),
+                budget: Arc::clone(&budget),
                 ..EngineSettings::new(api)
             })
         };

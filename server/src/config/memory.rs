@@ -9,14 +9,14 @@ const INDEX_PERCENT: u64 = 40;
 /// Memory that is assumed on systems other than Linux.
 const ASSUMED_BYTES: u64 = 4 << 30;
 
+/// The memory that this process may use.
+pub fn node_bytes() -> u64 {
+    limit(Path::new("/")).unwrap_or(ASSUMED_BYTES)
+}
+
 /// Default of --max-index-bytes.
 pub(super) fn default_index_bytes() -> u64 {
     (node_bytes() / 100 * INDEX_PERCENT).min(MAX_INDEX_BYTES)
-}
-
-/// The memory that this node may use, in bytes.
-pub fn node_bytes() -> u64 {
-    limit(Path::new("/")).unwrap_or(ASSUMED_BYTES)
 }
 
 /// The lowest of the machine's memory and the limits of this process's cgroup and its parents, in cgroups v1 or v2.

@@ -8,12 +8,14 @@ mod peer_calls;
 mod reports;
 mod turn;
 
+use crate::config::memory::node_bytes;
 use crate::grpc::GrpcContext;
 use futures::future::join_all;
 use peer_calls::PeerCalls;
 use prefixd_net::BaseUrl;
 use prefixd_raft::Node;
 use prefixd_routing::router::Router;
+use prefixd_sidecar::budget::Budget;
 use prefixd_sidecar::engine_http::EngineApi;
 use prefixd_sidecar::state_file::remove_old_folders;
 use prefixd_sidecar::{EngineSettings, InPool, Replicas};
@@ -28,6 +30,8 @@ use turn::{Situation, Step, Turn};
 
 /// Folder of the saved blocks in the data directory.
 const FOLDER: &str = "engines";
+/// Part of the node's memory for the blocks of the engines that it follows, in percent.
+const BLOCKS_PERCENT: u64 = 25;
 /// How often the engines are assigned.
 const TICK: Duration = Duration::from_millis(500);
 /// Time between two reports of an engine's changes. The router knows what it has sent in the meantime.
@@ -43,6 +47,7 @@ pub(crate) struct Followers {
     router: Arc<Router>,
     peers: Arc<PeerCalls>,
     counters: Arc<Replicas>,
+    budget: Arc<Budget>,
 }
 
 /// State of one engine.
@@ -90,8 +95,9 @@ impl Followers {
         data_dir: &Path,
         counters: Arc<Replicas>,
     ) -> Self {
-        let peers = PeerCalls::start(node, Arc::clone(&router), data_dir.join(FOLDER));
-        Self { context, router, peers, counters }
+        let budget = Arc::new(Budget::new(node_bytes() / 100 * BLOCKS_PERCENT));
+        let peers = PeerCalls::start(node, Arc::clone(&router), data_dir.join(FOLDER), budget.block_bytes());
+        Self { context, router, peers, counters, budget }
     }
 
     /// Follows engines until `stop` is cancelled, and then saves their blocks. They stay registered.
@@ -164,6 +170,7 @@ impl Followers {
             state_dir: Some(self.peers.dir_of(&name)),
             report_interval: REPORT_INTERVAL,
             in_pool: Some(in_pool),
+            budget: Arc::clone(&self.budget),
             ..EngineSettings::new(api)
         };
         let (peers, counters, stop) = (Arc::clone(&self.peers), Arc::clone(&self.counters), CancellationToken::new());

@@ -10,7 +10,7 @@ use prefixd_proto::follow::{Call, FetchBlocks, FileChunk};
 use prefixd_raft::Node;
 use prefixd_routing::live::Frames;
 use prefixd_routing::router::Router;
-use prefixd_sidecar::state_file::{MAX_BYTES, saved_files, store_copy};
+use prefixd_sidecar::state_file::{saved_files, store_copy, trim_folder};
 use prost::Message;
 use sha2::{Digest, Sha256};
 use std::collections::HashMap;
@@ -29,15 +29,17 @@ pub(super) struct PeerCalls {
     node: Node,
     router: Arc<Router>,
     dir: PathBuf,
+    /// Largest size of an engine's files.
+    max_bytes: usize,
 }
 
 impl PeerCalls {
     /// Answers the calls of other nodes from now on, until it is dropped.
-    pub(super) fn start(node: Node, router: Arc<Router>, dir: PathBuf) -> Arc<Self> {
+    pub(super) fn start(node: Node, router: Arc<Router>, dir: PathBuf, max_bytes: usize) -> Arc<Self> {
         // A failure shows when the first engine is followed.
         let created = dir.clone();
         spawn_blocking(move || std::fs::create_dir(created));
-        let calls = Arc::new(Self { node, router, dir });
+        let calls = Arc::new(Self { node, router, dir, max_bytes });
         let weak = Arc::downgrade(&calls);
         calls.node.set_responder(move |message| Some(weak.upgrade()?.answer(Call::decode(message).ok()?.kind?)));
         calls
@@ -79,13 +81,15 @@ impl PeerCalls {
         let mut frames =
             self.call(peer, Kind::FetchBlocks(FetchBlocks { engine: engine.to_owned(), saved_us })).await?;
         let mut content = Vec::new();
-        while content.len() <= MAX_BYTES {
+        while content.len() <= self.max_bytes {
             let FileChunk { name, saved_us, data, last } =
                 FileChunk::decode(timeout(TIMEOUT, frames.next()).await.ok()??).ok()?;
             content.extend_from_slice(&data);
             if last {
                 let (dir, content) = (dir.clone(), std::mem::take(&mut content));
-                let stored = spawn_blocking(move || store_copy(&dir, &name, saved_us, &content)).await.ok()?;
+                let max_bytes = self.max_bytes;
+                let store = move || store_copy(&dir, &name, saved_us, &content).map(|()| trim_folder(&dir, max_bytes));
+                let stored = spawn_blocking(store).await.ok()?;
                 stored
                     .inspect_err(|error| tracing::debug!(engine, %error, "can't store the blocks of an engine"))
                     .ok()?;

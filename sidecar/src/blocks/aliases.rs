@@ -17,6 +17,10 @@ pub(super) struct Aliases {
 }
 
 impl Aliases {
+    pub(super) fn bytes(&self) -> usize {
+        self.slots.as_ref().map_or(0, HashMap::allocation_size) + self.names.allocation_size()
+    }
+
     pub(super) fn add(&mut self, block: &Block, slot: Slot) {
         if let Some(slots) = &mut self.slots {
             slots.insert((block.adapter, block.fingerprint), slot);

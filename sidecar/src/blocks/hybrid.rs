@@ -17,6 +17,11 @@ use std::collections::BTreeSet;
 
 /// Most sparse groups.
 const MAX_GROUPS: usize = 32;
+/// Average memory of a name in `copies`, and of a link.
+const NAME_BYTES: usize = 64;
+const LINK_BYTES: usize = 32;
+/// Most updates of resume points for one event. Crafted events would need a number that is quadratic in their size.
+const MAX_STEPS: usize = 1 << 22;
 
 /// The sparse groups of an engine; none unless its model is hybrid.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -28,6 +33,12 @@ pub(super) struct Hybrid {
     copies: HashMap<u64, [u8; MAX_GROUPS]>,
     /// Parent and slot of each block that a sparse group has, with the name under which it has it.
     links: BTreeSet<(Slot, Slot, u64)>,
+    /// Most names that `copies` has had.
+    #[serde(skip)]
+    most_names: usize,
+    /// Updates of resume points for the current event.
+    #[serde(skip)]
+    steps: usize,
 }
 
 #[derive(Copy, Clone, Debug, Serialize, Deserialize)]
@@ -39,13 +50,32 @@ struct Group {
 }
 
 impl Hybrid {
+    pub(super) fn bytes(&self) -> usize {
+        self.most_names * NAME_BYTES + self.links.len() * LINK_BYTES
+    }
+
+    pub(super) fn record_size(&mut self) {
+        self.most_names = self.most_names.max(self.copies.len());
+    }
+
+    /// Returns true if updates of resume points were left out since the last call.
+    pub(super) fn take_exhausted(&mut self) -> bool {
+        std::mem::take(&mut self.steps) > MAX_STEPS
+    }
+
+    /// True if storing a name takes further memory.
+    fn grows_by(&self, name: u64) -> bool {
+        self.copies.len() >= self.most_names && !self.copies.contains_key(&name)
+    }
+
     pub(super) fn has_group(&self, number: u32) -> bool {
         self.position(number).is_some()
     }
 
     /// Forgets all blocks, but not the groups.
     pub(super) fn clear(&mut self) {
-        self.copies.clear();
+        self.copies = HashMap::new();
+        self.most_names = 0;
         self.links.clear();
     }
 
@@ -92,9 +122,13 @@ impl BlockMap {
             self.hybrid.groups[at].block_size = event.block_size;
             self.recount_windows();
         }
-        for name in &event.hashes {
+        for (position, name) in event.hashes.iter().enumerate() {
+            if self.is_full() && self.hybrid.grows_by(*name) {
+                return Err((DropReason::OverLimit, event.hashes.len() - position));
+            }
             let copies = &mut self.hybrid.copies.entry(*name).or_insert([0; MAX_GROUPS])[at];
             *copies = copies.saturating_add(1);
+            self.hybrid.record_size();
             self.find(*name).into_iter().for_each(|slot| self.link_hybrid(slot, Some(*name)));
         }
         Ok(())
@@ -160,6 +194,10 @@ impl BlockMap {
     fn update_resume_points(&mut self, slot: Slot, name: u64) {
         let mut open = vec![(slot, name)];
         while let Some((slot, name)) = open.pop() {
+            self.hybrid.steps += 1;
+            if self.hybrid.steps > MAX_STEPS {
+                return;
+            }
             let parent = self.blocks.get(self.blocks[slot as usize].parent as usize);
             let blocks = self.hybrid.blocks_to_resume(name, parent.map_or(0, |parent| parent.blocks_to_resume));
             if self.set_blocks_to_resume(slot, blocks) {

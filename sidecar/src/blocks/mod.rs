@@ -13,6 +13,7 @@ mod block;
 mod changes;
 mod chunks;
 mod hybrid;
+mod memory;
 mod orphans;
 mod store;
 #[cfg(test)]
@@ -78,6 +79,11 @@ pub struct BlockMap {
     drops: DropCounts,
     /// Digests of the blocks by slot, if prefix hashes are those of SGLang's router.
     page_digests: Option<Vec<PageDigest>>,
+    /// Memory of `adapters`.
+    #[serde(skip)]
+    adapter_bytes: usize,
+    #[serde(skip)]
+    max_bytes: Option<usize>,
 }
 
 impl BlockMap {
@@ -89,6 +95,8 @@ impl BlockMap {
     /// Completes a map that was deserialized.
     #[must_use]
     pub fn restored(mut self) -> Self {
+        self.adapter_bytes = self.adapters.iter().map(|name| memory::adapter_bytes(name)).sum();
+        self.hybrid.record_size();
         let (blocks, hasher) = (&self.blocks, &self.hasher);
         let hash = |slot: &Slot| hasher.hash_one(blocks[*slot as usize].name);
         for slot in (0..slot_of(blocks.len())).filter(|slot| !blocks[*slot as usize].has(FREE)) {
@@ -152,6 +160,23 @@ impl BlockMap {
             Event::Removed(removed) => self.remove(removed),
             Event::Cleared => self.clear(),
         }
+        self.enforce_limits();
+    }
+
+    /// Ends a change of the map. Orphans are the first to give way when memory is short.
+    fn enforce_limits(&mut self) {
+        if self.hybrid.take_exhausted() {
+            self.release();
+        }
+        if self.is_full() {
+            self.orphans = Orphans::default();
+        }
+    }
+
+    /// Forgets all blocks and counts them as dropped, because the engine has exceeded a limit.
+    pub fn release(&mut self) {
+        self.drops.add(DropReason::OverLimit, self.held);
+        self.clear();
     }
 
     /// Forgets everything, because the engine was restarted, perhaps with other settings.
@@ -161,13 +186,18 @@ impl BlockMap {
         (self.block_size, self.block_size_votes, self.chunk_blocks) = (0, 0, 0);
     }
 
-    /// Forgets all blocks, because the engine's cache was emptied.
+    /// Forgets all blocks and frees their memory, because the engine's cache was emptied.
     pub fn clear(&mut self) {
-        self.blocks.clear();
-        self.free.clear();
-        self.by_name.clear();
-        self.changed.clear();
-        self.unheld.clear();
+        self.blocks = Vec::new();
+        self.free = Vec::new();
+        self.by_name = HashTable::new();
+        self.changed = VecDeque::new();
+        self.unheld = VecDeque::new();
+        self.adapters = Vec::new();
+        self.adapter_bytes = 0;
+        if let Some(digests) = &mut self.page_digests {
+            *digests = Vec::new();
+        }
         self.hybrid.clear();
         (self.aliases, self.orphans) = Default::default();
         (self.held, self.lost) = (0, 0);
@@ -205,6 +235,10 @@ impl BlockMap {
         let index = self.adapters.iter().position(|known| known == name).unwrap_or(self.adapters.len());
         let adapter = u16::try_from(index).map_err(|_| DropReason::UnnamedAdapter)?;
         if index == self.adapters.len() {
+            if self.is_full() {
+                return Err(DropReason::OverLimit);
+            }
+            self.adapter_bytes += memory::adapter_bytes(name);
             self.adapters.push(name.to_owned());
         }
         Ok(adapter)

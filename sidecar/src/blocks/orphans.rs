@@ -7,14 +7,16 @@
 use super::BlockMap;
 use super::block::INFERRED;
 use super::store::{Continuation, content_hash};
-use crate::decode::{Adapter, Stored};
+use crate::decode::{Adapter, ExtraKey, Stored};
 use hashbrown::HashMap;
 use prefixd_proto::engines::{MAX_ORPHAN_BLOCKS, MAX_ORPHANS};
 use std::collections::BTreeMap;
 
-/// Most events that wait for their parent, and most tokens in them.
+/// Most events that wait for their parent, and most memory for them.
 const MAX_EVENTS: usize = 4_096;
-const MAX_TOKENS: usize = 2 << 20;
+const MAX_BYTES: usize = 16 << 20;
+/// Memory of a name in an event and in the table of names.
+const NAME_BYTES: usize = 32;
 /// How often the nodes are asked about an event. They may still be tokenizing its prompt the first time.
 const MAX_ATTEMPTS: u8 = 2;
 
@@ -39,20 +41,28 @@ pub(super) struct Orphans {
     /// False if no attempt is left.
     is_due: bool,
     added: u64,
-    tokens: usize,
+    bytes: usize,
 }
 
 impl Orphans {
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     pub(super) fn add(&mut self, event: &Stored) {
+        let bytes = event_bytes(event);
+        if bytes > MAX_BYTES {
+            return;
+        }
         // The event that has the parent is asked about instead.
         let has_parent = event.parent.is_some_and(|parent| self.by_name.contains_key(&parent));
         event.hashes.iter().for_each(|name| self.remove(*name));
         self.added += 1;
         self.is_due |= !has_parent;
-        self.tokens += event.tokens.len();
+        self.bytes += bytes;
         self.by_name.extend(event.hashes.iter().map(|name| (*name, self.added)));
         self.events.insert(self.added, (event.clone(), if has_parent { 0 } else { MAX_ATTEMPTS }));
-        while (self.events.len() > MAX_EVENTS || self.tokens > MAX_TOKENS)
+        while (self.events.len() > MAX_EVENTS || self.bytes > MAX_BYTES)
             && let Some(oldest) = self.events.keys().next().copied()
         {
             self.take(oldest);
@@ -69,9 +79,29 @@ impl Orphans {
     fn take(&mut self, key: u64) -> Option<Stored> {
         let (event, _) = self.events.remove(&key)?;
         event.hashes.iter().for_each(|name| _ = self.by_name.remove(name));
-        self.tokens -= event.tokens.len();
+        self.bytes -= event_bytes(&event);
+        if self.by_name.len() < self.by_name.capacity() / 4 {
+            self.by_name.shrink_to_fit();
+        }
         Some(event)
     }
+}
+
+/// Estimated memory of an event that waits.
+fn event_bytes(event: &Stored) -> usize {
+    let mut bytes = 2 * size_of::<Stored>() + event.hashes.len() * NAME_BYTES;
+    bytes += size_of_val(event.tokens.as_slice()) + size_of_val(event.extra_keys.as_slice());
+    bytes += event.salt.as_ref().map_or(0, String::len);
+    if let Adapter::Named(name) = &event.adapter {
+        bytes += name.len();
+    }
+    for key in event.extra_keys.iter().flatten() {
+        bytes += size_of::<ExtraKey>();
+        if let ExtraKey::Text(text) | ExtraKey::Media { id: text, .. } = key {
+            bytes += text.len();
+        }
+    }
+    bytes
 }
 
 impl BlockMap {
@@ -111,6 +141,7 @@ impl BlockMap {
                 }
             }
         }
+        self.enforce_limits();
         self.held.saturating_sub(held)
     }
 

@@ -112,6 +112,9 @@ impl BlockMap {
     pub(super) fn append(&mut self, at: &mut Continuation, name: Option<u64>, hash: u64) -> Result<Slot, DropReason> {
         at.end_tokens = at.end_tokens.saturating_add(self.block_size);
         let known = name.and_then(|name| self.find(name)).or_else(|| self.alias(name, at.adapter, hash));
+        if known.is_none() && self.free.is_empty() && self.is_full() {
+            return Err(DropReason::OverLimit);
+        }
         let slot = known.unwrap_or_else(|| {
             let name = name.unwrap_or(hash ^ u64::from(at.adapter));
             self.insert(Block::new(name, hash, at.parent, at.end_tokens, at.adapter))

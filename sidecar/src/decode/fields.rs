@@ -2,6 +2,13 @@
 
 use super::{Attention, ExtraKey, Read, Reader};
 use crate::drops::DropReason;
+use prefixd_index::limits::MAX_ID_BYTES;
+
+/// Most blocks and tokens of an event.
+const MAX_BLOCKS: usize = 1 << 20;
+const MAX_TOKENS: usize = 4 << 20;
+/// Most extra keys of an event, and most lists of them.
+const MAX_EXTRA_KEYS: usize = 1 << 18;
 
 /// Fields of an event of any type. Absent ones have the default.
 #[derive(Debug, Default)]
@@ -84,7 +91,7 @@ fn read_simple_field<'m>(reader: &mut Reader<'m>, name: &str, fields: &mut Field
     match name {
         "type" => fields.tag = reader.text()?,
         "block_hashes" => {
-            let length = reader.array()?;
+            let length = reader.array_up_to(MAX_BLOCKS)?;
             fields.hashes = (0..length).map(|_| hash(reader)).collect::<Read<_>>()?;
         }
         "parent_block_hash" => fields.parent = Some(hash(reader)?),
@@ -93,13 +100,14 @@ fn read_simple_field<'m>(reader: &mut Reader<'m>, name: &str, fields: &mut Field
             reader.skip()?;
             fields.has_adapter_id = true;
         }
-        "lora_name" => fields.adapter = Some(reader.text()?),
+        "lora_name" => fields.adapter = Some(adapter_name(reader)?),
         "medium" => fields.medium = Some(reader.text()?),
         "locality" => fields.locality = Some(reader.text()?),
         "cache_salt" => fields.salt = Some(reader.text()?),
         "extra_keys" => {
-            let length = reader.array()?;
-            fields.extra_keys = (0..length).map(|_| extra_keys(reader)).collect::<Read<_>>()?;
+            let length = reader.array_up_to(MAX_EXTRA_KEYS)?;
+            let mut keys_left = MAX_EXTRA_KEYS;
+            fields.extra_keys = (0..length).map(|_| extra_keys(reader, &mut keys_left)).collect::<Read<_>>()?;
         }
         "group_idx" => fields.group = small(reader)?,
         "kv_cache_spec_kind" => {
@@ -129,13 +137,18 @@ fn hash(reader: &mut Reader<'_>) -> Read<u64> {
     Ok(reader.integer()?.bits)
 }
 
+fn adapter_name<'m>(reader: &mut Reader<'m>) -> Read<&'m str> {
+    let name = reader.text()?;
+    if name.len() > MAX_ID_BYTES { Err(super::Malformed) } else { Ok(name) }
+}
+
 fn small(reader: &mut Reader<'_>) -> Read<u32> {
     let integer = reader.integer()?;
     if integer.is_negative { Err(super::Malformed) } else { u32::try_from(integer.bits).map_err(|_| super::Malformed) }
 }
 
 fn tokens(reader: &mut Reader<'_>) -> Result<Vec<u32>, DropReason> {
-    let length = reader.array().map_err(malformed)?;
+    let length = reader.array_up_to(MAX_TOKENS).map_err(malformed)?;
     let mut tokens = Vec::with_capacity(length);
     for _ in 0..length {
         // With EAGLE or MTP, SGLang sends each token together with the next one.
@@ -153,19 +166,22 @@ fn tokens(reader: &mut Reader<'_>) -> Result<Vec<u32>, DropReason> {
     Ok(tokens)
 }
 
-fn extra_keys(reader: &mut Reader<'_>) -> Read<Vec<ExtraKey>> {
+fn extra_keys(reader: &mut Reader<'_>, keys_left: &mut usize) -> Read<Vec<ExtraKey>> {
     if reader.nil() {
         return Ok(Vec::new());
     }
-    let length = reader.array()?;
-    let key = |_| {
+    let length = reader.array_up_to(*keys_left)?;
+    *keys_left -= length;
+    let mut keys = Vec::with_capacity(length);
+    for _ in 0..length {
         if reader.is_text() {
-            return Ok(ExtraKey::Text(reader.text()?.to_owned()));
+            keys.push(ExtraKey::Text(reader.text()?.to_owned()));
+        } else {
+            keys.push(media(*reader).unwrap_or(ExtraKey::Other));
+            reader.skip()?;
         }
-        let key = media(*reader).unwrap_or(ExtraKey::Other);
-        reader.skip().map(|()| key)
-    };
-    (0..length).map(key).collect()
+    }
+    Ok(keys)
 }
 
 /// Reads the key of an image: its identifier and its offset.

@@ -132,25 +132,52 @@ pub enum Attention {
 /// # Errors
 /// The message isn't such an array.
 pub fn decode(message: &[u8]) -> Result<Batch, Malformed> {
-    let mut reader = Reader::new(message);
-    if reader.array()? < 2 {
-        return Err(Malformed);
-    }
-    reader.skip()?;
-    let count = reader.array()?;
+    let mut decoder = Decoder::new(message)?;
     let mut batch = Batch::default();
-    for _ in 0..count {
-        let start = reader;
-        match read_event(&mut reader).and_then(build_event) {
+    while !decoder.is_finished() {
+        decoder.read_next(&mut batch)?;
+    }
+    Ok(batch)
+}
+
+/// Decodes the events of a message one at a time.
+pub(crate) struct Decoder<'m> {
+    reader: Reader<'m>,
+    events_left: usize,
+}
+
+impl<'m> Decoder<'m> {
+    pub(crate) fn new(message: &'m [u8]) -> Read<Self> {
+        let mut reader = Reader::new(message);
+        if reader.array()? < 2 {
+            return Err(Malformed);
+        }
+        reader.skip()?;
+        let events_left = reader.array()?;
+        Ok(Self { reader, events_left })
+    }
+
+    pub(crate) fn is_finished(&self) -> bool {
+        self.events_left == 0
+    }
+
+    /// Adds the next event to a batch, if there is one.
+    pub(crate) fn read_next(&mut self, batch: &mut Batch) -> Read<()> {
+        if self.is_finished() {
+            return Ok(());
+        }
+        self.events_left -= 1;
+        let start = self.reader;
+        match read_event(&mut self.reader).and_then(build_event) {
             Ok(event) => batch.events.push(event),
             Err(reason) => {
                 batch.drops.add(reason, 1);
-                reader = start;
-                reader.skip()?;
+                self.reader = start;
+                self.reader.skip()?;
             }
         }
+        Ok(())
     }
-    Ok(batch)
 }
 
 fn build_event(fields: Fields<'_>) -> Result<Event, DropReason> {

@@ -72,6 +72,12 @@ impl<'m> Reader<'m> {
         if length > self.rest.len() { Err(Malformed) } else { Ok(length) }
     }
 
+    /// Like [`Reader::array`], for an array with at most `max` elements.
+    pub fn array_up_to(&mut self, max: usize) -> Read<usize> {
+        let length = self.array()?;
+        if length > max { Err(Malformed) } else { Ok(length) }
+    }
+
     /// Reads the beginning of a map, and returns the number of its keys.
     pub fn map(&mut self) -> Read<usize> {
         let length = decode::read_map_len(&mut self.rest).map_err(|_| Malformed)? as usize;

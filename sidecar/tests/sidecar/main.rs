@@ -7,5 +7,6 @@ mod fake_engine;
 mod fake_node;
 mod index_model;
 mod index_node;
+mod limits;
 mod random_engine;
 mod recorded;

@@ -1,0 +1,30 @@
+//! The memory of a map, and its limit. Tables don't shrink, so they count with the most entries that they have had.
+
+use super::BlockMap;
+use prefixd_index::sgl_router::PageDigest;
+
+/// Average memory of a slot: the block, its entry in the table of names, its place in a queue, and unused capacity.
+const SLOT_BYTES: usize = 64;
+
+impl BlockMap {
+    /// Estimated memory.
+    pub fn bytes(&self) -> usize {
+        let digests = self.page_digests.as_ref().map_or(0, Vec::len) * size_of::<PageDigest>();
+        let tables = self.aliases.bytes() + self.hybrid.bytes() + self.orphans.bytes();
+        self.blocks.len() * SLOT_BYTES + digests + tables + self.adapter_bytes
+    }
+
+    /// Sets the size at which the map stops growing. It then drops new blocks until the engine has removed others.
+    pub fn set_max_bytes(&mut self, max_bytes: usize) {
+        self.max_bytes = Some(max_bytes);
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.max_bytes.is_some_and(|max_bytes| self.bytes() >= max_bytes)
+    }
+}
+
+/// Memory of an adapter with this name.
+pub(super) fn adapter_bytes(name: &str) -> usize {
+    2 * size_of::<String>() + name.len()
+}

@@ -12,10 +12,12 @@ use prefixd_index::policy::PolicySet;
 use prefixd_index::template::{TemplateChange, TemplateId};
 use prefixd_proto::inferencecache as wire;
 use prefixd_raft::encode_command;
+use prefixd_routing::api::fuzzing::rendered_media;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 use prost::Message;
+use serde_json::json;
 use std::path::Path;
 use std::slice::from_ref;
 
@@ -23,10 +25,16 @@ use std::slice::from_ref;
 mod conversion;
 #[path = "../fuzz/bodies/events.rs"]
 mod events;
+#[path = "../fuzz/bodies/frames.rs"]
+mod frames;
 #[path = "../fuzz/bodies/log.rs"]
 mod log;
+#[path = "../fuzz/bodies/pages.rs"]
+mod pages;
 #[path = "../fuzz/bodies/policy.rs"]
 mod policy;
+#[path = "../fuzz/bodies/responses.rs"]
+mod responses;
 #[path = "../fuzz/bodies/tokens.rs"]
 mod tokens;
 
@@ -129,6 +137,61 @@ fn engine_events() {
         join_parts([message(&[first.clone(), first]), message(from_ref(&removed)), message(&[removed])]),
     ];
     run_target("events", seeds, events::run);
+}
+
+#[test]
+fn engine_frames() {
+    let greeting = [&b"\xff\0\0\0\0\0\0\0\x01\x7f\x03\x01NULL"[..], &[0; 48]].concat();
+    let publisher = b"\x04\x19\x05READY\x0bSocket-Type\0\0\0\x03PUB".as_slice();
+    let router = b"\x04\x29\x05READY\x08Identity\0\0\0\0\x0bSocket-Type\0\0\0\x06ROUTER".as_slice();
+    let message = b"\x01\x02kv\x01\x08\0\0\0\0\0\0\0\x07\0\x03\x92\0\x90";
+    let long = |flags: u8, length: u64| [&[flags][..], &length.to_be_bytes(), &[0; 100]].concat();
+    let mut seeds = vec![[greeting.clone(), long(6, 1 << 60)].concat()];
+    for frames in [long(2, 100), long(2, 1 << 60), long(3, 1 << 60), long(6, u64::MAX), b"\x01\0".repeat(20)] {
+        for ready in [publisher, router] {
+            seeds.push([&greeting, ready, message, &frames, message].concat());
+        }
+    }
+    run_target("frames", seeds, frames::run);
+}
+
+#[test]
+fn engine_pages() {
+    let each_rank = |line: &str| (0..300).map(|rank| line.replace('#', &rank.to_string())).collect::<Vec<_>>();
+    let sources = each_rank(r##""#":{"enable_kv_cache_events":true,"endpoint":"tcp://*:1"}"##);
+    pages::run(format!("{{{}}}", sources.join(",")).as_bytes());
+    pages::run(each_rank("vllm:num_requests_running{engine=\"#\"} 1\n").concat().as_bytes());
+    pages::run(format!(r#"{{"data":[{{"id":"{}"}}{}]}}"#, "m".repeat(2_000), r#",{"id":""}"#.repeat(5_000)).as_bytes());
+    let seeds = [
+        "vllm:num_requests_running{engine=\"1\"} NaN\nvllm:num_requests_waiting -1e30\nsglang:token_usage +Inf\n",
+        "# TYPE a b\nvllm:cache_config_info{block_size=\"16\",a=\"\\\"é\"} 1\nvllm:prompt_tokens_total 1e17 5\n",
+        r#"{"version":"1","data":[{"id":"m","owned_by":"sglang","max_model_len":[7]},{"id":"a","parent":"m"}]}"#,
+        r#"{"0":{"enable_kv_cache_events":true,"endpoint":"tcp://[::1]:1","replay_endpoint":"tcp://other:2"}}"#,
+        r#"{"kv_events":{"endpoint_host":"other","endpoint_port_base":65535,"dp_size":100}}"#,
+        r#"{"kv_events":{"endpoint_port_base":1,"dp_size":4294967295}}"#,
+    ];
+    run_target("pages", seeds.map(|text| text.as_bytes().to_vec()).into(), pages::run);
+}
+
+#[test]
+fn engine_responses() {
+    let rendered = |media: usize, length: usize| {
+        let places: Vec<_> = (0..media).map(|offset| json!({"offset": offset, "length": length})).collect();
+        let features = json!({"mm_hashes": {"image": vec!["a"; media]}, "mm_placeholders": {"image": places}});
+        json!({"token_ids": [1, 2, 3], "features": features}).to_string()
+    };
+    for (media, length, expected) in [(1_024, 1, Some(1_024)), (2_000, 1, None), (3, usize::MAX, None)] {
+        assert_eq!(rendered_media(rendered(media, length).as_bytes()), expected);
+    }
+    let events = |data: &[&str]| format!("data: {}\n\n", data.join("\n\ndata: "));
+    let usage = r#"{"type":"message_start","usage":{"input_tokens":4294967295,"cache_read_input_tokens":9}}"#;
+    let seeds = [
+        rendered(3, 1),
+        events(&[r#"{"choices":[{"delta":{"role":"assistant"}}]}"#, r#"{"error":{"code":503}}"#]),
+        events(&[r#"{"response":{"id":"resp_1"}}"#, r#"{"type":"response.failed"}"#]),
+        events(&[usage, &"x".repeat(5_000), usage]),
+    ];
+    run_target("responses", seeds.map(String::into_bytes).into(), responses::run);
 }
 
 /// Joins parts into an input: each after its kind, if it has one, and its length.

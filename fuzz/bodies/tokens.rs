@@ -1,8 +1,9 @@
 //! Parses token files, tenant token files and authorization headers from any bytes. Checks that error messages contain
 //! no token.
 
+use prefixd_server::auth::tenant_file::TenantTable;
 use prefixd_server::auth::token_set::TokenSet;
-use prefixd_server::auth::{MAX_TOKEN_BYTES, bearer, tenants};
+use prefixd_server::auth::{MAX_TOKEN_BYTES, bearer};
 
 /// Tests one input.
 pub fn run(data: &[u8]) {
@@ -18,8 +19,11 @@ pub fn run(data: &[u8]) {
             assert_eq!(Some(reason), TokenSet::parse(&other).err(), "the message depends on the content of the file")
         }
     }
-    let reason = tenants::TenantTable::parse(data).err();
-    assert_eq!(reason, tenants::TenantTable::parse(&other).err(), "the message depends on the content of the file");
+    // The names of rights and options are in lower case, and must remain valid.
+    let keep_lower_case = |(&old, new): (&u8, u8)| if old.is_ascii_lowercase() { old } else { new };
+    let other: Vec<u8> = data.iter().zip(other).map(keep_lower_case).collect();
+    let reason = TenantTable::parse(data).err();
+    assert_eq!(reason, TenantTable::parse(&other).err(), "the message depends on the content of the file");
     assert_ne!(reason.as_deref(), Some(""));
     if let Some(token) = bearer(data) {
         assert!(!token.is_empty() && token.len() <= MAX_TOKEN_BYTES && token.trim() == token);

@@ -2,6 +2,7 @@
 //! redirect and uses no proxy, so a request only reaches the server that it names.
 
 use crate::BaseUrl;
+use crate::http_server::FOR_ENGINES_ONLY;
 use crate::tls_config::client_config;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -195,6 +196,9 @@ impl<'a> HttpRequest<'a> {
         let mut request = client.request(method, page).header(HOST, self.server.authority());
         if let Some(json) = self.json {
             request = request.header(CONTENT_TYPE, "application/json").body(json);
+        }
+        if self.server.is_unverified() {
+            request = request.header(FOR_ENGINES_ONLY, "true");
         }
         for (name, value) in self.headers {
             request = request.header(name, value);

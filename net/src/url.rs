@@ -12,6 +12,7 @@ pub struct BaseUrl {
     url: Url,
     /// The address that clients connect to, instead of resolving the host.
     address: Option<SocketAddr>,
+    is_unverified: bool,
 }
 
 impl FromStr for BaseUrl {
@@ -26,7 +27,7 @@ impl FromStr for BaseUrl {
         if has_more || !matches!(url.scheme(), "http" | "https") {
             return Err(format!("{text:?}: use http://HOST:PORT or https://HOST:PORT"));
         }
-        Ok(Self { url, address: None })
+        Ok(Self { url, address: None, is_unverified: false })
     }
 }
 
@@ -36,7 +37,7 @@ impl From<SocketAddr> for BaseUrl {
         // A URL can't have the scope of an IPv6 address.
         let address = SocketAddr::new(address.ip(), address.port());
         let url = Url::parse(&format!("http://{address}")).expect("an address is a valid host and port");
-        Self { url, address: None }
+        Self { url, address: None, is_unverified: false }
     }
 }
 
@@ -45,7 +46,19 @@ impl BaseUrl {
     #[must_use]
     pub fn at(&self, address: SocketAddr) -> Self {
         let address = self.ip().is_none().then_some(address);
-        Self { url: self.url.clone(), address }
+        Self { address, ..self.clone() }
+    }
+
+    /// The same URL, for an engine that the operator hasn't listed. Requests to it have the header
+    /// `x-prefixd-for-engines-only`, which every HTTP port of prefixd refuses.
+    #[must_use]
+    pub fn unverified(self) -> Self {
+        Self { is_unverified: true, ..self }
+    }
+
+    /// See [`BaseUrl::unverified`].
+    pub(crate) fn is_unverified(&self) -> bool {
+        self.is_unverified
     }
 
     /// The address of [`BaseUrl::at`]; `None` if the host is an IP address, or clients resolve it.

@@ -7,7 +7,6 @@ use crate::engines::engine::Engine;
 use crate::engines::health::Condition;
 use crate::engines::inventory::Pools;
 use crate::engines::probe::Probe;
-use crate::keys::ClientId;
 use crate::recent::Recent;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -15,10 +14,12 @@ use prefixd_net::http_client::HttpClient;
 use rand::seq::IteratorRandom;
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 /// Most accepted keys, and most refused keys, that are remembered.
 const MAX_KEYS: usize = 10_000;
-/// Time after which the engines are asked again about a refused key.
+/// Times after which the engines are asked again about an accepted key, and about a refused key.
+const ACCEPTED_LIMIT: Duration = Duration::from_secs(60);
 const REFUSED_LIMIT: Duration = Duration::from_secs(10);
 /// Engines that are asked about a key, since one may have an old key.
 const ASKED_ENGINES: usize = 3;
@@ -36,85 +37,113 @@ pub(crate) enum Validity {
     Doubtful,
 }
 
-/// The keys that the engines of a tenant have accepted or refused.
+/// A client's key for the engines of a model.
+#[derive(Copy, Clone)]
+pub(crate) struct PassedKey<'a> {
+    /// The exact header, since engines don't accept every spelling of a key.
+    pub(crate) authorization: Option<&'a str>,
+    /// Empty for any model.
+    pub(crate) model: &'a str,
+}
+
+impl PassedKey<'_> {
+    fn digest(self) -> u128 {
+        xxh3_128_with_seed(self.authorization.unwrap_or_default().as_bytes(), xxh3_64(self.model.as_bytes()))
+    }
+}
+
+/// The keys that the engines of a tenant have accepted or refused, by their digests.
 pub(crate) struct ClientKeys {
-    accepted: Recent<ClientId, ()>,
-    refused_at: Recent<ClientId, Instant>,
+    accepted_at: Recent<u128, Instant>,
+    refused_at: Recent<u128, Instant>,
     checks: Semaphore,
 }
 
 impl Default for ClientKeys {
     fn default() -> Self {
-        Self { accepted: Recent::new(MAX_KEYS), refused_at: Recent::new(MAX_KEYS), checks: Semaphore::new(MAX_CHECKS) }
+        Self {
+            accepted_at: Recent::new(MAX_KEYS),
+            refused_at: Recent::new(MAX_KEYS),
+            checks: Semaphore::new(MAX_CHECKS),
+        }
     }
 }
 
 impl ClientKeys {
-    /// Judges the key of a client, who has sent this Authorization header.
-    pub(crate) async fn check(
-        &self,
-        id: ClientId,
-        authorization: Option<&str>,
-        pools: &Pools,
-        client: &HttpClient,
-    ) -> Validity {
-        if !require_key(pools) {
+    /// Judges a key. If the engines don't answer in time, their last answer holds.
+    pub(crate) async fn check(&self, key: PassedKey<'_>, pools: &Pools, client: &HttpClient) -> Validity {
+        if !require_key(pools, key.model) {
             return Validity::NotRequired;
         }
-        if let Some(known) = self.known(id) {
+        if let Some(known) = self.known(key) {
             return known;
         }
-        let asked = Box::pin(tokio::time::timeout(TIMEOUT, self.ask(id, authorization, pools, client)));
-        asked.await.unwrap_or(Validity::Doubtful)
+        match Box::pin(tokio::time::timeout(TIMEOUT, self.ask(key, pools, client))).await {
+            Ok(validity) => validity,
+            Err(_) if self.accepted_at.get(&key.digest()).is_some() => Validity::Accepted,
+            Err(_) => Validity::Doubtful,
+        }
     }
 
-    /// Records that an engine has accepted a client's key.
-    pub(crate) fn accept(&self, id: ClientId) {
-        self.refused_at.remove(&id);
-        self.accepted.insert(id, ());
+    /// Records that an engine has accepted a key.
+    pub(crate) fn accept(&self, key: PassedKey<'_>) {
+        for key in [key, PassedKey { model: "", ..key }] {
+            self.refused_at.remove(&key.digest());
+            self.accepted_at.insert(key.digest(), Instant::now());
+        }
     }
 
-    /// Has a client's key checked again, after the engines have refused a request.
-    pub(crate) fn forget(&self, id: ClientId) {
-        self.accepted.remove(&id);
+    /// Has a key checked again, after the engines have refused a request.
+    pub(crate) fn forget(&self, key: PassedKey<'_>) {
+        for key in [key, PassedKey { model: "", ..key }] {
+            self.accepted_at.remove(&key.digest());
+        }
     }
 
-    fn known(&self, id: ClientId) -> Option<Validity> {
-        if self.accepted.get(&id).is_some() {
+    fn known(&self, key: PassedKey<'_>) -> Option<Validity> {
+        let digest = key.digest();
+        if self.accepted_at.get(&digest).is_some_and(|at| at.elapsed() < ACCEPTED_LIMIT) {
             return Some(Validity::Accepted);
         }
-        (self.refused_at.get(&id)?.elapsed() < REFUSED_LIMIT).then_some(Validity::Doubtful)
+        (self.refused_at.get(&digest)?.elapsed() < REFUSED_LIMIT).then_some(Validity::Doubtful)
     }
 
-    async fn ask(&self, id: ClientId, authorization: Option<&str>, pools: &Pools, client: &HttpClient) -> Validity {
+    async fn ask(&self, key: PassedKey<'_>, pools: &Pools, client: &HttpClient) -> Validity {
         let _permit = self.checks.acquire().await;
-        if let Some(known) = self.known(id) {
+        if let Some(known) = self.known(key) {
             return known;
         }
         let mut answers = FuturesUnordered::new();
-        for engine in healthy_engines(pools).sample(&mut rand::rng(), ASKED_ENGINES) {
-            answers.push(Probe { client, url: &engine.url, authorization }.models());
+        for engine in healthy_engines(pools, key.model).sample(&mut rand::rng(), ASKED_ENGINES) {
+            answers.push(Probe { client, url: &engine.url, authorization: key.authorization }.models());
         }
         while let Some(models) = answers.next().await {
             if models.is_ok() {
-                self.accept(id);
+                self.accept(key);
                 return Validity::Accepted;
             }
         }
-        self.refused_at.insert(id, Instant::now());
+        self.accepted_at.remove(&key.digest());
+        self.refused_at.insert(key.digest(), Instant::now());
         Validity::Doubtful
     }
 }
 
-/// True if all engines that work have a key.
-fn require_key(pools: &Pools) -> bool {
-    let mut healthy = healthy_engines(pools).peekable();
-    healthy.peek().is_some() && healthy.all(|engine| engine.needs_key() || engine.key().is_some())
+/// True if an engine is known or configured to check keys.
+pub(crate) fn checks_keys(engine: &Engine) -> bool {
+    engine.needs_key() || engine.key().is_some()
 }
 
-/// The engines that work. If the operator has listed engines, no other gets a key to check.
-fn healthy_engines(pools: &Pools) -> impl Iterator<Item = &Engine> {
+/// True if all working engines of a model check keys.
+fn require_key(pools: &Pools, model: &str) -> bool {
+    let mut healthy = healthy_engines(pools, model).peekable();
+    healthy.peek().is_some() && healthy.all(checks_keys)
+}
+
+/// The working engines that may serve a model. If the operator has listed engines, no other gets a key to check.
+fn healthy_engines<'a>(pools: &'a Pools, model: &'a str) -> impl Iterator<Item = &'a Engine> {
     let registered = if pools.defined.is_empty() { &pools.registered[..] } else { &[] };
-    let engines = pools.defined.values().flatten().chain(registered).map(|replica| &*replica.engine);
-    engines.filter(|engine| engine.condition() == Condition::Healthy)
+    let replicas = pools.defined.values().flatten().chain(registered);
+    let serving = replicas.filter(move |replica| model.is_empty() || replica.has_served(model) != Some(false));
+    serving.map(|replica| &*replica.engine).filter(|engine| engine.condition() == Condition::Healthy)
 }

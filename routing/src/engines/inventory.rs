@@ -169,8 +169,8 @@ impl Inventory {
     /// The engine at an address. If there is none yet, it gets this URL.
     fn engine(&self, address: SocketAddr, url: &BaseUrl) -> Arc<Engine> {
         let mut engines = self.engines.lock();
-        let engine = engines.entry(address.to_string().into()).or_insert_with(|| Arc::new(Engine::new(address, url)));
-        Arc::clone(engine)
+        let new = || Arc::new(Engine::new(address, &url.clone().unverified()));
+        Arc::clone(engines.entry(address.to_string().into()).or_insert_with(new))
     }
 
     /// The engine of a registration: the listed one with this URL at this address, or else the one at the address.

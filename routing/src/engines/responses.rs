@@ -56,7 +56,14 @@ pub(crate) fn id_in_path(path: &str) -> Option<&str> {
 
 /// True if a text can be the id of a response. An id becomes part of a path.
 pub(crate) fn is_id(text: &str) -> bool {
-    (1..=128).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+    text.len() <= 128 && is_plain_segment(text)
+}
+
+/// True for a segment of a path that means the same to every server: it has no escapes or parameters, and isn't empty,
+/// `.` or `..`.
+pub(crate) fn is_plain_segment(segment: &str) -> bool {
+    let is_unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~:@+".contains(&byte);
+    segment.bytes().all(is_unreserved) && segment.bytes().any(|byte| byte != b'.')
 }
 
 impl StoredResponses {

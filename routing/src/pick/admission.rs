@@ -4,7 +4,7 @@
 //! can rebuild it from their next calls, and a request that is no longer asked for leaves it.
 
 use crate::pick::input::{Candidate, Claim, Role};
-use crate::pick::places::{HIGH_WATERMARK, LOW_WATERMARK, Places};
+use crate::pick::places::{HIGH_WATERMARK, LOW_WATERMARK, OVERSIZED_SHARE, Places};
 use hashbrown::HashMap;
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -15,8 +15,6 @@ const SMALL_SHARE: f64 = 0.02;
 const CACHED_SHARE: f64 = 0.8;
 /// Share of its tokens by which a conversation may grow in one turn while others wait. A larger step queues.
 const MAX_GROWTH: f64 = 0.5;
-/// Share of a cache that a request counts as if it seems larger than any cache. Its size may only be an estimate.
-const OVERSIZED_SHARE: f64 = 0.25;
 /// Time until the first request asks again. Each one before it adds as much, up to the maximum.
 const RETRY_US: u64 = 100_000;
 const MAX_RETRY_US: u64 = 2_000_000;

@@ -12,6 +12,8 @@ use std::sync::Arc;
 pub(super) const LOW_WATERMARK: f64 = 0.75;
 /// Share to which admitted conversations may grow. Beyond it, the least recently used ones lose their place.
 pub(super) const HIGH_WATERMARK: f64 = 0.9;
+/// Share of a cache that a request counts as if it seems larger than any cache. Its size may only be an estimate.
+pub(super) const OVERSIZED_SHARE: f64 = 0.25;
 /// Time after which a conversation is long-running. It limits how often the content of a cache is replaced.
 const TENURE_US: u64 = 300_000_000;
 /// Shortest and longest time for which an idle place counts.
@@ -213,7 +215,11 @@ impl Places {
             self.forget(key);
         }
         let engine = Arc::clone(engine);
-        let claim = claim.clone();
+        let mut claim = claim.clone();
+        if claim.may_wait && claim.tokens > capacity {
+            claim.tokens = (OVERSIZED_SHARE * f64::from(capacity)) as u32;
+            claim.outline = Arc::from([Mark { tokens: 1, hash: claim.digest }]);
+        }
         self.insert(now_us, Place { engine, capacity, claim, request, since_us, active_us: now_us, recurs });
     }
 

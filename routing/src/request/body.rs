@@ -65,8 +65,8 @@ impl RequestBody {
         Some(self)
     }
 
-    /// Prepares to read a body of so many bytes. A large one waits while many others are being read or sent. If that
-    /// takes too long and these are of the same account, it isn't read for the choice.
+    /// Prepares to read a body of so many bytes. A large one waits while many others of its account are being read or
+    /// sent. If that takes too long and these hold memory, it isn't read for the choice.
     pub(crate) async fn wait_for_turn(&mut self, bytes: usize) {
         if bytes > MAX_BYTES {
             self.is_readable = false;
@@ -228,6 +228,7 @@ mod tests {
         assert!(first.wait_for_turn(4 << 20).now_or_never().is_some());
         assert!(second.wait_for_turn(4 << 10).now_or_never().is_some());
         assert!(second.wait_for_turn(4 << 20).now_or_never().is_none());
+        assert!(body_of("b", &memory, &[]).wait_for_turn(4 << 20).now_or_never().is_some());
         drop(first);
         assert!(second.wait_for_turn(4 << 20).now_or_never().is_some());
     }

@@ -9,6 +9,10 @@ use std::fmt;
 
 /// Parses the prompts of a request.
 pub(super) fn parse(fields: &mut Fields<'_>) -> Result<Vec<Content>, Invalid> {
+    // Embeddings are further prompts, of unknown length.
+    if fields.has("prompt_embeds") {
+        return Err(Invalid);
+    }
     Ok(fields.get::<Prompts>("prompt")?.ok_or(Invalid)?.0)
 }
 

@@ -27,6 +27,7 @@ impl Digests {
         let mut options = hasher.digest();
         let mut conversation = None;
         let mut deferred_tools = 0;
+        let mut option_bytes = 0;
         match content {
             Content::Text(text) => hasher.text(text.as_bytes()),
             Content::TokenIds(ids) => {
@@ -38,6 +39,7 @@ impl Digests {
             Content::Chat(chat) => {
                 (options, conversation) = hasher.conversation(chat);
                 deferred_tools = deferred_tools_digest(chat);
+                option_bytes = size_of_options(chat);
             }
         }
         let last_message = hasher.chain.last().copied().filter(|last| last.messages.is_some());
@@ -59,6 +61,7 @@ impl Digests {
             end,
             whole,
             deferred_tools,
+            option_bytes,
             conversation: conversation.unwrap_or(end.digest),
         }
     }
@@ -67,6 +70,13 @@ impl Digests {
 /// True if an agent has declared a tool that the model sees only once a message refers to it.
 fn is_deferred(tool: &Value) -> bool {
     tool["defer_loading"] == true || tool["function"]["defer_loading"] == true
+}
+
+/// See [`Digests::option_bytes`].
+fn size_of_options(chat: &Conversation) -> usize {
+    let deferred = chat.tools().iter().filter(|tool| is_deferred(tool));
+    let options = deferred.chain(&chat.other_options).chain(&chat.turn_options);
+    options.map(|option| option.to_string().len()).sum()
 }
 
 /// See [`Digests::deferred_tools`]. It covers all tools, because the position of a deferred one matters too.

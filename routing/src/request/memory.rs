@@ -3,10 +3,11 @@
 use crate::keys::ClientId;
 use parking_lot::Mutex;
 use prefixd_net::ledger::Ledger;
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// One in so many bytes of the budget are for the large bodies that are being read or sent.
+/// One in so many bytes of the budget are for the large bodies of an account that are being read or sent.
 const LARGE_SHARE: usize = 8;
 
 /// Memory for the bodies of all requests. It is counted by *account*: a checked key, or else a tenant. An account's usage
@@ -18,13 +19,24 @@ pub(crate) struct BodyMemory(Arc<Shared>);
 struct Shared {
     max_bytes: usize,
     used: Mutex<Ledger<ClientId>>,
-    large_bytes: Arc<Semaphore>,
+    /// The bytes of large bodies that each account may still read. Announcing a body thus delays no other account.
+    large_bytes: Mutex<HashMap<ClientId, Weak<Semaphore>>>,
 }
 
 impl BodyMemory {
     pub(crate) fn new(max_bytes: usize) -> Self {
-        let large_bytes = Arc::new(Semaphore::new(max_bytes / LARGE_SHARE));
-        Self(Arc::new(Shared { max_bytes, used: Mutex::default(), large_bytes }))
+        Self(Arc::new(Shared { max_bytes, used: Mutex::default(), large_bytes: Mutex::default() }))
+    }
+
+    fn large_bytes_of(&self, account: ClientId) -> Arc<Semaphore> {
+        let mut all = self.0.large_bytes.lock();
+        if let Some(semaphore) = all.get(&account).and_then(Weak::upgrade) {
+            return semaphore;
+        }
+        all.retain(|_, semaphore| semaphore.strong_count() > 0);
+        let semaphore = Arc::new(Semaphore::new(self.0.max_bytes / LARGE_SHARE));
+        all.insert(account, Arc::downgrade(&semaphore));
+        semaphore
     }
 
     /// Bytes that all accounts hold.
@@ -63,14 +75,14 @@ impl HeldBytes {
         self.bytes
     }
 
-    /// Waits until few enough other large bodies are in memory. If all were read at once, none would fit.
+    /// Waits until few enough large bodies of the account are in memory. If all were read at once, none would fit.
     pub(crate) async fn wait_for_turn(&mut self, bytes: usize) {
-        let Shared { max_bytes, large_bytes, .. } = &*self.memory.0;
+        let max_bytes = self.memory.0.max_bytes;
         let permits = u32::try_from(bytes.min(max_bytes / LARGE_SHARE)).unwrap_or(u32::MAX);
-        *self.turn.get_mut() = Arc::clone(large_bytes).acquire_many_owned(permits).await.ok();
+        *self.turn.get_mut() = self.memory.large_bytes_of(self.account).acquire_many_owned(permits).await.ok();
     }
 
-    /// True if the account holds as much as half of all large bodies may.
+    /// True if the account holds half of what its large bodies may.
     pub(crate) fn takes_most_turns(&self) -> bool {
         self.memory.0.used.lock().held_by(&self.account) >= self.memory.0.max_bytes / LARGE_SHARE / 2
     }

@@ -103,6 +103,8 @@ pub(crate) struct Digests {
     /// Digest of the tools if some are deferred, and else 0. The checkpoints leave deferred tools out, as the templates that
     /// know them do. Other templates print them, so two prompts have the same tokens only if this is equal too.
     pub(crate) deferred_tools: Digest,
+    /// Size of the deferred tools and of the options that a template may print. No checkpoint counts them.
+    pub(crate) option_bytes: usize,
     /// Digest that all turns of a conversation have in common: that of its first question.
     pub(crate) conversation: Digest,
 }

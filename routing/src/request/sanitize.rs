@@ -42,8 +42,6 @@ pub(crate) type IsAuthor = Box<dyn Fn(&str) -> Option<bool> + Send + Sync>;
 #[derive(Default)]
 pub(crate) struct Rules {
     pub(crate) removes_instructions: bool,
-    /// True if the engine reads the body as JSON, so that it must be UTF-8. Python also reads UTF-16 and UTF-32.
-    pub(crate) expects_json: bool,
     /// Salt of the client's key. It is combined with the salt in the body.
     pub(crate) salt: Option<Arc<str>>,
     /// Id under which the engine is to store its response.
@@ -81,6 +79,8 @@ pub(crate) struct Sanitizer {
     mark: usize,
     /// True once a field has stayed. The first one must have no comma.
     has_field: bool,
+    /// True if the body begins like UTF-16 or UTF-32, which Python reads as JSON too.
+    has_wide_characters: bool,
     /// The client's own salt.
     client_salt: String,
 }
@@ -143,6 +143,7 @@ impl Sanitizer {
             pending: Vec::new(),
             mark: 0,
             has_field: false,
+            has_wide_characters: false,
             client_salt: String::new(),
         }
     }
@@ -152,7 +153,7 @@ impl Sanitizer {
         let mut output = Vec::with_capacity(self.pending.len() + piece.len());
         while let Some(&byte) = piece.first() {
             let taken = match self.position {
-                Position::BeforeObject => self.before_object(byte, &mut output)?,
+                Position::BeforeObject => self.before_object(byte, &mut output),
                 Position::BeforeName => self.before_name(byte, &mut output)?,
                 Position::InName => self.in_name(piece, &mut output),
                 Position::InValue(action) => self.in_value(action, piece, &mut output)?,
@@ -171,22 +172,27 @@ impl Sanitizer {
     }
 
     /// This and the next three functions return the number of bytes that they have taken.
-    fn before_object(&mut self, byte: u8, output: &mut Vec<u8>) -> Result<usize, Violation> {
+    fn before_object(&mut self, byte: u8, output: &mut Vec<u8>) -> usize {
         match byte {
             b'{' => self.position = Position::BeforeName,
-            0 | 0xfe | 0xff if self.rules.expects_json => return Err(Violation::NotUtf8),
+            0 | 0xfe | 0xff => self.has_wide_characters = true,
             // The byte order mark of UTF-8.
             0xef | 0xbb | 0xbf => {}
             _ if byte.is_ascii_whitespace() => {}
             _ => self.position = Position::Outside,
         }
         output.push(byte);
-        Ok(1)
+        1
     }
 
     fn before_name(&mut self, byte: u8, output: &mut Vec<u8>) -> Result<usize, Violation> {
         match byte {
-            0 => return Err(Violation::NotUtf8),
+            0 => {
+                self.has_wide_characters = true;
+                output.append(&mut self.pending);
+                output.push(byte);
+            }
+            b'"' if self.has_wide_characters => return Err(Violation::NotUtf8),
             b'"' => {
                 self.mark = self.pending.len();
                 self.pending.push(byte);
@@ -343,11 +349,12 @@ impl Sanitizer {
     }
 }
 
-/// True if a string within a JSON value begins with [`SALT_PREFIX`], in any spelling.
+/// True if a string within a JSON value may begin with [`SALT_PREFIX`], in any spelling.
 fn has_reserved_salt(value: &[u8]) -> bool {
-    memchr::memchr_iter(b'"', value).any(|quote| {
-        let mut strings = serde_json::Deserializer::from_slice(&value[quote..value.len().min(quote + MAX_NAME_BYTES)])
-            .into_iter::<String>();
-        strings.next().and_then(Result::ok).is_some_and(|salt| salt.starts_with(SALT_PREFIX))
-    })
+    let text = match serde_json::from_slice::<serde_json::Value>(value) {
+        Ok(parsed) => parsed.to_string(),
+        Err(_) if value.contains(&b'\\') => return true,
+        Err(_) => String::from_utf8_lossy(value).into_owned(),
+    };
+    text.contains(&format!("\"{SALT_PREFIX}"))
 }

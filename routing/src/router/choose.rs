@@ -9,7 +9,7 @@ use crate::identify::{Identified, Known, Need};
 use crate::metrics::{InFlight, TokenKind};
 use crate::pick::{Claim, Mark, Progress, Request, Role};
 use crate::request::parse::api_of_path;
-use crate::request::prompt::{Api, MAX_PROMPTS, Prompt};
+use crate::request::prompt::{Api, Digests, MAX_PROMPTS, Prompt};
 use crate::router::Router;
 use crate::router::held::Held;
 use crate::router::members::{engines_of, members};
@@ -235,7 +235,7 @@ impl Router {
         candidates.add_holders(&index, known, || self.identifier.placements(scheme, sequence, index.now_us));
         candidates.keep_long_enough(needed_context(&sequences));
 
-        let demand = Demand::of_prompt(&sequence.digests, known.tokens, total_tokens(&sequences, request.size()));
+        let demand = demand(resolved, &sequence.digests, &sequences);
         let claim = self.claim(resolved, candidates, demand, round);
         let wanted =
             Request { conversation, preamble_tokens: preamble_tokens(prompt, known), claim, ..Request::default() };
@@ -275,8 +275,7 @@ impl Router {
         let unknown = [Matches::none(Known::of_size(request.size()))];
         let mut wanted = Request { conversation: rand::random(), ..Request::default() };
         let has_admission = self.admission.applies_to(resolved.pool_name());
-        if has_admission && resolved.may_generate() && reason != Reason::NoHealthyEngine && !request.client.is_doubtful
-        {
+        if has_admission && resolved.may_generate() && reason != Reason::NoHealthyEngine && !resolved.is_key_doubtful {
             let bytes = if request.is_size_known { request.size() } else { usize::MAX };
             let demand = Demand::of_size(Known::of_size(bytes).tokens, resolved.fingerprint());
             wanted.claim = self.claim(resolved, candidates, demand, round);
@@ -386,6 +385,18 @@ async fn find_model(
     }
     Box::pin(tenant.models.read(engines_of(members), &tenant.client, client_key)).await;
     filter::serving(members, name)
+}
+
+/// The room that a prompt needs. `digests` are those of its first sequence.
+fn demand(resolved: &Resolved<'_>, digests: &Digests, sequences: &[Known]) -> Demand {
+    let [known] = sequences else {
+        return Demand::of_size(total_tokens(sequences, resolved.request.size()), resolved.fingerprint());
+    };
+    let mut tokens = known.tokens;
+    if !known.is_complete && digests.option_bytes > 0 {
+        tokens = tokens.max(Known::of_size(digests.end.bytes + digests.option_bytes).tokens);
+    }
+    Demand::of_prompt(digests, tokens)
 }
 
 /// Tokens of all sequences of a prompt whose body has this size.

@@ -71,8 +71,12 @@ impl RouteRequest<'_> {
         self.body.len().max(self.body_bytes)
     }
 
-    /// A hash that is the same when a client repeats the request.
+    /// A hash that is the same when a client repeats the request. A body that the proxy streams is like no other.
     pub(super) fn fingerprint(&self, prompt: Option<&Prompt>) -> u64 {
+        let is_complete = self.is_size_known && self.body.len() >= self.body_bytes;
+        if self.front == Front::Proxy && !is_complete {
+            return rand::random();
+        }
         let mut hasher = Xxh3::new();
         hasher.update(self.path.as_bytes());
         hasher.update(&self.size().to_le_bytes());

@@ -1,5 +1,6 @@
 //! Finds out, once for each attempt, what a request asks for: its prompt, its model and its pool.
 
+use crate::engines::client_keys::{PassedKey, Validity};
 use crate::engines::config::DEFAULT_POOL;
 use crate::engines::engine::Engine;
 use crate::engines::filter::{self, Replicas};
@@ -24,6 +25,8 @@ pub(super) struct Resolved<'a> {
     pub(super) tenant: Arc<Tenant>,
     /// `None` if the body is no JSON object, or wasn't read, or if the client's key is doubtful.
     pub(super) prompt: Option<Arc<Prompt>>,
+    /// True if the engines of the model probably refuse the client's key.
+    pub(super) is_key_doubtful: bool,
     /// Model or adapter; empty if the request is not known to name one.
     pub(super) model: String,
     /// `None` for the default pool.
@@ -50,11 +53,13 @@ impl<'a> Resolved<'a> {
             None if request.front == Front::Proxy => model_of_other_request(&tenant, request).await,
             None => String::new(),
         };
-        let prompt = prompt.filter(|_| !request.client.is_doubtful);
+        let is_key_doubtful = is_key_doubtful(&tenant, request, &model).await;
+        let prompt = prompt.filter(|_| !is_key_doubtful);
         let mut resolved = Self {
             request,
             tenant,
             prompt,
+            is_key_doubtful,
             model,
             pool: request.pool.map(str::to_owned),
             owner: None,
@@ -106,7 +111,7 @@ impl<'a> Resolved<'a> {
     /// Why the request is routed without a prompt.
     pub(super) fn reason_without_prompt(&self) -> Reason {
         let is_other = self.prompt.as_ref().is_some_and(|prompt| prompt.api == Api::Other);
-        if self.request.size() == 0 || is_other || self.request.client.is_doubtful {
+        if self.request.size() == 0 || is_other || self.is_key_doubtful {
             Reason::NoPrompt
         } else {
             Reason::UnknownBody
@@ -146,6 +151,18 @@ pub(crate) fn is_model_away(tenant: &Tenant, model: &str) -> bool {
     }
     let may_have = |replica: &Arc<Replica>| is_down(replica) && replica.has_served(model) != Some(false);
     tenant.models.was_served(model) || pools.all().any(may_have) || pools.defined.values().any(Vec::is_empty)
+}
+
+/// Checks a key that is only passed on for one model, since the engines of different models may have different keys.
+async fn is_key_doubtful(tenant: &Tenant, request: &RouteRequest<'_>, model: &str) -> bool {
+    match request.client.passed_key {
+        None => false,
+        Some(Validity::Doubtful) => true,
+        Some(Validity::Accepted | Validity::NotRequired) => {
+            let key = PassedKey { authorization: request.authorization.map(|header| &**header), model };
+            tenant.client_keys.check(key, &tenant.pools(), &tenant.client).await == Validity::Doubtful
+        }
+    }
 }
 
 fn is_down(replica: &Replica) -> bool {

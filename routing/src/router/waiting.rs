@@ -1,6 +1,7 @@
 //! Holds requests while there is no room for them in the caches. [`crate::pick`] decides that.
 
 use crate::Reason;
+use crate::engines::client_keys::Validity;
 use crate::engines::trace::OUTLINE_BYTES;
 use crate::keys::ClientId;
 use crate::pick::{Claim, Mark, Wait};
@@ -41,7 +42,7 @@ impl AdmissionConfig {
     pub(crate) fn client<'h>(&self, header: impl Fn(&str) -> Option<&'h str>) -> Client {
         let id = ClientId::of_headers(header("authorization"), header("x-api-key"));
         let priority = self.priority_header.as_ref().and_then(|name| header(name.as_str())?.trim().parse().ok());
-        Client { id, is_doubtful: false, priority: priority.map_or(0, |given: u64| given.min(255) as u8) }
+        Client { id, passed_key: None, priority: priority.map_or(0, |given: u64| given.min(255) as u8) }
     }
 
     /// The same for the headers of an HTTP request.
@@ -54,9 +55,16 @@ impl AdmissionConfig {
 #[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct Client {
     pub(crate) id: ClientId,
-    /// True if the engines probably refuse its key. Nothing about its request may then depend on the prompts of others.
-    pub(crate) is_doubtful: bool,
+    /// What the engines think of its key, if the proxy only passes that on.
+    pub(crate) passed_key: Option<Validity>,
     priority: u8,
+}
+
+impl Client {
+    /// True if the engines probably refuse its key. Nothing about its request may then depend on the prompts of others.
+    pub(crate) fn is_doubtful(&self) -> bool {
+        self.passed_key == Some(Validity::Doubtful)
+    }
 }
 
 /// Who keeps a request while it waits.
@@ -99,12 +107,16 @@ pub(super) struct Demand {
 }
 
 impl Demand {
-    /// The demand of a prompt, from the digests and the tokens of its first sequence and the tokens of all.
-    pub(super) fn of_prompt(digests: &Digests, first_tokens: u32, tokens: u32) -> Self {
-        let tokens_per_byte = f64::from(first_tokens) / digests.end.bytes.max(1) as f64;
+    /// The demand of a prompt with one sequence.
+    pub(super) fn of_prompt(digests: &Digests, tokens: u32) -> Self {
+        let tokens_per_byte = f64::from(tokens) / digests.end.bytes.max(1) as f64;
+        // Prompts that consist mostly of deferred tools share their room only if these are equal.
+        let tools = if digests.option_bytes > digests.end.bytes { digests.deferred_tools } else { 0 };
         let marked = digests.chain.iter().filter(|at| at.messages.is_none() && at.bytes.is_multiple_of(OUTLINE_BYTES));
-        let mark =
-            |at: &Checkpoint| Mark { tokens: (at.bytes as f64 * tokens_per_byte) as u32, hash: at.digest as u64 };
+        let mark = |at: &Checkpoint| Mark {
+            tokens: (at.bytes as f64 * tokens_per_byte) as u32,
+            hash: (at.digest ^ tools) as u64,
+        };
         let outline: Arc<[Mark]> = marked.take(MAX_OUTLINE).map(mark).collect();
         let digest = digests.whole as u64;
         if outline.is_empty() { Self::of_size(tokens, digest) } else { Self { outline, tokens, digest } }

@@ -6,8 +6,6 @@ use crate::api::ext_proc::response::observe;
 use crate::engines::filter::Subset;
 use crate::keys::ClientId;
 use crate::request::body::RequestBody;
-use crate::request::parse::api_of_path;
-use crate::request::prompt::Api;
 use crate::request::sanitize::{Rules, Sanitizer};
 use crate::router::Router;
 use crate::router::request::{Front, NO_ENGINES, RouteRequest};
@@ -92,7 +90,7 @@ impl Session {
             path: String::new(),
             authorization: None,
             reserved_headers: messages::reserved_headers(None, trusts_clients),
-            sanitizer: sanitizer("", trusts_clients),
+            sanitizer: Sanitizer::new(Rules { removes_instructions: !trusts_clients, ..Rules::default() }),
             ticket: None,
             body,
             content_length: 0,
@@ -143,7 +141,6 @@ impl Session {
         self.path = messages::header(headers, ":path").unwrap_or_default().to_owned();
         let trusts_clients = self.router.pools().config().trusts_clients;
         self.reserved_headers = messages::reserved_headers(Some(headers), trusts_clients);
-        self.sanitizer = sanitizer(&self.path, trusts_clients);
         let mode = first.protocol_config.map(|config| config.request_body_mode());
         let has_whole_body = matches!(
             mode,
@@ -316,11 +313,6 @@ impl Session {
     async fn send(&self, response: ProcessingResponse) -> Result<(), Closed> {
         self.responses.send_timeout(Ok(response), IDLE_TIMEOUT).await.map_err(|_| Closed)
     }
-}
-
-fn sanitizer(path: &str, trusts_clients: bool) -> Sanitizer {
-    let expects_json = api_of_path(path) != Api::Unknown;
-    Sanitizer::new(Rules { removes_instructions: !trusts_clients, expects_json, ..Rules::default() })
 }
 
 async fn next(messages: &mut Streaming<ProcessingRequest>) -> Result<ProcessingRequest, Closed> {

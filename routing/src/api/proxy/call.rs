@@ -5,6 +5,7 @@ use crate::api::proxy::error::{ErrorForm, ProxyError};
 use crate::api::proxy::shares::Share;
 use crate::api::proxy::upload::Received;
 use crate::api::proxy::{Proxy, headers};
+use crate::engines::client_keys::Validity;
 use crate::engines::engine::Engine;
 use crate::engines::responses::{id_in_path, tagged_id};
 use crate::engines::tenant::Tenant;
@@ -109,7 +110,10 @@ impl Call {
 
     /// The account for the memory of the body.
     pub(super) fn account(&self) -> ClientId {
-        if self.key.is_some() { self.client.id } else { ClientId::of_tenant(&self.tenant.name) }
+        match self.client.passed_key {
+            None | Some(Validity::Accepted) => self.client.id,
+            Some(Validity::NotRequired | Validity::Doubtful) => ClientId::of_tenant(&self.tenant.name),
+        }
     }
 
     /// The length of the body according to the headers.
@@ -132,7 +136,6 @@ impl Call {
         let api = api_of_path(self.uri.path());
         let mut rules = Rules {
             removes_instructions: !trusts_clients,
-            expects_json: self.may_have_prompt() || is_inference_path(self.uri.path()),
             salt: self.key.as_ref().and_then(|key| key.salt.clone()),
             requires_author: self.key.is_some(),
             ..Rules::default()
@@ -169,7 +172,8 @@ impl Call {
             pool: self.pool.as_deref(),
             subset: None,
             excluded,
-            path: self.uri.path(),
+            // Any engine can answer a browser's preflight, so no stored response is looked up for it.
+            path: if self.method == Method::OPTIONS { "" } else { self.uri.path() },
             body: &received.head,
             body_bytes: length.unwrap_or(usize::from(!received.is_complete())),
             is_size_known: length.is_some() || received.is_complete(),

@@ -3,13 +3,14 @@
 use crate::Reason;
 use crate::api::proxy::Worker;
 use crate::api::proxy::call::Call;
+use crate::api::proxy::protection::Protection;
 use crate::engines::engine::Engine;
 use crate::metrics::InFlight;
 use crate::response::Usage;
 use crate::router::request::EngineIds;
 use crate::router::route::Route;
 use axum::http::StatusCode;
-use prefixd_net::tls::{ConnectionSlot, RequestGuard};
+use prefixd_net::tls::ConnectionSlot;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tower::retry::budget::TpsBudget;
@@ -30,9 +31,7 @@ pub(super) struct Exchange {
     /// The latest delivery, until its engine answers. If the client gives up first, the request may have stopped the engine.
     pub(super) unanswered: Option<Delivery>,
     pub(super) record: Record,
-    connection: ConnectionSlot,
-    /// Set once the connection must not be closed for another.
-    protection: Option<RequestGuard>,
+    pub(super) protection: Arc<Protection>,
     _in_flight: InFlight,
 }
 
@@ -86,8 +85,7 @@ impl Exchange {
             suspects: Vec::new(),
             unanswered: None,
             record,
-            connection,
-            protection: None,
+            protection: Arc::new(Protection::new(connection)),
         }
     }
 
@@ -96,12 +94,6 @@ impl Exchange {
         if let Some(delivery) = Delivery::of(route) {
             self.publish_failure(&delivery);
         }
-    }
-
-    /// Keeps the client's connection from being closed at the limit of the port, until this request ends.
-    pub(super) fn protect_connection(&mut self) {
-        self.protection.get_or_insert_with(|| self.connection.begin_request());
-        self.connection.authorize();
     }
 
     /// Notes the first token of the response.

@@ -1,6 +1,7 @@
 //! The body of a request as the proxy reads it: within a time limit, decompressed, and sanitized.
 
 use crate::api::proxy::error::ProxyError;
+use crate::api::proxy::protection::Protection;
 use crate::request::body::MAX_RECEIVED_BYTES;
 use crate::request::sanitize::{Rules, Sanitizer};
 use axum::body::{Body, HttpBody};
@@ -9,6 +10,7 @@ use flate2::write::MultiGzDecoder;
 use futures::stream::{self, BoxStream, StreamExt};
 use http_body_util::BodyExt;
 use std::io::Write;
+use std::sync::Weak;
 use std::time::Duration;
 
 /// Compressed bytes that are decompressed at a time. They become at most a thousand times as many.
@@ -25,6 +27,7 @@ struct Incoming {
     gzip: Option<Box<Gzip>>,
     sanitizer: Sanitizer,
     has_ended: bool,
+    protection: Weak<Protection>,
 }
 
 struct Gzip {
@@ -34,11 +37,19 @@ struct Gzip {
     output_bytes: usize,
 }
 
-/// Reads a body. Each of its pieces must arrive within `timeout` of being asked for.
-pub(super) fn pieces(body: Body, is_gzip: bool, rules: Rules, timeout: Duration) -> Pieces {
+/// Reads a body. Each of its pieces must arrive within `timeout` of being asked for. `protection` begins when the
+/// body has arrived.
+pub(super) fn pieces(
+    body: Body,
+    is_gzip: bool,
+    rules: Rules,
+    timeout: Duration,
+    protection: Weak<Protection>,
+) -> Pieces {
     let gzip = is_gzip
         .then(|| Box::new(Gzip { decoder: MultiGzDecoder::new(Vec::new()), input: Bytes::new(), output_bytes: 0 }));
-    let incoming = Box::new(Incoming { body, timeout, gzip, sanitizer: Sanitizer::new(rules), has_ended: false });
+    let incoming =
+        Box::new(Incoming { body, timeout, gzip, sanitizer: Sanitizer::new(rules), has_ended: false, protection });
     stream::try_unfold(incoming, |mut incoming| async move {
         let piece = incoming.next().await?;
         Ok(piece.map(|piece| (piece, incoming)))
@@ -54,6 +65,10 @@ impl Incoming {
                 None => receive(&mut self.body, self.timeout).await?,
             };
             self.has_ended = piece.is_none();
+            let has_arrived = self.has_ended || self.body.is_end_stream();
+            if has_arrived && let Some(protection) = self.protection.upgrade() {
+                protection.begin();
+            }
             let sanitized = self.sanitizer.push(&piece.unwrap_or_default(), self.has_ended)?;
             if !sanitized.is_empty() {
                 return Ok(Some(sanitized));

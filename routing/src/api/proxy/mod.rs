@@ -25,6 +25,7 @@ mod models;
 mod paths;
 mod phases;
 mod prepare;
+mod protection;
 mod relay;
 mod retry;
 mod shares;

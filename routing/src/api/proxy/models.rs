@@ -10,7 +10,6 @@ use axum::http::header::{CONTENT_TYPE, VIA};
 use axum::response::{IntoResponse, Response};
 use futures::future::join_all;
 use prefixd_net::http_client::{HttpResponse, StatusCode};
-use prefixd_net::http_server::FOR_ENGINES_ONLY;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use std::collections::{BTreeMap, HashSet};
@@ -41,10 +40,7 @@ pub(super) async fn list(call: &Call) -> Result<Response, ProxyError> {
     let ask = async |engines: Vec<Arc<Engine>>| {
         for engine in engines.iter().take(ATTEMPTS) {
             let authorization = call.authorization_for(engine);
-            let mut request = call.tenant.client.get(&engine.url, "/v1/models").authorization(authorization.as_deref());
-            if !engine.is_listed() {
-                request = request.header(FOR_ENGINES_ONLY, "true");
-            }
+            let request = call.tenant.client.get(&engine.url, "/v1/models").authorization(authorization.as_deref());
             match request.via(via).max_bytes(MAX_MODELS_BYTES).send(TIMEOUT).await {
                 Ok(response) if !response.status.is_server_error() => return Some(response),
                 _ => {}

@@ -1,5 +1,6 @@
 //! The paths that the proxy forwards for inference. docs/PROXY.md lists them.
 
+use crate::engines::responses::is_plain_segment;
 use axum::http::Method;
 use std::str::FromStr;
 
@@ -58,7 +59,7 @@ impl FromStr for InferencePaths {
         let mut paths = Vec::new();
         for path in text.split_terminator(',').map(str::trim) {
             let fixed = path.strip_suffix("/**").unwrap_or(path);
-            let is_valid = |segment: &str| segment == "*" || is_plain(segment);
+            let is_valid = |segment: &str| segment == "*" || is_plain_segment(segment);
             if !path.starts_with('/') || !fixed.split('/').skip(1).all(is_valid) {
                 return Err(format!("{path:?} is no path"));
             }
@@ -72,15 +73,23 @@ impl InferencePaths {
     /// True if any client may call a path, which has no query. Browsers ask with `OPTIONS` before they call it.
     pub(super) fn contain(&self, method: &Method, path: &str) -> bool {
         let path = path.strip_suffix('/').unwrap_or(path);
-        let is_in = |patterns: &[&str]| patterns.iter().any(|pattern| matches(pattern, path));
-        let is_built_in = match *method {
-            Method::POST => is_in(&POST),
-            Method::GET | Method::HEAD => is_in(&GET),
-            Method::DELETE => is_in(&DELETE),
-            Method::OPTIONS => is_in(&POST) || is_in(&GET),
-            _ => false,
-        };
-        is_built_in || self.0.iter().any(|pattern| matches(pattern, path))
+        is_built_in(method, path) || self.0.iter().any(|pattern| matches(pattern, path))
+    }
+}
+
+/// True if engines ignore the body of a request. Such a body must not count as a prompt.
+pub(super) fn ignores_body(method: &Method, path: &str) -> bool {
+    method != Method::POST && is_built_in(method, path.strip_suffix('/').unwrap_or(path))
+}
+
+fn is_built_in(method: &Method, path: &str) -> bool {
+    let is_in = |patterns: &[&str]| patterns.iter().any(|pattern| matches(pattern, path));
+    match *method {
+        Method::POST => is_in(&POST),
+        Method::GET | Method::HEAD => is_in(&GET),
+        Method::DELETE => is_in(&DELETE),
+        Method::OPTIONS => is_in(&POST) || is_in(&GET),
+        _ => false,
     }
 }
 
@@ -90,7 +99,7 @@ fn matches(pattern: &str, path: &str) -> bool {
         let Some(segment) = segments.next() else { return false };
         match expected {
             "**" => return is_plain_name(segment) && segments.all(is_plain_name),
-            "*" if is_plain(segment) => {}
+            "*" if is_plain_segment(segment) => {}
             _ if expected == segment => {}
             _ => return false,
         }
@@ -98,16 +107,10 @@ fn matches(pattern: &str, path: &str) -> bool {
     segments.next().is_none()
 }
 
-/// True for a segment that means the same to every server: it has no escapes or parameters, and isn't `.` or `..`.
-fn is_plain(segment: &str) -> bool {
-    let is_unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~:@+".contains(&byte);
-    segment.bytes().all(is_unreserved) && segment.bytes().any(|byte| byte != b'.')
-}
-
-/// The same, but with the escapes that clients use in the name of a model, which may be a path.
+/// True for a segment that is plain but for the escapes that clients use in the name of a model, which may be a path.
 fn is_plain_name(segment: &str) -> bool {
     let decoded = segment.to_ascii_lowercase().replace("%3a", ":");
-    decoded.split("%2f").all(|part| part.is_empty() || is_plain(part))
+    decoded.split("%2f").all(|part| part.is_empty() || is_plain_segment(part))
 }
 
 #[cfg(test)]

@@ -6,8 +6,8 @@ use crate::api::proxy::call::Call;
 use crate::api::proxy::error::ProxyError;
 use crate::api::proxy::exchange::{Exchange, Suspect};
 use crate::api::proxy::upload::{Received, Upload};
-use crate::api::proxy::{headers, incoming, models, relay};
-use crate::engines::client_keys::Validity;
+use crate::api::proxy::{headers, incoming, models, paths, relay};
+use crate::engines::client_keys::{PassedKey, Validity, checks_keys};
 use crate::engines::engine::Engine;
 use crate::engines::failures::Blame;
 use crate::keys::ClientId;
@@ -20,7 +20,7 @@ use axum::body::{Body, HttpBody};
 use axum::http::header::CONTENT_LENGTH;
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 use tower::retry::budget::Budget;
 
@@ -28,7 +28,7 @@ impl Exchange {
     /// Runs the phases of the request up to the head of its response.
     pub(super) async fn run(mut self: Box<Self>, body: Body) -> Response {
         if self.call.key.is_some() {
-            self.protect_connection();
+            self.protection.begin();
         }
         if let Some(engine) = &self.call.administered {
             let answered = Box::pin(self.administer(engine, body)).await;
@@ -52,28 +52,31 @@ impl Exchange {
     /// Finds out whether the engines accept a key that is only passed on.
     async fn check_passed_key(&mut self) {
         let Call { tenant, client, authorization, key: None, .. } = &mut self.call else { return };
-        let pools = tenant.pools();
-        let validity = tenant.client_keys.check(client.id, authorization.as_deref(), &pools, &tenant.client).await;
-        client.is_doubtful = validity == Validity::Doubtful;
-        if client.is_doubtful {
+        let key = PassedKey { authorization: authorization.as_deref(), model: "" };
+        let validity = tenant.client_keys.check(key, &tenant.pools(), &tenant.client).await;
+        client.passed_key = Some(validity);
+        match validity {
             // An invented key gets no retries of its own.
-            self.budget = tenant.retries.of(ClientId::default());
+            Validity::Doubtful => self.budget = tenant.retries.of(ClientId::default()),
+            Validity::Accepted => self.protection.begin(),
+            Validity::NotRequired => {}
         }
     }
 
     /// Learns from the engines' last status whether they accept a key that is only passed on.
     fn record_key(&mut self, attempt: &Attempt) {
-        let Call { tenant, client, method, uri, .. } = &mut self.call;
+        let Call { tenant, client, authorization, method, uri, .. } = &mut self.call;
+        let key = PassedKey { authorization: authorization.as_deref(), model: &attempt.route.subject.model };
         // vLLM checks no key elsewhere.
-        let was_checked = *method == Method::POST && uri.path().starts_with("/v1/");
+        let is_guarded = *method == Method::POST && uri.path().starts_with("/v1/");
         match attempt.status() {
             Some(401 | 403) => {
-                tenant.client_keys.forget(client.id);
-                client.is_doubtful = true;
+                tenant.client_keys.forget(key);
+                client.passed_key = Some(Validity::Doubtful);
             }
-            Some(200..300) if client.is_doubtful && was_checked => {
-                tenant.client_keys.accept(client.id);
-                client.is_doubtful = false;
+            Some(200..300) if is_guarded && checks_keys(&attempt.route.replica.engine) => {
+                tenant.client_keys.accept(key);
+                client.passed_key = Some(Validity::Accepted);
             }
             _ => {}
         }
@@ -86,10 +89,16 @@ impl Exchange {
         if body.is_end_stream() {
             return Ok(Received::new(head, None));
         }
+        if paths::ignores_body(&self.call.method, self.call.uri.path()) {
+            self.call.headers.remove(CONTENT_LENGTH);
+            return Ok(Received::new(head, None));
+        }
         let is_gzip = self.call.take_gzip_coding()?;
         let rules = self.call.body_rules(proxy.router.pools().config().trusts_clients);
         let may_change_length = is_gzip || rules.add_fields();
-        let mut received = Received::new(head, Some(incoming::pieces(body, is_gzip, rules, proxy.config.read_timeout)));
+        let protection = if self.call.client.is_doubtful() { Weak::new() } else { Arc::downgrade(&self.protection) };
+        let pieces = incoming::pieces(body, is_gzip, rules, proxy.config.read_timeout, protection);
+        let mut received = Received::new(head, Some(pieces));
         let read = async {
             if self.call.may_have_prompt() {
                 received.read_prompt(self.call.content_length().unwrap_or(0)).await?;
@@ -121,8 +130,8 @@ impl Exchange {
     /// Tries engines until one answers. If none does, returns the last attempt that reached an engine.
     async fn forward(&mut self, mut received: Received) -> Result<Box<Attempt>, ProxyError> {
         // Without a checked key, a client that never completes its request is a stranger.
-        if received.is_complete() && !self.call.client.is_doubtful {
-            self.protect_connection();
+        if received.is_complete() && !self.call.client.is_doubtful() {
+            self.protection.begin();
         }
         self.budget.deposit();
         let request = self.call.route_request(&received, &self.excluded);
@@ -227,9 +236,9 @@ impl Exchange {
         if self.call.key.is_none() {
             self.record_key(&attempt);
         }
-        let is_authorized = !self.call.client.is_doubtful;
+        let is_authorized = !self.call.client.is_doubtful();
         if is_authorized {
-            self.protect_connection();
+            self.protection.begin();
         }
         let is_not_found = attempt.status() == Some(StatusCode::NOT_FOUND.as_u16());
         let Attempt { route, ticket, outcome, .. } = attempt;

@@ -182,7 +182,9 @@ fn offloaded_tokens_count_in_part() {
 
 #[test]
 fn a_request_that_seems_larger_than_the_cache_waits_only_while_that_is_full() {
-    assert!(Site::default().admits(turn(5, 500)));
+    let mut site = Site::default();
+    assert!(site.admits(turn(5, 500)));
+    assert_eq!(site.live_tokens(), f64::from(CAPACITY / 4));
     assert!(!Site::full().admits(turn(5, 500)));
 }
 

@@ -5,7 +5,7 @@ use rand::{RngExt, SeedableRng};
 use serde_json::{Map, Value};
 
 fn usual() -> Rules {
-    Rules { removes_instructions: true, expects_json: true, ..Rules::default() }
+    Rules { removes_instructions: true, ..Rules::default() }
 }
 
 /// Sanitizes a body in pieces of several sizes, which must not matter.
@@ -38,9 +38,11 @@ fn removes_instructions_from_bodies_that_only_an_engine_can_parse() {
         let output = sanitized(usual, body).unwrap();
         assert_eq!((output.replace(' ', "").as_str(), output.len()), (expected, body.len()));
     }
-    for utf16 in [b"{\0\"\0", b"\0{\0\"", b"\xff\xfe{\0", b" \0{\0"] {
+    for utf16 in [b"{\0\"\0a\0", b"\0{\0\"\0a", b"\xff\xfe{\0\"\0", b" \0{\0\"\0", b"{\0\0\0\"\0"] {
         assert_eq!(sanitized(usual, utf16), Err(Violation::NotUtf8));
     }
+    let grpc_frame = "\0\0\0\0{\x08\"";
+    assert_eq!(sanitized(usual, grpc_frame).unwrap(), grpc_frame);
 }
 
 #[test]

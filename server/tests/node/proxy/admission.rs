@@ -93,10 +93,15 @@ async fn no_form_of_a_request_jumps_the_queue() {
         ("an invalid option", format!(r#"{{"model": "m", "truncation_side": 1, "prompt": "{text}"}}"#)),
         ("a second prompt", format!(r#"{{"model": "m", "prompt": ["a", "{text}"]}}"#)),
         ("many prompts", format!(r#"{{"model": "m", "prompt": [{} "{text}"]}}"#, r#""a", "#.repeat(20))),
+        ("embeddings", format!(r#"{{"model": "m", "prompt": "a", "prompt_embeds": "{text}"}}"#)),
         ("an unlisted model", format!(r#"{{"model": "x", "prompt": "{text}"}}"#)),
         ("padding", format!(r#"{{"model": "m", "prompt": "{text}{}"}}"#, " ".repeat(500_000))),
     ] {
         let response = site.answer_all(site.send("POST", "/v1/completions", &[], body), StatusCode::OK).await;
         assert_eq!(response.status(), StatusCode::TOO_MANY_REQUESTS, "{form}");
     }
+    let tool = serde_json::json!({"type": "function", "defer_loading": true, "function": {"description": text}});
+    let chat = serde_json::json!({"model": "m", "messages": [{"role": "user", "content": "a"}], "tools": [tool]});
+    let call = site.send("POST", "/v1/chat/completions", &[], chat.to_string());
+    assert_eq!(site.answer_all(call, StatusCode::OK).await.status(), StatusCode::TOO_MANY_REQUESTS);
 }

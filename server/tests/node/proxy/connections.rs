@@ -60,3 +60,19 @@ async fn an_idle_connection_outlasts_the_timeout_for_headers() {
     assert!(stalled.read_u8().await.is_err());
     assert_eq!(head(&mut idle, "/readyz").await, "HTTP/1.1 200");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn strangers_do_not_end_a_request_whose_body_was_streamed() {
+    let mut site = Site::start(&["m"], &[("max_grpc_connections", "20")]).await;
+    let call = site.send("POST", "/v1/audio/transcriptions", &[super::FORM], super::form("m"));
+    let mut arrival = site.arrival().await;
+    arrival.body().await;
+    let mut strangers = Vec::new();
+    for _ in 0..40 {
+        let mut stranger = TcpStream::connect(site.server.bound.proxy.unwrap()).await.unwrap();
+        assert_eq!(head(&mut stranger, "/").await, "HTTP/1.1 403");
+        strangers.push(stranger);
+    }
+    arrival.answer("text").await;
+    assert_eq!(call.await.unwrap().status(), StatusCode::OK);
+}

@@ -127,3 +127,23 @@ async fn the_prompt_of_a_wrong_key_is_not_examined() {
     }
     assert_eq!(site.server.metric("prefixd_route_requests_total{reason=\"conversation\"}").await, Some(1.0));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_preflight_has_no_prompt() {
+    let mut site = Site::start(&["m"], &[]).await;
+    let chat = json!({"model": "m", "messages": [{"role": "user", "content": "word ".repeat(1_000)}]}).to_string();
+    at_engine(&mut site, CHAT, &[], chat.clone(), true).await;
+    let response = site.answer_all(site.send("OPTIONS", CHAT, &[], chat), StatusCode::OK).await;
+    assert_eq!(response.headers()["x-prefixd-reason"], "no_prompt");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_spelling_of_a_passed_key_is_checked_separately() {
+    let files = TestFiles::new();
+    let mut site = Site::start(&["m"], &[("engine_key_file", &files.write("key", "secret"))]).await;
+    // The engine refuses only the first spelling.
+    for (key, is_accepted) in [("Bearer wrong", false), ("bearer wrong", true), ("Bearer wrong", false)] {
+        let response = site.answer_all(site.chat("m", &[("authorization", key)]), StatusCode::BAD_REQUEST).await;
+        assert_eq!(response.headers().contains_key("x-prefixd-reason"), is_accepted, "{key}");
+    }
+}

@@ -275,6 +275,7 @@ spec:
             - { name: PREFIXD_DATA_DIR, value: "/data/prefixd" }
             - { name: PREFIXD_ENDPOINT_PICKER_ADDR, value: "0.0.0.0:9002" }
             - { name: PREFIXD_ENGINES, value: "llama=pods://default:8000?app=vllm-llama" }
+            - { name: PREFIXD_ENGINE_NETWORKS, value: "none" }
             - { name: PREFIXD_GATEWAY_TENANT, value: "default" }
             - { name: PREFIXD_GRPC_ADDR, value: "0.0.0.0:9090" }
             - { name: PREFIXD_HTTP_ADDR, value: "0.0.0.0:8080" }

@@ -77,12 +77,25 @@ impl Share {
             return None;
         }
         for _ in 0..RESERVE_ATTEMPTS {
-            if self.budget.usage.lock().messages.add_within_share(&self.id, bytes, limit) {
+            if self.try_reserve_message(bytes) {
                 return Some(MessageMemory { share: Arc::clone(self), bytes });
             }
             tokio::time::sleep(RESERVE_PAUSE).await;
         }
         None
+    }
+
+    /// An engine gets an equal part in any case, since others can hold the memory by only announcing messages. All
+    /// messages together thus take at most twice their budget.
+    fn try_reserve_message(&self, bytes: usize) -> bool {
+        let limit = self.budget.message_bytes;
+        let mut usage = self.budget.usage.lock();
+        let equal_part = limit / usage.shares;
+        if usage.messages.held_by(&self.id) + bytes <= equal_part {
+            usage.messages.add(&self.id, bytes);
+            return true;
+        }
+        usage.messages.add_within_share(&self.id, bytes, limit)
     }
 
     /// Does some work for the engine. Beside other engines, it pauses for as long as it has worked.
@@ -159,5 +172,20 @@ impl BlockMemory {
 impl Drop for BlockMemory {
     fn drop(&mut self) {
         self.resize(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn announced_messages_leave_each_engine_its_part() {
+        let budget = Arc::new(Budget::new(8 * 600));
+        let [first, second, third] = [(); 3].map(|()| budget.share());
+        assert!(first.try_reserve_message(300));
+        assert!(second.try_reserve_message(300));
+        assert!(third.try_reserve_message(200));
+        assert!(!third.try_reserve_message(1));
     }
 }

@@ -13,6 +13,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, UNIX_EPOCH};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinHandle;
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -27,6 +28,9 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const INTERVAL_PER_BLOCK: Duration = Duration::from_micros(100);
 /// Age at which the files of other replicas are removed.
 const MAX_AGE: Duration = Duration::from_secs(7 * 24 * 3_600);
+
+/// Limits the periodic writes of all ranks, each of which takes a thread for as long as the disk stalls.
+static PERIODIC_WRITES: Semaphore = Semaphore::const_new(16);
 
 /// Content of a file: the start of the engine's process, the last message, and the blocks after it.
 pub(crate) type Saved = (Option<f64>, Position, BlockMap);
@@ -102,15 +106,18 @@ impl StateFile {
     /// Starts to write the blocks, if they have changed and the last write was long enough ago.
     pub(crate) fn save_if_due(&mut self, reporter: &Reporter) {
         let interval = INTERVAL.max(INTERVAL_PER_BLOCK * u32::try_from(reporter.map().slots()).unwrap_or(u32::MAX));
-        if self.saved_at.elapsed() >= interval && self.writing.as_ref().is_none_or(JoinHandle::is_finished) {
-            self.start_writing(reporter);
+        if self.saved_at.elapsed() >= interval
+            && self.writing.as_ref().is_none_or(JoinHandle::is_finished)
+            && let Ok(permit) = PERIODIC_WRITES.try_acquire()
+        {
+            self.start_writing(reporter, Some(permit));
         }
     }
 
     /// Writes the blocks for the last time.
     pub(crate) async fn close(mut self, reporter: &Reporter) {
         self.wait().await;
-        self.start_writing(reporter);
+        self.start_writing(reporter, None);
         self.wait().await;
     }
 
@@ -120,7 +127,7 @@ impl StateFile {
         }
     }
 
-    fn start_writing(&mut self, reporter: &Reporter) {
+    fn start_writing(&mut self, reporter: &Reporter, permit: Option<SemaphorePermit<'static>>) {
         let Some(position) = reporter.position().filter(|position| self.saved != Some(*position)) else { return };
         let (path, is_first) = (self.path.clone(), self.saved.replace(position).is_none());
         self.saved_at = Instant::now();
@@ -132,6 +139,7 @@ impl StateFile {
             {
                 tracing::warn!(file = %path.display(), %error, "can't save the engine's blocks: check --state-dir");
             }
+            drop(permit);
         }));
     }
 }

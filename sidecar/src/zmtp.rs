@@ -20,6 +20,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const PAYLOAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Most frames of a message. Engines send up to four.
 const MAX_FRAMES: usize = 8;
+/// Commands after which reading pauses, and the pause. Engines send none but heartbeats.
+const COMMANDS_PER_PAUSE: u64 = 100;
+const COMMAND_PAUSE: Duration = Duration::from_millis(10);
 /// Largest command, and largest frame before the payload.
 const MAX_SHORT_FRAME_BYTES: usize = 4 << 10;
 /// Largest payload that is skipped. A larger length ends the connection.
@@ -174,6 +177,7 @@ fn short_frame(flags: u8, body: &[u8]) -> Vec<u8> {
 async fn read_message(stream: &mut (impl AsyncBufRead + Unpin), share: &Arc<Share>) -> io::Result<Message> {
     let mut number = None;
     let mut frames = 0;
+    let mut commands: u64 = 0;
     while frames < MAX_FRAMES {
         // One read can buffer thousands of frames.
         tokio::task::coop::consume_budget().await;
@@ -186,6 +190,11 @@ async fn read_message(stream: &mut (impl AsyncBufRead + Unpin), share: &Arc<Shar
         if flags & COMMAND == 0 {
             number = frame.try_into().ok().map(u64::from_be_bytes);
             frames += 1;
+        } else {
+            commands += 1;
+            if commands.is_multiple_of(COMMANDS_PER_PAUSE) {
+                tokio::time::sleep(COMMAND_PAUSE).await;
+            }
         }
     }
     Err(invalid("a message has too many frames"))

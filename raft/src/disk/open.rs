@@ -40,7 +40,7 @@ pub(crate) fn open_disk(
     if config.standalone
         && let Some(error) = SnapshotStore::find_later_format(&data_dir.snapshots_path())
     {
-        return Err(StartError::Disk(format!("{error}: start the release that wrote it, or a later one")));
+        return Err(StartError::DiskFailed(format!("{error}: start the release that wrote it, or a later one")));
     }
     // Opening the snapshots removes incomplete ones, which may free the space that the log needs.
     let (snapshots, set_aside) = SnapshotStore::open(&data_dir.snapshots_path()).map_err(StartError::disk_failed)?;
@@ -102,9 +102,10 @@ fn start_error(data_dir: &Path, error: DataDirError) -> StartError {
         DataDirError::InUse { .. }
         | DataDirError::UnfinishedRestore { .. }
         | DataDirError::NotEmpty { .. }
-        | DataDirError::WrongState { .. }
-        | DataDirError::Identity(IdentityError::Unreadable { source: CodecError::UnsupportedVersion { .. }, .. })
-        | DataDirError::Log(OpenError::WrittenByLaterRelease { .. }) => StartError::Disk(message),
+        | DataDirError::WrongState { .. } => StartError::Disk(message),
+        // Damage to a version looks the same, so a standalone node serves without its disk.
+        DataDirError::Identity(IdentityError::Unreadable { source: CodecError::UnsupportedVersion { .. }, .. })
+        | DataDirError::Log(OpenError::WrittenByLaterRelease { .. }) => StartError::DiskFailed(message),
         DataDirError::Io { .. } | DataDirError::Identity(IdentityError::Io { .. }) => StartError::DiskFailed(message),
         DataDirError::Log(OpenError::Failed(failure)) if failure.kind == FailureKind::Io => {
             StartError::DiskFailed(message)

@@ -6,7 +6,10 @@ use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use prefixd_net::log_writer::STDERR;
+use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::IsTerminal;
+use std::panic::PanicHookInfo;
+use std::time::{Duration, Instant};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -55,6 +58,7 @@ impl Telemetry {
             tracing_opentelemetry::layer().with_tracer(provider.tracer("prefixd")).with_filter(targets)
         });
         tracing_subscriber::registry().with(logs).with(spans).try_init()?;
+        std::panic::set_hook(Box::new(log_panic));
         Ok(Self { traces })
     }
 
@@ -66,6 +70,19 @@ impl Telemetry {
             tracing::warn!(%error, "could not send the remaining spans");
         }
     }
+}
+
+/// Writes the message of a panic through the queue of the log. The default hook blocks while standard error is full.
+fn log_panic(panic: &PanicHookInfo<'_>) {
+    const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
+    let thread = std::thread::current();
+    STDERR.send(format!("thread '{}' {panic}\n", thread.name().unwrap_or_default()));
+    let backtrace = Backtrace::capture();
+    if backtrace.status() == BacktraceStatus::Captured {
+        STDERR.send(backtrace.to_string());
+    }
+    // The process may end next.
+    STDERR.flush_until(Instant::now() + FLUSH_TIMEOUT);
 }
 
 /// Parses the log filter. Logs of these libraries are off unless the filter names them: prefixd logs what operators need.

@@ -3,7 +3,8 @@
 //! A request arrives at a front in [`api`]. The [`router`] then parses it (`request`), recognizes its
 //! conversation and its blocks (`identify`, with the token ids of [`tokenize`]), asks which [`engines`] exist and what
 //! they have cached, and chooses one ([`pick`]) together with the other nodes ([`live`]). `response` reads what the engine
-//! answers, and [`accuracy`] compares the predictions with what the engines find.
+//! answers, and [`accuracy`] compares the predictions with what the engines find. The [`journal`] has the
+//! requests that have ended.
 
 #![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
 
@@ -12,6 +13,7 @@ pub mod api;
 pub mod engines;
 mod identify;
 mod index_view;
+pub mod journal;
 pub mod keys;
 mod limits;
 pub mod live;

@@ -67,6 +67,16 @@ impl MemoryLimits {
         self.share(64, 32 * MIB)
     }
 
+    /// Bytes for the earlier prompts by which cache misses are explained.
+    pub(crate) fn history_bytes(self) -> usize {
+        self.share(32, 64 * MIB)
+    }
+
+    /// Bytes for the latest requests, and again for those that the journal has yet to read.
+    pub(crate) fn journal_bytes(self) -> usize {
+        self.share(128, 16 * MIB)
+    }
+
     /// Bytes of live state that wait for one other node.
     pub(crate) fn outbox_bytes(self) -> usize {
         self.share(64, 32 * MIB)

@@ -31,9 +31,13 @@ impl Outbox {
         Self { subscribers: Arc::default(), max_bytes }
     }
 
+    pub(crate) fn has_subscribers(&self) -> bool {
+        !self.subscribers.lock().is_empty()
+    }
+
     /// Sends an update to all subscribers, without waiting. `kind` is only called if there are any.
     pub(crate) fn publish(&self, tenant: &str, kind: impl FnOnce() -> Kind) {
-        if self.subscribers.lock().is_empty() {
+        if !self.has_subscribers() {
             return;
         }
         let update = encode(tenant, kind());

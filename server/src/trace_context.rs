@@ -1,16 +1,15 @@
 //! Reads and writes the W3C trace context in HTTP headers. Without an exporter, spans are disabled, and the headers stay
 //! as they are.
 
-use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderName};
 use axum::response::Response;
 use futures::future::{BoxFuture, FutureExt};
-use http_body_util::BodyExt;
 use opentelemetry::global::get_text_map_propagator;
 use opentelemetry::propagation::{Extractor, Injector};
 use prefixd_net::http_server::Handler;
 use prefixd_net::tls::ConnectionSlot;
+use tracing::field::Empty;
 use tracing::{Instrument, Span};
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
@@ -34,9 +33,24 @@ impl<H: Handler> Handler for Traced<H> {
             otel.kind = "server",
             http.request.method = %request.method(),
             url.path = request.uri().path(),
-            http.response.status_code = tracing::field::Empty,
-            prefixd.engine = tracing::field::Empty,
-            prefixd.reason = tracing::field::Empty,
+            otel.name = Empty,
+            otel.status_code = Empty,
+            http.response.status_code = Empty,
+            "error.type" = Empty,
+            gen_ai.operation.name = Empty,
+            gen_ai.request.model = Empty,
+            gen_ai.conversation.id = Empty,
+            gen_ai.response.time_to_first_chunk = Empty,
+            gen_ai.usage.input_tokens = Empty,
+            gen_ai.usage.cache_read.input_tokens = Empty,
+            gen_ai.usage.output_tokens = Empty,
+            prefixd.request_id = Empty,
+            prefixd.key = Empty,
+            prefixd.engine = Empty,
+            prefixd.reason = Empty,
+            prefixd.attempts = Empty,
+            prefixd.queue_seconds = Empty,
+            prefixd.choice_seconds = Empty,
         );
         if span.is_disabled() {
             return self.0.handle(request, connection);
@@ -45,20 +59,9 @@ impl<H: Handler> Handler for Traced<H> {
         get_text_map_propagator(|propagator| {
             propagator.inject_context(&span.context(), &mut Headers(request.headers_mut()))
         });
-        let response = self.0.handle(request, connection).instrument(span.clone());
-        response.map(|response| end_with_body(span, response)).boxed()
+        // The proxy sets the empty fields, and keeps the span open until the end of the response.
+        self.0.handle(request, connection).instrument(span).boxed()
     }
-}
-
-/// Describes a response in its span, and keeps the span open until the end of the body.
-fn end_with_body(span: Span, response: Response) -> Response {
-    let headers = Headers(response.headers());
-    span.record("http.response.status_code", response.status().as_u16());
-    span.record("prefixd.engine", headers.get("x-prefixd-engine"));
-    span.record("prefixd.reason", headers.get("x-prefixd-reason"));
-    response.map(|body| {
-        Body::new(body.inspect_err(move |error| span.in_scope(|| tracing::debug!(%error, "a response failed"))))
-    })
 }
 
 /// Adapter between headers and the propagator.

@@ -53,6 +53,7 @@ const LAYERS: [(&str, &[&[&str]]); 5] = [
             &["api"],
             &["router"],
             &["live"],
+            &["journal"],
             &["identify"],
             &["tokenize"],
             &["engines"],

@@ -10,7 +10,7 @@ use crate::engines::models::Models;
 use crate::engines::pool::Replica;
 use crate::engines::responses::StoredResponses;
 use crate::engines::retries::{FailedDeliveries, RetryBudgets};
-use crate::pick::{Booking, Candidate, Choice, Ledger, Progress, Request, RequestId, Wait};
+use crate::pick::{Booking, Candidate, Choice, Estimate, Ledger, Progress, Request, RequestId, Wait};
 use arc_swap::ArcSwap;
 use hashbrown::{HashMap, HashSet};
 use parking_lot::Mutex;
@@ -103,12 +103,18 @@ impl Tenant {
         (self.index)().now_us
     }
 
-    /// See [`Ledger::admit`].
-    pub(crate) fn admit(&self, request: &Request, candidates: &[Candidate]) -> Result<Option<Choice>, Wait> {
+    /// See [`Ledger::admit`] and [`Ledger::take_estimates`].
+    pub(crate) fn admit(
+        &self,
+        request: &Request,
+        candidates: &[Candidate],
+    ) -> Result<Option<(Choice, Vec<Estimate>)>, Wait> {
         let pools = self.pools();
         let index = (self.index)();
         let is_cached = |key: &str, adapter: &str, block| pools.has_block(&index, key, adapter, block);
-        self.ledger.lock().admit(index.now_us, request, candidates, is_cached)
+        let mut ledger = self.ledger.lock();
+        let choice = ledger.admit(index.now_us, request, candidates, is_cached)?;
+        Ok(choice.map(|choice| (choice, ledger.take_estimates())))
     }
 
     /// See [`Ledger::shortlist`].

@@ -71,6 +71,14 @@ impl Known {
     }
 }
 
+/// What the tokenizer has shown about a prompt.
+#[derive(Copy, Clone, Debug)]
+pub(crate) struct Tokenized {
+    pub(crate) tokens: u32,
+    /// Leading tokens that it has in common with its previous turn, in whole blocks, if that turn has further blocks.
+    pub(crate) unchanged_tokens: Option<u32>,
+}
+
 /// What is known of a prompt.
 #[derive(Debug, Default)]
 pub(crate) struct Identified {
@@ -78,6 +86,8 @@ pub(crate) struct Identified {
     pub(crate) sequences: Vec<Known>,
     /// The exact token ids of the first one, if they were found for this request.
     pub(crate) token_ids: Option<Arc<[u32]>>,
+    /// Set if the prompt has one sequence, which was tokenized exactly.
+    pub(crate) tokenized: Option<Tokenized>,
     /// Task that is still tokenizing the prompt.
     pub(crate) rest: Option<JoinHandle<Option<Self>>>,
 }
@@ -156,7 +166,7 @@ impl Identifier {
         // The work goes on after the request has its engine, so that the next turn finds its beginning.
         let mut work = tokio::spawn(async move { Some(remember(&turns, scope, &scheme, &prompt, tokens.await?)) });
         if is_enough && !is_local {
-            return Identified { sequences, token_ids: None, rest: Some(work) };
+            return Identified { sequences, token_ids: None, tokenized: None, rest: Some(work) };
         }
         let started = Instant::now();
         let wait = if need == Need::TokenIds { Duration::MAX } else { self.tokenizer.max_wait() };
@@ -169,7 +179,7 @@ impl Identifier {
             Err(_) => Some(work),
         };
         self.metrics.failed_tokenizations.inc();
-        Identified { sequences, token_ids: None, rest }
+        Identified { sequences, token_ids: None, tokenized: None, rest }
     }
 
     /// The replicas that got a beginning of a sequence, each with the share of its text that this is.
@@ -239,15 +249,19 @@ fn remember(turns: &Turns, scope: u64, scheme: &BlockScheme, prompt: &Prompt, to
     let mut sequences = Vec::new();
     let mut bytes = 0;
     let mut count = 0;
+    let mut tokenized = None;
     for (sequence, tokens) in prompt.sequences.iter().zip(&tokens) {
         let known = Known::of_tokens(tokens, scheme, &prompt.cache_salt, sequence.digests.end.bytes);
         bytes += sequence.digests.end.bytes;
         count += known.tokens as usize;
-        turns.insert(scope, prompt, sequence, tokens, known.clone(), scheme.block_tokens);
+        let unchanged_tokens = turns.insert(scope, prompt, sequence, tokens, known.clone(), scheme.block_tokens);
+        if prompt.sequences.len() == 1 && known.is_exact && known.is_complete {
+            tokenized = Some(Tokenized { tokens: known.tokens, unchanged_tokens });
+        }
         sequences.push(known);
     }
     let others = prompt.sequences.iter().skip(tokens.len()).map(|sequence| sequence.digests.end.bytes);
     sequences.extend(others.map(|size| Known::of_size(size * count * BYTES_PER_TOKEN / bytes.max(1))));
     let token_ids = tokens.into_iter().next().filter(|first| first.is_exact).map(|first| first.ids);
-    Identified { sequences, token_ids, rest: None }
+    Identified { sequences, token_ids, tokenized, rest: None }
 }

@@ -7,10 +7,9 @@
 use crate::identify::{Key, Known, read_digest};
 use crate::outbox::Outbox;
 use crate::recent::Recent;
-use crate::request::prompt::{Content, Conversation, Digest, Digests, Prompt, Sequence, parts};
+use crate::request::prompt::{Content, Conversation, Digest, Digests, Prompt, Sequence, has_reasoning};
 use crate::tokenize::tokens::Tokens;
 use prefixd_proto::live::{self, update::Kind};
-use serde_json::Value;
 use std::sync::Arc;
 
 /// Memory of a turn besides its blocks.
@@ -86,7 +85,7 @@ impl Turns {
         Some((known, tail.is_some()))
     }
 
-    /// Remembers a sequence instead of the turn before it.
+    /// Remembers a sequence instead of the turn before it. Returns [`crate::identify::Tokenized::unchanged_tokens`].
     pub(super) fn insert(
         &self,
         scope: u64,
@@ -95,8 +94,11 @@ impl Turns {
         tokens: &Tokens,
         known: Known,
         block_tokens: u32,
-    ) {
+    ) -> Option<u32> {
         let previous = self.previous(scope, sequence);
+        let before = previous.as_ref().map(|previous| &previous.turn.known).filter(|before| before.is_exact);
+        let unchanged_blocks =
+            before.and_then(|before| before.blocks.iter().zip(&*known.blocks).position(|(a, b)| a != b));
         let tail = previous.as_ref().and_then(|Previous { turn, tail_key, .. }| {
             Some(((*tail_key)?, turn.tail(turn.last_ids.as_deref()?, tokens, &known, block_tokens)))
         });
@@ -118,6 +120,7 @@ impl Turns {
             self.outbox.publish("", || Kind::Turn(turn.message(key, previous.as_ref(), tail)));
         }
         self.turns.insert(key, Arc::new(turn));
+        unchanged_blocks.map(|blocks| block_tokens.saturating_mul(blocks as u32))
     }
 
     /// Remembers a turn that another node has tokenized. `None` if that needs an earlier one that this node lacks.
@@ -191,18 +194,6 @@ pub(super) fn last_key(scope: u64, digests: &Digests) -> Key {
     (scope, digests.end.digest ^ digests.deferred_tools)
 }
 
-/// True if a message may have reasoning, in any of the forms in which clients send it back.
-fn has_reasoning(message: &Value) -> bool {
-    let has_end_tag = |text: &Value| text.as_str().is_some_and(|text| text.contains("</think>"));
-    let is_reasoning = |part: &Value| match part["type"].as_str() {
-        Some("text" | "input_text" | "output_text") => has_end_tag(&part["text"]),
-        Some(_) => message["role"] == "assistant",
-        None => has_end_tag(part),
-    };
-    let has_field = message.get("reasoning").is_some() || message.get("thinking").is_some();
-    has_field || has_end_tag(&message["content"]) || parts(message).iter().any(is_reasoning)
-}
-
 /// Whether a user has written any of the messages after the first `old` ones. `None` unless these are exactly one turn, and
 /// leave the old ones as they were: templates drop the reasoning before a new question.
 fn next_turn_is_by_user(chat: &Conversation, old: usize) -> Option<bool> {
@@ -218,6 +209,7 @@ mod tests {
     use super::*;
     use crate::request::parse::parse;
     use crate::request::prompt::Api;
+    use serde_json::Value;
     use serde_json::json;
 
     /// A chat with a question and some further turns, each with this answer.

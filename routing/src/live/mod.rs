@@ -18,7 +18,7 @@ use crate::engines::engine::Engine;
 use crate::engines::tenant::Tenant;
 use crate::keys::ClientId;
 use crate::metrics::{Chooser, RouterMetrics};
-use crate::pick::{Candidate, Choice, Progress, Request, RequestId, Wait};
+use crate::pick::{Candidate, Choice, Estimate, Progress, Request, RequestId, Wait};
 use futures::{StreamExt, stream};
 use peers::Peers;
 use prefixd_proto::engine::HeartbeatRequest;
@@ -40,6 +40,13 @@ pub struct Live {
     requests: AtomicU64,
     /// Cancelled when the state of the peers has arrived, or isn't waited for any longer.
     synced: CancellationToken,
+}
+
+/// A choice that has been counted.
+pub(crate) struct Chosen {
+    pub(crate) choice: Choice,
+    pub(crate) estimates: Vec<Estimate>,
+    pub(crate) booked: Booked,
 }
 
 /// A request that has been counted, to tell all nodes how it goes on.
@@ -137,10 +144,11 @@ impl Live {
         model: &str,
         request: &Request,
         candidates: &[Candidate],
-    ) -> Result<Option<(Choice, Booked)>, Wait> {
+    ) -> Result<Option<Chosen>, Wait> {
         let here = |chooser| {
             let choice = tenant.admit(request, candidates)?;
-            Ok(choice.and_then(|choice| self.book(tenant, request, candidates, choice, chooser)))
+            Ok(choice
+                .and_then(|(choice, estimates)| self.book(tenant, request, candidates, choice, estimates, chooser)))
         };
         let has_a_choice = candidates.len() > 1 || request.claim.may_wait;
         let Some(owner) = self.peers.owner(&tenant.name, model).filter(|_| has_a_choice) else {
@@ -156,8 +164,13 @@ impl Live {
         if let Some(wait) = answer.as_ref().and_then(wire::read_wait) {
             return Err(wait);
         }
-        let chosen = answer.and_then(|answer| wire::read_choice(&answer, position));
-        match chosen.and_then(|choice| self.book(tenant, request, candidates, choice, Chooser::Peer)) {
+        let chosen = answer.and_then(|answer| {
+            let choice = wire::read_choice(&answer, position)?;
+            Some((choice, answer.estimates.into_iter().map(wire::read_estimate).collect()))
+        });
+        match chosen
+            .and_then(|(choice, estimates)| self.book(tenant, request, candidates, choice, estimates, Chooser::Peer))
+        {
             None => here(Chooser::Fallback),
             booked => Ok(booked),
         }
@@ -169,8 +182,9 @@ impl Live {
         tenant: &Arc<Tenant>,
         request: &Request,
         candidates: &[Candidate],
-    ) -> Option<(Choice, Booked)> {
-        self.book(tenant, request, candidates, tenant.admit(request, candidates).ok()??, Chooser::Own)
+    ) -> Option<Chosen> {
+        let (choice, estimates) = tenant.admit(request, candidates).ok()??;
+        self.book(tenant, request, candidates, choice, estimates, Chooser::Own)
     }
 
     fn book(
@@ -179,12 +193,14 @@ impl Live {
         request: &Request,
         candidates: &[Candidate],
         choice: Choice,
+        estimates: Vec<Estimate>,
         chooser: Chooser,
-    ) -> Option<(Choice, Booked)> {
+    ) -> Option<Chosen> {
         let booking = choice.booking(request, candidates)?;
         self.state.outbox.publish(&tenant.name, || Kind::Booked(wire::booking(&booking)));
         tenant.book(booking);
         self.metrics.choices(chooser).inc();
-        Some((choice, Booked { state: Arc::clone(&self.state), tenant: Arc::clone(tenant), id: request.id }))
+        let booked = Booked { state: Arc::clone(&self.state), tenant: Arc::clone(tenant), id: request.id };
+        Some(Chosen { choice, estimates, booked })
     }
 }

@@ -3,6 +3,7 @@
 use crate::ReadIndex;
 use crate::engines::registry::PoolRegistry;
 use crate::identify::Identifier;
+use crate::journal::Journal;
 use crate::keys::ClientId;
 use crate::live::wire;
 use crate::outbox::{Outbox, encode};
@@ -20,6 +21,7 @@ pub(crate) struct LiveState {
     pub(crate) index: ReadIndex,
     pub(crate) pools: Arc<PoolRegistry>,
     pub(crate) identifier: Arc<Identifier>,
+    pub(crate) journal: Arc<Journal>,
     pub(crate) outbox: Outbox,
 }
 
@@ -86,6 +88,7 @@ impl LiveState {
             }
             Kind::Placements(placements) => self.identifier.hear_placements(&placements, now_us()),
             Kind::StoredResponse(response) => _ = tenant()?.responses.assign(&response.id, ClientId(response.client)),
+            Kind::Journal(entries) => self.journal.hear(entries),
             Kind::Turn(turn) => self.identifier.hear_turn(&turn)?,
             Kind::Synced(_) | Kind::Choice(_) => return None,
         }
@@ -99,9 +102,12 @@ impl LiveState {
         let candidates: Vec<_> = candidates.into_iter().map(wire::read_candidate).collect();
         let tenant = self.pools.tenant(&tenant).filter(|_| is_synced);
         let choice = match tenant.map(|tenant| tenant.admit(&request, &candidates)) {
-            Some(Ok(choice)) => choice.map(wire::choice),
+            Some(Ok(Some((choice, estimates)))) => Some(live::Choice {
+                estimates: estimates.into_iter().map(wire::estimate).collect(),
+                ..wire::choice(choice)
+            }),
             Some(Err(wait)) => Some(wire::wait(wait)),
-            None => None,
+            Some(Ok(None)) | None => None,
         };
         encode("", Kind::Choice(live::Choice { number: request.id.number, ..choice.unwrap_or_default() }))
     }

@@ -2,8 +2,8 @@
 //! is missing.
 
 use crate::pick::{
-    Booking, Candidate, Choice, Claim, History, Mark, MarkKind, OpenRequest, Place, Progress, Request, RequestId, Role,
-    Wait,
+    Booking, Candidate, Choice, Claim, Estimate, History, Mark, MarkKind, OpenRequest, Place, Progress, Request,
+    RequestId, Role, Wait,
 };
 use prefixd_proto::live as wire;
 use prefixd_proto::live::progress::Kind;
@@ -23,7 +23,18 @@ pub(super) fn choice(Choice { engine, prefill, uncached, waited_us }: Choice) ->
         uncached,
         waited_us,
         retry_us: None,
+        estimates: Vec::new(),
     }
+}
+
+pub(super) fn estimate(Estimate { replica, cached_tokens, queued_tokens, cost }: Estimate) -> wire::Estimate {
+    wire::Estimate { replica: replica.to_string(), cached_tokens, queued_tokens, cost }
+}
+
+pub(super) fn read_estimate(
+    wire::Estimate { replica, cached_tokens, queued_tokens, cost }: wire::Estimate,
+) -> Estimate {
+    Estimate { replica: replica.into(), cached_tokens, queued_tokens, cost }
 }
 
 pub(super) fn wait(Wait { retry_us, waited_us }: Wait) -> wire::Choice {

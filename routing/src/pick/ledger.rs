@@ -11,6 +11,7 @@ use crate::pick::input::{Booking, Candidate, Claim, LoadReport, MarkKind, Progre
 use crate::pick::pace::Pace;
 use crate::pick::places::{Place, Places};
 use hashbrown::HashMap;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -32,6 +33,8 @@ const FOLLOW_US: u64 = 1_800_000_000;
 const UNUSED_US: u64 = 60_000_000;
 /// Interval at which old requests are removed.
 const SWEEP_INTERVAL_US: u64 = 500_000;
+/// Most candidates of a request whose costs are kept, besides the one with the longest match.
+const MAX_ESTIMATES: usize = 6;
 /// Most requests that are known. Further ones get an engine, but aren't counted.
 const MAX_REQUESTS: usize = 250_000;
 
@@ -46,6 +49,19 @@ pub struct Choice {
     pub uncached: u32,
     /// Time that the request has waited for room, in microseconds.
     pub waited_us: u64,
+}
+
+/// What a request would cost on a candidate.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Estimate {
+    /// The engine and its rank.
+    pub replica: Arc<str>,
+    /// Tokens of the prompt that it has.
+    pub cached_tokens: u32,
+    /// Tokens of other prompts that it has to compute first.
+    pub queued_tokens: u32,
+    /// Result of the cost function, in tokens of a typical engine.
+    pub cost: u32,
 }
 
 impl Choice {
@@ -131,6 +147,8 @@ pub struct Ledger {
     swept_us: u64,
     places: Places,
     queue: Queue,
+    /// Of the latest choice.
+    estimates: Vec<Estimate>,
 }
 
 impl Ledger {
@@ -209,7 +227,9 @@ impl Ledger {
             best_prefill = cheapest(request, candidates, Role::Decode, |at| costs.prefill(&terms[at]));
         }
         let prefill_cost = best_prefill.map(|at| costs.prefill(&terms[at]));
-        let engine = cheapest(request, candidates, Role::Prefill, |at| costs.total(&terms[at], prefill_cost))?;
+        let totals: Vec<f64> = terms.iter().map(|terms| costs.total(terms, prefill_cost)).collect();
+        let engine = cheapest(request, candidates, Role::Prefill, |at| totals[at])?;
+        self.estimates = estimates(candidates, &terms, &totals, engine);
         let prefill = best_prefill.filter(|_| terms[engine].wants_separate_prefill());
 
         let uncached = terms[prefill.unwrap_or(engine)].uncached;
@@ -218,6 +238,11 @@ impl Ledger {
             self.insert(now_us, 0, choice.booking(request, candidates)?, State::Proposed);
         }
         Some(choice)
+    }
+
+    /// The costs behind the latest choice, beginning with the chosen candidate.
+    pub fn take_estimates(&mut self) -> Vec<Estimate> {
+        std::mem::take(&mut self.estimates)
     }
 
     /// Positions of the `count` best candidates of each role, in their order. It counts nothing.
@@ -556,4 +581,20 @@ fn cheapest(request: &Request, candidates: &[Candidate], excluded: Role, cost: i
         }
     }
     best
+}
+
+/// The chosen candidate, the cheapest others, and the one with the longest match.
+fn estimates(candidates: &[Candidate], terms: &[Terms], totals: &[f64], chosen: usize) -> Vec<Estimate> {
+    let mut positions: Vec<usize> = (0..candidates.len()).collect();
+    positions.sort_unstable_by_key(|at| (*at != chosen, totals[*at] as u64));
+    let longest = positions.iter().rev().copied().max_by_key(|at| candidates[*at].cached_tokens);
+    positions.truncate(MAX_ESTIMATES);
+    positions.extend(longest.filter(|at| !positions.contains(at)));
+    let estimate = |at: usize| Estimate {
+        replica: Arc::clone(&candidates[at].engine),
+        cached_tokens: candidates[at].cached_tokens,
+        queued_tokens: terms[at].queued as u32,
+        cost: totals[at] as u32,
+    };
+    positions.into_iter().map(estimate).collect()
 }

@@ -4,16 +4,21 @@
 //! value is taken at the end of each message, and after each KiB of text. Two prompts with an equal checkpoint are equal up
 //! to there, except for their deferred tools: agents insert these in the middle of a conversation.
 
-use crate::request::prompt::{Checkpoint, Content, Conversation, Digest, Digests, Prompt, is_media};
+use crate::request::prompt::{
+    Checkpoint, Content, Conversation, Digest, Digests, Landmark, Prompt, Section, SectionKind, has_reasoning, is_media,
+};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 use std::io;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Bytes of text between two checkpoints within a message.
 const CHUNK_BYTES: usize = 1 << 10;
 /// Bytes of text that an image counts as, and the markup of a message.
 const MEDIA_BYTES: usize = 4 << 10;
 const MESSAGE_BYTES: usize = 16;
+/// Most sections of a prompt. Later messages aren't compared.
+const MAX_SECTIONS: usize = 4_096;
 /// Ends a text. It is no byte of UTF-8, so that two texts never look like one.
 const END: u8 = 0xff;
 
@@ -22,7 +27,9 @@ impl Digests {
     pub(super) fn new(prompt: &Prompt, content: &Content) -> Self {
         let mut hasher = Hasher::default();
         hasher.name(&prompt.model);
+        hasher.end_section(SectionKind::Model);
         hasher.name(&prompt.cache_salt);
+        hasher.end_section(SectionKind::Salt);
         hasher.state.update([u8::from(prompt.add_special_tokens)]);
         let mut options = hasher.digest();
         let mut conversation = None;
@@ -42,6 +49,9 @@ impl Digests {
                 option_bytes = size_of_options(chat);
             }
         }
+        if !matches!(content, Content::Chat(_)) {
+            hasher.end_section(SectionKind::Text);
+        }
         let last_message = hasher.chain.last().copied().filter(|last| last.messages.is_some());
         let end = last_message.unwrap_or_else(|| hasher.checkpoint(None));
         hasher.state.update([END, prompt.api as u8]);
@@ -58,12 +68,24 @@ impl Digests {
         Self {
             options,
             chain: hasher.chain,
+            sections: hasher.sections.into(),
+            landmark: hasher.landmark,
             end,
             whole,
             deferred_tools,
             option_bytes,
             conversation: conversation.unwrap_or(end.digest),
         }
+    }
+}
+
+fn kind_of(message: &Value) -> SectionKind {
+    match message["role"].as_str() {
+        Some("system" | "developer") => SectionKind::System,
+        Some("assistant") if has_reasoning(message) => SectionKind::AssistantWithReasoning,
+        Some("assistant") => SectionKind::Assistant,
+        Some("tool" | "function") => SectionKind::Tool,
+        _ => SectionKind::User,
     }
 }
 
@@ -98,12 +120,17 @@ struct Hasher {
     state: Sha256,
     bytes: usize,
     chain: Vec<Checkpoint>,
+    sections: Vec<Section>,
+    /// Hash of the section so far.
+    section_hash: u64,
+    landmark: Option<Landmark>,
 }
 
 /// Hashes an image without a copy of it.
 impl io::Write for Hasher {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.state.update(bytes);
+        self.section_hash = xxh3_64_with_seed(bytes, self.section_hash);
         Ok(bytes.len())
     }
 
@@ -134,11 +161,15 @@ impl Hasher {
             self.name(&option.to_string());
         }
         let options = self.digest();
+        self.end_section(SectionKind::TemplateArguments);
         let tools: Vec<&Value> = chat.tools().iter().filter(|tool| !is_deferred(tool)).collect();
         if !tools.is_empty() {
             // Templates print tools as JSON, in the order of their fields.
             self.text(&serde_json::to_vec(&tools).unwrap_or_default());
         }
+        self.end_section(SectionKind::Tools);
+        // The landmark is taken from the messages.
+        self.landmark = None;
         let mut first_question = None;
         for (message, count) in chat.messages().iter().zip(1..) {
             let mut fields: Vec<_> = message.as_object().into_iter().flatten().collect();
@@ -151,6 +182,7 @@ impl Hasher {
             }
             self.state.update([END]);
             self.bytes += MESSAGE_BYTES;
+            self.end_section(kind_of(message));
             let digest = self.checkpoint(Some(count)).digest;
             first_question = first_question.or((message["role"] == "user").then_some(digest));
         }
@@ -180,10 +212,29 @@ impl Hasher {
     /// Adds a text that is no part of the prompt's text.
     fn name(&mut self, name: &str) {
         self.state.update(name);
+        self.section_hash = xxh3_64_with_seed(name.as_bytes(), self.section_hash);
         self.state.update([END]);
     }
 
+    fn end_section(&mut self, kind: SectionKind) {
+        let hash = std::mem::take(&mut self.section_hash);
+        if self.sections.len() < MAX_SECTIONS {
+            self.sections.push(Section { kind, hash, end_bytes: self.bytes as u32 });
+        }
+    }
+
     fn text(&mut self, mut text: &[u8]) {
+        self.section_hash = xxh3_64_with_seed(text, self.section_hash);
+        if self.landmark.is_none() && text.len() >= 2 * CHUNK_BYTES {
+            let distance = text.len() * 3 / 4 / CHUNK_BYTES * CHUNK_BYTES;
+            let start = text.len() - distance;
+            let hash = xxh3_64(&text[start..start + CHUNK_BYTES]);
+            self.landmark = Some(Landmark {
+                hash,
+                bytes: (self.bytes + start) as u32,
+                end_bytes: (self.bytes + text.len()) as u32,
+            });
+        }
         while let Some((chunk, rest)) = text.split_at_checked(CHUNK_BYTES - self.bytes % CHUNK_BYTES) {
             self.state.update(chunk);
             self.bytes += chunk.len();

@@ -2,6 +2,7 @@
 
 use crate::request::memory::HeldBytes;
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::sync::Arc;
 
@@ -89,6 +90,42 @@ pub(crate) struct Checkpoint {
     pub(crate) messages: Option<usize>,
 }
 
+/// A field or a message of a prompt, by which two prompts are compared beyond their first difference.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Section {
+    pub(crate) kind: SectionKind,
+    /// Hash of its content alone.
+    pub(crate) hash: u64,
+    /// Size of the prompt's text up to its end.
+    pub(crate) end_bytes: u32,
+}
+
+/// What a [`Section`] is.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum SectionKind {
+    Model,
+    Salt,
+    TemplateArguments,
+    Tools,
+    /// The prompt of a completion.
+    Text,
+    System,
+    User,
+    Assistant,
+    AssistantWithReasoning,
+    Tool,
+}
+
+/// A sample from the first long text of a prompt. It has a fixed distance from the end of that text, so it is the same
+/// after a change near the beginning.
+#[derive(Copy, Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Landmark {
+    pub(crate) hash: u64,
+    /// Size of the prompt's text up to the sample, and up to the end of the long text.
+    pub(crate) bytes: u32,
+    pub(crate) end_bytes: u32,
+}
+
 /// Digests of one sequence.
 #[derive(Debug)]
 pub(crate) struct Digests {
@@ -107,6 +144,8 @@ pub(crate) struct Digests {
     pub(crate) option_bytes: usize,
     /// Digest that all turns of a conversation have in common: that of its first question.
     pub(crate) conversation: Digest,
+    pub(crate) sections: Arc<[Section]>,
+    pub(crate) landmark: Option<Landmark>,
 }
 
 /// Forms of a sequence.
@@ -207,4 +246,16 @@ pub(super) fn is_media(part: &Value) -> bool {
         // vLLM accepts media without a type, by the name of their field.
         None => MEDIA_TYPES.iter().any(|name| part.get(name).is_some()),
     }
+}
+
+/// True if a message may have reasoning, in any of the forms in which clients send it back.
+pub(crate) fn has_reasoning(message: &Value) -> bool {
+    let has_end_tag = |text: &Value| text.as_str().is_some_and(|text| text.contains("</think>"));
+    let is_reasoning = |part: &Value| match part["type"].as_str() {
+        Some("text" | "input_text" | "output_text") => has_end_tag(&part["text"]),
+        Some(_) => message["role"] == "assistant",
+        None => has_end_tag(part),
+    };
+    let has_field = message.get("reasoning").is_some() || message.get("thinking").is_some();
+    has_field || has_end_tag(&message["content"]) || parts(message).iter().any(is_reasoning)
 }

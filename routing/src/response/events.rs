@@ -15,6 +15,8 @@ const MESSAGES_PREAMBLE: [&str; 2] = ["message_start", "ping"];
 /// Texts without which an event needn't be parsed.
 static ROLE: LazyLock<Finder<'_>> = LazyLock::new(|| Finder::new("\"role\""));
 static ERRORS: LazyLock<[Finder<'_>; 2]> = LazyLock::new(|| ["\"error\"", "\"response.failed\""].map(Finder::new));
+static LAST_EVENTS: LazyLock<[Finder<'_>; 2]> =
+    LazyLock::new(|| ["\"message_stop\"", "\"response.completed\""].map(Finder::new));
 
 /// Meaning of one line of a stream.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -53,6 +55,12 @@ pub(super) fn last_error(tail: &[u8]) -> Option<u16> {
     }
     let mut lines = tail.rsplit(|byte| *byte == b'\n');
     lines.find_map(|line| error_status(line.strip_prefix(b"data:")?))
+}
+
+/// True if a stream ends with the last event of its API.
+pub(super) fn is_complete(tail: &[u8]) -> bool {
+    let tail = tail.trim_ascii_end();
+    tail.ends_with(b"[DONE]") || LAST_EVENTS.iter().any(|kind| kind.find(tail).is_some())
 }
 
 /// True for the chunk that opens a chat: it has the role, and no text yet.

@@ -66,6 +66,8 @@ pub(crate) struct Ending {
     pub(crate) usage: Usage,
     /// HTTP status of an error that ended the stream.
     pub(crate) error: Option<u16>,
+    /// True if a stream has had the last event of its API.
+    pub(crate) is_complete: bool,
 }
 
 /// Reads one body with a successful status.
@@ -135,7 +137,8 @@ impl Reader {
     pub(crate) fn finish(&self) -> Ending {
         let usage = Usage::last_in(&self.tail, self.api).or(self.early_usage);
         let error = if self.form == Form::Events { events::last_error(&self.tail) } else { None };
-        Ending { usage, error }
+        let is_complete = self.form == Form::Events && events::is_complete(&self.tail);
+        Ending { usage, error, is_complete }
     }
 
     fn read_first_events(&mut self, mut piece: &[u8]) -> Signal {

@@ -6,6 +6,7 @@ use crate::engines::large_pool::PoolKey;
 use crate::engines::pool::Replica;
 use crate::engines::tenant::Tenant;
 use crate::identify::{Identified, Known, Need};
+use crate::journal::{Evidence, Outline, bounded};
 use crate::metrics::{InFlight, TokenKind};
 use crate::pick::{Claim, Mark, Progress, Request, Role};
 use crate::request::parse::api_of_path;
@@ -20,9 +21,10 @@ use crate::router::select::{Candidates, Matches};
 use crate::router::waiting::{Demand, Holder, NoRoute};
 use crate::{Freshness, Reason};
 use prefixd_index::limits::MAX_ID_BYTES;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Factor by which a prompt may have more tokens than estimated, for the comparison with an engine's context length.
 const ESTIMATE_MARGIN: f64 = 1.25;
@@ -45,6 +47,10 @@ impl Router {
             return Err(reason.into());
         };
         let resolved = Resolved::new(tenant, request).await;
+        if let Holder::Proxy(notes) = request.holder {
+            notes.model.get_or_init(|| bounded(&resolved.model));
+            notes.pool.get_or_init(|| bounded(resolved.pool_name()));
+        }
         let chosen = self.wait_for_room(&resolved).await;
         self.count_reason(match &chosen {
             Ok(route) => route.reason,
@@ -91,14 +97,15 @@ impl Router {
             if left.is_zero() {
                 return Err(Reason::Overloaded.into());
             }
-            let Holder::Node(began) = request.holder else {
-                self.waiting.defer(resolved.fingerprint());
-                return Err(NoRoute::Wait(wait));
-            };
-            let (held, _) = held.get_or_insert_with(|| {
-                if let Some(began) = began {
-                    began.notify_one();
+            match request.holder {
+                Holder::Proxy(notes) => _ = notes.waiting_since.set(Instant::now()),
+                Holder::Picker(began) => began.notify_one(),
+                Holder::Caller => {
+                    self.waiting.defer(resolved.fingerprint());
+                    return Err(NoRoute::Wait(wait));
                 }
+            }
+            let (held, _) = held.get_or_insert_with(|| {
                 request.body.end_turn();
                 self.metrics.waits.inc();
                 (self.waiting.hold(request.client.id, resolved.held_bytes()), InFlight::new(&self.metrics.waiting))
@@ -227,7 +234,8 @@ impl Router {
             false => Need::None,
         };
         let target = || candidates.tokenizers(prompt, resolved.pool.as_deref(), request.authorization);
-        let Identified { sequences, token_ids, rest } = self.identifier.identify(target, scheme, prompt, need).await;
+        let Identified { sequences, token_ids, tokenized, rest } =
+            self.identifier.identify(target, scheme, prompt, need).await;
         let known = sequences.first().ok_or(Reason::NoPrompt)?;
         let sequence = prompt.sequences.first().ok_or(Reason::NoPrompt)?;
         let has_tokens = known.is_complete || !known.blocks.is_empty();
@@ -257,6 +265,27 @@ impl Router {
             reason => reason,
         };
         route.token_ids = token_ids.filter(|_| request.wants_token_ids);
+        if request.front == Front::Proxy {
+            route.evidence = Some(Box::new(Evidence {
+                outline: Outline::new(
+                    &sequence.digests,
+                    xxh3_64_with_seed(resolved.pool_name().as_bytes(), xxh3_64(request.tenant.as_bytes())),
+                ),
+                client: request.client.id.0,
+                replica: Arc::clone(&route.computing().key),
+                replicas: candidates.pool_size(),
+                capacity_tokens: route.computing().capacity_tokens(),
+                block_tokens: scheme.block_tokens,
+                is_irregular: prompt.sequences.len() > 1
+                    || prompt.previous_response_id.is_some()
+                    || !prompt.reads_cache,
+                is_exact: !route.is_estimate,
+                chosen_tokens: route.cached_tokens,
+                best_tokens: route.best_cached_tokens.max(route.best_candidate_tokens),
+                best_candidate_tokens: route.best_candidate_tokens,
+                tokenized: Arc::new(tokenized.map(OnceLock::from).unwrap_or_default()),
+            }));
+        }
         if let Some(rest) = rest {
             book_when_tokenized(&route, rest, scheme.block_tokens);
         }
@@ -308,7 +337,9 @@ impl Router {
         let model = candidates.model.as_ref().map(|model| &*model.name).unwrap_or_default();
         let chosen = self.live.choose(&candidates.tenant, model, &request, &described).await.map_err(NoRoute::Wait)?;
         candidates.report_lost_requests(resolved.request.authorization);
-        Ok(candidates.route(sequences, &request, chosen)?)
+        let mut route = candidates.route(sequences, &request, chosen)?;
+        route.best_candidate_tokens = described.iter().map(|candidate| candidate.cached_tokens).max().unwrap_or(0);
+        Ok(route)
     }
 
     /// The filters for a request with this subset of a gateway.
@@ -437,10 +468,14 @@ fn preamble_tokens(prompt: &Prompt, known: &Known) -> u32 {
 /// Completes the booking of a request once the rest of its prompt is tokenized.
 fn book_when_tokenized(route: &Route, rest: JoinHandle<Option<Identified>>, block_tokens: u32) {
     let booked = route.booked.clone();
+    let for_journal = route.evidence.as_ref().map(|evidence| Arc::clone(&evidence.tokenized));
     tokio::spawn(async move {
         if let Ok(Some(found)) = rest.await
             && let Some(first) = found.sequences.first().filter(|first| first.is_complete)
         {
+            if let Some((for_journal, tokenized)) = for_journal.zip(found.tokenized) {
+                _ = for_journal.set(tokenized);
+            }
             booked.update(&Progress::Tokenized(Mark::of_blocks(&first.blocks, block_tokens)));
         }
     });

@@ -34,6 +34,7 @@ use crate::engines::registry::PoolRegistry;
 use crate::engines::tenant::Tenant;
 use crate::identify::ancestors::ancestors;
 use crate::identify::{Identifier, Known};
+use crate::journal::{Journal, JournalConfig};
 use crate::keys::ClientId;
 use crate::live::{Live, LiveState};
 use crate::metrics::RouterMetrics;
@@ -69,6 +70,8 @@ pub struct RouterConfig {
     pub max_waiting_requests: u32,
     /// Admission control.
     pub admission: AdmissionConfig,
+    /// The access log.
+    pub journal: JournalConfig,
 }
 
 /// Chooses engines.
@@ -76,6 +79,7 @@ pub struct Router {
     index: ReadIndex,
     pools: Arc<PoolRegistry>,
     identifier: Arc<Identifier>,
+    journal: Arc<Journal>,
     live: Live,
     max_waiting_requests: u32,
     admission: AdmissionConfig,
@@ -103,7 +107,9 @@ impl Router {
         let identifier = Identifier::new(tokenizer, Arc::clone(&metrics), outbox.clone(), memory);
         let pools = Arc::new(pools);
         let identifier = Arc::new(identifier);
+        let journal = Journal::start(config.journal, memory, Arc::clone(&metrics), outbox.clone());
         let state = LiveState {
+            journal: Arc::clone(&journal),
             origin: rand::random(),
             index: Arc::clone(&index),
             pools: Arc::clone(&pools),
@@ -114,6 +120,7 @@ impl Router {
             index,
             pools,
             identifier,
+            journal,
             live: Live::new(state, Arc::clone(&metrics)),
             max_waiting_requests: config.max_waiting_requests,
             admission: config.admission,
@@ -127,6 +134,11 @@ impl Router {
     /// Metrics of the choices.
     pub fn metrics(&self) -> &Arc<RouterMetrics> {
         &self.metrics
+    }
+
+    /// The requests that have ended at the proxies of all nodes.
+    pub fn journal(&self) -> &Arc<Journal> {
+        &self.journal
     }
 
     /// Finds the token ids of prompts.

@@ -4,6 +4,7 @@ use crate::Reason;
 use crate::engines::config::DEFAULT_POOL;
 use crate::engines::health::Condition;
 use crate::engines::load::RankLoad;
+use crate::journal::{Advice, RECENT};
 use crate::pick::{Role, Work};
 use crate::router::Router;
 use crate::tokenize::check::TokenizerState;
@@ -43,6 +44,11 @@ impl Router {
         let mut warnings: Vec<String> =
             [self.other_tenants(), self.failing_engines(), self.blind_requests()].into_iter().flatten().collect();
         warnings.extend(self.full_caches());
+        warnings.extend(
+            self.advice()
+                .filter(|advice| advice.is_notable)
+                .map(|advice| format!("{}: {}", advice.finding, advice.remedy)),
+        );
         for tenant in self.pools.tenants() {
             warnings.extend(tenant.accuracy.lock().warnings());
             let refused = tenant.inventory.refused.lock().clone();
@@ -58,6 +64,11 @@ impl Router {
             )
         }));
         warnings
+    }
+
+    /// The largest avoidable cause of computed tokens in the last five minutes, on all nodes.
+    pub fn advice(&self) -> Option<Advice> {
+        self.journal.summary(RECENT).advice
     }
 
     /// Tenant, id and condition of each engine that this node watches.

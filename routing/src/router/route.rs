@@ -5,7 +5,9 @@ use crate::engines::pool::Replica;
 use crate::engines::probe::RANK_HEADER;
 use crate::engines::tenant::Tenant;
 use crate::identify::Placed;
+use crate::journal::Evidence;
 use crate::live::Booked;
+use crate::pick::Estimate;
 use crate::request::prompt::Api;
 use std::sync::Arc;
 
@@ -51,6 +53,12 @@ pub struct Route {
     pub(crate) subject: Subject,
     /// False if the engine was known to have a problem before it got the request.
     pub(crate) was_engine_well: bool,
+    /// The best candidates with their costs.
+    pub(crate) estimates: Vec<Estimate>,
+    /// The most tokens of the prompt that any candidate has.
+    pub(super) best_candidate_tokens: u32,
+    /// For the journal, if the request is the proxy's and has a prompt.
+    pub(crate) evidence: Option<Box<Evidence>>,
     pub(super) booked: Booked,
     /// Where the prompt was recorded to be, until a ticket takes that over.
     pub(super) placements: Option<Placed>,

@@ -9,8 +9,8 @@ use crate::engines::pool::{RegisteredModel, Replica};
 use crate::engines::tenant::Tenant;
 use crate::identify::Known;
 use crate::identify::blocks::BlockScheme;
-use crate::live::Booked;
-use crate::pick::{Candidate, Choice, Mark, MarkKind, Request, Role};
+use crate::live::Chosen;
+use crate::pick::{Candidate, Mark, MarkKind, Request, Role};
 use crate::request::prompt::{Checkpoint, Digests, MAX_PROMPTS, Prompt};
 use crate::router::members::engines_of;
 use crate::router::route::{Route, Subject};
@@ -203,6 +203,11 @@ impl Candidates {
         }
     }
 
+    /// Number of the candidates, or the least size of a large pool if they are a sample.
+    pub(super) fn pool_size(&self) -> usize {
+        if self.large.is_some() { LARGE } else { self.decode.len() }
+    }
+
     /// All candidates.
     pub(super) fn all(&self) -> impl Iterator<Item = &Arc<Replica>> {
         self.decode.iter().chain(&self.prefill)
@@ -274,10 +279,10 @@ impl Candidates {
         &self,
         sequences: &[Matches],
         request: &Request,
-        chosen: Option<(Choice, Booked)>,
+        chosen: Option<Chosen>,
     ) -> Result<Route, Reason> {
         let first = sequences.first().ok_or(Reason::NoPrompt)?;
-        let (choice, booked) = chosen.ok_or(Reason::NoEngine)?;
+        let Chosen { choice, estimates, booked } = chosen.ok_or(Reason::NoEngine)?;
         let at = |position: usize| self.all().nth(position).cloned();
         let replica = at(choice.engine).ok_or(Reason::NoEngine)?;
         let prefill = choice.prefill.and_then(at);
@@ -302,6 +307,9 @@ impl Candidates {
             token_ids: None,
             subject: Subject::default(),
             booked,
+            estimates,
+            best_candidate_tokens: 0,
+            evidence: None,
             placements: None,
         })
     }

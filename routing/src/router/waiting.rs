@@ -7,8 +7,8 @@ use crate::keys::ClientId;
 use crate::pick::{Claim, Mark, Wait};
 use crate::request::prompt::{Checkpoint, Digests};
 use axum::http::{HeaderMap, HeaderName};
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -70,10 +70,20 @@ impl Client {
 /// Who keeps a request while it waits.
 #[derive(Copy, Clone)]
 pub(crate) enum Holder<'a> {
-    /// This node. The front may want to be notified when the request begins to wait.
-    Node(Option<&'a Notify>),
+    /// This node, for its proxy.
+    Proxy(&'a Notes),
+    /// This node, for a gateway. The picker is notified when the request begins to wait.
+    Picker(&'a Notify),
     /// The caller, which asks again.
     Caller,
+}
+
+/// What the router finds out before it has chosen. The proxy reports it also if the request is refused or abandoned.
+#[derive(Default)]
+pub(crate) struct Notes {
+    pub(crate) model: OnceLock<Arc<str>>,
+    pub(crate) pool: OnceLock<Arc<str>>,
+    pub(crate) waiting_since: OnceLock<Instant>,
 }
 
 /// Why a request has no engine yet, or gets none.

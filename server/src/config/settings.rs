@@ -172,6 +172,8 @@ settings! {
     "Logs and traces" {
         #[doc = "Log format: text or json."]
         log_format: &'static str = "text", parse::word(&["text", "json"]);
+        #[doc = "File to which the proxy appends one line of JSON for each request; `-` for standard output. It is opened again every second, so it can be rotated by renaming. Off by default."]
+        access_log: Option<PathBuf> = "", parse::optional(parse::path);
         #[doc = "Send traces to this OTLP collector (gRPC), e.g. http://127.0.0.1:4317. Off by default."]
         otlp_endpoint: Option<String> = "", parse::optional(parse::endpoint);
     }

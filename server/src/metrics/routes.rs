@@ -115,5 +115,6 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, router: &Router) -> fm
             .take(MAX_LABEL_VALUES)
             .map(|((model, replica), n)| ([("model", &**model), ("replica", &**replica)], *n)),
     )?;
+    router.journal().encode(encoder)?;
     router.metrics().encode(encoder)
 }

@@ -50,6 +50,7 @@ fn render(metrics: &Arc<Metrics>) -> String {
             tokens: limits,
             max_waiting_requests: 0,
             admission: Default::default(),
+            journal: Default::default(),
         },
         tokio::runtime::Builder::new_current_thread().build().unwrap().handle().clone(),
     ));

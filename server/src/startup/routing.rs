@@ -26,6 +26,7 @@ use prefixd_routing::api::route;
 use prefixd_routing::api::sglang::SglKvIndexer;
 use prefixd_routing::engines::config::EngineConfig;
 use prefixd_routing::engines::trace::TraceRecorder;
+use prefixd_routing::journal::{AccessLog, JournalConfig};
 use prefixd_routing::live::{Frames, Transport};
 use prefixd_routing::router::{AdmissionConfig, Router, RouterConfig, UnregisteredReplica};
 use prefixd_routing::tokenize::TokenLimits;
@@ -75,7 +76,7 @@ pub(crate) struct Process<'a> {
     pub(crate) own_ports: Vec<SocketAddr>,
 }
 
-/// Creates the router that all fronts share. It fails if the trace can't be opened.
+/// Creates the router that all fronts share. It fails if the trace or the access log can't be opened.
 pub(crate) fn router(
     config: &Config,
     node: &Node,
@@ -86,6 +87,7 @@ pub(crate) fn router(
     process: Process<'_>,
 ) -> Result<Arc<Router>, String> {
     let Process { runtime, stopping, own_ports } = process;
+    let open_log = |path| AccessLog::open(path).map_err(|error| format!("--access-log: {error}"));
     let record = |path| TraceRecorder::start(path).map_err(|error| format!("--record-trace: {error}"));
     let (settings, key) = (&config.settings, credentials.engine_key.clone());
     let router = RouterConfig {
@@ -107,6 +109,10 @@ pub(crate) fn router(
             timeout: settings.admission_timeout,
             priority_header: settings.priority_header.clone(),
             stopping: stopping.clone(),
+        },
+        journal: JournalConfig {
+            node: config.node_name.as_str().into(),
+            access_log: settings.access_log.as_deref().map(open_log).transpose()?,
         },
         tokens: TokenLimits {
             max_bytes: settings.max_prompt_bytes,

@@ -315,6 +315,9 @@ impl RunningNode {
             tracing::info!("closing connections that are still open");
             self.servers.abort_all();
         }
+        if let Some(router) = self.metrics.router.get().cloned() {
+            _ = tokio::task::spawn_blocking(move || router.journal().flush()).await;
+        }
         stopped.map_err(|_| format!("the node did not stop within --stop-timeout ({timeout:?})"))?;
         Ok(())
     }

@@ -268,7 +268,7 @@ impl Session {
             path: &self.path,
             wants_token_ids: false,
             client: self.client,
-            holder: Holder::Node(Some(&self.waits)),
+            holder: Holder::Picker(&self.waits),
         }
     }
 

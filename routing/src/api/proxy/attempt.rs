@@ -98,11 +98,12 @@ impl Exchange {
     /// Prepares and sends the request for a route. `body` is that of `upload`.
     pub(super) async fn attempt(
         &mut self,
-        route: Route,
+        mut route: Route,
         mut ticket: Ticket,
         upload: &Upload,
         body: Body,
     ) -> Box<Attempt> {
+        self.recorder.attempt(&mut route);
         self.attempts += 1;
         self.deliveries += 1;
         let upstream = prepare(&self.call, &route, body);
@@ -137,6 +138,9 @@ impl Exchange {
                 (Err(ProxyError::EngineTimeout), None)
             }
         };
+        if failure.is_some() || outcome.is_err() {
+            self.recorder.fail_attempt(outcome.as_ref().ok().map(Begun::status));
+        }
         if outcome.is_err() {
             ticket.fail(NO_RESPONSE);
         }

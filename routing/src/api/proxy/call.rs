@@ -14,7 +14,7 @@ use crate::request::parse::api_of_path;
 use crate::request::prompt::Api;
 use crate::request::sanitize::{Rules, Violation};
 use crate::router::request::{EngineIds, Front, RouteRequest, is_inference_path};
-use crate::router::waiting::{Client, Holder};
+use crate::router::waiting::{Client, Holder, Notes};
 use axum::http::header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING, VIA};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
@@ -46,7 +46,12 @@ pub(super) struct Call {
 
 impl Call {
     /// Checks the key and the path of a request.
-    pub(super) fn accept(head: Parts, error_form: ErrorForm, proxy: &Proxy) -> Result<Self, ProxyError> {
+    pub(super) fn accept(
+        head: Parts,
+        key: Option<Arc<Key>>,
+        error_form: ErrorForm,
+        proxy: &Proxy,
+    ) -> Result<Self, ProxyError> {
         let Proxy { router, config, .. } = proxy;
         let Parts { method, uri: given, mut headers, .. } = head;
         let is_chunked = |coding: &HeaderValue| coding.as_bytes().eq_ignore_ascii_case(b"chunked");
@@ -59,7 +64,6 @@ impl Call {
         if has_parent_segment(uri.path()) {
             return Err(ProxyError::InvalidPath);
         }
-        let key = proxy.key(&headers);
         let right = if config.paths.contain(&method, uri.path()) { Right::Infer } else { Right::Admin };
         let tenant = proxy.authorize(key.as_deref(), right, named)?;
         let text = |name| headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
@@ -164,7 +168,12 @@ impl Call {
     }
 
     /// The request as the router takes it.
-    pub(super) fn route_request<'a>(&'a self, received: &'a Received, excluded: &'a EngineIds) -> RouteRequest<'a> {
+    pub(super) fn route_request<'a>(
+        &'a self,
+        received: &'a Received,
+        excluded: &'a EngineIds,
+        notes: &'a Notes,
+    ) -> RouteRequest<'a> {
         let length = self.content_length();
         RouteRequest {
             front: Front::Proxy,
@@ -180,7 +189,7 @@ impl Call {
             authorization: self.authorization.as_ref(),
             wants_token_ids: false,
             client: self.client,
-            holder: Holder::Node(None),
+            holder: Holder::Proxy(notes),
         }
     }
 }

@@ -1,18 +1,16 @@
 //! One request at the proxy, from its head to the last byte of its response.
 
-use crate::Reason;
 use crate::api::proxy::Worker;
 use crate::api::proxy::call::Call;
 use crate::api::proxy::protection::Protection;
+use crate::api::proxy::recorder::Recorder;
 use crate::engines::engine::Engine;
 use crate::metrics::InFlight;
-use crate::response::Usage;
 use crate::router::request::EngineIds;
 use crate::router::route::Route;
-use axum::http::StatusCode;
 use prefixd_net::tls::ConnectionSlot;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use tower::retry::budget::TpsBudget;
 
 /// All that is known of a request. The body of the response owns it in the end, and its drop reports the request, also
@@ -30,7 +28,7 @@ pub(super) struct Exchange {
     pub(super) suspects: Vec<Suspect>,
     /// The latest delivery, until its engine answers. If the client gives up first, the request may have stopped the engine.
     pub(super) unanswered: Option<Delivery>,
-    pub(super) record: Record,
+    pub(super) recorder: Box<Recorder>,
     pub(super) protection: Arc<Protection>,
     _in_flight: InFlight,
 }
@@ -58,22 +56,15 @@ impl Delivery {
     }
 }
 
-/// What is reported of a request.
-pub(super) struct Record {
-    started: Instant,
-    /// Engine whose outcome the client gets, and why it was chosen.
-    pub(super) engine: Option<(Arc<str>, Reason)>,
-    /// `None` if the client left before the response began.
-    pub(super) status: Option<StatusCode>,
-    first_token: Option<Duration>,
-    pub(super) usage: Usage,
-}
-
 impl Exchange {
     /// Begins the exchange for a request that was accepted.
-    pub(super) fn new(worker: Arc<Worker>, call: Call, connection: ConnectionSlot) -> Self {
-        let record =
-            Record { started: Instant::now(), engine: None, status: None, first_token: None, usage: Usage::default() };
+    pub(super) fn new(
+        worker: Arc<Worker>,
+        call: Call,
+        mut recorder: Box<Recorder>,
+        connection: ConnectionSlot,
+    ) -> Self {
+        recorder.record.tenant = Some(Arc::clone(&call.tenant.name));
         Self {
             _in_flight: InFlight::new(&worker.proxy.router.metrics().proxy_in_flight),
             budget: call.tenant.retries.of(call.client.id),
@@ -84,7 +75,7 @@ impl Exchange {
             excluded: EngineIds::new(),
             suspects: Vec::new(),
             unanswered: None,
-            record,
+            recorder,
             protection: Arc::new(Protection::new(connection)),
         }
     }
@@ -99,7 +90,7 @@ impl Exchange {
     /// Notes the first token of the response.
     pub(super) fn first_token(&mut self) {
         self.unanswered = None;
-        self.record.first_token = Some(self.record.started.elapsed());
+        self.recorder.first_token();
     }
 
     fn publish_failure(&self, delivery: &Delivery) {
@@ -113,19 +104,5 @@ impl Drop for Exchange {
         if let Some(delivery) = &self.unanswered {
             self.publish_failure(delivery);
         }
-        let Record { started, engine, status, first_token, usage } = &self.record;
-        tracing::debug!(
-            key = self.call.key.as_ref().map(|key| &*key.name),
-            engine = engine.as_ref().map(|(id, _)| &**id),
-            reason = engine.as_ref().map(|(_, reason)| reason.as_str()),
-            attempts = self.attempts,
-            status = status.map(|status| status.as_u16()),
-            prompt_tokens = usage.prompt_tokens,
-            cached_tokens = usage.cached_tokens,
-            output_tokens = usage.output_tokens,
-            first_token_ms = first_token.map(|time| time.as_millis()),
-            duration_ms = started.elapsed().as_millis(),
-            "a request of the proxy has ended"
-        );
     }
 }

@@ -26,6 +26,7 @@ mod paths;
 mod phases;
 mod prepare;
 mod protection;
+mod recorder;
 mod relay;
 mod retry;
 mod shares;
@@ -47,6 +48,7 @@ use futures::future::BoxFuture;
 use prefixd_net::http_server::Handler;
 use prefixd_net::http_stream::StreamingClient;
 use prefixd_net::tls::ConnectionSlot;
+use recorder::{REQUEST_ID, Recorder};
 use shares::Shares;
 use std::sync::Arc;
 use std::time::Duration;
@@ -130,12 +132,17 @@ impl Handler for WorkerHandler {
 }
 
 async fn handle(worker: Arc<Worker>, request: Request, connection: ConnectionSlot) -> Response {
-    let (head, body) = request.into_parts();
+    let (mut head, body) = request.into_parts();
+    let id = recorder::request_id(&mut head.headers);
+    let mut recorder = Box::new(Recorder::new(&head, &id, Arc::clone(worker.proxy.router.journal())));
+    let key = worker.proxy.key(&head.headers);
+    recorder.record.key = key.as_ref().map(|key| Arc::clone(&key.name));
     let error_form = ErrorForm::of(split_tenant(&head.uri).1, &head.headers);
-    let mut response = match Call::accept(head, error_form, &worker.proxy) {
-        Ok(call) => Box::new(Exchange::new(Arc::clone(&worker), call, connection)).run(body).await,
-        Err(error) => worker.error_response(error, error_form),
+    let mut response = match Call::accept(head, key, error_form, &worker.proxy) {
+        Ok(call) => Box::new(Exchange::new(Arc::clone(&worker), call, recorder, connection)).run(body).await,
+        Err(error) => worker.answer(Err(error), error_form, &mut recorder),
     };
+    response.headers_mut().insert(REQUEST_ID, id);
     if worker.proxy.config.stopping.is_cancelled() {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
@@ -143,6 +150,17 @@ async fn handle(worker: Arc<Worker>, request: Request, connection: ConnectionSlo
 }
 
 impl Worker {
+    /// Records a response whose body isn't observed.
+    fn answer(&self, result: Result<Response, ProxyError>, form: ErrorForm, recorder: &mut Recorder) -> Response {
+        let response = result.unwrap_or_else(|error| {
+            recorder.refuse(&error);
+            self.error_response(error, form)
+        });
+        recorder.status(response.status());
+        recorder.is_complete = true;
+        response
+    }
+
     /// Counts an error of the proxy, and returns its response.
     fn error_response(&self, error: ProxyError, form: ErrorForm) -> Response {
         self.proxy.router.metrics().proxy_errors(error.code()).inc();

@@ -5,6 +5,7 @@ use crate::api::proxy::attempt::{Attempt, Failure};
 use crate::api::proxy::call::Call;
 use crate::api::proxy::error::ProxyError;
 use crate::api::proxy::exchange::{Exchange, Suspect};
+use crate::api::proxy::recorder::Phase;
 use crate::api::proxy::upload::{Received, Upload};
 use crate::api::proxy::{headers, incoming, models, paths, relay};
 use crate::engines::client_keys::{PassedKey, Validity, checks_keys};
@@ -134,7 +135,8 @@ impl Exchange {
             self.protection.begin();
         }
         self.budget.deposit();
-        let request = self.call.route_request(&received, &self.excluded);
+        self.recorder.enter(Phase::Route);
+        let request = self.call.route_request(&received, &self.excluded, &self.recorder.notes);
         let (mut route, mut ticket) = self.route(request).await?;
         if self.has_crashed_engines(&route).await {
             return Err(ProxyError::CrashesEngines);
@@ -155,7 +157,8 @@ impl Exchange {
                 return Ok(best);
             }
             let Some(again) = upload.take_back(&self.worker.proxy.router) else { return Ok(best) };
-            let request = self.call.route_request(&again, &self.excluded);
+            self.recorder.enter(Phase::Route);
+            let request = self.call.route_request(&again, &self.excluded, &self.recorder.notes);
             let Ok(next) = self.route(request).await else { return Ok(best) };
             (route, ticket) = next;
             received = again;
@@ -242,14 +245,17 @@ impl Exchange {
         }
         let is_not_found = attempt.status() == Some(StatusCode::NOT_FOUND.as_u16());
         let Attempt { route, ticket, outcome, .. } = attempt;
-        self.record.engine = Some((Arc::clone(&route.replica.engine.id), route.reason));
+        self.recorder.record.engine = Some(Arc::clone(&route.replica.engine.id));
         let attempts = self.attempts;
         let error = match outcome {
             Ok(_) if is_not_found && is_model_away(&self.call.tenant, &route.subject.model) => {
                 Reason::NoHealthyEngine.into()
             }
             Ok(mut begun) => {
-                self.record.status = Some(begun.head.status);
+                self.recorder.status(begun.head.status);
+                if !ticket.is_waiting() {
+                    self.recorder.enter(Phase::Output);
+                }
                 if is_authorized {
                     headers::describe_attempt(&mut begun.head.headers, &route, attempts);
                 }
@@ -266,8 +272,6 @@ impl Exchange {
 
     /// Records a response of the proxy itself.
     fn answer(&mut self, result: Result<Response, ProxyError>) -> Response {
-        let response = result.unwrap_or_else(|error| self.worker.error_response(error, self.call.error_form));
-        self.record.status = Some(response.status());
-        response
+        self.worker.answer(result, self.call.error_form, &mut self.recorder)
     }
 }

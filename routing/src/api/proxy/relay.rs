@@ -34,12 +34,13 @@ struct Relay {
 }
 
 /// The response for the client. If its body fails, so does the client's connection, which can't take it for complete.
-pub(super) fn response(exchange: Box<Exchange>, route: Route, mut ticket: Ticket, begun: Begun) -> Response {
+pub(super) fn response(mut exchange: Box<Exchange>, route: Route, mut ticket: Ticket, begun: Begun) -> Response {
     let Begun { mut head, first, rest, .. } = begun;
     ticket.end_retries();
     headers::remove_hop_by_hop(&mut head.headers);
     head.version = Version::HTTP_11;
     if first.is_empty() && rest.is_end_stream() {
+        exchange.recorder.is_complete = true;
         return Response::from_parts(head, rest);
     }
     let rest = rest.into_data_stream();
@@ -61,13 +62,17 @@ impl Stream for Relay {
             Poll::Ready(None) => {
                 if self.ticket.is_waiting() && self.ticket.is_inference() {
                     self.ticket.fail(NO_RESPONSE);
+                    self.fail("incomplete_response", None);
                 }
+                self.exchange.recorder.is_complete = true;
                 return Poll::Ready(None);
             }
             Poll::Ready(Some(Ok(piece))) => {
                 self.silent_since = None;
-                if self.ticket.read(&piece) == Signal::FirstToken {
-                    self.exchange.first_token();
+                match self.ticket.read(&piece) {
+                    Signal::FirstToken => self.exchange.first_token(),
+                    Signal::Progress => self.exchange.recorder.pieces = self.exchange.recorder.pieces.saturating_add(1),
+                    Signal::None | Signal::Error(_) => {}
                 }
                 return Poll::Ready(Some(Ok(piece)));
             }
@@ -78,6 +83,7 @@ impl Stream for Relay {
             Poll::Pending => ready!(self.poll_silence(context)),
         };
         self.ticket.fail(NO_RESPONSE);
+        self.fail("incomplete_response", None);
         self.exchange.worker.proxy.router.metrics().proxy_errors("incomplete_response").inc();
         // The server drops what it hasn't written when a body fails, so it gets a turn first.
         self.error = Some(error);
@@ -87,6 +93,12 @@ impl Stream for Relay {
 }
 
 impl Relay {
+    /// Records an error within the body.
+    fn fail(&mut self, code: &str, status: Option<u16>) {
+        self.exchange.recorder.error(code);
+        self.exchange.recorder.fail_attempt(status);
+    }
+
     /// Returns an error once the body can't be expected to go on.
     fn poll_silence(&mut self, context: &mut Context<'_>) -> Poll<axum::Error> {
         loop {
@@ -115,6 +127,11 @@ impl Drop for Relay {
         if ending.error.is_some_and(|status| status >= 500 && status != 503) {
             self.exchange.record_failed_delivery(&self.route);
         }
-        self.exchange.record.usage = ending.usage;
+        if let Some(status) = ending.error {
+            self.fail(&status.to_string(), Some(status));
+        }
+        // The server doesn't ask for the end of a body whose length it knows, and clients close after the last event.
+        self.exchange.recorder.is_complete |= ending.is_complete || self.first.is_empty() && self.rest.is_end_stream();
+        self.exchange.recorder.usage(ending.usage);
     }
 }

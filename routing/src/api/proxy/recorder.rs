@@ -1,0 +1,227 @@
+//! Times the phases of a request, and reports it once, however it ends.
+
+use crate::api::proxy::error::ProxyError;
+use crate::journal::{
+    self, CLIENT_CLOSED, Ended, Evidence, FailedAttempt, Journal, MAX_TEXT_BYTES, RequestRecord, bounded,
+};
+use crate::response::Usage;
+use crate::router::request::is_inference_path;
+use crate::router::route::Route;
+use crate::router::waiting::Notes;
+use axum::http::header::USER_AGENT;
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use std::sync::Arc;
+use std::time::Instant;
+use tracing::Span;
+
+/// Header with the id of a request.
+pub(super) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+/// Headers in which agents and gateways name a session.
+const SESSION_HEADERS: [&str; 5] =
+    ["x-session-id", "session-id", "session_id", "x-claude-code-session-id", "x-session-affinity"];
+
+/// What a request is waiting for.
+#[derive(Copy, Clone, PartialEq, Eq)]
+pub(super) enum Phase {
+    Read,
+    Route,
+    Engine,
+    Output,
+}
+
+/// The record of a request in flight. Its drop passes the record to the journal and to the span.
+pub(super) struct Recorder {
+    pub(super) record: RequestRecord,
+    pub(super) notes: Notes,
+    /// Pieces of the stream after its first token.
+    pub(super) pieces: u32,
+    /// True once the whole response has been passed on.
+    pub(super) is_complete: bool,
+    evidence: Option<Box<Evidence>>,
+    is_inference: bool,
+    has_usage: bool,
+    phase: Phase,
+    phase_started: Instant,
+    span: Span,
+    journal: Arc<Journal>,
+}
+
+/// The id of a request. A request without a usable one gets a new one, also in its headers.
+pub(super) fn request_id(headers: &mut HeaderMap) -> HeaderValue {
+    let is_usable =
+        |id: &&HeaderValue| (1..=MAX_TEXT_BYTES).contains(&id.len()) && id.as_bytes().iter().all(u8::is_ascii_graphic);
+    if let Some(id) = headers.get(REQUEST_ID).filter(is_usable) {
+        return id.clone();
+    }
+    let id = HeaderValue::try_from(format!("{:016x}", rand::random::<u64>())).expect("the text is ASCII");
+    headers.insert(REQUEST_ID, id.clone());
+    id
+}
+
+impl Recorder {
+    pub(super) fn new(head: &Parts, id: &HeaderValue, journal: Arc<Journal>) -> Self {
+        let text = |value: &HeaderValue| bounded(&String::from_utf8_lossy(value.as_bytes()));
+        let session = head.headers.iter().find(|(name, _)| SESSION_HEADERS.contains(&name.as_str()));
+        let record = RequestRecord {
+            start_us: journal::now_us(),
+            id: id.to_str().unwrap_or_default().to_owned(),
+            method: bounded(head.method.as_str()),
+            path: bounded(head.uri.path()),
+            user_agent: head.headers.get(USER_AGENT).map(text),
+            session: session.map(|(_, value)| text(value)),
+            ..RequestRecord::default()
+        };
+        Self {
+            record,
+            notes: Notes::default(),
+            pieces: 0,
+            is_complete: false,
+            evidence: None,
+            is_inference: head.method == Method::POST && is_inference_path(head.uri.path()),
+            has_usage: false,
+            phase: Phase::Read,
+            phase_started: Instant::now(),
+            span: Span::current(),
+            journal,
+        }
+    }
+
+    /// Ends the current phase.
+    pub(super) fn enter(&mut self, next: Phase) {
+        let now = Instant::now();
+        let record = &mut self.record;
+        let elapsed_us = (now - self.phase_started).as_micros() as u64;
+        record.duration_us += elapsed_us;
+        match self.phase {
+            Phase::Read => record.read_us += elapsed_us,
+            Phase::Route => {
+                let queue_us = self.notes.waiting_since.take().map_or(0, |since| (now - since).as_micros() as u64);
+                record.queue_us += queue_us;
+                record.choice_us += elapsed_us.saturating_sub(queue_us);
+            }
+            Phase::Engine => record.engine_us += elapsed_us,
+            Phase::Output => record.output_us += elapsed_us,
+        }
+        self.phase = next;
+        self.phase_started = now;
+    }
+
+    /// Begins an attempt, and takes what its route has for the journal.
+    pub(super) fn attempt(&mut self, route: &mut Route) {
+        self.enter(Phase::Engine);
+        let record = &mut self.record;
+        record.retry_us += std::mem::take(&mut record.engine_us);
+        record.attempts += 1;
+        record.engine = Some(Arc::clone(&route.replica.engine.id));
+        record.reason = Some(route.reason.as_str().into());
+        record.candidates = std::mem::take(&mut route.estimates);
+        self.evidence = route.evidence.take();
+        self.is_inference |= route.subject.is_inference;
+        if self.evidence.is_some() {
+            record.prompt_tokens = Some(route.prompt_tokens);
+            record.predicted_tokens = Some(route.cached_tokens);
+        }
+    }
+
+    /// Records that the engine of the latest attempt has failed or refused it, with a status or without a response.
+    pub(super) fn fail_attempt(&mut self, status: Option<u16>) {
+        let record = &mut self.record;
+        if record.failures.len() < record.attempts as usize {
+            record.failures.extend(record.engine.clone().map(|engine| FailedAttempt { engine, status }));
+        }
+    }
+
+    pub(super) fn first_token(&mut self) {
+        self.enter(Phase::Output);
+        self.record.first_token_us = Some(self.record.duration_us);
+    }
+
+    /// Records the status of the response.
+    pub(super) fn status(&mut self, status: StatusCode) {
+        self.record.status = Some(status.as_u16());
+        if status.as_u16() >= 400 {
+            self.error(status.as_str());
+        }
+    }
+
+    /// Records an error of the proxy itself.
+    pub(super) fn refuse(&mut self, error: &ProxyError) {
+        self.error(error.code());
+        if let ProxyError::NoEngine(reason) = error {
+            self.record.reason = Some(reason.as_str().into());
+        }
+    }
+
+    /// Records why the request has failed, unless that is known.
+    pub(super) fn error(&mut self, code: &str) {
+        self.record.error.get_or_insert_with(|| code.to_owned());
+    }
+
+    pub(super) fn usage(&mut self, usage: Usage) {
+        let record = &mut self.record;
+        record.cached_tokens = usage.cached_tokens;
+        record.output_tokens = usage.output_tokens;
+        let Some(tokens) = usage.prompt_tokens else { return };
+        // A prediction without exact tokens is a share of an estimated length.
+        if self.evidence.as_ref().is_some_and(|evidence| !evidence.is_exact) {
+            let factor = f64::from(tokens) / f64::from(record.prompt_tokens.unwrap_or(0).max(1));
+            record.predicted_tokens = record.predicted_tokens.map(|estimate| (f64::from(estimate) * factor) as u32);
+        }
+        record.prompt_tokens = Some(tokens);
+        self.has_usage = true;
+    }
+
+    /// Sets the attributes of OpenTelemetry's conventions for HTTP and for generative AI, which the server has declared.
+    fn describe_in_span(&self) {
+        let Self { span, record, .. } = self;
+        let seconds = |us: u64| us as f64 / 1e6;
+        span.record("http.response.status_code", record.status.map(i64::from));
+        span.record("error.type", record.error.as_deref());
+        span.record("otel.status_code", record.has_failed().then_some("error"));
+        span.record("prefixd.request_id", record.id.as_str());
+        span.record("prefixd.key", record.key.as_deref());
+        span.record("prefixd.engine", record.engine.as_deref());
+        span.record("prefixd.reason", record.reason.as_deref());
+        if !self.is_inference {
+            return;
+        }
+        span.record(
+            "otel.name",
+            format!("{} {}", record.operation(), record.model.as_deref().unwrap_or_default()).trim_end(),
+        );
+        span.record("gen_ai.operation.name", record.operation());
+        span.record("gen_ai.request.model", record.model.as_deref());
+        span.record("gen_ai.conversation.id", record.session.as_deref());
+        span.record("gen_ai.response.time_to_first_chunk", record.first_token_us.map(seconds));
+        span.record("gen_ai.usage.input_tokens", record.prompt_tokens.filter(|_| self.has_usage).map(i64::from));
+        span.record("gen_ai.usage.cache_read.input_tokens", record.cached_tokens.map(i64::from));
+        span.record("gen_ai.usage.output_tokens", record.output_tokens.map(i64::from));
+        span.record("prefixd.attempts", i64::from(record.attempts));
+        span.record("prefixd.queue_seconds", seconds(record.queue_us));
+        span.record("prefixd.choice_seconds", seconds(record.choice_us));
+    }
+}
+
+impl Drop for Recorder {
+    fn drop(&mut self) {
+        let was_computed =
+            self.record.first_token_us.is_some() || self.phase == Phase::Output && self.record.error.is_none();
+        self.enter(Phase::Output);
+        if !self.is_complete {
+            self.error(CLIENT_CLOSED);
+        }
+        self.record.model = self.notes.model.take().filter(|model| !model.is_empty());
+        self.record.pool = self.notes.pool.take();
+        if !self.span.is_disabled() {
+            self.describe_in_span();
+        }
+        self.journal.add(Ended {
+            record: std::mem::take(&mut self.record),
+            evidence: self.evidence.take().filter(|_| was_computed),
+            is_inference: self.is_inference,
+            has_usage: self.has_usage,
+            pieces: self.pieces,
+        });
+    }
+}

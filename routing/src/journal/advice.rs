@@ -1,0 +1,89 @@
+//! Names the largest avoidable cause of computed tokens, its clients, and the remedy.
+
+use crate::journal::record::{Cause, Pattern};
+use crate::journal::summary::{Advice, CauseRow, Source, Summary};
+
+/// A cause is worth a warning from this share of the prompt tokens on, and from this number.
+const NOTABLE_SHARE: f64 = 0.15;
+const NOTABLE_TOKENS: u64 = 20_000;
+/// Most clients that are named.
+const MAX_CLIENTS: usize = 3;
+
+/// `suspected` has the unconfirmed tokens of the turns that have added a system message.
+pub(super) fn advice(summary: &Summary, suspected: &CauseRow) -> Option<Advice> {
+    let totals = summary.totals;
+    let share = |tokens: u64| tokens as f64 / totals.prompt_tokens.max(1) as f64;
+    let is_notable = |tokens| tokens >= NOTABLE_TOKENS && share(tokens) >= NOTABLE_SHARE;
+    let largest = summary.causes.iter().find(|row| row.cause != Cause::New);
+    let missing = missing_tokens(summary).min(suspected.tokens);
+    if is_notable(missing) && largest.is_none_or(|row| row.tokens < missing) {
+        let finding = format!(
+            "the engines computed {:.0}% of the prompt tokens although they had got them before, probably because a system \
+             message is added in each turn{}. Without KV events, an eviction can't be ruled out",
+            100.0 * share(missing),
+            clients(&suspected.sources),
+        );
+        let remedy = remedy(Cause::TemplateChange, Some(Pattern::LateSystemMessage)).to_owned();
+        return Some(Advice { finding, remedy, is_notable: true });
+    }
+    let CauseRow { cause, tokens, sources } = largest?;
+    let percent = 100.0 * share(*tokens);
+    let mut finding =
+        format!("{percent:.0}% of the prompt tokens were computed again because they were {}", cause.description());
+    if let Some(source) = sources.first() {
+        finding += &format!(" (latest case: {}){}", source.detail, clients(sources));
+    }
+    let mut remedy = remedy(*cause, sources.first().and_then(|source| source.pattern)).to_owned();
+    if *cause == Cause::Evicted {
+        remedy += &format!(
+            "; twice the cache would have saved about {:.0}% of the prompt tokens",
+            100.0 * share(totals.saved_by_twice_the_cache)
+        );
+    }
+    Some(Advice { finding, remedy, is_notable: is_notable(*tokens) })
+}
+
+/// Tokens that count as cached beyond the share that the engines' own metrics show.
+fn missing_tokens(summary: &Summary) -> u64 {
+    if summary.engines_queried == 0 {
+        return 0;
+    }
+    let found_share = summary.engines_found as f64 / summary.engines_queried as f64;
+    summary.totals.cached_tokens.saturating_sub((found_share * summary.totals.prompt_tokens as f64) as u64)
+}
+
+/// The end of a sentence that names the clients; empty if they have neither a key nor a user agent.
+fn clients(sources: &[Source]) -> String {
+    let mut names = Vec::new();
+    for source in sources.iter().take(MAX_CLIENTS) {
+        let name = match (&source.key, &source.user_agent) {
+            (Some(key), Some(agent)) => format!("the key {key} with {agent:?}"),
+            (Some(key), None) => format!("the key {key}"),
+            (None, Some(agent)) => format!("the user agent {agent:?}"),
+            (None, None) => continue,
+        };
+        if !names.contains(&name) {
+            names.push(name);
+        }
+    }
+    if names.is_empty() { String::new() } else { format!(", mostly for {}", names.join(" and ")) }
+}
+
+fn remedy(cause: Cause, pattern: Option<Pattern>) -> &'static str {
+    match (cause, pattern) {
+        (_, Some(Pattern::LateSystemMessage)) => {
+            "use a chat template that leaves a later system message in its place, or let the client send that text as a user message"
+        }
+        (_, Some(Pattern::DroppedReasoning)) => "use a chat template that keeps the reasoning of earlier answers",
+        (_, Some(Pattern::Unavailable)) => "check the health of the engines",
+        (Cause::OtherEngine, _) => "add engines, so that conversations needn't move",
+        (Cause::Evicted, _) => "add engines or an offload tier, or set --admission",
+        (Cause::ClientChange, _) => {
+            "let the client only append to its prompts, and put values that change, such as the time, at the end"
+        }
+        (Cause::TemplateChange, _) => "use a chat template that renders earlier messages the same way in every turn",
+        (Cause::Unknown | Cause::New, _) => {
+            "start vLLM with --kv-events-config and --enable-scale-out to find the cause"
+        }
+    }
+}

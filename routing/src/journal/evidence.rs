@@ -1,0 +1,65 @@
+//! What the router knew about a prompt when it chose the engine. It has hashes and sizes, but no text.
+
+use crate::identify::Tokenized;
+use crate::request::prompt::{Digests, Landmark, Section};
+use serde::{Deserialize, Serialize};
+use std::sync::{Arc, OnceLock};
+
+/// Most beginnings of a prompt that are remembered, besides its end.
+const MAX_PREFIXES: usize = 8_192;
+
+/// The facts from which a cache miss is explained.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Evidence {
+    pub(crate) outline: Outline,
+    /// Hash of the client.
+    pub(crate) client: u64,
+    /// Key of the replica that computed the prompt.
+    pub(crate) replica: Arc<str>,
+    /// Number of the replicas that could have.
+    pub(crate) replicas: usize,
+    /// Tokens of its cache, and of a block; 0 if unknown.
+    pub(crate) capacity_tokens: u32,
+    pub(crate) block_tokens: u32,
+    /// True if the engine doesn't look up exactly the outlined prompt, as for a batch or after a stored response.
+    pub(crate) is_irregular: bool,
+    /// True if the prediction came from exact tokens and KV events.
+    pub(crate) is_exact: bool,
+    /// The match on the chosen replica, the longest on any replica, and the longest on any candidate.
+    pub(crate) chosen_tokens: u32,
+    pub(crate) best_tokens: u32,
+    pub(crate) best_candidate_tokens: u32,
+    /// Set when the tokens have arrived, which may be after the choice.
+    #[serde(skip)]
+    pub(crate) tokenized: Arc<OnceLock<Tokenized>>,
+}
+
+/// The structure of a prompt.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Outline {
+    /// Hash of the tenant and the pool.
+    pub(super) scope: u64,
+    /// Hash and size in bytes of its beginnings, the shortest first.
+    pub(super) prefixes: Vec<(u64, u32)>,
+    pub(super) sections: Arc<[Section]>,
+    pub(super) landmark: Option<Landmark>,
+}
+
+impl Outline {
+    pub(crate) fn new(digests: &Digests, scope: u64) -> Self {
+        let end = (digests.chain.len() > MAX_PREFIXES).then_some(&digests.end);
+        let checkpoints = digests.chain.iter().take(MAX_PREFIXES).chain(end);
+        let prefixes = checkpoints.map(|at| (at.digest as u64 ^ scope, at.bytes as u32)).collect();
+        Self { scope, prefixes, sections: Arc::clone(&digests.sections), landmark: digests.landmark }
+    }
+
+    /// Size of the prompt's text.
+    pub(super) fn text_bytes(&self) -> u32 {
+        self.prefixes.last().map_or(0, |(_, bytes)| *bytes)
+    }
+
+    /// Memory of the outline.
+    pub(super) fn memory_bytes(&self) -> usize {
+        size_of_val(&*self.prefixes) + size_of_val(&*self.sections)
+    }
+}

@@ -1,0 +1,322 @@
+//! The requests that have ended at the proxies of all nodes.
+//!
+//! The proxy only queues a [`RequestRecord`]. A thread of its own takes these in batches, explains their computed tokens
+//! (`history`), writes the access log and the `metrics`, and tells the other nodes. So each node has the `statistics` of
+//! the whole cluster since its own start. No request waits for any of this, and records beyond the queue's limit are dropped.
+
+mod access_log;
+mod advice;
+mod cache_model;
+mod changes;
+mod evidence;
+mod history;
+mod metrics;
+mod record;
+mod statistics;
+mod summary;
+
+pub use access_log::AccessLog;
+pub(crate) use evidence::{Evidence, Outline};
+pub(crate) use record::{CLIENT_CLOSED, MAX_TEXT_BYTES, bounded};
+pub use record::{Cause, Computed, FailedAttempt, Pattern, RequestRecord, format_us};
+pub use summary::{Advice, CauseRow, Point, Row, Source, Summary, Totals};
+
+use crate::MemoryLimits;
+use crate::metrics::{RouterMetrics, TokenKind};
+use crate::outbox::Outbox;
+use bytes::Bytes;
+use history::{Estimates, History};
+use metrics::RequestMetrics;
+use parking_lot::Mutex;
+use prefixd_proto::live::update::Kind;
+use prometheus_client::encoding::DescriptorEncoder;
+use serde::{Deserialize, Serialize};
+use statistics::Statistics;
+use std::collections::VecDeque;
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+/// The window of the verdict.
+pub const RECENT: Duration = Duration::from_secs(300);
+/// Time between two batches.
+const INTERVAL: Duration = Duration::from_millis(25);
+/// Memory of a record.
+const RECORD_BYTES: usize = 1 << 10;
+/// Bytes from which lines go to the access log, or to the other nodes, before their batch has ended.
+const CHUNK_BYTES: usize = 64 << 10;
+/// Longest wait for the access log at the end of the process.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Settings of the journal.
+#[derive(Clone, Debug, Default)]
+pub struct JournalConfig {
+    /// Name of this node.
+    pub node: Arc<str>,
+    /// Where this node's requests are logged.
+    pub access_log: Option<AccessLog>,
+}
+
+/// A request that has ended at this node.
+pub(crate) struct Ended {
+    pub(crate) record: RequestRecord,
+    /// Set if an engine has computed a prompt that was understood.
+    pub(crate) evidence: Option<Box<Evidence>>,
+    pub(crate) is_inference: bool,
+    /// True if `prompt_tokens` comes from the response.
+    pub(crate) has_usage: bool,
+    /// Pieces of the stream after its first token.
+    pub(crate) pieces: u32,
+}
+
+/// A request as other nodes get it.
+#[derive(Serialize, Deserialize)]
+struct Entry {
+    record: Arc<RequestRecord>,
+    evidence: Option<Box<Evidence>>,
+    /// `None` unless the request was for inference.
+    estimates: Option<Estimates>,
+}
+
+/// The journal of one node.
+pub struct Journal {
+    config: JournalConfig,
+    max_bytes: usize,
+    queue: Mutex<Queue>,
+    state: Mutex<State>,
+    router_metrics: Arc<RouterMetrics>,
+    outbox: Outbox,
+}
+
+#[derive(Default)]
+struct Queue {
+    own: Vec<Ended>,
+    /// Lines of JSON from other nodes, each an [`Entry`].
+    heard: Vec<Bytes>,
+    bytes: usize,
+    dropped: u64,
+}
+
+struct State {
+    history: History,
+    statistics: Statistics,
+    metrics: RequestMetrics,
+    /// The newest first, each with whether it was for inference.
+    latest: VecDeque<(Arc<RequestRecord>, bool)>,
+    /// The second of the last batch, and the engines' counts of queried and found tokens then.
+    read_s: u64,
+    engine_counts: [u64; 2],
+}
+
+impl Journal {
+    /// Starts the thread, which ends when the journal is dropped.
+    pub(crate) fn start(
+        config: JournalConfig,
+        memory: MemoryLimits,
+        router_metrics: Arc<RouterMetrics>,
+        outbox: Outbox,
+    ) -> Arc<Self> {
+        let state = Mutex::new(State {
+            history: History::new(memory.history_bytes()),
+            statistics: Statistics::new(now_s()),
+            metrics: RequestMetrics::default(),
+            latest: VecDeque::new(),
+            read_s: 0,
+            engine_counts: [0; 2],
+        });
+        let journal = Arc::new(Self {
+            config,
+            max_bytes: memory.journal_bytes(),
+            queue: Mutex::default(),
+            state,
+            router_metrics,
+            outbox,
+        });
+        let weak = Arc::downgrade(&journal);
+        let started = std::thread::Builder::new().name("journal".into()).spawn(move || {
+            while let Some(journal) = weak.upgrade() {
+                journal.read_queue();
+                std::thread::sleep(INTERVAL);
+            }
+        });
+        if let Err(error) = started {
+            tracing::error!(%error, "can't start the thread that records requests");
+        }
+        journal
+    }
+
+    /// Queues a request of this node.
+    pub(crate) fn add(&self, ended: Ended) {
+        let bytes = RECORD_BYTES + ended.evidence.as_ref().map_or(0, |evidence| evidence.outline.memory_bytes());
+        let mut queue = self.queue.lock();
+        if queue.bytes < self.max_bytes {
+            queue.bytes += bytes;
+            queue.own.push(ended);
+        } else {
+            queue.dropped += 1;
+        }
+    }
+
+    /// Queues requests of another node. They leave half of the queue to this node's own.
+    pub(crate) fn hear(&self, lines: impl Into<Bytes>) {
+        let lines = lines.into();
+        let mut queue = self.queue.lock();
+        if queue.bytes < self.max_bytes / 2 {
+            queue.bytes += lines.len();
+            queue.heard.push(lines);
+        } else {
+            queue.dropped += memchr::memchr_iter(b'\n', &lines).count() as u64;
+        }
+    }
+
+    /// Summarizes a window of at most an hour. It takes up to some milliseconds.
+    pub fn summary(&self, window: Duration) -> Summary {
+        self.state.lock().statistics.summary(now_s(), window.as_secs())
+    }
+
+    /// The latest requests for inference, the newest first.
+    pub fn latest(&self, count: usize) -> Vec<Arc<RequestRecord>> {
+        let state = self.state.lock();
+        let inferences = state.latest.iter().filter(|(_, is_inference)| *is_inference);
+        inferences.take(count).map(|(record, _)| Arc::clone(record)).collect()
+    }
+
+    /// The latest request with an id, if it is among the latest or the slowest.
+    pub fn find(&self, id: &str) -> Option<Arc<RequestRecord>> {
+        let state = self.state.lock();
+        let latest = state.latest.iter().map(|(record, _)| record);
+        latest.chain(state.statistics.slowest()).find(|record| record.id == id).cloned()
+    }
+
+    /// Writes the queued requests to the access log. It blocks for a limited time.
+    pub fn flush(&self) {
+        self.read_queue();
+        if let Some(log) = &self.config.access_log {
+            log.writer().flush_until(Instant::now() + FLUSH_TIMEOUT);
+        }
+    }
+
+    /// Encodes the metrics of this node's requests.
+    ///
+    /// # Errors
+    /// The encoder fails.
+    pub fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        self.state.lock().metrics.encode(encoder)?;
+        let unwritten = self.config.access_log.as_ref().map_or(0, |log| log.writer().dropped_lines());
+        let dropped = [([("by", "journal")], self.queue.lock().dropped), ([("by", "access_log")], unwritten)];
+        metrics::counters(
+            encoder,
+            "prefixd_request_records_dropped",
+            "Requests that weren't recorded or logged, because a queue was full",
+            dropped,
+        )
+    }
+
+    fn read_queue(&self) {
+        let mut state = self.state.lock();
+        let Queue { own, heard, .. } = {
+            let mut queue = self.queue.lock();
+            let dropped = queue.dropped;
+            std::mem::replace(&mut *queue, Queue { dropped, ..Queue::default() })
+        };
+        let now_s = now_s();
+        for lines in heard {
+            for entry in serde_json::Deserializer::from_slice(&lines).into_iter::<Entry>().map_while(Result::ok) {
+                if let Some(evidence) = &entry.evidence {
+                    state.history.hear(&entry.record, evidence);
+                }
+                state.keep(now_s, entry);
+            }
+        }
+        let has_peers = self.outbox.has_subscribers();
+        let mut for_log = Vec::new();
+        let mut for_peers = Vec::new();
+        for mut ended in own {
+            ended.record.node = Arc::clone(&self.config.node);
+            let estimates = ended.is_inference.then(|| state.explain(now_s, &mut ended));
+            if self.config.access_log.is_some() {
+                let candidates = std::mem::take(&mut ended.record.candidates);
+                append_line(&mut for_log, &ended.record);
+                ended.record.candidates = candidates;
+            }
+            let entry = Entry { record: ended.record.into(), evidence: ended.evidence, estimates };
+            if has_peers {
+                append_line(&mut for_peers, &entry);
+            }
+            state.keep(now_s, entry);
+            if for_log.len().max(for_peers.len()) >= CHUNK_BYTES {
+                self.send(std::mem::take(&mut for_log), std::mem::take(&mut for_peers));
+            }
+        }
+        self.send(for_log, for_peers);
+        state.latest.truncate(self.max_bytes / RECORD_BYTES);
+        if state.read_s != now_s {
+            state.begin_second(now_s, &self.router_metrics);
+        }
+    }
+
+    fn send(&self, for_log: Vec<u8>, for_peers: Vec<u8>) {
+        if let Some(log) = self.config.access_log.as_ref().filter(|_| !for_log.is_empty()) {
+            log.writer().send(for_log);
+        }
+        if !for_peers.is_empty() {
+            self.outbox.publish("", || Kind::Journal(for_peers));
+        }
+    }
+}
+
+impl State {
+    /// Completes and counts a request for inference of this node.
+    fn explain(&mut self, now_s: u64, ended: &mut Ended) -> Estimates {
+        let record = &mut ended.record;
+        let mut estimates = Estimates::default();
+        if let Some(evidence) = &ended.evidence {
+            if let Some(tokenized) = evidence.tokenized.get().filter(|_| !ended.has_usage) {
+                record.prompt_tokens = Some(tokenized.tokens);
+            }
+            estimates = self.history.explain(record, evidence);
+        } else if ended.has_usage {
+            estimates.round_robin = record.cached_tokens.min(record.prompt_tokens).unwrap_or(0);
+            let tokens = record.prompt_tokens.unwrap_or(0) - estimates.round_robin;
+            record.computed.push(Computed {
+                cause: Cause::New,
+                tokens,
+                pattern: None,
+                detail: "the prompt wasn't examined".to_owned(),
+            });
+        }
+        self.metrics.add(now_s, record, statistics::totals(record, estimates), ended.pieces);
+        estimates
+    }
+
+    fn keep(&mut self, now_s: u64, entry: Entry) {
+        if let Some(estimates) = entry.estimates {
+            self.statistics.add(now_s, &entry.record, estimates);
+        }
+        self.latest.push_front((entry.record, entry.estimates.is_some()));
+    }
+
+    fn begin_second(&mut self, now_s: u64, router_metrics: &RouterMetrics) {
+        let [queried, found] =
+            [TokenKind::Queried, TokenKind::Found].map(|kind| router_metrics.prompt_tokens(kind).get());
+        let [queried_before, found_before] = std::mem::replace(&mut self.engine_counts, [queried, found]);
+        self.statistics.add_engine_counts(now_s, queried - queried_before, found - found_before);
+        self.metrics.expire(now_s);
+        self.read_s = now_s;
+    }
+}
+
+fn append_line(lines: &mut Vec<u8>, value: &impl Serialize) {
+    // These types have no value that JSON lacks.
+    _ = serde_json::to_writer(&mut *lines, value);
+    lines.push(b'\n');
+}
+
+/// Microseconds since the Unix epoch.
+pub(crate) fn now_us() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64
+}
+
+fn now_s() -> u64 {
+    now_us() / 1_000_000
+}

@@ -1,0 +1,254 @@
+//! What is known of a request that has ended. docs/REQUESTS.md explains the fields to operators.
+
+use crate::pick::Estimate;
+use crate::request::parse::api_of_path;
+use crate::request::prompt::Api;
+use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
+use std::sync::Arc;
+
+/// Most bytes of a text that a client has chosen.
+pub(crate) const MAX_TEXT_BYTES: usize = 128;
+/// The error of a request whose client left before its end.
+pub(crate) const CLIENT_CLOSED: &str = "client_closed";
+
+/// One line of the access log. It never contains a prompt or a key. Unknown values are `None`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RequestRecord {
+    /// When the request arrived, in microseconds since the Unix epoch.
+    pub start_us: u64,
+    /// The header `x-request-id`: the client's, or a new one.
+    pub id: String,
+    /// The node that got the request.
+    pub node: Arc<str>,
+    /// HTTP method.
+    pub method: Arc<str>,
+    /// Path, without the query.
+    pub path: Arc<str>,
+    /// Name of the client's key in the token file.
+    pub key: Option<Arc<str>>,
+    /// The header `User-Agent`.
+    pub user_agent: Option<Arc<str>>,
+    /// The client's session header.
+    pub session: Option<Arc<str>>,
+    /// Tenant of the engines.
+    pub tenant: Option<Arc<str>>,
+    /// Pool.
+    pub pool: Option<Arc<str>>,
+    /// Model or adapter, as the client names it.
+    pub model: Option<Arc<str>>,
+    /// Id of the last engine that got the request.
+    pub engine: Option<Arc<str>>,
+    /// Why that engine was chosen, or none.
+    pub reason: Option<Cow<'static, str>>,
+    /// Number of engines that were tried.
+    pub attempts: u32,
+    /// The attempts that an engine failed or refused.
+    pub failures: Vec<FailedAttempt>,
+    /// Status of the response; `None` if the client left before it began.
+    pub status: Option<u16>,
+    /// The proxy's error code, the engine's status, or `client_closed`.
+    pub error: Option<String>,
+    /// Tokens of the prompt, according to the engine, or else counted or estimated.
+    pub prompt_tokens: Option<u32>,
+    /// Prompt tokens that the engine was expected to have.
+    pub predicted_tokens: Option<u32>,
+    /// Prompt tokens that were cached according to the response.
+    pub cached_tokens: Option<u32>,
+    /// Generated tokens according to the response.
+    pub output_tokens: Option<u32>,
+    /// Time until the body was read. This and the next five phases add up to `duration_us`.
+    pub read_us: u64,
+    /// Wait for admission.
+    pub queue_us: u64,
+    /// Time to parse and tokenize the prompt, and to choose the engine.
+    pub choice_us: u64,
+    /// Time of the attempts before the last one.
+    pub retry_us: u64,
+    /// Time from sending the last attempt to its first token, or to the response if that is no stream.
+    pub engine_us: u64,
+    /// Time for the rest of the response.
+    pub output_us: u64,
+    /// Time from the arrival to the first token of a stream.
+    pub first_token_us: Option<u64>,
+    /// Time from the arrival to the end.
+    pub duration_us: u64,
+    /// Why prompt tokens were computed. Empty unless an engine has answered a prompt.
+    pub computed: Vec<Computed>,
+    /// The best candidates, the chosen one first. The access log leaves them out.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub candidates: Vec<Estimate>,
+}
+
+/// An attempt that an engine failed or refused.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct FailedAttempt {
+    /// Id of the engine.
+    pub engine: Arc<str>,
+    /// Status of its response or its error event; `None` without a response.
+    pub status: Option<u16>,
+}
+
+/// Prompt tokens that an engine computed for one cause.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Computed {
+    /// The cause.
+    pub cause: Cause,
+    /// Number of the tokens.
+    pub tokens: u32,
+    /// The kind of change or detour, which has its own remedy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pattern: Option<Pattern>,
+    /// What differed first, when the tokens were evicted, or why the request went elsewhere.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub detail: String,
+}
+
+/// Why an engine had to compute prompt tokens.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Cause {
+    /// No earlier prompt had them.
+    New,
+    /// An engine had them, and has evicted them.
+    Evicted,
+    /// Another engine had them.
+    OtherEngine,
+    /// The client sent them before, but has changed something that precedes them.
+    ClientChange,
+    /// The messages are the same, but the chat template renders them differently now.
+    TemplateChange,
+    /// They were sent before, and without KV events an eviction can't be told from a change by the template.
+    Unknown,
+}
+
+/// A subdivision of a [`Cause`].
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Pattern {
+    /// The engine with the tokens had more work.
+    Busy,
+    /// It had no room according to admission control.
+    NoRoom,
+    /// It failed the request, or was no candidate.
+    Unavailable,
+    /// The template moves a later system message to the front.
+    LateSystemMessage,
+    /// The template drops the reasoning of earlier answers.
+    DroppedReasoning,
+}
+
+impl Cause {
+    /// All causes.
+    pub const ALL: [Self; 6] =
+        [Self::New, Self::Evicted, Self::OtherEngine, Self::ClientChange, Self::TemplateChange, Self::Unknown];
+
+    /// Name in JSON and in metrics.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::New => "new",
+            Self::Evicted => "evicted",
+            Self::OtherEngine => "other_engine",
+            Self::ClientChange => "client_change",
+            Self::TemplateChange => "template_change",
+            Self::Unknown => "unknown",
+        }
+    }
+
+    /// Words that complete "the tokens were …".
+    pub fn description(self) -> &'static str {
+        match self {
+            Self::New => "new",
+            Self::Evicted => "evicted",
+            Self::OtherEngine => "cached on another engine",
+            Self::ClientChange => "changed by the client",
+            Self::TemplateChange => "changed by the chat template",
+            Self::Unknown => "evicted or changed by the chat template",
+        }
+    }
+}
+
+impl RequestRecord {
+    /// Time that the client waited for the first token, or for a response that is no stream.
+    pub fn wait_us(&self) -> u64 {
+        self.duration_us.saturating_sub(self.output_us)
+    }
+
+    /// True if the client got an error. One that left got none.
+    pub fn has_failed(&self) -> bool {
+        self.error.as_deref().is_some_and(|error| error != CLIENT_CLOSED)
+    }
+
+    /// The last engine, unless its attempt is among the failures.
+    pub(super) fn engine_without_failure(&self) -> Option<&Arc<str>> {
+        self.engine.as_ref().filter(|engine| self.failures.iter().all(|failure| failure.engine != **engine))
+    }
+
+    /// The value of `gen_ai.operation.name` in OpenTelemetry's conventions.
+    pub(crate) fn operation(&self) -> &'static str {
+        match api_of_path(&self.path) {
+            Api::Chat | Api::Messages | Api::Responses => "chat",
+            Api::Completions => "text_completion",
+            _ if self.path.ends_with("/embeddings") => "embeddings",
+            Api::Other | Api::Unknown => "other",
+        }
+    }
+
+    /// Prompt tokens that the engine computed.
+    pub fn computed_tokens(&self) -> u32 {
+        self.computed.iter().fold(0, |sum, computed| sum.saturating_add(computed.tokens))
+    }
+
+    /// One sentence on what took most of [`RequestRecord::wait_us`].
+    pub fn explanation(&self) -> String {
+        let longest =
+            [self.read_us, self.queue_us, self.choice_us, self.retry_us].into_iter().fold(self.engine_us, u64::max);
+        let time = format_us(longest);
+        if longest == self.read_us {
+            return format!("Reading the request took {time}.");
+        }
+        if longest == self.queue_us {
+            return format!("The request waited {time} for room in the caches.");
+        }
+        if longest == self.choice_us {
+            return format!("Tokenizing the prompt and choosing the engine took {time}.");
+        }
+        if longest == self.retry_us {
+            let engines: Vec<&str> = self.failures.iter().map(|failure| &*failure.engine).collect();
+            return format!("Failed attempts on {} took {time}.", engines.join(" and "));
+        }
+        let Some(largest) = self.computed.iter().max_by_key(|computed| computed.tokens) else {
+            return format!("The request was at the engine for {time}.");
+        };
+        let result = if self.first_token_us.is_some() { "the first token" } else { "the whole answer" };
+        let computed = self.computed_tokens();
+        let queued = self.candidates.first().map_or(0, |chosen| chosen.queued_tokens);
+        if queued > computed {
+            return format!(
+                "The engine took {time} for {result}: about {queued} tokens of other prompts were ahead of its {computed}."
+            );
+        }
+        let detail = if largest.detail.is_empty() { String::new() } else { format!(" ({})", largest.detail) };
+        let cause = largest.cause.description();
+        format!(
+            "The engine took {time} for {result}. It computed {computed} prompt tokens, of which {} were {cause}{detail}.",
+            largest.tokens
+        )
+    }
+}
+
+/// A duration for people.
+pub fn format_us(us: u64) -> String {
+    match us {
+        ..1_000_000 => format!("{} ms", us.div_ceil(1_000)),
+        1_000_000..120_000_000 => format!("{:.1} s", us as f64 / 1e6),
+        _ => format!("{} min", us / 60_000_000),
+    }
+}
+
+/// The beginning of a text that a client has chosen, without control characters.
+pub(crate) fn bounded(text: &str) -> Arc<str> {
+    let text = &text[..text.floor_char_boundary(MAX_TEXT_BYTES)];
+    if text.contains(char::is_control) { text.replace(char::is_control, " ").into() } else { text.into() }
+}

@@ -3,7 +3,7 @@
 use parking_lot::{Condvar, Mutex};
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{self, Receiver, Sender};
+use std::sync::mpsc::{self, Receiver, SendError, Sender};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
@@ -27,7 +27,7 @@ pub fn flush_standard_streams() {
     }
 }
 
-/// A bounded queue of lines for one destination. Each call of [`Write::write`] counts as one line.
+/// A bounded queue of lines for one destination. Each call of [`Write::write`] must have whole lines.
 #[derive(Debug)]
 pub struct LogWriter {
     lines: Sender<Vec<u8>>,
@@ -43,6 +43,13 @@ struct Counts {
     dropped_lines: AtomicU64,
 }
 
+impl Counts {
+    fn count_dropped(&self, lines: &[u8]) {
+        let count = lines.split_inclusive(|byte| *byte == b'\n').count();
+        self.dropped_lines.fetch_add(count as u64, Ordering::Relaxed);
+    }
+}
+
 impl LogWriter {
     /// Starts a thread that writes to `destination` until the writer is dropped. If the system refuses the thread, all
     /// lines are dropped.
@@ -54,15 +61,17 @@ impl LogWriter {
         writer
     }
 
-    /// Queues a line, which includes its newline, or drops it if the queue is full.
-    pub fn send(&self, line: impl Into<Vec<u8>>) {
-        let line = line.into();
-        let bytes = line.len();
+    /// Queues lines, which include their newlines, or drops them all if the queue is full.
+    pub fn send(&self, lines: impl Into<Vec<u8>>) {
+        let lines = lines.into();
+        let bytes = lines.len();
         let mut pending_bytes = self.counts.pending_bytes.lock();
-        if *pending_bytes + bytes <= MAX_PENDING_BYTES && self.lines.send(line).is_ok() {
-            *pending_bytes += bytes;
+        if *pending_bytes + bytes > MAX_PENDING_BYTES {
+            self.counts.count_dropped(&lines);
+        } else if let Err(SendError(lines)) = self.lines.send(lines) {
+            self.counts.count_dropped(&lines);
         } else {
-            self.counts.dropped_lines.fetch_add(1, Ordering::Relaxed);
+            *pending_bytes += bytes;
         }
     }
 
@@ -92,7 +101,7 @@ impl Write for &LogWriter {
 fn write_all(queue: Receiver<Vec<u8>>, mut destination: impl Write, counts: &Counts) {
     for line in queue {
         if destination.write_all(&line).is_err() {
-            counts.dropped_lines.fetch_add(1, Ordering::Relaxed);
+            counts.count_dropped(&line);
         }
         *counts.pending_bytes.lock() -= line.len();
         counts.written.notify_all();
@@ -122,8 +131,8 @@ mod tests {
     #[test]
     fn counts_failed_writes() {
         let writer = LogWriter::start("test", io::Cursor::new([0; 0]));
-        writer.send("line\n");
+        writer.send("one\ntwo\n");
         writer.flush_until(Instant::now() + Duration::from_secs(60));
-        assert_eq!(writer.dropped_lines(), 1);
+        assert_eq!(writer.dropped_lines(), 2);
     }
 }

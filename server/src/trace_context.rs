@@ -33,7 +33,6 @@ impl<H: Handler> Handler for Traced<H> {
             otel.kind = "server",
             http.request.method = %request.method(),
             url.path = request.uri().path(),
-            otel.name = Empty,
             otel.status_code = Empty,
             http.response.status_code = Empty,
             "error.type" = Empty,

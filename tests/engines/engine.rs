@@ -18,6 +18,7 @@ pub const MODEL: &str = "model";
 pub const CACHE_TOKENS: usize = 5120;
 /// Longest prompt with its answer.
 const MAX_PROMPT_TOKENS: usize = 2048;
+const MOCK_SPEEDUP: u32 = 1_000;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Program that is tested.
@@ -74,6 +75,8 @@ pub struct Engine {
     pub name: String,
     pub events_port: u16,
     pub replay_port: u16,
+    /// Further flags of the next start.
+    pub flags: &'static [&'static str],
     program: Program,
     cache_tokens: usize,
     /// How much faster the mock engine works than the machine that it simulates.
@@ -93,17 +96,33 @@ pub struct Answer {
 }
 
 impl Engine {
+    /// Describes an engine, which [`Engine::restart`] starts.
+    pub fn new(program: Program, name: &str, folder: &Path) -> Self {
+        let [port, events_port, replay_port] = std::array::from_fn(|_| reserve_addr().port());
+        Self {
+            name: name.to_owned(),
+            events_port,
+            replay_port,
+            flags: &[],
+            program,
+            cache_tokens: CACHE_TOKENS,
+            mock_speedup: MOCK_SPEEDUP,
+            port,
+            log: folder.join(format!("{name}.log")),
+            process: None,
+        }
+    }
+
     /// Starts an engine, which writes its log into this folder.
     pub fn start(program: Program, name: &str, folder: &Path) -> Self {
-        Self::start_with(program, name, folder, CACHE_TOKENS, 1_000)
+        Self::start_with(program, name, folder, CACHE_TOKENS, MOCK_SPEEDUP)
     }
 
     /// Starts an engine with another cache, and another speed if it is the mock engine.
     pub fn start_with(program: Program, name: &str, folder: &Path, cache_tokens: usize, mock_speedup: u32) -> Self {
-        let [port, events_port, replay_port] = std::array::from_fn(|_| reserve_addr().port());
-        let (name, log, process) = (name.to_owned(), folder.join(format!("{name}.log")), None);
-        let mut engine =
-            Self { name, events_port, replay_port, program, cache_tokens, mock_speedup, port, log, process };
+        let mut engine = Self::new(program, name, folder);
+        engine.cache_tokens = cache_tokens;
+        engine.mock_speedup = mock_speedup;
         engine.restart();
         engine
     }
@@ -150,7 +169,7 @@ impl Engine {
             }
         }
         command.arg("--model").arg(folder.join("model")).arg(format!("--port={}", self.port));
-        command.arg(format!("--block-size={block_size}"));
+        command.arg(format!("--block-size={block_size}")).args(self.flags);
         command
     }
 
@@ -246,26 +265,37 @@ impl std::fmt::Display for ChatError {
 
 /// Sends a chat request to a URL and waits for the whole answer, which has exactly this number of tokens.
 pub async fn ask(url: &str, chat: &Chat, answer_tokens: usize) -> Result<Answer, ChatError> {
+    let url = url.to_owned();
+    let messages = chat.messages();
+    let (answer, prompt_tokens) =
+        tokio::task::spawn_blocking(move || stream(&url, &[], &messages, answer_tokens)).await.unwrap()?;
+    assert_eq!(prompt_tokens, chat.token_ids().len(), "the engine counts the prompt's tokens differently");
+    Ok(answer)
+}
+
+/// Sends a request and reads the stream of its answer. Also returns the number of prompt tokens.
+pub fn stream(
+    url: &str,
+    headers: &[(&str, &str)],
+    messages: &Value,
+    answer_tokens: usize,
+) -> Result<(Answer, usize), ChatError> {
     let request = json!({
         "model": MODEL,
-        "messages": chat.messages(),
+        "messages": messages,
         "max_tokens": answer_tokens,
         "ignore_eos": true,
         "stream": true,
         "stream_options": {"include_usage": true},
     });
     let url = format!("{url}/v1/chat/completions");
-    let (answer, prompt_tokens) = tokio::task::spawn_blocking(move || stream(&url, &request)).await.unwrap()?;
-    assert_eq!(prompt_tokens, chat.token_ids().len(), "the engine counts the prompt's tokens differently");
-    Ok(answer)
-}
-
-/// Sends a request and reads the stream of its answer. Also returns the number of prompt tokens.
-fn stream(url: &str, request: &Value) -> Result<(Answer, usize), ChatError> {
     let config = ureq::Agent::config_builder().timeout_global(Some(ANSWER_TIMEOUT)).http_status_as_error(false);
     let began = Instant::now();
-    let response =
-        config.build().new_agent().post(url).header("content-type", "application/json").send(request.to_string());
+    let mut post = config.build().new_agent().post(url).header("content-type", "application/json");
+    for (name, value) in headers {
+        post = post.header(*name, *value);
+    }
+    let response = post.send(request.to_string());
     let mut response = response.map_err(|error| ChatError::Refused(error.to_string()))?;
     if !response.status().is_success() {
         let text = response.body_mut().read_to_string().unwrap_or_default();

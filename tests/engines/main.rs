@@ -1,7 +1,7 @@
 //! Tests with inference engines: two engines with their sidecars, three nodes, and chats that share prefixes. What the
 //! index says about an engine is compared with the engine's own count of cached tokens. In `picks`, a real Envoy is in
 //! front of the engines, and `fail_open` compares Envoy with and without prefixd. `never_worse` compares the proxy
-//! with round-robin, in front of simulated engines with limits and faults.
+//! with round-robin, in front of simulated engines with limits and faults. `causes` checks why tokens were computed.
 //!
 //! The engine is Dynamo's mock engine, or vLLM with `PREFIXD_TEST_ENGINE=vllm`. `install.sh` installs them, and
 //! `install-envoy.sh` Envoy.
@@ -10,6 +10,7 @@
 
 use prefixd_test_support::ports;
 
+mod causes;
 mod chats;
 mod deployment;
 mod engine;

@@ -225,8 +225,13 @@ impl History {
             let start = outline.prefixes[..at].last().map_or(0, |(_, bytes)| known.tokens_at(*bytes));
             let end = known.tokens_at(*bytes);
             let tokens = end.saturating_sub(start);
-            let was_cached_unseen = end <= available && !known.is_whole_prompt;
-            let holders = if was_cached_unseen && at >= known.prefixes.len() { earlier_holders.of(*bytes) } else { 0 };
+            let holders = match known.prefixes.last() {
+                _ if at < known.prefixes.len() => 0,
+                // Cached text after an earlier prompt is its answer, which the replicas with that prompt have generated.
+                Some(previous) if known.is_whole_prompt && start < available => previous.round_robin,
+                _ if end <= available => earlier_holders.of(*bytes),
+                _ => 0,
+            };
             let prefix = self.prefixes.get_or_insert_mut(*hash, || Prefix {
                 first_us,
                 used_us: 0,
@@ -234,6 +239,7 @@ impl History {
                 tokens: 0,
                 round_robin: holders,
             });
+            prefix.round_robin |= earlier_holders.holders;
             if prefix.round_robin != 0 && prefix.round_robin & round_robin_replica == 0 {
                 round_robin = round_robin.min(start);
             }

@@ -3,10 +3,10 @@
 
 use crate::journal::record::{Cause, RequestRecord};
 use crate::journal::summary::Totals;
+use crate::metrics::counters;
 use hashbrown::HashMap;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
-use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use std::fmt;
 use std::hash::Hash;
@@ -91,7 +91,7 @@ impl RequestMetrics {
     /// Counts a request. `pieces` is the number of the pieces of its stream after the first token.
     pub(super) fn add(&mut self, now_s: u64, record: &RequestRecord, totals: Totals, pieces: u32) {
         let seconds = |us: u64| us as f64 / 1e6;
-        let is_answered = record.error.is_none() || record.first_token_us.is_some();
+        let is_answered = record.is_answered();
         let labels = |error: &str| Labels {
             operation: record.operation(),
             model: record.model.clone().filter(|_| is_answered).unwrap_or_default(),
@@ -112,7 +112,7 @@ impl RequestMetrics {
         if let Some(error) = &record.error {
             observe_phases(self.failed.get(now_s, labels(error), || overflow(OTHER)));
         }
-        if is_answered {
+        if is_answered || record.error.is_none() {
             let times = self.answered.get(now_s, labels(""), || overflow(""));
             if record.error.is_none() {
                 observe_phases(times);
@@ -232,17 +232,4 @@ impl RequestMetrics {
             setups,
         )
     }
-}
-
-pub(super) fn counters<'a, const N: usize>(
-    encoder: &mut DescriptorEncoder<'_>,
-    name: &str,
-    help: &str,
-    samples: impl IntoIterator<Item = ([(&'static str, &'a str); N], u64)>,
-) -> fmt::Result {
-    let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
-    for (labels, count) in samples {
-        ConstCounter::new(count).encode(family.encode_family(&labels)?)?;
-    }
-    Ok(())
 }

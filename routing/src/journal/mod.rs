@@ -22,7 +22,7 @@ pub use record::{Cause, Computed, FailedAttempt, Pattern, RequestRecord, format_
 pub use summary::{Advice, CauseRow, Point, Row, Source, Summary, Totals};
 
 use crate::MemoryLimits;
-use crate::metrics::{RouterMetrics, TokenKind};
+use crate::metrics::{RouterMetrics, TokenKind, counters};
 use crate::outbox::Outbox;
 use bytes::Bytes;
 use history::{Estimates, History};
@@ -204,7 +204,7 @@ impl Journal {
         self.state.lock().metrics.encode(encoder)?;
         let unwritten = self.config.access_log.as_ref().map_or(0, |log| log.writer().dropped_lines());
         let dropped = [([("by", "journal")], self.queue.lock().dropped), ([("by", "access_log")], unwritten)];
-        metrics::counters(
+        counters(
             encoder,
             "prefixd_request_records_dropped",
             "Requests that weren't recorded or logged, because a queue was full",

@@ -180,6 +180,11 @@ impl RequestRecord {
         self.error.as_deref().is_some_and(|error| error != CLIENT_CLOSED)
     }
 
+    /// True if the request has succeeded, or got a first token before it ended otherwise.
+    pub(crate) fn is_answered(&self) -> bool {
+        self.first_token_us.is_some() || self.error.is_none() && matches!(self.status, Some(200..300))
+    }
+
     /// The last engine, unless its attempt is among the failures.
     pub(super) fn engine_without_failure(&self) -> Option<&Arc<str>> {
         self.engine.as_ref().filter(|engine| self.failures.iter().all(|failure| failure.engine != **engine))

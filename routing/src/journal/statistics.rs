@@ -143,7 +143,7 @@ impl Statistics {
         let totals = totals(record, estimates);
         let slot = current(&mut self.slots, now_s, SLOT_SECONDS);
         slot.totals += totals;
-        if record.error.is_none() || record.first_token_us.is_some() {
+        if record.is_answered() {
             *slot.waits.entry(((record.wait_us() as f64).log2() * BUCKETS_PER_DOUBLING).round() as u16).or_default() +=
                 1;
         }

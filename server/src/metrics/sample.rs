@@ -1,6 +1,8 @@
 //! Encodes one metric family per call. Name, help text and labels are given at the call, so that each family is defined
 //! in one place.
 
+pub(super) use prefixd_routing::metrics::counters;
+
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use std::fmt;
@@ -28,20 +30,6 @@ pub(super) fn gauges<'a, const N: usize>(
     let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
     for (labels, value) in samples {
         family.encode_family(&labels)?.encode_gauge(&value)?;
-    }
-    Ok(())
-}
-
-/// Encodes a family of counters. The encoder appends `_total` to the name.
-pub(super) fn counters<'a, const N: usize>(
-    encoder: &mut DescriptorEncoder<'_>,
-    name: &str,
-    help: &str,
-    samples: impl IntoIterator<Item = (Labels<'a, N>, u64)>,
-) -> fmt::Result {
-    let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
-    for (labels, value) in samples {
-        family.encode_family(&labels)?.encode_counter::<NoLabelSet, _, f64>(&value, None)?;
     }
     Ok(())
 }

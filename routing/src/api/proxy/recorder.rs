@@ -47,14 +47,14 @@ pub(super) struct Recorder {
     journal: Arc<Journal>,
 }
 
-/// The id of a request. A request without a usable one gets a new one, also in its headers.
+/// The id of a request. A request without a usable one gets a new one. Its headers then have only this id.
 pub(super) fn request_id(headers: &mut HeaderMap) -> HeaderValue {
     let is_usable =
         |id: &&HeaderValue| (1..=MAX_TEXT_BYTES).contains(&id.len()) && id.as_bytes().iter().all(u8::is_ascii_graphic);
-    if let Some(id) = headers.get(REQUEST_ID).filter(is_usable) {
-        return id.clone();
-    }
-    let id = HeaderValue::try_from(format!("{:016x}", rand::random::<u64>())).expect("the text is ASCII");
+    let id = match headers.get(REQUEST_ID).filter(is_usable) {
+        Some(id) => id.clone(),
+        None => HeaderValue::try_from(format!("{:016x}", rand::random::<u64>())).expect("the text is ASCII"),
+    };
     headers.insert(REQUEST_ID, id.clone());
     id
 }
@@ -175,6 +175,8 @@ impl Recorder {
     /// Sets the attributes of OpenTelemetry's conventions for HTTP and for generative AI, which the server has declared.
     fn describe_in_span(&self) {
         let Self { span, record, .. } = self;
+        // An exported span ends when it was last left, not when it is dropped.
+        let _entered = span.enter();
         let seconds = |us: u64| us as f64 / 1e6;
         span.record("http.response.status_code", record.status.map(i64::from));
         span.record("error.type", record.error.as_deref());
@@ -186,10 +188,6 @@ impl Recorder {
         if !self.is_inference {
             return;
         }
-        span.record(
-            "otel.name",
-            format!("{} {}", record.operation(), record.model.as_deref().unwrap_or_default()).trim_end(),
-        );
         span.record("gen_ai.operation.name", record.operation());
         span.record("gen_ai.request.model", record.model.as_deref());
         span.record("gen_ai.conversation.id", record.session.as_deref());
@@ -205,8 +203,7 @@ impl Recorder {
 
 impl Drop for Recorder {
     fn drop(&mut self) {
-        let was_computed =
-            self.record.first_token_us.is_some() || self.phase == Phase::Output && self.record.error.is_none();
+        let was_computed = self.phase == Phase::Output && self.record.is_answered();
         self.enter(Phase::Output);
         if !self.is_complete {
             self.error(CLIENT_CLOSED);

@@ -133,3 +133,11 @@ fn round_robin_between_two_replicas_lacks_the_previous_turn() {
     let estimates = [1, 2, 3, 4].map(|turn| site.send(&chat(1, turn), 2_000 * (turn - 1)).1.round_robin);
     assert_eq!(estimates, [0, 0, 2_000, 4_000]);
 }
+
+#[test]
+fn round_robin_has_the_answers_that_its_replicas_generated() {
+    let mut site = Site::new();
+    site.send(&chat(1, 1), 0);
+    let estimates = [2, 3, 4].map(|turn| site.send(&chat(1, turn), 2_000 * turn - 1_000).1.round_robin);
+    assert_eq!(estimates, [0, 3_000, 5_000]);
+}

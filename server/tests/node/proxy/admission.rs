@@ -53,6 +53,8 @@ async fn the_proxy_holds_a_conversation_until_there_is_room() {
     wait_until("one has left", async || site.server.metric(WAITING).await == Some(1.0)).await;
     drop(running);
     assert_eq!(site.answer_all(stays, StatusCode::OK).await.status(), StatusCode::OK);
+    let queued = r#"prefixd_request_queue_seconds_sum{gen_ai_operation_name="text_completion",gen_ai_request_model="",engine="",error_type="client_closed"}"#;
+    wait_until("the wait of the client that left", async || site.server.metric(queued).await > Some(0.0)).await;
     let lines = || std::fs::read_to_string(&trace).unwrap();
     wait_until("the trace has the requests", async || lines().matches('\n').count() == 3).await;
     let first: Value = lines().lines().next().unwrap().parse().unwrap();

@@ -26,6 +26,8 @@ const VOLATILE_TOKENS: u32 = 32;
 const UNKNOWN_BLOCK_TOKENS: u32 = 128;
 /// One in so many tokens may be wrong if a position is estimated from the bytes before it.
 const ESTIMATE_ERROR: u32 = 5;
+/// Time after a first token in which the index may lack the blocks of its prompt.
+const EVENT_DELAY_US: u64 = 2_000_000;
 
 /// The prompts that all nodes have recently sent to engines.
 pub(super) struct History {
@@ -120,7 +122,7 @@ impl History {
         let known = self.known(record, evidence);
         let sections = &evidence.outline.sections;
         let unchanged = evidence.tokenized.get().and_then(|tokenized| tokenized.unchanged_tokens).unwrap_or(u32::MAX);
-        let predicted = record.predicted_tokens.unwrap_or(0);
+        let predicted = record.predicted_tokens.unwrap_or(0).max(unreported_tokens(record, evidence, &known));
         let cached = record.cached_tokens.unwrap_or(predicted.min(unchanged)).min(known.prompt_tokens);
         let block_tokens = if evidence.block_tokens == 0 { UNKNOWN_BLOCK_TOKENS } else { evidence.block_tokens };
         let rounding = block_tokens.saturating_add(VOLATILE_TOKENS);
@@ -315,6 +317,13 @@ impl EarlierHolders<'_> {
         }
         if self.holders == 0 { u64::MAX } else { self.holders }
     }
+}
+
+/// Leading tokens of a prompt that its replica has computed so recently that their events may be on the way.
+fn unreported_tokens(record: &RequestRecord, evidence: &Evidence, known: &Known) -> u32 {
+    let Some(last) = known.prefixes.last() else { return 0 };
+    let is_recent = record.start_us + record.queue_us < last.first_us + EVENT_DELAY_US;
+    if evidence.is_exact && is_recent && last.replica == replica_hash(evidence) { known.tokens } else { 0 }
 }
 
 /// Leading tokens of a prompt that another replica had, if the chosen one was expected to have fewer.

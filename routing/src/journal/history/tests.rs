@@ -9,6 +9,8 @@ use std::sync::Arc;
 struct Site {
     history: History,
     now_us: u64,
+    /// Whether responses have a count of cached tokens.
+    has_usage: bool,
 }
 
 /// A message of 1,000 tokens, at four bytes each.
@@ -24,7 +26,7 @@ fn chat(conversation: u32, questions: u32) -> Vec<Value> {
 
 impl Site {
     fn new() -> Self {
-        Self { history: History::new(1 << 20), now_us: 0 }
+        Self { history: History::new(1 << 20), now_us: 0, has_usage: true }
     }
 
     fn send(&mut self, messages: &[Value], cached: u32) -> (String, Estimates) {
@@ -58,11 +60,13 @@ impl Site {
             start_us: self.now_us,
             prompt_tokens: Some(evidence.outline.text_bytes() / 4),
             predicted_tokens: Some(cached),
-            cached_tokens: Some(cached),
+            cached_tokens: self.has_usage.then_some(cached),
             ..RequestRecord::default()
         };
         let estimates = self.history.explain(&mut record, &evidence);
-        assert_eq!(Some(cached + record.computed_tokens()), record.prompt_tokens);
+        if self.has_usage {
+            assert_eq!(Some(cached + record.computed_tokens()), record.prompt_tokens);
+        }
         let Computed { cause, tokens, detail, .. } = &record.computed[0];
         (format!("{tokens} {} {detail}", cause.as_str()).trim().to_owned(), estimates)
     }
@@ -140,4 +144,14 @@ fn round_robin_has_the_answers_that_its_replicas_generated() {
     site.send(&chat(1, 1), 0);
     let estimates = [2, 3, 4].map(|turn| site.send(&chat(1, turn), 2_000 * turn - 1_000).1.round_robin);
     assert_eq!(estimates, [0, 3_000, 5_000]);
+}
+
+#[test]
+fn late_events_are_no_eviction() {
+    for (pause_us, expected) in [(0, "2000 new"), (EVENT_DELAY_US, "2000 evicted last used 3.0 s before")] {
+        let mut site = Site { has_usage: false, ..Site::new() };
+        site.send(&chat(1, 1), 0);
+        site.now_us += pause_us;
+        assert_eq!(site.send(&chat(1, 2), 0).0, expected);
+    }
 }

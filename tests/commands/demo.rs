@@ -18,6 +18,7 @@ async fn hits_survive_the_kills_and_the_addresses_work() {
         |row: &str| row.split(' ').filter_map(|word| word.strip_suffix('%')?.parse().ok()).collect::<Vec<u32>>();
     let shares: Vec<_> = rows.map(shares).collect();
     assert!(shares.len() == 3 && shares[2][0] > shares[2][1], "{output}");
+    assert!(shares.iter().all(|row| (1..=row[0]).contains(&row[2])), "the estimate of round-robin:\n{output}");
 
     let value = |name: &str| output.lines().find_map(|line| line.trim().strip_prefix(name)).unwrap().trim();
     for (url, part) in [(value("page ").to_owned(), "<html"), (format!("{}/models", value("proxy ")), "simulated")] {

@@ -56,7 +56,7 @@ pub(super) struct Tally {
     /// Requests for which the proxy gave the reason `cached_prefix`.
     pub(super) by_index: u32,
     pub(super) errors: Vec<String>,
-    prompt_tokens: f64,
+    pub(super) prompt_tokens: f64,
     cached_tokens: f64,
     wait: Duration,
 }

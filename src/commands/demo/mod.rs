@@ -55,12 +55,12 @@ pub(super) async fn run(args: Args, environment: Environment) -> Result<ExitCode
 async fn show(site: &mut Site, once: bool) -> Result<()> {
     print::line(&format!(
         "Starting {NODES} nodes in front of {ENGINES} simulated engines. {CONVERSATIONS} conversations go through their proxies,\n\
-         and the same ones round-robin to {ENGINES} other engines.\n"
+         and the same ones round-robin to {ENGINES} other engines. The estimate is what the nodes expect of round-robin.\n"
     ));
     site.start_nodes().await?;
     let mut both = [Conversations::new(), Conversations::new()];
-    print::line(&format!("{:50}{:>22}{:>26}", "", "cached prompt tokens", "mean time to first token"));
-    print::line(&row(["", "requests", "failed", "prefixd", "round-robin", "prefixd", "round-robin"]));
+    print::line(&format!("{:50}{:>32}{:>26}", "", "cached prompt tokens", "mean time to first token"));
+    print::line(&row(["", "requests", "failed", "prefixd", "round-robin", "estimate", "prefixd", "round-robin"]));
     measure("all nodes run", FIRST_TURNS, site, &mut both).await?;
 
     let leader = site.kill_leader().await?;
@@ -101,17 +101,30 @@ async fn show(site: &mut Site, once: bool) -> Result<()> {
 /// Plays some turns with and without prefixd at the same time, and prints their row. Returns the figures of prefixd.
 async fn measure(step: &str, turns: usize, site: &Site, [routed, plain]: &mut [Conversations; 2]) -> Result<Tally> {
     let proxies = site.proxies();
+    let before = site.counted(0.0).await?;
     let (with, without) = tokio::join!(routed.play(turns, &proxies), plain.play(turns, site.plain_engines()));
+    let after = site.counted(before.prompt_tokens + with.prompt_tokens).await?;
+    let estimated_share = (after.round_robin_tokens - before.round_robin_tokens) / with.prompt_tokens.max(1.0);
+    let estimate = format!("{:.0}%", 100.0 * estimated_share);
     let cached = |tally: &Tally| format!("{:.0}%", 100.0 * tally.cached_share());
     let wait = |tally: &Tally| format!("{} ms", tally.mean_wait().as_millis());
     let (requests, failed) = (with.requests.to_string(), with.errors.len().to_string());
-    print::line(&row([step, &requests, &failed, &cached(&with), &cached(&without), &wait(&with), &wait(&without)]));
+    print::line(&row([
+        step,
+        &requests,
+        &failed,
+        &cached(&with),
+        &cached(&without),
+        &estimate,
+        &wait(&with),
+        &wait(&without),
+    ]));
     if let Some(error) = with.errors.iter().chain(&without.errors).next() {
         bail!("a request failed: {error}\n{}", site.last_log_lines());
     }
     Ok(with)
 }
 
-fn row([step, requests, failed, cached, plain_cached, wait, plain_wait]: [&str; 7]) -> String {
-    format!("{step:34}{requests:>8}{failed:>8}{cached:>9}{plain_cached:>13}{wait:>13}{plain_wait:>13}")
+fn row([step, requests, failed, cached, plain_cached, estimate, wait, plain_wait]: [&str; 8]) -> String {
+    format!("{step:34}{requests:>8}{failed:>8}{cached:>9}{plain_cached:>13}{estimate:>10}{wait:>13}{plain_wait:>13}")
 }

@@ -38,6 +38,27 @@ pub(super) struct Site {
     folder: TempDir,
 }
 
+/// Tokens in the metrics of nodes.
+#[derive(Default)]
+pub(super) struct Counted {
+    pub(super) prompt_tokens: f64,
+    /// Estimate of those that round-robin would have found cached.
+    pub(super) round_robin_tokens: f64,
+}
+
+impl Counted {
+    fn add(&mut self, page: &str) {
+        for sample in samples(page) {
+            if sample.name == "prefixd_key_tokens_total" && sample.has_label("gen_ai_token_type", "input") {
+                self.prompt_tokens += sample.value;
+            }
+            if sample.name == "prefixd_estimated_cached_tokens_total" && sample.has_label("setup", "round_robin") {
+                self.round_robin_tokens += sample.value;
+            }
+        }
+    }
+}
+
 impl Site {
     /// Starts the engines, and plans the nodes.
     pub(super) async fn new(environment: Environment) -> Result<Self> {
@@ -109,6 +130,23 @@ impl Site {
         self.nodes.iter().filter(|(_, child)| child.is_some()).map(|(node, _)| node.proxy().into()).collect()
     }
 
+    /// The sums of the nodes that run. Nodes count a request shortly after its end, so it waits for `prompt_tokens`.
+    pub(super) async fn counted(&self, prompt_tokens: f64) -> Result<Counted> {
+        let read = async {
+            loop {
+                let mut counted = Counted::default();
+                for (node, _) in self.nodes.iter().filter(|(_, child)| child.is_some()) {
+                    counted.add(&metrics_page(node).await);
+                }
+                if counted.prompt_tokens >= prompt_tokens {
+                    return counted;
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::time::timeout(TIMEOUT, read).await.context("the nodes haven't counted all requests")
+    }
+
     /// The engines that no node knows.
     pub(super) fn plain_engines(&self) -> &[BaseUrl] {
         &self.plain_engines
@@ -137,6 +175,11 @@ impl Site {
 
 /// Number of such samples on a node's metrics page; 0 if it doesn't answer.
 async fn count(node: &Node, is_wanted: impl Fn(&Sample<'_>) -> bool) -> usize {
+    samples(&metrics_page(node).await).filter(is_wanted).count()
+}
+
+/// The metrics page of a node; empty if it doesn't answer.
+async fn metrics_page(node: &Node) -> String {
     let page = HttpClient::default().get(&node.http.into(), "/metrics").send(TIMEOUT).await;
-    page.map_or(0, |page| samples(&String::from_utf8_lossy(&page.body)).filter(is_wanted).count())
+    page.map(|page| String::from_utf8_lossy(&page.body).into_owned()).unwrap_or_default()
 }

@@ -149,3 +149,29 @@ tests:
         eval_time: 27h50m
         exp_samples:
           - { labels: '{alertname="PrefixdReportsStopped",namespace="p"}', value: 1 }
+  - name: slow first tokens, an engine that fails, and tokens that are computed again
+    interval: 1m
+    input_series:
+      - { series: 'gen_ai_server_time_to_first_token_seconds_bucket{namespace="p",le="10"}', values: "0+50x50" }
+      - { series: 'gen_ai_server_time_to_first_token_seconds_bucket{namespace="good",le="10"}', values: "0+99x50" }
+      - { series: 'gen_ai_server_time_to_first_token_seconds_bucket{namespace="p",le="20"}', values: "0+100x50" }
+      - { series: 'gen_ai_server_time_to_first_token_seconds_bucket{namespace="good",le="20"}', values: "0+100x50" }
+      - { series: 'gen_ai_server_time_to_first_token_seconds_bucket{namespace="p",le="+Inf"}', values: "0+100x50" }
+      - { series: 'gen_ai_server_time_to_first_token_seconds_bucket{namespace="good",le="+Inf"}', values: "0+100x50" }
+      - { series: 'prefixd_engine_requests_total{namespace="p",engine="a"}', values: "0+100x50" }
+      - { series: 'prefixd_engine_requests_total{namespace="good",engine="a"}', values: "0+100x50" }
+      - { series: 'prefixd_engine_errors_total{namespace="p",engine="a"}', values: "0+20x50" }
+      - { series: 'prefixd_engine_errors_total{namespace="good",engine="a"}', values: "0+1x50" }
+      - { series: 'prefixd_key_tokens_total{namespace="p",gen_ai_token_type="input"}', values: "0+100x50" }
+      - { series: 'prefixd_key_tokens_total{namespace="good",gen_ai_token_type="input"}', values: "0+100x50" }
+      - { series: 'prefixd_computed_tokens_total{namespace="p",cause="new"}', values: "0+10x50" }
+      - { series: 'prefixd_computed_tokens_total{namespace="good",cause="new"}', values: "0+90x50" }
+      - { series: 'prefixd_computed_tokens_total{namespace="p",cause="evicted"}', values: "0+40x50" }
+      - { series: 'prefixd_computed_tokens_total{namespace="good",cause="evicted"}', values: "0+5x50" }
+    promql_expr_test:
+      - expr: count by (alertname, namespace) (ALERTS{alertstate="firing"})
+        eval_time: 45m
+        exp_samples:
+          - { labels: '{alertname="PrefixdFirstTokenSlow",namespace="p"}', value: 1 }
+          - { labels: '{alertname="PrefixdEngineFails",namespace="p"}', value: 1 }
+          - { labels: '{alertname="PrefixdTokensComputedAgain",namespace="p"}', value: 1 }

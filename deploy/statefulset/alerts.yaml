@@ -82,6 +82,36 @@ groups:
           summary: prefixd in {{ $labels.namespace }} refuses {{ $value | humanizePercentage }} of the requests, or routes them without their cache
           description: The label reason of prefixd_route_requests_total says why, and prefixd ctl status says what to do.
           runbook: deploy/statefulset/README.md#routes-blindly
+      - alert: PrefixdFirstTokenSlow
+        expr: >-
+          histogram_quantile(0.95, sum by (namespace, job, gen_ai_request_model, le)
+          (rate(gen_ai_server_time_to_first_token_seconds_bucket[10m]))) > 10
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: 5% of the requests for {{ $labels.gen_ai_request_model }} in {{ $labels.namespace }} wait {{ $value | humanizeDuration }} or more for their first token
+          description: The access log splits the time of each request into its phases.
+          runbook: deploy/statefulset/README.md#first-token-slow
+      - alert: PrefixdEngineFails
+        expr: >-
+          sum by (namespace, job, engine) (rate(prefixd_engine_errors_total[10m]))
+          / sum by (namespace, job, engine) (rate(prefixd_engine_requests_total[10m])) > 0.1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: The engine {{ $labels.engine }} in {{ $labels.namespace }} fails or refuses {{ $value | humanizePercentage }} of its requests
+          description: Retries may hide this from clients, but other engines compute the prompts again.
+          runbook: deploy/statefulset/README.md#engine-fails
+      - alert: PrefixdTokensComputedAgain
+        expr: >-
+          sum by (namespace, job) (rate(prefixd_computed_tokens_total{cause!="new"}[10m]))
+          / sum by (namespace, job) (rate(prefixd_key_tokens_total{gen_ai_token_type="input"}[10m])) > 0.25
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: The engines in {{ $labels.namespace }} compute {{ $value | humanizePercentage }} of the prompt tokens again
+          description: The label cause of prefixd_computed_tokens_total says why.
+          runbook: deploy/statefulset/README.md#tokens-computed-again
       - alert: PrefixdCachesFull
         expr: max by (namespace, job, pool, model) (prefixd_pool_working_set_ratio) > 0.7
         for: 2m

@@ -277,7 +277,9 @@ fn the_dashboard_uses_documented_metrics() {
     let mut count = 0;
     for expression in targets.map(|target| target["expr"].as_str().expect("an expression")) {
         let words = expression.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-        for name in words.filter(|word| word.starts_with("prefixd_") || word.starts_with("inferencecache_")) {
+        for name in words.filter(|word| {
+            ["prefixd_", "inferencecache_", "gen_ai_server_"].iter().any(|start| word.starts_with(start))
+        }) {
             assert!(documented.contains_key(name), "{name} is not in docs/METRICS.md");
             count += 1;
         }

@@ -23,6 +23,11 @@ pub fn render<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> String {
     text
 }
 
+/// The text of a value, or a dash if it is unknown.
+pub fn known(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
 /// Escapes all control characters, including newlines, which would break a line of the table.
 pub fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());

@@ -44,6 +44,7 @@ pub struct HttpRequest<'a> {
     client: &'a HttpClient,
     server: &'a BaseUrl,
     path: &'a str,
+    query: Option<&'a str>,
     json: Option<Bytes>,
     authorization: Option<&'a str>,
     headers: Vec<(&'static str, &'a str)>,
@@ -88,6 +89,7 @@ impl HttpClient {
             client: self,
             server,
             path,
+            query: None,
             json: None,
             authorization: None,
             headers: Vec::new(),
@@ -148,6 +150,11 @@ pub(crate) fn default_tls(is_https: bool) -> Result<Arc<ClientConfig>, String> {
 }
 
 impl<'a> HttpRequest<'a> {
+    /// Sets the query, without its question mark.
+    pub fn query(self, query: &'a str) -> Self {
+        Self { query: Some(query), ..self }
+    }
+
     /// Sets the value of the Authorization header.
     pub fn authorization(self, authorization: Option<&'a str>) -> Self {
         Self { authorization, ..self }
@@ -189,6 +196,7 @@ impl<'a> HttpRequest<'a> {
         let method = if self.json.is_some() { Method::POST } else { Method::GET };
         let client = self.client.client(self.server).map_err(HttpError::Connect)?;
         let mut page = self.server.page(self.path);
+        page.set_query(self.query);
         if let Some(address) = self.server.address().filter(|_| !self.server.is_https()) {
             // This fails only for URLs without a host.
             _ = page.set_ip_host(address.ip());

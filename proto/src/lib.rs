@@ -51,3 +51,6 @@ pub mod server {
 
 /// Encoded descriptors of all packages, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+
+/// Header of a gRPC call that only tests a lookup or the endpoint picker. It doesn't count as traffic.
+pub const DRY_RUN_HEADER: &str = "x-prefixd-dry-run";

@@ -68,7 +68,7 @@ async fn status_begins_with_the_problem_and_the_next_step() {
         };
         cluster.wait(expected, attempt).await
     };
-    verdict(0, "OK: 3 of 3 voters answer, n").await;
+    verdict(0, "NO HINTS: 3 of 3 voters answer, n").await;
     cluster.nodes[2].kill();
     let text = verdict(0, "DEGRADED: 2 of 3 voters answer, writes stop if another one fails; start n2").await;
     assert_eq!(text.matches("no response").count(), 1, "{text}");

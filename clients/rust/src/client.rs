@@ -7,12 +7,14 @@ pub use streams::ClientStream;
 
 use crate::health::NodeHealth;
 use crate::{ClientConfig, Error, retry, tls_channel};
+use prefixd_proto::DRY_RUN_HEADER;
 use prefixd_proto::call_failure::{self, CallFailure};
 use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
 use prefixd_proto::inferencecache as pb;
 use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
 
@@ -206,6 +208,9 @@ impl Client {
         let mut request = Request::new(message);
         if let Some(authorization) = &self.inner.config.authorization {
             request.metadata_mut().insert("authorization", authorization.clone());
+        }
+        if self.inner.config.is_dry_run {
+            request.metadata_mut().insert(DRY_RUN_HEADER, AsciiMetadataValue::from_static("true"));
         }
         request
     }

@@ -33,6 +33,8 @@ pub struct ClientConfig {
     pub tls: Option<Arc<rustls::ClientConfig>>,
     /// Authorization header of all calls, see [`ClientConfig::with_token`].
     pub authorization: Option<AsciiMetadataValue>,
+    /// True if lookups are only tests, which the nodes don't count as traffic.
+    pub is_dry_run: bool,
 }
 
 impl ClientConfig {
@@ -55,6 +57,7 @@ impl ClientConfig {
             message_bytes_max: 64 << 20,
             tls: None,
             authorization: None,
+            is_dry_run: false,
         }
     }
 

@@ -9,6 +9,7 @@ use crate::node::{Inner, Node};
 use crate::recovery::backup;
 use crate::write::error::{CommittedCommand, SubmitError};
 use prefixd_index::command::Command;
+use prefixd_index::engine::EngineStatus;
 use prefixd_index::limits::MAX_TEMPLATES;
 use prefixd_index::template::{Template, TemplateChange, TemplateId};
 use prefixd_proto::admin as wire;
@@ -83,7 +84,23 @@ impl Node {
             incarnation: status.incarnation,
             start_id: status.start_id,
             warnings: index_cap::warning(&self.inner.context).into_iter().chain(warnings).collect(),
+            engines: Some(self.engine_counts()),
         }
+    }
+
+    fn engine_counts(&self) -> wire::EngineCounts {
+        let without_events = self.inner.listed_replicas.get().map_or(0, |source| source().len() as u64);
+        let mut counts = wire::EngineCounts { without_events, ..Default::default() };
+        for replica in self.view().replicas() {
+            counts.total += 1;
+            let Some(engine) = replica.engine else { continue };
+            match engine.state.status {
+                EngineStatus::Active => counts.conflicting += u64::from(engine.conflict.is_some()),
+                EngineStatus::Silent => counts.silent += 1,
+                EngineStatus::Leaving => counts.leaving += 1,
+            }
+        }
+        counts
     }
 
     /// The members of the cluster with their own answers, as the leader sees them, else as this node does. Takes up to two election
@@ -234,6 +251,19 @@ impl Admin for AdminService {
         let node = self.0.clone();
         let explained = tokio::task::spawn_blocking(move || node.explain(&lookup)).await;
         explained.map(Response::new).map_err(|error| Status::internal(error.to_string()))
+    }
+
+    async fn read_journal(
+        &self,
+        request: Request<wire::ReadJournalRequest>,
+    ) -> Result<Response<wire::ReadJournalResponse>, Status> {
+        let id = request.into_inner().request_id;
+        let node = self.0.clone();
+        let read = tokio::task::spawn_blocking(move || node.inner.journal.get()?(id.as_deref())).await;
+        match read.map_err(|error| Status::internal(error.to_string()))? {
+            Some(document) => Ok(Response::new(wire::ReadJournalResponse { document })),
+            None => Err(Status::not_found("the request is not among the latest or the slowest; see the access log")),
+        }
     }
 
     async fn list_members(

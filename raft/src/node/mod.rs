@@ -56,6 +56,8 @@ pub(crate) struct Inner {
     pub(crate) warnings: OnceLock<WarningSource>,
     /// See [`Node::set_listed_replicas`].
     pub(crate) listed_replicas: OnceLock<ListedReplicaSource>,
+    /// See [`Node::set_journal`].
+    pub(crate) journal: OnceLock<JournalSource>,
     /// See [`Node::set_publisher`].
     pub(crate) publisher: OnceLock<Publisher>,
     /// See [`Node::set_responder`].
@@ -74,7 +76,15 @@ pub(crate) type WarningSource = Box<dyn Fn() -> Vec<String> + Send + Sync>;
 /// Returns the replicas that aren't in the index.
 pub(crate) type ListedReplicaSource = Box<dyn Fn() -> Vec<ListedReplica> + Send + Sync>;
 
+/// Returns the JSON of the request with an id, or without an id that of a summary.
+pub(crate) type JournalSource = Box<dyn Fn(Option<&str>) -> Option<String> + Send + Sync>;
+
 impl Node {
+    /// Sets the source of the answers to `ReadJournal`. It may block. Only the first call has an effect.
+    pub fn set_journal(&self, source: impl Fn(Option<&str>) -> Option<String> + Send + Sync + 'static) {
+        _ = self.inner.journal.set(Box::new(source));
+    }
+
     /// Sets the source of the replicas without events that operators see. Only the first call has an effect.
     pub fn set_listed_replicas(&self, source: impl Fn() -> Vec<ListedReplica> + Send + Sync + 'static) {
         _ = self.inner.listed_replicas.set(Box::new(source));

@@ -133,6 +133,7 @@ fn assemble(
         health,
         warnings: OnceLock::new(),
         listed_replicas: OnceLock::new(),
+        journal: OnceLock::new(),
         publisher: OnceLock::new(),
         responder: OnceLock::new(),
     })

@@ -77,11 +77,12 @@ async fn route(
     connection.authorize();
     api.tickets.expire();
     let subset = header("x-prefixd-endpoints").map(|list| Subset::new([list], false));
+    let parameters = || query.iter().flat_map(|query| query.split('&'));
     let request = RouteRequest {
         front: Front::RouteApi,
         tenant,
         // Proxies pass a client's headers on by default, but not its query.
-        pool: query.iter().flat_map(|query| query.split('&')).find_map(|pair| pair.strip_prefix("pool=")),
+        pool: parameters().find_map(|pair| pair.strip_prefix("pool=")),
         subset: subset.as_ref(),
         excluded: &NO_ENGINES,
         path: header("x-prefixd-path").unwrap_or_default(),
@@ -90,6 +91,7 @@ async fn route(
         is_size_known: true,
         authorization: authorization.as_ref(),
         wants_token_ids: header("x-prefixd-token-ids") == Some("true"),
+        is_dry_run: parameters().any(|pair| pair == "dry_run=true"),
         client: api.router.admission().http_client(&headers),
         holder: Holder::Caller,
     };

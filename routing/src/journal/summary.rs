@@ -31,6 +31,7 @@ pub struct Summary {
     /// The largest avoidable cause.
     pub advice: Option<Advice>,
     /// The requests with the longest [`RequestRecord::wait_us`], the slowest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub slowest: Vec<Arc<RequestRecord>>,
 }
 

@@ -43,7 +43,7 @@ impl Router {
     pub(crate) async fn route(&self, request: &RouteRequest<'_>) -> Result<Route, NoRoute> {
         let Some(tenant) = self.pools.tenant(request.tenant) else {
             let reason = self.unless_starting(Reason::NoEngine);
-            self.count_reason(reason);
+            self.count_reason(request, reason);
             return Err(reason.into());
         };
         let resolved = Resolved::new(tenant, request).await;
@@ -52,11 +52,17 @@ impl Router {
             notes.pool.get_or_init(|| bounded(resolved.pool_name()));
         }
         let chosen = self.wait_for_room(&resolved).await;
-        self.count_reason(match &chosen {
-            Ok(route) => route.reason,
-            Err(no_route) => no_route.reason(),
-        });
+        self.count_reason(
+            request,
+            match &chosen {
+                Ok(route) => route.reason,
+                Err(no_route) => no_route.reason(),
+            },
+        );
         let mut route = chosen?;
+        if request.is_dry_run {
+            route.booked.update(&Progress::Rejected);
+        }
         route.subject = subject(resolved);
         Ok(route)
     }
@@ -87,7 +93,7 @@ impl Router {
             let waited = held.as_ref().map(|(held, _)| held.since.elapsed()).unwrap_or_default();
             let round = Round { waited, is_repeated: is_deferred || held.is_some() };
             let wait = match self.choose_or_guess(resolved, round).await {
-                Err(NoRoute::Wait(wait)) => wait,
+                Err(NoRoute::Wait(wait)) if !request.is_dry_run => wait,
                 route => {
                     self.metrics.wait_seconds.inc_by(waited.as_secs_f64());
                     return route;
@@ -121,6 +127,7 @@ impl Router {
     /// Chooses by the usual rules, or else by the last resort.
     async fn choose_or_guess(&self, resolved: &Resolved<'_>, round: Round) -> Result<Route, NoRoute> {
         match self.choose(resolved, round).await {
+            Ok(route) if resolved.request.is_dry_run => Ok(route),
             Ok(route) => {
                 self.count_tokens(&route);
                 Ok(route)
@@ -258,7 +265,9 @@ impl Router {
         }
 
         let mut route = self.select(resolved, candidates, &matches, wanted).await?;
-        route.placements = Some(self.identifier.record(scheme, prompt, &route.computing().key, index.now_us));
+        if !request.is_dry_run {
+            route.placements = Some(self.identifier.record(scheme, prompt, &route.computing().key, index.now_us));
+        }
         route.reason = match route.reason {
             Reason::Load if !has_reports => Reason::NoCacheReports,
             Reason::Load if !has_tokens => Reason::UnknownTokens,
@@ -351,7 +360,10 @@ impl Router {
         }
     }
 
-    fn count_reason(&self, reason: Reason) {
+    fn count_reason(&self, request: &RouteRequest<'_>, reason: Reason) {
+        if request.is_dry_run {
+            return;
+        }
         self.metrics.requests(reason).inc();
         self.recent.lock().add(reason);
     }

@@ -87,6 +87,18 @@ impl Router {
         all
     }
 
+    /// Id and condition of the engine of each replica in a pool, by tenant and replica id.
+    pub fn engines_of_replicas(&self) -> BTreeMap<(String, String), (String, Condition)> {
+        let mut all = BTreeMap::new();
+        for tenant in self.pools.tenants() {
+            for replica in tenant.pools().all() {
+                let engine = (replica.engine.id.to_string(), replica.engine.condition());
+                all.insert((tenant.name.to_string(), replica.id.to_string()), engine);
+            }
+        }
+        all
+    }
+
     /// The replicas in the operator's pools that nobody has registered, by tenant and id.
     pub fn unregistered_replicas(&self) -> Vec<UnregisteredReplica> {
         let mut all = BTreeMap::new();

@@ -61,6 +61,8 @@ pub(crate) struct RouteRequest<'a> {
     pub(crate) authorization: Option<&'a Arc<str>>,
     /// True if the caller wants the token ids of the whole prompt, and waits for them.
     pub(crate) wants_token_ids: bool,
+    /// True if no engine will get the request. It is then neither counted, remembered nor held.
+    pub(crate) is_dry_run: bool,
     pub(crate) client: Client,
     pub(crate) holder: Holder<'a>,
 }

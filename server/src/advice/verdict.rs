@@ -1,8 +1,11 @@
-//! Verdict on a cluster: whether it works, else the worst problem and the next step. `prefixd ctl status`, `prefixd top` and the pages of
-//! the HTTP ports begin with it.
+//! Verdict on a cluster: whether it works, else the worst problem and the next step. `prefixd ctl status`,
+//! `prefixd top`, the doctor and the pages of the HTTP ports all give it.
 
-use prefixd_proto::admin::{ListMembersResponse, MemberStatus, StatusResponse};
+use prefixd_proto::admin::{EngineCounts, ListMembersResponse, MemberStatus, StatusResponse};
 use std::fmt;
+
+/// Headline of a node's warning. These name tenants, engines, keys and user agents.
+const WARNING_TITLE: &str = "Requests are not routed as well as they could be";
 
 /// Severity of a problem.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,21 +56,6 @@ pub struct Verdict {
     next_step: String,
 }
 
-/// Engines by what they report.
-#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
-pub struct EngineCounts {
-    /// All that the index knows.
-    pub total: usize,
-    /// Further ones in the pools, which are routed by conversation and load.
-    pub without_events: usize,
-    /// Those that don't report any more.
-    pub silent: usize,
-    /// Those that said that they stop.
-    pub leaving: usize,
-    /// Those that contradict others.
-    pub conflicting: usize,
-}
-
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let level = self.level.as_str().to_uppercase().replace('_', " ");
@@ -86,7 +74,16 @@ impl Verdict {
         Self::new(Level::NotReady, "The node is starting", "it loads its state", "")
     }
 
-    /// Summarizes the state of the cluster. `status` is that of the node that was asked.
+    /// The verdict on a cluster and its engines. `status` is that of the node that was asked.
+    pub fn of(status: &StatusResponse, list: &ListMembersResponse) -> Self {
+        let verdict = Self::of_cluster(status, list);
+        match &status.engines {
+            Some(engines) => verdict.with_engines(engines),
+            None => verdict,
+        }
+    }
+
+    /// The same without regard to what the engines report.
     pub fn of_cluster(status: &StatusResponse, list: &ListMembersResponse) -> Self {
         let voters: Vec<&MemberStatus> = list.members.iter().filter(|member| member.voter).collect();
         // A ready node gives a reason if its disk has a problem, and lists no members if Raft has stopped for it.
@@ -172,7 +169,7 @@ impl Verdict {
             return degraded("A node has a problem with its disk", summary, "free some space there".into());
         }
         if let Some(warning) = status.warnings.first() {
-            return degraded("Requests are not routed as well as they could be", warning.clone(), String::new());
+            return degraded(WARNING_TITLE, warning.clone(), String::new());
         }
         let leader = list.members.iter().find(|member| member.node_id == leader);
         let leader = leader.map_or("unknown", |leader| &leader.name);
@@ -180,7 +177,7 @@ impl Verdict {
     }
 
     /// Returns the worse of this verdict and the problems of the engines.
-    pub fn with_engines(self, engines: &EngineCounts) -> Self {
+    fn with_engines(self, engines: &EngineCounts) -> Self {
         let EngineCounts { total, without_events, silent, leaving, conflicting } = *engines;
         let reporting = total.saturating_sub(silent + leaving);
         // Without reports, the reason why there are none comes first.
@@ -198,7 +195,8 @@ impl Verdict {
             };
         } else if total == 0 {
             let next_step = "list one in --engines, or connect it with `prefixd sidecar`";
-            Self::new(Level::NoHints, "No engine has reported its cache yet", "there is nothing to look up", next_step)
+            let summary = format!("{}, but no engine is known", self.summary);
+            Self::new(Level::NoHints, "No engine has reported its cache yet", summary, next_step)
         } else if leaving == total {
             let summary = format!("all {total} engines have said that they stop");
             Self::new(Level::NoHints, "All engines have stopped", summary, "start them and their sidecars")
@@ -210,7 +208,7 @@ impl Verdict {
             Self::new(Level::Degraded, "Some engines don't report", summary, "check them and their sidecars")
         } else if conflicting > 0 {
             let summary = format!("lookups can't match {conflicting} of {total} engines");
-            let next_step = "see the reason beside these engines";
+            let next_step = "run `prefixd ctl replicas` for the reason";
             Self::new(Level::Degraded, "Some engines contradict others", summary, next_step)
         } else {
             let verb = if reporting == 1 { "engine reports" } else { "engines report" };
@@ -225,6 +223,15 @@ impl Verdict {
     /// The problem and what it means, in whole sentences.
     pub fn explanation(&self) -> String {
         format!("{} {}", sentence(&self.summary), self.level.consequence()).trim_end().to_owned()
+    }
+
+    /// The explanation for callers without a token.
+    pub fn public_explanation(&self) -> String {
+        if self.title == WARNING_TITLE {
+            "The page of the internal port has the reason.".to_owned()
+        } else {
+            self.explanation()
+        }
     }
 
     /// Advice as a sentence; empty if there is nothing to do.
@@ -362,7 +369,7 @@ mod tests {
                 "n0+",
                 counts(0, 0, 0, 0),
                 "No engine has reported its cache yet",
-                "There is nothing to look up. Gateways can't route by cached prefixes.",
+                "1 of 1 voters answers, n0 leads, but no engine is known. Gateways can't route by cached prefixes.",
             ),
             (
                 "n0+ n1!",

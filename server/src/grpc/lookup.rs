@@ -47,14 +47,15 @@ impl GrpcContext {
         }
     }
 
-    /// Runs one lookup and records it in the metrics. `write` encodes the reply, which borrows the thread's buffers.
-    /// Returns its result and the headers to send with it.
+    /// Runs one lookup and records it in the metrics, if it is counted. `write` encodes the reply, which borrows the
+    /// thread's buffers. Returns its result and the headers to send with it.
     pub(super) fn lookup<B: AsRef<[u8]>, R>(
         &self,
         request: &LookupRequest<'_, B>,
         started: Instant,
         caller_deadline: Option<Instant>,
         max_replicas: u32,
+        is_counted: bool,
         write: impl FnOnce(LookupReply<'_>) -> R,
     ) -> (R, HeaderMap) {
         let view = self.node.view();
@@ -63,7 +64,9 @@ impl GrpcContext {
         // Records the call and returns its latency in microseconds.
         let record = |reason, gate, hint_used| {
             let latency = started.elapsed();
-            self.metrics.lookups.record(request.model, is_known, reason, gate, hint_used, latency);
+            if is_counted {
+                self.metrics.lookups.record(request.model, is_known, reason, gate, hint_used, latency);
+            }
             i64::try_from(latency.as_micros()).unwrap_or(i64::MAX)
         };
         let adapter = request.adapter;
@@ -83,9 +86,11 @@ impl GrpcContext {
                     if deadline::has_passed(deadline) {
                         return write(refused(Gate::Timeout));
                     }
-                    self.access_counts.record(answer.accesses.clone());
-                    let matched = answer.scores().map(|score| score.matched_tokens).max().unwrap_or(0);
-                    self.metrics.lookups.record_tokens(prompt_tokens(request), matched);
+                    if is_counted {
+                        self.access_counts.record(answer.accesses.clone());
+                        let matched = answer.scores().map(|score| score.matched_tokens).max().unwrap_or(0);
+                        self.metrics.lookups.record_tokens(prompt_tokens(request), matched);
+                    }
                     let latency_us = record(answer.reason, answer.gate, !answer.is_empty());
                     write(LookupReply { answer: Ok(answer), adapter, latency_us, max_replicas })
                 })

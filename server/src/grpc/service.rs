@@ -11,8 +11,8 @@ use prefixd_index::{LookupRequest, Prompt};
 use prefixd_proto::inferencecache as wire;
 use prefixd_proto::ingest::Report;
 use prefixd_proto::lookup_decoder::ReceivedLookup;
-use prefixd_proto::lookups;
 use prefixd_proto::server::inference_cache_server::InferenceCache;
+use prefixd_proto::{DRY_RUN_HEADER, lookups};
 use std::sync::Arc;
 use std::time::Instant;
 use tonic::metadata::MetadataMap;
@@ -84,8 +84,9 @@ impl InferenceCache for InferenceCacheService {
         };
         let prompt = tokens.as_deref().map_or(lookup.prompt, Prompt::Tokens);
         let lookup = LookupRequest { prompt, ..lookup };
+        let is_counted = !request.metadata().contains_key(DRY_RUN_HEADER);
         let (mut response, headers) =
-            self.0.lookup(&lookup, started, caller_deadline, message.max_replicas, |reply| reply.message());
+            self.0.lookup(&lookup, started, caller_deadline, message.max_replicas, is_counted, |reply| reply.message());
         response.token_ids = tokens.unwrap_or_default();
         let mut extensions = Extensions::default();
         if response.replica_scores.len() > SMALL_ANSWER_REPLICAS || response.token_ids.len() > SMALL_ANSWER_TOKENS {

@@ -3,6 +3,7 @@
 //! ([`prefixd_net::single_flight`]), so that probes never wait for them. What the controller may change is on a
 //! separate port ([`internal`]).
 
+pub mod events;
 pub mod internal;
 pub mod overview;
 mod page;

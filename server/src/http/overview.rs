@@ -1,7 +1,8 @@
-//! Overview of the cluster for people: the verdict, the nodes, the engines and the traffic of the last hour. GET /overview returns it as
-//! JSON, for the page of the internal port and `prefixd top`.
+//! Overview of the cluster for people: the verdict, the requests, the engines, recent events and the nodes. GET /overview
+//! returns it as JSON, for the page of the internal port and `prefixd top`.
 
-use crate::advice::verdict::{EngineCounts, Verdict};
+use crate::advice::verdict::Verdict;
+use crate::http::events::{Event, Events, Observation};
 use crate::metrics::Metrics;
 use crate::metrics::traffic::LastHour;
 use bytes::Bytes;
@@ -9,6 +10,7 @@ use prefixd_index::ReplicaStatus;
 use prefixd_index::engine::EngineStatus;
 use prefixd_proto::admin::{ListMembersResponse, MemberStatus};
 use prefixd_raft::Node;
+use prefixd_routing::journal::{RECENT, RequestRecord, Summary};
 use prefixd_routing::router::UnregisteredReplica;
 use serde::{Deserialize, Serialize};
 use std::sync::{Arc, OnceLock};
@@ -21,6 +23,28 @@ const MAX_AGE: Duration = Duration::from_secs(1);
 const MAX_ENGINES: usize = 4_096;
 /// Maximum size of their names and addresses in bytes.
 const MAX_NAME_BYTES: usize = 4 << 20;
+/// Number of the latest requests in an overview.
+const LATEST_REQUESTS: usize = 20;
+/// Time between two observations for the events.
+const EVENT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time whose requests an overview summarizes.
+#[derive(Copy, Clone, Debug)]
+pub enum Window {
+    /// The last five minutes, as for the verdict.
+    Recent,
+    /// The last hour.
+    Hour,
+}
+
+impl Window {
+    fn duration(self) -> Duration {
+        match self {
+            Self::Recent => RECENT,
+            Self::Hour => Duration::from_secs(3_600),
+        }
+    }
+}
 
 /// JSON document of GET /overview. Unknown values are null.
 #[derive(Debug, Serialize, Deserialize)]
@@ -36,9 +60,33 @@ pub struct Overview {
     /// Engines by tenant, model and name; at most 4,096.
     pub engines: Vec<EngineRow>,
     /// Number of all engines.
-    pub engine_count: usize,
+    pub engine_count: u64,
     /// Traffic of this node in the last hour.
     pub traffic: LastHour,
+    /// Requests to the proxies of all nodes within the window.
+    pub requests: Summary,
+    /// Those that waited longest, the slowest first.
+    pub slowest: Vec<ExplainedRequest>,
+    /// The latest requests, the newest first.
+    pub latest: Vec<ExplainedRequest>,
+    /// Recent changes of nodes and engines, the newest first.
+    pub events: Vec<Event>,
+}
+
+/// A request, with the reason for the time that it took.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ExplainedRequest {
+    /// The fields of the access log, and the candidates.
+    #[serde(flatten)]
+    pub record: Arc<RequestRecord>,
+    /// See [`RequestRecord::explanation`].
+    pub explanation: String,
+}
+
+impl From<Arc<RequestRecord>> for ExplainedRequest {
+    fn from(record: Arc<RequestRecord>) -> Self {
+        Self { explanation: record.explanation(), record }
+    }
 }
 
 /// Verdict in whole sentences.
@@ -99,6 +147,10 @@ pub struct EngineRow {
     pub last_report_s: Option<u64>,
     /// Contradiction to other engines, for people.
     pub conflict: Option<String>,
+    /// Its id in requests, which its data-parallel ranks share; unknown unless this node routes to it.
+    pub engine: Option<String>,
+    /// Why it fails this node's health checks, as the end of a sentence.
+    pub problem: Option<String>,
 }
 
 /// Verdict and encoded overview.
@@ -115,41 +167,79 @@ pub struct Overviews {
     /// Set when the node has loaded its state.
     node: Arc<OnceLock<Node>>,
     metrics: Arc<Metrics>,
-    latest: Mutex<Option<(Instant, EncodedOverview)>>,
+    events: parking_lot::Mutex<Events>,
+    /// One for each [`Window`].
+    latest: [Mutex<Option<(Instant, EncodedOverview)>>; 2],
 }
 
 impl Overviews {
     /// Makes overviews of a node, which is set when it has loaded its state.
     pub fn new(node: Arc<OnceLock<Node>>, metrics: Arc<Metrics>) -> Arc<Self> {
-        Arc::new(Self { node, metrics, latest: Mutex::default() })
+        Arc::new(Self { node, metrics, events: parking_lot::Mutex::default(), latest: Default::default() })
+    }
+
+    /// Observes the nodes and the engines, also while nobody asks for an overview. It never ends.
+    pub async fn record_events(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(EVENT_INTERVAL).await;
+            let overviews = Arc::clone(&self);
+            _ = tokio::task::spawn_blocking(move || overviews.observe()).await;
+        }
+    }
+
+    fn observe(&self) {
+        if let Some(node) = self.node.get()
+            && let Some(router) = self.metrics.router.get()
+        {
+            let observation = Observation::new(node, router);
+            self.events.lock().observe(observation);
+        }
     }
 
     /// Returns an overview that is at most a second old; `None` while the node loads its state.
-    pub async fn latest(&self) -> Option<EncodedOverview> {
+    pub async fn latest(&self, window: Window) -> Option<EncodedOverview> {
         let node = self.node.get()?;
-        let mut latest = self.latest.lock().await;
+        let mut latest = self.latest[window as usize].lock().await;
         if let Some((_, overview)) = latest.as_ref().filter(|(made_at, _)| made_at.elapsed() < MAX_AGE) {
             return Some(overview.clone());
         }
         let members = node.list_members().await;
-        let (node, metrics) = (node.clone(), Arc::clone(&self.metrics));
+        let node = node.clone();
+        let metrics = Arc::clone(&self.metrics);
+        let events = self.events.lock().latest();
         // Thousands of engines take some milliseconds, and one thread serves both HTTP ports.
-        let overview = tokio::task::spawn_blocking(move || encode(&node, &members, &metrics)).await.ok()??;
+        let overview =
+            tokio::task::spawn_blocking(move || encode(&node, &members, &metrics, events, window)).await.ok()??;
         *latest = Some((Instant::now(), overview.clone()));
         Some(overview)
     }
 }
 
-fn encode(node: &Node, members: &ListMembersResponse, metrics: &Metrics) -> Option<EncodedOverview> {
+fn encode(
+    node: &Node,
+    members: &ListMembersResponse,
+    metrics: &Metrics,
+    events: Vec<Event>,
+    window: Window,
+) -> Option<EncodedOverview> {
     let status = node.admin_status();
-    let (mut engines, mut counts) = engines(node.view().replicas(), node.now_us());
-    for replica in metrics.router.get().iter().flat_map(|router| router.unregistered_replicas()) {
-        counts.without_events += 1;
-        if engines.len() < MAX_ENGINES {
-            engines.push(unregistered_row(replica));
+    let mut engines = engines(node.view().replicas(), node.now_us());
+    let mut requests = Summary::default();
+    let mut latest = Vec::new();
+    if let Some(router) = metrics.router.get() {
+        engines.extend(router.unregistered_replicas().into_iter().map(unregistered_row));
+        engines.truncate(MAX_ENGINES);
+        let watched = router.engines_of_replicas();
+        for row in &mut engines {
+            if let Some((id, condition)) = watched.get(&(row.tenant.clone(), row.replica.clone())) {
+                row.engine = Some(id.clone());
+                row.problem = condition.problem().map(str::to_owned);
+            }
         }
+        requests = router.journal().summary(window.duration());
+        latest = router.journal().latest(LATEST_REQUESTS);
     }
-    let verdict = Verdict::of_cluster(&status, members).with_engines(&counts);
+    let verdict = Verdict::of(&status, members);
     let overview = Overview {
         node: status.node_name,
         release: status.release,
@@ -161,7 +251,11 @@ fn encode(node: &Node, members: &ListMembersResponse, metrics: &Metrics) -> Opti
         },
         nodes: members.members.iter().map(|member| node_row(member, members.leader)).collect(),
         engines,
-        engine_count: counts.total + counts.without_events,
+        engine_count: status.engines.map_or(0, |counts| counts.total + counts.without_events),
+        slowest: requests.slowest.drain(..).map(ExplainedRequest::from).collect(),
+        latest: latest.into_iter().map(ExplainedRequest::from).collect(),
+        requests,
+        events,
         traffic: metrics.last_hour(),
     };
     Some(EncodedOverview { verdict, json: serde_json::to_vec(&overview).ok()?.into() })
@@ -200,22 +294,19 @@ pub fn member_role(member: &MemberStatus, leader: Option<u64>) -> &'static str {
     }
 }
 
-/// Rows of the first engines, and the counts of all.
-fn engines(replicas: Vec<ReplicaStatus>, now_us: u64) -> (Vec<EngineRow>, EngineCounts) {
-    let mut counts = EngineCounts { total: replicas.len(), ..EngineCounts::default() };
-    let (mut rows, mut name_bytes) = (Vec::new(), 0);
+/// Rows of the first engines.
+fn engines(replicas: Vec<ReplicaStatus>, now_us: u64) -> Vec<EngineRow> {
+    let mut rows = Vec::new();
+    let mut name_bytes = 0;
     for replica in replicas {
         let row = engine_row(replica, now_us);
-        counts.silent += usize::from(row.state == "silent");
-        counts.leaving += usize::from(row.state == "leaving");
-        counts.conflicting += usize::from(row.conflict.is_some() && row.state == "active");
         name_bytes +=
             row.tenant.len() + row.model.len() + row.replica.len() + row.address.len() + row.hash_scheme.len();
         if rows.len() < MAX_ENGINES && name_bytes <= MAX_NAME_BYTES {
             rows.push(row);
         }
     }
-    (rows, counts)
+    rows
 }
 
 fn engine_row(replica: ReplicaStatus, now_us: u64) -> EngineRow {
@@ -244,6 +335,7 @@ fn engine_row(replica: ReplicaStatus, now_us: u64) -> EngineRow {
         blocks: entries,
         last_report_s: last_report_us.map(|at_us| now_us.saturating_sub(at_us) / 1_000_000),
         conflict,
+        ..EngineRow::default()
     }
 }
 
@@ -263,8 +355,8 @@ mod tests {
         };
         for (name_bytes, listed) in [(8, MAX_ENGINES), (2_048 - "tmvllm".len(), MAX_NAME_BYTES / 2_048)] {
             let replicas = (0..5_000).map(|n| replica(format!("{n:0name_bytes$}"))).collect();
-            let (rows, counts) = engines(replicas, 0);
-            assert_eq!((rows.len(), counts.total), (listed, 5_000));
+            let rows = engines(replicas, 0);
+            assert_eq!(rows.len(), listed);
             assert!(serde_json::to_vec(&rows).unwrap().len() < 8 << 20);
         }
     }

@@ -2,7 +2,7 @@
 //! port shows the verdict only.
 
 use crate::advice::verdict::{Level, Verdict};
-use crate::http::overview::Overviews;
+use crate::http::overview::{Overviews, Window};
 use axum::Router;
 use axum::http::header::{
     ACCEPT, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
@@ -17,21 +17,36 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
                       form-action 'none'; frame-ancestors 'none'";
 
 const HTML: &str = "text/html; charset=utf-8";
-const STYLE: (&str, &str) = ("text/css; charset=utf-8", include_str!("page/page.css"));
-const SCRIPT: (&str, &str) = ("text/javascript; charset=utf-8", include_str!("page/page.js"));
+const CSS: &str = "text/css; charset=utf-8";
+const SCRIPT: &str = "text/javascript; charset=utf-8";
+const STYLE: &str = include_str!("page/page.css");
+
+/// Path, type and content of the files on the internal port.
+const FILES: [(&str, &str, &str); 9] = [
+    ("/", HTML, include_str!("page/index.html")),
+    ("/page.css", CSS, STYLE),
+    ("/page.js", SCRIPT, include_str!("page/page.js")),
+    ("/elements.js", SCRIPT, include_str!("page/elements.js")),
+    ("/charts.js", SCRIPT, include_str!("page/charts.js")),
+    ("/requests.js", SCRIPT, include_str!("page/requests.js")),
+    ("/uplot/uPlot.iife.min.js", SCRIPT, include_str!("page/uplot/uPlot.iife.min.js")),
+    ("/uplot/uPlot.min.css", CSS, include_str!("page/uplot/uPlot.min.css")),
+    ("/uplot/LICENSE", "text/plain; charset=utf-8", include_str!("page/uplot/LICENSE")),
+];
 
 /// Routes of the page on the internal port.
 pub(super) fn overview_routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
-    Router::new()
-        .route("/", get(async || file(HTML, include_str!("page/index.html"))))
-        .route("/page.css", get(async || file(STYLE.0, STYLE.1)))
-        .route("/page.js", get(async || file(SCRIPT.0, SCRIPT.1)))
+    let mut routes = Router::new();
+    for (path, content_type, content) in FILES {
+        routes = routes.route(path, get(move || async move { file(content_type, content) }));
+    }
+    routes
 }
 
 /// Routes of the page on the public port.
 pub(super) fn verdict_routes<S: Clone + Send + Sync + 'static>(overviews: Arc<Overviews>) -> Router<S> {
     let page = move |headers: HeaderMap| verdict_page(Arc::clone(&overviews), headers);
-    Router::new().route("/", get(page)).route("/page.css", get(async || file(STYLE.0, STYLE.1)))
+    Router::new().route("/", get(page)).route("/page.css", get(async || file(CSS, STYLE)))
 }
 
 fn file(content_type: &'static str, content: impl IntoResponse) -> Response {
@@ -47,8 +62,9 @@ fn file(content_type: &'static str, content: impl IntoResponse) -> Response {
 
 /// The verdict as HTML for browsers, as text for others. Without the next step, which may contain addresses.
 async fn verdict_page(overviews: Arc<Overviews>, headers: HeaderMap) -> Response {
-    let verdict = overviews.latest().await.map_or_else(Verdict::loading, |overview| overview.verdict);
-    let (title, explanation) = (verdict.title, verdict.explanation());
+    let verdict = overviews.latest(Window::Recent).await.map_or_else(Verdict::loading, |overview| overview.verdict);
+    let title = verdict.title;
+    let explanation = verdict.public_explanation();
     let accepts_html =
         headers.get(ACCEPT).and_then(|accept| accept.to_str().ok()).is_some_and(|accept| accept.contains("text/html"));
     if !accepts_html {

@@ -6,6 +6,7 @@ use crate::config::Config;
 use crate::config::credentials::Credentials;
 use crate::config::memory::node_bytes;
 use crate::health::{HealthSampler, Readiness, SAMPLE_INTERVAL, STOPPING};
+use crate::http::overview::ExplainedRequest;
 use crate::kubernetes::Kubernetes;
 use crate::startup::listeners::FrontListeners;
 use crate::trace_context::Traced;
@@ -26,7 +27,7 @@ use prefixd_routing::api::route;
 use prefixd_routing::api::sglang::SglKvIndexer;
 use prefixd_routing::engines::config::EngineConfig;
 use prefixd_routing::engines::trace::TraceRecorder;
-use prefixd_routing::journal::{AccessLog, JournalConfig};
+use prefixd_routing::journal::{AccessLog, JournalConfig, RECENT};
 use prefixd_routing::live::{Frames, Transport};
 use prefixd_routing::router::{AdmissionConfig, Router, RouterConfig, UnregisteredReplica};
 use prefixd_routing::tokenize::TokenLimits;
@@ -149,6 +150,14 @@ pub(crate) fn router(
     node.set_listed_replicas(move || {
         let replicas = weak.upgrade().map(|router| router.unregistered_replicas()).unwrap_or_default();
         replicas.into_iter().map(listed_replica).collect()
+    });
+    let weak = Arc::downgrade(&router);
+    node.set_journal(move |id| {
+        let router = weak.upgrade()?;
+        match id {
+            Some(id) => serde_json::to_string(&ExplainedRequest::from(router.journal().find(id)?)).ok(),
+            None => serde_json::to_string(&router.journal().summary(RECENT)).ok(),
+        }
     });
     let weak = Arc::downgrade(&router);
     node.set_publisher(move |requests| Some(weak.upgrade()?.live().serve(requests)));

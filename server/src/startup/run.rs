@@ -345,6 +345,8 @@ impl HttpServers {
         let _ = metrics.connections.http.set(connections);
 
         let overviews = Overviews::new(internal.clone(), metrics.clone());
+        let recording = Arc::clone(&overviews).record_events();
+        runtime.handle().spawn(closing.clone().run_until_cancelled_owned(recording));
         let routes = http::public(public.clone(), overviews.clone());
         servers.spawn_on(serve_http(public_port, None, routes, limits, closing.clone()), runtime.handle());
 

@@ -3,7 +3,7 @@
 use super::*;
 use prefixd_server::http::overview::Overview;
 
-async fn overview(server: &Server) -> Overview {
+pub(super) async fn overview(server: &Server) -> Overview {
     let (status, _, body) = server.internal("GET", "/overview", "").await;
     assert_eq!(status, 200, "{body}");
     serde_json::from_str(&body).unwrap()

@@ -6,7 +6,7 @@ use prefixd_test_support::certs::TestFiles;
 use serde_json::json;
 
 /// Name that would run a script if it were inserted as HTML.
-const MARKUP: &str = "<img src=x onerror=alert(1)>";
+pub(super) const MARKUP: &str = "<img src=x onerror=alert(1)>";
 
 /// Smallest contrast between the visible texts and their backgrounds. 4.5 is required by WCAG 2 AA.
 const SMALLEST_CONTRAST: &str = r"(() => {
@@ -32,6 +32,23 @@ const SMALLEST_CONTRAST: &str = r"(() => {
         return (light + 0.05) / (dark + 0.05);
     }));
 })()";
+
+/// Checks the labels, the contrast, the width on a phone, and that no script has failed.
+pub(super) async fn assert_readable(browser: &mut Browser) {
+    let unlabelled =
+        "[...document.querySelectorAll('input, select, textarea')].filter((field) => !field.labels.length).length";
+    assert_eq!(browser.value(unlabelled).await, 0);
+    for scheme in ["light", "dark"] {
+        let feature = json!({"name": "prefers-color-scheme", "value": scheme});
+        browser.call("Emulation.setEmulatedMedia", json!({"features": [feature]})).await;
+        let contrast = browser.value(SMALLEST_CONTRAST).await;
+        assert!(contrast.as_f64().unwrap() >= 4.5, "{scheme}: {contrast}");
+    }
+    let phone = json!({"width": 360, "height": 740, "deviceScaleFactor": 1, "mobile": true});
+    browser.call("Emulation.setDeviceMetricsOverride", phone).await;
+    assert_eq!(browser.value("document.documentElement.scrollWidth").await, 360, "a phone must not scroll sideways");
+    assert_eq!(browser.problems, Vec::<String>::new());
+}
 
 fn engine(replica: &str) -> wire::CacheStateUpdate {
     let entry = wire::PrefixEntry {
@@ -66,19 +83,7 @@ async fn shows_the_cluster_and_explains_a_lookup() {
     browser.press("Enter").await;
     browser.wait_for("document.getElementById('answer').textContent.includes(\"don't fill a block\")").await;
 
-    let unlabelled =
-        "[...document.querySelectorAll('input, select, textarea')].filter((field) => !field.labels.length).length";
-    assert_eq!(browser.value(unlabelled).await, 0);
-    for scheme in ["light", "dark"] {
-        let feature = json!({"name": "prefers-color-scheme", "value": scheme});
-        browser.call("Emulation.setEmulatedMedia", json!({"features": [feature]})).await;
-        let contrast = browser.value(SMALLEST_CONTRAST).await;
-        assert!(contrast.as_f64().unwrap() >= 4.5, "{scheme}: {contrast}");
-    }
-    let phone = json!({"width": 360, "height": 740, "deviceScaleFactor": 1, "mobile": true});
-    browser.call("Emulation.setDeviceMetricsOverride", phone).await;
-    assert_eq!(browser.value("document.documentElement.scrollWidth").await, 360, "a phone must not scroll sideways");
-    assert_eq!(browser.problems, Vec::<String>::new());
+    assert_readable(&mut browser).await;
     server.stop().await;
 }
 

@@ -8,6 +8,7 @@ mod member;
 pub(crate) mod node_port;
 mod policy;
 mod replicas;
+mod request;
 mod template;
 
 use crate::print;
@@ -17,7 +18,9 @@ use clap::Subcommand;
 use member::MemberCommand;
 use node_port::NodePort;
 use policy::PolicyCommand;
-use prefixd_proto::admin::{DigestRequest, ListMembersRequest, StatusRequest, StatusResponse, SweepRequest};
+use prefixd_proto::admin::{
+    DigestRequest, ListMembersRequest, ReadJournalRequest, StatusRequest, StatusResponse, SweepRequest,
+};
 use prefixd_proto::call_failure::CallFailure;
 use prefixd_server::advice::verdict::{Level, Verdict};
 use prefixd_server::config::parse;
@@ -74,6 +77,13 @@ enum Command {
         #[arg(long, value_name = "NAME")]
         model: Option<String>,
     },
+    /// Show one request to a proxy of the cluster: its times, its tokens and the candidates
+    ///
+    /// Nodes remember the latest requests, and the slowest ones of the last hour.
+    Request {
+        /// The header x-request-id of the request or its response
+        id: String,
+    },
     /// Remove all expired entries now
     Sweep,
     /// Save a backup of the cluster's state to a file
@@ -99,7 +109,11 @@ impl Command {
     /// True if the command may have taken effect even though no response arrived.
     fn changes_state(&self) -> bool {
         match self {
-            Self::Status { .. } | Self::Digest { .. } | Self::Replicas { .. } | Self::Backup(_) => false,
+            Self::Status { .. }
+            | Self::Digest { .. }
+            | Self::Replicas { .. }
+            | Self::Request { .. }
+            | Self::Backup(_) => false,
             Self::Policy(command) => matches!(command, PolicyCommand::Set { .. }),
             Self::Template(command) => !matches!(command, TemplateCommand::List { .. }),
             Self::Member(command) => !matches!(command, MemberCommand::List),
@@ -130,7 +144,7 @@ pub async fn execute(args: &Args) -> Result<bool> {
         Command::Status { cluster } => {
             let status = node.status(StatusRequest {}).await.map_err(failed)?.into_inner();
             let list = node.list_members(ListMembersRequest::default()).await.map_err(failed)?.into_inner();
-            let verdict = Verdict::of_cluster(&status, &list);
+            let verdict = Verdict::of(&status, &list);
             let (level, verdict) = (verdict.level, verdict.to_string());
             print::line(&match (cluster, args.json) {
                 (true, true) => member::list_json(&list, Some(&verdict)),
@@ -148,6 +162,16 @@ pub async fn execute(args: &Args) -> Result<bool> {
         Command::Replicas { tenant, model } => {
             let lists = replicas::read(node, tenant.as_deref(), model.as_deref()).await.map_err(failed)?;
             print::line(&if args.json { replicas::json(&lists) } else { replicas::text(&lists) });
+            Ok(true)
+        }
+        Command::Request { id } => {
+            let asked = ReadJournalRequest { request_id: Some(id.clone()) };
+            let document = node.read_journal(asked).await.map_err(failed)?.into_inner().document;
+            if args.json {
+                print::line(&print::pretty_json(&serde_json::from_str::<serde_json::Value>(&document)?));
+            } else {
+                print::text(&request::text(&serde_json::from_str(&document)?));
+            }
             Ok(true)
         }
         Command::Sweep => {

@@ -7,6 +7,7 @@ use prefixd_net::BaseUrl;
 use prefixd_net::http_client::{HttpClient, HttpResponse, StatusCode};
 use prefixd_net::tls;
 use prefixd_net::{ALPN_GRPC, unverified_client_config};
+use prefixd_proto::DRY_RUN_HEADER;
 use prefixd_proto::call_failure::CallFailure;
 use prefixd_proto::ext_proc::external_processor_client::ExternalProcessorClient;
 use prefixd_proto::ext_proc::processing_request::Request as Part;
@@ -19,8 +20,9 @@ use prefixd_routing::Reason;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
+use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Status};
+use tonic::{Code, Request, Status};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const DESTINATION: &str = "x-gateway-destination-endpoint";
@@ -74,8 +76,8 @@ async fn ask_route(setup: &Setup, server: &BaseUrl) -> Result<Outcome, Problem> 
     let url = format!("{server}{path}");
     let authorization = setup.config.authorization.as_ref().and_then(|token| token.to_str().ok());
     let client = HttpClient::with_tls(setup.config.tls.clone());
-    let response =
-        client.post(server, path, setup.openai_request().to_string()).authorization(authorization).send(TIMEOUT).await;
+    let request = client.post(server, path, setup.openai_request().to_string()).query("dry_run=true");
+    let response = request.authorization(authorization).send(TIMEOUT).await;
     let HttpResponse { status, body } = response.map_err(|error| {
         Problem::new(
             format!("{url} doesn't answer: {error}"),
@@ -149,8 +151,9 @@ async fn pick(channel: Channel, request: &Value) -> Result<Result<String, String
     };
     let first = ProcessingRequest { protocol_config: Some(mode), ..part(Part::RequestHeaders(headers)) };
     let body = part(Part::RequestBody(HttpBody { body: request.to_string().into(), end_of_stream: true }));
-    let mut answers =
-        ExternalProcessorClient::new(channel).process(tokio_stream::iter([first, body])).await?.into_inner();
+    let mut call = Request::new(tokio_stream::iter([first, body]));
+    call.metadata_mut().insert(DRY_RUN_HEADER, AsciiMetadataValue::from_static("true"));
+    let mut answers = ExternalProcessorClient::new(channel).process(call).await?.into_inner();
     let header = |mutation: Option<&HeaderMutation>, name: &str| {
         let headers = mutation.into_iter().flat_map(|mutation| &mutation.set_headers);
         let mut headers = headers.filter_map(|option| option.header.as_ref());
@@ -167,7 +170,6 @@ async fn pick(channel: Channel, request: &Value) -> Result<Result<String, String
         Some(Answer::ImmediateResponse(refusal)) => {
             Ok(Err(header(refusal.headers.as_ref(), "x-prefixd-refused").unwrap_or_default()))
         }
-        None if answer.override_message_timeout.is_some() => Ok(Err(Reason::Waiting.as_str().to_owned())),
         _ => Ok(Err("an unexpected answer".to_owned())),
     }
 }

@@ -1,20 +1,84 @@
-//! Says from the nodes' metrics which share of the prompt tokens was not found in a cache, and the most probable reason.
+//! Says which share of the prompt tokens was not found in a cache, and the most probable reason.
 
 use super::node_metrics::MetricsPage;
 use super::report::{Outcome, Problem};
 use prefixd_index::Gate;
 use prefixd_routing::Reason;
 use prefixd_routing::accuracy::Comparison;
+use prefixd_routing::journal::Summary;
 use std::collections::BTreeMap;
 
 /// Share of requests or tokens from which on a loss is worth a warning.
 const NOTABLE_SHARE: f64 = 0.1;
 
-/// Prompt tokens that this command may have asked for itself.
+/// Prompt tokens below which no share is judged.
 const FEW_TOKENS: f64 = 1_000.0;
 
+/// Judges the recent requests to the proxies, whose misses have known causes, and else the nodes' metrics.
+pub(super) fn check(pages: &[MetricsPage], model: &str, recent: Option<&Summary>) -> Outcome {
+    let Some(recent) = recent else { return check_metrics(pages, model) };
+    let totals = recent.totals;
+    let percent = |tokens: u64| 100.0 * tokens as f64 / totals.prompt_tokens as f64;
+    let state = if totals.unconfirmed_tokens > 0 { "predicted to be cached" } else { "cached" };
+    let mut text = format!(
+        "{:.0}% of {} prompt tokens were {state} in the last 5 minutes",
+        percent(totals.cached_tokens),
+        totals.prompt_tokens
+    );
+    if recent.engines_queried > 0 {
+        text += &format!(
+            " (the engines found {:.0}%)",
+            100.0 * recent.engines_found as f64 / recent.engines_queried as f64
+        );
+    }
+    // Evictions can't be seen among unconfirmed tokens.
+    if totals.unconfirmed_tokens == 0 || totals.saved_by_twice_the_cache > 0 {
+        text += &format!(
+            ", and twice the cache would have saved about {:.0}% more",
+            percent(totals.saved_by_twice_the_cache)
+        );
+    }
+    if let Some(advice) = &recent.advice {
+        text += &format!("; {}", advice.finding);
+        if advice.is_notable {
+            return Outcome::Warning(Problem::new(text, format!("To avoid it, {}.", advice.remedy)));
+        }
+        text += &format!(": {}", advice.remedy);
+    }
+    let problem =
+        misprediction(routed_tokens(pages)).or_else(|| refusals(pages, model)).or_else(|| blind_requests(pages));
+    match problem {
+        Some(problem) => {
+            Outcome::Warning(Problem::new(format!("{text}; since the nodes started, {}", problem.what), problem.cure))
+        }
+        None => Outcome::Ok(text),
+    }
+}
+
+/// The prompt tokens that the nodes have routed since their start, beside the engines' own counts.
+fn routed_tokens(pages: &[MetricsPage]) -> Comparison {
+    let route =
+        |kind| pages.iter().map(|page| page.sum("prefixd_route_prompt_tokens_total", ("kind", kind))).sum::<f64>();
+    // Every node reads all engines.
+    let engines = |kind| {
+        pages.iter().map(|page| page.sum("prefixd_engine_prompt_tokens_total", ("kind", kind))).fold(0.0, f64::max)
+    };
+    Comparison {
+        asked: route("asked"),
+        predicted: route("cached"),
+        estimated: route("estimated"),
+        queried: engines("queried"),
+        found: engines("found"),
+    }
+}
+
+fn misprediction(tokens: Comparison) -> Option<Problem> {
+    let (what, cause) = tokens.problem()?;
+    Some(Problem::new(what, format!("The likely cause: {cause}.")))
+}
+
 /// Judges what gateways asked the nodes since their start.
-pub(super) fn check(pages: &[MetricsPage], model: &str) -> Outcome {
+fn check_metrics(pages: &[MetricsPage], model: &str) -> Outcome {
     // The sum of no numbers is -0.
     let sum = |name: &str, kind: &str| pages.iter().map(|page| page.sum(name, ("kind", kind))).sum::<f64>() + 0.0;
     let route = |kind| sum("prefixd_route_prompt_tokens_total", kind);
@@ -35,19 +99,9 @@ pub(super) fn check(pages: &[MetricsPage], model: &str) -> Outcome {
     }
     let percent = |tokens: f64| format!("{:.0}%", tokens / asked * 100.0);
     let text = format!("{} of {asked:.0} prompt tokens were cached on the recommended engine", percent(found));
-    // Every node reads all engines.
-    let engines = |kind| {
-        pages.iter().map(|page| page.sum("prefixd_engine_prompt_tokens_total", ("kind", kind))).fold(0.0, f64::max)
-    };
-    let tokens = Comparison {
-        asked,
-        predicted: found,
-        estimated: route("estimated"),
-        queried: engines("queried"),
-        found: engines("found"),
-    };
-    if let Some((what, cause)) = tokens.problem() {
-        return Outcome::Warning(Problem::new(what, format!("The likely cause: {cause}.")));
+    let tokens = Comparison { asked, predicted: found, ..routed_tokens(pages) };
+    if let Some(problem) = misprediction(tokens) {
+        return Outcome::Warning(problem);
     }
     let text = match tokens.queried > 0.0 {
         true => format!("{text} (the engines found {:.0}%)", tokens.found / tokens.queried * 100.0),
@@ -144,15 +198,15 @@ mod tests {
             (vec![route(1000, 10, 20), untokenized.to_owned()], "5 of 10 requests had the reason unknown_tokens"),
         ] {
             let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
-            match check(&[page(&lines)], "m") {
+            match check_metrics(&[page(&lines)], "m") {
                 Outcome::Warning(problem) => assert!(problem.what.contains(expected), "{problem:?}"),
                 other => panic!("{expected}: {other:?}"),
             }
         }
         let good = route(1000, 600, 620);
         assert!(
-            matches!(check(&[page(&[&good]), page(&[])], "m"), Outcome::Ok(text) if text.starts_with("60% of 1000"))
+            matches!(check_metrics(&[page(&[&good]), page(&[])], "m"), Outcome::Ok(text) if text.starts_with("60% of 1000"))
         );
-        assert!(matches!(check(&[], "m"), Outcome::Skipped(_)));
+        assert!(matches!(check_metrics(&[], "m"), Outcome::Skipped(_)));
     }
 }

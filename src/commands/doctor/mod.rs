@@ -50,7 +50,7 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     let mut setup = Setup::new(args).map_err(usage)?;
     let mut report = Report::new(setup.args.json);
     let result = check(&mut setup, &mut report).await;
-    Ok(report.finish(result))
+    Ok(report.finish(result, setup.verdict.as_deref()))
 }
 
 async fn check(setup: &mut Setup, report: &mut Report) -> Result<(), Failed> {
@@ -65,5 +65,6 @@ async fn check(setup: &mut Setup, report: &mut Report) -> Result<(), Failed> {
     report.add("route", gateway::check_route(setup).await)?;
     report.add("proxy", Ok(gateway::check_proxy(setup).await))?;
     report.add("request", request::check(setup).await)?;
-    report.add("hit rate", Ok(hit_rate::check(&setup.pages, &setup.model)))
+    let recent = setup.recent_requests().await;
+    report.add("hit rate", Ok(hit_rate::check(&setup.pages, &setup.model, recent.as_ref())))
 }

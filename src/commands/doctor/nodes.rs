@@ -140,7 +140,7 @@ pub(super) async fn check_quorum(setup: &mut Setup) -> Result<Outcome, Problem> 
         let status = admin.status(StatusRequest {}).await?.into_inner();
         Ok::<_, Status>((status, admin.list_members(ListMembersRequest::default()).await?.into_inner()))
     };
-    let (status, list) = match answer.await {
+    let (mut status, list) = match answer.await {
         Ok(answer) => answer,
         Err(status) => return quorum_by_metrics(&setup.pages, &port.describe_error(&status)),
     };
@@ -154,6 +154,9 @@ pub(super) async fn check_quorum(setup: &mut Setup) -> Result<Outcome, Problem> 
         ));
     }
     setup.admin = Some(admin);
+    setup.verdict = Some(Verdict::of(&status, &list).to_string());
+    // These say nothing about the quorum.
+    status.warnings.clear();
     let verdict = Verdict::of_cluster(&status, &list).to_string();
     let details = format!("`prefixd ctl --admin {address} status --cluster` shows all nodes.");
     if verdict.starts_with("OK: ") {

@@ -68,9 +68,13 @@ impl Report {
     }
 
     /// Prints what is left, and returns the exit code.
-    pub(super) fn finish(self, result: Result<(), Failed>) -> ExitCode {
+    pub(super) fn finish(self, result: Result<(), Failed>, verdict: Option<&str>) -> ExitCode {
         if self.prints_json {
-            print::line(&print::pretty_json(&json!({"hits_possible": result.is_ok(), "checks": self.checks})));
+            print::line(&print::pretty_json(
+                &json!({"hits_possible": result.is_ok(), "verdict": verdict, "checks": self.checks}),
+            ));
+        } else if let Some(verdict) = verdict {
+            print::line(&format!("{:9}  {}", "verdict", table::escape(verdict)));
         }
         if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
     }

@@ -7,10 +7,12 @@ use crate::commands::ctl::node_port::AdminTls;
 use prefixd_client::flags::Target;
 use prefixd_client::{Client, ClientConfig};
 use prefixd_net::BaseUrl;
+use prefixd_proto::admin::ReadJournalRequest;
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::inferencecache::{
     GetCacheStateRequest, GetCacheStateResponse, LookupRouteRequest, RegisteredReplica,
 };
+use prefixd_routing::journal::Summary;
 use prefixd_server::config::parse;
 use prefixd_sidecar::discovery;
 use prefixd_sidecar::engine_http::EngineApi;
@@ -76,6 +78,8 @@ pub(super) struct Setup {
     pub(super) ports: Vec<Ports>,
     /// Node port of one of them.
     pub(super) admin: Option<AdminClient<Channel>>,
+    /// The first line of `prefixd ctl status`, if a node port answers.
+    pub(super) verdict: Option<String>,
     pub(super) pages: Vec<MetricsPage>,
     pub(super) model: String,
     pub(super) engines: Vec<Engine>,
@@ -100,7 +104,7 @@ impl Setup {
     /// # Errors
     /// An invalid flag, and which one it is.
     pub(super) fn new(args: Args) -> Result<Self, String> {
-        let config = args.target.config()?;
+        let config = ClientConfig { is_dry_run: true, ..args.target.config()? };
         // Reports invalid addresses.
         Client::new(config.clone()).map_err(|error| format!("--server: {error}"))?;
         args.engine
@@ -119,6 +123,7 @@ impl Setup {
             nodes: Vec::new(),
             ports: Vec::new(),
             admin: None,
+            verdict: None,
             pages: Vec::new(),
             model: String::new(),
             engines: Vec::new(),
@@ -131,6 +136,13 @@ impl Setup {
         let samples = self.pages.iter().flat_map(|page| page.series("prefixd_engine_condition"));
         let of_tenant = samples.filter(|sample| sample.has_label("tenant", &self.args.tenant));
         of_tenant.filter_map(|sample| Some(sample.label("endpoint")?.to_string())).collect()
+    }
+
+    /// The recent requests to the proxies of all nodes, if a node port answers and they had prompts.
+    pub(super) async fn recent_requests(&self) -> Option<Summary> {
+        let response = self.admin.clone()?.read_journal(ReadJournalRequest::default()).await.ok()?;
+        let summary: Summary = serde_json::from_str(&response.get_ref().document).ok()?;
+        (summary.totals.prompt_tokens > 0).then_some(summary)
     }
 
     /// Client of a node that answers.

@@ -21,7 +21,7 @@ pub async fn run(engines: &[EngineSettings], client: &Client) -> ExitCode {
             result = report.add(name, outcome).and(result);
         }
     }
-    report.finish(result)
+    report.finish(result, None)
 }
 
 async fn check_engine(settings: &EngineSettings, client: &Client) -> Vec<Check> {

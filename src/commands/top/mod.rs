@@ -21,8 +21,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The description in `--help`.
 pub const LONG_ABOUT: &str = "\
-Shows whether the cluster works, its nodes, its engines with their load, and how many prompt tokens were cached. Refreshed every second; \
-q ends. A browser shows the same at http://HOST:8081/.
+Shows whether the cluster works, the time to the first token, the cached tokens and the causes of the others, the engines, \
+the slowest requests, recent events and the nodes. Refreshed every second; q ends. A browser shows the same at http://HOST:8081/.
 
 Prints one table and ends if the output is no terminal, or with --once.";
 

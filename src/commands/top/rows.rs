@@ -1,10 +1,16 @@
 //! Texts of the overview: rows of the tables, and the output without a terminal.
 
 use crate::commands::ctl::format;
-use crate::table;
+use crate::table::{self, known};
+use prefixd_routing::journal::format_us;
 use prefixd_server::advice::lookup::duration;
 use prefixd_server::http::overview::{EngineRow, Overview};
 use prefixd_server::metrics::traffic::LastHour;
+use std::collections::HashMap;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+/// Most keys, requests and events that are shown.
+const MAX_ROWS: usize = 3;
 
 /// Rows of the nodes, with a header.
 pub(super) fn nodes(overview: &Overview) -> Vec<[String; 5]> {
@@ -19,7 +25,7 @@ pub(super) fn nodes(overview: &Overview) -> Vec<[String; 5]> {
             node.name.clone(),
             node.role.clone(),
             ready.to_owned(),
-            known(node.lag.map(|lag| lag.to_string())),
+            known(node.lag),
             known(node.memory_bytes.map(format::bytes)),
         ]
     }));
@@ -27,19 +33,39 @@ pub(super) fn nodes(overview: &Overview) -> Vec<[String; 5]> {
 }
 
 /// Rows of the engines, with a header. Those with a problem come first.
-pub(super) fn engines(overview: &Overview) -> Vec<[String; 9]> {
-    let header = ["engine", "tenant/model", "state", "running", "waiting", "kv cache", "hit rate", "blocks", "report"];
+pub(super) fn engines(overview: &Overview) -> Vec<[String; 11]> {
+    let header = [
+        "engine",
+        "tenant/model",
+        "state",
+        "requests",
+        "errors",
+        "running",
+        "waiting",
+        "kv cache",
+        "hit rate",
+        "blocks",
+        "report",
+    ];
+    let sums: HashMap<&str, _> = overview.requests.engines.iter().map(|row| (&*row.name, row.totals)).collect();
     let mut engines: Vec<&EngineRow> = overview.engines.iter().collect();
     engines.sort_by_key(|engine| !has_problem(engine));
     let mut rows = vec![header.map(str::to_owned)];
     rows.extend(engines.into_iter().map(|engine| {
-        let state = if engine.conflict.is_some() { "conflict" } else { &engine.state };
+        let state = match (&engine.problem, &engine.conflict) {
+            (Some(_), _) => "down",
+            (None, Some(_)) => "conflict",
+            (None, None) => engine.state.as_str(),
+        };
+        let totals = engine.engine.as_deref().and_then(|id| sums.get(id));
         [
             engine.replica.clone(),
             format!("{}/{}", engine.tenant, engine.model),
             state.to_owned(),
-            known(engine.running.map(|n| n.to_string())),
-            known(engine.waiting.map(|n| n.to_string())),
+            known(totals.map(|totals| totals.requests)),
+            known(totals.map(|totals| totals.errors)),
+            known(engine.running),
+            known(engine.waiting),
             known(engine.kv_usage.map(percent)),
             known(engine.hit_rate.map(percent)),
             engine.blocks.to_string(),
@@ -49,13 +75,67 @@ pub(super) fn engines(overview: &Overview) -> Vec<[String; 9]> {
     rows
 }
 
-/// True if lookups don't return the engine, or can't match it.
+/// True if the engine fails, or if lookups don't return it or can't match it.
 pub(super) fn has_problem(engine: &EngineRow) -> bool {
-    ["silent", "down", "leaving"].contains(&engine.state.as_str()) || engine.conflict.is_some()
+    ["silent", "down", "leaving"].contains(&engine.state.as_str())
+        || engine.conflict.is_some()
+        || engine.problem.is_some()
 }
 
-/// Summary of the traffic.
+/// Lines on the requests to the proxies, or without any on the lookups.
 pub(super) fn traffic(overview: &Overview) -> String {
+    let requests = &overview.requests;
+    let totals = requests.totals;
+    if totals.requests == 0 {
+        return lookups(overview) + "\n";
+    }
+    let of_prompts = |tokens| share(tokens, totals.prompt_tokens);
+    let median = known(requests.wait_p50_us.map(format_us));
+    let predicted = if totals.unconfirmed_tokens > 0 { " (predicted)" } else { "" };
+    let cached = format!("{}{predicted} of {} prompt tokens", of_prompts(totals.cached_tokens), totals.prompt_tokens);
+    let causes: Vec<String> =
+        requests.causes.iter().map(|row| format!("{} {}", of_prompts(row.tokens), row.cause.description())).collect();
+    let mut keys = Vec::new();
+    for row in requests.keys.iter().take(MAX_ROWS) {
+        let name = if row.name.is_empty() { "no key" } else { &*row.name };
+        keys.push(format!("{} {name}", of_prompts(row.totals.prompt_tokens)));
+    }
+    [
+        line("requests", &format!("{} in the last 5 minutes, {} failed", totals.requests, totals.errors)),
+        line("first token", &format!("median {median}, p95 {}", known(requests.wait_p95_us.map(format_us)))),
+        line("cached", &format!("{cached}; with round-robin an estimated {}", of_prompts(totals.round_robin_tokens))),
+        line("computed", &causes.join(", ")),
+        line("keys", &keys.join(", ")),
+    ]
+    .concat()
+}
+
+/// Lines on the advice, the slowest requests and the latest events.
+pub(super) fn details(overview: &Overview) -> String {
+    let mut text = String::new();
+    if let Some(advice) = &overview.requests.advice
+        && !overview.verdict.summary.contains(&advice.remedy)
+    {
+        text += &line("advice", &format!("{}: {}", advice.finding, advice.remedy));
+    }
+    for request in overview.slowest.iter().take(MAX_ROWS) {
+        let wait = format_us(request.record.wait_us());
+        text += &line("slowest", &format!("{wait}  {}  {}", request.record.id, request.explanation));
+    }
+    let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    for event in overview.events.iter().take(MAX_ROWS) {
+        let age = duration(now_s.saturating_sub(event.time_s).max(1) * 1_000_000);
+        text += &line("event", &format!("{age} ago: {}", event.text));
+    }
+    text
+}
+
+fn line(name: &str, text: &str) -> String {
+    format!("{name:<13}{}\n", table::escape(text))
+}
+
+/// Summary of what gateways have asked this node.
+fn lookups(overview: &Overview) -> String {
     let LastHour { asked, matched, engines_queried, engines_found, lookups, without_hint, .. } = &overview.traffic;
     let (asked, matched) = (asked.iter().sum::<u64>(), matched.iter().sum::<u64>());
     if asked == 0 {
@@ -83,7 +163,7 @@ pub(super) fn text(overview: &Overview) -> String {
     if !verdict.next_step.is_empty() {
         text += &format!("{}\n", table::escape(&verdict.next_step));
     }
-    text += &format!("\n{}\n\n{}", traffic(overview), table::render(&nodes(overview)));
+    text += &format!("\n{}{}", traffic(overview), details(overview));
     if !overview.engines.is_empty() {
         text += &format!("\n{}", table::render(&engines(overview)));
     }
@@ -92,11 +172,11 @@ pub(super) fn text(overview: &Overview) -> String {
             text += &format!("CONFLICT: {}: {}\n", table::escape(&engine.replica), table::escape(conflict));
         }
     }
-    text
+    text + "\n" + &table::render(&nodes(overview))
 }
 
-fn known(value: Option<String>) -> String {
-    value.unwrap_or_else(|| "-".into())
+fn share(part: u64, whole: u64) -> String {
+    known((whole > 0).then(|| percent(part as f32 / whole as f32)))
 }
 
 fn percent(fraction: f32) -> String {

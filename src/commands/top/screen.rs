@@ -93,21 +93,26 @@ impl Screen {
         let overview = &self.overview;
         let verdict = self.verdict();
         let width = frame.area().width.max(1);
-        let lines: u16 =
-            verdict.lines.iter().map(|line| u16::try_from(line.width()).unwrap_or(width).div_ceil(width)).sum();
+        let traffic = Text::from(rows::traffic(overview));
         let nodes = rows::nodes(overview);
-        let node_lines = u16::try_from(nodes.len()).unwrap_or(u16::MAX);
         let heights = [
-            Constraint::Length(lines + 1),
-            Constraint::Length(2),
+            Constraint::Length(wrapped_height(&verdict, width).saturating_add(1)),
+            Constraint::Length(wrapped_height(&traffic, width)),
             Constraint::Length(3),
-            Constraint::Length(node_lines + 1),
             Constraint::Fill(1),
             Constraint::Length(1),
         ];
-        let [top, traffic, chart, node_area, engine_area, footer] = Layout::vertical(heights).areas(frame.area());
+        let [top, traffic_area, chart, rest, footer] = Layout::vertical(heights).areas(frame.area());
+        let at_most = |lines: usize, most: u16| Constraint::Length(u16::try_from(lines).unwrap_or(u16::MAX).min(most));
+        let heights = [
+            at_most(overview.engines.len() + 1, rest.height / 2),
+            Constraint::Fill(1),
+            at_most(nodes.len(), rest.height / 3),
+        ];
+        let [engine_area, detail_area, node_area] = Layout::vertical(heights).spacing(1).areas(rest);
         frame.render_widget(Paragraph::new(verdict).wrap(Wrap { trim: false }), top);
-        frame.render_widget(Paragraph::new(rows::traffic(overview)).wrap(Wrap { trim: false }), traffic);
+        frame.render_widget(Paragraph::new(traffic).wrap(Wrap { trim: false }), traffic_area);
+        frame.render_widget(Paragraph::new(rows::details(overview)).wrap(Wrap { trim: false }), detail_area);
         self.draw_chart(frame, chart);
         frame.render_widget(table(&nodes, 0), node_area);
         frame.render_widget(table(&rows::engines(overview), self.first), engine_area);
@@ -132,19 +137,35 @@ impl Screen {
         lines.into()
     }
 
-    /// Draws the prompt tokens of the last hour, those that were asked and those that were cached on the same scale.
+    /// Draws the first token and the cached share. Without requests to a proxy, draws the prompt tokens of lookups.
     fn draw_chart(&self, frame: &mut Frame<'_>, area: Rect) {
-        let traffic = &self.overview.traffic;
-        let most = traffic.asked.iter().copied().max().unwrap_or(0).max(1);
+        let Overview { traffic, requests, .. } = &self.overview;
+        let largest = |values: &[u64]| values.iter().copied().max().unwrap_or(0).max(1);
+        let mut waits = Vec::new();
+        let mut shares = Vec::new();
+        for point in &requests.points {
+            waits.push(point.wait_p95_us.unwrap_or(0));
+            shares.push(100 * point.totals.cached_tokens / point.totals.prompt_tokens.max(1));
+        }
+        let charts = if requests.totals.requests > 0 {
+            [("p95", &waits, largest(&waits)), ("cached share", &shares, 100)]
+        } else {
+            [("asked", &traffic.asked, largest(&traffic.asked)), ("cached", &traffic.matched, largest(&traffic.asked))]
+        };
         let lines: [Rect; 2] = Layout::vertical([Constraint::Length(1); 2]).areas(area);
-        for (line, (label, values)) in lines.into_iter().zip([("asked", &traffic.asked), ("cached", &traffic.matched)])
-        {
-            let [name, chart] = Layout::horizontal([Constraint::Length(8), Constraint::Fill(1)]).areas(line);
+        for (line, (label, values, most)) in lines.into_iter().zip(charts) {
+            let [name, chart] = Layout::horizontal([Constraint::Length(13), Constraint::Fill(1)]).areas(line);
             frame.render_widget(Paragraph::new(label).dark_gray(), name);
             let first = values.len().saturating_sub(usize::from(chart.width));
             frame.render_widget(Sparkline::default().data(&values[first..]).max(most).green(), chart);
         }
     }
+}
+
+/// Lines of a text that is wrapped at a width.
+fn wrapped_height(text: &Text<'_>, width: u16) -> u16 {
+    let lines: usize = text.lines.iter().map(|line| line.width().div_ceil(width.into())).sum();
+    u16::try_from(lines).unwrap_or(u16::MAX)
 }
 
 /// Table with a header in the first row, from the row `first` on.
@@ -163,7 +184,7 @@ fn table<const COLUMNS: usize>(rows: &[[String; COLUMNS]], first: usize) -> Tabl
 /// Color of a state.
 fn color(text: &str) -> Style {
     match text {
-        "silent" | "no answer" => Color::Red.into(),
+        "silent" | "down" | "no answer" => Color::Red.into(),
         "conflict" | "leaving" | "no" => Color::Yellow.into(),
         _ => Style::default(),
     }
@@ -172,6 +193,7 @@ fn color(text: &str) -> Style {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use prefixd_routing::journal::Summary;
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
     use serde_json::json;
@@ -196,6 +218,7 @@ mod tests {
         let overview = json!({
             "node": "n0", "release": "0.1.0", "verdict": verdict, "nodes": [node("n0", Some(true)), node("n2", None)],
             "engines": engines, "engine_count": 3, "traffic": traffic,
+            "requests": Summary::default(), "slowest": [], "latest": [], "events": [],
         });
         serde_json::from_value(overview).unwrap()
     }

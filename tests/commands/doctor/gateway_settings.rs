@@ -5,6 +5,7 @@ use prefixd::commands::doctor::TOKENIZER_TEXT;
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::command_line::ctl_ok;
 use prefixd_harness::http::push_policies;
+use prefixd_harness::in_process::get;
 use prefixd_index::fingerprint;
 use prefixd_proto::inferencecache::LookupRouteRequest;
 use serde_json::{Value, json};
@@ -18,6 +19,24 @@ fn open_gateway_ports(cluster: &mut Cluster, tenant: &str) {
         node.flags.push(format!("--proxy-addr={}:8000", node.host));
         node.flags.push(format!("--gateway-tenant={tenant}"));
     }
+}
+
+/// The series of all nodes that count lookups, routed requests and their tokens.
+async fn traffic(cluster: &Cluster) -> Vec<String> {
+    let names = [
+        "inferencecache_lookup_route",
+        "prefixd_lookup_",
+        "prefixd_route_requests_total",
+        "prefixd_route_prompt_tokens",
+        "gen_ai_",
+    ];
+    let mut series = Vec::new();
+    for node in &cluster.nodes {
+        let (_, page) = get(format!("{}:8080", node.host).parse().unwrap(), "/metrics").await;
+        series.extend(page.lines().filter(|line| names.iter().any(|name| line.starts_with(name))).map(str::to_owned));
+    }
+    series.sort();
+    series
 }
 
 /// Writes the files of a model with the token ids of the simulated engine, for the text that the command compares.
@@ -47,7 +66,9 @@ async fn finds_nothing_wrong_with_a_sound_set_up() {
     cluster.nodes.iter_mut().for_each(|node| node.flags.push(format!("--tokenizer-models-dir={}", models.display())));
     cluster.start().await;
     let _engines = [start_engine(&cluster, 0, TENANT, MODEL).await, start_engine(&cluster, 1, TENANT, MODEL).await];
+    let before = traffic(&cluster).await;
     let output = doctor(&cluster, &["--send-request"]).await;
+    assert_eq!(traffic(&cluster).await, before, "the doctor has changed the figures");
     println!("{}", output.text());
     assert!(output.succeeded, "{}\n{}", output.text(), cluster.logs());
     let checks = [

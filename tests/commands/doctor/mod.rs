@@ -5,3 +5,4 @@ mod deployment;
 mod engine_settings;
 mod gateway_settings;
 mod node_settings;
+mod requests;

@@ -13,6 +13,7 @@ mod session;
 
 use crate::api::authorize::Authorize;
 use crate::router::Router;
+use prefixd_proto::DRY_RUN_HEADER;
 use prefixd_proto::ext_proc::external_processor_server::ExternalProcessor;
 use prefixd_proto::ext_proc::{ProcessingRequest, ProcessingResponse};
 use session::Session;
@@ -60,7 +61,8 @@ impl ExternalProcessor for EndpointPicker {
         // The metadata of the stream comes from the gateway's settings, never from a client.
         let pool = request.metadata().get("x-prefixd-pool").and_then(|name| name.to_str().ok());
         let pool = pool.or(self.pool.as_deref()).map(str::to_owned);
-        let session = Session::new(Arc::clone(&self.router), Arc::clone(&self.tenant), pool, responses);
+        let is_dry_run = request.metadata().contains_key(DRY_RUN_HEADER);
+        let session = Session::new(Arc::clone(&self.router), Arc::clone(&self.tenant), pool, is_dry_run, responses);
         tokio::spawn(session.run(request.into_inner(), self.draining.clone()));
         // The headers of the response wait for the first answer, so that both leave in one write.
         let first = stream.recv().await;

@@ -42,6 +42,7 @@ pub(super) struct Session {
     tenant: Arc<str>,
     responses: mpsc::Sender<Result<ProcessingResponse, Status>>,
     pool: Option<String>,
+    is_dry_run: bool,
     subset: Option<Subset>,
     path: String,
     authorization: Option<Arc<str>>,
@@ -77,6 +78,7 @@ impl Session {
         router: Arc<Router>,
         tenant: Arc<str>,
         pool: Option<String>,
+        is_dry_run: bool,
         responses: mpsc::Sender<Result<ProcessingResponse, Status>>,
     ) -> Self {
         let body = router.new_body(ClientId::of_tenant(&tenant));
@@ -86,6 +88,7 @@ impl Session {
             tenant,
             responses,
             pool,
+            is_dry_run,
             subset: None,
             path: String::new(),
             authorization: None,
@@ -267,6 +270,7 @@ impl Session {
             excluded: &NO_ENGINES,
             path: &self.path,
             wants_token_ids: false,
+            is_dry_run: self.is_dry_run,
             client: self.client,
             holder: Holder::Picker(&self.waits),
         }

@@ -187,6 +187,7 @@ impl Call {
             body_bytes: length.unwrap_or(usize::from(!received.is_complete())),
             is_size_known: length.is_some() || received.is_complete(),
             authorization: self.authorization.as_ref(),
+            is_dry_run: false,
             wants_token_ids: false,
             client: self.client,
             holder: Holder::Proxy(notes),

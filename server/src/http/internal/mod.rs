@@ -1,5 +1,5 @@
-//! Internal HTTP port. For the controller: GET /snapshot, POST or PUT /policy, POST /probe. For people: a page, which reads GET /overview and
-//! POST /explain. The token of a call is checked before anything else; the page itself has no data and needs none. Policies are proposed to the
+//! Internal HTTP port. For the controller: GET /snapshot, POST or PUT /policy, POST /probe. For people: a page, which reads GET /overview,
+//! GET /requests/ID and POST /explain. The token of a call is checked before anything else; the page itself has no data and needs none. Policies are proposed to the
 //! Raft log; this module keeps no state of its own.
 
 mod probe;
@@ -8,13 +8,13 @@ pub mod time;
 
 use crate::advice;
 use crate::auth::{Audience, AuthError, HttpTokens};
-use crate::http::overview::Overviews;
+use crate::http::overview::{ExplainedRequest, Overviews, Window};
 use crate::http::page;
 use crate::metrics::Metrics;
 use crate::metrics::auth::InternalPath;
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{Request, State};
+use axum::extract::{Path, Request, State};
 use axum::http::header::{ALLOW, AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
@@ -75,6 +75,7 @@ pub fn routes(
         .route("/probe", any(run_probe))
         .route("/explain", any(explain_lookup))
         .route("/overview", any(get_overview))
+        .route("/requests/{id}", any(get_request))
         .merge(page::overview_routes())
         .layer(super::trace_layer())
         .with_state(InternalState {
@@ -177,8 +178,24 @@ async fn get_overview(State(state): State<InternalState>, request: Request) -> R
     state.authorize(request.headers(), InternalPath::Overview).await?;
     check_method(&request, &[Method::GET], "GET")?;
     state.node()?;
-    let overview = state.overviews.latest().await.ok_or_else(|| internal_error("could not make the overview"))?;
+    let window = if request.uri().query() == Some("window=hour") { Window::Hour } else { Window::Recent };
+    let overview = state.overviews.latest(window).await.ok_or_else(|| internal_error("could not make the overview"))?;
     Ok(json_response(overview.json))
+}
+
+async fn get_request(
+    State(state): State<InternalState>,
+    Path(id): Path<String>,
+    request: Request,
+) -> Result<Response, ErrorResponse> {
+    state.authorize(request.headers(), InternalPath::Overview).await?;
+    check_method(&request, &[Method::GET], "GET")?;
+    let find = move || state.metrics.router.get()?.journal().find(&id);
+    let Some(record) = tokio::task::spawn_blocking(find).await.map_err(internal_error)? else {
+        let reason = "the request is not among the latest or the slowest; see the access log";
+        return Err(ErrorResponse::new(StatusCode::NOT_FOUND, reason));
+    };
+    json(&ExplainedRequest::from(record)).map(json_response).map_err(internal_error)
 }
 
 async fn set_policy(State(state): State<InternalState>, request: Request) -> Result<StatusCode, ErrorResponse> {

@@ -1,6 +1,9 @@
 // Overview of a cluster. Reads GET overview every few seconds and explains lookups with POST explain.
 // Names come from clients of the node, so they are only ever inserted as text.
-"use strict";
+
+import { Chart } from "./charts.js";
+import { $, bar, bytes, capitalized, clock, compact, duration, element, fill, known, percent, plural, prose, update } from "./elements.js";
+import { errorCell, openRequest, showRequests } from "./requests.js";
 
 const REFRESH_MS = 2000;
 const TIMEOUT_MS = 10000;
@@ -10,76 +13,11 @@ const FIRST_ENGINES = 12;
 const MOST_ENGINES = 500;
 const SIGNS = { ok: "ok", degraded: "warning", no_hints: "warning", not_ready: "warning", writes_down: "bad" };
 
-const $ = (id) => document.getElementById(id);
-const compact = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 });
 const byName = new Intl.Collator("en", { numeric: true });
 
 let overview;
 let showsAll = false;
-let sorting = { column: -1, direction: 1 };
-
-function element(tag, properties, ...children) {
-  const created = Object.assign(document.createElement(tag), properties);
-  created.append(...children);
-  return created;
-}
-
-/** Nodes of a text in which commands are between backticks. */
-const prose = (text) => text.split("`").map((part, i) => (i % 2 ? element("code", {}, part) : part));
-
-const known = (value, format) => (value === null || value === undefined ? "–" : format(value));
-const percent = (fraction) => `${Math.round(fraction * 100)}%`;
-const plural = (n, noun) => `${compact.format(n)} ${noun}${n === 1 ? "" : "s"}`;
-
-function bytes(n) {
-  const power = Math.min(4, Math.floor(Math.log2(Math.max(n, 1)) / 10));
-  return `${(n / 1024 ** power).toFixed(power > 2 ? 1 : 0)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
-}
-
-function duration(seconds) {
-  if (seconds < 120) return `${Math.round(seconds)} s`;
-  return seconds < 7200 ? `${Math.round(seconds / 60)} min` : `${Math.round(seconds / 3600)} h`;
-}
-
-function bar(fraction) {
-  const filled = element("i");
-  filled.style.width = percent(Math.min(1, Math.max(0, fraction)));
-  return element("span", { className: "bar", ariaHidden: "true" }, filled);
-}
-
-/** Content of a cell: a text, or an object with `text` and optionally `note`, `state` and `bar`. */
-function content(cell) {
-  if (typeof cell !== "object") return [String(cell)];
-  const parts = [cell.state ? element("span", { className: `state ${cell.state}` }, cell.text) : cell.text];
-  if (cell.note) parts.push(element("small", {}, cell.note));
-  if (cell.bar !== undefined) parts.push(bar(cell.bar));
-  return parts;
-}
-
-/** Shows rows in a table. Changes only the cells that differ, so that selected text and the focus stay. */
-function fill(table, columns, rows) {
-  const header = table.tHead.rows[0];
-  if (!header.cells.length) {
-    for (const { name, isNumber } of columns) {
-      header.append(element("th", { scope: "col", role: "columnheader", className: isNumber ? "number" : "" }, name));
-    }
-  }
-  const body = table.tBodies[0];
-  rows.forEach((row, y) => {
-    const tr = body.rows[y] ?? body.appendChild(element("tr", { role: "row" }));
-    columns.forEach(({ name, isNumber, cell }, x) => {
-      const properties = x ? { role: "cell", className: isNumber ? "number" : "" } : { role: "rowheader", scope: "row" };
-      const td = tr.cells[x] ?? tr.appendChild(element(x ? "td" : "th", properties));
-      const shown = cell(row);
-      const key = JSON.stringify(shown);
-      if (td.shown === key) return;
-      td.shown = key;
-      td.dataset.label = name;
-      td.replaceChildren(...content(shown));
-    });
-  });
-  while (body.rows.length > rows.length) body.deleteRow(-1);
-}
+let sorting = { column: null, direction: 1 };
 
 const NODE_COLUMNS = [
   { name: "Node", cell: (node) => node.name },
@@ -95,13 +33,19 @@ const NODE_COLUMNS = [
 
 const STATES = { active: "ok", silent: "bad", down: "bad", leaving: "warning" };
 
+function stateCell({ state, problem, conflict }) {
+  if (problem) return { text: "down", state: "bad", note: problem };
+  if (state === "no events") return { text: "active", state: "ok", note: "no KV events" };
+  return { text: state, state: conflict ? "warning" : STATES[state], note: conflict };
+}
+
 const ENGINE_COLUMNS = [
-  { name: "Engine", key: (engine) => engine.replica, cell: (engine) => ({ text: engine.replica, note: engine.address }) },
+  { name: "Engine", key: (engine) => engine.replica, cell: (engine) => ({ text: engine.replica, note: engine.address.endsWith(engine.replica) ? "" : engine.address }) },
   { name: "Model", key: (engine) => engine.model, cell: (engine) => ({ text: engine.model, note: engine.tenant }) },
   {
     name: "State",
-    key: (engine) => engine.state,
-    cell: (engine) => ({ text: engine.state, state: engine.conflict ? "warning" : STATES[engine.state], note: engine.conflict }),
+    key: (engine) => stateCell(engine).text,
+    cell: stateCell,
   },
   { name: "Running", isNumber: true, key: (engine) => engine.running, cell: (engine) => known(engine.running, compact.format) },
   { name: "Waiting", isNumber: true, key: (engine) => engine.waiting, cell: (engine) => known(engine.waiting, compact.format) },
@@ -116,38 +60,50 @@ const ENGINE_COLUMNS = [
   { name: "Report", isNumber: true, key: (engine) => engine.last_report_s, cell: (engine) => known(engine.last_report_s, (s) => `${duration(s)} ago`) },
 ];
 
-const needsAttention = (engine) => ["silent", "down", "leaving"].includes(engine.state) || Boolean(engine.conflict);
+/** The columns if a proxy has had requests. */
+const PROXIED_COLUMNS = ENGINE_COLUMNS.toSpliced(
+  3,
+  0,
+  { name: "Requests", isNumber: true, key: (engine) => engine.requests, cell: (engine) => compact.format(engine.requests) },
+  { name: "Errors", isNumber: true, key: (engine) => engine.errors, cell: errorCell },
+);
+
+const isAway = (engine) => ["silent", "down", "leaving"].includes(stateCell(engine).text);
+const needsAttention = (engine) => isAway(engine) || Boolean(engine.conflict) || engine.errors > 0;
 
 /** Engines in the order of the chosen column; without one, those with a problem first. */
 function sorted(engines) {
   const { column, direction } = sorting;
-  const key = ENGINE_COLUMNS[column]?.key ?? ((engine) => (needsAttention(engine) ? 0 : 1));
+  const key = column?.key ?? ((engine) => (needsAttention(engine) ? 0 : 1));
   const compare = (a, b) => (typeof a === "string" ? byName.compare(a, b) : (a ?? -1) - (b ?? -1));
   return engines.toSorted((a, b) => direction * compare(key(a), key(b)) || byName.compare(a.replica, b.replica));
 }
 
 function showEngines() {
-  const { engines, engine_count: count } = overview;
-  const active = engines.filter((engine) => !["silent", "down", "leaving"].includes(engine.state)).length;
+  const count = overview.engine_count;
+  const sums = new Map(overview.requests.engines.map(({ name, totals }) => [name, totals]));
+  const engines = overview.engines.map((engine) => ({ requests: 0, errors: 0, ...sums.get(engine.engine), ...engine }));
+  const columns = overview.latest.length ? PROXIED_COLUMNS : ENGINE_COLUMNS;
+  const active = engines.filter((engine) => !isAway(engine)).length;
   const sum = (field) => compact.format(engines.reduce((total, engine) => total + (engine[field] ?? 0), 0));
   const unlisted = count > engines.length ? `, of which ${engines.length} are listed` : "";
   $("engines-summary").textContent = engines.length
-    ? `${active} of ${count} report${unlisted}. ${sum("running")} requests running, ${sum("waiting")} waiting.`
+    ? `${active} of ${count} active${unlisted}. Requests: ${sum("running")} running, ${sum("waiting")} waiting.`
     : "None yet";
-  $("explain").hidden = !engines.length;
+  $("explain").hidden = !engines.some((engine) => engine.hash_scheme);
   const words = $("filter").value.toLowerCase().split(/\s+/);
-  const text = (engine) => [engine.replica, engine.model, engine.tenant, engine.address, engine.state].join(" ").toLowerCase();
+  const text = (engine) => [engine.replica, engine.model, engine.tenant, engine.address, engine.state, stateCell(engine).text].join(" ").toLowerCase();
   const found = sorted(engines.filter((engine) => words.every((word) => text(engine).includes(word))));
   const limit = showsAll ? MOST_ENGINES : FIRST_ENGINES;
   $("engines").hidden = !found.length;
   $("filter-label").hidden = engines.length <= FIRST_ENGINES;
-  fill($("engines"), ENGINE_COLUMNS, found.slice(0, limit));
+  fill($("engines"), columns, found.slice(0, limit));
   const header = $("engines").tHead.rows[0];
-  [...header.cells].forEach((th, column) => {
+  [...header.cells].forEach((th, position) => {
+    const column = columns[position];
     if (!th.querySelector("button")) {
       const sort = () => {
-        const isNumber = ENGINE_COLUMNS[column].isNumber;
-        sorting = { column, direction: sorting.column === column ? -sorting.direction : isNumber ? -1 : 1 };
+        sorting = { column, direction: sorting.column === column ? -sorting.direction : column.isNumber ? -1 : 1 };
         showEngines();
       };
       th.replaceChildren(element("button", { type: "button", onclick: sort }, th.textContent));
@@ -159,31 +115,51 @@ function showEngines() {
   $("more").textContent = showsAll ? "Show fewer" : `Show ${all}`;
 }
 
-/** Path of an area between the baseline and the values. */
-function area(values, most) {
-  const points = values.map((value, i) => `${((i * 600) / Math.max(1, values.length - 1)).toFixed(1)},${(120 - (114 * value) / most).toFixed(1)}`);
-  return `M0,120 L${points.join(" L")} L600,120 Z`;
-}
+const lookupChart = new Chart("lookup-chart", compact.format, [
+  { label: "Asked", color: "--second" },
+  { label: "Predicted to be cached", color: "--accent" },
+]);
 
-function showTraffic({ asked, matched, engines_queried: queried, engines_found: found, lookups, without_hint: reasons }) {
+function showTraffic({ interval_s, asked, matched, engines_queried: queried, engines_found: found, lookups, without_hint: reasons }) {
   const total = (values) => values.reduce((sum, value) => sum + value, 0);
   const [all, cached] = [total(asked), total(matched)];
+  // These figures are of this node alone, so those of the proxies come first.
+  const next = overview.latest.length ? $("explain") : $("proxy");
+  if ($("lookups").nextElementSibling !== next) next.before($("lookups"));
   $("share").textContent = queried ? percent(found / queried) : all ? percent(cached / all) : "–";
   const counted = queried ? ` The engines themselves found ${percent(found / queried)} of ${compact.format(queried)} prompt tokens in their caches.` : "";
   $("traffic").textContent = (all
-    ? `In the last hour gateways asked ${overview.node} about ${compact.format(all)} prompt tokens. It predicted ${percent(cached / all)} of them to be cached.`
-    : `No gateway has asked ${overview.node} in the last hour.`) + counted;
-  $("chart").toggleAttribute("hidden", !all);
-  $("axis").hidden = !all;
-  const most = Math.max(1, ...asked);
-  document.querySelector("#chart .asked").setAttribute("d", area(asked, most));
-  document.querySelector("#chart .matched").setAttribute("d", area(matched, most));
+    ? `In the last hour ${overview.node} was asked about ${compact.format(all)} prompt tokens. It predicted ${percent(cached / all)} of them to be cached.`
+    : `No client or gateway has asked ${overview.node} in the last hour.`) + counted;
+  $("lookup-chart").hidden = !all;
+  const times = asked.map((_, i) => Math.floor(Date.now() / 1000) - (asked.length - 1 - i) * interval_s);
+  const first = Math.max(0, asked.findIndex((tokens) => tokens > 0) - 1);
+  if (all) lookupChart.show([times, asked, matched].map((values) => values.slice(first)));
 
   const misses = total(reasons.map((reason) => reason.count));
   $("misses-share").textContent = lookups ? percent(misses / lookups) : "–";
   $("misses-summary").textContent = lookups ? `${compact.format(misses)} of ${plural(lookups, "lookup")} in the last hour` : "No lookups in the last hour";
   const rows = reasons.map(({ reason, count }) => element("li", {}, element("span", {}, reason), element("span", {}, compact.format(count)), bar(count / misses)));
   $("reasons").replaceChildren(...rows);
+}
+
+function showEvents(events) {
+  const item = ({ time_s, text, is_problem }) => {
+    const date = new Date(time_s * 1000);
+    const isToday = date.toDateString() === new Date().toDateString();
+    const time = isToday ? clock(time_s) : date.toLocaleDateString("en", { month: "short", day: "numeric" });
+    return element("li", {}, element("time", { title: date.toString() }, time), element("span", { className: is_problem ? "state warning" : "" }, text));
+  };
+  update("events", ...events.map(item));
+}
+
+/** The nodes come last, unless something is wrong with them. */
+function showNodes({ nodes, verdict }) {
+  fill($("nodes"), NODE_COLUMNS, nodes);
+  const isWrong = nodes.some((node) => !node.ready) || ["writes_down", "not_ready"].includes(verdict.level);
+  const card = $("nodes-card");
+  if (isWrong && card.previousElementSibling) $("overview").prepend(card);
+  if (!isWrong && card.nextElementSibling) $("overview").append(card);
 }
 
 function showVerdict({ level, title, summary, next_step: step }) {
@@ -214,7 +190,9 @@ function show(received) {
   $("updated").textContent = `${overview.node}, release ${overview.release}`;
   showVerdict(overview.verdict);
   showTraffic(overview.traffic);
-  fill($("nodes"), NODE_COLUMNS, overview.nodes);
+  showRequests(overview);
+  showEvents(overview.events);
+  showNodes(overview);
   showEngines();
   showScopes(overview.engines);
 }
@@ -234,6 +212,7 @@ function askForToken(error) {
   const hadToken = sessionStorage.getItem("token") !== null;
   sessionStorage.removeItem("token");
   $("overview").hidden = true;
+  $("request").close();
   $("sign-out").hidden = true;
   const summary = "The state of the cluster is for holders of a controller token. This browser tab remembers it until you close it.";
   showVerdict({ level: "", title: "Sign in", summary, next_step: "" });
@@ -248,7 +227,7 @@ async function refresh() {
   clearTimeout(refresh.timer);
   if (!document.hidden) {
     try {
-      show(await call("overview"));
+      show(await call(`overview?window=${$("window").value}`));
       $("sign-out").hidden = sessionStorage.getItem("token") === null;
     } catch (error) {
       if (error.status === 401 || error.status === 403) return askForToken(error);
@@ -257,6 +236,8 @@ async function refresh() {
       showVerdict({ level, title, summary, next_step: overview ? "The figures below are old." : "" });
     }
   }
+  // Another refresh may have ended meanwhile.
+  clearTimeout(refresh.timer);
   refresh.timer = setTimeout(refresh, REFRESH_MS);
 }
 
@@ -314,6 +295,17 @@ $("sign-out").onclick = () => {
   refresh();
 };
 
+$("find").onsubmit = async (event) => {
+  event.preventDefault();
+  $("find-error").textContent = "";
+  try {
+    openRequest(await call(`requests/${encodeURIComponent($("request-id").value.trim())}`));
+  } catch (error) {
+    $("find-error").textContent = capitalized(error.message);
+  }
+};
+
+$("window").onchange = refresh;
 $("filter").oninput = showEngines;
 $("more").onclick = () => {
   showsAll = !showsAll;

@@ -5,6 +5,7 @@ mod connections;
 mod engine;
 mod failures;
 mod keys;
+mod overview;
 mod records;
 mod rights;
 

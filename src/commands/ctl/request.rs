@@ -1,0 +1,83 @@
+//! `prefixd ctl request`: one request as text.
+
+use crate::table::{self, known};
+use prefixd_routing::journal::{RequestRecord, format_us};
+use prefixd_server::http::overview::ExplainedRequest;
+
+/// The explanation, the fields, the timeline and the candidates.
+pub(super) fn text(request: &ExplainedRequest) -> String {
+    let record = &request.record;
+    let mut parts = vec![table::escape(&request.explanation) + "\n", fields(record), timeline(record)];
+    if !record.candidates.is_empty() {
+        parts.push(candidates(record));
+    }
+    parts.join("\n")
+}
+
+fn fields(record: &RequestRecord) -> String {
+    let mut text = String::new();
+    let mut line = |name: &str, value: String| text += &format!("{name:<12}{}\n", table::escape(&value));
+    line("request", format!("{}: {} {} at {}", record.id, record.method, record.path, record.node));
+    line("status", known(record.status));
+    for (name, value) in [
+        ("error", record.error.as_deref()),
+        ("key", record.key.as_deref()),
+        ("user agent", record.user_agent.as_deref()),
+        ("session", record.session.as_deref()),
+        ("tenant", record.tenant.as_deref()),
+        ("pool", record.pool.as_deref()),
+        ("model", record.model.as_deref()),
+        ("engine", record.engine.as_deref()),
+        ("reason", record.reason.as_deref()),
+    ] {
+        if let Some(value) = value {
+            line(name, value.to_owned());
+        }
+    }
+    for failure in &record.failures {
+        line("failed on", format!("{}, status {}", failure.engine, known(failure.status)));
+    }
+    let tokens = format!(
+        "prompt {}, predicted {}, cached {}, output {}",
+        known(record.prompt_tokens),
+        known(record.predicted_tokens),
+        known(record.cached_tokens),
+        known(record.output_tokens)
+    );
+    line("tokens", tokens);
+    for computed in &record.computed {
+        let separator = if computed.detail.is_empty() { "" } else { ": " };
+        line("computed", format!("{} {}{separator}{}", computed.tokens, computed.cause.description(), computed.detail));
+    }
+    text
+}
+
+fn timeline(record: &RequestRecord) -> String {
+    let mut rows = vec![["phase", "time"].map(str::to_owned)];
+    for (phase, us) in [
+        ("reading the request", record.read_us),
+        ("waiting for admission", record.queue_us),
+        ("choosing the engine", record.choice_us),
+        ("failed attempts", record.retry_us),
+        ("waiting for the engine", record.engine_us),
+        ("rest of the response", record.output_us),
+        ("total", record.duration_us),
+    ] {
+        rows.push([phase.to_owned(), format_us(us)]);
+    }
+    table::render(&rows)
+}
+
+fn candidates(record: &RequestRecord) -> String {
+    let mut rows = vec![["candidate", "cached tokens", "queued tokens", "cost"].map(str::to_owned)];
+    for (position, candidate) in record.candidates.iter().enumerate() {
+        let mark = if position == 0 { " (chosen)" } else { "" };
+        rows.push([
+            format!("{}{mark}", candidate.replica),
+            candidate.cached_tokens.to_string(),
+            candidate.queued_tokens.to_string(),
+            candidate.cost.to_string(),
+        ]);
+    }
+    table::render(&rows)
+}

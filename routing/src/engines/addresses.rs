@@ -12,11 +12,13 @@ use prefixd_index::engine::EngineStatus;
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Minimum interval between two readings of all registrations. It grows with their number, to limit the CPU time.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 const REFRESH_INTERVAL_PER_ENGINE: Duration = Duration::from_millis(1);
+/// Time in which an accepted registration appears in the index.
+const COMMIT_LIMIT: Duration = Duration::from_secs(10);
 /// Time for which a tenant keeps an address after the last report from there, so that its sidecar can restart.
 const RELEASE_US: u64 = 120_000_000;
 
@@ -46,6 +48,8 @@ struct Known {
     listed_identities: HashSet<SocketAddr>,
     /// The tenant that has registered each [`identity`] first.
     tenants: HashMap<SocketAddr, String>,
+    /// Registrations that this node has accepted recently, and that may not be in the index yet.
+    accepted: HashMap<SocketAddr, (String, Instant)>,
 }
 
 impl Addresses {
@@ -90,7 +94,9 @@ impl Addresses {
         let address = SocketAddr::new(ip.to_canonical(), url.port());
         self.check(tenant, address).map_err(|refusal| format!("{text:?} {refusal}"))?;
         if self.config.separates_tenants {
-            self.known.lock().tenants.insert(identity(address), tenant.to_owned());
+            let mut known = self.known.lock();
+            known.tenants.insert(identity(address), tenant.to_owned());
+            known.accepted.insert(identity(address), (tenant.to_owned(), Instant::now()));
         }
         Ok(())
     }
@@ -140,6 +146,10 @@ impl Addresses {
             if !tenants.contains_key(&identity) || known.tenants.get(&identity) == Some(tenant) {
                 tenants.insert(identity, tenant.clone());
             }
+        }
+        known.accepted.retain(|_, (_, accepted_at)| accepted_at.elapsed() < COMMIT_LIMIT);
+        for (identity, (tenant, _)) in &known.accepted {
+            tenants.entry(*identity).or_insert_with(|| tenant.clone());
         }
         known.tenants = tenants;
         engines.len()

@@ -9,7 +9,7 @@ mod tests;
 
 use crate::keys;
 use bytes::Bytes;
-use memchr::memchr2;
+use memchr::{memchr2, memmem};
 use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -353,7 +353,8 @@ impl Sanitizer {
 fn has_reserved_salt(value: &[u8]) -> bool {
     let text = match serde_json::from_slice::<serde_json::Value>(value) {
         Ok(parsed) => parsed.to_string(),
-        Err(_) if value.contains(&b'\\') => return true,
+        // Python also accepts lone surrogates and NaN, beside which escaped letters could hide the prefix.
+        Err(_) if memmem::find(value, br"\u00").is_some() => return true,
         Err(_) => String::from_utf8_lossy(value).into_owned(),
     };
     text.contains(&format!("\"{SALT_PREFIX}"))

@@ -41,6 +41,8 @@ fn removes_instructions_from_bodies_that_only_an_engine_can_parse() {
     for utf16 in [b"{\0\"\0a\0", b"\0{\0\"\0a", b"\xff\xfe{\0\"\0", b" \0{\0\"\0", b"{\0\0\0\"\0"] {
         assert_eq!(sanitized(usual, utf16), Err(Violation::NotUtf8));
     }
+    let lone_surrogate = r#"{"cache_salt": "\ud83d"}"#;
+    assert_eq!(sanitized(usual, lone_surrogate).unwrap(), lone_surrogate);
     let grpc_frame = "\0\0\0\0{\x08\"";
     assert_eq!(sanitized(usual, grpc_frame).unwrap(), grpc_frame);
 }

@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Lines by which page up and page down scroll.
 const PAGE: usize = 20;
+const COLUMN_SPACING: u16 = 2;
 
 enum Update {
     Overview(Result<Box<Overview>, String>),
@@ -114,8 +115,8 @@ impl Screen {
         frame.render_widget(Paragraph::new(traffic).wrap(Wrap { trim: false }), traffic_area);
         frame.render_widget(Paragraph::new(rows::details(overview)).wrap(Wrap { trim: false }), detail_area);
         self.draw_chart(frame, chart);
-        frame.render_widget(table(&nodes, 0), node_area);
-        frame.render_widget(table(&rows::engines(overview), self.first), engine_area);
+        frame.render_widget(table(&nodes, 0, width), node_area);
+        frame.render_widget(table(&rows::engines(overview), self.first, width), engine_area);
         let keys = format!("{} engines   ↑ ↓ scroll   q end", overview.engine_count);
         frame.render_widget(Paragraph::new(keys).dark_gray(), footer);
     }
@@ -168,17 +169,25 @@ fn wrapped_height(text: &Text<'_>, width: u16) -> u16 {
     u16::try_from(lines).unwrap_or(u16::MAX)
 }
 
-/// Table with a header in the first row, from the row `first` on.
-fn table<const COLUMNS: usize>(rows: &[[String; COLUMNS]], first: usize) -> Table<'static> {
+/// Table with a header in the first row, from the row `first` on. Columns beyond the space are left out.
+fn table<const COLUMNS: usize>(rows: &[[String; COLUMNS]], first: usize, mut space: u16) -> Table<'static> {
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-    let widths = std::array::from_fn::<_, COLUMNS, _>(|column| {
+    let mut widths = Vec::new();
+    for column in 0..COLUMNS {
         // Long names leave space for the other columns.
-        Constraint::Max(u16::try_from(width(column)).unwrap_or(u16::MAX).min(40))
-    });
-    let cells =
-        |row: &[String; COLUMNS]| Row::new(row.each_ref().map(|text| Cell::from(text.clone()).style(color(text))));
+        let needed = u16::try_from(width(column)).unwrap_or(u16::MAX).min(40);
+        if needed > space && column > 0 {
+            break;
+        }
+        widths.push(Constraint::Length(needed));
+        space = space.saturating_sub(needed + COLUMN_SPACING);
+    }
+    let shown = widths.len();
+    let cells = |row: &[String; COLUMNS]| {
+        Row::new(row.iter().take(shown).map(|text| Cell::from(text.clone()).style(color(text))))
+    };
     let (header, rows) = rows.split_first().map_or((Row::default(), &[][..]), |(header, rows)| (cells(header), rows));
-    Table::new(rows.iter().skip(first).map(cells), widths).header(header.dark_gray()).column_spacing(2)
+    Table::new(rows.iter().skip(first).map(cells), widths).header(header.dark_gray()).column_spacing(COLUMN_SPACING)
 }
 
 /// Color of a state.

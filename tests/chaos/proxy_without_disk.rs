@@ -123,16 +123,25 @@ async fn directories_of_others_are_left_alone() {
     assert_refused("in use by another process").await;
     drop(locked);
 
-    let mut identity = fs::read(dir.join("identity")).unwrap();
-    let version_offset = 4;
-    identity[version_offset] = 99;
-    fs::write(dir.join("identity"), identity).unwrap();
-    assert_refused("format version 99").await;
-
     fs::write(dir.join("identity"), GARBAGE).unwrap();
     let disks = (1..=3).map(|node_id| PeerDisk { node_id, ..PeerDisk::default() }).collect();
     PeerDisks { cluster_id: 1, disks }.write(&peer_disks_path(&dir)).unwrap();
     assert_refused("must rejoin").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn files_of_a_later_release_are_left_alone() {
+    let mut cluster = single_node().await;
+    cluster.start().await;
+    cluster.nodes[0].kill();
+    let path = cluster.nodes[0].data_dir.join("identity");
+    let mut identity = fs::read(&path).unwrap();
+    let version_offset = 4;
+    identity[version_offset] = 99;
+    fs::write(&path, &identity).unwrap();
+    cluster.start_all();
+    assert_has_given_up_disk(&cluster, "format version 99").await;
+    assert_eq!(fs::read(&path).unwrap(), identity);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -47,10 +47,20 @@ impl EarlierPrompts {
     /// Finds text that the client has sent before, beyond the `known_bytes` that begin an earlier prompt too.
     pub(super) fn change(&self, evidence: &Evidence, known_bytes: u32) -> Option<Change> {
         let sections = &evidence.outline.sections;
-        let compare = |hash, resent_bytes| {
+        let compare = |hash, resent_bytes: u32| {
             let earlier = self.0.get(&key(evidence, hash))?;
             let first = sections.iter().zip(&*earlier).position(|(now, before)| now.hash != before.hash)?;
-            (sections[first].end_bytes <= resent_bytes).then(|| Change { resent_bytes, place: name(sections, first) })
+            // Models and salts are meant to share no cache.
+            let is_deliberate = matches!(sections[first].kind, SectionKind::Model | SectionKind::Salt);
+            let end = sections[first].end_bytes;
+            if is_deliberate || end > resent_bytes {
+                return None;
+            }
+            let start = sections[..first].last().map_or(0, |before| before.end_bytes).max(known_bytes);
+            let landmark = evidence.outline.landmark.filter(|landmark| (start..end).contains(&landmark.bytes));
+            let is_replaced = landmark.is_some_and(|landmark| self.0.get(&key(evidence, landmark.hash)).is_none());
+            let new_bytes = if is_replaced { end - start } else { 0 };
+            Some(Change { resent_bytes: resent_bytes - new_bytes, place: name(sections, first) })
         };
         // The previous turn ends before the latest answer.
         let answer = sections.iter().rposition(|section| is_answer(section.kind)).unwrap_or(0);

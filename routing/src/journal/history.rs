@@ -26,6 +26,8 @@ const VOLATILE_TOKENS: u32 = 32;
 const UNKNOWN_BLOCK_TOKENS: u32 = 128;
 /// One in so many tokens may be wrong if a position is estimated from the bytes before it.
 const ESTIMATE_ERROR: u32 = 5;
+/// Factor by which the tokens for each byte may differ between the parts of a prompt.
+const MAX_DENSITY_RATIO: u32 = 3;
 /// Time after a first token in which the index may lack the blocks of its prompt.
 const EVENT_DELAY_US: u64 = 2_000_000;
 
@@ -140,7 +142,9 @@ impl History {
             ranges.extend_to(elsewhere, Cause::OtherEngine, Some(pattern), detail);
         }
         let lost = known.tokens.min(unchanged);
-        if ranges.is_before(lost, tolerance) {
+        // The tokens of a shared beginning are far fewer than estimated if denser text follows, such as numbers.
+        let is_loss_certain = known.is_whole_prompt || ranges.position < known.tokens / MAX_DENSITY_RATIO;
+        if is_loss_certain && ranges.is_before(lost, tolerance) {
             if evidence.is_exact {
                 estimates.saved_by_twice_the_cache =
                     self.saved_by_twice_the_cache(&evidence.outline, &known, ranges.position, lost);

@@ -1,6 +1,7 @@
 //! Metrics of the requests at this node's proxy. Where OpenTelemetry's semantic conventions for generative AI have a
 //! name, it is used in its Prometheus form.
 
+use crate::Reason;
 use crate::journal::record::{Cause, RequestRecord};
 use crate::journal::summary::Totals;
 use crate::metrics::counters;
@@ -92,9 +93,11 @@ impl RequestMetrics {
     pub(super) fn add(&mut self, now_s: u64, record: &RequestRecord, totals: Totals, pieces: u32) {
         let seconds = |us: u64| us as f64 / 1e6;
         let is_answered = record.is_answered();
+        // Some engines answer for any name.
+        let is_model_listed = record.reason.as_deref() != Some(Reason::UnknownModel.as_str());
         let labels = |error: &str| Labels {
             operation: record.operation(),
-            model: record.model.clone().filter(|_| is_answered).unwrap_or_default(),
+            model: record.model.clone().filter(|_| is_answered && is_model_listed).unwrap_or_default(),
             engine: record.engine.clone().unwrap_or_default(),
             error: error.to_owned(),
         };

@@ -240,10 +240,14 @@ impl Journal {
                 ended.record.candidates = candidates;
             }
             let entry = Entry { record: ended.record.into(), evidence: ended.evidence, estimates };
-            if has_peers {
-                append_line(&mut for_peers, &entry);
+            // Requests without a valid key would displace those that operators look for.
+            let is_of_stranger = entry.record.status == Some(401) && entry.record.attempts == 0;
+            if !is_of_stranger {
+                if has_peers {
+                    append_line(&mut for_peers, &entry);
+                }
+                state.keep(now_s, entry);
             }
-            state.keep(now_s, entry);
             if for_log.len().max(for_peers.len()) >= CHUNK_BYTES {
                 self.send(std::mem::take(&mut for_log), std::mem::take(&mut for_peers));
             }

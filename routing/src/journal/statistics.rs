@@ -170,7 +170,10 @@ impl Statistics {
         if estimates.has_late_system_message && estimates.unconfirmed > 0 {
             tables.add_source(source(None, None), estimates.unconfirmed, "");
         }
-        tables.add_if_slow(record);
+        let has_ended_in_upload = record.duration_us == record.read_us;
+        if !has_ended_in_upload {
+            tables.add_if_slow(record);
+        }
     }
 
     /// Adds prompt tokens that the engines' metrics have newly counted.

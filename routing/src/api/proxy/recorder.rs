@@ -158,7 +158,12 @@ impl Recorder {
         self.record.error.get_or_insert_with(|| code.to_owned());
     }
 
+    /// Records an engine's counts, unless one is beyond any context length. It would outweigh all other requests.
     pub(super) fn usage(&mut self, usage: Usage) {
+        const MAX_TOKENS: u32 = 1 << 24;
+        if usage.prompt_tokens.max(usage.cached_tokens).max(usage.output_tokens) > Some(MAX_TOKENS) {
+            return;
+        }
         let record = &mut self.record;
         record.cached_tokens = usage.cached_tokens;
         record.output_tokens = usage.output_tokens;

@@ -87,7 +87,7 @@ fn names_the_cause_of_a_later_turn() {
         (chat(1, 3), 1_000, unchanged, "3000 evicted last used 1.0 s before"),
         (chat(1, 3), 1_000, |one| one.is_exact = false, "3000 unknown only KV events"),
         (chat(1, 3), 1_000, |one| one.best_tokens = 4_000, "3000 other_engine that engine was unhealthy"),
-        (replaced(0, "system"), 0, unchanged, "4000 client_change message 1 (system) differed first"),
+        (replaced(0, "system"), 0, unchanged, "3000 client_change message 1 (system) differed first"),
         (replaced(2, "assistant"), 2_000, unchanged, "2000 client_change message 3 (assistant) differed first"),
         (reminded.clone(), 1_000, |one| one.is_exact = false, "3000 template_change probably message 7 (system)"),
         (
@@ -153,5 +153,15 @@ fn late_events_are_no_eviction() {
         site.send(&chat(1, 1), 0);
         site.now_us += pause_us;
         assert_eq!(site.send(&chat(1, 2), 0).0, expected);
+    }
+}
+
+#[test]
+fn a_shared_beginning_with_fewer_tokens_than_estimated_is_no_eviction() {
+    for (cached, expected) in [(500, "new"), (0, "evicted")] {
+        let mut site = Site::new();
+        site.send(&[message("system", 0), message("user", 1)], 0);
+        let (found, _) = site.send(&[message("system", 0), message("user", 2)], cached);
+        assert!(found.contains(expected), "{found}");
     }
 }

@@ -177,22 +177,26 @@ async fn a_full_disk_fails_no_request_and_each_lost_line_is_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn invented_models_create_a_limited_number_of_series() {
+async fn invented_models_and_many_keys_create_a_limited_number_of_series() {
     let log = Log::new();
-    let mut site = Site::start(&["m"], &[log.flag()]).await;
+    let tokens: String = (0..270).map(|number| format!("{number} default name=key-{number}\n")).collect();
+    let mut site = Site::with_tokens(&["m"], &tokens, &[log.flag()]).await;
     for status in [StatusCode::BAD_REQUEST, StatusCode::TEMPORARY_REDIRECT] {
-        bytes(site.answer_all(site.chat("unserved", &[]), status).await.into_body()).await;
+        bytes(site.answer_all(site.chat("unserved", &[("x-api-key", "0")]), status).await.into_body()).await;
     }
     // Some engines accept any name.
     for number in 0..270 {
-        let call = site.chat(&format!("\"{number}\n"), &[(ID, &number.to_string())]);
+        let call =
+            site.chat(&format!("\"{number}\n"), &[(ID, &number.to_string()), ("x-api-key", &number.to_string())]);
         bytes(site.answer_all(call, StatusCode::OK).await.into_body()).await;
     }
     log.expect("269", json!({"error": null})).await;
     let (_, page) = site.server.get("/metrics").await;
     let series = page.lines().filter(|line| line.starts_with("gen_ai_server_time_to_first_token_seconds_count"));
-    assert_eq!(series.count(), 257);
-    assert!(page.contains(r#"gen_ai_request_model="other""#) && page.contains(r#"gen_ai_request_model="\"0 ""#));
+    assert_eq!(series.count(), 1);
+    let keys = (0..270).filter(|number| page.contains(&format!(r#"key="key-{number}""#)));
+    assert_eq!(keys.count(), 256);
+    assert!(page.contains(r#"key="other""#));
     assert!(!page.contains("unserved"));
 }
 

@@ -169,6 +169,11 @@ profile +ARGS:
 debian BINARY:
     deploy/debian/build.sh {{ BINARY }}
 
+# Start, reload and upgrade a Debian package under systemd
+[group('release')]
+check-debian PACKAGE:
+    deploy/debian/check.sh {{ PACKAGE }}
+
 # Build a wheel with the binary, and try it
 [group('release')]
 wheel *FLAGS:

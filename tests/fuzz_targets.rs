@@ -8,6 +8,7 @@ use bytes::Bytes;
 use prefixd_index::command::{Audit, Batch, ClusterMeta, Command, EntryAccesses, Probe, StampedCommand};
 use prefixd_index::delta::{Chain, Delta, EntryGroup, Event, EventKind, PackedHashes, Stats, Update};
 use prefixd_index::engine::{EngineInfo, Registration, ReplicaId};
+use prefixd_index::overrides::{Action, EngineOverride, EngineOverrides};
 use prefixd_index::policy::PolicySet;
 use prefixd_index::template::{TemplateChange, TemplateId};
 use prefixd_proto::inferencecache as wire;
@@ -321,6 +322,10 @@ fn commands() -> Vec<Command> {
             is_new_cache: false,
             info: EngineInfo { scheme: "s".into(), block_tokens: 16, ..EngineInfo::default() },
         })),
+        Command::SetEngineOverrides(EngineOverrides {
+            revision: 1,
+            rows: vec![EngineOverride { tenant: "t".into(), engine: "e".into(), since_us: 1, action: Action::Remove }],
+        }),
         Command::ChangeTemplate(TemplateChange {
             id: TemplateId { tenant: "t".into(), name: "n".into() },
             text: Some("text".into()),

@@ -22,7 +22,7 @@ root=$(mktemp -d)
 trap 'rm -rf "$root"' EXIT
 install -D --mode=755 --strip "$binary" "$root/usr/bin/prefixd"
 install -D --mode=644 --target-directory="$root/usr/lib/systemd/system" deploy/debian/prefixd.service
-install -D --mode=644 --target-directory="$root/etc/prefixd" deploy/debian/prefixd.env
+install -D --mode=644 --target-directory="$root/etc/prefixd" deploy/debian/prefixd.toml
 install -D --mode=644 LICENSE "$root/usr/share/doc/prefixd/copyright"
 install -d "$root/usr/share/man/man1"
 "$binary" generate man "$root/usr/share/man/man1"
@@ -32,8 +32,8 @@ for completions in bash:bash-completion/completions/prefixd zsh:zsh/vendor-compl
     install -d "$(dirname "$file")"
     "$binary" generate completions "${completions%%:*}" >"$file"
 done
-install -d "$root/DEBIAN"
-echo /etc/prefixd/prefixd.env >"$root/DEBIAN/conffiles"
+install -D --mode=755 --target-directory="$root/DEBIAN" deploy/debian/postinst deploy/debian/prerm
+echo /etc/prefixd/prefixd.toml >"$root/DEBIAN/conffiles"
 cat >"$root/DEBIAN/control" <<CONTROL
 Package: prefixd
 Version: $version

@@ -5,6 +5,7 @@
 
 use crate::delta::Delta;
 use crate::engine::{Registration, SilentEngine};
+use crate::overrides::EngineOverrides;
 use crate::policy::PolicySet;
 use crate::template::TemplateChange;
 use serde::{Deserialize, Serialize};
@@ -43,6 +44,8 @@ pub enum Command {
     SilenceEngine(SilentEngine),
     /// Sets or removes a prompt template.
     ChangeTemplate(TemplateChange),
+    /// Replaces the engine overrides, if the revision is the next one.
+    SetEngineOverrides(EngineOverrides),
 }
 
 /// Reports that one node accepted, in order.

@@ -4,6 +4,7 @@
 
 use crate::delta::{EngineLoad, Stats};
 use crate::engine::{EngineState, EngineStatus, RegisteredEngine, Registration};
+use crate::overrides::{Action, EngineOverrides};
 use crate::policy::{EvictionPolicy, PolicySet, TenantPolicy};
 use crate::template::{Template, TemplateId};
 use xxhash_rust::xxh3::xxh3_128;
@@ -18,6 +19,7 @@ const REPLICA: u8 = 5;
 const PARTITION: u8 = 6;
 const ENGINE: u8 = 8;
 const TEMPLATE: u8 = 9;
+const OVERRIDES: u8 = 10;
 
 /// Hash of names, which takes their place in other encodings.
 pub(crate) type NameHash = [u8; 16];
@@ -146,6 +148,26 @@ pub(crate) fn template(template: &Template) -> u128 {
     let Template { id: TemplateId { tenant, name }, text, revision } = template;
     let mut bytes = strings(TEMPLATE, &[tenant, name, text]);
     bytes.extend_from_slice(&revision.to_le_bytes());
+    xxh3_128(&bytes)
+}
+
+/// Digest of the engine overrides; 0 if they were never set.
+pub(crate) fn overrides(overrides: &EngineOverrides) -> u128 {
+    if overrides.revision == 0 {
+        return 0;
+    }
+    let mut bytes = strings(OVERRIDES, &[]);
+    bytes.extend_from_slice(&overrides.revision.to_le_bytes());
+    for row in &overrides.rows {
+        let (action, pool, deadline_us) = match &row.action {
+            Action::Add { pool } => (0, pool.as_str(), 0),
+            Action::Drain { deadline_us } => (1, "", *deadline_us),
+            Action::Remove => (2, "", 0),
+        };
+        bytes.extend(strings(action, &[&row.tenant, &row.engine, pool]));
+        bytes.extend_from_slice(&row.since_us.to_le_bytes());
+        bytes.extend_from_slice(&deadline_us.to_le_bytes());
+    }
     xxh3_128(&bytes)
 }
 

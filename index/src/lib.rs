@@ -22,6 +22,7 @@ pub mod engine;
 pub mod fingerprint;
 pub mod limits;
 mod lookup;
+pub mod overrides;
 pub mod period;
 pub mod policy;
 pub mod sgl_router;

@@ -98,10 +98,19 @@ impl PortCertificates {
 
     /// Returns the configuration for accepting HTTP/1.1 connections with the same certificates.
     pub fn http_tls(&self) -> PortTls {
+        self.with_protocols(&[ALPN_HTTP])
+    }
+
+    /// Like [`Self::http_tls`], but prefers HTTP/2.
+    pub fn http2_tls(&self) -> PortTls {
+        self.with_protocols(&[ALPN_GRPC, ALPN_HTTP])
+    }
+
+    fn with_protocols(&self, protocols: &'static [&'static [u8]]) -> PortTls {
         let PortTls { server, failures } = self.server_tls();
         let for_http = move || {
             let mut config = Arc::unwrap_or_clone(server());
-            config.alpn_protocols = vec![ALPN_HTTP.to_vec()];
+            config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
             Arc::new(config)
         };
         PortTls { server: Arc::new(for_http), failures }

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
@@ -46,13 +46,18 @@ struct Connections {
     strangers: BTreeMap<u64, Arc<State>>,
     authorized: BTreeMap<u64, Arc<State>>,
     next_number: u64,
+    /// Open HTTP/2 streams, not counting one of each connection.
+    extra_streams: usize,
 }
 
 #[derive(Debug)]
 struct State {
     number: u64,
     eviction: CancellationToken,
+    closed: CancellationToken,
     requests: AtomicUsize,
+    /// Open HTTP/2 streams. It changes only under the lock of [`Connections`].
+    streams: AtomicUsize,
     is_authorized: AtomicBool,
     /// End of the last request.
     used_at: Mutex<Instant>,
@@ -138,12 +143,14 @@ impl ConnectionLimiter {
         let state = Arc::new(State {
             number: connections.next_number,
             eviction: CancellationToken::new(),
+            closed: CancellationToken::new(),
             requests: AtomicUsize::new(0),
+            streams: AtomicUsize::new(0),
             is_authorized: AtomicBool::new(false),
             used_at: Mutex::new(Instant::now()),
         });
         connections.strangers.insert(state.number, Arc::clone(&state));
-        let slot = ConnectionSlot { state, connections: Arc::clone(&self.connections) };
+        let slot = ConnectionSlot { state, limit: self.limit, connections: Arc::clone(&self.connections) };
         Some(ConnectionPermit { slot, _free: free })
     }
 
@@ -165,6 +172,7 @@ impl ConnectionLimiter {
 #[derive(Clone, Debug)]
 pub struct ConnectionSlot {
     state: Arc<State>,
+    limit: usize,
     connections: Arc<Mutex<Connections>>,
 }
 
@@ -172,6 +180,35 @@ impl ConnectionSlot {
     /// Resolves when the connection must be closed for a new one.
     pub async fn evicted(&self) {
         self.state.eviction.cancelled().await;
+    }
+
+    /// Resolves when the socket has been closed.
+    pub(crate) async fn closed(&self) {
+        self.state.closed.cancelled().await;
+    }
+
+    /// Admits an HTTP/2 stream, or returns `None` if it must be refused. Each connection may have one stream, and the
+    /// port as many further streams as connections. At that limit, a stranger with several streams is evicted.
+    pub(crate) fn admit_stream(&self) -> Option<StreamPermit> {
+        let mut connections = self.connections.lock();
+        if self.state.streams.load(Ordering::Relaxed) > 0 {
+            if connections.extra_streams >= self.limit {
+                let mut others = connections.strangers.values().filter(|state| state.number != self.state.number);
+                let victim = others.find(|state| state.streams.load(Ordering::Relaxed) > 1)?.number;
+                let victim = connections.remove(victim)?;
+                victim.eviction.cancel();
+                // The room is free at once, although the streams end a little later.
+                connections.extra_streams -= victim.streams.swap(0, Ordering::Relaxed) - 1;
+            }
+            connections.extra_streams += 1;
+        }
+        self.state.streams.fetch_add(1, Ordering::Relaxed);
+        Some(StreamPermit(self.clone()))
+    }
+
+    /// Time since the end of the last request; zero during a request.
+    pub(crate) fn idle_time(&self) -> Duration {
+        if self.state.is_idle() { self.state.used_at.lock().elapsed() } else { Duration::ZERO }
     }
 
     /// Marks the connection as busy until the guard is dropped.
@@ -188,6 +225,21 @@ impl ConnectionSlot {
         let mut connections = self.connections.lock();
         if let Some(state) = connections.strangers.remove(&self.state.number) {
             connections.authorized.insert(state.number, state);
+        }
+    }
+}
+
+/// Permission for one HTTP/2 stream.
+#[derive(Debug)]
+pub(crate) struct StreamPermit(ConnectionSlot);
+
+impl Drop for StreamPermit {
+    fn drop(&mut self) {
+        let mut connections = self.0.connections.lock();
+        let streams = self.0.state.streams.load(Ordering::Relaxed);
+        self.0.state.streams.store(streams.saturating_sub(1), Ordering::Relaxed);
+        if streams > 1 {
+            connections.extra_streams -= 1;
         }
     }
 }
@@ -219,6 +271,7 @@ impl ConnectionPermit {
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.slot.connections.lock().remove(self.slot.state.number);
+        self.slot.state.closed.cancel();
     }
 }
 

@@ -1,25 +1,33 @@
-//! Serves HTTP/1.1 connections of one port within limits: the number of connections, and a timeout for reading headers,
+//! Serves the HTTP connections of one port within limits: the number of connections, and a timeout for reading headers,
 //! for idle connections and for clients that don't read their response.
 //!
 //! The [`ConnectionLimiter`] of the port decides what happens at the connection limit.
 
+mod http2;
+
+use crate::listener::Listener;
 use crate::tls::{self, Connection, ConnectionLimiter, ConnectionSlot, PortTls};
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::StatusCode;
+use axum::http::header::{CONNECTION, HeaderValue};
+use axum::http::{StatusCode, Version};
 use axum::response::{IntoResponse, Response};
 use futures::future::{self, BoxFuture, FutureExt};
+use http2::{MAX_STREAMS, STREAM_WINDOW_BYTES, Streams};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::server::graceful::{GracefulShutdown, Watcher};
+use hyper_util::server::conn::auto;
+use hyper_util::server::graceful::GracefulConnection;
 use std::convert::Infallible;
+use std::fmt::Display;
 use std::io;
-use std::net::TcpListener;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use tokio::sync::mpsc;
 use tokio_io_timeout::TimeoutWriter;
 use tokio_stream::StreamExt;
 use tokio_util::sync::CancellationToken;
@@ -27,6 +35,14 @@ use tower::ServiceExt;
 
 /// Size of each buffer of a connection, and so of the largest headers.
 pub(crate) const MAX_BUFFER_BYTES: usize = 64 << 10;
+
+/// Time for which an HTTP/2 connection without streams stays open after GOAWAY, for requests that are on their way.
+/// Clients that read only during a request never acknowledge that frame.
+const GOAWAY_GRACE: Duration = Duration::from_secs(1);
+
+/// Time for which an idle connection stays open after its port was handed over. The next response tells the client to
+/// reconnect. Without that, the client would lose a request that it sends while the connection closes.
+const HANDOVER_GRACE: Duration = Duration::from_secs(30);
 
 /// Header of the requests that the proxy sends to an address that the operator hasn't listed. Every port refuses them, so
 /// a registration reaches no port of prefixd, whatever other addresses that port has.
@@ -52,8 +68,21 @@ pub struct Timeouts {
     pub write: Duration,
 }
 
+/// The protocols of a port.
+#[derive(Copy, Clone, Debug)]
+pub enum Protocols {
+    /// HTTP/1.1.
+    Http1,
+    /// Also HTTP/2, and upgrades of HTTP/1.1. The handler must close an upgraded connection when it is
+    /// [evicted](ConnectionSlot::evicted), and when the port closes.
+    All,
+}
+
 /// Answers the requests of a port.
 pub trait Handler: Clone + Send + Sync + 'static {
+    /// The protocols that the port speaks.
+    const PROTOCOLS: Protocols = Protocols::Http1;
+
     /// Answers one request. The future is boxed, so that an idle connection doesn't hold its memory.
     fn handle(&self, request: Request, connection: &ConnectionSlot) -> BoxFuture<'static, Response>;
 }
@@ -77,7 +106,7 @@ impl Handler for Router {
 /// # Errors
 /// The listener can't be registered with the runtime.
 pub async fn serve(
-    listener: TcpListener,
+    listener: impl Into<Listener>,
     tls: Option<PortTls>,
     routes: Router,
     limits: HttpLimits,
@@ -101,11 +130,13 @@ pub async fn serve_incoming(
     timeouts: Timeouts,
     closing: CancellationToken,
 ) {
-    let graceful = GracefulShutdown::new();
+    let (running, mut all_ended) = mpsc::channel::<Infallible>(1);
     while let Some(accepted) = closing.run_until_cancelled(incoming.next()).await {
         match accepted {
             Some(Ok(connection)) => {
-                tokio::spawn(serve_connection(connection, routes.clone(), timeouts, graceful.watcher()));
+                let served = serve_connection(connection, routes.clone(), timeouts, closing.child_token());
+                let running = running.clone();
+                tokio::spawn(served.map(|()| drop(running)));
             }
             // Already logged where connections are accepted.
             Some(Err(_)) => {}
@@ -113,43 +144,121 @@ pub async fn serve_incoming(
         }
     }
     drop(incoming);
-    graceful.shutdown().await;
+    drop(running);
+    all_ended.recv().await;
 }
 
 /// Serves one connection until it ends or is evicted.
-async fn serve_connection(connection: Connection, routes: impl Handler, timeouts: Timeouts, watcher: Watcher) {
+async fn serve_connection<H: Handler>(
+    connection: Connection,
+    routes: H,
+    timeouts: Timeouts,
+    closing: CancellationToken,
+) {
     let slot = connection.slot().clone();
+    let handed_over = connection.handed_over.child_token();
     let mut io = TimeoutWriter::new(connection);
     io.set_timeout(Some(timeouts.write));
+    let io = TokioIo::new(Box::pin(io));
     let has_request = AtomicBool::new(false);
     let service = service_fn(|request: Request<Incoming>| {
         has_request.store(true, Ordering::Relaxed);
-        let response = if request.headers().contains_key(FOR_ENGINES_ONLY) {
-            future::ready((StatusCode::LOOP_DETECTED, "this is a port of prefixd, not an engine\n").into_response())
-                .boxed()
-        } else {
-            routes.handle(request.map(Body::new), &slot)
-        };
-        response.map(Ok::<_, Infallible>)
+        let is_last = handed_over.is_cancelled();
+        if is_last && request.version() == Version::HTTP_2 {
+            closing.cancel();
+        }
+        let must_close = is_last && request.version() != Version::HTTP_2;
+        answer(request.map(Body::new), &routes, &slot).map(move |mut response| {
+            if must_close && !response.status().is_informational() {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
+            Ok::<_, Infallible>(response)
+        })
     });
+    let close_after_handover = async {
+        handed_over.cancelled().await;
+        let mut left = HANDOVER_GRACE;
+        while !left.is_zero() {
+            tokio::time::sleep(left).await;
+            left = HANDOVER_GRACE.saturating_sub(slot.idle_time());
+        }
+        closing.cancel();
+        future::pending::<()>().await;
+    };
     let first_request_is_late = async {
-        tokio::time::sleep(timeouts.read).await;
+        tokio::select! {
+            () = tokio::time::sleep(timeouts.read) => {}
+            () = closing.cancelled() => tokio::time::sleep(GOAWAY_GRACE).await,
+        }
         if has_request.load(Ordering::Relaxed) {
             future::pending::<()>().await;
         }
     };
-    let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(timeouts.idle).max_buf_size(MAX_BUFFER_BYTES);
-    let served = http.serve_connection(TokioIo::new(Box::pin(io)), service);
-    tokio::select! {
-        result = watcher.watch(served) => {
-            if let Err(error) = result {
-                tracing::debug!(%error, "HTTP connection failed");
-            }
+    let streams = Streams::new(timeouts.write);
+    let served = match H::PROTOCOLS {
+        Protocols::Http1 => {
+            let mut http = http1::Builder::new();
+            http.timer(TokioTimer::new()).header_read_timeout(timeouts.idle).max_buf_size(MAX_BUFFER_BYTES);
+            drive(http.serve_connection(io, service), &streams, timeouts.idle, &closing).boxed()
         }
+        Protocols::All => {
+            let mut http = auto::Builder::new(streams.clone());
+            http.http1().timer(TokioTimer::new()).header_read_timeout(timeouts.idle).max_buf_size(MAX_BUFFER_BYTES);
+            // The connection's window has room for all streams, so a body that isn't read delays no other.
+            http.http2()
+                .max_concurrent_streams(MAX_STREAMS)
+                .max_pending_accept_reset_streams(MAX_STREAMS as usize)
+                .initial_stream_window_size(STREAM_WINDOW_BYTES)
+                .initial_connection_window_size(MAX_STREAMS * STREAM_WINDOW_BYTES)
+                .max_header_list_size(MAX_BUFFER_BYTES as u32);
+            let connection = http.serve_connection_with_upgrades(io, service).into_owned();
+            drive(connection, &streams, timeouts.idle, &closing).boxed()
+        }
+    };
+    tokio::select! {
+        () = served => {}
+        () = close_after_handover => {}
         () = first_request_is_late => tracing::debug!("HTTP connection closed without a request"),
         () = slot.evicted() => tracing::debug!("HTTP connection closed in favor of a new one"),
     }
+    // After an upgrade, the handler has the socket.
+    slot.closed().await;
+}
+
+/// Runs a connection to its end. It is shut down gracefully when the port closes, or when HTTP/2 has been idle.
+async fn drive<C>(connection: C, streams: &Streams, idle_timeout: Duration, closing: &CancellationToken)
+where
+    C: GracefulConnection<Error: Display>,
+{
+    let mut connection = pin!(connection);
+    let log_failure = |result: Result<(), C::Error>| {
+        if let Err(error) = result {
+            tracing::debug!(%error, "HTTP connection failed");
+        }
+    };
+    tokio::select! {
+        // A request that has arrived is read before the shutdown.
+        biased;
+        result = &mut connection => return log_failure(result),
+        () = closing.cancelled() => {}
+        () = streams.idle_for(idle_timeout) => {}
+    }
+    connection.as_mut().graceful_shutdown();
+    tokio::select! {
+        result = connection => log_failure(result),
+        () = streams.idle_for(GOAWAY_GRACE) => {}
+    }
+}
+
+fn answer(request: Request, routes: &impl Handler, slot: &ConnectionSlot) -> BoxFuture<'static, Response> {
+    let handle = |request: Request| {
+        if request.headers().contains_key(FOR_ENGINES_ONLY) {
+            let refusal = (StatusCode::LOOP_DETECTED, "this is a port of prefixd, not an engine\n");
+            return future::ready(refusal.into_response()).boxed();
+        }
+        routes.handle(request, slot)
+    };
+    if request.version() == Version::HTTP_2 { http2::answer(request, slot, handle) } else { handle(request) }
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ pub mod http_client;
 pub mod http_server;
 pub mod http_stream;
 pub mod ledger;
+pub mod listener;
 pub mod log_writer;
 pub mod metrics_text;
 mod pem;

@@ -11,13 +11,17 @@ use tokio_util::sync::CancellationToken;
 
 type Build<T> = Box<dyn Fn(&[FileContent]) -> Result<T, String> + Send + Sync>;
 
-/// A value built from one or more files.
+/// Puts a value in use that [`Reload::prepare`] has built. Blocking.
+pub type Commit = Box<dyn FnOnce() + Send>;
+
+/// A value built from files.
 pub struct Reloadable<T> {
-    files: Vec<FlagFile>,
+    files: ArcSwap<Vec<FlagFile>>,
     build: Build<T>,
     current: ArcSwap<T>,
-    /// Result of the last read, valid or not.
+    /// Result of the last read, valid or not. Locked while the files are read or replaced.
     last_read: Mutex<Result<Vec<FileContent>, String>>,
+    error: Mutex<Option<String>>,
     reloads: AtomicU64,
     failures: AtomicU64,
 }
@@ -35,7 +39,8 @@ impl<T: Send + Sync> Reloadable<T> {
         let contents = read(&files)?;
         let value = build(&contents)?;
         Ok(Arc::new(Self {
-            files,
+            files: ArcSwap::from_pointee(files),
+            error: Mutex::new(None),
             build: Box::new(build),
             current: ArcSwap::from_pointee(value),
             last_read: Mutex::new(Ok(contents)),
@@ -48,20 +53,36 @@ impl<T: Send + Sync> Reloadable<T> {
     pub fn current(&self) -> Arc<T> {
         self.current.load_full()
     }
+
+    fn replace(&self, value: T) {
+        self.current.store(Arc::new(value));
+        *self.error.lock() = None;
+        self.reloads.fetch_add(1, Ordering::Relaxed);
+        tracing::info!(files = paths(&self.files.load()), "reloaded changed files");
+    }
 }
 
 /// Type-independent part of a [`Reloadable`], for the reload task and the metrics.
 pub trait Reload: Send + Sync {
     /// Reads the files again and rebuilds the value if they have changed. Blocking.
     fn reload(&self);
+    /// Returns the files that are watched.
+    fn files(&self) -> Arc<Vec<FlagFile>>;
+    /// Builds a value from other files. Nothing changes until the result is called. Blocking.
+    ///
+    /// # Errors
+    /// A file that can't be read or is invalid, by its flag.
+    fn prepare(self: Arc<Self>, files: Vec<FlagFile>) -> Result<Commit, String>;
+    /// Returns the reason why the latest content of the files isn't in use.
+    fn error(&self) -> Option<String>;
     /// Returns the flag of the first file, the number of reloads and the number of failed ones.
     fn counts(&self) -> (&'static str, u64, u64);
 }
 
-impl<T: Send + Sync> Reload for Reloadable<T> {
+impl<T: Send + Sync + 'static> Reload for Reloadable<T> {
     fn reload(&self) {
-        let contents = read(&self.files);
         let mut last_read = self.last_read.lock();
+        let contents = read(&self.files());
         if *last_read == contents {
             return;
         }
@@ -71,20 +92,36 @@ impl<T: Send + Sync> Reload for Reloadable<T> {
         };
         *last_read = contents;
         match built {
-            Ok(value) => {
-                self.current.store(Arc::new(value));
-                self.reloads.fetch_add(1, Ordering::Relaxed);
-                tracing::info!(files = paths(&self.files), "reloaded changed files");
-            }
+            Ok(value) => self.replace(value),
             Err(error) => {
                 self.failures.fetch_add(1, Ordering::Relaxed);
                 tracing::error!(error, "changed files are invalid, keeping the previous content");
+                *self.error.lock() = Some(error);
             }
         }
     }
 
+    fn files(&self) -> Arc<Vec<FlagFile>> {
+        self.files.load_full()
+    }
+
+    fn prepare(self: Arc<Self>, files: Vec<FlagFile>) -> Result<Commit, String> {
+        let contents = read(&files)?;
+        let value = (self.build)(&contents)?;
+        Ok(Box::new(move || {
+            let mut last_read = self.last_read.lock();
+            *last_read = Ok(contents);
+            self.files.store(Arc::new(files));
+            self.replace(value);
+        }))
+    }
+
+    fn error(&self) -> Option<String> {
+        self.error.lock().clone()
+    }
+
     fn counts(&self) -> (&'static str, u64, u64) {
-        let flag = self.files.first().map_or("", |file| file.flag);
+        let flag = self.files().first().map_or("", |file| file.flag);
         (flag, self.reloads.load(Ordering::Relaxed), self.failures.load(Ordering::Relaxed))
     }
 }
@@ -92,9 +129,6 @@ impl<T: Send + Sync> Reload for Reloadable<T> {
 /// Reloads all values periodically until `stopping` is cancelled. Compares contents, not modification times:
 /// Kubernetes replaces symbolic links, and clocks may jump.
 pub async fn reload_periodically(values: Vec<Arc<dyn Reload>>, interval: Duration, stopping: CancellationToken) {
-    if values.is_empty() {
-        return;
-    }
     loop {
         tokio::select! {
             () = stopping.cancelled() => return,

@@ -5,6 +5,7 @@
 
 use crate::connection_limit::ConnectionPermit;
 pub use crate::connection_limit::{ConnectionLimiter, ConnectionSlot, RequestGuard};
+use crate::listener::{AcceptPeriod, Listener};
 use futures::future::select_all;
 use rustls::pki_types::ServerName;
 use std::fmt;
@@ -21,6 +22,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
 /// Time limit of a TLS handshake. Without TLS, time limit for the first bytes of the client.
@@ -68,6 +70,8 @@ pub struct Connection {
     /// trailers. This saves a copy of large messages and costs small ones a second system call.
     is_vectored: bool,
     guard: ConnectionGuard,
+    /// Cancelled when a successor accepts the connections of the port.
+    pub(crate) handed_over: CancellationToken,
 }
 
 impl Connection {
@@ -126,7 +130,7 @@ impl ServingRuntime {
 /// # Errors
 /// The listener can't be registered with the runtime.
 pub fn incoming(
-    listener: std::net::TcpListener,
+    listener: impl Into<Listener>,
     tls: Option<PortTls>,
     limiter: ConnectionLimiter,
 ) -> io::Result<Incoming> {
@@ -142,7 +146,7 @@ pub fn incoming(
 /// # Errors
 /// The listener can't be registered with the runtime, or `runtimes` is empty.
 pub fn incoming_balanced(
-    listener: std::net::TcpListener,
+    listener: impl Into<Listener>,
     tls: Option<PortTls>,
     limiter: ConnectionLimiter,
     runtimes: &[Handle],
@@ -153,7 +157,7 @@ pub fn incoming_balanced(
 }
 
 fn listen(
-    listener: std::net::TcpListener,
+    listener: impl Into<Listener>,
     tls: Option<PortTls>,
     limiter: ConnectionLimiter,
     runtimes: Vec<ServingRuntime>,
@@ -161,15 +165,16 @@ fn listen(
     if runtimes.is_empty() {
         return Err(io::Error::other("no runtime serves this port"));
     }
-    listener.set_nonblocking(true)?;
-    let listener = TcpListener::from_std(listener)?;
-    tokio::spawn(accept(listener, tls, limiter, runtimes));
+    let Listener { socket, period } = listener.into();
+    socket.set_nonblocking(true)?;
+    tokio::spawn(accept(TcpListener::from_std(socket)?, period, tls, limiter, runtimes));
     Ok(())
 }
 
-/// Accepts connections until one of the servers has ended.
+/// Accepts connections until `period` or one of the servers has ended.
 async fn accept(
     listener: TcpListener,
+    period: AcceptPeriod,
     tls: Option<PortTls>,
     limiter: ConnectionLimiter,
     runtimes: Vec<ServingRuntime>,
@@ -177,11 +182,18 @@ async fn accept(
     let mut log = FailureLog::default();
     let (failed, mut failures) = mpsc::channel::<(&str, String)>(1);
     let mut server_ended = select_all(runtimes.iter().map(|runtime| Box::pin(runtime.accepted.closed())));
+    let mut period_ended = std::pin::pin!(period.ended());
+    let next = || async {
+        period.begun.cancelled().await;
+        listener.accept().await
+    };
     loop {
         let accepted = tokio::select! {
+            biased;
+            () = &mut period_ended => return,
             _ = &mut server_ended => return,
             Some((what, why)) = failures.recv() => { log.warn(what, &why); continue }
-            accepted = listener.accept() => accepted,
+            accepted = next() => accepted,
         };
         let tcp = accepted.and_then(|(tcp, _)| tcp.into_std());
         let Ok(tcp) = tcp.map_err(|error| log.warn("could not accept a connection", &error.to_string())) else {
@@ -193,6 +205,7 @@ async fn accept(
         let guard = ConnectionGuard::new(permit, &runtime.open);
         let (tls, accepted, failed) = (tls.clone(), runtime.accepted.clone(), failed.clone());
         let is_vectored = runtime.is_vectored;
+        let handed_over = period.handed_over.clone();
         runtime.handle.spawn(async move {
             let socket = tokio::select! {
                 socket = open_socket(tcp, tls.as_ref()) => socket,
@@ -200,7 +213,7 @@ async fn accept(
             };
             match socket {
                 // Fails if the server has ended.
-                Ok(socket) => drop(accepted.send(Ok(Connection { socket, is_vectored, guard })).await),
+                Ok(socket) => drop(accepted.send(Ok(Connection { socket, is_vectored, guard, handed_over })).await),
                 // Fails if another failure waits to be logged.
                 Err(failure) => drop(failed.try_send(failure)),
             }

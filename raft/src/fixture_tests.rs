@@ -15,6 +15,7 @@ use prefixd_index::delta::{
     Chain, Delta, EngineLoad, EngineReport, EntryGroup, Event, EventKind, PackedHashes, RemovedHashes, Stats, Update,
 };
 use prefixd_index::engine::{EngineInfo, EngineState, RegisteredEngine, Registration, ReplicaId, SilentEngine};
+use prefixd_index::overrides::{Action, EngineOverride, EngineOverrides};
 use prefixd_index::period::Period;
 use prefixd_index::policy::{EvictionPolicy, PolicySet, Strategy, TenantPolicy};
 use prefixd_index::snapshot::{EntryPage, EntryRun, PartitionName, ReplicaName, SessionRow, SnapshotHeader, StatsRow};
@@ -146,7 +147,7 @@ fn meta() -> ClusterMeta {
 }
 
 /// Name and example of each command.
-fn commands() -> [(&'static str, Command); 11] {
+fn commands() -> [(&'static str, Command); 12] {
     let (tenant, model, scheme) = ("acme".to_owned(), "llama".to_owned(), "vllm".to_owned());
     let entry_accesses = EntryAccesses {
         tenant,
@@ -176,7 +177,14 @@ fn commands() -> [(&'static str, Command); 11] {
         ),
         ("set-template", template(Some("Hello {{ name }}"))),
         ("remove-template", template(None)),
+        ("set-engine-overrides", Command::SetEngineOverrides(overrides())),
     ]
+}
+
+fn overrides() -> EngineOverrides {
+    let actions = [Action::Add { pool: "canary".into() }, Action::Drain { deadline_us: 9 }, Action::Remove];
+    let row = |action| EngineOverride { tenant: "acme".into(), engine: "http://a:8000".into(), since_us: 8, action };
+    EngineOverrides { revision: 7, rows: actions.map(row).into() }
 }
 
 fn template_id() -> TemplateId {
@@ -268,6 +276,7 @@ fn snapshot_records() -> Vec<(&'static str, SnapshotRecord)> {
         ("sessions", SnapshotRecord::Sessions(vec![SessionRow { session: 1 << 99, sequence: 4, stamp_us: 5 }])),
         ("stats", SnapshotRecord::Stats(vec![stats])),
         ("entries", SnapshotRecord::Entries(page)),
+        ("engine-overrides", SnapshotRecord::EngineOverrides(overrides())),
         ("engines", SnapshotRecord::Engines(vec![(engine, EngineState { sequence: 9, ..EngineState::default() })])),
         (
             "templates",

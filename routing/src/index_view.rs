@@ -24,7 +24,8 @@ pub enum Freshness {
     Current,
     /// It hasn't for too long.
     Stale,
-    /// Its disk takes no writes. Registrations remain in force, but the index doesn't know what the engines have cached.
+    /// Its disk takes no writes, or the node is being upgraded. Registrations remain in force, but the index
+    /// doesn't know what the engines have cached.
     ReadOnly,
 }
 

@@ -4,11 +4,12 @@
 //! conversation and its blocks (`identify`, with the token ids of [`tokenize`]), asks which [`engines`] exist and what
 //! they have cached, and chooses one ([`pick`]) together with the other nodes ([`live`]). `response` reads what the engine
 //! answers, and [`accuracy`] compares the predictions with what the engines find. The [`journal`] has the
-//! requests that have ended.
+//! requests that have ended. Operators change the engines through [`admin`].
 
 #![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
 
 pub mod accuracy;
+pub mod admin;
 pub mod api;
 pub mod engines;
 mod identify;

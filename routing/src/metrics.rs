@@ -111,6 +111,11 @@ impl Default for RouterMetrics {
 }
 
 impl RouterMetrics {
+    /// True while the proxy serves a request.
+    pub fn has_proxy_requests(&self) -> bool {
+        self.proxy_in_flight.get() > 0
+    }
+
     /// Counter of the requests with a reason.
     pub fn requests(&self, reason: Reason) -> Counter {
         self.requests.get_or_create_owned(&[("reason", reason.as_str())])

@@ -4,6 +4,7 @@
 use arc_swap::ArcSwap;
 use prefixd_raft::Node;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -13,6 +14,9 @@ use tonic::codegen::http::HeaderValue;
 
 /// Time between two samples.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Time that the index of a ready successor needs for the events that engines sent during the handover.
+const EVENT_BACKLOG_TIME: Duration = Duration::from_secs(3);
 
 /// Reason for which a stopping node isn't ready.
 pub const STOPPING: &str = "stopping";
@@ -36,6 +40,7 @@ pub struct HealthSampler {
     sample: ArcSwap<Sample>,
     readiness: watch::Sender<Readiness>,
     stopping: CancellationToken,
+    is_frozen: AtomicBool,
 }
 
 /// State of the node at one moment.
@@ -47,6 +52,8 @@ pub struct Sample {
     pub has_been_ready: bool,
     /// See [`Node::has_disk_problem`].
     pub has_disk_problem: bool,
+    /// True while the index may lack the blocks that engines stored during a handover.
+    pub has_event_backlog: bool,
     stale_ms: u64,
     taken_at: Instant,
 }
@@ -58,6 +65,7 @@ impl Sample {
             cluster: cluster.unwrap_or_else(|| HeaderValue::from_static("")),
             has_been_ready,
             has_disk_problem: node.has_disk_problem(),
+            has_event_backlog: false,
             stale_ms: node.stale_ms(),
             taken_at: Instant::now(),
         }
@@ -79,6 +87,7 @@ impl HealthSampler {
             sample: ArcSwap::from_pointee(Sample::take(node, false)),
             readiness: watch::Sender::new(readiness(node, Some(LOADING_LIVE_STATE))),
             stopping,
+            is_frozen: AtomicBool::new(false),
         })
     }
 
@@ -92,12 +101,30 @@ impl HealthSampler {
         self.readiness.subscribe()
     }
 
+    /// Keeps the current readiness, and marks the index as read-only. The process serves without its data directory
+    /// during an upgrade, which load balancers must not notice.
+    pub fn freeze(&self, node: &Node) {
+        self.is_frozen.store(true, Ordering::Relaxed);
+        let sample = Sample::take(node, self.sample().has_been_ready);
+        self.sample.store(Arc::new(Sample { has_disk_problem: true, ..sample }));
+    }
+
     /// Takes samples until the node stops, then reports it as unready. It isn't ready before `live_synced` is cancelled
     /// and `warm_up` has ended.
-    pub async fn run(self: Arc<Self>, node: Node, live_synced: CancellationToken, warm_up: JoinHandle<()>) {
+    pub async fn run(
+        self: Arc<Self>,
+        node: Node,
+        live_synced: CancellationToken,
+        warm_up: JoinHandle<()>,
+        is_successor: bool,
+    ) {
+        let mut first_ready_at = None;
         let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while self.stopping.run_until_cancelled(ticks.tick()).await.is_some() {
+            if self.is_frozen.load(Ordering::Relaxed) {
+                continue;
+            }
             let pending = if !live_synced.is_cancelled() {
                 Some(LOADING_LIVE_STATE)
             } else if !warm_up.is_finished() {
@@ -107,14 +134,20 @@ impl HealthSampler {
             };
             let current = readiness(&node, pending);
             let has_been_ready = self.sample().has_been_ready || current == Readiness::Ready;
-            self.sample.store(Arc::new(Sample::take(&node, has_been_ready)));
+            if has_been_ready {
+                first_ready_at.get_or_insert_with(Instant::now);
+            }
+            let has_event_backlog = is_successor && first_ready_at.is_none_or(|at| at.elapsed() < EVENT_BACKLOG_TIME);
+            self.sample.store(Arc::new(Sample { has_event_backlog, ..Sample::take(&node, has_been_ready) }));
             self.readiness.send_if_modified(|last| {
                 let changed = *last != current;
                 last.clone_from(&current);
                 changed
             });
         }
-        self.readiness.send_replace(Readiness::Unready(STOPPING.into()));
+        if !self.is_frozen.load(Ordering::Relaxed) {
+            self.readiness.send_replace(Readiness::Unready(STOPPING.into()));
+        }
     }
 }
 

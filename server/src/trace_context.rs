@@ -7,7 +7,7 @@ use axum::response::Response;
 use futures::future::{BoxFuture, FutureExt};
 use opentelemetry::global::get_text_map_propagator;
 use opentelemetry::propagation::{Extractor, Injector};
-use prefixd_net::http_server::Handler;
+use prefixd_net::http_server::{Handler, Protocols};
 use prefixd_net::tls::ConnectionSlot;
 use tracing::field::Empty;
 use tracing::{Instrument, Span};
@@ -26,6 +26,8 @@ pub(crate) fn continue_trace(span: &Span, headers: &HeaderMap) {
 pub(crate) struct Traced<H>(pub(crate) H);
 
 impl<H: Handler> Handler for Traced<H> {
+    const PROTOCOLS: Protocols = H::PROTOCOLS;
+
     fn handle(&self, mut request: Request, connection: &ConnectionSlot) -> BoxFuture<'static, Response> {
         let span = tracing::debug_span!(
             target: "prefixd::proxy",

@@ -5,7 +5,9 @@ use crate::print;
 use anyhow::{Result, anyhow, bail};
 use prefixd_server::config::{Config, ServeArgs};
 use prefixd_server::startup::listeners::BoundAddrs;
-use prefixd_server::startup::run::{CLOSE_TIMEOUT, Ended, open_config, serve};
+use prefixd_server::startup::process::{Ended, serve};
+use prefixd_server::startup::reload::catch_hangups;
+use prefixd_server::startup::run::{CLOSE_TIMEOUT, open_config};
 use prefixd_server::startup::telemetry::Telemetry;
 use std::net::IpAddr;
 use std::os::unix::process::CommandExt;
@@ -20,6 +22,7 @@ Examples:
 /// Runs a node until it is told to stop. Exit code: 0 after a graceful stop, 1 after a failure, 2 for an invalid
 /// configuration.
 pub(super) async fn run(args: ServeArgs) -> Result<ExitCode> {
+    catch_hangups("received SIGHUP")?;
     let args = args.with_environment(|name| std::env::var(name).ok());
     let (config, credentials) = open_config(&args).map_err(usage)?;
     if args.check {
@@ -47,7 +50,9 @@ pub(super) async fn run(args: ServeArgs) -> Result<ExitCode> {
     if rejoins {
         prefixd_net::log_writer::flush_standard_streams();
         // Replaces this process by a new one with the same arguments, and returns only if that fails.
-        let error = std::process::Command::new("/proc/self/exe").args(std::env::args_os().skip(1)).exec();
+        let mut arguments = std::env::args_os();
+        let name = arguments.next().unwrap_or_default();
+        let error = std::process::Command::new("/proc/self/exe").arg0(name).args(arguments).exec();
         bail!("the node could not restart itself: {error}");
     }
     Ok(code)

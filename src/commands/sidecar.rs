@@ -6,6 +6,7 @@ use anyhow::{Result, anyhow};
 use prefixd_client::flags::Target;
 use prefixd_proto::inferencecache::registered_replica::Role;
 use prefixd_server::config::memory::node_bytes;
+use prefixd_server::startup::reload::catch_hangups;
 use prefixd_server::startup::telemetry::Telemetry;
 use prefixd_sidecar::budget::Budget;
 use prefixd_sidecar::engine_http::EngineApi;
@@ -153,6 +154,7 @@ impl Args {
 
 /// Runs the subcommand until SIGTERM or SIGINT.
 pub(super) async fn run(args: Args) -> Result<ExitCode> {
+    catch_hangups("ignoring SIGHUP: a sidecar has no settings file")?;
     Telemetry::start(&args.log_format, &args.log_level, None, "sidecar").map_err(usage)?;
     let (engines, cluster) = (args.engines().map_err(usage)?, RemoteCluster::new(args.target).map_err(usage)?);
     if args.check {

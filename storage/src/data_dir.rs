@@ -49,7 +49,7 @@ pub struct DataDir {
     path: PathBuf,
     presence: Presence,
     /// Open file with the lock.
-    _lock: File,
+    lock: File,
 }
 
 /// Files that existed when the directory was opened.
@@ -174,7 +174,7 @@ impl DataDir {
             identity: exists(IDENTITY_FILE_NAME)?,
             snapshots: fs::read_dir(&snapshots).map_err(at(&snapshots))?.next().is_some(),
         };
-        let dir = DataDir { path: path.to_owned(), presence, _lock: lock };
+        let dir = DataDir { path: path.to_owned(), presence, lock };
         dir.check_presence()?;
         Ok(dir)
     }
@@ -204,6 +204,15 @@ impl DataDir {
             }
         }
         Ok(())
+    }
+
+    /// Leaves the directory to another process. This process must not write to it any more.
+    ///
+    /// # Errors
+    /// The lock can't be released.
+    pub fn unlock(&self) -> Result<(), DataDirError> {
+        flock(&self.lock, FlockOperation::Unlock)
+            .map_err(|errno| DataDirError::Io { path: self.path.clone(), source: errno.into() })
     }
 
     /// Returns the path of the directory.

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-const PROXY_PORT: u16 = 8000;
+pub(crate) const PROXY_PORT: u16 = 8000;
 const NODES: usize = 3;
 
 /// Nodes with proxies in front of engines. None is started.

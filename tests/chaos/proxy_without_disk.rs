@@ -21,7 +21,7 @@ const FAILED: &str = "prefixd_storage_disk_condition{condition=\"failed\"}";
 const GARBAGE: &str = "garbage";
 
 /// A node that hasn't been started, in front of two engines with events.
-async fn single_node() -> Cluster {
+pub(crate) async fn single_node() -> Cluster {
     let mut engines = Vec::new();
     for _ in 0..2 {
         let addr = reserve_addr();
@@ -34,7 +34,7 @@ async fn single_node() -> Cluster {
 }
 
 /// Waits until the second turn of a new conversation goes to the engine of the first for a reason. No request may fail.
-async fn wait_routed_by(cluster: &Cluster, expected: &str) {
+pub(crate) async fn wait_routed_by(cluster: &Cluster, expected: &str) {
     static CONVERSATIONS: AtomicUsize = AtomicUsize::new(0);
     let send = async |messages: &[serde_json::Value]| {
         let (head, body) = chat(&cluster.nodes[0].host, messages).await.into_parts();

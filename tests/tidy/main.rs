@@ -51,6 +51,7 @@ const LAYERS: [(&str, &[&[&str]]); 5] = [
         "routing/src",
         &[
             &["api"],
+            &["admin"],
             &["router"],
             &["live"],
             &["journal"],

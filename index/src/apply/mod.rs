@@ -2,7 +2,7 @@
 //! the log, ties are broken by value, and no hash seed, slot or internal id has an influence.
 //!
 //! - `ingest` applies reports of producers, `engines` and `engine_blocks` those of registered engines; `access_counts`,
-//!   `policy`, `stats`, `probe` and `templates` the other commands.
+//!   `policy`, `stats`, `probe`, `overrides` and `templates` the other commands.
 //! - `write` writes and removes entries; `accounting` updates every count that depends on them; `crowded_slabs` limits what a
 //!   change costs.
 //! - `registry` creates and removes tenants, partitions and replicas with their first and last entry; `replica_lists` tells lookups which
@@ -22,6 +22,7 @@ pub(crate) mod evict;
 mod ingest;
 mod open_chains;
 pub(crate) mod order;
+mod overrides;
 mod policy;
 mod probe;
 pub(crate) mod registry;
@@ -182,6 +183,7 @@ impl Index {
             Command::RegisterEngine(registration) => self.register_engine(index, registration, &mut applied),
             Command::SilenceEngine(silent) => self.silence_engine(silent),
             Command::ChangeTemplate(change) => self.change_template(index, change),
+            Command::SetEngineOverrides(overrides) => self.set_overrides(overrides),
         }
         let evictions = &applied.evictions;
         let has_evictions = evictions.lru_cap > 0 || evictions.lfu_cap > 0 || !evictions.over_quota.is_empty();

@@ -76,6 +76,10 @@ impl SnapshotLoader {
                 self.index.set_engines(rows);
                 Ok(())
             }
+            SnapshotRecord::EngineOverrides(overrides) => {
+                self.index.replace_overrides(overrides);
+                Ok(())
+            }
             SnapshotRecord::Templates(rows) => {
                 rows.into_iter().for_each(|row| self.index.replace_template(&row.id.clone(), Some(row)));
                 Ok(())

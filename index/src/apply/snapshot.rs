@@ -91,6 +91,10 @@ impl Index {
         let templates = templates.values().map(|template| (**template).clone());
         let size = |template: &Template| template.id.tenant.len() + template.id.name.len() + template.text.len() + 32;
         chunk(templates, size, SnapshotRecord::Templates, &mut records);
+        let overrides = self.tables.overrides.load();
+        if overrides.revision > 0 {
+            records.push_back(SnapshotRecord::EngineOverrides((**overrides).clone()));
+        }
         records
     }
 

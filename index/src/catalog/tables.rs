@@ -5,6 +5,7 @@ use crate::applied::IndexStatus;
 use crate::catalog::engines::EngineCatalog;
 use crate::catalog::names::{Counter, Domain, Model, NamedItem, Partition, Replica, ReplicaDirectory, Scope, Tenant};
 use crate::catalog::settings::LookupSettings;
+use crate::overrides::EngineOverrides;
 use crate::store::SharedStore;
 use crate::template::{Template, TemplateId};
 use arc_swap::ArcSwap;
@@ -27,6 +28,8 @@ pub(crate) struct Tables {
     pub(crate) engines: ArcSwap<EngineCatalog>,
     /// Number of heartbeats that were recorded.
     pub(crate) heartbeats: AtomicU64,
+    /// Engines that operators have added, drained or removed.
+    pub(crate) overrides: ArcSwap<EngineOverrides>,
     /// Prompt templates.
     pub(crate) templates: ArcSwap<BTreeMap<TemplateId, Arc<Template>>>,
     /// Policies and parameters for lookups.
@@ -49,6 +52,7 @@ impl Tables {
             entries: Counter::default(),
             engines: ArcSwap::default(),
             heartbeats: AtomicU64::default(),
+            overrides: ArcSwap::default(),
             templates: ArcSwap::default(),
             settings: ArcSwap::default(),
             status: ArcSwap::default(),

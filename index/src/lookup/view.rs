@@ -18,6 +18,7 @@ use crate::lookup::resolve;
 use crate::lookup::response::AnswerRef;
 use crate::lookup::scratch::LookupScratch;
 use crate::lookup::search::Search;
+use crate::overrides::EngineOverrides;
 use crate::policy::PolicySet;
 use crate::store::chain_lookup;
 use crate::template::{Template, TemplateId};
@@ -183,6 +184,11 @@ impl View {
     /// Contradiction between an update and the engines that are registered for its tenant, model and hash scheme, for people.
     pub fn contradiction(&self, update: &Update) -> Option<String> {
         self.tables.engines.load().contradiction(update)
+    }
+
+    /// The engines that operators have added, drained or removed.
+    pub fn engine_overrides(&self) -> Arc<EngineOverrides> {
+        self.tables.overrides.load_full()
     }
 
     /// Prompt template of a tenant.

@@ -36,6 +36,7 @@ impl RecordDigest {
             SnapshotRecord::Engines(rows) => {
                 rows.iter().for_each(|(engine, state)| self.add(digest::engine(engine, state)));
             }
+            SnapshotRecord::EngineOverrides(overrides) => self.add(digest::overrides(overrides)),
             SnapshotRecord::Templates(rows) => rows.iter().for_each(|template| self.add(digest::template(template))),
             SnapshotRecord::Stats(rows) => rows.iter().for_each(|row| self.add_stats(row)),
             SnapshotRecord::Entries(page) => {

@@ -7,6 +7,7 @@ use crate::applied::Totals;
 use crate::command::ClusterMeta;
 use crate::delta::{PackedHashes, Stats};
 use crate::engine::{EngineState, RegisteredEngine};
+use crate::overrides::EngineOverrides;
 use crate::period::Period;
 use crate::policy::TenantPolicy;
 use crate::snapshot::LoadError;
@@ -37,6 +38,8 @@ pub enum SnapshotRecord {
     Engines(Vec<(RegisteredEngine, EngineState)>),
     /// Some of the prompt templates.
     Templates(Vec<Template>),
+    /// All engine overrides.
+    EngineOverrides(EngineOverrides),
 }
 
 /// Parts of the state that exist once.

@@ -4,7 +4,7 @@ use super::*;
 use crate::single_flight::SingleFlight;
 use axum::http::StatusCode;
 use axum::routing::get;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -68,7 +68,7 @@ fn open_or_replace(config: &NodeConfig, callbacks: &LogCallbacks, hash_seed: u64
         damage,
         kept = %kept.display(),
         "moved the damaged files of the data directory aside, and starting with an empty index: check the disk, and set \
-         policies and templates again"
+         policies, templates and changes to engines again"
     );
     open_disk(config, callbacks, hash_seed)
 }

@@ -66,6 +66,12 @@ impl<D: Disk> BootstrapState<D> {
         self.lock().clone()
     }
 
+    /// Refuses all further changes, and returns the disk. Blocks while a change is being made.
+    pub fn close(&self) -> &D {
+        self.lock().get_or_insert_with(|| DiskFailure::new("the data directory was released"));
+        &self.disk
+    }
+
     /// Wakes after a change, and after a failed write.
     pub fn watch(&self) -> watch::Receiver<DiskState> {
         self.state.subscribe()

@@ -14,6 +14,14 @@ pub(crate) enum IdentityFiles {
 }
 
 impl IdentityFiles {
+    /// Releases the lock of the data directory.
+    pub(crate) fn unlock(&self) -> Result<(), String> {
+        match self {
+            Self::Locked(dir) => dir.unlock().map_err(|error| error.to_string()),
+            Self::Unavailable { .. } => Ok(()),
+        }
+    }
+
     fn dir(&self) -> Result<&DataDir, DiskFailure> {
         match self {
             Self::Locked(dir) => Ok(dir),

@@ -253,6 +253,15 @@ impl Admin for AdminService {
         explained.map(Response::new).map_err(|error| Status::internal(error.to_string()))
     }
 
+    async fn manage_engines(
+        &self,
+        request: Request<wire::ManageEnginesRequest>,
+    ) -> Result<Response<wire::ManageEnginesResponse>, Status> {
+        let handler = self.0.inner.engine_admin.get().ok_or_else(|| Status::unavailable("the node is starting"))?;
+        let document = handler(request.into_inner()).await?;
+        Ok(Response::new(wire::ManageEnginesResponse { document }))
+    }
+
     async fn read_journal(
         &self,
         request: Request<wire::ReadJournalRequest>,

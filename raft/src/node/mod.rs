@@ -22,11 +22,12 @@ use crate::state::change_history::LatestChanges;
 use crate::write::error::{CommittedCommand, SubmitError};
 use crate::write::path::WritePath;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use prefixd_index::command::Command;
 use prefixd_index::delta::Delta;
 use prefixd_index::{Totals, View};
-use prefixd_proto::admin::{ExplainRouteResponse, ListedReplica};
+use prefixd_proto::admin::{ExplainRouteResponse, ListedReplica, ManageEnginesRequest};
 use prefixd_proto::inferencecache::LookupRouteRequest;
 use prefixd_proto::{explanations, lookups};
 use std::future::Future;
@@ -34,6 +35,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use tonic::Status;
 
 /// Default time limit of a stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -58,6 +60,8 @@ pub(crate) struct Inner {
     pub(crate) listed_replicas: OnceLock<ListedReplicaSource>,
     /// See [`Node::set_journal`].
     pub(crate) journal: OnceLock<JournalSource>,
+    /// See [`Node::set_engine_admin`].
+    pub(crate) engine_admin: OnceLock<EngineAdmin>,
     /// See [`Node::set_publisher`].
     pub(crate) publisher: OnceLock<Publisher>,
     /// See [`Node::set_responder`].
@@ -79,7 +83,16 @@ pub(crate) type ListedReplicaSource = Box<dyn Fn() -> Vec<ListedReplica> + Send 
 /// Returns the JSON of the request with an id, or without an id that of a summary.
 pub(crate) type JournalSource = Box<dyn Fn(Option<&str>) -> Option<String> + Send + Sync>;
 
+/// Runs an operation on engines, and returns the JSON of the result.
+pub(crate) type EngineAdmin =
+    Box<dyn Fn(ManageEnginesRequest) -> BoxFuture<'static, Result<String, Status>> + Send + Sync>;
+
 impl Node {
+    /// Sets the handler of `ManageEngines`. Only the first call has an effect.
+    pub fn set_engine_admin(&self, handler: EngineAdmin) {
+        _ = self.inner.engine_admin.set(handler);
+    }
+
     /// Sets the source of the answers to `ReadJournal`. It may block. Only the first call has an effect.
     pub fn set_journal(&self, source: impl Fn(Option<&str>) -> Option<String> + Send + Sync + 'static) {
         _ = self.inner.journal.set(Box::new(source));
@@ -294,5 +307,17 @@ impl Node {
     /// which syncs, is abandoned when its share of `timeout` is over.
     pub async fn stop_within(&self, timeout: Duration) {
         self.inner.stop(timeout).await;
+    }
+
+    /// Stops the node, and leaves its data directory to another process. Waits for a snapshot that is being written or
+    /// read. The index can still be read afterwards.
+    ///
+    /// # Errors
+    /// The log can't be closed. The directory stays locked then.
+    pub async fn release_data_dir(&self) -> Result<(), String> {
+        if !self.inner.context.stopped.is_cancelled() {
+            self.stop().await;
+        }
+        self.inner.release_data_dir().await
     }
 }

@@ -16,6 +16,7 @@ use crate::recovery::backup::take::Backups;
 use crate::state::apply_thread::ApplyHandle;
 use crate::write::path::WritePath;
 use futures::future::BoxFuture;
+use prefixd_net::listener::AcceptPeriod;
 use prefixd_net::tls::{self, ConnectionLimiter};
 use prefixd_storage::{PeerDisks, peer_disks_path};
 use std::collections::BTreeSet;
@@ -134,6 +135,7 @@ fn assemble(
         warnings: OnceLock::new(),
         listed_replicas: OnceLock::new(),
         journal: OnceLock::new(),
+        engine_admin: OnceLock::new(),
         publisher: OnceLock::new(),
         responder: OnceLock::new(),
     })
@@ -155,6 +157,7 @@ fn load_disk_history(context: &Context, cluster_id: Option<u128>) {
 fn serve(node: &Node, listener: TcpListener) -> Result<(), StartError> {
     let context = node.inner.context.clone();
     let tls = context.config.tls.as_ref().map(|tls| tls.port.clone());
+    let listener = AcceptPeriod::begun().until(&context.stopped).listener(listener);
     let incoming = tls::incoming(listener, tls, ConnectionLimiter::new(MAX_CONNECTIONS)).map_err(StartError::Port)?;
     let server = tonic::transport::Server::builder()
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))

@@ -5,6 +5,9 @@ use crate::node::Inner;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
+/// Interval at which a stopped node checks whether its snapshots are still in use.
+const SNAPSHOT_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 /// Deadline of each phase, from the start of the stop. Time that a phase doesn't use goes to the next. Closing the log has none,
 /// since it syncs.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -25,6 +28,20 @@ impl Phases {
 }
 
 impl Inner {
+    /// Closes the files of a stopped node, and unlocks its data directory.
+    pub(crate) async fn release_data_dir(&self) -> Result<(), String> {
+        while !self.storage.snapshots.try_close() {
+            tokio::time::sleep(SNAPSHOT_POLL_INTERVAL).await;
+        }
+        let store = self.storage.log.store().clone();
+        let identity = self.membership.bootstrap_state.clone();
+        let release = move || {
+            store.close().map_err(|error| error.to_string())?;
+            identity.close().unlock()
+        };
+        tokio::task::spawn_blocking(release).await.map_err(|error| error.to_string())?
+    }
+
     /// Stops the node within about `timeout`.
     pub(crate) async fn stop(&self, timeout: Duration) {
         let (started, phases) = (Instant::now(), Phases::within(timeout));

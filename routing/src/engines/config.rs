@@ -1,9 +1,11 @@
 //! What the operator says about engines: their pools, their networks and their key.
 
 use crate::MemoryLimits;
+use crate::engines::dns;
 use crate::engines::networks::{Networks, items};
 use crate::engines::pods::{FoundPods, PodSource, is_name};
 use crate::engines::trace::TraceRecorder;
+use futures::future::join_all;
 use prefixd_net::BaseUrl;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -22,7 +24,7 @@ pub type ReadEngineKey = Arc<dyn Fn() -> Option<Arc<str>> + Send + Sync>;
 pub struct EngineConfig {
     /// Tenant to which `pools` and `key` belong.
     pub gateway_tenant: Arc<str>,
-    /// Pools that the operator has defined.
+    /// The pools of `--engines` at the start of the node.
     pub pools: DefinedPools,
     /// The pods in these pools.
     pub pods: Arc<FoundPods>,
@@ -101,6 +103,23 @@ impl DefinedPools {
         named.or_else(|| only().map(String::as_str)).unwrap_or(DEFAULT_POOL)
     }
 
+    /// Checks that these pools can replace the `current` ones.
+    ///
+    /// # Errors
+    /// A pool would be left with only host names that can't be resolved.
+    pub async fn check_replacement(&self, current: &Self) -> Result<(), String> {
+        for (name, pool) in &self.0 {
+            let is_changed = current.0.get(name).is_some_and(|old| old != pool);
+            if is_changed
+                && pool.pods.is_empty()
+                && join_all(pool.urls.iter().map(dns::look_up)).await.concat().is_empty()
+            {
+                return Err(format!("engines: no host of the pool {name} can be resolved"));
+            }
+        }
+        Ok(())
+    }
+
     /// True if there is no pool.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -130,7 +149,7 @@ impl FromStr for DefinedPools {
 }
 
 /// Parses a URL of the operator. The paths of requests are appended to it, and these begin with `/v1`.
-fn listed_url(text: &str) -> Result<BaseUrl, String> {
+pub(crate) fn listed_url(text: &str) -> Result<BaseUrl, String> {
     let url: BaseUrl = text.parse()?;
     if url.path().ends_with("/v1") { Err(format!("{text:?}: leave out /v1 at the end of the path")) } else { Ok(url) }
 }

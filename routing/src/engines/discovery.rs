@@ -1,8 +1,9 @@
-//! Finds the engines that the items of `--engines` stand for.
+//! Finds the engines that the items of `--engines` and the added URLs stand for.
 
-use crate::engines::config::{DefinedPool, EngineConfig};
+use crate::engines::config::{DefinedPool, DefinedPools};
 use crate::engines::dns::Hosts;
 use crate::engines::pods::{FoundPods, PodSource};
+use prefixd_index::overrides::{Action, EngineOverride};
 use prefixd_net::BaseUrl;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,12 +15,14 @@ pub(super) struct Discovered {
     pub(super) address: SocketAddr,
     /// See [`crate::engines::pods::PodEngine::pod`].
     pub(super) pod: Option<Arc<str>>,
+    /// False if the engine is from the settings.
+    pub(super) is_added: bool,
 }
 
 /// The latest answers of DNS and Kubernetes. Other tasks keep them current.
-struct Directories<'a> {
-    hosts: &'a Hosts,
-    pods: &'a FoundPods,
+pub(super) struct Directories<'a> {
+    pub(super) hosts: &'a Hosts,
+    pub(super) pods: &'a FoundPods,
 }
 
 /// An item of a pool.
@@ -32,7 +35,10 @@ trait Source {
 impl Source for BaseUrl {
     fn engines(&self, directories: &Directories<'_>) -> Vec<Discovered> {
         let addresses = directories.hosts.addresses(self);
-        addresses.into_iter().map(|address| Discovered { url: self.clone(), address, pod: None }).collect()
+        addresses
+            .into_iter()
+            .map(|address| Discovered { url: self.clone(), address, pod: None, is_added: false })
+            .collect()
     }
 }
 
@@ -42,21 +48,41 @@ impl Source for PodSource {
         let mut engines = Vec::new();
         for engine in found.get(&self.text).into_iter().flatten() {
             let address = engine.address;
-            engines.push(Discovered { url: address.into(), address, pod: Some(Arc::clone(&engine.pod)) });
+            engines.push(Discovered {
+                url: address.into(),
+                address,
+                pod: Some(Arc::clone(&engine.pod)),
+                is_added: false,
+            });
         }
         engines
     }
 }
 
-/// Returns the engines of each of the operator's pools.
-pub(super) fn discover<'c>(config: &'c EngineConfig, hosts: &Hosts) -> BTreeMap<&'c str, Vec<Discovered>> {
-    let directories = Directories { hosts, pods: &config.pods };
-    let mut pools = BTreeMap::new();
-    for (name, pool) in &config.pools.0 {
-        let engines = sources(pool).flat_map(|source| source.engines(&directories));
-        pools.insert(name.as_str(), engines.collect());
+/// Engines by the name of their pool.
+pub(super) type DiscoveredPools = BTreeMap<String, Vec<Discovered>>;
+
+impl Directories<'_> {
+    /// Returns the engines of the pools in the settings.
+    pub(super) fn configured(&self, configured: &DefinedPools) -> DiscoveredPools {
+        let mut pools = BTreeMap::new();
+        for (name, pool) in &configured.0 {
+            pools.insert(name.clone(), sources(pool).flat_map(|source| source.engines(self)).collect());
+        }
+        pools
     }
-    pools
+
+    /// Extends pools with the engines that operators have added.
+    pub(super) fn add(&self, overrides: &[&EngineOverride], pools: &mut DiscoveredPools) {
+        for row in overrides {
+            if let Action::Add { pool } = &row.action
+                && let Ok(url) = row.engine.parse::<BaseUrl>()
+            {
+                let added = url.engines(self).into_iter().map(|found| Discovered { is_added: true, ..found });
+                pools.entry(pool.clone()).or_default().extend(added);
+            }
+        }
+    }
 }
 
 fn sources(pool: &DefinedPool) -> impl Iterator<Item = &dyn Source> {

@@ -37,6 +37,11 @@ impl Hosts {
         host.addresses.clone()
     }
 
+    /// True if each name has had an answer or a failure.
+    pub(super) fn are_resolved(&self) -> bool {
+        self.0.lock().values().all(|host| host.resolved_at.is_some())
+    }
+
     /// Resolves the names that are due. After a failure the old addresses stay, and their health checks decide.
     pub(super) async fn resolve(&self) {
         let due: Vec<BaseUrl> = {
@@ -59,6 +64,18 @@ impl Hosts {
             host.resolved_at = Some(Instant::now());
         };
         futures::stream::iter(due).for_each_concurrent(CONCURRENCY, resolve).await;
+    }
+}
+
+/// Resolves a URL now. Returns no address after a failure or a timeout.
+pub(crate) async fn look_up(url: &BaseUrl) -> Vec<SocketAddr> {
+    const TIMEOUT: Duration = Duration::from_secs(4);
+    if let Some(ip) = url.ip() {
+        return vec![SocketAddr::new(ip.to_canonical(), url.port())];
+    }
+    match tokio::time::timeout(TIMEOUT, tokio::net::lookup_host((url.host(), url.port()))).await {
+        Ok(Ok(found)) => one_family(found),
+        _ => Vec::new(),
     }
 }
 

@@ -6,6 +6,7 @@ use crate::engines::failures::{Blame, Failures, Outcomes};
 use crate::engines::health::{Caller, Canary, Condition, Health};
 use crate::engines::load::{Load, RankLoad};
 use crate::engines::probe::{NoModels, Probe};
+use crate::engines::service::Service;
 use crate::pick::LoadReport;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use prefixd_net::BaseUrl;
@@ -18,6 +19,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+/// Time for which an engine keeps the operator's key after it has left the pools, for requests that are being routed to it.
+const UNLISTED_GRACE: Duration = Duration::from_secs(5);
 /// How often the list of models is read.
 const MODELS_INTERVAL: Duration = Duration::from_secs(5);
 /// Time after which a list is forgotten that can't be read again.
@@ -49,8 +52,9 @@ pub struct Engine {
 
 #[derive(Debug, Default)]
 struct State {
-    /// True while the engine is in one of the operator's pools.
-    is_listed: bool,
+    /// When the engine was last seen in one of the operator's pools.
+    listed_at: Option<Instant>,
+    service: Service,
     /// Authorization header with the operator's key, which only listed engines get.
     key: Option<Arc<str>>,
     health: Health,
@@ -95,6 +99,7 @@ enum RankNumbers {
 pub(crate) struct Standing {
     pub(crate) condition: Condition,
     pub(crate) failures: Failures,
+    pub(crate) service: Service,
 }
 
 /// Counts as a call for token ids until it is dropped.
@@ -136,13 +141,27 @@ impl Engine {
     /// Records whether the operator lists the engine, and the operator's key.
     pub(super) fn set_listed(&self, is_listed: bool, key: Option<&Arc<str>>) {
         let mut state = self.state.lock();
-        state.is_listed = is_listed;
-        state.key = key.filter(|_| is_listed).cloned();
+        if is_listed {
+            state.listed_at = Some(Instant::now());
+            state.key = key.cloned();
+        } else if state.listed_at.is_some_and(|at| at.elapsed() >= UNLISTED_GRACE) {
+            state.listed_at = None;
+            state.key = None;
+        }
+    }
+
+    /// The administrative state.
+    pub(crate) fn service(&self) -> Service {
+        self.state.lock().service
+    }
+
+    pub(super) fn set_service(&self, service: Service) {
+        self.state.lock().service = service;
     }
 
     /// True if the engine is in one of the operator's pools.
     pub(crate) fn is_listed(&self) -> bool {
-        self.state.lock().is_listed
+        self.state.lock().listed_at.is_some()
     }
 
     /// Authorization header with the operator's key; `None` if there is none, or the engine isn't listed.
@@ -175,7 +194,7 @@ impl Engine {
             Condition::Healthy if rank.is_some_and(|rank| state.load.is_stalled(rank)) => Condition::NoProgress,
             condition => condition,
         };
-        Standing { condition, failures: state.outcomes.failures(self.age_us(now)) }
+        Standing { condition, failures: state.outcomes.failures(self.age_us(now)), service: state.service }
     }
 
     /// Records that the engine has computed the prompt of a request.
@@ -279,6 +298,11 @@ impl Engine {
     /// Has the list of models read again at the next probe.
     pub(crate) fn doubt_models(&self) {
         self.state.lock().models_asked_at = None;
+    }
+
+    /// True if the engine has had its first health check.
+    pub(super) fn is_probed(&self) -> bool {
+        self.state.lock().probed_at.is_some()
     }
 
     /// What the node thinks of the engine.
@@ -412,9 +436,29 @@ impl Engine {
         std::mem::take(&mut self.state.lock().comparison)
     }
 
+    /// Has the engine and its models probed again, and waits for the result. The caller must limit the wait.
+    pub(crate) async fn probe_again(&self) {
+        const POLL_INTERVAL: Duration = Duration::from_millis(50);
+        let asked_at = Instant::now();
+        loop {
+            {
+                let mut state = self.state.lock();
+                if state.probed_at >= Some(asked_at) {
+                    return;
+                }
+                state.probed_at = None;
+                state.models_asked_at = None;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
     /// Returns true if a probe is due, which the caller must then run.
     pub(super) fn start_probe(&self, interval: Duration) -> bool {
         let mut state = self.state.lock();
+        if state.service == Service::Removed {
+            return false;
+        }
         let is_due = !state.is_probing && state.probed_at.is_none_or(|at| at.elapsed() >= interval);
         state.is_probing |= is_due;
         is_due

@@ -5,6 +5,7 @@ use crate::engines::engine::Serves;
 use crate::engines::failures::Failures;
 use crate::engines::health::Condition;
 use crate::engines::pool::{RegisteredModel, Replica, Reports};
+use crate::engines::service::Service;
 use crate::pick::Role;
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
@@ -173,6 +174,8 @@ pub(crate) struct Filters {
     pub(crate) are_ready: bool,
     /// Waiting requests from which an engine gets no more; 0 for no limit.
     pub(crate) max_waiting_requests: u32,
+    /// True if a draining engine is as good as any other until its deadline.
+    pub(crate) ignores_drains: bool,
 }
 
 /// How sure the node is that a replica works, the best first.
@@ -183,7 +186,7 @@ pub(crate) enum Confidence {
     FailsOften,
     /// It has failed a canary.
     Ejected,
-    /// The node can't tell, but it is registered or listed.
+    /// It is draining; or the node can't tell, but it is registered or listed.
     Possible,
     /// It is stuck, or too full to compute a canary.
     NoProgress,
@@ -225,7 +228,14 @@ impl Filters {
         let mut all = Vec::with_capacity(replicas.len());
         for replica in replicas.iter().filter(|replica| has_role(replica, phase)) {
             let standing = replica.engine.standing(replica.rank, now);
-            all.push((self.confidence(replica, standing.condition), standing.failures, replica));
+            if !standing.service.allows_requests(self.now_us) {
+                continue;
+            }
+            let mut confidence = self.confidence(replica, standing.condition);
+            if standing.service != Service::Active && !self.ignores_drains {
+                confidence = confidence.max(Confidence::Possible);
+            }
+            all.push((confidence, standing.failures, replica));
         }
         let working = all.iter().filter(|(confidence, ..)| *confidence == Confidence::Works);
         let limit = Failures::limit(working.map(|(_, failures, _)| *failures));

@@ -1,17 +1,20 @@
-//! Which engines a tenant has. They come from the operator's list ([`discovery`]), from registrations in the index, and
+//! Which engines a tenant has. They come from the operator's pools ([`super::discovery`]), from registrations in the index, and
 //! from the subsets of gateways. An engine that several of these name exists once.
 
 use crate::engines::addresses::Addresses;
-use crate::engines::config::EngineConfig;
-use crate::engines::discovery::{self, Discovered};
+use crate::engines::config::{DEFAULT_POOL, DefinedPools, EngineConfig};
+use crate::engines::discovery::{Directories, Discovered, DiscoveredPools};
 use crate::engines::dns::Hosts;
 use crate::engines::engine::Engine;
 use crate::engines::large_pool::{LargePool, Memo, PoolKey};
 use crate::engines::load::RankLoad;
 use crate::engines::matches::Scope;
 use crate::engines::networks::engine_url;
+use crate::engines::overrides;
 use crate::engines::pool::{Loads, Registered, Replica, Reports};
+use crate::engines::service::Service;
 use crate::{Freshness, IndexView};
+use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use prefixd_index::engine::EngineStatus;
 use prefixd_index::{View, fingerprint};
@@ -29,12 +32,16 @@ const NAMED_LIMIT: Duration = Duration::from_secs(60);
 pub(crate) struct Inventory {
     tenant: Arc<str>,
     config: Arc<EngineConfig>,
+    /// The pools of the settings; none for other tenants than the gateway tenant.
+    configured: ArcSwap<DefinedPools>,
+    /// Reloaded pools, which take effect once their host names are resolved.
+    pub(super) reloaded: Mutex<Option<DefinedPools>>,
     addresses: Arc<Addresses>,
     /// Registered addresses that the tenant may not use, each with the reason.
     pub(crate) refused: Mutex<Vec<String>>,
     /// Start of the node.
     started: Instant,
-    pub(super) hosts: Hosts,
+    hosts: Hosts,
     /// By [`Engine::id`].
     engines: Mutex<HashMap<Arc<str>, Arc<Engine>>>,
     named: Mutex<HashMap<SocketAddr, NamedEndpoint>>,
@@ -50,6 +57,11 @@ pub(crate) struct Pools {
     pub(crate) registered: Vec<Arc<Replica>>,
     /// Members of the operator's pools.
     pub(crate) defined: BTreeMap<String, Vec<Arc<Replica>>>,
+    /// The pools of the settings, and the ids of their engines.
+    pub(crate) configured: Arc<DefinedPools>,
+    pub(crate) configured_engines: HashSet<Arc<str>>,
+    /// The replicas of all pools, those that only gateways name, and removed ones. A replica may come more than once.
+    pub(crate) known: Vec<Arc<Replica>>,
     /// The registered replicas by their key.
     pub(super) by_key: HashMap<Arc<str>, Arc<Replica>>,
     pub(crate) large: Memo<PoolKey, Arc<LargePool>>,
@@ -61,6 +73,14 @@ impl Pools {
     /// The members of all pools. A replica may come more than once.
     pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<Replica>> {
         self.registered.iter().chain(self.defined.values().flatten())
+    }
+
+    /// The members of all pools, each with the name of its pool.
+    pub(crate) fn members(&self) -> impl Iterator<Item = (&str, &Arc<Replica>)> {
+        let undefined = if self.defined.contains_key(DEFAULT_POOL) { &[] } else { &self.registered[..] };
+        let of_sidecars = undefined.iter().filter(|replica| !replica.is_from_node);
+        let defined = self.defined.iter().flat_map(|(name, all)| all.iter().map(move |one| (name.as_str(), one)));
+        of_sidecars.map(|replica| (DEFAULT_POOL, replica)).chain(defined)
     }
 
     /// Number of [`Pools::all`].
@@ -77,10 +97,47 @@ impl Pools {
     }
 }
 
+/// The engines of the operator's pools.
+#[derive(Default)]
+struct Listed {
+    /// By the name of the pool, and then by id.
+    pools: BTreeMap<String, BTreeMap<Arc<str>, Arc<Engine>>>,
+    /// Ids of the engines that are in the settings.
+    configured: HashSet<Arc<str>>,
+}
+
+impl Listed {
+    /// The replicas of each pool. Unless the settings define the default pool, it also has the engines of all sidecars.
+    fn members(&self, registered: &[Arc<Replica>], is_default_configured: bool) -> BTreeMap<String, Vec<Arc<Replica>>> {
+        let mut by_engine: HashMap<&str, Vec<Arc<Replica>>> = HashMap::new();
+        if !self.pools.is_empty() {
+            for replica in registered {
+                by_engine.entry(&replica.engine.id).or_default().push(Arc::clone(replica));
+            }
+        }
+        let mut pools = BTreeMap::new();
+        for (name, engines) in &self.pools {
+            let mut members = Vec::new();
+            for (id, engine) in engines {
+                members.extend(by_engine.get(&**id).cloned().unwrap_or_else(|| Replica::unregistered(engine)));
+            }
+            if name == DEFAULT_POOL && !is_default_configured {
+                let of_sidecars = registered.iter().filter(|replica| !replica.is_from_node);
+                members.extend(of_sidecars.filter(|replica| !engines.contains_key(&replica.engine.id)).cloned());
+            }
+            pools.insert(name.clone(), members);
+        }
+        pools
+    }
+}
+
 impl Inventory {
     pub(super) fn new(tenant: &str, config: Arc<EngineConfig>, addresses: Arc<Addresses>, started: Instant) -> Self {
+        let configured = if *tenant == *config.gateway_tenant { config.pools.clone() } else { DefinedPools::default() };
         Self {
             tenant: tenant.into(),
+            configured: ArcSwap::from_pointee(configured),
+            reloaded: Mutex::default(),
             config,
             addresses,
             refused: Mutex::default(),
@@ -89,6 +146,23 @@ impl Inventory {
             engines: Mutex::default(),
             named: Mutex::default(),
         }
+    }
+
+    /// Resolves the host names that are due, and then puts reloaded pools into effect.
+    pub(super) async fn resolve(&self) {
+        let reloaded = self.reloaded.lock().take();
+        for url in reloaded.iter().flat_map(DefinedPools::urls) {
+            self.hosts.addresses(url);
+        }
+        self.hosts.resolve().await;
+        if let Some(pools) = reloaded {
+            self.configured.store(Arc::new(pools));
+        }
+    }
+
+    /// True if all host names were resolved, and all engines probed.
+    pub(super) fn is_explored(&self) -> bool {
+        self.hosts.are_resolved() && self.engines().iter().all(|engine| engine.is_probed())
     }
 
     /// All engines that are in a pool.
@@ -104,7 +178,7 @@ impl Inventory {
     /// True if a node can read an engine's events, which takes a URL that stands for this engine alone, without a path.
     pub(super) fn can_subscribe_to(&self, engine: &Engine) -> bool {
         let has_ambiguous_url = engine.url.is_https() && self.hosts.addresses(&engine.url).len() > 1;
-        !engine.is_behind_ingress() && !has_ambiguous_url
+        engine.is_listed() && !engine.is_behind_ingress() && !has_ambiguous_url
     }
 
     /// Replicas for endpoints that a gateway names and no sidecar has registered.
@@ -125,7 +199,7 @@ impl Inventory {
     }
 
     /// Forgets the endpoints that gateways no longer name, and returns the replicas of the others.
-    pub(super) fn refresh_named(&self) -> Vec<Arc<Replica>> {
+    fn refresh_named(&self) -> Vec<Arc<Replica>> {
         let mut named = self.named.lock();
         named.retain(|_, (_, named_at)| named_at.elapsed() < NAMED_LIMIT);
         let mut all = Vec::new();
@@ -142,28 +216,44 @@ impl Inventory {
         self.engines.lock().retain(|id, _| ids.contains(&**id));
     }
 
-    /// Builds the pools from the operator's list and the registrations.
-    pub(super) fn build_pools(&self, index: &IndexView) -> Pools {
-        let listed = self.listed_engines();
-        let registered = self.registered_replicas(index);
-        let mut by_engine: HashMap<&str, Vec<Arc<Replica>>> = HashMap::new();
-        if !listed.is_empty() {
-            for replica in &registered {
-                by_engine.entry(&replica.engine.id).or_default().push(Arc::clone(replica));
-            }
+    /// Builds the pools from the settings, the registrations and the overrides. The replicas in `finishing` stay known
+    /// even if they are in no pool.
+    pub(super) fn build_pools(&self, index: &IndexView, mut finishing: Vec<Arc<Replica>>) -> Pools {
+        let all_overrides = index.view.engine_overrides();
+        let overrides: Vec<_> = all_overrides.rows.iter().filter(|row| *row.tenant == *self.tenant).collect();
+        let configured = self.configured.load_full();
+        let mut listed = Listed::default();
+        if self.tenant == self.config.gateway_tenant {
+            let directories = Directories { hosts: &self.hosts, pods: &self.config.pods };
+            let mut discovered = directories.configured(&configured);
+            directories.add(&overrides, &mut discovered);
+            listed = self.listed_engines(&discovered);
         }
-        let mut defined = BTreeMap::new();
-        for (name, engines) in listed {
-            let mut members = Vec::new();
-            for (id, engine) in engines {
-                members.extend(by_engine.get(&*id).cloned().unwrap_or_else(|| Replica::unregistered(&engine)));
-            }
-            defined.insert(name.to_owned(), members);
+        let mut registered = self.registered_replicas(index);
+        let mut defined = listed.members(&registered, configured.contains(DEFAULT_POOL));
+
+        let mut known = self.refresh_named();
+        known.extend(registered.iter().chain(defined.values().flatten()).cloned());
+        finishing.retain(|replica| known.iter().all(|other| other.engine.id != replica.engine.id));
+        known.extend(finishing);
+        overrides::apply(overrides.into_iter(), &known);
+        for replicas in defined.values_mut().chain([&mut registered]) {
+            replicas.retain(|replica| replica.engine.service() != Service::Removed);
         }
+
         // An engine can be registered under several names, of which one may be left over.
         let mut by_key: Vec<_> = registered.iter().map(|one| (Arc::clone(&one.key), Arc::clone(one))).collect();
         by_key.sort_by_key(|(_, replica)| replica.reports == Reports::Current);
-        Pools { registered, defined, by_key: by_key.into_iter().collect(), ..Pools::default() }
+        let by_key = by_key.into_iter().collect();
+        Pools {
+            registered,
+            defined,
+            configured,
+            configured_engines: listed.configured,
+            known,
+            by_key,
+            ..Pools::default()
+        }
     }
 
     /// The engine at an address. If there is none yet, it gets this URL.
@@ -178,30 +268,29 @@ impl Inventory {
         self.get(&format!("{url}@{address}")).unwrap_or_else(|| self.engine(address, url))
     }
 
-    /// The engines of the operator's pools, by the name of the pool and then by their id.
-    fn listed_engines(&self) -> BTreeMap<&str, BTreeMap<Arc<str>, Arc<Engine>>> {
-        let mut listed = BTreeMap::new();
-        if self.tenant != self.config.gateway_tenant {
-            return listed;
-        }
-        let pools = discovery::discover(&self.config, &self.hosts);
+    /// The engines for the results of discovery.
+    fn listed_engines(&self, pools: &DiscoveredPools) -> Listed {
+        let mut listed = Listed::default();
         let mut urls_at: HashMap<SocketAddr, HashSet<&BaseUrl>> = HashMap::new();
         for found in pools.values().flatten().filter(|found| found.pod.is_none()) {
             urls_at.entry(found.address).or_default().insert(&found.url);
         }
-        for (name, members) in &pools {
+        for (name, members) in pools {
             let mut engines = BTreeMap::new();
             for found in members {
                 let shares_address = found.pod.is_none() && urls_at[&found.address].len() > 1;
                 let engine = self.listed_engine(found, shares_address);
+                if !found.is_added {
+                    listed.configured.insert(Arc::clone(&engine.id));
+                }
                 engines.insert(Arc::clone(&engine.id), engine);
             }
-            listed.insert(*name, engines);
+            listed.pools.insert(name.clone(), engines);
         }
         self.addresses.set_listed(pools.values().flatten().map(|found| found.address).collect());
         let key = (self.config.key)();
         for engine in self.engines() {
-            let is_listed = listed.values().any(|engines| engines.contains_key(&engine.id));
+            let is_listed = listed.pools.values().any(|engines| engines.contains_key(&engine.id));
             engine.set_listed(is_listed, key.as_ref());
         }
         listed
@@ -209,7 +298,7 @@ impl Inventory {
 
     /// The engine for a result of discovery. Nothing is kept of an earlier pod or URL at the same address.
     fn listed_engine(&self, found: &Discovered, shares_address: bool) -> Arc<Engine> {
-        let Discovered { url, address, pod } = found;
+        let Discovered { url, address, pod, .. } = found;
         let id: Arc<str> = if shares_address { format!("{url}@{address}").into() } else { address.to_string().into() };
         let mut engines = self.engines.lock();
         if let Some(known) = engines.get(&id) {

@@ -4,11 +4,11 @@
 //! The [`registry`] has this knowledge for each tenant. A task for each tenant (`watch`) resolves host names and probes
 //! the engines, so that no request waits for that.
 
-mod addresses;
+pub(crate) mod addresses;
 pub(crate) mod client_keys;
 pub mod config;
 mod discovery;
-mod dns;
+pub(crate) mod dns;
 pub mod engine;
 pub(crate) mod failures;
 pub(crate) mod filter;
@@ -19,12 +19,14 @@ pub mod load;
 pub(crate) mod matches;
 pub(crate) mod models;
 pub mod networks;
+pub(crate) mod overrides;
 pub mod pods;
 pub mod pool;
 pub mod probe;
 pub mod registry;
 pub(crate) mod responses;
 pub(crate) mod retries;
+pub(crate) mod service;
 pub(crate) mod tenant;
 pub mod trace;
 mod watch;

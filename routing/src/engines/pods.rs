@@ -78,7 +78,7 @@ fn by_inference_pool(text: &str) -> Option<(&str, Selection)> {
 }
 
 /// True for a text of letters, digits, '-', '_' and '.' that isn't empty.
-pub(super) fn is_name(text: &str) -> bool {
+pub(crate) fn is_name(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(is_in_name)
 }
 

@@ -1,8 +1,8 @@
 //! The tenants whose engines a node watches.
 
 use crate::ReadIndex;
-use crate::engines::addresses::Addresses;
-use crate::engines::config::EngineConfig;
+use crate::engines::addresses::{Addresses, Refusal};
+use crate::engines::config::{DefinedPools, EngineConfig};
 use crate::engines::inventory::Inventory;
 use crate::engines::pool::Reports;
 use crate::engines::tenant::Tenant;
@@ -12,6 +12,7 @@ use crate::outbox::Outbox;
 use parking_lot::RwLock;
 use prefixd_net::BaseUrl;
 use std::collections::{BTreeMap, HashMap};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
@@ -65,6 +66,26 @@ impl PoolRegistry {
         &self.config
     }
 
+    /// Replaces the pools of the settings, as soon as their host names are resolved. Requests in flight continue.
+    pub fn set_configured(&self, pools: DefinedPools) {
+        *self.gateway_tenant().inventory.reloaded.lock() = Some(pools);
+    }
+
+    /// True once requests are routed by these pools of the settings.
+    pub fn uses_configured(&self, pools: &DefinedPools) -> bool {
+        *self.gateway_tenant().pools().configured == *pools
+    }
+
+    /// True if the operator has listed or added engines.
+    pub(crate) fn has_operator_pools(&self) -> bool {
+        !self.gateway_tenant().pools().defined.is_empty()
+    }
+
+    /// Checks whether the gateway tenant may have an engine at an address.
+    pub(crate) fn check_address(&self, address: SocketAddr) -> Result<(), Refusal> {
+        self.addresses.check(&self.config.gateway_tenant, address)
+    }
+
     /// Checks the address in a tenant's registration.
     ///
     /// # Errors
@@ -86,12 +107,39 @@ impl PoolRegistry {
 
     /// Starts to watch the engines of the gateway tenant, so that their health is known before the first request.
     pub fn watch_gateway_tenant(&self) {
-        self.watched(&self.config.gateway_tenant);
+        self.gateway_tenant();
+    }
+
+    /// Waits until the addresses, health and models of the watched engines are known. The caller must limit the wait.
+    pub async fn wait_for_engines(&self) {
+        for tenant in self.tenants() {
+            // The second check covers the engines that the latest DNS answers and log entries have added.
+            let mut was_explored = false;
+            loop {
+                tenant.maintain();
+                let is_explored = tenant.inventory.is_explored();
+                if was_explored && is_explored {
+                    break;
+                }
+                was_explored = is_explored;
+                tokio::time::sleep(super::watch::TICK).await;
+            }
+        }
+    }
+
+    fn gateway_tenant(&self) -> Arc<Tenant> {
+        let name = &self.config.gateway_tenant;
+        let known = self.tenants.read().get(name).cloned();
+        known.unwrap_or_else(|| self.watched(name))
     }
 
     /// The engines in the operator's pools whose events a node can read, by the replica id that a node gives them, each with its URL and who reports it.
     pub fn listed_engines(&self) -> HashMap<String, (BaseUrl, ReportedBy)> {
-        let Some(tenant) = self.tenant(&self.config.gateway_tenant) else { return HashMap::new() };
+        let is_watched = self.tenants.read().contains_key(&self.config.gateway_tenant);
+        if !is_watched && self.config.pools.is_empty() && (self.index)().view.engine_overrides().rows.is_empty() {
+            return HashMap::new();
+        }
+        let tenant = self.gateway_tenant();
         let pools = tenant.pools();
         let now_us = (self.index)().now_us;
         let mut all = HashMap::new();

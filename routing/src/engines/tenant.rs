@@ -10,6 +10,7 @@ use crate::engines::models::Models;
 use crate::engines::pool::Replica;
 use crate::engines::responses::StoredResponses;
 use crate::engines::retries::{FailedDeliveries, RetryBudgets};
+use crate::engines::service::Service;
 use crate::pick::{Booking, Candidate, Choice, Estimate, Ledger, Progress, Request, RequestId, Wait};
 use arc_swap::ArcSwap;
 use hashbrown::{HashMap, HashSet};
@@ -153,28 +154,43 @@ impl Tenant {
         self.failed_deliveries.expire();
     }
 
-    /// See [`crate::engines::config::DefinedPools::name`].
-    pub(crate) fn pool_name<'a>(&'a self, named: Option<&'a str>) -> &'a str {
-        if self.is_gateway_tenant() { self.config.pools.name(named) } else { named.unwrap_or(DEFAULT_POOL) }
+    /// Pools that reflect all log entries that this node has applied.
+    pub(crate) fn fresh_pools(&self) -> Arc<Pools> {
+        let mut refreshed_at = self.refreshed_at.lock();
+        self.refresh();
+        *refreshed_at = Some(Instant::now());
+        self.pools.load_full()
     }
 
     /// Builds the pools, and forgets what is known of replicas that are in none.
     fn refresh(&self) {
-        let pools = Arc::new(self.inventory.build_pools(&(self.index)()));
-        let mut replicas = self.inventory.refresh_named();
-        replicas.extend(pools.all().cloned());
-        self.inventory.retain(&replicas);
+        let pools = Arc::new(self.inventory.build_pools(&(self.index)(), self.finishing_replicas()));
+        self.inventory.retain(&pools.known);
         let mut ids: HashSet<(&str, &str)> = HashSet::new();
-        for replica in &replicas {
+        for replica in &pools.known {
             ids.insert((replica.model_name().map_or("", |name| name), &replica.id));
         }
         self.requests.lock().retain(|(model, id), _| ids.contains(&(&**model, &**id)));
-        self.update_ledger(&pools, &replicas);
+        drop(ids);
+        self.update_ledger(&pools);
         self.pools.store(pools);
     }
 
+    /// The replicas of draining engines that have requests in flight.
+    fn finishing_replicas(&self) -> Vec<Arc<Replica>> {
+        let mut finishing = Vec::new();
+        for replica in &self.pools.load().known {
+            let is_draining = matches!(replica.engine.service(), Service::Draining(_));
+            if is_draining && self.ledger.lock().work(self.now_us(), &replica.key).followed_tokens > 0.0 {
+                finishing.push(Arc::clone(replica));
+            }
+        }
+        finishing
+    }
+
     /// Gives the ledger the pool and the load of each replica, and lets it forget all others.
-    fn update_ledger(&self, pools: &Pools, replicas: &[Arc<Replica>]) {
+    fn update_ledger(&self, pools: &Pools) {
+        let replicas = &pools.known;
         let keys: HashSet<&str> = replicas.iter().map(|replica| &*replica.key).collect();
         let mut pool_names: HashMap<&str, &str> = HashMap::new();
         for (name, members) in &pools.defined {

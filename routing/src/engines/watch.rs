@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 /// How often due work is looked for.
-const TICK: Duration = Duration::from_millis(200);
+pub(super) const TICK: Duration = Duration::from_millis(200);
 /// Minimum interval between probes of an engine. It grows with the number of engines, to limit the total rate.
 const PROBE_INTERVAL: Duration = Duration::from_millis(900);
 const PROBE_INTERVAL_PER_ENGINE: Duration = Duration::from_millis(12);
@@ -28,7 +28,7 @@ pub(super) async fn watch(
 ) {
     let resolve = async {
         loop {
-            tenant.inventory.hosts.resolve().await;
+            tenant.inventory.resolve().await;
             tokio::time::sleep(TICK).await;
         }
     };

@@ -12,7 +12,7 @@ pub(crate) mod blocks;
 mod placements;
 mod turns;
 
-pub(crate) use placements::Placed;
+pub(crate) use placements::{Placed, PreviousTurn};
 
 use crate::MemoryLimits;
 use crate::metrics::RouterMetrics;
@@ -185,6 +185,22 @@ impl Identifier {
     /// The replicas that got a beginning of a sequence, each with the share of its text that this is.
     pub(crate) fn placements(&self, scheme: &BlockScheme, sequence: &Sequence, now_us: u64) -> Vec<(Arc<str>, f64)> {
         self.placements.find(scheme.scope, &sequence.digests, now_us)
+    }
+
+    /// Where the previous turn of a sequence went; `None` if the sequence begins a conversation, or none is remembered.
+    pub(crate) fn previous_turn(&self, scheme: &BlockScheme, sequence: &Sequence, now_us: u64) -> Option<PreviousTurn> {
+        let digests = &sequence.digests;
+        let min_bytes = match &sequence.content {
+            Content::Chat(chat) => {
+                let mut since_question =
+                    chat.messages().iter().enumerate().skip_while(|(_, message)| message["role"] != "user");
+                let (first_answer, _) = since_question.find(|(_, message)| message["role"] == "assistant")?;
+                digests.chain.iter().find(|at| at.messages >= Some(first_answer))?.bytes
+            }
+            // A text has no turns, so it continues the prompt with which it shares its first half.
+            Content::Text(_) | Content::TokenIds(_) => digests.end.bytes / 2,
+        };
+        self.placements.longest(scheme.scope, digests, min_bytes, now_us)
     }
 
     /// Records that a replica gets a prompt. Returns the placements, for [`Identifier::withdraw`].

@@ -29,6 +29,14 @@ pub(crate) struct Placed {
     pub(super) keys: Vec<Key>,
 }
 
+/// The replica that got the previous turn of a conversation.
+pub(crate) struct PreviousTurn {
+    /// Key of the replica.
+    pub(crate) replica: Arc<str>,
+    /// Cluster time in microseconds.
+    pub(crate) sent_us: u64,
+}
+
 impl Placed {
     /// The same for other nodes.
     pub(super) fn message(&self) -> live::Placements {
@@ -92,6 +100,13 @@ impl Placements {
             holders.truncate(MAX_HOLDERS);
             holders.into()
         });
+    }
+
+    /// The replica that last got the longest known beginning of a prompt, if that beginning has at least `min_bytes`.
+    pub(super) fn longest(&self, scope: u64, digests: &Digests, min_bytes: usize, now_us: u64) -> Option<PreviousTurn> {
+        let mut beginnings = sampled(scope, digests, SEARCHED_AT_END).take_while(|(_, bytes)| *bytes >= min_bytes);
+        let (replica, sent_us) = beginnings.find_map(|(key, _)| self.0.get(&key)?.first().cloned())?;
+        (now_us <= sent_us + EXPIRE_US).then_some(PreviousTurn { replica, sent_us })
     }
 
     /// The replicas that got a beginning of a prompt, each with the share of the prompt's text that this is.

@@ -8,10 +8,12 @@
 
 mod link;
 mod peers;
+mod restart;
 mod state;
 mod wire;
 
 pub use link::{Frames, Transport};
+pub use restart::Affinity;
 pub(crate) use state::LiveState;
 
 use crate::engines::engine::Engine;

@@ -8,11 +8,13 @@ use crate::keys::ClientId;
 use crate::live::wire;
 use crate::outbox::{Outbox, encode};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use prefixd_proto::engines;
 use prefixd_proto::live::update::Kind;
 use prefixd_proto::live::{self, Choose, Heartbeat, Synced};
 use prost::Message;
 use std::sync::Arc;
+use std::time::Instant;
 
 /// The parts of a router that have live state.
 pub(crate) struct LiveState {
@@ -23,6 +25,8 @@ pub(crate) struct LiveState {
     pub(crate) identifier: Arc<Identifier>,
     pub(crate) journal: Arc<Journal>,
     pub(crate) outbox: Outbox,
+    /// When a node last had a predecessor that was still running.
+    pub(crate) predecessor_at: Mutex<Option<Instant>>,
 }
 
 impl LiveState {
@@ -38,30 +42,39 @@ impl LiveState {
                 updates.push(encode("", Kind::Heartbeat(Heartbeat { heartbeat, age_us })));
             }
             for tenant in self.pools.tenants() {
-                let (histories, open, places) = {
-                    let ledger = tenant.ledger.lock();
-                    let places: Vec<_> = ledger.places().cloned().collect();
-                    (ledger.histories(index.now_us), ledger.open_requests(index.now_us, self.origin), places)
-                };
+                let ledger = tenant.ledger.lock();
+                let histories = ledger.histories(index.now_us);
+                let open = ledger.open_requests(index.now_us, self.origin);
+                drop(ledger);
                 let histories = histories.iter().map(|(engine, history)| Kind::History(wire::history(engine, history)));
                 let open = open.iter().map(|open| Kind::Open(wire::open_request(open)));
                 let faults =
                     tenant.inventory.engines().into_iter().filter_map(|engine| engine.fault()).map(Kind::Health);
-                let places = places.iter().map(|place| Kind::Place(wire::place(index.now_us, place)));
-                updates
-                    .extend(histories.chain(open).chain(faults).chain(places).map(|kind| encode(&tenant.name, kind)));
-                for (id, client) in tenant.responses.clients() {
-                    let response = live::StoredResponse { id: id.into(), client: client.0 };
-                    updates.push(encode(&tenant.name, Kind::StoredResponse(response)));
-                }
+                updates.extend(histories.chain(open).chain(faults).map(|kind| encode(&tenant.name, kind)));
             }
-            let placements = self.identifier.all_placements(index.now_us).into_iter();
-            updates.extend(placements.map(|placements| encode("", Kind::Placements(placements))));
+            self.for_each_affinity(|tenant, kind| updates.push(encode(tenant, kind)));
             updates.push(encode("", Kind::Synced(Synced { origin: self.origin })));
             updates
         })
         .await
         .unwrap_or_default()
+    }
+
+    /// Visits the updates that tie conversations to engines and stored responses to clients, each with its tenant.
+    pub(super) fn for_each_affinity(&self, mut visit: impl FnMut(&str, Kind)) {
+        let now_us = (self.index)().now_us;
+        for tenant in self.pools.tenants() {
+            let places: Vec<_> = tenant.ledger.lock().places().cloned().collect();
+            for place in &places {
+                visit(&tenant.name, Kind::Place(wire::place(now_us, place)));
+            }
+            for (id, client) in tenant.responses.clients() {
+                visit(&tenant.name, Kind::StoredResponse(live::StoredResponse { id: id.into(), client: client.0 }));
+            }
+        }
+        for placements in self.identifier.all_placements(now_us) {
+            visit("", Kind::Placements(placements));
+        }
     }
 
     /// Applies an update of another node. `None` if it is invalid, or about something that this node doesn't know.
@@ -88,6 +101,7 @@ impl LiveState {
             }
             Kind::Placements(placements) => self.identifier.hear_placements(&placements, now_us()),
             Kind::StoredResponse(response) => _ = tenant()?.responses.assign(&response.id, ClientId(response.client)),
+            Kind::PredecessorRuns(_) => *self.predecessor_at.lock() = Some(Instant::now()),
             Kind::Journal(entries) => self.journal.hear(entries),
             Kind::Turn(turn) => self.identifier.hear_turn(&turn)?,
             Kind::Synced(_) | Kind::Choice(_) => return None,

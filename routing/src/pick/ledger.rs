@@ -106,6 +106,19 @@ pub struct Work {
     pub pace: f64,
 }
 
+/// What would be lost if an engine stopped.
+#[derive(Copy, Clone, Debug, Default)]
+pub struct Occupancy {
+    /// Requests in flight whose responses a node observes.
+    pub requests: u32,
+    /// Live conversations.
+    pub conversations: u32,
+    /// Tokens of these conversations that no live conversation on another engine has.
+    pub exclusive_tokens: u64,
+    /// Time of the latest request in microseconds; 0 if there was none.
+    pub used_us: u64,
+}
+
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 enum State {
     /// This ledger has chosen the engine, but the origin may have given up waiting for that.
@@ -446,6 +459,24 @@ impl Ledger {
             }
         }
         sum
+    }
+
+    /// The occupancy of each engine.
+    pub fn occupancies(&self) -> BTreeMap<Arc<str>, Occupancy> {
+        let mut all: BTreeMap<Arc<str>, Occupancy> = BTreeMap::new();
+        for (name, engine) in &self.engines {
+            all.entry(Arc::clone(name)).or_default().used_us = engine.used_us;
+        }
+        for entry in self.requests.values().filter(|entry| entry.state == State::Followed) {
+            all.entry(Arc::clone(&entry.holder)).or_default().requests += 1;
+        }
+        for place in self.places.counting() {
+            all.entry(Arc::clone(&place.engine)).or_default().conversations += 1;
+        }
+        for (name, tokens) in self.places.exclusive_tokens() {
+            all.entry(Arc::clone(name)).or_default().exclusive_tokens = tokens;
+        }
+        all
     }
 
     /// What each engine has got and done recently.

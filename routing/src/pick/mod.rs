@@ -20,7 +20,7 @@ mod places;
 pub use admission::{Wait, capacity_tokens};
 pub use engine::History;
 pub use input::{Booking, Candidate, Claim, LoadReport, Mark, MarkKind, Progress, Request, RequestId, Role};
-pub use ledger::{Choice, Estimate, Ledger, OpenRequest, Work};
+pub use ledger::{Choice, Estimate, Ledger, Occupancy, OpenRequest, Work};
 pub use places::Place;
 
 #[cfg(test)]

@@ -46,7 +46,7 @@ const MARKS_PER_PLACE: usize = 5;
 pub struct Place {
     /// The engine.
     pub engine: Arc<str>,
-    /// Tokens that this can cache.
+    /// Tokens that the engine can cache; 0 if that isn't known.
     pub capacity: u32,
     /// The latest turn.
     pub claim: Claim,
@@ -169,6 +169,21 @@ impl Places {
         self.caches.get(engine).map_or(0, |cache| cache.shared_tokens(claim, 1))
     }
 
+    /// For each engine with places, the tokens that no place on another engine has.
+    pub(super) fn exclusive_tokens(&self) -> Vec<(&Arc<str>, u64)> {
+        let mut holders: HashMap<u64, u32> = HashMap::new();
+        for hash in self.caches.values().flat_map(|cache| cache.segments.keys()) {
+            *holders.entry(*hash).or_default() += 1;
+        }
+        let mut all = Vec::new();
+        for (engine, cache) in &self.caches {
+            let shared = cache.segments.iter().filter(|(hash, _)| holders[*hash] > 1);
+            let shared_tokens: u64 = shared.map(|(_, (_, tokens))| u64::from(*tokens)).sum();
+            all.push((engine, cache.tokens - shared_tokens));
+        }
+        all
+    }
+
     /// Tokens that only long-running conversations have on an engine.
     pub(super) fn long_running_tokens(&self, now_us: u64, engine: &str) -> f64 {
         let Some(cache) = self.caches.get(engine) else { return 0.0 };
@@ -216,6 +231,8 @@ impl Places {
         }
         let engine = Arc::clone(engine);
         let mut claim = claim.clone();
+        // Admission control needs the size of the cache.
+        claim.may_wait &= capacity > 0;
         if claim.may_wait && claim.tokens > capacity {
             claim.tokens = (OVERSIZED_SHARE * f64::from(capacity)) as u32;
             claim.outline = Arc::from([Mark { tokens: 1, hash: claim.digest }]);
@@ -297,7 +314,8 @@ impl Places {
 
     fn insert(&mut self, now_us: u64, place: Place) {
         let bytes = (self.marks + place.claim.outline.len() + MARKS_PER_PLACE * self.all.len()) * MARK_BYTES;
-        let fits = place.claim.tokens <= place.capacity && self.max_bytes.is_none_or(|max_bytes| bytes <= max_bytes);
+        let fits_cache = place.capacity == 0 || place.claim.tokens <= place.capacity;
+        let fits = fits_cache && self.max_bytes.is_none_or(|max_bytes| bytes <= max_bytes);
         let Some(key) = key(&place.claim).filter(|_| fits) else { return };
         self.forget(key);
         self.marks += place.claim.outline.len();

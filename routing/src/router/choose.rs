@@ -86,8 +86,10 @@ impl Router {
     async fn wait_for_room(&self, resolved: &Resolved<'_>) -> Result<Route, NoRoute> {
         let request = resolved.request;
         let mut held: Option<(Held<'_>, InFlight)> = None;
+        // A gateway is told the timeout once, so a reload must not extend the wait.
+        let mut first_settings = None;
         let is_deferred = matches!(request.holder, Holder::Caller)
-            && !self.admission.pools.is_empty()
+            && !self.admission().pools.is_empty()
             && self.waiting.is_deferred(resolved.fingerprint());
         loop {
             let waited = held.as_ref().map(|(held, _)| held.since.elapsed()).unwrap_or_default();
@@ -99,7 +101,8 @@ impl Router {
                     return route;
                 }
             };
-            let left = self.admission.timeout.saturating_sub(waited.max(Duration::from_micros(wait.waited_us)));
+            let admission = first_settings.get_or_insert_with(|| self.admission.load_full());
+            let left = admission.timeout.saturating_sub(waited.max(Duration::from_micros(wait.waited_us)));
             if left.is_zero() {
                 return Err(Reason::Overloaded.into());
             }
@@ -118,7 +121,7 @@ impl Router {
             });
             tokio::select! {
                 () = held.refusal.cancelled() => return Err(Reason::Overloaded.into()),
-                () = self.admission.stopping.cancelled() => {}
+                () = admission.stopping.cancelled() => {}
                 () = tokio::time::sleep(Duration::from_micros(wait.retry_us).min(left)) => {}
             }
         }
@@ -164,8 +167,7 @@ impl Router {
     /// `reason` says why the usual rules found none.
     async fn last_resort(&self, resolved: &Resolved<'_>, reason: Reason, round: Round) -> Result<Route, NoRoute> {
         let Resolved { request, tenant, model, pool, .. } = resolved;
-        let has_pods =
-            tenant.is_gateway_tenant() && self.pools.config().pools.has_pods(tenant.pool_name(pool.as_deref()));
+        let has_pods = resolved.configured.has_pods(resolved.pool_name());
         let mut replicas = match request.front {
             _ if reason.refusal_status().is_some() => return Err(reason.into()),
             Front::Proxy => may_serve(tenant, pool.as_deref(), model)?,
@@ -173,6 +175,9 @@ impl Router {
             Front::Picker | Front::RouteApi => return Err(reason.into()),
         };
         replicas.retain(|replica| !request.excluded.contains(&replica.engine.id));
+        if let Some(subset) = request.subset.filter(|_| request.front == Front::Proxy) {
+            replicas.retain(|replica| subset.endpoints().contains(replica.engine.address));
+        }
         let filters = self.filters(request.subset);
         let candidates = Candidates::last_resort(Arc::clone(tenant), &replicas, filters)?;
         self.choose_by_load(resolved, &candidates, reason, round).await
@@ -248,6 +253,8 @@ impl Router {
         let has_tokens = known.is_complete || !known.blocks.is_empty();
         let index = self.index();
         candidates.add_holders(&index, known, || self.identifier.placements(scheme, sequence, index.now_us));
+        candidates
+            .add_draining_home(&sequence.digests, || self.identifier.previous_turn(scheme, sequence, index.now_us));
         candidates.keep_long_enough(needed_context(&sequences));
 
         let demand = demand(resolved, &sequence.digests, &sequences);
@@ -312,7 +319,7 @@ impl Router {
         let request = resolved.request;
         let unknown = [Matches::none(Known::of_size(request.size()))];
         let mut wanted = Request { conversation: rand::random(), ..Request::default() };
-        let has_admission = self.admission.applies_to(resolved.pool_name());
+        let has_admission = self.admission().applies_to(resolved.pool_name());
         if has_admission && resolved.may_generate() && reason != Reason::NoHealthyEngine && !resolved.is_key_doubtful {
             let bytes = if request.is_size_known { request.size() } else { usize::MAX };
             let demand = Demand::of_size(Known::of_size(bytes).tokens, resolved.fingerprint());
@@ -327,8 +334,9 @@ impl Router {
         let pool = resolved.pool_name();
         let model = candidates.all().find_map(|replica| replica.base_model()).unwrap_or_default();
         let is_retry = !resolved.request.excluded.is_empty();
+        let admission = self.admission();
         Claim {
-            may_wait: self.admission.applies_to(pool) && !is_retry && !self.admission.stopping.is_cancelled(),
+            may_wait: admission.applies_to(pool) && !is_retry && !admission.stopping.is_cancelled(),
             waited_us: u64::try_from(round.waited.as_micros()).unwrap_or(u64::MAX),
             ..demand.claim(resolved.request.client, pool, &model)
         }
@@ -356,7 +364,8 @@ impl Router {
         Filters {
             now_us: self.index().now_us,
             are_ready: subset.is_some_and(|subset| subset.is_trusted),
-            max_waiting_requests: self.max_waiting_requests,
+            max_waiting_requests: self.admission().max_waiting_requests,
+            ignores_drains: false,
         }
     }
 

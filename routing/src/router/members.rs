@@ -26,7 +26,10 @@ pub(super) fn members(
     freshness: Freshness,
 ) -> Result<Members, Reason> {
     let pools = tenant.pools();
-    let defined = pools.defined.get(tenant.pool_name(pool));
+    let name = pools.configured.name(pool);
+    let is_up_to_gateway =
+        subset.is_some_and(|subset| subset.is_trusted) && name == DEFAULT_POOL && !pools.configured.contains(name);
+    let defined = if is_up_to_gateway { None } else { pools.defined.get(name) };
     if defined.is_none() && pool.is_some_and(|name| name != DEFAULT_POOL) {
         return Err(Reason::UnknownPool);
     }

@@ -14,7 +14,7 @@
 mod choose;
 mod held;
 mod members;
-mod report;
+pub(crate) mod report;
 pub(crate) mod request;
 pub(crate) mod resolve;
 pub mod route;
@@ -49,6 +49,7 @@ use crate::tokenize::local::LocalModels;
 use crate::tokenize::tokens::Tokens;
 use crate::tokenize::{PromptTokenizer, TokenLimits};
 use crate::{Freshness, IndexView, ReadIndex, Reason};
+use arc_swap::{ArcSwap, Guard};
 use held::WaitingRequests;
 use members::members;
 use parking_lot::Mutex;
@@ -66,8 +67,6 @@ pub struct RouterConfig {
     pub engines: EngineConfig,
     /// Limits for tokenizing.
     pub tokens: TokenLimits,
-    /// Waiting requests of an engine from which it gets no more; 0 for no limit.
-    pub max_waiting_requests: u32,
     /// Admission control.
     pub admission: AdmissionConfig,
     /// The access log.
@@ -81,8 +80,7 @@ pub struct Router {
     identifier: Arc<Identifier>,
     journal: Arc<Journal>,
     live: Live,
-    max_waiting_requests: u32,
-    admission: AdmissionConfig,
+    admission: ArcSwap<AdmissionConfig>,
     body_memory: BodyMemory,
     waiting: WaitingRequests,
     metrics: Arc<RouterMetrics>,
@@ -111,6 +109,7 @@ impl Router {
         let state = LiveState {
             journal: Arc::clone(&journal),
             origin: rand::random(),
+            predecessor_at: Mutex::default(),
             index: Arc::clone(&index),
             pools: Arc::clone(&pools),
             identifier: Arc::clone(&identifier),
@@ -122,8 +121,7 @@ impl Router {
             identifier,
             journal,
             live: Live::new(state, Arc::clone(&metrics)),
-            max_waiting_requests: config.max_waiting_requests,
-            admission: config.admission,
+            admission: ArcSwap::from_pointee(config.admission),
             body_memory: BodyMemory::new(memory.body_bytes()),
             waiting: WaitingRequests::new(memory.waiting_bytes()),
             metrics,
@@ -152,8 +150,13 @@ impl Router {
     }
 
     /// Settings of admission control.
-    pub(crate) fn admission(&self) -> &AdmissionConfig {
-        &self.admission
+    pub(crate) fn admission(&self) -> Guard<Arc<AdmissionConfig>> {
+        self.admission.load()
+    }
+
+    /// Replaces the settings of admission control. Requests that already wait keep their timeout.
+    pub fn set_admission(&self, config: AdmissionConfig) {
+        self.admission.store(Arc::new(config));
     }
 
     /// State that is shared with the other nodes.

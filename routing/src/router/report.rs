@@ -1,9 +1,10 @@
 //! What operators see of the router: warnings for the status, and metrics of each engine.
 
 use crate::Reason;
-use crate::engines::config::DEFAULT_POOL;
 use crate::engines::health::Condition;
+use crate::engines::inventory::Pools;
 use crate::engines::load::RankLoad;
+use crate::engines::service::Service;
 use crate::journal::{Advice, RECENT};
 use crate::pick::{Role, Work};
 use crate::router::Router;
@@ -51,6 +52,7 @@ impl Router {
         );
         for tenant in self.pools.tenants() {
             warnings.extend(tenant.accuracy.lock().warnings());
+            warnings.extend(drained_models(&tenant.pools()));
             let refused = tenant.inventory.refused.lock().clone();
             if !refused.is_empty() {
                 warnings.push(format!("the tenant {} has registered addresses that get no requests, because {}: check its sidecars' --address", tenant.name, some_of(refused)));
@@ -71,19 +73,26 @@ impl Router {
         self.journal.summary(RECENT).advice
     }
 
-    /// Tenant, id and condition of each engine that this node watches.
+    /// Tenant, id and condition of each engine that this node watches, unless the operator has drained or removed it.
     pub fn conditions(&self) -> Vec<(Arc<str>, Arc<str>, Condition)> {
         let mut all = Vec::new();
         for tenant in self.pools.tenants() {
-            all.extend(
-                tenant
-                    .inventory
-                    .engines()
-                    .iter()
-                    .map(|engine| (Arc::clone(&tenant.name), Arc::clone(&engine.id), engine.condition())),
-            );
+            for engine in tenant.inventory.engines().iter().filter(|engine| engine.service() == Service::Active) {
+                all.push((Arc::clone(&tenant.name), Arc::clone(&engine.id), engine.condition()));
+            }
         }
         all.sort();
+        all
+    }
+
+    /// Tenant and id of the engines that the operator has drained.
+    pub fn drained_engines(&self) -> BTreeSet<(String, String)> {
+        let mut all = BTreeSet::new();
+        for tenant in self.pools.tenants() {
+            for replica in tenant.pools().all().filter(|replica| replica.engine.service() != Service::Active) {
+                all.insert((tenant.name.to_string(), replica.engine.id.to_string()));
+            }
+        }
         all
     }
 
@@ -139,15 +148,13 @@ impl Router {
         let mut all = BTreeMap::new();
         for tenant in self.pools.tenants() {
             let pools = tenant.pools();
-            let registered = pools.registered.iter().filter(|replica| !replica.is_from_node);
-            let registered =
-                registered.filter(|_| !pools.defined.contains_key(DEFAULT_POOL)).map(|one| (DEFAULT_POOL, one));
-            let defined = pools.defined.iter().flat_map(|(name, all)| all.iter().map(move |one| (name.as_str(), one)));
             let mut by_model: BTreeMap<_, (HashSet<&str>, f64)> = BTreeMap::new();
-            for (pool, replica) in registered.chain(defined) {
+            for (pool, replica) in pools.members() {
                 let model = replica.base_model();
                 let capacity = replica.capacity_tokens();
-                if capacity > 0 && replica.role != Role::Decode && replica.engine.condition().problem().is_none() {
+                let is_usable =
+                    replica.engine.condition().problem().is_none() && replica.engine.service() == Service::Active;
+                if capacity > 0 && replica.role != Role::Decode && is_usable {
                     let (keys, sum) = by_model.entry((pool, model.unwrap_or_default())).or_default();
                     *sum += if keys.insert(&replica.key) { f64::from(capacity) } else { 0.0 };
                 }
@@ -163,7 +170,7 @@ impl Router {
     /// Warns of the pool whose conversations are closest to evicting each other.
     fn full_caches(&self) -> Option<String> {
         let ((_, pool, model), share) = self.working_sets().into_iter().max_by(|a, b| a.1.total_cmp(&b.1))?;
-        let consequence = match self.admission.applies_to(&pool) {
+        let consequence = match self.admission().applies_to(&pool) {
             true => "from 75% on, further ones wait: add engines or an offload tier",
             false => "near 100% they evict each other: add engines or an offload tier, or set --admission",
         };
@@ -209,7 +216,9 @@ impl Router {
         for tenant in self.pools.tenants() {
             let pools = tenant.pools();
             let reporting = pools.registered.iter().filter(|replica| replica.is_expected_to_work());
-            for engine in reporting.chain(pools.defined.values().flatten()).map(|replica| &replica.engine) {
+            let listed = pools.defined.values().flatten().filter(|replica| replica.engine.is_listed());
+            let engines = reporting.chain(listed).map(|replica| &replica.engine);
+            for engine in engines.filter(|engine| engine.service() == Service::Active) {
                 failing.extend(engine.condition().problem().map(|problem| format!("{} {problem}", engine.id)));
             }
         }
@@ -230,6 +239,24 @@ impl Router {
             format!("{blind} of the last {total} requests were not routed by their cache, most for the reason {} ({what}): {next_step}", reason.as_str())
         })
     }
+}
+
+/// Warns of the models whose engines the operator has all drained.
+pub(crate) fn drained_models(pools: &Pools) -> Option<String> {
+    let mut drained = BTreeSet::new();
+    let mut served = BTreeSet::new();
+    for (pool, replica) in pools.members() {
+        let models = if replica.engine.service() == Service::Active { &mut served } else { &mut drained };
+        models.extend(replica.base_model().map(|model| format!("{model} in the pool {pool}")));
+    }
+    let models: Vec<String> = drained.difference(&served).cloned().collect();
+    if models.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "all engines of {} are drained, so its requests fail after the deadline: use `prefixd ctl engine undrain` or `add`",
+        some_of(models)
+    ))
 }
 
 fn some_of(names: Vec<String>) -> String {

@@ -1,13 +1,14 @@
 //! Finds out, once for each attempt, what a request asks for: its prompt, its model and its pool.
 
 use crate::engines::client_keys::{PassedKey, Validity};
-use crate::engines::config::DEFAULT_POOL;
+use crate::engines::config::{DEFAULT_POOL, DefinedPools};
 use crate::engines::engine::Engine;
 use crate::engines::filter::{self, Replicas};
 use crate::engines::inventory::Pools;
 use crate::engines::large_pool::LARGE;
 use crate::engines::pool::Replica;
 use crate::engines::responses;
+use crate::engines::service::Service;
 use crate::engines::tenant::Tenant;
 use crate::request::memory::HeldBytes;
 use crate::request::model_field::find_model;
@@ -33,6 +34,8 @@ pub(super) struct Resolved<'a> {
     pub(super) pool: Option<String>,
     /// The engine that has the stored response to which the request refers.
     pub(super) owner: Option<Arc<Engine>>,
+    /// The pools of the settings.
+    pub(super) configured: Arc<DefinedPools>,
     fingerprint: OnceLock<u64>,
 }
 
@@ -40,6 +43,8 @@ pub(super) struct Resolved<'a> {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Likelihood {
     Serves,
+    /// Only draining engines serve it.
+    ServesWhileDraining,
     MayServe,
     Unlikely,
 }
@@ -57,6 +62,7 @@ impl<'a> Resolved<'a> {
         let prompt = prompt.filter(|_| !is_key_doubtful);
         let mut resolved = Self {
             request,
+            configured: Arc::clone(&tenant.pools().configured),
             tenant,
             prompt,
             is_key_doubtful,
@@ -84,7 +90,7 @@ impl<'a> Resolved<'a> {
 
     /// Name of the pool.
     pub(super) fn pool_name(&self) -> &str {
-        self.tenant.pool_name(self.pool.as_deref())
+        self.configured.name(self.pool.as_deref())
     }
 
     /// A hash that is the same when a client repeats the request.
@@ -229,8 +235,12 @@ fn likeliest_pool(tenant: &Tenant, pools: &Pools, model: &str) -> Option<String>
 }
 
 fn likelihood(replicas: &[Arc<Replica>], model: &str) -> Likelihood {
-    if replicas.iter().any(|replica| replica.has_served(model) == Some(true)) {
+    let mut serving = replicas.iter().filter(|replica| replica.has_served(model) == Some(true));
+    if serving.clone().any(|replica| replica.engine.service() == Service::Active) {
         return Likelihood::Serves;
+    }
+    if serving.next().is_some() {
+        return Likelihood::ServesWhileDraining;
     }
     let may_serve = |replica: &Arc<Replica>| replica.has_served(model).is_none() && !is_down(replica);
     if !model.is_empty() && replicas.iter().any(may_serve) { Likelihood::MayServe } else { Likelihood::Unlikely }

@@ -6,9 +6,10 @@ use crate::engines::inventory::Pools;
 use crate::engines::large_pool::{LARGE, LargePool, PoolKey};
 use crate::engines::matches::Scope;
 use crate::engines::pool::{RegisteredModel, Replica};
+use crate::engines::service::Service;
 use crate::engines::tenant::Tenant;
-use crate::identify::Known;
 use crate::identify::blocks::BlockScheme;
+use crate::identify::{Known, PreviousTurn};
 use crate::live::Chosen;
 use crate::pick::{Candidate, Mark, MarkKind, Request, Role};
 use crate::request::prompt::{Checkpoint, Digests, MAX_PROMPTS, Prompt};
@@ -37,6 +38,8 @@ pub(super) struct Candidates {
     pub(super) decode: Replicas,
     /// Those that only compute prompts, if any of the others only decodes.
     pub(super) prefill: Replicas,
+    /// Replicas that only get the conversations that they already have.
+    draining: Replicas,
     filters: Filters,
     /// The pool, if these are only a sample of it.
     large: Option<Arc<LargePool>>,
@@ -119,7 +122,8 @@ impl Candidates {
         let (decode, prefill) = by_phase(&serving.replicas, filters)?;
         let adapter = if serving.is_adapter { name } else { "" };
         let scheme = BlockScheme::new(Arc::clone(&tenant.name), serving.model.as_deref(), adapter);
-        Ok(Self { tenant, model: serving.model, scheme, decode, prefill, filters, large: None })
+        let draining = draining(&serving.replicas);
+        Ok(Self { tenant, model: serving.model, scheme, decode, prefill, draining, filters, large: None })
     }
 
     /// Those of some replicas that are most likely to work, however unlikely that is.
@@ -133,7 +137,16 @@ impl Candidates {
             return Err(Reason::NoHealthyEngine);
         }
         let scheme = BlockScheme::new(Arc::clone(&tenant.name), None, "");
-        Ok(Self { tenant, model: None, scheme, decode, prefill: Replicas::new(), filters, large: None })
+        Ok(Self {
+            tenant,
+            model: None,
+            scheme,
+            decode,
+            prefill: Replicas::new(),
+            draining: Replicas::new(),
+            filters,
+            large: None,
+        })
     }
 
     /// A sample of a large pool; `None` if the key is of no such pool, or none of the sample passes the filters.
@@ -157,7 +170,8 @@ impl Candidates {
         }
         let model = self.model.clone();
         let is_adapter = !self.scheme.adapter.is_empty();
-        let large = LargePool::new(Serving { replicas: self.all().cloned().collect(), model, is_adapter });
+        let replicas = self.all().chain(&self.draining).cloned().collect();
+        let large = LargePool::new(Serving { replicas, model, is_adapter });
         pools.large.insert(key.clone(), Arc::new(large));
         Self::sample(&self.tenant, pools, key, conversation, self.filters).unwrap_or(self)
     }
@@ -175,7 +189,28 @@ impl Candidates {
         let mut all = best.unwrap_or_default();
         all.extend(placements().iter().filter_map(|(key, _)| large.by_key(key)).take(MAX_PLACED));
         all.extend(self.all().cloned());
+        self.draining = draining(&all);
         if let Ok(phases) = by_phase(&large.serving(all).replicas, self.filters) {
+            (self.decode, self.prefill) = phases;
+        }
+    }
+
+    /// Adds the draining replica that got the previous turn of a prompt, unless the conversation is due to move.
+    pub(super) fn add_draining_home(&mut self, digests: &Digests, previous: impl FnOnce() -> Option<PreviousTurn>) {
+        if self.draining.is_empty() {
+            return;
+        }
+        let Some(previous) = previous() else { return };
+        let Some(home) = self.draining.iter().find(|replica| replica.key == previous.replica) else { return };
+        let Service::Draining(drain) = home.engine.service() else { return };
+        // A request that is routed again must draw the same number.
+        let draw = digests.whole as u64 as f64 / u64::MAX as f64;
+        let stays = draw < drain.stay_probability(previous.sent_us, self.filters.now_us);
+        if !stays || self.all().any(|replica| replica.key == home.key) {
+            return;
+        }
+        let replicas: Replicas = self.all().chain([home]).cloned().collect();
+        if let Ok(phases) = by_phase(&replicas, Filters { ignores_drains: true, ..self.filters }) {
             (self.decode, self.prefill) = phases;
         }
     }
@@ -379,4 +414,8 @@ fn by_phase(replicas: &[Arc<Replica>], filters: Filters) -> Result<(Replicas, Re
     };
     prefill.retain(|replica| replica.role == Role::Prefill);
     Ok((decode, prefill))
+}
+
+fn draining(replicas: &[Arc<Replica>]) -> Replicas {
+    replicas.iter().filter(|replica| matches!(replica.engine.service(), Service::Draining(_))).cloned().collect()
 }

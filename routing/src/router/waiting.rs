@@ -29,6 +29,8 @@ pub struct AdmissionConfig {
     pub timeout: Duration,
     /// Header with the priority of a request.
     pub priority_header: Option<HeaderName>,
+    /// Waiting requests of an engine from which it gets no more; 0 for no limit.
+    pub max_waiting_requests: u32,
     /// Cancelled when the node is about to stop. Requests then pass.
     pub stopping: CancellationToken,
 }

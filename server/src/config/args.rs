@@ -22,7 +22,7 @@ impl clap::Args for ServeArgs {
     fn augment_args(command: Command) -> Command {
         let config =
             Arg::new("config").long("config").value_name("FILE").value_parser(value_parser!(PathBuf)).help(
-                "Read settings from this TOML file. Its keys are the flags with underscores [env: PREFIXD_CONFIG=]",
+                "Read settings from this TOML file, and again when it changes or on SIGHUP. Its keys are the flags with underscores [env: PREFIXD_CONFIG=]",
             );
         let check = Arg::new("check")
             .long("check")

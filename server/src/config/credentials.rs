@@ -7,8 +7,9 @@ use crate::auth::token_set::TokenSet;
 use crate::auth::{HttpTokens, TenantTokens};
 use crate::config::{Config, Settings};
 use prefixd_net::certificates::{self, PortCertificates};
-use prefixd_net::reload::{Reload, Reloadable, reload_periodically};
+use prefixd_net::reload::{Commit, Reload, Reloadable, reload_periodically};
 use prefixd_net::{FileContent, FlagFile};
+use prefixd_routing::engines::config::ReadEngineKey;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,8 +28,8 @@ pub struct Credentials {
     pub http_tokens: Arc<HttpTokens>,
     /// Tokens of tenants for the gRPC port.
     pub tenants: Arc<TenantTokens>,
-    /// API key of the engines.
-    pub engine_key: Option<Arc<Reloadable<String>>>,
+    /// API key of the engines. It exists without a file too, because a reload may name one.
+    engine_key: Option<Arc<Reloadable<Option<String>>>>,
     reloadable: Vec<Arc<dyn Reload>>,
     interval: Duration,
 }
@@ -70,20 +71,67 @@ impl Credentials {
             node,
             http_tokens: Arc::new(http_tokens),
             tenants: TenantTokens::new(tenants),
-            engine_key: open("engine-key-file", settings.engine_key_file.as_ref(), parse_own_token, &mut reloadable)?,
+            engine_key: Some(Reloadable::open(engine_key_files(settings), parse_engine_key)?),
             reloadable,
             interval: settings.reload_interval,
         })
     }
 
+    /// Returns the function that gives the current Authorization header for engines.
+    pub fn engine_key(&self) -> ReadEngineKey {
+        let key = self.engine_key.clone();
+        Arc::new(move || Some(format!("Bearer {}", key.as_ref()?.current().as_deref()?).into()))
+    }
+
+    fn values(&self) -> impl Iterator<Item = Arc<dyn Reload>> {
+        let engine_key = self.engine_key.clone().map(|key| key as Arc<dyn Reload>);
+        self.reloadable.iter().cloned().chain(engine_key)
+    }
+
+    /// Reloads the files that have changed. Blocking.
+    pub(crate) fn reload(&self) {
+        for value in self.values() {
+            value.reload();
+        }
+    }
+
+    /// Opens the files for which `config` has other paths. Nothing changes until the results are called. Blocking.
+    ///
+    /// # Errors
+    /// The first file that can't be read or is invalid, by its flag.
+    pub(crate) fn prepare(&self, config: &Config) -> Result<Vec<Commit>, String> {
+        let configured =
+            |file: &FlagFile| FlagFile { flag: file.flag, path: config.raw.text(&file.flag.replace('-', "_")).into() };
+        let mut commits = Vec::new();
+        let mut prepare = |value: Arc<dyn Reload>, files: Vec<FlagFile>| {
+            if *value.files() != files {
+                commits.push(value.prepare(files)?);
+            }
+            Ok::<(), String>(())
+        };
+        for value in &self.reloadable {
+            prepare(value.clone(), value.files().iter().map(configured).collect())?;
+        }
+        if let Some(key) = &self.engine_key {
+            prepare(key.clone(), engine_key_files(&config.settings))?;
+        }
+        Ok(commits)
+    }
+
+    /// Warnings for the node's status: the files that are invalid.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let errors = self.values().filter_map(|value| value.error());
+        errors.map(|error| format!("{error}; the previous content stays in use")).collect()
+    }
+
     /// Starts a task that reloads changed files until `stopping` is cancelled.
     pub fn watch(&self, stopping: CancellationToken) {
-        tokio::spawn(reload_periodically(self.reloadable.clone(), self.interval, stopping));
+        tokio::spawn(reload_periodically(self.values().collect(), self.interval, stopping));
     }
 
     /// Returns the flag, the number of reloads and the number of failed reloads of each watched value.
     pub fn reloads(&self) -> Vec<(&'static str, u64, u64)> {
-        self.reloadable.iter().map(|value| value.counts()).collect()
+        self.values().filter(|value| !value.files().is_empty()).map(|value| value.counts()).collect()
     }
 
     /// Returns the ports that use TLS, by name.
@@ -147,6 +195,15 @@ fn open_token_reviewer(
         url,
     };
     Ok(Some(TokenReviewer::new(config)))
+}
+
+fn engine_key_files(settings: &Settings) -> Vec<FlagFile> {
+    FlagFile::optional("engine-key-file", settings.engine_key_file.as_ref()).into_iter().collect()
+}
+
+fn parse_engine_key(contents: &[FileContent]) -> Result<Option<String>, String> {
+    let Some(content) = contents.first() else { return Ok(None) };
+    parse_own_token(&content.bytes).map(Some).map_err(|reason| content.error(&reason))
 }
 
 /// Parses a token that authenticates this node, to the Kubernetes API server or to engines.

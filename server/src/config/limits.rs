@@ -8,8 +8,9 @@ use rustix::process::{Resource, getrlimit};
 const MIB: usize = 1 << 20;
 /// Most connections of a port by default.
 const MAX_CONNECTIONS: usize = 8_192;
-/// File descriptors that a connection counts as: its own, that to its engine, and a reserve for files and other ports.
-const DESCRIPTORS_PER_CONNECTION: u64 = 3;
+/// File descriptors that a connection counts as: its own, that to its engine, that of one further HTTP/2 stream, and a
+/// reserve for files and other ports.
+const DESCRIPTORS_PER_CONNECTION: u64 = 4;
 
 impl Config {
     /// Connection limit of each port for clients and gateways: the setting, or its default for this machine.

@@ -9,6 +9,7 @@ pub mod node;
 pub mod parse;
 pub mod policy_file;
 pub mod raw;
+pub mod reload;
 pub mod settings;
 pub mod show;
 pub mod sources;
@@ -21,6 +22,7 @@ use prefixd_raft::BootstrapMode;
 use raw::{RawSetting, RawSettings};
 use settings::SPECS;
 pub use settings::Settings;
+use sources::SettingsFile;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -39,6 +41,8 @@ pub struct Config {
     pub node_name: String,
     /// The policy file, opened and parsed.
     pub policy_file: Option<PolicyFile>,
+    /// The settings file as it was at the start, if it can be read again.
+    pub(crate) file: Option<SettingsFile>,
     raw: RawSettings,
 }
 
@@ -118,7 +122,13 @@ impl Config {
         let policy_file = settings.policy_file.clone().map(PolicyFile::open).transpose();
         let policy_file =
             policy_file.map_err(|error| ConfigError::Problems(vec![Problem::new("policy_file", &error)]))?;
-        Ok(Self { settings, bootstrap: resolved.bootstrap, node_name: resolved.node_name, policy_file, raw })
+        // A pipe has its content only once.
+        let file = file.filter(|(path, _)| path.is_file()).map(|(path, content)| SettingsFile {
+            path: path.to_owned(),
+            first_content: content.to_owned(),
+            overrides: args.overrides.clone(),
+        });
+        Ok(Self { settings, bootstrap: resolved.bootstrap, node_name: resolved.node_name, policy_file, file, raw })
     }
 
     /// Time limit for a graceful shutdown: the setting, or its default for this configuration.

@@ -35,6 +35,23 @@ impl RawSettings {
         }
     }
 
+    /// Returns the text of one setting, which is empty if the setting is unset.
+    pub(super) fn text(&self, key: &str) -> &str {
+        self.get(key).map_or("", |setting| &setting.text)
+    }
+
+    /// True if no source has the setting.
+    pub(super) fn is_default(&self, key: &str) -> bool {
+        self.get(key).is_none_or(|setting| setting.source == "default")
+    }
+
+    /// Replaces one setting by its value in `other`.
+    pub(super) fn copy_from(&mut self, other: &Self, key: &'static str) {
+        if let Some(setting) = other.get(key) {
+            self.0.insert(key, setting.clone());
+        }
+    }
+
     /// Returns one setting.
     pub fn get(&self, key: &str) -> Option<&RawSetting> {
         self.0.get(key)

@@ -166,7 +166,7 @@ settings! {
         token_review_timeout: Duration = "5s", parse::duration(ms(10)..=ms(60_000));
         #[doc = "How long to cache an accepted token; 0 reviews the token of every request."]
         token_review_remember: Duration = "10s", parse::duration(NONE..=ms(300_000));
-        #[doc = "How often the files with certificates, keys and tokens are checked for changes."]
+        #[doc = "How often the settings file and the files with certificates, keys and tokens are checked for changes."]
         reload_interval: Duration = "2s", parse::duration(ms(10)..=ms(3_600_000));
     }
     "Logs and traces" {

@@ -48,6 +48,8 @@ impl Config {
 /// Returns the text of docs/CONFIGURATION.md. A test compares the file with it.
 #[cfg(test)]
 pub(super) fn markdown() -> String {
+    use crate::config::reload::Reloading;
+
     let mut out = String::from(
         "# Configuration\n\n\
          `prefixd serve` reads each setting from these sources; the first that has it wins:\n\n\
@@ -56,16 +58,22 @@ pub(super) fn markdown() -> String {
          3. the TOML file given by `--config` or `PREFIXD_CONFIG`, e.g. `default_ttl = \"30m\"`\n\
          4. the default in the tables below\n\n\
          Durations need a unit (500ms, 60s, 30m, 1h30m); sizes may have one (64KiB, 8MiB). The whole configuration is\n\
-         validated before any port is bound. `prefixd serve --check` prints it with the source of each value.\n",
+         validated before any port is bound. `prefixd serve --check` prints it with the source of each value.\n\n\
+         A running node [reloads the file](OPERATIONS.md#reload-the-settings). The column *Change* says what a new value needs.\n",
     );
     let mut group = "";
     for spec in SPECS {
         if spec.group != group {
             group = spec.group;
-            let _ = write!(out, "\n## {group}\n\n| Flag | Default | Description |\n|---|---|---|\n");
+            let _ = write!(out, "\n## {group}\n\n| Flag | Default | Change | Description |\n|---|---|---|---|\n");
         }
         let default = if (spec.default)().is_empty() { "unset".to_owned() } else { format!("`{}`", (spec.default)()) };
-        let _ = writeln!(out, "| `--{}` | {default} | {} |", spec.flag(), spec.help.replace('|', "\\|"));
+        let change = match Reloading::of(spec.key) {
+            Reloading::Always => "reload",
+            Reloading::WhileSet => "reload; restart to set or unset",
+            Reloading::Never => "restart",
+        };
+        let _ = writeln!(out, "| `--{}` | {default} | {change} | {} |", spec.flag(), spec.help.replace('|', "\\|"));
     }
     out
 }

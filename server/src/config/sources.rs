@@ -8,7 +8,7 @@ use figment::providers::{Format, Toml};
 use figment::value::{Dict, Map, Num, Value};
 use figment::{Figment, Metadata, Profile, Provider};
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Settings from flags and environment variables, which override the file.
 #[derive(Clone, Debug, Default)]
@@ -17,6 +17,15 @@ pub struct Overrides {
     pub flags: BTreeMap<String, String>,
     /// Environment variables, by key.
     pub environment: BTreeMap<String, String>,
+}
+
+/// The TOML file of a running node, and the sources that override it.
+#[derive(Clone, Debug)]
+pub(crate) struct SettingsFile {
+    pub(crate) path: PathBuf,
+    /// The content with which the node started.
+    pub(crate) first_content: String,
+    pub(super) overrides: Overrides,
 }
 
 struct Layer<'a> {

@@ -30,6 +30,7 @@ use call_bytes::ByteBudget;
 use ingest_streams::IngestStreams;
 use lfu_access_counts::AccessCounts;
 use prefixd_index::RankConfig;
+use prefixd_net::listener::Listener;
 use prefixd_net::port_runtime::PortRuntime;
 use prefixd_net::tls::{self, ConnectionLimiter, Incoming, PortTls};
 use prefixd_proto::engine::engine_reports_server::EngineReportsServer;
@@ -39,7 +40,6 @@ use prefixd_raft::Node;
 use prefixd_routing::router::Router;
 use prometheus_client::registry::Registry;
 use std::io;
-use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 use streams::OpenStreams;
@@ -159,7 +159,7 @@ impl GrpcContext {
 /// The port or its threads can't be started, or one of them failed.
 pub async fn serve(
     context: Arc<GrpcContext>,
-    listener: TcpListener,
+    listener: Listener,
     tls: Option<PortTls>,
     connections: ConnectionLimiter,
     closing: CancellationToken,

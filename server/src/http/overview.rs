@@ -230,10 +230,15 @@ fn encode(
         engines.extend(router.unregistered_replicas().into_iter().map(unregistered_row));
         engines.truncate(MAX_ENGINES);
         let watched = router.engines_of_replicas();
+        let drained = router.drained_engines();
         for row in &mut engines {
             if let Some((id, condition)) = watched.get(&(row.tenant.clone(), row.replica.clone())) {
                 row.engine = Some(id.clone());
                 row.problem = condition.problem().map(str::to_owned);
+                if drained.contains(&(row.tenant.clone(), id.clone())) {
+                    row.state = "draining".to_owned();
+                    row.problem = None;
+                }
             }
         }
         requests = router.journal().summary(window.duration());

@@ -9,6 +9,7 @@ mod resources;
 mod watch;
 
 use crate::config::Config;
+pub(crate) use pods::PodWatches;
 use prefixd_proto::policy::PolicySource;
 use prefixd_raft::Node;
 use prefixd_routing::engines::pods::FoundPods;
@@ -17,32 +18,27 @@ use tokio::runtime::Handle;
 use watch::Failures;
 
 /// What the tasks that use the API server have found.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Kubernetes {
     pub(crate) pods: Arc<FoundPods>,
     failures: Failures,
 }
 
 impl Kubernetes {
-    /// Starts the tasks that the settings call for on `runtime`, and waits a few seconds at most for the pods.
+    /// Starts the tasks that the settings call for on `runtime`, and waits a few seconds at most for the pods. The
+    /// second result changes which pods are watched.
     ///
     /// # Errors
     /// The settings need an API server, and none is configured.
-    pub(crate) async fn start(config: &Config, node: &Node, runtime: &Handle) -> Result<Self, String> {
-        let (found, settings) = (Self::default(), &config.settings);
-        let is_controller = config.policy_source() == PolicySource::Kubernetes;
-        if !is_controller && settings.engines.pod_sources().next().is_none() {
-            return Ok(found);
+    pub(crate) async fn start(config: &Config, node: &Node, runtime: &Handle) -> Result<(Self, PodWatches), String> {
+        let found = Self::default();
+        let mut client = None;
+        if config.policy_source() == PolicySource::Kubernetes {
+            let client = client.insert(watch::connect("--policy-source").await?).clone();
+            runtime.spawn(controller::run(client, node.clone(), config.node_name.clone(), found.failures.clone()));
         }
-        let flag = if is_controller { "--policy-source" } else { "--engines" };
-        let client = kube::Client::try_default().await;
-        let client = client.map_err(|error| format!("{flag} needs access to Kubernetes: {error}"))?;
-        if is_controller {
-            let (name, failures) = (config.node_name.clone(), found.failures.clone());
-            runtime.spawn(controller::run(client.clone(), node.clone(), name, failures));
-        }
-        pods::start(&client, settings, &found, runtime).await;
-        Ok(found)
+        let watches = PodWatches::start(client, &config.settings, found.clone(), runtime.clone()).await?;
+        Ok((found, watches))
     }
 
     /// Warnings for the node's status: calls that fail, and pools without engines.

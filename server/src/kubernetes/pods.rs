@@ -3,64 +3,156 @@
 use crate::config::Settings;
 use crate::kubernetes::Kubernetes;
 use crate::kubernetes::resources::{self, InferencePoolSpec};
-use crate::kubernetes::watch::{Failures, lists};
+use crate::kubernetes::watch::{Failures, connect, lists};
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt};
 use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::watcher;
 use kube::{Api, Client};
-use prefixd_routing::engines::pods::{PodEngine, PodSelector, PodSource, Selection};
+use prefixd_routing::engines::config::DefinedPools;
+use prefixd_routing::engines::pods::{FoundPods, PodEngine, PodSelector, PodSource, Selection};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use tokio::sync::Notify;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 /// Name of the file in the data directory.
 const FILE: &str = "pods.json";
-/// Longest time that a starting node waits for the first lists.
+/// Longest time that a start or a reload waits for the first lists.
 const FIRST_LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest time that the start waits for the file.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(2);
 
 type EnginesBySource = BTreeMap<String, Vec<PodEngine>>;
 
-/// Keeps the pods in `found` current, with a task on `runtime`. Returns once all were listed, or that is overdue.
-pub(super) async fn start(client: &Client, settings: &Settings, found: &Kubernetes, runtime: &Handle) {
-    let mut unlisted: BTreeMap<_, _> =
-        settings.engines.pod_sources().map(|one| (one.text.clone(), one.clone())).collect();
-    if unlisted.is_empty() {
-        return;
+/// Keeps the pods of the pools current, with one task for each source. The tasks end with their runtime.
+pub(crate) struct PodWatches {
+    /// Created for the first source.
+    client: Option<Client>,
+    found: Kubernetes,
+    runtime: Handle,
+    by_source: BTreeMap<String, Watch>,
+    /// Notified when the pods must be saved.
+    changed: Arc<Notify>,
+}
+
+struct Watch {
+    task: JoinHandle<()>,
+    /// Cancelled when the first list has arrived.
+    listed: CancellationToken,
+}
+
+impl PodWatches {
+    /// Watches the sources of the settings. Returns once all were listed, or that is overdue.
+    pub(super) async fn start(
+        client: Option<Client>,
+        settings: &Settings,
+        found: Kubernetes,
+        runtime: Handle,
+    ) -> Result<Self, String> {
+        let pools = &settings.engines;
+        let path = settings.data_dir.join(FILE);
+        if pools.pod_sources().next().is_some() {
+            let mut saved = tokio::time::timeout(LOAD_TIMEOUT, load(path.clone())).await.unwrap_or_default();
+            saved.retain(|source, _| has_source(pools, source));
+            found.pods.store(Arc::new(saved));
+        }
+        let changed = Arc::new(Notify::new());
+        runtime.spawn(save(path, Arc::clone(&found.pods), Arc::clone(&changed)));
+        let mut watches = Self { client, found, runtime, by_source: BTreeMap::new(), changed };
+        watches.add(pools).await?;
+        _ = watches.wait_for_lists(&DefinedPools::default()).await;
+        Ok(watches)
     }
-    let path = settings.data_dir.join(FILE);
-    let mut all = tokio::time::timeout(LOAD_TIMEOUT, load(path.clone())).await.unwrap_or_default();
-    all.retain(|source, _| unlisted.contains_key(source));
-    found.pods.store(Arc::new(all.clone()));
-    let watch = |(text, source): (&String, &PodSource)| {
-        let text = text.clone();
-        engines(client, source, &found.failures).map(move |engines| (text.clone(), engines))
-    };
-    let mut changes = stream::select_all(unlisted.iter().map(watch));
-    let (pods, (sender, listed)) = (Arc::clone(&found.pods), oneshot::channel::<()>());
-    let (to_save, latest) = tokio::sync::watch::channel(EnginesBySource::new());
-    runtime.spawn(save(path, latest));
-    runtime.spawn(async move {
-        let mut sender = Some(sender);
-        while let Some((source, engines)) = changes.next().await {
-            let is_first = unlisted.remove(&source).is_some();
-            let has_changed = is_first || all.get(&source) != Some(&engines);
-            if has_changed {
-                tracing::info!(source, engines = engines.len(), "found the ready pods of a pool");
-                all.insert(source, engines);
-                pods.store(Arc::new(all.clone()));
-                sender.take_if(|_| unlisted.is_empty());
-                to_save.send_replace(all.clone());
+
+    /// Watches the sources of `next` beside those of `current`, and waits for their pods.
+    ///
+    /// # Errors
+    /// No API server is configured, or a new source wasn't listed in time. Its watch continues, for the next attempt.
+    pub(crate) async fn prepare(&mut self, current: &DefinedPools, next: &DefinedPools) -> Result<(), String> {
+        self.retain(&[current, next]).await;
+        self.add(next).await?;
+        self.wait_for_lists(current).await
+    }
+
+    /// Ends the watches of the sources that none of these pools has, and forgets their pods.
+    pub(crate) async fn retain(&mut self, used: &[&DefinedPools]) {
+        for (source, watch) in std::mem::take(&mut self.by_source) {
+            if used.iter().any(|pools| has_source(pools, &source)) {
+                self.by_source.insert(source, watch);
+                continue;
+            }
+            watch.task.abort();
+            _ = watch.task.await;
+            self.found.failures.forget(&source);
+            update(&self.found.pods, |all| _ = all.remove(&source));
+            self.changed.notify_one();
+        }
+    }
+
+    async fn add(&mut self, pools: &DefinedPools) -> Result<(), String> {
+        if self.client.is_none() && pools.pod_sources().next().is_some() {
+            self.client = Some(connect("--engines").await?);
+        }
+        let Some(client) = &self.client else { return Ok(()) };
+        for source in pools.pod_sources() {
+            if !self.by_source.contains_key(&source.text) {
+                let watch = self.watch(client, source);
+                self.by_source.insert(source.text.clone(), watch);
             }
         }
+        Ok(())
+    }
+
+    fn watch(&self, client: &Client, source: &PodSource) -> Watch {
+        let mut lists = engines(client, source, &self.found.failures);
+        let source = source.text.clone();
+        let pods = Arc::clone(&self.found.pods);
+        let changed = Arc::clone(&self.changed);
+        let listed = CancellationToken::new();
+        let first_list = listed.clone();
+        let task = self.runtime.spawn(async move {
+            while let Some(engines) = lists.next().await {
+                if !first_list.is_cancelled() || pods.load().get(&source) != Some(&engines) {
+                    tracing::info!(source, engines = engines.len(), "found the ready pods of a pool");
+                    update(&pods, |all| _ = all.insert(source.clone(), engines.clone()));
+                    first_list.cancel();
+                    changed.notify_one();
+                }
+            }
+        });
+        Watch { task, listed }
+    }
+
+    /// Waits for the first list of each source that isn't in `except`.
+    async fn wait_for_lists(&self, except: &DefinedPools) -> Result<(), String> {
+        let deadline = Instant::now() + FIRST_LIST_TIMEOUT;
+        for (source, watch) in &self.by_source {
+            if !has_source(except, source) && tokio::time::timeout_at(deadline, watch.listed.cancelled()).await.is_err()
+            {
+                return Err(format!("--engines: can't list the pods of {source}"));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn has_source(pools: &DefinedPools, text: &str) -> bool {
+    pools.pod_sources().any(|source| source.text == text)
+}
+
+fn update(pods: &FoundPods, change: impl Fn(&mut EnginesBySource)) {
+    pods.rcu(|all| {
+        let mut all = EnginesBySource::clone(all);
+        change(&mut all);
+        all
     });
-    _ = tokio::time::timeout(FIRST_LIST_TIMEOUT, listed).await;
 }
 
 /// The engines of a source, at first and whenever they may have changed.
@@ -137,13 +229,14 @@ async fn load(path: PathBuf) -> EnginesBySource {
 }
 
 /// Saves the latest pods, one write at a time, so that a stalled disk blocks only one thread.
-async fn save(path: PathBuf, mut latest: tokio::sync::watch::Receiver<EnginesBySource>) {
+async fn save(path: PathBuf, pods: Arc<FoundPods>, changed: Arc<Notify>) {
     let write = |path: &Path, text: Vec<u8>| {
         let draft = path.with_extension("tmp");
         std::fs::write(&draft, text).and_then(|()| std::fs::rename(draft, path))
     };
-    while latest.changed().await.is_ok() {
-        let text = serde_json::to_vec(&*latest.borrow_and_update()).unwrap_or_default();
+    loop {
+        changed.notified().await;
+        let text = serde_json::to_vec(&*pods.load_full()).unwrap_or_default();
         let path = path.clone();
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || write(&path, text)).await {
             tracing::debug!(%error, "can't save the pods of the pools");

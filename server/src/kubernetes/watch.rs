@@ -3,7 +3,7 @@
 use futures::{Stream, StreamExt};
 use kube::runtime::reflector::store::Writer;
 use kube::runtime::watcher::{self, Event, watcher};
-use kube::{Api, Resource};
+use kube::{Api, Client, Resource};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
@@ -21,6 +21,11 @@ const FAILURE_LIMIT: Duration = Duration::from_secs(45);
 /// Most events that are applied before the objects are listed again.
 const MAX_BATCH: usize = 1_024;
 
+/// Creates a client of the API server. `flag` is the setting that needs it.
+pub(super) async fn connect(flag: &str) -> Result<Client, String> {
+    Client::try_default().await.map_err(|error| format!("{flag} needs access to Kubernetes: {error}"))
+}
+
 /// The calls to the API server that currently fail, by what they are for.
 #[derive(Clone, Default)]
 pub(super) struct Failures(Arc<Mutex<BTreeMap<String, (String, Instant)>>>);
@@ -36,6 +41,11 @@ impl Failures {
             }
             _ => {}
         }
+    }
+
+    /// Forgets the failures of a source of pods that is no longer watched.
+    pub(super) fn forget(&self, source: &str) {
+        self.0.lock().retain(|what, _| !what.ends_with(source));
     }
 
     /// A warning for the node's status for each failure.

@@ -14,6 +14,7 @@ pub mod process;
 mod routes;
 mod sample;
 pub mod samples;
+pub(crate) mod settings;
 pub mod texts;
 mod tls;
 pub mod traffic;
@@ -47,6 +48,8 @@ pub const OTHER: &str = "other";
 /// Counters that the servers of a node update.
 #[derive(Debug, Default)]
 pub struct Metrics {
+    /// Reloads of the settings file.
+    pub(crate) settings: Arc<parking_lot::Mutex<settings::SettingsStatus>>,
     /// LookupRoute calls.
     pub lookups: LookupCounters,
     /// Ingest calls.
@@ -102,7 +105,7 @@ impl Collector for NodeCollector {
         self.metrics.lookups.retain_listed(|model| listed.iter().any(|(name, _)| name.as_ref() == model));
         inference_cache::encode(&mut encoder, &listed, &scrape.figures, &*scrape.is_known_tenant)?;
         self.metrics.auth.encode(&mut encoder)?;
-        tls::encode(&mut encoder, &scrape.credentials)?;
+        tls::encode(&mut encoder, &scrape.credentials, &self.metrics.settings.lock())?;
         self.metrics.lookups.encode(&mut encoder)?;
         self.metrics.ingest.encode(&mut encoder)?;
         self.metrics.connections.encode(&mut encoder)?;

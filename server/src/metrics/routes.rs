@@ -76,6 +76,13 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, router: &Router) -> fm
             ([("tenant", &**tenant), ("endpoint", &**id), ("condition", condition.as_str())], 1.0)
         }),
     )?;
+    let drained = router.drained_engines();
+    gauges(
+        encoder,
+        "prefixd_engine_drained",
+        "1 for each engine that an operator has drained",
+        drained.iter().take(MAX_LABEL_VALUES).map(|(tenant, id)| ([("tenant", &**tenant), ("endpoint", &**id)], 1.0)),
+    )?;
     let working_sets = router.working_sets();
     gauges(
         encoder,

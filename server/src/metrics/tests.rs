@@ -48,7 +48,6 @@ fn render(metrics: &Arc<Metrics>) -> String {
         RouterConfig {
             engines: Default::default(),
             tokens: limits,
-            max_waiting_requests: 0,
             admission: Default::default(),
             journal: Default::default(),
         },

@@ -2,10 +2,15 @@
 
 use crate::config::credentials::Credentials;
 use crate::metrics::sample::{counters, gauge, gauges};
+use crate::metrics::settings::SettingsStatus;
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;
 
-pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, credentials: &Credentials) -> fmt::Result {
+pub(super) fn encode(
+    encoder: &mut DescriptorEncoder<'_>,
+    credentials: &Credentials,
+    settings: &SettingsStatus,
+) -> fmt::Result {
     let tls = f64::from(u8::from(credentials.grpc.is_some()));
     gauge(encoder, "inferencecache_server_grpc_tls_enabled", "1 when the gRPC port uses TLS", tls)?;
     let expiry = credentials.ports().map(|(name, port)| ([("port", name)], port.not_after() as f64));
@@ -17,7 +22,9 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, credentials: &Credenti
     )?;
     let failures = credentials.ports().map(|(name, port)| ([("port", name)], port.failed_handshakes()));
     counters(encoder, "prefixd_tls_handshake_failures", "Failed TLS handshakes", failures)?;
-    let reloads = credentials.reloads();
+    settings.encode(encoder)?;
+    let mut reloads = credentials.reloads();
+    reloads.push(("config", settings.reloads, settings.failures));
     let reloads = reloads.iter().flat_map(|(file, ok, error)| {
         [("ok", *ok), ("error", *error)].map(|(result, n)| ([("file", *file), ("result", result)], n))
     });

@@ -6,9 +6,36 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// Connections that may wait to be accepted. The system may allow fewer.
 const BACKLOG: i32 = 4_096;
+
+/// Flags of the ports that stay open while a stopping node finishes its responses.
+const OPERATOR_PORTS: [&str; 3] = ["--http-addr", "--internal-addr", "--node-addr"];
+
+/// A port as it is configured. Its number may be 0.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Port {
+    pub(super) flag: String,
+    pub(super) addr: SocketAddr,
+}
+
+/// Duplicates of the listening sockets, for a successor. A port stays open while its duplicate exists.
+#[derive(Clone, Default)]
+pub(crate) struct Sockets(pub(super) Vec<(Port, Arc<TcpListener>)>);
+
+impl Sockets {
+    /// Drops the sockets for clients, gateways and producers.
+    pub(super) fn close_client_ports(&mut self) {
+        self.0.retain(|(port, _)| OPERATOR_PORTS.contains(&port.flag.as_str()));
+    }
+
+    fn take(&mut self, wanted: &Port) -> Option<Arc<TcpListener>> {
+        let at = self.0.iter().position(|(port, _)| port == wanted)?;
+        Some(self.0.remove(at).1)
+    }
+}
 
 /// Listeners of all ports of a node.
 #[derive(Debug)]
@@ -99,16 +126,22 @@ impl Listeners {
     /// # Errors
     /// The first address that can't be bound; all ports are closed then.
     pub fn bind(config: &Config) -> Result<Self, ListenError> {
+        Ok(Self::inherit(config, &mut Sockets::default())?.0)
+    }
+
+    /// Takes the configured ports out of `inherited`, and binds those that it lacks. Also returns duplicates of all.
+    pub(super) fn inherit(config: &Config, inherited: &mut Sockets) -> Result<(Self, Sockets), ListenError> {
         let settings = &config.settings;
-        let (grpc, grpc_addr) = bind("--grpc-addr", settings.grpc_addr)?;
-        let (http, http_addr) = bind("--http-addr", settings.http_addr)?;
-        let (internal, internal_addr) = bind("--internal-addr", settings.internal_addr)?;
-        let (node, node_addr) = bind("--node-addr", settings.node_addr)?;
-        let picker = bind_optional("--endpoint-picker-addr", settings.endpoint_picker_addr)?;
-        let health = bind_optional("--endpoint-picker-health-addr", settings.endpoint_picker_health_addr)?;
-        let route = bind_optional("--route-addr", settings.route_addr)?;
-        let kv_indexer = bind_optional("--kv-indexer-addr", settings.kv_indexer_addr)?;
-        let proxy = bind_optional("--proxy-addr", settings.proxy_addr)?;
+        let mut binder = Binder { inherited, duplicates: Sockets::default() };
+        let (grpc, grpc_addr) = binder.bind("--grpc-addr", settings.grpc_addr)?;
+        let (http, http_addr) = binder.bind("--http-addr", settings.http_addr)?;
+        let (internal, internal_addr) = binder.bind("--internal-addr", settings.internal_addr)?;
+        let (node, node_addr) = binder.bind("--node-addr", settings.node_addr)?;
+        let picker = binder.bind_optional("--endpoint-picker-addr", settings.endpoint_picker_addr)?;
+        let health = binder.bind_optional("--endpoint-picker-health-addr", settings.endpoint_picker_health_addr)?;
+        let route = binder.bind_optional("--route-addr", settings.route_addr)?;
+        let kv_indexer = binder.bind_optional("--kv-indexer-addr", settings.kv_indexer_addr)?;
+        let proxy = binder.bind_optional("--proxy-addr", settings.proxy_addr)?;
         let bound = BoundAddrs {
             grpc: grpc_addr,
             http: http_addr,
@@ -122,7 +155,7 @@ impl Listeners {
         };
         let mut endpoint_pickers: Vec<_> = picker.0.into_iter().map(|listener| (None, listener)).collect();
         for (pool, addr) in &settings.pool_picker_addrs {
-            endpoint_pickers.push((Some(pool.clone()), bind("--pool-picker-addrs", *addr)?.0));
+            endpoint_pickers.push((Some(pool.clone()), binder.bind("--pool-picker-addrs", *addr)?.0));
         }
         let fronts = FrontListeners {
             endpoint_pickers,
@@ -131,7 +164,7 @@ impl Listeners {
             kv_indexer: kv_indexer.0,
             proxy: proxy.0,
         };
-        Ok(Self { grpc, http, internal, node, fronts, bound })
+        Ok((Self { grpc, http, internal, node, fronts, bound }, binder.duplicates))
     }
 
     /// The addresses of all ports.
@@ -144,23 +177,37 @@ impl Listeners {
     }
 }
 
-fn bind_optional(
-    flag: &'static str,
-    addr: Option<SocketAddr>,
-) -> Result<(Option<TcpListener>, Option<SocketAddr>), ListenError> {
-    Ok(addr.map(|addr| bind(flag, addr)).transpose()?.unzip())
+struct Binder<'a> {
+    inherited: &'a mut Sockets,
+    duplicates: Sockets,
 }
 
-fn bind(flag: &'static str, addr: SocketAddr) -> Result<(TcpListener, SocketAddr), ListenError> {
-    let listen = || {
-        let listener = TcpListener::bind(addr)?;
+impl Binder<'_> {
+    fn bind_optional(
+        &mut self,
+        flag: &'static str,
+        addr: Option<SocketAddr>,
+    ) -> Result<(Option<TcpListener>, Option<SocketAddr>), ListenError> {
+        Ok(addr.map(|addr| self.bind(flag, addr)).transpose()?.unzip())
+    }
+
+    fn bind(&mut self, flag: &'static str, addr: SocketAddr) -> Result<(TcpListener, SocketAddr), ListenError> {
+        self.listen(Port { flag: flag.to_owned(), addr }).map_err(|error| ListenError::Bind { flag, addr, error })
+    }
+
+    fn listen(&mut self, port: Port) -> io::Result<(TcpListener, SocketAddr)> {
+        let socket = match self.inherited.take(&port) {
+            Some(socket) => socket,
+            None => Arc::new(TcpListener::bind(port.addr)?),
+        };
+        let listener = socket.try_clone()?;
+        self.duplicates.0.push((port, socket));
         // The default of 128 is too short for a burst of new clients.
         socket2::SockRef::from(&listener).listen(BACKLOG)?;
         listener.set_nonblocking(true)?;
         let addr = listener.local_addr()?;
         Ok((listener, addr))
-    };
-    listen().map_err(|error| ListenError::Bind { flag, addr, error })
+    }
 }
 
 impl BoundAddrs {

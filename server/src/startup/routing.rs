@@ -2,17 +2,21 @@
 
 use crate::auth::TenantTokens;
 use crate::auth::tenants::Right;
-use crate::config::Config;
 use crate::config::credentials::Credentials;
 use crate::config::memory::node_bytes;
+use crate::config::{Config, Settings};
 use crate::health::{HealthSampler, Readiness, SAMPLE_INTERVAL, STOPPING};
 use crate::http::overview::ExplainedRequest;
 use crate::kubernetes::Kubernetes;
+use crate::metrics::settings::SettingsStatus;
+use crate::startup::affinity_file::AffinityFile;
 use crate::startup::listeners::FrontListeners;
 use crate::trace_context::Traced;
 use futures::FutureExt;
+use parking_lot::Mutex;
 use prefixd_net::certificates::PortCertificates;
 use prefixd_net::http_server::{self, Timeouts};
+use prefixd_net::listener::AcceptPeriod;
 use prefixd_net::port_runtime::PortRuntime;
 use prefixd_net::tls::{self, ConnectionLimiter, PortTls};
 use prefixd_net::{ALPN_GRPC, Identity, server_config};
@@ -20,6 +24,7 @@ use prefixd_proto::admin::{ListedReplica, TenantModel};
 use prefixd_proto::ext_proc::external_processor_server::ExternalProcessorServer;
 use prefixd_proto::kv_indexer::kv_indexer_server::KvIndexerServer;
 use prefixd_raft::Node;
+use prefixd_routing::admin::EngineAdmin;
 use prefixd_routing::api::authorize::{Authorize, Credential};
 use prefixd_routing::api::ext_proc::EndpointPicker;
 use prefixd_routing::api::proxy::{Proxy, ProxyConfig};
@@ -57,6 +62,9 @@ const STALL_TIMEOUTS: u32 = 6;
 /// reused. Most reuse one for 60 s, and Google Cloud's for 600 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(620);
 
+/// Longest time by which the live state of the previous process delays the readiness.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Longest time for which a starting node leaves the connections to its proxy waiting. An election takes about half of it.
 const MAX_PROXY_DELAY: Duration = Duration::from_secs(4);
 
@@ -75,6 +83,7 @@ pub(crate) struct Process<'a> {
     /// Once this is cancelled, no request is held.
     pub(crate) stopping: &'a CancellationToken,
     pub(crate) own_ports: Vec<SocketAddr>,
+    pub(crate) settings_status: Arc<Mutex<SettingsStatus>>,
 }
 
 /// Creates the router that all fronts share. It fails if the trace or the access log can't be opened.
@@ -84,13 +93,13 @@ pub(crate) fn router(
     health: Arc<HealthSampler>,
     models: LocalModels,
     kubernetes: Kubernetes,
-    credentials: &Credentials,
+    credentials: &Arc<Credentials>,
     process: Process<'_>,
 ) -> Result<Arc<Router>, String> {
-    let Process { runtime, stopping, own_ports } = process;
+    let Process { runtime, stopping, own_ports, settings_status } = process;
     let open_log = |path| AccessLog::open(path).map_err(|error| format!("--access-log: {error}"));
     let record = |path| TraceRecorder::start(path).map_err(|error| format!("--record-trace: {error}"));
-    let (settings, key) = (&config.settings, credentials.engine_key.clone());
+    let settings = &config.settings;
     let router = RouterConfig {
         engines: EngineConfig {
             gateway_tenant: settings.gateway_tenant.as_str().into(),
@@ -101,16 +110,11 @@ pub(crate) fn router(
             separates_tenants: settings.tenant_token_file.is_some(),
             trusts_clients: settings.trust_clients,
             memory: MemoryLimits::new(node_bytes()),
-            key: Arc::new(move || Some(format!("Bearer {}", key.as_ref()?.current()).into())),
+            key: credentials.engine_key(),
             replica_timeout: settings.replica_timeout,
             trace: settings.record_trace.as_deref().map(record).transpose()?,
         },
-        admission: AdmissionConfig {
-            pools: settings.admission.clone(),
-            timeout: settings.admission_timeout,
-            priority_header: settings.priority_header.clone(),
-            stopping: stopping.clone(),
-        },
+        admission: admission(settings, stopping),
         journal: JournalConfig {
             node: config.node_name.as_str().into(),
             access_log: settings.access_log.as_deref().map(open_log).transpose()?,
@@ -120,13 +124,13 @@ pub(crate) fn router(
             max_concurrent: usize::try_from(settings.max_tokenizations).unwrap_or(usize::MAX),
             timeout: settings.tokenization_timeout,
         },
-        max_waiting_requests: u32::try_from(settings.max_waiting_requests).unwrap_or(u32::MAX),
     };
     let (index, max_staleness) = (node.clone(), settings.max_staleness);
     let is_standalone = config.is_standalone();
     let read_index = move || {
         let sample = health.sample();
         let freshness = match Duration::from_millis(sample.stale_ms()) {
+            _ if sample.has_event_backlog => Freshness::ReadOnly,
             _ if !sample.has_been_ready => Freshness::Starting,
             _ if sample.has_disk_problem && is_standalone => Freshness::ReadOnly,
             staleness if staleness > max_staleness => Freshness::Stale,
@@ -142,9 +146,11 @@ pub(crate) fn router(
     };
     let router = Router::new(Arc::new(read_index), models, router, runtime.handle().clone());
     let weak = Arc::downgrade(&router);
+    let credentials = Arc::clone(credentials);
     node.set_warnings(move || {
         let of_router = weak.upgrade().map(|router| router.warnings()).unwrap_or_default();
-        [kubernetes.warnings(), of_router].concat()
+        let of_settings = settings_status.lock().warnings();
+        [of_settings, credentials.warnings(), kubernetes.warnings(), of_router].concat()
     });
     let weak = Arc::downgrade(&router);
     node.set_listed_replicas(move || {
@@ -164,6 +170,17 @@ pub(crate) fn router(
     Ok(router)
 }
 
+/// The settings of admission control.
+pub(super) fn admission(settings: &Settings, stopping: &CancellationToken) -> AdmissionConfig {
+    AdmissionConfig {
+        pools: settings.admission.clone(),
+        timeout: settings.admission_timeout,
+        priority_header: settings.priority_header.clone(),
+        max_waiting_requests: u32::try_from(settings.max_waiting_requests).unwrap_or(u32::MAX),
+        stopping: stopping.clone(),
+    }
+}
+
 fn listed_replica(replica: UnregisteredReplica) -> ListedReplica {
     ListedReplica {
         of: Some(TenantModel { tenant: replica.tenant.to_string(), model: replica.model }),
@@ -177,15 +194,41 @@ fn listed_replica(replica: UnregisteredReplica) -> ListedReplica {
     }
 }
 
-/// Keeps the live state of a router current with that of the other members, until `closing` is cancelled.
-pub(crate) async fn share_live_state(router: Arc<Router>, node: Node, closing: CancellationToken) {
+/// Keeps the live state of a router current with that of the other members, until `closing` is cancelled. It
+/// begins with the state of the node's previous process if that still runs, and otherwise with the file.
+pub(super) async fn share_live_state(
+    router: Arc<Router>,
+    node: Node,
+    predecessor: Option<Frames>,
+    file: AffinityFile,
+    closing: CancellationToken,
+) {
     let share = async {
         // The live state refers to registered engines, which the index of a node that is catching up may lack.
-        while !node.readiness().0 {
-            tokio::time::sleep(SAMPLE_INTERVAL).await;
+        let mut caught_up = std::pin::pin!(async {
+            while !node.readiness().0 {
+                tokio::time::sleep(SAMPLE_INTERVAL).await;
+            }
+            set_clock(&node).await;
+        });
+        if tokio::time::timeout(MAX_PROXY_DELAY / 2, &mut caught_up).await.is_err() {
+            // The proxy doesn't wait for a quorum. The file is read again below, since setting the clock ages its entries.
+            file.clone().restore().await;
+            caught_up.await;
         }
-        set_clock(&node).await;
-        router.live().run(Members(node.clone())).await;
+        let restored = CancellationToken::new();
+        let restore = async {
+            match predecessor {
+                Some(frames) => router.live().inherit(frames, &restored).await,
+                None => file.restore().await,
+            }
+            restored.cancel();
+        };
+        let subscribe = async {
+            _ = tokio::time::timeout(RESTORE_TIMEOUT, restored.cancelled()).await;
+            router.live().run(Members(node.clone())).await;
+        };
+        tokio::join!(restore, subscribe);
     };
     closing.run_until_cancelled(share).await;
 }
@@ -226,6 +269,8 @@ pub(crate) struct Lifecycle<'a> {
     pub(crate) stopping: &'a CancellationToken,
     /// Cancelled when the ports are to close, after the calls in progress.
     pub(crate) draining: &'a CancellationToken,
+    /// The time during which the ports accept connections.
+    pub(crate) accepting: AcceptPeriod,
     /// Dropped when the proxy has sent its last response.
     pub(crate) proxying: Arc<DropGuard>,
 }
@@ -238,12 +283,13 @@ pub(crate) async fn start(
     config: &Config,
     listeners: FrontListeners,
     router: &Arc<Router>,
+    admin: &Arc<EngineAdmin>,
     credentials: &Credentials,
     servers: &mut JoinSet<Result<(), BoxError>>,
     lifecycle: Lifecycle<'_>,
 ) -> Result<Vec<PortRuntime>, BoxError> {
     let FrontListeners { endpoint_pickers, endpoint_picker_health, route, kv_indexer, proxy } = listeners;
-    let Lifecycle { readiness, pages, stopping, draining, proxying } = lifecycle;
+    let Lifecycle { readiness, pages, stopping, draining, accepting, proxying } = lifecycle;
     if endpoint_pickers.is_empty()
         && [&endpoint_picker_health, &route, &kv_indexer, &proxy].iter().all(|port| port.is_none())
     {
@@ -257,7 +303,12 @@ pub(crate) async fn start(
     let max_connections = config.max_connections();
     let handles: Vec<_> = runtimes.iter().map(PortRuntime::handle).cloned().collect();
     let mut serve_grpc = |listener: TcpListener, tls: Option<PortTls>, routes: Routes| {
-        let incoming = tls::incoming_balanced(listener, tls, ConnectionLimiter::new(max_connections), &handles)?;
+        let incoming = tls::incoming_balanced(
+            accepting.listener(listener),
+            tls,
+            ConnectionLimiter::new(max_connections),
+            &handles,
+        )?;
         for (incoming, runtime) in incoming.into_iter().zip(&handles) {
             let server = Server::builder()
                 .http2_keepalive_interval(Some(settings.grpc_keepalive_interval))
@@ -297,17 +348,19 @@ pub(crate) async fn start(
             find_key: credentials.tenants.keys(),
             requires_key: settings.tenant_token_file.is_some() && !settings.insecure_gateway_ports,
             paths: settings.proxy_paths.clone(),
+            admin: Arc::clone(admin),
             pages,
             max_connections,
             read_timeout: timeout,
             response_timeout: settings.proxy_timeout,
+            idle_timeout: IDLE_TIMEOUT,
             stopping: stopping.clone(),
         };
         let proxy = Proxy::new(Arc::clone(router), config);
         let timeouts = Timeouts { read: timeout, idle: IDLE_TIMEOUT, write: STALL_TIMEOUTS * timeout };
         let incoming = tls::incoming_balanced(
-            listener,
-            tls.clone(),
+            accepting.listener(listener),
+            credentials.grpc.as_ref().map(PortCertificates::http2_tls),
             ConnectionLimiter::evicting_strangers(max_connections),
             &handles,
         )?;
@@ -327,8 +380,12 @@ pub(crate) async fn start(
     }
     if let Some(listener) = route {
         let routes = route::routes(Arc::clone(router), tenant, authorize, timeout);
-        let incoming =
-            tls::incoming_balanced(listener, tls, ConnectionLimiter::evicting_strangers(max_connections), &handles)?;
+        let incoming = tls::incoming_balanced(
+            accepting.listener(listener),
+            tls,
+            ConnectionLimiter::evicting_strangers(max_connections),
+            &handles,
+        )?;
         for (incoming, runtime) in incoming.into_iter().zip(&handles) {
             let timeouts = Timeouts { read: timeout, idle: IDLE_TIMEOUT, write: timeout };
             servers.spawn_on(
@@ -343,7 +400,7 @@ pub(crate) async fn start(
 /// Waits until the node is ready or stops, but at most for [`MAX_PROXY_DELAY`]: requests must flow without a quorum too.
 ///
 /// Clients that ask no `/readyz` would otherwise be routed by load, away from the engines that have their conversations.
-async fn wait_for_start(mut readiness: watch::Receiver<Readiness>) {
+pub(super) async fn wait_for_start(mut readiness: watch::Receiver<Readiness>) {
     let has_started = |now: &Readiness| match now {
         Readiness::Ready => true,
         Readiness::Unready(reason) => reason == STOPPING,

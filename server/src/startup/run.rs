@@ -1,4 +1,4 @@
-//! Starts the parts of a node in order, waits for a signal or a failure, and stops them in order.
+//! Starts the parts of a node in order, and stops them in order.
 
 use crate::config::credentials::Credentials;
 use crate::config::{Config, NODE_STOP_TIMEOUT, ServeArgs};
@@ -9,24 +9,28 @@ use crate::http::overview::Overviews;
 use crate::http::{self, LoadedNode};
 use crate::kubernetes::Kubernetes;
 use crate::metrics::{self, Metrics};
-use crate::startup::listeners::{BoundAddrs, Listeners};
+use crate::startup::affinity_file::AffinityFile;
+use crate::startup::engine_admin;
+use crate::startup::listeners::Listeners;
 use crate::startup::local_models;
+use crate::startup::reload::Reloader;
 use crate::startup::routing::{self, Lifecycle};
 use crate::startup::warm_up;
-use futures::future::LocalBoxFuture;
+use arc_swap::ArcSwap;
 use prefixd_net::certificates::PortCertificates;
 use prefixd_net::http_server::{self, HttpLimits};
+use prefixd_net::listener::{AcceptPeriod, Listener};
 use prefixd_net::port_runtime::PortRuntime;
 use prefixd_net::tls::{ConnectionLimiter, PortTls};
 use prefixd_raft::{Node, NodeConfig};
+use prefixd_routing::admin::EngineAdmin;
+use prefixd_routing::live::Frames;
+use prefixd_routing::router::Router;
 use rustix::fs::{Access, access};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use std::net::TcpListener;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
-use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 /// Time limit for ending open connections after the node has stopped, and then again for sending the last traces.
@@ -36,19 +40,8 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Time for which the endpoint picker and the proxy still take requests after the node has said that it stops. Gateways
 /// and load balancers poll its health, and in full duplex Envoy fails a request that it sends to a closed port.
 const NOTICE: Duration = Duration::from_secs(2);
-/// Exit code after a second signal: that of a process killed by SIGINT.
-const EXIT_SECOND_SIGNAL: i32 = 130;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
-type OnBound = fn(&Config, &BoundAddrs);
-
-/// Result of a run without an error.
-pub enum Ended {
-    /// A signal stopped the node.
-    Stopped,
-    /// The data directory was rejected and moved aside: the node must start again and join the cluster as an empty one.
-    MustRejoin,
-}
 
 /// Reads and validates everything that doesn't need a port.
 ///
@@ -65,75 +58,18 @@ pub fn open_config(args: &ServeArgs) -> Result<(Config, Credentials), BoxError> 
     Ok((config, credentials))
 }
 
-/// Runs a node until SIGTERM or SIGINT. `on_bound` is called once the ports are bound.
-///
-/// # Errors
-/// The node can't start, fails, or doesn't stop in time.
-#[inline(never)]
-pub fn serve(
-    config: &Config,
-    credentials: Credentials,
-    on_bound: OnBound,
-) -> LocalBoxFuture<'_, Result<Ended, BoxError>> {
-    Box::pin(run(config, credentials, on_bound))
-}
-
-async fn run(config: &Config, credentials: Credentials, on_bound: OnBound) -> Result<Ended, BoxError> {
-    credentials.log_warnings(config);
-    raise_file_limit();
-    let mut signals = Signals::new()?;
-    let listeners = Listeners::bind(config)?;
-    let bound = listeners.bound;
-    if let Some(path) = &config.settings.addr_file {
-        bound.write_to(path)?;
-    }
-    on_bound(config, &bound);
-    let mut running = tokio::select! {
-        started = RunningNode::start_with(config, listeners, credentials) => started?,
-        () = signals.next() => return Ok(Ended::Stopped),
-    };
-    let node = running.node.clone();
-    let ended = tokio::select! {
-        () = signals.next() => Ok(()),
-        message = must_exit(&node) => Err(message.into()),
-        error = running.server_ended() => Err(error),
-    };
-    if ended.is_ok() {
-        tracing::info!("stopping");
-        tokio::spawn(signals.exit_on_next());
-    }
-    let stopped = running.stop(config.stop_timeout()).await;
-    if let Err(error) = &ended
-        && node.is_disk_rejected()
-        && config.can_rejoin()
-    {
-        tracing::error!("{error}");
-        match prefixd_storage::move_aside(&config.settings.data_dir) {
-            Ok(kept) => {
-                tracing::warn!(kept = %kept.display(), "moved the rejected data directory aside; restarting to rejoin with an empty one");
-                return Ok(Ended::MustRejoin);
-            }
-            Err(error) => tracing::error!(%error, "could not move the rejected data directory aside"),
-        }
-    }
-    ended.and(stopped).map(|()| Ended::Stopped)
-}
-
-/// Waits for a failure of the node that ends the process. A standalone node continues to route without its disk.
-async fn must_exit(node: &Node) -> String {
-    let message = node.failed().await;
-    if !node.is_standalone() {
-        return message;
-    }
-    node.give_up_disk_if_failed();
-    std::future::pending().await
-}
-
 /// A running node with its servers.
 pub struct RunningNode {
     /// The Raft node.
     pub node: Node,
+    /// The configuration with the settings that were reloaded.
+    pub(super) current_config: Arc<ArcSwap<Config>>,
+    pub(super) router: Arc<Router>,
+    pub(super) health: Arc<HealthSampler>,
+    /// The time during which all ports but the node port accept connections.
+    pub(super) accepting: AcceptPeriod,
     servers: JoinSet<Result<(), BoxError>>,
+    stopping_since: OnceLock<Instant>,
     /// Cancelled first: the node becomes unready.
     stopping: CancellationToken,
     /// Cancelled when another node leads: clients are told to use another connection, and calls in progress go on.
@@ -145,10 +81,13 @@ pub struct RunningNode {
     needs_notice: bool,
     /// Cancelled when the proxy has sent its last response, or if there is none.
     proxy_ended: CancellationToken,
-    /// The task that follows engines, and the token that stops it.
-    followers: Option<(JoinHandle<()>, CancellationToken)>,
+    /// The tasks that write to the data directory besides the node: they follow engines, and save session affinity.
+    writers: JoinSet<()>,
+    /// Cancelled when the writers are to save their state and end.
+    writers_stopping: CancellationToken,
     /// Cancelled when the node has stopped: the servers end.
     closing: CancellationToken,
+    _admin: Arc<EngineAdmin>,
     /// Threads of the HTTP ports and of the ports for gateways.
     _runtimes: (PortRuntime, Vec<PortRuntime>),
 }
@@ -159,13 +98,21 @@ impl RunningNode {
     /// # Errors
     /// Credentials that can't be read, and a node that can't start.
     pub async fn start(config: &Config, listeners: Listeners) -> Result<Self, BoxError> {
-        Self::start_with(config, listeners, Credentials::open(config)?).await
+        Self::start_with(config, listeners, Arc::new(Credentials::open(config)?), None).await
     }
 
     /// Starts the HTTP servers, then the Raft node, which loads its state, then the gRPC server. /healthz answers from
     /// the start; lookups are answered as soon as the state is loaded, even while the node isn't ready.
-    async fn start_with(config: &Config, listeners: Listeners, credentials: Credentials) -> Result<Self, BoxError> {
-        let credentials = Arc::new(credentials);
+    ///
+    /// With the live state of a predecessor, which serves in the meantime, the caller must begin [`Self::accepting`].
+    pub(super) async fn start_with(
+        config: &Config,
+        listeners: Listeners,
+        credentials: Arc<Credentials>,
+        predecessor: Option<Frames>,
+    ) -> Result<Self, BoxError> {
+        let is_successor = predecessor.is_some();
+        let accepting = if is_successor { AcceptPeriod::default() } else { AcceptPeriod::begun() };
         let (settings, stopping, proxy_ended) = (&config.settings, CancellationToken::new(), CancellationToken::new());
         let has_picker = !listeners.fronts.endpoint_pickers.is_empty();
         let needs_notice = has_picker || settings.proxy_addr.is_some() && settings.peers.len() > 1;
@@ -176,7 +123,7 @@ impl RunningNode {
         let mut servers = JoinSet::new();
         let http_runtime = PortRuntime::start("http")?;
         let own_ports = listeners.addresses();
-        let ports = (listeners.http, listeners.internal);
+        let ports = (accepting.listener(listeners.http), accepting.listener(listeners.internal));
         let http = HttpServers::start(config, ports, &credentials, &metrics, &http_runtime, &mut servers, &closing);
 
         let models = local_models::load(config.settings.tokenizer_models_dir.clone()).await?;
@@ -197,7 +144,8 @@ impl RunningNode {
         let _ = metrics.connections.grpc.set(connections.clone());
         let tenants = credentials.tenants.clone();
         let engines_runtime = PortRuntime::start("engines")?;
-        let kubernetes = Kubernetes::start(config, &node, engines_runtime.handle()).await?;
+        let settings_status = Arc::clone(&metrics.settings);
+        let (kubernetes, pods) = Kubernetes::start(config, &node, engines_runtime.handle()).await?;
         let router = routing::router(
             config,
             &node,
@@ -205,26 +153,45 @@ impl RunningNode {
             models,
             kubernetes,
             &credentials,
-            routing::Process { runtime: &engines_runtime, stopping: &stopping, own_ports },
+            routing::Process { runtime: &engines_runtime, stopping: &stopping, own_ports, settings_status },
         )?;
+        let current_config = Reloader::start(config, &credentials, &router, pods, &metrics, &stopping)?;
         let _ = metrics.router.set(Arc::clone(&router));
-        tokio::spawn(routing::share_live_state(Arc::clone(&router), node.clone(), closing.clone()));
-        let warm_up = warm_up::run(Arc::clone(&router), node.clone(), settings.gateway_tenant.as_str().to_owned());
+        let admin = engine_admin::start(&node, &router);
+        let mut writers = JoinSet::new();
+        let writers_stopping = CancellationToken::new();
+        let affinity = AffinityFile::new(&settings.data_dir, Arc::clone(&router));
+        writers.spawn(affinity.clone().keep_saving(node.clone(), writers_stopping.clone()));
+        tokio::spawn(routing::share_live_state(
+            Arc::clone(&router),
+            node.clone(),
+            predecessor,
+            affinity,
+            closing.clone(),
+        ));
+        let warm_up =
+            warm_up::run(Arc::clone(&router), node.clone(), settings.gateway_tenant.as_str().to_owned(), is_successor);
         let warm_up = engines_runtime.handle().spawn(warm_up);
-        tokio::spawn(health.clone().run(node.clone(), router.live().synced(), warm_up));
+        tokio::spawn(health.clone().run(node.clone(), router.live().synced(), warm_up, is_successor));
         let (traffic, ended) = (metrics.clone(), closing.clone());
         tokio::spawn(async move { ended.run_until_cancelled(traffic.record_traffic()).await });
         let proxying = Arc::new(proxy_ended.clone().drop_guard());
         let pages = http::health_and_metrics(Arc::clone(&http.public));
-        let state =
-            Lifecycle { readiness: health.readiness(), pages, stopping: &stopping, draining: &draining, proxying };
+        let state = Lifecycle {
+            readiness: health.readiness(),
+            pages,
+            stopping: &stopping,
+            draining: &draining,
+            accepting: accepting.until(&draining),
+            proxying,
+        };
         let mut gateway_runtimes =
-            routing::start(config, listeners.fronts, &router, &credentials, &mut servers, state).await?;
+            routing::start(config, listeners.fronts, &router, &admin, &credentials, &mut servers, state).await?;
         let registry = metrics::registry(metrics.clone(), node.clone(), credentials.clone());
         let parts = grpc::GrpcParts {
             node: node.clone(),
             router: Arc::clone(&router),
-            health,
+            health: Arc::clone(&health),
             metrics: metrics.clone(),
             registry,
             tenants,
@@ -232,35 +199,41 @@ impl RunningNode {
             stopping: ingest_ended.clone(),
         };
         let context = grpc::GrpcContext::new(config, parts);
-        let mut followers = None;
-        if !settings.engines.is_empty() {
-            let (runtime, counters) = (PortRuntime::start("follow")?, Arc::clone(&metrics.followed));
-            let engines = Followers::new(Arc::clone(&context), node.clone(), router, &settings.data_dir, counters);
-            let stop = CancellationToken::new();
-            followers = Some((runtime.handle().spawn(engines.run(stop.clone())), stop));
-            gateway_runtimes.push(runtime);
-        }
+        let follow_runtime = PortRuntime::start("follow")?;
+        let counters = Arc::clone(&metrics.followed);
+        let engines =
+            Followers::new(Arc::clone(&context), node.clone(), Arc::clone(&router), &settings.data_dir, counters);
+        writers.spawn_on(engines.run(writers_stopping.clone()), follow_runtime.handle());
+        gateway_runtimes.push(follow_runtime);
         let (tls, grpc_closing) = (credentials.grpc.as_ref().map(PortCertificates::server_tls), draining.clone());
-        servers.spawn(async move { Ok(grpc::serve(context, listeners.grpc, tls, connections, grpc_closing).await?) });
+        let grpc_port = accepting.until(&draining).listener(listeners.grpc);
+        servers.spawn(async move { Ok(grpc::serve(context, grpc_port, tls, connections, grpc_closing).await?) });
         gateway_runtimes.push(engines_runtime);
         let runtimes = (http_runtime, gateway_runtimes);
         Ok(Self {
             node,
+            current_config,
+            router,
+            health,
+            accepting,
             servers,
+            stopping_since: OnceLock::new(),
             stopping,
             draining,
             ingest_ended,
             metrics,
             needs_notice,
             proxy_ended,
-            followers,
+            writers,
+            writers_stopping,
             closing,
+            _admin: admin,
             _runtimes: runtimes,
         })
     }
 
     /// Waits until one of the servers ends, which happens only after a failure.
-    async fn server_ended(&mut self) -> BoxError {
+    pub(super) async fn server_ended(&mut self) -> BoxError {
         match self.servers.join_next().await {
             Some(Ok(Err(error))) => error,
             Some(Err(panicked)) => panicked.into(),
@@ -274,52 +247,90 @@ impl RunningNode {
     /// # Errors
     /// A node that doesn't stop in time.
     pub async fn stop(mut self, timeout: Duration) -> Result<(), BoxError> {
-        let started = Instant::now();
-        self.stopping.cancel();
+        self.announce_stop(timeout).await;
+        self.drain(timeout).await;
+        if !self.proxy_ended.is_cancelled() {
+            tracing::warn!("responses of the proxy will be cut off: raise --stop-timeout to let them end");
+        }
+        self.stop_writing(timeout.min(NODE_STOP_TIMEOUT) / 10).await;
+        let left = timeout.saturating_sub(self.stopping_for());
+        let stopped = tokio::time::timeout(left, self.node.stop_within(left)).await;
+        self.closing.cancel();
+        self.close(CLOSE_TIMEOUT).await;
+        stopped.map_err(|_| format!("the node did not stop within --stop-timeout ({timeout:?})"))?;
+        Ok(())
+    }
+
+    /// Time since the stop began, which is at the first call.
+    pub(super) fn stopping_for(&self) -> Duration {
+        self.stopping_since.get_or_init(Instant::now).elapsed()
+    }
+
+    /// First step of a stop: becomes unready, transfers leadership, and gives callers time to notice. May be repeated.
+    pub(super) async fn announce_stop(&self, timeout: Duration) {
         // What `timeout` has beyond this is for the responses of the proxy.
         let own = timeout.min(NODE_STOP_TIMEOUT);
-        let _ = tokio::time::timeout(own * 3 / 10, self.node.transfer_leadership()).await;
+        if !self.stopping.is_cancelled() {
+            self.stopping_since.get_or_init(Instant::now);
+            self.stopping.cancel();
+            let _ = tokio::time::timeout(own * 3 / 10, self.node.transfer_leadership()).await;
+        }
         let waits_for_clients = self.needs_notice || !self.proxy_ended.is_cancelled();
         if waits_for_clients {
             // A failed node must not vote or acknowledge log entries in the meantime.
             self.node.give_up_disk_if_failed();
         }
         if self.needs_notice {
-            tokio::time::sleep(NOTICE.min(own / 5).saturating_sub(started.elapsed())).await;
+            tokio::time::sleep(NOTICE.min(own / 5).saturating_sub(self.stopping_for())).await;
         }
+    }
+
+    /// Second step of a stop: closes the ports for clients, and waits for the responses of the proxy. May be repeated.
+    pub(super) async fn drain(&self, timeout: Duration) {
         self.draining.cancel();
-        if tokio::time::timeout_at((started + timeout - own * 3 / 10).into(), self.proxy_ended.cancelled())
-            .await
-            .is_err()
-        {
-            tracing::warn!("responses of the proxy will be cut off: raise --stop-timeout to let them end");
-        }
-        let blocks_saved = async {
-            if let Some((task, stop)) = self.followers.take() {
-                stop.cancel();
-                _ = task.await;
-            }
-        };
-        let reports_answered = async {
+        let reserved = timeout.min(NODE_STOP_TIMEOUT) * 3 / 10;
+        let left = timeout.saturating_sub(reserved + self.stopping_for());
+        _ = tokio::time::timeout(left, self.proxy_ended.cancelled()).await;
+    }
+
+    /// Waits at most for `timeout` until the writers have ended and reports are answered, then refuses further reports.
+    async fn stop_writing(&mut self, timeout: Duration) {
+        self.writers_stopping.cancel();
+        let ended = async {
+            while self.writers.join_next().await.is_some() {}
             while self.metrics.ingest.open_streams() > 0 {
                 tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
             }
         };
-        let _ = tokio::time::timeout(own / 10, async { tokio::join!(reports_answered, blocks_saved) }).await;
+        _ = tokio::time::timeout(timeout, ended).await;
         self.ingest_ended.cancel();
-        let left = timeout.saturating_sub(started.elapsed());
-        let stopped = tokio::time::timeout(left, self.node.stop_within(left)).await;
+    }
+
+    /// Leaves the data directory and the node port to a successor. The other ports go on serving from memory.
+    pub(super) async fn release_data_dir(&mut self) -> Result<(), String> {
+        self.health.freeze(&self.node);
+        self.stop_writing(NODE_STOP_TIMEOUT / 10).await;
+        while self.writers.join_next().await.is_some() {}
+        self.node.release_data_dir().await
+    }
+
+    /// Leaves new connections to the successor, and serves the accepted ones until they end or `timeout` has passed.
+    pub(super) async fn retire(mut self, timeout: Duration) {
+        self.accepting.hand_over();
+        self.stopping.cancel();
+        self.close(timeout.saturating_sub(self.stopping_for())).await;
         self.closing.cancel();
+    }
+
+    /// Waits at most for `timeout` until the servers have ended, and writes the rest of the access log.
+    async fn close(&mut self, timeout: Duration) {
         let close = async { while self.servers.join_next().await.is_some() {} };
-        if tokio::time::timeout(CLOSE_TIMEOUT, close).await.is_err() {
+        if tokio::time::timeout(timeout, close).await.is_err() {
             tracing::info!("closing connections that are still open");
             self.servers.abort_all();
         }
-        if let Some(router) = self.metrics.router.get().cloned() {
-            _ = tokio::task::spawn_blocking(move || router.journal().flush()).await;
-        }
-        stopped.map_err(|_| format!("the node did not stop within --stop-timeout ({timeout:?})"))?;
-        Ok(())
+        let router = Arc::clone(&self.router);
+        _ = tokio::task::spawn_blocking(move || router.journal().flush()).await;
     }
 }
 
@@ -332,7 +343,7 @@ struct HttpServers {
 impl HttpServers {
     fn start(
         config: &Config,
-        (public_port, internal_port): (TcpListener, TcpListener),
+        (public_port, internal_port): (Listener, Listener),
         credentials: &Credentials,
         metrics: &Arc<Metrics>,
         runtime: &PortRuntime,
@@ -365,39 +376,13 @@ impl HttpServers {
 }
 
 async fn serve_http(
-    listener: TcpListener,
+    listener: Listener,
     tls: Option<PortTls>,
     routes: axum::Router,
     limits: HttpLimits,
     closing: CancellationToken,
 ) -> Result<(), BoxError> {
     Ok(http_server::serve(listener, tls, routes, limits, closing).await?)
-}
-
-/// SIGTERM and SIGINT.
-struct Signals {
-    terminate: Signal,
-    interrupt: Signal,
-}
-
-impl Signals {
-    fn new() -> std::io::Result<Self> {
-        Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
-    }
-
-    async fn next(&mut self) {
-        tokio::select! {
-            _ = self.terminate.recv() => {}
-            _ = self.interrupt.recv() => {}
-        }
-    }
-
-    async fn exit_on_next(mut self) {
-        self.next().await;
-        tracing::warn!("second signal, exiting immediately");
-        prefixd_net::log_writer::flush_standard_streams();
-        std::process::exit(EXIT_SECOND_SIGNAL);
-    }
 }
 
 /// Checks that the directory of a flag is writable, without creating anything.
@@ -408,14 +393,6 @@ fn check_directory(flag: &str, dir: Option<&Path>) -> Result<(), String> {
         return Err(format!("{flag}: {} is not a directory", dir.display()));
     }
     access(dir, Access::WRITE_OK | Access::EXEC_OK).map_err(|e| format!("{flag}: {}: {e}", dir.display()))
-}
-
-/// Raises the limit of open files as far as it may be. The usual 1,024 are enough for 500 proxied requests only.
-fn raise_file_limit() {
-    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
-        tracing::debug!(%error, "can't raise the limit of open files");
-    }
 }
 
 fn host_name() -> Option<String> {

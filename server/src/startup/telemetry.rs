@@ -9,11 +9,15 @@ use prefixd_net::log_writer::STDERR;
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::IsTerminal;
 use std::panic::PanicHookInfo;
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
-use tracing_subscriber::{EnvFilter, Layer};
+use tracing_subscriber::{EnvFilter, Layer, Registry, reload};
+
+/// Replaces the filter of the log, of which a process has one.
+static LOG_FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
 
 /// The running trace exporter.
 #[derive(Debug)]
@@ -46,7 +50,7 @@ impl Telemetry {
         otlp_endpoint: Option<&str>,
         node_name: &str,
     ) -> Result<Self, TelemetryError> {
-        let filter = log_filter(level)?;
+        let (filter, handle) = reload::Layer::new(log_filter(level)?);
         let logs = tracing_subscriber::fmt::layer().with_writer(|| &*STDERR);
         let logs = match format {
             "json" => logs.json().with_filter(filter).boxed(),
@@ -58,6 +62,7 @@ impl Telemetry {
             tracing_opentelemetry::layer().with_tracer(provider.tracer("prefixd")).with_filter(targets)
         });
         tracing_subscriber::registry().with(logs).with(spans).try_init()?;
+        _ = LOG_FILTER.set(handle);
         std::panic::set_hook(Box::new(log_panic));
         Ok(Self { traces })
     }
@@ -69,6 +74,15 @@ impl Telemetry {
         {
             tracing::warn!(%error, "could not send the remaining spans");
         }
+    }
+}
+
+/// Replaces the filter of the log, if this process has set up logging.
+pub(super) fn set_log_filter(filter: EnvFilter) {
+    if let Some(handle) = LOG_FILTER.get()
+        && let Err(error) = handle.reload(filter)
+    {
+        tracing::error!(%error, "could not change the log level");
     }
 }
 
@@ -86,7 +100,7 @@ fn log_panic(panic: &PanicHookInfo<'_>) {
 }
 
 /// Parses the log filter. Logs of these libraries are off unless the filter names them: prefixd logs what operators need.
-fn log_filter(level: &str) -> Result<EnvFilter, TelemetryError> {
+pub(super) fn log_filter(level: &str) -> Result<EnvFilter, TelemetryError> {
     let mut filter = EnvFilter::try_new(level)?;
     for library in
         ["kube_client", "kube_runtime", "openraft", "zeromq"].into_iter().filter(|library| !level.contains(library))

@@ -12,14 +12,17 @@ use std::time::Duration;
 
 /// Longest time by which engines that don't answer delay the readiness.
 const TIMEOUT: Duration = Duration::from_secs(1);
+/// The same for the first health checks of a successor, whose predecessor serves in the meantime.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(10);
 /// Most prompts that are tokenized.
 const MAX_PROMPTS: usize = 16;
 /// Time before the second attempt. The router reads the registrations about ten times a second, so at the first attempt
 /// it may lack those that the log has just brought.
 const RETRY_DELAY: Duration = Duration::from_millis(120);
 
-/// Waits until the index has caught up, and then for at most [`TIMEOUT`] until the prompts of a tenant can be tokenized.
-pub(super) async fn run(router: Arc<Router>, node: Node, tenant: String) {
+/// Waits until the index has caught up, and then briefly until the engines are known and can tokenize a tenant's prompts.
+pub(super) async fn run(router: Arc<Router>, node: Node, tenant: String, is_successor: bool) {
+    let engines_timeout = if is_successor { SUCCESSOR_TIMEOUT } else { TIMEOUT };
     while !node.readiness().0 {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
     }
@@ -35,7 +38,10 @@ pub(super) async fn run(router: Arc<Router>, node: Node, tenant: String) {
             router.tokenizer().record_restart();
         }
     };
-    if tokio::time::timeout(TIMEOUT, all).await.is_err() {
+    // A conversation would leave its engine if only other engines were known to serve its model.
+    let engines_known = tokio::time::timeout(engines_timeout, router.pools().wait_for_engines());
+    let (tokenized, _) = tokio::join!(tokio::time::timeout(TIMEOUT, all), engines_known);
+    if tokenized.is_err() {
         tracing::warn!("some engines didn't tokenize a prompt in time; the node takes requests all the same");
     }
 }

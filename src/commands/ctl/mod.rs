@@ -2,6 +2,7 @@
 //! opens a data directory.
 
 mod backup;
+mod engine;
 pub(crate) mod format;
 mod input_file;
 mod member;
@@ -15,6 +16,7 @@ use crate::print;
 use anyhow::{Result, anyhow};
 use backup::Backup;
 use clap::Subcommand;
+use engine::EngineArgs;
 use member::MemberCommand;
 use node_port::NodePort;
 use policy::PolicyCommand;
@@ -68,6 +70,8 @@ enum Command {
         #[arg(long, value_name = "INDEX")]
         at: Option<u64>,
     },
+    /// List, add, drain and remove engines, and send them commands
+    Engine(EngineArgs),
     /// List the engines (replicas) with their state and load
     Replicas {
         /// Only those of this tenant [default: all]
@@ -114,6 +118,7 @@ impl Command {
             | Self::Replicas { .. }
             | Self::Request { .. }
             | Self::Backup(_) => false,
+            Self::Engine(command) => command.changes_state(),
             Self::Policy(command) => matches!(command, PolicyCommand::Set { .. }),
             Self::Template(command) => !matches!(command, TemplateCommand::List { .. }),
             Self::Member(command) => !matches!(command, MemberCommand::List),
@@ -164,6 +169,7 @@ pub async fn execute(args: &Args) -> Result<bool> {
             print::line(&if args.json { replicas::json(&lists) } else { replicas::text(&lists) });
             Ok(true)
         }
+        Command::Engine(command) => command.run(node, args.timeout(), args.json).await.map_err(failed),
         Command::Request { id } => {
             let asked = ReadJournalRequest { request_id: Some(id.clone()) };
             let document = node.read_journal(asked).await.map_err(failed)?.into_inner().document;

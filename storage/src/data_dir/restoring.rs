@@ -56,7 +56,7 @@ impl DataDir {
         check()?;
         File::create(&marker).and_then(|file| file.sync_all()).map_err(at(&marker))?;
         sync_dir(path).and_then(|()| sync_dir(parent(path))).map_err(at(path))?;
-        let dir = DataDir { path: path.to_owned(), presence: Presence::default(), _lock: lock };
+        let dir = DataDir { path: path.to_owned(), presence: Presence::default(), lock };
         dir.remove_all_but_marker().map_err(at(path))?;
         let snapshots = path.join(SNAPSHOTS_DIR_NAME);
         fs::create_dir(&snapshots).map_err(at(&snapshots))?;

@@ -75,6 +75,10 @@ impl Generation {
         (self.stored.manifest.last, self.number)
     }
 
+    pub(super) fn has_readers(&self) -> bool {
+        self.db.try_lock().is_none_or(|db| db.strong_count() > 0)
+    }
+
     pub(super) fn number(&self) -> u64 {
         self.number
     }

@@ -34,6 +34,14 @@ pub(super) struct StoreInner {
     dir: PathBuf,
     generations: Mutex<Generations>,
     next_temporary: AtomicU64,
+    writers: Mutex<Writers>,
+}
+
+#[derive(Default)]
+struct Writers {
+    are_refused: bool,
+    /// Each unfinished generation has a clone.
+    count: Arc<()>,
 }
 
 struct Generations {
@@ -69,7 +77,12 @@ impl SnapshotStore {
             }
         }
         let generations = Mutex::new(Generations { ranked, next_number: last_number + 1 });
-        let inner = Arc::new(StoreInner { dir: dir.to_owned(), generations, next_temporary: AtomicU64::new(1) });
+        let inner = Arc::new(StoreInner {
+            dir: dir.to_owned(),
+            generations,
+            next_temporary: AtomicU64::new(1),
+            writers: Mutex::default(),
+        });
         {
             let mut generations = inner.lock();
             generations.sort();
@@ -83,7 +96,12 @@ impl SnapshotStore {
     /// Returns an empty store without accessing the disk, for a node that will take no snapshots.
     pub fn unopened(dir: &Path) -> SnapshotStore {
         let generations = Mutex::new(Generations { ranked: Vec::new(), next_number: 1 });
-        let inner = StoreInner { dir: dir.to_owned(), generations, next_temporary: AtomicU64::new(1) };
+        let inner = StoreInner {
+            dir: dir.to_owned(),
+            generations,
+            next_temporary: AtomicU64::new(1),
+            writers: Mutex::default(),
+        };
         SnapshotStore { inner: Arc::new(inner) }
     }
 
@@ -94,6 +112,13 @@ impl SnapshotStore {
         errors.find(|error| {
             matches!(error, SnapshotError::Manifest { source: CodecError::UnsupportedVersion { .. }, .. })
         })
+    }
+
+    /// Refuses new generations from now on. Returns true once no generation is being written or read.
+    pub fn try_close(&self) -> bool {
+        let mut writers = self.inner.writers.lock();
+        writers.are_refused = true;
+        Arc::strong_count(&writers.count) == 1 && !self.generations().iter().any(|generation| generation.has_readers())
     }
 
     /// Returns the latest generation.
@@ -129,10 +154,16 @@ impl StoreInner {
 
     /// Creates an empty directory for a new generation.
     pub(super) fn create_temporary_dir(&self) -> Result<TemporaryDir, SnapshotError> {
+        let writers = self.writers.lock();
+        if writers.are_refused {
+            return Err(SnapshotError::io(&self.dir)(std::io::Error::other("the store is closed")));
+        }
+        let writer = Arc::clone(&writers.count);
+        drop(writers);
         let number = self.next_temporary.fetch_add(1, Ordering::Relaxed);
         let path = self.dir.join(format!("{TEMPORARY_PREFIX}{number:020}"));
         fs::create_dir(&path).map_err(SnapshotError::io(&path))?;
-        Ok(TemporaryDir { path })
+        Ok(TemporaryDir { path, _writer: writer })
     }
 
     /// Gives a complete and synced directory its final name, and adds it to the generations.
@@ -188,6 +219,7 @@ impl Generations {
 /// A directory with a temporary name. It is deleted on drop, unless it was renamed.
 pub(super) struct TemporaryDir {
     pub path: PathBuf,
+    _writer: Arc<()>,
 }
 
 impl Drop for TemporaryDir {

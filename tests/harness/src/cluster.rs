@@ -36,6 +36,8 @@ pub struct Node {
     pub flags: Vec<String>,
     pub env: Vec<(String, String)>,
     process: Mutex<Option<Child>>,
+    /// Earlier processes, which finish their responses after an upgrade.
+    predecessors: Mutex<Vec<Child>>,
     starts: u32,
 }
 
@@ -67,6 +69,7 @@ impl Cluster {
             flags: flags.iter().map(ToString::to_string).collect(),
             env: Vec::new(),
             process: Mutex::default(),
+            predecessors: Mutex::default(),
             starts: 0,
         });
         Self { nodes: nodes.collect(), addresses, root }
@@ -92,6 +95,18 @@ impl Cluster {
     /// Starts every node that doesn't run.
     pub fn start_all(&mut self) {
         self.nodes.iter_mut().for_each(Node::start);
+    }
+
+    /// Starts a successor of node `i`, and waits until it has taken over. The predecessor may still have responses open.
+    pub async fn upgrade(&mut self, i: usize) {
+        const HANDED_OVER: &str = "the successor serves";
+        let before = self.nodes[i].log_count(HANDED_OVER);
+        self.nodes[i].start_successor();
+        let attempt = async || {
+            self.nodes[i].assert_running();
+            if self.nodes[i].log_count(HANDED_OVER) > before { Ok(()) } else { Err("not yet") }
+        };
+        self.wait("the handover", attempt).await;
     }
 
     /// Sends SIGKILL to all nodes before it waits for the first one, as in a power cut.
@@ -231,7 +246,24 @@ impl Node {
         if self.is_running() {
             return;
         }
+        self.start_successor();
+    }
+
+    /// Starts a process beside the running one. All other methods refer to the new process from now on.
+    pub fn start_successor(&mut self) {
         self.starts += 1;
+        let process = self.command().spawn().unwrap();
+        let predecessor = self.process.lock().unwrap().replace(process);
+        self.predecessors.lock().unwrap().extend(predecessor);
+    }
+
+    /// Exit status of each process that has got a successor; `None` while it runs.
+    pub fn predecessors(&self) -> Vec<Option<ExitStatus>> {
+        self.predecessors.lock().unwrap().iter_mut().map(|process| process.try_wait().unwrap()).collect()
+    }
+
+    /// The command that runs this node, and appends to its log.
+    pub fn command(&self) -> Command {
         std::fs::create_dir_all(&self.data_dir).unwrap();
         let log = File::options().create(true).append(true).open(self.log_path()).unwrap();
         let mut command = match self.launcher.split_first() {
@@ -252,12 +284,13 @@ impl Node {
         }
         command.args(&self.flags).stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
         command.env_remove("PREFIXD_CONFIG").envs(self.env.iter().map(|(name, value)| (name, value)));
-        *self.process.lock().unwrap() = Some(command.spawn().unwrap());
+        command
     }
 
-    /// Sends SIGKILL and waits until the process has ended.
+    /// Sends SIGKILL and waits until the process and its predecessors have ended.
     pub fn kill(&self) {
-        if let Some(mut process) = self.process.lock().unwrap().take() {
+        let current = self.process.lock().unwrap().take();
+        for mut process in self.predecessors.lock().unwrap().drain(..).chain(current) {
             process.kill().unwrap();
             process.wait().unwrap();
         }

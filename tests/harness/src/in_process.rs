@@ -43,7 +43,10 @@ impl Server {
             set(key, "127.0.0.1:0");
         }
         for (key, text) in flags {
-            set(key, text);
+            match *key {
+                "config" => args.config = Some(text.into()),
+                _ => set(key, text),
+            }
         }
         let config = Config::resolve(&args, None).unwrap();
         let ports = Listeners::bind(&config).unwrap();
@@ -121,7 +124,7 @@ pub fn metric_value(page: &str, series: &str) -> Option<f64> {
 }
 
 /// Waits until the condition holds.
-pub async fn wait_until(what: &str, condition: impl AsyncFn() -> bool) {
+pub async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let end = Instant::now() + TIMEOUT;
     while !condition().await {
         assert!(Instant::now() < end, "not within {TIMEOUT:?}: {what}");

@@ -86,7 +86,10 @@ impl Tally {
         self.digest.push(record).map_err(|error| error.to_string())?;
         self.records += 1;
         match record {
-            SnapshotRecord::Header(_) | SnapshotRecord::Engines(_) | SnapshotRecord::Templates(_) => {}
+            SnapshotRecord::Header(_)
+            | SnapshotRecord::Engines(_)
+            | SnapshotRecord::Templates(_)
+            | SnapshotRecord::EngineOverrides(_) => {}
             SnapshotRecord::Policies(rows) => self.policies += rows.len() as u64,
             SnapshotRecord::Quotas(rows) => self.quotas += rows.len() as u64,
             SnapshotRecord::Sessions(rows) => self.sessions += rows.len() as u64,

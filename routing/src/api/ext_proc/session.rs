@@ -245,7 +245,8 @@ impl Session {
     async fn route(&self) -> Result<Result<Route, Reason>, Closed> {
         let gone = async {
             self.waits.notified().await;
-            self.send(messages::more_time(self.router.admission().timeout.as_secs() + ANSWER_SECONDS)).await?;
+            let timeout = self.router.admission().timeout;
+            self.send(messages::more_time(timeout.as_secs() + ANSWER_SECONDS)).await?;
             self.responses.closed().await;
             Err(Closed)
         };

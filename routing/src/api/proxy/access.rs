@@ -57,7 +57,11 @@ impl Proxy {
             });
         }
         let pools = self.router.pools();
-        let may_share = right == Right::Infer && key.shares_engines && !pools.config().pools.is_empty();
-        if own != operator && may_share && !pools.has_registrations(own) { Ok(operator) } else { Ok(own) }
+        let may_share = right == Right::Infer && key.shares_engines;
+        if own != operator && may_share && pools.has_operator_pools() && !pools.has_registrations(own) {
+            Ok(operator)
+        } else {
+            Ok(own)
+        }
     }
 }

@@ -1,15 +1,46 @@
-//! Calls that administer an engine. Each goes to the engine that it names, unchanged and once.
+//! Calls with the right to administer. Those below [`OPERATIONS`] are for the node; any other goes to the engine that it
+//! names, unchanged and once.
 
+use crate::admin::Caller;
+use crate::admin::messages::AdminError;
 use crate::api::proxy::error::ProxyError;
 use crate::api::proxy::exchange::Exchange;
 use crate::api::proxy::headers;
 use crate::api::proxy::prepare::request_to;
+use axum::Json;
 use axum::body::Body;
-use axum::response::Response;
+use axum::http::{Method, StatusCode};
+use axum::response::{IntoResponse, Response};
+
+/// Path of the list of engines. The other operations of [`crate::admin`] are below it.
+const OPERATIONS: &str = "/prefixd/engines";
+const MAX_ARGUMENT_BYTES: usize = 1 << 20;
 
 impl Exchange {
-    /// Passes the request to the engine with an id.
+    /// Runs an operation on engines. `rest` is the path after [`OPERATIONS`].
+    async fn run_operation(&self, rest: &str, body: Body) -> Result<Response, ProxyError> {
+        let operation = match (&self.call.method, rest.strip_prefix('/')) {
+            (&Method::GET, _) if rest.is_empty() => "list",
+            (&Method::POST, Some(operation)) => operation,
+            _ => {
+                return Err(AdminError::NotFound(format!("use GET {OPERATIONS} or POST {OPERATIONS}/OPERATION")).into());
+            }
+        };
+        let config = &self.worker.proxy.config;
+        let read = tokio::time::timeout(config.read_timeout, axum::body::to_bytes(body, MAX_ARGUMENT_BYTES)).await;
+        let arguments =
+            read.map_err(|_| ProxyError::BodyTimeout)?.map_err(|error| AdminError::Invalid(error.to_string()))?;
+        let caller = Caller::Key(self.call.key.as_ref().map_or("", |key| &key.name));
+        let outcome = config.admin.run(Some(&self.call.tenant.name), operation, &arguments, caller).await?;
+        let status = if outcome.is_success() { StatusCode::OK } else { StatusCode::BAD_GATEWAY };
+        Ok((status, Json(outcome)).into_response())
+    }
+
+    /// Runs an operation, or passes the request to the engine with an id.
     pub(super) async fn administer(&self, id: &str, body: Body) -> Result<Response, ProxyError> {
+        if let Some(rest) = self.call.uri.path().strip_prefix(OPERATIONS) {
+            return self.run_operation(rest, body).await;
+        }
         let engine = self.call.tenant.inventory.get(id).ok_or(ProxyError::UnknownEngine)?;
         let key = self.call.key.as_ref().map(|key| &*key.name);
         tracing::info!(key, engine = id, method = %self.call.method, path = self.call.uri.path(), "a client administers an engine");

@@ -1,13 +1,14 @@
 //! The errors that the proxy answers itself, in the JSON of the API that was called.
 
 use crate::Reason;
+use crate::admin::messages::AdminError;
 use crate::api::proxy::headers::REASON;
 use crate::request::sanitize::Violation;
 use axum::Json;
 use axum::http::header::{RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use serde_json::json;
+use serde_json::{Value, json};
 
 /// Why a client gets no response of an engine.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -18,8 +19,12 @@ pub(super) enum ProxyError {
     Forbidden(&'static str),
     #[error("this is no inference path: it needs a key with the right admin:, or an entry in --proxy-paths")]
     PathNotAllowed,
-    #[error("this is no inference path: name an engine of the tenant in the header x-prefixd-engine, as IP:PORT")]
+    #[error(
+        "this is no inference path: name an engine of the tenant in the header x-prefixd-engine, as IP:PORT, or use `prefixd ctl engine`"
+    )]
     UnknownEngine,
+    #[error(transparent)]
+    Admin(#[from] AdminError),
     #[error("the requests of this key take nearly all connections of the node")]
     TooManyRequests,
     #[error(transparent)]
@@ -46,6 +51,12 @@ pub(super) enum ProxyError {
     EngineTimeout,
     #[error("two engines went down while they had this request, so it is refused for five minutes")]
     CrashesEngines,
+    #[error("no WebSocket is available, because {0}")]
+    NoWebSocket(String),
+    #[error("a message must be a JSON object with a type, and with the fields of the request at its top level")]
+    InvalidMessage,
+    #[error("too many responses are in progress on this WebSocket")]
+    TooManyTurns,
 }
 
 /// Form of an error's JSON.
@@ -92,6 +103,9 @@ impl ProxyError {
             Self::Forbidden(_) => (StatusCode::FORBIDDEN, "forbidden"),
             Self::PathNotAllowed => (StatusCode::FORBIDDEN, "path_not_allowed"),
             Self::UnknownEngine => (StatusCode::NOT_FOUND, "engine_not_found"),
+            Self::Admin(AdminError::Invalid(_)) => (StatusCode::BAD_REQUEST, "invalid_operation"),
+            Self::Admin(AdminError::NotFound(_)) => (StatusCode::NOT_FOUND, "engine_not_found"),
+            Self::Admin(AdminError::Unavailable(_)) => (StatusCode::SERVICE_UNAVAILABLE, "not_committed"),
             Self::TooManyRequests => (StatusCode::TOO_MANY_REQUESTS, "too_many_requests"),
             Self::Violation(Violation::ForeignResponse) => (StatusCode::NOT_FOUND, "response_not_found"),
             Self::Violation(_) | Self::InvalidGzip => (StatusCode::BAD_REQUEST, "invalid_body"),
@@ -109,10 +123,23 @@ impl ProxyError {
             Self::Engine(_) => (StatusCode::BAD_GATEWAY, "engine_failed"),
             Self::EngineTimeout => (StatusCode::GATEWAY_TIMEOUT, "engine_timeout"),
             Self::CrashesEngines => (StatusCode::UNPROCESSABLE_ENTITY, "crashes_engines"),
+            Self::NoWebSocket(_) => (StatusCode::UPGRADE_REQUIRED, "websocket_unavailable"),
+            Self::InvalidMessage => (StatusCode::BAD_REQUEST, "invalid_body"),
+            Self::TooManyTurns => (StatusCode::TOO_MANY_REQUESTS, "too_many_requests"),
         }
     }
 
-    pub(super) fn into_response(self, form: ErrorForm) -> Response {
+    pub(super) fn status(&self) -> StatusCode {
+        self.status_and_code().0
+    }
+
+    /// The error as an event on a WebSocket.
+    pub(super) fn to_event(&self) -> String {
+        let body = self.to_json(ErrorForm::OpenAi);
+        json!({"type": "error", "status": self.status().as_u16(), "error": body["error"]}).to_string()
+    }
+
+    fn to_json(&self, form: ErrorForm) -> Value {
         let (status, code) = self.status_and_code();
         let message = format!("prefixd: {self}");
         let kind = match (status, form) {
@@ -124,11 +151,15 @@ impl ProxyError {
             (_, ErrorForm::Anthropic) => "api_error",
             (_, ErrorForm::OpenAi) => "server_error",
         };
-        let body = match form {
+        match form {
             ErrorForm::OpenAi => json!({"error": {"message": message, "type": kind, "param": null, "code": code}}),
             ErrorForm::Anthropic => json!({"type": "error", "error": {"type": kind, "message": message}}),
-        };
-        let mut response = (status, Json(body)).into_response();
+        }
+    }
+
+    pub(super) fn into_response(self, form: ErrorForm) -> Response {
+        let status = self.status();
+        let mut response = (status, Json(self.to_json(form))).into_response();
         let headers = response.headers_mut();
         match self {
             Self::Unauthenticated => _ = headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer")),

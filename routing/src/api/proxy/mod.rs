@@ -11,6 +11,8 @@
 //! | send | `attempt` | the response up to its first token. After a failure, `retry` may go back to the phase route |
 //! | observe | `relay` | the rest of the response, on its way to the client |
 //!
+//! A request for a `websocket` leaves these phases after the first one.
+//!
 //! Steps that few requests take are boxed. Their state would otherwise be part of every request's future.
 
 mod access;
@@ -31,9 +33,11 @@ mod relay;
 mod retry;
 mod shares;
 mod upload;
+mod websocket;
 
 pub use paths::InferencePaths;
 
+use crate::admin::EngineAdmin;
 use crate::keys::FindKey;
 use crate::request::memory::BodyMemory;
 use crate::router::Router;
@@ -45,7 +49,7 @@ use call::{Call, split_tenant};
 use error::{ErrorForm, ProxyError};
 use exchange::Exchange;
 use futures::future::BoxFuture;
-use prefixd_net::http_server::Handler;
+use prefixd_net::http_server::{Handler, Protocols};
 use prefixd_net::http_stream::StreamingClient;
 use prefixd_net::tls::ConnectionSlot;
 use recorder::{REQUEST_ID, Recorder};
@@ -65,6 +69,8 @@ pub struct ProxyConfig {
     pub requires_key: bool,
     /// The paths that need only the right to infer.
     pub paths: InferencePaths,
+    /// Runs the operations on engines.
+    pub admin: Arc<EngineAdmin>,
     /// The node's own pages for health and metrics.
     pub pages: axum::Router,
     /// Connection limit of the port.
@@ -73,6 +79,8 @@ pub struct ProxyConfig {
     pub read_timeout: Duration,
     /// Longest wait for the next bytes of an engine's response.
     pub response_timeout: Duration,
+    /// Longest time for which a WebSocket may have no message.
+    pub idle_timeout: Duration,
     /// Cancelled when the node is about to stop. Responses then ask their clients to use another connection.
     pub stopping: CancellationToken,
 }
@@ -84,6 +92,8 @@ pub struct Proxy {
     config: ProxyConfig,
     /// Memory for the copies of bodies that were sent. It is separate, so that long responses don't take that of the choice.
     copies: BodyMemory,
+    /// Memory for the buffers of WebSockets.
+    socket_buffers: BodyMemory,
     shares: Shares,
     /// Entry of this process in the header `Via`, by which it recognizes its own requests.
     via: HeaderValue,
@@ -100,6 +110,7 @@ impl Proxy {
     pub fn new(router: Arc<Router>, config: ProxyConfig) -> Self {
         Self {
             copies: BodyMemory::new(router.pools().config().memory.copy_bytes()),
+            socket_buffers: BodyMemory::new(router.pools().config().memory.body_bytes()),
             router,
             config,
             shares: Shares::default(),
@@ -117,6 +128,8 @@ impl Proxy {
 struct WorkerHandler(Arc<Worker>);
 
 impl Handler for WorkerHandler {
+    const PROTOCOLS: Protocols = Protocols::All;
+
     fn handle(&self, request: Request, connection: &ConnectionSlot) -> BoxFuture<'static, Response> {
         let worker = &self.0;
         let access = match request.uri().path() {
@@ -138,12 +151,19 @@ async fn handle(worker: Arc<Worker>, request: Request, connection: ConnectionSlo
     let key = worker.proxy.key(&head.headers);
     recorder.record.key = key.as_ref().map(|key| Arc::clone(&key.name));
     let error_form = ErrorForm::of(split_tenant(&head.uri).1, &head.headers);
+    let handshake = websocket::Handshake::of(&mut head, &worker.proxy.config.paths);
     let mut response = match Call::accept(head, key, error_form, &worker.proxy) {
-        Ok(call) => Box::new(Exchange::new(Arc::clone(&worker), call, recorder, connection)).run(body).await,
+        Ok(call) => {
+            let exchange = Box::new(Exchange::new(Arc::clone(&worker), call, recorder, connection));
+            match handshake {
+                Some(handshake) => Box::pin(handshake.answer(exchange)).await,
+                None => exchange.run(body).await,
+            }
+        }
         Err(error) => worker.answer(Err(error), error_form, &mut recorder),
     };
     response.headers_mut().insert(REQUEST_ID, id);
-    if worker.proxy.config.stopping.is_cancelled() {
+    if worker.proxy.config.stopping.is_cancelled() && !response.status().is_informational() {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     response

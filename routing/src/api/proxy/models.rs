@@ -73,7 +73,7 @@ fn groups(call: &Call) -> Result<Vec<Vec<Arc<Engine>>>, Reason> {
     let replicas: Vec<_> = match named {
         Some(replicas) => replicas.iter().collect(),
         // With such a pool, no request goes to an engine that is only registered.
-        None if pools.defined.contains_key(call.tenant.pool_name(None)) => pools.defined.values().flatten().collect(),
+        None if pools.defined.contains_key(pools.configured.name(None)) => pools.defined.values().flatten().collect(),
         None => pools.all().collect(),
     };
     let engines: BTreeMap<_, _> = replicas.into_iter().map(|replica| (&replica.engine.id, &replica.engine)).collect();

@@ -45,6 +45,7 @@ const GET: [&str; 7] = [
     "/v1/videos/*/content",
     "/version",
 ];
+const WEBSOCKET: [&str; 2] = ["/v1/responses", "/v1/realtime"];
 const DELETE: [&str; 1] = ["/v1/responses/*"];
 
 /// The inference paths, with those that the operator has added for all methods.
@@ -73,7 +74,18 @@ impl InferencePaths {
     /// True if any client may call a path, which has no query. Browsers ask with `OPTIONS` before they call it.
     pub(super) fn contain(&self, method: &Method, path: &str) -> bool {
         let path = path.strip_suffix('/').unwrap_or(path);
-        is_built_in(method, path) || self.0.iter().any(|pattern| matches(pattern, path))
+        is_built_in(method, path) || self.is_added(path)
+    }
+
+    /// True if a GET is an attempt at a WebSocket. The built-in paths for WebSockets have no other use, so a request for
+    /// them is an attempt even if a load balancer has removed its header `Upgrade`.
+    pub(super) fn is_websocket(&self, path: &str, asks_for_upgrade: bool) -> bool {
+        let path = path.strip_suffix('/').unwrap_or(path);
+        if self.is_added(path) { asks_for_upgrade } else { WEBSOCKET.contains(&path) }
+    }
+
+    fn is_added(&self, path: &str) -> bool {
+        self.0.iter().any(|pattern| matches(pattern, path))
     }
 }
 
@@ -86,7 +98,8 @@ fn is_built_in(method: &Method, path: &str) -> bool {
     let is_in = |patterns: &[&str]| patterns.iter().any(|pattern| matches(pattern, path));
     match *method {
         Method::POST => is_in(&POST),
-        Method::GET | Method::HEAD => is_in(&GET),
+        Method::GET => is_in(&GET) || is_in(&WEBSOCKET),
+        Method::HEAD => is_in(&GET),
         Method::DELETE => is_in(&DELETE),
         Method::OPTIONS => is_in(&POST) || is_in(&GET),
         _ => false,

@@ -51,7 +51,7 @@ impl Exchange {
     }
 
     /// Finds out whether the engines accept a key that is only passed on.
-    async fn check_passed_key(&mut self) {
+    pub(super) async fn check_passed_key(&mut self) {
         let Call { tenant, client, authorization, key: None, .. } = &mut self.call else { return };
         let key = PassedKey { authorization: authorization.as_deref(), model: "" };
         let validity = tenant.client_keys.check(key, &tenant.pools(), &tenant.client).await;
@@ -120,7 +120,7 @@ impl Exchange {
     }
 
     /// Chooses the engine for the next attempt.
-    async fn route(&self, request: RouteRequest<'_>) -> Result<(Route, Ticket), ProxyError> {
+    pub(super) async fn route(&self, request: RouteRequest<'_>) -> Result<(Route, Ticket), ProxyError> {
         let router = &self.worker.proxy.router;
         let mut route = router.route(&request).await.map_err(NoRoute::reason)?;
         let mut ticket = router.ticket(&mut route, self.call.authorization.clone(), Observer::Proxy);
@@ -271,7 +271,7 @@ impl Exchange {
     }
 
     /// Records a response of the proxy itself.
-    fn answer(&mut self, result: Result<Response, ProxyError>) -> Response {
+    pub(super) fn answer(&mut self, result: Result<Response, ProxyError>) -> Response {
         self.worker.answer(result, self.call.error_form, &mut self.recorder)
     }
 }

@@ -15,6 +15,11 @@ impl Protection {
         Self { connection, guard: OnceLock::new() }
     }
 
+    /// Resolves when the connection must be closed for a new one.
+    pub(super) async fn evicted(&self) {
+        self.connection.evicted().await;
+    }
+
     /// Records that the client is no stranger, and keeps its connection from being closed for a new one.
     pub(super) fn begin(&self) {
         self.guard.get_or_init(|| self.connection.begin_request());

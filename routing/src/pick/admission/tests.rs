@@ -92,7 +92,7 @@ fn requests_pass_if_admission_is_off_or_the_capacity_is_unknown() {
     let mut site = Site::full();
     assert!(site.admits_with(turn(4, 20), 0));
     assert!([6, 7].into_iter().all(|number| site.admits(Claim { may_wait: false, ..turn(number, 20) })));
-    assert_eq!(site.live_tokens(), 110_000.0);
+    assert_eq!(site.live_tokens(), 130_000.0, "conversations count as live without a capacity too");
 }
 
 #[test]

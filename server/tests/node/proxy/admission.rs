@@ -1,6 +1,7 @@
 //! Admission control at all fronts, before one engine whose cache has room for one large conversation.
 
 use super::engine::{Pieces, Site, json};
+use super::reload::reload;
 use crate::gateway::{body, part, post_json, process};
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -10,6 +11,7 @@ use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::ext_proc::processing_request::Request as Part;
 use prefixd_proto::ext_proc::processing_response::Response as Answer;
 use prefixd_proto::ext_proc::{HeaderMap, HeaderValue, HttpHeaders};
+use prefixd_test_support::certs::TestFiles;
 use serde_json::Value;
 use tokio::task::JoinHandle;
 
@@ -28,12 +30,17 @@ fn send(site: &Site, conversation: u32, tokens: u32) -> JoinHandle<Response> {
 /// Starts a node, and a response for conversation 1 that goes on until the result is dropped.
 async fn start_full(flags: &[(&str, &str)]) -> (Site, (Pieces, Response)) {
     let mut site = Site::start(&["m"], &[&[("admission", "*")], flags].concat()).await;
+    let running = fill(&mut site).await;
+    (site, running)
+}
+
+async fn fill(site: &mut Site) -> (Pieces, Response) {
     wait_until("the capacity is known", async || site.server.metric(WORKING_SET).await == Some(0.0)).await;
-    let call = send(&site, 1, 75_000);
+    let call = send(site, 1, 75_000);
     let pieces = site.arrival().await.stream().await;
     pieces.send(Ok("data".into())).await.unwrap();
     let response = call.await.unwrap();
-    (site, (pieces, response))
+    (pieces, response)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -106,4 +113,17 @@ async fn no_form_of_a_request_jumps_the_queue() {
     let chat = serde_json::json!({"model": "m", "messages": [{"role": "user", "content": "a"}], "tools": [tool]});
     let call = site.send("POST", "/v1/chat/completions", &[], chat.to_string());
     assert_eq!(site.answer_all(call, StatusCode::OK).await.status(), StatusCode::TOO_MANY_REQUESTS);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reload_turns_admission_on_and_off() {
+    let files = TestFiles::new();
+    let settings = files.write("settings", "");
+    let mut site = Site::start(&["m"], &[("config", &settings), ("reload_interval", "20ms")]).await;
+    let _running = fill(&mut site).await;
+    reload(&site, &files, "admission = '*'").await;
+    let held = send(&site, 2, 50_000);
+    wait_until("the request waits", async || site.server.metric(WAITING).await == Some(1.0)).await;
+    reload(&site, &files, "admission = ''").await;
+    assert_eq!(site.answer_all(held, StatusCode::OK).await.status(), StatusCode::OK);
 }

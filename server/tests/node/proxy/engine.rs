@@ -186,7 +186,8 @@ async fn answer(
     ConnectInfo(from): ConnectInfo<SocketAddr>,
     request: Request,
 ) -> Response {
-    if request.headers().contains_key("x-test") {
+    let is_command = ["/wake_up", "/reset_prefix_cache"].contains(&request.uri().path());
+    if request.headers().contains_key("x-test") || is_command {
         let (respond, response) = oneshot::channel();
         _ = arrived.send(Arrival { engine, from, request, respond });
         return response.await.unwrap_or_default();

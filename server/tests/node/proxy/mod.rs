@@ -3,11 +3,15 @@
 mod admission;
 mod connections;
 mod engine;
+mod engine_admin;
 mod failures;
+mod http2;
 mod keys;
 mod overview;
 mod records;
+mod reload;
 mod rights;
+mod websockets;
 
 use axum::body::Body;
 use axum::http::StatusCode;

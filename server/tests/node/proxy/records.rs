@@ -14,14 +14,14 @@ const CHAT: &str = "/v1/chat/completions";
 const TOKEN: &str = "data: {\"choices\":[{\"delta\":{\"content\":\"Yes\"}}]}\n\n";
 
 /// The file of an access log.
-struct Log(NamedTempFile);
+pub(super) struct Log(NamedTempFile);
 
 impl Log {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self(NamedTempFile::new().unwrap())
     }
 
-    fn flag(&self) -> (&str, &str) {
+    pub(super) fn flag(&self) -> (&str, &str) {
         ("access_log", self.0.path().to_str().unwrap())
     }
 
@@ -30,7 +30,7 @@ impl Log {
     }
 
     /// Waits for the line of a request, and checks that it has these fields.
-    async fn expect(&self, id: &str, fields: Value) -> RequestRecord {
+    pub(super) async fn expect(&self, id: &str, fields: Value) -> RequestRecord {
         let find = || self.text().lines().filter_map(|line| line.parse::<Value>().ok()).find(|line| line["id"] == id);
         wait_until(id, async || find().is_some()).await;
         let line = find().unwrap();

@@ -32,7 +32,7 @@ fn channel(address: SocketAddr) -> Channel {
     Endpoint::from_shared(format!("http://{address}")).unwrap().connect_lazy()
 }
 
-async fn register(server: &Server, token: &str, tenant: &str, address: &str) -> Result<(), String> {
+pub(super) async fn register(server: &Server, token: &str, tenant: &str, address: &str) -> Result<(), String> {
     let mut client = EngineReportsClient::new(server.channel().await);
     let mut message = registration(tenant, address);
     message.registration_id = rand::random();

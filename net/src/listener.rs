@@ -1,0 +1,60 @@
+//! Listening sockets that two processes share during an upgrade. Each process accepts only during its own turn, and
+//! connections wait in the socket's backlog in between.
+
+use std::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+
+/// A listening socket, and the time during which this process accepts its connections.
+#[derive(Debug)]
+pub struct Listener {
+    pub(crate) socket: TcpListener,
+    pub(crate) period: AcceptPeriod,
+}
+
+/// Accepts from now on, until the server of the port ends.
+impl From<TcpListener> for Listener {
+    fn from(socket: TcpListener) -> Self {
+        AcceptPeriod::begun().listener(socket)
+    }
+}
+
+/// The time during which a process accepts connections. Clones share it. The default hasn't begun.
+#[derive(Clone, Debug, Default)]
+pub struct AcceptPeriod {
+    pub(crate) begun: CancellationToken,
+    pub(crate) handed_over: CancellationToken,
+    closed: CancellationToken,
+}
+
+impl AcceptPeriod {
+    /// Returns a period that begins now.
+    pub fn begun() -> Self {
+        let period = Self::default();
+        period.begin();
+        period
+    }
+
+    /// Begins to accept.
+    pub fn begin(&self) {
+        self.begun.cancel();
+    }
+
+    /// Leaves all further connections to a successor. The servers end when the accepted connections have ended.
+    pub fn hand_over(&self) {
+        self.handed_over.cancel();
+    }
+
+    /// Returns the same period, except that it also ends when `closed` is cancelled.
+    pub fn until(&self, closed: &CancellationToken) -> Self {
+        Self { closed: closed.clone(), ..self.clone() }
+    }
+
+    /// Returns a listener that accepts during this period.
+    pub fn listener(&self, socket: TcpListener) -> Listener {
+        Listener { socket, period: self.clone() }
+    }
+
+    pub(crate) async fn ended(&self) {
+        self.closed.run_until_cancelled(self.handed_over.cancelled()).await;
+    }
+}

@@ -1,0 +1,72 @@
+//! Sends a command to engines, once to each, and reports each answer.
+
+use crate::admin::messages::{AdminError, Arguments, CommandResult, required};
+use crate::engines::engine::Engine;
+use crate::engines::responses::is_plain_segment;
+use prefixd_net::http_client::HttpClient;
+use serde_json::{Value, json};
+use std::time::Duration;
+
+/// Timeout of a command. Loading weights or an adapter may take minutes.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
+/// Most characters of a response that are reported.
+const MAX_MESSAGE_CHARS: usize = 1_024;
+
+/// A POST request to an engine.
+pub(super) struct Command {
+    /// Path and query.
+    path: String,
+    body: Value,
+}
+
+impl Command {
+    /// The command of an operation.
+    pub(super) fn parse(operation: &str, arguments: &Arguments) -> Result<Self, AdminError> {
+        let adapter = required(arguments.adapter.as_ref(), "adapter");
+        let path = required(arguments.path.as_ref(), "path");
+        let (path, body) = match operation {
+            "sleep" => ("/sleep", json!({})),
+            "wake" => ("/wake_up", json!({})),
+            "reset-cache" => ("/reset_prefix_cache", json!({})),
+            "load-adapter" => ("/v1/load_lora_adapter", json!({"lora_name": adapter?, "lora_path": path?})),
+            "unload-adapter" => ("/v1/unload_lora_adapter", json!({"lora_name": adapter?})),
+            "call" => (check_path(path?)?, arguments.body.clone().unwrap_or_else(|| json!({}))),
+            _ => return Err(AdminError::NotFound(format!("there is no operation {operation:?}"))),
+        };
+        Ok(Self { path: path.to_owned(), body })
+    }
+
+    /// Sends the command, with the operator's key if the engine is listed.
+    pub(super) async fn send(&self, client: &HttpClient, engine: &Engine) -> CommandResult {
+        let (path, query) = self.path.split_once('?').unwrap_or((&self.path, ""));
+        let key = engine.key();
+        let mut request = client.post(&engine.url, path, self.body.to_string()).authorization(key.as_deref());
+        if !query.is_empty() {
+            request = request.query(query);
+        }
+        let engine = engine.id.to_string();
+        let response = match request.max_bytes(MAX_RESPONSE_BYTES).send(COMMAND_TIMEOUT).await {
+            Ok(response) => response,
+            Err(error) => return CommandResult { engine, ok: false, status: None, message: error.to_string() },
+        };
+        // An engine that can't reset its cache because requests are running reports that with status 200.
+        let reports_failure =
+            serde_json::from_slice::<Value>(&response.body).is_ok_and(|body| body["success"] == false);
+        CommandResult {
+            engine,
+            ok: response.status.is_success() && !reports_failure,
+            status: Some(response.status.as_u16()),
+            message: String::from_utf8_lossy(&response.body).trim().chars().take(MAX_MESSAGE_CHARS).collect(),
+        }
+    }
+}
+
+/// Checks that a path stays below the URL of its engine.
+fn check_path(target: &str) -> Result<&str, AdminError> {
+    let path = target.split('?').next().unwrap_or_default();
+    if path.strip_prefix('/').is_some_and(|rest| rest.split('/').all(is_plain_segment)) {
+        return Ok(target);
+    }
+    Err(AdminError::Invalid(format!("{target:?} is no path such as /sleep?level=2")))
+}

@@ -1,0 +1,110 @@
+//! One request of the Responses API on a WebSocket. It is admitted, counted as load and recorded like a POST.
+
+use crate::api::proxy::error::ProxyError;
+use crate::api::proxy::exchange::Exchange;
+use crate::api::proxy::recorder::{Phase, Recorder};
+use crate::api::proxy::upload::Received;
+use crate::engines::filter::Subset;
+use crate::response::{Form, Signal};
+use crate::router::request::{EngineIds, RouteRequest};
+use crate::router::route::Route;
+use crate::router::ticket::Ticket;
+use axum::http::StatusCode;
+use bytes::Bytes;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use std::sync::Arc;
+
+/// The fields of a message that decide what it is.
+#[derive(Default, Deserialize)]
+struct Envelope {
+    #[serde(rename = "type")]
+    kind: String,
+    response: Option<IgnoredAny>,
+}
+
+/// True if a client's message asks for a response. Fails for a message in which the sanitizer could miss a field.
+pub(super) fn is_request(message: &[u8]) -> Result<bool, ProxyError> {
+    let envelope: Envelope = serde_json::from_slice(message).map_err(|_| ProxyError::InvalidMessage)?;
+    if !message.trim_ascii_start().starts_with(b"{") || envelope.response.is_some() {
+        return Err(ProxyError::InvalidMessage);
+    }
+    Ok(envelope.kind == "response.create")
+}
+
+/// A response in progress. Its drop reports it.
+pub(super) struct Turn {
+    ticket: Ticket,
+    pub(super) recorder: Recorder,
+}
+
+impl Turn {
+    /// Books a request on the engine of `socket`, the route of the handshake. Waits for admission.
+    pub(super) async fn begin(
+        exchange: &Exchange,
+        socket: &Route,
+        mut recorder: Recorder,
+        message: Bytes,
+    ) -> Result<Self, ProxyError> {
+        let call = &exchange.call;
+        let mut body = exchange.worker.proxy.router.new_body(call.account());
+        body.push(message);
+        let received = Received::new(body, None);
+        let engine = &socket.replica.engine;
+        let subset = Subset::new([engine.address.to_string().as_str()], false);
+        let mut excluded = EngineIds::new();
+        for other in call.tenant.inventory.engines().iter() {
+            if other.address == engine.address && other.id != engine.id {
+                excluded.insert(Arc::clone(&other.id));
+            }
+        }
+        recorder.enter(Phase::Route);
+        let pools = call.tenant.pools();
+        let request = RouteRequest {
+            pool: Some(pools.configured.name(socket.subject.pool.as_deref())),
+            subset: Some(&subset),
+            ..call.route_request(&received, &excluded, &recorder.notes)
+        };
+        let (mut route, mut ticket) = match exchange.route(request).await {
+            Ok(routed) => routed,
+            Err(error) => {
+                recorder.refuse(&error);
+                recorder.status(error.status());
+                return Err(error);
+            }
+        };
+        recorder.attempt(&mut route);
+        recorder.status(StatusCode::OK);
+        ticket.head(StatusCode::OK.as_u16(), Form::Events);
+        Ok(Self { ticket, recorder })
+    }
+
+    /// Reads a message of the engine. Returns true if the message ends the response.
+    pub(super) fn observe(&mut self, message: &str) -> bool {
+        let envelope: Envelope = serde_json::from_str(message).unwrap_or_default();
+        match envelope.kind.as_str() {
+            // The ticket isn't told: a client can provoke errors, and no retry shows whether the engine is at fault.
+            "error" | "response.failed" => self.recorder.error("error_event"),
+            "response.completed" | "response.incomplete" | "response.cancelled" | "response.done" => {
+                self.ticket.complete();
+                self.read(message);
+                self.recorder.usage(self.ticket.finish().usage);
+            }
+            _ => {
+                self.read(message);
+                return false;
+            }
+        }
+        self.recorder.is_complete = true;
+        true
+    }
+
+    /// Shows a message to the ticket, as the server-sent event that a POST would get.
+    fn read(&mut self, message: &str) {
+        match self.ticket.read(format!("data:{message}\n").as_bytes()) {
+            Signal::FirstToken => self.recorder.first_token(),
+            Signal::Progress => self.recorder.pieces = self.recorder.pieces.saturating_add(1),
+            Signal::None | Signal::Error(_) => {}
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! Matches the replicated overrides with the engines that this node knows.
+
+use crate::engines::engine::Engine;
+use crate::engines::pool::Replica;
+use crate::engines::service::{Drain, Service};
+use prefixd_index::overrides::{Action, EngineOverride};
+use prefixd_net::BaseUrl;
+use std::collections::HashMap;
+use std::sync::Arc;
+
+/// The engines of a tenant by every name that an operator may use: id, URL, address, and the replica ids of sidecars.
+pub(crate) struct Names(HashMap<String, Vec<Arc<Engine>>>);
+
+impl Names {
+    pub(crate) fn new<'a>(replicas: impl IntoIterator<Item = &'a Arc<Replica>>) -> Self {
+        let mut all: HashMap<String, Vec<Arc<Engine>>> = HashMap::new();
+        for replica in replicas {
+            let engine = &replica.engine;
+            let address = BaseUrl::from(engine.address).to_string();
+            for name in [engine.id.to_string(), engine.url.to_string(), engine.name(), address, replica.id.to_string()]
+            {
+                let engines = all.entry(name).or_default();
+                if !engines.iter().any(|known| Arc::ptr_eq(known, engine)) {
+                    engines.push(Arc::clone(engine));
+                }
+            }
+        }
+        Self(all)
+    }
+
+    /// The engines with a name. A host name may have several addresses.
+    pub(crate) fn get(&self, name: &str) -> &[Arc<Engine>] {
+        self.0.get(name).map_or(&[], Vec::as_slice)
+    }
+}
+
+/// Sets the administrative state of the engines of `replicas` from the overrides of their tenant.
+pub(super) fn apply<'a>(overrides: impl Iterator<Item = &'a EngineOverride>, replicas: &[Arc<Replica>]) {
+    let mut names = None;
+    let mut states: HashMap<Arc<str>, Service> = HashMap::new();
+    for row in overrides {
+        let service = match row.action {
+            Action::Add { .. } => continue,
+            Action::Drain { deadline_us } => Service::Draining(Drain { deadline_us, since_us: row.since_us }),
+            Action::Remove => Service::Removed,
+        };
+        for engine in names.get_or_insert_with(|| Names::new(replicas)).get(&row.engine) {
+            let state = states.entry(Arc::clone(&engine.id)).or_default();
+            *state = service.min(*state);
+        }
+    }
+    for replica in replicas {
+        replica.engine.set_service(states.get(&replica.engine.id).copied().unwrap_or_default());
+    }
+}

@@ -1,0 +1,121 @@
+//! Live state that outlasts a process: a successor subscribes to its predecessor, and session affinity can be saved.
+
+use crate::live::{Frames, Live};
+use bytes::Bytes;
+use futures::StreamExt;
+use prefixd_proto::live::Update;
+use prefixd_proto::live::update::Kind;
+use prost::Message;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+
+/// How often a node announces that its predecessor still runs, and for how long an announcement holds.
+const PREDECESSOR_INTERVAL: Duration = Duration::from_millis(500);
+const PREDECESSOR_LIMIT: Duration = Duration::from_secs(5);
+
+/// The engines of conversations and the clients of stored responses. It has hashes and ids, and no text of a prompt.
+pub struct Affinity {
+    /// Length-delimited `Update` messages.
+    pub updates: Vec<u8>,
+    /// Grows when this node routes a request, and changes with the number of entries. Ages don't affect it.
+    pub revision: (u64, usize),
+}
+
+impl Live {
+    /// Returns the session affinity. Blocks while it copies the tables.
+    pub fn affinity(&self) -> Affinity {
+        let requests = self.requests.load(Ordering::Relaxed);
+        let mut updates = Vec::new();
+        let mut entries = 0;
+        self.state.for_each_affinity(|tenant, kind| {
+            entries += if let Kind::Placements(message) = &kind { message.placements.len() } else { 1 };
+            updates.extend(Update { tenant: tenant.to_owned(), kind: Some(kind) }.encode_length_delimited_to_vec());
+        });
+        Affinity { updates, revision: (requests, entries) }
+    }
+
+    /// Adds the [`Affinity::updates`] that were taken `age` ago. Blocks while it fills the tables.
+    pub fn restore_affinity(&self, mut updates: &[u8], age: Duration) {
+        let age_us = u64::try_from(age.as_micros()).unwrap_or(u64::MAX);
+        while let Ok(Update { tenant, kind }) = Update::decode_length_delimited(&mut updates) {
+            if let Some(mut kind) = kind {
+                add_age(&mut kind, age_us);
+                self.state.apply(&tenant, kind);
+            }
+        }
+    }
+
+    /// Returns the state of this process and all its later updates, for the [`Live::inherit`] of its successor.
+    pub fn updates_for_successor(&self) -> Frames {
+        // The successor learns the requests of other nodes from them. By then, these may have ended.
+        let own = self.state.origin;
+        let is_needed = move |frame: &Bytes| open_request_origin(frame).is_none_or(|origin| origin == own);
+        self.serve(futures::stream::pending().boxed()).filter(move |frame| std::future::ready(is_needed(frame))).boxed()
+    }
+
+    /// Applies the updates of this node's previous process until they end. Cancels `synced` once its state has arrived.
+    pub async fn inherit(&self, frames: Frames, synced: &CancellationToken) {
+        let announce = async {
+            loop {
+                self.state.apply("", Kind::PredecessorRuns(true));
+                self.state.outbox.publish("", || Kind::PredecessorRuns(true));
+                tokio::time::sleep(PREDECESSOR_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            () = announce => {}
+            () = self.apply_inherited(frames, synced) => {}
+        }
+    }
+
+    /// True if the previous process of any node still serves connections. It learns of no change to the engines.
+    pub(crate) fn has_predecessor(&self) -> bool {
+        self.state.predecessor_at.lock().is_some_and(|at| at.elapsed() < PREDECESSOR_LIMIT)
+    }
+
+    async fn apply_inherited(&self, mut frames: Frames, synced: &CancellationToken) {
+        let mut origin = None;
+        while let Some(frame) = frames.next().await {
+            let Ok(Update { tenant, kind: Some(kind) }) = Update::decode(frame) else { continue };
+            match &kind {
+                Kind::Synced(message) => {
+                    origin = Some(message.origin);
+                    synced.cancel();
+                }
+                // The other nodes no longer subscribe to the previous process.
+                Kind::Placements(_) | Kind::StoredResponse(_) | Kind::Progress(_) => {
+                    self.state.outbox.publish(&tenant, || kind.clone())
+                }
+                _ => {}
+            }
+            self.state.apply(&tenant, kind);
+            tokio::task::coop::consume_budget().await;
+        }
+        synced.cancel();
+        if let Some(origin) = origin {
+            self.state.lose_origin(origin);
+        }
+    }
+}
+
+/// The process that serves a request in flight; `None` for other updates.
+fn open_request_origin(frame: &[u8]) -> Option<u64> {
+    let Kind::Open(open) = Update::decode(frame).ok()?.kind? else { return None };
+    Some(open.booking?.request?.id?.origin)
+}
+
+fn add_age(kind: &mut Kind, age_us: u64) {
+    match kind {
+        Kind::Placements(message) => {
+            for placement in &mut message.placements {
+                placement.age_us = placement.age_us.saturating_add(age_us);
+            }
+        }
+        Kind::Place(place) => {
+            place.age_us = place.age_us.saturating_add(age_us);
+            place.idle_us = place.idle_us.saturating_add(age_us);
+        }
+        _ => {}
+    }
+}

@@ -1,0 +1,42 @@
+//! The results of reloading the settings file, for the metrics and the node's status.
+
+use crate::metrics::sample::gauge;
+use prometheus_client::encoding::DescriptorEncoder;
+use std::fmt;
+
+/// How the settings file differs from the settings in use.
+#[derive(Debug, Default)]
+pub(crate) struct SettingsStatus {
+    pub(crate) reloads: u64,
+    pub(crate) failures: u64,
+    /// Why the latest content was rejected.
+    pub(crate) error: Option<String>,
+    /// Keys of the latest valid content that take effect at the next start.
+    pub(crate) needs_restart: Vec<&'static str>,
+    /// Keys of the latest valid content that have no effect, each with the reason.
+    pub(crate) overridden: Vec<String>,
+}
+
+impl SettingsStatus {
+    /// Warnings for the log and the node's status.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        if let Some(error) = &self.error {
+            return vec![format!("the settings file was rejected, and the previous settings stay in use: {error}")];
+        }
+        let mut warnings = Vec::new();
+        if !self.needs_restart.is_empty() {
+            warnings.push(format!("changes in the settings file need a restart: {}", self.needs_restart.join(", ")));
+        }
+        if !self.overridden.is_empty() {
+            warnings.push(format!("changes in the settings file have no effect: {}", self.overridden.join(", ")));
+        }
+        warnings
+    }
+
+    pub(super) fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let rejected = f64::from(u8::from(self.error.is_some()));
+        gauge(encoder, "prefixd_settings_file_rejected", "1 while the settings file can't be applied", rejected)?;
+        let pending = self.needs_restart.len() as f64;
+        gauge(encoder, "prefixd_settings_pending_restart", "Changed settings that need a restart", pending)
+    }
+}

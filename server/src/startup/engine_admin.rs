@@ -1,0 +1,36 @@
+//! Connects the operations on engines to the Raft log and to the node port.
+
+use futures::FutureExt;
+use prefixd_index::command::Command;
+use prefixd_proto::admin::ManageEnginesRequest;
+use prefixd_raft::Node;
+use prefixd_routing::admin::messages::AdminError;
+use prefixd_routing::admin::{Caller, EngineAdmin};
+use prefixd_routing::router::Router;
+use std::sync::Arc;
+use tonic::Status;
+
+/// Creates the administration of the engines. The node port serves it until it is dropped.
+pub(crate) fn start(node: &Node, router: &Arc<Router>) -> Arc<EngineAdmin> {
+    let proposer = node.clone();
+    let propose = move |overrides| {
+        let node = proposer.clone();
+        let command = Command::SetEngineOverrides(overrides);
+        async move { node.propose(command).await.map(drop).map_err(|error| error.to_string()) }.boxed()
+    };
+    let admin = Arc::new(EngineAdmin::new(Arc::clone(router), Box::new(propose)));
+    let weak = Arc::downgrade(&admin);
+    node.set_engine_admin(Box::new(move |request| manage(weak.upgrade(), request).boxed()));
+    admin
+}
+
+async fn manage(admin: Option<Arc<EngineAdmin>>, request: ManageEnginesRequest) -> Result<String, Status> {
+    let admin = admin.ok_or_else(|| Status::unavailable("the node is stopping"))?;
+    let ManageEnginesRequest { tenant, operation, arguments } = request;
+    match admin.run(tenant.as_deref(), &operation, arguments.as_bytes(), Caller::Operator).await {
+        Ok(outcome) => serde_json::to_string(&outcome).map_err(|error| Status::internal(error.to_string())),
+        Err(AdminError::Invalid(message)) => Err(Status::invalid_argument(message)),
+        Err(AdminError::NotFound(message)) => Err(Status::not_found(message)),
+        Err(error @ AdminError::Unavailable(_)) => Err(Status::unavailable(error.to_string())),
+    }
+}

@@ -1,0 +1,118 @@
+//! The Unix socket between two processes of a node, and its messages.
+
+use crate::startup::listeners::Port;
+use bytes::Bytes;
+use futures::{SinkExt, StreamExt};
+use prefixd_routing::live::Frames;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::net::UnixStream;
+use tokio_seqpacket::UnixSeqpacket;
+use tokio_seqpacket::ancillary::{AncillaryMessageWriter, OwnedAncillaryMessage};
+use tokio_util::codec::LengthDelimitedCodec;
+
+const MAX_MESSAGE_BYTES: usize = 64 << 10;
+/// Enough for the 253 file descriptors that Linux passes in one message.
+const ANCILLARY_BYTES: usize = 2 << 10;
+/// Time limit for reading the inode of the data directory, whose disk may be stalled.
+const STAT_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+pub(super) enum Message {
+    /// Carries a file descriptor for each port, and then one for the live state.
+    Offer {
+        node_name: String,
+        ports: Vec<Port>,
+        is_ready: bool,
+    },
+    Refused {
+        reason: String,
+    },
+    Release,
+    Released,
+    Serving,
+}
+
+/// Address of the process that uses a data directory. It is abstract, so a crash leaves no file behind, and like the
+/// ports it belongs to the network namespace. It names the inode, since containers have equal paths.
+pub(super) async fn address(data_dir: &Path) -> io::Result<PathBuf> {
+    let metadata = tokio::time::timeout(STAT_TIMEOUT, tokio::fs::metadata(data_dir)).await??;
+    Ok(format!("\0prefixd/{}/{}", metadata.dev(), metadata.ino()).into())
+}
+
+/// A connection to another process of the same user.
+pub(super) struct Channel {
+    socket: UnixSeqpacket,
+    /// `None` for a process in another PID namespace.
+    pub(super) pid: Option<i32>,
+}
+
+impl Channel {
+    /// Fails if the other process belongs to another user. An abstract address has no permissions.
+    pub(super) fn new(socket: UnixSeqpacket) -> io::Result<Self> {
+        let peer = socket.peer_cred()?;
+        if peer.uid() != rustix::process::geteuid().as_raw() {
+            return Err(io::Error::other(format!("the other process belongs to user {}", peer.uid())));
+        }
+        Ok(Self { socket, pid: peer.pid() })
+    }
+
+    pub(super) async fn send(&self, message: &Message, fds: &[BorrowedFd<'_>]) -> io::Result<()> {
+        let mut buffer = vec![0; ANCILLARY_BYTES];
+        let mut ancillary = AncillaryMessageWriter::new(&mut buffer);
+        if !fds.is_empty() {
+            ancillary.add_fds(fds.iter().copied()).map_err(io::Error::other)?;
+        }
+        self.socket.send_with_ancillary(&serde_json::to_vec(message)?, &mut ancillary).await?;
+        Ok(())
+    }
+
+    /// Returns the next message. The error is `ConnectionReset` if the other process has ended the connection.
+    pub(super) async fn receive(&self) -> io::Result<(Message, Vec<OwnedFd>)> {
+        let mut bytes = vec![0; MAX_MESSAGE_BYTES];
+        let mut buffer = vec![0; ANCILLARY_BYTES];
+        let (received, ancillary) = self.socket.recv_with_ancillary(&mut bytes, &mut buffer).await?;
+        let mut fds = Vec::new();
+        for message in ancillary.into_messages() {
+            if let OwnedAncillaryMessage::FileDescriptors(passed) = message {
+                fds.extend(passed);
+            }
+        }
+        bytes.truncate(received.bytes_read());
+        if bytes.is_empty() {
+            return Err(io::Error::new(io::ErrorKind::ConnectionReset, "the other process has ended the handover"));
+        }
+        Ok((serde_json::from_slice(&bytes)?, fds))
+    }
+
+    /// Waits for a message, and fails if another one arrives.
+    pub(super) async fn wait_for(&self, expected: &Message) -> io::Result<()> {
+        let (message, _) = self.receive().await?;
+        if message == *expected { Ok(()) } else { Err(unexpected(message)) }
+    }
+}
+
+pub(super) fn unexpected(message: Message) -> io::Error {
+    match message {
+        Message::Refused { reason } => io::Error::other(reason),
+        other => io::Error::other(format!("unexpected message {other:?}")),
+    }
+}
+
+/// Sends live state until the reader has gone.
+pub(super) async fn write_frames(stream: UnixStream, frames: Frames) {
+    let mut writer = LengthDelimitedCodec::builder().new_write(stream);
+    if let Err(error) = writer.send_all(&mut frames.map(Ok::<Bytes, io::Error>)).await {
+        tracing::debug!(%error, "the successor no longer reads the live state");
+    }
+}
+
+/// Returns what [`write_frames`] sends.
+pub(super) fn read_frames(fd: OwnedFd) -> io::Result<Frames> {
+    let reader = LengthDelimitedCodec::builder().new_read(UnixStream::from_std(fd.into())?);
+    Ok(reader.scan((), |(), frame| std::future::ready(frame.ok().map(Bytes::from))).boxed())
+}

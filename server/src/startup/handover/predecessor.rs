@@ -1,0 +1,91 @@
+//! The predecessor, as a starting process sees it.
+
+use crate::config::Config;
+use crate::startup::handover::channel::{self, Channel, Message};
+use crate::startup::listeners::{Listeners, Port, Sockets};
+use prefixd_routing::live::Frames;
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio_seqpacket::UnixSeqpacket;
+
+/// Time limit for getting the data directory. The predecessor may have to finish a snapshot first.
+const TIMEOUT: Duration = Duration::from_secs(90);
+/// Time for a predecessor that is exiting to close its remaining files.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// A process that has released the data directory, and serves until this one does.
+pub(crate) struct Predecessor {
+    channel: Channel,
+    /// True if the node was ready before the handover.
+    pub(crate) was_ready: bool,
+    pub(crate) live_state: Option<Frames>,
+}
+
+impl Predecessor {
+    /// Waits until the predecessor has exited.
+    pub(crate) async fn exited(&self) {
+        while self.channel.receive().await.is_ok() {}
+    }
+
+    /// Tells the predecessor to stop accepting connections.
+    pub(crate) async fn relieve(self) {
+        // A predecessor that has exited needs no message.
+        _ = self.channel.send(&Message::Serving, &[]).await;
+        tracing::info!(predecessor = self.channel.pid, "took over the node");
+    }
+}
+
+type Taken = (Listeners, Sockets, Option<Predecessor>);
+
+/// Takes the ports and the data directory from the process that has them. Without such a process, binds the ports.
+pub(crate) async fn take_ports(config: &Config) -> Result<Taken, String> {
+    let data_dir = config.settings.data_dir.display();
+    let in_use = |why: String| {
+        format!("{data_dir}: the data directory is in use by another process, which this one can't replace: {why}")
+    };
+    let attempts = async {
+        while let Some(channel) = connect(config).await {
+            match take_over(config, channel).await {
+                Err(error) if matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::BrokenPipe) => {
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+                taken => return taken.map_err(|error| in_use(error.to_string())),
+            }
+        }
+        let (listeners, sockets) =
+            Listeners::inherit(config, &mut Sockets::default()).map_err(|error| error.to_string())?;
+        Ok((listeners, sockets, None))
+    };
+    tokio::time::timeout(TIMEOUT, attempts).await.map_err(|_| in_use(format!("no answer within {TIMEOUT:?}")))?
+}
+
+async fn connect(config: &Config) -> Option<Channel> {
+    let address = channel::address(&config.settings.data_dir).await.ok()?;
+    let socket = UnixSeqpacket::connect(address).await.ok()?;
+    Channel::new(socket).inspect_err(|error| tracing::warn!(%error, "can't take over from a running process")).ok()
+}
+
+async fn take_over(config: &Config, channel: Channel) -> io::Result<Taken> {
+    let (message, mut fds) = channel.receive().await?;
+    let Message::Offer { node_name, ports, is_ready } = message else { return Err(channel::unexpected(message)) };
+    if node_name != config.node_name {
+        return Err(io::Error::other(format!("its --node-name is {node_name:?}")));
+    }
+    if ports.iter().all(|port| port.addr.port() == 0) {
+        return Err(io::Error::other("it has no fixed port"));
+    }
+    let Some(live_state) = fds.pop().filter(|_| fds.len() == ports.len()) else {
+        return Err(io::Error::other("some of its sockets did not arrive"));
+    };
+    let live_state = Some(channel::read_frames(live_state)?);
+    let mut offered = Sockets(ports.into_iter().zip(fds).map(|(port, fd)| (port, Arc::new(fd.into()))).collect());
+    let (listeners, sockets) = Listeners::inherit(config, &mut offered).map_err(io::Error::other)?;
+    // Other addresses suggest a second node that was given this directory by mistake.
+    if let Some((Port { flag, addr }, _)) = offered.0.first() {
+        return Err(io::Error::other(format!("it has {flag} {addr}. To change or remove a port, stop the node first")));
+    }
+    channel.send(&Message::Release, &[]).await?;
+    channel.wait_for(&Message::Released).await?;
+    Ok((listeners, sockets, Some(Predecessor { channel, was_ready: is_ready, live_state })))
+}

@@ -1,0 +1,114 @@
+//! Successors, as a running process sees them.
+
+use crate::config::Config;
+use crate::startup::handover::channel::{self, Channel, Message};
+use crate::startup::listeners::Sockets;
+use prefixd_raft::Node;
+use prefixd_routing::live::Frames;
+use rustix::process::{Pid, Signal, getpid, kill_process};
+use std::cell::RefCell;
+use std::io;
+use std::os::fd::AsFd;
+use std::time::Duration;
+use tokio::net::UnixStream;
+use tokio_seqpacket::{UnixSeqpacket, UnixSeqpacketListener};
+
+/// Time limit for a successor to accept the offer.
+const OFFER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit for a successor to load the data directory and become ready.
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// Pause after a failed offer, which limits the log lines that another user can cause.
+const FAILURE_PAUSE: Duration = Duration::from_millis(200);
+
+/// The socket to which successors connect. The default has none.
+#[derive(Default)]
+pub(crate) struct Successors(Option<UnixSeqpacketListener>);
+
+impl Successors {
+    /// Listens for successors. If that fails, the node runs all the same.
+    pub(crate) async fn listen(config: &Config) -> Self {
+        let listener = channel::address(&config.settings.data_dir).await.and_then(UnixSeqpacketListener::bind);
+        Self(listener.inspect_err(|error| tracing::warn!(%error, "this process can't hand over to a successor")).ok())
+    }
+
+    /// Offers the sockets to each process that connects, until one asks for the data directory. That process listens
+    /// for the next successor, so this one stops listening.
+    pub(crate) async fn next(&mut self, config: &Config, node: &Node, sockets: &RefCell<Sockets>) -> Successor {
+        let Some(listener) = &mut self.0 else { return std::future::pending().await };
+        loop {
+            let attempt = async {
+                let socket = listener.accept().await?;
+                let sockets = sockets.borrow().clone();
+                tokio::time::timeout(OFFER_TIMEOUT, offer(socket, config, node, sockets)).await?
+            };
+            match attempt.await {
+                Ok(successor) => {
+                    self.0 = None;
+                    return successor;
+                }
+                Err(error) => tracing::warn!(%error, "a new process did not take over; this one continues"),
+            }
+            tokio::time::sleep(FAILURE_PAUSE).await;
+        }
+    }
+
+    /// Leaves successors waiting until this process has exited, which frees its ports and its data directory.
+    pub(crate) fn hold_until_exit(self) {
+        std::mem::forget(self);
+    }
+}
+
+async fn offer(socket: UnixSeqpacket, config: &Config, node: &Node, sockets: Sockets) -> io::Result<Successor> {
+    let channel = Channel::new(socket)?;
+    if node.has_disk_problem() {
+        let reason =
+            "the running process can't close its files, since its disk is full, stalled or has failed. Stop it first";
+        channel.send(&Message::Refused { reason: reason.to_owned() }, &[]).await?;
+        return Err(io::Error::other(reason));
+    }
+    let (live_state, reader) = UnixStream::pair()?;
+    let (ports, mut fds): (Vec<_>, Vec<_>) =
+        sockets.0.iter().map(|(port, socket)| (port.clone(), socket.as_fd())).unzip();
+    fds.push(reader.as_fd());
+    let offer = Message::Offer { node_name: config.node_name.clone(), ports, is_ready: node.readiness().0 };
+    channel.send(&offer, &fds).await?;
+    channel.wait_for(&Message::Release).await?;
+    tracing::info!(successor = channel.pid, "handing over the node");
+    Ok(Successor { channel, live_state })
+}
+
+/// A process that has the sockets, and waits for the data directory.
+pub(crate) struct Successor {
+    channel: Channel,
+    live_state: UnixStream,
+}
+
+impl Successor {
+    /// Tells the successor why it can't have the data directory.
+    pub(crate) async fn refuse(self, reason: String) {
+        _ = self.channel.send(&Message::Refused { reason }, &[]).await;
+    }
+
+    /// Lets the successor open the data directory, and waits until it serves. A successor that takes too long is killed.
+    pub(crate) async fn start(self, live_state: Frames) -> io::Result<()> {
+        tokio::spawn(channel::write_frames(self.live_state, live_state));
+        self.channel.send(&Message::Released, &[]).await?;
+        if let Ok(outcome) = tokio::time::timeout(START_TIMEOUT, self.channel.wait_for(&Message::Serving)).await {
+            return outcome;
+        }
+        if let Some(pid) = self.channel.pid.and_then(Pid::from_raw) {
+            kill_process(pid, Signal::KILL)?;
+        }
+        Err(io::Error::other(format!("the successor was not ready within {START_TIMEOUT:?}")))
+    }
+}
+
+/// Runs the command line of this process again, with the binary that is now installed under its name.
+pub(crate) fn spawn_successor() -> io::Result<()> {
+    if getpid().is_init() {
+        return Err(io::Error::other("the container would end with this process"));
+    }
+    // The shell exits at once, so the successor becomes a child of systemd, which only sees its own children exit.
+    tokio::process::Command::new("/bin/sh").args(["-c", r#""$@" &"#, "sh"]).args(std::env::args_os()).spawn()?;
+    Ok(())
+}

@@ -1,0 +1,306 @@
+//! The life of a process: starts the node or takes it over, and serves until a signal, a failure or a successor.
+
+use crate::config::Config;
+use crate::config::credentials::Credentials;
+use crate::health::{Readiness, SAMPLE_INTERVAL};
+use crate::startup::handover::{Predecessor, Successor, Successors, spawn_successor, take_ports};
+use crate::startup::listeners::{BoundAddrs, Listeners, Sockets};
+use crate::startup::routing::wait_for_start;
+use crate::startup::run::RunningNode;
+use crate::startup::systemd;
+use futures::future::LocalBoxFuture;
+use prefixd_raft::Node;
+use prefixd_storage::{DataDir, DataDirError};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::cell::RefCell;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+/// Exit code after a second signal: that of a process killed by SIGINT.
+const EXIT_SECOND_SIGNAL: i32 = 130;
+/// Time after SIGTERM for which a standalone node keeps its ports open for a successor, and the longer time while it has
+/// responses to finish anyway.
+const SUCCESSOR_WAIT: Duration = Duration::from_secs(1);
+const BUSY_SUCCESSOR_WAIT: Duration = Duration::from_secs(5);
+/// Time limit for releasing the data directory.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time limit for a failed successor to exit, which unlocks the data directory.
+const UNLOCK_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time for which a node that was started again may become ready, before it accepts connections all the same.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+type OnBound = fn(&Config, &BoundAddrs);
+
+/// Result of a run without an error.
+pub enum Ended {
+    /// A signal stopped the node, or a successor has taken it over.
+    Stopped,
+    /// The data directory was rejected and moved aside: the node must start again and join the cluster as an empty one.
+    MustRejoin,
+}
+
+/// Runs a node until SIGTERM, SIGINT or a successor. `on_bound` is called once the ports are bound.
+///
+/// # Errors
+/// The node can't start, fails, or doesn't stop in time.
+#[inline(never)]
+pub fn serve(
+    config: &Config,
+    credentials: Credentials,
+    on_bound: OnBound,
+) -> LocalBoxFuture<'_, Result<Ended, BoxError>> {
+    Box::pin(run(config, credentials, on_bound))
+}
+
+async fn run(config: &Config, credentials: Credentials, on_bound: OnBound) -> Result<Ended, BoxError> {
+    credentials.log_warnings(config);
+    raise_file_limit();
+    let stop = watch_stop_signals()?;
+    let upgrade = signal(SignalKind::user_defined2())?;
+    let Some(started) = stop.run_until_cancelled(Process::start(config, Arc::new(credentials), on_bound)).await else {
+        return Ok(Ended::Stopped);
+    };
+    let mut process = started?;
+    let ended = process.serve(&stop, upgrade).await;
+    let node = process.running.node.clone();
+    let stopped = process.end().await;
+    if let Err(error) = &ended
+        && node.is_disk_rejected()
+        && config.can_rejoin()
+    {
+        tracing::error!("{error}");
+        match prefixd_storage::move_aside(&config.settings.data_dir) {
+            Ok(kept) => {
+                tracing::warn!(kept = %kept.display(), "moved the rejected data directory aside; restarting to rejoin with an empty one");
+                return Ok(Ended::MustRejoin);
+            }
+            Err(error) => tracing::error!(%error, "could not move the rejected data directory aside"),
+        }
+    }
+    ended.and(stopped).map(|()| Ended::Stopped)
+}
+
+/// A running node, with what it takes to pass the node on or to start it again.
+struct Process<'a> {
+    config: &'a Config,
+    credentials: Arc<Credentials>,
+    running: RunningNode,
+    sockets: RefCell<Sockets>,
+    successors: Successors,
+    is_handed_over: bool,
+    /// Earlier instances of the node, which finish their responses after a failed upgrade.
+    retiring: JoinSet<()>,
+}
+
+impl<'a> Process<'a> {
+    async fn start(config: &'a Config, credentials: Arc<Credentials>, on_bound: OnBound) -> Result<Self, BoxError> {
+        let (listeners, sockets, mut predecessor) = take_ports(config).await?;
+        if let Some(path) = &config.settings.addr_file {
+            listeners.bound.write_to(path)?;
+        }
+        on_bound(config, &listeners.bound);
+        let live_state = predecessor.as_mut().and_then(|predecessor| predecessor.live_state.take());
+        let running = RunningNode::start_with(config, listeners, Arc::clone(&credentials), live_state).await?;
+        let successors = Successors::listen(config).await;
+        if let Some(predecessor) = predecessor {
+            take_over_when_ready(&running, predecessor).await?;
+        } else {
+            let started = wait_for_start(running.health.readiness());
+            tokio::spawn(async {
+                started.await;
+                systemd::notify_ready();
+            });
+        }
+        let sockets = RefCell::new(sockets);
+        Ok(Self { config, credentials, running, sockets, successors, is_handed_over: false, retiring: JoinSet::new() })
+    }
+
+    /// Serves until a successor does, the node fails, or it has drained after `stop`.
+    async fn serve(&mut self, stop: &CancellationToken, mut upgrade: Signal) -> Result<(), BoxError> {
+        while !self.is_handed_over {
+            let node = self.running.node.clone();
+            tokio::select! {
+                () = stop.cancelled() => {
+                    self.drain().await;
+                    break;
+                }
+                message = must_exit(&node) => return Err(message.into()),
+                error = self.running.server_ended() => return Err(error),
+                _ = upgrade.recv() => match spawn_successor() {
+                    Ok(()) => tracing::info!("SIGUSR2: starting a successor"),
+                    Err(error) => tracing::error!(%error, "SIGUSR2: can't start a successor"),
+                },
+                successor = self.successors.next(self.config, &node, &self.sockets) => {
+                    self.hand_over(successor).await;
+                    if !self.is_handed_over && !stop.is_cancelled() {
+                        self.take_back().await;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Begins to stop, and waits for the responses of the proxy. A successor may still take over.
+    async fn drain(&mut self) {
+        tracing::info!("stopping");
+        let timeout = self.config.stop_timeout();
+        systemd::notify_stopping(timeout);
+        while !self.is_handed_over {
+            let drained = async {
+                self.running.announce_stop(timeout).await;
+                while self.config.is_standalone() && awaits_successor(&self.running, timeout) {
+                    tokio::time::sleep(SAMPLE_INTERVAL).await;
+                }
+                self.sockets.borrow_mut().close_client_ports();
+                self.running.drain(timeout).await;
+            };
+            let successor = tokio::select! {
+                () = drained => return,
+                successor = self.successors.next(self.config, &self.running.node, &self.sockets) => successor,
+            };
+            self.hand_over(successor).await;
+        }
+    }
+
+    /// Releases the data directory, and waits until the successor serves or has failed.
+    async fn hand_over(&mut self, successor: Successor) {
+        let released = tokio::time::timeout(RELEASE_TIMEOUT, self.running.release_data_dir()).await;
+        match released.unwrap_or_else(|_| Err(format!("its files were not closed within {RELEASE_TIMEOUT:?}"))) {
+            Ok(()) => match successor.start(self.running.router.live().updates_for_successor()).await {
+                Ok(()) => {
+                    tracing::info!("the successor serves; finishing the open connections");
+                    self.is_handed_over = true;
+                    return;
+                }
+                Err(error) => tracing::error!(%error, "the upgrade failed: see the log of the successor"),
+            },
+            Err(error) => {
+                tracing::error!(error, "the upgrade failed: can't release the data directory");
+                successor.refuse(error).await;
+            }
+        }
+        let data_dir = self.config.settings.data_dir.clone();
+        _ = tokio::task::spawn_blocking(move || wait_until_unlocked(data_dir)).await;
+        self.successors = Successors::listen(self.config).await;
+    }
+
+    /// Starts the node again after a failed upgrade. If that fails too, the stopped node goes on serving from memory.
+    async fn take_back(&mut self) {
+        match self.start_again().await {
+            Ok(running) => {
+                let former = std::mem::replace(&mut self.running, running);
+                self.retiring.spawn(former.retire(self.config.stop_timeout()));
+                tracing::info!("took the data directory back");
+            }
+            Err(error) => tracing::error!(
+                %error,
+                "can't take the data directory back: requests are routed, but writes fail until a successor is started"
+            ),
+        }
+    }
+
+    async fn start_again(&self) -> Result<RunningNode, BoxError> {
+        let config = self.running.current_config.load_full();
+        let (listeners, _) = Listeners::inherit(&config, &mut self.sockets.borrow().clone())?;
+        let live_state = Some(self.running.router.live().updates_for_successor());
+        let running = RunningNode::start_with(&config, listeners, Arc::clone(&self.credentials), live_state).await?;
+        let mut readiness = running.health.readiness();
+        _ = tokio::time::timeout(READY_TIMEOUT, readiness.wait_for(|now| *now == Readiness::Ready)).await;
+        running.accepting.begin();
+        Ok(running)
+    }
+
+    async fn end(mut self) -> Result<(), BoxError> {
+        drop(self.sockets);
+        self.successors.hold_until_exit();
+        let timeout = self.config.stop_timeout();
+        if self.is_handed_over {
+            self.running.retire(timeout).await;
+        } else {
+            self.running.stop(timeout).await?;
+        }
+        while self.retiring.join_next().await.is_some() {}
+        Ok(())
+    }
+}
+
+/// Begins to accept connections once this process serves as well as its predecessor, which limits the wait.
+async fn take_over_when_ready(running: &RunningNode, predecessor: Predecessor) -> Result<(), BoxError> {
+    let mut readiness = running.health.readiness();
+    tokio::select! {
+        _ = readiness.wait_for(|now| *now == Readiness::Ready) => {}
+        () = wait_for_start(running.health.readiness()), if !predecessor.was_ready => {}
+        () = predecessor.exited() => {}
+        message = running.node.failed() => return Err(message.into()),
+    }
+    running.accepting.begin();
+    // systemd must know the new main process before the previous one exits.
+    systemd::notify_ready();
+    predecessor.relieve().await;
+    Ok(())
+}
+
+fn awaits_successor(running: &RunningNode, stop_timeout: Duration) -> bool {
+    let wait = if running.router.metrics().has_proxy_requests() { BUSY_SUCCESSOR_WAIT } else { SUCCESSOR_WAIT };
+    running.stopping_for() < wait.min(stop_timeout / 5)
+}
+
+/// Blocks until no process has the lock of a data directory, but at most for [`UNLOCK_TIMEOUT`].
+fn wait_until_unlocked(data_dir: PathBuf) {
+    let deadline = Instant::now() + UNLOCK_TIMEOUT;
+    loop {
+        let is_locked = matches!(DataDir::open(&data_dir), Err(DataDirError::InUse { .. }));
+        // Also after the last check: a process that exits closes its files one by one.
+        std::thread::sleep(SAMPLE_INTERVAL);
+        if !is_locked || Instant::now() >= deadline {
+            return;
+        }
+    }
+}
+
+/// Waits for a failure of the node that ends the process. A standalone node continues to route without its disk.
+async fn must_exit(node: &Node) -> String {
+    let message = node.failed().await;
+    if !node.is_standalone() {
+        return message;
+    }
+    node.give_up_disk_if_failed();
+    std::future::pending().await
+}
+
+/// Returns a token that the first SIGTERM or SIGINT cancels. The second one ends the process.
+fn watch_stop_signals() -> std::io::Result<CancellationToken> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let stop = CancellationToken::new();
+    let requested = stop.clone();
+    tokio::spawn(async move {
+        loop {
+            tokio::select! {
+                _ = terminate.recv() => {}
+                _ = interrupt.recv() => {}
+            }
+            if requested.is_cancelled() {
+                tracing::warn!("second signal, exiting immediately");
+                prefixd_net::log_writer::flush_standard_streams();
+                std::process::exit(EXIT_SECOND_SIGNAL);
+            }
+            requested.cancel();
+        }
+    });
+    Ok(stop)
+}
+
+/// Raises the limit of open files as far as it may be. The usual 1,024 are enough for 500 proxied requests only.
+fn raise_file_limit() {
+    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
+        tracing::debug!(%error, "can't raise the limit of open files");
+    }
+}

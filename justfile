@@ -14,6 +14,11 @@ demo:
 serve *FLAGS:
     cargo run -- serve {{ FLAGS }}
 
+# Run an installed SGLang, llama.cpp or Ollama with the tiny model of the tests
+[group('run')]
+start-engine KIND PORT DATA_FOLDER *FLAGS:
+    tests/engines/start.sh {{ KIND }} {{ PORT }} {{ DATA_FOLDER }} {{ FLAGS }}
+
 # Run a local cluster; with `--engines 2` also simulated engines
 [group('run')]
 dev *FLAGS:
@@ -89,7 +94,7 @@ cluster *ARGS:
 install +TOOLS:
     .ci/install {{ TOOLS }}
 
-# Install the mock engine; with `--vllm` the real one
+# Install the mock engine; with `--vllm`, `--sglang`, `--llamacpp` or `--ollama` a real one
 [group('install')]
 install-engine *ARGS:
     tests/engines/install.sh {{ ARGS }}

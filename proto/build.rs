@@ -3,7 +3,7 @@
 use protox::prost::Message;
 use std::path::{Path, PathBuf};
 
-const FILES: [&str; 8] = [
+const FILES: [&str; 7] = [
     "inferencecache/v1alpha1/inferencecache.proto",
     "prefixd/engine/v1/engine.proto",
     "prefixd/follow/v1/follow.proto",
@@ -11,7 +11,6 @@ const FILES: [&str; 8] = [
     "prefixd/node/v1/node.proto",
     "prefixd/admin/v1/admin.proto",
     "envoy/service/ext_proc/v3/external_processor.proto",
-    "kv_indexer/v1/kv_indexer.proto",
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

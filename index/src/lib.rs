@@ -25,7 +25,6 @@ mod lookup;
 pub mod overrides;
 pub mod period;
 pub mod policy;
-pub mod sgl_router;
 pub mod snapshot;
 mod store;
 pub mod template;

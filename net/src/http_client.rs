@@ -171,6 +171,11 @@ impl<'a> HttpRequest<'a> {
         self
     }
 
+    /// Sets whether the connection may be used again. By default it may.
+    pub fn keep_alive(self, is_allowed: bool) -> Self {
+        if is_allowed { self } else { self.header("connection", "close") }
+    }
+
     /// Sets the size limit of the response's body.
     pub fn max_bytes(self, max_bytes: usize) -> Self {
         Self { max_bytes, ..self }

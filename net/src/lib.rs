@@ -7,8 +7,6 @@
 pub mod bounded_json;
 pub mod certificates;
 mod connection_limit;
-pub mod engine_metrics;
-pub mod engine_models;
 mod flag_file;
 pub mod http_client;
 pub mod http_server;

@@ -19,8 +19,6 @@ pub mod strict_object;
 pub use generated::envoy::service::ext_proc::v3 as ext_proc;
 /// Public API, `inferencecache.v1alpha1`.
 pub use generated::inferencecache::v1alpha1 as inferencecache;
-/// Calls of SGLang's router, `kv_indexer.v1`.
-pub use generated::kv_indexer::v1 as kv_indexer;
 /// Calls for operators, `prefixd.admin.v1`.
 pub use generated::prefixd::admin::v1 as admin;
 /// Calls of sidecars, `prefixd.engine.v1`.

@@ -50,12 +50,11 @@ impl Comparison {
         }
         let cause = match (self.estimated > self.asked / 2.0, predicted > found) {
             (true, true) => {
-                "most requests are routed by their conversation alone, which doesn't see evictions: turn on the engines' \
-                 events, and start vLLM with --enable-scale-out"
+                "most requests are routed by their conversation alone, which doesn't see evictions: enlarge the caches, \
+                 or turn on the engines' events if they have any"
             }
             (true, false) => {
-                "most prompts have no exact tokens or no reports: turn on the engines' events, and \
-                 start vLLM with --enable-scale-out"
+                "most prompts have no exact tokens or no reports: docs/ENGINES.md has the settings of each engine for both"
             }
             (false, true) => {
                 "probably the gateway doesn't send requests to the chosen engine, or the caches are so full that blocks \

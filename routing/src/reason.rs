@@ -124,7 +124,7 @@ impl Reason {
             }
             Self::UnknownTokens => (
                 "The prompt was not tokenized in time",
-                "let the nodes call the engines' /tokenize, with --engine-key-file if they need a key, or set --tokenizer-models-dir",
+                "let the nodes ask the engines for tokens, with --engine-key-file if they need a key, or set --tokenizer-models-dir",
             ),
             Self::UnknownBody => (
                 "The body was not understood",
@@ -132,7 +132,7 @@ impl Reason {
             ),
             Self::NoCacheReports => (
                 "No engine of the model reports its cache",
-                "start the engines with --kv-events-config, and list them in --engines or run their sidecars",
+                "enable the engines' KV cache events (docs/ENGINES.md has the flags), and list them in --engines or run their sidecars",
             ),
             Self::NoEngine => {
                 ("No engine is known", "start sidecars for the gateway's tenant, or list the engines in --engines")

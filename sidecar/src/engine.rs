@@ -4,14 +4,15 @@ use crate::budget::Share;
 use crate::cluster::Cluster;
 use crate::counters::{Counters, Replicas};
 use crate::delivery::{self, Inputs};
-use crate::discovery::{Engine, Events, discover};
+use crate::discovery::discover;
 use crate::reporter::{Identity, Reporter};
 use crate::settings::{EngineSettings, InPool};
 use crate::state_file::{Saved, StateFile, trim_folder};
 use crate::stats::StatsTracker;
-use crate::subscription::{Sockets, Subscription, probe_events};
+use crate::subscription::{Subscription, probe_events};
 use futures::FutureExt;
-use prefixd_net::engine_metrics::Metrics;
+use prefixd_kinds::Kind;
+use prefixd_kinds::description::{Description, Events, Sockets};
 use prefixd_proto::inferencecache::ReplicaStats;
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
@@ -65,6 +66,8 @@ struct Connection {
     problem: String,
     /// True if that reason is that it sends no events.
     lacks_events: bool,
+    /// The kind at the last successful discovery.
+    kind: Kind,
     metrics_at: Instant,
     /// Latest start of the engine's process that its metrics told.
     started_at: Option<f64>,
@@ -87,6 +90,7 @@ pub async fn follow(
         discovered_at: None,
         problem: String::new(),
         lacks_events: false,
+        kind: Kind::Unknown,
         metrics_at: Instant::now(),
         started_at: None,
     };
@@ -122,7 +126,7 @@ impl Connection {
                 self.discover().await;
             }
             if self.ranks.is_empty() {
-                tokio::time::sleep(if self.lacks_events { NO_EVENTS_PERIOD } else { START_PERIOD }).await;
+                tokio::time::sleep(self.discovery_pause()).await;
             } else {
                 tokio::time::sleep_until((last_multiple(METRICS_PERIOD) + METRICS_PERIOD).into()).await;
                 self.read_metrics().await;
@@ -130,9 +134,21 @@ impl Connection {
         }
     }
 
+    /// Time until the next discovery of an engine that isn't reported.
+    fn discovery_pause(&self) -> Duration {
+        match self.kind.events_flag() {
+            _ if !self.lacks_events => START_PERIOD,
+            Some(_) => NO_EVENTS_PERIOD,
+            None => DISCOVERY_PERIOD,
+        }
+    }
+
     /// Asks the engine what it is, and starts and ends the tasks of its ranks accordingly.
     async fn discover(&mut self) {
         let found = self.describe().await;
+        if let Ok(engine) = &found {
+            self.kind = engine.kind;
+        }
         self.lacks_events = found.as_ref().is_ok_and(|engine| self.settings.sockets(engine).is_empty());
         let problem = match found {
             Err(error) => error,
@@ -155,7 +171,7 @@ impl Connection {
     }
 
     /// What the engine says of itself. For an engine of a pool, the usual ports only count if something publishes there.
-    async fn describe(&self) -> Result<Engine, String> {
+    async fn describe(&self) -> Result<Description, String> {
         let mut engine = discover(&self.settings.api).await.map_err(|error| error.to_string())?;
         if let Some(InPool { shares_host }) = self.settings.in_pool
             && !engine.has_told_sockets
@@ -172,15 +188,18 @@ impl Connection {
         match self.settings.in_pool {
             None => tracing::warn!(%engine, "waiting for the engine: {problem}"),
             Some(_) if self.lacks_events => {
-                tracing::info!(%engine, "an engine is routed by conversation and load, since it sends no events");
-                EVENTS_ADVICE.call_once(|| tracing::warn!(%engine, "cache hits are estimated, because {problem}"));
+                let kind = self.kind.name();
+                tracing::info!(%engine, kind, "an engine is routed by conversation and load, since it sends no events");
+                if self.kind.events_flag().is_some() {
+                    EVENTS_ADVICE.call_once(|| tracing::warn!(%engine, "cache hits are estimated, because {problem}"));
+                }
             }
             Some(_) => tracing::warn!(%engine, "can't follow the cache of an engine yet: {problem}"),
         }
     }
 
     /// Starts the tasks of new ranks, and ends those of ranks that are gone or became another replica.
-    async fn update_ranks(&mut self, engine: &Engine) {
+    async fn update_ranks(&mut self, engine: &Description) {
         let sockets = self.settings.sockets(engine);
         let identity = |rank| self.settings.identity(engine, rank, sockets.len());
         let is_gone = |number: &u32, rank: &mut Rank| {
@@ -252,8 +271,7 @@ impl Connection {
 
     /// Reads the load of all ranks. A later start of the process means that the engine was restarted.
     async fn read_metrics(&mut self) {
-        let page = self.settings.api.get("/metrics").await.ok();
-        let metrics = page.and_then(|page| Metrics::parse(&String::from_utf8_lossy(&page.body)));
+        let metrics = self.settings.api.reader().load(self.kind).await.ok();
         let seconds = self.metrics_at.elapsed().as_secs_f64();
         self.metrics_at = Instant::now();
         for (number, rank) in &mut self.ranks {

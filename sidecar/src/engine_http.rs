@@ -1,5 +1,6 @@
 //! Requests to an engine's HTTP port.
 
+use prefixd_kinds::PageReader;
 use prefixd_net::BaseUrl;
 use prefixd_net::http_client::{HttpClient, HttpError, HttpResponse};
 use std::fmt;
@@ -33,6 +34,12 @@ impl EngineApi {
             authorization: key.map(|key| format!("Bearer {key}")),
             client: HttpClient::default(),
         })
+    }
+
+    /// A reader for the pages of the engine's kind.
+    pub fn reader(&self) -> PageReader<'_> {
+        let authorization = self.authorization.as_deref();
+        PageReader { client: &self.client, url: &self.url, authorization, max_bytes: MAX_PAGE_BYTES }
     }
 
     /// Requests a page.

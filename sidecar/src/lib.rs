@@ -32,7 +32,7 @@ pub use cluster::{CallError, Cluster};
 pub use counters::Replicas;
 pub use engine::follow;
 pub use remote::RemoteCluster;
-pub use settings::{EngineSettings, InPool, default_replica_id};
+pub use settings::{EngineSettings, InPool, WITHOUT_EVENTS, default_replica_id};
 
 use futures::future::BoxFuture;
 use std::net::TcpListener;

@@ -4,7 +4,7 @@
 //! change of each prefix. So the queue never has more entries than the engine has blocks, however long the cluster is
 //! away. Heartbeats are independent of that call.
 
-use crate::blocks::{BlockMap, Chain, Changes, Orphan};
+use crate::blocks::{BlockMap, Chain, Changes, Orphan, reported_block_tokens};
 use crate::subscription::{Position, Update};
 use bytes::{BufMut, Bytes, BytesMut};
 use prefixd_proto::engine::{HeartbeatRequest, RegisterRequest, RegisterResponse, RemovedPrefixes, ReportRequest};
@@ -95,7 +95,7 @@ pub struct Reporter {
 impl Reporter {
     /// Creates a reporter that knows nothing of the engine's cache.
     pub fn new(identity: Identity, now: Instant) -> Self {
-        Self::with_map(BlockMap::new(&identity.replica.hash_scheme), identity, now)
+        Self::with_map(BlockMap::default(), identity, now)
     }
 
     /// Creates a reporter that continues with the blocks of an earlier one.
@@ -223,6 +223,8 @@ impl Reporter {
         }
         if self.map.block_size() > 0 {
             self.identity.replica.block_tokens = self.map.block_size();
+        } else {
+            self.identity.replica.block_tokens = reported_block_tokens(self.identity.replica.block_tokens);
         }
         if self.is_down {
             return if self.has_left || self.session.is_none() { Step::Wait(None) } else { self.report(now, true) };

@@ -1,11 +1,11 @@
 //! Settings of an engine, and the registrations that follow from them.
 
 use crate::budget::Budget;
-use crate::discovery::{Engine, Events, of_rank};
+use crate::discovery::of_rank;
 use crate::engine_http::EngineApi;
 use crate::reporter::{Identity, REPORT_INTERVAL};
-use crate::subscription::Sockets;
 use prefixd_index::limits::MAX_REGISTRATION_BYTES;
+use prefixd_kinds::description::{Description, Events, Phase, Sockets};
 use prefixd_net::BaseUrl;
 use prefixd_proto::inferencecache::RegisteredReplica;
 use prefixd_proto::inferencecache::registered_replica::Role;
@@ -13,6 +13,10 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+
+/// What to do with an engine of a kind that isn't known to have events.
+pub const WITHOUT_EVENTS: &str =
+    "list it in the nodes' --engines instead of running a sidecar, or name its socket with --events";
 
 /// Settings of one engine.
 #[derive(Clone, Debug)]
@@ -79,7 +83,7 @@ impl EngineSettings {
     }
 
     /// Returns the sockets of each data-parallel rank; empty if the engine sends no events.
-    pub fn sockets(&self, engine: &Engine) -> BTreeMap<u32, Sockets> {
+    pub fn sockets(&self, engine: &Description) -> BTreeMap<u32, Sockets> {
         let known = match &engine.events {
             Events::On(sockets) => sockets.clone(),
             Events::Off | Events::Outgoing(_) if self.events.is_none() => BTreeMap::new(),
@@ -94,24 +98,32 @@ impl EngineSettings {
     }
 
     /// Returns the reason why the engine can't be reported, and what to do.
-    pub fn problem(&self, engine: &Engine) -> Option<String> {
+    pub fn problem(&self, engine: &Description) -> Option<String> {
         if self.sockets(engine).is_empty() {
+            let Some(flag) = engine.kind.events_flag() else {
+                return Some(format!("{}: {WITHOUT_EVENTS}", engine.events_problem()));
+            };
             let needs_sidecar = !engine.has_told_sockets && self.in_pool.is_some_and(|pool| pool.shares_host);
             let more = if needs_sidecar {
                 ". It doesn't tell its ports and shares its host, so it also needs a `prefixd sidecar` with --events"
             } else {
                 ""
             };
-            return Some(format!("{}: start it with {}{more}", engine.events_problem(), engine.kind.events_flag()));
+            return Some(format!("{}: start it with {flag}{more}", engine.events_problem()));
         }
         let has_model = self.model.is_some() || !engine.models.is_empty();
         (!has_model).then(|| "the engine lists no model: name it with --model".to_owned())
     }
 
     /// Returns the registration of a data-parallel rank. `ranks` is the number of ranks.
-    pub fn identity(&self, engine: &Engine, rank: u32, ranks: usize) -> Identity {
+    pub fn identity(&self, engine: &Description, rank: u32, ranks: usize) -> Identity {
         let model = self.model.clone().or_else(|| engine.models.first().cloned());
         let suffix = if ranks > 1 { format!("-dp{rank}") } else { String::new() };
+        let role = match engine.phase {
+            Some(Phase::Prefill) => Role::Prefill,
+            Some(Phase::Decode) => Role::Decode,
+            None => Role::Both,
+        };
         Identity {
             tenant_id: self.tenant.clone(),
             model_id: model.unwrap_or_default(),
@@ -119,9 +131,9 @@ impl EngineSettings {
             replica: RegisteredReplica {
                 replica_id: format!("{}{suffix}", self.replica_id),
                 address: self.address.clone(),
-                engine: engine.kind.as_str().to_owned(),
+                engine: engine.kind.name().to_owned(),
                 engine_version: engine.version.clone(),
-                role: self.role.unwrap_or(engine.role).into(),
+                role: self.role.unwrap_or(role).into(),
                 data_parallel_rank: rank,
                 bootstrap_port: engine.bootstrap_port,
                 block_tokens: engine.block_tokens,
@@ -146,7 +158,6 @@ fn first_adapters(adapters: &[String]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::discovery::Kind;
 
     #[test]
     fn each_rank_is_a_replica_with_its_own_ports() {
@@ -156,20 +167,8 @@ mod tests {
             ..EngineSettings::new(EngineApi::new("a:1", None).unwrap())
         };
         let sockets = |port: u16| Sockets { events: format!("tcp://a:{port}"), replay: None };
-        let engine = Engine {
-            kind: Kind::Vllm,
-            version: String::new(),
-            models: vec!["m".into()],
-            adapters: Vec::new(),
-            role: Role::Both,
-            bootstrap_port: 0,
-            block_tokens: 16,
-            events: Events::On([(0, sockets(5)), (1, sockets(6))].into()),
-            has_told_sockets: true,
-            has_metrics: true,
-            is_prefix_caching_off: false,
-            started_at: None,
-        };
+        let engine =
+            Description { events: Events::On([(0, sockets(5)), (1, sockets(6))].into()), ..Description::default() };
         let found = settings.sockets(&engine);
         assert_eq!(found[&1], Sockets { events: "tcp://a:6".into(), replay: Some("tcp://a:701".into()) });
         let identity = settings.identity(&engine, 1, found.len());

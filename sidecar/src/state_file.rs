@@ -4,7 +4,7 @@
 use crate::blocks::BlockMap;
 use crate::reporter::{Identity, Reporter};
 use crate::subscription::Position;
-use prefixd_net::engine_metrics::MAX_RANKS;
+use prefixd_kinds::metrics::MAX_RANKS;
 use prefixd_storage::atomic_file::{read_synced, write_atomically};
 use prefixd_storage::codec::{self, Magic};
 use std::collections::HashMap;
@@ -19,7 +19,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 const MAGIC: Magic = *b"PXSB";
 /// Version of the format. Raise it with every change of [`BlockMap`]'s fields; files of other versions are ignored.
-const VERSION: u16 = 1;
+const VERSION: u16 = 2;
 /// Largest file.
 const MAX_BYTES: usize = 2 << 30;
 const EXTENSION: &str = "blocks";

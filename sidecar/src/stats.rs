@@ -1,6 +1,6 @@
 //! Load and cache statistics from the metrics page of an engine.
 
-use prefixd_net::engine_metrics::RankMetrics;
+use prefixd_kinds::metrics::RankMetrics;
 use prefixd_proto::inferencecache::ReplicaStats;
 
 /// Part of the hits and queries that is kept in each second when the hit rate is computed.
@@ -65,7 +65,12 @@ fn pressure(metrics: &RankMetrics) -> f32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use prefixd_net::engine_metrics::Metrics;
+    use prefixd_kinds::metrics::Metrics;
+    use prefixd_kinds::{Kind, Pages};
+
+    fn parse(kind: Kind, page: &str) -> Option<Metrics> {
+        kind.load(&Pages::repeated(kind.load_pages(), page))
+    }
 
     const VLLM: &str = r#"
 # TYPE process_start_time_seconds gauge
@@ -89,17 +94,18 @@ sglang:token_usage{model_name="m",tp_rank="0"} 0.5
 sglang:prompt_tokens_total{model_name="m",tp_rank="0"} 100.0
 sglang:cached_tokens_total{model_name="m",cache_source="device"} 60.0
 sglang:cached_tokens_total{model_name="m",cache_source="host"} 10.0
+sglang:cache_hit_rate{model_name="m"} 0.0
 sglang:page_size{model_name="m"} 16.0
 "#;
 
     #[test]
     fn computes_the_statistics_of_vllm() {
-        let metrics = Metrics::parse(VLLM).unwrap();
+        let metrics = parse(Kind::Vllm, VLLM).unwrap();
         assert_eq!((metrics.ranks.len(), metrics.started_at), (2, Some(1_797_500_011.84)));
         let rank = &metrics.ranks[&0];
         assert_eq!((rank.block_tokens, rank.is_prefix_caching_off), (32, false));
         let off =
-            Metrics::parse("vllm:cache_config_info{block_size=\"16\",enable_prefix_caching=\"False\"} 1.0").unwrap();
+            parse(Kind::Vllm, "vllm:cache_config_info{block_size=\"16\",enable_prefix_caching=\"False\"} 1.0").unwrap();
         assert!(off.ranks[&0].is_prefix_caching_off);
         let mut tracker = StatsTracker::default();
         let stats = tracker.update(rank, 1.0);
@@ -110,19 +116,19 @@ sglang:page_size{model_name="m"} 16.0
         assert!((stats.pressure - 0.5).abs() < 1e-6);
         assert_eq!(tracker.prefill_rate(), 750.0);
         // Later values count more.
-        let later = Metrics::parse(&VLLM.replace("1000.0", "2000.0").replace("250.0", "1250.0")).unwrap();
+        let later = parse(Kind::Vllm, &VLLM.replace("1000.0", "2000.0").replace("250.0", "1250.0")).unwrap();
         assert!(tracker.update(&later.ranks[&0], 60.0).hit_rate > 0.7);
     }
 
     #[test]
     fn a_page_of_another_program_has_no_metrics() {
-        assert_eq!(Metrics::parse("# nothing\npython_info{version=\"3\"} 1.0\n"), None);
-        assert_eq!(Metrics::parse("vllm:num_requests_running{engine=\"0\"} 0.0\n").unwrap().ranks.len(), 1);
+        assert_eq!(parse(Kind::Vllm, "# nothing\npython_info{version=\"3\"} 1.0\n"), None);
+        assert_eq!(parse(Kind::Vllm, "vllm:num_requests_running{engine=\"0\"} 0.0\n").unwrap().ranks.len(), 1);
     }
 
     #[test]
     fn computes_the_statistics_of_sglang() {
-        let metrics = Metrics::parse(SGLANG).unwrap();
+        let metrics = parse(Kind::Sglang, SGLANG).unwrap();
         let stats = StatsTracker::default().update(&metrics.ranks[&0], 1.0);
         assert_eq!((stats.hit_rate, stats.pressure), (0.6, 0.0));
         assert_eq!((stats.t2_hit_tokens, stats.t2_query_tokens), (10, 40));

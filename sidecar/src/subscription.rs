@@ -8,6 +8,7 @@ use crate::budget::{Budget, Share};
 use crate::counters::Counters;
 use crate::decode::Batch;
 use crate::zmtp::{self, Payload, Request, Socket, connect_tcp};
+use prefixd_kinds::description::Sockets;
 use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -51,15 +52,6 @@ pub enum Received {
     Message(Payload, Position),
     /// Anything else.
     Update(Update),
-}
-
-/// Sockets of one data-parallel rank of an engine.
-#[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct Sockets {
-    /// Address of the events, like `tcp://10.0.0.7:5557`.
-    pub events: String,
-    /// Address for repeated messages, if there is one.
-    pub replay: Option<String>,
 }
 
 /// Identifies a message among those of all processes of an engine.

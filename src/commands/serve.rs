@@ -100,7 +100,6 @@ fn print_addresses(config: &Config, bound: &BoundAddrs) {
         ("proxy", bound.proxy, "for clients: the base URL of the OpenAI and Anthropic APIs"),
         ("picker", bound.endpoint_picker, "for Envoy and the Gateway API: picks the engine of each request"),
         ("route", bound.route, "for other proxies: POST /v1/route"),
-        ("indexer", bound.kv_indexer, "for SGLang's router (experimental)"),
     ];
     for (name, addr, purpose) in gateways {
         if let Some(addr) = addr {

@@ -20,7 +20,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// The description in `--help`.
 pub const LONG_ABOUT: &str = "\
-Reports to the index what inference engines have cached, from the events that vLLM, SGLang and TensorRT-LLM send.
+Reports to the index what inference engines have cached, from the events that vLLM and SGLang send.
 
 Run one beside each engine, or one for several. It finds out the model, the block size, the adapters, all data-parallel ranks \
 and the addresses of the events by itself. Each rank is a replica of its own. `--check` says what it found, and what is missing.
@@ -60,7 +60,7 @@ pub struct Args {
     /// Address of each engine's replay socket, in the order of --engine [default: what the engine says, or port 5657]
     #[arg(long, value_name = "tcp://HOST:PORT", env = "PREFIXD_REPLAY", value_delimiter = ',')]
     replay: Vec<String>,
-    /// Name of the hash method in lookups; sgl-router reports the hashes of SGLang's router instead of the usual ones
+    /// Name of the hash method in lookups
     #[arg(long, value_name = "NAME", env = "PREFIXD_HASH_SCHEME", default_value = "vllm")]
     hash_scheme: String,
     /// What the engines work on: both, prefill or decode [default: what the engine says, or both]

@@ -211,7 +211,8 @@ async fn computed_tokens_of_vllm_get_their_cause() {
     let mut engines = POOLS.map(|name| Engine::new(Program::Vllm, name, folder.path()));
     for engine in &mut engines {
         // Many CPUs only emulate bfloat16.
-        engine.flags = &["--enable-scale-out", "--dtype=float32", "--enforce-eager", "--chat-template", TEMPLATE];
+        let flags = ["--enable-scale-out", "--dtype=float32", "--enforce-eager", "--chat-template", TEMPLATE];
+        engine.flags = flags.map(str::to_owned).into();
         engine.restart();
     }
     for engine in &mut engines {

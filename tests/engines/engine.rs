@@ -28,6 +28,12 @@ pub enum Program {
     Mock,
     /// vLLM on the CPU.
     Vllm,
+    /// SGLang on the CPU.
+    Sglang,
+    /// The server of llama.cpp.
+    LlamaCpp,
+    /// Ollama.
+    Ollama,
 }
 
 impl Program {
@@ -38,9 +44,25 @@ impl Program {
             Ok("vllm") => Self::Vllm,
             Ok(other) => panic!("PREFIXD_TEST_ENGINE is {other:?}, but must be mock or vllm"),
         };
-        let flag = if program == Self::Vllm { " --vllm" } else { "" };
-        assert!(program.folder().join("installed.txt").exists(), "run tests/engines/install.sh{flag} first");
+        program.assert_installed();
         program
+    }
+
+    /// Fails with the command that installs the program, unless it is installed.
+    pub fn assert_installed(self) {
+        let flag = if self == Self::Mock { String::new() } else { format!(" --{}", self.name()) };
+        assert!(self.folder().join("installed.txt").exists(), "run tests/engines/install.sh{flag} first");
+    }
+
+    /// Name in the scripts.
+    fn name(self) -> &'static str {
+        match self {
+            Self::Mock => "mock",
+            Self::Vllm => "vllm",
+            Self::Sglang => "sglang",
+            Self::LlamaCpp => "llamacpp",
+            Self::Ollama => "ollama",
+        }
     }
 
     /// Tokens of a block of the cache. vLLM needs multiples of 32 on the CPU.
@@ -48,23 +70,20 @@ impl Program {
         match self {
             Self::Mock => 16,
             Self::Vllm => 32,
+            Self::Sglang | Self::LlamaCpp | Self::Ollama => 1,
         }
     }
 
     /// Folder in which the program is installed.
     pub fn folder(self) -> PathBuf {
-        let name = match self {
-            Self::Mock => "mock",
-            Self::Vllm => "vllm",
-        };
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("target/engines").join(name)
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("target/engines").join(self.name())
     }
 
     /// Longest time from the start of the process to the first answer, on a busy machine.
     fn start_limit(self) -> Duration {
         match self {
-            Self::Mock => Duration::from_secs(90),
-            Self::Vllm => Duration::from_secs(900),
+            Self::Mock | Self::LlamaCpp | Self::Ollama => Duration::from_secs(90),
+            Self::Vllm | Self::Sglang => Duration::from_secs(900),
         }
     }
 }
@@ -76,7 +95,7 @@ pub struct Engine {
     pub events_port: u16,
     pub replay_port: u16,
     /// Further flags of the next start.
-    pub flags: &'static [&'static str],
+    pub flags: Vec<String>,
     program: Program,
     cache_tokens: usize,
     /// How much faster the mock engine works than the machine that it simulates.
@@ -103,7 +122,7 @@ impl Engine {
             name: name.to_owned(),
             events_port,
             replay_port,
-            flags: &[],
+            flags: Vec::new(),
             program,
             cache_tokens: CACHE_TOKENS,
             mock_speedup: MOCK_SPEEDUP,
@@ -143,6 +162,7 @@ impl Engine {
         let block_size = self.program.block_size();
         let mut command = Command::new(folder.join("bin/python"));
         match self.program {
+            Program::Sglang | Program::LlamaCpp | Program::Ollama => return self.script_command(),
             Program::Mock => {
                 command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/engines/mock_engine.py"));
                 command.args(["--model-name", MODEL]).arg(format!("--blocks={}", self.cache_tokens / block_size));
@@ -169,7 +189,14 @@ impl Engine {
             }
         }
         command.arg("--model").arg(folder.join("model")).arg(format!("--port={}", self.port));
-        command.arg(format!("--block-size={block_size}")).args(self.flags);
+        command.arg(format!("--block-size={block_size}")).args(&self.flags);
+        command
+    }
+
+    fn script_command(&self) -> Command {
+        let mut command = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/engines/start.sh"));
+        command.arg(self.program.name()).arg(self.port.to_string()).arg(self.log.with_extension("data"));
+        command.args(&self.flags);
         command
     }
 
@@ -186,12 +213,20 @@ impl Engine {
     /// Waits until the engine has its model.
     pub async fn wait_ready(&mut self) {
         let began = Instant::now();
-        while !get(format!("{}/v1/models", self.url())).await.is_some_and(|page| page.contains(MODEL)) {
+        while !self.is_ready().await {
             let exit = self.process.as_mut().unwrap().try_wait().unwrap();
             assert!(exit.is_none(), "{} ended by itself ({exit:?}):\n{}", self.name, self.log_tail());
             assert!(began.elapsed() < self.program.start_limit(), "{} doesn't start:\n{}", self.name, self.log_tail());
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
+    }
+
+    async fn is_ready(&self) -> bool {
+        // These engines list their model before they can run it.
+        if matches!(self.program, Program::Sglang | Program::LlamaCpp) {
+            return get(format!("{}/health", self.url())).await.is_some();
+        }
+        get(format!("{}/v1/models", self.url())).await.is_some_and(|page| page.contains(MODEL))
     }
 
     /// Sends SIGKILL to all processes of the engine, and waits until the first one has ended.
@@ -217,6 +252,11 @@ impl Engine {
     pub async fn ask(&self, chat: &Chat, answer_tokens: usize) -> Answer {
         let answer = ask(&self.url(), chat, answer_tokens).await;
         answer.unwrap_or_else(|error| panic!("{}: {error}\n{}", self.name, self.log_tail()))
+    }
+
+    /// The whole log.
+    pub fn log(&self) -> String {
+        String::from_utf8_lossy(&std::fs::read(&self.log).unwrap()).into_owned()
     }
 
     /// The last lines of the log.

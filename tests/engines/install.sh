@@ -1,21 +1,42 @@
 #!/usr/bin/env bash
-# Installs the engine of tests/engines into target/engines: the mock engine of Dynamo (230 MB), or with --vllm the real vLLM
-# for CPUs (6 GB). Does nothing if it is already there.
+# Installs an engine of tests/engines for CPUs into target/engines, with a tiny model. Does nothing if it is already there.
+#
+#   (no flag)    the mock engine of Dynamo, 230 MB
+#   --vllm       6 GB
+#   --sglang     5 GB; needs Python 3.11
+#   --llamacpp   1 GB; needs micromamba
+#   --ollama     150 MB; needs micromamba
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
+conda_package=
 case "${1-}" in
-    "") name=mock requirements=tests/engines/mock-requirements.txt model_flags=() ;;
-    --vllm) name=vllm requirements=tests/engines/vllm-requirements.txt model_flags=(--weights) ;;
-    *) echo "usage: $0 [--vllm]" >&2; exit 2 ;;
+    "") name=mock packages=mock model_flags=() ;;
+    --vllm) name=vllm packages=vllm model_flags=(--weights) ;;
+    --sglang) name=sglang packages=sglang model_flags=(--text) ;;
+    --llamacpp) name=llamacpp packages=gguf model_flags=(--text) conda_package='llama.cpp=9222=cpu*' ;;
+    --ollama) name=ollama packages=gguf model_flags=(--text) conda_package='ollama=0.24.0=cpu*' ;;
+    *) echo "usage: $0 [--vllm|--sglang|--llamacpp|--ollama]" >&2; exit 2 ;;
 esac
 folder=target/engines/$name
+requirements=tests/engines/$packages-requirements.txt
+inputs() { cat "$requirements" tests/engines/model.py; printf %s "$conda_package"; }
 # A copy of what was installed, written last.
 installed=$folder/installed.txt
-cmp -s <(cat "$requirements" tests/engines/model.py) "$installed" && exit
+cmp -s <(inputs) "$installed" && exit
 
 rm -rf "$folder"
 python3 -m venv "$folder"
-"$folder/bin/pip" install --quiet --disable-pip-version-check --no-deps --requirement "$requirements"
+pip_install() { "$folder/bin/pip" install --quiet --disable-pip-version-check --no-deps "$@"; }
+if [ "$name" = sglang ]; then
+    # uv unpacks the 5 GB in a fraction of pip's time.
+    pip_install uv==0.13.15
+    "$folder/bin/uv" pip install --quiet --python "$folder/bin/python" --no-deps --requirement "$requirements"
+else
+    pip_install --requirement "$requirements"
+fi
+if [ -n "$conda_package" ]; then
+    micromamba create --yes --quiet --prefix "$PWD/$folder/conda" --channel conda-forge "$conda_package"
+fi
 "$folder/bin/python" tests/engines/model.py "$folder/model" "${model_flags[@]}"
-cat "$requirements" tests/engines/model.py >"$installed"
+inputs >"$installed"

@@ -4,7 +4,7 @@
 //! with round-robin, in front of simulated engines with limits and faults. `causes` checks why tokens were computed.
 //!
 //! The engine is Dynamo's mock engine, or vLLM with `PREFIXD_TEST_ENGINE=vllm`. `install.sh` installs them, and
-//! `install-envoy.sh` Envoy.
+//! `install-envoy.sh` Envoy. `kinds` has the tests with SGLang, llama.cpp and Ollama.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on says so by panicking")]
 
@@ -17,6 +17,7 @@ mod engine;
 mod envoy;
 mod fail_open;
 mod faults;
+mod kinds;
 mod never_worse;
 mod picks;
 mod process;

@@ -7,18 +7,22 @@ use std::collections::BTreeSet;
 use std::process::Command;
 
 /// Crates of the workspace, and which of them each may use, without the prefix `prefixd-`.
-const WORKSPACE: [(&str, &[&str]); 13] = [
+const WORKSPACE: [(&str, &[&str]); 14] = [
     ("index", &[]),
     ("storage", &[]),
     ("net", &[]),
+    ("kinds", &["net"]),
     ("proto", &["index"]),
     ("raft", &["index", "storage", "proto", "net"]),
     ("client", &["index", "proto", "net"]),
-    ("routing", &["index", "proto", "net"]),
-    ("sidecar", &["client", "index", "storage", "proto", "net"]),
-    ("server", &["raft", "routing", "sidecar", "index", "storage", "proto", "net"]),
+    ("routing", &["kinds", "index", "proto", "net"]),
+    ("sidecar", &["kinds", "client", "index", "storage", "proto", "net"]),
+    ("server", &["kinds", "raft", "routing", "sidecar", "index", "storage", "proto", "net"]),
     ("simulator", &["client", "routing", "index", "proto"]),
-    ("prefixd", &["server", "simulator", "sidecar", "routing", "client", "raft", "proto", "net", "storage", "index"]),
+    (
+        "prefixd",
+        &["kinds", "server", "simulator", "sidecar", "routing", "client", "raft", "proto", "net", "storage", "index"],
+    ),
     ("test-support", &[]),
     ("harness", &["server", "client", "proto", "storage"]),
 ];

@@ -13,10 +13,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 /// Folders with the production code of a crate.
-const CRATES: [&str; 11] = [
+const CRATES: [&str; 12] = [
     "index/src",
     "storage/src",
     "net/src",
+    "kinds/src",
     "proto/src",
     "raft/src",
     "clients/rust/src",

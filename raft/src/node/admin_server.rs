@@ -89,8 +89,9 @@ impl Node {
     }
 
     fn engine_counts(&self) -> wire::EngineCounts {
-        let without_events = self.inner.listed_replicas.get().map_or(0, |source| source().len() as u64);
-        let mut counts = wire::EngineCounts { without_events, ..Default::default() };
+        let listed = self.inner.listed_replicas.get().map(|source| source()).unwrap_or_default();
+        let events_off = listed.iter().filter(|replica| replica.supports_events).count() as u64;
+        let mut counts = wire::EngineCounts { without_events: listed.len() as u64, events_off, ..Default::default() };
         for replica in self.view().replicas() {
             counts.total += 1;
             let Some(engine) = replica.engine else { continue };

@@ -3,6 +3,7 @@
 use crate::admin::messages::{AdminError, Arguments, CommandResult, required};
 use crate::engines::engine::Engine;
 use crate::engines::responses::is_plain_segment;
+use prefixd_kinds::dialect::Command as Named;
 use prefixd_net::http_client::HttpClient;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -14,34 +15,48 @@ const MAX_RESPONSE_BYTES: usize = 1 << 20;
 const MAX_MESSAGE_CHARS: usize = 1_024;
 
 /// A POST request to an engine.
-pub(super) struct Command {
-    /// Path and query.
-    path: String,
-    body: Value,
+pub(super) enum Command<'a> {
+    /// The request depends on the kind of the engine.
+    Named(Named<'a>),
+    /// A path with its query, and a body.
+    Call(&'a str, Value),
 }
 
-impl Command {
+impl<'a> Command<'a> {
     /// The command of an operation.
-    pub(super) fn parse(operation: &str, arguments: &Arguments) -> Result<Self, AdminError> {
+    pub(super) fn parse(operation: &str, arguments: &'a Arguments) -> Result<Self, AdminError> {
         let adapter = required(arguments.adapter.as_ref(), "adapter");
         let path = required(arguments.path.as_ref(), "path");
-        let (path, body) = match operation {
-            "sleep" => ("/sleep", json!({})),
-            "wake" => ("/wake_up", json!({})),
-            "reset-cache" => ("/reset_prefix_cache", json!({})),
-            "load-adapter" => ("/v1/load_lora_adapter", json!({"lora_name": adapter?, "lora_path": path?})),
-            "unload-adapter" => ("/v1/unload_lora_adapter", json!({"lora_name": adapter?})),
-            "call" => (check_path(path?)?, arguments.body.clone().unwrap_or_else(|| json!({}))),
+        Ok(match operation {
+            "sleep" => Self::Named(Named::Sleep),
+            "wake" => Self::Named(Named::Wake),
+            "reset-cache" => Self::Named(Named::ResetCache),
+            "load-adapter" => Self::Named(Named::LoadAdapter { name: adapter?, path: path? }),
+            "unload-adapter" => Self::Named(Named::UnloadAdapter(adapter?)),
+            "call" => Self::Call(check_path(path?)?, arguments.body.clone().unwrap_or_else(|| json!({}))),
             _ => return Err(AdminError::NotFound(format!("there is no operation {operation:?}"))),
-        };
-        Ok(Self { path: path.to_owned(), body })
+        })
     }
 
     /// Sends the command, with the operator's key if the engine is listed.
     pub(super) async fn send(&self, client: &HttpClient, engine: &Engine) -> CommandResult {
-        let (path, query) = self.path.split_once('?').unwrap_or((&self.path, ""));
+        let request = match self {
+            Self::Named(command) => engine.kind().command(*command),
+            Self::Call(target, body) => Some((*target, body.clone())),
+        };
+        let Some((target, body)) = request else {
+            let message = match engine.condition().problem() {
+                Some(problem) => format!("the engine {problem}"),
+                None => format!(
+                    "not supported for this kind of engine ({}); `call` sends any request",
+                    engine.kind().name()
+                ),
+            };
+            return CommandResult { engine: engine.id.to_string(), ok: false, status: None, message };
+        };
+        let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let key = engine.key();
-        let mut request = client.post(&engine.url, path, self.body.to_string()).authorization(key.as_deref());
+        let mut request = client.post(&engine.url, path, body.to_string()).authorization(key.as_deref());
         if !query.is_empty() {
             request = request.query(query);
         }

@@ -189,6 +189,7 @@ impl Fleet {
             name: sidecar.map_or_else(|| engine.url.to_string(), ToString::to_string),
             pools: member.pools.iter().cloned().collect(),
             source: Some(self.source(member).to_owned()),
+            kind: Some(engine.kind().name().to_owned()),
             model: member.replicas.values().find_map(|replica| replica.base_model()),
             condition: Some(engine.condition().as_str().to_owned()),
             ..EngineReport::default()

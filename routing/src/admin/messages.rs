@@ -60,6 +60,8 @@ pub struct EngineReport {
     pub pools: Vec<String>,
     /// Where it comes from: `settings`, `pod`, `added`, `sidecar` or `gateway`.
     pub source: Option<String>,
+    /// Kind of engine.
+    pub kind: Option<String>,
     /// Base model.
     pub model: Option<String>,
     /// Health, as in the metric `prefixd_engine_condition`.

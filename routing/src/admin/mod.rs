@@ -277,7 +277,7 @@ impl EngineAdmin {
     async fn send(
         &self,
         tenant: &Arc<Tenant>,
-        command: &Command,
+        command: &Command<'_>,
         arguments: &Arguments,
     ) -> Result<Outcome, AdminError> {
         let fleet = self.fleet(tenant);

@@ -8,5 +8,4 @@ pub mod fuzzing;
 mod http_errors;
 pub mod proxy;
 pub mod route;
-pub mod sglang;
 mod tickets;

@@ -5,12 +5,15 @@ use crate::engines::discovery::Discovered;
 use crate::engines::failures::{Blame, Failures, Outcomes};
 use crate::engines::health::{Caller, Canary, Condition, Health};
 use crate::engines::load::{Load, RankLoad};
-use crate::engines::probe::{NoModels, Probe};
+use crate::engines::probe::{NoModels, Probe, TIMEOUT};
 use crate::engines::service::Service;
+use crate::engines::slot_queue::SlotQueue;
 use crate::pick::LoadReport;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use prefixd_kinds::metrics::Metrics;
+use prefixd_kinds::models::ServedModel;
+use prefixd_kinds::{Kind, Usage};
 use prefixd_net::BaseUrl;
-use prefixd_net::engine_models::ServedModel;
 use prefixd_net::http_client::HttpClient;
 use prefixd_proto::live;
 use std::collections::BTreeMap;
@@ -21,10 +24,14 @@ use std::time::{Duration, Instant};
 
 /// Time for which an engine keeps the operator's key after it has left the pools, for requests that are being routed to it.
 const UNLISTED_GRACE: Duration = Duration::from_secs(5);
+/// Longest prompt in a usage that is believed.
+const MAX_PROMPT_TOKENS: u32 = 2 << 20;
 /// How often the list of models is read.
 const MODELS_INTERVAL: Duration = Duration::from_secs(5);
 /// Time after which a list is forgotten that can't be read again.
 const MODELS_LIMIT: Duration = Duration::from_secs(60);
+/// How often an engine of unknown kind is examined again.
+const RECOGNITION_INTERVAL: Duration = Duration::from_secs(60);
 /// Least time between two attempts to find out how an engine numbers its ranks.
 const RANK_TEST_INTERVAL: Duration = Duration::from_secs(2);
 /// Time after which a path is tried again that the engine didn't have.
@@ -48,6 +55,8 @@ pub struct Engine {
     /// See [`crate::engines::pods::PodEngine::pod`].
     pub(crate) pod: Option<Arc<str>>,
     state: Mutex<State>,
+    /// Empty unless the engine has slots.
+    pub(crate) slot_queue: Mutex<SlotQueue>,
 }
 
 #[derive(Debug, Default)]
@@ -55,6 +64,9 @@ struct State {
     /// When the engine was last seen in one of the operator's pools.
     listed_at: Option<Instant>,
     service: Service,
+    kind: Kind,
+    /// When the kind was last examined; `None` if the process may have changed since.
+    recognized_at: Option<Instant>,
     /// Authorization header with the operator's key, which only listed engines get.
     key: Option<Arc<str>>,
     health: Health,
@@ -129,6 +141,7 @@ impl Engine {
             has_streamed: AtomicBool::new(false),
             created_at: Instant::now(),
             pod: None,
+            slot_queue: Mutex::default(),
             state: Mutex::default(),
         }
     }
@@ -344,16 +357,54 @@ impl Engine {
 
     /// How the engine says that it serves a name; `None` if its models aren't known.
     pub(crate) fn serves(&self, name: &str) -> Option<Serves> {
-        Some(match self.state.lock().models.as_ref()?.0.iter().find(|model| model.id == name) {
+        let state = self.state.lock();
+        Some(match state.kind.resolve(name, &state.models.as_ref()?.0) {
             Some(ServedModel { parent: None, .. }) => Serves::Model,
             Some(_) => Serves::Adapter,
             None => Serves::No,
         })
     }
 
+    /// The name under which the engine lists the model or adapter of a request.
+    pub(crate) fn listed_name(&self, name: &str) -> Option<String> {
+        let state = self.state.lock();
+        Some(state.kind.resolve(name, &state.models.as_ref()?.0)?.id.clone())
+    }
+
+    /// True if the engine loads models on demand, and doesn't have this one in memory.
+    pub(crate) fn must_load(&self, name: &str) -> bool {
+        let Some(listed) = self.listed_name(name) else { return false };
+        self.state.lock().load.loaded_models.as_ref().is_some_and(|loaded| !loaded.contains(&listed))
+    }
+
+    /// The engine's program, as far as it has been recognized.
+    pub fn kind(&self) -> Kind {
+        self.state.lock().kind
+    }
+
+    /// Counts the cache hits of a response, unless the engine's metrics have them. Returns what was counted.
+    pub(crate) fn record_usage(&self, usage: Usage) -> Option<Comparison> {
+        let queried = f64::from(usage.prompt_tokens.filter(|tokens| *tokens <= MAX_PROMPT_TOKENS)?);
+        let found = f64::from(usage.cached_tokens?).min(queried);
+        let mut state = self.state.lock();
+        if state.kind.reports_hit_rate() {
+            return None;
+        }
+        let counted = Comparison { queried, found, ..Comparison::default() };
+        state.load.observed.add(queried, found);
+        state.comparison += counted;
+        Some(counted)
+    }
+
+    /// The hit rate according to [`Engine::record_usage`].
+    pub(crate) fn observed_hit_rate(&self) -> Option<f32> {
+        self.state.lock().load.observed.get()
+    }
+
     /// Whether the engine served a name before it went down; `None` if that isn't known.
     pub(crate) fn served_before(&self, name: &str) -> Option<bool> {
-        Some(self.state.lock().former_models.as_ref()?.iter().any(|model| model.id == name))
+        let state = self.state.lock();
+        Some(state.kind.resolve(name, state.former_models.as_ref()?).is_some())
     }
 
     /// All names that the engine serves; `None` if they aren't known.
@@ -392,9 +443,15 @@ impl Engine {
         let mut state = self.state.lock();
         let now = Instant::now();
         state.needs_key = needs_key;
+        if let Some(kind) = models.as_deref().ok().and_then(Kind::of_models) {
+            state.kind = kind;
+            state.recognized_at = Some(now);
+        }
         state.models_asked_at = Some(now);
         let old = state.models.take().filter(|(_, at)| now < *at + MODELS_LIMIT);
-        state.models = models.ok().map(|models| (models, now)).or(old);
+        // Only an engine that loads models on demand can have none.
+        let is_plausible = |models: &Vec<_>| !models.is_empty() || state.kind.loads_models_on_demand();
+        state.models = models.ok().filter(is_plausible).map(|models| (models, now)).or(old);
     }
 
     /// Whether the engine has an optional path; `None` if that isn't known.
@@ -470,9 +527,11 @@ impl Engine {
         let key = self.key();
         let probe = Probe { client, url: &self.url, authorization: key.as_deref() };
         let started = Instant::now();
-        let (mut found, metrics) = tokio::join!(probe.health(), probe.metrics());
-        // A slow `/health` is no fault while the engine answers otherwise.
-        if found == Condition::Hanging && metrics.as_ref().is_some_and(|metrics| !metrics.ranks.is_empty()) {
+        let kind = self.recognize(probe).await;
+        let (mut found, metrics) = tokio::join!(probe.health(kind), probe.reader().load(kind));
+        let metrics = metrics.ok();
+        // A slow health page is no fault while the engine answers otherwise.
+        if found == Condition::Hanging && metrics.as_ref().is_some_and(Metrics::has_load) {
             found = Condition::Healthy;
         }
         let are_models_due = self.state.lock().models_asked_at.is_none_or(|at| at.elapsed() >= MODELS_INTERVAL);
@@ -495,6 +554,7 @@ impl Engine {
                 state.former_models = state.models.take().map(|(models, _)| models).or(state.former_models.take());
                 state.models_asked_at = None;
                 state.rank_numbers = RankNumbers::Untested;
+                state.recognized_at = None;
                 state.paths.clear();
             }
             if found == Condition::Healthy && state.load.is_asleep {
@@ -507,10 +567,29 @@ impl Engine {
         reported
     }
 
-    /// Reads `/health` now, to find out whether the engine has survived a request.
+    /// Returns the kind of the engine, and examines it first if that is due.
+    async fn recognize(&self, probe: Probe<'_>) -> Kind {
+        {
+            let state = self.state.lock();
+            let is_settled = |at: Instant| state.kind != Kind::Unknown || at.elapsed() < RECOGNITION_INTERVAL;
+            // Further timeouts would delay the health checks.
+            if state.recognized_at.is_some_and(is_settled) || state.health.has_timed_out() {
+                return state.kind;
+            }
+        }
+        let recognize = async { probe.reader().recognize(&probe.list_models().await.unwrap_or_default()).await };
+        if let Ok(Ok(kind)) = tokio::time::timeout(TIMEOUT, recognize).await {
+            let mut state = self.state.lock();
+            state.kind = kind;
+            state.recognized_at = Some(Instant::now());
+        }
+        self.kind()
+    }
+
+    /// Reads the health page now, to find out whether the engine has survived a request.
     pub(crate) async fn check_survival(&self, client: &HttpClient) {
         let key = self.key();
-        if !(Probe { client, url: &self.url, authorization: key.as_deref() }).is_alive().await {
+        if !(Probe { client, url: &self.url, authorization: key.as_deref() }).is_alive(self.kind()).await {
             self.update(|state| state.health.record_down(Instant::now()));
         }
     }

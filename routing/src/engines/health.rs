@@ -96,8 +96,8 @@ impl Condition {
         match self {
             Self::Unknown | Self::Healthy => None,
             Self::NeverReached | Self::Unreachable => Some("can't be reached"),
-            Self::Hanging => Some("answers neither /health nor /metrics"),
-            Self::Unhealthy => Some("fails /health"),
+            Self::Hanging => Some("doesn't answer health checks"),
+            Self::Unhealthy => Some("fails its health check"),
             Self::Asleep => Some("is asleep"),
             Self::NoProgress => Some("makes no progress on its requests"),
             Self::Ejected => Some("fails requests"),
@@ -188,6 +188,11 @@ impl Health {
         }
     }
 
+    /// True if the last probe got no answer.
+    pub(crate) fn has_timed_out(&self) -> bool {
+        self.timeouts > 0
+    }
+
     /// Records what a probe found.
     pub(crate) fn record_probe(&mut self, found: Condition, now: Instant) {
         self.timeouts = if found == Condition::Hanging { self.timeouts.saturating_add(1) } else { 0 };
@@ -258,6 +263,11 @@ impl Health {
         if !was_unanswered && !self.is_stalled {
             self.stop_waiting_if_idle();
         }
+    }
+
+    /// Estimated time for computing this number of prompt tokens.
+    pub(crate) fn time_to_compute(&self, tokens: u32) -> Duration {
+        self.time_per_token.unwrap_or(UNKNOWN_TIME_PER_TOKEN).saturating_mul(tokens)
     }
 
     /// Records that the engine has computed something.

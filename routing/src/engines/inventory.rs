@@ -382,6 +382,7 @@ fn loads(view: &View, tenant: &str, model: &str) -> Loads {
             kv_usage: load.kv_usage,
             capacity_tokens: load.kv_capacity_tokens,
             hit_rate: Some(stats.hit_rate),
+            slots: None,
         };
         let report = rank.report(reported_us)?;
         Some((replica, (report, load.kv_capacity_tokens)))

@@ -42,6 +42,8 @@ pub(crate) struct PoolKey {
     pub(crate) model: String,
     pub(crate) adapter: String,
     pub(crate) has_body: bool,
+    /// The path, if only some kinds of engines have it.
+    pub(crate) native_path: Option<&'static str>,
 }
 
 /// Results that are valid until the next refresh of the pools.

@@ -3,7 +3,7 @@
 use crate::accuracy::Comparison;
 use crate::engines::health::Activity;
 use crate::pick::LoadReport;
-use prefixd_net::engine_metrics::{Metrics, RankMetrics};
+use prefixd_kinds::metrics::{Metrics, RankMetrics};
 use std::collections::BTreeMap;
 
 /// Time after which one of several ranks counts as stalled if it has work and shows no progress.
@@ -26,6 +26,8 @@ pub struct RankLoad {
     pub capacity_tokens: Option<u64>,
     /// Share of the recent prompt tokens that it found in its cache.
     pub hit_rate: Option<f32>,
+    /// Requests that can run at once, if that number is small.
+    pub slots: Option<u32>,
 }
 
 /// The latest metrics of an engine.
@@ -35,14 +37,36 @@ pub(super) struct Load {
     /// Cluster time at which they were requested, in microseconds.
     read_us: u64,
     pub(super) is_asleep: bool,
+    /// See [`Metrics::loaded_models`].
+    pub(super) loaded_models: Option<Vec<String>>,
+    /// Cache hits according to the responses that this node has seen.
+    pub(super) observed: HitRate,
+}
+
+/// Recent prompt tokens that an engine has looked for in its cache, and found.
+#[derive(Copy, Clone, Debug, Default)]
+pub(super) struct HitRate {
+    queried: f64,
+    found: f64,
+}
+
+impl HitRate {
+    pub(super) fn add(&mut self, queried: f64, found: f64) {
+        let kept = (HIT_RATE_TOKENS / self.queried).min(1.0);
+        self.queried = kept * self.queried + queried;
+        self.found = kept * self.found + found;
+    }
+
+    /// The rate from 0 to 1; `None` before the first prompt.
+    pub(super) fn get(self) -> Option<f32> {
+        share(self.found / self.queried)
+    }
 }
 
 #[derive(Debug, Default)]
 struct Rank {
     metrics: RankMetrics,
-    /// Recent prompt tokens that it has looked for in its cache, and found.
-    queried: f64,
-    found: f64,
+    hit_rate: HitRate,
     /// Cluster time since which it has had work, and its counters have shown no progress.
     silent_since_us: Option<u64>,
 }
@@ -61,9 +85,10 @@ impl Load {
         let mut earlier = std::mem::take(&mut self.ranks);
         self.read_us = read_us;
         self.is_asleep = metrics.is_asleep();
+        self.loaded_models = metrics.loaded_models;
         let mut change = Change::default();
         for (number, now) in metrics.ranks {
-            let mut rank = Rank { queried: now.queries(), found: hits(&now), ..Rank::default() };
+            let mut rank = Rank { hit_rate: HitRate { queried: now.queries(), found: hits(&now) }, ..Rank::default() };
             let has_work = now.running > Some(0.0) || now.waiting > Some(0.0);
             let mut has_advanced = false;
             // Counters that fall belong to another process.
@@ -71,18 +96,17 @@ impl Load {
                 let queried = (now.queries() - before.metrics.queries()).min(MAX_NEW_TOKENS);
                 let found = (hits(&now) - hits(&before.metrics)).max(0.0).min(queried);
                 change.cache += Comparison { queried, found, ..Comparison::default() };
-                let kept = (HIT_RATE_TOKENS / before.queried).min(1.0);
-                rank.queried = kept * before.queried + queried;
-                rank.found = kept * before.found + found;
+                rank.hit_rate = before.hit_rate;
+                rank.hit_rate.add(queried, found);
                 has_advanced = shows_progress(&before.metrics, &now);
-                if has_work && !has_advanced && now.generated_tokens.is_some() {
+                if has_work && !has_advanced && now.work_counter.is_some() {
                     rank.silent_since_us = before.silent_since_us.or(Some(read_us));
                 }
             }
             if now.running.is_some() || now.waiting.is_some() {
                 let activity = change.activity.get_or_insert_default();
                 activity.has_advanced |= has_advanced;
-                activity.counts_tokens |= now.generated_tokens.is_some();
+                activity.counts_tokens |= now.work_counter.is_some();
                 activity.has_work |= has_work;
             }
             self.ranks.insert(number, Rank { metrics: now, ..rank });
@@ -108,17 +132,17 @@ impl Load {
 
     /// The load of a rank, or of the only one.
     pub(super) fn of_rank(&self, number: Option<u32>) -> Option<RankLoad> {
-        let Rank { metrics, queried, found, .. } = match number {
+        let Rank { metrics, hit_rate, .. } = match number {
             Some(number) => self.ranks.get(&number)?,
             None => self.ranks.values().next().filter(|_| self.ranks.len() == 1)?,
         };
-        let hit_rate = if *queried > 0.0 { Some(found / queried) } else { metrics.hit_rate };
         Some(RankLoad {
             running: metrics.running.map(|count| count as u32),
             waiting: metrics.waiting.map(|count| count as u32),
             kv_usage: metrics.kv_usage.and_then(share),
             capacity_tokens: metrics.capacity_tokens.map(|tokens| tokens as u64),
-            hit_rate: hit_rate.and_then(share),
+            hit_rate: metrics.hit_rate.and_then(share).or(hit_rate.get()),
+            slots: metrics.slots,
         })
     }
 
@@ -133,9 +157,12 @@ impl RankLoad {
     pub(super) fn report(self, reported_us: u64) -> Option<LoadReport> {
         let usage = f64::from(self.kv_usage.unwrap_or(0.0));
         let capacity = self.capacity_tokens.unwrap_or(0).min(u32::MAX.into());
+        // The ledger counts the requests that wait for a slot by itself.
+        let has_slots = self.slots.is_some() && self.running.is_some();
+        let waiting_requests = self.waiting.or(has_slots.then_some(0))?;
         Some(LoadReport {
             reported_us,
-            waiting_requests: self.waiting?,
+            waiting_requests,
             // An engine that doesn't tell isn't known to be idle.
             running_requests: self.running.unwrap_or(1),
             running_tokens: usage * capacity as f64,
@@ -154,7 +181,7 @@ fn share(value: f64) -> Option<f32> {
 /// True if a rank has generated tokens, or computed a further chunk of a long prompt. vLLM counts prompt tokens only at
 /// the end of a prefill, but allocates the KV cache for each chunk.
 fn shows_progress(before: &RankMetrics, now: &RankMetrics) -> bool {
-    let has_generated = now.generated_tokens > before.generated_tokens;
+    let has_generated = now.work_counter > before.work_counter || now.work_marker != before.work_marker;
     let has_allocated = now.kv_usage > before.kv_usage && now.running <= before.running;
     has_generated || has_allocated
 }
@@ -162,6 +189,7 @@ fn shows_progress(before: &RankMetrics, now: &RankMetrics) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use prefixd_kinds::{Kind, Pages};
 
     fn page(running: u32, usage: f64, generated: u32, hits: u32) -> Metrics {
         let mut text = String::new();
@@ -178,7 +206,7 @@ mod tests {
                 text += &format!("vllm:{name}{{engine=\"{rank}\"}} {value}\n");
             }
         }
-        Metrics::parse(&text).unwrap()
+        Kind::Vllm.load(&Pages::repeated(Kind::Vllm.load_pages(), text)).unwrap()
     }
 
     #[test]

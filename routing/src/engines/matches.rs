@@ -22,17 +22,15 @@ thread_local! {
 /// Part of the index in which hashes are looked up.
 #[derive(Copy, Clone)]
 pub(crate) struct Scope<'a> {
-    pub(crate) model: &'a RegisteredModel,
-    /// Scheme of the hashes.
-    pub(crate) scheme: &'a str,
+    model: &'a RegisteredModel,
     /// Adapter; empty for the base model.
-    pub(crate) adapter: &'a str,
+    adapter: &'a str,
 }
 
 impl<'a> Scope<'a> {
     /// Where the engines of a model report the blocks of an adapter.
     pub(crate) fn new(model: &'a RegisteredModel, adapter: &'a str) -> Self {
-        Self { model, scheme: &model.scheme, adapter: if model.has_router_keys() { "" } else { adapter } }
+        Self { model, adapter }
     }
 
     /// Gives `take` the replicas that can use the first blocks of a chain. It must not look anything up.
@@ -61,7 +59,8 @@ impl<'a> Scope<'a> {
     }
 
     fn find<R>(self, index: &IndexView, hashes: LookupRequest<'_, [u8; 8]>, take: impl FnOnce(Holders<'_>) -> R) -> R {
-        let Self { model, scheme, adapter } = self;
+        let Self { model, adapter } = self;
+        let scheme = &*model.scheme;
         let request = LookupRequest { tenant: &model.tenant, model: &model.name, scheme, adapter, ..hashes };
         SCRATCH.with_borrow_mut(|scratch| index.view.matches(&request, index.now_us, scratch, take))
     }

@@ -27,6 +27,7 @@ pub mod registry;
 pub(crate) mod responses;
 pub(crate) mod retries;
 pub(crate) mod service;
+mod slot_queue;
 pub(crate) mod tenant;
 pub mod trace;
 mod watch;

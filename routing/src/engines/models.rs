@@ -20,18 +20,26 @@ const CONCURRENCY: usize = 32;
 /// Time for which a model counts as away after its last engine has left the pools, and the most such models.
 const AWAY_LIMIT: Duration = Duration::from_secs(24 * 3_600);
 const MAX_KNOWN_MODELS: usize = 4_096;
+/// Time for which an unlisted name counts as accepted.
+const ACCEPTED_LIMIT: Duration = Duration::from_secs(900);
 
 /// Remembers former models, and reads new ones on demand.
 pub(crate) struct Models {
     /// When an engine last served each base model.
     served_at: Recent<String, Instant>,
+    /// When an engine last answered a request for a name that it doesn't list.
+    accepted_at: Recent<String, Instant>,
     /// Start of the last round of [`Models::read`].
     read_at: Mutex<Option<Instant>>,
 }
 
 impl Default for Models {
     fn default() -> Self {
-        Self { served_at: Recent::new(MAX_KNOWN_MODELS), read_at: Mutex::default() }
+        Self {
+            served_at: Recent::new(MAX_KNOWN_MODELS),
+            accepted_at: Recent::new(MAX_KNOWN_MODELS),
+            read_at: Mutex::default(),
+        }
     }
 }
 
@@ -41,6 +49,18 @@ impl Models {
         if let Some(model) = engine.base_model().filter(|model| model.len() <= MAX_ID_BYTES) {
             self.served_at.insert(model, Instant::now());
         }
+    }
+
+    /// Records that an engine has answered a request for a name that it doesn't list.
+    pub(crate) fn record_accepted(&self, name: &str) {
+        if name.len() <= MAX_ID_BYTES {
+            self.accepted_at.insert(name.to_owned(), Instant::now());
+        }
+    }
+
+    /// True if [`Models::record_accepted`] was recently called with a name.
+    pub(crate) fn is_accepted(&self, name: &str) -> bool {
+        self.accepted_at.get(name).is_some_and(|at| at.elapsed() < ACCEPTED_LIMIT)
     }
 
     /// True if an engine has served a base model within the last day.

@@ -7,7 +7,6 @@ use crate::engines::health::Condition;
 use crate::engines::load::RankLoad;
 use crate::pick::{LoadReport, Role, capacity_tokens};
 use prefixd_index::engine::{EngineState, EngineStatus, RegisteredEngine};
-use prefixd_index::sgl_router;
 use prefixd_net::BaseUrl;
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -69,6 +68,8 @@ pub struct Replica {
     pub(crate) model: Option<Arc<RegisteredModel>>,
     adapters: Vec<String>,
     pub(crate) reports: Reports,
+    /// Requests that it can run at once; 0 for no limit.
+    pub(crate) slots: u32,
     /// True if it reports its cache, and the index takes these reports.
     pub(crate) is_cache_known: bool,
     /// True if a node has registered it, not a sidecar.
@@ -122,13 +123,6 @@ impl Reports {
     }
 }
 
-impl RegisteredModel {
-    /// True if the engines report the hashes of SGLang's router, which contain the adapter.
-    pub(crate) fn has_router_keys(&self) -> bool {
-        &*self.scheme == sgl_router::SCHEME
-    }
-}
-
 impl Replica {
     /// Creates the replicas of an engine that nobody has registered: one for each rank in its metrics.
     pub(super) fn unregistered(engine: &Arc<Engine>) -> Vec<Arc<Self>> {
@@ -143,6 +137,7 @@ impl Replica {
         Self {
             id: if has_ranks { format!("{}-dp{rank}", engine.id).into() } else { Arc::clone(&engine.id) },
             key: key(&engine, rank),
+            slots: engine.load(Some(rank)).and_then(|load| load.slots).unwrap_or(0),
             url: engine.public_url(),
             engine,
             role: Role::Both,
@@ -195,6 +190,7 @@ impl Replica {
                 held_tokens: entries.saturating_mul(info.block_tokens.into()),
                 id: id.into(),
                 key: key(&engine, info.rank),
+                slots: 0,
                 engine,
                 url,
                 role: match info.role {
@@ -272,6 +268,20 @@ impl Replica {
     /// The replica's load according to its reports, or else to the metrics; `None` if both are too old.
     pub(crate) fn current_load(&self, now_us: u64) -> Option<LoadReport> {
         self.reported_load(now_us).or_else(|| self.engine.load_report(self.rank).filter(|load| load.is_valid(now_us)))
+    }
+
+    /// True if the engine reports that all slots are busy, and earlier requests than this one account for all of them.
+    pub(crate) fn is_waiting_for_slot(&self, number: u64) -> bool {
+        self.busy_slots() == Some(self.slots) && self.engine.slot_queue.lock().is_full_before(number, self.slots)
+    }
+
+    /// True if the engine reports a free slot, and this node's requests haven't filled all slots since.
+    pub(crate) fn has_free_slot(&self) -> bool {
+        self.busy_slots().is_some_and(|busy| busy < self.slots) && !self.engine.slot_queue.lock().is_full(self.slots)
+    }
+
+    fn busy_slots(&self) -> Option<u32> {
+        self.engine.load(Some(0))?.running
     }
 }
 

@@ -1,9 +1,9 @@
 //! Requests with which a node examines an engine.
 
 use crate::engines::health::{Canary, Condition};
+use prefixd_kinds::models::{ServedModel, parse_models};
+use prefixd_kinds::{Kind, PageReader};
 use prefixd_net::BaseUrl;
-use prefixd_net::engine_metrics::Metrics;
-use prefixd_net::engine_models::{ServedModel, parse_models};
 use prefixd_net::http_client::{HttpClient, HttpError, StatusCode};
 use serde_json::json;
 use std::time::Duration;
@@ -36,10 +36,10 @@ pub(crate) enum NoModels {
     Unavailable,
 }
 
-impl Probe<'_> {
-    /// Reads `/health`. An engine without that page counts as healthy.
-    pub async fn health(self) -> Condition {
-        match self.get("/health", MAX_MODELS_BYTES).await {
+impl<'a> Probe<'a> {
+    /// Reads the health page. An engine without that page counts as healthy.
+    pub async fn health(self, kind: Kind) -> Condition {
+        match self.get(kind.health_page(), kind.allows_keep_alive()).await {
             Ok((status, _)) if status.is_server_error() => Condition::Unhealthy,
             Ok(_) => Condition::Healthy,
             Err(HttpError::Refused | HttpError::Connect(_)) => Condition::Unreachable,
@@ -47,27 +47,41 @@ impl Probe<'_> {
         }
     }
 
-    /// False if `/health` fails or breaks the connection. A slow answer is no sign of a crash.
-    pub(crate) async fn is_alive(self) -> bool {
-        match self.get("/health", MAX_MODELS_BYTES).await {
+    /// False if the health page fails or breaks the connection. A slow answer is no sign of a crash.
+    pub(crate) async fn is_alive(self, kind: Kind) -> bool {
+        match self.get(kind.health_page(), kind.allows_keep_alive()).await {
             Ok((status, _)) => !status.is_server_error(),
             Err(error) => matches!(error, HttpError::Timeout(_)),
         }
     }
 
-    /// Reads `/metrics`. `None` if there is no answer; empty if the page isn't that of a known engine.
-    pub async fn metrics(self) -> Option<Metrics> {
-        let (_, page) = self.get("/metrics", MAX_METRICS_BYTES).await.ok()?;
-        Some(Metrics::parse(&String::from_utf8_lossy(&page)).unwrap_or_default())
+    /// A reader for the pages of the engine's kind.
+    pub(crate) fn reader(self) -> PageReader<'a> {
+        PageReader {
+            client: self.client,
+            url: self.url,
+            authorization: self.authorization,
+            max_bytes: MAX_METRICS_BYTES,
+        }
     }
 
     /// Reads the names under which the engine serves its model and its adapters.
+    /// It fails unless the engine accepts the key, also if the list is public.
     pub(crate) async fn models(self) -> Result<Vec<ServedModel>, NoModels> {
-        match self.get("/v1/models", MAX_MODELS_BYTES).await {
+        let models = self.list_models().await?;
+        let Some(page) = Kind::of_models(&models).and_then(|kind| kind.key_page()) else { return Ok(models) };
+        match self.get(page, false).await {
             Ok((StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _)) => Err(NoModels::NeedsKey),
-            Ok((StatusCode::OK, page)) => {
-                parse_models(&page).filter(|models| !models.is_empty()).ok_or(NoModels::Unavailable)
-            }
+            Ok(_) => Ok(models),
+            Err(_) => Err(NoModels::Unavailable),
+        }
+    }
+
+    /// Reads `/v1/models`.
+    pub(super) async fn list_models(self) -> Result<Vec<ServedModel>, NoModels> {
+        match self.get("/v1/models", true).await {
+            Ok((StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _)) => Err(NoModels::NeedsKey),
+            Ok((StatusCode::OK, page)) => parse_models(&page).ok_or(NoModels::Unavailable),
             _ => Err(NoModels::Unavailable),
         }
     }
@@ -104,8 +118,8 @@ impl Probe<'_> {
         status.is_ok_and(|status| status == StatusCode::OK)
     }
 
-    async fn get(self, path: &str, max_bytes: usize) -> Result<(StatusCode, bytes::Bytes), HttpError> {
-        let request = self.client.get(self.url, path).authorization(self.authorization).max_bytes(max_bytes);
-        request.send(TIMEOUT).await.map(|response| (response.status, response.body))
+    async fn get(self, path: &str, keep_alive: bool) -> Result<(StatusCode, bytes::Bytes), HttpError> {
+        let request = self.client.get(self.url, path).authorization(self.authorization).keep_alive(keep_alive);
+        request.max_bytes(MAX_MODELS_BYTES).send(TIMEOUT).await.map(|response| (response.status, response.body))
     }
 }

@@ -1,8 +1,9 @@
 //! Hashes the blocks of a prompt as the sidecars do.
 
 use crate::engines::pool::RegisteredModel;
+use crate::keys;
 use crate::tokenize::tokens::Tokens;
-use prefixd_index::{fingerprint, sgl_router};
+use prefixd_index::fingerprint;
 use sha2::{Digest, Sha256};
 use std::sync::Arc;
 
@@ -16,20 +17,24 @@ pub(crate) struct BlockScheme {
     pub(crate) adapter: Arc<str>,
     /// Hash of the model and the other fields, which is the same on all nodes. Tenants can't make theirs collide.
     pub(super) scope: u64,
-    has_router_keys: bool,
 }
 
 impl BlockScheme {
     pub(crate) fn new(tenant: Arc<str>, model: Option<&RegisteredModel>, adapter: &str) -> Self {
         let block_tokens = model.map_or(0, |model| model.block_tokens);
-        let has_router_keys = model.is_some_and(RegisteredModel::has_router_keys);
-        let mut hasher = Sha256::new_with_prefix(block_tokens.to_be_bytes()).chain_update([u8::from(has_router_keys)]);
+        let mut hasher = Sha256::new_with_prefix(block_tokens.to_be_bytes());
         for name in [&*tenant, adapter, model.map_or("", |model| &model.name)] {
             hasher.update((name.len() as u64).to_be_bytes());
             hasher.update(name);
         }
         let scope = hasher.finalize().first_chunk().map_or(0, |first| u64::from_be_bytes(*first));
-        Self { tenant, block_tokens, adapter: adapter.into(), scope, has_router_keys }
+        Self { tenant, block_tokens, adapter: adapter.into(), scope }
+    }
+
+    /// The scheme for prompts that begin with a text which their digests omit. They only continue each other.
+    pub(crate) fn after_omitted_text(&self, text_hash: u64) -> Self {
+        let scope = keys::hash(&[&self.scope.to_be_bytes(), &text_hash.to_be_bytes()]) as u64;
+        Self { scope, ..self.clone() }
     }
 
     /// Hashes of the full blocks.
@@ -37,10 +42,6 @@ impl BlockScheme {
         let size = self.block_tokens as usize;
         if size == 0 {
             return Arc::default();
-        }
-        if self.has_router_keys {
-            let text = tokens.media.first().and_then(|first| tokens.ids.get(..first.offset)).unwrap_or(&tokens.ids);
-            return sgl_router::keys(text, size, salt, &self.adapter).collect();
         }
         let mut media = tokens.media.as_slice();
         let contents = tokens.ids.chunks_exact(size).zip((0..).step_by(size)).map(|(block, start): (_, usize)| {

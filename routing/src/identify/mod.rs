@@ -15,6 +15,7 @@ mod turns;
 pub(crate) use placements::{Placed, PreviousTurn};
 
 use crate::MemoryLimits;
+use crate::engines::pool::Replica;
 use crate::metrics::RouterMetrics;
 use crate::outbox::Outbox;
 use crate::request::prompt::{Content, Digest, Prompt, Sequence};
@@ -57,6 +58,18 @@ impl Known {
     /// A sequence of which only the size of its text is known.
     pub(crate) fn of_size(bytes: usize) -> Self {
         Self { tokens: (bytes / BYTES_PER_TOKEN).min(MAX_ESTIMATE) as u32, ..Self::default() }
+    }
+
+    /// Keeps what the index can tell about a sequence of a prompt. `sets_salt` is true if the engine gets the salt that
+    /// stands for an extra key.
+    pub(crate) fn for_lookup(mut self, prompt: &Prompt, scheme: &BlockScheme, sets_salt: bool) -> Self {
+        self.is_exact &= sets_salt || !prompt.has_extra_key;
+        let max_blocks = prompt.max_cached_tokens.and_then(|tokens| tokens.checked_div(scheme.block_tokens));
+        if let Some(usable) = max_blocks.and_then(|blocks| self.blocks.get(..blocks as usize)) {
+            self.blocks = usable.into();
+            self.is_complete = false;
+        }
+        self
     }
 
     /// A sequence with these tokens, whose text has this size.
@@ -160,7 +173,11 @@ impl Identifier {
             return Identified { sequences, ..Identified::default() };
         }
 
-        let (tokens, is_local) = self.tokenizer.tokenize(target(), Arc::clone(prompt), need == Need::TokenIds);
+        let target = target();
+        // SGLang omits the tools that `tool_choice` excludes, so the previous turn may have another beginning.
+        let has_turn_options = prompt.conversation().is_some_and(|chat| !chat.turn_options.is_empty());
+        let is_enough = is_enough && (!has_turn_options || target.prepares_chats_like_node());
+        let (tokens, is_local) = self.tokenizer.tokenize(target, Arc::clone(prompt), need == Need::TokenIds);
         let scheme = scheme.clone();
         let prompt = Arc::clone(prompt);
         // The work goes on after the request has its engine, so that the next turn finds its beginning.
@@ -187,6 +204,11 @@ impl Identifier {
         self.placements.find(scheme.scope, &sequence.digests, now_us)
     }
 
+    /// The share of a sequence's text that the latest prompt of a replica began with, if the replica keeps no other.
+    pub(crate) fn share_of_latest(&self, scheme: &BlockScheme, sequence: &Sequence, replica: &str) -> f64 {
+        self.placements.share_of_latest(scheme.scope, &sequence.digests, replica).unwrap_or(0.0)
+    }
+
     /// Where the previous turn of a sequence went; `None` if the sequence begins a conversation, or none is remembered.
     pub(crate) fn previous_turn(&self, scheme: &BlockScheme, sequence: &Sequence, now_us: u64) -> Option<PreviousTurn> {
         let digests = &sequence.digests;
@@ -204,10 +226,13 @@ impl Identifier {
     }
 
     /// Records that a replica gets a prompt. Returns the placements, for [`Identifier::withdraw`].
-    pub(crate) fn record(&self, scheme: &BlockScheme, prompt: &Prompt, replica: &Arc<str>, now_us: u64) -> Placed {
+    pub(crate) fn record(&self, scheme: &BlockScheme, prompt: &Prompt, replica: &Replica, now_us: u64) -> Placed {
         let scope = scheme.scope;
-        let key = (Arc::clone(&scheme.tenant), Arc::clone(replica));
-        let mut placed = Placed { replica: Arc::clone(replica), keys: Vec::new() };
+        let key = (Arc::clone(&scheme.tenant), Arc::clone(&replica.key));
+        let mut placed = Placed { replica: Arc::clone(&replica.key), keys: Vec::new() };
+        if replica.engine.kind().keeps_only_latest_prompt() {
+            self.placements.record_latest(scope, &mut placed, now_us);
+        }
         for Sequence { digests, .. } in &prompt.sequences {
             self.placements.record(scope, digests, &mut placed, now_us);
             self.recent.record(&key, (Arc::clone(&scheme.adapter), (scope, digests.end.digest)));

@@ -7,6 +7,7 @@ use crate::request::prompt::Digests;
 use prefixd_proto::live::{self, Placement};
 use std::cmp::Reverse;
 use std::sync::Arc;
+use xxhash_rust::xxh3::xxh3_128;
 
 /// Memory of one beginning.
 const BEGINNING_BYTES: usize = 168;
@@ -16,6 +17,8 @@ const MAX_HOLDERS: usize = 8;
 const EXPIRE_US: u64 = 15 * 60 * 1_000_000;
 /// Checkpoints at the end of a prompt that are all looked up.
 const SEARCHED_AT_END: usize = 512;
+/// Shortest beginning of a longer text that is recorded for other prompts.
+const MIN_SHARED_BYTES: usize = 1 << 10;
 
 /// Key of a replica, and when it got the prompt.
 type Holder = (Arc<str>, u64);
@@ -56,6 +59,22 @@ impl Placements {
             self.insert(key, (Arc::clone(&placed.replica), now_us));
             placed.keys.push(key);
         }
+    }
+
+    /// Records the time of a replica's latest prompt, for [`Placements::share_of_latest`].
+    pub(super) fn record_latest(&self, scope: u64, placed: &mut Placed, now_us: u64) {
+        let key = latest_key(scope, &placed.replica);
+        self.insert(key, (Arc::clone(&placed.replica), now_us));
+        placed.keys.push(key);
+    }
+
+    /// The share of a prompt's text that the latest prompt of a replica began with.
+    pub(super) fn share_of_latest(&self, scope: u64, digests: &Digests, replica: &str) -> Option<f64> {
+        let sent_us =
+            |key: &Key| self.0.get(key)?.iter().find(|(holder, _)| **holder == *replica).map(|(_, at_us)| *at_us);
+        let latest_us = sent_us(&latest_key(scope, replica))?;
+        let (_, bytes) = sampled(scope, digests, SEARCHED_AT_END).find(|(key, _)| sent_us(key) >= Some(latest_us))?;
+        Some(bytes as f64 / digests.end.bytes.max(1) as f64)
     }
 
     /// Records what another node has told.
@@ -124,6 +143,10 @@ impl Placements {
     }
 }
 
+fn latest_key(scope: u64, replica: &str) -> Key {
+    (scope, xxh3_128(replica.as_bytes()))
+}
+
 fn message((scope, digest): Key, replica: &str, age_us: u64) -> Placement {
     Placement { scope, digest: digest.to_be_bytes().into(), replica: replica.to_owned(), age_us }
 }
@@ -134,7 +157,12 @@ fn sampled(scope: u64, digests: &Digests, at_end: usize) -> impl Iterator<Item =
     let count = digests.chain.len();
     let all = digests.chain.iter().enumerate().rev();
     all.filter(move |(at, checkpoint)| {
-        at + at_end >= count || (at + 1).is_power_of_two() || checkpoint.messages == Some(1)
+        let is_power_of_two = match digests.end.messages {
+            Some(_) => (at + 1).is_power_of_two(),
+            // The checkpoints of a text aren't evenly spaced.
+            None => checkpoint.bytes >= MIN_SHARED_BYTES && checkpoint.bytes.is_power_of_two(),
+        };
+        at + at_end >= count || is_power_of_two || checkpoint.messages == Some(1)
     })
     .map(move |(_, checkpoint)| ((scope, checkpoint.digest), checkpoint.bytes))
 }

@@ -83,7 +83,7 @@ fn remedy(cause: Cause, pattern: Option<Pattern>) -> &'static str {
         }
         (Cause::TemplateChange, _) => "use a chat template that renders earlier messages the same way in every turn",
         (Cause::Unknown | Cause::New, _) => {
-            "start vLLM with --kv-events-config and --enable-scale-out to find the cause"
+            "check the size of the engines' caches; only KV cache events show the exact cause"
         }
     }
 }

@@ -219,6 +219,9 @@ impl RequestRecord {
         if longest == self.choice_us {
             return format!("Tokenizing the prompt and choosing the engine took {time}.");
         }
+        if longest == self.retry_us && self.failures.is_empty() {
+            return format!("The request waited {time} for a slot, and then moved to another engine.");
+        }
         if longest == self.retry_us {
             let engines: Vec<&str> = self.failures.iter().map(|failure| &*failure.engine).collect();
             return format!("Failed attempts on {} took {time}.", engines.join(" and "));

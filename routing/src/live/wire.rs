@@ -3,7 +3,7 @@
 
 use crate::pick::{
     Booking, Candidate, Choice, Claim, Estimate, History, Mark, MarkKind, OpenRequest, Place, Progress, Request,
-    RequestId, Role, Wait,
+    RequestId, Role, Slots, Wait,
 };
 use prefixd_proto::live as wire;
 use prefixd_proto::live::progress::Kind;
@@ -145,6 +145,9 @@ fn candidate(candidate: &Candidate) -> wire::Candidate {
         cached_tokens,
         load_tokens,
         capacity_tokens,
+        slots: candidate.slots.count,
+        has_previous_turn: candidate.slots.has_previous_turn,
+        must_load_model: candidate.slots.must_load_model,
     }
 }
 
@@ -155,7 +158,20 @@ pub(super) fn read_candidate(candidate: wire::Candidate) -> Candidate {
         wire::candidate::Role::Prefill => Role::Prefill,
         wire::candidate::Role::Decode => Role::Decode,
     };
-    Candidate { engine: candidate.engine.into(), role, reports_cache, cached_tokens, load_tokens, capacity_tokens }
+    let slots = Slots {
+        count: candidate.slots,
+        has_previous_turn: candidate.has_previous_turn,
+        must_load_model: candidate.must_load_model,
+    };
+    Candidate {
+        engine: candidate.engine.into(),
+        role,
+        slots,
+        reports_cache,
+        cached_tokens,
+        load_tokens,
+        capacity_tokens,
+    }
 }
 
 pub(super) fn booking(booking: &Booking) -> wire::Booking {
@@ -286,6 +302,7 @@ mod tests {
                 reports_cache: true,
                 cached_tokens: 1,
                 load_tokens: 2,
+                slots: Slots { count: 4, has_previous_turn: true, must_load_model: false },
                 capacity_tokens: 3,
             };
             assert_eq!(read_candidate(candidate(&one)), one);

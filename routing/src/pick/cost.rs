@@ -22,6 +22,8 @@ const PREFILL_MIN_TOKENS: f64 = 512.0;
 #[derive(Copy, Clone, Debug)]
 pub(super) struct Terms {
     pub(super) role: Role,
+    /// The wait for a free slot, as the tokens that could be computed in that time.
+    pub(super) slot_wait: f64,
     /// Tokens that it has to compute before it begins the prompt.
     pub(super) queued: f64,
     /// Tokens of the prompt that it has to compute, and their equivalent for those that it has to load.
@@ -99,7 +101,7 @@ impl Costs {
             Some(assumed) => terms.running.unwrap_or(assumed) + terms.followed,
             None => terms.running.unwrap_or(0.0),
         };
-        RUNNING_WEIGHT * terms.pace * running
+        RUNNING_WEIGHT * terms.pace * running + terms.slot_wait
     }
 
     /// Cost of sending the request to an engine. `separate_prefill` is the lowest cost of computing the prompt on another.

@@ -6,6 +6,7 @@
 use crate::pick::fading::FadingSum;
 use crate::pick::input::{Booking, LoadReport, Mark, MarkKind, Request, RequestId};
 use crate::pick::pace::Pace;
+use crate::pick::slots::SlotUse;
 use hashbrown::HashMap;
 use std::collections::VecDeque;
 use xxhash_rust::xxh3::xxh3_64;
@@ -106,6 +107,7 @@ pub(super) struct EngineWork {
     /// True if the index has shown a prompt to be computed since this was last reset.
     pub(super) has_computed: bool,
     pub(super) pace: Pace,
+    pub(super) slots: SlotUse,
     pub(super) sent_tokens: FadingSum<20>,
     pub(super) sent_uncached: FadingSum<20>,
     /// Number of prompts in `sent_marks` that have each mark.
@@ -121,6 +123,7 @@ impl EngineWork {
             return;
         }
         self.report = Some(report);
+        self.slots.report(report);
         let sent_before = |at_us| self.queue.iter().take_while(|queued| queued.sent_us < at_us).count();
         let known = sent_before(report.reported_us);
         let arrived = sent_before(report.reported_us.saturating_sub(TRANSIT_US));

@@ -151,6 +151,19 @@ pub struct Candidate {
     pub load_tokens: u32,
     /// Tokens that it can keep for conversations; 0 if that isn't known.
     pub capacity_tokens: u32,
+    /// Its limit of concurrent requests.
+    pub slots: Slots,
+}
+
+/// What decides the wait on an engine that runs only a few requests at once. The default is an engine without a limit.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub struct Slots {
+    /// Requests that can run at once; 0 for no limit.
+    pub count: u32,
+    /// True if the engine got the previous turn of the request's conversation.
+    pub has_previous_turn: bool,
+    /// True if the engine would first have to load the model.
+    pub must_load_model: bool,
 }
 
 /// A request with its engine. It has all that another node needs to count the request.

@@ -7,7 +7,7 @@
 use crate::pick::admission::{EngineState, Queue, Wait};
 use crate::pick::cost::{Costs, Terms};
 use crate::pick::engine::{EngineWork, History, marks_after};
-use crate::pick::input::{Booking, Candidate, Claim, LoadReport, MarkKind, Progress, Request, RequestId, Role};
+use crate::pick::input::{Booking, Candidate, Claim, LoadReport, MarkKind, Progress, Request, RequestId, Role, Slots};
 use crate::pick::pace::Pace;
 use crate::pick::places::{Place, Places};
 use hashbrown::HashMap;
@@ -321,6 +321,11 @@ impl Ledger {
             self.places.withdraw(&entry.engine, id);
         }
         if let Some(holder) = self.engines.get_mut(&entry.holder) {
+            match (entry.state == State::Followed, state == State::Followed) {
+                (false, true) => holder.slots.begin(now_us),
+                (true, false) => holder.slots.end(now_us, entry.sent_us),
+                _ => {}
+            }
             let tokens = f64::from(entry.tokens);
             if entry.state == State::Followed {
                 holder.followed_tokens = (holder.followed_tokens - tokens).max(0.0);
@@ -558,6 +563,7 @@ impl Ledger {
             let uncached = request.tokens.saturating_sub(cached).max(1);
             Terms {
                 role: candidate.role,
+                slot_wait: self.slot_wait_us(now_us, engine, candidate.slots) / typical,
                 queued: engine.queued_tokens(now_us, us_per_token, mean_uncached),
                 uncached: f64::from(uncached) + f64::from(candidate.load_tokens),
                 preamble: request.preamble_tokens.saturating_sub(cached).min(uncached).into(),
@@ -570,6 +576,16 @@ impl Ledger {
             }
         };
         candidates.iter().map(terms).collect()
+    }
+
+    /// Cost of the wait for a slot of an engine, in microseconds.
+    fn slot_wait_us(&self, now_us: u64, engine: &EngineWork, slots: Slots) -> f64 {
+        if slots.count == 0 {
+            return 0.0;
+        }
+        let entries = engine.queue().filter_map(|queued| self.requests.get(&queued.booking.request.id));
+        let starting = entries.filter(|entry| matches!(entry.state, State::Proposed | State::Sent)).count();
+        engine.slots.cost_us(now_us, slots, starting as u32)
     }
 
     /// Microseconds for a token on a typical engine of a pool.

@@ -16,10 +16,11 @@ mod input;
 mod ledger;
 mod pace;
 mod places;
+mod slots;
 
 pub use admission::{Wait, capacity_tokens};
 pub use engine::History;
-pub use input::{Booking, Candidate, Claim, LoadReport, Mark, MarkKind, Progress, Request, RequestId, Role};
+pub use input::{Booking, Candidate, Claim, LoadReport, Mark, MarkKind, Progress, Request, RequestId, Role, Slots};
 pub use ledger::{Choice, Estimate, Ledger, Occupancy, OpenRequest, Work};
 pub use places::Place;
 

@@ -1,6 +1,6 @@
 //! Parser for the chat completions of the OpenAI API, with the additions of vLLM.
 
-use crate::request::fields::{Fields, Invalid, take};
+use crate::request::fields::{Fields, Invalid, object, take};
 use crate::request::prompt::Conversation;
 use serde_json::Value;
 
@@ -16,7 +16,18 @@ pub(super) fn parse(fields: &mut Fields<'_>, messages: Vec<Value>, tools: Vec<Va
     conversation.set_reasoning_effort(fields.get::<String>("reasoning_effort")?.as_deref());
     conversation.template_arguments.extend(fields.value("documents")?.map(|list| ("documents".to_owned(), list)));
     conversation.turn_options.extend(fields.named_values(&["response_format"])?);
+    conversation.other_options.extend(fields.named_values(&["input_ids", "session_params", "task", "thinking"])?);
     Ok(conversation)
+}
+
+/// Parses a completion with a separate system prompt, which Ollama renders as a chat. `None` if it has none.
+pub(super) fn of_system_and_prompt(fields: &mut Fields<'_>) -> Option<Conversation> {
+    let mut messages = Vec::new();
+    for (role, field) in [("system", "system"), ("user", "prompt")] {
+        let text = fields.get::<String>(field).ok()?.filter(|text| !text.is_empty())?;
+        messages.push(object([("role", role.into()), ("content", text.into())]));
+    }
+    Some(Conversation { messages: messages.into(), is_lossy: true, ..Conversation::default() })
 }
 
 /// Builds a conversation from the messages and tools of a chat, and from the fields that all APIs have.

@@ -1,4 +1,4 @@
-//! Parser for the completions of the OpenAI API.
+//! Parser for the completions of the OpenAI API, and for SGLang's native requests.
 
 use crate::request::fields::{Fields, Invalid};
 use crate::request::prompt::{Content, MAX_PROMPTS};
@@ -7,13 +7,22 @@ use serde::de::value::SeqAccessDeserializer;
 use serde::de::{self, Deserializer, IgnoredAny, SeqAccess, Visitor};
 use std::fmt;
 
+/// Fields that can hold the prompts.
+const PROMPT_FIELDS: [&str; 3] = ["prompt", "input_ids", "text"];
+/// Fields that add tokens to a prompt which only the engine knows.
+const OPAQUE_FIELDS: [&str; 6] =
+    ["prompt_embeds", "input_embeds", "image_data", "video_data", "audio_data", "session_params"];
+
 /// Parses the prompts of a request.
 pub(super) fn parse(fields: &mut Fields<'_>) -> Result<Vec<Content>, Invalid> {
-    // Embeddings are further prompts, of unknown length.
-    if fields.has("prompt_embeds") {
-        return Err(Invalid);
+    for name in OPAQUE_FIELDS {
+        let is_absent_or_empty = fields.get::<[IgnoredAny; 0]>(name).is_ok();
+        if !is_absent_or_empty {
+            return Err(Invalid);
+        }
     }
-    Ok(fields.get::<Prompts>("prompt")?.ok_or(Invalid)?.0)
+    let name = PROMPT_FIELDS.into_iter().find(|name| fields.has(name)).ok_or(Invalid)?;
+    Ok(fields.get::<Prompts>(name)?.ok_or(Invalid)?.0)
 }
 
 /// One or more prompts. They are read in one pass: an untagged enum would first copy them, whatever they contain.

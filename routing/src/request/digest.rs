@@ -14,6 +14,10 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Bytes of text between two checkpoints within a message.
 const CHUNK_BYTES: usize = 1 << 10;
+/// The same within the first bytes of a prompt without messages. No checkpoint marks the end of its previous turn, and
+/// rounding down to a whole chunk would lose much of a short match.
+const SHORT_CHUNK_BYTES: usize = 256;
+const SHORT_PROMPT_BYTES: usize = 4 << 10;
 /// Bytes of text that an image counts as, and the markup of a message.
 const MEDIA_BYTES: usize = 4 << 10;
 const MESSAGE_BYTES: usize = 16;
@@ -25,7 +29,7 @@ const END: u8 = 0xff;
 impl Digests {
     /// Computes the digests of a sequence of a prompt.
     pub(super) fn new(prompt: &Prompt, content: &Content) -> Self {
-        let mut hasher = Hasher::default();
+        let mut hasher = Hasher { is_plain_text: !matches!(content, Content::Chat(_)), ..Hasher::default() };
         hasher.name(&prompt.model);
         hasher.end_section(SectionKind::Model);
         hasher.name(&prompt.cache_salt);
@@ -49,7 +53,7 @@ impl Digests {
                 option_bytes = size_of_options(chat);
             }
         }
-        if !matches!(content, Content::Chat(_)) {
+        if hasher.is_plain_text {
             hasher.end_section(SectionKind::Text);
         }
         let last_message = hasher.chain.last().copied().filter(|last| last.messages.is_some());
@@ -118,6 +122,8 @@ fn deferred_tools_digest(chat: &Conversation) -> Digest {
 #[derive(Default)]
 struct Hasher {
     state: Sha256,
+    /// True for a prompt without messages.
+    is_plain_text: bool,
     bytes: usize,
     chain: Vec<Checkpoint>,
     sections: Vec<Section>,
@@ -152,6 +158,7 @@ impl Hasher {
             continue_final_message: _,
             turn_options: _,
             is_lossy: _,
+            billing_hash: _,
         } = chat;
         self.state.update([END, END]);
         for (name, value) in template_arguments {
@@ -235,7 +242,7 @@ impl Hasher {
                 end_bytes: (self.bytes + text.len()) as u32,
             });
         }
-        while let Some((chunk, rest)) = text.split_at_checked(CHUNK_BYTES - self.bytes % CHUNK_BYTES) {
+        while let Some((chunk, rest)) = text.split_at_checked(self.bytes_to_checkpoint()) {
             self.state.update(chunk);
             self.bytes += chunk.len();
             text = rest;
@@ -243,6 +250,12 @@ impl Hasher {
         }
         self.state.update(text);
         self.bytes += text.len();
+    }
+
+    fn bytes_to_checkpoint(&self) -> usize {
+        let is_short = self.is_plain_text && self.bytes < SHORT_PROMPT_BYTES;
+        let chunk_bytes = if is_short { SHORT_CHUNK_BYTES } else { CHUNK_BYTES };
+        chunk_bytes - self.bytes % chunk_bytes
     }
 
     fn checkpoint(&mut self, messages: Option<usize>) -> Checkpoint {

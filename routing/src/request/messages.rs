@@ -4,6 +4,7 @@ use crate::request::chat::{self, BILLING_HEADER};
 use crate::request::fields::{Fields, Invalid, object, take};
 use crate::request::prompt::{Conversation, parts};
 use serde_json::Value;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// True if a body with these messages and tools has something that no chat has. Without that, both give the same prompt.
 pub(super) fn has_shape(fields: &Fields<'_>, messages: &[Value], tools: &[Value]) -> bool {
@@ -26,7 +27,10 @@ pub(super) fn has_shape(fields: &Fields<'_>, messages: &[Value], tools: &[Value]
 /// Parses a request with these messages and tools.
 pub(super) fn parse(fields: &mut Fields<'_>, messages: Vec<Value>, tools: Vec<Value>) -> Result<Conversation, Invalid> {
     let mut chat = Chat::default();
-    chat.add_system(fields.value("system")?.unwrap_or_default());
+    let system = fields.value("system")?.unwrap_or_default();
+    let billing_header = texts(&system).find(|text| text.starts_with(BILLING_HEADER));
+    let billing_hash = billing_header.map_or(0, |text| xxh3_64(text.as_bytes()));
+    chat.add_system(system);
     for mut message in messages {
         match (take(&mut message, "role"), take(&mut message, "content")) {
             (Value::Null, _) => return Err(Invalid),
@@ -46,6 +50,7 @@ pub(super) fn parse(fields: &mut Fields<'_>, messages: Vec<Value>, tools: Vec<Va
     conversation.set_reasoning_effort(if is_disabled { Some("none") } else { output["effort"].as_str() });
     conversation.turn_options.extend(Some(take(&mut output, "format")).filter(|format| !format.is_null()));
     conversation.is_lossy = chat.is_lossy || is_disabled;
+    conversation.billing_hash = billing_hash;
     Ok(conversation)
 }
 

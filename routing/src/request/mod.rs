@@ -4,6 +4,7 @@
 //! and nothing outside this module knows their formats.
 
 pub(crate) mod body;
+mod cache_options;
 mod chat;
 mod completions;
 mod digest;

@@ -3,8 +3,10 @@
 use crate::request::fields::{Fields, Invalid};
 use crate::request::memory::HeldBytes;
 use crate::request::prompt::{Api, Content, Digests, Prompt, Sequence, Truncation};
-use crate::request::{chat, completions, messages, responses};
+use crate::request::{cache_options, chat, completions, messages, responses};
 use bytes::Bytes;
+use prefixd_kinds::Kind;
+use prefixd_kinds::dialect::Purpose;
 use serde_json::Value;
 
 /// Fields that only embeddings, scores and reranking have.
@@ -20,7 +22,12 @@ pub(crate) fn api_of_path(path: &str) -> Api {
         "messages" => Api::Messages,
         "embeddings" | "pooling" | "classify" | "score" | "rerank" | "tokenize" | "detokenize" | "count_tokens"
         | "render" | "cancel" => Api::Other,
-        _ => Api::Unknown,
+        _ => match Kind::find_native_path(path) {
+            Some((_, Purpose::Chat)) => Api::Chat,
+            Some((_, Purpose::Completion)) => Api::Completions,
+            Some((_, Purpose::OtherInference | Purpose::Query)) => Api::Other,
+            _ => Api::Unknown,
+        },
     }
 }
 
@@ -32,6 +39,8 @@ pub(crate) fn parse(body: Bytes, api: Api, memory: Option<HeldBytes>) -> Option<
         model: fields.get("model").ok()?.unwrap_or_default(),
         sequences: Vec::new(),
         cache_salt: String::new(),
+        has_extra_key: false,
+        max_cached_tokens: None,
         previous_response_id: fields.get("previous_response_id").ok().flatten(),
         reads_cache: !fields.has("prompt_logprobs"),
         add_special_tokens: false,
@@ -39,6 +48,10 @@ pub(crate) fn parse(body: Bytes, api: Api, memory: Option<HeldBytes>) -> Option<
         body: body.clone(),
         memory: None,
     };
+    if api == Api::Other && prompt.model.is_empty() {
+        // Ollama's command line names the model of a query in this field.
+        prompt.model = fields.get("name").ok().flatten().unwrap_or_default();
+    }
     if read_sequences(&mut prompt, &mut fields).is_err() {
         prompt.api = Api::Unknown;
     }
@@ -66,6 +79,10 @@ fn read_sequences(prompt: &mut Prompt, fields: &mut Fields<'_>) -> Result<(), In
             true => (Api::Other, Vec::new()),
             false => (Api::Responses, one(responses::parse(fields, input)?)),
         }
+    } else if is_possible(&[Api::Completions])
+        && let Some(conversation) = chat::of_system_and_prompt(fields)
+    {
+        (Api::Completions, one(conversation))
     } else if is_possible(&[Api::Completions]) {
         (Api::Completions, completions::parse(fields)?)
     } else {
@@ -79,7 +96,7 @@ fn read_sequences(prompt: &mut Prompt, fields: &mut Fields<'_>) -> Result<(), In
             .try_for_each(|json| fields.reserve_value(json))?;
     }
     prompt.api = api;
-    prompt.cache_salt = fields.get("cache_salt")?.unwrap_or_default();
+    cache_options::read(prompt, fields)?;
     prompt.add_special_tokens = fields.get("add_special_tokens")?.unwrap_or(api == Api::Completions);
     prompt.truncation = truncation(fields)?;
     let sequence = |content| Sequence { digests: Digests::new(prompt, &content), content };

@@ -57,6 +57,11 @@ pub(crate) struct Prompt {
     pub(crate) sequences: Vec<Sequence>,
     /// Cache salt; empty if there is none.
     pub(crate) cache_salt: String,
+    /// True if `cache_salt` was derived from SGLang's `extra_key`. That key separates caches, but events omit it, so the
+    /// proxy sends the derived salt too.
+    pub(crate) has_extra_key: bool,
+    /// Most tokens that the engine takes from its cache, if the request limits them.
+    pub(crate) max_cached_tokens: Option<u32>,
     /// Id of a stored response that the request continues.
     pub(crate) previous_response_id: Option<String>,
     /// False if the engine computes the whole prompt in any case.
@@ -183,6 +188,8 @@ pub(crate) struct Conversation {
     pub(crate) turn_options: Vec<Value>,
     /// True if the messages lack something that the engine would render.
     pub(crate) is_lossy: bool,
+    /// Hash of the billing header that was removed from the system prompt of a Messages request; 0 if it had none.
+    pub(crate) billing_hash: u64,
 }
 
 impl Prompt {

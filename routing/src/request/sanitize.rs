@@ -50,6 +50,8 @@ pub(crate) struct Rules {
     pub(crate) is_author: Option<IsAuthor>,
     /// True if a stored response of an unknown client is refused.
     pub(crate) requires_author: bool,
+    /// Fields that the router sets, in place of those of the client.
+    pub(crate) fields: Vec<(&'static str, serde_json::Value)>,
 }
 
 /// Why a body may not reach an engine.
@@ -116,11 +118,12 @@ enum Examined {
 impl Rules {
     /// True if the length of a body can change.
     pub(crate) fn add_fields(&self) -> bool {
-        self.salt.is_some() || self.response_id.is_some()
+        self.salt.is_some() || self.response_id.is_some() || !self.fields.is_empty()
     }
 
     fn action(&self, name: &str) -> Action {
         match name {
+            _ if self.fields.iter().any(|(field, _)| *field == name) => Action::Remove,
             "cache_salt" => Action::Examine(Examined::Salt),
             "vllm_xargs" if self.removes_instructions => Action::Examine(Examined::ExtraArguments),
             "previous_response_id" if self.is_author.is_some() => Action::Examine(Examined::PreviousResponse),
@@ -298,7 +301,9 @@ impl Sanitizer {
         let text: String = serde_json::from_slice(value).unwrap_or_default();
         match field {
             Examined::Salt if self.rules.salt.is_some() => {
-                self.client_salt = text;
+                let is_list = value.trim_ascii_start().starts_with(b"[");
+                self.client_salt =
+                    if is_list { String::from_utf8_lossy(value.trim_ascii()).into_owned() } else { text };
                 Ok(false)
             }
             // SGLang also takes a list, with a salt for each prompt.
@@ -336,17 +341,26 @@ impl Sanitizer {
     fn close_object(&mut self, output: &mut Vec<u8>) {
         output.append(&mut self.pending);
         if let Some(salt) = &self.rules.salt {
-            let hash = keys::hash(&[salt.as_bytes(), self.client_salt.as_bytes()]);
-            self.pending = format!(r#","cache_salt":"{SALT_PREFIX}{hash:032x}""#).into_bytes();
+            let salt = derived_salt(&[salt.as_bytes(), self.client_salt.as_bytes()]);
+            self.pending = format!(r#","cache_salt":"{salt}""#).into_bytes();
             self.keep_pending(output);
         }
         if let Some(id) = &self.rules.response_id {
             self.pending = format!(r#","request_id":"{id}""#).into_bytes();
             self.keep_pending(output);
         }
+        for (name, value) in std::mem::take(&mut self.rules.fields) {
+            self.pending = format!(r#","{name}":{value}"#).into_bytes();
+            self.keep_pending(output);
+        }
         output.push(b'}');
         self.position = Position::Outside;
     }
+}
+
+/// A cache salt that depends on all parts, and that no client may send.
+pub(super) fn derived_salt(parts: &[&[u8]]) -> String {
+    format!("{SALT_PREFIX}{:032x}", keys::hash(parts))
 }
 
 /// True if a string within a JSON value may begin with [`SALT_PREFIX`], in any spelling.

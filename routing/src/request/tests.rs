@@ -118,7 +118,9 @@ fn an_agent_has_the_same_digests_in_all_apis() {
             {"type": "function_call_output", "call_id": "1", "output": "Text"},
         ],
     });
-    let [chat, messages, responses] = [&chat, &messages, &responses].map(prompt);
+    let [chat, mut messages, responses] = [&chat, &messages, &responses].map(prompt);
+    let Content::Chat(converted) = &mut messages.sequences[0].content else { panic!("no chat") };
+    assert_ne!(std::mem::take(&mut converted.billing_hash), 0);
     assert_eq!(chat.conversation(), messages.conversation());
     assert_eq!(chat.conversation(), responses.conversation());
     assert_eq!(chat.sequences[0].digests.chain, messages.sequences[0].digests.chain);
@@ -164,8 +166,10 @@ fn a_longer_prompt_has_the_checkpoints_of_its_beginning() {
     let text = "word ".repeat(500);
     let first = json!({"role": "user", "content": "hi"});
     for (short, long, shared) in [
-        (json!({"prompt": text}), json!({"prompt": text.repeat(2)}), 2),
-        (json!({"prompt": vec![7; 600]}), json!({"prompt": vec![7; 900]}), 2),
+        (json!({"prompt": text}), json!({"prompt": text.repeat(2)}), 9),
+        (json!({"prompt": text[..300]}), json!({"prompt": text}), 1),
+        (json!({"prompt": text.repeat(3)}), json!({"prompt": text.repeat(4)}), 16 + 3),
+        (json!({"prompt": vec![7; 600]}), json!({"prompt": vec![7; 900]}), 9),
         (json!({"messages": [first]}), json!({"messages": [first, first]}), 1),
     ] {
         let [short, long] = [&short, &long].map(|body| prompt(body).sequences.remove(0).digests.chain);
@@ -207,4 +211,28 @@ fn only_known_types_of_parts_are_media() {
         assert_eq!(chat.first_media().is_some(), is_media, "{part}");
         assert_eq!(chat.needs_engine(), needs_engine, "{part}");
     }
+}
+
+#[test]
+fn reads_the_native_requests_of_sglang() {
+    assert_eq!(prompt(&json!({"text": "hi", "image_data": []})).sequences[0].content, Content::Text("hi".into()));
+    let batch = prompt(&json!({"input_ids": [[1], [2]], "lora_path": ["a", "a"]}));
+    assert_eq!((batch.sequences.len(), &*batch.model), (2, ":a"));
+    for (start, limit) in [(-1, None), (40, Some(40))] {
+        let scored = prompt(&json!({"text": "hi", "return_logprob": true, "logprob_start_len": start}));
+        assert_eq!(scored.max_cached_tokens, limit);
+    }
+    for unpredictable in
+        [json!({"text": "hi", "image_data": "a"}), json!({"text": ["a", "b"], "lora_path": ["a", null]})]
+    {
+        assert_eq!(prompt(&unpredictable).api, Api::Unknown);
+    }
+}
+
+#[test]
+fn an_extra_key_and_a_salt_both_separate_caches() {
+    let pairs = [("", ""), ("a", ""), ("", "a"), ("a", "a"), ("b", "a"), ("aa", "")];
+    let salts =
+        pairs.map(|(key, salt)| prompt(&json!({"text": "hi", "extra_key": key, "cache_salt": salt})).cache_salt);
+    assert_eq!(BTreeSet::from(salts).len(), pairs.len());
 }

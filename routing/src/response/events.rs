@@ -1,4 +1,4 @@
-//! Classifies the server-sent events of each API. An event of unknown shape counts as a token.
+//! Classifies the streamed events of each API. An event of unknown shape counts as a token.
 
 use crate::request::prompt::Api;
 use crate::response::first_text;
@@ -15,8 +15,8 @@ const MESSAGES_PREAMBLE: [&str; 2] = ["message_start", "ping"];
 /// Texts without which an event needn't be parsed.
 static ROLE: LazyLock<Finder<'_>> = LazyLock::new(|| Finder::new("\"role\""));
 static ERRORS: LazyLock<[Finder<'_>; 2]> = LazyLock::new(|| ["\"error\"", "\"response.failed\""].map(Finder::new));
-static LAST_EVENTS: LazyLock<[Finder<'_>; 2]> =
-    LazyLock::new(|| ["\"message_stop\"", "\"response.completed\""].map(Finder::new));
+static LAST_EVENTS: LazyLock<[Finder<'_>; 3]> =
+    LazyLock::new(|| ["\"message_stop\"", "\"response.completed\"", "\"done\":true"].map(Finder::new));
 
 /// Meaning of one line of a stream.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -32,8 +32,8 @@ pub(super) enum Event {
 
 impl Event {
     /// Classifies a line, which may lack its end.
-    pub(super) fn of_line(line: &[u8], api: Api) -> Self {
-        let Some(data) = line.strip_prefix(b"data:") else { return Self::None };
+    pub(super) fn of_line(line: &[u8], prefix: &[u8], api: Api) -> Self {
+        let Some(data) = line.strip_prefix(prefix) else { return Self::None };
         if let Some(status) = error_status(data) {
             return Self::Error(status);
         }
@@ -49,12 +49,12 @@ impl Event {
 }
 
 /// Status of the last error among the lines at the end of a stream.
-pub(super) fn last_error(tail: &[u8]) -> Option<u16> {
+pub(super) fn last_error(tail: &[u8], prefix: &[u8]) -> Option<u16> {
     if !may_have_error(tail) {
         return None;
     }
     let mut lines = tail.rsplit(|byte| *byte == b'\n');
-    lines.find_map(|line| error_status(line.strip_prefix(b"data:")?))
+    lines.find_map(|line| error_status(line.strip_prefix(prefix)?))
 }
 
 /// True if a stream ends with the last event of its API.

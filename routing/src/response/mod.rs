@@ -9,7 +9,7 @@ mod events;
 mod tests;
 mod usage;
 
-pub(crate) use usage::Usage;
+pub(crate) use prefixd_kinds::Usage;
 
 use crate::request::prompt::Api;
 use events::Event;
@@ -31,6 +31,8 @@ pub(crate) enum Form {
     Whole,
     /// Server-sent events.
     Events,
+    /// One JSON object in each line.
+    Lines,
     /// A stream that can't be read, in which any byte counts as a token.
     OpaqueStream,
 }
@@ -43,7 +45,19 @@ impl Form {
         if content_type.starts_with("text/event-stream") {
             return if is_compressed { Self::OpaqueStream } else { Self::Events };
         }
-        if content_type.starts_with("application/x-ndjson") { Self::OpaqueStream } else { Self::Whole }
+        if content_type.starts_with("application/x-ndjson") {
+            return if is_compressed { Self::OpaqueStream } else { Self::Lines };
+        }
+        Self::Whole
+    }
+
+    /// What precedes the JSON in a line of a stream; `None` if the body has no such lines.
+    fn data_prefix(self) -> Option<&'static [u8]> {
+        match self {
+            Self::Events => Some(b"data:"),
+            Self::Lines => Some(b""),
+            Self::Whole | Self::OpaqueStream => None,
+        }
     }
 }
 
@@ -113,7 +127,10 @@ impl Reader {
             let is_keepalive = KEEPALIVES.iter().any(|beginning| piece.starts_with(beginning));
             return if is_keepalive { Signal::None } else { Signal::Progress };
         }
-        let signal = if self.form == Form::Events { self.read_first_events(piece) } else { Signal::FirstToken };
+        let signal = match self.form.data_prefix() {
+            Some(prefix) => self.read_first_events(piece, prefix),
+            None => Signal::FirstToken,
+        };
         if signal != Signal::None {
             self.is_waiting = false;
             self.line = Vec::new();
@@ -133,22 +150,28 @@ impl Reader {
         id
     }
 
+    /// The last bytes of the body.
+    pub(crate) fn tail(&self) -> &[u8] {
+        &self.tail
+    }
+
     /// Examines the end of the body.
     pub(crate) fn finish(&self) -> Ending {
-        let usage = Usage::last_in(&self.tail, self.api).or(self.early_usage);
-        let error = if self.form == Form::Events { events::last_error(&self.tail) } else { None };
-        let is_complete = self.form == Form::Events && events::is_complete(&self.tail);
+        let usage = usage::last_in(&self.tail, self.api).or(self.early_usage);
+        let prefix = self.form.data_prefix();
+        let error = prefix.and_then(|prefix| events::last_error(&self.tail, prefix));
+        let is_complete = prefix.is_some() && events::is_complete(&self.tail);
         Ending { usage, error, is_complete }
     }
 
-    fn read_first_events(&mut self, mut piece: &[u8]) -> Signal {
+    fn read_first_events(&mut self, mut piece: &[u8], prefix: &[u8]) -> Signal {
         while let Some(end) = memchr(b'\n', piece) {
             append_up_to(&mut self.line, &piece[..end], MAX_LINE_BYTES);
             piece = &piece[end + 1..];
-            match Event::of_line(&self.line, self.api) {
+            match Event::of_line(&self.line, prefix, self.api) {
                 Event::Token => return Signal::FirstToken,
                 Event::Error(status) => return Signal::Error(status),
-                Event::Preamble => self.early_usage = Usage::last_in(&self.line, self.api).or(self.early_usage),
+                Event::Preamble => self.early_usage = usage::last_in(&self.line, self.api).or(self.early_usage),
                 Event::None => {}
             }
             self.line.clear();

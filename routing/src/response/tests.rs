@@ -99,3 +99,16 @@ fn finds_the_id_of_a_stored_response() {
         assert_eq!(ids, Vec::from_iter(id), "{body}");
     }
 }
+
+#[test]
+fn reads_lines_of_json() {
+    let token = "{\"message\":{\"role\":\"assistant\",\"content\":\"a\"},\"done\":false}\n";
+    let error = "{\"error\":\"the runner has stopped\"}\n";
+    let reader = || Reader::new(Api::Chat, Form::of(Some("application/x-ndjson"), None));
+    assert_eq!(first_signal(&mut reader(), error, 5), Signal::Error(500));
+    for (end, error, is_complete) in [(error, Some(500), false), ("{\"done\":true}\n", None, true)] {
+        let mut reader = reader();
+        assert_eq!(first_signal(&mut reader, &[token, end].concat(), 5), Signal::FirstToken);
+        assert_eq!(reader.finish(), Ending { error, is_complete, usage: Usage::default() });
+    }
+}

@@ -1,20 +1,12 @@
-//! The numbers of tokens that a response states.
+//! Reads the field `usage` of the common APIs.
 
 use crate::request::prompt::Api;
 use memchr::memmem::Finder;
+use prefixd_kinds::Usage;
 use serde::Deserialize;
 use std::sync::LazyLock;
 
 static KEY: LazyLock<Finder<'_>> = LazyLock::new(|| Finder::new("\"usage\""));
-
-/// Tokens of a request according to its engine; `None` where the response doesn't say.
-#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Usage {
-    /// The whole prompt, including its cached tokens.
-    pub(crate) prompt_tokens: Option<u32>,
-    pub(crate) cached_tokens: Option<u32>,
-    pub(crate) output_tokens: Option<u32>,
-}
 
 /// The field `usage` of all APIs.
 #[derive(Deserialize)]
@@ -34,30 +26,19 @@ struct Details {
     cached_tokens: Option<u32>,
 }
 
-impl Usage {
-    /// Reads the last field `usage` in a part of a body. Within a JSON string its quotes would be escaped.
-    pub(super) fn last_in(json: &[u8], api: Api) -> Self {
-        let Some(fields) = last_fields(json) else { return Self::default() };
-        let details = fields.prompt_tokens_details.or(fields.input_tokens_details);
-        let cached_tokens = details.and_then(|details| details.cached_tokens).or(fields.cache_read_input_tokens);
-        let mut prompt_tokens = fields.prompt_tokens.or(fields.input_tokens);
-        // The Messages API counts cached tokens separately.
-        if api == Api::Messages {
-            let read = fields.cache_read_input_tokens.unwrap_or(0);
-            let written = fields.cache_creation_input_tokens.unwrap_or(0);
-            prompt_tokens = prompt_tokens.map(|tokens| tokens.saturating_add(read).saturating_add(written));
-        }
-        Self { prompt_tokens, cached_tokens, output_tokens: fields.completion_tokens.or(fields.output_tokens) }
+/// Reads the last field `usage` in a part of a body. Within a JSON string its quotes would be escaped.
+pub(super) fn last_in(json: &[u8], api: Api) -> Usage {
+    let Some(fields) = last_fields(json) else { return Usage::default() };
+    let details = fields.prompt_tokens_details.or(fields.input_tokens_details);
+    let cached_tokens = details.and_then(|details| details.cached_tokens).or(fields.cache_read_input_tokens);
+    let mut prompt_tokens = fields.prompt_tokens.or(fields.input_tokens);
+    // The Messages API counts cached tokens separately.
+    if api == Api::Messages {
+        let read = fields.cache_read_input_tokens.unwrap_or(0);
+        let written = fields.cache_creation_input_tokens.unwrap_or(0);
+        prompt_tokens = prompt_tokens.map(|tokens| tokens.saturating_add(read).saturating_add(written));
     }
-
-    /// Fills the unknown numbers from an earlier statement.
-    pub(super) fn or(self, earlier: Self) -> Self {
-        Self {
-            prompt_tokens: self.prompt_tokens.or(earlier.prompt_tokens),
-            cached_tokens: self.cached_tokens.or(earlier.cached_tokens),
-            output_tokens: self.output_tokens.or(earlier.output_tokens),
-        }
-    }
+    Usage { prompt_tokens, cached_tokens, output_tokens: fields.completion_tokens.or(fields.output_tokens) }
 }
 
 fn last_fields(json: &[u8]) -> Option<Fields> {

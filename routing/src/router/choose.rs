@@ -1,26 +1,26 @@
 //! The steps from a request to its route.
 
 use crate::accuracy::Comparison;
-use crate::engines::filter::{self, Confidence, Filters, Replicas, Serving, Subset};
+use crate::engines::filter::{Confidence, Filters, Replicas, Subset};
 use crate::engines::large_pool::PoolKey;
-use crate::engines::pool::Replica;
-use crate::engines::tenant::Tenant;
 use crate::identify::{Identified, Known, Need};
 use crate::journal::{Evidence, Outline, bounded};
 use crate::metrics::{InFlight, TokenKind};
 use crate::pick::{Claim, Mark, Progress, Request, Role};
 use crate::request::parse::api_of_path;
-use crate::request::prompt::{Api, Digests, MAX_PROMPTS, Prompt};
+use crate::request::prompt::{Digests, MAX_PROMPTS, Prompt};
 use crate::router::Router;
 use crate::router::held::Held;
-use crate::router::members::{engines_of, members};
+use crate::router::members::members;
 use crate::router::request::{EngineIds, Front, RouteRequest, is_inference_path};
-use crate::router::resolve::{Resolved, has_several_models, is_model_away};
+use crate::router::resolve::Resolved;
 use crate::router::route::{Route, Subject};
 use crate::router::select::{Candidates, Matches};
+use crate::router::serving::{may_serve, serving};
 use crate::router::waiting::{Demand, Holder, NoRoute};
 use crate::{Freshness, Reason};
 use prefixd_index::limits::MAX_ID_BYTES;
+use prefixd_kinds::Kind;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
@@ -67,13 +67,13 @@ impl Router {
         Ok(route)
     }
 
-    /// True if an engine that isn't excluded may serve the request of a route, with at least this confidence.
-    pub(crate) fn has_alternative(&self, route: &Route, excluded: &EngineIds, worst: Confidence) -> bool {
+    /// The other replicas that aren't excluded and may serve the request of a route, with at least this confidence.
+    pub(crate) fn alternatives(&self, route: &Route, excluded: &EngineIds, worst: Confidence) -> Replicas {
         let Subject { pool, model, .. } = &route.subject;
-        let Ok(mut replicas) = may_serve(route.tenant(), pool.as_deref(), model) else { return false };
+        let Ok(mut replicas) = may_serve(route.tenant(), pool.as_deref(), model) else { return Replicas::new() };
         replicas
             .retain(|replica| replica.engine.id != route.replica.engine.id && !excluded.contains(&replica.engine.id));
-        !self.filters(None).best(&replicas, Role::Decode, worst).is_empty()
+        self.filters(None).best(&replicas, Role::Decode, worst)
     }
 
     /// The reason for having no engine, unless the node has just started and may only not know it yet.
@@ -187,9 +187,15 @@ impl Router {
     async fn candidates(&self, resolved: &Resolved<'_>, conversation: u64, round: Round) -> Result<Candidates, Reason> {
         let Resolved { request, tenant, model, .. } = resolved;
         let filters = self.filters(request.subset);
+        let freshness = self.index().freshness;
         let is_usual = resolved.owner.is_none() && request.excluded.is_empty() && model.len() <= MAX_ID_BYTES;
         if !is_usual {
-            return Candidates::new(Arc::clone(tenant), self.serving(resolved, round).await?, model, filters);
+            return Candidates::new(
+                Arc::clone(tenant),
+                serving(resolved, freshness, round.is_repeated).await?,
+                model,
+                filters,
+            );
         }
         let pools = tenant.pools();
         let key = PoolKey {
@@ -197,35 +203,19 @@ impl Router {
             subset: request.subset.map(Subset::digest),
             model: model.clone(),
             adapter: String::new(),
+            native_path: Kind::find_native_path(request.path).map(|(path, _)| path),
             has_body: request.size() > 0,
         };
         if let Some(sample) = Candidates::sample(tenant, &pools, &key, conversation, filters) {
             return Ok(sample);
         }
-        let all = Candidates::new(Arc::clone(tenant), self.serving(resolved, round).await?, model, filters)?;
+        let all = Candidates::new(
+            Arc::clone(tenant),
+            serving(resolved, freshness, round.is_repeated).await?,
+            model,
+            filters,
+        )?;
         Ok(all.or_sample(&pools, &key, conversation))
-    }
-
-    /// The replicas of a request's pool that serve its model, and have its stored response if it refers to one.
-    async fn serving(&self, resolved: &Resolved<'_>, round: Round) -> Result<Serving, Reason> {
-        let Resolved { request, tenant, model, .. } = resolved;
-        let mut members = members(tenant, resolved.pool.as_deref(), request.subset, self.index().freshness)?;
-        if let Some(owner) = &resolved.owner {
-            members.replicas.retain(|replica| replica.engine.id == owner.id);
-        }
-        let mut serving = if !model.is_empty() && round.is_repeated {
-            filter::serving(&members.replicas, model).ok_or(Reason::UnknownModel)?
-        } else if !model.is_empty() {
-            find_model(tenant, &members.replicas, model, request).await.ok_or(Reason::UnknownModel)?
-        } else if filter::have_one_model(&members.replicas) || request.size() == 0 && members.are_listed {
-            Serving::any(members.replicas)
-        } else if resolved.prompt.as_ref().is_some_and(|prompt| prompt.api != Api::Unknown) {
-            return Err(Reason::UnknownModel);
-        } else {
-            return Err(resolved.reason_without_prompt());
-        };
-        serving.replicas.retain(|replica| !request.excluded.contains(&replica.engine.id));
-        Ok(serving)
     }
 
     /// Identifies a prompt, matches it in the caches, and chooses among the candidates.
@@ -238,7 +228,7 @@ impl Router {
         round: Round,
     ) -> Result<Route, NoRoute> {
         let request = resolved.request;
-        let scheme = &candidates.scheme.clone();
+        let scheme = &candidates.scheme_for(prompt);
         let has_reports = candidates.all().any(|replica| replica.is_cache_known);
         let need = match request.wants_token_ids {
             true => Need::TokenIds,
@@ -254,7 +244,7 @@ impl Router {
         let index = self.index();
         candidates.add_holders(&index, known, || self.identifier.placements(scheme, sequence, index.now_us));
         candidates
-            .add_draining_home(&sequence.digests, || self.identifier.previous_turn(scheme, sequence, index.now_us));
+            .find_previous_turn(&sequence.digests, || self.identifier.previous_turn(scheme, sequence, index.now_us));
         candidates.keep_long_enough(needed_context(&sequences));
 
         let demand = demand(resolved, &sequence.digests, &sequences);
@@ -263,6 +253,7 @@ impl Router {
             Request { conversation, preamble_tokens: preamble_tokens(prompt, known), claim, ..Request::default() };
         let mut matches = Vec::with_capacity(sequences.len());
         for (known, sequence) in sequences.into_iter().zip(&prompt.sequences) {
+            let known = known.for_lookup(prompt, scheme, request.front == Front::Proxy);
             if !prompt.reads_cache {
                 matches.push(Matches::none(known));
                 continue;
@@ -272,10 +263,19 @@ impl Router {
         }
 
         let mut route = self.select(resolved, candidates, &matches, wanted).await?;
+        let kind = route.replica.engine.kind();
+        if kind.keeps_only_latest_prompt() {
+            // The conversation stays, since an earlier prompt may have survived. The prediction doesn't rely on that.
+            let is_loaded = !candidates.slots(&route.replica, &resolved.model).must_load_model;
+            let share =
+                if is_loaded { self.identifier.share_of_latest(scheme, sequence, &route.replica.key) } else { 0.0 };
+            route.limit_prediction(share);
+        }
         if !request.is_dry_run {
-            route.placements = Some(self.identifier.record(scheme, prompt, &route.computing().key, index.now_us));
+            route.placements = Some(self.identifier.record(scheme, prompt, route.computing(), index.now_us));
         }
         route.reason = match route.reason {
+            Reason::Load if !has_reports && kind.events_flag().is_none() => Reason::Load,
             Reason::Load if !has_reports => Reason::NoCacheReports,
             Reason::Load if !has_tokens => Reason::UnknownTokens,
             reason => reason,
@@ -350,7 +350,8 @@ impl Router {
         sequences: &[Matches],
         wanted: Request,
     ) -> Result<Route, NoRoute> {
-        let (request, described) = candidates.describe(sequences, Request { id: self.live.next_id(), ..wanted });
+        let (request, described) =
+            candidates.describe(&resolved.model, sequences, Request { id: self.live.next_id(), ..wanted });
         let model = candidates.model.as_ref().map(|model| &*model.name).unwrap_or_default();
         let chosen = self.live.choose(&candidates.tenant, model, &request, &described).await.map_err(NoRoute::Wait)?;
         candidates.report_lost_requests(resolved.request.authorization);
@@ -401,42 +402,13 @@ fn subject(resolved: Resolved<'_>) -> Subject {
     Subject {
         api: prompt.map(|prompt| prompt.api).filter(|_| has_sequences).unwrap_or_else(|| api_of_path(request.path)),
         has_body: request.size() > 0,
+        cache_salt: prompt.filter(|prompt| prompt.has_extra_key).map(|prompt| prompt.cache_salt.clone()),
         is_inference: has_sequences || request.size() > 0 && is_inference_path(request.path),
         refers_to_stored_response: resolved.stored_response_id().is_some(),
         fingerprint: resolved.fingerprint(),
         model: resolved.model.into(),
         pool: resolved.pool,
     }
-}
-
-/// The members of a pool that may serve a model, whatever their health.
-fn may_serve(tenant: &Tenant, pool: Option<&str>, model: &str) -> Result<Replicas, Reason> {
-    let members = members(tenant, pool, None, Freshness::Current)?;
-    let replicas = filter::may_serve(members.replicas, model, || has_several_models(tenant));
-    match replicas.is_empty() {
-        false => Ok(replicas),
-        true if is_model_away(tenant, model) => Err(Reason::NoHealthyEngine),
-        true => Err(Reason::UnknownModel),
-    }
-}
-
-/// Keeps the replicas that serve a name. If none is known to, the engines are asked for their models first.
-async fn find_model(
-    tenant: &Tenant,
-    members: &[Arc<Replica>],
-    name: &str,
-    request: &RouteRequest<'_>,
-) -> Option<Serving> {
-    let serving = filter::serving(members, name);
-    let client_key = request.authorization.map(|key| &**key);
-    // Without a key of its own, the node can only learn the models of an unregistered engine with a client's.
-    let needs_key = |replica: &Arc<Replica>| replica.model.is_none() && replica.engine.needs_key_for_models();
-    let can_learn_more = client_key.is_some() && members.iter().any(needs_key);
-    if serving.is_some() && !can_learn_more {
-        return serving;
-    }
-    Box::pin(tenant.models.read(engines_of(members), &tenant.client, client_key)).await;
-    filter::serving(members, name)
 }
 
 /// The room that a prompt needs. `digests` are those of its first sequence.

@@ -1,7 +1,7 @@
 //! Chooses the engine for one request. All fronts use it.
 //!
 //! 1. Parse the body, and find its model and its pool (`resolve`).
-//! 2. Find the members of the pool (`members`), and filter them by model, role, health and queue length. Of a
+//! 2. Find the members of the pool (`members`), and filter them by model (`serving`), role, health and queue length. Of a
 //!    large pool only a sample goes on ([`crate::engines::large_pool`]).
 //! 3. Identify the prompt: its conversation, its tokens and its blocks.
 //! 4. Match its blocks in the index (`select`), and have the owner of the model pick a replica ([`crate::live`]).
@@ -19,6 +19,7 @@ pub(crate) mod request;
 pub(crate) mod resolve;
 pub mod route;
 mod select;
+mod serving;
 pub(crate) mod ticket;
 pub(crate) mod waiting;
 
@@ -238,7 +239,7 @@ impl Router {
         };
         let sequences = [matches];
         let wanted = Request { id: self.live.next_id(), conversation: rand::random(), ..Request::default() };
-        let (request, described) = candidates.describe(&sequences, wanted);
+        let (request, described) = candidates.describe(request.model, &sequences, wanted);
         let chosen = self.live.choose_here(&candidates.tenant, &request, &described);
         candidates.report_lost_requests(None);
         candidates.route(&sequences, &request, chosen)

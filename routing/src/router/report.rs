@@ -10,6 +10,7 @@ use crate::pick::{Role, Work};
 use crate::router::Router;
 use crate::tokenize::check::TokenizerState;
 use prefixd_index::engine::EngineStatus;
+use prefixd_kinds::Kind;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,6 +36,8 @@ pub struct UnregisteredReplica {
     pub id: Arc<str>,
     /// Condition of its engine.
     pub condition: Condition,
+    /// Kind of its engine.
+    pub kind: Kind,
     /// Its load; unknown values are `None`.
     pub load: RankLoad,
 }
@@ -115,12 +118,14 @@ impl Router {
         for tenant in self.pools.tenants() {
             for replica in tenant.pools().all().filter(|replica| replica.model.is_none()) {
                 let is_current = replica.current_load(now_us).is_some();
+                let load = replica.scraped_load().filter(|_| is_current).unwrap_or_default();
                 let described = UnregisteredReplica {
                     tenant: Arc::clone(&tenant.name),
                     model: replica.base_model().unwrap_or_default(),
                     id: Arc::clone(&replica.id),
                     condition: replica.engine.condition(),
-                    load: replica.scraped_load().filter(|_| is_current).unwrap_or_default(),
+                    kind: replica.engine.kind(),
+                    load: RankLoad { hit_rate: load.hit_rate.or(replica.engine.observed_hit_rate()), ..load },
                 };
                 all.insert((Arc::clone(&tenant.name), Arc::clone(&replica.id)), described);
             }

@@ -5,6 +5,8 @@ use crate::request::body::RequestBody;
 use crate::request::parse::api_of_path;
 use crate::request::prompt::{Api, Prompt};
 use crate::router::waiting::{Client, Holder};
+use prefixd_kinds::Kind;
+use prefixd_kinds::dialect::Purpose;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use xxhash_rust::xxh3::Xxh3;
@@ -100,6 +102,7 @@ pub(crate) fn is_inference_path(path: &str) -> bool {
     let path = path.split('?').next().unwrap_or_default();
     !matches!(api_of_path(path), Api::Other | Api::Unknown)
         || OTHER_INFERENCE_PATHS.iter().any(|end| path.ends_with(end))
+        || matches!(Kind::find_native_path(path), Some((_, Purpose::OtherInference)))
 }
 
 /// Prompt for separate prefill and decode engines.

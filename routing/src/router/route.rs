@@ -15,13 +15,19 @@ use std::sync::Arc;
 pub(crate) const DESTINATION: &str = "x-gateway-destination-endpoint";
 const PREFILL: &str = "x-prefiller-host-port";
 /// Headers with which a router instructs an engine, or the proxy for prefill and decode beside it.
-const INSTRUCTIONS: [&str; 6] = [
+const INSTRUCTIONS: [&str; 12] = [
     RANK_HEADER,
     PREFILL,
     "x-vllm-priority",
     "x-encoder-hosts-ports",
     "x-data-parallel-host-port",
     "x-kv-cache-source-host-port",
+    "x-override-routed-dp-rank",
+    "x-override-disagg-prefill-dp-rank",
+    "x-override-priority",
+    "x-override-bootstrap-host",
+    "x-override-bootstrap-port",
+    "x-override-bootstrap-room",
 ];
 
 /// The headers that a client may not send, besides those that begin with `x-prefixd-`.
@@ -71,6 +77,8 @@ pub(crate) struct Subject {
     /// Model or adapter; empty if the request is not known to name one.
     pub(crate) model: Arc<str>,
     pub(crate) api: Api,
+    /// Salt that the proxy sets in the body, see [`crate::request::prompt::Prompt::has_extra_key`].
+    pub(crate) cache_salt: Option<String>,
     pub(crate) has_body: bool,
     /// True if the engine has to compute something for the request.
     pub(crate) is_inference: bool,
@@ -85,6 +93,7 @@ impl Default for Subject {
             pool: None,
             model: Arc::default(),
             api: Api::Unknown,
+            cache_salt: None,
             has_body: false,
             is_inference: false,
             refers_to_stored_response: false,
@@ -107,6 +116,13 @@ impl Route {
         self.prefill.as_ref().unwrap_or(&self.replica)
     }
 
+    /// Lowers the predicted cached tokens to at most a share of the prompt.
+    pub(super) fn limit_prediction(&mut self, share: f64) {
+        self.cached_tokens = self.cached_tokens.min((share * f64::from(self.prompt_tokens)) as u32);
+        self.best_cached_tokens = self.cached_tokens;
+        self.best_candidate_tokens = self.cached_tokens;
+    }
+
     /// The tenant whose engine was chosen.
     pub(crate) fn tenant(&self) -> &Tenant {
         &self.booked.tenant
@@ -124,6 +140,7 @@ impl Route {
         let mut headers = Vec::new();
         if let Some(rank) = self.replica.rank.and_then(|rank| self.replica.engine.rank_in_request(rank)) {
             headers.push((RANK_HEADER, rank.to_string()));
+            headers.extend(self.replica.engine.kind().second_rank_header().map(|name| (name, rank.to_string())));
         }
         if let Some(prefill) = &self.prefill {
             headers.push((PREFILL, prefill.engine.address.to_string()));

@@ -11,7 +11,7 @@ use crate::engines::tenant::Tenant;
 use crate::identify::blocks::BlockScheme;
 use crate::identify::{Known, PreviousTurn};
 use crate::live::Chosen;
-use crate::pick::{Candidate, Mark, MarkKind, Request, Role};
+use crate::pick::{Candidate, Mark, MarkKind, Request, Role, Slots};
 use crate::request::prompt::{Checkpoint, Digests, MAX_PROMPTS, Prompt};
 use crate::router::members::engines_of;
 use crate::router::route::{Route, Subject};
@@ -26,6 +26,8 @@ const USUAL_BLOCK_TOKENS: u32 = 16;
 const CONFIRMED_SHARE: f64 = 0.8;
 /// Most replicas of a large pool that are considered because they got a beginning of the prompt.
 const MAX_PLACED: usize = 12;
+/// Time after a turn for which its model counts as loaded, although the last probe may not show that.
+const JUST_LOADED_US: u64 = 30_000_000;
 /// Most checkpoints of a prompt without blocks that become marks.
 const MAX_DIGEST_MARKS: usize = 1_024;
 
@@ -40,6 +42,8 @@ pub(super) struct Candidates {
     pub(super) prefill: Replicas,
     /// Replicas that only get the conversations that they already have.
     draining: Replicas,
+    /// Where the previous turn went. It is only looked up if a replica is draining or has slots.
+    previous_turn: Option<PreviousTurn>,
     filters: Filters,
     /// The pool, if these are only a sample of it.
     large: Option<Arc<LargePool>>,
@@ -120,10 +124,24 @@ impl Candidates {
     /// Applies the filters for role, health and queue length. `name` is the model or adapter of the request.
     pub(super) fn new(tenant: Arc<Tenant>, serving: Serving, name: &str, filters: Filters) -> Result<Self, Reason> {
         let (decode, prefill) = by_phase(&serving.replicas, filters)?;
-        let adapter = if serving.is_adapter { name } else { "" };
-        let scheme = BlockScheme::new(Arc::clone(&tenant.name), serving.model.as_deref(), adapter);
+        let mut adapter = String::new();
+        if serving.is_adapter {
+            adapter =
+                decode.iter().find_map(|replica| replica.engine.listed_name(name)).unwrap_or_else(|| name.to_owned());
+        }
+        let scheme = BlockScheme::new(Arc::clone(&tenant.name), serving.model.as_deref(), &adapter);
         let draining = draining(&serving.replicas);
-        Ok(Self { tenant, model: serving.model, scheme, decode, prefill, draining, filters, large: None })
+        Ok(Self {
+            tenant,
+            model: serving.model,
+            scheme,
+            decode,
+            prefill,
+            draining,
+            previous_turn: None,
+            filters,
+            large: None,
+        })
     }
 
     /// Those of some replicas that are most likely to work, however unlikely that is.
@@ -144,6 +162,7 @@ impl Candidates {
             decode,
             prefill: Replicas::new(),
             draining: Replicas::new(),
+            previous_turn: None,
             filters,
             large: None,
         })
@@ -195,12 +214,28 @@ impl Candidates {
         }
     }
 
-    /// Adds the draining replica that got the previous turn of a prompt, unless the conversation is due to move.
-    pub(super) fn add_draining_home(&mut self, digests: &Digests, previous: impl FnOnce() -> Option<PreviousTurn>) {
-        if self.draining.is_empty() {
-            return;
+    /// Looks up the previous turn of a prompt, if the choice depends on it.
+    pub(super) fn find_previous_turn(&mut self, digests: &Digests, find: impl FnOnce() -> Option<PreviousTurn>) {
+        if !self.draining.is_empty() || self.all().any(|replica| replica.slots > 0) {
+            self.previous_turn = find();
+            self.add_draining_home(digests);
         }
-        let Some(previous) = previous() else { return };
+    }
+
+    /// What decides the wait of a request for a model on a replica.
+    pub(super) fn slots(&self, replica: &Replica, model: &str) -> Slots {
+        if replica.slots == 0 {
+            return Slots::default();
+        }
+        let previous = self.previous_turn.as_ref().filter(|previous| previous.replica == replica.key);
+        let is_just_loaded = previous.is_some_and(|previous| self.filters.now_us < previous.sent_us + JUST_LOADED_US);
+        let must_load_model = !is_just_loaded && replica.engine.must_load(model);
+        Slots { count: replica.slots, has_previous_turn: previous.is_some(), must_load_model }
+    }
+
+    /// Adds the draining replica that got the previous turn of a prompt, unless the conversation is due to move.
+    fn add_draining_home(&mut self, digests: &Digests) {
+        let Some(previous) = &self.previous_turn else { return };
         let Some(home) = self.draining.iter().find(|replica| replica.key == previous.replica) else { return };
         let Service::Draining(drain) = home.engine.service() else { return };
         // A request that is routed again must draw the same number.
@@ -219,6 +254,19 @@ impl Candidates {
     pub(super) fn keep_long_enough(&mut self, tokens: u64) {
         filter::keep_long_enough(&mut self.decode, tokens);
         filter::keep_long_enough(&mut self.prefill, tokens);
+    }
+
+    /// The scheme by which a prompt is recognized. An engine that keeps the billing header in the prompt can't reuse a
+    /// turn that had another one.
+    pub(super) fn scheme_for(&self, prompt: &Prompt) -> BlockScheme {
+        let billing_hash = prompt.conversation().map_or(0, |chat| chat.billing_hash);
+        let keeps_header = |replica: &Arc<Replica>| {
+            replica.engine.kind().tokenizer().is_some_and(|tokenizer| !tokenizer.prepares_chats_like_node())
+        };
+        if billing_hash != 0 && self.all().all(keeps_header) {
+            return self.scheme.after_omitted_text(billing_hash);
+        }
+        self.scheme.clone()
     }
 
     /// The engines that may tokenize a prompt: only those that could get the request itself.
@@ -275,7 +323,7 @@ impl Candidates {
     }
 
     /// Describes the sequences of a prompt and the candidates for a ledger. `wanted` has the other fields of the request.
-    pub(super) fn describe(&self, sequences: &[Matches], wanted: Request) -> (Request, Vec<Candidate>) {
+    pub(super) fn describe(&self, model: &str, sequences: &[Matches], wanted: Request) -> (Request, Vec<Candidate>) {
         let (marks, mark_kind) =
             sequences.first().map(|first| first.marks(self.scheme.block_tokens)).unwrap_or_default();
         let tokens = sequences.iter().fold(0, |sum: u32, one| sum.saturating_add(one.known.tokens)).max(1);
@@ -290,6 +338,7 @@ impl Candidates {
                 reports_cache: replica.is_cache_known,
                 cached_tokens: cached.tokens,
                 load_tokens: cached.load_tokens,
+                slots: self.slots(replica, model),
             });
         }
         (request, candidates)

@@ -1,7 +1,7 @@
 //! Observes one delivery of a request, from the choice to the end of the response. It tells the ledger what is no longer
 //! queued, health whether the engine works, and the placements whether the engine has the prompt.
 
-use crate::engines::engine::Engine;
+use crate::engines::engine::{Engine, Serves};
 use crate::engines::failures::Blame;
 use crate::engines::health::Caller;
 use crate::identify::{Identifier, Placed};
@@ -45,6 +45,8 @@ pub(crate) struct Ticket {
     is_inference: bool,
     /// True while the engine's health counts the request as open.
     is_open: bool,
+    /// Its number in the engine's slot queue, while it is open on an engine with slots.
+    pub(crate) queue_number: Option<u64>,
     /// Uncached tokens, if the engine had no other request of this node, so that their prefill can be timed.
     timed_tokens: Option<u32>,
     /// Where the prompt was recorded to be. That is tentative until the first token.
@@ -77,6 +79,8 @@ impl Router {
         let caller = Caller { authorization, model };
         let sent_at = Instant::now();
         let is_alone = subject.is_inference && engine.health().open_request(&caller, sent_at);
+        let needs_slot = subject.is_inference && route.replica.slots > 0;
+        let queue_number = needs_slot.then(|| engine.slot_queue.lock().push());
         route.booked.update(&Progress::Followed);
         Ticket {
             booked: route.booked.clone(),
@@ -88,6 +92,7 @@ impl Router {
             api: subject.api,
             is_inference: subject.is_inference,
             is_open: subject.is_inference,
+            queue_number,
             timed_tokens: is_alone.then(|| route.prompt_tokens.saturating_sub(route.cached_tokens)),
             placements: route.placements.take(),
             identifier: Arc::clone(&self.identifier),
@@ -146,7 +151,11 @@ impl Ticket {
     /// Examines the end of the body, once.
     pub(crate) fn finish(&mut self) -> Ending {
         let Some(reader) = self.reader.take() else { return Ending::default() };
-        let ending = reader.finish();
+        let mut ending = reader.finish();
+        ending.usage = self.engine.kind().usage(reader.tail(), ending.usage);
+        if let Some(counted) = self.engine.record_usage(ending.usage) {
+            self.metrics.add(counted);
+        }
         let Usage { prompt_tokens, cached_tokens, output_tokens } = ending.usage;
         for (kind, tokens) in [("prompt", prompt_tokens), ("cached", cached_tokens), ("output", output_tokens)] {
             if let Some(tokens) = tokens {
@@ -222,6 +231,16 @@ impl Ticket {
         self.close(false);
     }
 
+    /// Records that the proxy has taken the request back before it had a slot. The engine isn't at fault.
+    pub(crate) fn withdraw(&mut self) {
+        self.state = State::Failed;
+        self.booked.update(&Progress::Rejected);
+        if let Some(placed) = self.placements.take() {
+            self.identifier.withdraw(&placed);
+        }
+        self.close(false);
+    }
+
     /// Records the id under which the engine has stored the response.
     pub(crate) fn stored_response(&self, id: &str) {
         if self.state == State::Failed {
@@ -258,10 +277,18 @@ impl Ticket {
         self.placements = None;
         if self.is_inference {
             self.engine.record_success(Instant::now());
+            if let Some(name) = &self.caller.model
+                && self.engine.serves(name) == Some(Serves::No)
+            {
+                self.booked.tenant.models.record_accepted(name);
+            }
         }
     }
 
     fn close(&mut self, was_unanswered: bool) {
+        if let Some(number) = self.queue_number.take() {
+            self.engine.slot_queue.lock().remove(number);
+        }
         if std::mem::take(&mut self.is_open) {
             self.engine.health().close_request(was_unanswered);
         }

@@ -126,6 +126,20 @@ impl Form {
     }
 }
 
+/// False if the engines prepare a prompt by rules of their own, so that an equal example would prove nothing.
+pub(super) fn may_tokenize_on_node(target: &Target, prompt: &Prompt) -> bool {
+    let Some(chat) = prompt.conversation() else { return true };
+    if target.prepares_chats_like_node() {
+        return true;
+    }
+    let has_usual_role = |message: &Value| matches!(message["role"].as_str(), Some("system" | "user" | "assistant"));
+    let ends_with_question = chat.messages().last().is_some_and(|last| last["role"] == "user");
+    Form::of(prompt) == Form::PlainChat
+        && chat.add_generation_prompt
+        && ends_with_question
+        && chat.messages().iter().all(has_usual_role)
+}
+
 /// Who tokenizes a prompt.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum Source {
@@ -223,6 +237,9 @@ async fn compare(target: Target, local: Arc<LocalModel>, cache: PieceCache, resu
         let mut body = form.example();
         (body["model"], body["max_tokens"]) = (json!(&*target.model), json!(1));
         let Some(prompt) = parse(body.to_string().into(), Api::Unknown, None) else { continue };
+        if !may_tokenize_on_node(&target, &prompt) {
+            continue;
+        }
         let theirs = remote::tokenize(&target, &prompt).await.and_then(|all| all.into_iter().next());
         verdict.has_answer |= theirs.is_some();
         let Some(theirs) = theirs.filter(|theirs| theirs.is_exact) else { continue };

@@ -46,6 +46,14 @@ pub(crate) struct Target {
     pub(crate) authorization: Option<Arc<str>>,
 }
 
+impl Target {
+    /// See [`prefixd_kinds::tokenizer::Tokenizer::prepares_chats_like_node`].
+    pub(crate) fn prepares_chats_like_node(&self) -> bool {
+        let mut tokenizers = self.engines.iter().filter_map(|engine| engine.kind().tokenizer());
+        tokenizers.all(|tokenizer| tokenizer.prepares_chats_like_node())
+    }
+}
+
 /// Limits for tokenizing.
 #[derive(Copy, Clone, Debug)]
 pub struct TokenLimits {
@@ -161,6 +169,7 @@ impl PromptTokenizer {
         let local = self
             .local
             .get(&target.model)
+            .filter(|_| check::may_tokenize_on_node(&target, &prompt))
             .map(|local| (Arc::clone(local), self.checks.verdict(&target, local, &self.cache)));
         let source = local.as_ref().map_or(Source::Engine, |(_, verdict)| {
             verdict.borrow().map_or(Source::NodeUnchecked, |verdict| verdict.source(&prompt))

@@ -1,4 +1,5 @@
-//! Asks engines for token ids: vLLM's `/render` paths, which run the code of the request itself, or else `/tokenize`.
+//! Asks engines for token ids, with the calls that their kind has: a path that renders the request itself, or else one
+//! that takes a text or a chat.
 
 use crate::engines::engine::Engine;
 use crate::request::prompt::{Api, Content, MAX_PROMPTS, Prompt};
@@ -6,11 +7,12 @@ use crate::tokenize::rendered::Rendered;
 use crate::tokenize::tokens::Tokens;
 use crate::tokenize::{Target, text_messages};
 use bytes::Bytes;
+use prefixd_kinds::tokenizer::{Chat, PromptApi, TokenizeCall, Tokenizer};
 use prefixd_net::bounded_json::FirstElements;
 use prefixd_net::http_client::{HttpError, StatusCode};
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
+use serde_json::json;
 use std::time::Duration;
 
 /// Timeout of a call. Callers usually give up earlier.
@@ -21,7 +23,6 @@ const MIN_RESPONSE_BYTES: usize = 1 << 20;
 const MAX_RESPONSE_BYTES: usize = 32 << 20;
 /// Longest response that is parsed on a thread that serves connections.
 const MAX_INLINE_BYTES: usize = 64 << 10;
-const TOKENIZE: &str = "/tokenize";
 
 /// Reason why an engine gave no ids.
 enum Failure {
@@ -31,20 +32,6 @@ enum Failure {
     Refused(StatusCode),
     /// It can't be reached, or has failed.
     Broken,
-}
-
-#[derive(Serialize)]
-struct TokenizeChat<'a> {
-    model: &'a str,
-    messages: &'a [Value],
-    #[serde(skip_serializing_if = "Option::is_none")]
-    tools: Option<&'a Value>,
-    #[serde(skip_serializing_if = "Map::is_empty")]
-    chat_template_kwargs: &'a Map<String, Value>,
-    add_generation_prompt: bool,
-    continue_final_message: bool,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    add_special_tokens: bool,
 }
 
 #[derive(Deserialize)]
@@ -58,11 +45,14 @@ pub(super) async fn tokenize(to: &Target, prompt: &Prompt) -> Option<Vec<Tokens>
     let mut engines: Vec<_> =
         to.engines.iter().map(|engine| (engine.tokenizer_load(), rand::random::<u32>(), engine)).collect();
     engines.sort_unstable_by_key(|(load, random, _)| (*load, *random));
-    for (.., engine) in engines.into_iter().take(2) {
+    let able = engines.into_iter().filter_map(|(.., engine)| Some((engine, engine.kind().tokenizer()?)));
+    let able: Vec<_> = able.take(2).collect();
+    for (engine, tokenizer) in able {
         let _in_flight = engine.start_tokenizing();
-        let tokens = match render(to, engine, prompt).await {
+        let render_path = tokenizer.render_path(prompt_api(prompt)?);
+        let tokens = match render(to, engine, render_path, prompt).await {
             Some(tokens) => Ok(tokens),
-            None => tokenize_first(to, engine, prompt).await.map(|tokens| vec![tokens]),
+            None => tokenize_each(to, engine, tokenizer, prompt).await,
         };
         match tokens {
             Ok(tokens) => return Some(tokens),
@@ -73,18 +63,24 @@ pub(super) async fn tokenize(to: &Target, prompt: &Prompt) -> Option<Vec<Tokens>
     None
 }
 
-/// Sends the unchanged body to the `/render` path of its API, if the engine has that.
-async fn render(to: &Target, engine: &Engine, prompt: &Prompt) -> Option<Vec<Tokens>> {
-    if engine.needs_key() {
-        return None;
+fn prompt_api(prompt: &Prompt) -> Option<PromptApi> {
+    match prompt.api {
+        Api::Chat => Some(PromptApi::Chat),
+        Api::Completions => Some(PromptApi::Completions),
+        Api::Responses => Some(PromptApi::Responses),
+        Api::Messages => Some(PromptApi::Messages),
+        Api::Other | Api::Unknown => None,
     }
+}
+
+/// Sends the unchanged body to the path that renders its API, if the engine has that.
+async fn render(to: &Target, engine: &Engine, path: Option<&'static str>, prompt: &Prompt) -> Option<Vec<Tokens>> {
+    let path = path.filter(|_| !engine.needs_key())?;
     let question = json!([{"role": "user", "content": ""}]);
-    let (path, field, empty) = match prompt.api {
-        Api::Chat => ("/v1/chat/completions/render", "messages", question),
-        Api::Messages => ("/v1/messages/render", "messages", question),
-        Api::Responses => ("/v1/responses/render", "input", question),
-        Api::Completions => ("/v1/completions/render", "prompt", json!("")),
-        Api::Other | Api::Unknown => return None,
+    let (field, empty) = match prompt_api(prompt)? {
+        PromptApi::Chat | PromptApi::Messages => ("messages", question),
+        PromptApi::Responses => ("input", question),
+        PromptApi::Completions => ("prompt", json!("")),
     };
     let call = async |body: Bytes| match prompt.api {
         Api::Completions => post(to, engine, path, body).await.map(|all: FirstElements<Rendered, MAX_PROMPTS>| all.0),
@@ -94,6 +90,8 @@ async fn render(to: &Target, engine: &Engine, prompt: &Prompt) -> Option<Vec<Tok
     if engine.has_path(path).is_none() {
         match call(json!({"model": &*to.model, field: empty, "max_tokens": 1}).to_string().into()).await {
             Err(Failure::Refused(StatusCode::UNAUTHORIZED)) => return None,
+            // vLLM answers 403 without --enable-scale-out.
+            Err(Failure::Refused(StatusCode::FORBIDDEN)) => engine.record_path(path, false),
             answer => engine.record_path(path, matches!(answer, Ok(_) | Err(Failure::Refused(_)))),
         }
     }
@@ -106,7 +104,7 @@ async fn render(to: &Target, engine: &Engine, prompt: &Prompt) -> Option<Vec<Tok
         None => prompt.body.clone(),
     };
     let rendered = call(body).await.inspect_err(|failure| {
-        if matches!(failure, Failure::Absent) {
+        if matches!(failure, Failure::Absent | Failure::Refused(StatusCode::FORBIDDEN)) {
             engine.forget_path(path);
         }
     });
@@ -114,40 +112,63 @@ async fn render(to: &Target, engine: &Engine, prompt: &Prompt) -> Option<Vec<Tok
     sequences.filter(|all| !all.is_empty())
 }
 
-/// Asks `/tokenize`, which takes one text or chat. It would not tell images apart, so a chat ends before the first one.
-async fn tokenize_first(to: &Target, engine: &Engine, prompt: &Prompt) -> Result<Tokens, Failure> {
-    if engine.has_path(TOKENIZE) == Some(false) {
+/// Tokenizes the sequences of a prompt with one call each.
+async fn tokenize_each(
+    to: &Target,
+    engine: &Engine,
+    tokenizer: &dyn Tokenizer,
+    prompt: &Prompt,
+) -> Result<Vec<Tokens>, Failure> {
+    let path = tokenizer.path();
+    if engine.has_path(path) == Some(false) {
         return Err(Failure::Absent);
     }
-    let model = &*to.model;
-    let add_special_tokens = prompt.add_special_tokens;
-    let (body, is_complete, is_faithful) = match prompt.sequences.first().map(|first| &first.content) {
-        Some(Content::Text(text)) => {
-            let body = json!({"model": model, "prompt": text, "add_special_tokens": add_special_tokens});
-            (serde_json::to_vec(&body), true, true)
+    let mut all = Vec::new();
+    for sequence in &prompt.sequences {
+        let call = tokenize_call(tokenizer, &to.model, prompt, &sequence.content);
+        let (call, is_complete) = call.ok_or(Failure::Refused(StatusCode::BAD_REQUEST))?;
+        let answer = post(to, engine, path, call.body.into()).await;
+        if matches!(answer, Err(Failure::Absent)) {
+            engine.record_path(path, false);
         }
-        Some(Content::Chat(chat)) => {
-            let (messages, is_complete) = text_messages(chat);
-            let body = TokenizeChat {
-                model,
-                messages,
-                tools: chat.tools.as_ref(),
-                chat_template_kwargs: &chat.template_arguments,
-                add_generation_prompt: chat.add_generation_prompt && is_complete,
-                continue_final_message: chat.continue_final_message && is_complete,
-                add_special_tokens,
-            };
-            (serde_json::to_vec(&body), is_complete, prompt.api == Api::Chat && !chat.needs_engine())
+        let Tokenized { tokens } = answer?;
+        // Some servers answer a body that they don't understand with no tokens.
+        if tokens.is_empty() {
+            return Err(Failure::Refused(StatusCode::BAD_REQUEST));
         }
-        Some(Content::TokenIds(_)) | None => return Err(Failure::Refused(StatusCode::BAD_REQUEST)),
+        all.push(Tokens::of_template(tokens.into(), is_complete, call.is_exact).truncated(prompt.truncation));
+    }
+    Ok(all)
+}
+
+/// The call for a sequence, and whether it covers the whole sequence. The ids would not tell images apart, so a chat
+/// ends before the first image.
+fn tokenize_call(
+    tokenizer: &dyn Tokenizer,
+    model: &str,
+    prompt: &Prompt,
+    content: &Content,
+) -> Option<(TokenizeCall, bool)> {
+    let chat = match content {
+        Content::Text(text) => return Some((tokenizer.text_call(model, text, prompt.add_special_tokens), true)),
+        Content::Chat(chat) => chat,
+        Content::TokenIds(_) => return None,
     };
-    let answer = post(to, engine, TOKENIZE, body.unwrap_or_default().into()).await;
-    let Tokenized { tokens } = answer.inspect_err(|failure| {
-        if matches!(failure, Failure::Absent) {
-            engine.record_path(TOKENIZE, false);
-        }
+    let (messages, is_complete) = text_messages(chat);
+    let call = tokenizer.chat_call(&Chat {
+        api: prompt_api(prompt)?,
+        body: &prompt.body,
+        model,
+        messages,
+        is_complete,
+        is_lossless: !chat.needs_engine(),
+        tools: chat.tools.as_ref(),
+        template_arguments: &chat.template_arguments,
+        add_generation_prompt: chat.add_generation_prompt && is_complete,
+        continue_final_message: chat.continue_final_message && is_complete,
+        add_special_tokens: prompt.add_special_tokens,
     })?;
-    Ok(Tokens::of_template(tokens.into(), is_complete, is_faithful).truncated(prompt.truncation))
+    Some((call, is_complete))
 }
 
 async fn post<T: DeserializeOwned + Send + 'static>(
@@ -168,8 +189,6 @@ async fn post<T: DeserializeOwned + Send + 'static>(
     })?;
     match response.status {
         StatusCode::OK => {}
-        // vLLM answers 403 without --enable-scale-out.
-        StatusCode::FORBIDDEN if path != TOKENIZE => return Err(Failure::Absent),
         StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => return Err(Failure::Absent),
         status if status.is_client_error() => return Err(Failure::Refused(status)),
         _ => return Err(Failure::Broken),
@@ -188,8 +207,11 @@ mod tests {
     use parking_lot::Mutex;
     use prefixd_net::http_client::HttpClient;
     use prefixd_test_support::ports::reserve_addr;
+    use serde_json::Value;
     use std::net::SocketAddr;
     use std::sync::Arc;
+
+    const TOKENIZE: &str = "/tokenize";
 
     /// Path and body of each call.
     type Calls = Arc<Mutex<Vec<(String, Value)>>>;
@@ -244,6 +266,41 @@ mod tests {
         assert_eq!(sent["messages"][0]["reasoning"], "r");
         assert_eq!(sent["chat_template_kwargs"], json!({"reasoning_effort": "none", "enable_thinking": false}));
         assert!(calls.lock().iter().all(|(path, body)| path == TOKENIZE || !body.to_string().contains("secret")));
+    }
+
+    #[test]
+    fn sglang_gets_the_chat_that_it_would_make_of_a_request() {
+        let call = |body: Value| {
+            let prompt = parse(body.to_string().into(), Api::Unknown, None).unwrap();
+            let tokenizer = prefixd_kinds::Kind::Sglang.tokenizer().unwrap();
+            let (call, _) = tokenize_call(tokenizer, "m", &prompt, &prompt.sequences[0].content).unwrap();
+            (serde_json::from_slice::<Value>(&call.body).unwrap(), call.is_exact)
+        };
+        let messages = json!([{"role": "assistant", "content": "a"}]);
+        let chat = json!({"messages": messages, "stream": true, "add_generation_prompt": false, "tool_choice": "none"});
+        assert_eq!(call(chat), (json!({"messages": messages, "tool_choice": "none"}), true));
+
+        let system = json!([{"type": "text", "text": "x-anthropic-billing-header"}, {"type": "text", "text": "s"}]);
+        let (sent, is_exact) = call(json!({"system": system, "messages": messages}));
+        assert_eq!((&sent["messages"][0]["content"], is_exact), (&json!("x-anthropic-billing-header\ns"), true));
+
+        let tool = json!({"type": "function", "parameters": {}, "description": "d", "name": "f"});
+        let (sent, is_exact) = call(json!({"input": "q", "tools": [tool]}));
+        let function = r#"{"name":"f","description":"d","parameters":{},"strict":false}"#;
+        assert_eq!((&*sent["tools"][0]["function"].to_string(), is_exact), (function, true));
+
+        let tool = json!({"input_schema": {"type": "object"}, "name": "f"});
+        let (sent, is_exact) = call(json!({"messages": messages, "tools": [tool]}));
+        let function = r#"{"name":"f","parameters":{"type":"object"},"strict":false}"#;
+        assert_eq!((&*sent["tools"][0]["function"].to_string(), is_exact), (function, true));
+
+        for estimated in [
+            json!({"system": "s", "messages": messages, "thinking": {"type": "adaptive"}}),
+            json!({"input": [{"role": "developer", "content": "d"}]}),
+            json!({"input": "q", "tools": [{"type": "function", "name": "f"}]}),
+        ] {
+            assert!(!call(estimated).1);
+        }
     }
 
     #[tokio::test]

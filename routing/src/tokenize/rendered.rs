@@ -34,7 +34,7 @@ struct Placeholder {
 }
 
 impl Rendered {
-    /// Returns `None` if the media exceed a limit.
+    /// Returns `None` if there are no ids, or the media exceed a limit.
     pub(crate) fn into_tokens(self) -> Option<Tokens> {
         let mut media = Vec::new();
         if let Some(Features { mm_hashes, mm_placeholders }) = self.features {
@@ -46,7 +46,7 @@ impl Rendered {
         }
         media.sort_by_key(|media| media.offset);
         let has_long_id = media.iter().any(|media| media.id.len() > MAX_MEDIA_ID_BYTES);
-        if media.len() > MAX_MEDIA || has_long_id || !only_neighbours_overlap(&media) {
+        if self.token_ids.is_empty() || media.len() > MAX_MEDIA || has_long_id || !only_neighbours_overlap(&media) {
             return None;
         }
         Some(Tokens { media, ..Tokens::exact(self.token_ids.into()) })

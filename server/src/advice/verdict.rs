@@ -178,7 +178,7 @@ impl Verdict {
 
     /// Returns the worse of this verdict and the problems of the engines.
     fn with_engines(self, engines: &EngineCounts) -> Self {
-        let EngineCounts { total, without_events, silent, leaving, conflicting } = *engines;
+        let EngineCounts { total, without_events, events_off, silent, leaving, conflicting } = *engines;
         let reporting = total.saturating_sub(silent + leaving);
         // Without reports, the reason why there are none comes first.
         let found = if self.level == Level::Degraded && total == 0 {
@@ -188,11 +188,12 @@ impl Verdict {
                 return self;
             }
             let summary = format!("{}, and engines are chosen by conversation and load", self.summary);
-            return Self {
-                summary,
-                next_step: "start them with --kv-events-config to make the predictions exact".into(),
-                ..self
-            };
+            if events_off == 0 {
+                return Self { summary, ..self };
+            }
+            let next_step =
+                "enable their KV cache events to make the predictions exact; docs/ENGINES.md has the flags".into();
+            return Self { summary, next_step, ..self };
         } else if total == 0 {
             let next_step = "list one in --engines, or connect it with `prefixd sidecar`";
             let summary = format!("{}, but no engine is known", self.summary);
@@ -357,6 +358,7 @@ mod tests {
     #[test]
     fn the_worst_problem_wins() {
         let counts = |total, silent, leaving, conflicting| EngineCounts {
+            events_off: 0,
             total,
             silent,
             leaving,

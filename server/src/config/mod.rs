@@ -146,8 +146,7 @@ impl Config {
     /// True for a single node that routes requests, and therefore keeps running without its disk.
     pub fn is_standalone(&self) -> bool {
         let settings = &self.settings;
-        let fronts =
-            [settings.proxy_addr, settings.endpoint_picker_addr, settings.route_addr, settings.kv_indexer_addr];
+        let fronts = [settings.proxy_addr, settings.endpoint_picker_addr, settings.route_addr];
         let has_front = fronts.iter().any(Option::is_some) || !settings.pool_picker_addrs.is_empty();
         let has_peers = settings.peers.iter().any(|peer| peer.name != self.node_name);
         has_front && !has_peers && self.bootstrap != BootstrapMode::Never

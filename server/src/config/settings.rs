@@ -242,10 +242,6 @@ settings! {
         endpoint_picker_health_addr: Option<SocketAddr> = "", parse::optional(parse::bind_addr);
         #[doc = "HTTP address for POST /v1/route, which takes a request of the OpenAI API and returns its engine. Off by default."]
         route_addr: Option<SocketAddr> = "", parse::optional(parse::bind_addr);
-        #[doc = "gRPC address for SGLang's router (--kv-indexer-endpoint). Experimental: it has never run against the real router. Off by default."]
-        kv_indexer_addr: Option<SocketAddr> = "", parse::optional(parse::bind_addr);
-        #[doc = "Model of the requests on --kv-indexer-addr."]
-        kv_indexer_model: Option<String> = "", parse::optional(parse::text);
         #[doc = "Tenant of --engines, and of the requests on --proxy-addr and on these addresses. HTTP requests can name another one: /t/TENANT/v1/route."]
         gateway_tenant: String = "default", parse::text;
         #[doc = "Networks in which registered engines, and those of a gateway's subset, may be, as CIDR blocks separated by commas. `TENANT=CIDR` reserves one for a tenant, and `none` allows only the addresses of --engines. Nodes send these engines prompts. Unset: all but link-local addresses."]

@@ -86,7 +86,6 @@ fn gateway_addrs(settings: &Settings) -> impl Iterator<Item = (&'static str, Soc
         ("endpoint_picker_health_addr", settings.endpoint_picker_health_addr),
         ("route_addr", settings.route_addr),
         ("proxy_addr", settings.proxy_addr),
-        ("kv_indexer_addr", settings.kv_indexer_addr),
     ];
     let of_pools = settings.pool_picker_addrs.iter().map(|(_, addr)| ("pool_picker_addrs", *addr));
     addrs.into_iter().filter_map(|(key, addr)| Some((key, addr?))).chain(of_pools)
@@ -94,9 +93,6 @@ fn gateway_addrs(settings: &Settings) -> impl Iterator<Item = (&'static str, Soc
 
 /// Rejects ports for gateways that other machines could use without a token, unless --insecure-gateway-ports allows it.
 fn check_gateways(settings: &Settings, problems: &mut Vec<Problem>) {
-    if settings.kv_indexer_addr.is_some() && settings.kv_indexer_model.is_none() {
-        problems.push(Problem::new("kv_indexer_addr", "needs --kv-indexer-model, because its requests name no model"));
-    }
     for (pool, _) in settings.pool_picker_addrs.iter().filter(|(pool, _)| !settings.engines.contains(pool)) {
         problems.push(Problem::new("pool_picker_addrs", &format!("--engines has no pool {pool:?}")));
     }

@@ -49,6 +49,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 use tonic_health::pb::health_server::{Health, HealthServer};
 
+/// Most calls of a connection that may be cancelled before the node has read them.
+pub(crate) const MAX_PENDING_RESETS: usize = 1_024;
 /// HTTP/2 flow-control window of a stream.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 /// HTTP/2 flow-control window of a connection: the most that a node holds of what it doesn't read yet.
@@ -213,6 +215,8 @@ async fn serve_connections(
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_concurrent_streams(context.max_concurrent_streams)
+        // By default, 20 calls that time out before the node reads them would close the connection with all its calls.
+        .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))
         .layer(trace_layer::RpcTraceLayer)
         .layer(load_shedding::LoadSheddingLayer(context))
         .add_service(service)

@@ -1,6 +1,7 @@
 //! LookupPDRoute: the engines for a request where prefill and decode are separate.
 
 use crate::grpc::GrpcContext;
+use prefixd_kinds::Kind;
 use prefixd_proto::inferencecache::{LookupPdRouteRequest, LookupPdRouteResponse};
 use prefixd_routing::Reason;
 use prefixd_routing::engines::pool::Replica;
@@ -41,11 +42,7 @@ impl GrpcContext {
     }
 }
 
-/// Transport that an engine uses by default. vLLM has a bootstrap port only with Mooncake.
+/// Transport that an engine uses by default.
 fn transport(prefill: &Replica) -> &'static str {
-    match (&*prefill.kind, prefill.bootstrap_port) {
-        ("sglang", _) | ("vllm", 1..) => "Mooncake",
-        ("vllm", 0) => "NIXL",
-        _ => "Direct",
-    }
+    Kind::from_name(&prefill.kind).transport(prefill.bootstrap_port > 0)
 }

@@ -63,8 +63,6 @@ pub struct FrontListeners {
     pub endpoint_picker_health: Option<TcpListener>,
     /// HTTP for POST /v1/route.
     pub route: Option<TcpListener>,
-    /// gRPC for SGLang's router.
-    pub kv_indexer: Option<TcpListener>,
     /// HTTP for clients of the engines.
     pub proxy: Option<TcpListener>,
 }
@@ -89,9 +87,6 @@ pub struct BoundAddrs {
     /// HTTP for POST /v1/route.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub route: Option<SocketAddr>,
-    /// gRPC for SGLang's router.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub kv_indexer: Option<SocketAddr>,
     /// HTTP for clients of the engines.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub proxy: Option<SocketAddr>,
@@ -140,7 +135,6 @@ impl Listeners {
         let picker = binder.bind_optional("--endpoint-picker-addr", settings.endpoint_picker_addr)?;
         let health = binder.bind_optional("--endpoint-picker-health-addr", settings.endpoint_picker_health_addr)?;
         let route = binder.bind_optional("--route-addr", settings.route_addr)?;
-        let kv_indexer = binder.bind_optional("--kv-indexer-addr", settings.kv_indexer_addr)?;
         let proxy = binder.bind_optional("--proxy-addr", settings.proxy_addr)?;
         let bound = BoundAddrs {
             grpc: grpc_addr,
@@ -150,29 +144,23 @@ impl Listeners {
             endpoint_picker: picker.1,
             endpoint_picker_health: health.1,
             route: route.1,
-            kv_indexer: kv_indexer.1,
             proxy: proxy.1,
         };
         let mut endpoint_pickers: Vec<_> = picker.0.into_iter().map(|listener| (None, listener)).collect();
         for (pool, addr) in &settings.pool_picker_addrs {
             endpoint_pickers.push((Some(pool.clone()), binder.bind("--pool-picker-addrs", *addr)?.0));
         }
-        let fronts = FrontListeners {
-            endpoint_pickers,
-            endpoint_picker_health: health.0,
-            route: route.0,
-            kv_indexer: kv_indexer.0,
-            proxy: proxy.0,
-        };
+        let fronts =
+            FrontListeners { endpoint_pickers, endpoint_picker_health: health.0, route: route.0, proxy: proxy.0 };
         Ok((Self { grpc, http, internal, node, fronts, bound }, binder.duplicates))
     }
 
     /// The addresses of all ports.
     pub(super) fn addresses(&self) -> Vec<SocketAddr> {
-        let FrontListeners { endpoint_pickers, endpoint_picker_health, route, kv_indexer, proxy } = &self.fronts;
+        let FrontListeners { endpoint_pickers, endpoint_picker_health, route, proxy } = &self.fronts;
         let mut all = vec![&self.grpc, &self.http, &self.internal, &self.node];
         all.extend(endpoint_pickers.iter().map(|(_, listener)| listener));
-        all.extend([endpoint_picker_health, route, kv_indexer, proxy].into_iter().flatten());
+        all.extend([endpoint_picker_health, route, proxy].into_iter().flatten());
         all.into_iter().filter_map(|listener| listener.local_addr().ok()).collect()
     }
 }

@@ -22,14 +22,12 @@ use prefixd_net::tls::{self, ConnectionLimiter, PortTls};
 use prefixd_net::{ALPN_GRPC, Identity, server_config};
 use prefixd_proto::admin::{ListedReplica, TenantModel};
 use prefixd_proto::ext_proc::external_processor_server::ExternalProcessorServer;
-use prefixd_proto::kv_indexer::kv_indexer_server::KvIndexerServer;
 use prefixd_raft::Node;
 use prefixd_routing::admin::EngineAdmin;
 use prefixd_routing::api::authorize::{Authorize, Credential};
 use prefixd_routing::api::ext_proc::EndpointPicker;
 use prefixd_routing::api::proxy::{Proxy, ProxyConfig};
 use prefixd_routing::api::route;
-use prefixd_routing::api::sglang::SglKvIndexer;
 use prefixd_routing::engines::config::EngineConfig;
 use prefixd_routing::engines::trace::TraceRecorder;
 use prefixd_routing::journal::{AccessLog, JournalConfig, RECENT};
@@ -187,6 +185,7 @@ fn listed_replica(replica: UnregisteredReplica) -> ListedReplica {
         name: replica.id.to_string(),
         condition: replica.condition.as_str().to_owned(),
         hit_rate: replica.load.hit_rate,
+        supports_events: replica.kind.events_flag().is_some(),
         running_requests: replica.load.running,
         waiting_requests: replica.load.waiting,
         kv_usage: replica.load.kv_usage,
@@ -288,11 +287,9 @@ pub(crate) async fn start(
     servers: &mut JoinSet<Result<(), BoxError>>,
     lifecycle: Lifecycle<'_>,
 ) -> Result<Vec<PortRuntime>, BoxError> {
-    let FrontListeners { endpoint_pickers, endpoint_picker_health, route, kv_indexer, proxy } = listeners;
+    let FrontListeners { endpoint_pickers, endpoint_picker_health, route, proxy } = listeners;
     let Lifecycle { readiness, pages, stopping, draining, accepting, proxying } = lifecycle;
-    if endpoint_pickers.is_empty()
-        && [&endpoint_picker_health, &route, &kv_indexer, &proxy].iter().all(|port| port.is_none())
-    {
+    if endpoint_pickers.is_empty() && [&endpoint_picker_health, &route, &proxy].iter().all(|port| port.is_none()) {
         return Ok(Vec::new());
     }
     let settings = &config.settings;
@@ -335,11 +332,6 @@ pub(crate) async fn start(
         if let Some(listener) = endpoint_picker_health {
             serve_grpc(listener, None, Routes::new(health))?;
         }
-    }
-    if let Some(listener) = kv_indexer {
-        let model = settings.kv_indexer_model.as_deref().unwrap_or_default();
-        let indexer = SglKvIndexer::new(Arc::clone(router), tenant, model, Arc::clone(&authorize));
-        serve_grpc(listener, None, Routes::new(KvIndexerServer::new(indexer)))?;
     }
     let (timeout, tls) = (settings.http_timeout, credentials.grpc.as_ref().map(PortCertificates::http_tls));
     if let Some(listener) = proxy {

@@ -16,8 +16,6 @@ use prefixd_proto::ext_proc::{
 };
 use prefixd_proto::inferencecache::RegisteredReplica;
 use prefixd_proto::inferencecache::registered_replica::Role;
-use prefixd_proto::kv_indexer::MatchExternalKvPrefixRequest;
-use prefixd_proto::kv_indexer::kv_indexer_client::KvIndexerClient;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -26,9 +24,9 @@ const TOKENS: std::ops::Range<u32> = 100..181;
 
 /// Starts a node with all ports for gateways, and two engines. `a` has the prompt with [`TOKENS`].
 async fn start(flags: &[(&str, &str)]) -> (Server, [String; 2]) {
-    let ports = ["endpoint_picker_addr", "endpoint_picker_health_addr", "route_addr", "kv_indexer_addr"];
+    let ports = ["endpoint_picker_addr", "endpoint_picker_health_addr", "route_addr"];
     let mut all: Vec<(&str, &str)> = ports.iter().map(|key| (*key, "127.0.0.1:0")).collect();
-    all.extend([("gateway_tenant", "t"), ("kv_indexer_model", "m"), ("endpoint_picker_tls", "false")]);
+    all.extend([("gateway_tenant", "t"), ("endpoint_picker_tls", "false")]);
     all.extend(flags);
     let server = Server::start_with(&all).await;
     // Answers calls of /tokenize, and nothing else.
@@ -327,18 +325,6 @@ async fn picks_endpoints_for_envoy() {
     });
     assert_eq!(sent_back.sum::<usize>(), 12 << 20);
     assert!(describe(answers.last().unwrap()).ends_with("the last"));
-    server.stop().await;
-}
-
-#[tokio::test]
-async fn answers_queries_of_sglangs_router() {
-    let (server, _) = start(&[]).await;
-    // Nothing was reported with the keys of the router.
-    let url = format!("http://{}", server.bound.kv_indexer.unwrap());
-    let mut indexer = KvIndexerClient::new(Endpoint::from_shared(url).unwrap().connect().await.unwrap());
-    let request = MatchExternalKvPrefixRequest { hashes: vec![1, 2], max_blocks: 1 };
-    let answer = indexer.match_external_kv_prefix(request).await.unwrap().into_inner();
-    assert_eq!((answer.matches.len(), answer.blocks_read), (0, 1));
     server.stop().await;
 }
 

@@ -10,7 +10,7 @@ use axum::routing::get;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use flate2::read::GzDecoder;
-use prefixd_net::engine_metrics::Metrics;
+use prefixd_kinds::{Kind, Pages};
 use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
 use prefixd_sidecar::decode::decode;
 use prefixd_sidecar::reporter::{Identity, REPORT_INTERVAL, Reporter, Step};
@@ -58,7 +58,9 @@ async fn play(server: &Server, case: Value) -> Vec<String> {
     let models = json!({"data": case["models"]}).to_string();
     let routes = axum::Router::new().route("/v1/models", get(async || models)).fallback(render);
     tokio::spawn(axum::serve(listener, routes.with_state(Arc::clone(&case))).into_future());
-    let (metrics, mut now) = (Metrics::parse(case["metrics"].as_str().unwrap()).unwrap(), Instant::now());
+    let pages = Pages::repeated(Kind::Vllm.load_pages(), case["metrics"].as_str().unwrap());
+    let metrics = Kind::Vllm.load(&pages).unwrap();
+    let mut now = Instant::now();
     let reporter = |rank| {
         let replica = wire::RegisteredReplica {
             block_tokens: metrics.ranks[&0].block_tokens,

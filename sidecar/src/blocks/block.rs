@@ -115,7 +115,7 @@ impl Block {
         match medium {
             Medium::Gpu => self.gpu_copies > 0,
             Medium::Host => self.host_copies > 0,
-            medium => self.other_media & bit(medium) != 0,
+            medium => self.other_media & medium_bit(medium) != 0,
         }
     }
 
@@ -124,7 +124,7 @@ impl Block {
         match medium {
             Medium::Gpu => self.gpu_copies = self.gpu_copies.saturating_add(1),
             Medium::Host => self.host_copies = self.host_copies.saturating_add(1),
-            medium => self.other_media |= bit(medium),
+            medium => self.other_media |= medium_bit(medium),
         }
     }
 
@@ -133,7 +133,7 @@ impl Block {
         match medium {
             Medium::Gpu => self.gpu_copies = self.gpu_copies.saturating_sub(1),
             Medium::Host => self.host_copies = self.host_copies.saturating_sub(1),
-            medium => self.other_media &= !bit(medium),
+            medium => self.other_media &= !medium_bit(medium),
         }
     }
 
@@ -145,10 +145,11 @@ impl Block {
     }
 }
 
-fn bit(medium: Medium) -> u8 {
+pub(super) fn medium_bit(medium: Medium) -> u8 {
     match medium {
         Medium::Disk => 1,
         Medium::Remote => 2,
-        Medium::Gpu | Medium::Host | Medium::Unknown => 0,
+        Medium::Host => 4,
+        Medium::Gpu | Medium::Unknown => 0,
     }
 }

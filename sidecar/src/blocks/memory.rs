@@ -1,7 +1,6 @@
 //! The memory of a map, and its limit. Tables don't shrink, so they count with the most entries that they have had.
 
 use super::BlockMap;
-use prefixd_index::sgl_router::PageDigest;
 
 /// Average memory of a slot: the block, its entry in the table of names, its place in a queue, and unused capacity.
 const SLOT_BYTES: usize = 64;
@@ -9,9 +8,8 @@ const SLOT_BYTES: usize = 64;
 impl BlockMap {
     /// Estimated memory.
     pub fn bytes(&self) -> usize {
-        let digests = self.page_digests.as_ref().map_or(0, Vec::len) * size_of::<PageDigest>();
-        let tables = self.aliases.bytes() + self.hybrid.bytes() + self.orphans.bytes();
-        self.blocks.len() * SLOT_BYTES + digests + tables + self.adapter_bytes
+        let tables = self.aliases.bytes() + self.hybrid.bytes() + self.orphans.bytes() + self.pages.bytes();
+        self.blocks.len() * SLOT_BYTES + tables + self.adapter_bytes
     }
 
     /// Sets the size at which the map stops growing. It then drops new blocks until the engine has removed others.

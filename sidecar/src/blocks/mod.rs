@@ -6,7 +6,8 @@
 //! storage has any more, because a late event may say that another storage got a copy.
 //!
 //! `store` adds blocks. `chunks` follows storage that keeps several blocks together, `hybrid` finds where a hybrid model
-//! can resume a prompt, and `orphans` recovers blocks whose parent was stored before the sidecar started.
+//! can resume a prompt, and `orphans` recovers blocks whose parent was stored before the sidecar started. `pages` merges
+//! pages of one token into blocks.
 
 mod aliases;
 mod block;
@@ -15,12 +16,14 @@ mod chunks;
 mod hybrid;
 mod memory;
 mod orphans;
+mod pages;
 mod store;
 #[cfg(test)]
 mod tests;
 
 pub use changes::{Chain, Changes};
 pub use orphans::Orphan;
+pub use pages::reported_block_tokens;
 
 use crate::decode::{Event, Medium, Removed};
 use crate::drops::{DropCounts, DropReason};
@@ -29,7 +32,7 @@ use block::{Block, CHANGED, FREE, INFERRED, LOST, NO_SLOT, SYNTHETIC, Slot, UNHE
 use hashbrown::{DefaultHashBuilder, HashTable};
 use hybrid::Hybrid;
 use orphans::Orphans;
-use prefixd_index::sgl_router::{self, PageDigest};
+use pages::Pages;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
@@ -64,6 +67,8 @@ pub struct BlockMap {
     aliases: Aliases,
     #[serde(skip)]
     orphans: Orphans,
+    #[serde(skip)]
+    pages: Pages,
     held: usize,
     /// Blocks whose storage differs from the last report, or did for a while.
     changed: VecDeque<Slot>,
@@ -77,8 +82,6 @@ pub struct BlockMap {
     period: u8,
     #[serde(skip)]
     drops: DropCounts,
-    /// Digests of the blocks by slot, if prefix hashes are those of SGLang's router.
-    page_digests: Option<Vec<PageDigest>>,
     /// Memory of `adapters`.
     #[serde(skip)]
     adapter_bytes: usize,
@@ -87,11 +90,6 @@ pub struct BlockMap {
 }
 
 impl BlockMap {
-    /// Creates a map for a hash scheme.
-    pub fn new(hash_scheme: &str) -> Self {
-        Self { page_digests: (hash_scheme == sgl_router::SCHEME).then(Vec::new), ..Self::default() }
-    }
-
     /// Completes a map that was deserialized.
     #[must_use]
     pub fn restored(mut self) -> Self {
@@ -142,10 +140,6 @@ impl BlockMap {
 
     /// Name of an adapter in a [`Chain`].
     pub fn adapter_name(&self, adapter: u16) -> &str {
-        // The hashes of SGLang's router contain the adapter.
-        if self.page_digests.is_some() {
-            return "";
-        }
         self.adapters.get(usize::from(adapter)).map_or("", String::as_str)
     }
 
@@ -153,7 +147,9 @@ impl BlockMap {
     pub fn apply(&mut self, event: &Event) {
         match event {
             Event::Stored(stored) => {
-                if let Err((reason, blocks)) = self.store(stored) {
+                let result =
+                    if self.has_pages_to_merge(stored) { self.store_pages(stored) } else { self.store(stored) };
+                if let Err((reason, blocks)) = result {
                     self.drops.add(reason, blocks);
                 }
             }
@@ -169,6 +165,7 @@ impl BlockMap {
             self.release();
         }
         if self.is_full() {
+            self.pages.forget_lost();
             self.orphans = Orphans::default();
         }
     }
@@ -195,9 +192,7 @@ impl BlockMap {
         self.unheld = VecDeque::new();
         self.adapters = Vec::new();
         self.adapter_bytes = 0;
-        if let Some(digests) = &mut self.page_digests {
-            *digests = Vec::new();
-        }
+        self.pages = Pages::default();
         self.hybrid.clear();
         (self.aliases, self.orphans) = Default::default();
         (self.held, self.lost) = (0, 0);
@@ -209,6 +204,7 @@ impl BlockMap {
     pub fn lose_track(&mut self) {
         self.cleared = true;
         self.changed.clear();
+        self.pages.lose_track();
         self.hybrid.clear();
         self.orphans = Orphans::default();
         for slot in 0..self.blocks.len() {
@@ -260,6 +256,7 @@ impl BlockMap {
         if self.group.unwrap_or(0) != event.group {
             return;
         }
+        self.pages.remove(event);
         for name in &event.hashes {
             match self.find(*name) {
                 Some(slot) if event.medium == Medium::Gpu => self.change(slot, |block| block.remove_copy(Medium::Gpu)),

@@ -1,11 +1,10 @@
 //! Adds the blocks of an event to the map.
 
-use super::BlockMap;
 use super::block::{Block, INFERRED, NO_SLOT, Slot};
+use super::{BlockMap, reported_block_tokens};
 use crate::decode::{Adapter, Attention, ExtraKey, Medium, Stored};
 use crate::drops::DropReason;
 use prefixd_index::fingerprint;
-use prefixd_index::sgl_router::{self, PageDigest};
 
 /// Most votes for the block size, so that as many blocks of another size replace it.
 const MAX_VOTES: usize = 64;
@@ -20,15 +19,17 @@ pub(super) struct Continuation {
     parent_hash: Option<u64>,
     end_tokens: u32,
     adapter: u16,
-    /// Digest that belongs to `parent_hash`, if prefix hashes are those of SGLang's router.
-    page_digest: Option<PageDigest>,
 }
 
 impl Continuation {
     /// The beginning of a prompt.
     pub(super) fn start(adapter: u16, salt: Option<&str>) -> Self {
-        let (parent_hash, page_digest) = (salt.map(fingerprint::salt_root), salt.map(sgl_router::salt_root));
-        Self { parent: NO_SLOT, parent_hash, end_tokens: 0, adapter, page_digest }
+        Self { parent: NO_SLOT, parent_hash: salt.map(fingerprint::salt_root), end_tokens: 0, adapter }
+    }
+
+    /// Prefix hash of the next block.
+    fn prefix_hash(&self, content: u64) -> u64 {
+        self.parent_hash.map_or(content, |parent| fingerprint::chained(parent, content))
     }
 }
 
@@ -59,7 +60,7 @@ impl BlockMap {
         match self.continuation(event) {
             Ok(at) => self.store_after(at, event, blocks_per_name),
             Err(reason) => {
-                if reason == DropReason::UnknownParent && event.medium == Medium::Gpu && self.page_digests.is_none() {
+                if reason == DropReason::UnknownParent && event.medium == Medium::Gpu {
                     self.orphans.add(event);
                 }
                 Err((reason, all))
@@ -80,11 +81,11 @@ impl BlockMap {
             let dropped = |reason| (reason, all - position);
             let (inner, last) = tokens.split_at(tokens.len() - size);
             for tokens in inner.chunks(size) {
-                let hash = self.prefix_hash(&mut at, tokens, fingerprint::content_hash(tokens));
+                let hash = at.prefix_hash(fingerprint::content_hash(tokens));
                 self.append(&mut at, None, hash).map_err(dropped)?;
             }
             let content = content_hash(event, position, last).ok_or(dropped(DropReason::UnknownKey))?;
-            let hash = self.prefix_hash(&mut at, last, content);
+            let hash = at.prefix_hash(content);
             let slot = self.append(&mut at, Some(*name), hash).map_err(dropped)?;
             match event.medium {
                 Medium::Gpu => self.store_in_gpu(slot),
@@ -123,10 +124,6 @@ impl BlockMap {
         if block.fingerprint != hash || block.adapter != at.adapter {
             return Err(DropReason::AmbiguousName);
         }
-        if let (Some(digests), Some(digest)) = (&mut self.page_digests, at.page_digest) {
-            digests.resize(self.blocks.len(), PageDigest::default());
-            digests[slot as usize] = digest;
-        }
         (at.parent, at.parent_hash) = (slot, Some(hash));
         self.link_hybrid(slot, name);
         Ok(slot)
@@ -137,7 +134,8 @@ impl BlockMap {
     /// The engine's settings give the block size, or a divisor of it. Events of the GPU can outvote it, and each other.
     fn blocks_per_name(&mut self, event: &Stored) -> Option<u8> {
         let (size, names) = (event.block_size, event.hashes.len());
-        let current = if self.block_size > 0 { self.block_size } else { self.declared_block_size };
+        let current =
+            if self.block_size > 0 { self.block_size } else { reported_block_tokens(self.declared_block_size) };
         if size == current || current == 0 {
             (self.block_size, self.block_size_votes) = (size, (self.block_size_votes + names).min(MAX_VOTES));
             return Some(1);
@@ -161,16 +159,6 @@ impl BlockMap {
         Some(1)
     }
 
-    /// Prefix hash of the next block.
-    fn prefix_hash(&self, at: &mut Continuation, tokens: &[u32], content: u64) -> u64 {
-        if self.page_digests.is_none() {
-            return at.parent_hash.map_or(content, |parent| fingerprint::chained(parent, content));
-        }
-        let digest = sgl_router::page_digest(at.page_digest.as_ref(), tokens);
-        at.page_digest = Some(digest);
-        sgl_router::key(&digest, self.adapters.get(usize::from(at.adapter)).map_or("", String::as_str))
-    }
-
     /// Index of the adapter of an event.
     pub(super) fn adapter_of(&mut self, event: &Stored) -> Result<u16, DropReason> {
         match &event.adapter {
@@ -182,10 +170,6 @@ impl BlockMap {
 
     pub(super) fn continuation(&mut self, event: &Stored) -> Result<Continuation, DropReason> {
         let adapter = self.adapter_of(event)?;
-        let has_media = || event.extra_keys.iter().flatten().any(|key| matches!(key, ExtraKey::Media { .. }));
-        if self.page_digests.is_some() && has_media() {
-            return Err(DropReason::UnknownKey);
-        }
         let Some(name) = event.parent else {
             return Ok(Continuation::start(adapter, salt(event).or(event.salt.as_deref())));
         };
@@ -195,14 +179,7 @@ impl BlockMap {
             self.regain(parent);
         }
         let block = &self.blocks[parent as usize];
-        let page_digest = self.page_digests.as_ref().and_then(|digests| digests.get(parent as usize)).copied();
-        Ok(Continuation {
-            parent,
-            parent_hash: Some(block.fingerprint),
-            end_tokens: block.end_tokens,
-            adapter,
-            page_digest,
-        })
+        Ok(Continuation { parent, parent_hash: Some(block.fingerprint), end_tokens: block.end_tokens, adapter })
     }
 }
 

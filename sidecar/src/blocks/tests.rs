@@ -178,3 +178,72 @@ fn an_orphan_that_was_removed_is_not_adopted() {
     run.remove(&names(&PROMPT)[2..3], Medium::Gpu, 0);
     assert_eq!(run.map.adopt(&orphan, &[fingerprint::content_hash(&[1, 2])]), 0);
 }
+
+/// Event with some tokens of a prompt, in pages of one token.
+fn pages(prompt: &[u32], tokens: Range<usize>) -> Stored {
+    let names: Vec<u64> = fingerprint::chain(prompt, 1).collect();
+    Stored {
+        hashes: names[tokens.clone()].into(),
+        parent: names[..tokens.start].last().copied(),
+        tokens: prompt[tokens].into(),
+        block_size: 1,
+        ..Stored::default()
+    }
+}
+
+#[test]
+fn pages_of_one_token_become_blocks_wherever_prompts_branch() {
+    for seed in 0..20 {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut run = Run::default();
+        run.map.declare_block_size(1);
+        // Each prompt with the number of tokens that it shares with an earlier prompt.
+        let mut prompts: Vec<(Vec<u32>, usize)> = vec![(Vec::new(), 0)];
+        for step in 0..100 {
+            if prompts.len() > 1 && rng.random_bool(0.3) {
+                let (prompt, shared) = prompts.pop().unwrap();
+                run.remove(&pages(&prompt, shared..prompt.len()).hashes, Medium::Gpu, 0);
+            } else {
+                let mut prompt = prompts[rng.random_range(0..prompts.len())].0.clone();
+                let shared = rng.random_range(0..=prompt.len());
+                prompt.truncate(shared);
+                prompt.extend((0..rng.random_range(1..70)).map(|token| 100 * step + token));
+                run.store(pages(&prompt, shared..prompt.len()));
+                prompts.push((prompt, shared));
+            }
+            let held: BTreeSet<u64> = prompts.iter().flat_map(|(prompt, _)| fingerprint::chain(prompt, 16)).collect();
+            assert!(run.index.keys().eq(&held), "seed {seed}, step {step}");
+        }
+    }
+}
+
+#[test]
+fn pages_after_an_unknown_page_are_recovered_at_any_offset() {
+    let prompt: Vec<u32> = (0..160).collect();
+    let hashes: Vec<u64> = fingerprint::chain(&prompt, 16).collect();
+    for start in 33..=48 {
+        let mut run = Run::default();
+        run.map.declare_block_size(1);
+        run.store(pages(&prompt, start..90));
+        run.store(pages(&prompt, 90..125));
+        let orphans = run.map.take_orphans();
+        let fourth_block = fingerprint::content_hash(&prompt[48..64]);
+        let aligned = orphans.iter().find(|orphan| orphan.content_hashes[0] == fourth_block).unwrap();
+        run.map.adopt(aligned, &hashes[..3]);
+        run.store(pages(&prompt, 125..160));
+        assert!(run.index.keys().eq(BTreeSet::from_iter(&hashes)), "{start}");
+        run.remove(&pages(&prompt, 0..160).hashes, Medium::Gpu, 0);
+        assert!(run.index.is_empty(), "{start}");
+    }
+}
+
+#[test]
+fn pages_do_not_grow_a_full_map() {
+    let mut map = BlockMap::default();
+    map.declare_block_size(1);
+    map.set_max_bytes(10_000);
+    for token in 0..1_000 {
+        map.apply(&Event::Stored(pages(&[token], 0..1)));
+    }
+    assert!((10_000..10_100).contains(&map.bytes()));
+}

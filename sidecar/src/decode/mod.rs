@@ -1,5 +1,5 @@
-//! Decodes the messages that inference engines send when their KV cache changes: vLLM and SGLang in all versions, the push
-//! form of TensorRT-LLM, and Dynamo's mock engine. It accepts each event as a map with names or as an array, whatever the
+//! Decodes the messages that inference engines send when their KV cache changes: vLLM and SGLang in all versions,
+//! and Dynamo's mock engine. It accepts each event as a map with names or as an array, whatever the
 //! version, and ignores unknown fields.
 
 mod fields;

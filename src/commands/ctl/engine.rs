@@ -242,13 +242,24 @@ fn engines(engines: &[EngineReport]) -> String {
     if engines.is_empty() {
         return "There are no engines. `prefixd ctl engine add URL` adds one.\n".to_owned();
     }
-    let header =
-        ["engine", "address", "pools", "source", "health", "state", "requests", "conversations", "exclusive tokens"];
+    let header = [
+        "engine",
+        "address",
+        "kind",
+        "pools",
+        "source",
+        "health",
+        "state",
+        "requests",
+        "conversations",
+        "exclusive tokens",
+    ];
     let mut rows = vec![header.map(str::to_owned)];
     for engine in engines {
         rows.push([
             engine.name.clone(),
             engine.id.clone().unwrap_or_else(|| "not found".to_owned()),
+            known(engine.kind.as_ref()),
             if engine.pools.is_empty() { "-".to_owned() } else { engine.pools.join(",") },
             known(engine.source.as_ref()),
             known(engine.condition.as_ref()),

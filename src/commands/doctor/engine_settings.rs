@@ -1,12 +1,13 @@
 //! Finds the wrong settings of one engine, for `prefixd doctor` and for `prefixd sidecar --check`.
 
 use super::report::Problem;
+use prefixd_kinds::description::{Description, EVENTS_PORT, Sockets};
 use prefixd_net::http_client::HttpClient;
 use prefixd_routing::engines::probe::Probe;
-use prefixd_sidecar::EngineSettings;
 use prefixd_sidecar::cached_prompt::cached_prompt;
-use prefixd_sidecar::discovery::{EVENTS_PORT, Engine, Kind, discover};
-use prefixd_sidecar::subscription::{Sockets, probe_events};
+use prefixd_sidecar::discovery::discover;
+use prefixd_sidecar::subscription::probe_events;
+use prefixd_sidecar::{EngineSettings, WITHOUT_EVENTS};
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
@@ -16,7 +17,7 @@ const INCOMING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What an engine says of itself, and what is wrong with it.
 pub(super) struct Inspection {
-    pub(super) found: Engine,
+    pub(super) found: Description,
     /// Tokens of a prompt that it has cached; empty if none is known.
     pub(super) prompt: Vec<u32>,
     pub(super) faults: Vec<(Effect, Problem)>,
@@ -49,36 +50,39 @@ pub(super) async fn inspect(settings: &EngineSettings) -> Result<Inspection, Pro
     let mut add =
         |effect, what: &str, cure: String| faults.push((effect, Problem::new(format!("{api}: {what}"), cure)));
     let probe = Probe { client: &HttpClient::default(), url: &api.url, authorization: None };
-    if let Some(problem) = probe.health().await.problem() {
+    if let Some(problem) = probe.health(found.kind).await.problem() {
         add(
             Effect::NoHits,
             &format!("the engine {problem}"),
             "Read its log. Nodes send it no requests until it is healthy.".into(),
         );
-    } else if probe.metrics().await.is_some_and(|metrics| metrics.is_asleep()) {
+    } else if api.reader().load(found.kind).await.is_ok_and(|metrics| metrics.is_asleep()) {
         add(
             Effect::NoHits,
             "the engine is asleep",
-            "Wake it with POST /wake_up. Nodes send it no requests until then.".into(),
+            "Wake it with `prefixd ctl engine wake`. Nodes send it no requests until then.".into(),
         );
     }
+    let events_cure = match found.kind.events_flag() {
+        Some(flag) => format!("Start it with {flag}"),
+        None => format!("This kind of engine isn't known to have any: {WITHOUT_EVENTS}."),
+    };
     if sockets.is_empty() {
-        add(Effect::NoEvents, &found.events_problem(), format!("Start it with {}", found.kind.events_flag()));
+        add(Effect::NoEvents, &found.events_problem(), events_cure.clone());
     }
-    if let Some(cure) = found.prefix_caching_problem() {
-        add(Effect::NoHits, "the engine doesn't reuse prefixes", format!("Turn prefix caching on: {cure}."));
-    }
-    if !found.has_metrics {
-        let cure =
-            if found.kind == Kind::Sglang { "Start it with --enable-metrics." } else { "Let it serve /metrics." };
-        add(Effect::FewerHits, "no metrics, so the engine's load is unknown", cure.into());
+    for advice in &found.advice {
+        add(
+            if advice.prevents_hits { Effect::NoHits } else { Effect::FewerHits },
+            advice.problem,
+            advice.remedy.into(),
+        );
     }
     let mut prompt = Vec::new();
     for (rank, sockets) in &sockets {
         match check_sockets(sockets, *rank, api.url.is_loopback()).await {
             Ok(cached) if prompt.is_empty() => prompt = cached,
             Ok(_) => {}
-            Err((effect, what)) => add(effect, &what, format!("Start the engine with {}", found.kind.events_flag())),
+            Err((effect, what)) => add(effect, &what, events_cure.clone()),
         }
     }
     Ok(Inspection { found, prompt, faults })

@@ -19,6 +19,7 @@ const NOT_REGISTERED: &str = "no engine is followed by a node or a sidecar";
 /// Asks each engine what it is, and whether it sends events.
 pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem> {
     let mut warning = None;
+    let mut names = Vec::new();
     let urls = engine_urls(setup).await?;
     if urls.is_empty() {
         return Ok(Outcome::Skipped(NOT_REGISTERED.to_owned()));
@@ -36,6 +37,7 @@ pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem>
             faults.iter().any(|(effect, _)| matches!(effect, Effect::NoEvents | Effect::EventsUnreachable));
         for (effect, problem) in faults {
             match effect {
+                Effect::NoEvents if found.kind.events_flag().is_none() => {}
                 Effect::NoEvents | Effect::EventsUnreachable if is_listed => {
                     let what = format!("{}. It is routed by conversation and load", problem.what);
                     warning = Some(Problem::new(what, problem.cure));
@@ -48,18 +50,27 @@ pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem>
                         return Err(problem);
                     }
                 }
-                Effect::FewerHits => _ = warning.get_or_insert(problem),
+                Effect::FewerHits => match &mut warning {
+                    Some(first) if !first.cure.contains(&problem.cure) => {
+                        first.cure += &format!(" Also, {}. {}", problem.what, problem.cure);
+                    }
+                    Some(_) => {}
+                    None => warning = Some(problem),
+                },
             }
         }
-        if !(is_listed && lacks_events) {
+        names.push(format!("{api} ({})", [found.kind.name(), &found.version].join(" ").trim_end()));
+        let needs_no_events = is_listed || found.kind.events_flag().is_none();
+        if !(needs_no_events && lacks_events) {
             setup.engines.push(Engine { api, found, replicas: Vec::new(), prompt });
         }
     }
-    let names = setup
-        .engines
-        .iter()
-        .map(|Engine { api, found, .. }| format!("{api} ({} {})", found.kind.as_str(), found.version));
-    let text = format!("{} answer and send events", names.collect::<Vec<_>>().join(", "));
+    let routing = if names.len() == setup.engines.len() {
+        " and send events"
+    } else {
+        "; engines without events are routed by conversation and load"
+    };
+    let text = format!("{} answer{routing}", names.join(", "));
     Ok(warning.map_or(Outcome::Ok(text), Outcome::Warning))
 }
 

@@ -19,7 +19,7 @@ pub(super) fn check(pages: &[MetricsPage], model: &str, recent: Option<&Summary>
     let Some(recent) = recent else { return check_metrics(pages, model) };
     let totals = recent.totals;
     let percent = |tokens: u64| 100.0 * tokens as f64 / totals.prompt_tokens as f64;
-    let state = if totals.unconfirmed_tokens > 0 { "predicted to be cached" } else { "cached" };
+    let state = if totals.unconfirmed_tokens > 0 { "predicted to be cached (unconfirmed)" } else { "cached" };
     let mut text = format!(
         "{:.0}% of {} prompt tokens were {state} in the last 5 minutes",
         percent(totals.cached_tokens),

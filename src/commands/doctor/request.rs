@@ -30,7 +30,7 @@ pub(super) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
     match setup.chat(engine, &messages).await? {
         Some(0) => Err(Problem::new(
             format!("{} computed a repeated chat of {} tokens again", engine.api, tokens.len()),
-            "Turn prefix caching on: start vLLM without --no-enable-prefix-caching, SGLang without --disable-radix-cache.",
+            "Turn prefix caching on in the engine's settings.",
         )),
         Some(cached) => Ok(Outcome::Ok(format!("{found}; the engine reused {cached} tokens"))),
         None => Ok(Outcome::Ok(found)),
@@ -40,11 +40,12 @@ pub(super) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
 impl Setup {
     /// Token ids that an engine gives a chat.
     pub(super) async fn tokenize(&self, engine: &Engine, messages: &Value) -> Result<Vec<u32>, String> {
-        let request = json!({"model": self.engine_model(engine), "messages": messages, "add_generation_prompt": true});
-        let (status, answer) = post(engine, "/tokenize", &request).await?;
+        let request = json!({"model": self.engine_model(engine), "messages": messages});
+        let path = engine.found.kind.tokenizer().ok_or("this kind of engine isn't asked for tokens")?.path();
+        let (status, answer) = post(engine, path, &request).await?;
         let tokens = answer["tokens"].as_array().into_iter().flatten();
         let tokens: Vec<u32> = tokens.filter_map(|token| u32::try_from(token.as_u64()?).ok()).collect();
-        if tokens.is_empty() { Err(format!("/tokenize answers {status}")) } else { Ok(tokens) }
+        if tokens.is_empty() { Err(format!("{path} answers {status}")) } else { Ok(tokens) }
     }
 
     /// Sends a chat and returns the number of prompt tokens that were cached, if the engine tells it.

@@ -6,6 +6,7 @@ use super::report::Problem;
 use crate::commands::ctl::node_port::AdminTls;
 use prefixd_client::flags::Target;
 use prefixd_client::{Client, ClientConfig};
+use prefixd_kinds::description::Description;
 use prefixd_net::BaseUrl;
 use prefixd_proto::admin::ReadJournalRequest;
 use prefixd_proto::admin::admin_client::AdminClient;
@@ -14,7 +15,6 @@ use prefixd_proto::inferencecache::{
 };
 use prefixd_routing::journal::Summary;
 use prefixd_server::config::parse;
-use prefixd_sidecar::discovery;
 use prefixd_sidecar::engine_http::EngineApi;
 use std::collections::BTreeSet;
 use std::num::NonZeroU16;
@@ -91,7 +91,7 @@ pub(super) struct Setup {
 pub(super) struct Engine {
     pub(super) api: EngineApi,
     /// Kind, version, models and events, as the engine reports them.
-    pub(super) found: discovery::Engine,
+    pub(super) found: Description,
     /// Its registrations, one for each data-parallel rank.
     pub(super) replicas: Vec<RegisteredReplica>,
     /// Tokens of a prompt that it has cached; empty if none is known.

@@ -6,6 +6,7 @@ use prefixd_client::{Client, Error};
 use prefixd_net::BaseUrl;
 use prefixd_proto::inferencecache::{GetCacheStateRequest, RegisteredReplica};
 use prefixd_sidecar::EngineSettings;
+use prefixd_sidecar::blocks::reported_block_tokens;
 use prefixd_sidecar::reporter::Identity;
 use std::process::ExitCode;
 use tonic::Code;
@@ -31,7 +32,7 @@ async fn check_engine(settings: &EngineSettings, client: &Client) -> Vec<Check> 
     };
     let ranks = settings.sockets(&found);
     let Identity { tenant_id, model_id, .. } = settings.identity(&found, 0, ranks.len());
-    let (api, kind, version, adapters) = (&settings.api, found.kind.as_str(), &found.version, &found.adapters);
+    let (api, kind, version, adapters) = (&settings.api, found.kind.name(), &found.version, &found.adapters);
     let engine = match model_id.is_empty() {
         true => Err(Problem::new(format!("{api}: the engine lists no model"), "Name it with --model.")),
         false => Ok(Outcome::Ok(format!(
@@ -83,7 +84,7 @@ fn conflict(replica: &RegisteredReplica, others: &[RegisteredReplica]) -> Option
     let is_other_size = |other: &&RegisteredReplica| {
         other.replica_id != *id
             && other.hash_scheme == replica.hash_scheme
-            && other.block_tokens != replica.block_tokens
+            && other.block_tokens != reported_block_tokens(replica.block_tokens)
             && other.block_tokens > 0
             && replica.block_tokens > 0
     };
@@ -91,7 +92,9 @@ fn conflict(replica: &RegisteredReplica, others: &[RegisteredReplica]) -> Option
     Some(Problem::new(
         format!(
             "the engine has blocks of {} tokens, but {:?} has {}: prompts can't match both",
-            replica.block_tokens, other.replica_id, other.block_tokens
+            reported_block_tokens(replica.block_tokens),
+            other.replica_id,
+            other.block_tokens
         ),
         "Start all engines of a model with the same block size, or give these another --hash-scheme.",
     ))

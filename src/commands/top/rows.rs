@@ -91,7 +91,7 @@ pub(super) fn traffic(overview: &Overview) -> String {
     }
     let of_prompts = |tokens| share(tokens, totals.prompt_tokens);
     let median = known(requests.wait_p50_us.map(format_us));
-    let predicted = if totals.unconfirmed_tokens > 0 { " (predicted)" } else { "" };
+    let predicted = if totals.unconfirmed_tokens > 0 { " (unconfirmed)" } else { "" };
     let cached = format!("{}{predicted} of {} prompt tokens", of_prompts(totals.cached_tokens), totals.prompt_tokens);
     let causes: Vec<String> =
         requests.causes.iter().map(|row| format!("{} {}", of_prompts(row.tokens), row.cause.description())).collect();

@@ -37,6 +37,8 @@ pub(super) enum Failure {
     Broken,
     /// It has made no progress for long, and the attempt was cancelled.
     Silent,
+    /// Its slots stayed busy while another engine had a free one, and the attempt was cancelled.
+    NoSlot,
     /// It has no room, refuses the key, or calls one request after the other invalid.
     Refused,
     /// It answered 404 for a model or adapter that it was thought to serve.
@@ -74,6 +76,8 @@ enum Wait {
     Answered(Result<Begun, HttpError>),
     /// The engine is silent, and a retry is reserved.
     Cancelled,
+    /// The request still has no slot, and another engine has one.
+    Moved,
     TimedOut,
 }
 
@@ -108,10 +112,11 @@ impl Exchange {
         self.deliveries += 1;
         let upstream = prepare(&self.call, &route, body);
         self.unanswered = Delivery::of(&route);
+        let queue_number = ticket.queue_number;
         let wait = tokio::select! {
             biased;
             begun = self.send(upstream, &mut ticket) => Wait::Answered(begun),
-            wait = self.give_up(&route, upload) => wait,
+            wait = self.give_up(&route, upload, queue_number) => wait,
         };
         let is_in_prefill = matches!(wait, Wait::Answered(Ok(_))) && ticket.is_waiting();
         if !is_in_prefill {
@@ -133,6 +138,11 @@ impl Exchange {
                 (Err(ProxyError::Engine(error.to_string())), Some(failure))
             }
             Wait::Cancelled => (Err(ProxyError::EngineTimeout), Some(Failure::Silent)),
+            Wait::Moved => {
+                ticket.withdraw();
+                let outcome = Err(ProxyError::EngineTimeout);
+                return Box::new(Attempt { route, ticket, outcome, failure: Some(Failure::NoSlot) });
+            }
             Wait::TimedOut => {
                 self.record_failed_delivery(&route);
                 (Err(ProxyError::EngineTimeout), None)
@@ -178,13 +188,18 @@ impl Exchange {
     }
 
     /// Waits until an attempt without a response is to be given up.
-    async fn give_up(&self, route: &Route, upload: &Upload) -> Wait {
-        let deadline = Instant::now() + self.worker.proxy.config.response_timeout;
+    async fn give_up(&self, route: &Route, upload: &Upload, queue_number: Option<u64>) -> Wait {
+        let sent_at = Instant::now();
+        let deadline = sent_at + self.worker.proxy.config.response_timeout;
         loop {
             tokio::time::sleep_until(deadline.min(Instant::now() + HEALTH_INTERVAL)).await;
             let silence = route.replica.engine.health().silence(Instant::now().into_std());
             if silence >= Silence::Long && self.reserve_retry_of_silent(route, upload) {
                 return Wait::Cancelled;
+            }
+            let has_no_slot = queue_number.is_some_and(|number| route.replica.is_waiting_for_slot(number));
+            if has_no_slot && self.should_move_to_free_slot(route, upload, sent_at.elapsed()) {
+                return Wait::Moved;
             }
             if silence == Silence::Final || Instant::now() >= deadline {
                 return Wait::TimedOut;

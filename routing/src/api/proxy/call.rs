@@ -19,6 +19,7 @@ use axum::http::header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_LENGTH, CONTEN
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
 use memchr::memmem;
+use prefixd_kinds::Kind;
 use std::sync::Arc;
 
 /// Header in which a client names a pool.
@@ -77,6 +78,9 @@ impl Call {
         let mut client = router.admission().http_client(&headers);
         let mut share = None;
         if let Some(key) = &key {
+            if key.salt.is_some() && Kind::is_path_without_salts(uri.path()) {
+                return Err(ProxyError::SaltUnsupported);
+            }
             client.id = key.client;
             share = Some(proxy.shares.take(key.client, config.max_connections).ok_or(ProxyError::TooManyRequests)?);
         }

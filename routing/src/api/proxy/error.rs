@@ -17,6 +17,8 @@ pub(super) enum ProxyError {
     Unauthenticated,
     #[error("the key lacks the right {0}: for this tenant")]
     Forbidden(&'static str),
+    #[error("the key has a cache salt, which this API would ignore")]
+    SaltUnsupported,
     #[error("this is no inference path: it needs a key with the right admin:, or an entry in --proxy-paths")]
     PathNotAllowed,
     #[error(
@@ -100,7 +102,7 @@ impl ProxyError {
     fn status_and_code(&self) -> (StatusCode, &'static str) {
         match self {
             Self::Unauthenticated => (StatusCode::UNAUTHORIZED, "invalid_api_key"),
-            Self::Forbidden(_) => (StatusCode::FORBIDDEN, "forbidden"),
+            Self::Forbidden(_) | Self::SaltUnsupported => (StatusCode::FORBIDDEN, "forbidden"),
             Self::PathNotAllowed => (StatusCode::FORBIDDEN, "path_not_allowed"),
             Self::UnknownEngine => (StatusCode::NOT_FOUND, "engine_not_found"),
             Self::Admin(AdminError::Invalid(_)) => (StatusCode::BAD_REQUEST, "invalid_operation"),

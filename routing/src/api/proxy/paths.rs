@@ -2,10 +2,12 @@
 
 use crate::engines::responses::is_plain_segment;
 use axum::http::Method;
+use prefixd_kinds::Kind;
+use prefixd_kinds::dialect::Purpose;
 use std::str::FromStr;
 
-/// Paths by method. `*` stands for one segment, and `**` at the end for one or more.
-const POST: [&str; 29] = [
+/// Paths of the common APIs, by method. `*` stands for one segment, and `**` at the end for one or more.
+const POST: [&str; 28] = [
     "/v1/chat/completions",
     "/v1/completions",
     "/v1/messages",
@@ -30,20 +32,18 @@ const POST: [&str; 29] = [
     "/v1/images/generations",
     "/v1/images/edits",
     "/v1/videos",
-    "/generate",
     "/tokenize",
     "/v1/tokenize",
     "/detokenize",
     "/v1/detokenize",
 ];
-const GET: [&str; 7] = [
+const GET: [&str; 6] = [
     "/v1/models",
     "/v1/models/**",
     "/v1/responses/*",
     "/v1/responses/*/input_items",
     "/v1/videos/*",
     "/v1/videos/*/content",
-    "/version",
 ];
 const WEBSOCKET: [&str; 2] = ["/v1/responses", "/v1/realtime"];
 const DELETE: [&str; 1] = ["/v1/responses/*"];
@@ -73,8 +73,7 @@ impl FromStr for InferencePaths {
 impl InferencePaths {
     /// True if any client may call a path, which has no query. Browsers ask with `OPTIONS` before they call it.
     pub(super) fn contain(&self, method: &Method, path: &str) -> bool {
-        let path = path.strip_suffix('/').unwrap_or(path);
-        is_built_in(method, path) || self.is_added(path)
+        is_built_in(method, path) || self.is_added(path.strip_suffix('/').unwrap_or(path))
     }
 
     /// True if a GET is an attempt at a WebSocket. The built-in paths for WebSockets have no other use, so a request for
@@ -91,10 +90,20 @@ impl InferencePaths {
 
 /// True if engines ignore the body of a request. Such a body must not count as a prompt.
 pub(super) fn ignores_body(method: &Method, path: &str) -> bool {
-    method != Method::POST && is_built_in(method, path.strip_suffix('/').unwrap_or(path))
+    method != Method::POST && is_built_in(method, path)
 }
 
 fn is_built_in(method: &Method, path: &str) -> bool {
+    if let Some((_, purpose)) = Kind::find_native_path(path) {
+        return match purpose {
+            Purpose::Ping => method == Method::HEAD,
+            Purpose::Page | Purpose::ModelList => matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS),
+            Purpose::Chat | Purpose::Completion | Purpose::OtherInference | Purpose::Query => {
+                matches!(*method, Method::POST | Method::OPTIONS)
+            }
+        };
+    }
+    let path = path.strip_suffix('/').unwrap_or(path);
     let is_in = |patterns: &[&str]| patterns.iter().any(|pattern| matches(pattern, path));
     match *method {
         Method::POST => is_in(&POST),

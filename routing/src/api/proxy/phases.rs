@@ -35,7 +35,7 @@ impl Exchange {
             let answered = Box::pin(self.administer(engine, body)).await;
             return self.answer(answered);
         }
-        if self.call.method == Method::GET && self.call.uri.path() == "/v1/models" {
+        if self.call.method == Method::GET && models::is_list(self.call.uri.path()) {
             let listed = Box::pin(models::list(&self.call)).await;
             return self.answer(listed);
         }
@@ -159,7 +159,15 @@ impl Exchange {
             let Some(again) = upload.take_back(&self.worker.proxy.router) else { return Ok(best) };
             self.recorder.enter(Phase::Route);
             let request = self.call.route_request(&again, &self.excluded, &self.recorder.notes);
-            let Ok(next) = self.route(request).await else { return Ok(best) };
+            let mut next = self.route(request).await;
+            if failure == Failure::NoSlot {
+                // The engine works, so the request may return to it.
+                self.excluded.clear();
+                if next.is_err() {
+                    next = self.route(self.call.route_request(&again, &self.excluded, &self.recorder.notes)).await;
+                }
+            }
+            let Ok(next) = next else { return Ok(best) };
             (route, ticket) = next;
             received = again;
             earlier = Some(best);
@@ -171,7 +179,7 @@ impl Exchange {
         let engine = &attempt.route.replica.engine;
         self.excluded.insert(Arc::clone(&engine.id));
         match failure {
-            Failure::NotConnected | Failure::MayHaveWrongRank => {}
+            Failure::NotConnected | Failure::NoSlot | Failure::MayHaveWrongRank => {}
             Failure::Refused => self.suspect(attempt),
             Failure::Broken | Failure::Silent => {
                 self.suspect(attempt);

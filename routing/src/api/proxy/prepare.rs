@@ -3,13 +3,17 @@
 
 use crate::api::proxy::call::Call;
 use crate::engines::engine::Engine;
+use crate::engines::probe::RANK_HEADER;
+use crate::request::sanitize::{Rules, Sanitizer};
 use crate::router::route::Route;
 use axum::body::{Body, HttpBody};
 use axum::extract::Request;
 use axum::http::HeaderValue;
-use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH, TRANSFER_ENCODING};
+use axum::http::header::{AUTHORIZATION, CONNECTION, CONTENT_LENGTH, TRANSFER_ENCODING};
+use futures::StreamExt;
 use prefixd_net::BaseUrl;
 use prefixd_net::http_server::FOR_ENGINES_ONLY;
+use serde_json::Value;
 
 /// A request to an engine.
 pub(super) struct Upstream<'r> {
@@ -28,7 +32,31 @@ pub(super) fn prepare<'r>(call: &Call, route: &'r Route, body: Body) -> Upstream
             request.headers_mut().entry(name).or_insert(value);
         }
     }
+    let mut fields = Vec::new();
+    if let Some(salt) = &route.subject.cache_salt
+        && engine.kind().supports_salts()
+    {
+        fields.push(("cache_salt", salt.as_str().into()));
+    }
+    if let Some(rank) = request.headers().get(RANK_HEADER).and_then(|rank| rank.to_str().ok()?.parse::<u32>().ok())
+        && let Some(name) = engine.kind().rank_field(call.uri.path())
+    {
+        fields.push((name, rank.into()));
+    }
+    if !fields.is_empty() {
+        request = with_fields(request, fields);
+    }
     Upstream { server: &engine.url, request }
+}
+
+/// Sets fields in the JSON body of a request while it is sent.
+fn with_fields(mut request: Request, fields: Vec<(&'static str, Value)>) -> Request {
+    request.headers_mut().remove(CONTENT_LENGTH);
+    let mut sanitizer = Sanitizer::new(Rules { fields, ..Rules::default() });
+    request.map(|body| {
+        let pieces = body.into_data_stream();
+        Body::from_stream(pieces.map(move |piece| sanitizer.push(&piece?, false).map_err(axum::Error::new)))
+    })
 }
 
 /// The client's request with the credentials for an engine.
@@ -40,6 +68,9 @@ pub(super) fn request_to(engine: &Engine, call: &Call, body: Body) -> Request {
     }
     if let Some(value) = call.authorization_for(engine).and_then(|key| key.parse().ok()) {
         headers.insert(AUTHORIZATION, value);
+    }
+    if !engine.kind().allows_keep_alive() {
+        headers.entry(CONNECTION).or_insert(HeaderValue::from_static("close"));
     }
     if !engine.is_listed() {
         headers.insert(FOR_ENGINES_ONLY, HeaderValue::from_static("true"));

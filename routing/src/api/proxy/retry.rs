@@ -17,6 +17,8 @@ const MAX_DELIVERIES: usize = 3;
 const MAX_ATTEMPTS: usize = 8;
 /// Time that an engine may take to die after it has sent its error.
 const CRASH_DELAY: Duration = Duration::from_millis(100);
+/// Shortest wait for a slot after which a request moves to another engine.
+const MIN_SLOT_WAIT: Duration = Duration::from_secs(2);
 
 /// Why a failed attempt isn't retried.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -49,6 +51,8 @@ impl Exchange {
         let result = match failure {
             // The retry was reserved before the attempt was cancelled.
             Failure::Silent => Ok(()),
+            // The engine has done no work, and a request moves only once, so it needs no budget.
+            Failure::NoSlot => return true,
             _ => self.reserve_retry(route, upload, failure).await,
         };
         let label = result.err().map_or("retried", Obstacle::as_str);
@@ -61,6 +65,19 @@ impl Exchange {
         // The request may be what has stopped this engine.
         let crashes = self.call.tenant.failed_deliveries.suspects(route.subject.fingerprint).crashes + 1;
         crashes < MAX_CRASHES && self.check_retry(route, upload, Failure::Silent).is_ok() && self.budget.withdraw()
+    }
+
+    /// True if a request that waits for a slot is to move: another engine has a free slot, and the wait has already
+    /// taken longer than computing the cached tokens again.
+    pub(super) fn should_move_to_free_slot(&self, route: &Route, upload: &Upload, waited: Duration) -> bool {
+        let recomputation = route.replica.engine.health().time_to_compute(route.cached_tokens);
+        if self.attempts > 1 || waited < recomputation.max(MIN_SLOT_WAIT) {
+            return false;
+        }
+        let others = self.worker.proxy.router.alternatives(route, &self.excluded, Confidence::Works);
+        let context_tokens = route.replica.engine.context_tokens();
+        others.iter().any(|other| other.has_free_slot() && other.engine.context_tokens() >= context_tokens)
+            && self.check_retry(route, upload, Failure::NoSlot).is_ok()
     }
 
     /// True if the request has crashed as many engines as any may. Those that have just failed it are examined first.
@@ -95,7 +112,7 @@ impl Exchange {
         // An engine that this node hasn't reached is worth an attempt, but not the cancellation of another.
         let worst = if failure == Failure::Silent { Confidence::Possible } else { Confidence::Unreachable };
         let router = &self.worker.proxy.router;
-        if route.reason == Reason::StoredResponse || !router.has_alternative(route, &self.excluded, worst) {
+        if route.reason == Reason::StoredResponse || router.alternatives(route, &self.excluded, worst).is_empty() {
             return Err(Obstacle::NoOtherEngine);
         }
         let was_not_executed = matches!(failure, Failure::NotConnected | Failure::WrongModel);

@@ -51,6 +51,7 @@ impl Site {
             reports_cache: self.reports_cache,
             cached_tokens: 0,
             load_tokens: 0,
+            slots: Default::default(),
             capacity_tokens,
         }];
         let Ok(choice) = self.owner.admit(self.now_us, &request, &candidates, |_, _, _| false) else { return false };

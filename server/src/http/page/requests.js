@@ -54,7 +54,7 @@ function showFigures({ seconds, totals, wait_p50_us, wait_p95_us, engines_found,
   showFigure("count", compact.format(totals.requests), `in ${duration(seconds)}, `, failed);
   showFigure("wait", known(wait_p50_us, latency), `median; 95% within ${known(wait_p95_us, latency)}`);
   let note = `of ${plural(totals.prompt_tokens, "prompt token")}`;
-  if (totals.unconfirmed_tokens) note += ", predicted";
+  if (totals.unconfirmed_tokens) note += engines_queried ? ", predicted" : ", an unconfirmed prediction";
   if (totals.unconfirmed_tokens && engines_queried) note += `; the engines found ${percent(engines_found / engines_queried)}`;
   showFigure("cached", known(cachedShare(totals), percent), note);
   if (!totals.prompt_tokens) return showFigure("helping", "–", "No prompt has been answered");

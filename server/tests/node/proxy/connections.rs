@@ -70,7 +70,7 @@ async fn strangers_do_not_end_a_request_whose_body_was_streamed() {
     let mut strangers = Vec::new();
     for _ in 0..40 {
         let mut stranger = TcpStream::connect(site.server.bound.proxy.unwrap()).await.unwrap();
-        assert_eq!(head(&mut stranger, "/").await, "HTTP/1.1 403");
+        assert_eq!(head(&mut stranger, "/sleep").await, "HTTP/1.1 403");
         strangers.push(stranger);
     }
     arrival.answer("text").await;

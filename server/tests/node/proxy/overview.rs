@@ -18,7 +18,7 @@ async fn site_after_a_failure() -> Site {
     site.arrival().await.answer(axum::Json(json!({"usage": usage}))).await;
     bytes(call.await.unwrap().into_body()).await;
     site.crash(site.engines[0]);
-    let ejection = format!("Engine {} was ejected: it fails /health.", site.engines[0]);
+    let ejection = format!("Engine {} was ejected: it fails its health check.", site.engines[0]);
     wait_until(&ejection, async || {
         let shown = overview(&site.server).await;
         shown.requests.totals.requests == 1 && shown.events.iter().any(|event| event.text == ejection)
@@ -66,7 +66,7 @@ async fn the_page_opens_a_request_and_shows_its_names_as_text() {
         ("cached", "64%"),
         ("helping", "estimate"),
         ("keys", "team-a"),
-        ("engines", "fails /health"),
+        ("engines", "fails its health check"),
         ("events", "ejected"),
     ] {
         browser.wait_for(&shows(id, text)).await;

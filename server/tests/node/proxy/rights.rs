@@ -12,8 +12,6 @@ use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
 use prefixd_proto::ext_proc::external_processor_client::ExternalProcessorClient;
 use prefixd_proto::inferencecache::{CacheStateUpdate, LookupRouteRequest};
-use prefixd_proto::kv_indexer::MatchExternalKvPrefixRequest;
-use prefixd_proto::kv_indexer::kv_indexer_client::KvIndexerClient;
 use prefixd_test_support::certs::{TestCa, TestFiles};
 use std::net::SocketAddr;
 use tonic::transport::{Channel, Endpoint};
@@ -69,9 +67,6 @@ async fn allowed_calls(site: &mut Site, token: &str) -> Vec<&'static str> {
     results.push(("route", status.unwrap() == StatusCode::OK));
     let mut picker = ExternalProcessorClient::new(channel(bound.endpoint_picker.unwrap()));
     results.push(("picker", picker.process(with_token(tokio_stream::empty(), token)).await.is_ok()));
-    let mut indexer = KvIndexerClient::new(channel(bound.kv_indexer.unwrap()));
-    let request = with_token(MatchExternalKvPrefixRequest::default(), token);
-    results.push(("indexer", indexer.match_external_kv_prefix(request).await.is_ok()));
     let mut client = server.client().await;
     let request = LookupRouteRequest { tenant_id: "default".into(), ..lookup("a") };
     results.push(("lookup", client.lookup_route(with_token(request, token)).await.is_ok()));
@@ -97,8 +92,6 @@ async fn every_right_on_every_port() {
         ("route_addr", any),
         ("endpoint_picker_addr", any),
         ("endpoint_picker_tls", "false"),
-        ("kv_indexer_addr", any),
-        ("kv_indexer_model", "m"),
         ("policy_token_file", &files.write("policy", "policy")),
         ("controller_token_file", &files.write("controller", "controller")),
         ("node_tls_cert_file", &cert),
@@ -110,11 +103,11 @@ async fn every_right_on_every_port() {
         ("", ""),
         ("secret", ""),
         ("infer", "chat models added named"),
-        ("lookup", "chat models added named route picker indexer lookup"),
+        ("lookup", "chat models added named route picker lookup"),
         ("report", "report register"),
         ("admin", "sleep adapter engine-metrics"),
         ("metrics", "metrics"),
-        ("tenant", "chat models added named route picker indexer lookup report register"),
+        ("tenant", "chat models added named route picker lookup report register"),
         ("team", "chat models added"),
         ("other", ""),
         ("controller", "snapshot overview"),

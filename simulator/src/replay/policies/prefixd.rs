@@ -4,7 +4,7 @@
 use super::{Policy, View};
 use crate::replay::knowledge::Knowledge;
 use prefixd_routing::pick::{
-    Candidate, Claim, Ledger, LoadReport, Mark, MarkKind, Request, RequestId, Role, capacity_tokens,
+    Candidate, Claim, Ledger, LoadReport, Mark, MarkKind, Request, RequestId, Role, Slots, capacity_tokens,
 };
 use rand::rngs::StdRng;
 use std::sync::Arc;
@@ -62,6 +62,7 @@ impl Policy for Prefixd {
             reports_cache: true,
             cached_tokens: view.cached_tokens(at) as u32,
             load_tokens: 0,
+            slots: Slots::default(),
             capacity_tokens: capacity_tokens(view.model.running_tokens, view.model.cache_tokens),
         };
         let candidates: Vec<_> = self.names.iter().enumerate().map(candidate).collect();

@@ -1,10 +1,12 @@
 //! Reads an engine's `/v1/models`.
 
-use crate::bounded_json::{FirstElements, Lenient};
+use prefixd_net::bounded_json::{FirstElements, Lenient};
 use serde::Deserialize;
 
 /// Most models and adapters of an engine. Further entries are ignored.
 pub const MAX_MODELS: usize = 4_096;
+/// Most further names of a model.
+const MAX_ALIASES: usize = 8;
 /// Longest name of a model. An entry with a longer name is ignored.
 pub const MAX_NAME_BYTES: usize = 1_024;
 
@@ -13,6 +15,8 @@ pub const MAX_NAME_BYTES: usize = 1_024;
 pub struct ServedModel {
     /// Name in requests.
     pub id: String,
+    /// Further names in requests.
+    pub aliases: Vec<String>,
     /// Base model, if this is an adapter.
     pub parent: Option<String>,
     /// Name of the engine's program; empty if it is unknown.
@@ -23,12 +27,15 @@ pub struct ServedModel {
 
 #[derive(Deserialize)]
 struct Page {
-    data: FirstElements<Entry, MAX_MODELS>,
+    /// An empty list may be null.
+    #[serde(deserialize_with = "Option::deserialize")]
+    data: Option<FirstElements<Entry, MAX_MODELS>>,
 }
 
 #[derive(Deserialize)]
 struct Entry {
     id: Lenient<String>,
+    aliases: Lenient<FirstElements<String, MAX_ALIASES>>,
     parent: Lenient<String>,
     owned_by: Lenient<String>,
     max_model_len: Lenient<u64>,
@@ -39,11 +46,18 @@ pub fn parse_models(page: &[u8]) -> Option<Vec<ServedModel>> {
     let page: Page = serde_json::from_slice(page).ok()?;
     let is_short = |name: &String| name.len() <= MAX_NAME_BYTES;
     let mut models = Vec::new();
-    for entry in page.data.0 {
+    for entry in page.data.into_iter().flat_map(|entries| entries.0) {
         let Some(id) = entry.id.0.filter(is_short) else { continue };
         if entry.parent.0.as_ref().is_none_or(is_short) {
             let owned_by = entry.owned_by.0.filter(is_short).unwrap_or_default();
-            models.push(ServedModel { id, parent: entry.parent.0, owned_by, max_model_len: entry.max_model_len.0 });
+            let aliases = entry.aliases.0.into_iter().flat_map(|names| names.0).filter(is_short).collect();
+            models.push(ServedModel {
+                id,
+                aliases,
+                parent: entry.parent.0,
+                owned_by,
+                max_model_len: entry.max_model_len.0,
+            });
         }
     }
     Some(models)

@@ -1,0 +1,113 @@
+//! What an engine says about its settings and its events.
+//!
+//! An engine chooses only the ports of its sockets. Their host is always that of its URL.
+
+use crate::kind::Kind;
+use crate::metrics::MAX_RANKS;
+use std::collections::BTreeMap;
+
+/// Port of vLLM's events by default, and in the examples of all engines.
+pub const EVENTS_PORT: u16 = 5557;
+/// Port for repeated events. Engines have no default; this is the one in our examples.
+pub const REPLAY_PORT: u16 = 5657;
+/// Most characters of a version or an address that are kept.
+const MAX_TEXT_CHARS: usize = 128;
+
+/// What an engine says of itself.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Description {
+    /// Program.
+    pub kind: Kind,
+    /// Version; empty if the engine doesn't tell.
+    pub version: String,
+    /// Names of the model, of which requests use any; the first one is the default.
+    pub models: Vec<String>,
+    /// Adapters (LoRA).
+    pub adapters: Vec<String>,
+    /// The only phase that the engine works on, if prefill and decode are separate.
+    pub phase: Option<Phase>,
+    /// Port for transfers from prefill to decode; 0 if there is none.
+    pub bootstrap_port: u32,
+    /// Tokens of a block; 0 if only events tell.
+    pub block_tokens: u32,
+    /// Where the events come from.
+    pub events: Events,
+    /// False if `events` has the usual ports, because the engine doesn't tell its own.
+    pub has_told_sockets: bool,
+    /// Settings that cost cache hits, or hide them.
+    pub advice: Vec<Advice>,
+    /// Start of the process in seconds since the Unix epoch, if it tells.
+    pub started_at: Option<f64>,
+}
+
+impl Description {
+    /// Says why there are no events.
+    pub fn events_problem(&self) -> String {
+        match &self.events {
+            Events::Outgoing(address) => format!(
+                "the engine connects to {address} instead of listening there: its endpoint must have a * for the host"
+            ),
+            _ => "the engine sends no events".to_owned(),
+        }
+    }
+}
+
+/// A phase of a request.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Phase {
+    /// Computing the prompt.
+    Prefill,
+    /// Generating the answer.
+    Decode,
+}
+
+/// A setting that an operator should change.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct Advice {
+    /// The effect of the setting, without a capital letter or a full stop.
+    pub problem: &'static str,
+    /// What to do, as a sentence.
+    pub remedy: &'static str,
+    /// True if the engine can't have any cache hit.
+    pub prevents_hits: bool,
+}
+
+impl Advice {
+    pub(crate) fn no_prefix_caching(remedy: &'static str) -> Self {
+        Self { problem: "the engine doesn't reuse prefixes", remedy, prevents_hits: true }
+    }
+
+    pub(crate) fn no_load(remedy: &'static str) -> Self {
+        Self { problem: "no metrics, so the engine's load is unknown", remedy, prevents_hits: false }
+    }
+}
+
+/// Where an engine sends its events.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub enum Events {
+    /// Sockets of each data-parallel rank, as the engine says. If it doesn't tell, those with the usual ports.
+    On(BTreeMap<u32, Sockets>),
+    /// The engine says that it sends none.
+    #[default]
+    Off,
+    /// The engine sends them to this address, instead of listening on it.
+    Outgoing(String),
+}
+
+/// Sockets of one data-parallel rank of an engine.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct Sockets {
+    /// Address of the events, like `tcp://10.0.0.7:5557`.
+    pub events: String,
+    /// Address for repeated messages, if there is one.
+    pub replay: Option<String>,
+}
+
+/// The beginning of an engine's text, in a form that can be logged.
+pub(crate) fn shortened(text: &str) -> String {
+    text.chars().take(MAX_TEXT_CHARS).filter(|c| !c.is_control()).collect()
+}
+
+pub(crate) fn too_many_ranks() -> String {
+    format!("the engine has more than {MAX_RANKS} data-parallel ranks")
+}

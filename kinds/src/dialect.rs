@@ -1,0 +1,180 @@
+//! What differs between the kinds of engines.
+
+use crate::description::Description;
+use crate::metrics::Metrics;
+use crate::models::ServedModel;
+use crate::pages::Pages;
+use crate::tokenizer::Tokenizer;
+use crate::usage::Usage;
+use serde_json::Value;
+
+/// The behavior of one kind of engine. The defaults describe a server that only has OpenAI's API.
+pub trait Dialect: Sync {
+    /// Name in registrations and messages.
+    fn name(&self) -> &'static str;
+
+    /// True if a value of `owned_by` in `/v1/models` identifies this kind.
+    fn is_owner(&self, owner: &str) -> bool {
+        owner.eq_ignore_ascii_case(self.name())
+    }
+
+    /// The pages for [`Dialect::has_signature`].
+    fn signature_pages(&self) -> &'static [&'static str] {
+        &[]
+    }
+
+    /// True if the pages identify this kind. They are only requested if the owner of the models identifies no kind.
+    fn has_signature(&self, _pages: &Pages) -> bool {
+        false
+    }
+
+    /// A page that computes nothing, and has a status of 5xx while the engine can't serve.
+    fn health_page(&self) -> &'static str {
+        "/health"
+    }
+
+    /// False if an idle connection can delay other requests, so that each connection must close after its response.
+    fn allows_keep_alive(&self) -> bool {
+        true
+    }
+
+    /// A page that checks the API key, if `/v1/models` doesn't.
+    fn key_page(&self) -> Option<&'static str> {
+        None
+    }
+
+    /// The pages for [`Dialect::load`]. They are requested about once a second.
+    fn load_pages(&self) -> &'static [&'static str] {
+        &[]
+    }
+
+    /// The engine's load; `None` if the pages don't have it.
+    fn load(&self, _pages: &Pages) -> Option<Metrics> {
+        None
+    }
+
+    /// True if the hit rate is part of the load. Otherwise it is computed from the usage in responses.
+    fn reports_hit_rate(&self) -> bool {
+        false
+    }
+
+    /// The pages for [`Dialect::describe`], besides those of the load.
+    fn description_pages(&self) -> &'static [&'static str] {
+        &[]
+    }
+
+    /// Adds the version, the event sockets and advice to the description of the engine at `host`.
+    ///
+    /// # Errors
+    /// The engine exceeds a limit.
+    fn describe(&self, _engine: &mut Description, _pages: &Pages, _host: &str) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// The flags that enable KV cache events; `None` if this kind has no events.
+    fn events_flag(&self) -> Option<&'static str> {
+        None
+    }
+
+    /// The calls for token ids; `None` if this kind is never asked for them.
+    fn tokenizer(&self) -> Option<&'static dyn Tokenizer> {
+        None
+    }
+
+    /// The field of the body that selects a data-parallel rank, if a path ignores the usual header.
+    fn rank_field(&self, _path: &str) -> Option<&'static str> {
+        None
+    }
+
+    /// A header that can replace [`Dialect::rank_field`], for gateways that don't change the body.
+    fn second_rank_header(&self) -> Option<&'static str> {
+        None
+    }
+
+    /// True if the field `cache_salt` separates caches.
+    fn supports_salts(&self) -> bool {
+        false
+    }
+
+    /// True if only the latest prompt is certain to be cached.
+    fn keeps_only_latest_prompt(&self) -> bool {
+        false
+    }
+
+    /// True if the engine runs without a model, and loads one for a request.
+    fn loads_models_on_demand(&self) -> bool {
+        false
+    }
+
+    /// The listed model or adapter that serves a request with this model name.
+    fn resolve<'m>(&self, name: &str, models: &'m [ServedModel]) -> Option<&'m ServedModel> {
+        models.iter().find(|model| model.id == name || model.aliases.iter().any(|alias| alias == name))
+    }
+
+    /// Whether the base model serves a name for which [`Dialect::resolve`] finds nothing; `None` if that is unknown.
+    fn accepts_unlisted(&self, _name: &str) -> Option<bool> {
+        None
+    }
+
+    /// The paths that any client may call besides the common APIs.
+    fn native_paths(&self) -> &'static [NativePath] {
+        &[]
+    }
+
+    /// The usage of a response, from the end of its body and from the `standard` field `usage`.
+    fn usage(&self, _tail: &[u8], standard: Usage) -> Usage {
+        standard
+    }
+
+    /// Path and body of the POST request for a command; `None` if this kind has no such command.
+    fn command(&self, _command: Command<'_>) -> Option<(&'static str, Value)> {
+        None
+    }
+
+    /// The default transport between prefill and decode, as `LookupPDRoute` names it.
+    fn transport(&self, _has_bootstrap_port: bool) -> &'static str {
+        "Direct"
+    }
+}
+
+/// A path of an engine's own API, without a slash at its end, and its purpose.
+pub type NativePath = (&'static str, Purpose);
+
+/// What a [`NativePath`] is for.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// POST with the messages of a chat.
+    Chat,
+    /// POST with a text or token ids to continue.
+    Completion,
+    /// POST that runs the model, and gains little from a cache.
+    OtherInference,
+    /// POST that computes nothing.
+    Query,
+    /// GET of a page that any engine can answer.
+    Page,
+    /// GET of `{"models": [{"name": …}]}`. The lists of all engines are merged.
+    ModelList,
+    /// HEAD, with which a client tests its connection.
+    Ping,
+}
+
+/// An administrative command.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Command<'a> {
+    /// Free the GPU memory.
+    Sleep,
+    /// Undo [`Command::Sleep`].
+    Wake,
+    /// Clear the prefix cache.
+    ResetCache,
+    /// Load a LoRA adapter.
+    LoadAdapter {
+        /// Name of the adapter.
+        name: &'a str,
+        /// Location of its files.
+        path: &'a str,
+    },
+    /// Unload the LoRA adapter with this name.
+    UnloadAdapter(&'a str),
+}

@@ -1,0 +1,30 @@
+//! What prefixd knows about each kind of inference engine. No other crate knows an engine's own paths or metric names.
+//!
+//! A [`Kind`] dereferences to its [`Dialect`], which each kind implements in a file of its own. Dialects do no IO: they
+//! name pages and parse them, and a [`PageReader`] requests the pages. Everything that an engine sends is untrusted.
+
+#![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
+
+pub mod description;
+pub mod dialect;
+mod kind;
+mod llamacpp;
+pub mod metrics;
+pub mod models;
+mod ollama;
+mod pages;
+mod reader;
+mod registry;
+mod sglang;
+#[cfg(test)]
+mod tests;
+pub mod tokenizer;
+mod unknown;
+mod usage;
+mod vllm;
+
+pub use dialect::Dialect;
+pub use kind::Kind;
+pub use pages::Pages;
+pub use reader::PageReader;
+pub use usage::Usage;

@@ -1,0 +1,124 @@
+//! The load of an engine, in the same form for all kinds.
+
+use prefixd_net::metrics_text::{Sample, samples};
+use std::collections::BTreeMap;
+
+/// Most data-parallel ranks of an engine.
+pub const MAX_RANKS: usize = 256;
+/// Largest value of a sample. Larger and negative values are ignored, as is NaN.
+const MAX_VALUE: f64 = 1e18;
+/// Most running or waiting requests that count for a rank.
+const MAX_REQUESTS: f64 = 1e6;
+
+/// Metrics of an engine.
+#[derive(Debug, Default, PartialEq)]
+pub struct Metrics {
+    /// Values of each data-parallel rank.
+    pub ranks: BTreeMap<u32, RankMetrics>,
+    /// Start of the process in seconds since the Unix epoch.
+    pub started_at: Option<f64>,
+    /// The models in memory, if the engine loads models on demand.
+    pub loaded_models: Option<Vec<String>>,
+}
+
+/// Metrics of one data-parallel rank. Counters begin at the engine's start.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct RankMetrics {
+    /// Requests that the engine works on.
+    pub running: Option<f64>,
+    /// Requests in its queue.
+    pub waiting: Option<f64>,
+    /// Used part of the KV cache, from 0 to 1.
+    pub kv_usage: Option<f64>,
+    /// Recent hit rate of the prefix cache, if it can't be computed from the counters.
+    pub hit_rate: Option<f64>,
+    /// Prompt tokens that were found in the first tier.
+    pub hit_tokens: f64,
+    /// Prompt tokens that were found in the second tier.
+    pub second_tier_hit_tokens: f64,
+    /// A counter of tokens or steps that rises whenever the engine computes.
+    pub work_counter: Option<f64>,
+    /// A value that changes only if the engine computes, but not with all of its work.
+    pub work_marker: Option<f64>,
+    /// Requests that can run at once, if that number is small.
+    pub slots: Option<u32>,
+    pub(crate) prompt_tokens: f64,
+    pub(crate) query_tokens: f64,
+    pub(crate) second_tier_query_tokens: f64,
+    /// Size of the KV cache in tokens.
+    pub capacity_tokens: Option<f64>,
+    pub(crate) is_asleep: bool,
+    /// Size of a block of the KV cache; 0 if it isn't on the page.
+    pub block_tokens: u32,
+    /// True if the engine says that it doesn't reuse prefixes.
+    pub is_prefix_caching_off: bool,
+}
+
+/// How the Prometheus page of a kind is read.
+pub(crate) struct Exposition {
+    /// Beginning of the metric names.
+    pub(crate) prefix: &'static str,
+    /// Label with the data-parallel rank.
+    pub(crate) rank_label: &'static str,
+    /// Records a sample, given its name without the prefix. Returns false if the sample isn't needed.
+    pub(crate) add: fn(&mut RankMetrics, &str, &Sample<'_>) -> bool,
+}
+
+impl Exposition {
+    /// Reads a page. Returns `None` if it has no needed metric, or more than [`MAX_RANKS`] ranks.
+    pub(crate) fn parse(&self, page: &[u8]) -> Option<Metrics> {
+        let mut metrics = Metrics::default();
+        let text = String::from_utf8_lossy(page);
+        for sample in samples(&text).filter(|sample| (0.0..=MAX_VALUE).contains(&sample.value)) {
+            if sample.name == "process_start_time_seconds" {
+                metrics.started_at = Some(sample.value);
+            }
+            let Some(name) = sample.name.strip_prefix(self.prefix) else { continue };
+            let number = sample.label(self.rank_label).and_then(|rank| rank.parse().ok()).unwrap_or(0);
+            if let Some(rank) = metrics.ranks.get_mut(&number) {
+                (self.add)(rank, name, &sample);
+                continue;
+            }
+            let mut rank = RankMetrics::default();
+            if (self.add)(&mut rank, name, &sample) {
+                metrics.ranks.insert(number, rank);
+            }
+            if metrics.ranks.len() > MAX_RANKS {
+                return None;
+            }
+        }
+        (!metrics.ranks.is_empty()).then_some(metrics)
+    }
+}
+
+/// A number of requests, limited to what is plausible.
+pub(crate) fn requests(count: f64) -> Option<f64> {
+    Some(count.min(MAX_REQUESTS))
+}
+
+impl Metrics {
+    /// True if the engine has stated how many requests it has.
+    pub fn has_load(&self) -> bool {
+        self.ranks.values().any(|rank| rank.running.is_some() || rank.waiting.is_some())
+    }
+
+    /// True if the engine was put to sleep. Its health check may not show that.
+    pub fn is_asleep(&self) -> bool {
+        self.ranks.values().any(|rank| rank.is_asleep)
+    }
+}
+
+impl RankMetrics {
+    /// Prompt tokens that were looked for in the second tier.
+    pub fn second_tier_queries(&self) -> f64 {
+        if self.second_tier_query_tokens > 0.0 || self.second_tier_hit_tokens == 0.0 {
+            return self.second_tier_query_tokens;
+        }
+        (self.prompt_tokens - self.hit_tokens).max(self.second_tier_hit_tokens)
+    }
+
+    /// Prompt tokens that were looked for in the cache.
+    pub fn queries(&self) -> f64 {
+        if self.query_tokens > 0.0 { self.query_tokens } else { self.prompt_tokens }
+    }
+}

@@ -1,0 +1,82 @@
+//! Connects each kind to its dialect, and searches all kinds.
+
+use crate::description::Description;
+use crate::dialect::{Dialect, NativePath, Purpose};
+use crate::kind::Kind;
+use crate::llamacpp::LlamaCpp;
+use crate::models::ServedModel;
+use crate::ollama::Ollama;
+use crate::pages::Pages;
+use crate::sglang::Sglang;
+use crate::unknown::Unknown;
+use crate::vllm::Vllm;
+use std::ops::Deref;
+
+impl Deref for Kind {
+    type Target = dyn Dialect;
+
+    fn deref(&self) -> &Self::Target {
+        match self {
+            Self::Vllm => &Vllm,
+            Self::Sglang => &Sglang,
+            Self::LlamaCpp => &LlamaCpp,
+            Self::Ollama => &Ollama,
+            Self::Unknown => &Unknown,
+        }
+    }
+}
+
+impl Kind {
+    /// The kinds that can be recognized, in the order in which they are tried.
+    pub const KNOWN: [Self; 4] = [Self::Vllm, Self::Sglang, Self::LlamaCpp, Self::Ollama];
+
+    /// The kind with a [`Dialect::name`].
+    pub fn from_name(name: &str) -> Self {
+        Self::KNOWN.into_iter().find(|kind| kind.name() == name).unwrap_or_default()
+    }
+
+    /// The kind that a list of models identifies, if any.
+    pub fn of_models(models: &[ServedModel]) -> Option<Self> {
+        let owner = &models.first()?.owned_by;
+        Self::KNOWN.into_iter().find(|kind| kind.is_owner(owner))
+    }
+
+    /// Finds a path, which may have a query, among the native paths of all kinds.
+    pub fn find_native_path(path: &str) -> Option<NativePath> {
+        if !path.starts_with('/') || path.starts_with("/v1/") {
+            return None;
+        }
+        let path = path.split('?').next().unwrap_or_default();
+        let path = path.strip_suffix('/').unwrap_or(path);
+        Self::KNOWN.into_iter().flat_map(|kind| kind.native_paths()).find(|(native, _)| *native == path).copied()
+    }
+
+    /// True if a path takes prompts, and belongs to an API without cache salts.
+    pub fn is_path_without_salts(path: &str) -> bool {
+        let Some(native @ (_, Purpose::Chat | Purpose::Completion)) = Self::find_native_path(path) else {
+            return false;
+        };
+        !Self::KNOWN.into_iter().any(|kind| kind.supports_salts() && kind.native_paths().contains(&native))
+    }
+
+    /// Describes the engine at `host`, from its load pages and description pages.
+    ///
+    /// # Errors
+    /// The engine exceeds a limit.
+    pub fn description(self, models: Vec<ServedModel>, pages: &Pages, host: &str) -> Result<Description, String> {
+        let metrics = self.load(pages).unwrap_or_default();
+        let mut engine = Description {
+            kind: self,
+            block_tokens: metrics.ranks.values().map(|rank| rank.block_tokens).max().unwrap_or(0),
+            started_at: metrics.started_at,
+            has_told_sockets: true,
+            ..Description::default()
+        };
+        for model in models {
+            let names = if model.parent.is_some() { &mut engine.adapters } else { &mut engine.models };
+            names.push(model.id);
+        }
+        self.describe(&mut engine, pages, host)?;
+        Ok(engine)
+    }
+}

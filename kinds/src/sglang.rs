@@ -1,0 +1,262 @@
+//! SGLang, as of version 1.0.
+
+mod tokenizer;
+
+use crate::description::{Advice, Description, Events, Phase, Sockets, shortened, too_many_ranks};
+use crate::dialect::{Command, Dialect, NativePath, Purpose};
+use crate::metrics::{Exposition, MAX_RANKS, Metrics, RankMetrics, requests};
+use crate::models::ServedModel;
+use crate::pages::Pages;
+use crate::tokenizer::Tokenizer;
+use crate::usage::{Usage, last_number};
+use prefixd_net::bounded_json::{FirstElements, Lenient};
+use prefixd_net::metrics_text::Sample;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+/// It exists only with `--enable-metrics`.
+const METRICS: &str = "/metrics";
+const GENERATE: &str = "/generate";
+const LOADS: &str = "/v1/loads";
+const SERVER_INFO: &str = "/server_info";
+const EXPOSITION: Exposition = Exposition { prefix: "sglang:", rank_label: "dp_rank", add: add_sample };
+
+pub(crate) struct Sglang;
+
+/// SGLang's `/server_info`.
+#[derive(Deserialize)]
+struct ServerInfo {
+    version: Lenient<String>,
+    disaggregation_mode: Lenient<String>,
+    disaggregation_bootstrap_port: Lenient<u16>,
+    disable_radix_cache: Lenient<bool>,
+    kv_events: Lenient<SglangEvents>,
+}
+
+#[derive(Deserialize)]
+struct SglangEvents {
+    publisher: Lenient<String>,
+    endpoint_port_base: Lenient<u16>,
+    replay_endpoint_port_base: Lenient<u16>,
+    block_size: Lenient<u32>,
+    dp_size: Lenient<usize>,
+}
+
+/// SGLang's `/v1/loads`.
+#[derive(Deserialize)]
+struct Loads {
+    process_start_time: Lenient<f64>,
+    loads: FirstElements<RankLoad, MAX_RANKS>,
+}
+
+#[derive(Deserialize)]
+struct RankLoad {
+    dp_rank: Lenient<u32>,
+    num_running_reqs: u32,
+    num_waiting_reqs: u32,
+    num_used_tokens: Lenient<u32>,
+    max_total_num_tokens: Lenient<u32>,
+    recent_cache_hit_rate: Lenient<f64>,
+    total_prefill_steps: Lenient<u64>,
+    /// The first element is the number of decode steps.
+    decode_moments: Lenient<FirstElements<f64, 1>>,
+}
+
+impl RankLoad {
+    /// Replaces the values from the Prometheus page, which SGLang updates less often.
+    fn update(&self, rank: &mut RankMetrics) {
+        rank.running = requests(self.num_running_reqs.into());
+        rank.waiting = requests(self.num_waiting_reqs.into());
+        if let Some(capacity) = self.max_total_num_tokens.0.filter(|tokens| *tokens > 0).map(f64::from) {
+            rank.capacity_tokens = Some(capacity);
+            rank.kv_usage = self.num_used_tokens.0.map(|used| (f64::from(used) / capacity).min(1.0));
+        }
+        if let Some(prefill_steps) = self.total_prefill_steps.0 {
+            let decode_steps = self.decode_moments.0.as_ref().and_then(|moments| moments.0.first().copied());
+            rank.work_counter = Some(prefill_steps.saturating_add(decode_steps.unwrap_or(0.0) as u64) as f64);
+        }
+    }
+}
+
+impl Dialect for Sglang {
+    fn name(&self) -> &'static str {
+        "sglang"
+    }
+
+    fn signature_pages(&self) -> &'static [&'static str] {
+        &[METRICS, LOADS, SERVER_INFO]
+    }
+
+    fn has_signature(&self, pages: &Pages) -> bool {
+        self.load(pages).is_some() || pages.json(SERVER_INFO).is_some_and(|info: ServerInfo| info.kv_events.0.is_some())
+    }
+
+    /// `/health` generates a token, and takes at least a second.
+    fn health_page(&self) -> &'static str {
+        "/ready"
+    }
+
+    fn load_pages(&self) -> &'static [&'static str] {
+        &[METRICS, LOADS]
+    }
+
+    fn load(&self, pages: &Pages) -> Option<Metrics> {
+        let exposed = pages.get(METRICS).and_then(|page| EXPOSITION.parse(page));
+        let Some(page) = pages.json::<Loads>(LOADS).filter(|page| !page.loads.0.is_empty()) else { return exposed };
+        // The counters of cached tokens have no label for the rank.
+        let has_counters_by_rank = exposed.is_some() && page.loads.0.len() == 1;
+        let mut exposed = exposed.unwrap_or_default();
+        let mut metrics = Metrics { started_at: page.process_start_time.0, ..Metrics::default() };
+        for load in page.loads.0 {
+            let number = load.dp_rank.0.unwrap_or(0);
+            let mut rank = exposed.ranks.remove(&number).unwrap_or_default();
+            load.update(&mut rank);
+            if !has_counters_by_rank {
+                rank.hit_rate = load.recent_cache_hit_rate.0;
+            }
+            metrics.ranks.insert(number, rank);
+        }
+        Some(metrics)
+    }
+
+    fn reports_hit_rate(&self) -> bool {
+        true
+    }
+
+    fn description_pages(&self) -> &'static [&'static str] {
+        &[SERVER_INFO]
+    }
+
+    fn describe(&self, engine: &mut Description, pages: &Pages, host: &str) -> Result<(), String> {
+        if pages.get(METRICS).is_none() {
+            engine.advice.push(Advice {
+                problem: "no metrics, so the predicted cache hits can't be confirmed",
+                remedy: "Start it with --enable-metrics --enable-cache-report.",
+                prevents_hits: false,
+            });
+        }
+        match pages.json(SERVER_INFO) {
+            Some(info) => read_server_info(engine, info, host),
+            None => Ok(()),
+        }
+    }
+
+    fn events_flag(&self) -> Option<&'static str> {
+        Some(r#"--kv-events-config '{"publisher":"zmq","endpoint":"tcp://*:5557","replay_endpoint":"tcp://*:5657"}'"#)
+    }
+
+    fn tokenizer(&self) -> Option<&'static dyn Tokenizer> {
+        Some(&tokenizer::SglangTokenizer)
+    }
+
+    fn rank_field(&self, path: &str) -> Option<&'static str> {
+        (path == GENERATE).then_some("routed_dp_rank")
+    }
+
+    /// SGLang reads it only with `SGLANG_ENABLE_REQUEST_HEADER_OVERRIDES=1`.
+    fn second_rank_header(&self) -> Option<&'static str> {
+        Some("x-override-routed-dp-rank")
+    }
+
+    /// An adapter is named as `BASE:ADAPTER`, with any base. Its name alone selects the base model.
+    fn resolve<'m>(&self, name: &str, models: &'m [ServedModel]) -> Option<&'m ServedModel> {
+        let base = models.iter().find(|model| model.parent.is_none())?;
+        if name == base.id || !name.contains(':') {
+            return models.iter().any(|model| model.id == name).then_some(base);
+        }
+        let (_, adapter) = name.strip_prefix(&base.id).unwrap_or(name).split_once(':')?;
+        models.iter().find(|model| model.parent.is_some() && model.id == adapter.trim())
+    }
+
+    fn supports_salts(&self) -> bool {
+        true
+    }
+
+    fn accepts_unlisted(&self, name: &str) -> Option<bool> {
+        Some(!name.contains(':'))
+    }
+
+    fn native_paths(&self) -> &'static [NativePath] {
+        &[(GENERATE, Purpose::Completion)]
+    }
+
+    /// `/generate` has the numbers in `meta_info`.
+    fn usage(&self, tail: &[u8], standard: Usage) -> Usage {
+        if standard.prompt_tokens.is_some() {
+            return standard;
+        }
+        Usage {
+            prompt_tokens: last_number(tail, "prompt_tokens"),
+            cached_tokens: last_number(tail, "cached_tokens"),
+            output_tokens: last_number(tail, "completion_tokens"),
+        }
+    }
+
+    /// Sleeping is left out: no page shows that SGLang has released its memory, so it would still get requests.
+    fn command(&self, command: Command<'_>) -> Option<(&'static str, Value)> {
+        match command {
+            Command::Sleep | Command::Wake => None,
+            Command::ResetCache => Some(("/flush_cache", json!({}))),
+            Command::LoadAdapter { name, path } => {
+                Some(("/load_lora_adapter", json!({"lora_name": name, "lora_path": path})))
+            }
+            Command::UnloadAdapter(name) => Some(("/unload_lora_adapter", json!({"lora_name": name}))),
+        }
+    }
+
+    fn transport(&self, _has_bootstrap_port: bool) -> &'static str {
+        "Mooncake"
+    }
+}
+
+/// `cache_hit_rate` is ignored, because it describes only the last batch.
+fn add_sample(rank: &mut RankMetrics, name: &str, sample: &Sample<'_>) -> bool {
+    let value = sample.value;
+    match name {
+        "num_running_reqs" => rank.running = requests(value),
+        "num_queue_reqs" => rank.waiting = requests(value),
+        "token_usage" => rank.kv_usage = Some(value.min(1.0)),
+        // It rises only when a request ends.
+        "generation_tokens_total" => *rank.work_marker.get_or_insert(0.0) += value,
+        "prompt_tokens_total" => rank.prompt_tokens += value,
+        "cached_tokens_total" if sample.has_label("cache_source", "device") => rank.hit_tokens += value,
+        "cached_tokens_total" => rank.second_tier_hit_tokens += value,
+        "max_total_num_tokens" => rank.capacity_tokens = Some(value),
+        "page_size" => rank.block_tokens = value as u32,
+        _ => return false,
+    }
+    true
+}
+
+fn read_server_info(engine: &mut Description, info: ServerInfo, host: &str) -> Result<(), String> {
+    if let Some(version) = info.version.0 {
+        engine.version = shortened(&version);
+    }
+    engine.phase = match info.disaggregation_mode.0.as_deref() {
+        Some("prefill") => Some(Phase::Prefill),
+        Some("decode") => Some(Phase::Decode),
+        _ => None,
+    };
+    if engine.phase == Some(Phase::Prefill) {
+        engine.bootstrap_port = info.disaggregation_bootstrap_port.0.map_or(0, u32::from);
+    }
+    if info.disable_radix_cache.0 == Some(true) {
+        engine
+            .advice
+            .push(Advice::no_prefix_caching("Turn prefix caching on: start it without --disable-radix-cache."));
+    }
+    let Some(events) = info.kv_events.0 else { return Ok(()) };
+    let is_on = events.publisher.0.as_deref() != Some("null");
+    let Some(port) = events.endpoint_port_base.0.filter(|_| is_on) else { return Ok(()) };
+    engine.block_tokens = events.block_size.0.unwrap_or(engine.block_tokens);
+    let ranks = events.dp_size.0.unwrap_or(1).max(1);
+    if ranks > MAX_RANKS {
+        return Err(too_many_ranks());
+    }
+    let sockets = |rank: u32| {
+        let address = |port: u16| format!("tcp://{host}:{}", u32::from(port) + rank);
+        (rank, Sockets { events: address(port), replay: events.replay_endpoint_port_base.0.map(address) })
+    };
+    engine.events = Events::On((0..).take(ranks).map(sockets).collect());
+    Ok(())
+}

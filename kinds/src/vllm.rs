@@ -1,0 +1,219 @@
+//! vLLM, as of version 0.32.
+
+pub(crate) mod tokenizer;
+
+use crate::description::{Advice, Description, EVENTS_PORT, Events, REPLAY_PORT, Sockets, shortened, too_many_ranks};
+use crate::dialect::{Command, Dialect, NativePath, Purpose};
+use crate::metrics::{Exposition, MAX_RANKS, Metrics, RankMetrics, requests};
+use crate::pages::Pages;
+use crate::tokenizer::Tokenizer;
+use prefixd_net::bounded_json::{Lenient, SmallMap};
+use prefixd_net::metrics_text::Sample;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+const METRICS: &str = "/metrics";
+const VERSION: &str = "/version";
+const EVENT_SOURCES: &str = "/kv_event_sources";
+const EXPOSITION: Exposition = Exposition { prefix: "vllm:", rank_label: "engine", add: add_sample };
+
+pub(crate) struct Vllm;
+
+/// vLLM's `/version`.
+#[derive(Deserialize)]
+struct Version {
+    version: String,
+}
+
+/// One rank in vLLM's `/kv_event_sources`.
+#[derive(Deserialize)]
+struct EventSource {
+    enable_kv_cache_events: Lenient<bool>,
+    publisher: Lenient<String>,
+    endpoint: Lenient<String>,
+    replay_endpoint: Lenient<String>,
+}
+
+impl Dialect for Vllm {
+    fn name(&self) -> &'static str {
+        "vllm"
+    }
+
+    fn tokenizer(&self) -> Option<&'static dyn Tokenizer> {
+        Some(&tokenizer::VllmTokenizer)
+    }
+
+    fn signature_pages(&self) -> &'static [&'static str] {
+        &[METRICS, EVENT_SOURCES]
+    }
+
+    fn has_signature(&self, pages: &Pages) -> bool {
+        self.load(pages).is_some() || pages.json::<SmallMap<EventSource, MAX_RANKS>>(EVENT_SOURCES).is_some()
+    }
+
+    fn load_pages(&self) -> &'static [&'static str] {
+        &[METRICS]
+    }
+
+    fn load(&self, pages: &Pages) -> Option<Metrics> {
+        EXPOSITION.parse(pages.get(METRICS)?)
+    }
+
+    fn reports_hit_rate(&self) -> bool {
+        true
+    }
+
+    fn description_pages(&self) -> &'static [&'static str] {
+        &[VERSION, EVENT_SOURCES]
+    }
+
+    fn describe(&self, engine: &mut Description, pages: &Pages, host: &str) -> Result<(), String> {
+        engine.version = pages.json(VERSION).map(|page: Version| shortened(&page.version)).unwrap_or_default();
+        let mut ranks = self.load(pages).unwrap_or_default().ranks;
+        if ranks.is_empty() {
+            engine.advice.push(Advice::no_load("Let it serve /metrics."));
+            ranks.insert(0, RankMetrics::default());
+        }
+        if ranks.values().any(|rank| rank.is_prefix_caching_off) {
+            let remedy = "Turn prefix caching on: start it without --no-enable-prefix-caching.";
+            engine.advice.push(Advice::no_prefix_caching(remedy));
+        }
+        engine.has_told_sockets = pages.json::<IgnoredAny>(EVENT_SOURCES).is_some();
+        engine.events = match pages.get(EVENT_SOURCES) {
+            Some(sources) if engine.has_told_sockets => read_sockets(sources, host)?,
+            _ => Events::On(ranks.into_keys().map(|rank| (rank, usual_sockets(host, rank))).collect()),
+        };
+        Ok(())
+    }
+
+    fn events_flag(&self) -> Option<&'static str> {
+        Some(
+            r#"--kv-events-config '{"enable_kv_cache_events":true,"endpoint":"tcp://*:5557","replay_endpoint":"tcp://*:5657"}'"#,
+        )
+    }
+
+    fn supports_salts(&self) -> bool {
+        true
+    }
+
+    fn accepts_unlisted(&self, _name: &str) -> Option<bool> {
+        Some(false)
+    }
+
+    fn native_paths(&self) -> &'static [NativePath] {
+        &[(VERSION, Purpose::Page)]
+    }
+
+    fn command(&self, command: Command<'_>) -> Option<(&'static str, Value)> {
+        Some(match command {
+            Command::Sleep => ("/sleep", json!({})),
+            Command::Wake => ("/wake_up", json!({})),
+            Command::ResetCache => ("/reset_prefix_cache", json!({})),
+            Command::LoadAdapter { name, path } => {
+                ("/v1/load_lora_adapter", json!({"lora_name": name, "lora_path": path}))
+            }
+            Command::UnloadAdapter(name) => ("/v1/unload_lora_adapter", json!({"lora_name": name})),
+        })
+    }
+
+    fn transport(&self, has_bootstrap_port: bool) -> &'static str {
+        if has_bootstrap_port { "Mooncake" } else { "NIXL" }
+    }
+}
+
+fn add_sample(rank: &mut RankMetrics, name: &str, sample: &Sample<'_>) -> bool {
+    let value = sample.value;
+    match name {
+        "num_requests_running" => rank.running = requests(value),
+        "num_requests_waiting" => rank.waiting = requests(value),
+        "kv_cache_usage_perc" | "gpu_cache_usage_perc" => rank.kv_usage = Some(value.min(1.0)),
+        "generation_tokens_total" => *rank.work_counter.get_or_insert(0.0) += value,
+        "prompt_tokens_total" => rank.prompt_tokens += value,
+        "prefix_cache_queries_total" | "gpu_prefix_cache_queries_total" => rank.query_tokens = value,
+        "prefix_cache_hits_total" | "gpu_prefix_cache_hits_total" => rank.hit_tokens = value,
+        "external_prefix_cache_queries_total" => rank.second_tier_query_tokens = value,
+        "external_prefix_cache_hits_total" => rank.second_tier_hit_tokens = value,
+        "engine_sleep_state" => rank.is_asleep |= sample.has_label("sleep_state", "awake") && value == 0.0,
+        "cache_config_info" => {
+            let number = |name| sample.label(name).and_then(|text| text.parse::<u32>().ok());
+            rank.block_tokens = number("effective_attention_block_size").or(number("block_size")).unwrap_or(0);
+            rank.capacity_tokens = number("kv_cache_size_tokens").map(f64::from);
+            rank.is_prefix_caching_off = sample.has_label("enable_prefix_caching", "False");
+        }
+        _ => return false,
+    }
+    true
+}
+
+/// Reads the sockets of each rank from vLLM's page, which is valid JSON. vLLM listens only if the address says so.
+fn read_sockets(page: &[u8], host: &str) -> Result<Events, String> {
+    if !page.trim_ascii_start().starts_with(b"{") {
+        return Ok(Events::Off);
+    }
+    let sources: SmallMap<Lenient<EventSource>, MAX_RANKS> =
+        serde_json::from_slice(page).map_err(|_| too_many_ranks())?;
+    let mut ranks = BTreeMap::new();
+    for (rank, source) in sources.0 {
+        let Some(source) = source.0 else { continue };
+        let Some(endpoint) = source.endpoint.0 else { continue };
+        if endpoint.starts_with("tcp") && !endpoint.contains('*') && !endpoint.contains("::") {
+            return Ok(Events::Outgoing(shortened(&endpoint)));
+        }
+        let is_on = source.enable_kv_cache_events.0 == Some(true) && source.publisher.0.as_deref() != Some("null");
+        if is_on && let Ok(rank) = rank.parse() {
+            let replay = source.replay_endpoint.0.map(|address| with_host(&address, host));
+            ranks.insert(rank, Sockets { events: with_host(&endpoint, host), replay });
+        }
+    }
+    Ok(if ranks.is_empty() { Events::Off } else { Events::On(ranks) })
+}
+
+/// Replaces the host of a TCP address by the engine's. Other addresses can't be connected to, and are kept for the log.
+fn with_host(address: &str, host: &str) -> String {
+    let address = shortened(address);
+    if !address.starts_with("tcp://") {
+        return address;
+    }
+    let port: Option<u16> = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
+    format!("tcp://{host}:{}", port.unwrap_or(0))
+}
+
+/// Returns the sockets of a rank with the usual ports.
+fn usual_sockets(host: &str, rank: u32) -> Sockets {
+    let address = |port: u16| format!("tcp://{host}:{}", u32::from(port).saturating_add(rank));
+    Sockets { events: address(EVENTS_PORT), replay: Some(address(REPLAY_PORT)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_socket_gets_the_engine_s_host() {
+        for (address, expected) in [
+            ("tcp://*:5557", "tcp://engine:5557"),
+            ("tcp://0.0.0.0:1", "tcp://engine:1"),
+            ("tcp://[::]:1", "tcp://engine:1"),
+            ("tcp://10.0.0.7:1", "tcp://engine:1"),
+            ("t\ncp://other:1", "tcp://engine:1"),
+            ("ipc:///events", "ipc:///events"),
+        ] {
+            assert_eq!(with_host(address, "engine"), expected, "{address}");
+        }
+    }
+
+    #[test]
+    fn reads_the_sockets_of_vllm() {
+        let source = |port: u16| {
+            json!({"enable_kv_cache_events": true, "publisher": "zmq", "endpoint": format!("tcp://*:{port}"),
+                   "replay_endpoint": null, "topic": ""})
+        };
+        let sockets = |port: u16| Sockets { events: format!("tcp://engine:{port}"), replay: None };
+        let events =
+            read_sockets(json!({"0": source(5557), "1": source(5558)}).to_string().as_bytes(), "engine").unwrap();
+        assert_eq!(events, Events::On([(0, sockets(5557)), (1, sockets(5558))].into()));
+        assert_eq!(read_sockets(b"{}", "engine").unwrap(), Events::Off);
+    }
+}

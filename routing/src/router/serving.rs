@@ -1,0 +1,98 @@
+//! Finds the members of a pool that serve the model and the API of a request.
+
+use crate::engines::filter::{self, Replicas, Serving};
+use crate::engines::pool::Replica;
+use crate::engines::tenant::Tenant;
+use crate::request::prompt::Api;
+use crate::router::members::{engines_of, members};
+use crate::router::request::Front;
+use crate::router::resolve::{Resolved, has_several_models, is_model_away};
+use crate::{Freshness, Reason};
+use prefixd_kinds::Kind;
+use std::sync::Arc;
+
+/// The replicas of a request's pool that serve its model, and have its stored response if it refers to one. No engine is
+/// asked about a request that `is_repeated`.
+pub(super) async fn serving(
+    resolved: &Resolved<'_>,
+    freshness: Freshness,
+    is_repeated: bool,
+) -> Result<Serving, Reason> {
+    let Resolved { request, tenant, model, .. } = resolved;
+    let mut members = members(tenant, resolved.pool.as_deref(), request.subset, freshness)?;
+    if let Some(owner) = &resolved.owner {
+        members.replicas.retain(|replica| replica.engine.id == owner.id);
+    }
+    if model.is_empty() {
+        keep_with_path(&mut members.replicas, request.path);
+    }
+    let mut serving = if !model.is_empty() {
+        find_model(resolved, members.replicas, is_repeated).await.ok_or(Reason::UnknownModel)?
+    } else if filter::have_one_model(&members.replicas) || request.size() == 0 && members.are_listed {
+        Serving::any(members.replicas)
+    } else if resolved.prompt.as_ref().is_some_and(|prompt| prompt.api != Api::Unknown) {
+        return Err(Reason::UnknownModel);
+    } else {
+        return Err(resolved.reason_without_prompt());
+    };
+    keep_with_path(&mut serving.replicas, request.path);
+    serving.replicas.retain(|replica| !request.excluded.contains(&replica.engine.id));
+    Ok(serving)
+}
+
+/// The members of a pool that may serve a model, whatever their health.
+pub(super) fn may_serve(tenant: &Tenant, pool: Option<&str>, model: &str) -> Result<Replicas, Reason> {
+    let members = members(tenant, pool, None, Freshness::Current)?;
+    let replicas = filter::may_serve(members.replicas, model, || has_several_models(tenant));
+    match replicas.is_empty() {
+        false => Ok(replicas),
+        true if is_model_away(tenant, model) => Err(Reason::NoHealthyEngine),
+        true => Err(Reason::UnknownModel),
+    }
+}
+
+/// For a native path, keeps the replicas whose kind has the path, unless there are none.
+fn keep_with_path(replicas: &mut Replicas, path: &str) {
+    let Some(native) = Kind::find_native_path(path) else { return };
+    let has_path = |replica: &Arc<Replica>| replica.engine.kind().native_paths().contains(&native);
+    if replicas.iter().any(has_path) {
+        replicas.retain(has_path);
+    }
+}
+
+/// Keeps the replicas that serve the request's model. If none is known to, the engines are asked for their models first.
+async fn find_model(resolved: &Resolved<'_>, members: Replicas, is_repeated: bool) -> Option<Serving> {
+    let Resolved { request, tenant, model, .. } = resolved;
+    let serving = filter::serving(&members, model).or_else(|| serving_unlisted(resolved, &members, false));
+    let client_key = request.authorization.map(|key| &**key);
+    // Without a key of its own, the node can only learn the models of an unregistered engine with a client's.
+    let needs_key = |replica: &Arc<Replica>| replica.model.is_none() && replica.engine.needs_key_for_models();
+    let can_learn_more = client_key.is_some() && members.iter().any(needs_key);
+    if serving.is_some() && !can_learn_more {
+        return serving;
+    }
+    if !is_repeated {
+        Box::pin(tenant.models.read(engines_of(&members), &tenant.client, client_key)).await;
+    }
+    // The proxy would send the request to one of these engines anyway. A gateway may have others.
+    filter::serving(&members, model).or_else(|| serving_unlisted(resolved, &members, request.front == Front::Proxy))
+}
+
+/// The replicas that accept a name which none of them lists. `if_unknown` is assumed for a kind that may do so.
+///
+/// The name must be unambiguous: there is only one model, and the name isn't that of a model whose engines are away.
+fn serving_unlisted(resolved: &Resolved<'_>, members: &[Arc<Replica>], if_unknown: bool) -> Option<Serving> {
+    let Resolved { request, tenant, model, .. } = resolved;
+    let mut replicas = members.to_vec();
+    replicas.retain(|replica| replica.engine.kind().accepts_unlisted(model).unwrap_or(if_unknown));
+    if replicas.is_empty() && tenant.models.is_accepted(model) {
+        replicas = members.to_vec();
+    }
+    let is_listed_elsewhere = || tenant.pools().all().any(|replica| replica.has_served(model) == Some(true));
+    if replicas.is_empty() || tenant.models.was_served(model) || is_listed_elsewhere() {
+        return None;
+    }
+    let is_pool_given = request.pool.is_some() || request.subset.is_some();
+    let has_one_model = if is_pool_given { filter::have_one_model(members) } else { !has_several_models(tenant) };
+    has_one_model.then(|| Serving::any(replicas))
+}

@@ -1,0 +1,183 @@
+//! Merges pages of one token, which are SGLang's default, into blocks. Otherwise the index would need an entry for each
+//! token.
+//!
+//! A block takes the name of its last page. An engine evicts the end of a prompt first, so the removal of that page is
+//! the removal of the block. A prompt can branch off after any page, so the map keeps the token and the parent of each.
+
+use super::BlockMap;
+use super::block::medium_bit;
+use super::store::Dropped;
+use crate::decode::{Attention, Medium, Removed, Stored};
+use crate::drops::DropReason;
+use hashbrown::HashMap;
+
+/// Tokens of a merged block.
+const BLOCK_TOKENS: usize = 16;
+/// Average memory of a page, with the unused capacity of the table.
+const PAGE_BYTES: usize = 48;
+
+/// Tokens of the blocks that are reported for an engine whose pages have this number of tokens.
+pub fn reported_block_tokens(page_tokens: u32) -> u32 {
+    if page_tokens == 1 { BLOCK_TOKENS as u32 } else { page_tokens }
+}
+
+/// The pages that an engine holds. They are never saved, because their tokens would reveal the prompts.
+#[derive(Debug, Default)]
+pub(super) struct Pages {
+    by_name: HashMap<u64, Page>,
+    /// Most pages that the table has had.
+    most_pages: usize,
+    /// True if the table has pages from before a loss of events.
+    has_lost_pages: bool,
+}
+
+#[derive(Debug, Default)]
+struct Page {
+    /// Name of the previous page, if `has_parent`. An `Option` would take eight more bytes.
+    parent: u64,
+    has_parent: bool,
+    token: u32,
+    gpu_copies: u16,
+    /// Other storage that has the page, one bit each.
+    other_media: u8,
+}
+
+/// Consecutive pages of a prompt.
+struct Run {
+    parent: Option<u64>,
+    names: Vec<u64>,
+    tokens: Vec<u32>,
+}
+
+impl Page {
+    fn is_held(&self) -> bool {
+        self.gpu_copies > 0 || self.other_media != 0
+    }
+}
+
+impl Pages {
+    pub(super) fn bytes(&self) -> usize {
+        self.most_pages * PAGE_BYTES
+    }
+
+    pub(super) fn remove(&mut self, event: &Removed) {
+        for name in &event.hashes {
+            let Some(page) = self.by_name.get_mut(name) else { continue };
+            match event.medium {
+                Medium::Gpu => page.gpu_copies = page.gpu_copies.saturating_sub(1),
+                medium => page.other_media &= !medium_bit(medium),
+            }
+            if !page.is_held() {
+                self.by_name.remove(name);
+            }
+        }
+    }
+
+    /// Records that removals may have been lost. The pages stay until their memory is needed.
+    pub(super) fn lose_track(&mut self) {
+        self.has_lost_pages = true;
+        for page in self.by_name.values_mut() {
+            page.gpu_copies = 0;
+            page.other_media = 0;
+        }
+    }
+
+    pub(super) fn forget_lost(&mut self) {
+        if std::mem::take(&mut self.has_lost_pages) {
+            self.by_name.retain(|_, page| page.is_held());
+            self.by_name.shrink_to_fit();
+            self.most_pages = self.by_name.len();
+        }
+    }
+
+    fn add(&mut self, name: u64, parent: Option<u64>, token: u32, medium: Medium) {
+        let new = Page { parent: parent.unwrap_or(0), has_parent: parent.is_some(), token, ..Page::default() };
+        let page = self.by_name.entry(name).or_insert(new);
+        match medium {
+            Medium::Gpu => page.gpu_copies = page.gpu_copies.saturating_add(1),
+            medium => page.other_media |= medium_bit(medium),
+        }
+        self.most_pages = self.most_pages.max(self.by_name.len());
+    }
+}
+
+impl Run {
+    /// The full blocks after the first `skipped` pages, with the other fields of `event`; `None` if there is none.
+    fn blocks(&self, skipped: usize, event: &Stored) -> Option<Stored> {
+        let names = self.names.get(skipped + BLOCK_TOKENS - 1..).filter(|names| !names.is_empty())?;
+        let hashes: Vec<u64> = names.iter().copied().step_by(BLOCK_TOKENS).collect();
+        Some(Stored {
+            parent: self.names[..skipped].last().copied().or(self.parent),
+            tokens: self.tokens[skipped..][..hashes.len() * BLOCK_TOKENS].to_vec(),
+            hashes,
+            block_size: BLOCK_TOKENS as u32,
+            adapter: event.adapter.clone(),
+            salt: event.salt.clone(),
+            extra_keys: Vec::new(),
+            ..*event
+        })
+    }
+}
+
+impl BlockMap {
+    /// True if an event is a valid run of pages of one token.
+    pub(super) fn has_pages_to_merge(&self, event: &Stored) -> bool {
+        let has_single_tokens =
+            event.block_size == 1 && self.declared_block_size == 1 && event.tokens.len() == event.hashes.len();
+        let is_sparse = matches!(event.attention, Attention::Window(_) | Attention::State);
+        has_single_tokens && !is_sparse && event.group == 0 && event.medium != Medium::Unknown
+    }
+
+    /// Stores the blocks that the pages of an event complete. The event has one token for each name.
+    pub(super) fn store_pages(&mut self, event: &Stored) -> Result<(), Dropped> {
+        if event.extra_keys.iter().any(|keys| !keys.is_empty()) {
+            return Err((DropReason::UnknownKey, event.hashes.len().div_ceil(BLOCK_TOKENS)));
+        }
+        let mut run = self.unfinished_block(event.parent);
+        run.names.extend(&event.hashes);
+        run.tokens.extend(&event.tokens);
+        let is_aligned = self.is_block_boundary(run.parent);
+        let result = run.blocks(0, event).map_or(Ok(()), |blocks| self.store(&blocks));
+        if !is_aligned {
+            // Any page may begin a block. Each possibility becomes an orphan, and the nodes recognize the right one.
+            for blocks in (1..BLOCK_TOKENS).map_while(|skipped| run.blocks(skipped, event)) {
+                _ = self.store(&blocks);
+            }
+        }
+        self.remember_pages(event);
+        result
+    }
+
+    fn remember_pages(&mut self, event: &Stored) {
+        let mut parent = event.parent;
+        for (name, token) in event.hashes.iter().zip(&event.tokens) {
+            if self.pages.by_name.len() >= self.pages.most_pages && self.is_full() {
+                return;
+            }
+            self.pages.add(*name, parent, *token, event.medium);
+            parent = Some(*name);
+        }
+    }
+
+    /// The pages from the end of the previous block up to and including `last`, as far as they are known.
+    fn unfinished_block(&self, last: Option<u64>) -> Run {
+        let mut run = Run { parent: last, names: Vec::new(), tokens: Vec::new() };
+        while run.names.len() < BLOCK_TOKENS - 1
+            && !self.is_block_boundary(run.parent)
+            && let Some(name) = run.parent
+            && let Some(page) = self.pages.by_name.get(&name)
+        {
+            run.names.push(name);
+            run.tokens.push(page.token);
+            run.parent = page.has_parent.then_some(page.parent);
+        }
+        run.names.reverse();
+        run.tokens.reverse();
+        run
+    }
+
+    /// True if a block is known to begin after a page. `None` is the beginning of a prompt.
+    fn is_block_boundary(&self, page: Option<u64>) -> bool {
+        page.is_none_or(|name| self.find(name).is_some())
+    }
+}

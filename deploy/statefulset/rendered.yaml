@@ -7,15 +7,15 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: router
-  namespace: default
+  namespace: "default"
   labels:
     app.kubernetes.io/name: prefixd
-    app.kubernetes.io/instance: router
+    app.kubernetes.io/instance: "router"
 spec:
   podSelector:
     matchLabels:
       app.kubernetes.io/name: prefixd
-      app.kubernetes.io/instance: router
+      app.kubernetes.io/instance: "router"
       app.kubernetes.io/component: node
   policyTypes: [Ingress, Egress]
   ingress:
@@ -25,12 +25,13 @@ spec:
         - podSelector:
             matchLabels:
               app.kubernetes.io/name: prefixd
-              app.kubernetes.io/instance: router
+              app.kubernetes.io/instance: "router"
     # Clients and gateways.
     - ports:
         - { port: 8000 }
         - { port: 8090 }
         - { port: 9002 }
+        - { port: 9003 }
         - { port: 9090 }
         - { port: pool-fc5a1047f5 }
       from:
@@ -45,7 +46,7 @@ spec:
         - podSelector:
             matchLabels:
               app.kubernetes.io/name: prefixd
-              app.kubernetes.io/instance: router
+              app.kubernetes.io/instance: "router"
               app.kubernetes.io/component: node
     # DNS and the API server, whose addresses differ between clusters.
     - ports:
@@ -64,17 +65,17 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: router
-  namespace: default
+  namespace: "default"
   labels:
     app.kubernetes.io/name: prefixd
-    app.kubernetes.io/instance: router
+    app.kubernetes.io/instance: "router"
 spec:
   maxUnavailable: 1
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
       app.kubernetes.io/name: prefixd
-      app.kubernetes.io/instance: router
+      app.kubernetes.io/instance: "router"
       app.kubernetes.io/component: node
 
 ---
@@ -83,10 +84,27 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: router
-  namespace: default
+  namespace: "default"
+  labels: {"app.kubernetes.io/instance":"router","app.kubernetes.io/name":"prefixd"}
+---
+# Source: prefixd/templates/statefulset.yaml
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: router-settings
+  namespace: "default"
   labels:
     app.kubernetes.io/name: prefixd
-    app.kubernetes.io/instance: router
+    app.kubernetes.io/instance: "router"
+data:
+  prefixd.toml: |
+    engines = "llama=pods://default:8000?app=vllm-llama"
+    pool_picker_addrs = "llama=0.0.0.0:9100"
+    admission = ""
+    admission_timeout = "540s"
+    priority_header = ""
+    max_waiting_requests = 0
+    log_level = "info"
 ---
 # Source: prefixd/templates/rbac.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -100,7 +118,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata: { name: "prefixd:default:router", namespace: "default", labels: {"app.kubernetes.io/instance":"router","app.kubernetes.io/name":"prefixd"} }
 subjects:
-  - { kind: ServiceAccount, name: router, namespace: default }
+  - { kind: ServiceAccount, name: router, namespace: "default" }
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: "prefixd:default:router" }
 
 ---
@@ -110,15 +128,16 @@ apiVersion: v1
 kind: Service
 metadata:
   name: router
-  namespace: default
+  namespace: "default"
   labels:
     app.kubernetes.io/name: prefixd
-    app.kubernetes.io/instance: router
+    app.kubernetes.io/instance: "router"
 spec:
+  type: "ClusterIP"
   trafficDistribution: PreferClose
   selector:
     app.kubernetes.io/name: prefixd
-    app.kubernetes.io/instance: router
+    app.kubernetes.io/instance: "router"
     app.kubernetes.io/component: node
   ports:
     - { name: proxy, port: 8000, targetPort: proxy, appProtocol: http }
@@ -131,18 +150,18 @@ apiVersion: v1
 kind: Service
 metadata:
   name: router-endpoint-picker
-  namespace: default
+  namespace: "default"
   labels:
     app.kubernetes.io/name: prefixd
-    app.kubernetes.io/instance: router
+    app.kubernetes.io/instance: "router"
 spec:
   clusterIP: None
   selector:
     app.kubernetes.io/name: prefixd
-    app.kubernetes.io/instance: router
+    app.kubernetes.io/instance: "router"
     app.kubernetes.io/component: node
   ports:
-    - { name: picker, port: 9002, targetPort: picker, appProtocol: https }
+    - { name: picker, port: 9002, targetPort: picker, appProtocol: kubernetes.io/h2c }
 ---
 # Source: prefixd/templates/services.yaml
 # A DNS name for each pod, also for unready ones: for the other nodes and for Prometheus.
@@ -150,17 +169,17 @@ apiVersion: v1
 kind: Service
 metadata:
   name: router-nodes
-  namespace: default
+  namespace: "default"
   labels:
     app.kubernetes.io/name: prefixd
-    app.kubernetes.io/instance: router
+    app.kubernetes.io/instance: "router"
     app.kubernetes.io/component: node
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: prefixd
-    app.kubernetes.io/instance: router
+    app.kubernetes.io/instance: "router"
     app.kubernetes.io/component: node
   ports:
     - { name: node, port: 9091, targetPort: node }
@@ -172,14 +191,14 @@ apiVersion: v1
 kind: Service
 metadata:
   name: router-admin
-  namespace: default
+  namespace: "default"
   labels:
     app.kubernetes.io/name: prefixd
-    app.kubernetes.io/instance: router
+    app.kubernetes.io/instance: "router"
 spec:
   selector:
     app.kubernetes.io/name: prefixd
-    app.kubernetes.io/instance: router
+    app.kubernetes.io/instance: "router"
     app.kubernetes.io/component: node
   ports:
     - { name: node, port: 9091, targetPort: node }
@@ -190,18 +209,19 @@ apiVersion: v1
 kind: Service
 metadata:
   name: router-pool-llama
-  namespace: default
+  namespace: "default"
   labels:
     app.kubernetes.io/name: prefixd
-    app.kubernetes.io/instance: router
+    app.kubernetes.io/instance: "router"
 spec:
   trafficDistribution: PreferClose
   selector:
     app.kubernetes.io/name: prefixd
-    app.kubernetes.io/instance: router
+    app.kubernetes.io/instance: "router"
     app.kubernetes.io/component: node
   ports:
-    - { name: picker, port: 9002, targetPort: pool-fc5a1047f5, appProtocol: https }
+    # The port has TLS, but Istio would speak HTTP/1.1 to the protocol `https`.
+    - { name: picker, port: 9002, targetPort: pool-fc5a1047f5, appProtocol: kubernetes.io/h2c }
 
 ---
 # Source: prefixd/templates/statefulset.yaml
@@ -209,10 +229,10 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: router
-  namespace: default
+  namespace: "default"
   labels:
     app.kubernetes.io/name: prefixd
-    app.kubernetes.io/instance: router
+    app.kubernetes.io/instance: "router"
 spec:
   serviceName: router-nodes
   replicas: 3
@@ -224,7 +244,7 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: prefixd
-      app.kubernetes.io/instance: router
+      app.kubernetes.io/instance: "router"
       app.kubernetes.io/component: node
   template:
     metadata:
@@ -235,38 +255,35 @@ spec:
     spec:
       # Kubernetes would add variables for each Service, which prefixd could read as settings.
       enableServiceLinks: false
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: { type: RuntimeDefault }
+      securityContext: {"fsGroup":65532,"fsGroupChangePolicy":"OnRootMismatch","runAsGroup":65532,"runAsNonRoot":true,"runAsUser":65532,"seccompProfile":{"type":"RuntimeDefault"}}
       serviceAccountName: router
       # preStop, the stop timeout, and the time to close connections and to flush traces.
-      terminationGracePeriodSeconds: 135
-      topologySpreadConstraints:
-        - topologyKey: kubernetes.io/hostname
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels:
-              app.kubernetes.io/name: prefixd
-              app.kubernetes.io/instance: router
-              app.kubernetes.io/component: node
-        - topologyKey: topology.kubernetes.io/zone
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels:
-              app.kubernetes.io/name: prefixd
-              app.kubernetes.io/instance: router
-              app.kubernetes.io/component: node
+      terminationGracePeriodSeconds: 145
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+          - podAffinityTerm:
+              labelSelector:
+                matchLabels:
+                  app.kubernetes.io/component: node
+                  app.kubernetes.io/instance: router
+                  app.kubernetes.io/name: prefixd
+              topologyKey: kubernetes.io/hostname
+            weight: 100
+          - podAffinityTerm:
+              labelSelector:
+                matchLabels:
+                  app.kubernetes.io/component: node
+                  app.kubernetes.io/instance: router
+                  app.kubernetes.io/name: prefixd
+              topologyKey: topology.kubernetes.io/zone
+            weight: 100
       containers:
         - name: prefixd
-          image: prefixd:0.1.0
+          image: "prefixd:0.1.0"
           args:
             - serve
+            - --config=/settings/prefixd.toml
             - --node-name=$(POD_NAME)
             - --node-advertise-addr=$(POD_NAME).router-nodes:9091
           env:
@@ -274,7 +291,7 @@ spec:
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
             - { name: PREFIXD_DATA_DIR, value: "/data/prefixd" }
             - { name: PREFIXD_ENDPOINT_PICKER_ADDR, value: "0.0.0.0:9002" }
-            - { name: PREFIXD_ENGINES, value: "llama=pods://default:8000?app=vllm-llama" }
+            - { name: PREFIXD_ENDPOINT_PICKER_HEALTH_ADDR, value: "0.0.0.0:9003" }
             - { name: PREFIXD_ENGINE_NETWORKS, value: "none" }
             - { name: PREFIXD_GATEWAY_TENANT, value: "default" }
             - { name: PREFIXD_GRPC_ADDR, value: "0.0.0.0:9090" }
@@ -285,7 +302,6 @@ spec:
             - { name: PREFIXD_NODE_ADDR, value: "0.0.0.0:9091" }
             - { name: PREFIXD_PEERS, value: "router-0=router-0.router-nodes:9091,router-1=router-1.router-nodes:9091,router-2=router-2.router-nodes:9091" }
             - { name: PREFIXD_POLICY_SOURCE, value: "push" }
-            - { name: PREFIXD_POOL_PICKER_ADDRS, value: "llama=0.0.0.0:9100" }
             - { name: PREFIXD_PROXY_ADDR, value: "0.0.0.0:8000" }
             - { name: PREFIXD_ROUTE_ADDR, value: "0.0.0.0:8090" }
             - { name: PREFIXD_STOP_TIMEOUT, value: "120s" }
@@ -296,6 +312,7 @@ spec:
             - { name: http, containerPort: 8080 }
             - { name: route, containerPort: 8090 }
             - { name: picker, containerPort: 9002 }
+            - { name: picker-health, containerPort: 9003 }
             - { name: grpc, containerPort: 9090 }
             - { name: node, containerPort: 9091 }
             - { name: pool-fc5a1047f5, containerPort: 9100 }
@@ -317,8 +334,8 @@ spec:
             timeoutSeconds: 2
             failureThreshold: 3
           lifecycle:
-            # Time for Services and gateways to drop this pod.
-            preStop: { sleep: { seconds: 5 } }
+            # The ports stay open until Services and gateways have dropped this pod: Istio doesn't retry another node.
+            preStop: { sleep: { seconds: 15 } }
           resources:
             limits:
               memory: 4Gi
@@ -332,9 +349,11 @@ spec:
             capabilities: { drop: [ALL] }
           volumeMounts:
             - { name: data, mountPath: /data }
+            - { name: settings, mountPath: /settings, readOnly: true }
             - { name: node-tls, mountPath: /secrets/node, readOnly: true }
-      # The nodes reload secrets and the policy file when they change.
+      # The nodes reload the settings file, secrets and the policy file when they change.
       volumes:
+        - { name: settings, configMap: { name: router-settings } }
         - name: node-tls
           emptyDir: {}
   volumeClaimTemplates:

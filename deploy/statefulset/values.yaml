@@ -1,26 +1,65 @@
-# Image, by digest if possible. Build it with deploy/Dockerfile.
-image: prefixd:0.1.0
-imagePullSecrets: []
+# No image is published yet: build it with deploy/Dockerfile. The default tag is the chart's appVersion.
+image: { registry: "", repository: prefixd, tag: "", digest: "", pullPolicy: "" }
 # Image with a shell, for `helm test` and for deleting old backups.
-toolsImage: busybox:1.37.0
+toolsImage: { registry: "", repository: busybox, tag: 1.37.0, digest: "", pullPolicy: "" }
+imagePullSecrets: []
+# Shared with a parent chart. The registry replaces the registries of both images.
+global: { imageRegistry: "", imagePullSecrets: [] }
 
-# The engines, by the name of their pool. Each pool has either `selector` or `inferencePool`.
+# Objects are named after the release: RELEASE, or RELEASE-prefixd in a subchart. `nameOverride` gives RELEASE-NAME, and
+# `fullnameOverride` replaces the whole name. Don't change them after the install: the volumes have this name too.
+nameOverride: ""
+fullnameOverride: ""
+
+# The engines, by the name of their pool. Each pool has one of `selector`, `inferencePool` and `urls`.
 #   llama:
 #     selector: { app: vllm-llama }   # labels of the pods
 #     port: 8000                      # their HTTP port; default: 8000
+#     ports: [8000, 8001]             # instead of `port`, if each pod has several engines or data-parallel ranks
 #     namespace: inference            # default: that of the release
 #     admission: true                 # new conversations wait until the caches have room (docs/ADMISSION.md)
 #     createInferencePool: true       # also create an InferencePool that names this release as its endpoint picker
 #   qwen:
 #     inferencePool: qwen             # take the labels and the ports from this InferencePool
+#   lab:
+#     urls: [http://gpu1:8000]        # engines anywhere; for their KV events, add a rule to networkPolicy.egress
 pools: {}
+# Networks of engines that are in no pool and register through a sidecar, as CIDR or TENANT=CIDR (docs/SECURITY.md).
+engineNetworks: []
+
+# The gateway that calls the endpoint picker: README.md, "Connect a gateway".
+gateway:
+  # istio, agentgateway, nginx, gke or envoy. With any of them, the endpoint picker needs no tenant token.
+  provider: ""
+  # Further namespaces and CIDR blocks from which the network policy admits calls of the endpoint picker.
+  namespaces: []
+  networks: []
+
+# docs/ADMISSION.md
+admission:
+  # Longest wait for room, in pools with `admission: true`.
+  timeoutSeconds: 540
+  # Header with a request's priority. Set it only if your gateway keeps clients from sending it.
+  priorityHeader: ""
+  # Requests get status 429 when all engines have this many waiting requests; 0 for no limit.
+  maxWaitingRequests: 0
+# Paths that the proxy forwards besides the inference paths, such as /v1/files/** (docs/PROXY.md).
+proxyPaths: []
+# Pass on the fields with which clients can instruct an engine, such as kv_transfer_params (docs/SECURITY.md).
+trustClients: false
+
+logLevel: info
+# One line of JSON for each request, on standard output (docs/REQUESTS.md).
+accessLog: false
+# Collector of traces (OTLP over gRPC), such as http://collector.monitoring:4317.
+otlpEndpoint: ""
 
 # Tenant of the pools' engines and of the gateways' requests. Default: the namespace of the release.
 tenant: ""
 # Secret whose entry `key` is the API key of the pools' engines, if they need one.
 engineKeySecret: ""
-# Secret whose entry `tokens` is a file of tenant tokens (docs/SECURITY.md), which clients then need. Its entry
-# `test-token` is the one for `helm test`.
+# Secret whose entry `tokens` has the keys that clients then need, with their rights, names and cache salts
+# (docs/SECURITY.md). Its entry `test-token` is the key for `helm test`.
 tenantTokensSecret: ""
 
 # Number of nodes. To use fewer later, remove members first: README.md, "Scale the nodes".
@@ -34,22 +73,53 @@ resources:
   limits: { memory: 4Gi }
 # Volume of each node. Kubernetes refuses to change these later: README.md, "Disk low".
 storage: { size: 20Gi, class: "" }
-# Time for which a stopping node lets responses of its proxy end.
+# Time for which a terminating pod still accepts requests, until every gateway has dropped its endpoint.
+stopDelaySeconds: 15
+# Time for which it then lets the responses end that pass through its proxy or its endpoint picker.
 stopTimeoutSeconds: 120
 # Further settings of the nodes, as environment variables (docs/CONFIGURATION.md).
-#   PREFIXD_LOG_LEVEL: debug
+# They override the values above.
+#   PREFIXD_PROXY_TIMEOUT: 1h
 settings: {}
+# Further variables in the format of a container, for values from a Secret.
+#   - { name: NAME, valueFrom: { secretKeyRef: { name: SECRET, key: KEY } } }
+env: []
+
+# The Service of the proxy, POST /v1/route and the gRPC API. Before you expose it, set tenantTokensSecret and
+# tls.clientPortsSecret, and add the callers to networkPolicy.clients.
+service:
+  type: ClusterIP
+  annotations: {}
+  loadBalancerClass: ""
+  loadBalancerSourceRanges: []
+  externalTrafficPolicy: ""
+  ipFamilyPolicy: ""
+  ipFamilies: []
+# Listen on IPv6 as well as IPv4. Clusters and Services with IPv6 need this.
+ipv6: false
+clusterDomain: cluster.local
 # Clients use the nodes of their own zone if there are any, and so don't notice a failure in another one. With "" they
 # use all nodes.
 trafficDistribution: PreferClose
 
-# Nodes are spread over machines and zones. If true, a pod rather stays pending than share one with another.
+# Nodes prefer different machines and zones. If true, a pod stays pending unless it gets a machine without another node.
 requireSpread: false
+# A `podAntiAffinity` replaces the chart's spreading. A `nodeAffinity` also applies to the jobs.
+affinity: {}
+topologySpreadConstraints: []
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""
 podLabels: {}
 podAnnotations: {}
+# Annotations of the StatefulSet.
+annotations: {}
+# The default name is the name of the StatefulSet.
+serviceAccount: { create: true, name: "", annotations: {} }
+# Fields that replace the defaults of all pods. runAsUser, runAsGroup and fsGroup are 65532, and may be any other id.
+podSecurityContext: {}
+# Leave these ids to OpenShift, and allow its DNS port. Helm detects OpenShift, unless it only renders the chart.
+openShift: false
 # Further volumes of the nodes, such as one for --tokenizer-models-dir.
 volumes: []
 volumeMounts: []
@@ -75,7 +145,7 @@ networkPolicy:
   clients: []
   # Ports of the Kubernetes API server, before and after the translation of its Service.
   apiServerPorts: [443, 6443]
-  # Further rules for outgoing connections, such as to a collector of traces, or to engines that are in no pool.
+  # Further rules for outgoing connections, such as to engines that were added with `prefixd ctl engine add`.
   egress: []
 
 policies:

@@ -4,6 +4,7 @@ kind: CachePolicy
 metadata: { name: default }
 spec:
   evictionTTL: 1h
+  # These two govern only the gRPC call LookupRoute, not the proxy or the endpoint picker.
   minimumMatchedTokens: 256
   affinityRouting: Disabled
 ---

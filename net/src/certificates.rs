@@ -2,7 +2,7 @@
 //! opened in crate::tls.
 
 use crate::reload::Reloadable;
-use crate::tls::{NodeTls, PortTls};
+use crate::tls::{AcceptConfig, AnyNameConfig, NodeTls, PortTls};
 use crate::{ALPN_GRPC, ALPN_HTTP, FileContent, FlagFile, Identity, client_config, roots, server_config};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use std::path::PathBuf;
@@ -13,6 +13,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 /// TLS configurations made from the current files of a port.
 pub struct PortConfigs {
     server: Arc<ServerConfig>,
+    /// For the endpoint picker; only the gRPC port has one.
+    any_name: Option<AnyNameConfig>,
     /// For connections to other nodes; only the node port has one.
     client: Option<Arc<ClientConfig>>,
     /// Expiry time of the certificate, in seconds since the Unix epoch.
@@ -40,7 +42,9 @@ impl PortCertificates {
             let (identity, ca) = parse(contents)?;
             let client_roots = ca.map(parse_ca).transpose()?;
             let not_after = identity.not_after;
-            Ok(PortConfigs { server: server_config(identity, client_roots, ALPN_GRPC)?, client: None, not_after })
+            let any_name = Some(AnyNameConfig::new(identity.clone(), client_roots.clone())?);
+            let server = server_config(identity, client_roots, ALPN_GRPC)?;
+            Ok(PortConfigs { server, any_name, client: None, not_after })
         })
     }
 
@@ -56,7 +60,12 @@ impl PortCertificates {
         Self::open(files, |contents| {
             let (identity, _) = parse(contents)?;
             let not_after = identity.not_after;
-            Ok(PortConfigs { server: server_config(identity, None, ALPN_HTTP)?, client: None, not_after })
+            Ok(PortConfigs {
+                server: server_config(identity, None, ALPN_HTTP)?,
+                any_name: None,
+                client: None,
+                not_after,
+            })
         })
     }
 
@@ -77,6 +86,7 @@ impl PortCertificates {
             let not_after = identity.not_after;
             Ok(PortConfigs {
                 server: server_config(identity, Some(roots), ALPN_GRPC)?,
+                any_name: None,
                 client: Some(client),
                 not_after,
             })
@@ -92,8 +102,15 @@ impl PortCertificates {
 
     /// Returns the configuration for accepting connections.
     pub fn server_tls(&self) -> PortTls {
-        let configs = self.configs.clone();
-        PortTls { server: Arc::new(move || configs.current().server.clone()), failures: self.failed_handshakes.clone() }
+        self.port_tls(|configs| AcceptConfig::Standard(Arc::clone(&configs.server)))
+    }
+
+    /// Like [`Self::server_tls`], but with the certificates of the gRPC port it also accepts invalid server names.
+    pub fn any_name_tls(&self) -> PortTls {
+        self.port_tls(|configs| match &configs.any_name {
+            Some(config) => AcceptConfig::AnyName(config.clone()),
+            None => AcceptConfig::Standard(Arc::clone(&configs.server)),
+        })
     }
 
     /// Returns the configuration for accepting HTTP/1.1 connections with the same certificates.
@@ -107,13 +124,17 @@ impl PortCertificates {
     }
 
     fn with_protocols(&self, protocols: &'static [&'static [u8]]) -> PortTls {
-        let PortTls { server, failures } = self.server_tls();
-        let for_http = move || {
-            let mut config = Arc::unwrap_or_clone(server());
+        self.port_tls(move |configs| {
+            let mut config = ServerConfig::clone(&configs.server);
             config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
-            Arc::new(config)
-        };
-        PortTls { server: Arc::new(for_http), failures }
+            AcceptConfig::Standard(Arc::new(config))
+        })
+    }
+
+    /// Applies `choose` to the current configurations for each connection.
+    fn port_tls(&self, choose: impl Fn(&PortConfigs) -> AcceptConfig + Send + Sync + 'static) -> PortTls {
+        let configs = self.configs.clone();
+        PortTls { server: Arc::new(move || choose(&configs.current())), failures: self.failed_handshakes.clone() }
     }
 
     /// Returns the configuration of the node port and of connections to other nodes; `None` for other ports.

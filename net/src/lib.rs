@@ -4,6 +4,7 @@
 
 #![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
 
+pub mod authority;
 pub mod bounded_json;
 pub mod certificates;
 mod connection_limit;
@@ -20,6 +21,7 @@ pub mod port_runtime;
 pub mod reload;
 pub mod single_flight;
 pub mod tls;
+mod tls_any_name;
 mod tls_config;
 mod url;
 

@@ -6,6 +6,8 @@
 use crate::connection_limit::ConnectionPermit;
 pub use crate::connection_limit::{ConnectionLimiter, ConnectionSlot, RequestGuard};
 use crate::listener::{AcceptPeriod, Listener};
+pub use crate::tls_any_name::AnyNameConfig;
+use crate::tls_any_name::AnyNameStream;
 use futures::future::select_all;
 use rustls::pki_types::ServerName;
 use std::fmt;
@@ -35,9 +37,17 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Returns the current server configuration. Called for each connection, so that renewed certificates take effect.
-pub type ServerTls = Arc<dyn Fn() -> Arc<rustls::ServerConfig> + Send + Sync>;
+pub type ServerTls = Arc<dyn Fn() -> AcceptConfig + Send + Sync>;
 /// Returns the current client configuration. Called for each connection, so that renewed certificates take effect.
 pub type ClientTls = Arc<dyn Fn() -> Arc<rustls::ClientConfig> + Send + Sync>;
+
+/// Configuration for the handshake of an accepted connection.
+pub enum AcceptConfig {
+    /// Rejects a server name that is neither a host name nor an IP address.
+    Standard(Arc<rustls::ServerConfig>),
+    /// Ignores the server name.
+    AnyName(AnyNameConfig),
+}
 
 /// TLS of a listening port.
 #[derive(Clone)]
@@ -87,6 +97,7 @@ pub type Incoming = ReceiverStream<io::Result<Connection>>;
 enum Socket {
     Plain(TcpStream),
     Tls(Box<tokio_rustls::server::TlsStream<TcpStream>>),
+    AnyNameTls(Box<AnyNameStream>),
 }
 
 /// Counts a connection on its port and its runtime until it is dropped.
@@ -241,9 +252,14 @@ async fn open_socket(tcp: std::net::TcpStream, tls: Option<&PortTls>) -> Result<
 
 async fn tls_handshake(tcp: TcpStream, tls: &PortTls) -> Result<Socket, String> {
     let peer = tcp.peer_addr().map_or_else(|_| "unknown address".to_owned(), |addr| addr.to_string());
-    let acceptor = TlsAcceptor::from((tls.server)());
-    match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(tcp)).await {
-        Ok(Ok(stream)) => Ok(Socket::Tls(Box::new(stream))),
+    let handshake = async {
+        io::Result::Ok(match (tls.server)() {
+            AcceptConfig::Standard(config) => Socket::Tls(Box::new(TlsAcceptor::from(config).accept(tcp).await?)),
+            AcceptConfig::AnyName(config) => Socket::AnyNameTls(Box::new(config.accept(tcp).await?)),
+        })
+    };
+    match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
+        Ok(Ok(socket)) => Ok(socket),
         Ok(Err(error)) => Err(format!("{peer}: {error}")),
         Err(_) => Err(format!("{peer}: no handshake within {HANDSHAKE_TIMEOUT:?}")),
     }
@@ -317,6 +333,7 @@ impl Connected for Connection {
         match &self.socket {
             Socket::Plain(tcp) => tcp.connect_info(),
             Socket::Tls(tls) => tls.get_ref().0.connect_info(),
+            Socket::AnyNameTls(tls) => tls.tcp.connect_info(),
         }
     }
 }
@@ -326,6 +343,7 @@ impl AsyncRead for Connection {
         match &mut self.get_mut().socket {
             Socket::Plain(tcp) => Pin::new(tcp).poll_read(context, buf),
             Socket::Tls(tls) => Pin::new(tls).poll_read(context, buf),
+            Socket::AnyNameTls(tls) => Pin::new(tls).poll_read(context, buf),
         }
     }
 }
@@ -335,6 +353,7 @@ impl AsyncWrite for Connection {
         match &mut self.get_mut().socket {
             Socket::Plain(tcp) => Pin::new(tcp).poll_write(context, buf),
             Socket::Tls(tls) => Pin::new(tls).poll_write(context, buf),
+            Socket::AnyNameTls(tls) => Pin::new(tls).poll_write(context, buf),
         }
     }
 
@@ -346,6 +365,7 @@ impl AsyncWrite for Connection {
         match &mut self.get_mut().socket {
             Socket::Plain(tcp) => Pin::new(tcp).poll_write_vectored(context, bufs),
             Socket::Tls(tls) => Pin::new(tls).poll_write_vectored(context, bufs),
+            Socket::AnyNameTls(tls) => Pin::new(tls).poll_write_vectored(context, bufs),
         }
     }
 
@@ -354,6 +374,7 @@ impl AsyncWrite for Connection {
             && match &self.socket {
                 Socket::Plain(tcp) => tcp.is_write_vectored(),
                 Socket::Tls(tls) => tls.is_write_vectored(),
+                Socket::AnyNameTls(tls) => tls.is_write_vectored(),
             }
     }
 
@@ -361,6 +382,7 @@ impl AsyncWrite for Connection {
         match &mut self.get_mut().socket {
             Socket::Plain(tcp) => Pin::new(tcp).poll_flush(context),
             Socket::Tls(tls) => Pin::new(tls).poll_flush(context),
+            Socket::AnyNameTls(tls) => Pin::new(tls).poll_flush(context),
         }
     }
 
@@ -368,6 +390,7 @@ impl AsyncWrite for Connection {
         match &mut self.get_mut().socket {
             Socket::Plain(tcp) => Pin::new(tcp).poll_shutdown(context),
             Socket::Tls(tls) => Pin::new(tls).poll_shutdown(context),
+            Socket::AnyNameTls(tls) => Pin::new(tls).poll_shutdown(context),
         }
     }
 }

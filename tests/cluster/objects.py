@@ -6,8 +6,9 @@ import pathlib
 import yaml
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
-# Ports of the gateway, by pool and by the kind of the engines' cluster.
-PORTS = {("llama", "STRICT_DNS"): 8000, ("llama", "ORIGINAL_DST"): 8001, ("canary", "STRICT_DNS"): 8010, ("canary", "ORIGINAL_DST"): 8011}
+# Ports of the gateway, by pool and by the kind of the engines' cluster. ISTIO is STRICT_DNS with the settings of Istio.
+PORTS = {("llama", "STRICT_DNS"): 8000, ("llama", "ORIGINAL_DST"): 8001, ("llama", "ISTIO"): 8002,
+         ("canary", "STRICT_DNS"): 8010, ("canary", "ORIGINAL_DST"): 8011}
 
 
 def engines(pool, replicas, image):
@@ -67,6 +68,14 @@ def pod(name, machine, container):
     }
 
 
+def reservation(machine):
+    """An idle pod that requests most of a machine, so that the scheduler prefers other machines."""
+    name = machine["metadata"]["name"]
+    total = machine["status"]["allocatable"]
+    requests = {"cpu": f"{int(total['cpu']) * 700}m", "memory": f"{int(total['memory'].removesuffix('Ki')) * 7 // 10}Ki"}
+    return pod(f"reservation-{name}", name, {"image": "busybox:1.37.0", "command": ["sleep", "inf"], "resources": {"requests": requests}})
+
+
 def client(name, machine, url, pool):
     script = (ROOT / "tests/cluster/load.sh").read_text().replace("$(", "$$(")
     variables = [{"name": "URL", "value": url}, {"name": "POOL", "value": pool}]
@@ -90,20 +99,29 @@ def gateway(namespace, machine, image):
     clusters += [by_name(of_engines, f"vllm-{pool}", 8000) for pool in pickers]
     clusters.append({"name": "named", "type": "ORIGINAL_DST", "lb_policy": "CLUSTER_PROVIDED", "connect_timeout": "1s",
                      "original_dst_lb_config": {"use_http_header": True, "http_header_name": "x-gateway-destination-endpoint"}})
+    istio = yaml.safe_load((ROOT / "tests/engines/istio.yaml").read_text().replace("127.0.0.1", "0.0.0.0"))["static_resources"]
+    # DNS stands in for Istio's discovery of endpoints. This cluster has neither health checks nor retries.
+    istio_picker = istio["clusters"][1]
+    del istio_picker["eds_cluster_config"]
+    clusters.append({**by_name(istio_picker, pickers["llama"], 9002), "name": istio_picker["name"]})
     listeners = []
     for (pool, kind), port in PORTS.items():
-        new = copy.deepcopy(listener)
+        new = copy.deepcopy(istio["listeners"][0] if kind == "ISTIO" else listener)
         new["name"], new["address"]["socket_address"]["port_value"] = str(port), port
         manager = new["filter_chains"][0]["filters"][0]["typed_config"]
         host = manager["route_config"]["virtual_hosts"][0]
         headers = {"x-prefixd-engine": "%UPSTREAM_HOST%", "x-prefixd-reason": "%DYNAMIC_METADATA(prefixd:reason)%"}
         host["response_headers_to_add"] = [{"header": {"key": key, "value": value}} for key, value in headers.items()]
         for route in host["routes"]:
-            route["route"]["cluster"] = f"vllm-{pool}" if kind == "STRICT_DNS" else "named"
+            route["route"]["cluster"] = "named" if kind == "ORIGINAL_DST" else f"vllm-{pool}"
             if kind == "ORIGINAL_DST":
                 route["route"].pop("retry_policy", None)
-        service = manager["http_filters"][0]["typed_config"]["grpc_service"]
+        processor = manager["http_filters"][0]["typed_config"]
+        service = processor["grpc_service"]
         service["envoy_grpc"]["cluster_name"] = pickers[pool]
+        if kind == "ISTIO":
+            processor["metadata_options"]["receiving_namespaces"]["untyped"].append("prefixd")
+            service = host["routes"][0]["typed_per_filter_config"]["envoy.filters.http.ext_proc"]["overrides"]["grpc_service"]
         if pool == "llama":
             service["initial_metadata"] = [{"key": "x-prefixd-pool", "value": pool}]
         listeners.append(new)

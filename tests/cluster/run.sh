@@ -13,5 +13,6 @@ trap '$cluster down' EXIT
 mkdir -p target/cluster
 strip -o target/cluster/prefixd "${PREFIXD_BINARY:-target/debug/prefixd}"
 $cluster load-image prefixd:0.1.0 target/cluster/prefixd --user 65532:65532
+$cluster load-image prefixd:next target/cluster/prefixd --user 65532:65532
 $cluster load-image localhost/envoy:1 "$(realpath target/gateways/envoy)"
-$cluster run /usr/bin/python3 -B tests/cluster/story.py --power "$cluster" "$@"
+$cluster run /usr/bin/python3 -B tests/cluster/story.py --power "$cluster" --next-tag next "$@"

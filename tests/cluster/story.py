@@ -19,6 +19,10 @@ RUNBOOK = (objects.ROOT / "deploy/statefulset/README.md").read_text()
 NODES = "app.kubernetes.io/instance=router,app.kubernetes.io/component=node"
 # Time for the news of a pod to reach the nodes and Envoy.
 DELAY = 3
+# The ids that OpenShift would give a pod. The image doesn't know this user.
+USER = 1000680000
+ARBITRARY_USER = f"podSecurityContext.runAsUser={USER},podSecurityContext.runAsGroup=0,podSecurityContext.fsGroup={USER}"
+ZONE = "topology.kubernetes.io/zone"
 Request = collections.namedtuple("Request", "client pool start end turn status engine reason cached error")
 
 
@@ -41,6 +45,16 @@ def on_node(number, line, **options):
     return kubectl(f"exec router-{number} -- prefixd {line}", **options)
 
 
+def of_nodes(field):
+    return kubectl(f"get pods -l {NODES} -o jsonpath={{.items[*].{field}}}").split()
+
+
+def define(group, kind, plural):
+    if f"{plural}.{group}" not in kubectl("get crd -o name"):
+        apply(objects.definition(group, kind, plural))
+        kubectl(f"wait --for=condition=Established crd/{plural}.{group}")
+
+
 def wait_until(what, condition, seconds=120):
     deadline = time.time() + seconds
     while not condition():
@@ -53,6 +67,10 @@ class Story:
         self.args, self.namespace, self.clients, self.backup = args, namespace, {}, ""
         machines = json.loads(kubectl("get nodes -o json"))["items"]
         self.machine = next(one["metadata"]["name"] for one in machines if not one["spec"].get("taints"))
+        self.machines = machines
+        self.directory = tempfile.TemporaryDirectory()
+        self.repository, tag = args.image.rsplit(":", 1)
+        self.package_chart(tag)
         # For each pod that has been a candidate: its pool, its address, and since and until when.
         self.candidates = {}
         self.watch = subprocess.Popen(
@@ -60,6 +78,11 @@ class Story:
              'IP:.status.podIP,READY:.status.conditions[?(@.type=="Ready")].status,DELETED:.metadata.deletionTimestamp'],
             stdout=subprocess.PIPE, text=True)
         threading.Thread(target=self.record_candidates, daemon=True).start()
+
+    def package_chart(self, tag):
+        """From now on, uses a chart whose appVersion is this tag."""
+        run("helm", "package", "deploy/statefulset", "--version=1.0.0", f"--app-version={tag}", f"--destination={self.directory.name}")
+        self.chart = f"{self.directory.name}/prefixd-1.0.0.tgz"
 
     def record_candidates(self):
         for line in self.watch.stdout:
@@ -72,15 +95,24 @@ class Story:
                 periods[-1][3] = time.time()
 
     def runbook(self, section, block=0):
-        """Runs a block of commands. Only the image differs from the runbook."""
+        """Runs a block of commands. Only the image and the user id differ from the runbook."""
         text = re.search(rf"^#+ {section}\n(.*?)^## ", RUNBOOK, re.S | re.M)[1]
-        commands = re.findall(r"```sh\n(.*?)```", text, re.S)[block].replace("helm install ", f"helm install --set image={self.args.image} ")
+        commands = re.findall(r"```sh\n(.*?)```", text, re.S)[block].replace("deploy/statefulset", self.chart)
+        commands = commands.replace("helm install ", f"helm install --set image.repository={self.repository},{ARBITRARY_USER} ")
         output = run("bash", "-euo", "pipefail", "-c", f"backup={self.backup}\n{commands}echo backup=$backup")
         self.backup = output.rsplit("backup=", 1)[1].strip()
         return output
 
     def is_healthy(self, voters=3):
-        return all(f"{voters} of {voters} voters answer" in on_node(n, "ctl status", check=False) for n in range(voters))
+        """True if every node sees all voters ready. The verdict of `ctl status` would include advice about caches."""
+        for number in range(voters):
+            try:
+                members = json.loads(on_node(number, "ctl --json member list"))["members"]
+            except AssertionError:
+                return False
+            if len(members) != voters or not all(one["voter"] and one["ready"] for one in members):
+                return False
+        return True
 
     def start_clients(self, pool):
         gateway = kubectl("get pod gateway -o jsonpath={.status.podIP}")
@@ -133,14 +165,48 @@ class Story:
         assert not misrouted, f"{len(misrouted)} requests went to no ready pod of their pool: {misrouted[:5]}"
         assert not later or share >= 0.8, "too few hits"
 
+    @contextlib.contextmanager
+    def uneven_machines_without_zones(self):
+        """Checks that the nodes are spread although one machine has far more room. Changes only the local cluster."""
+        if not self.args.power:
+            yield
+            return
+        reservations = [objects.reservation(one) for one in self.machines[1:]]
+        apply(*reservations)
+        kubectl(f"label nodes --all {ZONE}-")
+        yield
+        assert len(set(of_nodes("spec.nodeName"))) == 3, "two nodes share a machine"
+        run("kubectl", "delete", "pod", *(one["metadata"]["name"] for one in reservations))
+        for one in self.machines:
+            kubectl(f"label node {one['metadata']['name']} {ZONE}={one['metadata']['labels'][ZONE]}")
+
     def install(self):
         apply(*objects.engines("llama", 3, self.args.image), *objects.engines("canary", 2 * self.args.all, self.args.image))
         kubectl("rollout status deployment/vllm-llama --timeout=5m")
         with self.step("install"):
-            assert "in its cache" in self.runbook("prefixd on Kubernetes")
+            with self.uneven_machines_without_zones():
+                assert "in its cache" in self.runbook("prefixd on Kubernetes")
+            assert of_nodes("spec.securityContext.runAsUser") == [str(USER)] * 3
+            wait_until("three voters", self.is_healthy)
             apply(objects.gateway(self.namespace, self.machine, self.args.envoy_image))
             kubectl("wait --for=condition=Ready --timeout=2m pod/gateway")
             self.start_clients("llama")
+
+    def reload(self):
+        with self.step("refuse to lose the quorum, and reload the settings"):
+            pods = of_nodes("metadata.uid")
+            refusal = run("helm", "upgrade", "router", self.chart, "--reset-then-reuse-values", "--set=replicas=1", check=False)
+            assert "could lose the quorum" in refusal, refusal
+            self.runbook("Reload settings")
+            wait_until("every node reloads", lambda: all("reloaded the settings file" in kubectl(f"logs router-{n}") for n in range(3)))
+            assert of_nodes("metadata.uid") == pods
+
+    def connect_gateway(self):
+        with self.step("create the objects for Istio"):
+            define("inference.networking.k8s.io", "InferencePool", "inferencepools")
+            define("networking.istio.io", "DestinationRule", "destinationrules")
+            self.runbook("Connect a gateway")
+            kubectl("get inferencepool/router-llama destinationrule/router-pool-llama")
 
     def roll_engines(self):
         with self.step("roll the engines"):
@@ -159,9 +225,7 @@ class Story:
 
     def second_pool(self):
         with self.step("add a pool of the same model from an InferencePool, which rolls the nodes"):
-            if "inferencepools" not in kubectl("get crd -o name"):
-                apply(objects.definition("inference.networking.k8s.io", "InferencePool", "inferencepools"))
-                kubectl("wait --for=condition=Established crd/inferencepools.inference.networking.k8s.io")
+            define("inference.networking.k8s.io", "InferencePool", "inferencepools")
             apply(objects.inference_pool("canary"))
             self.runbook("Add pools and gateways")
             self.start_clients("canary")
@@ -188,9 +252,12 @@ class Story:
             wait_until("the policy no longer applies", lambda: answers("PREFIX_MATCH"))
 
     def roll_nodes(self):
-        with self.step("roll the nodes"):
+        with self.step("upgrade the nodes with a newer chart"):
             certificate = kubectl("get secret router-node-tls -o jsonpath={.data}")
+            tag = self.args.next_tag or self.args.image.rsplit(":", 1)[1]
+            self.package_chart(tag)
             self.runbook("Roll out a change")
+            assert of_nodes("spec.containers[0].image") == [f"{self.repository}:{tag}"] * 3
             assert kubectl("get secret router-node-tls -o jsonpath={.data}") == certificate
 
     def scale_nodes(self):
@@ -208,11 +275,13 @@ class Story:
     def power_failure(self):
         if not self.args.power:
             return
-        machines = kubectl(f"get pods -l {NODES} -o jsonpath={{.items[*].spec.nodeName}}").split()
+        machines = of_nodes("spec.nodeName")
         machine = next(one for one in machines if one != self.machine)
         cut = time.time()
         # An ORIGINAL_DST cluster can't repeat what was sent there before a health check had failed.
-        with self.step("cut the power of a machine", lambda one: "original-dst" in one.client and one.start < cut + 2 * DELAY):
+        # With Istio's settings, Envoy calls the lost node until Kubernetes drops its endpoint.
+        may_fail = lambda one: "istio" in one.client or "original-dst" in one.client and one.start < cut + 2 * DELAY
+        with self.step("cut the power of a machine", may_fail):
             run(self.args.power, "stop-node", machine.removeprefix("node"))
             cut = time.time()
             kubectl(f"wait --for=condition=Ready=Unknown --timeout=3m node/{machine}")
@@ -241,11 +310,14 @@ class Story:
                 wait_until("three voters with the old entries", lambda: self.is_healthy() and is_kept())
 
     def second_release(self):
-        with self.step("a second release in the namespace, with tokens"):
+        with self.step("a second release in the namespace, with tokens, another name, IPv6 sockets and engines by URL"):
             token = os.urandom(16).hex()
             run("kubectl", "create", "secret", "generic", "tokens", f"--from-literal=tokens={token} *", f"--from-literal=test-token={token}")
-            values = f"image={self.args.image},replicas=1,tenantTokensSecret=tokens,pools.a.selector.app=vllm-canary,pools.a.createInferencePool=true"
-            run("helm", "install", "other", "deploy/statefulset", "--wait", "--set", values)
+            define("inference.networking.k8s.io", "InferencePool", "inferencepools")
+            values = [f"image.repository={self.repository}", "replicas=1", "tenantTokensSecret=tokens", "gateway.provider=nginx",
+                      "nameOverride=cache", "ipv6=true", "requireSpread=true", "pools.b.urls={http://vllm-llama:8000}",
+                      "pools.a.selector.app=vllm-canary", "pools.a.ports={7999,8000}", "pools.a.createInferencePool=true"]
+            run("helm", "install", "other", self.chart, "--wait", "--set", ",".join(values))
             run("helm", "test", "other")
             run("helm", "uninstall", "other")
 
@@ -253,15 +325,18 @@ class Story:
         self.runbook("Uninstall")
 
 
-SHORT = [Story.install, Story.roll_engines]
-ALL = [Story.install, Story.second_pool, Story.scale_engines, Story.roll_engines, Story.policies, Story.roll_nodes, Story.scale_nodes,
-       Story.power_failure, Story.lose_disk, Story.delete_all_nodes, Story.restore_and_recover, Story.second_release]
+SHORT = [Story.install, Story.reload, Story.roll_engines]
+ALL = [Story.install, Story.reload, Story.connect_gateway, Story.second_pool, Story.scale_engines, Story.roll_engines, Story.policies,
+       Story.roll_nodes, Story.scale_nodes, Story.power_failure, Story.lose_disk, Story.delete_all_nodes, Story.restore_and_recover,
+       Story.second_release]
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--all", action="store_true", help="all steps, not only the first few")
     parser.add_argument("--image", default="prefixd:0.1.0")
+    parser.add_argument("--next-tag", help="another tag of the image, to which the nodes are upgraded")
+    parser.add_argument("--skip", nargs="+", default=[], choices=[step.__name__ for step in ALL[1:]], help="steps to leave out")
     parser.add_argument("--envoy-image", default="localhost/envoy:1")
     parser.add_argument("--power", metavar="PROGRAM", help="a program with the commands stop-node N and start-node N")
     args, namespace = parser.parse_args(), f"prefixd-test-{os.urandom(3).hex()}"
@@ -273,7 +348,8 @@ def main():
         story = Story(args, namespace)
         try:
             for step in ALL if args.all else SHORT:
-                step(story)
+                if step.__name__ not in args.skip:
+                    step(story)
             story.uninstall()
         except BaseException:
             print(kubectl("get pods -o wide", check=False), kubectl(f"logs -l {NODES} --prefix --tail=40", check=False))

@@ -1,5 +1,6 @@
-//! Envoy as a process, with the configuration of `examples/envoy`.
+//! Envoy as a process, with the configuration of `examples/envoy` or with the settings of Istio.
 
+use crate::endpoints::Endpoints;
 use crate::engine::last_lines;
 use crate::ports::reserve_addr;
 use prefixd_harness::cluster::Cluster;
@@ -25,19 +26,24 @@ fn program() -> PathBuf {
     program
 }
 
-fn example() -> String {
+/// The configuration of `examples/envoy`.
+pub fn example() -> String {
     std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/envoy/envoy.yaml")).unwrap()
+}
+
+/// The configuration that Istio would give Envoy.
+pub fn like_istio(endpoints: &Endpoints) -> String {
+    include_str!("istio.yaml").replace("ENDPOINTS_FILE", endpoints.path.to_str().unwrap())
 }
 
 impl Envoy {
     /// Starts Envoy in front of the engines at these ports, and waits until it takes requests.
-    pub async fn with_picker(cluster: &Cluster, engines: &[u16]) -> Self {
-        Self::start("envoy", example(), cluster, engines).await
+    pub async fn with_picker(config: String, cluster: &Cluster, engines: &[u16]) -> Self {
+        Self::start("envoy", config, cluster, engines).await
     }
 
     /// Starts the same without the filter that asks prefixd.
-    pub async fn without_picker(cluster: &Cluster, engines: &[u16]) -> Self {
-        let mut config = example();
+    pub async fn without_picker(mut config: String, cluster: &Cluster, engines: &[u16]) -> Self {
         let filter = |name| config.find(&format!("- name: envoy.filters.http.{name}")).unwrap();
         config.replace_range(filter("ext_proc")..filter("router"), "");
         Self::start("envoy-alone", config, cluster, engines).await

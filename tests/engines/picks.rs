@@ -3,7 +3,7 @@
 
 use crate::chats::{Chat, words};
 use crate::engine::{ChatError, Engine, Program, ask};
-use crate::envoy::{Envoy, PICKER_PORT};
+use crate::envoy::{self, Envoy, PICKER_PORT};
 use crate::process::{Process, TENANT};
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::durations::Durations;
@@ -61,7 +61,8 @@ impl Deployment {
             engine.wait_ready().await;
         }
         let sidecars = engines.iter().map(|engine| Process::sidecar(engine, &cluster)).collect();
-        let envoy = Envoy::with_picker(&cluster, &engines.iter().map(Engine::port).collect::<Vec<_>>()).await;
+        let envoy =
+            Envoy::with_picker(envoy::example(), &cluster, &engines.iter().map(Engine::port).collect::<Vec<_>>()).await;
         let deployment = Self { cluster, engines, sidecars, envoy, block_size: program.block_size() };
         deployment.wait_for_engines(2).await;
         deployment

@@ -1,7 +1,35 @@
-{{/* Labels of all objects of a release. */}}
+{{/* The name of the StatefulSet, with which the names of all other objects begin. */}}
+{{- define "prefixd.name" -}}
+{{- if .Values.fullnameOverride }}
+{{- .Values.fullnameOverride }}
+{{- else if or .Values.nameOverride (not .Chart.IsRoot) }}
+{{- .Release.Name }}-{{ .Values.nameOverride | default .Chart.Name }}
+{{- else }}
+{{- .Release.Name }}
+{{- end }}
+{{- end }}
+
+{{/* "true" on OpenShift, otherwise empty. */}}
+{{- define "prefixd.isOpenShift" -}}
+{{- if or .Values.openShift (.Capabilities.APIVersions.Has "security.openshift.io/v1") }}true{{ end }}
+{{- end }}
+
+{{/* The image fields of a container. Takes the chart's context and the values of the image. */}}
+{{- define "prefixd.image" -}}
+{{- $ := first . }}
+{{- $image := last . }}
+{{- $name := list ($.Values.global.imageRegistry | default $image.registry) $image.repository | compact | join "/" }}
+{{- $tag := kindIs "float64" $image.tag | ternary (int64 $image.tag) $image.tag | default $.Chart.AppVersion -}}
+image: "{{ $name }}:{{ $tag }}{{ with $image.digest }}@{{ . }}{{ end }}"
+{{- with $image.pullPolicy }}
+imagePullPolicy: {{ . }}
+{{- end }}
+{{- end }}
+
+{{/* Labels that select the objects of a release. */}}
 {{- define "prefixd.labels" -}}
-app.kubernetes.io/name: prefixd
-app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/name: {{ .Values.nameOverride | default .Chart.Name }}
+app.kubernetes.io/instance: {{ quote .Release.Name }}
 {{- end }}
 
 {{/* Labels of the nodes' pods. */}}
@@ -14,8 +42,8 @@ app.kubernetes.io/component: node
 {{- define "prefixd.metadata" -}}
 {{- $ := first . -}}
 metadata:
-  name: {{ $.Release.Name }}{{ last . }}
-  namespace: {{ $.Release.Namespace }}
+  name: {{ include "prefixd.name" $ }}{{ last . }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "prefixd.labels" $ | nindent 4 }}
 {{- end }}
 
@@ -24,16 +52,19 @@ metadata:
 {{- range $number, $name := keys .Values.pools | sortAlpha }}
 {{- $pool := get $.Values.pools $name }}
 {{- $namespace := $pool.namespace | default $.Release.Namespace }}
-{{- if eq (empty $pool.selector) (empty $pool.inferencePool) }}
-{{- fail (printf "pools.%s needs either selector or inferencePool" $name) }}
-{{- else if and $pool.inferencePool (or $pool.port $pool.createInferencePool) }}
-{{- fail (printf "pools.%s: port and createInferencePool need selector, not inferencePool" $name) }}
+{{- if ne (list $pool.selector $pool.inferencePool $pool.urls | compact | len) 1 }}
+{{- fail (printf "pools.%s needs exactly one of selector, inferencePool and urls" $name) }}
+{{- else if and (not $pool.selector) (or $pool.port $pool.ports $pool.createInferencePool) }}
+{{- fail (printf "pools.%s: port, ports and createInferencePool need selector" $name) }}
+{{- else if and $pool.port $pool.ports }}
+{{- fail (printf "pools.%s has both port and ports" $name) }}
 {{- else if and $pool.createInferencePool (ne $namespace $.Release.Namespace) }}
 {{- fail (printf "pools.%s: an InferencePool must be in the namespace of its endpoint picker" $name) }}
 {{- end }}
 {{ $name | quote }}:
   namespace: {{ $namespace | quote }}
-  port: {{ $pool.port | default 8000 }}
+  ports: {{ $pool.ports | default (list ($pool.port | default 8000)) | toJson }}
+  urls: {{ $pool.urls | default list | toJson }}
   inferencePool: {{ $pool.inferencePool | default "" | quote }}
   createInferencePool: {{ $pool.createInferencePool | default false }}
   admission: {{ $pool.admission | default false }}
@@ -48,7 +79,7 @@ metadata:
 
 {{/* The founding members. Further pods join through them, so scaling beyond three restarts no pod. */}}
 {{- define "prefixd.peers" -}}
-{{- $name := .Release.Name }}
+{{- $name := include "prefixd.name" $ }}
 {{- range $n := until (min 3 .Values.replicas | int) }}
 {{- if $n }},{{ end }}{{ $name }}-{{ $n }}={{ $name }}-{{ $n }}.{{ $name }}-nodes:9091
 {{- end }}
@@ -56,9 +87,9 @@ metadata:
 
 {{/* The names in the nodes' certificate, as a YAML list. */}}
 {{- define "prefixd.nodeNames" -}}
-- {{ .Release.Name }}-admin
+- {{ include "prefixd.name" $ }}-admin
 {{- range until 7 }}
-- {{ $.Release.Name }}-{{ . }}.{{ $.Release.Name }}-nodes
+- {{ include "prefixd.name" $ }}-{{ . }}.{{ include "prefixd.name" $ }}-nodes
 {{- end }}
 {{- end }}
 
@@ -66,18 +97,49 @@ metadata:
 {{- define "prefixd.pod" -}}
 # Kubernetes would add variables for each Service, which prefixd could read as settings.
 enableServiceLinks: false
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 65532
-  runAsGroup: 65532
-  fsGroup: 65532
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile: { type: RuntimeDefault }
-{{- range $field, $value := pick .Values "imagePullSecrets" "nodeSelector" "tolerations" "priorityClassName" }}
+{{- $context := dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") }}
+{{- if not (include "prefixd.isOpenShift" .) }}
+{{- $context = merge $context (dict "runAsUser" 65532 "runAsGroup" 65532 "fsGroup" 65532) }}
+{{- end }}
+{{- range $field, $value := .Values.podSecurityContext }}
+{{- $_ := set $context $field $value }}
+{{- end }}
+securityContext: {{ toJson $context }}
+{{- with concat .Values.imagePullSecrets (.Values.global.imagePullSecrets | default list) }}
+imagePullSecrets:
+  {{- range . }}
+  - {{ kindIs "string" . | ternary (dict "name" .) . | toJson }}
+  {{- end }}
+{{- end }}
+{{- range $field, $value := pick .Values "nodeSelector" "tolerations" "priorityClassName" }}
 {{- if $value }}
 {{ $field }}: {{ toJson $value }}
 {{- end }}
 {{- end }}
+{{- end }}
+
+{{/* Spreads the nodes. Topology spread constraints would ignore every machine that has no zone label. */}}
+{{- define "prefixd.antiAffinity" -}}
+{{- $nodes := dict "matchLabels" (include "prefixd.nodeLabels" . | fromYaml) | toJson -}}
+podAntiAffinity:
+  {{- if .Values.requireSpread }}
+  requiredDuringSchedulingIgnoredDuringExecution:
+    - { topologyKey: kubernetes.io/hostname, labelSelector: {{ $nodes }} }
+  {{- end }}
+  preferredDuringSchedulingIgnoredDuringExecution:
+    {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
+    - { weight: 100, podAffinityTerm: { topologyKey: {{ . }}, labelSelector: {{ $nodes }} } }
+    {{- end }}
+{{- end }}
+
+{{/* The name of the nodes' ServiceAccount. */}}
+{{- define "prefixd.serviceAccount" -}}
+{{ .Values.serviceAccount.name | default (include "prefixd.name" .) }}
+{{- end }}
+
+{{/* The address on which the ports listen. On Linux, [::] accepts IPv4 too. */}}
+{{- define "prefixd.host" -}}
+{{ ternary "[::]" "0.0.0.0" .Values.ipv6 }}
 {{- end }}
 
 {{/* Fields of a pod that runs once. */}}
@@ -85,6 +147,9 @@ securityContext:
 {{ include "prefixd.pod" . }}
 restartPolicy: Never
 automountServiceAccountToken: false
+{{- with .Values.affinity.nodeAffinity }}
+affinity: { nodeAffinity: {{ toJson . }} }
+{{- end }}
 {{- end }}
 
 {{/* Fields of every container. */}}
@@ -110,14 +175,14 @@ resources:
   {{- if eq .Values.tls.nodes "none" }}
   emptyDir: {}
   {{- else }}
-  secret: { secretName: {{ .Release.Name }}-node-tls, defaultMode: 288 }
+  secret: { secretName: {{ include "prefixd.name" $ }}-node-tls, defaultMode: 288 }
   {{- end }}
 {{- end }}
 
 {{/* Variables for `prefixd ctl`, as items of a list. */}}
 {{- define "prefixd.ctlVariables" -}}
 {{- if ne .Values.tls.nodes "none" -}}
-- { name: PREFIXD_CTL_TLS_SERVER_NAME, value: {{ .Release.Name }}-admin }
+- { name: PREFIXD_CTL_TLS_SERVER_NAME, value: {{ include "prefixd.name" $ }}-admin }
 - { name: PREFIXD_CTL_TLS_CA, value: /secrets/node/ca.crt }
 - { name: PREFIXD_CTL_TLS_CERT, value: /secrets/node/tls.crt }
 - { name: PREFIXD_CTL_TLS_KEY, value: /secrets/node/tls.key }

@@ -1,49 +1,79 @@
-{{/* The settings of the nodes that follow from the values, as YAML. docs/CONFIGURATION.md explains each. */}}
-{{- define "prefixd.settings" -}}
+{{/* The settings file, which the nodes reload. docs/CONFIGURATION.md explains each setting. */}}
+{{- define "prefixd.settingsFile" -}}
 {{- $engines := list }}
 {{- $pickers := list }}
 {{- $admission := list }}
 {{- range $name, $pool := include "prefixd.pools" . | fromYaml }}
+{{- $urls := $pool.urls }}
+{{- if $pool.inferencePool }}
+{{- $urls = list (printf "inferencepool://%s/%s" $pool.namespace $pool.inferencePool) }}
+{{- else if $pool.selector }}
 {{- $labels := list }}
 {{- range $label, $value := $pool.selector }}
 {{- $labels = append $labels (printf "%s=%s" $label $value) }}
 {{- end }}
-{{- $url := printf "pods://%s:%v?%s" $pool.namespace $pool.port (join "&" $labels) }}
-{{- if $pool.inferencePool }}
-{{- $url = printf "inferencepool://%s/%s" $pool.namespace $pool.inferencePool }}
+{{- range $pool.ports }}
+{{- $urls = append $urls (printf "pods://%s:%v?%s" $pool.namespace . (join "&" $labels)) }}
 {{- end }}
-{{- $engines = append $engines (printf "%s=%s" $name $url) }}
+{{- end }}
+{{- range $urls }}
+{{- $engines = append $engines (printf "%s=%s" $name .) }}
+{{- end }}
 {{- if $pool.admission }}
 {{- $admission = append $admission $name }}
 {{- end }}
-{{- $pickers = append $pickers (printf "%s=0.0.0.0:%v" $name $pool.pickerPort) }}
+{{- $pickers = append $pickers (printf "%s=%s:%v" $name (include "prefixd.host" $) $pool.pickerPort) }}
 {{- end -}}
+engines = {{ join "," $engines | quote }}
+{{- /* Not reloaded, but a container that restarts during a rollout needs the same pools here as in `engines`. */}}
+pool_picker_addrs = {{ join "," $pickers | quote }}
+admission = {{ join "," $admission | quote }}
+admission_timeout = "{{ int .Values.admission.timeoutSeconds }}s"
+priority_header = {{ quote .Values.admission.priorityHeader }}
+max_waiting_requests = {{ int .Values.admission.maxWaitingRequests }}
+log_level = {{ quote .Values.logLevel }}
+{{- end }}
+
+{{/* The settings that need a restart, as YAML. They become environment variables, so a change replaces the pods. */}}
+{{- define "prefixd.settings" -}}
+{{- $host := include "prefixd.host" . -}}
 PREFIXD_PEERS: {{ include "prefixd.peers" . }}
 # A subdirectory, since the root of a new volume may contain lost+found.
 PREFIXD_DATA_DIR: /data/prefixd
 PREFIXD_LOG_FORMAT: json
 PREFIXD_STOP_TIMEOUT: {{ .Values.stopTimeoutSeconds }}s
-PREFIXD_PROXY_ADDR: 0.0.0.0:8000
-PREFIXD_HTTP_ADDR: 0.0.0.0:8080
-PREFIXD_ROUTE_ADDR: 0.0.0.0:8090
-PREFIXD_ENDPOINT_PICKER_ADDR: 0.0.0.0:9002
-PREFIXD_GRPC_ADDR: 0.0.0.0:9090
-PREFIXD_NODE_ADDR: 0.0.0.0:9091
+PREFIXD_PROXY_ADDR: "{{ $host }}:8000"
+PREFIXD_HTTP_ADDR: "{{ $host }}:8080"
+PREFIXD_ROUTE_ADDR: "{{ $host }}:8090"
+PREFIXD_ENDPOINT_PICKER_ADDR: "{{ $host }}:9002"
+PREFIXD_ENDPOINT_PICKER_HEALTH_ADDR: "{{ $host }}:9003"
+PREFIXD_GRPC_ADDR: "{{ $host }}:9090"
+PREFIXD_NODE_ADDR: "{{ $host }}:9091"
 PREFIXD_GATEWAY_TENANT: {{ .Values.tenant | default .Release.Namespace | quote }}
-{{- if $engines }}
-# Only the pods of the pools get prompts, whatever is registered on the gRPC port.
-PREFIXD_ENGINE_NETWORKS: none
-PREFIXD_ENGINES: {{ join "," $engines | quote }}
-PREFIXD_POOL_PICKER_ADDRS: {{ join "," $pickers | quote }}
+{{- if or .Values.pools .Values.engineNetworks }}
+# By default only the engines of the pools get prompts, whatever is registered on the gRPC port.
+PREFIXD_ENGINE_NETWORKS: {{ join "," .Values.engineNetworks | default "none" | quote }}
 {{- end }}
-{{- with $admission }}
-PREFIXD_ADMISSION: {{ join "," . | quote }}
+{{- if .Values.accessLog }}
+PREFIXD_ACCESS_LOG: "-"
+{{- end }}
+{{- with .Values.otlpEndpoint }}
+PREFIXD_OTLP_ENDPOINT: {{ quote . }}
+{{- end }}
+{{- with .Values.proxyPaths }}
+PREFIXD_PROXY_PATHS: {{ join "," . | quote }}
+{{- end }}
+{{- if .Values.trustClients }}
+PREFIXD_TRUST_CLIENTS: true
 {{- end }}
 {{- if .Values.engineKeySecret }}
 PREFIXD_ENGINE_KEY_FILE: /secrets/engine/key
 {{- end }}
 {{- if .Values.tenantTokensSecret }}
 PREFIXD_TENANT_TOKEN_FILE: /secrets/tenants/tokens
+{{- if .Values.gateway.provider }}
+PREFIXD_INSECURE_ENDPOINT_PICKER: true
+{{- end }}
 {{- else }}
 PREFIXD_INSECURE_GATEWAY_PORTS: true
 {{- end }}
@@ -68,7 +98,7 @@ PREFIXD_POLICY_FILE: /policy/policy.json
 {{- end }}
 {{- if .Values.policies.controller.namespace }}
 {{- $_ := required "policies.controller needs a secret" .Values.policies.controller.secret }}
-PREFIXD_INTERNAL_ADDR: 0.0.0.0:8081
+PREFIXD_INTERNAL_ADDR: "{{ $host }}:8081"
 PREFIXD_INTERNAL_TLS_CERT_FILE: /secrets/controller/tls.crt
 PREFIXD_INTERNAL_TLS_KEY_FILE: /secrets/controller/tls.key
 PREFIXD_POLICY_TOKEN_FILE: /secrets/controller/policy-tokens

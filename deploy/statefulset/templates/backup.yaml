@@ -25,8 +25,8 @@ spec:
           initContainers:
             # The file is named after the pod, so that every attempt writes a new one.
             - name: take
-              image: {{ .Values.image }}
-              args: [ctl, --admin, "{{ .Release.Name }}-admin:9091", backup, "/backups/$(POD_NAME).pfbk"]
+              {{- include "prefixd.image" (list $ $.Values.image) | nindent 14 }}
+              args: [ctl, --admin, "{{ include "prefixd.name" $ }}-admin:9091", backup, "/backups/$(POD_NAME).pfbk"]
               env:
                 - name: POD_NAME
                   valueFrom: { fieldRef: { fieldPath: metadata.name } }
@@ -36,7 +36,7 @@ spec:
                 - { name: backups, mountPath: /backups }
                 - { name: node-tls, mountPath: /secrets/node, readOnly: true }
             - name: verify
-              image: {{ .Values.image }}
+              {{- include "prefixd.image" (list $ $.Values.image) | nindent 14 }}
               args: [backup, verify, "/backups/$(POD_NAME).pfbk"]
               env:
                 - name: POD_NAME
@@ -46,11 +46,11 @@ spec:
           containers:
             # Deletes old backups, only after the new one was verified, and lists the others.
             - name: prune
-              image: {{ .Values.toolsImage }}
+              {{- include "prefixd.image" (list $ $.Values.toolsImage) | nindent 14 }}
               command: [sh, -ec, "cd /backups; find . -name '*.pfbk' -mtime +{{ .Values.backup.keepDays }} -exec rm {} +; ls -tr *.pfbk"]
               {{- include "prefixd.smallContainer" . | nindent 14 }}
               volumeMounts: [{ name: backups, mountPath: /backups }]
           volumes:
-            - { name: backups, persistentVolumeClaim: { claimName: {{ .Release.Name }}-backups } }
+            - { name: backups, persistentVolumeClaim: { claimName: {{ include "prefixd.name" $ }}-backups } }
             {{- include "prefixd.tlsVolume" . | nindent 12 }}
 {{- end }}

@@ -1,4 +1,4 @@
-{{- $secret := print .Release.Name "-node-tls" }}
+{{- $secret := print (include "prefixd.name" $) "-node-tls" }}
 {{- $names := include "prefixd.nodeNames" . | fromYamlArray }}
 {{- if eq .Values.tls.nodes "helm" }}
 {{- $data := (lookup "v1" "Secret" .Release.Namespace $secret).data }}
@@ -26,18 +26,18 @@ kind: Certificate
 spec:
   isCA: true
   commonName: prefixd-node-ca
-  secretName: {{ .Release.Name }}-node-ca
+  secretName: {{ include "prefixd.name" $ }}-node-ca
   duration: 87600h0m0s
   renewBefore: 8760h0m0s
   # Keeps the key when the CA certificate is renewed, so that issued certificates stay valid.
   privateKey: { algorithm: ECDSA, size: 256, rotationPolicy: Never }
-  issuerRef: { group: cert-manager.io, kind: Issuer, name: {{ .Release.Name }}-self-signed }
+  issuerRef: { group: cert-manager.io, kind: Issuer, name: {{ include "prefixd.name" $ }}-self-signed }
 ---
 apiVersion: cert-manager.io/v1
 kind: Issuer
 {{ include "prefixd.metadata" (list . "-node-ca") }}
 spec:
-  ca: { secretName: {{ .Release.Name }}-node-ca }
+  ca: { secretName: {{ include "prefixd.name" $ }}-node-ca }
 ---
 # One certificate for all nodes and both ends of a connection, since they trust each other fully.
 apiVersion: cert-manager.io/v1
@@ -51,5 +51,5 @@ spec:
   duration: 2160h0m0s
   renewBefore: 720h0m0s
   privateKey: { algorithm: ECDSA, size: 256, rotationPolicy: Always }
-  issuerRef: { group: cert-manager.io, kind: Issuer, name: {{ .Release.Name }}-node-ca }
+  issuerRef: { group: cert-manager.io, kind: Issuer, name: {{ include "prefixd.name" $ }}-node-ca }
 {{- end }}

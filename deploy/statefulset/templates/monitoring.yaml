@@ -16,5 +16,5 @@ kind: PrometheusRule
 {{ include "prefixd.metadata" (list . "") }}
     {{- with .Values.monitoring.labels }}{{ toYaml . | nindent 4 }}{{ end }}
 spec:
-  {{- .Files.Get "alerts.yaml" | replace "job=\"prefixd-" (printf "job=\"%s-" .Release.Name) | nindent 2 }}
+  {{- .Files.Get "alerts.yaml" | replace "job=\"prefixd-" (printf "job=\"%s-" (include "prefixd.name" $)) | nindent 2 }}
 {{- end }}

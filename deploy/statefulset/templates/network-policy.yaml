@@ -1,6 +1,10 @@
 {{- define "prefixd.namespace" -}}
 namespaceSelector: { matchLabels: { kubernetes.io/metadata.name: {{ quote . }} } }
 {{- end }}
+{{- /* The TCP port of a URL. */}}
+{{- define "prefixd.urlPort" -}}
+{{ regexFind ":[0-9]+$" (urlParse .).host | trimPrefix ":" | default (hasPrefix "https:" . | ternary 443 80) }}
+{{- end }}
 {{- if .Values.networkPolicy.enabled }}
 {{- $pools := include "prefixd.pools" . | fromYaml }}
 {{- $namespaces := list .Release.Namespace }}
@@ -25,6 +29,7 @@ spec:
         - { port: 8000 }
         - { port: 8090 }
         - { port: 9002 }
+        - { port: 9003 }
         - { port: 9090 }
         {{- range $pools }}
         - { port: {{ .pickerPortName }} }
@@ -36,6 +41,27 @@ spec:
         {{- range .Values.networkPolicy.clients }}
         - {{ toJson . }}
         {{- end }}
+    {{- if or .Values.gateway.namespaces .Values.gateway.networks }}
+    # Gateways elsewhere reach only the endpoint picker.
+    - ports:
+        - { port: 9002 }
+        - { port: 9003 }
+        {{- range $pools }}
+        - { port: {{ .pickerPortName }} }
+        {{- end }}
+      from:
+        {{- range .Values.gateway.namespaces }}
+        - {{ include "prefixd.namespace" . }}
+        {{- end }}
+        {{- range .Values.gateway.networks }}
+        - ipBlock: { cidr: {{ quote . }} }
+        {{- end }}
+    {{- end }}
+    {{- if eq .Values.gateway.provider "gke" }}
+    # Google's health checks.
+    - ports: [{ port: 9003 }]
+      from: [{ ipBlock: { cidr: 35.191.0.0/16 } }, { ipBlock: { cidr: 130.211.0.0/22 } }]
+    {{- end }}
     # Prometheus only, since metrics contain the names of tenants and models.
     - ports: [{ port: 8080 }]
       from:
@@ -54,16 +80,34 @@ spec:
     - ports:
         - { port: 53, protocol: UDP }
         - { port: 53, protocol: TCP }
+        {{- if include "prefixd.isOpenShift" . }}
+        - { port: 5353, protocol: UDP }
+        - { port: 5353, protocol: TCP }
+        {{- end }}
         {{- range .Values.networkPolicy.apiServerPorts }}
         - { port: {{ . }} }
         {{- end }}
     {{- range $pools }}
+    {{- if .urls }}
+    # A network policy can't name a host, so these ports are open to all addresses.
+    - ports:
+        {{- range .urls }}
+        - { port: {{ include "prefixd.urlPort" . }} }
+        {{- end }}
+    {{- else }}
     # All ports of a pool's pods, since each engine says on which ones it publishes its events.
     - to:
         - {{ include "prefixd.namespace" .namespace }}
           {{- with .selector }}
           podSelector: { matchLabels: {{ toJson . }} }
           {{- end }}
+    {{- end }}
+    {{- end }}
+    {{- range .Values.engineNetworks }}
+    - to: [{ ipBlock: { cidr: {{ splitList "=" . | last | quote }} } }]
+    {{- end }}
+    {{- with .Values.otlpEndpoint }}
+    - ports: [{ port: {{ include "prefixd.urlPort" . }} }]
     {{- end }}
     {{- range .Values.networkPolicy.egress }}
     - {{ toJson . }}

@@ -1,18 +1,28 @@
 {{- define "prefixd.binding" -}}
 {{- $ := first . -}}
 subjects:
-  - { kind: ServiceAccount, name: {{ $.Release.Name }}, namespace: {{ $.Release.Namespace }} }
-roleRef: { apiGroup: rbac.authorization.k8s.io, kind: {{ last . }}, name: "prefixd:{{ $.Release.Namespace }}:{{ $.Release.Name }}" }
+  - { kind: ServiceAccount, name: {{ include "prefixd.serviceAccount" $ }}, namespace: {{ quote $.Release.Namespace }} }
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: {{ last . }}, name: "prefixd:{{ $.Release.Namespace }}:{{ include "prefixd.name" $ }}" }
 {{- end }}
-{{- $name := printf "prefixd:%s:%s" .Release.Namespace .Release.Name | quote }}
+{{- $name := printf "prefixd:%s:%s" .Release.Namespace (include "prefixd.name" $) | quote }}
 {{- $labels := include "prefixd.labels" . | fromYaml | toJson }}
 {{- $inferencePools := dict }}
 {{- range include "prefixd.pools" . | fromYaml }}
+{{- if not .urls }}
 {{- $_ := set $inferencePools .namespace (append (get $inferencePools .namespace | default list) .inferencePool | compact) }}
-{{- end -}}
+{{- end }}
+{{- end }}
+{{- if .Values.serviceAccount.create -}}
 apiVersion: v1
 kind: ServiceAccount
-{{ include "prefixd.metadata" (list . "") }}
+metadata:
+  name: {{ include "prefixd.serviceAccount" . }}
+  namespace: {{ quote .Release.Namespace }}
+  labels: {{ $labels }}
+  {{- with .Values.serviceAccount.annotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
+{{- end }}
 {{- range $namespace, $names := $inferencePools }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

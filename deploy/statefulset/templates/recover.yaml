@@ -11,7 +11,7 @@ spec:
       {{- include "prefixd.jobPod" $ | nindent 6 }}
       containers:
         - name: recover
-          image: {{ $.Values.image }}
+          {{- include "prefixd.image" (list $ $.Values.image) | nindent 10 }}
           args:
             - recover
             - --data-dir=/data/prefixd

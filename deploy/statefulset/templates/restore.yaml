@@ -3,8 +3,8 @@
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
-  name: data-{{ $.Release.Name }}-0
-  namespace: {{ $.Release.Namespace }}
+  name: data-{{ include "prefixd.name" $ }}-0
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "prefixd.nodeLabels" $ | nindent 4 }}
 spec: {{- include "prefixd.claim" $.Values.storage | nindent 2 }}
 ---
@@ -20,14 +20,14 @@ spec:
       {{- include "prefixd.jobPod" $ | nindent 6 }}
       containers:
         - name: restore
-          image: {{ $.Values.image }}
-          args: [restore, "/backups/{{ . }}", --data-dir=/data/prefixd, --node-name={{ $.Release.Name }}-0]
+          {{- include "prefixd.image" (list $ $.Values.image) | nindent 10 }}
+          args: [restore, "/backups/{{ . }}", --data-dir=/data/prefixd, --node-name={{ include "prefixd.name" $ }}-0]
           resources: {{- toYaml $.Values.resources | nindent 12 }}
           {{- include "prefixd.container" $ | nindent 10 }}
           volumeMounts:
             - { name: backups, mountPath: /backups, readOnly: true }
             - { name: data, mountPath: /data }
       volumes:
-        - { name: backups, persistentVolumeClaim: { claimName: {{ $.Release.Name }}-backups } }
-        - { name: data, persistentVolumeClaim: { claimName: data-{{ $.Release.Name }}-0 } }
+        - { name: backups, persistentVolumeClaim: { claimName: {{ include "prefixd.name" $ }}-backups } }
+        - { name: data, persistentVolumeClaim: { claimName: data-{{ include "prefixd.name" $ }}-0 } }
 {{- end }}

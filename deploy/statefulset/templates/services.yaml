@@ -4,7 +4,15 @@
 apiVersion: v1
 kind: Service
 {{ include "prefixd.metadata" (list . "") }}
+  {{- with .Values.service.annotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
 spec:
+  {{- range $field, $value := omit .Values.service "annotations" }}
+  {{- if $value }}
+  {{ $field }}: {{ toJson $value }}
+  {{- end }}
+  {{- end }}
   {{- with .Values.trafficDistribution }}
   trafficDistribution: {{ . }}
   {{- end }}
@@ -22,7 +30,7 @@ spec:
   clusterIP: None
   selector: {{- include "prefixd.nodeLabels" . | nindent 4 }}
   ports:
-    - { name: picker, port: 9002, targetPort: picker, appProtocol: https }
+    - { name: picker, port: 9002, targetPort: picker, appProtocol: kubernetes.io/h2c }
 ---
 # A DNS name for each pod, also for unready ones: for the other nodes and for Prometheus.
 apiVersion: v1
@@ -57,7 +65,8 @@ spec:
   {{- end }}
   selector: {{- include "prefixd.nodeLabels" $ | nindent 4 }}
   ports:
-    - { name: picker, port: 9002, targetPort: {{ $pool.pickerPortName }}, appProtocol: https }
+    # The port has TLS, but Istio would speak HTTP/1.1 to the protocol `https`.
+    - { name: picker, port: 9002, targetPort: {{ $pool.pickerPortName }}, appProtocol: kubernetes.io/h2c }
 {{- if $pool.createInferencePool }}
 ---
 apiVersion: inference.networking.k8s.io/v1
@@ -65,7 +74,10 @@ kind: InferencePool
 {{ include "prefixd.metadata" (list $ (print "-" $name)) }}
 spec:
   selector: { matchLabels: {{ toJson $pool.selector }} }
-  targetPorts: [{ number: {{ $pool.port }} }]
-  endpointPickerRef: { name: {{ $.Release.Name }}-pool-{{ $name }}, port: { number: 9002 }, failureMode: FailOpen }
+  targetPorts:
+    {{- range $pool.ports }}
+    - { number: {{ . }} }
+    {{- end }}
+  endpointPickerRef: { name: {{ include "prefixd.name" $ }}-pool-{{ $name }}, port: { number: 9002 }, failureMode: FailOpen }
 {{- end }}
 {{- end }}

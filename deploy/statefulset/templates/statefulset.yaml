@@ -1,17 +1,27 @@
-{{- if or (gt (len .Release.Name) 32) (not (regexMatch "^[a-z][a-z0-9-]*$" .Release.Name)) }}
-{{- fail "the name of the release begins the names of Services: use a letter and at most 31 more letters, digits or '-'" }}
-{{- end }}
 {{- $values := .Values }}
 {{- $secrets := dict "engine" $values.engineKeySecret "tenants" $values.tenantTokensSecret "clients" $values.tls.clientPortsSecret "controller" $values.policies.controller.secret }}
 {{- $settings := include "prefixd.settings" . | fromYaml }}
 {{- range $name, $value := $values.settings }}
 {{- $_ := set $settings $name $value }}
+{{- end }}
+{{- $affinity := include "prefixd.antiAffinity" . | fromYaml }}
+{{- range $kind, $rules := $values.affinity }}
+{{- $_ := set $affinity $kind $rules }}
 {{- end -}}
+apiVersion: v1
+kind: ConfigMap
+{{ include "prefixd.metadata" (list . "-settings") }}
+data:
+  prefixd.toml: | {{- include "prefixd.settingsFile" . | nindent 4 }}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 {{ include "prefixd.metadata" (list . "") }}
+  {{- with $values.annotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
 spec:
-  serviceName: {{ .Release.Name }}-nodes
+  serviceName: {{ include "prefixd.name" $ }}-nodes
   replicas: {{ ternary 0 $values.replicas $values.stopped }}
   # All pods start at once: a new cluster needs every founding member.
   podManagementPolicy: Parallel
@@ -28,27 +38,21 @@ spec:
       {{- end }}
     spec:
       {{- include "prefixd.pod" . | nindent 6 }}
-      serviceAccountName: {{ .Release.Name }}
+      serviceAccountName: {{ include "prefixd.serviceAccount" . }}
       # preStop, the stop timeout, and the time to close connections and to flush traces.
-      terminationGracePeriodSeconds: {{ add $values.stopTimeoutSeconds 15 }}
-      topologySpreadConstraints:
-        {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
-        - topologyKey: {{ . }}
-          maxSkew: 1
-          {{- if $values.requireSpread }}
-          minDomains: 3
-          {{- end }}
-          whenUnsatisfiable: {{ ternary "DoNotSchedule" "ScheduleAnyway" $values.requireSpread }}
-          labelSelector:
-            matchLabels: {{- include "prefixd.nodeLabels" $ | nindent 14 }}
-        {{- end }}
+      terminationGracePeriodSeconds: {{ add $values.stopDelaySeconds $values.stopTimeoutSeconds 10 }}
+      affinity: {{- toYaml $affinity | nindent 8 }}
+      {{- with $values.topologySpreadConstraints }}
+      topologySpreadConstraints: {{ toJson . }}
+      {{- end }}
       containers:
         - name: prefixd
-          image: {{ $values.image }}
+          {{- include "prefixd.image" (list $ $.Values.image) | nindent 10 }}
           args:
             - serve
+            - --config=/settings/prefixd.toml
             - --node-name=$(POD_NAME)
-            - --node-advertise-addr=$(POD_NAME).{{ .Release.Name }}-nodes:9091
+            - --node-advertise-addr=$(POD_NAME).{{ include "prefixd.name" $ }}-nodes:9091
           env:
             - name: POD_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
@@ -57,11 +61,15 @@ spec:
             {{- end }}
             - { name: PREFIXD_ADMIN, value: "127.0.0.1:9091" }
             {{- include "prefixd.ctlVariables" . | nindent 12 }}
+            {{- range $values.env }}
+            - {{ toJson . }}
+            {{- end }}
           ports:
             - { name: proxy, containerPort: 8000 }
             - { name: http, containerPort: 8080 }
             - { name: route, containerPort: 8090 }
             - { name: picker, containerPort: 9002 }
+            - { name: picker-health, containerPort: 9003 }
             - { name: grpc, containerPort: 9090 }
             - { name: node, containerPort: 9091 }
             {{- if $values.policies.controller.namespace }}
@@ -88,12 +96,13 @@ spec:
             timeoutSeconds: 2
             failureThreshold: 3
           lifecycle:
-            # Time for Services and gateways to drop this pod.
-            preStop: { sleep: { seconds: 5 } }
+            # The ports stay open until Services and gateways have dropped this pod: Istio doesn't retry another node.
+            preStop: { sleep: { seconds: {{ $values.stopDelaySeconds }} } }
           resources: {{- toYaml $values.resources | nindent 12 }}
           {{- include "prefixd.container" . | nindent 10 }}
           volumeMounts:
             - { name: data, mountPath: /data }
+            - { name: settings, mountPath: /settings, readOnly: true }
             - { name: node-tls, mountPath: /secrets/node, readOnly: true }
             {{- range $name, $secret := $secrets }}
             {{- if $secret }}
@@ -106,8 +115,9 @@ spec:
             {{- range $values.volumeMounts }}
             - {{ toJson . }}
             {{- end }}
-      # The nodes reload secrets and the policy file when they change.
+      # The nodes reload the settings file, secrets and the policy file when they change.
       volumes:
+        - { name: settings, configMap: { name: {{ include "prefixd.name" $ }}-settings } }
         {{- include "prefixd.tlsVolume" . | nindent 8 }}
         {{- range $name, $secret := $secrets }}
         {{- if $secret }}
@@ -115,7 +125,7 @@ spec:
         {{- end }}
         {{- end }}
         {{- if eq $values.policies.source "file" }}
-        - { name: policy, configMap: { name: {{ .Release.Name }}-policy } }
+        - { name: policy, configMap: { name: {{ include "prefixd.name" $ }}-policy } }
         {{- end }}
         {{- range $values.volumes }}
         - {{ toJson . }}

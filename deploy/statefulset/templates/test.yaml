@@ -2,20 +2,20 @@
 apiVersion: v1
 kind: Pod
 metadata:
-  name: {{ .Release.Name }}-test
-  namespace: {{ .Release.Namespace }}
+  name: {{ include "prefixd.name" $ }}-test
+  namespace: {{ quote .Release.Namespace }}
   annotations: { helm.sh/hook: test, helm.sh/hook-delete-policy: before-hook-creation }
 spec:
   {{- include "prefixd.jobPod" . | nindent 2 }}
   containers:
     - name: test
-      image: {{ .Values.toolsImage }}
+      {{- include "prefixd.image" (list $ $.Values.toolsImage) | nindent 6 }}
       command:
         - sh
         - -c
         - | {{- .Files.Get "cache-hit.sh" | replace "$(" "$$(" | nindent 10 }}
       env:
-        - { name: PROXY, value: "http{{ if .Values.tls.clientPortsSecret }}s{{ end }}://{{ .Release.Name }}:8000" }
+        - { name: PROXY, value: "http{{ if .Values.tls.clientPortsSecret }}s{{ end }}://{{ include "prefixd.name" $ }}:8000" }
         - { name: POOLS, value: {{ keys .Values.pools | sortAlpha | join " " | quote }} }
         {{- if .Values.tenantTokensSecret }}
         - { name: KEY, valueFrom: { secretKeyRef: { name: {{ .Values.tenantTokensSecret }}, key: test-token } } }

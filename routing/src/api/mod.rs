@@ -7,5 +7,6 @@ pub mod ext_proc;
 pub mod fuzzing;
 mod http_errors;
 pub mod proxy;
+mod recorder;
 pub mod route;
 mod tickets;

@@ -47,7 +47,7 @@ impl Router {
             return Err(reason.into());
         };
         let resolved = Resolved::new(tenant, request).await;
-        if let Holder::Proxy(notes) = request.holder {
+        if let Some(notes) = request.holder.notes() {
             notes.model.get_or_init(|| bounded(&resolved.model));
             notes.pool.get_or_init(|| bounded(resolved.pool_name()));
         }
@@ -106,9 +106,12 @@ impl Router {
             if left.is_zero() {
                 return Err(Reason::Overloaded.into());
             }
+            if let Some(notes) = request.holder.notes() {
+                notes.waiting_since.get_or_init(Instant::now);
+            }
             match request.holder {
-                Holder::Proxy(notes) => _ = notes.waiting_since.set(Instant::now()),
-                Holder::Picker(began) => began.notify_one(),
+                Holder::Proxy(_) => {}
+                Holder::Picker(began, _) => began.notify_one(),
                 Holder::Caller => {
                     self.waiting.defer(resolved.fingerprint());
                     return Err(NoRoute::Wait(wait));
@@ -281,7 +284,7 @@ impl Router {
             reason => reason,
         };
         route.token_ids = token_ids.filter(|_| request.wants_token_ids);
-        if request.front == Front::Proxy {
+        if request.holder.notes().is_some() {
             route.evidence = Some(Box::new(Evidence {
                 outline: Outline::new(
                     &sequence.digests,

@@ -63,7 +63,7 @@ pub struct Route {
     pub(crate) estimates: Vec<Estimate>,
     /// The most tokens of the prompt that any candidate has.
     pub(super) best_candidate_tokens: u32,
-    /// For the journal, if the request is the proxy's and has a prompt.
+    /// For the journal, if the request is recorded and has a prompt.
     pub(crate) evidence: Option<Box<Evidence>>,
     pub(super) booked: Booked,
     /// Where the prompt was recorded to be, until a ticket takes that over.

@@ -75,9 +75,20 @@ pub(crate) enum Holder<'a> {
     /// This node, for its proxy.
     Proxy(&'a Notes),
     /// This node, for a gateway. The picker is notified when the request begins to wait.
-    Picker(&'a Notify),
+    Picker(&'a Notify, Option<&'a Notes>),
     /// The caller, which asks again.
     Caller,
+}
+
+impl<'a> Holder<'a> {
+    /// The notes of a request that is recorded in the journal.
+    pub(super) fn notes(self) -> Option<&'a Notes> {
+        match self {
+            Self::Proxy(notes) => Some(notes),
+            Self::Picker(_, notes) => notes,
+            Self::Caller => None,
+        }
+    }
 }
 
 /// What the router finds out before it has chosen. The proxy reports it also if the request is refused or abandoned.

@@ -26,7 +26,7 @@ use sources::SettingsFile;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Default of `--stop-timeout`: the time that a node may take to stop, and the longer one with a proxy to drain.
+/// Default of `--stop-timeout`: the time that a node may take to stop, and the longer one if responses pass through it.
 pub const NODE_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const PROXY_STOP_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -133,7 +133,9 @@ impl Config {
 
     /// Time limit for a graceful shutdown: the setting, or its default for this configuration.
     pub fn stop_timeout(&self) -> Duration {
-        let default = if self.settings.proxy_addr.is_some() { PROXY_STOP_TIMEOUT } else { NODE_STOP_TIMEOUT };
+        let settings = &self.settings;
+        let has_picker = settings.endpoint_picker_addr.is_some() || !settings.pool_picker_addrs.is_empty();
+        let default = if settings.proxy_addr.is_some() || has_picker { PROXY_STOP_TIMEOUT } else { NODE_STOP_TIMEOUT };
         self.settings.stop_timeout.unwrap_or(default)
     }
 

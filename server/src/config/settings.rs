@@ -116,7 +116,7 @@ settings! {
         bootstrap: Option<BootstrapMode> = "", parse::optional(parse::bootstrap);
         #[doc = "Write the bound addresses to this file, as JSON, once all ports are bound."]
         addr_file: Option<PathBuf> = "", parse::optional(parse::path);
-        #[doc = "Time limit for a graceful shutdown after SIGTERM; the process exits when it has passed. Default: 10s, or 2m with --proxy-addr, whose responses can take long."]
+        #[doc = "Time limit for a graceful shutdown after SIGTERM; the process exits when it has passed. Default: 10s, or 2m with a proxy or an endpoint picker, whose responses can take long."]
         stop_timeout: Option<Duration> = "", parse::optional(parse::duration(ms(100)..=days(1)));
     }
     "Addresses" {
@@ -264,6 +264,8 @@ settings! {
         max_waiting_requests: u64 = "0", parse::whole(0..=u32::MAX as u64);
         #[doc = "Allow --proxy-addr and the addresses of this group on other addresses than loopback without --tenant-token-file, and don't check tokens there. Most gateways can't send one."]
         insecure_gateway_ports: bool = "false", parse::switch;
+        #[doc = "Like --insecure-gateway-ports, but only for the endpoint picker: the proxy and --route-addr still need tokens."]
+        insecure_endpoint_picker: bool = "false", parse::switch;
     }
     "Prompt texts" {
         #[doc = "Folder with tokenizers and chat templates for lookups by prompt_text. The files of the model Qwen/Qwen3-8B are in Qwen/Qwen3-8B below it. They are loaded at the start. Unset: prompt_text always gets NO_HINT."]

@@ -115,6 +115,7 @@ fn check_gateways(settings: &Settings, problems: &mut Vec<Problem>) {
     for (key, addr) in gateway_addrs(settings).filter(|(key, addr)| !key.contains("health") && !addr.ip().is_loopback())
     {
         let risk = match key {
+            "endpoint_picker_addr" | "pool_picker_addrs" if settings.insecure_endpoint_picker => continue,
             "proxy_addr" => "can send prompts to the engines",
             _ => "learns which engine has a prompt cached",
         };

@@ -12,14 +12,15 @@ use crate::metrics::settings::SettingsStatus;
 use crate::startup::affinity_file::AffinityFile;
 use crate::startup::listeners::FrontListeners;
 use crate::trace_context::Traced;
-use futures::FutureExt;
+use futures::{FutureExt, TryStreamExt};
 use parking_lot::Mutex;
+use prefixd_net::Identity;
+use prefixd_net::authority::LenientAuthority;
 use prefixd_net::certificates::PortCertificates;
 use prefixd_net::http_server::{self, Timeouts};
 use prefixd_net::listener::AcceptPeriod;
 use prefixd_net::port_runtime::PortRuntime;
-use prefixd_net::tls::{self, ConnectionLimiter, PortTls};
-use prefixd_net::{ALPN_GRPC, Identity, server_config};
+use prefixd_net::tls::{self, AcceptConfig, AnyNameConfig, ConnectionLimiter, PortTls};
 use prefixd_proto::admin::{ListedReplica, TenantModel};
 use prefixd_proto::ext_proc::external_processor_server::ExternalProcessorServer;
 use prefixd_raft::Node;
@@ -52,6 +53,15 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Longest message from Envoy, which may have a whole request body.
 const MAX_PROCESSING_BYTES: usize = 64 << 20;
+
+/// HTTP/2 flow-control windows of the endpoint picker. A gateway sends all its responses over a few connections, and
+/// the stream of a client that doesn't read fills its window. It takes 1,024 such streams to stall a connection.
+const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+const CONNECTION_WINDOW_BYTES: u32 = 1_024 * STREAM_WINDOW_BYTES;
+
+/// Most streams of a gateway's connection that may be cancelled before the picker has read them. One more closes the
+/// connection, and fails all its responses.
+const MAX_PENDING_RESETS: usize = 16_384;
 
 /// Time for which a client of the proxy may not read, as a multiple of `--http-timeout`.
 const STALL_TIMEOUTS: u32 = 6;
@@ -270,7 +280,7 @@ pub(crate) struct Lifecycle<'a> {
     pub(crate) draining: &'a CancellationToken,
     /// The time during which the ports accept connections.
     pub(crate) accepting: AcceptPeriod,
-    /// Dropped when the proxy has sent its last response.
+    /// Dropped when the proxy and the endpoint picker have sent their last responses.
     pub(crate) proxying: Arc<DropGuard>,
 }
 
@@ -293,8 +303,8 @@ pub(crate) async fn start(
         return Ok(Vec::new());
     }
     let settings = &config.settings;
-    let (tenant, tls) = (settings.gateway_tenant.as_str(), credentials.grpc.as_ref().map(PortCertificates::server_tls));
-    let authorize = authorize(&credentials.tenants, settings.insecure_gateway_ports);
+    let tenant = settings.gateway_tenant.as_str();
+    let tls = credentials.grpc.as_ref().map(PortCertificates::any_name_tls);
     router.pools().watch_gateway_tenant();
     let runtimes = PortRuntime::start_per_core("gateway")?;
     let max_connections = config.max_connections();
@@ -310,7 +320,11 @@ pub(crate) async fn start(
             let server = Server::builder()
                 .http2_keepalive_interval(Some(settings.grpc_keepalive_interval))
                 .http2_keepalive_timeout(Some(settings.grpc_keepalive_timeout))
+                .initial_stream_window_size(STREAM_WINDOW_BYTES)
+                .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+                .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))
                 .add_routes(routes.clone());
+            let incoming = incoming.map_ok(LenientAuthority::new);
             let closing = draining.clone().cancelled_owned();
             servers.spawn_on(async move { Ok(server.serve_with_incoming_shutdown(incoming, closing).await?) }, runtime);
         }
@@ -318,9 +332,14 @@ pub(crate) async fn start(
     };
     if !endpoint_pickers.is_empty() || endpoint_picker_health.is_some() {
         let health = health(readiness.clone()).await;
+        let is_insecure = settings.insecure_gateway_ports || settings.insecure_endpoint_picker;
+        let authorize = authorize(&credentials.tenants, is_insecure);
+        // New streams can take the guard until the ports close.
+        let guard = Arc::clone(&proxying);
+        tokio::spawn(draining.clone().cancelled_owned().map(|()| drop(guard)));
         for (pool, listener) in endpoint_pickers {
             let picker = EndpointPicker::new(Arc::clone(router), tenant, Arc::clone(&authorize), draining.clone());
-            let picker = ExternalProcessorServer::new(picker.with_pool(pool))
+            let picker = ExternalProcessorServer::new(picker.with_pool(pool).with_guard(&proxying))
                 .max_decoding_message_size(MAX_PROCESSING_BYTES)
                 .max_encoding_message_size(usize::MAX);
             let tls = match settings.endpoint_picker_tls {
@@ -371,6 +390,7 @@ pub(crate) async fn start(
         }
     }
     if let Some(listener) = route {
+        let authorize = authorize(&credentials.tenants, settings.insecure_gateway_ports);
         let routes = route::routes(Arc::clone(router), tenant, authorize, timeout);
         let incoming = tls::incoming_balanced(
             accepting.listener(listener),
@@ -435,6 +455,6 @@ async fn health(mut readiness: watch::Receiver<Readiness>) -> HealthServer<impl 
 
 /// TLS with a new certificate that nobody has signed. Gateways don't verify it, but some insist on TLS.
 fn self_signed() -> Result<PortTls, BoxError> {
-    let config = server_config(Identity::self_signed("prefixd")?, None, ALPN_GRPC)?;
-    Ok(PortTls { server: Arc::new(move || Arc::clone(&config)), failures: Arc::default() })
+    let config = AnyNameConfig::new(Identity::self_signed("prefixd")?, None)?;
+    Ok(PortTls { server: Arc::new(move || AcceptConfig::AnyName(config.clone())), failures: Arc::default() })
 }

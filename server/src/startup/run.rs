@@ -79,8 +79,8 @@ pub struct RunningNode {
     metrics: Arc<Metrics>,
     /// True if callers must learn that the node stops before its ports close.
     needs_notice: bool,
-    /// Cancelled when the proxy has sent its last response, or if there is none.
-    proxy_ended: CancellationToken,
+    /// Cancelled when no response passes through the proxy or the endpoint picker any more.
+    responses_ended: CancellationToken,
     /// The tasks that write to the data directory besides the node: they follow engines, and save session affinity.
     writers: JoinSet<()>,
     /// Cancelled when the writers are to save their state and end.
@@ -113,7 +113,8 @@ impl RunningNode {
     ) -> Result<Self, BoxError> {
         let is_successor = predecessor.is_some();
         let accepting = if is_successor { AcceptPeriod::default() } else { AcceptPeriod::begun() };
-        let (settings, stopping, proxy_ended) = (&config.settings, CancellationToken::new(), CancellationToken::new());
+        let (settings, stopping, responses_ended) =
+            (&config.settings, CancellationToken::new(), CancellationToken::new());
         let has_picker = !listeners.fronts.endpoint_pickers.is_empty();
         let needs_notice = has_picker || settings.proxy_addr.is_some() && settings.peers.len() > 1;
         let (draining, ingest_ended) = (CancellationToken::new(), CancellationToken::new());
@@ -175,7 +176,7 @@ impl RunningNode {
         tokio::spawn(health.clone().run(node.clone(), router.live().synced(), warm_up, is_successor));
         let (traffic, ended) = (metrics.clone(), closing.clone());
         tokio::spawn(async move { ended.run_until_cancelled(traffic.record_traffic()).await });
-        let proxying = Arc::new(proxy_ended.clone().drop_guard());
+        let proxying = Arc::new(responses_ended.clone().drop_guard());
         let pages = http::health_and_metrics(Arc::clone(&http.public));
         let state = Lifecycle {
             readiness: health.readiness(),
@@ -223,7 +224,7 @@ impl RunningNode {
             ingest_ended,
             metrics,
             needs_notice,
-            proxy_ended,
+            responses_ended,
             writers,
             writers_stopping,
             closing,
@@ -249,8 +250,8 @@ impl RunningNode {
     pub async fn stop(mut self, timeout: Duration) -> Result<(), BoxError> {
         self.announce_stop(timeout).await;
         self.drain(timeout).await;
-        if !self.proxy_ended.is_cancelled() {
-            tracing::warn!("responses of the proxy will be cut off: raise --stop-timeout to let them end");
+        if !self.responses_ended.is_cancelled() {
+            tracing::warn!("responses in flight will be cut off: raise --stop-timeout to let them end");
         }
         self.stop_writing(timeout.min(NODE_STOP_TIMEOUT) / 10).await;
         let left = timeout.saturating_sub(self.stopping_for());
@@ -268,14 +269,14 @@ impl RunningNode {
 
     /// First step of a stop: becomes unready, transfers leadership, and gives callers time to notice. May be repeated.
     pub(super) async fn announce_stop(&self, timeout: Duration) {
-        // What `timeout` has beyond this is for the responses of the proxy.
+        // What `timeout` has beyond this is for the responses in flight.
         let own = timeout.min(NODE_STOP_TIMEOUT);
         if !self.stopping.is_cancelled() {
             self.stopping_since.get_or_init(Instant::now);
             self.stopping.cancel();
             let _ = tokio::time::timeout(own * 3 / 10, self.node.transfer_leadership()).await;
         }
-        let waits_for_clients = self.needs_notice || !self.proxy_ended.is_cancelled();
+        let waits_for_clients = self.needs_notice || !self.responses_ended.is_cancelled();
         if waits_for_clients {
             // A failed node must not vote or acknowledge log entries in the meantime.
             self.node.give_up_disk_if_failed();
@@ -285,12 +286,12 @@ impl RunningNode {
         }
     }
 
-    /// Second step of a stop: closes the ports for clients, and waits for the responses of the proxy. May be repeated.
+    /// Second step of a stop: closes the ports for clients, and waits for the responses in flight. May be repeated.
     pub(super) async fn drain(&self, timeout: Duration) {
         self.draining.cancel();
         let reserved = timeout.min(NODE_STOP_TIMEOUT) * 3 / 10;
         let left = timeout.saturating_sub(reserved + self.stopping_for());
-        _ = tokio::time::timeout(left, self.proxy_ended.cancelled()).await;
+        _ = tokio::time::timeout(left, self.responses_ended.cancelled()).await;
     }
 
     /// Waits at most for `timeout` until the writers have ended and reports are answered, then refuses further reports.

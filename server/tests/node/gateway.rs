@@ -23,7 +23,7 @@ const BLOCK: u32 = 4;
 const TOKENS: std::ops::Range<u32> = 100..181;
 
 /// Starts a node with all ports for gateways, and two engines. `a` has the prompt with [`TOKENS`].
-async fn start(flags: &[(&str, &str)]) -> (Server, [String; 2]) {
+pub(super) async fn start(flags: &[(&str, &str)]) -> (Server, [String; 2]) {
     let ports = ["endpoint_picker_addr", "endpoint_picker_health_addr", "route_addr"];
     let mut all: Vec<(&str, &str)> = ports.iter().map(|key| (*key, "127.0.0.1:0")).collect();
     all.extend([("gateway_tenant", "t"), ("endpoint_picker_tls", "false")]);
@@ -295,7 +295,7 @@ async fn picks_endpoints_for_envoy() {
         ),
         ("no headers", vec![body(&chat, true)], vec![format!("body {a}")]),
         ("body before trailers", vec![body(&chat, false)], vec![format!("body {a}")]),
-        ("trailers alone", vec![trailers()], vec![]),
+        ("trailers alone", vec![trailers()], vec!["trailers".to_owned()]),
         ("cut", vec![headers(false, Some(FullDuplexStreamed), None), body(start, false)], vec![]),
     ];
     for (name, messages, expected) in rows {

@@ -7,6 +7,7 @@ mod browser;
 mod call_memory;
 mod conversations;
 mod engine_reports;
+mod full_duplex;
 mod gateway;
 mod grpc_api;
 mod internal_http;

@@ -343,6 +343,23 @@ async fn listed_engines_get_the_key_of_the_operator_and_others_that_of_the_clien
     }
 }
 
+#[tokio::test]
+async fn an_insecure_endpoint_picker_leaves_the_other_ports_protected() {
+    let files = prefixd_test_support::certs::TestFiles::new();
+    let tokens = files.write("tokens", "token-0123456789abcdef t");
+    let fake = FakeEngine::start("m").await;
+    let flags = [("tenant_token_file", &*tokens), ("insecure_endpoint_picker", "true"), ("proxy_addr", "127.0.0.1:0")];
+    let server = start(&[("default", &fake)], &flags).await;
+    let request = prompt("m", 0).to_string();
+    let answers = process(&server, vec![headers(false, Some(Buffered), None), body(&request, true)]).await;
+    assert_eq!(describe(&answers[1]), format!("body {}", fake.address));
+    for (addr, path) in [(server.bound.proxy, "/v1/completions"), (server.bound.route, "/v1/route")] {
+        let (status, _) = post_json(addr.unwrap(), path, request.clone()).await;
+        assert_eq!(status, 401, "{path}");
+    }
+    server.stop().await;
+}
+
 pub(super) fn registration(tenant: &str, address: &str) -> RegisterRequest {
     let replica = wire::RegisteredReplica { address: address.into(), ..engine("e", "") };
     RegisterRequest {

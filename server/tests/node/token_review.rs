@@ -3,6 +3,7 @@
 use super::*;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
+use prefixd_net::tls::AcceptConfig;
 use prefixd_test_support::certs::{TestCa, TestFiles};
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -116,7 +117,8 @@ async fn requires_an_api_server_certificate_from_the_configured_ca() {
     let (files, ca, other) = (TestFiles::new(), TestCa::new(), TestCa::new());
     let (cert, key) = files.pair("api", &ca.issue(&["127.0.0.1"]));
     let port = prefixd_net::certificates::PortCertificates::grpc(cert.into(), key.into(), None).unwrap();
-    let mut tls = rustls::ServerConfig::clone(&(port.server_tls().server)());
+    let AcceptConfig::Standard(tls) = (port.server_tls().server)() else { unreachable!() };
+    let mut tls = rustls::ServerConfig::clone(&tls);
     tls.alpn_protocols = Vec::new();
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(tls));
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -11,6 +11,7 @@ use requests::{Outcome, Requests};
 use site::{Fault, Front, Site};
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
+use tokio::task::JoinHandle;
 
 /// Requests of one step, and the time between two of them.
 const STEP_REQUESTS: usize = 100;
@@ -45,11 +46,16 @@ async fn play(
     timeout: Duration,
     change: impl AsyncFnOnce(&mut Site),
 ) -> Step {
-    let (mut calls, mut change) = (Vec::new(), Some(change));
+    let mut calls: Vec<[JoinHandle<Outcome>; 2]> = Vec::new();
+    let mut change = Some(change);
     let mut pace = tokio::time::interval(REQUEST_INTERVAL);
     pace.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     for number in 0..STEP_REQUESTS {
         if let Some(change) = change.take_if(|_| number == STEP_REQUESTS / 10) {
+            // Without retries, chance would decide which gateway has a request on an engine that restarts.
+            while site.is_like_istio() && !calls.iter().flatten().all(JoinHandle::is_finished) {
+                pace.tick().await;
+            }
             change(site).await;
         }
         pace.tick().await;
@@ -74,6 +80,12 @@ async fn no_more_requests_fail_with_the_picker_than_without() {
 #[ignore = "needs Envoy: tests/engines/install-envoy.sh"]
 async fn no_more_requests_fail_with_the_proxy_than_without() {
     compare(Front::Proxy).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Envoy: tests/engines/install-envoy.sh"]
+async fn no_more_requests_fail_with_the_settings_of_istio() {
+    compare(Front::Istio).await;
 }
 
 async fn compare(front: Front) {

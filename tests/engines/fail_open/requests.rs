@@ -111,10 +111,11 @@ impl Request {
                 Err(error) => return Outcome { engine: String::new(), failure: Some(format!("{path}: {error}")) },
             };
             let engine = response.headers().get(ENGINE_HEADER).map_or("", |engine| engine.to_str().unwrap()).to_owned();
-            // No router can save a response that has begun when its engine ends, so only the status counts.
-            let text = response.body_mut().read_to_string().unwrap_or_default();
-            let failure =
-                (response.status() != status).then(|| format!("{path}: {} {engine} {text}", response.status()));
+            // No router can save a response that has begun when its engine ends, so an aborted body doesn't count.
+            let text = response.body_mut().read_to_string();
+            let has_lost_body = status == 200 && text.as_ref().is_ok_and(String::is_empty);
+            let has_failed = response.status() != status || has_lost_body;
+            let failure = has_failed.then(|| format!("{path}: {} {engine} {text:?}", response.status()));
             Outcome { engine, failure }
         })
     }

@@ -1,10 +1,12 @@
 //! Three nodes, simulated engines with their sidecars, gateways with and without prefixd, and the faults of all these.
 
+use crate::endpoints::Endpoints;
 use crate::engine::get;
-use crate::envoy::{Envoy, PICKER_PORT};
+use crate::envoy::{self, Envoy, PICKER_PORT};
 use crate::ports::reserve_addr;
 use crate::process::{Process, TENANT, server_flag};
-use prefixd_harness::cluster::Cluster;
+use futures::future::join_all;
+use prefixd_harness::cluster::{Cluster, Node};
 use prefixd_harness::network::Network;
 use prefixd_harness::proxy::Proxy;
 use rand::RngExt;
@@ -24,6 +26,9 @@ const REGISTERED: &str = "registered the engine";
 pub enum Front {
     /// Envoy asks the endpoint picker.
     Picker,
+    /// Envoy asks the endpoint picker as under Istio. A node that crashes or freezes fails its requests in this mode,
+    /// so nodes are stopped with SIGTERM instead of being killed.
+    Istio,
     /// Clients call the proxies of the nodes, and another one if the first gives no response.
     Proxy,
 }
@@ -31,8 +36,12 @@ pub enum Front {
 impl Front {
     /// The faults that it can hide. A proxy can't work without any node, or without the right engines.
     pub fn faults(self) -> Vec<Fault> {
-        let is_fatal = |fault: &Fault| matches!(fault, Fault::AllNodesKilled | Fault::NodeWithWrongEngines);
-        Fault::ALL.into_iter().filter(|fault| self == Self::Picker || !is_fatal(fault)).collect()
+        let fatal: &[Fault] = match self {
+            Self::Picker => &[],
+            Self::Istio => &[Fault::NodeFrozen],
+            Self::Proxy => &[Fault::AllNodesKilled, Fault::NodeWithWrongEngines],
+        };
+        Fault::ALL.into_iter().filter(|fault| !fatal.contains(fault)).collect()
     }
 }
 
@@ -118,6 +127,8 @@ pub struct Site {
     /// `None` for [`Front::Proxy`].
     envoy: Option<Envoy>,
     envoy_alone: Envoy,
+    /// Only for [`Front::Istio`].
+    endpoints: Option<Endpoints>,
     pub cluster: Cluster,
     network: Proxy,
     addresses: [SocketAddr; ENGINES],
@@ -148,9 +159,12 @@ impl Site {
         let processes = |name: &str| {
             (0..ENGINES).map(|at| Process::new(format!("{name}-{at}"), Vec::new(), &cluster)).collect::<Vec<_>>()
         };
+        let endpoints = (front == Front::Istio).then(|| Endpoints::publish(&cluster, PICKER_PORT));
+        let config = endpoints.as_ref().map_or_else(envoy::example, envoy::like_istio);
         let mut site = Self {
-            envoy: if front == Front::Picker { Some(Envoy::with_picker(&cluster, &ports).await) } else { None },
-            envoy_alone: Envoy::without_picker(&cluster, &ports).await,
+            envoy_alone: Envoy::without_picker(config.clone(), &cluster, &ports).await,
+            envoy: if front == Front::Proxy { None } else { Some(Envoy::with_picker(config, &cluster, &ports).await) },
+            endpoints,
             engines: processes("engine"),
             sidecars: processes("sidecar"),
             cluster,
@@ -177,13 +191,16 @@ impl Site {
             self.engine_fault = Some((at, fault));
         }
         match fault {
-            Fault::NodeKilled => self.cluster.nodes[at].kill(),
+            Fault::NodeKilled => self.end_node(at).await,
             Fault::NodeFrozen => self.cluster.nodes[at].pause().await,
             Fault::NodeIsolated => self.network.isolate(&[at]),
             Fault::AllNodesIsolated => self.network.set_all(|link| link.is_cut = true),
+            Fault::AllNodesKilled if self.is_like_istio() => {
+                _ = join_all(self.cluster.nodes.iter().map(Node::stop)).await
+            }
             Fault::AllNodesKilled => self.cluster.kill_all(),
-            Fault::NodeOfOtherTenant => self.restart_node(at, "--gateway-tenant=other".to_owned()),
-            Fault::NodeWithWrongEngines => self.restart_node(at, format!("--engines={}", reserve_addr())),
+            Fault::NodeOfOtherTenant => self.restart_node(at, "--gateway-tenant=other".to_owned()).await,
+            Fault::NodeWithWrongEngines => self.restart_node(at, format!("--engines={}", reserve_addr())).await,
             Fault::SidecarKilled => self.sidecars[at].kill(),
             Fault::AllSidecarsKilled => self.sidecars.iter_mut().for_each(Process::kill),
             Fault::AllSidecarsFrozen => self.sidecars.iter().for_each(Process::pause),
@@ -209,8 +226,8 @@ impl Site {
             Fault::NodeFrozen => self.cluster.nodes[at].signal(Signal::CONT),
             Fault::NodeIsolated | Fault::AllNodesIsolated => self.network.heal(),
             Fault::NodeOfOtherTenant | Fault::NodeWithWrongEngines => {
+                self.end_node(at).await;
                 let node = &mut self.cluster.nodes[at];
-                node.kill();
                 node.flags.pop();
                 node.start();
             }
@@ -238,6 +255,10 @@ impl Site {
         };
         let without = vec![self.envoy_alone.url(); with.len()];
         [with, without]
+    }
+
+    pub fn is_like_istio(&self) -> bool {
+        self.endpoints.is_some()
     }
 
     pub fn has_other_model(&self) -> bool {
@@ -274,9 +295,18 @@ impl Site {
             .collect()
     }
 
-    fn restart_node(&mut self, at: usize, flag: String) {
+    async fn end_node(&self, at: usize) {
+        let node = &self.cluster.nodes[at];
+        if self.is_like_istio() {
+            node.stop().await;
+        } else {
+            node.kill();
+        }
+    }
+
+    async fn restart_node(&mut self, at: usize, flag: String) {
+        self.end_node(at).await;
         let node = &mut self.cluster.nodes[at];
-        node.kill();
         node.flags.push(flag);
         node.start();
     }

@@ -6,19 +6,24 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::{Command, Output};
 
-/// Runs helm with the chart: that of `.ci/install helm`, or the one in the PATH.
-fn helm(command: &[&str], values: &Value) -> Output {
+/// Runs the helm of `.ci/install helm`, or the one in the PATH.
+fn helm(command: &[&str], chart: &Path, values: &Value) -> Output {
     let installed = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/ci-tools/bin/helm");
     let program = if installed.exists() { installed } else { "helm".into() };
     let file = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(file.path(), values.to_string()).expect("a file is written");
-    let output = Command::new(program).args(command).arg(folder()).arg("--values").arg(file.path()).output();
+    let output = Command::new(program).args(command).arg(chart).arg("--values").arg(file.path()).output();
     output.expect("helm runs; .ci/install helm installs it")
 }
 
 /// Renders the chart as a release in the namespace `default`.
 fn template(release: &str, values: &Value) -> String {
-    let output = helm(&["template", release, "--namespace=default", "--skip-tests"], values);
+    render(&["template", release, "--namespace=default", "--skip-tests"], &folder(), values)
+}
+
+/// Output of a command of helm that must succeed.
+fn render(command: &[&str], chart: &Path, values: &Value) -> String {
+    let output = helm(command, chart, values);
     assert!(output.status.success(), "{values}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).expect("UTF-8")
 }
@@ -27,9 +32,24 @@ fn template(release: &str, values: &Value) -> String {
 fn everything() -> Value {
     json!({
         "pools": {
-            "a": {"selector": {"app": "a", "version": 2}, "createInferencePool": true},
+            "a": {"selector": {"app": "a", "version": 2}, "ports": [80, 81], "createInferencePool": true},
             "b": {"inferencePool": "b", "namespace": "ml", "admission": true},
+            "c": {"urls": ["https://gpu1"]},
         },
+        "image": {"registry": "example.com", "tag": 20_261_227, "pullPolicy": "Always"},
+        "gateway": {"provider": "envoy", "namespaces": ["edge"]},
+        "engineNetworks": ["team=10.1.0.0/16"],
+        "admission": {"priorityHeader": "x-priority"},
+        "proxyPaths": ["/v1/files/**"],
+        "trustClients": true,
+        "accessLog": true,
+        "otlpEndpoint": "http://collector:4317",
+        "env": [{"name": "KEY", "valueFrom": {"secretKeyRef": {"name": "a", "key": "b"}}}],
+        "service": {"type": "LoadBalancer", "annotations": {"a": "b"}},
+        "serviceAccount": {"annotations": {"a": "b"}},
+        "annotations": {"a": "b"},
+        "affinity": {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": []}},
+        "stopDelaySeconds": 60,
         "engineKeySecret": "key",
         "tenantTokensSecret": "tokens",
         "settings": {"PREFIXD_MAX_INDEX_ENTRIES": 20_000_000, "PREFIXD_LOG_FORMAT": "text"},
@@ -63,7 +83,8 @@ fn the_rendered_file_is_that_of_the_chart() {
 #[ignore = "needs helm: .ci/install helm"]
 fn all_optional_parts_are_valid() {
     let schemas = schema::Schemas::vendored();
-    for values in [json!({}), everything()] {
+    let gke = json!({"pools": everything()["pools"], "gateway": {"provider": "gke", "networks": ["10.0.0.0/23"]}});
+    for values in [json!({}), everything(), gke] {
         let objects = documents(&template("router", &values));
         let problems: Vec<_> = objects.iter().flat_map(|document| schemas.problems(document)).collect();
         assert!(problems.is_empty(), "{values}: {problems:#?}");
@@ -72,7 +93,11 @@ fn all_optional_parts_are_valid() {
         pods::assert_nodes_match_their_settings(&objects);
     }
     let settings = commands::checked_settings(&documents(&template("router", &everything())));
-    assert_eq!(settings["engines"], "a=pods://default:8000?app=a&version=2,b=inferencepool://ml/b");
+    let engines: Vec<_> = settings["engines"].split(',').collect();
+    assert_eq!(engines[..2], ["a=pods://default:80?app=a&version=2", "a=pods://default:81?app=a&version=2"]);
+    assert_eq!(engines[2..], ["b=inferencepool://ml/b", "c=https://gpu1"]);
+    assert_eq!(settings["insecure_endpoint_picker"], "true");
+    assert_eq!(settings["insecure_gateway_ports"], "false");
     assert_eq!(settings["admission"], "b");
     assert_eq!((&*settings["max_index_entries"], &*settings["log_format"]), ("20000000", "text"));
 }
@@ -98,6 +123,75 @@ fn two_releases_share_only_definitions() {
     assert!(shared.iter().all(|name| name.starts_with("CustomResourceDefinition")), "{shared:?}");
 }
 
+/// The pod template of the nodes.
+fn node_pod(objects: &[Value]) -> &Value {
+    at(of_kind(objects, "StatefulSet")[0], "spec/template")
+}
+
+#[test]
+#[ignore = "needs helm: .ci/install helm"]
+fn reloadable_values_replace_no_pod() {
+    let old = json!({"pools": {"a": {"selector": {"app": "a"}}}});
+    let new = json!({
+        "pools": {"a": {"urls": ["http://gpu1:8000"], "admission": true}},
+        "admission": {"timeoutSeconds": 60, "priorityHeader": "x-priority", "maxWaitingRequests": 8},
+        "logLevel": "info,prefixd=debug",
+    });
+    let old = documents(&template("router", &old));
+    let new = documents(&template("router", &new));
+    assert_eq!(node_pod(&old), node_pod(&new));
+    assert_eq!(commands::checked_settings(&new)["max_waiting_requests"], "8");
+}
+
+#[test]
+#[ignore = "needs helm: .ci/install helm"]
+fn istio_calls_the_picker_with_http2_and_tls() {
+    let values = json!({"pools": {"a": {"inferencePool": "a"}}, "gateway": {"provider": "istio"}});
+    let objects = documents(&template("router", &values));
+    let service = objects.iter().find(|object| kind_and_name(object) == "Service router-pool-a").expect("a Service");
+    assert_eq!(at(service, "spec/ports/0/appProtocol"), "kubernetes.io/h2c");
+    let rule = &of_kind(&objects, "DestinationRule")[0]["spec"];
+    assert_eq!(rule["host"], "router-pool-a.default.svc.cluster.local");
+    assert_eq!(*at(rule, "trafficPolicy/tls/sni"), rule["host"]);
+}
+
+#[test]
+#[ignore = "needs helm: .ci/install helm"]
+fn openshift_chooses_the_ids_of_all_pods() {
+    let text = render(&["template", "router", "--api-versions=security.openshift.io/v1"], &folder(), &everything());
+    pods::assert_pods_are_restricted(&documents(&text));
+    assert!(!text.contains("65532"), "{text}");
+}
+
+#[test]
+#[ignore = "needs helm: .ci/install helm"]
+fn all_ports_can_listen_on_ipv6() {
+    let text = template("router", &json!({"pools": {"a": {"inferencePool": "a"}}, "ipv6": true}));
+    assert!(!text.contains("0.0.0.0"), "{text}");
+    assert_eq!(commands::checked_settings(&documents(&text))["http_addr"], "[::]:8080");
+}
+
+#[test]
+#[ignore = "needs helm: .ci/install helm"]
+fn a_subchart_has_its_own_names_and_the_global_registry() {
+    let parent = tempfile::tempdir().expect("a folder");
+    let dependency = json!({"name": "prefixd", "version": "*", "condition": "prefixd.enabled"});
+    let chart = json!({"apiVersion": "v2", "name": "parent", "version": "9.0.0", "dependencies": [dependency]});
+    std::fs::write(parent.path().join("Chart.yaml"), chart.to_string()).expect("a file");
+    std::fs::create_dir(parent.path().join("charts")).expect("a folder");
+    std::os::unix::fs::symlink(folder(), parent.path().join("charts/prefixd")).expect("a link");
+    let values =
+        json!({"prefixd": {"enabled": true}, "global": {"imageRegistry": "mirror", "imagePullSecrets": ["a"]}});
+    let objects = documents(&render(&["template", "shop", "--namespace=123"], parent.path(), &values));
+    for object in &objects {
+        assert!(kind_and_name(object).contains(" shop-prefixd"), "{object}");
+        assert_eq!(at(object, "metadata/namespace"), "123");
+    }
+    let pod = &node_pod(&objects)["spec"];
+    assert_eq!(at(pod, "containers/0/image"), concat!("mirror/prefixd:", env!("CARGO_PKG_VERSION")));
+    assert_eq!(pod["imagePullSecrets"], json!([{"name": "a"}]));
+}
+
 #[test]
 #[ignore = "needs helm: .ci/install helm"]
 fn wrong_values_are_refused() {
@@ -105,11 +199,14 @@ fn wrong_values_are_refused() {
         (json!({"replica": 5}), "replica"),
         (json!({"replicas": 2}), "replicas"),
         (json!({"settings": {"log-level": "debug"}}), "log-level"),
-        (json!({"pools": {"a": {"port": 80}}}), "pools.a needs either selector or inferencePool"),
+        (json!({"pools": {"a": {"port": 80}}}), "pools.a needs exactly one of selector, inferencePool and urls"),
+        (json!({"logLevel": "loud"}), "logLevel"),
+        (json!({"fullnameOverride": "1st"}), "begins the names of Services"),
+        (json!({"gateway": {"provider": "gke"}}), "proxy-only subnet"),
         (json!({"policies": {"document": {"policies": [{"namespace": "a", "evictionTTL": "1m"}]}}}), "evictionTTL"),
         (json!({"tls": {"requireClientCertificates": true}}), "needs tls.clientPortsSecret"),
     ] {
-        let output = helm(&["template", "router"], &values);
+        let output = helm(&["template", "router"], &folder(), &values);
         let error = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success() && error.contains(expected), "{values}: {error}");
     }

@@ -157,14 +157,18 @@ pub(super) fn checked_settings(documents: &[Value]) -> BTreeMap<String, String> 
     let set = of_kind(documents, "StatefulSet")[0];
     let container = at(set, "spec/template/spec/containers/0");
     let mut command = prefixd();
+    // The mounted secrets and the volume are in the temporary folder.
+    let root = format!("{}/", folder.path().display());
     for variable in items(&container["env"]) {
         let (Some(name), Some(value)) = (variable["name"].as_str(), variable["value"].as_str()) else { continue };
-        // The mounted secrets and the volume are in the temporary folder.
-        let root = format!("{}/", folder.path().display());
         command.env(name, value.replace("/secrets/", &root).replace("/data/", &root));
     }
-    let arguments = words(&container["args"]).into_iter().map(|word| word.replace("$(POD_NAME)", "prefixd-0"));
-    let output = command.args(arguments).arg("--check").output().expect("the binary runs");
+    let file = documents.iter().find_map(|document| document["data"]["prefixd.toml"].as_str());
+    std::fs::write(folder.path().join("prefixd.toml"), file.expect("a settings file")).expect("a file");
+    for word in words(&container["args"]) {
+        command.arg(word.replace("$(POD_NAME)", "prefixd-0").replace("/settings/", &root));
+    }
+    let output = command.arg("--check").output().expect("the binary runs");
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "serve --check: {error}");
     let shown = String::from_utf8(output.stdout).expect("UTF-8");

@@ -10,6 +10,9 @@ use std::fs;
 const CHECKED_BY_A_CLUSTER: [&str; 6] =
     ["ClusterRole", "CustomResourceDefinition", "InferencePool", "Pod", "Role", "RoleBinding"];
 
+/// Kinds of Istio and GKE, which no test checks against a schema.
+const UNCHECKED: [&str; 3] = ["DestinationRule", "GCPBackendPolicy", "HealthCheckPolicy"];
+
 /// The vendored schemas.
 pub(super) struct Schemas {
     kinds: BTreeMap<String, String>,
@@ -36,7 +39,7 @@ impl Schemas {
     /// Describes what is wrong with a document.
     pub(super) fn problems(&self, document: &Value) -> Vec<String> {
         let word = |key: &str| document[key].as_str().unwrap_or_default();
-        if CHECKED_BY_A_CLUSTER.contains(&word("kind")) {
+        if CHECKED_BY_A_CLUSTER.contains(&word("kind")) || UNCHECKED.contains(&word("kind")) {
             return Vec::new();
         }
         let kind = format!("{}/{}", word("apiVersion"), word("kind"));

@@ -4,6 +4,8 @@ use crate::Reason;
 use crate::engines::filter::Subset;
 use crate::request::sanitize::Violation;
 use crate::router::route::{self, DESTINATION, Route, reason_of};
+use axum::http::request::Parts;
+use axum::http::{self, HeaderName};
 use bytes::Bytes;
 use prefixd_proto::ext_proc::header_value_option::HeaderAppendAction;
 use prefixd_proto::ext_proc::processing_response::Response;
@@ -24,6 +26,23 @@ const OWN_NAMESPACE: &str = "prefixd";
 pub(super) fn header<'a>(headers: &'a HttpHeaders, name: &str) -> Option<&'a str> {
     let header = headers.headers.iter().flat_map(|map| &map.headers).find(|header| header.key == name)?;
     if header.raw_value.is_empty() { Some(&header.value) } else { std::str::from_utf8(&header.raw_value).ok() }
+}
+
+/// The method, the path and the first headers of a request, as far as they are valid.
+pub(super) fn request_head(headers: &HttpHeaders) -> Parts {
+    const MAX_HEADERS: usize = 100;
+    let (mut head, ()) = http::Request::new(()).into_parts();
+    head.method = header(headers, ":method").and_then(|method| method.parse().ok()).unwrap_or_default();
+    head.uri = header(headers, ":path").and_then(|path| path.parse().ok()).unwrap_or_default();
+    for field in headers.headers.iter().flat_map(|map| &map.headers).take(MAX_HEADERS) {
+        let value = if field.raw_value.is_empty() { field.value.as_bytes() } else { &field.raw_value };
+        if let Ok(name) = field.key.parse::<HeaderName>()
+            && let Ok(value) = http::HeaderValue::from_bytes(value)
+        {
+            head.headers.insert(name, value);
+        }
+    }
+    head
 }
 
 /// Endpoints that the gateway allows; `None` if it allows all.
@@ -99,11 +118,11 @@ pub(super) fn choice(part: Part, route: &Result<Route, Reason>, mut remove_heade
 }
 
 /// Piece of the body, sent back.
-pub(super) fn body_piece(body: Bytes, end_of_stream: bool) -> ProcessingResponse {
+pub(super) fn body_piece(body: Bytes, end_of_stream: bool) -> BodyResponse {
     let mutation = body_mutation::Mutation::StreamedResponse(StreamedBodyResponse { body, end_of_stream });
     let body_mutation = Some(BodyMutation { mutation: Some(mutation) });
     let common = CommonResponse { body_mutation, ..CommonResponse::default() };
-    response(Response::RequestBody(BodyResponse { response: Some(common) }))
+    BodyResponse { response: Some(common) }
 }
 
 /// HTTP response to a request that is refused.

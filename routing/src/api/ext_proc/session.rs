@@ -1,8 +1,9 @@
 //! One HTTP request at the endpoint picker.
 
 use crate::Reason;
+use crate::api::ext_proc::channel::{Closed, Incoming, Outgoing};
 use crate::api::ext_proc::messages::{self, Part};
-use crate::api::ext_proc::response::observe;
+use crate::api::ext_proc::response::Observation;
 use crate::engines::filter::Subset;
 use crate::keys::ClientId;
 use crate::request::body::RequestBody;
@@ -10,37 +11,32 @@ use crate::request::sanitize::{Rules, Sanitizer};
 use crate::router::Router;
 use crate::router::request::{Front, NO_ENGINES, RouteRequest};
 use crate::router::route::Route;
-use crate::router::ticket::{Observer, Ticket};
+use crate::router::ticket::Observer;
 use crate::router::waiting::{Client, Holder, NoRoute};
 use bytes::Bytes;
 use prefixd_proto::ext_proc::processing_request::Request;
 use prefixd_proto::ext_proc::processing_response::Response;
-use prefixd_proto::ext_proc::{BodySendMode, HttpHeaders, ProcessingRequest, ProcessingResponse, TrailersResponse};
+use prefixd_proto::ext_proc::{BodySendMode, HttpHeaders, ProcessingRequest, ProtocolConfiguration};
 use std::sync::{Arc, Once};
 use std::time::Duration;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
-use tonic::{Status, Streaming};
 
-/// Longest piece of a body that gateways take.
-const PIECE_BYTES: usize = 62_000;
 /// Limits the warning about missing headers to one.
 static MISSING_HEADERS: Once = Once::new();
-/// Gateways that don't tell their mode and send nothing for so long wait for an answer to the headers.
-const MODE_TIMEOUT: Duration = Duration::from_millis(20);
 /// Time that a gateway is asked to wait beyond the longest wait for room.
 const ANSWER_SECONDS: u64 = 5;
-/// Longest wait for the next message of a gateway.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Longest wait for the next message of a response.
+/// Longest wait for the next message of a response, and for a gateway that has stopped reading.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Longest wait for a message if giving up would fail the response. The gateway's own timeouts are meant to come first.
+const ECHO_TIMEOUT: Duration = Duration::from_hours(6);
+const OUT_OF_ORDER: Closed = Closed::Aborted("a message of the gateway is out of order");
 
 /// State of one stream.
 pub(super) struct Session {
     router: Arc<Router>,
     tenant: Arc<str>,
-    responses: mpsc::Sender<Result<ProcessingResponse, Status>>,
+    outgoing: Outgoing,
     pool: Option<String>,
     is_dry_run: bool,
     subset: Option<Subset>,
@@ -48,8 +44,11 @@ pub(super) struct Session {
     authorization: Option<Arc<str>>,
     /// Headers of the request that are still to be removed.
     reserved_headers: Vec<String>,
-    /// The request, if its response is to be followed.
-    ticket: Option<Ticket>,
+    modes: Modes,
+    /// True until the end of a request's body in full duplex.
+    is_echoing_request: bool,
+    has_response_begun: bool,
+    observation: Observation,
     body: RequestBody,
     sanitizer: Sanitizer,
     /// Size of the body, according to the headers.
@@ -59,19 +58,29 @@ pub(super) struct Session {
     waits: Notify,
 }
 
-/// End of a request's body.
-#[derive(Copy, Clone, PartialEq, Eq)]
-enum BodyEnd {
-    /// The last piece said so.
-    LastPiece,
-    /// Trailers followed.
-    Trailers,
-    /// The picker reads no more of it.
-    TooLong,
+/// How a gateway sends bodies.
+#[derive(Copy, Clone)]
+struct Modes {
+    request: BodySendMode,
+    response: BodySendMode,
+    are_announced: bool,
 }
 
-/// The gateway has gone, or the request was refused.
-struct Closed;
+impl Modes {
+    /// Without an announcement, full duplex is assumed, as by other endpoint pickers.
+    fn of(config: Option<ProtocolConfiguration>) -> Self {
+        Self {
+            request: config.map_or(BodySendMode::FullDuplexStreamed, |config| config.request_body_mode()),
+            response: config.map_or(BodySendMode::FullDuplexStreamed, |config| config.response_body_mode()),
+            are_announced: config.is_some(),
+        }
+    }
+
+    /// True if the client gets only the bytes of the response that the picker sends back.
+    fn echoes_response(self) -> bool {
+        self.response == BodySendMode::FullDuplexStreamed
+    }
+}
 
 impl Session {
     pub(super) fn new(
@@ -79,14 +88,17 @@ impl Session {
         tenant: Arc<str>,
         pool: Option<String>,
         is_dry_run: bool,
-        responses: mpsc::Sender<Result<ProcessingResponse, Status>>,
+        outgoing: Outgoing,
     ) -> Self {
         let body = router.new_body(ClientId::of_tenant(&tenant));
         let trusts_clients = router.pools().config().trusts_clients;
         Self {
             router,
             tenant,
-            responses,
+            outgoing,
+            modes: Modes::of(None),
+            is_echoing_request: false,
+            has_response_begun: false,
             pool,
             is_dry_run,
             subset: None,
@@ -94,7 +106,7 @@ impl Session {
             authorization: None,
             reserved_headers: messages::reserved_headers(None, trusts_clients),
             sanitizer: Sanitizer::new(Rules { removes_instructions: !trusts_clients, ..Rules::default() }),
-            ticket: None,
+            observation: Observation::default(),
             body,
             content_length: 0,
             client: Client::default(),
@@ -102,143 +114,158 @@ impl Session {
         }
     }
 
-    /// Answers the messages of the request, and then those of the response until `draining` is cancelled.
-    pub(super) async fn run(mut self, mut messages: Streaming<ProcessingRequest>, draining: CancellationToken) {
-        // An error means that the gateway has gone, and there is nobody to tell.
-        if self.answer(&mut messages).await.is_ok()
-            && let Some(ticket) = self.ticket.take()
-        {
-            self.body.clear();
-            draining.run_until_cancelled(self.follow(ticket, &mut messages)).await;
+    /// Answers the messages of the request and of its response.
+    pub(super) async fn run(mut self, mut incoming: Incoming, draining: CancellationToken) -> Result<(), Closed> {
+        let first = incoming.next().await?;
+        self.modes = Modes::of(first.protocol_config);
+        self.choose_when_ready(first, &mut incoming).await?;
+        self.body.clear();
+        if self.modes.echoes_response() {
+            incoming.timeout = ECHO_TIMEOUT;
+            self.outgoing.timeout = RESPONSE_TIMEOUT;
+            return self.pass_rest(&mut incoming).await;
+        }
+        while self.is_echoing_request {
+            self.pass(incoming.next().await?).await?;
+        }
+        if self.observation.ticket.is_some() {
+            // The gateway has its own copy of the response, so the picker may leave at any time.
+            incoming.timeout = RESPONSE_TIMEOUT;
+            draining.run_until_cancelled(self.pass_rest(&mut incoming)).await;
+        }
+        Ok(())
+    }
+
+    /// Reads as much of the request as the gateway sends before it needs the choice, and sends the choice.
+    async fn choose_when_ready(&mut self, first: ProcessingRequest, incoming: &mut Incoming) -> Result<(), Closed> {
+        self.subset = first.metadata_context.as_ref().and_then(messages::subset);
+        let Some(Request::RequestHeaders(headers)) = &first.request else {
+            return self.answer_without_headers(first, incoming).await;
+        };
+        self.read_headers(headers);
+        let mode = if headers.end_of_stream { BodySendMode::None } else { self.modes.request };
+        match mode {
+            BodySendMode::FullDuplexStreamed => self.answer_duplex(incoming).await,
+            BodySendMode::Buffered | BodySendMode::BufferedPartial => {
+                let reserved = std::mem::take(&mut self.reserved_headers);
+                self.outgoing.send(messages::without_headers(reserved)).await?;
+                let message = incoming.next().await?;
+                self.answer_buffered(message, incoming).await
+            }
+            BodySendMode::None | BodySendMode::Streamed | BodySendMode::Grpc => {
+                self.content_length = content_length(headers);
+                self.choose(Part::Headers, mode == BodySendMode::None).await
+            }
         }
     }
 
-    async fn follow(&self, mut ticket: Ticket, messages: &mut Streaming<ProcessingRequest>) {
-        while let Ok(Ok(Some(message))) = tokio::time::timeout(RESPONSE_TIMEOUT, messages.message()).await
-            && let Some((answer, has_ended)) = observe(&mut ticket, message)
-            && self.send(messages::response(answer)).await.is_ok()
-            && !has_ended
-        {}
-    }
-
-    async fn answer(&mut self, messages: &mut Streaming<ProcessingRequest>) -> Result<(), Closed> {
-        let first = next(messages).await?;
-        self.subset = first.metadata_context.as_ref().and_then(messages::subset);
-        let response_mode = first.protocol_config.map(|config| config.response_body_mode());
-        let may_follow = response_mode != Some(BodySendMode::FullDuplexStreamed);
-        let headers = match &first.request {
-            Some(Request::RequestHeaders(headers)) => headers,
-            Some(Request::RequestBody(_)) => {
-                MISSING_HEADERS.call_once(|| {
-                    tracing::warn!(
-                        "a gateway sends the endpoint picker bodies without headers. Envoy then ignores its choice: set \
-                         request_header_mode to SEND"
-                    );
-                });
-                return self.answer_body(first, false).await;
-            }
-            _ => return Ok(()),
-        };
+    fn read_headers(&mut self, headers: &HttpHeaders) {
         self.authorization = messages::header(headers, "authorization").map(Arc::from);
         self.client = self.router.admission().client(|name| messages::header(headers, name));
         self.path = messages::header(headers, ":path").unwrap_or_default().to_owned();
         let trusts_clients = self.router.pools().config().trusts_clients;
         self.reserved_headers = messages::reserved_headers(Some(headers), trusts_clients);
-        let mode = first.protocol_config.map(|config| config.request_body_mode());
-        let has_whole_body = matches!(
-            mode,
-            None | Some(BodySendMode::Buffered | BodySendMode::BufferedPartial | BodySendMode::FullDuplexStreamed)
-        );
-        if headers.end_of_stream || !has_whole_body {
-            self.content_length = content_length(headers);
-            let is_complete = mode.is_some() && (headers.end_of_stream || mode == Some(BodySendMode::None));
-            return self.choose(Part::Headers, may_follow && is_complete).await.map(drop);
+        if self.modes.are_announced && self.modes.echoes_response() && !self.is_dry_run {
+            self.observation.record(headers, &self.tenant, self.router.journal());
         }
-        let mut next_message = None;
-        let is_duplex = match mode {
-            Some(mode) => mode == BodySendMode::FullDuplexStreamed,
-            None => match tokio::time::timeout(MODE_TIMEOUT, next(messages)).await {
-                Ok(message) => {
-                    next_message = Some(message?);
-                    true
-                }
-                Err(_) => false,
-            },
-        };
-        if !is_duplex {
-            let reserved = std::mem::take(&mut self.reserved_headers);
-            self.send(messages::without_headers(reserved)).await?;
-            return self.answer_body(next(messages).await?, may_follow).await;
+    }
+
+    async fn answer_without_headers(
+        &mut self,
+        first: ProcessingRequest,
+        incoming: &mut Incoming,
+    ) -> Result<(), Closed> {
+        let is_body = matches!(first.request, Some(Request::RequestBody(_)));
+        if is_body {
+            MISSING_HEADERS.call_once(|| {
+                tracing::warn!(
+                    "a gateway sends the endpoint picker bodies without headers. Envoy then ignores its choice: set \
+                     request_header_mode to SEND"
+                );
+            });
         }
-        let end = self.read_body(next_message, messages).await?;
-        match self.choose(Part::Headers, false).await? {
-            true => self.answer_duplex(end, messages).await,
-            false => Ok(()),
+        if is_body && self.modes.are_announced && self.modes.request == BodySendMode::FullDuplexStreamed {
+            self.is_echoing_request = true;
+            incoming.pending = Some(first);
+            return Ok(());
         }
+        self.answer_buffered(first, incoming).await
     }
 
     /// Chooses an engine for a request whose body comes in one message.
-    async fn answer_body(&mut self, message: ProcessingRequest, may_follow: bool) -> Result<(), Closed> {
-        let Some(Request::RequestBody(body)) = message.request else { return Err(Closed) };
-        self.add_piece(&body.body, true).await?;
-        let replacement = self.body.pieces().first().filter(|sanitized| **sanitized != body.body).cloned();
-        drop(body);
-        self.choose(Part::Body(replacement), may_follow).await.map(drop)
+    async fn answer_buffered(&mut self, message: ProcessingRequest, incoming: &mut Incoming) -> Result<(), Closed> {
+        let Some(Request::RequestBody(body)) = &message.request else {
+            incoming.pending = Some(message);
+            return Ok(());
+        };
+        let sanitized = self.sanitize(&body.body, true).await?;
+        let replacement = (sanitized != body.body).then(|| sanitized.clone());
+        self.body.push(sanitized);
+        drop(message);
+        self.choose(Part::Body(replacement), true).await
     }
 
-    /// Sanitizes a piece and adds it to the body, or refuses the request. Returns false if the body can't be read.
-    async fn add_piece(&mut self, piece: &[u8], is_last: bool) -> Result<bool, Closed> {
+    /// Reads as much of the body as the picker may hold, chooses an engine, and sends that part of the body back.
+    async fn answer_duplex(&mut self, incoming: &mut Incoming) -> Result<(), Closed> {
+        self.is_echoing_request = true;
+        while self.is_echoing_request && self.body.is_readable() && incoming.pending.is_none() {
+            let Some(message) = self.body.unless_stalled(incoming.next()).await.transpose()? else { break };
+            match &message.request {
+                Some(Request::RequestBody(piece)) => {
+                    let sanitized = self.sanitize(&piece.body, piece.end_of_stream).await?;
+                    self.body.push(sanitized);
+                    self.is_echoing_request = !piece.end_of_stream;
+                }
+                Some(Request::RequestTrailers(_)) => incoming.pending = Some(message),
+                // The gateway answers the client itself, for instance after a timeout.
+                Some(Request::ResponseHeaders(_)) => {
+                    self.is_echoing_request = false;
+                    incoming.pending = Some(message);
+                    return Ok(());
+                }
+                _ => return Err(OUT_OF_ORDER),
+            }
+        }
+        self.choose(Part::Headers, false).await?;
+        let pieces = self.body.pieces();
+        for (at, piece) in pieces.iter().cloned().enumerate() {
+            let is_last = !self.is_echoing_request && at + 1 == pieces.len();
+            self.outgoing.echo(Response::RequestBody, piece, is_last).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes the fields that clients may not send from a piece of the body, or refuses the request.
+    async fn sanitize(&mut self, piece: &[u8], is_last: bool) -> Result<Bytes, Closed> {
         match self.sanitizer.push(piece, is_last) {
-            Ok(piece) => Ok(self.body.push(piece)),
+            Ok(piece) => Ok(piece),
+            Err(_) if self.has_response_begun => Err(Closed::Aborted("the rest of the request is invalid")),
             Err(violation) => {
-                self.send(messages::invalid_body(violation)).await?;
-                Err(Closed)
+                self.observation.refuse(400, "invalid_body");
+                self.outgoing.send(messages::invalid_body(violation)).await?;
+                Err(Closed::Cleanly)
             }
         }
     }
 
-    /// Sends the choice as the answer to a part of the request. Returns false if the request was refused.
-    async fn choose(&mut self, part: Part, may_follow: bool) -> Result<bool, Closed> {
+    /// Sends the choice as the answer to a part of the request. `can_fail_open` is true if the gateway would continue
+    /// after a crash of this node. Otherwise the picker sees the response only if it must echo it.
+    async fn choose(&mut self, part: Part, can_fail_open: bool) -> Result<(), Closed> {
+        self.observation.begin_choice();
         let mut route = self.route().await?;
+        self.observation.end_choice(&mut route);
         if let Err(reason) = route
             && let Some(status) = reason.refusal_status()
         {
-            return self.send(messages::refusal(reason, status)).await.map(|()| false);
+            self.observation.refuse(status, reason.as_str());
+            self.outgoing.send(messages::refusal(reason, status)).await?;
+            return Err(Closed::Cleanly);
         }
-        if may_follow && let Ok(route) = &mut route {
-            self.ticket = Some(self.router.ticket(route, self.authorization.take(), Observer::Gateway));
+        let sees_response = can_fail_open || self.modes.echoes_response();
+        if sees_response && let Ok(route) = &mut route {
+            self.observation.ticket = Some(self.router.ticket(route, self.authorization.take(), Observer::Gateway));
         }
-        let answer = messages::choice(part, &route, std::mem::take(&mut self.reserved_headers));
-        self.send(answer).await.map(|()| true)
-    }
-
-    /// Reads the body, or as much of it as the picker may hold.
-    async fn read_body(
-        &mut self,
-        mut first: Option<ProcessingRequest>,
-        messages: &mut Streaming<ProcessingRequest>,
-    ) -> Result<BodyEnd, Closed> {
-        loop {
-            let message = match first.take() {
-                Some(message) => message,
-                None => match self.body.unless_stalled(next(messages)).await {
-                    Some(message) => message?,
-                    None => return Ok(BodyEnd::TooLong),
-                },
-            };
-            match message.request {
-                Some(Request::RequestBody(piece)) => {
-                    let is_readable = self.add_piece(&piece.body, piece.end_of_stream).await?;
-                    match (piece.end_of_stream, is_readable) {
-                        (true, _) => return Ok(BodyEnd::LastPiece),
-                        (false, false) => return Ok(BodyEnd::TooLong),
-                        (false, true) => {}
-                    }
-                }
-                Some(Request::RequestTrailers(_)) => return Ok(BodyEnd::Trailers),
-                _ => return Err(Closed),
-            }
-        }
+        self.outgoing.send(messages::choice(part, &route, std::mem::take(&mut self.reserved_headers))).await
     }
 
     /// Chooses the engine. While the request waits for room, so does the gateway, unless its client leaves.
@@ -246,9 +273,9 @@ impl Session {
         let gone = async {
             self.waits.notified().await;
             let timeout = self.router.admission().timeout;
-            self.send(messages::more_time(timeout.as_secs() + ANSWER_SECONDS)).await?;
-            self.responses.closed().await;
-            Err(Closed)
+            self.outgoing.send(messages::more_time(timeout.as_secs() + ANSWER_SECONDS)).await?;
+            self.outgoing.closed().await;
+            Err(Closed::Cleanly)
         };
         let request = self.request();
         tokio::select! {
@@ -273,57 +300,54 @@ impl Session {
             wants_token_ids: false,
             is_dry_run: self.is_dry_run,
             client: self.client,
-            holder: Holder::Picker(&self.waits),
+            holder: Holder::Picker(&self.waits, self.observation.notes()),
         }
     }
 
-    /// Sends the body back, of which the gateway keeps no copy.
-    async fn answer_duplex(
-        &mut self,
-        mut end: BodyEnd,
-        messages: &mut Streaming<ProcessingRequest>,
-    ) -> Result<(), Closed> {
-        loop {
-            let pieces = self.body.pieces();
-            let last = pieces.len().saturating_sub(1);
-            for (at, piece) in pieces.iter().cloned().enumerate() {
-                self.send_back(piece, end == BodyEnd::LastPiece && at == last).await?;
+    /// Answers all messages until the end of the response.
+    async fn pass_rest(&mut self, incoming: &mut Incoming) -> Result<(), Closed> {
+        while !self.pass(incoming.next().await?).await? {}
+        self.observation.complete();
+        Ok(())
+    }
+
+    /// Answers a message that follows the choice. Returns true if the message ends the response, which may begin before
+    /// the request has ended.
+    async fn pass(&mut self, message: ProcessingRequest) -> Result<bool, Closed> {
+        let mut has_ended = false;
+        match message.request.ok_or(OUT_OF_ORDER)? {
+            Request::RequestHeaders(_) => return Err(OUT_OF_ORDER),
+            Request::RequestBody(piece) if self.is_echoing_request => {
+                let sanitized = self.sanitize(&piece.body, piece.end_of_stream).await?;
+                self.is_echoing_request = !piece.end_of_stream;
+                self.outgoing.echo(Response::RequestBody, sanitized, piece.end_of_stream).await?;
             }
-            self.body.clear();
-            match end {
-                BodyEnd::LastPiece => return Ok(()),
-                BodyEnd::Trailers => {
-                    return self.send(messages::response(Response::RequestTrailers(TrailersResponse::default()))).await;
+            Request::RequestBody(_) => self.outgoing.acknowledge(Response::RequestBody).await?,
+            Request::RequestTrailers(_) => {
+                self.is_echoing_request = false;
+                self.outgoing.acknowledge(Response::RequestTrailers).await?;
+            }
+            Request::ResponseHeaders(headers) => {
+                self.has_response_begun = true;
+                self.observation.head(&headers, message.metadata_context.as_ref());
+                has_ended = headers.end_of_stream;
+                self.outgoing.acknowledge(Response::ResponseHeaders).await?;
+            }
+            Request::ResponseBody(piece) => {
+                self.observation.read(&piece.body);
+                has_ended = piece.end_of_stream;
+                if self.modes.echoes_response() {
+                    self.outgoing.echo(Response::ResponseBody, piece.body, has_ended).await?;
+                } else {
+                    self.outgoing.acknowledge(Response::ResponseBody).await?;
                 }
-                BodyEnd::TooLong => {}
             }
-            match next(messages).await?.request {
-                Some(Request::RequestBody(piece)) => {
-                    end = if piece.end_of_stream { BodyEnd::LastPiece } else { BodyEnd::TooLong };
-                    self.add_piece(&piece.body, piece.end_of_stream).await?;
-                }
-                Some(Request::RequestTrailers(_)) => end = BodyEnd::Trailers,
-                _ => return Err(Closed),
+            Request::ResponseTrailers(_) => {
+                has_ended = true;
+                self.outgoing.acknowledge(Response::ResponseTrailers).await?;
             }
         }
-    }
-
-    async fn send_back(&self, mut body: Bytes, is_last: bool) -> Result<(), Closed> {
-        while body.len() > PIECE_BYTES {
-            self.send(messages::body_piece(body.split_to(PIECE_BYTES), false)).await?;
-        }
-        self.send(messages::body_piece(body, is_last)).await
-    }
-
-    async fn send(&self, response: ProcessingResponse) -> Result<(), Closed> {
-        self.responses.send_timeout(Ok(response), IDLE_TIMEOUT).await.map_err(|_| Closed)
-    }
-}
-
-async fn next(messages: &mut Streaming<ProcessingRequest>) -> Result<ProcessingRequest, Closed> {
-    match tokio::time::timeout(IDLE_TIMEOUT, messages.message()).await {
-        Ok(Ok(Some(message))) => Ok(message),
-        _ => Err(Closed),
+        Ok(has_ended)
     }
 }
 

@@ -3,6 +3,7 @@
 use crate::Reason;
 use crate::admin::messages::AdminError;
 use crate::api::proxy::headers::REASON;
+use crate::api::recorder::Recorder;
 use crate::request::sanitize::Violation;
 use axum::Json;
 use axum::http::header::{RETRY_AFTER, WWW_AUTHENTICATE};
@@ -97,6 +98,14 @@ impl ProxyError {
     /// Name in the JSON and in metrics.
     pub(super) fn code(&self) -> &'static str {
         self.status_and_code().1
+    }
+
+    /// Records the error as the outcome of a request.
+    pub(super) fn record(&self, recorder: &mut Recorder) {
+        recorder.error(self.code());
+        if let Self::NoEngine(reason) = self {
+            recorder.record.reason = Some(reason.as_str().into());
+        }
     }
 
     fn status_and_code(&self) -> (StatusCode, &'static str) {

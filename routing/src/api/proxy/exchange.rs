@@ -3,7 +3,7 @@
 use crate::api::proxy::Worker;
 use crate::api::proxy::call::Call;
 use crate::api::proxy::protection::Protection;
-use crate::api::proxy::recorder::Recorder;
+use crate::api::recorder::Recorder;
 use crate::engines::engine::Engine;
 use crate::metrics::InFlight;
 use crate::router::request::EngineIds;

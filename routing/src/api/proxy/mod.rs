@@ -28,7 +28,6 @@ mod paths;
 mod phases;
 mod prepare;
 mod protection;
-mod recorder;
 mod relay;
 mod retry;
 mod shares;
@@ -38,6 +37,7 @@ mod websocket;
 pub use paths::InferencePaths;
 
 use crate::admin::EngineAdmin;
+use crate::api::recorder::{self, REQUEST_ID, Recorder};
 use crate::keys::FindKey;
 use crate::request::memory::BodyMemory;
 use crate::router::Router;
@@ -52,7 +52,6 @@ use futures::future::BoxFuture;
 use prefixd_net::http_server::{Handler, Protocols};
 use prefixd_net::http_stream::StreamingClient;
 use prefixd_net::tls::ConnectionSlot;
-use recorder::{REQUEST_ID, Recorder};
 use shares::Shares;
 use std::sync::Arc;
 use std::time::Duration;
@@ -173,7 +172,7 @@ impl Worker {
     /// Records a response whose body isn't observed.
     fn answer(&self, result: Result<Response, ProxyError>, form: ErrorForm, recorder: &mut Recorder) -> Response {
         let response = result.unwrap_or_else(|error| {
-            recorder.refuse(&error);
+            error.record(recorder);
             self.error_response(error, form)
         });
         recorder.status(response.status());

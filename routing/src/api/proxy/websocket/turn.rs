@@ -2,8 +2,8 @@
 
 use crate::api::proxy::error::ProxyError;
 use crate::api::proxy::exchange::Exchange;
-use crate::api::proxy::recorder::{Phase, Recorder};
 use crate::api::proxy::upload::Received;
+use crate::api::recorder::{Phase, Recorder};
 use crate::engines::filter::Subset;
 use crate::response::{Form, Signal};
 use crate::router::request::{EngineIds, RouteRequest};
@@ -68,7 +68,7 @@ impl Turn {
         let (mut route, mut ticket) = match exchange.route(request).await {
             Ok(routed) => routed,
             Err(error) => {
-                recorder.refuse(&error);
+                error.record(&mut recorder);
                 recorder.status(error.status());
                 return Err(error);
             }

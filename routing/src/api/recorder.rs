@@ -1,6 +1,5 @@
 //! Times the phases of a request, and reports it once, however it ends.
 
-use crate::api::proxy::error::ProxyError;
 use crate::journal::{
     self, CLIENT_CLOSED, Ended, Evidence, FailedAttempt, Journal, MAX_TEXT_BYTES, RequestRecord, bounded,
 };
@@ -142,14 +141,6 @@ impl Recorder {
         self.record.status = Some(status.as_u16());
         if status.as_u16() >= 400 {
             self.error(status.as_str());
-        }
-    }
-
-    /// Records an error of the proxy itself.
-    pub(super) fn refuse(&mut self, error: &ProxyError) {
-        self.error(error.code());
-        if let ProxyError::NoEngine(reason) = error {
-            self.record.reason = Some(reason.as_str().into());
         }
     }
 

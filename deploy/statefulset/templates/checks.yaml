@@ -1,0 +1,27 @@
+{{- /* Refuses values that would break the release. `lookup` finds nothing if the chart is only rendered. */}}
+{{- $name := include "prefixd.name" . }}
+{{- if not (regexMatch "^[a-z][a-z0-9-]{0,31}$" $name) }}
+{{- fail (printf "%q begins the names of Services: set fullnameOverride to a letter and at most 31 more letters, digits or '-'" $name) }}
+{{- end }}
+
+{{- $gateway := .Values.gateway }}
+{{- if and .Values.tls.requireClientCertificates (not (has $gateway.provider (list "" "envoy"))) }}
+{{- fail (printf "tls.requireClientCertificates would lock out the gateway: the chart gives %s no client certificate" $gateway.provider) }}
+{{- end }}
+{{- if and (eq $gateway.provider "gke") .Values.networkPolicy.enabled (not $gateway.networks) }}
+{{- fail "gateway.provider=gke needs the proxy-only subnet of the region in gateway.networks" }}
+{{- end }}
+
+{{- range $number := until 7 }}
+{{- $node := printf "%s-%d" $name $number }}
+{{- $claim := lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (print "data-" $node) }}
+{{- if and $claim (not $claim.metadata.deletionTimestamp) }}
+{{- $isPending := eq $claim.status.phase "Pending" }}
+{{- $class := $.Values.storage.class }}
+{{- if and (not $isPending) (ge $number (int $.Values.replicas)) }}
+{{- fail (printf "replicas=%v could lose the quorum: %s still has a volume, so it may be a voter. First run `prefixd ctl member remove %s`, then delete its claim. See \"Scale the nodes\" in the chart's README.md" $.Values.replicas $node $node) }}
+{{- else if and $isPending $class (ne $class ($claim.spec.storageClassName | default "")) }}
+{{- fail (printf "the pending claim data-%s can't change to the storage class %s. Uninstall the release, delete the pending claims, and install again" $node $class) }}
+{{- end }}
+{{- end }}
+{{- end }}

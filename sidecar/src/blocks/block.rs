@@ -12,6 +12,14 @@ pub(super) const NO_SLOT: Slot = u32::MAX;
 /// Storage of a block, as the index knows it: 1 for the GPU, 2 for the machine, 3 for shared storage, 0 for none.
 pub(super) type Tier = u8;
 
+/// Tokens of a block that is merged from pages of one token.
+pub(super) const MERGED_BLOCK_TOKENS: usize = 16;
+
+/// Tokens of the blocks that are reported for an engine whose pages have this number of tokens.
+pub fn reported_block_tokens(page_tokens: u32) -> u32 {
+    if page_tokens == 1 { MERGED_BLOCK_TOKENS as u32 } else { page_tokens }
+}
+
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Block {
     /// The engine's name of the block.

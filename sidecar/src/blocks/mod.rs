@@ -21,9 +21,9 @@ mod store;
 #[cfg(test)]
 mod tests;
 
+pub use block::reported_block_tokens;
 pub use changes::{Chain, Changes};
 pub use orphans::Orphan;
-pub use pages::reported_block_tokens;
 
 use crate::decode::{Event, Medium, Removed};
 use crate::drops::{DropCounts, DropReason};

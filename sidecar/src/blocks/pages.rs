@@ -5,21 +5,14 @@
 //! the removal of the block. A prompt can branch off after any page, so the map keeps the token and the parent of each.
 
 use super::BlockMap;
-use super::block::medium_bit;
+use super::block::{MERGED_BLOCK_TOKENS, medium_bit};
 use super::store::Dropped;
 use crate::decode::{Attention, Medium, Removed, Stored};
 use crate::drops::DropReason;
 use hashbrown::HashMap;
 
-/// Tokens of a merged block.
-const BLOCK_TOKENS: usize = 16;
 /// Average memory of a page, with the unused capacity of the table.
 const PAGE_BYTES: usize = 48;
-
-/// Tokens of the blocks that are reported for an engine whose pages have this number of tokens.
-pub fn reported_block_tokens(page_tokens: u32) -> u32 {
-    if page_tokens == 1 { BLOCK_TOKENS as u32 } else { page_tokens }
-}
 
 /// The pages that an engine holds. They are never saved, because their tokens would reveal the prompts.
 #[derive(Debug, Default)]
@@ -104,13 +97,13 @@ impl Pages {
 impl Run {
     /// The full blocks after the first `skipped` pages, with the other fields of `event`; `None` if there is none.
     fn blocks(&self, skipped: usize, event: &Stored) -> Option<Stored> {
-        let names = self.names.get(skipped + BLOCK_TOKENS - 1..).filter(|names| !names.is_empty())?;
-        let hashes: Vec<u64> = names.iter().copied().step_by(BLOCK_TOKENS).collect();
+        let names = self.names.get(skipped + MERGED_BLOCK_TOKENS - 1..).filter(|names| !names.is_empty())?;
+        let hashes: Vec<u64> = names.iter().copied().step_by(MERGED_BLOCK_TOKENS).collect();
         Some(Stored {
             parent: self.names[..skipped].last().copied().or(self.parent),
-            tokens: self.tokens[skipped..][..hashes.len() * BLOCK_TOKENS].to_vec(),
+            tokens: self.tokens[skipped..][..hashes.len() * MERGED_BLOCK_TOKENS].to_vec(),
             hashes,
-            block_size: BLOCK_TOKENS as u32,
+            block_size: MERGED_BLOCK_TOKENS as u32,
             adapter: event.adapter.clone(),
             salt: event.salt.clone(),
             extra_keys: Vec::new(),
@@ -131,7 +124,7 @@ impl BlockMap {
     /// Stores the blocks that the pages of an event complete. The event has one token for each name.
     pub(super) fn store_pages(&mut self, event: &Stored) -> Result<(), Dropped> {
         if event.extra_keys.iter().any(|keys| !keys.is_empty()) {
-            return Err((DropReason::UnknownKey, event.hashes.len().div_ceil(BLOCK_TOKENS)));
+            return Err((DropReason::UnknownKey, event.hashes.len().div_ceil(MERGED_BLOCK_TOKENS)));
         }
         let mut run = self.unfinished_block(event.parent);
         run.names.extend(&event.hashes);
@@ -140,7 +133,7 @@ impl BlockMap {
         let result = run.blocks(0, event).map_or(Ok(()), |blocks| self.store(&blocks));
         if !is_aligned {
             // Any page may begin a block. Each possibility becomes an orphan, and the nodes recognize the right one.
-            for blocks in (1..BLOCK_TOKENS).map_while(|skipped| run.blocks(skipped, event)) {
+            for blocks in (1..MERGED_BLOCK_TOKENS).map_while(|skipped| run.blocks(skipped, event)) {
                 _ = self.store(&blocks);
             }
         }
@@ -162,7 +155,7 @@ impl BlockMap {
     /// The pages from the end of the previous block up to and including `last`, as far as they are known.
     fn unfinished_block(&self, last: Option<u64>) -> Run {
         let mut run = Run { parent: last, names: Vec::new(), tokens: Vec::new() };
-        while run.names.len() < BLOCK_TOKENS - 1
+        while run.names.len() < MERGED_BLOCK_TOKENS - 1
             && !self.is_block_boundary(run.parent)
             && let Some(name) = run.parent
             && let Some(page) = self.pages.by_name.get(&name)

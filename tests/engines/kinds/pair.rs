@@ -81,7 +81,8 @@ impl Pair {
     pub async fn converse(&mut self, api: Api, conversations: usize, urls: &[String]) -> (Vec<Reply>, Tokens) {
         self.take_tokens(&[]);
         let mut tasks = Vec::new();
-        for url in urls.iter().cycle().take(conversations).cloned() {
+        for url in urls.iter().cycle().take(conversations) {
+            let url = url.clone();
             let mut script = vec![self.text(SYSTEM_WORDS)];
             script.extend((0..TURNS).map(|_| self.text(QUESTION_WORDS)));
             tasks.push(tokio::task::spawn_blocking(move || api.converse(&url, &script)));

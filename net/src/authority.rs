@@ -7,6 +7,7 @@
 //! It validates nothing: what is malformed or too large reaches h2 unchanged. So does an authority whose field name
 //! refers to the dynamic table instead of the static one.
 
+use crate::preface::PREFACE_BYTES;
 use bytes::{Bytes, BytesMut};
 use httlib_huffman::DecoderSpeed;
 use std::io;
@@ -18,7 +19,6 @@ use tokio_util::codec::{Decoder, FramedRead};
 use tokio_util::io::StreamReader;
 use tonic::transport::server::Connected;
 
-const PREFACE_BYTES: usize = 24;
 const FRAME_HEADER_BYTES: usize = 9;
 const PRIORITY_BYTES: usize = 5;
 

@@ -18,6 +18,7 @@ pub mod log_writer;
 pub mod metrics_text;
 mod pem;
 pub mod port_runtime;
+mod preface;
 pub mod reload;
 pub mod single_flight;
 pub mod tls;

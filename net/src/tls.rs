@@ -6,6 +6,7 @@
 use crate::connection_limit::ConnectionPermit;
 pub use crate::connection_limit::{ConnectionLimiter, ConnectionSlot, RequestGuard};
 use crate::listener::{AcceptPeriod, Listener};
+use crate::preface::PendingPreface;
 pub use crate::tls_any_name::AnyNameConfig;
 use crate::tls_any_name::AnyNameStream;
 use futures::future::select_all;
@@ -80,11 +81,18 @@ pub struct Connection {
     /// trailers. This saves a copy of large messages and costs small ones a second system call.
     is_vectored: bool,
     guard: ConnectionGuard,
+    preface: Option<PendingPreface>,
     /// Cancelled when a successor accepts the connections of the port.
     pub(crate) handed_over: CancellationToken,
 }
 
 impl Connection {
+    /// Makes reads fail unless the client sends its HTTP/2 preface within the time limit of a handshake.
+    #[must_use]
+    pub fn with_preface_timeout(self) -> Self {
+        Self { preface: Some(PendingPreface::new(HANDSHAKE_TIMEOUT)), ..self }
+    }
+
     /// The connection as its limiter sees it.
     pub fn slot(&self) -> &ConnectionSlot {
         self.guard.permit.slot()
@@ -224,7 +232,9 @@ async fn accept(
             };
             match socket {
                 // Fails if the server has ended.
-                Ok(socket) => drop(accepted.send(Ok(Connection { socket, is_vectored, guard, handed_over })).await),
+                Ok(socket) => {
+                    drop(accepted.send(Ok(Connection { socket, is_vectored, guard, preface: None, handed_over })).await)
+                }
                 // Fails if another failure waits to be logged.
                 Err(failure) => drop(failed.try_send(failure)),
             }
@@ -340,11 +350,21 @@ impl Connected for Connection {
 
 impl AsyncRead for Connection {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        match &mut self.get_mut().socket {
+        let this = self.get_mut();
+        let filled_before = buf.filled().len();
+        let read = match &mut this.socket {
             Socket::Plain(tcp) => Pin::new(tcp).poll_read(context, buf),
             Socket::Tls(tls) => Pin::new(tls).poll_read(context, buf),
             Socket::AnyNameTls(tls) => Pin::new(tls).poll_read(context, buf),
+        };
+        let Some(preface) = &mut this.preface else { return read };
+        if read.is_pending() {
+            return preface.poll_timeout(context).map(Err);
         }
+        if preface.receive(buf.filled().len() - filled_before) {
+            this.preface = None;
+        }
+        read
     }
 }
 

@@ -27,12 +27,13 @@ use crate::metrics::Metrics;
 use crate::metrics::samples::MetricSamples;
 use answers::CacheStates;
 use call_bytes::ByteBudget;
+use futures::TryStreamExt;
 use ingest_streams::IngestStreams;
 use lfu_access_counts::AccessCounts;
 use prefixd_index::RankConfig;
 use prefixd_net::listener::Listener;
 use prefixd_net::port_runtime::PortRuntime;
-use prefixd_net::tls::{self, ConnectionLimiter, Incoming, PortTls};
+use prefixd_net::tls::{self, Connection, ConnectionLimiter, Incoming, PortTls};
 use prefixd_proto::engine::engine_reports_server::EngineReportsServer;
 use prefixd_proto::engines::MAX_REPORT_BYTES;
 use prefixd_proto::server::inference_cache_server::InferenceCacheServer;
@@ -224,6 +225,7 @@ async fn serve_connections(
         .add_service(health)
         .add_service(reflection().build_v1()?)
         .add_service(reflection().build_v1alpha()?);
+    let incoming = incoming.map_ok(Connection::with_preface_timeout);
     Ok(server.serve_with_incoming_shutdown(incoming, closing.cancelled_owned()).await?)
 }
 

@@ -20,7 +20,7 @@ use prefixd_net::certificates::PortCertificates;
 use prefixd_net::http_server::{self, Timeouts};
 use prefixd_net::listener::AcceptPeriod;
 use prefixd_net::port_runtime::PortRuntime;
-use prefixd_net::tls::{self, AcceptConfig, AnyNameConfig, ConnectionLimiter, PortTls};
+use prefixd_net::tls::{self, AcceptConfig, AnyNameConfig, Connection, ConnectionLimiter, PortTls};
 use prefixd_proto::admin::{ListedReplica, TenantModel};
 use prefixd_proto::ext_proc::external_processor_server::ExternalProcessorServer;
 use prefixd_raft::Node;
@@ -324,22 +324,25 @@ pub(crate) async fn start(
                 .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
                 .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))
                 .add_routes(routes.clone());
-            let incoming = incoming.map_ok(LenientAuthority::new);
+            let incoming = incoming.map_ok(Connection::with_preface_timeout).map_ok(LenientAuthority::new);
             let closing = draining.clone().cancelled_owned();
-            servers.spawn_on(async move { Ok(server.serve_with_incoming_shutdown(incoming, closing).await?) }, runtime);
+            let proxying = Arc::clone(&proxying);
+            let serve = async move {
+                server.serve_with_incoming_shutdown(incoming, closing).await?;
+                drop(proxying);
+                Ok(())
+            };
+            servers.spawn_on(serve, runtime);
         }
         Ok::<_, BoxError>(())
     };
     if !endpoint_pickers.is_empty() || endpoint_picker_health.is_some() {
-        let health = health(readiness.clone()).await;
+        let health = health(readiness.clone(), draining.clone()).await;
         let is_insecure = settings.insecure_gateway_ports || settings.insecure_endpoint_picker;
         let authorize = authorize(&credentials.tenants, is_insecure);
-        // New streams can take the guard until the ports close.
-        let guard = Arc::clone(&proxying);
-        tokio::spawn(draining.clone().cancelled_owned().map(|()| drop(guard)));
         for (pool, listener) in endpoint_pickers {
             let picker = EndpointPicker::new(Arc::clone(router), tenant, Arc::clone(&authorize), draining.clone());
-            let picker = ExternalProcessorServer::new(picker.with_pool(pool).with_guard(&proxying))
+            let picker = ExternalProcessorServer::new(picker.with_pool(pool))
                 .max_decoding_message_size(MAX_PROCESSING_BYTES)
                 .max_encoding_message_size(usize::MAX);
             let tls = match settings.endpoint_picker_tls {
@@ -433,8 +436,10 @@ fn authorize(tokens: &Arc<TenantTokens>, is_insecure: bool) -> Authorize {
 
 /// Health service of the endpoint picker. It says SERVING once the node has been ready, and from then on until it stops: without a quorum
 /// the picker still knows the engines, and it must not be away on all nodes at once.
-async fn health(mut readiness: watch::Receiver<Readiness>) -> HealthServer<impl Health> {
-    let (reporter, service) = tonic_health::server::health_reporter();
+///
+/// `Watch` calls end when `draining` is cancelled, so that they don't delay the stop.
+async fn health(mut readiness: watch::Receiver<Readiness>, draining: CancellationToken) -> HealthServer<impl Health> {
+    let (mut reporter, service) = tonic_health::server::health_reporter();
     let [liveness, others @ ..] = HEALTH_SERVICES;
     reporter.set_service_status(liveness, Serving).await;
     for name in others {
@@ -442,12 +447,17 @@ async fn health(mut readiness: watch::Receiver<Readiness>) -> HealthServer<impl 
     }
     tokio::spawn(async move {
         for (awaited, status) in [(Readiness::Ready, Serving), (Readiness::Unready(STOPPING.into()), NotServing)] {
-            if readiness.wait_for(|now| *now == awaited).await.is_err() {
-                return;
+            let change = async { readiness.wait_for(|now| *now == awaited).await.is_ok() };
+            if draining.run_until_cancelled(change).await != Some(true) {
+                break;
             }
             for name in others {
                 reporter.set_service_status(name, status).await;
             }
+        }
+        draining.cancelled().await;
+        for name in HEALTH_SERVICES {
+            reporter.clear_service_status(name).await;
         }
     });
     service

@@ -14,7 +14,11 @@ use prefixd_proto::ext_proc::{
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Streaming};
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_client::HealthClient;
 
+/// Flow control window of the gateway's streams.
+const WINDOW_BYTES: u32 = 1_024;
 const CHAT: &str = r#"{"model": "m", "messages": [{"role": "user", "content": "hi"}]}"#;
 const TOKEN: &str = "data: {\"choices\":[{\"delta\":{\"content\":\"a\"}}]}\n\n";
 const USAGE: &str = "data: {\"usage\":{\"prompt_tokens\":81,\"prompt_tokens_details\":{\"cached_tokens\":76}}}\n\n";
@@ -61,7 +65,7 @@ async fn begin(server: &Server) -> (mpsc::UnboundedSender<ProcessingRequest>, St
         sender.send(message).unwrap();
     }
     let endpoint = Endpoint::from_shared(format!("http://{}", server.bound.endpoint_picker.unwrap())).unwrap();
-    let mut client = ExternalProcessorClient::new(endpoint.connect_lazy());
+    let mut client = ExternalProcessorClient::new(endpoint.initial_stream_window_size(WINDOW_BYTES).connect_lazy());
     let mut answers = client.process(UnboundedReceiverStream::new(receiver)).await.unwrap().into_inner();
     while echoed(answers.message().await.unwrap().unwrap()) != "<" {}
     (sender, answers)
@@ -127,4 +131,29 @@ async fn a_stopping_node_lets_responses_end() {
     sender.send(piece(TOKEN, true)).unwrap();
     assert_eq!(echoed(answers.message().await.unwrap().unwrap()), format!("{TOKEN}>"));
     stopped.await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stopping_node_waits_for_a_paused_reader() {
+    let (server, _) = start(&[]).await;
+    let picker = server.bound.endpoint_picker.unwrap();
+    let (sender, mut answers) = begin(&server).await;
+    let last = "x".repeat(10 * WINDOW_BYTES as usize);
+    sender.send(piece(&last, true)).unwrap();
+    let mut stopped = tokio::spawn(server.stop());
+    wait_until("a closed port", async || tokio::net::TcpStream::connect(picker).await.is_err()).await;
+    let longer_than_other_calls = prefixd_server::startup::run::CLOSE_TIMEOUT * 3 / 2;
+    assert!(tokio::time::timeout(longer_than_other_calls, &mut stopped).await.is_err());
+    assert_eq!(echoed(answers.message().await.unwrap().unwrap()), format!("{last}>"));
+    stopped.await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stopping_node_ends_health_watches() {
+    let (server, _) = start(&[]).await;
+    let endpoint = Endpoint::from_shared(format!("http://{}", server.bound.endpoint_picker.unwrap())).unwrap();
+    let mut client = HealthClient::new(endpoint.connect_lazy());
+    let mut statuses = client.watch(HealthCheckRequest::default()).await.unwrap().into_inner();
+    server.stop().await;
+    while statuses.message().await.expect("the watch was cut off").is_some() {}
 }

@@ -168,6 +168,14 @@ async fn closes_connections_of_unresponsive_clients() {
 }
 
 #[tokio::test]
+async fn closes_connections_with_an_incomplete_preface() {
+    let (server, _) = super::gateway::start(&[]).await;
+    let picker = server.bound.endpoint_picker.unwrap();
+    tokio::join!(wait_until_closed(server.bound.grpc, b"PRI"), wait_until_closed(picker, b"PRI"));
+    server.stop().await;
+}
+
+#[tokio::test]
 async fn rejects_a_grpc_connection_above_the_limit() {
     let server = Server::start_with(&[("max_grpc_connections", "2")]).await;
     let held = [server.channel().await, server.channel().await];

@@ -20,10 +20,10 @@ use prefixd_proto::DRY_RUN_HEADER;
 use prefixd_proto::ext_proc::external_processor_server::ExternalProcessor;
 use prefixd_proto::ext_proc::{ProcessingRequest, ProcessingResponse};
 use session::Session;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::CancellationToken;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -38,19 +38,12 @@ pub struct EndpointPicker {
     pool: Option<String>,
     authorize: Authorize,
     draining: CancellationToken,
-    in_flight: Weak<DropGuard>,
 }
 
 impl EndpointPicker {
     /// Creates the service. Once `draining` is cancelled, it leaves the responses that it needn't echo.
     pub fn new(router: Arc<Router>, tenant: &str, authorize: Authorize, draining: CancellationToken) -> Self {
-        Self { router, tenant: tenant.into(), pool: None, authorize, draining, in_flight: Weak::new() }
-    }
-
-    /// Sets a guard that each stream holds until its end, so that a stopping node can wait for the streams.
-    #[must_use]
-    pub fn with_guard(self, guard: &Arc<DropGuard>) -> Self {
-        Self { in_flight: Arc::downgrade(guard), ..self }
+        Self { router, tenant: tenant.into(), pool: None, authorize, draining }
     }
 
     /// Sets the pool of the streams that name none.
@@ -77,14 +70,12 @@ impl ExternalProcessor for EndpointPicker {
         let session =
             Session::new(Arc::clone(&self.router), Arc::clone(&self.tenant), pool, is_dry_run, Outgoing::new(sender));
         let task = tokio::spawn(session.run(Incoming::new(request.into_inner()), self.draining.clone()));
-        let guard = self.in_flight.upgrade();
         let error = async move {
             let reason = match task.await {
                 Ok(Ok(()) | Err(Closed::Cleanly)) => None,
                 Ok(Err(Closed::Aborted(reason))) => Some(reason),
                 Err(_) => Some("internal error"),
             };
-            drop(guard);
             stream::iter(reason.map(|reason| Err(Status::aborted(reason))))
         };
         // The headers of the response wait for the first answer, so that both leave in one write.

@@ -114,7 +114,7 @@ static_resources:
         "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
         explicit_http_config:
           # Finds out that a node is gone although its connections are still open.
-          http2_protocol_options: { connection_keepalive: { interval: 1s, timeout: 1s } }
+          http2_protocol_options: { max_concurrent_streams: 512, connection_keepalive: { interval: 1s, timeout: 1s } }
     # The nodes have certificates that they made themselves.
     transport_socket:
       name: envoy.transport_sockets.tls

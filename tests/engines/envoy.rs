@@ -1,5 +1,6 @@
 //! Envoy as a process, with the configuration of `examples/envoy` or with the settings of Istio.
 
+use rustix::process::{Pid, Signal, kill_process};
 use crate::endpoints::Endpoints;
 use crate::engine::last_lines;
 use crate::ports::reserve_addr;
@@ -85,6 +86,11 @@ impl Envoy {
     /// URL that clients use instead of that of an engine.
     pub fn url(&self) -> String {
         format!("http://127.0.0.1:{}", self.port)
+    }
+
+    /// Sends a signal to the process.
+    pub fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.process), signal).unwrap();
     }
 
     /// The last lines of the log.

@@ -71,8 +71,8 @@ static_resources:
       envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
         "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
         upstream_http_protocol_options: { auto_sni: true }
-        # All streams to a node share one connection.
-        explicit_http_config: { http2_protocol_options: { max_concurrent_streams: 1000000 } }
+        # From the chart's DestinationRule.
+        explicit_http_config: { http2_protocol_options: { max_concurrent_streams: 512 } }
     transport_socket:
       name: envoy.transport_sockets.tls
       typed_config:

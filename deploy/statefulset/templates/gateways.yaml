@@ -12,6 +12,8 @@ spec:
   trafficPolicy:
     # The picker's certificate is self-signed by default. Without `sni`, Istio sends the name of its Envoy cluster.
     tls: { mode: SIMPLE, insecureSkipVerify: true, sni: {{ $host }} }
+    # Envoy closes a connection, and fails all its streams, when it has to cancel more than 1,000 of them at once.
+    connectionPool: { http: { maxConcurrentStreams: 512 } }
 {{- else if eq $provider "gke" }}
 ---
 apiVersion: networking.gke.io/v1

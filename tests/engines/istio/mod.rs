@@ -24,6 +24,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 const CONCURRENT_REQUESTS: usize = 16;
 /// Shortest time between two requests.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(5);
+/// Time for which Envoy gets no CPU.
+const GATEWAY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Number of requests for each result.
 type Outcomes = BTreeMap<Result<(), String>, usize>;
@@ -184,12 +186,16 @@ async fn slow_and_cancelled_streams_do_not_affect_others() {
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
     let site = Site::start(Pickers::Direct(1)).await;
-    let mut held = site.hold(2_000).await;
+    let mut held = site.hold(4_000).await;
     // 20 MB are more than the sockets and Envoy buffer for a client that doesn't read.
     let unread = Exchange { events: Some(500), words: 2_000, ..Exchange::default() };
     let unread = unread.begin(&StreamingClient::default(), &site.gateway).await.unwrap();
     let traffic = site.traffic(300);
+    // A busy Envoy notices all cancellations at once.
+    site.envoy.signal(Signal::STOP);
     held.truncate(500);
+    tokio::time::sleep(GATEWAY_PAUSE).await;
+    site.envoy.signal(Signal::CONT);
     site.check(traffic).await;
     site.release(held).await;
     unread.finish().await.unwrap();

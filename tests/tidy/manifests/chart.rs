@@ -151,6 +151,9 @@ fn istio_calls_the_picker_with_http2_and_tls() {
     let service = objects.iter().find(|object| kind_and_name(object) == "Service router-pool-a").expect("a Service");
     assert_eq!(at(service, "spec/ports/0/appProtocol"), "kubernetes.io/h2c");
     let rule = &of_kind(&objects, "DestinationRule")[0]["spec"];
+    let streams = &rule["trafficPolicy"]["connectionPool"]["http"]["maxConcurrentStreams"];
+    let tested_config = include_str!("../../engines/istio.yaml");
+    assert!(tested_config.contains(&format!("max_concurrent_streams: {streams} ")));
     assert_eq!(rule["host"], "router-pool-a.default.svc.cluster.local");
     assert_eq!(*at(rule, "trafficPolicy/tls/sni"), rule["host"]);
 }

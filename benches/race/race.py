@@ -15,8 +15,10 @@ from pathlib import Path
 import model
 from contestants import CONTESTANTS
 from heat import SCENARIOS, Heat
+from long_prompts import LONG_PROMPTS
 from processes import end_with_parent
 from report import report
+from settings import SMALL
 from workloads import WORKLOADS
 
 PORTS_PER_LANE = 100
@@ -28,6 +30,8 @@ PUBLISHED = [
     ("replicas", "conversation", [*BEST, "prefixd-one-picker"]),
     ("crash", "agents", [*BEST, "prefixd-one-picker"]),
     ("restarts", "agents", ["prefixd"]),
+    ("long", "coding", ["prefixd-scheduling", "prefixd-proxy", "dynamo-wspt"]),
+    ("steady", "mixed", ["prefixd-scheduling", "prefixd-proxy", "dynamo-wspt-0"]),
     ("overload", "large-agents", ["prefixd-admission", "prefixd-proxy", *BEST[1:], "vllm-router-programs"]),
 ]
 
@@ -45,18 +49,22 @@ def parse_options():
     parser = argparse.ArgumentParser(description=__doc__)
     add, path = parser.add_argument, lambda text: Path(text).resolve()
     add("--contestants", type=names(CONTESTANTS), help=", ".join(CONTESTANTS))
-    add("--workloads", type=names(WORKLOADS), help=", ".join(WORKLOADS))
+    add("--workloads", type=names(WORKLOADS | LONG_PROMPTS), help=", ".join(WORKLOADS | LONG_PROMPTS))
     add("--scenarios", type=names(SCENARIOS), help=", ".join(SCENARIOS))
     add("--seeds", type=lambda text: list(map(int, text.split(","))), default="1", help="one heat for each")
     add("--load", type=float, default=1, help="factor for the number of users, or for the rate")
-    add("--lanes", type=int, default=1, help="heats at the same time; each needs almost a core")
+    add("--step-tokens", type=int, default=SMALL.step_tokens, help="of the engines; vLLM takes 8192 on an H100")
+    add("--scheduling-policy", choices=["priority", "fcfs"], default=SMALL.policy, help="of the engines")
+    add("--async-scheduling", action=argparse.BooleanOptionalAction, default=True, help="of the engines")
+    add("--long-prefill-token-threshold", type=int, default=0, help="of the engines")
+    add("--lanes", type=int, default=1, help="heats at the same time; watch the column `lag`")
     add("--base-port", type=int, default=21000, help=f"each lane takes {PORTS_PER_LANE} ports")
     add("--out", type=path, default="target/race", help="folder for results and logs; its finished heats aren't repeated")
     add("--prefixd", type=path, default=os.environ.get("PREFIXD", "target/release/prefixd"))
     add("--flags", default="", help="further flags for the routers, or for prefixd's nodes")
     add("--label", default="", help="added to the contestants' names, to compare two builds in one table")
     add("--envoy-config", type=path, default="examples/envoy/envoy.yaml")
-    add("--traces", type=path, default=os.environ.get("TRACES", "."), help="folder with the Mooncake traces")
+    add("--traces", type=path, default=os.environ.get("TRACES", "."), help="folder with the traces")
     return parser.parse_args()
 
 
@@ -68,7 +76,8 @@ def take_lane(ports):
 
 
 def run_heat(options, scenario, workload, seed, contestant):
-    folder = options.out / f"{scenario}-{workload}-{options.load:g}-{seed}-{contestant}{options.label}"
+    race = f"{scenario}-{workload}-{options.load:g}-{options.step_tokens}"
+    folder = options.out / f"{race}-{seed}-{contestant}{options.label}"
     if (folder / "result.json").exists():
         return True
     start = time.monotonic()

@@ -4,6 +4,7 @@ use crate::description::Description;
 use crate::metrics::Metrics;
 use crate::models::ServedModel;
 use crate::pages::Pages;
+use crate::settings::Settings;
 use crate::tokenizer::Tokenizer;
 use crate::usage::Usage;
 use serde_json::Value;
@@ -71,6 +72,26 @@ pub trait Dialect: Sync {
         Ok(())
     }
 
+    /// The pages for [`Dialect::settings`]. They are requested every few minutes.
+    fn settings_pages(&self) -> &'static [&'static str] {
+        &[]
+    }
+
+    /// The engine's settings, as far as the pages have them.
+    fn settings(&self, _pages: &Pages) -> Settings {
+        Settings::default()
+    }
+
+    /// The header with a request's priority, where lower numbers go first. An engine without priorities must ignore it.
+    fn priority_header(&self) -> Option<&'static str> {
+        None
+    }
+
+    /// True if a completion reuses the blocks of an earlier completion that is still being computed.
+    fn supports_slices(&self) -> bool {
+        false
+    }
+
     /// The flags that enable KV cache events; `None` if this kind has no events.
     fn events_flag(&self) -> Option<&'static str> {
         None
@@ -79,6 +100,11 @@ pub trait Dialect: Sync {
     /// The calls for token ids; `None` if this kind is never asked for them.
     fn tokenizer(&self) -> Option<&'static dyn Tokenizer> {
         None
+    }
+
+    /// True if a version is known to use `kv_transfer_params.prompt_token_ids` at a path, instead of tokenizing the prompt.
+    fn takes_token_ids(&self, _version: &str, _path: &str) -> bool {
+        false
     }
 
     /// The field of the body that selects a data-parallel rank, if a path ignores the usual header.

@@ -15,6 +15,7 @@ mod ollama;
 mod pages;
 mod reader;
 mod registry;
+pub mod settings;
 mod sglang;
 #[cfg(test)]
 mod tests;

@@ -1,5 +1,6 @@
 //! Requests the pages that a dialect names.
 
+use crate::description::Description;
 use crate::kind::Kind;
 use crate::metrics::Metrics;
 use crate::models::ServedModel;
@@ -51,6 +52,13 @@ impl PageReader<'_> {
         Ok(kind.load(&pages).unwrap_or_default())
     }
 
+    /// Reads the version, which is empty if the engine doesn't tell.
+    pub async fn version(self, kind: Kind) -> String {
+        let pages = self.pages(kind, kind.description_pages()).await.unwrap_or_default();
+        let mut description = Description::default();
+        kind.describe(&mut description, &pages, "").map(|()| description.version).unwrap_or_default()
+    }
+
     /// Requests pages concurrently.
     ///
     /// # Errors
@@ -58,7 +66,11 @@ impl PageReader<'_> {
     pub async fn pages(self, kind: Kind, paths: &[&'static str]) -> Result<Pages, HttpError> {
         let mut requests = Vec::new();
         for path in paths {
-            let request = self.client.get(self.url, path).authorization(self.authorization);
+            let (path, query) = path.split_once('?').unwrap_or((path, ""));
+            let mut request = self.client.get(self.url, path).authorization(self.authorization);
+            if !query.is_empty() {
+                request = request.query(query);
+            }
             requests.push(request.keep_alive(kind.allows_keep_alive()).max_bytes(self.max_bytes).send(TIMEOUT));
         }
         let responses = join_all(requests).await;

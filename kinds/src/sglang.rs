@@ -7,6 +7,7 @@ use crate::dialect::{Command, Dialect, NativePath, Purpose};
 use crate::metrics::{Exposition, MAX_RANKS, Metrics, RankMetrics, requests};
 use crate::models::ServedModel;
 use crate::pages::Pages;
+use crate::settings::{Scheduler, Settings};
 use crate::tokenizer::Tokenizer;
 use crate::usage::{Usage, last_number};
 use prefixd_net::bounded_json::{FirstElements, Lenient};
@@ -30,6 +31,7 @@ struct ServerInfo {
     disaggregation_mode: Lenient<String>,
     disaggregation_bootstrap_port: Lenient<u16>,
     disable_radix_cache: Lenient<bool>,
+    schedule_policy: Lenient<String>,
     kv_events: Lenient<SglangEvents>,
 }
 
@@ -121,6 +123,20 @@ impl Dialect for Sglang {
 
     fn reports_hit_rate(&self) -> bool {
         true
+    }
+
+    fn settings_pages(&self) -> &'static [&'static str] {
+        &[SERVER_INFO]
+    }
+
+    /// SGLang's priorities aren't used, because they preempt running requests.
+    fn settings(&self, pages: &Pages) -> Settings {
+        let Some(info) = pages.json::<ServerInfo>(SERVER_INFO) else { return Settings::default() };
+        let scheduler = match info.schedule_policy.0.as_deref() {
+            Some("shortest-prefill-first" | "hrrn") => Scheduler::Own,
+            _ => Scheduler::Arrival,
+        };
+        Settings { scheduler }
     }
 
     fn description_pages(&self) -> &'static [&'static str] {

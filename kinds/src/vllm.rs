@@ -1,11 +1,13 @@
 //! vLLM, as of version 0.32.
 
+mod settings;
 pub(crate) mod tokenizer;
 
 use crate::description::{Advice, Description, EVENTS_PORT, Events, REPLAY_PORT, Sockets, shortened, too_many_ranks};
 use crate::dialect::{Command, Dialect, NativePath, Purpose};
 use crate::metrics::{Exposition, MAX_RANKS, Metrics, RankMetrics, requests};
 use crate::pages::Pages;
+use crate::settings::Settings;
 use crate::tokenizer::Tokenizer;
 use prefixd_net::bounded_json::{Lenient, SmallMap};
 use prefixd_net::metrics_text::Sample;
@@ -43,6 +45,12 @@ impl Dialect for Vllm {
 
     fn tokenizer(&self) -> Option<&'static dyn Tokenizer> {
         Some(&tokenizer::VllmTokenizer)
+    }
+
+    fn takes_token_ids(&self, version: &str, path: &str) -> bool {
+        // The field is experimental. Run benches/vllm/token_ids.py with a version before adding it.
+        let is_known = version.starts_with("0.32.") && !version.contains("dev") && !version.contains("rc");
+        is_known && matches!(path.split('?').next(), Some("/v1/chat/completions" | "/v1/messages" | "/v1/responses"))
     }
 
     fn signature_pages(&self) -> &'static [&'static str] {
@@ -86,6 +94,22 @@ impl Dialect for Vllm {
             _ => Events::On(ranks.into_keys().map(|rank| (rank, usual_sockets(host, rank))).collect()),
         };
         Ok(())
+    }
+
+    fn settings_pages(&self) -> &'static [&'static str] {
+        &[settings::SERVER_INFO]
+    }
+
+    fn settings(&self, pages: &Pages) -> Settings {
+        settings::read(pages).unwrap_or_default()
+    }
+
+    fn priority_header(&self) -> Option<&'static str> {
+        Some("x-vllm-priority")
+    }
+
+    fn supports_slices(&self) -> bool {
+        true
     }
 
     fn events_flag(&self) -> Option<&'static str> {

@@ -21,6 +21,7 @@ pub struct RouterMetrics {
     engine_tokens: Counters,
     pub(crate) tokenizations: Counter,
     pub(crate) failed_tokenizations: Counter,
+    pub(crate) reused_tokenizations: Counter,
     pub(crate) tokenization_seconds: Gauge<f64, AtomicU64>,
     responses: Counters,
     usage_tokens: Counters,
@@ -32,6 +33,8 @@ pub struct RouterMetrics {
     pub(crate) wait_seconds: Counter<f64, AtomicU64>,
     proxy_errors: Counters,
     proxy_retries: Counters,
+    slices: Counters,
+    unsliced_prompts: Counters,
 }
 
 /// Counts as a request in a gauge until it is dropped.
@@ -91,6 +94,7 @@ impl Default for RouterMetrics {
             engine_tokens: Family::default(),
             tokenizations: Counter::default(),
             failed_tokenizations: Counter::default(),
+            reused_tokenizations: Counter::default(),
             tokenization_seconds: Gauge::default(),
             responses: Family::default(),
             usage_tokens: Family::default(),
@@ -102,6 +106,8 @@ impl Default for RouterMetrics {
             wait_seconds: Counter::default(),
             proxy_errors: Family::default(),
             proxy_retries: Family::default(),
+            slices: Family::default(),
+            unsliced_prompts: Family::default(),
         };
         _ = Reason::ALL.map(|reason| metrics.requests(reason));
         _ = [Chooser::Own, Chooser::Peer, Chooser::Fallback].map(|chooser| metrics.choices(chooser));
@@ -169,6 +175,16 @@ impl RouterMetrics {
         self.proxy_retries.get_or_create_owned(&[("result", result)])
     }
 
+    /// Counter of the slices with an outcome.
+    pub(crate) fn slices(&self, outcome: &'static str) -> Counter {
+        self.slices.get_or_create_owned(&[("outcome", outcome)])
+    }
+
+    /// Counter of the long prompts that couldn't be sliced for a reason.
+    pub(crate) fn unsliced_prompts(&self, reason: &'static str) -> Counter {
+        self.unsliced_prompts.get_or_create_owned(&[("reason", reason)])
+    }
+
     /// Counter of the choices of a node.
     pub(crate) fn choices(&self, chooser: Chooser) -> Counter {
         let by = match chooser {
@@ -184,7 +200,7 @@ impl RouterMetrics {
     /// # Errors
     /// The encoder fails.
     pub fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let families: [(&str, &str, &dyn EncodeMetric); 16] = [
+        let families: [(&str, &str, &dyn EncodeMetric); _] = [
             (
                 "prefixd_route_requests",
                 "Requests of gateways by the reason for the chosen engine, or for none",
@@ -205,6 +221,11 @@ impl RouterMetrics {
                 "prefixd_route_tokenizations_failed",
                 "Those of them that got no tokens in time",
                 &self.failed_tokenizations,
+            ),
+            (
+                "prefixd_route_tokenizations_reused",
+                "Those of them whose token ids the proxy passed on to the engine",
+                &self.reused_tokenizations,
             ),
             (
                 "prefixd_route_tokenization_seconds_sum",
@@ -233,6 +254,12 @@ impl RouterMetrics {
             ("prefixd_admission_waits", "Requests that this node has begun to hold", &self.waits),
             ("prefixd_admission_wait_seconds", "Time that it has held those that got an engine", &self.wait_seconds),
             ("prefixd_proxy_retries", "Failed attempts of the proxy: retried, or why not", &self.proxy_retries),
+            ("prefixd_proxy_slices", "Slices of long prompts, by outcome", &self.slices),
+            (
+                "prefixd_proxy_unsliced_prompts",
+                "Long prompts that couldn't be sliced, by reason",
+                &self.unsliced_prompts,
+            ),
         ];
         for (name, help, metric) in families {
             metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)?;

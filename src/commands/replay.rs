@@ -24,7 +24,7 @@ pub const LONG_ABOUT: &str = "\
 Replays a request trace against simulated engines, and shows how long requests wait for their first token if prefixd chooses the \
 engine, and with other policies. Everything runs in virtual time, and needs no cluster.
 
-  - Engines work in steps of up to 2,048 tokens: one token for each answer in flight, and the rest for prompts in the order of \
+  - Engines work in steps of up to --step-tokens: one token for each answer in flight, and the rest for prompts in the order of \
 their arrival. Steps and KV cache are those of Llama 3.1 on H100s, calculated from data sheets.
   - Requests come at random to the gateways. prefixd, llm-d and LMetric have one picker for all, Dynamo's routers tell each \
 other of their requests, and the others share nothing. The index is 10 to 100 ms late, and engines report their load once a second.
@@ -84,6 +84,9 @@ pub struct Args {
     /// Tokens of a block: what an id of a Mooncake trace stands for
     #[arg(long, value_name = "N", default_value_t = trace::MOONCAKE_BLOCK_TOKENS, value_parser = clap::value_parser!(u64).range(1..=65_536))]
     block_tokens: u64,
+    /// Most tokens of an engine's step. vLLM's default is 2048 on an A100, and 8192 on an H100
+    #[arg(long, value_name = "N", default_value_t = MODEL_70B.step_tokens, value_parser = clap::value_parser!(u64).range(512..=1 << 20))]
+    step_tokens: u64,
     /// Speed and memory of the engines: Llama 3.1 8B on one H100, 70B on eight, or the engine of benches/race
     #[arg(long, value_enum, default_value_t = EngineModel::Llama70b)]
     engine_model: EngineModel,
@@ -147,6 +150,7 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
         EngineModel::Race => MODEL_RACE,
     };
     model.block_tokens = block_tokens;
+    model.step_tokens = args.step_tokens;
     let options = Options {
         engines: args.engines.into(),
         gateways: args.gateways.into(),
@@ -298,6 +302,7 @@ mod tests {
             let error = parse_flags::<Args>(&format!("--trace t {flags}")).unwrap_err();
             assert!(error.contains("0 is not in 1..="), "{flags}: {error}");
         }
+        assert!(parse_flags::<Args>("--trace t --step-tokens 0").unwrap_err().contains("0 is not in 512..="));
         for flags in ["--load 0", "--rate nan", "--load 0.5,x"] {
             let error = parse_flags::<Args>(&format!("--trace t {flags}")).unwrap_err();
             assert!(error.contains("expected a number from 0.01"), "{flags}: {error}");

@@ -1,10 +1,10 @@
 //! Envoy as a process, with the configuration of `examples/envoy` or with the settings of Istio.
 
-use rustix::process::{Pid, Signal, kill_process};
 use crate::endpoints::Endpoints;
 use crate::engine::last_lines;
 use crate::ports::reserve_addr;
 use prefixd_harness::cluster::Cluster;
+use rustix::process::{Pid, Signal, kill_process};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};

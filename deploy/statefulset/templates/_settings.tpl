@@ -3,6 +3,7 @@
 {{- $engines := list }}
 {{- $pickers := list }}
 {{- $admission := list }}
+{{- $shortestFirst := list }}
 {{- range $name, $pool := include "prefixd.pools" . | fromYaml }}
 {{- $urls := $pool.urls }}
 {{- if $pool.inferencePool }}
@@ -19,6 +20,9 @@
 {{- range $urls }}
 {{- $engines = append $engines (printf "%s=%s" $name .) }}
 {{- end }}
+{{- if $pool.shortestFirst }}
+{{- $shortestFirst = append $shortestFirst $name }}
+{{- end }}
 {{- if $pool.admission }}
 {{- $admission = append $admission $name }}
 {{- end }}
@@ -27,6 +31,7 @@
 engines = {{ join "," $engines | quote }}
 {{- /* Not reloaded, but a container that restarts during a rollout needs the same pools here as in `engines`. */}}
 pool_picker_addrs = {{ join "," $pickers | quote }}
+shortest_first = {{ join "," $shortestFirst | quote }}
 admission = {{ join "," $admission | quote }}
 admission_timeout = "{{ int .Values.admission.timeoutSeconds }}s"
 priority_header = {{ quote .Values.admission.priorityHeader }}

@@ -112,6 +112,7 @@ impl Recorder {
         let record = &mut self.record;
         record.retry_us += std::mem::take(&mut record.engine_us);
         record.attempts += 1;
+        record.is_unordered = route.could_be_ordered;
         record.engine = Some(Arc::clone(&route.replica.engine.id));
         record.reason = Some(route.reason.as_str().into());
         record.candidates = std::mem::take(&mut route.estimates);

@@ -1,14 +1,18 @@
 //! What a node has found out about one engine: its health, its load, and the models that it serves.
 
+mod features;
+
 use crate::accuracy::Comparison;
 use crate::engines::discovery::Discovered;
 use crate::engines::failures::{Blame, Failures, Outcomes};
 use crate::engines::health::{Caller, Canary, Condition, Health};
 use crate::engines::load::{Load, RankLoad};
 use crate::engines::probe::{NoModels, Probe, TIMEOUT};
+use crate::engines::rendering::Rendering;
 use crate::engines::service::Service;
 use crate::engines::slot_queue::SlotQueue;
 use crate::pick::LoadReport;
+use features::Features;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use prefixd_kinds::metrics::Metrics;
 use prefixd_kinds::models::ServedModel;
@@ -87,6 +91,8 @@ struct State {
     is_probing: bool,
     /// Whether the engine has an optional path, and when that was found out.
     paths: BTreeMap<&'static str, (bool, Instant)>,
+    rendering: Rendering,
+    features: Features,
     tokenizations_in_flight: usize,
     tokenization_failed_at: Option<Instant>,
     comparison: Comparison,
@@ -468,6 +474,26 @@ impl Engine {
         self.state.lock().paths.remove(path);
     }
 
+    /// The engine's settings, and how it has handled slices.
+    pub(crate) fn features(&self) -> MappedMutexGuard<'_, Features> {
+        MutexGuard::map(self.state.lock(), |state| &mut state.features)
+    }
+
+    /// See [`Load::block_tokens`].
+    pub(crate) fn block_tokens(&self) -> Option<u32> {
+        self.state.lock().load.block_tokens()
+    }
+
+    /// See [`Load::discount_hits`].
+    pub(super) fn discount_hits(&self, rank: Option<u32>, tokens: u64) {
+        self.state.lock().load.discount_hits(rank, tokens);
+    }
+
+    /// How the engine renders chats.
+    pub(crate) fn rendering(&self) -> MappedMutexGuard<'_, Rendering> {
+        MutexGuard::map(self.state.lock(), |state| &mut state.rendering)
+    }
+
     /// Whether the engine has recently failed to tokenize, and its calls in flight. The lowest is the best.
     pub(crate) fn tokenizer_load(&self) -> (bool, usize) {
         let state = self.state.lock();
@@ -556,6 +582,11 @@ impl Engine {
                 state.rank_numbers = RankNumbers::Untested;
                 state.recognized_at = None;
                 state.paths.clear();
+                state.features = Features::default();
+            }
+            // Behind an ingress, a restart shows as an error instead of a refused connection.
+            if found != Condition::Healthy {
+                state.rendering = Rendering::default();
             }
             if found == Condition::Healthy && state.load.is_asleep {
                 found = Condition::Asleep;

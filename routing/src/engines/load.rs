@@ -10,6 +10,8 @@ use std::collections::BTreeMap;
 const RANK_SILENCE_US: u64 = 10_000_000;
 /// Most prompt tokens between two readings. More are a fault of the metrics.
 const MAX_NEW_TOKENS: f64 = 1e9;
+/// Time after which the hits of a slice are no longer expected, because the slice has failed or was cancelled.
+const REPEATED_LIMIT_US: u64 = 60_000_000;
 /// Prompt tokens over which the hit rate is averaged.
 const HIT_RATE_TOKENS: f64 = 200_000.0;
 
@@ -69,6 +71,10 @@ struct Rank {
     hit_rate: HitRate,
     /// Cluster time since which it has had work, and its counters have shown no progress.
     silent_since_us: Option<u64>,
+    /// Cache hits that the proxy's slices have caused, and that haven't been subtracted from the metrics yet.
+    repeated_tokens: f64,
+    /// Cluster time of the reading before the latest slice.
+    repeated_us: u64,
 }
 
 /// What has changed between two readings of the metrics.
@@ -95,6 +101,13 @@ impl Load {
             if let Some(before) = earlier.remove(&number).filter(|before| before.metrics.queries() <= now.queries()) {
                 let queried = (now.queries() - before.metrics.queries()).min(MAX_NEW_TOKENS);
                 let found = (hits(&now) - hits(&before.metrics)).max(0.0).min(queried);
+                let repeated = before.repeated_tokens.min(found);
+                if read_us < before.repeated_us + REPEATED_LIMIT_US {
+                    rank.repeated_tokens = before.repeated_tokens - repeated;
+                    rank.repeated_us = before.repeated_us;
+                }
+                let queried = queried - repeated;
+                let found = found - repeated;
                 change.cache += Comparison { queried, found, ..Comparison::default() };
                 rank.hit_rate = before.hit_rate;
                 rank.hit_rate.add(queried, found);
@@ -112,6 +125,24 @@ impl Load {
             self.ranks.insert(number, Rank { metrics: now, ..rank });
         }
         change
+    }
+
+    /// Leaves so many of the next cache hits of a rank, or of the only one, out of its hit rate.
+    pub(super) fn discount_hits(&mut self, number: Option<u32>, tokens: u64) {
+        let rank = match number {
+            Some(number) => self.ranks.get_mut(&number),
+            None => self.ranks.values_mut().next(),
+        };
+        if let Some(rank) = rank {
+            rank.repeated_tokens += tokens as f64;
+            rank.repeated_us = self.read_us;
+        }
+    }
+
+    /// Tokens of a block of the prefix cache; `None` if they aren't known, or that cache is disabled.
+    pub(super) fn block_tokens(&self) -> Option<u32> {
+        let metrics = &self.ranks.values().next()?.metrics;
+        (metrics.block_tokens > 0 && !metrics.is_prefix_caching_off).then_some(metrics.block_tokens)
     }
 
     /// True if a rank has work and computes nothing. The progress of other ranks would hide that from the engine's health.
@@ -207,6 +238,17 @@ mod tests {
             }
         }
         Kind::Vllm.load(&Pages::repeated(Kind::Vllm.load_pages(), text)).unwrap()
+    }
+
+    #[test]
+    fn the_hits_of_slices_are_subtracted_once() {
+        let mut load = Load::default();
+        load.record(page(1, 0.1, 5, 0), 1);
+        load.discount_hits(Some(2), 150);
+        for (hits, repeated) in [(100, 100.0), (200, 50.0), (300, 0.0)] {
+            let cache = load.record(page(1, 0.1, 5, hits), 2).cache;
+            assert_eq!((cache.queried, cache.found), (800.0 - repeated, 200.0 - repeated));
+        }
     }
 
     #[test]

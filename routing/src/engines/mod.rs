@@ -24,6 +24,7 @@ pub mod pods;
 pub mod pool;
 pub mod probe;
 pub mod registry;
+mod rendering;
 pub(crate) mod responses;
 pub(crate) mod retries;
 pub(crate) mod service;

@@ -256,7 +256,7 @@ impl Replica {
     }
 
     /// The replica's load according to the metrics that this node has read.
-    pub(crate) fn scraped_load(&self) -> Option<RankLoad> {
+    pub fn scraped_load(&self) -> Option<RankLoad> {
         self.engine.load(self.rank)
     }
 

@@ -137,6 +137,14 @@ impl Tenant {
         self.ledger.lock().update((self.index)().now_us, id, progress);
     }
 
+    /// See [`Ledger::hold_us`].
+    pub(crate) fn hold_time(&self, id: RequestId) -> Duration {
+        let pools = self.pools();
+        let index = (self.index)();
+        let is_cached = |key: &str, adapter: &str, block| pools.has_block(&index, key, adapter, block);
+        Duration::from_micros(self.ledger.lock().hold_us(index.now_us, id, is_cached))
+    }
+
     /// Refreshes the pools and the ledger, and judges the progress of the engines. A prompt in the index is progress too.
     pub(super) fn maintain(&self) {
         let pools = self.refreshed_pools(1);
@@ -146,6 +154,12 @@ impl Tenant {
         let now = Instant::now();
         for replica in working.iter().filter_map(|key| pools.by_key.get(key)) {
             replica.engine.record_token();
+        }
+        let repeated = self.ledger.lock().take_repeated_tokens();
+        for (key, tokens) in repeated {
+            if let Some(replica) = pools.known.iter().find(|replica| replica.key == key) {
+                replica.engine.discount_hits(replica.rank, tokens);
+            }
         }
         for engine in self.inventory.engines() {
             engine.review(now, || self.ledger.lock().longest_prefill(&format!("{}/", engine.id)));

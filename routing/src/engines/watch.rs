@@ -50,7 +50,10 @@ pub(super) async fn watch(
                 let client = client.clone();
                 let metrics = Arc::clone(&metrics);
                 let now_us = tenant.now_us();
-                running.spawn(async move { metrics.add(engine.probe(&client, now_us).await) });
+                running.spawn(async move {
+                    metrics.add(engine.probe(&client, now_us).await);
+                    engine.read_settings(&client).await;
+                });
             }
             start_canaries(&engines, &client, &mut running);
             if period_started.elapsed() >= PERIOD {

@@ -97,8 +97,8 @@ pub(crate) struct Tokenized {
 pub(crate) struct Identified {
     /// One for each sequence.
     pub(crate) sequences: Vec<Known>,
-    /// The exact token ids of the first one, if they were found for this request.
-    pub(crate) token_ids: Option<Arc<[u32]>>,
+    /// The exact tokens of the first one, if they were found for this request.
+    pub(crate) tokens: Option<Tokens>,
     /// Set if the prompt has one sequence, which was tokenized exactly.
     pub(crate) tokenized: Option<Tokenized>,
     /// Task that is still tokenizing the prompt.
@@ -178,15 +178,15 @@ impl Identifier {
         let has_turn_options = prompt.conversation().is_some_and(|chat| !chat.turn_options.is_empty());
         let is_enough = is_enough && (!has_turn_options || target.prepares_chats_like_node());
         let (tokens, is_local) = self.tokenizer.tokenize(target, Arc::clone(prompt), need == Need::TokenIds);
+        let wait = if need == Need::TokenIds { Duration::MAX } else { self.tokenizer.max_wait(prompt.body.len()) };
         let scheme = scheme.clone();
         let prompt = Arc::clone(prompt);
         // The work goes on after the request has its engine, so that the next turn finds its beginning.
         let mut work = tokio::spawn(async move { Some(remember(&turns, scope, &scheme, &prompt, tokens.await?)) });
         if is_enough && !is_local {
-            return Identified { sequences, token_ids: None, tokenized: None, rest: Some(work) };
+            return Identified { sequences, tokens: None, tokenized: None, rest: Some(work) };
         }
         let started = Instant::now();
-        let wait = if need == Need::TokenIds { Duration::MAX } else { self.tokenizer.max_wait() };
         let found = tokio::time::timeout(wait, &mut work).await;
         self.metrics.tokenizations.inc();
         self.metrics.tokenization_seconds.inc_by(started.elapsed().as_secs_f64());
@@ -196,7 +196,7 @@ impl Identifier {
             Err(_) => Some(work),
         };
         self.metrics.failed_tokenizations.inc();
-        Identified { sequences, token_ids: None, tokenized: None, rest }
+        Identified { sequences, tokens: None, tokenized: None, rest }
     }
 
     /// The replicas that got a beginning of a sequence, each with the share of its text that this is.
@@ -303,6 +303,6 @@ fn remember(turns: &Turns, scope: u64, scheme: &BlockScheme, prompt: &Prompt, to
     }
     let others = prompt.sequences.iter().skip(tokens.len()).map(|sequence| sequence.digests.end.bytes);
     sequences.extend(others.map(|size| Known::of_size(size * count * BYTES_PER_TOKEN / bytes.max(1))));
-    let token_ids = tokens.into_iter().next().filter(|first| first.is_exact).map(|first| first.ids);
-    Identified { sequences, token_ids, tokenized, rest: None }
+    let tokens = tokens.into_iter().next().filter(|first| first.is_exact);
+    Identified { sequences, tokens, tokenized, rest: None }
 }

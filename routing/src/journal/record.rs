@@ -9,6 +9,8 @@ use std::sync::Arc;
 
 /// Most bytes of a text that a client has chosen.
 pub(crate) const MAX_TEXT_BYTES: usize = 128;
+/// The fixed cost of a request in an engine, as prompt tokens.
+const MIN_WORK_TOKENS: u32 = 256;
 /// The error of a request whose client left before its end.
 pub(crate) const CLIENT_CLOSED: &str = "client_closed";
 
@@ -44,6 +46,10 @@ pub struct RequestRecord {
     pub reason: Option<Cow<'static, str>>,
     /// Number of engines that were tried.
     pub attempts: u32,
+    /// Slices of the prompt that were sent ahead of the request.
+    pub slices: u32,
+    /// True if `--shortest-first` is off for the pool, and would apply to the engine.
+    pub is_unordered: bool,
     /// The attempts that an engine failed or refused.
     pub failures: Vec<FailedAttempt>,
     /// Status of the response; `None` if the client left before it began.
@@ -205,6 +211,18 @@ impl RequestRecord {
         self.computed.iter().fold(0, |sum, computed| sum.saturating_add(computed.tokens))
     }
 
+    /// Tokens of other prompts that were ahead of this one when its engine was chosen.
+    pub(super) fn queued_tokens(&self) -> u32 {
+        self.candidates.first().map_or(0, |chosen| chosen.queued_tokens)
+    }
+
+    /// Estimate of the time that a stream waited behind other prompts: their share of the tokens before its first token.
+    pub(super) fn behind_us(&self) -> u64 {
+        let queued = f64::from(self.queued_tokens());
+        let own = f64::from(self.computed_tokens().max(MIN_WORK_TOKENS));
+        if self.first_token_us.is_some() { (self.engine_us as f64 * queued / (queued + own)) as u64 } else { 0 }
+    }
+
     /// One sentence on what took most of [`RequestRecord::wait_us`].
     pub fn explanation(&self) -> String {
         let longest =
@@ -231,7 +249,7 @@ impl RequestRecord {
         };
         let result = if self.first_token_us.is_some() { "the first token" } else { "the whole answer" };
         let computed = self.computed_tokens();
-        let queued = self.candidates.first().map_or(0, |chosen| chosen.queued_tokens);
+        let queued = self.queued_tokens();
         if queued > computed {
             return format!(
                 "The engine took {time} for {result}: about {queued} tokens of other prompts were ahead of its {computed}."

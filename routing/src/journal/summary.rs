@@ -54,6 +54,14 @@ pub struct Totals {
     pub saved_by_twice_the_cache: u64,
     /// Generated tokens, as far as the responses state them.
     pub output_tokens: u64,
+    /// Time that streams waited for their first token, in microseconds.
+    pub first_token_us: u64,
+    /// Estimate of the part of that time that they spent behind other prompts.
+    pub behind_us: u64,
+    /// Estimate of the part that `--shortest-first` would have saved.
+    pub avoidable_us: u64,
+    /// Requests with enough computed tokens to be sliced.
+    pub long_prefills: u64,
 }
 
 /// One interval of a chart.
@@ -125,5 +133,9 @@ impl AddAssign for Totals {
         self.round_robin_tokens += more.round_robin_tokens;
         self.saved_by_twice_the_cache += more.saved_by_twice_the_cache;
         self.output_tokens += more.output_tokens;
+        self.first_token_us += more.first_token_us;
+        self.behind_us += more.behind_us;
+        self.avoidable_us += more.avoidable_us;
+        self.long_prefills += more.long_prefills;
     }
 }

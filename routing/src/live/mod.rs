@@ -29,6 +29,7 @@ use prefixd_proto::live::{FailedDelivery, StoredResponse};
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// Most candidates of each role that the owner is told. It knows little more than this node's copy does.
@@ -66,6 +67,11 @@ impl Booked {
             let response = StoredResponse { id: id.to_owned(), client: client.0 };
             self.state.outbox.publish(&self.tenant.name, || Kind::StoredResponse(response));
         }
+    }
+
+    /// See [`Tenant::hold_time`].
+    pub(crate) fn hold_time(&self) -> Duration {
+        self.tenant.hold_time(self.id)
     }
 
     pub(crate) fn update(&self, progress: &Progress) {

@@ -2,8 +2,8 @@
 //! is missing.
 
 use crate::pick::{
-    Booking, Candidate, Choice, Claim, Estimate, History, Mark, MarkKind, OpenRequest, Place, Progress, Request,
-    RequestId, Role, Slots, Wait,
+    Booking, Candidate, Choice, Claim, Deferral, Estimate, History, Mark, MarkKind, OpenRequest, Order, Place,
+    Progress, Request, RequestId, Role, Slots, Wait,
 };
 use prefixd_proto::live as wire;
 use prefixd_proto::live::progress::Kind;
@@ -148,6 +148,7 @@ fn candidate(candidate: &Candidate) -> wire::Candidate {
         slots: candidate.slots.count,
         has_previous_turn: candidate.slots.has_previous_turn,
         must_load_model: candidate.slots.must_load_model,
+        order: order(candidate.order).into(),
     }
 }
 
@@ -164,6 +165,7 @@ pub(super) fn read_candidate(candidate: wire::Candidate) -> Candidate {
         must_load_model: candidate.must_load_model,
     };
     Candidate {
+        order: read_order(candidate.order()),
         engine: candidate.engine.into(),
         role,
         slots,
@@ -174,12 +176,29 @@ pub(super) fn read_candidate(candidate: wire::Candidate) -> Candidate {
     }
 }
 
+fn order(order: Order) -> wire::Order {
+    match order {
+        Order::Unchanged => wire::Order::Unchanged,
+        Order::Held => wire::Order::Held,
+        Order::Priority => wire::Order::Priority,
+    }
+}
+
+fn read_order(order: wire::Order) -> Order {
+    match order {
+        wire::Order::Unchanged => Order::Unchanged,
+        wire::Order::Held => Order::Held,
+        wire::Order::Priority => Order::Priority,
+    }
+}
+
 pub(super) fn booking(booking: &Booking) -> wire::Booking {
     let Booking { uncached, reports_cache, capacity_tokens, .. } = *booking;
     let engine = booking.engine.to_string();
     let decoder = booking.decoder.as_deref().map(str::to_owned);
     wire::Booking {
         request: Some(request(&booking.request)),
+        order: order(booking.order).into(),
         engine,
         decoder,
         uncached,
@@ -189,10 +208,11 @@ pub(super) fn booking(booking: &Booking) -> wire::Booking {
 }
 
 pub(super) fn read_booking(booking: wire::Booking) -> Option<Booking> {
-    let wire::Booking { request, engine, decoder, uncached, reports_cache, capacity_tokens } = booking;
+    let order = read_order(booking.order());
+    let wire::Booking { request, engine, decoder, uncached, reports_cache, capacity_tokens, .. } = booking;
     let engine = engine.into();
     let decoder = decoder.map(Arc::from);
-    Some(Booking { request: read_request(request?)?, engine, decoder, uncached, reports_cache, capacity_tokens })
+    Some(Booking { request: read_request(request?)?, engine, decoder, uncached, reports_cache, capacity_tokens, order })
 }
 
 pub(super) fn open_request(open: &OpenRequest) -> wire::OpenRequest {
@@ -204,22 +224,37 @@ pub(super) fn read_open_request(open: wire::OpenRequest) -> Option<OpenRequest> 
 }
 
 pub(super) fn progress(request: RequestId, progress: &Progress) -> wire::Progress {
-    let (kind, marks) = match progress {
-        Progress::Tokenized(all) => (Kind::Tokenized, Some(marks(all))),
-        Progress::Followed => (Kind::Followed, None),
-        Progress::Unfollowed => (Kind::Unfollowed, None),
-        Progress::FirstToken => (Kind::FirstToken, None),
-        Progress::Rejected => (Kind::Rejected, None),
-        Progress::Failed => (Kind::Failed, None),
-        Progress::Ended => (Kind::Ended, None),
+    let mut message = wire::Progress { id: Some(id(request)), ..wire::Progress::default() };
+    let kind = match *progress {
+        Progress::Tokenized(ref all) => {
+            message.marks = Some(marks(all));
+            Kind::Tokenized
+        }
+        Progress::Deferred(Deferral { deadline_us, remaining_tokens, unsent_tokens, repeated_tokens }) => {
+            message.deferral = Some(wire::Deferral { deadline_us, remaining_tokens, unsent_tokens, repeated_tokens });
+            Kind::Deferred
+        }
+        Progress::Released => Kind::Released,
+        Progress::Followed => Kind::Followed,
+        Progress::Unfollowed => Kind::Unfollowed,
+        Progress::FirstToken => Kind::FirstToken,
+        Progress::Rejected => Kind::Rejected,
+        Progress::Failed => Kind::Failed,
+        Progress::Ended => Kind::Ended,
     };
-    wire::Progress { id: Some(id(request)), kind: kind.into(), marks }
+    message.set_kind(kind);
+    message
 }
 
 pub(super) fn read_progress(message: wire::Progress) -> Option<(RequestId, Progress)> {
     let progress = match message.kind() {
         Kind::Unspecified => return None,
         Kind::Tokenized => Progress::Tokenized(read_marks(message.marks?)),
+        Kind::Deferred => {
+            let wire::Deferral { deadline_us, remaining_tokens, unsent_tokens, repeated_tokens } = message.deferral?;
+            Progress::Deferred(Deferral { deadline_us, remaining_tokens, unsent_tokens, repeated_tokens })
+        }
+        Kind::Released => Progress::Released,
         Kind::Followed => Progress::Followed,
         Kind::Unfollowed => Progress::Unfollowed,
         Kind::FirstToken => Progress::FirstToken,
@@ -291,7 +326,15 @@ mod tests {
             assert_eq!(read_place(9, place(9, &one)), Some(one));
             let engine = "e".into();
             let decoder = Some("d".into());
-            let booking = Booking { request, engine, decoder, uncached: 5, reports_cache: true, capacity_tokens: 6 };
+            let booking = Booking {
+                request,
+                engine,
+                decoder,
+                uncached: 5,
+                reports_cache: true,
+                capacity_tokens: 6,
+                order: Order::Held,
+            };
             let open = OpenRequest { booking, age_us: 9, is_followed: true };
             assert_eq!(read_open_request(open_request(&open)), Some(open));
         }
@@ -304,11 +347,15 @@ mod tests {
                 load_tokens: 2,
                 slots: Slots { count: 4, has_previous_turn: true, must_load_model: false },
                 capacity_tokens: 3,
+                order: Order::Priority,
             };
             assert_eq!(read_candidate(candidate(&one)), one);
         }
         use Progress::*;
-        for one in [Tokenized(marks), Followed, Unfollowed, FirstToken, Rejected, Failed, Ended] {
+        let deferral = Deferral { deadline_us: 1, remaining_tokens: 2, unsent_tokens: 3, repeated_tokens: 4 };
+        for one in
+            [Tokenized(marks), Deferred(deferral), Released, Followed, Unfollowed, FirstToken, Rejected, Failed, Ended]
+        {
             assert_eq!(read_progress(progress(id, &one)), Some((id, one)));
         }
         let one = Choice { engine: 1, prefill: Some(0), uncached: 2, waited_us: 3 };

@@ -1,6 +1,7 @@
 //! The cost function, in tokens of a typical engine. docs/ROUTING.md explains its terms.
 
 use crate::pick::input::Role;
+use crate::pick::order::Overtaken;
 
 /// Weight of a token that a running request holds in the KV cache. Each step of the engine reads it.
 const RUNNING_WEIGHT: f64 = 0.03;
@@ -11,6 +12,8 @@ const BLIND_WEIGHT: f64 = 0.2;
 /// Weight of a token of an agent's preamble that an engine lacks. All later agents there use it too, and an agent that
 /// starts on a crowded engine would have to move with its whole history.
 const PREAMBLE_WEIGHT: f64 = SENT_WEIGHT;
+/// Weight of a token that a prompt overtakes. Short prompts would otherwise delay the longest ones as often as any others.
+const OVERTAKEN_WEIGHT: f64 = 0.1;
 /// Cost of computing a rare token again, besides its time.
 const RARE_WEIGHT: f64 = 1.0;
 /// Queued tokens on the least busy engine at which that cost is 1 more.
@@ -26,6 +29,8 @@ pub(super) struct Terms {
     pub(super) slot_wait: f64,
     /// Tokens that it has to compute before it begins the prompt.
     pub(super) queued: f64,
+    /// The prompts that it would compute later because of this one.
+    pub(super) overtaken: Overtaken,
     /// Tokens of the prompt that it has to compute, and their equivalent for those that it has to load.
     pub(super) uncached: f64,
     /// The part of `uncached` that is the preamble of a new agent.
@@ -73,7 +78,7 @@ impl Costs {
         let mut running = 0.0;
         let mut reporting = 0;
         for terms in all {
-            least_queued = least_queued.min(terms.queued * terms.pace);
+            least_queued = least_queued.min((terms.queued + terms.overtaken.tokens) * terms.pace);
             rare = rare.min(least_own.max(terms.own_tokens()));
             least_own = least_own.min(terms.own_tokens());
             if let Some(tokens) = terms.running {
@@ -91,7 +96,8 @@ impl Costs {
         let computed = terms.own_tokens() + PREAMBLE_WEIGHT * terms.preamble;
         let recomputed = terms.own_tokens().min(self.rare) * (RARE_WEIGHT + self.least_queued / QUEUE_SCALE_TOKENS);
         let blind = if self.assumed_running.is_some() { BLIND_WEIGHT * terms.sent_uncached } else { 0.0 };
-        terms.pace * (terms.queued + computed + SENT_WEIGHT * terms.sent + blind) + recomputed
+        let delay_of_others = terms.overtaken.prompts * computed + OVERTAKEN_WEIGHT * terms.overtaken.tokens;
+        terms.pace * (terms.queued + computed + delay_of_others + SENT_WEIGHT * terms.sent + blind) + recomputed
     }
 
     /// Cost of generating the answer on an engine. One without a load report is taken to be as busy as the others, plus

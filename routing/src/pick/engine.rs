@@ -3,8 +3,11 @@
 //! A prompt is computed when its last block appears in the index, or its first token at the gateway. Where neither can be
 //! seen, it counts for the time that it should take.
 
+mod order;
+
 use crate::pick::fading::FadingSum;
 use crate::pick::input::{Booking, LoadReport, Mark, MarkKind, Request, RequestId};
+use crate::pick::order::{DeferredPrompts, MAX_PARTS_IN_FLIGHT, deadline_us};
 use crate::pick::pace::Pace;
 use crate::pick::slots::SlotUse;
 use hashbrown::HashMap;
@@ -50,6 +53,8 @@ pub struct History {
 pub(super) struct Queued {
     pub(super) booking: Booking,
     pub(super) sent_us: u64,
+    /// See [`crate::pick::order`].
+    deadline_us: u64,
     /// Tokens that the index doesn't show yet.
     remaining: f64,
     /// Leading tokens that it does show, if these are more than were cached.
@@ -84,8 +89,11 @@ struct SentMarks {
 pub(super) struct EngineWork {
     /// Hash of the engine's pool and model. Engines are only compared within a pool.
     pub(super) pool: u64,
-    /// Prompts in the order in which they were sent.
+    /// Prompts in the order in which the engine computes them.
     queue: VecDeque<Queued>,
+    pub(super) deferred: DeferredPrompts,
+    /// The entries of the deferred prompts, until they return to the queue.
+    parked: Vec<Queued>,
     /// The latest prompts whose time is over, but whose first token may still tell how long they took.
     overdue: VecDeque<Queued>,
     /// Sum of the remaining tokens in the queue.
@@ -124,11 +132,13 @@ impl EngineWork {
         }
         self.report = Some(report);
         self.slots.report(report);
-        let sent_before = |at_us| self.queue.iter().take_while(|queued| queued.sent_us < at_us).count();
+        let sent_before = |at_us| self.queue.iter().filter(|queued| queued.sent_us < at_us).count();
         let known = sent_before(report.reported_us);
         let arrived = sent_before(report.reported_us.saturating_sub(TRANSIT_US));
-        self.unknown_waiting = report.waiting_requests.saturating_sub(known as u32);
-        self.tokens_since_report = self.queue.iter().skip(known).map(|one| f64::from(one.booking.request.tokens)).sum();
+        let slices = MAX_PARTS_IN_FLIGHT * self.deferred.in_engine();
+        self.unknown_waiting = report.waiting_requests.saturating_sub((known + slices) as u32);
+        let later = self.queue.iter().filter(|queued| queued.sent_us >= report.reported_us);
+        self.tokens_since_report = later.map(|queued| f64::from(queued.booking.request.tokens)).sum();
         // Engines work in order: of the prompts that had arrived, only one can be in progress, and those after it wait.
         for _ in 0..arrived.saturating_sub(report.waiting_requests as usize + 1) {
             self.dequeue(0, report.reported_us);
@@ -142,10 +152,15 @@ impl EngineWork {
     /// Tokens that the engine has to compute before it begins a new prompt. `mean_uncached` counts for each waiting
     /// request that the ledger doesn't know.
     pub(super) fn queued_tokens(&self, now_us: u64, us_per_token: f64, mean_uncached: f64) -> f64 {
+        let unknown = self.valid_report(now_us).map_or(0, |_| self.unknown_waiting);
+        let deferred = self.deferred.remaining_tokens(now_us, us_per_token);
+        self.tokens_in_queue(now_us, us_per_token) + deferred + f64::from(unknown) * mean_uncached
+    }
+
+    fn tokens_in_queue(&self, now_us: u64, us_per_token: f64) -> f64 {
         let is_visible = self.queue.front().is_some_and(Queued::is_visible);
         let computed = if is_visible { 0.0 } else { now_us.saturating_sub(self.progress_us) as f64 / us_per_token };
-        let unknown = self.valid_report(now_us).map_or(0, |_| self.unknown_waiting);
-        (self.remaining - computed).max(0.0) + f64::from(unknown) * mean_uncached
+        (self.remaining - computed).max(0.0)
     }
 
     /// True if the engine has reported that it has nothing to do, and has got no request since shortly before that.
@@ -171,7 +186,7 @@ impl EngineWork {
     }
 
     /// Adds a prompt. `is_new` is false for one that another node has known for a while.
-    pub(super) fn add(&mut self, now_us: u64, sent_us: u64, booking: Booking, is_new: bool) {
+    pub(super) fn add(&mut self, now_us: u64, sent_us: u64, booking: Booking, is_new: bool, typical_pace: f64) {
         let uncached = f64::from(booking.uncached);
         self.used_us = now_us;
         if is_new {
@@ -179,19 +194,37 @@ impl EngineWork {
             self.sent_uncached.add(now_us, uncached);
         }
         self.remember_marks(sent_us, &booking.request);
-        if self.queue.len() < MAX_QUEUED {
-            if self.queue.is_empty() {
-                self.progress_us = now_us;
-            }
-            self.remaining += uncached;
-            let work = (is_new && self.unknown_waiting == 0).then_some(self.remaining);
-            self.queue.push_back(Queued { booking, sent_us, remaining: uncached, shown: 0, work });
+        let deadline_us = deadline_us(sent_us, booking.uncached, typical_pace);
+        self.enqueue(
+            now_us,
+            Queued { booking, sent_us, deadline_us, remaining: uncached, shown: 0, work: None },
+            is_new,
+        );
+    }
+
+    /// Puts a prompt at its position in the queue. `is_timed` is false if the engine may have begun it earlier.
+    fn enqueue(&mut self, now_us: u64, mut queued: Queued, is_timed: bool) {
+        if self.queue.len() >= MAX_QUEUED {
+            return;
         }
+        if self.queue.is_empty() {
+            self.progress_us = now_us;
+        }
+        self.remaining += queued.remaining;
+        let position = self.position_for(queued.deadline_us, queued.booking.order);
+        let mut work = self.remaining;
+        for later in self.queue.range_mut(position..) {
+            work -= later.remaining;
+            later.work = later.work.map(|tokens| tokens + queued.remaining);
+        }
+        let is_work_known = is_timed && self.unknown_waiting == 0 && self.deferred.in_engine() == 0;
+        queued.work = is_work_known.then_some(work);
+        self.queue.insert(position, queued);
     }
 
     /// The prompts that aren't computed yet.
     pub(super) fn queue(&self) -> impl Iterator<Item = &Queued> {
-        self.queue.iter()
+        self.queue.iter().chain(&self.parked)
     }
 
     /// Uncached tokens of the longest prompt that the engine may be computing.
@@ -202,17 +235,18 @@ impl EngineWork {
             let uncounted = booking.request.claim.tokens.saturating_sub(booking.request.tokens);
             booking.uncached.saturating_add(uncounted)
         };
-        unanswered.map(uncached).max().unwrap_or(0)
+        unanswered.map(uncached).fold(self.deferred.longest_prefill(), u32::max)
     }
 
     /// True if the prompt of a request is one of them.
     pub(super) fn has(&self, id: RequestId) -> bool {
-        self.position(id).is_some()
+        self.queue().any(|queued| queued.booking.request.id == id)
     }
 
     /// Sets all marks of a prompt of which only the beginning was known.
     pub(super) fn tokenized(&mut self, id: RequestId, marks: &[Mark]) {
-        let Some(Queued { booking, sent_us, .. }) = self.position(id).and_then(|at| self.queue.get_mut(at)) else {
+        let mut all = self.queue.iter_mut().chain(&mut self.parked);
+        let Some(Queued { booking, sent_us, .. }) = all.find(|queued| queued.booking.request.id == id) else {
             return;
         };
         let cached_tokens = booking.request.tokens.saturating_sub(booking.uncached);
@@ -240,6 +274,9 @@ impl EngineWork {
 
     /// Removes a prompt of which an unknown part was computed, so that the later ones tell nothing about the pace.
     fn withdraw(&mut self, now_us: u64, id: RequestId) -> Option<Queued> {
+        if self.deferred.remove(id).is_some() {
+            return self.unpark(id);
+        }
         let Some(position) = self.position(id) else { return self.take_overdue(id) };
         for later in self.queue.iter_mut().skip(position) {
             later.work = None;
@@ -380,6 +417,7 @@ impl EngineWork {
 
     /// Learns from a prompt that was seen to be computed at a time.
     fn computed(&mut self, now_us: u64, at_us: u64, queued: &Queued, typical_pace: f64) {
+        self.deferred.other_tokens += queued.remaining;
         if let Some(work) = queued.work {
             let expected = self.pace.us_per_token(now_us, typical_pace);
             self.pace.add(now_us, work, at_us.saturating_sub(queued.sent_us), expected);

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+/// Most tokens that count for a request until the index shows that its engine works on it.
+pub(super) const MAX_UNPROVEN_TOKENS: u32 = 128 << 10;
 /// Older reports are ignored.
 const REPORT_VALID_US: u64 = 5_000_000;
 /// Time after which a waiting request is overdue.
@@ -47,7 +49,7 @@ impl LoadReport {
 }
 
 /// Id of a request in the whole cluster.
-#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId {
     /// Random id of the process that got the request.
     pub origin: u64,
@@ -153,6 +155,8 @@ pub struct Candidate {
     pub capacity_tokens: u32,
     /// Its limit of concurrent requests.
     pub slots: Slots,
+    /// How its prefills are ordered.
+    pub order: Order,
 }
 
 /// What decides the wait on an engine that runs only a few requests at once. The default is an engine without a limit.
@@ -181,6 +185,33 @@ pub struct Booking {
     pub reports_cache: bool,
     /// See [`Candidate::capacity_tokens`].
     pub capacity_tokens: u32,
+    /// See [`Candidate::order`].
+    pub order: Order,
+}
+
+/// How the prefills of an engine are ordered.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub enum Order {
+    /// The router doesn't influence the order.
+    #[default]
+    Unchanged,
+    /// The proxy holds long prompts until the engine is about to run out of work.
+    Held,
+    /// The engine orders its queue by the priorities of the requests.
+    Priority,
+}
+
+/// The state of a deferred prompt.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub struct Deferral {
+    /// Its deadline in cluster time.
+    pub deadline_us: u64,
+    /// Tokens that aren't known to be computed.
+    pub remaining_tokens: u32,
+    /// The part of the remaining tokens that hasn't been sent.
+    pub unsent_tokens: u32,
+    /// Sum of the lengths of the slices that have been sent. The engine's metrics count that many additional cache hits.
+    pub repeated_tokens: u64,
 }
 
 /// What has become of a request.
@@ -192,6 +223,10 @@ pub enum Progress {
     Followed,
     /// The origin sees no more of the request, which may go on.
     Unfollowed,
+    /// The proxy holds the request, or sends its prompt in slices.
+    Deferred(Deferral),
+    /// The engine has the request that was deferred.
+    Released,
     /// The first token of a stream has arrived.
     FirstToken,
     /// The engine didn't work on the request.

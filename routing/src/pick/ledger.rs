@@ -4,10 +4,17 @@
 //! messages may be lost, late or repeated: a repeated one changes nothing, and what a lost one would have said is also
 //! seen in the index, or expires.
 
+mod order;
+
 use crate::pick::admission::{EngineState, Queue, Wait};
 use crate::pick::cost::{Costs, Terms};
 use crate::pick::engine::{EngineWork, History, marks_after};
-use crate::pick::input::{Booking, Candidate, Claim, LoadReport, MarkKind, Progress, Request, RequestId, Role, Slots};
+use crate::pick::fading::FadingSum;
+use crate::pick::input::{
+    Booking, Candidate, Claim, LoadReport, MAX_UNPROVEN_TOKENS, MarkKind, Order, Progress, Request, RequestId, Role,
+    Slots,
+};
+use crate::pick::order::{MIN_SLICED_TOKENS, deadline_us};
 use crate::pick::pace::Pace;
 use crate::pick::places::{Place, Places};
 use hashbrown::HashMap;
@@ -19,10 +26,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Requests over which the mean of uncached tokens is taken.
 const MEAN_REQUESTS: f64 = 50.0;
+/// Time over which the rate of short requests is averaged.
+const SHORT_REQUEST_SECONDS: u64 = 60;
 /// Most tokens that count for a request that may be rejected unseen, so that it does little harm then.
 const MAX_UNSEEN_TOKENS: u32 = 8_192;
-/// The same for any other, until the index shows that its engine works on it.
-const MAX_UNPROVEN_TOKENS: u32 = 128 << 10;
 /// Time after which a choice is withdrawn that the origin hasn't confirmed.
 const CONFIRM_US: u64 = 1_000_000;
 /// Time for which a request is known after the last that is expected of it, so that a late message doesn't bring it back.
@@ -80,6 +87,7 @@ impl Choice {
             decoder: self.prefill.map(|_| Arc::clone(&chosen.engine)),
             uncached: self.uncached.min(limit),
             reports_cache: computing.reports_cache,
+            order: computing.order,
         })
     }
 }
@@ -148,6 +156,8 @@ struct PoolWork {
     averaged: f64,
     /// Microseconds for a token on a typical engine, as of the last sweep.
     typical_pace: Option<f64>,
+    /// Recent requests that would overtake a sliced prompt.
+    short_requests: FadingSum<SHORT_REQUEST_SECONDS>,
 }
 
 /// What a node knows of the work of a tenant's engines, which it tells apart by name.
@@ -243,6 +253,7 @@ impl Ledger {
         let totals: Vec<f64> = terms.iter().map(|terms| costs.total(terms, prefill_cost)).collect();
         let engine = cheapest(request, candidates, Role::Prefill, |at| totals[at])?;
         self.estimates = estimates(candidates, &terms, &totals, engine);
+        self.add_unseen_prefill_to_estimate(&candidates[engine]);
         let prefill = best_prefill.filter(|_| terms[engine].wants_separate_prefill());
 
         let uncached = terms[prefill.unwrap_or(engine)].uncached;
@@ -305,7 +316,9 @@ impl Ledger {
             Progress::Followed => State::Followed,
             Progress::Unfollowed => State::Sent,
             Progress::Rejected | Progress::Failed | Progress::Ended => State::Ended,
-            Progress::Tokenized(_) | Progress::FirstToken => entry.state,
+            // Only the end of a followed request is certain to remove its deferral.
+            Progress::Deferred(_) if entry.state != State::Followed => return,
+            Progress::Tokenized(_) | Progress::Deferred(_) | Progress::Released | Progress::FirstToken => entry.state,
         };
         if let Some(engine) = self.engines.get_mut(&entry.engine) {
             match progress {
@@ -314,7 +327,9 @@ impl Ledger {
                 Progress::Rejected => engine.cancel(now_us, id),
                 Progress::Failed => engine.fail(now_us, id),
                 Progress::Ended => engine.ended(now_us, id),
-                Progress::Followed | Progress::Unfollowed => {}
+                Progress::Deferred(deferral) => engine.defer(now_us, id, *deferral, typical_pace),
+                Progress::Released | Progress::Unfollowed => engine.release(now_us, id),
+                Progress::Followed => {}
             }
         }
         if matches!(progress, Progress::Rejected | Progress::Failed) {
@@ -424,6 +439,7 @@ impl Ledger {
                 uncached: 0,
                 reports_cache: false,
                 capacity_tokens: 0,
+                order: Order::Unchanged,
             };
             all.entry(*id).or_insert_with(|| open(booking(), entry.sent_us));
         }
@@ -526,9 +542,13 @@ impl Ledger {
             let pool = self.pool(self.pool_of(Some(&entry.engine)));
             pool.averaged = (pool.averaged + 1.0).min(MEAN_REQUESTS);
             pool.mean_uncached += (f64::from(booking.uncached) - pool.mean_uncached) / pool.averaged;
+            if booking.order != Order::Unchanged && booking.uncached < MIN_SLICED_TOKENS {
+                pool.short_requests.add(now_us, 1.0);
+            }
         }
         if booking.uncached > 0 {
-            self.engine(&entry.engine).add(now_us, sent_us, booking, age_us == 0);
+            let typical_pace = self.pace_of_pool(now_us, &entry.engine);
+            self.engine(&entry.engine).add(now_us, sent_us, booking, age_us == 0, typical_pace);
         }
         self.requests.insert(id, entry);
     }
@@ -561,10 +581,12 @@ impl Ledger {
             let cached = engine.with_sent_marks(request, candidate.cached_tokens);
             // An engine always computes at least the last token.
             let uncached = request.tokens.saturating_sub(cached).max(1);
+            let overtaken = engine.overtaken(deadline_us(now_us, uncached, typical), candidate.order);
             Terms {
                 role: candidate.role,
                 slot_wait: self.slot_wait_us(now_us, engine, candidate.slots) / typical,
-                queued: engine.queued_tokens(now_us, us_per_token, mean_uncached),
+                queued: (engine.queued_tokens(now_us, us_per_token, mean_uncached) - overtaken.tokens).max(0.0),
+                overtaken,
                 uncached: f64::from(uncached) + f64::from(candidate.load_tokens),
                 preamble: request.preamble_tokens.saturating_sub(cached).min(uncached).into(),
                 reports_cache: candidate.reports_cache,

@@ -5,6 +5,7 @@
 //! `prefixd replay` compares them with other ways of choosing.
 //!
 //! It also has the `places` of the live conversations, and `admission` holds back those for which there is no room.
+//! `order` lets short prefills overtake long ones.
 //!
 //! Time is an argument and nothing here does IO, so the simulator runs the same code.
 
@@ -14,13 +15,16 @@ mod engine;
 pub(crate) mod fading;
 mod input;
 mod ledger;
+pub(crate) mod order;
 mod pace;
 mod places;
 mod slots;
 
 pub use admission::{Wait, capacity_tokens};
 pub use engine::History;
-pub use input::{Booking, Candidate, Claim, LoadReport, Mark, MarkKind, Progress, Request, RequestId, Role, Slots};
+pub use input::{
+    Booking, Candidate, Claim, Deferral, LoadReport, Mark, MarkKind, Order, Progress, Request, RequestId, Role, Slots,
+};
 pub use ledger::{Choice, Estimate, Ledger, Occupancy, OpenRequest, Work};
 pub use places::Place;
 

@@ -6,6 +6,8 @@ use crate::pick::fading::FadingSum;
 const USUAL_US_PER_TOKEN: f64 = 100.0;
 /// What is assumed counts like one sample of this many tokens.
 const PRIOR_TOKENS: f64 = 8_000.0;
+/// Size of the sample from which a pace counts as measured.
+const MEASURED_TOKENS: f64 = 1_000.0;
 /// Most tokens that a sample counts for, so that no single request decides.
 const MAX_SAMPLE_TOKENS: f64 = 16_000.0;
 /// Largest factor between a sample and the estimate before it.
@@ -31,6 +33,11 @@ impl Pace {
         let weight = tokens.min(MAX_SAMPLE_TOKENS).powi(2);
         self.weight.add(now_us, weight);
         self.product.add(now_us, weight * pace);
+    }
+
+    /// True if enough recent prefills have been timed.
+    pub(super) fn is_measured(&self, now_us: u64) -> bool {
+        self.weight.at(now_us) >= MEASURED_TOKENS.powi(2)
     }
 
     /// Microseconds for a token, given those of a typical engine of the pool.

@@ -29,6 +29,7 @@ impl Fleet {
             cached_tokens: blocks.iter().take_while(|block| self.index[engine].contains(block)).count() as u32 * BLOCK,
             load_tokens: 0,
             slots: Default::default(),
+            order: Default::default(),
             capacity_tokens: 0,
         };
         self.names.iter().enumerate().map(candidate).collect()

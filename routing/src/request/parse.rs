@@ -11,6 +11,8 @@ use serde_json::Value;
 
 /// Fields that only embeddings, scores and reranking have.
 const POOLING_FIELDS: [&str; 5] = ["encoding_format", "dimensions", "query", "queries", "text_1"];
+/// Fields that ask for the text of the prompt in the response.
+const ECHO_FIELDS: [&str; 3] = ["echo", "return_prompt_text", "enable_response_messages"];
 
 /// API of a path; [`Api::Unknown`] if it doesn't tell.
 pub(crate) fn api_of_path(path: &str) -> Api {
@@ -45,6 +47,9 @@ pub(crate) fn parse(body: Bytes, api: Api, memory: Option<HeldBytes>) -> Option<
         reads_cache: !fields.has("prompt_logprobs"),
         add_special_tokens: false,
         truncation: None,
+        returns_text: ECHO_FIELDS.iter().any(|name| !matches!(fields.get::<bool>(name), Ok(None | Some(false)))),
+        has_transfer_params: fields.has("kv_transfer_params"),
+        has_own_schedule: fields.has("priority") || fields.get("background") == Ok(Some(true)),
         body: body.clone(),
         memory: None,
     };

@@ -69,6 +69,12 @@ pub(crate) struct Prompt {
     /// Whether the tokenizer adds its special tokens.
     pub(crate) add_special_tokens: bool,
     pub(crate) truncation: Option<Truncation>,
+    /// True if the response has the text of the prompt, which the engine only knows if it renders the request.
+    pub(crate) returns_text: bool,
+    /// True if the body has the `kv_transfer_params` of a trusted client.
+    pub(crate) has_transfer_params: bool,
+    /// True if a trusted client has set a priority, or the engine is to answer in the background.
+    pub(crate) has_own_schedule: bool,
     /// The unchanged body.
     pub(crate) body: Bytes,
     /// Memory that is reserved for this prompt.

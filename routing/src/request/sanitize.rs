@@ -11,6 +11,7 @@ use crate::keys;
 use bytes::Bytes;
 use memchr::{memchr2, memmem};
 use serde::de::IgnoredAny;
+use serde_json::value::RawValue;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -38,6 +39,19 @@ const MAX_FIELD_BYTES: usize = 16 << 10;
 /// Whether the client has made the stored response with an id; `None` if that isn't known.
 pub(crate) type IsAuthor = Box<dyn Fn(&str) -> Option<bool> + Send + Sync>;
 
+/// Name and JSON text of a field.
+pub(crate) type Field = (&'static str, Box<RawValue>);
+
+/// A field with this value.
+pub(crate) fn field(name: &'static str, value: &impl serde::Serialize) -> Field {
+    (name, serde_json::value::to_raw_value(value).unwrap_or_default())
+}
+
+/// Bytes by which a JSON object grows with these [`Rules::fields`].
+pub(crate) fn added_bytes(fields: &[Field]) -> usize {
+    fields.iter().map(|(name, value)| r#","":"#.len() + name.len() + value.get().len()).sum()
+}
+
 /// What is done to a body. The default changes nothing.
 #[derive(Default)]
 pub(crate) struct Rules {
@@ -51,7 +65,7 @@ pub(crate) struct Rules {
     /// True if a stored response of an unknown client is refused.
     pub(crate) requires_author: bool,
     /// Fields that the router sets, in place of those of the client.
-    pub(crate) fields: Vec<(&'static str, serde_json::Value)>,
+    pub(crate) fields: Vec<Field>,
 }
 
 /// Why a body may not reach an engine.

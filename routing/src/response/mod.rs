@@ -3,11 +3,15 @@
 //!
 //! A [`Reader`] never delays or changes a byte, and its memory is bounded. It parses the events of a stream only up to the
 //! first token (`events`), and then keeps the end of the body, where all APIs have the usage and a late error.
+//!
+//! Only `correction` changes a response, after the proxy has sent requests of its own for it.
 
+pub(crate) mod correction;
+mod editor;
 mod events;
 #[cfg(test)]
 mod tests;
-mod usage;
+pub(crate) mod usage;
 
 pub(crate) use prefixd_kinds::Usage;
 

@@ -27,7 +27,7 @@ struct Details {
 }
 
 /// Reads the last field `usage` in a part of a body. Within a JSON string its quotes would be escaped.
-pub(super) fn last_in(json: &[u8], api: Api) -> Usage {
+pub(crate) fn last_in(json: &[u8], api: Api) -> Usage {
     let Some(fields) = last_fields(json) else { return Usage::default() };
     let details = fields.prompt_tokens_details.or(fields.input_tokens_details);
     let cached_tokens = details.and_then(|details| details.cached_tokens).or(fields.cache_read_input_tokens);

@@ -6,15 +6,17 @@ use crate::engines::large_pool::PoolKey;
 use crate::identify::{Identified, Known, Need};
 use crate::journal::{Evidence, Outline, bounded};
 use crate::metrics::{InFlight, TokenKind};
-use crate::pick::{Claim, Mark, Progress, Request, Role};
+use crate::pick::{Claim, Order, Progress, Request, Role};
 use crate::request::parse::api_of_path;
 use crate::request::prompt::{Digests, MAX_PROMPTS, Prompt};
 use crate::router::Router;
+use crate::router::exact_tokens::book_when_tokenized;
 use crate::router::held::Held;
 use crate::router::members::members;
 use crate::router::request::{EngineIds, Front, RouteRequest, is_inference_path};
 use crate::router::resolve::Resolved;
 use crate::router::route::{Route, Subject};
+use crate::router::schedule::order_of;
 use crate::router::select::{Candidates, Matches};
 use crate::router::serving::{may_serve, serving};
 use crate::router::waiting::{Demand, Holder, NoRoute};
@@ -23,7 +25,6 @@ use prefixd_index::limits::MAX_ID_BYTES;
 use prefixd_kinds::Kind;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
-use tokio::task::JoinHandle;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Factor by which a prompt may have more tokens than estimated, for the comparison with an engine's context length.
@@ -63,7 +64,7 @@ impl Router {
         if request.is_dry_run {
             route.booked.update(&Progress::Rejected);
         }
-        route.subject = subject(resolved);
+        route.subject = Subject { exact_tokens: route.subject.exact_tokens.take(), ..subject(resolved) };
         Ok(route)
     }
 
@@ -239,7 +240,7 @@ impl Router {
             false => Need::None,
         };
         let target = || candidates.tokenizers(prompt, resolved.pool.as_deref(), request.authorization);
-        let Identified { sequences, token_ids, tokenized, rest } =
+        let Identified { sequences, mut tokens, tokenized, rest } =
             self.identifier.identify(target, scheme, prompt, need).await;
         let known = sequences.first().ok_or(Reason::NoPrompt)?;
         let sequence = prompt.sequences.first().ok_or(Reason::NoPrompt)?;
@@ -283,7 +284,7 @@ impl Router {
             Reason::Load if !has_tokens => Reason::UnknownTokens,
             reason => reason,
         };
-        route.token_ids = token_ids.filter(|_| request.wants_token_ids);
+        route.token_ids = tokens.as_ref().filter(|_| request.wants_token_ids).map(|tokens| Arc::clone(&tokens.ids));
         if request.holder.notes().is_some() {
             route.evidence = Some(Box::new(Evidence {
                 outline: Outline::new(
@@ -305,9 +306,12 @@ impl Router {
                 tokenized: Arc::new(tokenized.map(OnceLock::from).unwrap_or_default()),
             }));
         }
-        if let Some(rest) = rest {
-            book_when_tokenized(&route, rest, scheme.block_tokens);
+        let rest = rest.map(|rest| book_when_tokenized(&route, rest, scheme.block_tokens));
+        let wants_exact_tokens = route.schedule.as_ref().is_some_and(|schedule| schedule.slicing.is_some());
+        if wants_exact_tokens && tokens.is_none() {
+            tokens = Box::pin(self.tokens_of_long_prefill(resolved, candidates, &route, rest)).await;
         }
+        route.subject.exact_tokens = tokens.and_then(|tokens| self.exact_tokens(resolved, candidates, &route, tokens));
         Ok(route)
     }
 
@@ -353,12 +357,24 @@ impl Router {
         sequences: &[Matches],
         wanted: Request,
     ) -> Result<Route, NoRoute> {
-        let (request, described) =
+        let (request, mut described) =
             candidates.describe(&resolved.model, sequences, Request { id: self.live.next_id(), ..wanted });
+        let is_ordered = self.admission().orders(resolved.pool_name());
+        if is_ordered {
+            for (candidate, replica) in described.iter_mut().zip(candidates.all()) {
+                candidate.order = order_of(replica);
+            }
+        }
         let model = candidates.model.as_ref().map(|model| &*model.name).unwrap_or_default();
         let chosen = self.live.choose(&candidates.tenant, model, &request, &described).await.map_err(NoRoute::Wait)?;
         candidates.report_lost_requests(resolved.request.authorization);
+        let uncached_tokens = chosen.as_ref().map_or(0, |chosen| chosen.choice.uncached);
         let mut route = candidates.route(sequences, &request, chosen)?;
+        if is_ordered {
+            route.schedule = self.schedule(resolved, &route, &request, uncached_tokens);
+        } else {
+            route.could_be_ordered = order_of(route.computing()) != Order::Unchanged;
+        }
         route.best_candidate_tokens = described.iter().map(|candidate| candidate.cached_tokens).max().unwrap_or(0);
         Ok(route)
     }
@@ -405,7 +421,10 @@ fn subject(resolved: Resolved<'_>) -> Subject {
     Subject {
         api: prompt.map(|prompt| prompt.api).filter(|_| has_sequences).unwrap_or_else(|| api_of_path(request.path)),
         has_body: request.size() > 0,
+        has_prompt: has_sequences,
         cache_salt: prompt.filter(|prompt| prompt.has_extra_key).map(|prompt| prompt.cache_salt.clone()),
+        exact_tokens: None,
+        has_transfer_params: prompt.is_some_and(|prompt| prompt.has_transfer_params),
         is_inference: has_sequences || request.size() > 0 && is_inference_path(request.path),
         refers_to_stored_response: resolved.stored_response_id().is_some(),
         fingerprint: resolved.fingerprint(),
@@ -459,20 +478,4 @@ fn preamble_tokens(prompt: &Prompt, known: &Known) -> u32 {
     };
     let share = bytes as f64 / sequence.digests.end.bytes.max(1) as f64;
     (f64::from(known.tokens) * share.min(1.0)) as u32
-}
-
-/// Completes the booking of a request once the rest of its prompt is tokenized.
-fn book_when_tokenized(route: &Route, rest: JoinHandle<Option<Identified>>, block_tokens: u32) {
-    let booked = route.booked.clone();
-    let for_journal = route.evidence.as_ref().map(|evidence| Arc::clone(&evidence.tokenized));
-    tokio::spawn(async move {
-        if let Ok(Some(found)) = rest.await
-            && let Some(first) = found.sequences.first().filter(|first| first.is_complete)
-        {
-            if let Some((for_journal, tokenized)) = for_journal.zip(found.tokenized) {
-                _ = for_journal.set(tokenized);
-            }
-            booked.update(&Progress::Tokenized(Mark::of_blocks(&first.blocks, block_tokens)));
-        }
-    });
 }

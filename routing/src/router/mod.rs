@@ -12,12 +12,14 @@
 //! engines that are most likely to work. [`Reason::refusal_status`] has the only cases in which a request is refused.
 
 mod choose;
+mod exact_tokens;
 mod held;
 mod members;
 pub(crate) mod report;
 pub(crate) mod request;
 pub(crate) mod resolve;
 pub mod route;
+mod schedule;
 mod select;
 mod serving;
 pub(crate) mod ticket;

@@ -4,6 +4,7 @@ use crate::Reason;
 use crate::engines::health::Condition;
 use crate::engines::inventory::Pools;
 use crate::engines::load::RankLoad;
+use crate::engines::pool::Replica;
 use crate::engines::service::Service;
 use crate::journal::{Advice, RECENT};
 use crate::pick::{Role, Work};
@@ -99,13 +100,12 @@ impl Router {
         all
     }
 
-    /// Id and condition of the engine of each replica in a pool, by tenant and replica id.
-    pub fn engines_of_replicas(&self) -> BTreeMap<(String, String), (String, Condition)> {
+    /// The replicas in the pools, by tenant and replica id.
+    pub fn engines_of_replicas(&self) -> BTreeMap<(String, String), Arc<Replica>> {
         let mut all = BTreeMap::new();
         for tenant in self.pools.tenants() {
             for replica in tenant.pools().all() {
-                let engine = (replica.engine.id.to_string(), replica.engine.condition());
-                all.insert((tenant.name.to_string(), replica.id.to_string()), engine);
+                all.insert((tenant.name.to_string(), replica.id.to_string()), Arc::clone(replica));
             }
         }
         all

@@ -7,8 +7,10 @@ use crate::engines::tenant::Tenant;
 use crate::identify::Placed;
 use crate::journal::Evidence;
 use crate::live::Booked;
-use crate::pick::Estimate;
+use crate::pick::order::{SharedPrefix, deadline_us};
+use crate::pick::{Estimate, Order};
 use crate::request::prompt::Api;
+use crate::tokenize::tokens::ExactTokens;
 use std::sync::Arc;
 
 /// Header with the address of the chosen engine.
@@ -57,6 +59,10 @@ pub struct Route {
     /// The engine's token ids of the whole prompt, if the caller wants them and they are known.
     pub token_ids: Option<Arc<[u32]>>,
     pub(crate) subject: Subject,
+    /// Set if the shortest prefill goes first.
+    pub(crate) schedule: Option<Schedule>,
+    /// True if that setting is off, and would apply to the engine.
+    pub(crate) could_be_ordered: bool,
     /// False if the engine was known to have a problem before it got the request.
     pub(crate) was_engine_well: bool,
     /// The best candidates with their costs.
@@ -65,7 +71,7 @@ pub struct Route {
     pub(super) best_candidate_tokens: u32,
     /// For the journal, if the request is recorded and has a prompt.
     pub(crate) evidence: Option<Box<Evidence>>,
-    pub(super) booked: Booked,
+    pub(crate) booked: Booked,
     /// Where the prompt was recorded to be, until a ticket takes that over.
     pub(super) placements: Option<Placed>,
 }
@@ -79,7 +85,13 @@ pub(crate) struct Subject {
     pub(crate) api: Api,
     /// Salt that the proxy sets in the body, see [`crate::request::prompt::Prompt::has_extra_key`].
     pub(crate) cache_salt: Option<String>,
+    /// Set at the proxy until the response begins, unless the prompt is short or memory is scarce.
+    pub(crate) exact_tokens: Option<ExactTokens>,
+    /// True if the body has the `kv_transfer_params` of a trusted client.
+    pub(crate) has_transfer_params: bool,
     pub(crate) has_body: bool,
+    /// True if the body has a prompt for a generation, whose length is known or estimated.
+    pub(crate) has_prompt: bool,
     /// True if the engine has to compute something for the request.
     pub(crate) is_inference: bool,
     pub(crate) refers_to_stored_response: bool,
@@ -94,11 +106,48 @@ impl Default for Subject {
             model: Arc::default(),
             api: Api::Unknown,
             cache_salt: None,
+            exact_tokens: None,
+            has_transfer_params: false,
             has_body: false,
+            has_prompt: false,
             is_inference: false,
             refers_to_stored_response: false,
             fingerprint: 0,
         }
+    }
+}
+
+/// The position of a request among the prefills of its engine.
+#[derive(Clone)]
+pub(crate) struct Schedule {
+    pub(crate) order: Order,
+    /// Tokens to compute, without those that earlier requests in flight will have computed.
+    pub(crate) uncached_tokens: u32,
+    /// Set if the prompt is to be sliced, provided that its tokens are known.
+    pub(crate) slicing: Option<Slicing>,
+    /// Set if the request is to wait until another prompt has computed its beginning.
+    pub(crate) shared_prefix: Option<SharedPrefix>,
+    pub(super) arrived_us: u64,
+    pub(super) us_per_token: f64,
+}
+
+/// What the slices of a prompt need besides its tokens.
+#[derive(Clone)]
+pub(crate) struct Slicing {
+    pub(crate) block_tokens: u32,
+    /// Empty if the prompt has none.
+    pub(crate) cache_salt: String,
+}
+
+impl Schedule {
+    /// The deadline in cluster time, while so many tokens remain.
+    pub(crate) fn deadline_us(&self, remaining_tokens: u32) -> u64 {
+        deadline_us(self.arrived_us, remaining_tokens, self.us_per_token)
+    }
+
+    /// The priority for the engine, while so many tokens remain: the deadline in milliseconds.
+    pub(crate) fn priority(&self, remaining_tokens: u32) -> u64 {
+        self.deadline_us(remaining_tokens) / 1_000
     }
 }
 
@@ -141,6 +190,11 @@ impl Route {
         if let Some(rank) = self.replica.rank.and_then(|rank| self.replica.engine.rank_in_request(rank)) {
             headers.push((RANK_HEADER, rank.to_string()));
             headers.extend(self.replica.engine.kind().second_rank_header().map(|name| (name, rank.to_string())));
+        }
+        if let Some(schedule) = &self.schedule
+            && let Some(name) = self.replica.engine.kind().priority_header()
+        {
+            headers.push((name, schedule.priority(schedule.uncached_tokens).to_string()));
         }
         if let Some(prefill) = &self.prefill {
             headers.push((PREFILL, prefill.engine.address.to_string()));

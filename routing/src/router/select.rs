@@ -11,7 +11,7 @@ use crate::engines::tenant::Tenant;
 use crate::identify::blocks::BlockScheme;
 use crate::identify::{Known, PreviousTurn};
 use crate::live::Chosen;
-use crate::pick::{Candidate, Mark, MarkKind, Request, Role, Slots};
+use crate::pick::{Candidate, Mark, MarkKind, Order, Request, Role, Slots};
 use crate::request::prompt::{Checkpoint, Digests, MAX_PROMPTS, Prompt};
 use crate::router::members::engines_of;
 use crate::router::route::{Route, Subject};
@@ -339,6 +339,7 @@ impl Candidates {
                 cached_tokens: cached.tokens,
                 load_tokens: cached.load_tokens,
                 slots: self.slots(replica, model),
+                order: Order::Unchanged,
             });
         }
         (request, candidates)
@@ -395,6 +396,8 @@ impl Candidates {
             best_candidate_tokens: 0,
             evidence: None,
             placements: None,
+            schedule: None,
+            could_be_ordered: false,
         })
     }
 

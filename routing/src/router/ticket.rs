@@ -51,6 +51,8 @@ pub(crate) struct Ticket {
     timed_tokens: Option<u32>,
     /// Where the prompt was recorded to be. That is tentative until the first token.
     placements: Option<Placed>,
+    /// True if the proxy may hold the prompt, so that the engine lacks it if the client leaves early.
+    may_be_deferred: bool,
     identifier: Arc<Identifier>,
     metrics: Arc<RouterMetrics>,
     /// Set from a successful status until the end of the body.
@@ -95,6 +97,7 @@ impl Router {
             queue_number,
             timed_tokens: is_alone.then(|| route.prompt_tokens.saturating_sub(route.cached_tokens)),
             placements: route.placements.take(),
+            may_be_deferred: observer == Observer::Proxy && route.schedule.is_some(),
             identifier: Arc::clone(&self.identifier),
             metrics: Arc::clone(&self.metrics),
             reader: None,
@@ -304,6 +307,9 @@ impl Drop for Ticket {
         // A gateway that shows only the head of a stream can't tell more than this.
         if self.state == State::Accepted {
             self.metrics.responses("ok").inc();
+        }
+        if let Some(placed) = self.placements.take().filter(|_| self.may_be_deferred) {
+            self.identifier.withdraw(&placed);
         }
         let has_waited = self.sent_at.elapsed() >= MIN_WAIT;
         let progress = match self.observer {

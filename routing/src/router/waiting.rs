@@ -20,7 +20,7 @@ const MAX_UNPLACED_TOKENS: u32 = 1_024;
 /// The name that stands for all pools.
 const ALL_POOLS: &str = "*";
 
-/// Settings of admission control.
+/// Settings of admission control, and of the order of prefills.
 #[derive(Clone, Debug, Default)]
 pub struct AdmissionConfig {
     /// Names of the pools for which it is on, or `*`.
@@ -31,13 +31,22 @@ pub struct AdmissionConfig {
     pub priority_header: Option<HeaderName>,
     /// Waiting requests of an engine from which it gets no more; 0 for no limit.
     pub max_waiting_requests: u32,
+    /// Names of the pools in which the shortest prefill goes first, or `*`.
+    pub ordered_pools: Vec<String>,
+    /// True if long prefills are sliced in these pools.
+    pub slices_prefills: bool,
     /// Cancelled when the node is about to stop. Requests then pass.
     pub stopping: CancellationToken,
 }
 
 impl AdmissionConfig {
     pub(super) fn applies_to(&self, pool: &str) -> bool {
-        self.pools.iter().any(|name| name == pool || name == ALL_POOLS)
+        includes(&self.pools, pool)
+    }
+
+    /// True if the shortest prefill goes first in a pool.
+    pub(super) fn orders(&self, pool: &str) -> bool {
+        includes(&self.ordered_pools, pool)
     }
 
     /// The client of a request, by a function that returns the value of a header.
@@ -53,13 +62,17 @@ impl AdmissionConfig {
     }
 }
 
+fn includes(pools: &[String], pool: &str) -> bool {
+    pools.iter().any(|name| name == pool || name == ALL_POOLS)
+}
+
 /// Who sent a request, for the order of the queue.
 #[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct Client {
     pub(crate) id: ClientId,
     /// What the engines think of its key, if the proxy only passes that on.
     pub(crate) passed_key: Option<Validity>,
-    priority: u8,
+    pub(super) priority: u8,
 }
 
 impl Client {

@@ -23,10 +23,10 @@ use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-/// Longest time that a request waits for its tokens.
+/// Longest time that a request waits for its tokens, besides a microsecond for each byte of its body.
 const TOKENS_WAIT: Duration = Duration::from_millis(250);
-/// The same after a restart. Gateways wait about a second for the picker.
-const TOKENS_WAIT_AFTER_RESTART: Duration = Duration::from_millis(800);
+/// The same after a restart, and for the largest bodies. Gateways wait about a second for the picker.
+const MAX_TOKENS_WAIT: Duration = Duration::from_millis(800);
 /// Time after a restart in which the clients of unknown conversations are expected to return.
 const RESTART_PERIOD: Duration = Duration::from_secs(30);
 
@@ -127,8 +127,11 @@ impl PromptTokenizer {
     }
 
     /// Longest time that a request waits for its tokens.
-    pub(crate) fn max_wait(&self) -> Duration {
-        if self.has_just_restarted() { TOKENS_WAIT_AFTER_RESTART } else { TOKENS_WAIT }
+    pub(crate) fn max_wait(&self, body_bytes: usize) -> Duration {
+        if self.has_just_restarted() {
+            return MAX_TOKENS_WAIT;
+        }
+        MAX_TOKENS_WAIT.min(TOKENS_WAIT + Duration::from_micros(body_bytes as u64))
     }
 
     /// Comparisons of the node's tokenizers with the engines.
@@ -181,9 +184,7 @@ impl PromptTokenizer {
         let work = async move {
             let slot = match slot {
                 Some(slot) => slot,
-                None => tokio::time::timeout(TOKENS_WAIT_AFTER_RESTART, workers?.wait_for_slot(&target.tenant))
-                    .await
-                    .ok()?,
+                None => tokio::time::timeout(MAX_TOKENS_WAIT, workers?.wait_for_slot(&target.tenant)).await.ok()?,
             };
             let mut source = source;
             let Some((local, mut verdict)) = local else { return remote::tokenize(&target, &prompt).await };

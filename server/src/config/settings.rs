@@ -258,6 +258,10 @@ settings! {
         admission_timeout: Duration = "9m", parse::duration(ms(100)..=days(1));
         #[doc = "Header with a request's priority for admission, from 0 to 255; higher ones go first. Set it only if your gateway keeps clients from sending it."]
         priority_header: Option<HeaderName> = "", parse::optional(parse::header_name);
+        #[doc = "Pools in which short prefills overtake long ones, separated by commas; `*` for all. Engines get priorities, and the proxy holds long prompts or sends them in slices."]
+        shortest_first: Vec<String> = "", parse::pool_names;
+        #[doc = "With --shortest-first, send long prompts to vLLM in slices. Without slices the engines' metrics count only real requests, but a prefill that has begun can't be overtaken."]
+        prefill_slices: bool = "true", parse::switch;
         #[doc = "File to which the requests of all nodes are appended for `prefixd replay`, up to 1 GiB: times, lengths and keyed hashes."]
         record_trace: Option<PathBuf> = "", parse::optional(parse::path);
         #[doc = "Requests get status 429 when all engines have this many waiting requests; 0 for no limit."]

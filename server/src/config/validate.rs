@@ -97,8 +97,10 @@ fn check_gateways(settings: &Settings, problems: &mut Vec<Problem>) {
         problems.push(Problem::new("pool_picker_addrs", &format!("--engines has no pool {pool:?}")));
     }
     let is_pool = |name: &&String| ["*", DEFAULT_POOL].contains(&name.as_str()) || settings.engines.contains(name);
-    for pool in settings.admission.iter().filter(|name| !is_pool(name)) {
-        problems.push(Problem::new("admission", &format!("--engines has no pool {pool:?}; * stands for all pools")));
+    for (key, pools) in [("admission", &settings.admission), ("shortest_first", &settings.shortest_first)] {
+        for pool in pools.iter().filter(|name| !is_pool(name)) {
+            problems.push(Problem::new(key, &format!("--engines has no pool {pool:?}; * stands for all pools")));
+        }
     }
     if let Some(proxy) = settings.proxy_addr {
         let is_here = |url: &BaseUrl| match url.ip() {

@@ -232,10 +232,13 @@ fn encode(
         let watched = router.engines_of_replicas();
         let drained = router.drained_engines();
         for row in &mut engines {
-            if let Some((id, condition)) = watched.get(&(row.tenant.clone(), row.replica.clone())) {
+            if let Some(replica) = watched.get(&(row.tenant.clone(), row.replica.clone())) {
+                let id = replica.engine.id.to_string();
                 row.engine = Some(id.clone());
-                row.problem = condition.problem().map(str::to_owned);
-                if drained.contains(&(row.tenant.clone(), id.clone())) {
+                // Unlike the reported rate, the node's own leaves slices out.
+                row.hit_rate = row.hit_rate.and(replica.scraped_load()).and_then(|load| load.hit_rate).or(row.hit_rate);
+                row.problem = replica.engine.condition().problem().map(str::to_owned);
+                if drained.contains(&(row.tenant.clone(), id)) {
                     row.state = "draining".to_owned();
                     row.problem = None;
                 }

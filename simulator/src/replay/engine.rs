@@ -5,7 +5,7 @@
 //! the cache.
 
 use crate::replay::kv_cache::{CacheChange, KvCache, StoredBlocks};
-use crate::replay::model::{MAX_RUNNING, Model, STEP_TOKENS, Step};
+use crate::replay::model::{MAX_RUNNING, Model, Step};
 use crate::replay::workload::Request;
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -95,10 +95,10 @@ impl<'a> Engine<'a> {
         let answers = self.answers.len() as u64;
         let mut step = Step { tokens: answers, answer_context: self.answer_context, prompt_context: 0.0 };
         let mut at = 0;
-        while step.tokens < STEP_TOKENS && (at < self.prompts.len() || self.admit_next()) {
+        while step.tokens < self.model.step_tokens && (at < self.prompts.len() || self.admit_next()) {
             if let Some(prompt) = self.prompts.get_mut(at) {
                 let rest = self.requests[prompt.request].tokens - prompt.done_tokens;
-                prompt.step_tokens = rest.min(STEP_TOKENS - step.tokens);
+                prompt.step_tokens = rest.min(self.model.step_tokens - step.tokens);
                 step.add_prompt(prompt.step_tokens, prompt.done_tokens);
             }
             at += 1;

@@ -2,8 +2,8 @@
 
 use crate::replay::trace::MOONCAKE_BLOCK_TOKENS;
 
-/// Most tokens that an engine processes in one step, the default of vLLM.
-pub const STEP_TOKENS: u64 = 2048;
+/// Most tokens of a step by default. vLLM takes 2,048 on an A100 and smaller GPUs, but 8,192 on an H100.
+const STEP_TOKENS: u64 = 2048;
 /// Most requests that run at the same time.
 pub const MAX_RUNNING: usize = 256;
 
@@ -28,6 +28,8 @@ pub struct Model {
     pub cache_tokens: u64,
     /// Tokens of a block, in the cache and in the trace.
     pub block_tokens: u64,
+    /// Most tokens that an engine processes in one step: vLLM's `--max-num-batched-tokens`.
+    pub step_tokens: u64,
 }
 
 /// 8 billion parameters on one GPU, with 134 GB of main memory for the cache.
@@ -40,6 +42,7 @@ pub const MODEL_8B: Model = Model {
     running_tokens: 409_600,
     cache_tokens: 1_433_600,
     block_tokens: MOONCAKE_BLOCK_TOKENS,
+    step_tokens: STEP_TOKENS,
 };
 
 /// 70 billion parameters on eight GPUs.
@@ -52,6 +55,7 @@ pub const MODEL_70B: Model = Model {
     running_tokens: 1_280_000,
     cache_tokens: 1_280_000,
     block_tokens: MOONCAKE_BLOCK_TOKENS,
+    step_tokens: STEP_TOKENS,
 };
 
 /// The engine of benches/race, whose figures are made up.
@@ -64,6 +68,7 @@ pub const MODEL_RACE: Model = Model {
     running_tokens: 262_144,
     cache_tokens: 262_144,
     block_tokens: MOONCAKE_BLOCK_TOKENS,
+    step_tokens: STEP_TOKENS,
 };
 
 /// Work of one step.
@@ -94,7 +99,7 @@ impl Model {
 
     /// Returns the prompt tokens that an engine computes in a second, at the beginning of a prompt.
     pub fn prefill_tokens_per_s(&self) -> f64 {
-        STEP_TOKENS as f64 * 1e6 / self.step_us(&Step { tokens: STEP_TOKENS, ..Step::default() }) as f64
+        self.step_tokens as f64 * 1e6 / self.step_us(&Step { tokens: self.step_tokens, ..Step::default() }) as f64
     }
 
     /// Returns the duration of a step in microseconds.

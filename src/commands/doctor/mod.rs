@@ -16,6 +16,7 @@ mod request;
 mod setup;
 mod sidecar;
 mod tokenizer;
+mod waits;
 
 use crate::error::usage;
 use anyhow::Result;
@@ -66,5 +67,6 @@ async fn check(setup: &mut Setup, report: &mut Report) -> Result<(), Failed> {
     report.add("proxy", Ok(gateway::check_proxy(setup).await))?;
     report.add("request", request::check(setup).await)?;
     let recent = setup.recent_requests().await;
+    report.add("waits", Ok(waits::check(recent.as_ref())))?;
     report.add("hit rate", Ok(hit_rate::check(&setup.pages, &setup.model, recent.as_ref())))
 }

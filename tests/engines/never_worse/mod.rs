@@ -80,7 +80,7 @@ fn draw_plans(rng: &mut StdRng) -> Vec<Plan> {
 async fn play(number: usize, plan: Plan) -> Vec<String> {
     let routed_fleet = fleet::start(&plan.engines).await;
     let plain_fleet = fleet::start(&plan.engines).await;
-    let cluster = start_node(&routed_fleet).await;
+    let cluster = start_node(&routed_fleet, &plan).await;
     let proxy: BaseUrl = format!("{}:{PROXY_PORT}", cluster.nodes[0].host).parse().unwrap();
 
     let mut routed_calls = Vec::new();
@@ -117,11 +117,14 @@ async fn play(number: usize, plan: Plan) -> Vec<String> {
 }
 
 /// Starts a node as the README does. Requests begin as soon as it is ready.
-async fn start_node(fleet: &[Engine]) -> Cluster {
+async fn start_node(fleet: &[Engine], plan: &Plan) -> Cluster {
     let engines: Vec<String> = fleet.iter().map(|engine| engine.addr.to_string()).collect();
     let mut cluster = Cluster::new(1, &[&format!("--engines={}", engines.join(","))]);
     let node = &mut cluster.nodes[0];
     node.flags.push(format!("--proxy-addr={}:{PROXY_PORT}", node.host));
+    if plan.is_shortest_first {
+        node.flags.push("--shortest-first=*".to_owned());
+    }
     cluster.start().await;
     cluster
 }

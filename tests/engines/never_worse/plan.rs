@@ -49,6 +49,7 @@ pub const BEHAVIORS: &[NamedBehavior] = &[
     NamedBehavior { name: "status_4xx", apply: client_error },
     NamedBehavior { name: "adapter_unloaded", apply: adapter_unloaded },
     NamedBehavior { name: "fatal_request", apply: fatal_request },
+    NamedBehavior { name: "sliced_documents", apply: sliced_documents },
 ];
 
 /// One engine of both fleets.
@@ -76,6 +77,8 @@ pub struct Plan {
     pub requests: Vec<Request>,
     /// Number of engines that can't take their full share of the requests at some time.
     pub impaired_engines: usize,
+    /// True if the node has `--shortest-first`.
+    pub is_shortest_first: bool,
     rng: StdRng,
 }
 
@@ -96,11 +99,20 @@ impl Plan {
         let mut targets: Vec<usize> = (0..ENGINES).collect();
         targets.shuffle(&mut rng);
         let description = format!("events={with_events}");
-        let mut plan = Self { description, engines, changes: Vec::new(), requests, impaired_engines: 0, rng };
+        let mut plan = Self {
+            description,
+            engines,
+            changes: Vec::new(),
+            requests,
+            impaired_engines: 0,
+            is_shortest_first: rng.random(),
+            rng,
+        };
         for (behavior, engine) in behaviors.iter().zip(targets) {
             plan.description += &format!(" {}@{engine}", behavior.name);
             (behavior.apply)(&mut plan, engine);
         }
+        plan.description += &format!(" shortest_first={}", plan.is_shortest_first);
         plan
     }
 
@@ -145,6 +157,15 @@ fn long_prefill(plan: &mut Plan, _engine: usize) {
     // A new node needs a moment to subscribe to the events, and only then can it miss those of the prompt.
     let number = EARLY_REQUESTS / 2 + plan.early_request() / 2;
     plan.requests[number].turns = vec![text(&mut plan.rng, 12 * PREFILL_RATE as usize)];
+    plan.impaired_engines += 1;
+}
+
+/// Some prompts are long enough for slices. They come after enough short ones for slices to be worthwhile.
+fn sliced_documents(plan: &mut Plan, _engine: usize) {
+    plan.is_shortest_first = true;
+    for number in (EARLY_REQUESTS - 1..REQUESTS).step_by(EARLY_REQUESTS + 1) {
+        plan.requests[number].turns = vec![text(&mut plan.rng, 11_000)];
+    }
     plan.impaired_engines += 1;
 }
 

@@ -1,5 +1,6 @@
 //! Sends a request to one engine, and observes the response until it is known to succeed or fail.
 
+use crate::api::proxy::deferred::{DeferredPrompt, SentAhead, deferring_schedule};
 use crate::api::proxy::error::ProxyError;
 use crate::api::proxy::exchange::{Delivery, Exchange};
 use crate::api::proxy::prepare::{Upstream, prepare};
@@ -12,6 +13,7 @@ use crate::router::ticket::{NO_RESPONSE, Ticket};
 use axum::body::Body;
 use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use axum::http::response::Parts;
+use axum::response::Response;
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use prefixd_net::http_client::HttpError;
@@ -113,11 +115,17 @@ impl Exchange {
         let upstream = prepare(&self.call, &route, body);
         self.unanswered = Delivery::of(&route);
         let queue_number = ticket.queue_number;
+        let mut sent_ahead = SentAhead::default();
+        let exchange = async {
+            let response = self.send(upstream, &route, upload, &mut sent_ahead).await?;
+            Self::read_beginning(response, &mut ticket).await
+        };
         let wait = tokio::select! {
             biased;
-            begun = self.send(upstream, &mut ticket) => Wait::Answered(begun),
+            begun = exchange => Wait::Answered(begun),
             wait = self.give_up(&route, upload, queue_number) => wait,
         };
+        self.recorder.record.slices += sent_ahead.slices;
         let is_in_prefill = matches!(wait, Wait::Answered(Ok(_))) && ticket.is_waiting();
         if !is_in_prefill {
             self.unanswered = None;
@@ -134,7 +142,7 @@ impl Exchange {
                 (Ok(begun), failure)
             }
             Wait::Answered(Err(error)) => {
-                let failure = self.failure_of_connection(&error, &route);
+                let failure = self.failure_of_connection(&error, &route, &sent_ahead);
                 (Err(ProxyError::Engine(error.to_string())), Some(failure))
             }
             Wait::Cancelled => (Err(ProxyError::EngineTimeout), Some(Failure::Silent)),
@@ -157,9 +165,27 @@ impl Exchange {
         Box::new(Attempt { route, ticket, outcome, failure })
     }
 
-    /// Sends a request, and reads the response up to its first token or error.
-    async fn send(&self, upstream: Upstream<'_>, ticket: &mut Ticket) -> Result<Begun, HttpError> {
-        let (head, rest) = self.worker.client.send(upstream.server, upstream.request).await?.into_parts();
+    /// Sends a request, at once or in its turn.
+    async fn send(
+        &self,
+        upstream: Upstream<'_>,
+        route: &Route,
+        upload: &Upload,
+        sent_ahead: &mut SentAhead,
+    ) -> Result<Response, HttpError> {
+        if let Some(schedule) = deferring_schedule(route)
+            && !self.call.client.is_doubtful()
+            && upload.try_defer()
+        {
+            let deferred = async { DeferredPrompt::new(self, route, schedule, sent_ahead).await.send(upstream).await };
+            return Box::pin(deferred).await;
+        }
+        self.worker.client.send(upstream.server, upstream.request).await
+    }
+
+    /// Reads a response up to its first token or error.
+    async fn read_beginning(response: Response, ticket: &mut Ticket) -> Result<Begun, HttpError> {
+        let (head, rest) = response.into_parts();
         let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
         let form = Form::of(header(CONTENT_TYPE), header(CONTENT_ENCODING));
         ticket.head(head.status.as_u16(), form);
@@ -207,13 +233,13 @@ impl Exchange {
         }
     }
 
-    fn failure_of_connection(&mut self, error: &HttpError, route: &Route) -> Failure {
+    fn failure_of_connection(&mut self, error: &HttpError, route: &Route, sent_ahead: &SentAhead) -> Failure {
         let engine = &route.replica.engine;
         tracing::debug!(engine = %engine.id, %error, "an engine failed a request of the proxy");
         if matches!(error, HttpError::Refused) {
             engine.record_unreachable();
         }
-        if matches!(error, HttpError::Refused | HttpError::Connect(_)) {
+        if matches!(error, HttpError::Refused | HttpError::Connect(_)) && !sent_ahead.has_broken_slice {
             self.deliveries -= 1;
             return Failure::NotConnected;
         }

@@ -19,6 +19,7 @@ mod access;
 mod admin;
 mod attempt;
 mod call;
+mod deferred;
 mod error;
 mod exchange;
 mod headers;
@@ -31,6 +32,7 @@ mod protection;
 mod relay;
 mod retry;
 mod shares;
+mod slices;
 mod upload;
 mod websocket;
 

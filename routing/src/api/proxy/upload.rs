@@ -95,6 +95,16 @@ impl Upload {
         (upload, if is_empty { Body::empty() } else { Body::from_stream(pieces) })
     }
 
+    /// Returns true if the body may stay in memory for a while, and then lets other large bodies be read.
+    pub(super) fn try_defer(&self) -> bool {
+        let state = self.0.lock();
+        let may_wait = state.rest.is_none() && !state.unsent_memory.is_scarce();
+        if may_wait {
+            state.unsent_memory.end_turn();
+        }
+        may_wait
+    }
+
     /// True if the body can be sent again.
     pub(super) fn has_copy(&self) -> bool {
         self.0.lock().copy.is_some()

@@ -52,6 +52,7 @@ impl Site {
             cached_tokens: 0,
             load_tokens: 0,
             slots: Default::default(),
+            order: Default::default(),
             capacity_tokens,
         }];
         let Ok(choice) = self.owner.admit(self.now_us, &request, &candidates, |_, _, _| false) else { return false };

@@ -84,7 +84,7 @@ fn the_salt_of_a_key_is_combined_with_that_of_the_body_and_cannot_be_forged() {
 
 #[test]
 fn fields_of_the_router_replace_those_of_the_client() {
-    let rules = || Rules { fields: vec![("cache_salt", "new".into()), ("rank", 1.into())], ..Rules::default() };
+    let rules = || Rules { fields: vec![field("cache_salt", &"new"), field("rank", &1)], ..Rules::default() };
     let output = sanitized(rules, r#"{"cache_salt": "old", "text": "}"}"#).unwrap();
     assert_eq!(output.replace(' ', ""), r#"{"text":"}","cache_salt":"new","rank":1}"#);
 }

@@ -52,7 +52,8 @@ function showFigure(id, figure, ...note) {
 function showFigures({ seconds, totals, wait_p50_us, wait_p95_us, engines_found, engines_queried }) {
   const failed = element("span", { className: totals.errors ? "failed" : "" }, `${totals.errors ? compact.format(totals.errors) : "none"} failed`);
   showFigure("count", compact.format(totals.requests), `in ${duration(seconds)}, `, failed);
-  showFigure("wait", known(wait_p50_us, latency), `median; 95% within ${known(wait_p95_us, latency)}`);
+  const behind = totals.first_token_us ? `; about ${percent(totals.behind_us / totals.first_token_us)} of the wait was behind other prompts` : "";
+  showFigure("wait", known(wait_p50_us, latency), `median; 95% within ${known(wait_p95_us, latency)}${behind}`);
   let note = `of ${plural(totals.prompt_tokens, "prompt token")}`;
   if (totals.unconfirmed_tokens) note += engines_queried ? ", predicted" : ", an unconfirmed prediction";
   if (totals.unconfirmed_tokens && engines_queried) note += `; the engines found ${percent(engines_found / engines_queried)}`;

@@ -20,7 +20,13 @@ use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 
 /// The metrics of an engine with a cache of 100,000 tokens.
-const METRICS: &str = "vllm:num_requests_running 1\nvllm:cache_config_info{kv_cache_size_tokens=\"100000\"} 1\n";
+const METRICS: &str =
+    "vllm:num_requests_running 1\nvllm:cache_config_info{block_size=\"16\",kv_cache_size_tokens=\"100000\"} 1\n";
+
+/// A model without a limit of its context.
+pub const LONG_MODEL: &str = "long";
+/// A model whose engine lets short prefills pass by itself.
+pub const SELF_ORDERING_MODEL: &str = "self-ordering";
 
 /// A request that has reached an engine.
 pub struct Arrival {
@@ -196,8 +202,14 @@ async fn answer(
         "/v1/models" if request.headers().get("authorization").is_some_and(|key| key == "Bearer wrong") => {
             StatusCode::UNAUTHORIZED.into_response()
         }
+        "/v1/models" if model == LONG_MODEL => json!({"data": [{"id": model}]}).to_string().into_response(),
         "/v1/models" => json!({"data": [{"id": model, "max_model_len": 7}]}).to_string().into_response(),
         "/health" if crashed.lock().contains(&engine) => StatusCode::SERVICE_UNAVAILABLE.into_response(),
+        "/server_info" if model == SELF_ORDERING_MODEL && request.uri().query() == Some("config_format=json") => {
+            json!({"vllm_config": {"scheduler_config": {"long_prefill_token_threshold": 512}}})
+                .to_string()
+                .into_response()
+        }
         "/metrics" => METRICS.into_response(),
         "/health" | "/v1/completions" | "/kv_event_sources" => "{}".into_response(),
         _ => StatusCode::NOT_FOUND.into_response(),

@@ -11,6 +11,8 @@ mod overview;
 mod records;
 mod reload;
 mod rights;
+mod slices;
+mod token_ids;
 mod websockets;
 
 use axum::body::Body;

@@ -63,6 +63,7 @@ impl Policy for Prefixd {
             cached_tokens: view.cached_tokens(at) as u32,
             load_tokens: 0,
             slots: Slots::default(),
+            order: Default::default(),
             capacity_tokens: capacity_tokens(view.model.running_tokens, view.model.cache_tokens),
         };
         let candidates: Vec<_> = self.names.iter().enumerate().map(candidate).collect();

@@ -1,0 +1,59 @@
+//! vLLM's settings. It serves them only with `VLLM_SERVER_DEV_MODE=1`.
+
+use crate::pages::Pages;
+use crate::settings::{Scheduler, Settings};
+use prefixd_net::bounded_json::Lenient;
+use serde::Deserialize;
+
+pub(super) const SERVER_INFO: &str = "/server_info?config_format=json";
+
+#[derive(Deserialize)]
+struct ServerInfo {
+    vllm_config: Config,
+}
+
+#[derive(Deserialize)]
+struct Config {
+    scheduler_config: Lenient<SchedulerConfig>,
+}
+
+#[derive(Deserialize)]
+struct SchedulerConfig {
+    policy: Lenient<String>,
+    long_prefill_token_threshold: Lenient<u64>,
+}
+
+pub(super) fn read(pages: &Pages) -> Option<Settings> {
+    let config = pages.json::<ServerInfo>(SERVER_INFO)?.vllm_config;
+    Some(Settings { scheduler: config.scheduler_config.0.as_ref().map(scheduler).unwrap_or_default() })
+}
+
+fn scheduler(config: &SchedulerConfig) -> Scheduler {
+    let shares_steps = config.long_prefill_token_threshold.0 > Some(0);
+    match config.policy.0.as_deref() {
+        _ if shares_steps => Scheduler::Own,
+        None | Some("fcfs") => Scheduler::Arrival,
+        Some("priority") => Scheduler::Priority,
+        Some(_) => Scheduler::Own,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn reads_the_scheduler() {
+        for (config, expected) in [
+            (json!({"policy": "fcfs", "long_prefill_token_threshold": 0}), Scheduler::Arrival),
+            (json!({"policy": "priority"}), Scheduler::Priority),
+            (json!({"policy": "priority", "long_prefill_token_threshold": 512}), Scheduler::Own),
+            (json!({"policy": "shortest"}), Scheduler::Own),
+            (json!(7), Scheduler::Arrival),
+        ] {
+            let page = json!({"vllm_config": {"scheduler_config": config}}).to_string();
+            assert_eq!(read(&Pages::repeated(&[SERVER_INFO], page)).unwrap().scheduler, expected);
+        }
+    }
+}

@@ -1,0 +1,236 @@
+//! Sends a long prompt in its turn: first its slices, if it has any, and then the request.
+
+use crate::api::proxy::exchange::Exchange;
+use crate::api::proxy::prepare::{Upstream, set_priority};
+use crate::api::proxy::slices::{SliceError, Slicer};
+use crate::pick::order::{LOOKAHEAD_TOKENS, MAX_PARTS_IN_FLIGHT};
+use crate::pick::{Deferral, Order, Progress};
+use crate::response::correction::Precomputed;
+use crate::router::route::{Route, Schedule};
+use axum::http::header::ACCEPT_ENCODING;
+use axum::response::Response;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use prefixd_net::http_client::HttpError;
+use std::pin::pin;
+use std::time::Duration;
+
+/// Limits of the interval at which a held prompt asks the ledger whether it is due.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(5);
+const MAX_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// What the proxy has sent ahead of a request.
+#[derive(Default)]
+pub(super) struct SentAhead {
+    pub(super) slices: u32,
+    /// True if a slice may have crashed the engine.
+    pub(super) has_broken_slice: bool,
+}
+
+/// A prompt on its way to the engine. Positions are counted in tokens from its beginning.
+pub(super) struct DeferredPrompt<'a> {
+    exchange: &'a Exchange,
+    route: &'a Route,
+    schedule: &'a Schedule,
+    /// `None` if no further slice is to be sent.
+    slicer: Option<Slicer<'a>>,
+    in_flight: FuturesUnordered<BoxFuture<'a, Slice>>,
+    prompt_tokens: u32,
+    /// Positions up to which the prompt was expected to be cached, is computed, and is sent.
+    start: u32,
+    computed: u32,
+    sent: u32,
+    /// Priorities of the slices in flight, by their ends.
+    priorities: Vec<(u32, u64)>,
+    repeated_tokens: u64,
+    precomputed: Precomputed,
+    sent_ahead: &'a mut SentAhead,
+}
+
+/// A slice that has ended.
+struct Slice {
+    start: u32,
+    end: u32,
+    /// Position up to which the prompt was computed when the slice was sent.
+    computed_before: u32,
+    cached_tokens: Result<Option<u32>, SliceError>,
+}
+
+/// The schedule of a route whose request may have to wait in the proxy.
+pub(super) fn deferring_schedule(route: &Route) -> Option<&Schedule> {
+    let schedule = route.schedule.as_ref().filter(|_| route.subject.has_prompt && route.prefill.is_none())?;
+    (is_held(schedule) || schedule.slicing.is_some() || schedule.shared_prefix.is_some()).then_some(schedule)
+}
+
+/// True if a prompt waits in the proxy even without slices.
+fn is_held(schedule: &Schedule) -> bool {
+    schedule.order == Order::Held && schedule.uncached_tokens > LOOKAHEAD_TOKENS
+}
+
+impl<'a> DeferredPrompt<'a> {
+    pub(super) async fn new(
+        exchange: &'a Exchange,
+        route: &'a Route,
+        schedule: &'a Schedule,
+        sent_ahead: &'a mut SentAhead,
+    ) -> Self {
+        let slicer = Slicer::new(exchange, route).await;
+        let prompt_tokens = slicer.map_or(route.prompt_tokens, Slicer::prompt_tokens);
+        let mut start = route.prompt_tokens.saturating_sub(schedule.uncached_tokens);
+        // Without events, the choice knew only the cached share of an estimated length.
+        if route.is_estimate {
+            start = (f64::from(start) / f64::from(route.prompt_tokens) * f64::from(prompt_tokens)) as u32;
+        }
+        let start = start.min(prompt_tokens);
+        Self {
+            exchange,
+            route,
+            schedule,
+            slicer,
+            in_flight: FuturesUnordered::new(),
+            prompt_tokens,
+            start,
+            computed: start,
+            sent: start,
+            priorities: Vec::new(),
+            repeated_tokens: 0,
+            precomputed: Precomputed::default(),
+            sent_ahead,
+        }
+    }
+
+    /// Sends all parts, and returns the response with the usage that it would have without slices.
+    pub(super) async fn send(mut self, mut upstream: Upstream<'_>) -> Result<Response, HttpError> {
+        self.wait_for_shared_prefix().await;
+        self.publish();
+        loop {
+            self.wait_for_turn().await;
+            let Some(slicer) = self.slicer else { break };
+            let Some(end) = slicer.next_end(self.sent) else { break };
+            self.start_slice(slicer, end);
+        }
+        if self.sent_ahead.slices > 0 {
+            set_priority(&mut upstream.request, &self.exchange.call, self.route, self.priority());
+            upstream.request.headers_mut().remove(ACCEPT_ENCODING);
+        }
+        self.sent = self.prompt_tokens;
+        self.publish();
+        let mut sending = pin!(self.exchange.worker.client.send(upstream.server, upstream.request));
+        let response = tokio::select! {
+            biased;
+            () = self.finish_slices() => sending.await?,
+            response = &mut sending => {
+                let response = response?;
+                if !response.status().is_success() {
+                    return Ok(response);
+                }
+                self.finish_slices().await;
+                response
+            }
+        };
+        Ok(self.precomputed.correct(response))
+    }
+
+    async fn wait_for_shared_prefix(&mut self) {
+        let Some(prefix) = self.schedule.shared_prefix else { return };
+        // Without a deadline, the prompt holds no other back, and isn't taken for lost.
+        let tokens = self.prompt_tokens - self.start;
+        let waiting =
+            Deferral { deadline_us: u64::MAX, remaining_tokens: tokens, unsent_tokens: tokens, repeated_tokens: 0 };
+        self.route.booked.update(&Progress::Deferred(waiting));
+        let router = &self.exchange.worker.proxy.router;
+        let ledger = &self.route.tenant().ledger;
+        while ledger.lock().is_prefix_pending(router.index().now_us, &self.route.replica.key, prefix) {
+            tokio::time::sleep(MAX_CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Waits until the engine is to get the next part.
+    async fn wait_for_turn(&mut self) {
+        loop {
+            let pause = if self.in_flight.len() >= MAX_PARTS_IN_FLIGHT {
+                Duration::MAX
+            } else if self.slicer.is_some() || is_held(self.schedule) {
+                let hold_time = self.route.booked.hold_time();
+                if hold_time.is_zero() {
+                    return;
+                }
+                hold_time.clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL)
+            } else {
+                return;
+            };
+            tokio::select! {
+                Some(slice) = self.in_flight.next() => self.record(&slice),
+                () = tokio::time::sleep(pause) => {}
+            }
+        }
+    }
+
+    fn start_slice(&mut self, slicer: Slicer<'a>, end: u32) {
+        let priority = self.priority();
+        let start = self.sent;
+        let computed_before = self.computed;
+        let slice =
+            slicer.send(end, priority).map(move |cached_tokens| Slice { start, end, computed_before, cached_tokens });
+        self.in_flight.push(slice.boxed());
+        self.priorities.push((end, priority));
+        self.sent = end;
+        self.repeated_tokens += u64::from(end);
+        self.sent_ahead.slices += 1;
+        self.publish();
+    }
+
+    async fn finish_slices(&mut self) {
+        while let Some(slice) = self.in_flight.next().await {
+            self.record(&slice);
+        }
+        self.route.booked.update(&Progress::Released);
+    }
+
+    fn record(&mut self, slice: &Slice) {
+        self.priorities.retain(|(end, _)| *end != slice.end);
+        let cached_tokens = match slice.cached_tokens {
+            Ok(cached_tokens) => cached_tokens,
+            Err(SliceError::Refused) => return self.stop_slicing("refused"),
+            Err(error) => {
+                self.precomputed.add(slice.start, slice.end);
+                self.route.replica.engine.features().record_useless_slice();
+                self.sent_ahead.has_broken_slice |= error == SliceError::Broken;
+                return self.stop_slicing("failed");
+            }
+        };
+        self.computed = self.computed.max(slice.end);
+        self.publish();
+        if let Some(cached_tokens) = cached_tokens {
+            self.precomputed.add(cached_tokens, slice.end);
+            let has_lost_earlier_slice = slice.computed_before > self.start && cached_tokens <= self.start;
+            if has_lost_earlier_slice {
+                self.route.replica.engine.features().record_useless_slice();
+                return self.stop_slicing("not_reused");
+            }
+        }
+        self.exchange.worker.proxy.router.metrics().slices("ok").inc();
+    }
+
+    fn stop_slicing(&mut self, outcome: &'static str) {
+        self.slicer = None;
+        self.exchange.worker.proxy.router.metrics().slices(outcome).inc();
+    }
+
+    /// Priority of the next part. If it overtook a slice in flight, it would compute both in one piece.
+    fn priority(&self) -> u64 {
+        let after_slices = self.priorities.iter().map(|(_, priority)| priority + 1).max();
+        after_slices.unwrap_or_else(|| self.schedule.priority(self.prompt_tokens - self.computed))
+    }
+
+    fn publish(&self) {
+        let remaining_tokens = self.prompt_tokens - self.computed;
+        self.route.booked.update(&Progress::Deferred(Deferral {
+            deadline_us: self.schedule.deadline_us(remaining_tokens),
+            remaining_tokens,
+            unsent_tokens: self.prompt_tokens - self.sent,
+            repeated_tokens: self.repeated_tokens,
+        }));
+    }
+}

@@ -1,0 +1,129 @@
+//! Sends a long prompt as growing prefixes, so that the engine can compute other prompts in between.
+//!
+//! A *slice* is a completion of one token. It finds the previous slice in the engine's prefix cache, and the client's
+//! request finds the last one. Dropping a slice closes its connection, which cancels it.
+
+use crate::api::proxy::exchange::Exchange;
+use crate::api::proxy::prepare::{set_priority, slice_request};
+use crate::pick::order::SLICE_TOKENS;
+use crate::request::prompt::Api;
+use crate::response::usage;
+use crate::router::route::Route;
+use prefixd_net::http_client::HttpError;
+use serde::Serialize;
+use std::time::Duration;
+
+/// A slice has at least this part of the tokens before it as new tokens, since the engine parses all of them again.
+const MIN_GROWTH_DIVISOR: u32 = 24;
+/// Longest wait for a slice. The rest of the prompt is then sent with the request.
+const TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
+
+/// The slices of one prompt.
+#[derive(Copy, Clone)]
+pub(super) struct Slicer<'a> {
+    exchange: &'a Exchange,
+    route: &'a Route,
+    ids: &'a [u32],
+    cache_salt: &'a str,
+    block_tokens: u32,
+}
+
+/// Why a slice has no result.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(super) enum SliceError {
+    /// The engine didn't compute it. A client can cause that.
+    Refused,
+    /// Its response is missing, although the engine may have computed it.
+    Unanswered,
+    /// The engine closed the connection or had an internal error, so the prompt may have crashed it.
+    Broken,
+}
+
+#[derive(Serialize)]
+struct Completion<'a> {
+    #[serde(skip_serializing_if = "str::is_empty")]
+    model: &'a str,
+    prompt: &'a [u32],
+    max_tokens: u32,
+    temperature: u32,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    cache_salt: &'a str,
+}
+
+impl<'a> Slicer<'a> {
+    /// `None` if the prompt of the route isn't to be sliced.
+    pub(super) async fn new(exchange: &'a Exchange, route: &'a Route) -> Option<Self> {
+        let slicing = route.schedule.as_ref()?.slicing.as_ref()?;
+        let Some(tokens) = &route.subject.exact_tokens else {
+            exchange.worker.proxy.router.metrics().unsliced_prompts("unknown_tokens").inc();
+            return None;
+        };
+        let ids = tokens.ids();
+        if route.replica.engine.context_tokens().is_some_and(|context| ids.len() as u64 >= context) {
+            return None;
+        }
+        let slicer = Self { exchange, route, ids, cache_salt: &slicing.cache_salt, block_tokens: slicing.block_tokens };
+        if !slicer.can_correct_usage().await {
+            exchange.worker.proxy.router.metrics().unsliced_prompts("no_usage").inc();
+            return None;
+        }
+        Some(slicer)
+    }
+
+    /// Tokens of the whole prompt.
+    pub(super) fn prompt_tokens(self) -> u32 {
+        self.ids.len() as u32
+    }
+
+    /// End of the slice that follows so many tokens; `None` if the request itself is to compute the rest.
+    pub(super) fn next_end(self, start: u32) -> Option<u32> {
+        let length = SLICE_TOKENS.max(start / MIN_GROWTH_DIVISOR);
+        let end = start.checked_add(length)?.checked_next_multiple_of(self.block_tokens)?;
+        (end.checked_add(length / 2)? <= self.prompt_tokens()).then_some(end)
+    }
+
+    /// Has the engine compute the blocks up to `end`. Returns the cached tokens, if the response has them.
+    pub(super) async fn send(self, end: u32, priority: u64) -> Result<Option<u32>, SliceError> {
+        let result = tokio::time::timeout(TIMEOUT, self.call(end, priority)).await;
+        let cached_tokens = result.unwrap_or(Err(SliceError::Unanswered))?;
+        self.route.replica.engine.features().slices_have_usage = Some(cached_tokens.is_some());
+        Ok(cached_tokens)
+    }
+
+    async fn call(self, end: u32, priority: u64) -> Result<Option<u32>, SliceError> {
+        let Self { exchange, route, cache_salt, .. } = self;
+        // A hybrid model keeps its state at the end of a block only if another token follows.
+        let prompt = &self.ids[..=end as usize];
+        let completion = Completion { model: &route.subject.model, prompt, max_tokens: 1, temperature: 0, cache_salt };
+        let body = serde_json::to_vec(&completion).map_err(|_| SliceError::Unanswered)?;
+        let mut request = slice_request(&exchange.call, route, end, body);
+        set_priority(&mut request, &exchange.call, route, priority);
+        let response = match exchange.worker.client.send(&route.replica.engine.url, request).await {
+            Ok(response) => response,
+            Err(HttpError::Refused | HttpError::Connect(_)) => return Err(SliceError::Refused),
+            Err(_) => return Err(SliceError::Broken),
+        };
+        match response.status().as_u16() {
+            200 => {}
+            400..500 | 503 => return Err(SliceError::Refused),
+            500 | 502 => return Err(SliceError::Broken),
+            _ => return Err(SliceError::Unanswered),
+        }
+        let body = axum::body::to_bytes(response.into_body(), MAX_RESPONSE_BYTES).await;
+        Ok(usage::last_in(&body.map_err(|_| SliceError::Broken)?, Api::Completions).cached_tokens)
+    }
+
+    /// False if the client would see cached tokens, and the slices wouldn't. vLLM has them in the Responses API even
+    /// without `--enable-prompt-tokens-details`. A slice of one token finds that out.
+    async fn can_correct_usage(self) -> bool {
+        if self.route.subject.api != Api::Responses {
+            return true;
+        }
+        let known = self.route.replica.engine.features().slices_have_usage;
+        match known {
+            Some(has_usage) => has_usage,
+            None => matches!(self.send(0, 0).await, Ok(Some(_))),
+        }
+    }
+}

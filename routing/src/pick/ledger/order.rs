@@ -1,0 +1,172 @@
+//! What the proxy asks a ledger in order to hold and slice prompts.
+
+use crate::pick::input::{Candidate, Order, Request, RequestId};
+use crate::pick::ledger::{Ledger, SHORT_REQUEST_SECONDS};
+use crate::pick::order::SharedPrefix;
+use std::sync::Arc;
+
+/// Fewest short requests that must be expected at an engine during a prefill for it to be sliced.
+const MIN_EXPECTED_REQUESTS: f64 = 0.05;
+
+impl Ledger {
+    /// Microseconds for a token on a typical engine in the pool of an engine.
+    pub(crate) fn pace_of_pool(&mut self, now_us: u64, engine: &str) -> f64 {
+        self.typical_pace(now_us, self.pool_of(Some(engine)))
+    }
+
+    /// True if a short request is likely enough to arrive at an engine while it computes so many tokens.
+    pub(crate) fn would_slices_help(&mut self, now_us: u64, engine: &str, tokens: u32) -> bool {
+        let pool = self.pool_of(Some(engine));
+        let seconds = f64::from(tokens) * self.typical_pace(now_us, pool) / 1e6;
+        let engines = self.engines.values().filter(|engine| engine.pool == pool).count().max(1);
+        let requests_per_second = self.pool(pool).short_requests.at(now_us) / SHORT_REQUEST_SECONDS as f64;
+        seconds * requests_per_second / engines as f64 >= MIN_EXPECTED_REQUESTS
+    }
+
+    /// Estimated microseconds until the next part of a held prompt is due; 0 if it is due now. `is_cached` is as for
+    /// [`Ledger::choose`].
+    pub(crate) fn hold_us(&mut self, now_us: u64, id: RequestId, is_cached: impl Fn(&str, &str, u64) -> bool) -> u64 {
+        let Some(name) = self.requests.get(&id).map(|entry| Arc::clone(&entry.engine)) else { return 0 };
+        let typical_pace = self.pace_of_pool(now_us, &name);
+        let engine = self.engine(&name);
+        engine.advance(now_us, typical_pace, |adapter, block| is_cached(&name, adapter, block));
+        engine.hold_us(now_us, id, typical_pace)
+    }
+
+    /// The deferred prompt on an engine that has yet to compute a long beginning of a request.
+    pub(crate) fn shared_prefix(&self, now_us: u64, engine: &str, request: &Request) -> Option<SharedPrefix> {
+        self.engines.get(engine)?.shared_prefix(now_us, request)
+    }
+
+    /// True while a request with this prefix would compute it in one piece, ahead of the prompt that it belongs to.
+    pub(crate) fn is_prefix_pending(&self, now_us: u64, engine: &str, prefix: SharedPrefix) -> bool {
+        self.engines.get(engine).is_some_and(|engine| engine.deferred.missing_tokens(now_us, prefix) > 0)
+    }
+
+    /// Without events, the cost counts only the beginning of a long prompt. The estimate that operators see for the chosen
+    /// engine assumes that half of an unanswered prompt is left.
+    pub(super) fn add_unseen_prefill_to_estimate(&mut self, chosen: &Candidate) {
+        if !chosen.reports_cache
+            && chosen.order == Order::Unchanged
+            && let Some(engine) = self.engines.get(&chosen.engine)
+            && let Some(estimate) = self.estimates.first_mut()
+        {
+            estimate.queued_tokens = estimate.queued_tokens.max(engine.longest_prefill() / 2);
+        }
+    }
+
+    /// The lengths of the slices that each engine has got through any node since the last call.
+    pub(crate) fn take_repeated_tokens(&mut self) -> Vec<(Arc<str>, u64)> {
+        let mut all = Vec::new();
+        for (name, engine) in &mut self.engines {
+            let tokens = std::mem::take(&mut engine.deferred.repeated_tokens);
+            if tokens > 0 {
+                all.push((Arc::clone(name), tokens));
+            }
+        }
+        all
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pick::tests::{Fleet, blocks, request};
+    use crate::pick::{Deferral, History, Progress};
+
+    const NOW_US: u64 = 1_000_000;
+
+    /// Books a prompt of 32,000 tokens on the first engine, of which that engine has some.
+    fn defer(ledger: &mut Ledger, origin: u64, deadline_us: u64, sent_tokens: u32) -> RequestId {
+        let fleet = Fleet::new(1);
+        let prompt = blocks(0, origin, 2_000);
+        let id = RequestId { origin, number: 0 };
+        let request = Request { id, ..request(&prompt) };
+        let candidates = fleet.candidates(&prompt);
+        let choice = ledger.choose(NOW_US, &request, &candidates, fleet.is_cached()).unwrap();
+        ledger.book(NOW_US, choice.booking(&request, &candidates).unwrap());
+        ledger.update(NOW_US, id, &Progress::Followed);
+        let unsent_tokens = 32_000 - sent_tokens;
+        let deferral =
+            Deferral { deadline_us, remaining_tokens: 32_000, unsent_tokens, repeated_tokens: sent_tokens.into() };
+        ledger.update(NOW_US, id, &Progress::Deferred(deferral));
+        id
+    }
+
+    /// A ledger whose first engine takes 100 µs for a token.
+    fn measured() -> Ledger {
+        let mut ledger = Ledger::default();
+        let history = History { pace_weight: 1e9, pace_product: 1e11, ..History::default() };
+        ledger.merge_history(NOW_US, &Fleet::new(1).names[0], history);
+        ledger
+    }
+
+    fn is_due(ledger: &mut Ledger, now_us: u64, id: RequestId) -> bool {
+        ledger.hold_us(now_us, id, |_, _, _| false) == 0
+    }
+
+    #[test]
+    fn the_earliest_deadline_of_any_node_goes_first_and_no_prompt_is_held_beyond_its_own() {
+        let ledger = &mut measured();
+        let late = defer(ledger, 1, 9 * NOW_US, 0);
+        let early = defer(ledger, 2, 5 * NOW_US, 0);
+        assert!(is_due(ledger, NOW_US, early));
+        assert!(!is_due(ledger, 8 * NOW_US, late));
+        assert!(is_due(ledger, 9 * NOW_US, late));
+    }
+
+    #[test]
+    fn a_prompt_is_held_until_its_engine_is_almost_idle() {
+        let ledger = &mut measured();
+        let id = defer(ledger, 1, 9 * NOW_US, 8_000);
+        assert!(!is_due(ledger, NOW_US + 100_000, id));
+        assert!(is_due(ledger, NOW_US + 700_000, id));
+        assert_eq!(ledger.take_repeated_tokens()[0].1, 8_000);
+        assert_eq!(ledger.take_repeated_tokens(), []);
+    }
+
+    #[test]
+    fn a_stalled_prompt_holds_no_other() {
+        let ledger = &mut measured();
+        let late = defer(ledger, 1, 30 * NOW_US, 0);
+        defer(ledger, 2, 20 * NOW_US, 8_000);
+        assert!(!is_due(ledger, 5 * NOW_US, late));
+        assert!(is_due(ledger, 7 * NOW_US, late));
+    }
+
+    #[test]
+    fn a_request_waits_for_the_deferred_prompt_with_its_prefix() {
+        let ledger = &mut measured();
+        let first = defer(ledger, 1, 9 * NOW_US, 4_096);
+        assert!(ledger.shared_prefix(NOW_US, "engine-0", &request(&blocks(0, 2, 2_000))).is_none());
+        let prefix = ledger.shared_prefix(NOW_US, "engine-0", &request(&blocks(0, 1, 1_000))).unwrap();
+        assert!(ledger.is_prefix_pending(NOW_US, "engine-0", prefix));
+        let deferral = Deferral { remaining_tokens: 15_000, ..Deferral::default() };
+        ledger.update(NOW_US, first, &Progress::Deferred(deferral));
+        assert!(!ledger.is_prefix_pending(NOW_US, "engine-0", prefix));
+    }
+
+    #[test]
+    fn a_cancelled_prompt_holds_no_other() {
+        let ledger = &mut measured();
+        let late = defer(ledger, 1, 9 * NOW_US, 0);
+        let early = defer(ledger, 2, 5 * NOW_US, 8_000);
+        ledger.update(NOW_US, early, &Progress::Rejected);
+        assert!(is_due(ledger, NOW_US, late));
+    }
+
+    #[test]
+    fn a_conversation_stays_with_a_long_prompt_that_it_overtakes() {
+        for (order, expected) in [(Order::Unchanged, 1), (Order::Held, 0), (Order::Priority, 0)] {
+            let ledger = &mut measured();
+            defer(ledger, 1, 9 * NOW_US, 4_096);
+            let mut fleet = Fleet::new(2);
+            let conversation = blocks(0, 2, 500);
+            fleet.store(0, &conversation[..490]);
+            let mut candidates = fleet.candidates(&conversation);
+            candidates[0].order = order;
+            let choice = ledger.choose(NOW_US, &request(&conversation), &candidates, fleet.is_cached()).unwrap();
+            assert_eq!(choice.engine, expected, "{order:?}");
+        }
+    }
+}

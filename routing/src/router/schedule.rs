@@ -1,0 +1,77 @@
+//! Applies the order of [`crate::pick::order`] to a route: its priority, and whether its prompt is sliced.
+
+use crate::engines::pool::Replica;
+use crate::pick::order::MIN_SLICED_TOKENS;
+use crate::pick::{Order, Request};
+use crate::request::prompt::Prompt;
+use crate::router::Router;
+use crate::router::request::Front;
+use crate::router::resolve::Resolved;
+use crate::router::route::{Route, Schedule, Slicing};
+use prefixd_kinds::settings::Scheduler;
+
+/// How the prefills of a replica are ordered, in a pool for which the setting is on.
+pub(super) fn order_of(replica: &Replica) -> Order {
+    let scheduler = replica.engine.features().settings.scheduler;
+    match scheduler {
+        // Requests wait there for whole answers, not for prefills.
+        _ if replica.slots > 0 => Order::Unchanged,
+        Scheduler::Own => Order::Unchanged,
+        Scheduler::Arrival => Order::Held,
+        Scheduler::Priority => Order::Priority,
+    }
+}
+
+impl Router {
+    /// The schedule of a request in a pool for which the setting is on; `None` if its engine is left alone.
+    pub(super) fn schedule(
+        &self,
+        resolved: &Resolved<'_>,
+        route: &Route,
+        request: &Request,
+        uncached_tokens: u32,
+    ) -> Option<Schedule> {
+        let replica = route.computing();
+        let order = order_of(replica);
+        if order == Order::Unchanged || resolved.prompt.as_ref().is_some_and(|prompt| prompt.has_own_schedule) {
+            return None;
+        }
+        let arrived_us = self.index().now_us;
+        // No later request overtakes a client with a priority.
+        if resolved.request.client.priority > 0 {
+            return Some(Schedule {
+                order,
+                uncached_tokens: 0,
+                slicing: None,
+                shared_prefix: None,
+                arrived_us,
+                us_per_token: 0.0,
+            });
+        }
+        let mut ledger = route.tenant().ledger.lock();
+        let us_per_token = ledger.pace_of_pool(arrived_us, &replica.key);
+        let wants_slices = uncached_tokens >= MIN_SLICED_TOKENS
+            && resolved.request.front == Front::Proxy
+            && self.admission().slices_prefills
+            && ledger.would_slices_help(arrived_us, &replica.key, uncached_tokens);
+        let shared_prefix = ledger.shared_prefix(arrived_us, &replica.key, request);
+        drop(ledger);
+        let slicing = resolved.prompt.as_ref().filter(|_| wants_slices).and_then(|prompt| slicing(replica, prompt));
+        Some(Schedule { order, uncached_tokens, slicing, shared_prefix, arrived_us, us_per_token })
+    }
+}
+
+/// `None` if the request wouldn't find the results of its slices in the cache.
+fn slicing(replica: &Replica, prompt: &Prompt) -> Option<Slicing> {
+    let engine = &replica.engine;
+    let reads_whole_cache = prompt.reads_cache && prompt.max_cached_tokens.is_none() && !prompt.has_transfer_params;
+    let reaches_one_cache = match replica.rank {
+        Some(rank) => engine.rank_in_request(rank).is_some(),
+        None => engine.ranks().len() <= 1,
+    };
+    let accepts_slices = engine.kind().supports_slices() && engine.features().accepts_slices();
+    if !reads_whole_cache || !reaches_one_cache || !accepts_slices {
+        return None;
+    }
+    Some(Slicing { block_tokens: engine.block_tokens()?, cache_salt: prompt.cache_salt.clone() })
+}

@@ -32,7 +32,7 @@ def spread(arrivals, engines):
 
 
 async def preload(heat, arrivals):
-    """Puts earlier prompts into the caches. Those of conversations that go on also pass through a router once."""
+    """Puts earlier prompts into the caches. Cached prompts of conversations that go on also pass through a router once."""
     earlier = cached_at_start(arrivals)
     homes = spread(earlier, heat.engines)
     continued = {arrival.conversation for arrival in arrivals if arrival.at >= 0}
@@ -43,7 +43,10 @@ async def preload(heat, arrivals):
     for engine in heat.engines:
         await heat.tell_engine(engine, "/race/free", True)
     for arrival in latest.values():
-        if arrival.conversation in continued:
+        if arrival.conversation not in continued:
+            continue
+        # An evicted prompt would be answered at once, and a router would learn a speed that no engine has.
+        if await heat.tell_engine(homes[arrival.conversation], "/race/is_cached", arrival.messages):
             await heat.send(arrival.number, arrival.messages, 2, arrival.conversation)
     for engine in heat.engines:
         await heat.tell_engine(engine, "/race/free", False)

@@ -112,7 +112,7 @@ pub(super) struct EngineWork {
     pub(super) followed_tokens: f64,
     /// True if a request was lost since this was last reset.
     pub(super) has_lost_request: bool,
-    /// True if the index has shown a prompt to be computed since this was last reset.
+    /// True if the index has shown progress of a prompt since this was last reset.
     pub(super) has_computed: bool,
     pub(super) pace: Pace,
     pub(super) slots: SlotUse,
@@ -365,6 +365,7 @@ impl EngineWork {
                 self.progress_us = now_us.midpoint(checked_us.max(first.sent_us));
                 first.remaining = remaining;
                 first.shown = shown;
+                self.has_computed = true;
                 if is_longer {
                     for queued in &mut self.queue {
                         queued.work = None;

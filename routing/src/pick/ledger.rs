@@ -14,7 +14,7 @@ use crate::pick::input::{
     Booking, Candidate, Claim, LoadReport, MAX_UNPROVEN_TOKENS, MarkKind, Order, Progress, Request, RequestId, Role,
     Slots,
 };
-use crate::pick::order::{MIN_SLICED_TOKENS, deadline_us};
+use crate::pick::order::MIN_SLICED_TOKENS;
 use crate::pick::pace::Pace;
 use crate::pick::places::{Place, Places};
 use hashbrown::HashMap;
@@ -581,7 +581,7 @@ impl Ledger {
             let cached = engine.with_sent_marks(request, candidate.cached_tokens);
             // An engine always computes at least the last token.
             let uncached = request.tokens.saturating_sub(cached).max(1);
-            let overtaken = engine.overtaken(deadline_us(now_us, uncached, typical), candidate.order);
+            let overtaken = engine.overtaken(now_us, uncached, typical, candidate.order);
             Terms {
                 role: candidate.role,
                 slot_wait: self.slot_wait_us(now_us, engine, candidate.slots) / typical,

@@ -1,7 +1,7 @@
 //! Shortest remaining prefill first, with aging. docs/SCHEDULING.md explains it to operators.
 //!
 //! Each prompt has a *deadline*: its arrival, plus a delay that grows with the time that its remaining prefill takes.
-//! The earliest deadline goes first, so no request that arrives after a prompt's deadline can overtake that prompt.
+//! The earliest deadline goes first. After a prompt's deadline, only short prompts overtake it, and only for a grace period.
 //! A prompt is *deferred* while the proxy holds it or sends it in slices. Its origin publishes its deadline, so that all
 //! nodes keep the same order.
 
@@ -13,6 +13,8 @@ const DELAY_FACTOR: f64 = 20.0;
 /// arrival: among them, shortest first would gain little and lengthen the longest waits.
 const MAX_DELAY_TOKENS: u32 = 8_192;
 const MAX_DELAY_US: f64 = 30e6;
+/// Time after its deadline for which a sliced prompt still yields to prompts that are shorter than a slice.
+const GRACE_US: u64 = 30_000_000;
 /// Usual number of new tokens in a slice.
 pub(crate) const SLICE_TOKENS: u32 = 4_096;
 /// Fewest uncached tokens of a prompt that is sliced.
@@ -36,6 +38,13 @@ impl Deferral {
 pub(crate) fn deadline_us(arrived_us: u64, remaining_tokens: u32, us_per_token: f64) -> u64 {
     let delay_us = DELAY_FACTOR * f64::from(remaining_tokens.min(MAX_DELAY_TOKENS)) * us_per_token;
     arrived_us.saturating_add(delay_us.min(MAX_DELAY_US) as u64)
+}
+
+/// The deadline of a slice that is sent now, given the deadline of its prompt. A prefill may last much longer than it can be
+/// delayed, and short prompts must not wait for all of it.
+pub(crate) fn slice_deadline_us(now_us: u64, prompt_deadline_us: u64, us_per_token: f64) -> u64 {
+    let as_new_prompt_us = deadline_us(now_us, SLICE_TOKENS, us_per_token);
+    as_new_prompt_us.clamp(prompt_deadline_us, prompt_deadline_us.saturating_add(GRACE_US))
 }
 
 /// The prompts that a new prompt would overtake.
@@ -130,18 +139,25 @@ impl DeferredPrompts {
     }
 
     /// What a prompt with this deadline would overtake.
-    pub(super) fn overtaken(&self, deadline_us: u64) -> Overtaken {
+    pub(super) fn overtaken(&self, now_us: u64, deadline_us: u64, us_per_token: f64) -> Overtaken {
         let mut overtaken = Overtaken::default();
-        for deferral in self.all().filter(|deferral| deferral.deadline_us > deadline_us) {
-            overtaken.prompts += 1.0;
-            overtaken.tokens += f64::from(deferral.unsent_tokens);
+        for deferral in self.all() {
+            if slice_deadline_us(now_us, deferral.deadline_us, us_per_token) > deadline_us {
+                overtaken.prompts += 1.0;
+                overtaken.tokens += f64::from(deferral.unsent_tokens);
+            }
         }
         overtaken
     }
 
-    /// Unsent tokens of the prompts that go before a prompt; `None` if the prompt isn't deferred, or is overdue.
+    /// True if the deadline of a deferred prompt has passed.
+    pub(super) fn is_overdue(&self, now_us: u64, id: RequestId) -> bool {
+        self.get(id).is_some_and(|own| now_us >= own.deadline_us)
+    }
+
+    /// Unsent tokens of the prompts that go before a prompt; `None` if the prompt isn't deferred, or its grace period has ended.
     pub(super) fn unsent_before(&self, now_us: u64, id: RequestId) -> Option<f64> {
-        let own = self.get(id).filter(|own| now_us < own.deadline_us)?;
+        let own = self.get(id).filter(|own| now_us < own.deadline_us.saturating_add(GRACE_US))?;
         let mut tokens = 0.0;
         for Entry { id: other_id, deferral: other, .. } in self.active(now_us) {
             if (other.deadline_us, *other_id) < (own.deadline_us, id) {

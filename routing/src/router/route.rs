@@ -7,7 +7,7 @@ use crate::engines::tenant::Tenant;
 use crate::identify::Placed;
 use crate::journal::Evidence;
 use crate::live::Booked;
-use crate::pick::order::{SharedPrefix, deadline_us};
+use crate::pick::order::{SharedPrefix, deadline_us, slice_deadline_us};
 use crate::pick::{Estimate, Order};
 use crate::request::prompt::Api;
 use crate::tokenize::tokens::ExactTokens;
@@ -148,6 +148,11 @@ impl Schedule {
     /// The priority for the engine, while so many tokens remain: the deadline in milliseconds.
     pub(crate) fn priority(&self, remaining_tokens: u32) -> u64 {
         self.deadline_us(remaining_tokens) / 1_000
+    }
+
+    /// The priority for a part of a sliced prompt that is sent now.
+    pub(crate) fn slice_priority(&self, now_us: u64, remaining_tokens: u32) -> u64 {
+        slice_deadline_us(now_us, self.deadline_us(remaining_tokens), self.us_per_token) / 1_000
     }
 }
 

@@ -220,8 +220,9 @@ impl<'a> DeferredPrompt<'a> {
 
     /// Priority of the next part. If it overtook a slice in flight, it would compute both in one piece.
     fn priority(&self) -> u64 {
-        let after_slices = self.priorities.iter().map(|(_, priority)| priority + 1).max();
-        after_slices.unwrap_or_else(|| self.schedule.priority(self.prompt_tokens - self.computed))
+        let now_us = self.exchange.worker.proxy.router.index().now_us;
+        let own = self.schedule.slice_priority(now_us, self.prompt_tokens - self.computed);
+        self.priorities.iter().map(|(_, priority)| priority + 1).fold(own, u64::max)
     }
 
     fn publish(&self) {

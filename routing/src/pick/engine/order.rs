@@ -2,7 +2,7 @@
 
 use crate::pick::engine::{EngineWork, Queued};
 use crate::pick::input::{Deferral, MAX_UNPROVEN_TOKENS, Order, Request, RequestId};
-use crate::pick::order::{LOOKAHEAD_TOKENS, Overtaken, SharedPrefix};
+use crate::pick::order::{LOOKAHEAD_TOKENS, Overtaken, SharedPrefix, deadline_us};
 use hashbrown::HashSet;
 
 impl EngineWork {
@@ -43,6 +43,9 @@ impl EngineWork {
             return 0;
         }
         let us_per_token = self.pace.us_per_token(now_us, typical_pace);
+        if self.deferred.is_overdue(now_us, id) {
+            return (unsent * us_per_token) as u64;
+        }
         let in_engine =
             self.tokens_in_queue(now_us, us_per_token) + self.deferred.tokens_in_engine(now_us, us_per_token);
         let excess = (in_engine - f64::from(LOOKAHEAD_TOKENS)).max(0.0);
@@ -67,12 +70,13 @@ impl EngineWork {
         None
     }
 
-    /// What a prompt with this deadline would overtake.
-    pub(in crate::pick) fn overtaken(&self, deadline_us: u64, order: Order) -> Overtaken {
+    /// What a new prompt with so many uncached tokens would overtake.
+    pub(in crate::pick) fn overtaken(&self, now_us: u64, tokens: u32, typical_pace: f64, order: Order) -> Overtaken {
         if order == Order::Unchanged {
             return Overtaken::default();
         }
-        let mut overtaken = self.deferred.overtaken(deadline_us);
+        let deadline_us = deadline_us(now_us, tokens, typical_pace);
+        let mut overtaken = self.deferred.overtaken(now_us, deadline_us, typical_pace);
         for queued in self.queue.range(self.position_for(deadline_us, order)..) {
             overtaken.prompts += 1.0;
             overtaken.tokens += queued.remaining;

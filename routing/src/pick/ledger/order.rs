@@ -106,13 +106,13 @@ mod tests {
     }
 
     #[test]
-    fn the_earliest_deadline_of_any_node_goes_first_and_no_prompt_is_held_beyond_its_own() {
+    fn the_earliest_deadline_of_any_node_goes_first_and_no_prompt_is_held_beyond_its_grace_period() {
         let ledger = &mut measured();
         let late = defer(ledger, 1, 9 * NOW_US, 0);
         let early = defer(ledger, 2, 5 * NOW_US, 0);
         assert!(is_due(ledger, NOW_US, early));
-        assert!(!is_due(ledger, 8 * NOW_US, late));
-        assert!(is_due(ledger, 9 * NOW_US, late));
+        assert!(!is_due(ledger, 38 * NOW_US, late));
+        assert!(is_due(ledger, 39 * NOW_US, late));
     }
 
     #[test]
@@ -156,10 +156,10 @@ mod tests {
     }
 
     #[test]
-    fn a_conversation_stays_with_a_long_prompt_that_it_overtakes() {
+    fn a_conversation_stays_with_an_overdue_long_prompt_that_it_overtakes() {
         for (order, expected) in [(Order::Unchanged, 1), (Order::Held, 0), (Order::Priority, 0)] {
             let ledger = &mut measured();
-            defer(ledger, 1, 9 * NOW_US, 4_096);
+            defer(ledger, 1, NOW_US, 4_096);
             let mut fleet = Fleet::new(2);
             let conversation = blocks(0, 2, 500);
             fleet.store(0, &conversation[..490]);

@@ -37,6 +37,8 @@ ENVIRONMENT = dict(
     TORCHDYNAMO_DISABLE="1",
     PYTHONDONTWRITEBYTECODE="",
 )
+# NIXL's build for CUDA runs without a GPU over TCP.
+NIXL_ENVIRONMENT = dict(UCX_TLS="tcp", UCX_NET_DEVICES="lo")
 OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 RESERVED_SOCKETS = []
 
@@ -110,11 +112,15 @@ class Settings:
     flags: list = dataclasses.field(default_factory=list)
     environment: dict = dataclasses.field(default_factory=dict)
     has_events: bool = True
+    # Set to restart an engine at its address.
+    port: int = None
 
 
 @dataclasses.dataclass
 class Engine:
     url: str
+    # The leader of its process group, if this script has started it.
+    process: subprocess.Popen = None
 
     def is_healthy(self):
         return call(self.url + "/health")[0] == 200
@@ -137,7 +143,7 @@ def engines(folder, all_settings):
     with contextlib.ExitStack() as stack:
         started = []
         for number, settings in enumerate(all_settings):
-            port = free_port()
+            port = settings.port or free_port()
             command = [sys.executable, HERE / "engine.py", "--model", folder / "model", "--served-model-name", MODEL]
             command += ["--port", port, *FLAGS]
             if settings.has_events:
@@ -145,7 +151,7 @@ def engines(folder, all_settings):
                 command += ["--kv-events-config", json.dumps(dict(enable_kv_cache_events=True, **sockets))]
             log = folder / f"engine-{number}.log"
             child = stack.enter_context(process(log, command + settings.flags, ENVIRONMENT | settings.environment))
-            started.append((Engine(f"http://127.0.0.1:{port}"), child))
+            started.append((Engine(f"http://127.0.0.1:{port}", child), child))
         for engine, child in started:
             wait_until(engine.url, engine.is_healthy, child)
         yield [engine for engine, _ in started]

@@ -24,6 +24,8 @@ fullnameOverride: ""
 #     inferencePool: qwen             # take the labels and the ports from this InferencePool
 #   lab:
 #     urls: [http://gpu1:8000]        # engines anywhere; for their KV events, add a rule to networkPolicy.egress
+# For separate prefill and decode, label the pods with prefixd.io/role or llm-d.ai/role, or write URLs as prefill=URL and
+# decode=URL (docs/DISAGGREGATION.md).
 pools: {}
 # Networks of engines that are in no pool and register through a sidecar, as CIDR or TENANT=CIDR (docs/SECURITY.md).
 engineNetworks: []

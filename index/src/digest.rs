@@ -159,12 +159,13 @@ pub(crate) fn overrides(overrides: &EngineOverrides) -> u128 {
     let mut bytes = strings(OVERRIDES, &[]);
     bytes.extend_from_slice(&overrides.revision.to_le_bytes());
     for row in &overrides.rows {
-        let (action, pool, deadline_us) = match &row.action {
+        let (action, name, deadline_us) = match &row.action {
             Action::Add { pool } => (0, pool.as_str(), 0),
             Action::Drain { deadline_us } => (1, "", *deadline_us),
             Action::Remove => (2, "", 0),
+            Action::SetRole { role } => (3, role.as_str(), 0),
         };
-        bytes.extend(strings(action, &[&row.tenant, &row.engine, pool]));
+        bytes.extend(strings(action, &[&row.tenant, &row.engine, name]));
         bytes.extend_from_slice(&row.since_us.to_le_bytes());
         bytes.extend_from_slice(&deadline_us.to_le_bytes());
     }

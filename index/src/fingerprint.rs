@@ -66,6 +66,14 @@ pub fn resume_point(prefix_hash: u64) -> u64 {
     chained(prefix_hash, HYBRID_MARKER)
 }
 
+/// One in so many blocks of a prompt can have a [`gpu_only_mark`]: those whose number, counted from 1, is a multiple.
+pub const GPU_ONLY_STRIDE: u32 = 8;
+
+/// Hash that a replica holds if peers can't pull the block with this prefix hash, because only its GPU has the block.
+pub fn gpu_only_mark(prefix_hash: u64) -> u64 {
+    chained(prefix_hash, u64::from_be_bytes(*b"gpu only"))
+}
+
 /// Start of the chain of a prompt with a cache salt, to pass to [`chain_from`]. Only callers that know the salt can compute its
 /// hashes.
 pub fn salt_root(salt: &str) -> u64 {

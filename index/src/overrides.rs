@@ -44,6 +44,11 @@ pub enum Action {
     },
     /// The engine is in no pool, although the settings, a sidecar or a gateway name it.
     Remove,
+    /// The engine has a role, whatever the settings, its pod or its sidecar say.
+    SetRole {
+        /// `prefill`, `decode` or `both`.
+        role: String,
+    },
 }
 
 impl EngineOverrides {
@@ -52,8 +57,8 @@ impl EngineOverrides {
         let mut bytes = 0;
         for row in &self.rows {
             bytes += ROW_BYTES + row.tenant.len() + row.engine.len();
-            if let Action::Add { pool } = &row.action {
-                bytes += pool.len();
+            if let Action::Add { pool: name } | Action::SetRole { role: name } = &row.action {
+                bytes += name.len();
             }
         }
         bytes

@@ -30,6 +30,8 @@ pub struct Description {
     pub bootstrap_port: u32,
     /// Tokens of a block; 0 if only events tell.
     pub block_tokens: u32,
+    /// True if peers can pull the blocks that it has offloaded.
+    pub has_peer_tier: bool,
     /// Where the events come from.
     pub events: Events,
     /// False if `events` has the usual ports, because the engine doesn't tell its own.

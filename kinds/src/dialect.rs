@@ -92,6 +92,11 @@ pub trait Dialect: Sync {
         false
     }
 
+    /// True if the field `kv_transfer_params` lets an ordinary engine of this kind run only prefill or only decode.
+    fn supports_separate_prefill(&self) -> bool {
+        false
+    }
+
     /// The flags that enable KV cache events; `None` if this kind has no events.
     fn events_flag(&self) -> Option<&'static str> {
         None
@@ -194,6 +199,8 @@ pub enum Command<'a> {
     Wake,
     /// Clear the prefix cache.
     ResetCache,
+    /// Empties the prefix cache and its copies in host memory.
+    ResetCacheAndHostTier,
     /// Load a LoRA adapter.
     LoadAdapter {
         /// Name of the adapter.

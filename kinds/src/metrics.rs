@@ -52,6 +52,23 @@ pub struct RankMetrics {
     pub block_tokens: u32,
     /// True if the engine says that it doesn't reuse prefixes.
     pub is_prefix_caching_off: bool,
+    /// True if the engine keeps copies of blocks in its own host memory.
+    pub has_host_tier: bool,
+    /// Its pulls from peers.
+    pub pulls: PullMetrics,
+}
+
+/// What a rank tells of the blocks that it pulls from peers.
+#[derive(Copy, Clone, Debug, Default, PartialEq)]
+pub struct PullMetrics {
+    /// True if it can pull blocks, and serves its own.
+    pub has_peer_tier: bool,
+    /// Waiting requests that wait for something other than their turn, such as a pull.
+    pub blocked_requests: Option<f64>,
+    /// Prompt tokens that it has pulled.
+    pub tokens: f64,
+    /// Time that its requests have waited for blocks from any offload tier.
+    pub seconds: f64,
 }
 
 /// How the Prometheus page of a kind is read.

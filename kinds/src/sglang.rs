@@ -136,7 +136,7 @@ impl Dialect for Sglang {
             Some("shortest-prefill-first" | "hrrn") => Scheduler::Own,
             _ => Scheduler::Arrival,
         };
-        Settings { scheduler }
+        Settings { scheduler, phase: info.phase(), bootstrap_port: info.bootstrap_port(), ..Settings::default() }
     }
 
     fn description_pages(&self) -> &'static [&'static str] {
@@ -212,7 +212,7 @@ impl Dialect for Sglang {
     fn command(&self, command: Command<'_>) -> Option<(&'static str, Value)> {
         match command {
             Command::Sleep | Command::Wake => None,
-            Command::ResetCache => Some(("/flush_cache", json!({}))),
+            Command::ResetCache | Command::ResetCacheAndHostTier => Some(("/flush_cache", json!({}))),
             Command::LoadAdapter { name, path } => {
                 Some(("/load_lora_adapter", json!({"lora_name": name, "lora_path": path})))
             }
@@ -244,17 +244,26 @@ fn add_sample(rank: &mut RankMetrics, name: &str, sample: &Sample<'_>) -> bool {
     true
 }
 
+impl ServerInfo {
+    fn phase(&self) -> Option<Phase> {
+        match self.disaggregation_mode.0.as_deref() {
+            Some("prefill") => Some(Phase::Prefill),
+            Some("decode") => Some(Phase::Decode),
+            _ => None,
+        }
+    }
+
+    fn bootstrap_port(&self) -> u32 {
+        let is_listening = self.phase() == Some(Phase::Prefill);
+        self.disaggregation_bootstrap_port.0.filter(|_| is_listening).map_or(0, u32::from)
+    }
+}
+
 fn read_server_info(engine: &mut Description, info: ServerInfo, host: &str) -> Result<(), String> {
+    engine.phase = info.phase();
+    engine.bootstrap_port = info.bootstrap_port();
     if let Some(version) = info.version.0 {
         engine.version = shortened(&version);
-    }
-    engine.phase = match info.disaggregation_mode.0.as_deref() {
-        Some("prefill") => Some(Phase::Prefill),
-        Some("decode") => Some(Phase::Decode),
-        _ => None,
-    };
-    if engine.phase == Some(Phase::Prefill) {
-        engine.bootstrap_port = info.disaggregation_bootstrap_port.0.map_or(0, u32::from);
     }
     if info.disable_radix_cache.0 == Some(true) {
         engine

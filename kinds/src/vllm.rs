@@ -1,5 +1,6 @@
 //! vLLM, as of version 0.32.
 
+mod peer_tier;
 mod settings;
 pub(crate) mod tokenizer;
 
@@ -88,6 +89,7 @@ impl Dialect for Vllm {
             let remedy = "Turn prefix caching on: start it without --no-enable-prefix-caching.";
             engine.advice.push(Advice::no_prefix_caching(remedy));
         }
+        engine.has_peer_tier = ranks.values().any(|rank| rank.pulls.has_peer_tier);
         engine.has_told_sockets = pages.json::<IgnoredAny>(EVENT_SOURCES).is_some();
         engine.events = match pages.get(EVENT_SOURCES) {
             Some(sources) if engine.has_told_sockets => read_sockets(sources, host)?,
@@ -97,11 +99,12 @@ impl Dialect for Vllm {
     }
 
     fn settings_pages(&self) -> &'static [&'static str] {
-        &[settings::SERVER_INFO]
+        &[settings::SERVER_INFO, METRICS]
     }
 
     fn settings(&self, pages: &Pages) -> Settings {
-        settings::read(pages).unwrap_or_default()
+        let connector = settings::connector(pages.get(METRICS).unwrap_or_default());
+        Settings { connector, peer_address: peer_tier::address(pages), ..settings::read(pages).unwrap_or_default() }
     }
 
     fn priority_header(&self) -> Option<&'static str> {
@@ -109,6 +112,10 @@ impl Dialect for Vllm {
     }
 
     fn supports_slices(&self) -> bool {
+        true
+    }
+
+    fn supports_separate_prefill(&self) -> bool {
         true
     }
 
@@ -135,6 +142,7 @@ impl Dialect for Vllm {
             Command::Sleep => ("/sleep", json!({})),
             Command::Wake => ("/wake_up", json!({})),
             Command::ResetCache => ("/reset_prefix_cache", json!({})),
+            Command::ResetCacheAndHostTier => ("/reset_prefix_cache?reset_external=true", json!({})),
             Command::LoadAdapter { name, path } => {
                 ("/v1/load_lora_adapter", json!({"lora_name": name, "lora_path": path}))
             }
@@ -159,6 +167,16 @@ fn add_sample(rank: &mut RankMetrics, name: &str, sample: &Sample<'_>) -> bool {
         "prefix_cache_hits_total" | "gpu_prefix_cache_hits_total" => rank.hit_tokens = value,
         "external_prefix_cache_queries_total" => rank.second_tier_query_tokens = value,
         "external_prefix_cache_hits_total" => rank.second_tier_hit_tokens = value,
+        "kv_offload_tiering_active_promotion_jobs" => {
+            rank.pulls.has_peer_tier |= sample.label("tier").is_some_and(|tier| tier.ends_with(":p2p"));
+        }
+        "kv_offload_cpu_cache_usage_perc" => rank.has_host_tier = true,
+        "num_requests_waiting_by_reason" if sample.has_label("reason", "deferred") => {
+            rank.pulls.blocked_requests = requests(value);
+        }
+        "prompt_tokens_cached_by_source_total" if sample.has_label("source", "p2p") => rank.pulls.tokens = value,
+        // A lookup lasts until the blocks are in host memory.
+        "kv_offload_lookup_async_delay_seconds_sum" | "kv_offload_load_time_total" => rank.pulls.seconds += value,
         "engine_sleep_state" => rank.is_asleep |= sample.has_label("sleep_state", "awake") && value == 0.0,
         "cache_config_info" => {
             let number = |name| sample.label(name).and_then(|text| text.parse::<u32>().ok());

@@ -34,6 +34,9 @@ pub struct RouterMetrics {
     proxy_errors: Counters,
     proxy_retries: Counters,
     slices: Counters,
+    separate_prefills: Counters,
+    pulls: Counters,
+    pub(crate) pulled_tokens: Counter,
     unsliced_prompts: Counters,
 }
 
@@ -107,6 +110,9 @@ impl Default for RouterMetrics {
             proxy_errors: Family::default(),
             proxy_retries: Family::default(),
             slices: Family::default(),
+            separate_prefills: Family::default(),
+            pulls: Family::default(),
+            pulled_tokens: Counter::default(),
             unsliced_prompts: Family::default(),
         };
         _ = Reason::ALL.map(|reason| metrics.requests(reason));
@@ -173,6 +179,16 @@ impl RouterMetrics {
     /// Counter of the proxy's failed attempts, by what followed.
     pub(crate) fn proxy_retries(&self, result: &'static str) -> Counter {
         self.proxy_retries.get_or_create_owned(&[("result", result)])
+    }
+
+    /// Counter of the separate prefills with an outcome.
+    pub(crate) fn separate_prefills(&self, outcome: &'static str) -> Counter {
+        self.separate_prefills.get_or_create_owned(&[("outcome", outcome)])
+    }
+
+    /// Counter of the pulls with an outcome.
+    pub(crate) fn pulls(&self, outcome: &'static str) -> Counter {
+        self.pulls.get_or_create_owned(&[("outcome", outcome)])
     }
 
     /// Counter of the slices with an outcome.
@@ -254,6 +270,9 @@ impl RouterMetrics {
             ("prefixd_admission_waits", "Requests that this node has begun to hold", &self.waits),
             ("prefixd_admission_wait_seconds", "Time that it has held those that got an engine", &self.wait_seconds),
             ("prefixd_proxy_retries", "Failed attempts of the proxy: retried, or why not", &self.proxy_retries),
+            ("prefixd_proxy_separate_prefills", "Attempts with a prefill engine, by outcome", &self.separate_prefills),
+            ("prefixd_proxy_pulls", "Attempts whose engine was to pull from a peer, by outcome", &self.pulls),
+            ("prefixd_proxy_pulled_tokens", "Prompt tokens that these attempts have pulled", &self.pulled_tokens),
             ("prefixd_proxy_slices", "Slices of long prompts, by outcome", &self.slices),
             (
                 "prefixd_proxy_unsliced_prompts",

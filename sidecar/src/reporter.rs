@@ -30,6 +30,8 @@ pub struct Identity {
     pub replica: pb::RegisteredReplica,
     /// Start of the engine's process in seconds since the Unix epoch, if it tells.
     pub started_at: Option<f64>,
+    /// True if peers can pull the blocks that the engine has offloaded.
+    pub has_peer_tier: bool,
 }
 
 impl Identity {
@@ -100,6 +102,7 @@ impl Reporter {
 
     /// Creates a reporter that continues with the blocks of an earlier one.
     pub fn with_map(mut map: BlockMap, identity: Identity, now: Instant) -> Self {
+        map.declare_peer_tier(identity.has_peer_tier);
         map.declare_block_size(identity.replica.block_tokens);
         Self {
             map,
@@ -163,6 +166,7 @@ impl Reporter {
 
     /// Changes what the cluster knows of the engine. The block size of events is preferred.
     pub fn set_identity(&mut self, identity: Identity) {
+        self.map.declare_peer_tier(identity.has_peer_tier);
         self.map.declare_block_size(identity.replica.block_tokens);
         self.identity = identity;
     }
@@ -190,7 +194,7 @@ impl Reporter {
     pub fn update(&mut self, update: &Update, now: Instant) {
         match update {
             Update::Events(batch, position) => {
-                batch.events.iter().for_each(|event| self.map.apply(event));
+                self.map.apply_message(&batch.events);
                 self.map.add_drops(&batch.drops);
                 self.position = Some(*position);
             }

@@ -128,6 +128,7 @@ impl EngineSettings {
             tenant_id: self.tenant.clone(),
             model_id: model.unwrap_or_default(),
             started_at: engine.started_at,
+            has_peer_tier: engine.has_peer_tier,
             replica: RegisteredReplica {
                 replica_id: format!("{}{suffix}", self.replica_id),
                 address: self.address.clone(),

@@ -813,7 +813,7 @@ type LookupPDRouteRequest struct {
 	PrefixHash []byte `protobuf:"bytes,3,opt,name=prefix_hash,json=prefixHash,proto3" json:"prefix_hash,omitempty"`
 	// Number of tokens that prefix_hash covers.
 	PrefixTokenCount int32 `protobuf:"varint,4,opt,name=prefix_token_count,json=prefixTokenCount,proto3" json:"prefix_token_count,omitempty"`
-	// Ignored: all registered engines of the model may be chosen.
+	// Name of a pool. If there is no such pool, the first one that serves the model is used.
 	PdTopologyRef string `protobuf:"bytes,5,opt,name=pd_topology_ref,json=pdTopologyRef,proto3" json:"pd_topology_ref,omitempty"`
 	// Token ids of the prompt. If there are any, they are used instead of prefix_hash.
 	TokenIds []uint32 `protobuf:"varint,101,rep,packed,name=token_ids,json=tokenIds,proto3" json:"token_ids,omitempty"`
@@ -920,7 +920,7 @@ type LookupPDRouteResponse struct {
 	// Transport between the two: Mooncake, NIXL or Direct.
 	TransportHint string `protobuf:"bytes,3,opt,name=transport_hint,json=transportHint,proto3" json:"transport_hint,omitempty"`
 	// PREFIX_MATCH if the prefill replica holds the beginning of the prompt, LOAD if only the load decided, or NO_HINT if no engine
-	// is registered for the model.
+	// serves the model.
 	ReasonCode string `protobuf:"bytes,4,opt,name=reason_code,json=reasonCode,proto3" json:"reason_code,omitempty"`
 	// host:port of the engine for prefill. If little of the prompt has to be computed, it is the one for decode: then send the request only
 	// there.

@@ -56,6 +56,8 @@ metadata:
 {{- fail (printf "pools.%s needs exactly one of selector, inferencePool and urls" $name) }}
 {{- else if and (not $pool.selector) (or $pool.port $pool.ports $pool.createInferencePool) }}
 {{- fail (printf "pools.%s: port, ports and createInferencePool need selector" $name) }}
+{{- else if has $name (list "prefill" "decode" "both") }}
+{{- fail (printf "pools.%s is named like a role: put the engines of both phases into one pool" $name) }}
 {{- else if and $pool.port $pool.ports }}
 {{- fail (printf "pools.%s has both port and ports" $name) }}
 {{- else if and $pool.createInferencePool (ne $namespace $.Release.Namespace) }}

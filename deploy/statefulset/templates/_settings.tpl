@@ -18,7 +18,8 @@
 {{- end }}
 {{- end }}
 {{- range $urls }}
-{{- $engines = append $engines (printf "%s=%s" $name .) }}
+{{- $hasRole := regexMatch "^[a-z]+=" . }}
+{{- $engines = append $engines (print $name ($hasRole | ternary ":" "=") .) }}
 {{- end }}
 {{- if $pool.shortestFirst }}
 {{- $shortestFirst = append $shortestFirst $name }}

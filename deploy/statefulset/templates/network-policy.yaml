@@ -92,7 +92,7 @@ spec:
     # A network policy can't name a host, so these ports are open to all addresses.
     - ports:
         {{- range .urls }}
-        - { port: {{ include "prefixd.urlPort" . }} }
+        - { port: {{ include "prefixd.urlPort" (regexReplaceAll "^[a-z]+=" . "") }} }
         {{- end }}
     {{- else }}
     # All ports of a pool's pods, since each engine says on which ones it publishes its events.

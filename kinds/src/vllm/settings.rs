@@ -1,7 +1,7 @@
 //! vLLM's settings. It serves them only with `VLLM_SERVER_DEV_MODE=1`.
 
 use crate::pages::Pages;
-use crate::settings::{Scheduler, Settings};
+use crate::settings::{Connector, Scheduler, Settings};
 use prefixd_net::bounded_json::Lenient;
 use serde::Deserialize;
 
@@ -25,7 +25,21 @@ struct SchedulerConfig {
 
 pub(super) fn read(pages: &Pages) -> Option<Settings> {
     let config = pages.json::<ServerInfo>(SERVER_INFO)?.vllm_config;
-    Some(Settings { scheduler: config.scheduler_config.0.as_ref().map(scheduler).unwrap_or_default() })
+    Some(Settings {
+        scheduler: config.scheduler_config.0.as_ref().map(scheduler).unwrap_or_default(),
+        ..Settings::default()
+    })
+}
+
+/// The connector according to the metrics, which vLLM serves in any mode.
+pub(super) fn connector(metrics: &[u8]) -> Connector {
+    let has = |name: &str| metrics.split(|byte| *byte == b'\n').any(|line| line.starts_with(name.as_bytes()));
+    if has("vllm:nixl_") {
+        return Connector::Nixl;
+    }
+    // Older versions have no metrics for their connectors.
+    let would_tell = has("vllm:prompt_tokens_by_source_total") && has("vllm:iteration_tokens_total");
+    if would_tell { Connector::Other } else { Connector::Unknown }
 }
 
 fn scheduler(config: &SchedulerConfig) -> Scheduler {

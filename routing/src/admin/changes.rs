@@ -4,6 +4,7 @@ use crate::admin::fleet::{Fleet, SECOND_US};
 use crate::admin::messages::AdminError;
 use crate::engines::engine::Engine;
 use crate::engines::service::Service;
+use crate::pick::Role;
 use prefixd_index::overrides::{Action, EngineOverride};
 use std::sync::Arc;
 
@@ -16,6 +17,8 @@ pub(super) enum Change<'a> {
     /// Returns the engines to service. With a pool, the name is a URL that becomes a member.
     Add {
         pool: Option<&'a str>,
+        /// `None` leaves the role as it is.
+        role: Option<Role>,
     },
     /// A drain that is in progress can only be shortened.
     Drain {
@@ -41,7 +44,7 @@ pub(super) fn apply(fleet: &Fleet, name: &str, change: Change<'_>) -> Result<Vec
     let mut edit = Edit { fleet, name, rows: fleet.rows().cloned().collect() };
     edit.rows.retain(|row| !is_obsolete(fleet, row));
     match change {
-        Change::Add { pool } => edit.add(pool)?,
+        Change::Add { pool, role } => edit.add(pool, role)?,
         Change::Drain { deadline_us } => edit.drain(deadline_us),
         Change::EndDrain { deadline_us } => {
             if edit.engines().iter().all(|engine| engine.service() != Service::Active) {
@@ -68,6 +71,10 @@ fn is_addition(row: &EngineOverride) -> bool {
     matches!(row.action, Action::Add { .. })
 }
 
+fn ends_service(action: &Action) -> bool {
+    matches!(action, Action::Drain { .. } | Action::Remove)
+}
+
 impl<'a> Edit<'a> {
     fn engines(&self) -> &'a [Arc<Engine>] {
         self.fleet.names.get(self.name)
@@ -80,12 +87,30 @@ impl<'a> Edit<'a> {
         }
     }
 
-    fn add(&mut self, pool: Option<&str>) -> Result<(), AdminError> {
-        self.return_to_service(|action| !matches!(action, Action::Add { .. }))?;
+    fn add(&mut self, pool: Option<&str>, role: Option<Role>) -> Result<(), AdminError> {
+        self.return_to_service(ends_service)?;
         if let Some(pool) = pool {
             self.push(self.name.to_owned(), Action::Add { pool: pool.to_owned() });
         }
+        if let Some(role) = role {
+            self.set_role(role);
+        }
         Ok(())
+    }
+
+    /// Replaces the overrides of the engines' role, unless the newest one that concerns them already has this role.
+    fn set_role(&mut self, role: Role) {
+        let fleet = self.fleet;
+        let name = fleet.durable_name(self.name);
+        let action = Action::SetRole { role: role.as_str().to_owned() };
+        let is_role = |row: &EngineOverride| matches!(row.action, Action::SetRole { .. });
+        let overlaps = |other: &str| other == name || self.engines().iter().any(|one| fleet.has_name(one, other));
+        let newest = self.rows.iter().rfind(|row| is_role(row) && overlaps(&row.engine));
+        if newest.is_some_and(|row| row.engine == name && row.action == action) {
+            return;
+        }
+        self.rows.retain(|row| !(is_role(row) && fleet.is_about(row, &name)));
+        self.push(name, action);
     }
 
     fn drain(&mut self, deadline_us: u64) {
@@ -102,7 +127,7 @@ impl<'a> Edit<'a> {
     /// Deletes some overrides of the engines. Fails if another override would still keep an engine out of service.
     fn return_to_service(&mut self, is_deleted: fn(&Action) -> bool) -> Result<(), AdminError> {
         self.rows.retain(|row| !(is_deleted(&row.action) && self.fleet.is_about(row, self.name)));
-        for row in self.rows.iter().filter(|row| !is_addition(row)) {
+        for row in self.rows.iter().filter(|row| ends_service(&row.action)) {
             if self.engines().iter().any(|engine| self.fleet.has_name(engine, &row.engine)) {
                 let (state, command) =
                     if row.action == Action::Remove { ("removed", "add") } else { ("drained", "undrain") };

@@ -41,6 +41,10 @@ impl<'a> Command<'a> {
     /// Sends the command, with the operator's key if the engine is listed.
     pub(super) async fn send(&self, client: &HttpClient, engine: &Engine) -> CommandResult {
         let request = match self {
+            // Events don't tell whether a reset has spared the host tier, so its blocks would be hidden from the index.
+            Self::Named(Named::ResetCache) if engine.has_host_tier() => {
+                engine.kind().command(Named::ResetCacheAndHostTier)
+            }
             Self::Named(command) => engine.kind().command(*command),
             Self::Call(target, body) => Some((*target, body.clone())),
         };

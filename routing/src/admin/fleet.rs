@@ -175,6 +175,7 @@ impl Fleet {
                 Action::Add { pool } => report.pools.push(pool.clone()),
                 Action::Drain { .. } => report.state = State::Drained,
                 Action::Remove => report.state = State::Removed,
+                Action::SetRole { role } => report.role = Some(role.clone()),
             }
         }
         reports.extend(absent.into_values());
@@ -188,6 +189,7 @@ impl Fleet {
             id: Some(engine.id.to_string()),
             name: sidecar.map_or_else(|| engine.url.to_string(), ToString::to_string),
             pools: member.pools.iter().cloned().collect(),
+            role: member.replicas.values().next().map(|replica| replica.role.as_str().to_owned()),
             source: Some(self.source(member).to_owned()),
             kind: Some(engine.kind().name().to_owned()),
             model: member.replicas.values().find_map(|replica| replica.base_model()),

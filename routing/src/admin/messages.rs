@@ -11,6 +11,9 @@ pub struct Arguments {
     pub engine: Option<String>,
     /// Name of a pool.
     pub pool: Option<String>,
+    /// `prefill`, `decode` or `both`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub role: Option<String>,
     /// Duration of a drain.
     pub deadline_seconds: Option<u64>,
     /// True if the response to a drain is delayed until the engine can be stopped.
@@ -58,6 +61,8 @@ pub struct EngineReport {
     pub name: String,
     /// Its pools.
     pub pools: Vec<String>,
+    /// `prefill`, `decode` or `both`.
+    pub role: Option<String>,
     /// Where it comes from: `settings`, `pod`, `added`, `sidecar` or `gateway`.
     pub source: Option<String>,
     /// Kind of engine.

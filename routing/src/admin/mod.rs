@@ -10,12 +10,12 @@ pub mod messages;
 
 use crate::Freshness;
 use crate::engines::addresses::Refusal;
-use crate::engines::config::listed_url;
+use crate::engines::config::{check_pool_name, listed_url};
 use crate::engines::dns;
 use crate::engines::health::Condition;
-use crate::engines::pods::is_name;
 use crate::engines::service::Service;
 use crate::engines::tenant::Tenant;
+use crate::pick::Role;
 use crate::router::Router;
 use crate::router::report::drained_models;
 use changes::Change;
@@ -91,10 +91,12 @@ impl EngineAdmin {
         let tenant =
             pools.tenant(name).ok_or_else(|| AdminError::NotFound(format!("the tenant {name} has no engines")))?;
         let engine = required(arguments.engine.as_ref(), "engine");
+        let role = arguments.role.as_deref().map(str::parse::<Role>).transpose().map_err(AdminError::Invalid)?;
         let outcome = match operation {
             "list" => return Ok(self.describe(&tenant, None)),
             "check-drain" => return self.check_drain(&tenant, engine?).await,
-            "add" => self.add(&tenant, engine?, arguments.pool.as_deref(), caller).await?,
+            "add" => self.add(&tenant, engine?, arguments.pool.as_deref(), role, caller).await?,
+            _ if role.is_some() => return Err(AdminError::Invalid(format!("{operation} takes no role"))),
             "drain" | "undrain" | "remove" if arguments.pool.is_some() => {
                 return Err(AdminError::Invalid(format!(
                     "{operation} takes no pool: it applies to all pools of an engine"
@@ -111,6 +113,7 @@ impl EngineAdmin {
             operation,
             engine,
             pool,
+            role = role.map(Role::as_str),
             ?caller,
             ok = outcome.is_success(),
             "ran an operation on engines"
@@ -134,6 +137,7 @@ impl EngineAdmin {
     fn describe(&self, tenant: &Arc<Tenant>, name: Option<&str>) -> Outcome {
         let fleet = self.fleet(tenant);
         let mut warnings = Vec::from_iter(drained_models(&fleet.pools));
+        warnings.extend(tenant.role_problems().warnings());
         if fleet.has_predecessor {
             warnings.push("a node's previous process still uses the engines from before its upgrade; no drain ends until it exits".into());
         }
@@ -171,6 +175,7 @@ impl EngineAdmin {
         tenant: &Arc<Tenant>,
         given: &str,
         pool: Option<&str>,
+        role: Option<Role>,
         caller: Caller<'_>,
     ) -> Result<Outcome, AdminError> {
         let fleet = self.current_fleet(tenant).await?;
@@ -178,8 +183,8 @@ impl EngineAdmin {
         let engines = fleet.names.get(&known);
         let is_member = !engines.is_empty() && engines.iter().all(|engine| fleet.has_pool(engine));
         let has_sidecar_only = engines.iter().any(|engine| !engine.is_listed() && engine.service() == Service::Active);
-        if pool.is_none() && is_member && !has_sidecar_only {
-            return self.commit(tenant, &known, Change::Add { pool: None }).await;
+        if pool.is_none() && is_member && (role.is_some() || !has_sidecar_only) {
+            return self.commit(tenant, &known, Change::Add { pool: None, role }).await;
         }
         if !tenant.is_gateway_tenant() {
             return Err(AdminError::Invalid(
@@ -190,8 +195,9 @@ impl EngineAdmin {
             Some(pool) => pool,
             None => fleet.implied_pool()?,
         };
-        if !is_name(pool) || pool.len() + given.len() > MAX_ID_BYTES {
-            return Err(AdminError::Invalid("a pool needs a short name of letters, digits, '-', '_' and '.'".into()));
+        check_pool_name(pool).map_err(AdminError::Invalid)?;
+        if pool.len() + given.len() > MAX_ID_BYTES {
+            return Err(AdminError::Invalid("the name of the pool and the URL are too long".into()));
         }
         let url = listed_url(given).map_err(AdminError::Invalid)?;
         self.check_url(&url, caller).await?;
@@ -199,7 +205,7 @@ impl EngineAdmin {
         if let Some(other) = engines.iter().find(|engine| engine.is_listed() && engine.url.to_string() != name) {
             return Err(AdminError::Invalid(format!("{name} is the engine {}: use that URL", other.url)));
         }
-        let mut outcome = self.commit(tenant, &name, Change::Add { pool: Some(pool) }).await?;
+        let mut outcome = self.commit(tenant, &name, Change::Add { pool: Some(pool), role }).await?;
         let is_unprobed =
             |engine: &EngineReport| engine.condition.as_deref().is_none_or(|it| it == Condition::Unknown.as_str());
         let started = Instant::now();

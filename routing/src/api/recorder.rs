@@ -112,6 +112,10 @@ impl Recorder {
         let record = &mut self.record;
         record.retry_us += std::mem::take(&mut record.engine_us);
         record.attempts += 1;
+        record.prefill_engine = None;
+        record.prefill_us = 0;
+        record.pull_source = route.pull.as_ref().map(|pull| Arc::clone(&pull.source.replica.engine.id));
+        record.pulled_tokens = route.pull.as_ref().map_or(0, |pull| pull.tokens);
         record.is_unordered = route.could_be_ordered;
         record.engine = Some(Arc::clone(&route.replica.engine.id));
         record.reason = Some(route.reason.as_str().into());
@@ -164,6 +168,11 @@ impl Recorder {
         if self.evidence.as_ref().is_some_and(|evidence| !evidence.is_exact) {
             let factor = f64::from(tokens) / f64::from(record.prompt_tokens.unwrap_or(0).max(1));
             record.predicted_tokens = record.predicted_tokens.map(|estimate| (f64::from(estimate) * factor) as u32);
+            record.pulled_tokens = (f64::from(record.pulled_tokens) * factor) as u32;
+        }
+        if let Some(cached) = usage.cached_tokens.filter(|_| record.pull_source.is_some()) {
+            let local = record.predicted_tokens.unwrap_or(0).saturating_sub(record.pulled_tokens);
+            record.pulled_tokens = cached.saturating_sub(local);
         }
         record.prompt_tokens = Some(tokens);
         self.has_usage = true;

@@ -5,6 +5,7 @@ use crate::engines::dns;
 use crate::engines::networks::{Networks, items};
 use crate::engines::pods::{FoundPods, PodSource, is_name};
 use crate::engines::trace::TraceRecorder;
+use crate::pick::Role;
 use futures::future::join_all;
 use prefixd_net::BaseUrl;
 use std::collections::BTreeMap;
@@ -36,6 +37,8 @@ pub struct EngineConfig {
     pub separates_tenants: bool,
     /// True if clients may send the fields and headers by which a router instructs an engine.
     pub trusts_clients: bool,
+    /// True if the node has a proxy.
+    pub has_proxy: bool,
     /// Sizes of buffers and tables.
     pub memory: MemoryLimits,
     /// Key of the engines in `pools`.
@@ -56,6 +59,7 @@ impl Default for EngineConfig {
             own_ports: Vec::new(),
             separates_tenants: false,
             trusts_clients: false,
+            has_proxy: false,
             memory: MemoryLimits::default(),
             key: Arc::new(|| None),
             replica_timeout: Duration::ZERO,
@@ -72,19 +76,27 @@ pub struct DefinedPools(pub(crate) BTreeMap<String, DefinedPool>);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DefinedPool {
     /// A host name stands for all of its addresses.
-    pub(crate) urls: Vec<BaseUrl>,
-    pub(crate) pods: Vec<PodSource>,
+    pub(crate) urls: Vec<Item<BaseUrl>>,
+    pub(crate) pods: Vec<Item<PodSource>>,
+}
+
+/// An item of `--engines`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Item<S> {
+    pub(crate) source: S,
+    /// The role of all its engines.
+    pub(crate) role: Option<Role>,
 }
 
 impl DefinedPools {
     /// The URLs of all pools.
     pub fn urls(&self) -> impl Iterator<Item = &BaseUrl> {
-        self.0.values().flat_map(|pool| &pool.urls)
+        self.0.values().flat_map(|pool| &pool.urls).map(|item| &item.source)
     }
 
     /// The sources of pods of all pools.
     pub fn pod_sources(&self) -> impl Iterator<Item = &PodSource> {
-        self.0.values().flat_map(|pool| &pool.pods)
+        self.0.values().flat_map(|pool| &pool.pods).map(|item| &item.source)
     }
 
     /// True if there is a pool of this name.
@@ -112,7 +124,7 @@ impl DefinedPools {
             let is_changed = current.0.get(name).is_some_and(|old| old != pool);
             if is_changed
                 && pool.pods.is_empty()
-                && join_all(pool.urls.iter().map(dns::look_up)).await.concat().is_empty()
+                && join_all(pool.urls.iter().map(|item| dns::look_up(&item.source))).await.concat().is_empty()
             {
                 return Err(format!("engines: no host of the pool {name} can be resolved"));
             }
@@ -129,23 +141,42 @@ impl DefinedPools {
 impl FromStr for DefinedPools {
     type Err = String;
 
-    /// Parses `[POOL=]URL` items, separated by commas.
+    /// Parses items that are separated by commas: `URL`, `POOL=URL`, `ROLE=URL` or `POOL:ROLE=URL`.
     fn from_str(text: &str) -> Result<Self, String> {
         let mut pools = Self::default();
         for item in items(text) {
-            let (pool, url) =
-                item.split_once('=').filter(|(pool, _)| !pool.contains("://")).unwrap_or((DEFAULT_POOL, item));
-            if !is_name(pool) {
-                return Err(format!("{item:?}: a pool's name has letters, digits, '-', '_' and '.'"));
-            }
+            let (prefix, url) =
+                item.split_once('=').filter(|(prefix, _)| !prefix.contains("://")).unwrap_or((DEFAULT_POOL, item));
+            let (pool, role) = pool_and_role(prefix).map_err(|why| format!("{item:?}: {why}"))?;
             let pool = pools.0.entry(pool.to_owned()).or_default();
             match PodSource::parse(url) {
-                Some(source) => pool.pods.push(source?),
-                None => pool.urls.push(listed_url(url)?),
+                Some(source) => pool.pods.push(Item { source: source?, role }),
+                None => pool.urls.push(Item { source: listed_url(url)?, role }),
             }
         }
         Ok(pools)
     }
+}
+
+/// Parses `POOL`, `ROLE` or `POOL:ROLE`.
+fn pool_and_role(text: &str) -> Result<(&str, Option<Role>), String> {
+    if let Ok(role) = text.parse() {
+        return Ok((DEFAULT_POOL, Some(role)));
+    }
+    let (pool, role) = match text.split_once(':') {
+        Some((pool, role)) => (pool, Some(role.parse()?)),
+        None => (text, None),
+    };
+    check_pool_name(pool)?;
+    Ok((pool, role))
+}
+
+/// Checks the name that an operator has given to a pool.
+pub(crate) fn check_pool_name(name: &str) -> Result<(), String> {
+    if name.parse::<Role>().is_ok() {
+        return Err(format!("{name} is a role, and can't be the name of a pool"));
+    }
+    if is_name(name) { Ok(()) } else { Err("a pool's name has letters, digits, '-', '_' and '.'".into()) }
 }
 
 /// Parses a URL of the operator. The paths of requests are appended to it, and these begin with `/v1`.
@@ -161,9 +192,11 @@ mod tests {
     #[test]
     fn items_with_the_same_name_form_a_pool() {
         let pools: DefinedPools = "a:1, canary=http://b:2,https://c,canary=d:4".parse().unwrap();
-        let hosts = |pool: &str| pools.0[pool].urls.iter().map(BaseUrl::host).collect::<Vec<_>>();
+        let hosts = |pool: &str| pools.0[pool].urls.iter().map(|item| item.source.host()).collect::<Vec<_>>();
         assert_eq!((hosts(DEFAULT_POOL), hosts("canary")), (vec!["a", "c"], vec!["b", "d"]));
-        for wrong in ["=a:1", "a b=a:1", "a:1/v1", "p=", "http://a/?x=1"] {
+        for wrong in
+            ["=a:1", "a b=a:1", "a:1/v1", "p=", "p:encode=a:1", "prefill:decode=a:1", ":decode=a:1", "http://a/?x=1"]
+        {
             assert!(wrong.parse::<DefinedPools>().is_err(), "{wrong}");
         }
     }

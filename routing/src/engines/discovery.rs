@@ -3,6 +3,7 @@
 use crate::engines::config::{DefinedPool, DefinedPools};
 use crate::engines::dns::Hosts;
 use crate::engines::pods::{FoundPods, PodSource};
+use crate::pick::Role;
 use prefixd_index::overrides::{Action, EngineOverride};
 use prefixd_net::BaseUrl;
 use std::collections::BTreeMap;
@@ -17,6 +18,23 @@ pub(super) struct Discovered {
     pub(super) pod: Option<Arc<str>>,
     /// False if the engine is from the settings.
     pub(super) is_added: bool,
+    pub(super) role: Option<Assignment>,
+}
+
+/// Where a role comes from, in ascending order of precedence.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Origin {
+    Label,
+    Settings,
+    /// The override at this position. Later overrides are newer.
+    Override(usize),
+}
+
+/// A role with its origin.
+#[derive(Copy, Clone, Debug)]
+pub(super) struct Assignment {
+    pub(super) role: Role,
+    pub(super) origin: Origin,
 }
 
 /// The latest answers of DNS and Kubernetes. Other tasks keep them current.
@@ -37,7 +55,7 @@ impl Source for BaseUrl {
         let addresses = directories.hosts.addresses(self);
         addresses
             .into_iter()
-            .map(|address| Discovered { url: self.clone(), address, pod: None, is_added: false })
+            .map(|address| Discovered { url: self.clone(), address, pod: None, is_added: false, role: None })
             .collect()
     }
 }
@@ -53,6 +71,7 @@ impl Source for PodSource {
                 address,
                 pod: Some(Arc::clone(&engine.pod)),
                 is_added: false,
+                role: engine.role().map(|role| Assignment { role, origin: Origin::Label }),
             });
         }
         engines
@@ -67,7 +86,14 @@ impl Directories<'_> {
     pub(super) fn configured(&self, configured: &DefinedPools) -> DiscoveredPools {
         let mut pools = BTreeMap::new();
         for (name, pool) in &configured.0 {
-            pools.insert(name.clone(), sources(pool).flat_map(|source| source.engines(self)).collect());
+            let mut engines = Vec::new();
+            for (source, role) in sources(pool) {
+                let role = role.map(|role| Assignment { role, origin: Origin::Settings });
+                for found in source.engines(self) {
+                    engines.push(Discovered { role: role.or(found.role), ..found });
+                }
+            }
+            pools.insert(name.clone(), engines);
         }
         pools
     }
@@ -85,7 +111,7 @@ impl Directories<'_> {
     }
 }
 
-fn sources(pool: &DefinedPool) -> impl Iterator<Item = &dyn Source> {
-    let pods = pool.pods.iter().map(|source| source as &dyn Source);
-    pods.chain(pool.urls.iter().map(|url| url as &dyn Source))
+fn sources(pool: &DefinedPool) -> impl Iterator<Item = (&dyn Source, Option<Role>)> {
+    let pods = pool.pods.iter().map(|item| (&item.source as &dyn Source, item.role));
+    pods.chain(pool.urls.iter().map(|item| (&item.source as &dyn Source, item.role)))
 }

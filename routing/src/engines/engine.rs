@@ -1,6 +1,7 @@
 //! What a node has found out about one engine: its health, its load, and the models that it serves.
 
 mod features;
+mod tiers;
 
 use crate::accuracy::Comparison;
 use crate::engines::discovery::Discovered;
@@ -54,6 +55,8 @@ pub struct Engine {
     pub(crate) url: BaseUrl,
     /// True if a stream has had a token since the last review. Setting it takes no lock.
     has_streamed: AtomicBool,
+    /// True if its metrics show a tier for pulls. Reading it takes no lock.
+    has_peer_tier: AtomicBool,
     /// Origin of the time of [`State::outcomes`].
     created_at: Instant,
     /// See [`crate::engines::pods::PodEngine::pod`].
@@ -145,6 +148,7 @@ impl Engine {
             address,
             url: url.at(address),
             has_streamed: AtomicBool::new(false),
+            has_peer_tier: AtomicBool::new(false),
             created_at: Instant::now(),
             pod: None,
             slot_queue: Mutex::default(),
@@ -568,6 +572,8 @@ impl Engine {
         self.update(|state| {
             let now = Instant::now();
             if let Some(metrics) = metrics {
+                let has_peer_tier = metrics.ranks.values().any(|rank| rank.pulls.has_peer_tier);
+                self.has_peer_tier.store(has_peer_tier, Ordering::Relaxed);
                 let change = state.load.record(metrics, now_us);
                 if let Some(activity) = change.activity {
                     state.health.record_activity(activity, now);

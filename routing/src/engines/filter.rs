@@ -223,6 +223,17 @@ impl Filters {
         rated.into_iter().take(kept).map(|(_, replica)| Arc::clone(replica)).collect()
     }
 
+    /// Like [`Filters::best`] for decoding. If no such replica works, prefill replicas generate the answer themselves.
+    pub(crate) fn best_for_whole_request(self, replicas: &[Arc<Replica>], worst: Confidence) -> Replicas {
+        for phase in [Role::Decode, Role::Prefill] {
+            let working = self.best(replicas, phase, worst.min(Confidence::Possible));
+            if !working.is_empty() {
+                return working;
+            }
+        }
+        self.best(replicas, Role::Decode, worst)
+    }
+
     fn rate(self, replicas: &[Arc<Replica>], phase: Role) -> Vec<(Confidence, &Arc<Replica>)> {
         let now = Instant::now();
         let mut all = Vec::with_capacity(replicas.len());

@@ -12,6 +12,7 @@ use crate::engines::matches::Scope;
 use crate::engines::networks::engine_url;
 use crate::engines::overrides;
 use crate::engines::pool::{Loads, Registered, Replica, Reports};
+use crate::engines::roles::Roles;
 use crate::engines::service::Service;
 use crate::{Freshness, IndexView};
 use arc_swap::ArcSwap;
@@ -62,6 +63,8 @@ pub(crate) struct Pools {
     pub(crate) configured_engines: HashSet<Arc<str>>,
     /// The replicas of all pools, those that only gateways name, and removed ones. A replica may come more than once.
     pub(crate) known: Vec<Arc<Replica>>,
+    /// The assigned roles, which all these replicas already have.
+    pub(crate) roles: Roles,
     /// The registered replicas by their key.
     pub(super) by_key: HashMap<Arc<str>, Arc<Replica>>,
     pub(crate) large: Memo<PoolKey, Arc<LargePool>>,
@@ -104,6 +107,7 @@ struct Listed {
     pools: BTreeMap<String, BTreeMap<Arc<str>, Arc<Engine>>>,
     /// Ids of the engines that are in the settings.
     configured: HashSet<Arc<str>>,
+    roles: Roles,
 }
 
 impl Listed {
@@ -236,9 +240,12 @@ impl Inventory {
         known.extend(registered.iter().chain(defined.values().flatten()).cloned());
         finishing.retain(|replica| known.iter().all(|other| other.engine.id != replica.engine.id));
         known.extend(finishing);
+        overrides::assign_roles(&overrides, &known, &mut listed.roles);
+        listed.roles.apply(&mut known);
         overrides::apply(overrides.into_iter(), &known);
         for replicas in defined.values_mut().chain([&mut registered]) {
             replicas.retain(|replica| replica.engine.service() != Service::Removed);
+            listed.roles.apply(replicas);
         }
 
         // An engine can be registered under several names, of which one may be left over.
@@ -250,6 +257,7 @@ impl Inventory {
             defined,
             configured,
             configured_engines: listed.configured,
+            roles: listed.roles,
             known,
             by_key,
             ..Pools::default()
@@ -280,6 +288,9 @@ impl Inventory {
             for found in members {
                 let shares_address = found.pod.is_none() && urls_at[&found.address].len() > 1;
                 let engine = self.listed_engine(found, shares_address);
+                if let Some(role) = found.role {
+                    listed.roles.assign(&engine.id, role);
+                }
                 if !found.is_added {
                     listed.configured.insert(Arc::clone(&engine.id));
                 }

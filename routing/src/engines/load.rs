@@ -2,6 +2,7 @@
 
 use crate::accuracy::Comparison;
 use crate::engines::health::Activity;
+use crate::engines::pulls::Puller;
 use crate::pick::LoadReport;
 use prefixd_kinds::metrics::{Metrics, RankMetrics};
 use std::collections::BTreeMap;
@@ -75,6 +76,7 @@ struct Rank {
     repeated_tokens: f64,
     /// Cluster time of the reading before the latest slice.
     repeated_us: u64,
+    puller: Puller,
 }
 
 /// What has changed between two readings of the metrics.
@@ -95,6 +97,7 @@ impl Load {
         let mut change = Change::default();
         for (number, now) in metrics.ranks {
             let mut rank = Rank { hit_rate: HitRate { queried: now.queries(), found: hits(&now) }, ..Rank::default() };
+            rank.puller.reading.pulled_tokens = now.pulls.tokens;
             let has_work = now.running > Some(0.0) || now.waiting > Some(0.0);
             let mut has_advanced = false;
             // Counters that fall belong to another process.
@@ -109,6 +112,8 @@ impl Load {
                 let queried = queried - repeated;
                 let found = found - repeated;
                 change.cache += Comparison { queried, found, ..Comparison::default() };
+                rank.puller = before.puller;
+                rank.puller.record(&before.metrics, &now, read_us);
                 rank.hit_rate = before.hit_rate;
                 rank.hit_rate.add(queried, found);
                 has_advanced = shows_progress(&before.metrics, &now);
@@ -129,13 +134,26 @@ impl Load {
 
     /// Leaves so many of the next cache hits of a rank, or of the only one, out of its hit rate.
     pub(super) fn discount_hits(&mut self, number: Option<u32>, tokens: u64) {
-        let rank = match number {
+        let read_us = self.read_us;
+        if let Some(rank) = self.rank_mut(number) {
+            rank.repeated_tokens += tokens as f64;
+            rank.repeated_us = read_us;
+        }
+    }
+
+    /// The pulls of a rank, or of the only one.
+    pub(super) fn puller(&mut self, number: Option<u32>) -> Option<&mut Puller> {
+        Some(&mut self.rank_mut(number)?.puller)
+    }
+
+    pub(super) fn has_host_tier(&self) -> bool {
+        self.ranks.values().any(|rank| rank.metrics.has_host_tier)
+    }
+
+    fn rank_mut(&mut self, number: Option<u32>) -> Option<&mut Rank> {
+        match number {
             Some(number) => self.ranks.get_mut(&number),
             None => self.ranks.values_mut().next(),
-        };
-        if let Some(rank) = rank {
-            rank.repeated_tokens += tokens as f64;
-            rank.repeated_us = self.read_us;
         }
     }
 

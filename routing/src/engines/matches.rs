@@ -1,16 +1,16 @@
 //! Asks the index which replicas of a model have the first blocks of a prompt, and in which tier.
 
 use crate::engines::pool::RegisteredModel;
+use crate::pick::HOST_LOAD_SHARE;
 use crate::{Freshness, IndexView};
+use prefixd_index::fingerprint::{self, GPU_ONLY_STRIDE, gpu_only_mark};
 use prefixd_index::{HeldBlocks, Holders, LookupRequest, LookupScratch};
 use std::cell::RefCell;
 
 /// Tiers as the contract numbers them: the GPU, host memory, and remote storage or disks.
 const GPU_TIER: i32 = 1;
 const HOST_TIER: i32 = 2;
-/// Time to load a block from host memory and from storage, as a share of the time to compute it. Other routers give these
-/// tiers 0.75 to 0.8 and about 0.3 of the credit; prefixd hasn't measured them.
-const HOST_LOAD_SHARE: f64 = 0.2;
+/// Like [`HOST_LOAD_SHARE`], for storage. Other routers give this tier about 0.3 of the credit.
 const STORAGE_LOAD_SHARE: f64 = 0.7;
 
 thread_local! {
@@ -56,6 +56,20 @@ impl<'a> Scope<'a> {
         };
         HOST_LOAD_SHARE * colder_than(GPU_TIER) as f64
             + (STORAGE_LOAD_SHARE - HOST_LOAD_SHARE) * colder_than(HOST_TIER) as f64
+    }
+
+    /// How many of the leading blocks that a replica holds are offloaded, to within [`GPU_ONLY_STRIDE`] blocks. Tiers
+    /// evict the end of a prompt first, so the last block without a mark decides.
+    pub(crate) fn offloaded_blocks(self, index: &IndexView, replica: &str, held: &[u64]) -> usize {
+        let stride = GPU_ONLY_STRIDE as usize;
+        let mut blocks = held.len();
+        for end in (1..=held.len() / stride).rev().map(|number| number * stride) {
+            if self.tier(index, replica, fingerprint::to_bytes(gpu_only_mark(held[end - 1]))).is_none() {
+                break;
+            }
+            blocks = end - stride;
+        }
+        blocks
     }
 
     fn find<R>(self, index: &IndexView, hashes: LookupRequest<'_, [u8; 8]>, take: impl FnOnce(Holders<'_>) -> R) -> R {

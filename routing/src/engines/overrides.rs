@@ -1,7 +1,9 @@
 //! Matches the replicated overrides with the engines that this node knows.
 
+use crate::engines::discovery::{Assignment, Origin};
 use crate::engines::engine::Engine;
 use crate::engines::pool::Replica;
+use crate::engines::roles::Roles;
 use crate::engines::service::{Drain, Service};
 use prefixd_index::overrides::{Action, EngineOverride};
 use prefixd_net::BaseUrl;
@@ -40,7 +42,7 @@ pub(super) fn apply<'a>(overrides: impl Iterator<Item = &'a EngineOverride>, rep
     let mut states: HashMap<Arc<str>, Service> = HashMap::new();
     for row in overrides {
         let service = match row.action {
-            Action::Add { .. } => continue,
+            Action::Add { .. } | Action::SetRole { .. } => continue,
             Action::Drain { deadline_us } => Service::Draining(Drain { deadline_us, since_us: row.since_us }),
             Action::Remove => Service::Removed,
         };
@@ -51,5 +53,17 @@ pub(super) fn apply<'a>(overrides: impl Iterator<Item = &'a EngineOverride>, rep
     }
     for replica in replicas {
         replica.engine.set_service(states.get(&replica.engine.id).copied().unwrap_or_default());
+    }
+}
+
+/// Adds the roles that the overrides give to the engines of `replicas`.
+pub(super) fn assign_roles(overrides: &[&EngineOverride], replicas: &[Arc<Replica>], roles: &mut Roles) {
+    let mut names = None;
+    for (position, row) in overrides.iter().enumerate() {
+        let Action::SetRole { role } = &row.action else { continue };
+        let Ok(role) = role.parse() else { continue };
+        for engine in names.get_or_insert_with(|| Names::new(replicas)).get(&row.engine) {
+            roles.assign(&engine.id, Assignment { role, origin: Origin::Override(position) });
+        }
     }
 }

@@ -1,10 +1,14 @@
 //! Engines that are pods in Kubernetes. The server watches them, and this crate reads what it has found.
 
+use crate::pick::Role;
 use arc_swap::ArcSwap;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+
+/// The labels with the role of a pod. The first one takes precedence.
+pub const ROLE_LABELS: [&str; 2] = ["prefixd.io/role", "llm-d.ai/role"];
 
 /// The engines of each [`PodSource`], by its [`PodSource::text`].
 pub type FoundPods = ArcSwap<BTreeMap<String, Vec<PodEngine>>>;
@@ -45,6 +49,18 @@ pub struct PodEngine {
     pub address: SocketAddr,
     /// Distinguishes the pod from an earlier one with the same address.
     pub pod: Arc<str>,
+    /// The value of one of the [`ROLE_LABELS`].
+    pub role_label: Option<String>,
+}
+
+impl PodEngine {
+    /// The role according to the label; `None` if the value is unknown. llm-d's values also name the encoding of images.
+    pub(super) fn role(&self) -> Option<Role> {
+        match self.role_label.as_deref()?.trim_start_matches("encode-") {
+            "prefill-decode" => Some(Role::Both),
+            name => name.parse().ok(),
+        }
+    }
 }
 
 impl PodSource {

@@ -7,6 +7,7 @@ use crate::engines::health::Condition;
 use crate::engines::load::RankLoad;
 use crate::pick::{LoadReport, Role, capacity_tokens};
 use prefixd_index::engine::{EngineState, EngineStatus, RegisteredEngine};
+use prefixd_kinds::description::Phase;
 use prefixd_net::BaseUrl;
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -44,7 +45,7 @@ pub struct RegisteredModel {
 }
 
 /// One cache of an engine, to which requests can be sent. An engine with data parallelism has one for each rank.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Replica {
     /// Replica id; without a registration, the engine's id, with `-dpN` for one of several ranks.
     pub id: Arc<str>,
@@ -54,7 +55,7 @@ pub struct Replica {
     pub engine: Arc<Engine>,
     /// URL for gateways.
     pub url: BaseUrl,
-    /// Role.
+    /// Role, according to the operator, or else to its registration or the engine.
     pub role: Role,
     /// Data-parallel rank, if there are several replicas at the address.
     pub rank: Option<u32>,
@@ -124,6 +125,11 @@ impl Reports {
 }
 
 impl Replica {
+    /// True if the engine runs only its own phase, and refuses a request without a second engine.
+    pub(crate) fn requires_two_steps(&self) -> bool {
+        self.role != Role::Both && self.engine.features().settings.phase.is_some()
+    }
+
     /// Creates the replicas of an engine that nobody has registered: one for each rank in its metrics.
     pub(super) fn unregistered(engine: &Arc<Engine>) -> Vec<Arc<Self>> {
         let ranks = engine.ranks();
@@ -134,15 +140,21 @@ impl Replica {
     }
 
     fn of_rank(engine: Arc<Engine>, rank: u32, has_ranks: bool) -> Self {
+        let role = match engine.features().settings.phase {
+            Some(Phase::Prefill) => Role::Prefill,
+            Some(Phase::Decode) => Role::Decode,
+            None => Role::Both,
+        };
+        let bootstrap_port = engine.features().settings.bootstrap_port;
         Self {
             id: if has_ranks { format!("{}-dp{rank}", engine.id).into() } else { Arc::clone(&engine.id) },
             key: key(&engine, rank),
             slots: engine.load(Some(rank)).and_then(|load| load.slots).unwrap_or(0),
             url: engine.public_url(),
             engine,
-            role: Role::Both,
+            role,
             rank: has_ranks.then_some(rank),
-            bootstrap_port: 0,
+            bootstrap_port,
             kind: String::new(),
             version: String::new(),
             model: None,

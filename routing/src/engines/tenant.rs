@@ -10,6 +10,7 @@ use crate::engines::models::Models;
 use crate::engines::pool::Replica;
 use crate::engines::responses::StoredResponses;
 use crate::engines::retries::{FailedDeliveries, RetryBudgets};
+use crate::engines::role_warnings::{RoleProblems, UsedFronts};
 use crate::engines::service::Service;
 use crate::pick::{Booking, Candidate, Choice, Estimate, Ledger, Progress, Request, RequestId, Wait};
 use arc_swap::ArcSwap;
@@ -43,6 +44,7 @@ pub(crate) struct Tenant {
     pub(crate) requests: Mutex<HashMap<ModelReplica, u64>>,
     /// Time of the last request.
     pub(crate) used_at: Mutex<Option<Instant>>,
+    pub(crate) fronts: UsedFronts,
     index: ReadIndex,
     config: Arc<EngineConfig>,
     pools: ArcSwap<Pools>,
@@ -67,6 +69,7 @@ impl Tenant {
             models: Models::default(),
             requests: Mutex::default(),
             used_at: Mutex::default(),
+            fronts: UsedFronts::default(),
             index,
             config,
             pools: ArcSwap::default(),
@@ -97,6 +100,11 @@ impl Tenant {
             }
         }
         self.pools.load_full()
+    }
+
+    /// What keeps the engines from working as their roles say.
+    pub(crate) fn role_problems(&self) -> RoleProblems {
+        RoleProblems::find(&self.pools(), &self.config, &self.fronts)
     }
 
     /// Cluster time in microseconds.

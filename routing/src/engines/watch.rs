@@ -2,6 +2,7 @@
 
 use crate::accuracy::PERIOD;
 use crate::engines::engine::Engine;
+use crate::engines::role_warnings::ProblemLog;
 use crate::engines::tenant::Tenant;
 use crate::metrics::RouterMetrics;
 use crate::outbox::Outbox;
@@ -18,6 +19,8 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(900);
 const PROBE_INTERVAL_PER_ENGINE: Duration = Duration::from_millis(12);
 /// Most probes, and most canaries, that start in one tick.
 const MAX_STARTS: usize = 20;
+/// How often the roles are examined for the log.
+const ROLES_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Resolves host names, probes engines, sends canaries, and tells the other nodes of faults, until `is_done` says so.
 pub(super) async fn watch(
@@ -64,7 +67,15 @@ pub(super) async fn watch(
             tokio::time::sleep(TICK).await;
         }
     };
+    let examine_roles = async {
+        let mut log = ProblemLog::default();
+        loop {
+            tokio::time::sleep(ROLES_INTERVAL).await;
+            log.update(&tenant.name, &tenant.role_problems());
+        }
+    };
     tokio::select! {
+        () = examine_roles => {}
         () = resolve => {}
         () = probe => {}
     }

@@ -36,6 +36,8 @@ pub(crate) struct Placed {
 pub(crate) struct PreviousTurn {
     /// Key of the replica.
     pub(crate) replica: Arc<str>,
+    /// Key of a second replica that got the same beginning, as after a separate prefill.
+    pub(crate) partner: Option<Arc<str>>,
     /// Cluster time in microseconds.
     pub(crate) sent_us: u64,
 }
@@ -124,8 +126,10 @@ impl Placements {
     /// The replica that last got the longest known beginning of a prompt, if that beginning has at least `min_bytes`.
     pub(super) fn longest(&self, scope: u64, digests: &Digests, min_bytes: usize, now_us: u64) -> Option<PreviousTurn> {
         let mut beginnings = sampled(scope, digests, SEARCHED_AT_END).take_while(|(_, bytes)| *bytes >= min_bytes);
-        let (replica, sent_us) = beginnings.find_map(|(key, _)| self.0.get(&key)?.first().cloned())?;
-        (now_us <= sent_us + EXPIRE_US).then_some(PreviousTurn { replica, sent_us })
+        let holders = beginnings.find_map(|(key, _)| self.0.get(&key).filter(|holders| !holders.is_empty()))?;
+        let (replica, sent_us) = holders.first()?.clone();
+        let partner = holders.get(1).map(|(replica, _)| Arc::clone(replica));
+        (now_us <= sent_us + EXPIRE_US).then_some(PreviousTurn { replica, partner, sent_us })
     }
 
     /// The replicas that got a beginning of a prompt, each with the share of the prompt's text that this is.

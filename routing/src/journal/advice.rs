@@ -76,6 +76,9 @@ fn remedy(cause: Cause, pattern: Option<Pattern>) -> &'static str {
         }
         (_, Some(Pattern::DroppedReasoning)) => "use a chat template that keeps the reasoning of earlier answers",
         (_, Some(Pattern::Unavailable)) => "check the health of the engines",
+        (_, Some(Pattern::FailedPull)) => {
+            "check the size of the host tiers, and that the engines reach each other's tier p2p"
+        }
         (Cause::OtherEngine, _) => "add engines, so that conversations needn't move",
         (Cause::Evicted, _) => "add engines or an offload tier, or set --admission",
         (Cause::ClientChange, _) => {

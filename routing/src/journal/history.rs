@@ -136,7 +136,8 @@ impl History {
             ..Estimates::default()
         };
 
-        let elsewhere = tokens_elsewhere(evidence, &known).min(known.prompt_tokens);
+        let offered = record.predicted_tokens.filter(|_| record.pull_source.is_some()).unwrap_or(0);
+        let elsewhere = tokens_elsewhere(evidence, &known).max(offered).min(known.prompt_tokens);
         if ranges.is_before(elsewhere, if evidence.is_exact { 0 } else { tolerance }) {
             let (pattern, detail) = detour(record, evidence);
             ranges.extend_to(elsewhere, Cause::OtherEngine, Some(pattern), detail);
@@ -343,6 +344,12 @@ fn tokens_elsewhere(evidence: &Evidence, known: &Known) -> u32 {
 
 /// Why a request didn't go to the replica with its longest match.
 fn detour(record: &RequestRecord, evidence: &Evidence) -> (Pattern, String) {
+    if let Some(source) = &record.failed_pull_source {
+        return (Pattern::FailedPull, format!("the pull from {source} failed"));
+    }
+    if let Some(source) = &record.pull_source {
+        return (Pattern::FailedPull, format!("the pull from {source} brought only {} tokens", record.pulled_tokens));
+    }
     if let Some(failure) = record.failures.first() {
         return (Pattern::Unavailable, format!("{} failed the request", failure.engine));
     }

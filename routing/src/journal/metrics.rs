@@ -133,7 +133,7 @@ impl RequestMetrics {
             engine.requests += 1;
             engine.errors += 1;
         }
-        if let Some(engine) = record.engine_without_failure() {
+        for engine in record.engine_without_failure().into_iter().chain(&record.prefill_engine) {
             self.engines.get(now_s, Arc::clone(engine), || OTHER.into()).requests += 1;
         }
         *self.keys.get(now_s, record.key.clone().unwrap_or_default(), || OTHER.into()) += totals;

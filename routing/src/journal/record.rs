@@ -44,6 +44,18 @@ pub struct RequestRecord {
     pub engine: Option<Arc<str>>,
     /// Why that engine was chosen, or none.
     pub reason: Option<Cow<'static, str>>,
+    /// Id of the engine that computed the prompt for the last engine, if the prefill was separate.
+    pub prefill_engine: Option<Arc<str>>,
+    /// The part of `engine_us` that the separate prefill took.
+    pub prefill_us: u64,
+    /// True if a decode engine failed the request after a separate prefill, and the request was repeated without one.
+    pub has_failed_transfer: bool,
+    /// Id of the engine from which the last engine was told to pull blocks.
+    pub pull_source: Option<Arc<str>>,
+    /// Tokens of that pull: as predicted, unless the response has the cached tokens.
+    pub pulled_tokens: u32,
+    /// Id of the source of a pull that hung or failed, so that the request was repeated without one.
+    pub failed_pull_source: Option<Arc<str>>,
     /// Number of engines that were tried.
     pub attempts: u32,
     /// Slices of the prompt that were sent ahead of the request.
@@ -139,6 +151,8 @@ pub enum Pattern {
     NoRoom,
     /// It failed the request, or was no candidate.
     Unavailable,
+    /// The pull from it failed, or brought fewer tokens than predicted.
+    FailedPull,
     /// The template moves a later system message to the front.
     LateSystemMessage,
     /// The template drops the reasoning of earlier answers.
@@ -237,6 +251,12 @@ impl RequestRecord {
         if longest == self.choice_us {
             return format!("Tokenizing the prompt and choosing the engine took {time}.");
         }
+        if let Some(source) = self.failed_pull_source.as_ref().filter(|_| longest == self.retry_us) {
+            return format!("A failed pull from {source} took {time}.");
+        }
+        if longest == self.retry_us && self.has_failed_transfer {
+            return format!("An attempt whose blocks weren't transferred to the decode engine took {time}.");
+        }
         if longest == self.retry_us && self.failures.is_empty() {
             return format!("The request waited {time} for a slot, and then moved to another engine.");
         }
@@ -248,19 +268,24 @@ impl RequestRecord {
             return format!("The request was at the engine for {time}.");
         };
         let result = if self.first_token_us.is_some() { "the first token" } else { "the whole answer" };
+        let mut summary = match &self.prefill_engine {
+            Some(engine) => {
+                let prefill = format_us(self.prefill_us);
+                format!("Of the {time} for {result}, the prefill engine {engine} took {prefill}")
+            }
+            None => format!("The engine took {time} for {result}"),
+        };
+        if let Some(source) = &self.pull_source {
+            summary += &format!(", and pulled {} tokens from {source}", self.pulled_tokens);
+        }
         let computed = self.computed_tokens();
         let queued = self.queued_tokens();
         if queued > computed {
-            return format!(
-                "The engine took {time} for {result}: about {queued} tokens of other prompts were ahead of its {computed}."
-            );
+            return format!("{summary}: about {queued} tokens of other prompts were ahead of its {computed}.");
         }
         let detail = if largest.detail.is_empty() { String::new() } else { format!(" ({})", largest.detail) };
         let cause = largest.cause.description();
-        format!(
-            "The engine took {time} for {result}. It computed {computed} prompt tokens, of which {} were {cause}{detail}.",
-            largest.tokens
-        )
+        format!("{summary}. It computed {computed} prompt tokens, of which {} were {cause}{detail}.", largest.tokens)
     }
 }
 

@@ -153,7 +153,7 @@ impl Statistics {
         for failure in &record.failures {
             add_to_row(&mut tables.engines, &failure.engine, Totals { requests: 1, errors: 1, ..Totals::default() });
         }
-        if let Some(engine) = record.engine_without_failure() {
+        for engine in record.engine_without_failure().into_iter().chain(&record.prefill_engine) {
             add_to_row(&mut tables.engines, engine, Totals { errors: 0, ..totals });
         }
         let source = |cause, pattern| SourceKey {

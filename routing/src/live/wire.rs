@@ -3,7 +3,7 @@
 
 use crate::pick::{
     Booking, Candidate, Choice, Claim, Deferral, Estimate, History, Mark, MarkKind, OpenRequest, Order, Place,
-    Progress, Request, RequestId, Role, Slots, Wait,
+    Progress, Pull, Request, RequestId, Role, Slots, Wait,
 };
 use prefixd_proto::live as wire;
 use prefixd_proto::live::progress::Kind;
@@ -14,13 +14,14 @@ pub(super) fn choose(tenant: &str, own: &Request, candidates: &[Candidate]) -> w
     wire::Choose { tenant: tenant.to_owned(), request: Some(request(own)), candidates }
 }
 
-pub(super) fn choice(Choice { engine, prefill, uncached, waited_us }: Choice) -> wire::Choice {
+pub(super) fn choice(Choice { engine, prefill, uncached, pulls, waited_us }: Choice) -> wire::Choice {
     let position = |at: usize| u32::try_from(at).ok();
     wire::Choice {
         number: 0,
         engine: position(engine),
         prefill: prefill.and_then(position),
         uncached,
+        pulls,
         waited_us,
         retry_us: None,
         estimates: Vec::new(),
@@ -55,6 +56,7 @@ pub(super) fn read_choice(choice: &wire::Choice, position: impl Fn(usize) -> Opt
         engine: position(choice.engine? as usize)?,
         prefill,
         uncached: choice.uncached,
+        pulls: choice.pulls,
         waited_us: choice.waited_us,
     })
 }
@@ -149,6 +151,8 @@ fn candidate(candidate: &Candidate) -> wire::Candidate {
         has_previous_turn: candidate.slots.has_previous_turn,
         must_load_model: candidate.slots.must_load_model,
         order: order(candidate.order).into(),
+        pull_tokens: candidate.pull.tokens,
+        pull_time_us: candidate.pull.time_us,
     }
 }
 
@@ -166,6 +170,7 @@ pub(super) fn read_candidate(candidate: wire::Candidate) -> Candidate {
     };
     Candidate {
         order: read_order(candidate.order()),
+        pull: Pull { tokens: candidate.pull_tokens, time_us: candidate.pull_time_us },
         engine: candidate.engine.into(),
         role,
         slots,
@@ -199,6 +204,7 @@ pub(super) fn booking(booking: &Booking) -> wire::Booking {
     wire::Booking {
         request: Some(request(&booking.request)),
         order: order(booking.order).into(),
+        pulls: booking.pulls,
         engine,
         decoder,
         uncached,
@@ -209,10 +215,11 @@ pub(super) fn booking(booking: &Booking) -> wire::Booking {
 
 pub(super) fn read_booking(booking: wire::Booking) -> Option<Booking> {
     let order = read_order(booking.order());
-    let wire::Booking { request, engine, decoder, uncached, reports_cache, capacity_tokens, .. } = booking;
+    let wire::Booking { request, engine, decoder, uncached, pulls, reports_cache, capacity_tokens, .. } = booking;
     let engine = engine.into();
     let decoder = decoder.map(Arc::from);
-    Some(Booking { request: read_request(request?)?, engine, decoder, uncached, reports_cache, capacity_tokens, order })
+    let request = read_request(request?)?;
+    Some(Booking { request, engine, decoder, uncached, pulls, reports_cache, capacity_tokens, order })
 }
 
 pub(super) fn open_request(open: &OpenRequest) -> wire::OpenRequest {
@@ -331,6 +338,7 @@ mod tests {
                 engine,
                 decoder,
                 uncached: 5,
+                pulls: true,
                 reports_cache: true,
                 capacity_tokens: 6,
                 order: Order::Held,
@@ -345,6 +353,7 @@ mod tests {
                 reports_cache: true,
                 cached_tokens: 1,
                 load_tokens: 2,
+                pull: Pull { tokens: 5, time_us: 6 },
                 slots: Slots { count: 4, has_previous_turn: true, must_load_model: false },
                 capacity_tokens: 3,
                 order: Order::Priority,
@@ -358,7 +367,7 @@ mod tests {
         {
             assert_eq!(read_progress(progress(id, &one)), Some((id, one)));
         }
-        let one = Choice { engine: 1, prefill: Some(0), uncached: 2, waited_us: 3 };
+        let one = Choice { engine: 1, prefill: Some(0), uncached: 2, pulls: true, waited_us: 3 };
         assert_eq!(read_choice(&choice(one), Some), Some(one));
         assert_eq!(read_choice(&choice(one), |at| [5].get(at).copied()), None, "a position that wasn't sent");
     }

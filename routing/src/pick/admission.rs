@@ -61,6 +61,8 @@ pub(super) struct EngineState {
 
 /// What a candidate has left, and what the request needs there, in tokens.
 struct Room {
+    /// Position of the candidate.
+    at: usize,
     capacity: f64,
     used: f64,
     /// Set aside for the requests that are ahead.
@@ -120,7 +122,8 @@ impl Queue {
         self.0.get(&claim.digest).map_or(0, |waiting| now_us.saturating_sub(waiting.since_us)).max(claim.waited_us)
     }
 
-    /// Positions of the candidates that may get a request; `None` for all.
+    /// Positions of the candidates that may get a request; `None` for all. A conversation needs room on the engine that
+    /// generates its answers, so prefill engines are always among them.
     pub(super) fn admit(
         &mut self,
         now_us: u64,
@@ -140,18 +143,22 @@ impl Queue {
         }
         let own_engine = places.engine_of(claim);
         let mut allowed = Vec::new();
-        for (at, (candidate, room)) in candidates.iter().zip(&rooms).enumerate() {
+        for room in &rooms {
+            let candidate = &candidates[room.at];
             let has_place = own_engine == Some(&candidate.engine);
             let displaced =
                 if claim.is_overdue() { places.long_running_tokens(now_us, &candidate.engine) } else { 0.0 };
             if room.admits(claim, has_place, ahead.len(), displaced).is_some() {
-                allowed.push(at);
+                allowed.push(room.at);
             }
         }
-        let best = candidates.iter().zip(&rooms).min_by(|a, b| a.1.need.total_cmp(&b.1.need));
-        let Some((candidate, room)) = best.filter(|_| allowed.is_empty()) else { return Ok(Some(allowed)) };
+        let best = rooms.iter().min_by(|a, b| a.need.total_cmp(&b.need));
+        let Some(room) = best.filter(|_| allowed.is_empty()) else {
+            allowed.extend((0..candidates.len()).filter(|at| candidates[*at].role == Role::Prefill));
+            return Ok(Some(allowed));
+        };
         let retry_us = (RETRY_US * (1 + ahead.len() as u64)).min(MAX_RETRY_US);
-        let engine = Arc::clone(&candidate.engine);
+        let engine = Arc::clone(&candidates[room.at].engine);
         let expires_us = now_us + retry_us + LATE_US;
         let Claim { pool, client, priority, .. } = *claim;
         self.0.insert(claim.digest, Waiting { pool, client, priority, engine, need: room.need, since_us, expires_us });
@@ -205,23 +212,25 @@ impl Queue {
     }
 }
 
-/// The room of each candidate; `None` if the request needn't wait, or too little is known to let it. An engine that hasn't
-/// told its capacity yet is taken to have that of the largest other one.
+/// The room of each candidate that generates answers; `None` if the request needn't wait, or too little is known to let
+/// it. An engine that hasn't told its capacity yet is taken to have that of the largest other one.
 fn rooms(
     places: &Places,
     claim: &Claim,
     candidates: &[Candidate],
     state: impl Fn(&Candidate) -> EngineState,
 ) -> Option<Vec<Room>> {
-    let largest = candidates.iter().map(|one| one.capacity_tokens).max()?;
+    let generating = candidates.iter().enumerate().filter(|(_, one)| one.role != Role::Prefill);
+    let largest = generating.clone().map(|(_, one)| one.capacity_tokens).max()?;
     let applies = claim.may_wait && !claim.outline.is_empty() && largest > 0;
-    let room = |candidate: &Candidate| {
+    let room = |(at, candidate): (usize, &Candidate)| {
         let Candidate { engine, capacity_tokens, reports_cache, .. } = candidate;
         let state = state(candidate);
         let live = places.live_tokens(engine, claim);
         let was_evicted = *reports_cache && f64::from(state.cached_tokens) < CACHED_SHARE * f64::from(live);
         let lacking = claim.tokens.saturating_sub(if was_evicted { state.cached_tokens } else { live });
         Room {
+            at,
             capacity: f64::from(if *capacity_tokens == 0 { largest } else { *capacity_tokens }),
             used: places.tokens(engine),
             reserved: 0.0,
@@ -231,7 +240,7 @@ fn rooms(
             state,
         }
     };
-    (applies && candidates.iter().all(|one| one.role == Role::Both)).then(|| candidates.iter().map(room).collect())
+    applies.then(|| generating.map(room).collect())
 }
 
 /// Tokens that an engine can keep for conversations. Those beyond its GPU count as much as loading them saves.

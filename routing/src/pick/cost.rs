@@ -1,8 +1,11 @@
 //! The cost function, in tokens of a typical engine. docs/ROUTING.md explains its terms.
 
-use crate::pick::input::Role;
+use crate::pick::input::{Pull, Request, Role};
 use crate::pick::order::Overtaken;
 
+/// Time to load a token from host memory, as a share of the time to compute it. Other routers give this tier 0.75 to 0.8
+/// of the credit; prefixd hasn't measured it.
+pub const HOST_LOAD_SHARE: f64 = 0.2;
 /// Weight of a token that a running request holds in the KV cache. Each step of the engine reads it.
 const RUNNING_WEIGHT: f64 = 0.03;
 /// Weight of the tokens that were sent to an engine recently. It spreads requests although no engine is busy.
@@ -20,11 +23,48 @@ const RARE_WEIGHT: f64 = 1.0;
 const QUEUE_SCALE_TOKENS: f64 = 2_000.0;
 /// Uncached tokens from which a separate prefill is worth the transfer of its result.
 const PREFILL_MIN_TOKENS: f64 = 512.0;
+/// A decode engine also computes a longer rest, up to this share of the prompt and this number of tokens.
+const LOCAL_MAX_SHARE: f64 = 0.25;
+const LOCAL_MAX_TOKENS: f64 = 2_048.0;
+/// Factor by which a pull must be faster than computing, since both times are estimates.
+const PULL_MIN_SPEEDUP: f64 = 1.5;
+/// Cost of pulling a token, besides its time. The copy displaces other prefixes from the cache.
+const PULLED_WEIGHT: f64 = 0.1;
+/// Factor for the weights of running and sent tokens while a conversation can be pulled. It can then move once its engine
+/// has a queue, and needn't pay for a pull just to even out the load.
+const PULLABLE_BALANCE: f64 = 0.25;
+
+/// The part of a prompt that a candidate would pull from a peer.
+#[derive(Copy, Clone, Debug, Default)]
+pub(super) struct Pulled {
+    pub(super) tokens: u32,
+    /// The part of `tokens` that serves only this conversation.
+    own_tokens: f64,
+    cost: f64,
+}
+
+impl Pulled {
+    /// The pull of an engine that has `cached` tokens; nothing unless pulling is faster than computing. The paces of the
+    /// engine and of its pool are in microseconds for a token.
+    pub(super) fn if_faster(pull: Pull, request: &Request, cached: u32, pace: f64, typical_pace: f64) -> Self {
+        let tokens = pull.tokens.min(request.tokens).saturating_sub(cached);
+        let time_us = f64::from(pull.time_us);
+        if PULL_MIN_SPEEDUP * time_us >= f64::from(tokens) * pace {
+            return Self::default();
+        }
+        let preamble = f64::from(request.preamble_tokens.saturating_sub(cached).min(tokens));
+        let own_tokens = f64::from(tokens) - preamble;
+        let token_cost = time_us / f64::from(tokens) / typical_pace + PULLED_WEIGHT;
+        Self { tokens, own_tokens, cost: token_cost * (own_tokens + PREAMBLE_WEIGHT * preamble) }
+    }
+}
 
 /// What is known of one candidate.
 #[derive(Copy, Clone, Debug)]
 pub(super) struct Terms {
     pub(super) role: Role,
+    /// Tokens of the prompt.
+    pub(super) prompt: f64,
     /// The wait for a free slot, as the tokens that could be computed in that time.
     pub(super) slot_wait: f64,
     /// Tokens that it has to compute before it begins the prompt.
@@ -33,6 +73,8 @@ pub(super) struct Terms {
     pub(super) overtaken: Overtaken,
     /// Tokens of the prompt that it has to compute, and their equivalent for those that it has to load.
     pub(super) uncached: f64,
+    /// What it would pull instead of computing.
+    pub(super) pulled: Pulled,
     /// The part of `uncached` that is the preamble of a new agent.
     pub(super) preamble: f64,
     /// True if the index shows what it computes.
@@ -51,7 +93,8 @@ pub(super) struct Terms {
 impl Terms {
     /// True if another engine should compute the prompt for this one.
     pub(super) fn wants_separate_prefill(&self) -> bool {
-        self.role == Role::Decode && self.uncached >= PREFILL_MIN_TOKENS
+        let local_tokens = (LOCAL_MAX_SHARE * self.prompt).clamp(PREFILL_MIN_TOKENS, LOCAL_MAX_TOKENS);
+        self.role == Role::Decode && self.uncached >= local_tokens
     }
 
     /// Uncached tokens that serve only this conversation.
@@ -63,6 +106,8 @@ impl Terms {
 /// The parts of the cost function that depend on all candidates.
 pub(super) struct Costs {
     least_queued: f64,
+    /// Factor for the weights of running and sent tokens.
+    balance: f64,
     /// Tokens of the prompt that at most one engine has: what the engine with the second longest match lacks. What two
     /// engines have will be used by many more requests, so computing it once more pays off.
     rare: f64,
@@ -79,8 +124,9 @@ impl Costs {
         let mut reporting = 0;
         for terms in all {
             least_queued = least_queued.min((terms.queued + terms.overtaken.tokens) * terms.pace);
-            rare = rare.min(least_own.max(terms.own_tokens()));
-            least_own = least_own.min(terms.own_tokens());
+            let lacking = terms.own_tokens() + terms.pulled.own_tokens;
+            rare = rare.min(least_own.max(lacking));
+            least_own = least_own.min(lacking);
             if let Some(tokens) = terms.running {
                 running += tokens;
                 reporting += 1;
@@ -88,7 +134,9 @@ impl Costs {
         }
         let is_blind = reporting < all.len() || all.iter().any(|terms| !terms.reports_cache);
         let assumed_running = is_blind.then(|| running / reporting.max(1) as f64);
-        Self { least_queued, rare, assumed_running }
+        let is_pullable = all.iter().any(|terms| terms.pulled.own_tokens > 0.0);
+        let balance = if is_pullable { PULLABLE_BALANCE } else { 1.0 };
+        Self { least_queued, balance, rare, assumed_running }
     }
 
     /// Cost of computing the prompt on an engine.
@@ -97,7 +145,8 @@ impl Costs {
         let recomputed = terms.own_tokens().min(self.rare) * (RARE_WEIGHT + self.least_queued / QUEUE_SCALE_TOKENS);
         let blind = if self.assumed_running.is_some() { BLIND_WEIGHT * terms.sent_uncached } else { 0.0 };
         let delay_of_others = terms.overtaken.prompts * computed + OVERTAKEN_WEIGHT * terms.overtaken.tokens;
-        terms.pace * (terms.queued + computed + delay_of_others + SENT_WEIGHT * terms.sent + blind) + recomputed
+        let work = terms.queued + computed + delay_of_others + self.balance * SENT_WEIGHT * terms.sent + blind;
+        terms.pace * work + recomputed + terms.pulled.cost
     }
 
     /// Cost of generating the answer on an engine. One without a load report is taken to be as busy as the others, plus
@@ -107,7 +156,7 @@ impl Costs {
             Some(assumed) => terms.running.unwrap_or(assumed) + terms.followed,
             None => terms.running.unwrap_or(0.0),
         };
-        RUNNING_WEIGHT * terms.pace * running + terms.slot_wait
+        self.balance * RUNNING_WEIGHT * terms.pace * running + terms.slot_wait
     }
 
     /// Cost of sending the request to an engine. `separate_prefill` is the lowest cost of computing the prompt on another.

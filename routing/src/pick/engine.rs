@@ -98,6 +98,8 @@ pub(super) struct EngineWork {
     overdue: VecDeque<Queued>,
     /// Sum of the remaining tokens in the queue.
     remaining: f64,
+    /// Prompts in the queue that begin with a pull.
+    pulls: usize,
     /// When the first prompt was begun, or last made progress.
     progress_us: u64,
     checked_us: u64,
@@ -215,9 +217,12 @@ impl EngineWork {
         let mut work = self.remaining;
         for later in self.queue.range_mut(position..) {
             work -= later.remaining;
-            later.work = later.work.map(|tokens| tokens + queued.remaining);
+            later.work = later.work.filter(|_| !queued.booking.pulls).map(|tokens| tokens + queued.remaining);
         }
-        let is_work_known = is_timed && self.unknown_waiting == 0 && self.deferred.in_engine() == 0;
+        // A pull takes time without computing, and a failed pull adds tokens that aren't booked.
+        let has_pull = queued.booking.pulls || self.pulls > 0;
+        self.pulls += usize::from(queued.booking.pulls);
+        let is_work_known = is_timed && !has_pull && self.unknown_waiting == 0 && self.deferred.in_engine() == 0;
         queued.work = is_work_known.then_some(work);
         self.queue.insert(position, queued);
     }
@@ -233,7 +238,9 @@ impl EngineWork {
         let uncached = |Queued { booking, .. }: &Queued| {
             // A booking counts only the beginning of a very long prompt.
             let uncounted = booking.request.claim.tokens.saturating_sub(booking.request.tokens);
-            booking.uncached.saturating_add(uncounted)
+            // After a failed pull, the engine may compute the whole prompt.
+            let counted = if booking.pulls { booking.request.tokens } else { booking.uncached };
+            counted.saturating_add(uncounted)
         };
         unanswered.map(uncached).fold(self.deferred.longest_prefill(), u32::max)
     }
@@ -356,10 +363,10 @@ impl EngineWork {
             }
             let shown = request.marks[..done].last().map_or(0, |mark| mark.tokens);
             if shown > first.shown {
-                // The booking may have counted less than the prompt has.
+                // The booking may have counted less than the prompt has, or a pull may have failed.
                 let tokens = request.marks.last().map_or(0, |last| last.tokens).max(request.tokens);
                 let remaining = f64::from(tokens.saturating_sub(shown));
-                let is_longer = tokens > request.tokens && remaining > first.remaining;
+                let is_longer = (tokens > request.tokens || first.booking.pulls) && remaining > first.remaining;
                 let remaining = if is_longer { remaining } else { remaining.min(first.remaining) };
                 self.remaining += remaining - first.remaining;
                 self.progress_us = now_us.midpoint(checked_us.max(first.sent_us));
@@ -435,6 +442,7 @@ impl EngineWork {
 
     fn dequeue(&mut self, position: usize, at_us: u64) -> Option<Queued> {
         let queued = self.queue.remove(position)?;
+        self.pulls -= usize::from(queued.booking.pulls);
         self.remaining = if self.queue.is_empty() { 0.0 } else { self.remaining - queued.remaining };
         if position == 0 {
             self.progress_us = self.progress_us.max(at_us);

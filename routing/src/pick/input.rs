@@ -1,5 +1,6 @@
 //! What a ledger is told: requests, their candidates, their progress, and the load reports of engines.
 
+use std::str::FromStr;
 use std::sync::Arc;
 
 /// Most tokens that count for a request until the index shows that its engine works on it.
@@ -21,6 +22,26 @@ pub enum Role {
     Prefill,
     /// Decode only.
     Decode,
+}
+
+impl Role {
+    /// The name that operators use.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Both => "both",
+            Self::Prefill => "prefill",
+            Self::Decode => "decode",
+        }
+    }
+}
+
+impl FromStr for Role {
+    type Err = String;
+
+    fn from_str(name: &str) -> Result<Self, String> {
+        let found = [Self::Both, Self::Prefill, Self::Decode].into_iter().find(|role| role.as_str() == name);
+        found.ok_or_else(|| format!("{name:?} is not a role: use prefill, decode or both"))
+    }
 }
 
 /// Load that an engine reported.
@@ -151,12 +172,23 @@ pub struct Candidate {
     pub cached_tokens: u32,
     /// Time to load those of them that aren't on the GPU, as the tokens that could be computed in it.
     pub load_tokens: u32,
+    /// What the engine could pull from a peer.
+    pub pull: Pull,
     /// Tokens that it can keep for conversations; 0 if that isn't known.
     pub capacity_tokens: u32,
     /// Its limit of concurrent requests.
     pub slots: Slots,
     /// How its prefills are ordered.
     pub order: Order,
+}
+
+/// A prefix that an engine could copy from a peer instead of computing it. The default is no such prefix.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub struct Pull {
+    /// Leading tokens of the prompt that the best peer can provide.
+    pub tokens: u32,
+    /// Estimated time to pull the tokens that the engine lacks, in microseconds.
+    pub time_us: u32,
 }
 
 /// What decides the wait on an engine that runs only a few requests at once. The default is an engine without a limit.
@@ -181,9 +213,11 @@ pub struct Booking {
     pub decoder: Option<Arc<str>>,
     /// Tokens that the engine has to compute.
     pub uncached: u32,
+    /// True if the engine first pulls a prefix, which isn't part of `uncached`.
+    pub pulls: bool,
     /// True if the index shows what the engine computes.
     pub reports_cache: bool,
-    /// See [`Candidate::capacity_tokens`].
+    /// [`Candidate::capacity_tokens`] of the engine that generates the answer.
     pub capacity_tokens: u32,
     /// See [`Candidate::order`].
     pub order: Order,

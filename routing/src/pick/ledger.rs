@@ -7,7 +7,7 @@
 mod order;
 
 use crate::pick::admission::{EngineState, Queue, Wait};
-use crate::pick::cost::{Costs, Terms};
+use crate::pick::cost::{Costs, Pulled, Terms};
 use crate::pick::engine::{EngineWork, History, marks_after};
 use crate::pick::fading::FadingSum;
 use crate::pick::input::{
@@ -54,6 +54,8 @@ pub struct Choice {
     pub prefill: Option<usize>,
     /// Tokens that have to be computed.
     pub uncached: u32,
+    /// True if the computing engine should make its [`Candidate::pull`]. `uncached` then excludes the pulled tokens.
+    pub pulls: bool,
     /// Time that the request has waited for room, in microseconds.
     pub waited_us: u64,
 }
@@ -81,11 +83,12 @@ impl Choice {
         let marks = marks_after(&request.marks, computing.cached_tokens).into();
         let claim = Claim { waited_us: self.waited_us, ..request.claim.clone() };
         Some(Booking {
-            capacity_tokens: computing.capacity_tokens,
+            capacity_tokens: chosen.capacity_tokens,
             request: Request { marks, claim, tokens: request.tokens.min(limit), ..request.clone() },
             engine: Arc::clone(&computing.engine),
             decoder: self.prefill.map(|_| Arc::clone(&chosen.engine)),
             uncached: self.uncached.min(limit),
+            pulls: self.pulls,
             reports_cache: computing.reports_cache,
             order: computing.order,
         })
@@ -230,7 +233,11 @@ impl Ledger {
         };
         let allowed: Vec<_> = positions.iter().map(|at| candidates[*at].clone()).collect();
         let choice = self.choose(now_us, &Request { claim, ..request.clone() }, &allowed, is_cached);
-        Ok(choice.map(|choice| Choice { engine: positions[choice.engine], ..choice }))
+        Ok(choice.map(|choice| Choice {
+            engine: positions[choice.engine],
+            prefill: choice.prefill.map(|at| positions[at]),
+            ..choice
+        }))
     }
 
     /// Chooses the engines for a request, and counts it until [`Ledger::book`] confirms or changes that. `is_cached` tells
@@ -247,7 +254,10 @@ impl Ledger {
         let has_decoders = candidates.iter().any(|candidate| candidate.role == Role::Decode);
         let mut best_prefill = None;
         if has_decoders {
-            best_prefill = cheapest(request, candidates, Role::Decode, |at| costs.prefill(&terms[at]));
+            let has_dedicated = candidates.iter().any(|candidate| candidate.role == Role::Prefill);
+            let is_source = |at: usize| !has_dedicated || candidates[at].role == Role::Prefill;
+            let cost = |at| if is_source(at) { costs.prefill(&terms[at]) } else { f64::INFINITY };
+            best_prefill = cheapest(request, candidates, Role::Decode, cost);
         }
         let prefill_cost = best_prefill.map(|at| costs.prefill(&terms[at]));
         let totals: Vec<f64> = terms.iter().map(|terms| costs.total(terms, prefill_cost)).collect();
@@ -256,8 +266,9 @@ impl Ledger {
         self.add_unseen_prefill_to_estimate(&candidates[engine]);
         let prefill = best_prefill.filter(|_| terms[engine].wants_separate_prefill());
 
-        let uncached = terms[prefill.unwrap_or(engine)].uncached;
-        let choice = Choice { engine, prefill, uncached: uncached as u32, waited_us: request.claim.waited_us };
+        let Terms { uncached, pulled, .. } = terms[prefill.unwrap_or(engine)];
+        let pulls = pulled.tokens > 0;
+        let choice = Choice { engine, prefill, uncached: uncached as u32, pulls, waited_us: request.claim.waited_us };
         if !self.requests.contains_key(&request.id) {
             self.insert(now_us, 0, choice.booking(request, candidates)?, State::Proposed);
         }
@@ -333,7 +344,7 @@ impl Ledger {
             }
         }
         if matches!(progress, Progress::Rejected | Progress::Failed) {
-            self.places.withdraw(&entry.engine, id);
+            self.places.withdraw(&entry.holder, id);
         }
         if let Some(holder) = self.engines.get_mut(&entry.holder) {
             match (entry.state == State::Followed, state == State::Followed) {
@@ -381,8 +392,10 @@ impl Ledger {
         self.forget_typical_paces();
         self.queue.sweep(now_us);
         let is_in_flight = |Place { request, engine, .. }: &Place| {
-            self.requests.get(request).is_some_and(|entry| entry.state == State::Followed)
-                || self.engines.get(engine).is_some_and(|engine| engine.has(*request))
+            let entry = self.requests.get(request);
+            let computing = entry.map_or(engine, |entry| &entry.engine);
+            entry.is_some_and(|entry| entry.state == State::Followed)
+                || self.engines.get(computing).is_some_and(|engine| engine.has(*request))
         };
         let running =
             |name: &str| self.engines.get(name).and_then(|engine| engine.running_tokens(now_us)).unwrap_or(0.0);
@@ -437,6 +450,7 @@ impl Ledger {
                 engine: Arc::clone(&entry.holder),
                 decoder: None,
                 uncached: 0,
+                pulls: false,
                 reports_cache: false,
                 capacity_tokens: 0,
                 order: Order::Unchanged,
@@ -490,6 +504,10 @@ impl Ledger {
         }
         for entry in self.requests.values().filter(|entry| entry.state == State::Followed) {
             all.entry(Arc::clone(&entry.holder)).or_default().requests += 1;
+            // The ledger isn't told when the decode engine has read the blocks.
+            if entry.engine != entry.holder {
+                all.entry(Arc::clone(&entry.engine)).or_default().requests += 1;
+            }
         }
         for place in self.places.counting() {
             all.entry(Arc::clone(&place.engine)).or_default().conversations += 1;
@@ -537,8 +555,13 @@ impl Ledger {
         };
         if age_us == 0 {
             self.queue.remove(&booking.request.claim);
-            self.places.occupy(now_us, &booking.engine, booking.capacity_tokens, id, &booking.request.claim);
+            self.places.occupy(now_us, &entry.holder, booking.capacity_tokens, id, &booking.request.claim);
             self.engine(&entry.holder).tokens_since_report += f64::from(entry.tokens);
+            if let Some(decoder) = &booking.decoder {
+                self.engine(decoder).used_us = now_us;
+                // Its metrics count the transferred prompt as a cache hit.
+                self.engine(decoder).deferred.repeated_tokens += u64::from(booking.request.claim.tokens);
+            }
             let pool = self.pool(self.pool_of(Some(&entry.engine)));
             pool.averaged = (pool.averaged + 1.0).min(MEAN_REQUESTS);
             pool.mean_uncached += (f64::from(booking.uncached) - pool.mean_uncached) / pool.averaged;
@@ -578,15 +601,19 @@ impl Ledger {
         let terms = |candidate: &Candidate| {
             let engine = self.engines.get(&candidate.engine).unwrap_or(&unused);
             let us_per_token = engine.pace.us_per_token(now_us, typical);
-            let cached = engine.with_sent_marks(request, candidate.cached_tokens);
+            let local = engine.with_sent_marks(request, candidate.cached_tokens);
+            let pulled = Pulled::if_faster(candidate.pull, request, local, us_per_token, typical);
+            let cached = local + pulled.tokens;
             // An engine always computes at least the last token.
             let uncached = request.tokens.saturating_sub(cached).max(1);
             let overtaken = engine.overtaken(now_us, uncached, typical, candidate.order);
             Terms {
                 role: candidate.role,
+                prompt: request.tokens.into(),
                 slot_wait: self.slot_wait_us(now_us, engine, candidate.slots) / typical,
                 queued: (engine.queued_tokens(now_us, us_per_token, mean_uncached) - overtaken.tokens).max(0.0),
                 overtaken,
+                pulled,
                 uncached: f64::from(uncached) + f64::from(candidate.load_tokens),
                 preamble: request.preamble_tokens.saturating_sub(cached).min(uncached).into(),
                 reports_cache: candidate.reports_cache,

@@ -21,9 +21,11 @@ mod places;
 mod slots;
 
 pub use admission::{Wait, capacity_tokens};
+pub use cost::HOST_LOAD_SHARE;
 pub use engine::History;
 pub use input::{
-    Booking, Candidate, Claim, Deferral, LoadReport, Mark, MarkKind, Order, Progress, Request, RequestId, Role, Slots,
+    Booking, Candidate, Claim, Deferral, LoadReport, Mark, MarkKind, Order, Progress, Pull, Request, RequestId, Role,
+    Slots,
 };
 pub use ledger::{Choice, Estimate, Ledger, Occupancy, OpenRequest, Work};
 pub use places::Place;

@@ -1,6 +1,6 @@
 //! The live conversations, and the room that they take in the caches.
 //!
-//! A conversation has a *place* on the engine that got its latest turn. It is recognized by the outline of its prompt, and a
+//! A conversation has a *place* on the engine that answered its latest turn. It is recognized by the outline of its prompt, and a
 //! beginning that several places on an engine share counts once. A place stops counting when its conversation has been idle
 //! for longer than nearly all pauses between turns. Every node derives the same places from the bookings that it hears.
 

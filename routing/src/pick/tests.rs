@@ -1,3 +1,5 @@
+mod pulls;
+
 use super::*;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -28,6 +30,7 @@ impl Fleet {
             reports_cache: at < self.sidecars,
             cached_tokens: blocks.iter().take_while(|block| self.index[engine].contains(block)).count() as u32 * BLOCK,
             load_tokens: 0,
+            pull: Default::default(),
             slots: Default::default(),
             order: Default::default(),
             capacity_tokens: 0,
@@ -130,7 +133,7 @@ fn prefers_the_engine_that_has_the_prompt() {
         let mut pool = Pool::new(8);
         let chat = blocks(0, name, 100);
         pool.computed(3, &chat);
-        assert_eq!(pool.pick(&chat), Choice { engine: 3, prefill: None, uncached: 5, waited_us: 0 });
+        assert_eq!(pool.pick(&chat), Choice { engine: 3, prefill: None, uncached: 5, pulls: false, waited_us: 0 });
     }
 }
 
@@ -225,7 +228,7 @@ fn prefill_engines_count_their_queue_and_decode_engines_their_running_tokens() {
     pool.computed(2, &chat[..1_990]);
     assert_eq!(
         pool.pick(&chat),
-        Choice { engine: 2, prefill: None, uncached: 165, waited_us: 0 },
+        Choice { engine: 2, prefill: None, uncached: 165, pulls: false, waited_us: 0 },
         "a short rest isn't transferred"
     );
 }
@@ -275,9 +278,10 @@ fn queued_prompts_count_as_far_as_the_index_lacks_them() {
     let long = blocks(0, 1, 1_000);
     pool.pick(&long);
     assert_eq!(pool.queued(), 16_005.0);
+    assert_eq!(pool.ledger.take_working(), []);
     pool.computed(0, &long[..640]);
     assert_eq!(pool.queued(), 5_765.0);
-    assert_eq!(pool.ledger.take_working(), []);
+    assert_eq!(pool.ledger.take_working(), pool.fleet.names);
     pool.computed(0, &long);
     assert_eq!((pool.queued(), pool.ledger.take_working()), (0.0, pool.fleet.names));
 }

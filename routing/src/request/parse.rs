@@ -47,9 +47,12 @@ pub(crate) fn parse(body: Bytes, api: Api, memory: Option<HeldBytes>) -> Option<
         reads_cache: !fields.has("prompt_logprobs"),
         add_special_tokens: false,
         truncation: None,
-        returns_text: ECHO_FIELDS.iter().any(|name| !matches!(fields.get::<bool>(name), Ok(None | Some(false)))),
+        returns_text: ECHO_FIELDS.iter().any(|name| may_be_true(&mut fields, name)),
         has_transfer_params: fields.has("kv_transfer_params"),
-        has_own_schedule: fields.has("priority") || fields.get("background") == Ok(Some(true)),
+        has_priority: fields.has("priority"),
+        is_background: may_be_true(&mut fields, "background"),
+        has_several_answers: !matches!(fields.get::<u32>("n"), Ok(None | Some(1)))
+            || may_be_true(&mut fields, "use_beam_search"),
         body: body.clone(),
         memory: None,
     };
@@ -61,6 +64,21 @@ pub(crate) fn parse(body: Bytes, api: Api, memory: Option<HeldBytes>) -> Option<
         prompt.api = Api::Unknown;
     }
     Some(Prompt { memory: fields.memory, ..prompt })
+}
+
+/// The prompt of a completion with these token ids.
+pub(crate) fn completion_of(model: &str, cache_salt: &str, token_ids: &[u32]) -> Option<Prompt> {
+    let mut prompt = parse(Bytes::from_static(br#"{"prompt": []}"#), Api::Completions, None)?;
+    prompt.model = model.to_owned();
+    prompt.cache_salt = cache_salt.to_owned();
+    let content = Content::TokenIds(token_ids.into());
+    prompt.sequences = vec![Sequence { digests: Digests::new(&prompt, &content), content }];
+    Some(prompt)
+}
+
+/// True unless a field is absent or false. Engines also accept strings and numbers as booleans.
+fn may_be_true(fields: &mut Fields<'_>, name: &str) -> bool {
+    !matches!(fields.get::<bool>(name), Ok(None | Some(false)))
 }
 
 fn read_sequences(prompt: &mut Prompt, fields: &mut Fields<'_>) -> Result<(), Invalid> {

@@ -73,8 +73,12 @@ pub(crate) struct Prompt {
     pub(crate) returns_text: bool,
     /// True if the body has the `kv_transfer_params` of a trusted client.
     pub(crate) has_transfer_params: bool,
-    /// True if a trusted client has set a priority, or the engine is to answer in the background.
-    pub(crate) has_own_schedule: bool,
+    /// True if a trusted client has set a priority.
+    pub(crate) has_priority: bool,
+    /// True if the engine is to answer in the background.
+    pub(crate) is_background: bool,
+    /// True if the engine generates more than one answer for a sequence.
+    pub(crate) has_several_answers: bool,
     /// The unchanged body.
     pub(crate) body: Bytes,
     /// Memory that is reserved for this prompt.

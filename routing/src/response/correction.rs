@@ -57,6 +57,30 @@ impl Precomputed {
     }
 }
 
+/// Gives the response of a decode engine the cached tokens from the `usage` of its prefill engine, and removes the
+/// location of its blocks. The decode engine would count transferred tokens as cached.
+pub(crate) fn use_prefill_usage(response: Response, prefill: Value) -> Response {
+    editor::edit(response, &["usage", "kv_transfer_params"], move |name, value| match name {
+        "usage" => copy_cache_fields(&prefill, value),
+        _ => *value = Value::Null,
+    })
+}
+
+fn copy_cache_fields(from: &Value, to: &mut Value) {
+    for (read, written) in CACHE_FIELDS {
+        if from.pointer(read).is_none() || to.pointer(read).is_none() {
+            continue;
+        }
+        for pointer in written.iter().chain([&read]) {
+            if let Some(tokens) = from.pointer(pointer).and_then(Value::as_u64)
+                && let Some(field) = to.pointer_mut(pointer)
+            {
+                *field = tokens.into();
+            }
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -84,7 +84,11 @@ fn is_responses_preamble(data: &[u8]) -> bool {
     first_text(data, b"\"type\"").is_some_and(|kind| RESPONSES_PREAMBLE.contains(&kind))
 }
 
+/// True for `message_start` and `ping`. If the message comes first, the first `type` is that of the message.
 fn is_messages_preamble(data: &[u8]) -> bool {
+    if begins_with_key(data, b"\"message\"") {
+        return first_text(data, b"\"type\"") == Some("message");
+    }
     first_text(data, b"\"type\"").is_some_and(|kind| MESSAGES_PREAMBLE.contains(&kind))
 }
 

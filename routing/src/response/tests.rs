@@ -14,7 +14,7 @@ fn first_signal(reader: &mut Reader, text: &str, size: usize) -> Signal {
 fn events_before_the_prefill_are_no_tokens() {
     let long =
         format!(r#"{{"response":{{"id":"resp_1","instructions":"{}"}},"type":"response.created"}}"#, "a".repeat(9_000));
-    let rows: [(Api, &[&str], &str); 4] = [
+    let rows: [(Api, &[&str], &str); 5] = [
         (
             Api::Chat,
             &[r#"{"choices":[{"delta":{"role":"assistant","content":""}}]}"#],
@@ -27,6 +27,7 @@ fn events_before_the_prefill_are_no_tokens() {
             r#"{"type":"response.output_text.delta"}"#,
         ),
         (Api::Messages, &[r#"{"type":"message_start"}"#, r#"{"type": "ping"}"#], r#"{"type":"content_block_start"}"#),
+        (Api::Messages, &[r#"{"message":{"type":"message"},"type":"message_start"}"#], r#"{"type":"message_delta"}"#),
     ];
     for (api, preamble, token) in rows {
         for size in [1, 7, 100_000] {

@@ -6,7 +6,7 @@ use crate::engines::large_pool::PoolKey;
 use crate::identify::{Identified, Known, Need};
 use crate::journal::{Evidence, Outline, bounded};
 use crate::metrics::{InFlight, TokenKind};
-use crate::pick::{Claim, Order, Progress, Request, Role};
+use crate::pick::{Claim, Order, Progress, Request};
 use crate::request::parse::api_of_path;
 use crate::request::prompt::{Digests, MAX_PROMPTS, Prompt};
 use crate::router::Router;
@@ -19,6 +19,7 @@ use crate::router::route::{Route, Subject};
 use crate::router::schedule::order_of;
 use crate::router::select::{Candidates, Matches};
 use crate::router::serving::{may_serve, serving};
+use crate::router::steps::{allows_pull, check_second_engine, limit_prefill_engines, set_effective_roles};
 use crate::router::waiting::{Demand, Holder, NoRoute};
 use crate::{Freshness, Reason};
 use prefixd_index::limits::MAX_ID_BYTES;
@@ -47,6 +48,9 @@ impl Router {
             self.count_reason(request, reason);
             return Err(reason.into());
         };
+        if !request.is_dry_run {
+            tenant.fronts.record(request.front == Front::Proxy);
+        }
         let resolved = Resolved::new(tenant, request).await;
         if let Some(notes) = request.holder.notes() {
             notes.model.get_or_init(|| bounded(&resolved.model));
@@ -74,7 +78,7 @@ impl Router {
         let Ok(mut replicas) = may_serve(route.tenant(), pool.as_deref(), model) else { return Replicas::new() };
         replicas
             .retain(|replica| replica.engine.id != route.replica.engine.id && !excluded.contains(&replica.engine.id));
-        self.filters(None).best(&replicas, Role::Decode, worst)
+        self.filters(None).best_for_whole_request(&replicas, worst)
     }
 
     /// The reason for having no engine, unless the node has just started and may only not know it yet.
@@ -250,6 +254,7 @@ impl Router {
         candidates
             .find_previous_turn(&sequence.digests, || self.identifier.previous_turn(scheme, sequence, index.now_us));
         candidates.keep_long_enough(needed_context(&sequences));
+        limit_prefill_engines(resolved, candidates);
 
         let demand = demand(resolved, &sequence.digests, &sequences);
         let claim = self.claim(resolved, candidates, demand, round);
@@ -276,6 +281,9 @@ impl Router {
             route.limit_prediction(share);
         }
         if !request.is_dry_run {
+            if route.prefill.is_some() {
+                route.decoder_placements = Some(self.identifier.record(scheme, prompt, &route.replica, index.now_us));
+            }
             route.placements = Some(self.identifier.record(scheme, prompt, route.computing(), index.now_us));
         }
         route.reason = match route.reason {
@@ -359,17 +367,30 @@ impl Router {
     ) -> Result<Route, NoRoute> {
         let (request, mut described) =
             candidates.describe(&resolved.model, sequences, Request { id: self.live.next_id(), ..wanted });
+        set_effective_roles(resolved, candidates, &mut described);
         let is_ordered = self.admission().orders(resolved.pool_name());
         if is_ordered {
             for (candidate, replica) in described.iter_mut().zip(candidates.all()) {
                 candidate.order = order_of(replica);
             }
         }
+        let source = match sequences {
+            [sequence] if candidates.has_peers() && allows_pull(resolved) => {
+                candidates.offer_pulls(&self.index(), sequence, &mut described)
+            }
+            _ => None,
+        };
         let model = candidates.model.as_ref().map(|model| &*model.name).unwrap_or_default();
         let chosen = self.live.choose(&candidates.tenant, model, &request, &described).await.map_err(NoRoute::Wait)?;
         candidates.report_lost_requests(resolved.request.authorization);
         let uncached_tokens = chosen.as_ref().map_or(0, |chosen| chosen.choice.uncached);
+        let pulling = chosen.as_ref().filter(|chosen| chosen.choice.pulls);
+        let puller = pulling.and_then(|chosen| described.get(chosen.choice.engine));
         let mut route = candidates.route(sequences, &request, chosen)?;
+        check_second_engine(resolved, &mut route)?;
+        if let Some((source, puller)) = source.zip(puller).filter(|_| route.prefill.is_none()) {
+            route.add_pull(source, puller.pull.time_us);
+        }
         if is_ordered {
             route.schedule = self.schedule(resolved, &route, &request, uncached_tokens);
         } else {

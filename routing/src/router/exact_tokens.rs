@@ -91,16 +91,16 @@ impl Router {
         if memory.is_scarce() || !memory.grow(ID_BYTES * tokens.ids.len()) {
             return None;
         }
-        let replica = &route.replica;
         let mut are_for_engine = false;
-        // The proxy beside a decode engine sets `kv_transfer_params` itself.
         if let Some(renderer) = &tokens.renderer
-            && route.prefill.is_none()
             && prompt.api != Api::Completions
             && ids_keep_response(prompt, &tokens)
         {
             start_due_samples(resolved, prompt, candidates);
-            are_for_engine = takes_token_ids(replica, resolved.request.path) && render_alike(renderer, &replica.engine);
+            let mut replicas = route.prefill.iter().chain([&route.replica]);
+            are_for_engine = replicas.all(|replica| {
+                takes_token_ids(replica, resolved.request.path) && render_alike(renderer, &replica.engine)
+            });
         }
         if are_for_engine {
             self.metrics.reused_tokenizations.inc();

@@ -45,6 +45,7 @@ pub(super) fn members(
     if let Some(subset) = trusted {
         let unknown = unknown_addresses(subset, &replicas);
         replicas.extend(tenant.inventory.named_replicas(unknown.into_iter()));
+        pools.roles.apply(&mut replicas);
     }
     let are_listed = defined.is_some() || trusted.is_some();
     if !are_listed && freshness == Freshness::Stale {

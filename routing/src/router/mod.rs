@@ -22,6 +22,7 @@ pub mod route;
 mod schedule;
 mod select;
 mod serving;
+mod steps;
 pub(crate) mod ticket;
 pub(crate) mod waiting;
 
@@ -46,8 +47,9 @@ use crate::pick::Request;
 use crate::reason::RecentReasons;
 use crate::request::body::RequestBody;
 use crate::request::memory::BodyMemory;
-use crate::request::parse::parse;
+use crate::request::parse::{completion_of, parse};
 use crate::request::prompt::Api;
+use crate::router::resolve::pool_of_model;
 use crate::tokenize::local::LocalModels;
 use crate::tokenize::tokens::Tokens;
 use crate::tokenize::{PromptTokenizer, TokenLimits};
@@ -220,23 +222,40 @@ impl Router {
     /// The reason why no engine can be named.
     pub fn route_prompt(&self, request: &PromptRequest<'_>) -> Result<Route, Reason> {
         let tenant = self.pools.tenant(request.tenant).ok_or(Reason::NoEngine)?;
-        let key =
-            PoolKey { model: request.model.to_owned(), adapter: request.adapter.to_owned(), ..PoolKey::default() };
+        tenant.fronts.record(false);
         let pools = tenant.pools();
+        let name = if request.adapter.is_empty() { request.model } else { request.adapter };
+        let has_pool = pools.defined.contains_key(request.pool);
+        let pool = if has_pool { Some(request.pool.to_owned()) } else { pool_of_model(&tenant, name) };
+        let key = PoolKey {
+            pool,
+            model: request.model.to_owned(),
+            adapter: request.adapter.to_owned(),
+            ..PoolKey::default()
+        };
         let index = self.index();
         let filters = self.filters(None);
         let mut candidates = match Candidates::sample(&tenant, &pools, &key, rand::random(), filters) {
             Some(sample) => sample,
-            None => {
-                prompt_candidates(tenant, request, index.freshness, filters)?.or_sample(&pools, &key, rand::random())
-            }
+            None => prompt_candidates(tenant, key.pool.as_deref(), request, index.freshness, filters)?.or_sample(
+                &pools,
+                &key,
+                rand::random(),
+            ),
+        };
+        let needs_placements = !request.token_ids.is_empty() && candidates.all().any(|one| !one.is_cache_known);
+        let prompt = needs_placements.then(|| completion_of(name, request.cache_salt, request.token_ids)).flatten();
+        let scheme = candidates.scheme.clone();
+        let placements = || match prompt.as_ref().and_then(|prompt| prompt.sequences.first()) {
+            Some(sequence) => self.identifier.placements(&scheme, sequence, index.now_us),
+            None => Vec::new(),
         };
         let matches = match (request.token_ids, request.prefix_hash) {
             ([], Some((hash, tokens))) => candidates.matches_of_hash(&index, hash, tokens),
             (ids, _) => {
                 let known = Known::of_tokens(&Tokens::exact(ids.into()), &candidates.scheme, request.cache_salt, 0);
-                candidates.add_holders(&index, &known, Vec::new);
-                candidates.matches(&index, known, Vec::new)
+                candidates.add_holders(&index, &known, placements);
+                candidates.matches(&index, known, placements)
             }
         };
         let sequences = [matches];
@@ -244,18 +263,25 @@ impl Router {
         let (request, described) = candidates.describe(request.model, &sequences, wanted);
         let chosen = self.live.choose_here(&candidates.tenant, &request, &described);
         candidates.report_lost_requests(None);
-        candidates.route(&sequences, &request, chosen)
+        let route = candidates.route(&sequences, &request, chosen)?;
+        if let Some(prompt) = &prompt {
+            for replica in [&route.replica].into_iter().chain(&route.prefill) {
+                self.identifier.record(&scheme, prompt, replica, index.now_us);
+            }
+        }
+        Ok(route)
     }
 }
 
 /// The candidates for [`Router::route_prompt`].
 fn prompt_candidates(
     tenant: Arc<Tenant>,
+    pool: Option<&str>,
     request: &PromptRequest<'_>,
     freshness: Freshness,
     filters: Filters,
 ) -> Result<Candidates, Reason> {
-    let members = members(&tenant, None, None, freshness)?;
+    let members = members(&tenant, pool, None, freshness)?;
     let serving = filter::serving(&members.replicas, request.model).ok_or(Reason::UnknownModel)?;
     if request.adapter.is_empty() {
         return Candidates::new(tenant, serving, request.model, filters);

@@ -46,8 +46,9 @@ pub struct UnregisteredReplica {
 impl Router {
     /// Says what prevents good choices, each with the next step.
     pub fn warnings(&self) -> Vec<String> {
-        let mut warnings: Vec<String> =
-            [self.other_tenants(), self.failing_engines(), self.blind_requests()].into_iter().flatten().collect();
+        let mut warnings: Vec<String> = [self.other_tenants(), self.failing_engines()].into_iter().flatten().collect();
+        warnings.extend(self.pools.tenants().iter().flat_map(|tenant| tenant.role_problems().warnings()));
+        warnings.extend(self.blind_requests());
         warnings.extend(self.full_caches());
         warnings.extend(
             self.advice()
@@ -148,7 +149,7 @@ impl Router {
     }
 
     /// Tokens of the live conversations as a share of the caches, by tenant, pool and model. Engines whose capacity isn't
-    /// known or that don't work are left out.
+    /// known or that don't work are left out, and so are prefill engines.
     pub fn working_sets(&self) -> BTreeMap<(Arc<str>, String, String), f64> {
         let mut all = BTreeMap::new();
         for tenant in self.pools.tenants() {
@@ -159,7 +160,7 @@ impl Router {
                 let capacity = replica.capacity_tokens();
                 let is_usable =
                     replica.engine.condition().problem().is_none() && replica.engine.service() == Service::Active;
-                if capacity > 0 && replica.role != Role::Decode && is_usable {
+                if capacity > 0 && replica.role != Role::Prefill && is_usable {
                     let (keys, sum) = by_model.entry((pool, model.unwrap_or_default())).or_default();
                     *sum += if keys.insert(&replica.key) { f64::from(capacity) } else { 0.0 };
                 }

@@ -65,6 +65,8 @@ pub(crate) struct RouteRequest<'a> {
     pub(crate) wants_token_ids: bool,
     /// True if no engine will get the request. It is then neither counted, remembered nor held.
     pub(crate) is_dry_run: bool,
+    /// True if the engine that generates the answer must also compute the prompt.
+    pub(crate) is_single_step: bool,
     pub(crate) client: Client,
     pub(crate) holder: Holder<'a>,
 }
@@ -112,6 +114,8 @@ pub struct PromptRequest<'a> {
     pub tenant: &'a str,
     /// Model.
     pub model: &'a str,
+    /// Pool. If none has this name, the first pool that has the model is used.
+    pub pool: &'a str,
     /// Adapter; empty for the base model.
     pub adapter: &'a str,
     /// Token ids, or none.

@@ -208,7 +208,7 @@ fn pool_of_engine(tenant: &Tenant, engine: &Engine) -> Option<String> {
 }
 
 /// The first pool that has a model, or else the first that may have it.
-fn pool_of_model(tenant: &Tenant, model: &str) -> Option<String> {
+pub(super) fn pool_of_model(tenant: &Tenant, model: &str) -> Option<String> {
     let pools = tenant.pools();
     // Without a named pool, there is no choice.
     pool_names(&pools).nth(1)?;

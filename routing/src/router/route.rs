@@ -61,6 +61,8 @@ pub struct Route {
     pub(crate) subject: Subject,
     /// Set if the shortest prefill goes first.
     pub(crate) schedule: Option<Schedule>,
+    /// Set if the replica is to pull a part of `cached_tokens` from a peer.
+    pub(crate) pull: Option<Box<PlannedPull>>,
     /// True if that setting is off, and would apply to the engine.
     pub(crate) could_be_ordered: bool,
     /// False if the engine was known to have a problem before it got the request.
@@ -74,6 +76,26 @@ pub struct Route {
     pub(crate) booked: Booked,
     /// Where the prompt was recorded to be, until a ticket takes that over.
     pub(super) placements: Option<Placed>,
+    /// The same for the decode engine, if the prefill is separate.
+    pub(super) decoder_placements: Option<Placed>,
+}
+
+/// A replica that has offloaded the beginning of a prompt.
+pub(crate) struct PullSource {
+    pub(crate) replica: Arc<Replica>,
+    /// Address of its tier.
+    pub(crate) host: String,
+    pub(crate) port: u16,
+    /// Length of that beginning.
+    pub(crate) tokens: u32,
+}
+
+/// The pull of a route.
+pub(crate) struct PlannedPull {
+    pub(crate) source: PullSource,
+    /// The tokens of the source that the route's replica lacks, and the estimated time to pull them.
+    pub(crate) tokens: u32,
+    pub(crate) time_us: u32,
 }
 
 /// What a route is for. It outlasts the parsed prompt, whose memory other requests need.
@@ -166,8 +188,17 @@ pub(crate) fn reason_of(route: &Result<Route, Reason>) -> Reason {
 
 impl Route {
     /// The replica that computes the prompt.
-    pub(super) fn computing(&self) -> &Replica {
+    pub(crate) fn computing(&self) -> &Replica {
         self.prefill.as_ref().unwrap_or(&self.replica)
+    }
+
+    /// Adds a pull, whose tokens then count as cached.
+    pub(super) fn add_pull(&mut self, source: PullSource, time_us: u32) {
+        let tokens = source.tokens.saturating_sub(self.cached_tokens);
+        self.cached_tokens += tokens;
+        self.best_cached_tokens = self.best_cached_tokens.max(self.cached_tokens);
+        self.is_estimate |= !source.replica.is_cache_known;
+        self.pull = Some(Box::new(PlannedPull { source, tokens, time_us }));
     }
 
     /// Lowers the predicted cached tokens to at most a share of the prompt.
@@ -185,24 +216,24 @@ impl Route {
     /// Headers that tell gateways and engines about the choice.
     pub fn headers(&self) -> Vec<(&'static str, String)> {
         let mut headers = vec![(DESTINATION, self.replica.engine.address.to_string())];
-        headers.extend(self.engine_headers());
+        headers.extend(self.engine_headers(&self.replica));
+        if let Some(prefill) = &self.prefill {
+            headers.push((PREFILL, prefill.engine.address.to_string()));
+        }
         headers
     }
 
-    /// Those of them that the engine reads.
-    pub(crate) fn engine_headers(&self) -> Vec<(&'static str, String)> {
+    /// The headers that a replica of the route reads.
+    pub(crate) fn engine_headers(&self, replica: &Replica) -> Vec<(&'static str, String)> {
         let mut headers = Vec::new();
-        if let Some(rank) = self.replica.rank.and_then(|rank| self.replica.engine.rank_in_request(rank)) {
+        if let Some(rank) = replica.rank.and_then(|rank| replica.engine.rank_in_request(rank)) {
             headers.push((RANK_HEADER, rank.to_string()));
-            headers.extend(self.replica.engine.kind().second_rank_header().map(|name| (name, rank.to_string())));
+            headers.extend(replica.engine.kind().second_rank_header().map(|name| (name, rank.to_string())));
         }
         if let Some(schedule) = &self.schedule
-            && let Some(name) = self.replica.engine.kind().priority_header()
+            && let Some(name) = replica.engine.kind().priority_header()
         {
             headers.push((name, schedule.priority(schedule.uncached_tokens).to_string()));
-        }
-        if let Some(prefill) = &self.prefill {
-            headers.push((PREFILL, prefill.engine.address.to_string()));
         }
         headers
     }

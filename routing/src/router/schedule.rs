@@ -33,7 +33,9 @@ impl Router {
     ) -> Option<Schedule> {
         let replica = route.computing();
         let order = order_of(replica);
-        if order == Order::Unchanged || resolved.prompt.as_ref().is_some_and(|prompt| prompt.has_own_schedule) {
+        if order == Order::Unchanged
+            || resolved.prompt.as_ref().is_some_and(|prompt| prompt.has_priority || prompt.is_background)
+        {
             return None;
         }
         let arrived_us = self.index().now_us;
@@ -52,6 +54,8 @@ impl Router {
         let us_per_token = ledger.pace_of_pool(arrived_us, &replica.key);
         let wants_slices = uncached_tokens >= MIN_SLICED_TOKENS
             && resolved.request.front == Front::Proxy
+            && route.prefill.is_none()
+            && route.pull.is_none()
             && self.admission().slices_prefills
             && ledger.would_slices_help(arrived_us, &replica.key, uncached_tokens);
         let shared_prefix = ledger.shared_prefix(arrived_us, &replica.key, request);

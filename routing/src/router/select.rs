@@ -1,7 +1,9 @@
 //! Matches a prompt in the index, and describes the candidates for the ledger.
 
+mod pulls;
+
 use crate::engines::filter::{self, Confidence, Filters, Replicas, Serving};
-use crate::engines::health::Caller;
+use crate::engines::health::{Caller, Condition};
 use crate::engines::inventory::Pools;
 use crate::engines::large_pool::{LARGE, LargePool, PoolKey};
 use crate::engines::matches::Scope;
@@ -42,6 +44,8 @@ pub(super) struct Candidates {
     pub(super) prefill: Replicas,
     /// Replicas that only get the conversations that they already have.
     draining: Replicas,
+    /// Replicas of the pool with a tier for pulls, whether or not they are candidates.
+    peers: Replicas,
     /// Where the previous turn went. It is only looked up if a replica is draining or has slots.
     previous_turn: Option<PreviousTurn>,
     filters: Filters,
@@ -138,6 +142,7 @@ impl Candidates {
             decode,
             prefill,
             draining,
+            peers: pulls::peers(&serving.replicas),
             previous_turn: None,
             filters,
             large: None,
@@ -150,7 +155,7 @@ impl Candidates {
         replicas: &[Arc<Replica>],
         filters: Filters,
     ) -> Result<Self, Reason> {
-        let decode = filters.best(replicas, Role::Decode, Confidence::Broken);
+        let decode = filters.best_for_whole_request(replicas, Confidence::Broken);
         if decode.is_empty() {
             return Err(Reason::NoHealthyEngine);
         }
@@ -162,6 +167,7 @@ impl Candidates {
             decode,
             prefill: Replicas::new(),
             draining: Replicas::new(),
+            peers: Replicas::new(),
             previous_turn: None,
             filters,
             large: None,
@@ -209,6 +215,7 @@ impl Candidates {
         all.extend(placements().iter().filter_map(|(key, _)| large.by_key(key)).take(MAX_PLACED));
         all.extend(self.all().cloned());
         self.draining = draining(&all);
+        self.peers = pulls::peers(&all);
         if let Ok(phases) = by_phase(&large.serving(all).replicas, self.filters) {
             (self.decode, self.prefill) = phases;
         }
@@ -236,7 +243,10 @@ impl Candidates {
     /// Adds the draining replica that got the previous turn of a prompt, unless the conversation is due to move.
     fn add_draining_home(&mut self, digests: &Digests) {
         let Some(previous) = &self.previous_turn else { return };
-        let Some(home) = self.draining.iter().find(|replica| replica.key == previous.replica) else { return };
+        let is_partner = |one: &Replica| one.role != Role::Both && previous.partner.as_ref() == Some(&one.key);
+        let Some(home) = self.draining.iter().find(|one| one.key == previous.replica || is_partner(one)) else {
+            return;
+        };
         let Service::Draining(drain) = home.engine.service() else { return };
         // A request that is routed again must draw the same number.
         let draw = digests.whole as u64 as f64 / u64::MAX as f64;
@@ -253,7 +263,12 @@ impl Candidates {
     /// Removes the candidates whose context is shorter than a number of tokens, unless all are.
     pub(super) fn keep_long_enough(&mut self, tokens: u64) {
         filter::keep_long_enough(&mut self.decode, tokens);
-        filter::keep_long_enough(&mut self.prefill, tokens);
+        if !self.prefill.is_empty() {
+            // A decode engine computes the prompts that are too long for all prefill engines.
+            let context = |replica: &Arc<Replica>| replica.engine.context_tokens().unwrap_or(u64::MAX);
+            let needed = self.decode.iter().map(context).fold(tokens, u64::min);
+            self.prefill.retain(|replica| context(replica) >= needed);
+        }
     }
 
     /// The scheme by which a prompt is recognized. An engine that keeps the billing header in the prompt can't reuse a
@@ -307,7 +322,8 @@ impl Candidates {
         let usable = known.tokens.saturating_sub(1).checked_div(self.scheme.block_tokens).unwrap_or(0);
         let hashes: Vec<[u8; 8]> =
             known.blocks.iter().take(usable as usize).copied().map(fingerprint::to_bytes).collect();
-        let needs_placements = !known.is_exact || self.all().any(|replica| !self.is_reported(replica));
+        let needs_placements =
+            !known.is_exact || self.all().chain(&self.peers).any(|replica| !self.is_reported(replica));
         let placements = if needs_placements { placements() } else { Vec::new() };
         let (runs, best_blocks) = self.runs_in_index(index, &hashes);
         Matches::new(known, runs, best_blocks, placements)
@@ -338,6 +354,7 @@ impl Candidates {
                 reports_cache: replica.is_cache_known,
                 cached_tokens: cached.tokens,
                 load_tokens: cached.load_tokens,
+                pull: Default::default(),
                 slots: self.slots(replica, model),
                 order: Order::Unchanged,
             });
@@ -367,9 +384,14 @@ impl Candidates {
         chosen: Option<Chosen>,
     ) -> Result<Route, Reason> {
         let first = sequences.first().ok_or(Reason::NoPrompt)?;
-        let Chosen { choice, estimates, booked } = chosen.ok_or(Reason::NoEngine)?;
+        let Chosen { mut choice, estimates, booked } = chosen.ok_or(Reason::NoEngine)?;
         let at = |position: usize| self.all().nth(position).cloned();
         let replica = at(choice.engine).ok_or(Reason::NoEngine)?;
+        if choice.prefill.is_none() && replica.requires_two_steps() {
+            // The prompt is too short for the choice to matter.
+            let position = (request.conversation as usize).checked_rem(self.prefill.len());
+            choice.prefill = position.map(|position| self.decode.len() + position);
+        }
         let prefill = choice.prefill.and_then(at);
         let computing = prefill.as_ref().unwrap_or(&replica);
         let cached = self.cached_in_all(sequences, choice.prefill.unwrap_or(choice.engine), computing);
@@ -396,13 +418,19 @@ impl Candidates {
             best_candidate_tokens: 0,
             evidence: None,
             placements: None,
+            decoder_placements: None,
             schedule: None,
+            pull: None,
             could_be_ordered: false,
         })
     }
 
     /// What the candidate at a position has of all sequences. The first one decides whether the index shows it.
     fn cached_in_all(&self, sequences: &[Matches], at: usize, replica: &Replica) -> Cached {
+        // Its own cache saves no prefill.
+        if replica.role == Role::Decode && replica.requires_two_steps() {
+            return Cached::default();
+        }
         let Some((first, others)) = sequences.split_first() else { return Cached::default() };
         let mut sum = self.cached(first, at, replica);
         for sequence in others {
@@ -464,7 +492,11 @@ fn by_phase(replicas: &[Arc<Replica>], filters: Filters) -> Result<(Replicas, Re
         true => filters.candidates(replicas, Role::Prefill).unwrap_or_default(),
         false => Replicas::new(),
     };
-    prefill.retain(|replica| replica.role == Role::Prefill);
+    // The decode engine is a better last resort than a prefill engine that fails.
+    prefill.retain(|replica| {
+        replica.role == Role::Prefill
+            && !matches!(replica.engine.condition(), Condition::Ejected | Condition::NoProgress)
+    });
     Ok((decode, prefill))
 }
 

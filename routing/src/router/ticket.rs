@@ -51,6 +51,7 @@ pub(crate) struct Ticket {
     timed_tokens: Option<u32>,
     /// Where the prompt was recorded to be. That is tentative until the first token.
     placements: Option<Placed>,
+    decoder_placements: Option<Placed>,
     /// True if the proxy may hold the prompt, so that the engine lacks it if the client leaves early.
     may_be_deferred: bool,
     identifier: Arc<Identifier>,
@@ -76,11 +77,13 @@ impl Router {
     /// Starts to observe the delivery of a request. `authorization` is the client's header.
     pub(crate) fn ticket(&self, route: &mut Route, authorization: Option<Arc<str>>, observer: Observer) -> Ticket {
         let subject = &route.subject;
-        let engine = Arc::clone(&route.replica.engine);
+        let first = if observer == Observer::Proxy { route.computing() } else { &route.replica };
+        let engine = Arc::clone(&first.engine);
         let model = Some(Arc::clone(&subject.model)).filter(|model| !model.is_empty());
         let caller = Caller { authorization, model };
         let sent_at = Instant::now();
         let is_alone = subject.is_inference && engine.health().open_request(&caller, sent_at);
+        let is_timed = is_alone && route.pull.is_none();
         let needs_slot = subject.is_inference && route.replica.slots > 0;
         let queue_number = needs_slot.then(|| engine.slot_queue.lock().push());
         route.booked.update(&Progress::Followed);
@@ -95,9 +98,10 @@ impl Router {
             is_inference: subject.is_inference,
             is_open: subject.is_inference,
             queue_number,
-            timed_tokens: is_alone.then(|| route.prompt_tokens.saturating_sub(route.cached_tokens)),
+            timed_tokens: is_timed.then(|| route.prompt_tokens.saturating_sub(route.cached_tokens)),
             placements: route.placements.take(),
-            may_be_deferred: observer == Observer::Proxy && route.schedule.is_some(),
+            decoder_placements: route.decoder_placements.take(),
+            may_be_deferred: observer == Observer::Proxy && (route.schedule.is_some() || route.prefill.is_some()),
             identifier: Arc::clone(&self.identifier),
             metrics: Arc::clone(&self.metrics),
             reader: None,
@@ -108,6 +112,27 @@ impl Router {
 }
 
 impl Ticket {
+    /// Records the end of a separate prefill.
+    pub(crate) fn end_prefill(&mut self) {
+        let now = Instant::now();
+        self.booked.update(&Progress::FirstToken);
+        if let Some(tokens) = self.timed_tokens.take() {
+            self.engine.health().record_prefill(tokens, now - self.sent_at);
+        }
+        self.engine.record_success(now);
+        self.placements = None;
+    }
+
+    /// Observes the decode engine instead of the prefill engine.
+    pub(crate) fn begin_decode(&mut self, decoder: &Arc<Engine>) {
+        let now = Instant::now();
+        self.close(false);
+        self.engine = Arc::clone(decoder);
+        self.engine.health().open_request(&self.caller, now);
+        self.is_open = true;
+        self.sent_at = now;
+    }
+
     /// Records the head of the response, and prepares to [`Ticket::read`] its body.
     pub(crate) fn head(&mut self, status: u16, form: Form) {
         self.status(status);
@@ -213,9 +238,7 @@ impl Ticket {
         } else {
             self.metrics.responses(if status < 500 { "rejected" } else { "failed" }).inc();
             self.booked.update(&Progress::Failed);
-            if let Some(placed) = self.placements.take() {
-                self.identifier.withdraw(&placed);
-            }
+            self.withdraw_placements();
         }
         if self.is_inference && status < 500 {
             self.engine.record_rejection();
@@ -234,13 +257,11 @@ impl Ticket {
         self.close(false);
     }
 
-    /// Records that the proxy has taken the request back before it had a slot. The engine isn't at fault.
+    /// Records that the proxy has taken the request back before the engine could begin it. The engine isn't at fault.
     pub(crate) fn withdraw(&mut self) {
         self.state = State::Failed;
         self.booked.update(&Progress::Rejected);
-        if let Some(placed) = self.placements.take() {
-            self.identifier.withdraw(&placed);
-        }
+        self.withdraw_placements();
         self.close(false);
     }
 
@@ -278,6 +299,7 @@ impl Ticket {
     fn record_success(&mut self) {
         self.metrics.responses("ok").inc();
         self.placements = None;
+        self.decoder_placements = None;
         if self.is_inference {
             self.engine.record_success(Instant::now());
             if let Some(name) = &self.caller.model
@@ -285,6 +307,12 @@ impl Ticket {
             {
                 self.booked.tenant.models.record_accepted(name);
             }
+        }
+    }
+
+    fn withdraw_placements(&mut self) {
+        for placed in [self.placements.take(), self.decoder_placements.take()].iter().flatten() {
+            self.identifier.withdraw(placed);
         }
     }
 
@@ -308,8 +336,8 @@ impl Drop for Ticket {
         if self.state == State::Accepted {
             self.metrics.responses("ok").inc();
         }
-        if let Some(placed) = self.placements.take().filter(|_| self.may_be_deferred) {
-            self.identifier.withdraw(&placed);
+        if self.may_be_deferred {
+            self.withdraw_placements();
         }
         let has_waited = self.sent_at.elapsed() >= MIN_WAIT;
         let progress = match self.observer {

@@ -112,7 +112,7 @@ pub fn bind_addr(given: &str) -> Parsed<SocketAddr> {
 
 /// Parses pools of engines; an empty text has none.
 pub fn pools(given: &str) -> Parsed<DefinedPools> {
-    given.parse().map_err(|why| format!("engines as [POOL=]URL, separated by commas ({why})"))
+    given.parse().map_err(|why| format!("engines as [POOL=]URL or [POOL:]ROLE=URL, separated by commas ({why})"))
 }
 
 /// Parses addresses to listen on, each with the name of a pool.

@@ -90,7 +90,7 @@ const MAX: u64 = u64::MAX;
 
 settings! {
     "Common" {
-        #[doc = "Engines, as [POOL=]URL separated by commas, such as `http://gpu1:8000,canary=http://canary.svc:8000`. A host name stands for all its addresses. `pods://NAMESPACE:PORT?LABEL=VALUE&…` and `inferencepool://NAMESPACE/NAME` stand for ready pods in Kubernetes. The nodes follow the KV events of those that have no sidecar. Items without a name form the pool of requests that name none; without such items, that pool is the gateway's subset, or else the engines with sidecars."]
+        #[doc = "Engines, as [POOL=]URL separated by commas, such as `http://gpu1:8000,canary=http://canary.svc:8000`. `prefill=URL`, `decode=URL` and `POOL:ROLE=URL` assign roles. A host name stands for all its addresses. `pods://NAMESPACE:PORT?LABEL=VALUE&…` and `inferencepool://NAMESPACE/NAME` stand for ready pods in Kubernetes. The nodes follow the KV events of those that have no sidecar. Items without a name form the pool of requests that name none; without such items, that pool is the gateway's subset, or else the engines with sidecars."]
         engines: DefinedPools = "", parse::pools;
         #[doc = "HTTP address that clients use as their OpenAI or Anthropic base URL. The node passes each request to the best engine. Off by default."]
         proxy_addr: Option<SocketAddr> = "", parse::optional(parse::bind_addr);

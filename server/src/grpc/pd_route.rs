@@ -8,13 +8,14 @@ use prefixd_routing::engines::pool::Replica;
 use prefixd_routing::router::PromptRequest;
 
 impl GrpcContext {
-    /// Chooses both engines. Without a registered engine, the answer is NO_HINT.
+    /// Chooses both engines. Without an engine for the model, the answer is NO_HINT.
     pub(super) fn pd_route(&self, request: &LookupPdRouteRequest) -> LookupPdRouteResponse {
         let hash = request.prefix_hash.as_ref().try_into().map(u64::from_be_bytes);
         let token_ids = request.token_ids.get(..self.max_token_ids).unwrap_or(&request.token_ids);
         let prompt = PromptRequest {
             tenant: &request.tenant_id,
             model: &request.model_id,
+            pool: &request.pd_topology_ref,
             adapter: &request.adapter_id,
             token_ids,
             cache_salt: &request.cache_salt,
@@ -24,7 +25,7 @@ impl GrpcContext {
             return LookupPdRouteResponse { reason_code: "NO_HINT".into(), ..Default::default() };
         };
         let headers = route.headers().into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
-        let reason_code = if route.reason == Reason::CachedPrefix { "PREFIX_MATCH" } else { "LOAD" };
+        let reason_code = if route.reason == Reason::Load { "LOAD" } else { "PREFIX_MATCH" };
         let (decode, prefill) = (&route.replica, route.prefill.as_ref().unwrap_or(&route.replica));
         LookupPdRouteResponse {
             prefill_replica_id: prefill.id.as_ref().into(),
@@ -44,5 +45,6 @@ impl GrpcContext {
 
 /// Transport that an engine uses by default.
 fn transport(prefill: &Replica) -> &'static str {
-    Kind::from_name(&prefill.kind).transport(prefill.bootstrap_port > 0)
+    let kind = if prefill.kind.is_empty() { prefill.engine.kind() } else { Kind::from_name(&prefill.kind) };
+    kind.transport(prefill.bootstrap_port > 0)
 }

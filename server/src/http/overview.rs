@@ -149,6 +149,8 @@ pub struct EngineRow {
     pub conflict: Option<String>,
     /// Its id in requests, which its data-parallel ranks share; unknown unless this node routes to it.
     pub engine: Option<String>,
+    /// prefill, decode or both; unknown unless this node routes to it.
+    pub role: Option<String>,
     /// Why it fails this node's health checks, as the end of a sentence.
     pub problem: Option<String>,
 }
@@ -235,6 +237,7 @@ fn encode(
             if let Some(replica) = watched.get(&(row.tenant.clone(), row.replica.clone())) {
                 let id = replica.engine.id.to_string();
                 row.engine = Some(id.clone());
+                row.role = Some(replica.role.as_str().to_owned());
                 // Unlike the reported rate, the node's own leaves slices out.
                 row.hit_rate = row.hit_rate.and(replica.scraped_load()).and_then(|load| load.hit_rate).or(row.hit_rate);
                 row.problem = replica.engine.condition().problem().map(str::to_owned);

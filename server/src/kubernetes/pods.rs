@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::watcher;
 use kube::{Api, Client};
 use prefixd_routing::engines::config::DefinedPools;
-use prefixd_routing::engines::pods::{FoundPods, PodEngine, PodSelector, PodSource, Selection};
+use prefixd_routing::engines::pods::{FoundPods, PodEngine, PodSelector, PodSource, ROLE_LABELS, Selection};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -202,13 +202,14 @@ fn selected(
 ) -> impl Stream<Item = Vec<PodEngine>> + Send + use<> {
     let trim = |pod: &mut Pod| (pod.spec, pod.metadata.managed_fields, pod.metadata.annotations) = (None, None, None);
     lists((api, ()), watcher::Config::default().labels(&selector.labels), trim, failures).map(move |pods| {
-        let on_ports = |(ip, pod): (IpAddr, Arc<str>)| {
-            selector
-                .ports
-                .iter()
-                .map(move |port| PodEngine { address: SocketAddr::new(ip, *port), pod: Arc::clone(&pod) })
-        };
-        let mut engines: Vec<_> = pods.iter().filter_map(|pod| candidate(pod)).flat_map(on_ports).collect();
+        let mut engines = Vec::new();
+        for pod in &pods {
+            let Some((ip, name)) = candidate(pod) else { continue };
+            for port in &selector.ports {
+                let address = SocketAddr::new(ip, *port);
+                engines.push(PodEngine { address, pod: Arc::clone(&name), role_label: role_label(pod) });
+            }
+        }
         engines.sort();
         engines
     })
@@ -221,6 +222,11 @@ fn candidate(pod: &Pod) -> Option<(IpAddr, Arc<str>)> {
     let name = format!("{}.{:.8}", metadata.name.as_ref()?, metadata.uid.as_ref()?);
     let ip = status.pod_ip.as_ref()?.parse().ok()?;
     (is_ready && metadata.deletion_timestamp.is_none()).then(|| (ip, name.into()))
+}
+
+fn role_label(pod: &Pod) -> Option<String> {
+    let labels = pod.metadata.labels.as_ref()?;
+    ROLE_LABELS.iter().find_map(|label| labels.get(*label)).cloned()
 }
 
 async fn load(path: PathBuf) -> EnginesBySource {

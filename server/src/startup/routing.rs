@@ -117,6 +117,7 @@ pub(crate) fn router(
             own_ports,
             separates_tenants: settings.tenant_token_file.is_some(),
             trusts_clients: settings.trust_clients,
+            has_proxy: settings.proxy_addr.is_some(),
             memory: MemoryLimits::new(node_bytes()),
             key: credentials.engine_key(),
             replica_timeout: settings.replica_timeout,

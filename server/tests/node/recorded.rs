@@ -68,8 +68,10 @@ async fn play(server: &Server, case: Value) -> Vec<String> {
             adapters: vec!["lora1".into()],
             ..super::gateway::engine(&format!("rank-{rank}"), &address.to_string())
         };
-        let mut reporter =
-            Reporter::new(Identity { tenant_id: tenant.into(), model_id: "m".into(), replica, started_at: None }, now);
+        let mut reporter = Reporter::new(
+            Identity { tenant_id: tenant.into(), model_id: "m".into(), replica, ..Identity::default() },
+            now,
+        );
         reporter.update(&Update::Current, now);
         reporter
     };

@@ -62,10 +62,12 @@ pub(super) const LOST: u8 = 4;
 pub(super) const FREE: u8 = 8;
 /// No event has named the block. The engine evicts the end of a prompt first, so it is held as long as a child is.
 pub(super) const INFERRED: u8 = 16;
-/// No block of the engine, but an entry that tells the index about a hybrid model.
+/// No block of the engine, but an entry that tells the index about a hybrid model or a missing copy.
 pub(super) const SYNTHETIC: u8 = 32;
 /// The block is to be reported again, because a later one is reported in a new period.
 pub(super) const REPEATED: u8 = 64;
+/// The block was in host memory before the latest reset, and may still be.
+pub(super) const MAYBE_IN_HOST: u8 = 128;
 
 impl Block {
     pub(super) fn new(name: u64, fingerprint: u64, parent: Slot, end_tokens: u32, adapter: u16) -> Self {
@@ -116,6 +118,11 @@ impl Block {
         } else {
             0
         }
+    }
+
+    /// True if the engine has the block, but not in host memory, which is the only tier that peers can pull from.
+    pub(super) fn lacks_host_copy(&self) -> bool {
+        (self.gpu_copies > 0 || self.other_media != 0) && self.host_copies == 0
     }
 
     /// True if a storage has the block.

@@ -6,6 +6,9 @@ use super::store::Dropped;
 use crate::decode::{Medium, Stored};
 use crate::drops::DropReason;
 
+/// Most chunks that wait for their tokens.
+const MAX_EARLY_CHUNKS: usize = 50_000;
+
 impl BlockMap {
     /// Adds a storage to blocks whose tokens came with an earlier event.
     pub(super) fn store_by_name(&mut self, event: &Stored) -> Result<(), Dropped> {
@@ -17,10 +20,24 @@ impl BlockMap {
                     let blocks = self.chunk_blocks(slot, event.block_size);
                     self.store_chunk(slot, blocks, event.medium);
                 }
+                None if event.medium == Medium::Host && event.block_size == 0 => {
+                    if self.early_chunks.len() >= MAX_EARLY_CHUNKS {
+                        unknown += self.early_chunks.drain().count();
+                    }
+                    self.early_chunks.insert(*name);
+                }
                 None => unknown += 1,
             }
         }
         if unknown == 0 { Ok(()) } else { Err((DropReason::UnknownBlock, unknown)) }
+    }
+
+    /// Adds the copy in host memory that was announced before the tokens of a block, if there is one.
+    pub(super) fn adopt_early_chunk(&mut self, name: u64, slot: Slot) {
+        if !self.early_chunks.is_empty() && self.early_chunks.remove(&name) {
+            let blocks = self.chunk_blocks(slot, 0);
+            self.store_chunk(slot, blocks, Medium::Host);
+        }
     }
 
     /// Number of blocks of the chunk that ends with a block. vLLM doesn't tell, but all its chunks are equally long.

@@ -79,6 +79,11 @@ impl Hybrid {
         self.links.clear();
     }
 
+    /// True if the model is hybrid.
+    pub(super) fn has_groups(&self) -> bool {
+        !self.groups.is_empty()
+    }
+
     /// Forgets the place of a block in its prompt.
     pub(super) fn unlink(&mut self, parent: Slot, slot: Slot) {
         self.links.extract_if((parent, slot, 0)..=(parent, slot, u64::MAX), |_| true).for_each(drop);
@@ -231,7 +236,7 @@ impl BlockMap {
         }
     }
 
-    fn set_synthetic(&mut self, hash: u64, end_tokens: u32, adapter: u16, is_held: bool) -> Option<Slot> {
+    pub(super) fn set_synthetic(&mut self, hash: u64, end_tokens: u32, adapter: u16, is_held: bool) -> Option<Slot> {
         let name = hash ^ u64::from(adapter);
         let slot = self.find(name).or_else(|| {
             let mut entry = Block::new(name, hash, NO_SLOT, end_tokens, adapter);

@@ -9,7 +9,7 @@ impl BlockMap {
     /// Estimated memory.
     pub fn bytes(&self) -> usize {
         let tables = self.aliases.bytes() + self.hybrid.bytes() + self.orphans.bytes() + self.pages.bytes();
-        self.blocks.len() * SLOT_BYTES + tables + self.adapter_bytes
+        self.blocks.len() * SLOT_BYTES + tables + self.adapter_bytes + self.early_chunks.allocation_size()
     }
 
     /// Sets the size at which the map stops growing. It then drops new blocks until the engine has removed others.

@@ -7,7 +7,7 @@
 //!
 //! `store` adds blocks. `chunks` follows storage that keeps several blocks together, `hybrid` finds where a hybrid model
 //! can resume a prompt, and `orphans` recovers blocks whose parent was stored before the sidecar started. `pages` merges
-//! pages of one token into blocks.
+//! pages of one token into blocks. `offload` keeps the copies that survive a reset, and marks what peers can't pull.
 
 mod aliases;
 mod block;
@@ -15,6 +15,7 @@ mod changes;
 mod chunks;
 mod hybrid;
 mod memory;
+mod offload;
 mod orphans;
 mod pages;
 mod store;
@@ -29,8 +30,9 @@ use crate::decode::{Event, Medium, Removed};
 use crate::drops::{DropCounts, DropReason};
 use aliases::Aliases;
 use block::{Block, CHANGED, FREE, INFERRED, LOST, NO_SLOT, SYNTHETIC, Slot, UNHELD};
-use hashbrown::{DefaultHashBuilder, HashTable};
+use hashbrown::{DefaultHashBuilder, HashSet, HashTable};
 use hybrid::Hybrid;
+use offload::Reset;
 use orphans::Orphans;
 use pages::Pages;
 use serde::{Deserialize, Serialize};
@@ -87,6 +89,14 @@ pub struct BlockMap {
     adapter_bytes: usize,
     #[serde(skip)]
     max_bytes: Option<usize>,
+    #[serde(skip)]
+    has_peer_tier: bool,
+    /// Set while it is unknown whether the latest reset has emptied the host memory.
+    #[serde(skip)]
+    reset: Option<Reset>,
+    /// Names of chunks in host memory whose tokens are still unknown. Those from a peer or a folder arrive there first.
+    #[serde(skip)]
+    early_chunks: HashSet<u64>,
 }
 
 impl BlockMap {
@@ -145,6 +155,7 @@ impl BlockMap {
 
     /// Applies an event.
     pub fn apply(&mut self, event: &Event) {
+        self.judge_reset(event);
         match event {
             Event::Stored(stored) => {
                 let result =
@@ -154,7 +165,7 @@ impl BlockMap {
                 }
             }
             Event::Removed(removed) => self.remove(removed),
-            Event::Cleared => self.clear(),
+            Event::Cleared => self.apply_reset(),
         }
         self.enforce_limits();
     }
@@ -166,6 +177,7 @@ impl BlockMap {
         }
         if self.is_full() {
             self.pages.forget_lost();
+            self.early_chunks = HashSet::new();
             self.orphans = Orphans::default();
         }
     }
@@ -185,6 +197,8 @@ impl BlockMap {
 
     /// Forgets all blocks and frees their memory, because the engine's cache was emptied.
     pub fn clear(&mut self) {
+        self.reset = None;
+        self.early_chunks = HashSet::new();
         self.blocks = Vec::new();
         self.free = Vec::new();
         self.by_name = HashTable::new();
@@ -202,6 +216,8 @@ impl BlockMap {
     /// Reports no block any more that is held now, because events were lost, and some may have been removals. The engine
     /// stores a block only after those before it: a later event proves that they are still there.
     pub fn lose_track(&mut self) {
+        self.reset = None;
+        self.early_chunks = HashSet::new();
         self.cleared = true;
         self.changed.clear();
         self.pages.lose_track();
@@ -258,6 +274,9 @@ impl BlockMap {
         }
         self.pages.remove(event);
         for name in &event.hashes {
+            if event.medium == Medium::Host {
+                self.early_chunks.remove(name);
+            }
             match self.find(*name) {
                 Some(slot) if event.medium == Medium::Gpu => self.change(slot, |block| block.remove_copy(Medium::Gpu)),
                 Some(slot) => self.change_chunk(slot, |block| block.remove_copy(event.medium)),
@@ -270,6 +289,7 @@ impl BlockMap {
     /// Changes the storage of a block, and of the inferred blocks before it.
     fn change(&mut self, slot: Slot, change: impl FnOnce(&mut Block)) {
         let mut toggled = self.change_one(slot, change);
+        self.update_gpu_only_mark(slot);
         while let Some((parent, is_in_gpu)) = toggled
             && self.blocks.get(parent as usize).is_some_and(|parent| parent.has(INFERRED))
         {

@@ -88,7 +88,10 @@ impl BlockMap {
             let hash = at.prefix_hash(content);
             let slot = self.append(&mut at, Some(*name), hash).map_err(dropped)?;
             match event.medium {
-                Medium::Gpu => self.store_in_gpu(slot),
+                Medium::Gpu => {
+                    self.store_in_gpu(slot);
+                    self.adopt_early_chunk(*name, slot);
+                }
                 // vLLM lists all blocks of its chunks. Those that begin alike share blocks, which it removes once for each.
                 Medium::Host if per_name == 1 && event.attention == Attention::WholePrefix => {
                     self.change(slot, |block| block.add_copy(Medium::Host));

@@ -247,3 +247,61 @@ fn pages_do_not_grow_a_full_map() {
     }
     assert!((10_000..10_100).contains(&map.bytes()));
 }
+
+/// Stores a prompt in the GPU, and announces copies as vLLM does.
+fn store_with_copies(run: &mut Run, prompt: &[u32], media: &[Medium]) {
+    run.store(stored(prompt, 0..prompt.len() / BLOCK));
+    for medium in media {
+        run.store(Stored { hashes: names(prompt), medium: *medium, ..Stored::default() });
+    }
+}
+
+#[test]
+fn a_folder_survives_a_reset_and_host_memory_only_with_proof() {
+    for was_host_emptied in [false, true] {
+        let mut run = Run::default();
+        store_with_copies(&mut run, &PROMPT, &[Medium::Host]);
+        store_with_copies(&mut run, &[20, 20], &[Medium::Host, Medium::Disk]);
+        run.apply(Event::Cleared);
+        run.remove(&names(&PROMPT)[5..], Medium::Host, 0);
+        assert_eq!(run.tiers(&PROMPT), [0; 6], "the eviction may have preceded the reset");
+        assert_eq!(run.tiers(&[20, 20]), [2]);
+        store_with_copies(&mut run, &[20, 20], if was_host_emptied { &[Medium::Host] } else { &[] });
+        run.remove(&names(&[20, 20]), Medium::Host, 0);
+        assert_eq!(run.tiers(&PROMPT), if was_host_emptied { [0; 6] } else { [2, 2, 2, 2, 2, 0] });
+    }
+}
+
+#[test]
+fn blocks_that_peers_cannot_pull_are_marked() {
+    let prompt: Vec<u32> = (0..16).collect();
+    let mark = fingerprint::gpu_only_mark(fingerprint::chain(&prompt, BLOCK).last().unwrap());
+    let mut run = Run::default();
+    run.map.declare_peer_tier(true);
+    store_with_copies(&mut run, &prompt, &[Medium::Host]);
+    assert!(!run.index.contains_key(&mark));
+    run.remove(&names(&prompt), Medium::Host, 0);
+    assert!(run.index.contains_key(&mark));
+    run.remove(&names(&prompt), Medium::Gpu, 0);
+    assert!(run.index.is_empty());
+}
+
+#[test]
+fn repeated_resets_keep_a_bounded_number_of_blocks() {
+    let mut run = Run::default();
+    for round in 0..30 {
+        store_with_copies(&mut run, &[round; 500 * BLOCK], &[Medium::Host]);
+        run.apply(Event::Cleared);
+    }
+    assert!(run.map.slots() < 2 * UNHELD_MIN, "{} blocks", run.map.slots());
+}
+
+#[test]
+fn a_copy_in_host_memory_may_precede_its_tokens() {
+    let mut run = Run::default();
+    run.store(Stored { hashes: names(&PROMPT), medium: Medium::Host, ..Stored::default() });
+    run.remove(&names(&PROMPT)[4..], Medium::Host, 0);
+    run.store(stored(&PROMPT, 0..6));
+    run.remove(&names(&PROMPT), Medium::Gpu, 0);
+    assert_eq!(run.tiers(&PROMPT), [2, 2, 2, 2, 0, 0]);
+}

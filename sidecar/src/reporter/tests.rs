@@ -11,7 +11,7 @@ impl Run {
     fn new() -> Self {
         let now = Instant::now();
         let replica = pb::RegisteredReplica { replica_id: "engine".into(), block_tokens: 2, ..Default::default() };
-        let identity = Identity { tenant_id: "t".into(), model_id: "m".into(), replica, started_at: None };
+        let identity = Identity { tenant_id: "t".into(), model_id: "m".into(), replica, ..Identity::default() };
         Self { reporter: Reporter::new(identity, now), now }
     }
 

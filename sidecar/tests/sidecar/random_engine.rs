@@ -211,7 +211,7 @@ struct Sidecar {
 impl Sidecar {
     fn new() -> Self {
         let replica = RegisteredReplica { replica_id: "r".into(), hash_scheme: "vllm".into(), ..Default::default() };
-        let identity = Identity { tenant_id: "t".into(), model_id: "m".into(), replica, started_at: None };
+        let identity = Identity { tenant_id: "t".into(), model_id: "m".into(), replica, ..Identity::default() };
         let now = Instant::now();
         let mut reporter = Reporter::new(identity, now);
         reporter.update(&Update::Current, now);

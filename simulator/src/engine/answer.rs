@@ -5,6 +5,8 @@ use serde_json::{Value, json};
 
 /// Last event of a stream of chats or completions.
 const DONE: &str = "data: [DONE]\n\n";
+/// All that a client learns about a failed transfer.
+pub(super) const INTERNAL_ERROR: &str = "Internal server error";
 
 /// An API that generates text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,14 +115,29 @@ impl Answer {
                     + &self.part_event("response.content_part.added", "part", output_text(""))
             }
             Api::Messages => {
-                let mut message = self.body("");
-                message["content"] = json!([]);
-                message["stop_reason"] = Value::Null;
-                message["usage"]["output_tokens"] = 0.into();
                 let block = json!({"index": 0, "content_block": {"type": "text", "text": ""}});
-                named_event("message_start", json!({"message": message})) + &named_event("content_block_start", block)
+                self.message_start() + &named_event("content_block_start", block)
             }
         }
+    }
+
+    /// Returns the rest of a stream whose transfer has failed. `None` stands for a broken connection: the Responses API
+    /// fails to serialize its own error.
+    pub(super) fn failure_events(&mut self) -> Option<String> {
+        let error = self.api.error_stream(StatusCode::INTERNAL_SERVER_ERROR, INTERNAL_ERROR);
+        match self.api {
+            Api::Completions | Api::Chat => Some(self.opening_events() + &error),
+            Api::Messages => Some(self.message_start() + &error),
+            Api::Responses => None,
+        }
+    }
+
+    fn message_start(&self) -> String {
+        let mut message = self.body("");
+        message["content"] = json!([]);
+        message["stop_reason"] = Value::Null;
+        message["usage"]["output_tokens"] = 0.into();
+        named_event("message_start", json!({"message": message}))
     }
 
     /// Returns the event of a word.

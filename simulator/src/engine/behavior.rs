@@ -19,6 +19,19 @@ pub struct Behavior {
     pub adapter: Option<String>,
     /// A word that crashes the engine when it computes a prompt with it.
     pub fatal_word: Option<String>,
+    /// How the engine exchanges blocks with other engines.
+    pub connector: Option<Connector>,
+    /// Port of the connector's side channel; 0 stands for any free port.
+    pub side_channel_port: u16,
+}
+
+/// One of vLLM's KV connectors.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Connector {
+    /// `NixlConnector`, for separate prefill and decode.
+    Nixl,
+    /// `OffloadingConnector` with the tier `p2p`. The host tier has the same blocks as the KV cache.
+    PeerTier,
 }
 
 impl Default for Behavior {
@@ -30,6 +43,8 @@ impl Default for Behavior {
             context_tokens: None,
             adapter: None,
             fatal_word: None,
+            connector: None,
+            side_channel_port: 0,
         }
     }
 }
@@ -47,6 +62,10 @@ pub enum Fault {
     ErrorEvent,
     /// The adapter is no longer listed, and its requests get 404.
     AdapterUnloaded,
+    /// The side channel doesn't reply. The transfers of peers that have used it before hang without a timeout.
+    SilentSideChannel,
+    /// The engine crashes once, when a peer next asks for blocks.
+    CrashInTransfer,
 }
 
 /// What became of an engine's requests. Requests for a single token are left out, because routers probe with them.
@@ -56,12 +75,18 @@ pub struct Counters {
     pub answered: usize,
     /// Requests that got an error instead of an answer.
     pub refused: usize,
-    /// Requests whose client went away before the end of the answer.
+    /// Requests whose client went away before the end of the answer, except during a transfer that hangs.
     pub cancelled: usize,
     /// Prompt and answer tokens that were computed for cancelled requests.
     pub cancelled_tokens: usize,
     /// Requests that crashed the engine.
     pub crashes: usize,
+    /// Requests that asked another engine for blocks.
+    pub transfers_begun: usize,
+    /// Requests that received blocks which the engine lacked.
+    pub transfers_completed: usize,
+    /// Prefills whose blocks no decode engine has read or freed, even if they were for a single token.
+    pub open_leases: usize,
 }
 
 /// Sets the fault of an engine and reads its counters. It can be passed on to the engine's next start.
@@ -92,9 +117,9 @@ impl Control {
         self.counters.lock()
     }
 
-    /// Waits until the engine isn't stalled.
-    pub(super) async fn wait_for_end_of_stall(&self) {
+    /// Waits until the engine doesn't have a fault.
+    pub(super) async fn wait_for_end_of(&self, fault: Fault) {
         // This fails only without a sender, and `self` is the sender.
-        _ = self.fault.subscribe().wait_for(|fault| *fault != Some(Fault::Stall)).await;
+        _ = self.fault.subscribe().wait_for(|current| *current != Some(fault)).await;
     }
 }

@@ -135,6 +135,34 @@ impl EventPublisher {
         self.send(write).await;
     }
 
+    /// Announces copies of blocks in the host tier. As in vLLM, the event has neither tokens nor a parent.
+    pub(super) async fn store_on_host(&mut self, names: &[u64]) {
+        let write = |event: &mut Vec<u8>| {
+            encode::write_map_len(event, 6).ok()?;
+            write_text(event, "type", "BlockStored")?;
+            write_names(event, names)?;
+            encode::write_str(event, "parent_block_hash").ok()?;
+            encode::write_nil(event).ok()?;
+            encode::write_str(event, "token_ids").ok()?;
+            encode::write_array_len(event, 0).ok()?;
+            encode::write_str(event, "block_size").ok()?;
+            encode::write_uint(event, 0).ok()?;
+            write_text(event, "medium", "CPU")
+        };
+        self.send(write).await;
+    }
+
+    /// Announces that blocks have left the host tier.
+    pub(super) async fn remove_from_host(&mut self, names: &[u64]) {
+        let write = |event: &mut Vec<u8>| {
+            encode::write_map_len(event, 3).ok()?;
+            write_text(event, "type", "BlockRemoved")?;
+            write_names(event, names)?;
+            write_text(event, "medium", "CPU")
+        };
+        self.send(write).await;
+    }
+
     /// Announces that blocks are gone.
     pub async fn remove(&mut self, names: &[u64]) {
         let write = |event: &mut Vec<u8>| {

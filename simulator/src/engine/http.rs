@@ -1,8 +1,9 @@
 //! The HTTP API of the engine.
 
-use super::answer::{Answer, Api};
+use super::answer::{Answer, Api, INTERNAL_ERROR};
 use super::behavior::Fault;
 use super::generation::Generation;
+use super::transfer::{self, Transfer};
 use super::{BLOCK, Engine, MAX_ANSWER_TOKENS, text};
 use axum::Json;
 use axum::body::Body;
@@ -14,7 +15,7 @@ use axum::routing::{get, post};
 use futures::channel::mpsc;
 use futures::{StreamExt, future, stream};
 use serde_json::{Value, json};
-use std::convert::Infallible;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -24,7 +25,7 @@ const MAX_BODY_BYTES: usize = 64 << 20;
 const EVENT_STREAM: &str = "text/event-stream";
 
 /// Returns the routes of an engine.
-pub(super) fn routes(engine: Engine) -> axum::Router {
+pub(super) fn routes(engine: Arc<Engine>) -> axum::Router {
     let generation = |api: Api| {
         post(move |State(engine): State<Arc<Engine>>, Json(request): Json<Value>| generate(engine, api, request))
     };
@@ -35,13 +36,14 @@ pub(super) fn routes(engine: Engine) -> axum::Router {
         .route("/v1/models", get(models))
         .route("/kv_event_sources", get(event_sources))
         .route("/metrics", get(metrics))
+        .route("/server_info", get(server_info))
         .route("/tokenize", post(tokenize))
         .route("/v1/completions", generation(Api::Completions))
         .route("/v1/chat/completions", generation(Api::Chat))
         .route("/v1/responses", generation(Api::Responses))
         .route("/v1/messages", generation(Api::Messages))
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
-        .with_state(Arc::new(engine))
+        .with_state(engine)
 }
 
 /// Returns the name of the adapter that the engine serves now.
@@ -79,6 +81,10 @@ async fn event_sources(State(engine): State<Arc<Engine>>) -> Json<Value> {
     Json(json!({"0": source}))
 }
 
+async fn server_info(State(engine): State<Arc<Engine>>) -> Result<Json<Value>, StatusCode> {
+    transfer::server_info(&engine).map(Json).ok_or(StatusCode::NOT_FOUND)
+}
+
 async fn metrics(State(engine): State<Arc<Engine>>) -> String {
     drop(engine.page_lock.lock().await);
     let started_at = engine.started_at;
@@ -99,7 +105,7 @@ async fn metrics(State(engine): State<Arc<Engine>>) -> String {
          vllm:prefix_cache_queries_total {prompt_tokens}\n\
          vllm:prefix_cache_hits_total {cached_tokens}\n\
          vllm:cache_config_info{{block_size=\"{BLOCK}\",kv_cache_size_tokens=\"{capacity}\"}} 1\n"
-    )
+    ) + &transfer::metrics(&engine)
 }
 
 async fn tokenize(Json(request): Json<Value>) -> Json<Value> {
@@ -114,6 +120,8 @@ async fn generate(engine: Arc<Engine>, api: Api, request: Value) -> Response {
     let prompt = text::prompt(&request);
     let prompt_tokens = prompt.len();
     let answer_tokens = answer_tokens(&request);
+    let transfer = Transfer::parse(engine.behavior.connector, &request["kv_transfer_params"]);
+    let keeps_blocks = transfer.keeps_blocks;
 
     if let Some(Refusal { status, message }) = refusal(&engine, &model, prompt_tokens, answer_tokens) {
         if answer_tokens > 1 {
@@ -125,14 +133,22 @@ async fn generate(engine: Arc<Engine>, api: Api, request: Value) -> Response {
         return (status, Json(api.error(status, &message))).into_response();
     }
 
-    let mut generation = Generation::new(engine, prompt, answer_tokens);
+    let mut generation = Generation::new(Arc::clone(&engine), prompt, answer_tokens, transfer);
     let mut answer = Answer::new(api, generation.number, model, prompt_tokens, answer_tokens);
     if is_stream {
         return ([(CONTENT_TYPE, EVENT_STREAM)], stream_body(generation, answer)).into_response();
     }
-    answer.cached_tokens = generation.prefill().await;
+    let Ok(cached_tokens) = generation.prefill().await else {
+        let status = StatusCode::INTERNAL_SERVER_ERROR;
+        return (status, Json(api.error(status, INTERNAL_ERROR))).into_response();
+    };
+    answer.cached_tokens = cached_tokens;
     while generation.next_word().await.is_some() {}
-    Json(answer.body(&generation.finish().await)).into_response()
+    let mut body = answer.body(&generation.finish().await);
+    if keeps_blocks {
+        body["kv_transfer_params"] = transfer::offer_blocks(&engine, prompt_tokens, cached_tokens);
+    }
+    Json(body).into_response()
 }
 
 /// Returns the length of the answer that a request asks for.
@@ -159,7 +175,7 @@ fn refusal(engine: &Engine, model: &str, prompt_tokens: usize, answer_tokens: us
             let message = "The request queue is full.".to_owned();
             return Some(Refusal { status: StatusCode::SERVICE_UNAVAILABLE, message });
         }
-        Some(Fault::Stall | Fault::AdapterUnloaded) | None => {}
+        Some(Fault::Stall | Fault::AdapterUnloaded | Fault::SilentSideChannel | Fault::CrashInTransfer) | None => {}
     }
     if model != engine.config.model && Some(model) != loaded_adapter(engine) {
         let message = format!("The model `{model}` does not exist.");
@@ -180,16 +196,20 @@ fn refusal(engine: &Engine, model: &str, prompt_tokens: usize, answer_tokens: us
 /// Returns a body that runs a generation while it is read. Dropping the body cancels the generation.
 fn stream_body(mut generation: Generation, mut answer: Answer) -> Body {
     // The channel holds the events of at most `MAX_ANSWER_TOKENS` words.
-    let (sender, events) = mpsc::unbounded::<String>();
+    let (sender, events) = mpsc::unbounded::<io::Result<String>>();
     let work = async move {
         let send = |events: String| {
             if !events.is_empty() {
                 // The receiver is part of the same body, so it lives as long as this future.
-                _ = sender.unbounded_send(events);
+                _ = sender.unbounded_send(Ok(events));
             }
         };
         send(answer.early_events());
-        answer.cached_tokens = generation.prefill().await;
+        let Ok(cached_tokens) = generation.prefill().await else {
+            _ = sender.unbounded_send(answer.failure_events().ok_or_else(|| io::Error::other(INTERNAL_ERROR)));
+            return;
+        };
+        answer.cached_tokens = cached_tokens;
         send(answer.opening_events());
         while let Some(word) = generation.next_word().await {
             send(answer.word_event(&word));
@@ -198,5 +218,5 @@ fn stream_body(mut generation: Generation, mut answer: Answer) -> Body {
         send(answer.closing_events(&text));
     };
     let work = stream::once(work).filter_map(|()| future::ready(None));
-    Body::from_stream(stream::select(events, work).map(Ok::<_, Infallible>))
+    Body::from_stream(stream::select(events, work))
 }

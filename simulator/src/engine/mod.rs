@@ -8,12 +8,15 @@ mod cache;
 pub mod events;
 mod generation;
 mod http;
+mod side_channel;
 mod text;
+mod transfer;
 
-pub use behavior::{Behavior, Control, Counters, Fault};
+pub use behavior::{Behavior, Connector, Control, Counters, Fault};
 
 use cache::PrefixCache;
 use events::EventPublisher;
+use side_channel::SideChannel;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -52,6 +55,8 @@ struct Engine {
     started_at: f64,
     /// Ports of the events and of their repetition, if the engine publishes events.
     event_ports: Option<[u16; 2]>,
+    /// Present if the engine has a connector.
+    side_channel: Option<SideChannel>,
     /// Each running request holds a permit.
     slots: Arc<Semaphore>,
     /// Held during a prefill. Requests wait for it in order.
@@ -76,9 +81,13 @@ struct Blocks {
 #[derive(Default)]
 struct Metrics {
     waiting: AtomicU64,
+    /// Waiting requests whose transfer has begun.
+    deferred: AtomicU64,
     running: AtomicU64,
     prompt_tokens: AtomicU64,
     cached_tokens: AtomicU64,
+    transferred_tokens: AtomicU64,
+    transfer_us: AtomicU64,
     generation_tokens: AtomicU64,
 }
 
@@ -108,12 +117,18 @@ pub async fn bind_with(
         let any = format!("tcp://{}", SocketAddr::new(config.addr.ip(), 0));
         publisher = Some(EventPublisher::bind(&any, &any).await.map_err(io::Error::other)?);
     }
+    let mut side_listener = None;
+    if behavior.connector.is_some() {
+        side_listener = Some(TcpListener::bind((config.addr.ip(), behavior.side_channel_port)).await?);
+    }
+    let side_addr = side_listener.as_ref().map(TcpListener::local_addr).transpose()?;
     let crash = CancellationToken::new();
-    let engine = Engine {
+    let engine = Arc::new(Engine {
         config: config.clone(),
         control,
         started_at: SystemTime::now().duration_since(UNIX_EPOCH).map_or(0.0, |time| time.as_secs_f64()),
         event_ports: publisher.as_ref().map(EventPublisher::ports),
+        side_channel: side_addr.map(SideChannel::new),
         slots: Arc::new(Semaphore::new(behavior.slots.unwrap_or(Semaphore::MAX_PERMITS))),
         prefill_turn: Mutex::default(),
         page_lock: Mutex::default(),
@@ -122,11 +137,12 @@ pub async fn bind_with(
         metrics: Metrics::default(),
         answers: AtomicU64::default(),
         behavior,
-    };
-    let server = axum::serve(listener, http::routes(engine)).into_future();
+    });
+    let server = axum::serve(listener, http::routes(Arc::clone(&engine))).into_future();
     Ok(async move {
         tokio::select! {
             result = server => result,
+            result = side_channel::serve(side_listener, engine) => result,
             () = crash.cancelled() => Err(io::Error::other("a request has crashed the engine")),
         }
     })

@@ -2,13 +2,13 @@
 //!
 //! Each step computes one token for every answer in progress, and fills up with parts of prompts. A request waits until
 //! the step has room for it, and the KV cache for its prompt and its whole answer. Only then its prompt is looked up in
-//! the cache.
+//! the cache, and a [`Transfer`] of blocks that are elsewhere begins. Other requests go on during a transfer.
 
 use crate::replay::kv_cache::{CacheChange, KvCache, StoredBlocks};
 use crate::replay::model::{MAX_RUNNING, Model, Step};
 use crate::replay::workload::Request;
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, VecDeque};
+use std::collections::{BinaryHeap, HashMap, VecDeque};
 use std::sync::Arc;
 
 /// An engine. Requests are given by their number in the workload.
@@ -17,6 +17,17 @@ pub struct Engine<'a> {
     model: Model,
     cache: KvCache,
     waiting: VecDeque<usize>,
+    host: KvCache,
+    /// True if the engine only computes prompts, and holds each until [`Engine::release`].
+    pub is_prefill_only: bool,
+    /// Remote sources of waiting requests.
+    sources: HashMap<usize, Source>,
+    /// Transfers that the simulation has yet to begin.
+    new_transfers: Vec<Transfer>,
+    /// Number of requests that wait for a pull.
+    pulling: usize,
+    /// Admitted requests that wait for their blocks to reach the GPU.
+    loading: HashMap<usize, Prefill>,
     /// Admitted requests whose prompt isn't complete.
     prompts: VecDeque<Prefill>,
     /// Last step and number of the requests whose answer is in progress.
@@ -25,6 +36,28 @@ pub struct Engine<'a> {
     answer_context: u64,
     steps: u64,
     result: StepResult,
+}
+
+/// Location of blocks that an engine's GPUs lack.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Source {
+    /// The engine's own host tier.
+    Host,
+    /// The host tier of this peer. The blocks are pulled into the own host tier first.
+    Peer(usize),
+    /// This prefill engine.
+    Prefill(usize),
+}
+
+/// Blocks that a request waits for.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Transfer {
+    /// The request.
+    pub request: usize,
+    /// Location of the blocks.
+    pub source: Source,
+    /// Leading tokens that needn't be transferred.
+    pub local_tokens: u64,
 }
 
 /// Prompt that is being computed.
@@ -47,6 +80,8 @@ pub struct StepResult {
     pub finished: Vec<usize>,
     /// Change of the cache.
     pub cache: CacheChange,
+    /// Changes of the host tier, in order.
+    pub host: Vec<CacheChange>,
 }
 
 impl<'a> Engine<'a> {
@@ -57,6 +92,12 @@ impl<'a> Engine<'a> {
             model,
             cache: KvCache::new(&model),
             waiting: VecDeque::new(),
+            host: KvCache::new(&model.with_cache_tokens(model.host_tokens)),
+            is_prefill_only: false,
+            sources: HashMap::new(),
+            new_transfers: Vec::new(),
+            pulling: 0,
+            loading: HashMap::new(),
             prompts: VecDeque::new(),
             answers: BinaryHeap::new(),
             answer_context: 0,
@@ -70,9 +111,52 @@ impl<'a> Engine<'a> {
         self.waiting.push_back(request);
     }
 
+    /// Names the engine that has the blocks of a waiting request.
+    pub fn set_source(&mut self, request: usize, source: Source) {
+        self.sources.insert(request, source);
+    }
+
+    /// Returns the transfers that [`Engine::begin_step`] has asked for.
+    pub fn take_transfers(&mut self) -> Vec<Transfer> {
+        std::mem::take(&mut self.new_transfers)
+    }
+
+    /// Continues a request after a transfer that has provided its prompt up to a number of tokens.
+    pub fn end_transfer(&mut self, request: usize, tokens: u64) {
+        if let Some(prompt) = self.loading.remove(&request) {
+            return self.prompts.push_back(prompt);
+        }
+        self.pulling -= 1;
+        self.offload(request, tokens);
+        self.waiting.push_front(request);
+    }
+
+    /// Returns the leading tokens of a request that are in the host tier.
+    pub fn host_tokens(&self, request: usize) -> u64 {
+        self.host.cached_prefix(&self.requests[request].blocks) as u64 * self.model.block_tokens
+    }
+
+    /// Copies the leading tokens of a request to the host tier.
+    fn offload(&mut self, request: usize, tokens: u64) {
+        let change = self.host.insert(&self.requests[request].blocks, (tokens / self.model.block_tokens) as usize);
+        if change != CacheChange::default() {
+            self.result.host.push(change);
+        }
+    }
+
+    /// Frees the memory of a request whose prompt is computed.
+    pub fn release(&mut self, number: usize) {
+        let request = &self.requests[number];
+        self.cache.release(&request.blocks, request.tokens % self.model.block_tokens + self.answer_tokens(request));
+    }
+
+    fn answer_tokens(&self, request: &Request) -> u64 {
+        if self.is_prefill_only { 1 } else { request.answer_tokens }
+    }
+
     /// Returns the number of requests that wait.
     pub fn waiting_requests(&self) -> usize {
-        self.waiting.len()
+        self.waiting.len() + self.pulling + self.loading.len()
     }
 
     /// Returns the prompt tokens of the requests that wait.
@@ -100,27 +184,43 @@ impl<'a> Engine<'a> {
                 let rest = self.requests[prompt.request].tokens - prompt.done_tokens;
                 prompt.step_tokens = rest.min(self.model.step_tokens - step.tokens);
                 step.add_prompt(prompt.step_tokens, prompt.done_tokens);
+                at += 1;
             }
-            at += 1;
         }
         (step.tokens > 0).then(|| self.model.step_us(&step))
     }
 
-    /// Admits the request that has waited longest, if there is memory for it.
+    /// Admits the request that has waited longest, if there is memory for it, or begins its pull.
     fn admit_next(&mut self) -> bool {
         let Some(&number) = self.waiting.front() else { return false };
-        if self.running_requests() >= MAX_RUNNING {
+        if self.running_requests() + self.loading.len() >= MAX_RUNNING {
             return false;
         }
         let request = &self.requests[number];
         let cached = self.cache.cached_prefix(&request.blocks);
         let cached_tokens = cached as u64 * self.model.block_tokens;
-        let private_tokens = request.tokens - cached_tokens + request.answer_tokens;
+        let local_tokens = cached_tokens.max(self.host_tokens(number));
+        if let Some(&source @ Source::Peer(_)) = self.sources.get(&number) {
+            self.sources.remove(&number);
+            self.waiting.pop_front();
+            self.pulling += 1;
+            self.new_transfers.push(Transfer { request: number, source, local_tokens });
+            return true;
+        }
+        let private_tokens = request.tokens - cached_tokens + self.answer_tokens(request);
         let Some(evicted) = self.cache.admit(&request.blocks[..cached], private_tokens) else { return false };
         self.waiting.pop_front();
+        let source = self.sources.remove(&number).unwrap_or(Source::Host);
+        let available_tokens = if source == Source::Host { local_tokens } else { request.tokens };
         // The last token is always computed.
-        let done_tokens = cached_tokens.min(request.tokens - 1);
-        self.prompts.push_back(Prefill { request: number, done_tokens, step_tokens: 0, stored_blocks: cached });
+        let done_tokens = available_tokens.min(request.tokens - 1);
+        let prompt = Prefill { request: number, done_tokens, step_tokens: 0, stored_blocks: cached };
+        if source == Source::Host && local_tokens == cached_tokens {
+            self.prompts.push_back(prompt);
+        } else {
+            self.loading.insert(number, prompt);
+            self.new_transfers.push(Transfer { request: number, source, local_tokens: cached_tokens });
+        }
         self.result.admitted.push((number, done_tokens));
         self.result.cache.evicted.extend(evicted);
         true
@@ -134,11 +234,15 @@ impl<'a> Engine<'a> {
         while let Some(prompt) = self.prompts.front()
             && prompt.done_tokens == self.requests[prompt.request].tokens
         {
-            let request = &self.requests[prompt.request];
-            self.answers.push(Reverse((self.steps + request.answer_tokens - 1, prompt.request)));
-            self.answer_context += request.tokens + 1;
-            self.result.answered.push(prompt.request);
+            let number = prompt.request;
+            let request = &self.requests[number];
+            if !self.is_prefill_only {
+                self.answers.push(Reverse((self.steps + request.answer_tokens - 1, number)));
+                self.answer_context += request.tokens + 1;
+            }
+            self.result.answered.push(number);
             self.prompts.pop_front();
+            self.offload(number, request.tokens);
         }
         while let Some(&Reverse((last_step, number))) = self.answers.peek()
             && last_step <= self.steps
@@ -146,7 +250,7 @@ impl<'a> Engine<'a> {
             let request = &self.requests[number];
             self.answers.pop();
             self.answer_context -= request.tokens + request.answer_tokens;
-            self.cache.release(&request.blocks, request.tokens % self.model.block_tokens + request.answer_tokens);
+            self.release(number);
             self.result.finished.push(number);
         }
         std::mem::take(&mut self.result)

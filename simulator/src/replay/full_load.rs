@@ -50,7 +50,14 @@ mod tests {
             gateway: 0,
         };
         let requests: Vec<Request> = (0..2_000).map(request).collect();
-        let rate = highest_rate(Setup { requests: &requests, model: MODEL_8B, engines: 2, gateways: 1, seed: 1 });
+        let rate = highest_rate(Setup {
+            requests: &requests,
+            model: MODEL_8B,
+            engines: 2,
+            prefill_engines: 0,
+            gateways: 1,
+            seed: 1,
+        });
         // Each prompt fills a step of 64.7 ms.
         let busy = 2.0 / 0.0647;
         assert!((0.97 * busy..1.03 * busy).contains(&rate), "{rate} instead of {busy}");

@@ -26,8 +26,10 @@ pub struct Report {
 
 /// Index and reports, the same for all gateways.
 pub struct Knowledge {
-    /// Blocks of each engine.
+    /// Blocks on the GPUs of each engine.
     index: Vec<HashSet<u64>>,
+    /// Blocks in the host tier of each engine.
+    host_index: Vec<HashSet<u64>>,
     /// Newest report of each engine.
     pub reports: Vec<Report>,
     /// Time at which the index has the newest change of each engine.
@@ -39,6 +41,7 @@ impl Knowledge {
     pub fn new(engines: usize) -> Self {
         Self {
             index: vec![HashSet::new(); engines],
+            host_index: vec![HashSet::new(); engines],
             reports: vec![Report::default(); engines],
             last_change_us: vec![0; engines],
         }
@@ -55,25 +58,42 @@ impl Knowledge {
 
     /// Changes what the index has of an engine.
     pub fn apply(&mut self, engine: usize, change: &CacheChange) {
-        let blocks = &mut self.index[engine];
-        for block in &change.evicted {
-            blocks.remove(block);
-        }
-        for stored in &change.stored {
-            blocks.extend(&stored.prompt[stored.new.clone()]);
-        }
+        apply(&mut self.index[engine], change);
     }
 
-    /// Returns true if an engine has a block, according to the index.
+    /// Changes what the index has of an engine's host tier.
+    pub fn apply_to_host(&mut self, engine: usize, change: &CacheChange) {
+        apply(&mut self.host_index[engine], change);
+    }
+
+    /// Returns true if an engine has a block in any tier, according to the index.
     pub fn has(&self, engine: usize, block: u64) -> bool {
-        self.index.get(engine).is_some_and(|blocks| blocks.contains(&block))
+        [&self.index, &self.host_index].iter().any(|tier| tier.get(engine).is_some_and(|all| all.contains(&block)))
     }
 
-    /// Returns for each engine how many leading blocks of a prompt it has, according to the index.
+    /// Returns for each engine how many leading blocks of a prompt its GPUs have, according to the index.
     pub fn cached_blocks(&self, prompt: &[u64]) -> Vec<u32> {
-        let run = |blocks: &HashSet<u64>| prompt.iter().take_while(|block| blocks.contains(block)).count() as u32;
-        self.index.iter().map(run).collect()
+        leading_blocks(&self.index, prompt)
     }
+
+    /// Like [`Knowledge::cached_blocks`], for the host tiers.
+    pub fn host_blocks(&self, prompt: &[u64]) -> Vec<u32> {
+        leading_blocks(&self.host_index, prompt)
+    }
+}
+
+fn apply(blocks: &mut HashSet<u64>, change: &CacheChange) {
+    for block in &change.evicted {
+        blocks.remove(block);
+    }
+    for stored in &change.stored {
+        blocks.extend(&stored.prompt[stored.new.clone()]);
+    }
+}
+
+fn leading_blocks(tier: &[HashSet<u64>], prompt: &[u64]) -> Vec<u32> {
+    let run = |blocks: &HashSet<u64>| prompt.iter().take_while(|block| blocks.contains(block)).count() as u32;
+    tier.iter().map(run).collect()
 }
 
 #[cfg(test)]

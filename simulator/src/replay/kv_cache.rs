@@ -116,6 +116,21 @@ impl KvCache {
         }
     }
 
+    /// Caches as much of a prompt as fits, as the most recently used. For a host tier, which has no running requests.
+    pub fn insert(&mut self, prompt: &Arc<[u64]>, blocks: usize) -> CacheChange {
+        let blocks = &prompt[..blocks.min(self.max_blocks as usize)];
+        let new = self.cached_prefix(blocks)..blocks.len();
+        let evicted = self.admit(&blocks[..new.start], new.len() as u64 * self.block_tokens).unwrap_or_default();
+        for block in &blocks[new.clone()] {
+            self.store(*block);
+        }
+        self.release(blocks, 0);
+        if new.is_empty() {
+            return CacheChange::default();
+        }
+        CacheChange { evicted, stored: vec![StoredBlocks { prompt: Arc::clone(prompt), new }] }
+    }
+
     fn add_user(&mut self, id: u64) {
         let block = self.blocks.entry(id).or_insert(Block { users: 0, eviction: (0, Reverse(0)) });
         if block.users == 0 {

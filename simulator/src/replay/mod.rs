@@ -5,6 +5,7 @@
 //! - [`nodes`] asks a running cluster instead of a simulated index, and [`sidecar`] reports to it.
 //! - [`simulation`] runs all that with the virtual clock of an [`event_queue`], [`full_load`] finds the rate to compare at, and
 //!   [`results`] computes the figures.
+//! - [`sizing`] searches for the smallest fleets that meet latency targets.
 
 mod agent_trace;
 mod engine;
@@ -19,6 +20,7 @@ mod policies;
 mod results;
 mod sidecar;
 mod simulation;
+mod sizing;
 pub mod trace;
 mod workload;
 
@@ -30,6 +32,7 @@ use policies::PREFIXD;
 pub use results::{FleetResult, LoadResult, PolicyResult, Results};
 pub use sidecar::Scope;
 use simulation::{Setup, simulate, simulate_with_nodes};
+pub use sizing::{Fleet, Sizing, Targets, Trial};
 
 /// What to simulate.
 #[derive(Debug, Clone)]
@@ -50,8 +53,29 @@ pub struct Options {
     pub seed: u64,
 }
 
-/// Number of simulations for each load.
-pub const SIMULATIONS_PER_LOAD: usize = policies::ALL.len();
+impl Options {
+    /// Returns the number of simulations of [`run`].
+    pub fn simulations(&self) -> usize {
+        self.loads.len() * self.policies().len()
+    }
+
+    fn policies(&self) -> Vec<policies::NamedPolicy> {
+        let mut all = policies::ALL.to_vec();
+        if self.model.host_tokens > 0 {
+            all.extend(policies::WITH_PULLS);
+        }
+        all
+    }
+
+    /// Returns the requests for a comparison of fleets, and their rate per second.
+    fn fixed_workload(&self, trace: &[trace::Request]) -> (Vec<workload::Request>, f64) {
+        let copies = self.copies.unwrap_or(1);
+        let requests = workload::requests(trace, self.model.block_tokens, copies, self.gateways, self.seed);
+        let duration_ms = trace.first().zip(trace.last()).map_or(0, |(first, last)| last.arrival_ms - first.arrival_ms);
+        let rate = self.full_rate.unwrap_or(requests.len() as f64 * 1e3 / duration_ms.max(1) as f64);
+        (requests, rate)
+    }
+}
 
 /// The replay was stopped by [`Cluster::stop`], and its data was removed from the cluster.
 #[derive(Debug, thiserror::Error)]
@@ -68,17 +92,28 @@ pub fn fleets(
     mut on_start: impl FnMut(usize),
 ) -> Vec<FleetResult> {
     let Options { gateways, model, seed, .. } = *options;
-    let requests = workload::requests(trace, model.block_tokens, options.copies.unwrap_or(1), gateways, seed);
-    let duration_ms = trace.first().zip(trace.last()).map_or(0, |(first, last)| last.arrival_ms - first.arrival_ms);
-    let rate = options.full_rate.unwrap_or(requests.len() as f64 * 1e3 / duration_ms.max(1) as f64);
+    let (requests, rate) = options.fixed_workload(trace);
     let fleet = |&engines: &usize| {
         on_start(engines);
-        let setup = Setup { requests: &requests, model, engines, gateways, seed };
+        let setup = Setup { requests: &requests, model, engines, prefill_engines: 0, gateways, seed };
         let [without_admission, with_admission] = [PREFIXD, policies::ADMISSION]
             .map(|policy| PolicyResult::new(policy.name, setup, &simulate(setup, policy, rate)));
         FleetResult { engines, without_admission, with_admission }
     };
     sizes.iter().map(fleet).collect()
+}
+
+/// Searches for the smallest fleets with which prefixd meets the targets, with and without separate prefill engines. The
+/// requests are as for [`fleets`]. `on_start` is called before each simulation.
+pub fn size(options: &Options, trace: &[trace::Request], targets: Targets, mut on_start: impl FnMut(Fleet)) -> Sizing {
+    let Options { gateways, model, seed, .. } = *options;
+    let (requests, rate) = options.fixed_workload(trace);
+    sizing::search(rate, |fleet| {
+        on_start(fleet);
+        let Fleet { engines, prefill_engines } = fleet;
+        let setup = Setup { requests: &requests, model, engines, prefill_engines, gateways, seed };
+        Trial::new(setup, targets, &simulate(setup, PREFIXD, rate))
+    })
 }
 
 /// Simulates all policies at each load. With a cluster, prefixd's policy asks that for the matches; this must run where
@@ -96,13 +131,13 @@ pub fn run(
     let (wanted_copies, copies) =
         options.copies.map_or_else(|| workload::copies(trace.len(), engines), |set| (set, set));
     let requests = workload::requests(trace, model.block_tokens, copies, gateways, seed);
-    let setup = Setup { requests: &requests, model, engines, gateways, seed };
+    let setup = Setup { requests: &requests, model, engines, prefill_engines: 0, gateways, seed };
     let full_rate = options.full_rate.unwrap_or_else(|| full_load::highest_rate(setup));
     let mut loads = Vec::new();
     for &load in &options.loads {
         let rate = load * full_rate;
         let mut result = LoadResult { load, requests_per_s: rate, lookups: None, policies: Vec::new() };
-        for policy in policies::ALL {
+        for policy in options.policies() {
             on_start(policy.name, load);
             let outcomes = match cluster.filter(|_| policy.name == PREFIXD.name) {
                 None => simulate(setup, policy, rate),

@@ -6,6 +6,10 @@ use crate::replay::trace::MOONCAKE_BLOCK_TOKENS;
 const STEP_TOKENS: u64 = 2048;
 /// Most requests that run at the same time.
 pub const MAX_RUNNING: usize = 256;
+/// Line rate of an engine's network by default, in Gb/s.
+const NETWORK_GBPS: f64 = 100.0;
+/// Share of the line rate that a transfer reaches.
+const NETWORK_EFFICIENCY: f64 = 0.8;
 
 /// A model on its GPUs. Times are in microseconds.
 ///
@@ -22,6 +26,14 @@ pub struct Model {
     attention: f64,
     /// Reading the KV cache for a new token, for each token before it.
     kv_read: f64,
+    /// Loading a token from the host tier, at 25 GB/s for each GPU.
+    host_load: f64,
+    /// Size of a token in the KV cache.
+    token_bytes: f64,
+    /// Line rate between engines in Gb/s, for each engine and direction.
+    pub network_gbps: f64,
+    /// Tokens of the host tier, which gets a copy of every prompt; 0 for no such tier.
+    pub host_tokens: u64,
     /// Tokens that running requests can hold.
     pub running_tokens: u64,
     /// Tokens that can be cached, those of running requests included.
@@ -39,6 +51,10 @@ pub const MODEL_8B: Model = Model {
     token: 29.5,
     attention: 0.001_33,
     kv_read: 0.06,
+    host_load: 5.2,
+    token_bytes: 131_072.0,
+    network_gbps: NETWORK_GBPS,
+    host_tokens: 0,
     running_tokens: 409_600,
     cache_tokens: 1_433_600,
     block_tokens: MOONCAKE_BLOCK_TOKENS,
@@ -52,6 +68,10 @@ pub const MODEL_70B: Model = Model {
     token: 39.7,
     attention: 0.000_95,
     kv_read: 0.02,
+    host_load: 1.6,
+    token_bytes: 327_680.0,
+    network_gbps: NETWORK_GBPS,
+    host_tokens: 0,
     running_tokens: 1_280_000,
     cache_tokens: 1_280_000,
     block_tokens: MOONCAKE_BLOCK_TOKENS,
@@ -65,6 +85,10 @@ pub const MODEL_RACE: Model = Model {
     token: 100.0,
     attention: 0.0,
     kv_read: 0.1,
+    host_load: 5.2,
+    token_bytes: 131_072.0,
+    network_gbps: NETWORK_GBPS,
+    host_tokens: 0,
     running_tokens: 262_144,
     cache_tokens: 262_144,
     block_tokens: MOONCAKE_BLOCK_TOKENS,
@@ -100,6 +124,17 @@ impl Model {
     /// Returns the prompt tokens that an engine computes in a second, at the beginning of a prompt.
     pub fn prefill_tokens_per_s(&self) -> f64 {
         self.step_tokens as f64 * 1e6 / self.step_us(&Step { tokens: self.step_tokens, ..Step::default() }) as f64
+    }
+
+    /// Returns the microseconds to load tokens from the host tier.
+    pub fn load_us(&self, tokens: u64) -> u64 {
+        (tokens as f64 * self.host_load) as u64
+    }
+
+    /// Returns the microseconds to send tokens to another engine over an idle network.
+    pub fn transfer_us(&self, tokens: u64) -> u64 {
+        let bits_per_us = 1e3 * self.network_gbps * NETWORK_EFFICIENCY;
+        (tokens as f64 * self.token_bytes * 8.0 / bits_per_us) as u64
     }
 
     /// Returns the duration of a step in microseconds.

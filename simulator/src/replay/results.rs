@@ -2,6 +2,7 @@
 
 use crate::replay::nodes::Lookups;
 use crate::replay::simulation::{Outcome, Setup};
+use crate::replay::workload::Request;
 use serde::Serialize;
 
 /// Share of the requests that only fill the caches.
@@ -26,6 +27,8 @@ pub struct PolicyResult {
     pub requests_per_s: f64,
     /// Share of the prompt tokens that were cached.
     pub cached: f64,
+    /// Share of the prompt tokens that were pulled from a peer. They also count as cached.
+    pub pulled: f64,
     /// Prompt tokens that the busiest engine computed, divided by the mean.
     pub busiest_over_mean: f64,
 }
@@ -79,20 +82,16 @@ pub struct Results {
 impl PolicyResult {
     /// Computes the figures from the outcomes of all requests, without those that only fill the caches.
     pub fn new(name: &'static str, setup: Setup<'_>, outcomes: &[Outcome]) -> Self {
-        let first = (outcomes.len() as f64 * WARM_UP) as usize;
-        let measured = || outcomes.iter().zip(setup.requests).skip(first);
+        let measured = || measured(setup, outcomes);
         let mut waits_us: Vec<u64> = measured().map(|(outcome, _)| outcome.answered_us - outcome.arrived_us).collect();
         waits_us.sort_unstable();
-        let quantile = |share: f64| {
-            let rank = (share * waits_us.len() as f64).ceil() as usize;
-            waits_us.get(rank.saturating_sub(1)).map_or(0.0, |wait_us| *wait_us as f64 / 1e6)
-        };
+        let quantile = |share| quantile_s(&waits_us, share);
         let mut computed = vec![0; setup.engines];
         let (mut tokens, mut cached_tokens) = (0, 0);
         for (outcome, request) in measured() {
             tokens += request.tokens;
             cached_tokens += outcome.cached_tokens;
-            computed[outcome.engine] += request.tokens - outcome.cached_tokens;
+            computed[outcome.prefill_engine] += request.tokens - outcome.cached_tokens;
         }
         let busiest = computed.iter().max().copied().unwrap_or(0);
         let mean = (tokens - cached_tokens) as f64 / setup.engines as f64;
@@ -106,6 +105,7 @@ impl PolicyResult {
             requests_per_s: outcomes.len() as f64 * 1e6
                 / outcomes.iter().fold(1, |end, one| one.finished_us.max(end)) as f64,
             cached: cached_tokens as f64 / tokens.max(1) as f64,
+            pulled: measured().map(|(outcome, _)| outcome.pulled_tokens).sum::<u64>() as f64 / tokens.max(1) as f64,
             busiest_over_mean: busiest as f64 / mean.max(1.0),
         }
     }
@@ -116,4 +116,15 @@ impl Results {
     pub fn wrong_hints(&self) -> u64 {
         self.loads.iter().filter_map(|load| load.lookups).map(|lookups| lookups.wrong_hints).sum()
     }
+}
+
+/// Returns the requests with their outcomes, without those that only fill the caches.
+pub fn measured<'a>(setup: Setup<'a>, outcomes: &'a [Outcome]) -> impl Iterator<Item = (&'a Outcome, &'a Request)> {
+    outcomes.iter().zip(setup.requests).skip((outcomes.len() as f64 * WARM_UP) as usize)
+}
+
+/// Returns a quantile of sorted microseconds, in seconds.
+pub fn quantile_s(sorted_us: &[u64], share: f64) -> f64 {
+    let rank = (share * sorted_us.len() as f64).ceil() as usize;
+    sorted_us.get(rank.saturating_sub(1)).map_or(0.0, |time_us| *time_us as f64 / 1e6)
 }

@@ -1,15 +1,19 @@
 //! Simulation of gateways and engines with a virtual clock.
 
-use crate::replay::engine::Engine;
+mod transfers;
+
+use crate::replay::engine::{Engine, Source, Transfer};
 use crate::replay::event_queue::EventQueue;
 use crate::replay::knowledge::{Knowledge, REPORT_INTERVAL_US, Report};
 use crate::replay::known_requests::KnownRequests;
 use crate::replay::kv_cache::CacheChange;
 use crate::replay::model::Model;
 use crate::replay::nodes::Nodes;
-use crate::replay::policies::{NamedPolicy, Policy, Sharing, View};
+use crate::replay::policies::{NamedPolicy, Policy, Route, Sharing, View};
 use crate::replay::workload::Request;
 use rand::{SeedableRng, rngs::StdRng};
+use std::ops::Range;
+use transfers::Link;
 
 /// Time until a gateway hears what another one has broadcast.
 const BROADCAST_US: u64 = 2_000;
@@ -27,6 +31,8 @@ pub struct Setup<'a> {
     pub model: Model,
     /// Number of engines.
     pub engines: usize,
+    /// How many of the engines only compute prompts, for the others. 0: all engines do both.
+    pub prefill_engines: usize,
     /// Number of gateways.
     pub gateways: usize,
     /// Seed of random choices and delays.
@@ -36,8 +42,10 @@ pub struct Setup<'a> {
 /// What happened to a request.
 #[derive(Debug, Default, Clone, Copy, PartialEq)]
 pub struct Outcome {
-    /// Engine that got the request.
+    /// Engine that generated the answer.
     pub engine: usize,
+    /// Engine that computed the prompt.
+    pub prefill_engine: usize,
     /// Arrival at the gateway.
     pub arrived_us: u64,
     /// Time of the first token.
@@ -46,6 +54,8 @@ pub struct Outcome {
     pub finished_us: u64,
     /// Prompt tokens that were cached.
     pub cached_tokens: u64,
+    /// The part of the cached tokens that was pulled from a peer.
+    pub pulled_tokens: u64,
     /// Prompt tokens that weren't cached, according to the gateway.
     expected_uncached_tokens: u64,
 }
@@ -57,6 +67,11 @@ enum Event {
     EndOfStep(usize),
     Report(usize),
     IndexChange(usize, CacheChange),
+    HostIndexChange(usize, CacheChange),
+    /// A peer begins to serve the pull of an engine.
+    PullAccepted(usize, Transfer),
+    /// An engine has received a prompt up to a number of tokens.
+    EndOfTransfer(usize, Transfer, u64),
     /// The other gateways hear of a request.
     Broadcast(usize, News),
     Tick,
@@ -76,7 +91,9 @@ struct Simulation<'a> {
     nodes: Option<&'a mut Nodes>,
     events: EventQueue<Event>,
     engines: Vec<Engine<'a>>,
-    is_busy: Vec<bool>,
+    /// Time of each engine's current step; `None` while the engine is idle.
+    steps_us: Vec<Option<Range<u64>>>,
+    links: Vec<Link>,
     knowledge: Knowledge,
     sharing: Sharing,
     gateways: Vec<Gateway>,
@@ -132,12 +149,17 @@ impl<'a> Simulation<'a> {
             policy: (policy.create)(setup.engines),
             known: (0..setup.engines).map(|_| KnownRequests::default()).collect(),
         };
+        let mut engines: Vec<_> = (0..setup.engines).map(|_| Engine::new(setup.model, setup.requests)).collect();
+        for engine in &mut engines[..setup.prefill_engines] {
+            engine.is_prefill_only = true;
+        }
         Self {
             setup,
             nodes,
             events: EventQueue::new(),
-            engines: (0..setup.engines).map(|_| Engine::new(setup.model, setup.requests)).collect(),
-            is_busy: vec![false; setup.engines],
+            engines,
+            steps_us: vec![None; setup.engines],
+            links: vec![Link::default(); setup.engines],
             knowledge: Knowledge::new(setup.engines),
             sharing: policy.sharing,
             gateways: (0..if policy.sharing == Sharing::OnePicker { 1 } else { setup.gateways }).map(gateway).collect(),
@@ -159,6 +181,9 @@ impl<'a> Simulation<'a> {
                     nodes.report(engine, change);
                 }
             }
+            Event::HostIndexChange(engine, change) => self.knowledge.apply_to_host(engine, &change),
+            Event::PullAccepted(engine, transfer) => self.begin_transfer(now_us, engine, transfer),
+            Event::EndOfTransfer(engine, transfer, tokens) => self.end_transfer(now_us, engine, transfer, tokens),
             Event::Broadcast(number, news) => {
                 let origin = self.gateway_of(number);
                 (0..self.gateways.len()).filter(|at| *at != origin).for_each(|at| self.tell(now_us, at, number, news));
@@ -201,10 +226,12 @@ impl<'a> Simulation<'a> {
     /// Sends a request to an engine, unless it must wait for room.
     fn route(&mut self, now_us: u64, number: usize, arrived_us: u64) {
         let request = &self.setup.requests[number];
-        let mut cached_blocks = self.knowledge.cached_blocks(&request.blocks);
+        let mut gpu_blocks = self.knowledge.cached_blocks(&request.blocks);
         if let Some(nodes) = &mut self.nodes {
-            cached_blocks = nodes.cached_blocks(&request.blocks, &cached_blocks);
+            gpu_blocks = nodes.cached_blocks(&request.blocks, &gpu_blocks);
         }
+        let host_blocks = self.knowledge.host_blocks(&request.blocks);
+        let cached_blocks: Vec<u32> = gpu_blocks.iter().zip(&host_blocks).map(|(gpu, host)| *gpu.max(host)).collect();
         let gateway = self.gateway_of(number);
         let gateway = &mut self.gateways[gateway];
         let view = View {
@@ -212,21 +239,30 @@ impl<'a> Simulation<'a> {
             waited_us: now_us - arrived_us,
             request,
             cached_blocks: &cached_blocks,
+            gpu_blocks: &gpu_blocks,
+            host_blocks: &host_blocks,
+            prefill_engines: self.setup.prefill_engines,
             knowledge: &self.knowledge,
             known: &gateway.known,
             model: &self.setup.model,
         };
-        let engine = match gateway.policy.admit(&view, &mut self.rng) {
-            Ok(engine) => engine,
+        let Route { engine, prefill, pulls } = match gateway.policy.admit(&view, &mut self.rng) {
+            Ok(route) => route,
             Err(retry_us) => return self.events.add(now_us + retry_us, Event::Retry(number, arrived_us)),
         };
-        let expected_uncached_tokens = request.tokens - view.cached_or_sent_tokens(engine);
-        self.outcomes[number] = Outcome { engine, arrived_us, expected_uncached_tokens, ..Outcome::default() };
-        self.announce(now_us, number, News::Sent);
-        self.engines[engine].submit(number);
-        if !self.is_busy[engine] {
-            self.begin_step(now_us, engine);
+        let prefill_engine = prefill.unwrap_or(engine);
+        let mut expected_tokens = view.cached_or_sent_tokens(prefill_engine);
+        if pulls {
+            let (peer, tokens) = view.best_peer();
+            expected_tokens = expected_tokens.max(tokens);
+            self.engines[prefill_engine].set_source(number, Source::Peer(peer));
         }
+        let expected_uncached_tokens = request.tokens - expected_tokens;
+        self.outcomes[number] =
+            Outcome { engine, prefill_engine, arrived_us, expected_uncached_tokens, ..Outcome::default() };
+        self.announce(now_us, number, News::Sent);
+        self.engines[prefill_engine].submit(number);
+        self.begin_step(now_us, prefill_engine);
     }
 
     fn gateway_of(&self, number: usize) -> usize {
@@ -251,20 +287,33 @@ impl<'a> Simulation<'a> {
         }
     }
 
+    /// Begins a step, unless the engine is in one.
     fn begin_step(&mut self, now_us: u64, engine: usize) {
-        let duration_us = self.engines[engine].begin_step();
-        self.is_busy[engine] = duration_us.is_some();
-        if let Some(duration_us) = duration_us {
+        if self.steps_us[engine].is_some() {
+            return;
+        }
+        if let Some(duration_us) = self.engines[engine].begin_step() {
+            self.steps_us[engine] = Some(now_us..now_us + duration_us);
             self.events.add(now_us + duration_us, Event::EndOfStep(engine));
+        }
+        for transfer in self.engines[engine].take_transfers() {
+            self.request_transfer(now_us, engine, transfer);
         }
     }
 
     fn end_step(&mut self, now_us: u64, engine: usize) {
+        self.steps_us[engine] = None;
         let result = self.engines[engine].end_step();
         for (number, cached_tokens) in result.admitted {
-            self.outcomes[number].cached_tokens = cached_tokens;
+            if self.outcomes[number].prefill_engine == engine {
+                self.outcomes[number].cached_tokens = cached_tokens;
+            }
         }
         for number in result.answered {
+            if self.engines[engine].is_prefill_only {
+                self.send_to_decoder(now_us, number);
+                continue;
+            }
             self.outcomes[number].answered_us = now_us;
             self.announce(now_us, number, News::Answered);
         }
@@ -279,6 +328,10 @@ impl<'a> Simulation<'a> {
         if result.cache != CacheChange::default() {
             let at_us = self.knowledge.arrival_us(now_us, engine, &mut self.rng);
             self.events.add(at_us, Event::IndexChange(engine, result.cache));
+        }
+        for change in result.host {
+            let at_us = self.knowledge.arrival_us(now_us, engine, &mut self.rng);
+            self.events.add(at_us, Event::HostIndexChange(engine, change));
         }
         self.begin_step(now_us, engine);
     }

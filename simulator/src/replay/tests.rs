@@ -46,3 +46,21 @@ fn load_is_relative_to_the_rate() {
     assert_eq!(json["loads"][1]["policies"][0]["name"], "prefixd");
     assert!(json["loads"][1]["policies"][0]["p99_s"].as_f64().unwrap() > 0.0);
 }
+
+#[test]
+fn sizing_finds_enough_engines_for_the_prefills() {
+    // Each prompt takes 0.38 s, so they keep 2.5 engines busy.
+    let request = |number: u64| trace::Request {
+        arrival_ms: 150 * number,
+        input_tokens: 8_192,
+        output_tokens: 20,
+        blocks: (16 * number..16 * number + 16).collect(),
+    };
+    let mut model = MODEL_70B;
+    model.network_gbps = 400.0;
+    let options = Options { engines: 0, gateways: 1, copies: None, model, loads: Vec::new(), full_rate: None, seed: 1 };
+    let targets = Targets { ttft_s: 1.0, tpot_s: 0.015, percentile: 90.0 };
+    let sizing = size(&options, &(0..100).map(request).collect::<Vec<_>>(), targets, |_| {});
+    assert_eq!(sizing.separate, Some(Fleet { engines: 4, prefill_engines: 3 }), "{sizing:#?}");
+    assert!(sizing.combined.unwrap().engines > 4, "{sizing:#?}");
+}

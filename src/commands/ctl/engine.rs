@@ -32,13 +32,16 @@ enum EngineCommand {
     ///
     /// Exclusive tokens are the tokens of live conversations that no other engine has.
     List,
-    /// Add an engine to a pool on all nodes, or return a removed engine to service
+    /// Add an engine to a pool on all nodes, change its role, or return a removed engine to service
     Add {
         /// URL of the engine, as in --engines
         url: String,
         /// Name of the pool [default: the default pool, or the only one]
         #[arg(long, value_name = "NAME")]
         pool: Option<String>,
+        /// Phases of a request that the engine works on [default: its current role, or both]
+        #[arg(long, value_parser = ["prefill", "decode", "both"])]
+        role: Option<String>,
     },
     /// Send no new conversations to an engine, and move its live conversations gradually
     Drain {
@@ -122,7 +125,7 @@ impl EngineCommand {
         let of = |engine: &String| Arguments { engine: Some(engine.clone()), ..Arguments::default() };
         match self {
             Self::List => ("list", Arguments::default()),
-            Self::Add { url, pool } => ("add", Arguments { pool: pool.clone(), ..of(url) }),
+            Self::Add { url, pool, role } => ("add", Arguments { pool: pool.clone(), role: role.clone(), ..of(url) }),
             Self::Drain { engine, deadline, .. } => {
                 ("drain", Arguments { deadline_seconds: deadline.map(|time| time.as_secs()), ..of(engine) })
             }
@@ -247,6 +250,7 @@ fn engines(engines: &[EngineReport]) -> String {
         "address",
         "kind",
         "pools",
+        "role",
         "source",
         "health",
         "state",
@@ -261,6 +265,7 @@ fn engines(engines: &[EngineReport]) -> String {
             engine.id.clone().unwrap_or_else(|| "not found".to_owned()),
             known(engine.kind.as_ref()),
             if engine.pools.is_empty() { "-".to_owned() } else { engine.pools.join(",") },
+            known(engine.role.as_ref()),
             known(engine.source.as_ref()),
             known(engine.condition.as_ref()),
             state(engine),

@@ -27,7 +27,10 @@ fn fields(record: &RequestRecord) -> String {
         ("tenant", record.tenant.as_deref()),
         ("pool", record.pool.as_deref()),
         ("model", record.model.as_deref()),
+        ("prefill on", record.prefill_engine.as_deref()),
         ("engine", record.engine.as_deref()),
+        ("pulled from", record.pull_source.as_deref()),
+        ("failed pull", record.failed_pull_source.as_deref()),
         ("reason", record.reason.as_deref()),
     ] {
         if let Some(value) = value {
@@ -59,7 +62,8 @@ fn timeline(record: &RequestRecord) -> String {
         ("waiting for admission", record.queue_us),
         ("choosing the engine", record.choice_us),
         ("failed attempts", record.retry_us),
-        ("waiting for the engine", record.engine_us),
+        ("separate prefill", record.prefill_us),
+        ("waiting for the engine", record.engine_us.saturating_sub(record.prefill_us)),
         ("rest of the response", record.output_us),
         ("total", record.duration_us),
     ] {

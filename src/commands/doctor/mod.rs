@@ -13,6 +13,7 @@ mod nodes;
 mod ports;
 mod report;
 mod request;
+mod roles;
 mod setup;
 mod sidecar;
 mod tokenizer;
@@ -58,6 +59,9 @@ async fn check(setup: &mut Setup, report: &mut Report) -> Result<(), Failed> {
     report.add("nodes", nodes::check_access(setup).await)?;
     report.add("quorum", nodes::check_quorum(setup).await)?;
     report.add("clocks", nodes::check_clocks(setup).await)?;
+    for outcome in roles::check(&setup.warnings) {
+        report.add("roles", Ok(outcome))?;
+    }
     report.add("engines", engines::check_engines(setup).await)?;
     report.add("sidecars", engines::check_sidecars(setup).await)?;
     report.add("tokenizer", tokenizer::check(setup).await)?;

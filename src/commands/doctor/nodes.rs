@@ -156,7 +156,7 @@ pub(super) async fn check_quorum(setup: &mut Setup) -> Result<Outcome, Problem> 
     setup.admin = Some(admin);
     setup.verdict = Some(Verdict::of(&status, &list).to_string());
     // These say nothing about the quorum.
-    status.warnings.clear();
+    setup.warnings = std::mem::take(&mut status.warnings);
     let verdict = Verdict::of_cluster(&status, &list).to_string();
     let details = format!("`prefixd ctl --admin {address} status --cluster` shows all nodes.");
     if verdict.starts_with("OK: ") {

@@ -80,6 +80,8 @@ pub(super) struct Setup {
     pub(super) admin: Option<AdminClient<Channel>>,
     /// The first line of `prefixd ctl status`, if a node port answers.
     pub(super) verdict: Option<String>,
+    /// The warnings in that status.
+    pub(super) warnings: Vec<String>,
     pub(super) pages: Vec<MetricsPage>,
     pub(super) model: String,
     pub(super) engines: Vec<Engine>,
@@ -124,6 +126,7 @@ impl Setup {
             ports: Vec::new(),
             admin: None,
             verdict: None,
+            warnings: Vec::new(),
             pages: Vec::new(),
             model: String::new(),
             engines: Vec::new(),

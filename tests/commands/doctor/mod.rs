@@ -6,3 +6,4 @@ mod engine_settings;
 mod gateway_settings;
 mod node_settings;
 mod requests;
+mod roles;

@@ -28,7 +28,11 @@ pub async fn start(plans: &[EnginePlan]) -> Vec<Engine> {
         let control = Arc::<Control>::default();
         let stop = CancellationToken::new();
         let (listens, listening) = oneshot::channel();
-        let thread = EngineThread { plan: plan.clone(), addr, control: Arc::clone(&control), stop: stop.clone() };
+        let mut plan = plan.clone();
+        if plan.behavior.connector.is_some() {
+            plan.behavior.side_channel_port = reserve_addr().port();
+        }
+        let thread = EngineThread { plan, addr, control: Arc::clone(&control), stop: stop.clone() };
         std::thread::spawn(move || thread.run(listens));
         listening.await.unwrap();
         fleet.push(Engine { addr, control, _stop: stop.drop_guard() });

@@ -2,16 +2,18 @@
 //!
 //! Each round has two equal fleets of simulated engines, which get the same requests and faults at the same time. A new
 //! node is in front of one fleet, and the clients call the engines of the other in turn. `plan` has the behaviors that
-//! rounds are drawn from.
+//! rounds are drawn from, and `setup` has their roles and connectors.
 
 mod fleet;
 mod plan;
 mod requests;
+mod setup;
 
 use fleet::Engine;
 use futures::{StreamExt, stream};
-use plan::{BEHAVIORS, ENGINES, NamedBehavior, Plan, REQUEST_INTERVAL};
+use plan::{BEHAVIORS, NamedBehavior, Plan, REQUEST_INTERVAL};
 use prefixd_harness::cluster::Cluster;
+use prefixd_harness::command_line::ctl_ok;
 use prefixd_harness::options::{rounds, seeded_rng, sized};
 use prefixd_net::BaseUrl;
 use prefixd_simulator::engine::{Counters, Fault};
@@ -19,6 +21,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use requests::Request;
+use setup::{DRAIN_REQUEST, ENGINES, SOURCE, Setup};
 use std::fmt;
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -52,12 +55,18 @@ async fn the_proxy_is_never_worse_than_round_robin() {
 
 /// Draws all rounds. The behaviors take turns, and in about half of the rounds a random other one is added.
 ///
-/// PREFIXD_CHAOS_BEHAVIORS limits the behaviors to a list of names.
+/// PREFIXD_CHAOS_BEHAVIORS and PREFIXD_CHAOS_SETUPS limit the behaviors and the setups to lists of names.
 fn draw_plans(rng: &mut StdRng) -> Vec<Plan> {
     let mut behaviors: Vec<&NamedBehavior> = BEHAVIORS.iter().collect();
     if let Ok(names) = std::env::var("PREFIXD_CHAOS_BEHAVIORS") {
         behaviors.retain(|behavior| names.split(',').any(|name| name == behavior.name));
         assert!(!behaviors.is_empty(), "no such behaviors: {names}");
+    }
+    let mut setups = Setup::CHOICES.to_vec();
+    if let Ok(names) = std::env::var("PREFIXD_CHAOS_SETUPS") {
+        setups.retain(|setup| names.split(',').any(|name| name == format!("{setup:?}")));
+        assert!(!setups.is_empty(), "no such setups: {names}");
+        behaviors.retain(|behavior| behavior.setup.is_none_or(|setup| setups.contains(&setup)));
     }
     behaviors.shuffle(rng);
     let each_once = behaviors.len() as u32;
@@ -68,11 +77,14 @@ fn draw_plans(rng: &mut StdRng) -> Vec<Plan> {
         let mut chosen = vec![*first];
         if rng.random_bool(0.5) {
             let mut others = behaviors.clone();
-            others.retain(|other| other.name != first.name);
+            others.retain(|other| other.name != first.name && other.setup.is_none());
             chosen.extend(others.choose(rng));
         }
-        plans.push(Plan::draw(rng.random(), &chosen));
+        let setup = first.setup.unwrap_or(*setups.choose(rng).unwrap());
+        plans.push(Plan::draw(rng.random(), setup, &chosen));
     }
+    // The longest rounds begin first, so that the others run meanwhile.
+    plans.sort_by_key(|plan| !plan.has_fault(Fault::Stall) && !plan.has_fault(Fault::SilentSideChannel));
     plans
 }
 
@@ -95,9 +107,16 @@ async fn play(number: usize, plan: Plan) -> Vec<String> {
                 plain_fleet[change.engine].control.set_fault(change.fault);
             }
         }
+        if plan.setup == Setup::HostTiers && at == DRAIN_REQUEST {
+            let url = format!("http://{}", routed_fleet[SOURCE].addr);
+            // With the default deadline, few conversations would move before the round ends.
+            ctl_ok(&cluster, 0, &["engine", "drain", &url, "--deadline", "1s"]).await;
+        }
         routed_calls.push(call(vec![proxy.clone()], request.clone()));
         let mut engines: Vec<BaseUrl> = plain_fleet.iter().map(|engine| engine.addr.into()).collect();
-        engines.rotate_left(at % ENGINES);
+        let count = plan.setup.round_robin_engines(at);
+        engines.truncate(count);
+        engines.rotate_left(at % count);
         plain_calls.push(call(engines, request.clone()));
     }
 
@@ -109,7 +128,8 @@ async fn play(number: usize, plan: Plan) -> Vec<String> {
     let round = format!("round {number} ({})", plan.description);
     println!("{round}\n    prefixd:     {with}\n    round-robin: {without}");
     cluster.assert_no_panic();
-    let problems = compare(&plan, &with, &without);
+    let mut problems = compare(&plan, &with, &without);
+    problems.extend(check_transfers(&plan, &with));
     if !problems.is_empty() {
         println!("{}", cluster.logs());
     }
@@ -118,7 +138,8 @@ async fn play(number: usize, plan: Plan) -> Vec<String> {
 
 /// Starts a node as the README does. Requests begin as soon as it is ready.
 async fn start_node(fleet: &[Engine], plan: &Plan) -> Cluster {
-    let engines: Vec<String> = fleet.iter().map(|engine| engine.addr.to_string()).collect();
+    let engines: Vec<String> =
+        fleet.iter().enumerate().map(|(number, engine)| plan.setup.entry(number, engine.addr)).collect();
     let mut cluster = Cluster::new(1, &[&format!("--engines={}", engines.join(","))]);
     let node = &mut cluster.nodes[0];
     node.flags.push(format!("--proxy-addr={}:{PROXY_PORT}", node.host));
@@ -198,12 +219,14 @@ impl fmt::Display for Outcome {
         let answered: Vec<usize> = self.engines.iter().map(|engine| engine.answered).collect();
         write!(
             formatter,
-            "failed={} answered={answered:?} refused={} cancelled={} cancelled_tokens={} crashes={}",
+            "failed={} answered={answered:?} refused={} cancelled={} cancelled_tokens={} crashes={} transfers={}/{}",
             self.failures.len(),
             self.total(|engine| engine.refused),
             self.total(|engine| engine.cancelled),
             self.total(|engine| engine.cancelled_tokens),
             self.total(|engine| engine.crashes),
+            self.total(|engine| engine.transfers_completed),
+            self.total(|engine| engine.transfers_begun),
         )
     }
 }
@@ -242,4 +265,22 @@ fn compare(plan: &Plan, with: &Outcome, without: &Outcome) -> Vec<String> {
         ));
     }
     problems
+}
+
+/// Returns a description if a round with a connector had no transfers, or has left blocks on a prefill engine.
+fn check_transfers(plan: &Plan, outcome: &Outcome) -> Option<String> {
+    if plan.setup == Setup::Plain {
+        return None;
+    }
+    let has_faulty_source = plan.changes.iter().any(|change| change.engine == SOURCE);
+    if outcome.total(|engine| engine.transfers_begun) == 0 {
+        return Some("no transfer was tried".to_owned());
+    }
+    if outcome.total(|engine| engine.transfers_completed) == 0 && !has_faulty_source {
+        return Some("no transfer was completed".to_owned());
+    }
+    let may_lose_leases =
+        has_faulty_source || plan.has_fault(Fault::Stall) || outcome.total(|engine| engine.crashes) > 0;
+    let open_leases = outcome.total(|engine| engine.open_leases);
+    (open_leases > 0 && !may_lose_leases).then(|| format!("the blocks of {open_leases} prefills weren't freed"))
 }

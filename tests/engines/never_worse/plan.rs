@@ -3,6 +3,7 @@
 //! To add a behavior, add an entry to [`BEHAVIORS`].
 
 use super::requests::{Clients, Request, text};
+use super::setup::{DRAIN_REQUEST, ENGINES, SOURCE, Setup};
 use axum::http::StatusCode;
 use prefixd_simulator::engine::{Behavior, Fault};
 use rand::rngs::StdRng;
@@ -10,8 +11,6 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 use std::time::Duration;
 
-/// Engines of a fleet.
-pub const ENGINES: usize = 4;
 /// Requests of a round, and the time between two of them.
 const REQUESTS: usize = 120;
 pub const REQUEST_INTERVAL: Duration = Duration::from_millis(160);
@@ -30,26 +29,41 @@ pub struct NamedBehavior {
     pub name: &'static str,
     /// Changes a plan. A behavior of a single engine applies to the one with the given number.
     apply: fn(&mut Plan, usize),
+    /// The setup that the behavior needs. Such a behavior applies to the engine [`SOURCE`].
+    pub setup: Option<Setup>,
+}
+
+impl NamedBehavior {
+    const fn new(name: &'static str, apply: fn(&mut Plan, usize)) -> Self {
+        Self { name, apply, setup: None }
+    }
+
+    const fn only_with(self, setup: Setup) -> Self {
+        Self { setup: Some(setup), ..self }
+    }
 }
 
 /// All behaviors. Engines without events, and early events in the Responses API, are part of every round.
 pub const BEHAVIORS: &[NamedBehavior] = &[
-    NamedBehavior { name: "few_slots", apply: few_slots },
-    NamedBehavior { name: "slow", apply: slow },
-    NamedBehavior { name: "short_context", apply: short_context },
-    NamedBehavior { name: "long_prefill", apply: long_prefill },
-    NamedBehavior { name: "blocking_prefill", apply: blocking_prefill },
-    NamedBehavior { name: "full_engines", apply: full_engines },
-    NamedBehavior { name: "short_stall", apply: short_stall },
-    NamedBehavior { name: "stall", apply: |plan, engine| plan.fail(engine, Fault::Stall) },
-    NamedBehavior { name: "error_event", apply: |plan, engine| plan.fail(engine, Fault::ErrorEvent) },
-    NamedBehavior { name: "status_401", apply: |plan, engine| plan.refuse(engine, StatusCode::UNAUTHORIZED) },
-    NamedBehavior { name: "status_429", apply: |plan, engine| plan.refuse(engine, StatusCode::TOO_MANY_REQUESTS) },
-    NamedBehavior { name: "status_5xx", apply: server_error },
-    NamedBehavior { name: "status_4xx", apply: client_error },
-    NamedBehavior { name: "adapter_unloaded", apply: adapter_unloaded },
-    NamedBehavior { name: "fatal_request", apply: fatal_request },
-    NamedBehavior { name: "sliced_documents", apply: sliced_documents },
+    NamedBehavior::new("few_slots", few_slots),
+    NamedBehavior::new("slow", slow),
+    NamedBehavior::new("short_context", short_context),
+    NamedBehavior::new("long_prefill", long_prefill),
+    NamedBehavior::new("blocking_prefill", blocking_prefill),
+    NamedBehavior::new("full_engines", full_engines),
+    NamedBehavior::new("short_stall", short_stall),
+    NamedBehavior::new("stall", |plan, engine| plan.fail(engine, Fault::Stall)),
+    NamedBehavior::new("error_event", |plan, engine| plan.fail(engine, Fault::ErrorEvent)),
+    NamedBehavior::new("status_401", |plan, engine| plan.refuse(engine, StatusCode::UNAUTHORIZED)),
+    NamedBehavior::new("status_429", |plan, engine| plan.refuse(engine, StatusCode::TOO_MANY_REQUESTS)),
+    NamedBehavior::new("status_5xx", server_error),
+    NamedBehavior::new("status_4xx", client_error),
+    NamedBehavior::new("adapter_unloaded", adapter_unloaded),
+    NamedBehavior::new("fatal_request", fatal_request),
+    NamedBehavior::new("sliced_documents", sliced_documents),
+    NamedBehavior::new("prefill_crash", prefill_crash).only_with(Setup::Roles),
+    NamedBehavior::new("hanging_reads", hanging_reads).only_with(Setup::Roles),
+    NamedBehavior::new("hanging_pulls", hanging_pulls).only_with(Setup::HostTiers),
 ];
 
 /// One engine of both fleets.
@@ -72,6 +86,7 @@ pub struct Change {
 pub struct Plan {
     /// The behaviors and their engines, for the output.
     pub description: String,
+    pub setup: Setup,
     pub engines: Vec<EnginePlan>,
     pub changes: Vec<Change>,
     pub requests: Vec<Request>,
@@ -84,23 +99,25 @@ pub struct Plan {
 
 impl Plan {
     /// Draws a round in which each of the behaviors has an engine of its own.
-    pub fn draw(seed: u64, behaviors: &[&NamedBehavior]) -> Self {
+    pub fn draw(seed: u64, setup: Setup, behaviors: &[&NamedBehavior]) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut clients = Clients::new(rng.random());
+        let mut clients = Clients::new(rng.random(), setup.document_words());
         let requests = (0..REQUESTS).map(|_| clients.next_request()).collect();
 
         let with_events = *[0, ENGINES / 2, ENGINES].choose(&mut rng).unwrap();
         let mut engines = Vec::new();
-        for number in 0..ENGINES {
-            let behavior = Behavior { has_events: number < with_events, ..Behavior::default() };
+        for number in 0..setup.engines() {
+            let has_events = number % ENGINES < with_events;
+            let behavior = Behavior { has_events, connector: setup.connector(), ..Behavior::default() };
             engines.push(EnginePlan { behavior, prefill_rate: PREFILL_RATE, decode_rate: DECODE_RATE });
         }
 
-        let mut targets: Vec<usize> = (0..ENGINES).collect();
+        let mut targets: Vec<usize> = (0..setup.engines()).filter(|engine| *engine != SOURCE).collect();
         targets.shuffle(&mut rng);
-        let description = format!("events={with_events}");
+        let description = format!("{setup:?} events={with_events}");
         let mut plan = Self {
             description,
+            setup,
             engines,
             changes: Vec::new(),
             requests,
@@ -109,11 +126,17 @@ impl Plan {
             rng,
         };
         for (behavior, engine) in behaviors.iter().zip(targets) {
+            let engine = if behavior.setup.is_some() { SOURCE } else { engine };
             plan.description += &format!(" {}@{engine}", behavior.name);
             (behavior.apply)(&mut plan, engine);
         }
         plan.description += &format!(" shortest_first={}", plan.is_shortest_first);
         plan
+    }
+
+    /// True if an engine has this fault at some time.
+    pub fn has_fault(&self, fault: Fault) -> bool {
+        self.changes.iter().any(|change| change.fault == Some(fault))
     }
 
     /// Returns the number of a request near the start of the round.
@@ -148,7 +171,7 @@ fn slow(plan: &mut Plan, engine: usize) {
 
 /// Only the first two turns of a conversation fit into the engine's context.
 fn short_context(plan: &mut Plan, engine: usize) {
-    plan.engines[engine].behavior.context_tokens = Some(400);
+    plan.engines[engine].behavior.context_tokens = Some(400 + plan.setup.document_words());
     plan.impaired_engines += 1;
 }
 
@@ -233,4 +256,22 @@ fn fatal_request(plan: &mut Plan, _engine: usize) {
     plan.requests[number].turns = vec![format!("{} {FATAL_WORD}", text(&mut plan.rng, 50))];
     plan.requests[number].attempts = 3;
     plan.impaired_engines += 2;
+}
+
+/// A prefill engine crashes between the two steps of a request.
+fn prefill_crash(plan: &mut Plan, engine: usize) {
+    let before_request = plan.early_request() / 2;
+    plan.changes.push(Change { before_request, engine, fault: Some(Fault::CrashInTransfer) });
+}
+
+/// A prefill engine keeps computing prompts, but the decode engines can no longer read its blocks.
+fn hanging_reads(plan: &mut Plan, engine: usize) {
+    let before_request = plan.early_request() / 2;
+    plan.changes.push(Change { before_request, engine, fault: Some(Fault::SilentSideChannel) });
+}
+
+/// The drained engine stops replying to pulls, when its drain begins or soon after.
+fn hanging_pulls(plan: &mut Plan, engine: usize) {
+    let before_request = DRAIN_REQUEST + plan.early_request() / 4;
+    plan.changes.push(Change { before_request, engine, fault: Some(Fault::SilentSideChannel) });
 }

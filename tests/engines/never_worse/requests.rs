@@ -18,6 +18,8 @@ const TURN_WORDS: usize = 100;
 const ANSWER_TOKENS: usize = 8;
 /// What the assistant has said in every earlier turn. It is fixed, so that both fleets get the same requests.
 const EARLIER_ANSWER: &str = "Yes.";
+/// Fields that describe a side channel.
+const SIDE_CHANNEL_FIELDS: [&str; 4] = ["remote_host", "remote_port", "remote_block_ids", "remote_request_id"];
 
 /// An API that generates text.
 #[derive(Clone, Copy, Debug)]
@@ -67,13 +69,15 @@ pub struct Request {
 /// Clients whose conversations begin with the same system prompt.
 pub struct Clients {
     rng: StdRng,
+    /// Extra words of each first turn.
+    document_words: usize,
     /// The latest request of each conversation.
     conversations: Vec<Request>,
 }
 
 impl Clients {
     /// Creates the same number of clients for each API.
-    pub fn new(seed: u64) -> Self {
+    pub fn new(seed: u64, document_words: usize) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let system = text(&mut rng, SYSTEM_WORDS);
         let mut conversations = Vec::new();
@@ -88,7 +92,7 @@ impl Clients {
                 attempts: 1,
             });
         }
-        Self { rng, conversations }
+        Self { rng, document_words, conversations }
     }
 
     /// Returns the next turn of a random conversation.
@@ -97,7 +101,8 @@ impl Clients {
         if request.turns.len() == MAX_TURNS {
             request.turns.clear();
         }
-        request.turns.push(text(&mut self.rng, TURN_WORDS));
+        let extra_words = if request.turns.is_empty() { self.document_words } else { 0 };
+        request.turns.push(text(&mut self.rng, TURN_WORDS + extra_words));
         request.is_stream = self.rng.random();
         request.clone()
     }
@@ -119,6 +124,9 @@ impl Request {
     ///
     /// # Errors
     /// The status isn't 200, or the answer is incomplete or has an error event.
+    ///
+    /// # Panics
+    /// The response reveals a side channel.
     pub async fn send(&self, server: &BaseUrl) -> Result<(), String> {
         let path = self.api.path();
         let request = axum::http::Request::post(path).header(CONTENT_TYPE, "application/json");
@@ -127,9 +135,13 @@ impl Request {
         let client = StreamingClient::default();
         let response = client.send(server, request).await.map_err(|error| format!("{path}: {error}"))?;
         let status = response.status();
+        let headers = format!("{:?}", response.headers());
         let body = axum::body::to_bytes(response.into_body(), usize::MAX).await;
         let body = body.map_err(|error| format!("{path}: {status}, and then {error}"))?;
         let body = String::from_utf8_lossy(&body);
+        for field in SIDE_CHANNEL_FIELDS {
+            assert!(!headers.contains(field) && !body.contains(field), "{path} reveals {field}: {headers} {body}");
+        }
         if status.is_success() && self.is_answered_by(&body) {
             return Ok(());
         }

@@ -34,7 +34,7 @@ fn everything() -> Value {
         "pools": {
             "a": {"selector": {"app": "a", "version": 2}, "ports": [80, 81], "createInferencePool": true},
             "b": {"inferencePool": "b", "namespace": "ml", "admission": true},
-            "c": {"urls": ["https://gpu1"]},
+            "c": {"urls": ["https://gpu1", "prefill=https://gpu2"]},
         },
         "image": {"registry": "example.com", "tag": 20_261_227, "pullPolicy": "Always"},
         "gateway": {"provider": "envoy", "namespaces": ["edge"]},
@@ -95,7 +95,7 @@ fn all_optional_parts_are_valid() {
     let settings = commands::checked_settings(&documents(&template("router", &everything())));
     let engines: Vec<_> = settings["engines"].split(',').collect();
     assert_eq!(engines[..2], ["a=pods://default:80?app=a&version=2", "a=pods://default:81?app=a&version=2"]);
-    assert_eq!(engines[2..], ["b=inferencepool://ml/b", "c=https://gpu1"]);
+    assert_eq!(engines[2..], ["b=inferencepool://ml/b", "c=https://gpu1", "c:prefill=https://gpu2"]);
     assert_eq!(settings["insecure_endpoint_picker"], "true");
     assert_eq!(settings["insecure_gateway_ports"], "false");
     assert_eq!(settings["admission"], "b");
@@ -202,6 +202,7 @@ fn wrong_values_are_refused() {
         (json!({"replica": 5}), "replica"),
         (json!({"replicas": 2}), "replicas"),
         (json!({"settings": {"log-level": "debug"}}), "log-level"),
+        (json!({"pools": {"decode": {"inferencePool": "a"}}}), "is named like a role"),
         (json!({"pools": {"a": {"port": 80}}}), "pools.a needs exactly one of selector, inferencePool and urls"),
         (json!({"logLevel": "loud"}), "logLevel"),
         (json!({"fullnameOverride": "1st"}), "begins the names of Services"),

@@ -299,6 +299,7 @@ impl Session {
             path: &self.path,
             wants_token_ids: false,
             is_dry_run: self.is_dry_run,
+            is_single_step: false,
             client: self.client,
             holder: Holder::Picker(&self.waits, self.observation.notes()),
         }

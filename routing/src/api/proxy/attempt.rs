@@ -1,34 +1,22 @@
 //! Sends a request to one engine, and observes the response until it is known to succeed or fail.
 
+use crate::api::proxy::beginning::{Begun, Preamble};
 use crate::api::proxy::deferred::{DeferredPrompt, SentAhead, deferring_schedule};
 use crate::api::proxy::error::ProxyError;
 use crate::api::proxy::exchange::{Delivery, Exchange};
-use crate::api::proxy::prepare::{Upstream, prepare};
+use crate::api::proxy::prepare::{Transfer, Upstream, prepare};
+use crate::api::proxy::pull::PullOutcome;
+use crate::api::proxy::relay::HEALTH_INTERVAL;
 use crate::api::proxy::upload::Upload;
 use crate::engines::health::Silence;
-use crate::response::{Form, Signal};
+use crate::response::Signal;
 use crate::router::resolve::has_several_models;
 use crate::router::route::Route;
 use crate::router::ticket::{NO_RESPONSE, Ticket};
 use axum::body::Body;
-use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE};
-use axum::http::response::Parts;
 use axum::response::Response;
-use bytes::Bytes;
-use http_body_util::BodyExt;
 use prefixd_net::http_client::HttpError;
-use std::collections::VecDeque;
-use std::time::Duration;
 use tokio::time::Instant;
-
-/// Longest time for which the head of a response waits for its first bytes. Engines send it before they compute the
-/// prompt, and until it is passed on, the request can still go to another engine.
-const HEAD_DELAY: Duration = Duration::from_secs(90);
-/// Longest time for which the events before the prefill wait for an error that may follow them, and their most bytes.
-const PREAMBLE_DELAY: Duration = Duration::from_millis(100);
-const MAX_PREAMBLE_BYTES: usize = 256 << 10;
-/// How often a request that gets no bytes checks the health of its engine.
-pub(super) const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why another engine may succeed.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -51,16 +39,8 @@ pub(super) enum Failure {
     MayBeTooLong,
     /// It answered 400, and isn't known yet to accept the number of the rank.
     MayHaveWrongRank,
-}
-
-/// A response of which nothing has been passed on.
-pub(super) struct Begun {
-    pub(super) head: Parts,
-    /// The pieces of the body that have been read, and the rest.
-    pub(super) first: VecDeque<Bytes>,
-    pub(super) rest: Body,
-    /// The last thing that these pieces have shown.
-    signal: Signal,
+    /// A separate prefill, the transfer of its blocks, or a pull has failed. The same engine may succeed without them.
+    Transfer,
 }
 
 /// The result of sending a request to one engine.
@@ -80,20 +60,16 @@ enum Wait {
     Cancelled,
     /// The request still has no slot, and another engine has one.
     Moved,
+    TransferFailed,
     TimedOut,
 }
 
-impl Begun {
-    /// Status of the response, or that of the error with which its stream begins.
-    fn status(&self) -> u16 {
-        match self.signal {
-            Signal::Error(status) => status,
-            _ => self.head.status.as_u16(),
-        }
-    }
-}
-
 impl Attempt {
+    fn without_transfer(route: Route, ticket: Ticket) -> Box<Self> {
+        let outcome = Err(ProxyError::Engine("a transfer between engines has failed".into()));
+        Box::new(Self { route, ticket, outcome, failure: Some(Failure::Transfer) })
+    }
+
     /// See [`Begun::status`]; `None` without a response.
     pub(super) fn status(&self) -> Option<u16> {
         self.outcome.as_ref().ok().map(Begun::status)
@@ -109,20 +85,37 @@ impl Exchange {
         upload: &Upload,
         body: Body,
     ) -> Box<Attempt> {
+        let pull_body = self.keep_body_for_pull(&mut route, upload);
         self.recorder.attempt(&mut route);
         self.attempts += 1;
+        let mut prefilled = None;
+        if route.prefill.is_some() {
+            prefilled = Box::pin(self.prefill(&route, &mut ticket, upload)).await;
+            if prefilled.is_none() {
+                return Attempt::without_transfer(route, ticket);
+            }
+        }
         self.deliveries += 1;
-        let upstream = prepare(&self.call, &route, body);
         self.unanswered = Delivery::of(&route);
         let queue_number = ticket.queue_number;
         let mut sent_ahead = SentAhead::default();
+        let mut failed_pull: Option<PullOutcome> = None;
         let exchange = async {
+            if let Some(prefilled) = prefilled {
+                return Box::pin(self.decode(&route, &mut ticket, prefilled)).await;
+            }
+            if let Some((pull, body)) = route.pull.as_ref().zip(pull_body) {
+                let result = Box::pin(self.pull(&route, pull, &mut ticket, body)).await?;
+                return Ok(result.map_err(|outcome| failed_pull = Some(outcome)).ok());
+            }
+            let transfer = if self.follows_failed_pull(&route) { Transfer::AfterFailedPull } else { Transfer::None };
+            let upstream = prepare(&self.call, &route, body, transfer);
             let response = self.send(upstream, &route, upload, &mut sent_ahead).await?;
-            Self::read_beginning(response, &mut ticket).await
+            Begun::read(response, &mut ticket, Preamble::Passed).await.map(Some)
         };
         let wait = tokio::select! {
             biased;
-            begun = exchange => Wait::Answered(begun),
+            begun = exchange => begun.transpose().map_or(Wait::TransferFailed, Wait::Answered),
             wait = self.give_up(&route, upload, queue_number) => wait,
         };
         self.recorder.record.slices += sent_ahead.slices;
@@ -151,6 +144,15 @@ impl Exchange {
                 let outcome = Err(ProxyError::EngineTimeout);
                 return Box::new(Attempt { route, ticket, outcome, failure: Some(Failure::NoSlot) });
             }
+            Wait::TransferFailed => {
+                self.deliveries -= 1;
+                self.record_failed_delivery(&route);
+                match failed_pull {
+                    Some(outcome) => self.record_failed_pull(&route, &mut ticket, outcome),
+                    None => self.record_failed_transfer(&route, &mut ticket),
+                }
+                return Attempt::without_transfer(route, ticket);
+            }
             Wait::TimedOut => {
                 self.record_failed_delivery(&route);
                 (Err(ProxyError::EngineTimeout), None)
@@ -175,42 +177,13 @@ impl Exchange {
     ) -> Result<Response, HttpError> {
         if let Some(schedule) = deferring_schedule(route)
             && !self.call.client.is_doubtful()
+            && !self.follows_failed_pull(route)
             && upload.try_defer()
         {
             let deferred = async { DeferredPrompt::new(self, route, schedule, sent_ahead).await.send(upstream).await };
             return Box::pin(deferred).await;
         }
         self.worker.client.send(upstream.server, upstream.request).await
-    }
-
-    /// Reads a response up to its first token or error.
-    async fn read_beginning(response: Response, ticket: &mut Ticket) -> Result<Begun, HttpError> {
-        let (head, rest) = response.into_parts();
-        let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
-        let form = Form::of(header(CONTENT_TYPE), header(CONTENT_ENCODING));
-        ticket.head(head.status.as_u16(), form);
-        let is_stream = form != Form::Whole && head.status.is_success();
-        let mut begun = Begun { head, first: VecDeque::new(), rest, signal: Signal::None };
-        let mut deadline = Instant::now() + if begun.head.status.is_success() { HEAD_DELAY } else { PREAMBLE_DELAY };
-        let mut bytes = 0;
-        while let Ok(frame) = tokio::time::timeout_at(deadline, begun.rest.frame()).await {
-            let Some(frame) = frame else {
-                if is_stream && bytes == 0 && ticket.is_inference() {
-                    return Err(HttpError::Invalid("its stream is empty".into()));
-                }
-                break;
-            };
-            let frame = frame.map_err(|error| HttpError::Invalid(error.to_string()))?;
-            let Ok(piece) = frame.into_data() else { break };
-            begun.signal = ticket.read(&piece);
-            bytes += piece.len();
-            begun.first.push_back(piece);
-            if !is_stream || begun.signal != Signal::None || bytes > MAX_PREAMBLE_BYTES {
-                break;
-            }
-            deadline = deadline.min(Instant::now() + PREAMBLE_DELAY);
-        }
-        Ok(begun)
     }
 
     /// Waits until an attempt without a response is to be given up.

@@ -192,6 +192,7 @@ impl Call {
             is_size_known: length.is_some() || received.is_complete(),
             authorization: self.authorization.as_ref(),
             is_dry_run: false,
+            is_single_step: false,
             wants_token_ids: false,
             client: self.client,
             holder: Holder::Proxy(notes),

@@ -59,7 +59,7 @@ struct Slice {
 
 /// The schedule of a route whose request may have to wait in the proxy.
 pub(super) fn deferring_schedule(route: &Route) -> Option<&Schedule> {
-    let schedule = route.schedule.as_ref().filter(|_| route.subject.has_prompt && route.prefill.is_none())?;
+    let schedule = route.schedule.as_ref().filter(|_| route.subject.has_prompt)?;
     (is_held(schedule) || schedule.slicing.is_some() || schedule.shared_prefix.is_some()).then_some(schedule)
 }
 

@@ -5,6 +5,7 @@ use crate::api::proxy::call::Call;
 use crate::api::proxy::protection::Protection;
 use crate::api::recorder::Recorder;
 use crate::engines::engine::Engine;
+use crate::engines::failures::Blame;
 use crate::metrics::InFlight;
 use crate::router::request::EngineIds;
 use crate::router::route::Route;
@@ -26,6 +27,12 @@ pub(super) struct Exchange {
     /// Engines that no further attempt may go to.
     pub(super) excluded: EngineIds,
     pub(super) suspects: Vec<Suspect>,
+    /// True if no further attempt may have a separate prefill or a pull.
+    pub(super) is_single_step: bool,
+    /// Key of the replica on which a pull has failed.
+    pub(super) failed_puller: Option<Arc<str>>,
+    /// The prefill engine and the decode engine of a second step that has failed.
+    pub(super) failed_transfer: Option<[Arc<Engine>; 2]>,
     /// The latest delivery, until its engine answers. If the client gives up first, the request may have stopped the engine.
     pub(super) unanswered: Option<Delivery>,
     pub(super) recorder: Box<Recorder>,
@@ -48,6 +55,12 @@ pub(super) struct Delivery {
 }
 
 impl Delivery {
+    /// The delivery to the prefill engine of a route.
+    pub(super) fn of_prefill(route: &Route) -> Option<Self> {
+        let engine = Arc::clone(&route.prefill.as_ref()?.engine);
+        Some(Self { fingerprint: route.subject.fingerprint, engine })
+    }
+
     /// `None` if the request of this route can't be blamed for the end of its engine.
     pub(super) fn of(route: &Route) -> Option<Self> {
         let may_be_blamed = route.subject.is_inference && route.was_engine_well;
@@ -74,6 +87,9 @@ impl Exchange {
             deliveries: 0,
             excluded: EngineIds::new(),
             suspects: Vec::new(),
+            is_single_step: false,
+            failed_puller: None,
+            failed_transfer: None,
             unanswered: None,
             recorder,
             protection: Arc::new(Protection::new(connection)),
@@ -93,7 +109,17 @@ impl Exchange {
         self.recorder.first_token();
     }
 
-    fn publish_failure(&self, delivery: &Delivery) {
+    /// Notes an engine that has failed the request, with a status or without a response.
+    pub(super) fn suspect_engine(&mut self, engine: &Arc<Engine>, status: Option<u16>) {
+        let is_likely = status.map(Blame::of_status) == Some(Blame::Likely);
+        if is_likely {
+            engine.blame(Blame::Likely);
+        }
+        self.suspects.push(Suspect { engine: Arc::clone(engine), blamed_at: is_likely.then(Instant::now) });
+    }
+
+    /// Tells all nodes that a delivery may have crashed its engine.
+    pub(super) fn publish_failure(&self, delivery: &Delivery) {
         let live = self.worker.proxy.router.live();
         live.record_failed_delivery(&self.call.tenant, delivery.fingerprint, &delivery.engine);
     }

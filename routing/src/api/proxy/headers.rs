@@ -11,6 +11,7 @@ const HOP_BY_HOP: [&str; 7] =
 pub(super) const REASON: HeaderName = HeaderName::from_static("x-prefixd-reason");
 /// Header with the engine that has answered, or that a client wants to administer.
 pub(super) const ENGINE: HeaderName = HeaderName::from_static("x-prefixd-engine");
+const PREFILL_ENGINE: HeaderName = HeaderName::from_static("x-prefixd-prefill-engine");
 const ATTEMPTS: HeaderName = HeaderName::from_static("x-prefixd-attempts");
 
 /// Removes the headers that concern only the connection on which a message came.
@@ -49,6 +50,11 @@ pub(super) fn remove_reserved(headers: &mut HeaderMap, trusts_clients: bool) {
 pub(super) fn describe_attempt(headers: &mut HeaderMap, route: &Route, attempts: usize) {
     if let Ok(id) = HeaderValue::from_str(&route.replica.engine.id) {
         headers.insert(ENGINE, id);
+    }
+    if let Some(prefill) = &route.prefill
+        && let Ok(id) = HeaderValue::from_str(&prefill.engine.id)
+    {
+        headers.insert(PREFILL_ENGINE, id);
     }
     headers.insert(REASON, HeaderValue::from_static(route.reason.as_str()));
     headers.insert(ATTEMPTS, attempts.into());

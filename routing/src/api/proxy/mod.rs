@@ -18,6 +18,7 @@
 mod access;
 mod admin;
 mod attempt;
+mod beginning;
 mod call;
 mod deferred;
 mod error;
@@ -29,8 +30,10 @@ mod paths;
 mod phases;
 mod prepare;
 mod protection;
+mod pull;
 mod relay;
 mod retry;
+mod separate_prefill;
 mod shares;
 mod slices;
 mod upload;

@@ -5,6 +5,7 @@ use crate::api::proxy::call::Call;
 use crate::api::proxy::error::ProxyError;
 use crate::engines::engine::Engine;
 use crate::engines::probe::{MAX_MODELS_BYTES, TIMEOUT};
+use crate::pick::Role;
 use axum::Json;
 use axum::http::header::{CONTENT_TYPE, VIA};
 use axum::response::{IntoResponse, Response};
@@ -95,6 +96,7 @@ pub(super) async fn list(call: &Call) -> Result<Response, ProxyError> {
 }
 
 /// The engines that work, or else all, grouped by their models. One whose models are unknown is a group by itself.
+/// Prefill engines come last, since the limits of a model are those of the engines that generate its answers.
 fn groups(call: &Call, asks_each: bool) -> Result<Vec<Vec<Arc<Engine>>>, Reason> {
     let pools = call.tenant.pools();
     let named = call.pool.as_ref().map(|name| pools.defined.get(name).ok_or(Reason::UnknownPool)).transpose()?;
@@ -104,12 +106,16 @@ fn groups(call: &Call, asks_each: bool) -> Result<Vec<Vec<Arc<Engine>>>, Reason>
         None if pools.defined.contains_key(pools.configured.name(None)) => pools.defined.values().flatten().collect(),
         None => pools.all().collect(),
     };
-    let engines: BTreeMap<_, _> = replicas.into_iter().map(|replica| (&replica.engine.id, &replica.engine)).collect();
+    let engines: BTreeMap<_, _> = replicas
+        .into_iter()
+        .map(|replica| ((replica.role == Role::Prefill, &replica.engine.id), &replica.engine))
+        .collect();
     let works = |engine: &Engine| engine.condition().problem().is_none();
     let any_works = engines.values().any(|engine| works(engine));
     let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for (id, engine) in engines.into_iter().filter(|(_, engine)| !any_works || works(engine)) {
-        groups.entry(engine.model_names().filter(|_| !asks_each).ok_or(id)).or_default().push(Arc::clone(engine));
+    for ((is_prefill, id), engine) in engines.into_iter().filter(|(_, engine)| !any_works || works(engine)) {
+        let models = engine.model_names().filter(|_| !asks_each).ok_or(id);
+        groups.entry((is_prefill, models)).or_default().push(Arc::clone(engine));
     }
     Ok(groups.into_values().take(MAX_ENGINES).collect())
 }

@@ -4,7 +4,7 @@ use crate::Reason;
 use crate::api::proxy::attempt::{Attempt, Failure};
 use crate::api::proxy::call::Call;
 use crate::api::proxy::error::ProxyError;
-use crate::api::proxy::exchange::{Exchange, Suspect};
+use crate::api::proxy::exchange::Exchange;
 use crate::api::proxy::upload::{Received, Upload};
 use crate::api::proxy::{headers, incoming, models, paths, relay};
 use crate::api::recorder::Phase;
@@ -122,6 +122,7 @@ impl Exchange {
     /// Chooses the engine for the next attempt.
     pub(super) async fn route(&self, request: RouteRequest<'_>) -> Result<(Route, Ticket), ProxyError> {
         let router = &self.worker.proxy.router;
+        let request = RouteRequest { is_single_step: self.is_single_step || request.is_single_step, ..request };
         let mut route = router.route(&request).await.map_err(NoRoute::reason)?;
         let mut ticket = router.ticket(&mut route, self.call.authorization.clone(), Observer::Proxy);
         ticket.author = Some(self.call.client.id);
@@ -177,9 +178,11 @@ impl Exchange {
     /// Notes a failed attempt, and excludes the engines that would fail in the same way.
     fn record_failure(&mut self, attempt: &Attempt, failure: Failure) {
         let engine = &attempt.route.replica.engine;
-        self.excluded.insert(Arc::clone(&engine.id));
+        if failure != Failure::Transfer {
+            self.excluded.insert(Arc::clone(&engine.id));
+        }
         match failure {
-            Failure::NotConnected | Failure::NoSlot | Failure::MayHaveWrongRank => {}
+            Failure::Transfer | Failure::NotConnected | Failure::NoSlot | Failure::MayHaveWrongRank => {}
             Failure::Refused => self.suspect(attempt),
             Failure::Broken | Failure::Silent => {
                 self.suspect(attempt);
@@ -198,15 +201,9 @@ impl Exchange {
     }
 
     fn suspect(&mut self, attempt: &Attempt) {
-        if !attempt.route.subject.is_inference {
-            return;
+        if attempt.route.subject.is_inference {
+            self.suspect_engine(&attempt.route.replica.engine, attempt.status());
         }
-        let engine = Arc::clone(&attempt.route.replica.engine);
-        let is_likely = attempt.status().map(Blame::of_status) == Some(Blame::Likely);
-        if is_likely {
-            engine.blame(Blame::Likely);
-        }
-        self.suspects.push(Suspect { engine, blamed_at: is_likely.then(Instant::now) });
     }
 
     fn exclude(&mut self, is_excluded: impl Fn(&Engine) -> bool) {
@@ -225,6 +222,9 @@ impl Exchange {
             Some(..300) => {
                 for suspect in self.suspects.iter().filter(|suspect| suspect.blamed_at.is_none()) {
                     suspect.engine.blame(Blame::Certain);
+                }
+                if let Some([source, decoder]) = &self.failed_transfer {
+                    source.record_failed_transfer_to(decoder);
                 }
             }
             // The client has named a model or a response that doesn't exist.

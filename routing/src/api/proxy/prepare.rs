@@ -4,9 +4,11 @@
 use crate::api::proxy::call::Call;
 use crate::api::recorder::REQUEST_ID;
 use crate::engines::engine::Engine;
+use crate::engines::pool::Replica;
 use crate::engines::probe::RANK_HEADER;
+use crate::request::prompt::Api;
 use crate::request::sanitize::{Field, Rules, Sanitizer, added_bytes, field};
-use crate::router::route::Route;
+use crate::router::route::{PullSource, Route};
 use crate::tokenize::tokens::ExactTokens;
 use axum::body::{Body, HttpBody};
 use axum::extract::Request;
@@ -16,6 +18,8 @@ use futures::StreamExt;
 use prefixd_net::BaseUrl;
 use prefixd_net::http_server::FOR_ENGINES_ONLY;
 use serde::Serialize;
+use serde_json::value::RawValue;
+use std::collections::BTreeMap;
 
 /// A request to an engine.
 pub(super) struct Upstream<'r> {
@@ -24,17 +28,66 @@ pub(super) struct Upstream<'r> {
     pub(super) request: Request,
 }
 
+/// The location of blocks on a prefill engine, as that engine has described it.
+pub(super) type RemoteBlocks = BTreeMap<String, Box<RawValue>>;
+
+/// The part that a request has in a transfer of blocks between engines.
+#[derive(Copy, Clone)]
+pub(super) enum Transfer<'t> {
+    None,
+    /// The prefill engine of the route computes the blocks, and keeps them.
+    Prefill,
+    /// The decode engine reads them.
+    Decode(&'t RemoteBlocks),
+    /// The same two parts for SGLang, with the room in which the engines meet.
+    ConcurrentPrefill(u64),
+    ConcurrentDecode(u64),
+    /// The engine pulls blocks from a peer.
+    Pull(&'t PullSource),
+    /// The engine uses no offload tier, where it would wait for the blocks of a cancelled pull.
+    AfterFailedPull,
+}
+
 /// The field `kv_transfer_params`. With any key but the ids, a vLLM without a connector logs a warning for each request.
-#[derive(Default, PartialEq, Serialize)]
+#[derive(Default, Serialize)]
 struct TransferParams<'r> {
     #[serde(skip_serializing_if = "Option::is_none")]
     prompt_token_ids: Option<&'r [u32]>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    do_remote_decode: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    remote_kv_source: Option<RemoteSource<'r>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    max_load_tokens: Option<u32>,
+    #[serde(flatten)]
+    remote_blocks: Option<&'r RemoteBlocks>,
 }
 
-/// The request that the engine of a route gets.
-pub(super) fn prepare<'r>(call: &Call, route: &'r Route, body: Body) -> Upstream<'r> {
-    let engine = &route.replica.engine;
-    let mut request = routed_request(call, route, body);
+#[derive(Serialize)]
+struct RemoteSource<'r> {
+    kv_request_id: String,
+    remote_host: &'r str,
+    remote_port: u16,
+}
+
+/// A completion that vLLM refuses for its model. It then tells the prefill engine to free the blocks.
+#[derive(Serialize)]
+struct Release<'r> {
+    model: &'static str,
+    prompt: [u32; 1],
+    max_tokens: u32,
+    kv_transfer_params: &'r RemoteBlocks,
+}
+
+/// The request that an engine of a route gets.
+pub(super) fn prepare<'r>(call: &Call, route: &'r Route, body: Body, transfer: Transfer<'_>) -> Upstream<'r> {
+    let replica = if matches!(transfer, Transfer::Prefill | Transfer::ConcurrentPrefill(_)) {
+        route.computing()
+    } else {
+        &route.replica
+    };
+    let engine = &replica.engine;
+    let mut request = routed_request(call, route, replica, body);
     let mut fields = Vec::new();
     if let Some(salt) = &route.subject.cache_salt
         && engine.kind().supports_salts()
@@ -47,22 +100,88 @@ pub(super) fn prepare<'r>(call: &Call, route: &'r Route, body: Body) -> Upstream
         fields.push(field(name, &rank));
     }
     let exact_tokens = route.subject.exact_tokens.as_ref();
-    let transfer_params = TransferParams { prompt_token_ids: exact_tokens.and_then(ExactTokens::ids_for_engine) };
-    if transfer_params != TransferParams::default() && !route.subject.has_transfer_params {
+    let prompt_token_ids = exact_tokens.and_then(ExactTokens::ids_for_engine);
+    let mut transfer_params = TransferParams { prompt_token_ids, ..TransferParams::default() };
+    match transfer {
+        Transfer::None => {}
+        Transfer::Prefill => {
+            transfer_params.do_remote_decode = Some(true);
+            fields.extend(one_token_fields(route.subject.api));
+        }
+        Transfer::Decode(blocks) => transfer_params.remote_blocks = Some(blocks),
+        Transfer::ConcurrentPrefill(room) => {
+            fields.extend(bootstrap_fields(route.computing(), room));
+            fields.extend([field("stream", &false), field("stream_options", &())]);
+            if route.subject.api == Api::Responses {
+                fields.push(field("store", &false));
+            }
+        }
+        Transfer::ConcurrentDecode(room) => fields.extend(bootstrap_fields(route.computing(), room)),
+        Transfer::Pull(source) => {
+            transfer_params.remote_kv_source = Some(RemoteSource {
+                kv_request_id: format!("{:032x}", rand::random::<u128>()),
+                remote_host: &source.host,
+                remote_port: source.port,
+            });
+        }
+        Transfer::AfterFailedPull => transfer_params.max_load_tokens = Some(0),
+    }
+    let has_transfer = !matches!(transfer, Transfer::None);
+    if has_transfer {
+        request.headers_mut().remove(ACCEPT_ENCODING);
+    }
+    let is_concurrent = matches!(transfer, Transfer::ConcurrentPrefill(_) | Transfer::ConcurrentDecode(_));
+    if (has_transfer && !is_concurrent || prompt_token_ids.is_some()) && !route.subject.has_transfer_params {
         fields.push(field("kv_transfer_params", &transfer_params));
     }
     if !fields.is_empty() {
         // Only a body that was parsed is certain to get the fields.
-        let length = call.content_length().filter(|_| exact_tokens.is_some());
+        let length =
+            call.content_length().filter(|_| exact_tokens.is_some() || has_transfer && route.subject.has_prompt);
         request = with_fields(request, fields, length);
     }
     Upstream { server: &engine.url, request }
 }
 
-/// The request for the slice that ends at a position. It has the client's headers, and an id of its own.
-pub(super) fn slice_request(call: &Call, route: &Route, end: u32, body: Vec<u8>) -> Request {
+/// The fields by which SGLang's engines find each other.
+fn bootstrap_fields(prefill: &Replica, room: u64) -> Vec<Field> {
+    let engine = &prefill.engine;
+    let port = engine.features().settings.bootstrap_port;
+    let mut fields = vec![
+        field("bootstrap_host", &engine.address.ip()),
+        field("bootstrap_port", &port),
+        field("bootstrap_room", &room),
+    ];
+    if let Some(rank) = prefill.rank.and_then(|rank| engine.rank_in_request(rank)) {
+        fields.push(field("disagg_prefill_dp_rank", &rank));
+    }
+    fields
+}
+
+/// The fields that limit a request to one token, which is neither streamed nor stored.
+fn one_token_fields(api: Api) -> Vec<Field> {
+    let mut fields = vec![field("stream", &false)];
+    match api {
+        Api::Responses => fields.extend([field("max_output_tokens", &1), field("store", &false)]),
+        Api::Messages => fields.push(field("max_tokens", &1)),
+        _ => fields.extend([field("max_tokens", &1), field("min_tokens", &0), field("stream_options", &())]),
+    }
+    if api == Api::Chat {
+        fields.push(field("max_completion_tokens", &1));
+    }
+    fields
+}
+
+/// The request with which the decode engine of a route frees blocks without reading them.
+pub(super) fn release_request(call: &Call, route: &Route, blocks: &RemoteBlocks) -> Request {
+    let release = Release { model: "prefixd-release-blocks", prompt: [0], max_tokens: 1, kv_transfer_params: blocks };
+    completion_request(call, route, "release", serde_json::to_vec(&release).unwrap_or_default())
+}
+
+/// A completion that the proxy sends on behalf of a client. It has the client's headers, and a suffix in its id.
+pub(super) fn completion_request(call: &Call, route: &Route, id_suffix: &str, body: Vec<u8>) -> Request {
     let length = body.len();
-    let mut request = routed_request(call, route, body.into());
+    let mut request = routed_request(call, route, &route.replica, body.into());
     *request.uri_mut() = Uri::from_static("/v1/completions");
     let headers = request.headers_mut();
     headers.remove(TRANSFER_ENCODING);
@@ -70,7 +189,7 @@ pub(super) fn slice_request(call: &Call, route: &Route, end: u32, body: Vec<u8>)
     headers.insert(CONTENT_LENGTH, length.into());
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     let id = headers.get(REQUEST_ID).and_then(|id| id.to_str().ok()).unwrap_or_default();
-    if let Ok(id) = HeaderValue::try_from(format!("{id}-slice-{end}")) {
+    if let Ok(id) = HeaderValue::try_from(format!("{id}-{id_suffix}")) {
         headers.insert(REQUEST_ID, id);
     }
     request
@@ -85,10 +204,10 @@ pub(super) fn set_priority(request: &mut Request, call: &Call, route: &Route, pr
     }
 }
 
-/// The client's request with the headers of a route.
-fn routed_request(call: &Call, route: &Route, body: Body) -> Request {
-    let mut request = request_to(&route.replica.engine, call, body);
-    for (name, value) in route.engine_headers() {
+/// The client's request with the headers for a replica of a route.
+fn routed_request(call: &Call, route: &Route, replica: &Replica, body: Body) -> Request {
+    let mut request = request_to(&replica.engine, call, body);
+    for (name, value) in route.engine_headers(replica) {
         // A header is only there already if the operator trusts the client.
         if let Ok(value) = HeaderValue::try_from(value) {
             request.headers_mut().entry(name).or_insert(value);

@@ -1,6 +1,6 @@
 //! Passes the body of a response to the client, and observes it on the way.
 
-use crate::api::proxy::attempt::{Begun, HEALTH_INTERVAL};
+use crate::api::proxy::beginning::Begun;
 use crate::api::proxy::exchange::Exchange;
 use crate::api::proxy::headers;
 use crate::engines::health::Silence;
@@ -15,7 +15,11 @@ use futures::{Stream, StreamExt};
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 use tokio::time::{Instant, Sleep};
+
+/// How often a request that gets no bytes checks the health of its engine.
+pub(super) const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The body of a response on its way to the client. It owns the exchange, which therefore ends with it.
 struct Relay {

@@ -53,6 +53,10 @@ impl Exchange {
             Failure::Silent => Ok(()),
             // The engine has done no work, and a request moves only once, so it needs no budget.
             Failure::NoSlot => return true,
+            Failure::Transfer if self.attempts >= MAX_ATTEMPTS => Err(Obstacle::TooManyAttempts),
+            Failure::Transfer if self.has_crashed_engines(route).await => Err(Obstacle::CrashesEngines),
+            // All requests of a prefill engine fail with it, and each has few such attempts.
+            Failure::Transfer => Ok(()),
             _ => self.reserve_retry(route, upload, failure).await,
         };
         let label = result.err().map_or("retried", Obstacle::as_str);

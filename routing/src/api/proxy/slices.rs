@@ -4,7 +4,7 @@
 //! request finds the last one. Dropping a slice closes its connection, which cancels it.
 
 use crate::api::proxy::exchange::Exchange;
-use crate::api::proxy::prepare::{set_priority, slice_request};
+use crate::api::proxy::prepare::{completion_request, set_priority};
 use crate::pick::order::SLICE_TOKENS;
 use crate::request::prompt::Api;
 use crate::response::usage;
@@ -97,7 +97,7 @@ impl<'a> Slicer<'a> {
         let prompt = &self.ids[..=end as usize];
         let completion = Completion { model: &route.subject.model, prompt, max_tokens: 1, temperature: 0, cache_salt };
         let body = serde_json::to_vec(&completion).map_err(|_| SliceError::Unanswered)?;
-        let mut request = slice_request(&exchange.call, route, end, body);
+        let mut request = completion_request(&exchange.call, route, &format!("slice-{end}"), body);
         set_priority(&mut request, &exchange.call, route, priority);
         let response = match exchange.worker.client.send(&route.replica.engine.url, request).await {
             Ok(response) => response,

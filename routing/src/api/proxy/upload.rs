@@ -71,6 +71,15 @@ impl Received {
 /// A body that an engine is getting.
 pub(super) struct Upload(Arc<Mutex<State>>);
 
+/// A complete body that can be sent several times. Its memory counts while its [`Upload`] exists.
+pub(super) struct Repeatable(Vec<Bytes>);
+
+impl Repeatable {
+    pub(super) fn body(&self) -> Body {
+        Body::from_stream(stream::iter(self.0.clone()).map(Ok::<_, ProxyError>))
+    }
+}
+
 struct State {
     /// Pieces that were read but not sent, and their memory.
     unsent: VecDeque<Bytes>,
@@ -103,6 +112,20 @@ impl Upload {
             state.unsent_memory.end_turn();
         }
         may_wait
+    }
+
+    /// Moves the body into the copy, so the body from [`Upload::start`] must no longer be used. `None`, and no change, if
+    /// the body is incomplete or there is no memory for the copy.
+    pub(super) fn repeatable(&self) -> Option<Repeatable> {
+        let state = &mut *self.0.lock();
+        let (pieces, memory) = state.copy.as_mut()?;
+        let bytes = state.unsent.iter().map(|piece| piece.len().max(MIN_PIECE_BYTES)).sum();
+        if state.rest.is_some() || !memory.grow(bytes) {
+            return None;
+        }
+        pieces.extend(state.unsent.drain(..));
+        state.unsent_memory.release();
+        Some(Repeatable(pieces.clone()))
     }
 
     /// True if the body can be sent again.

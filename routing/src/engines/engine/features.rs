@@ -1,10 +1,12 @@
-//! The optional features of one process of an engine: what its settings say, and how it has handled slices.
+//! The optional features of one process of an engine: what its settings say, and how it has handled slices and transfers.
 
 use crate::engines::engine::Engine;
 use crate::engines::health::Condition;
 use crate::engines::probe::Probe;
-use prefixd_kinds::settings::Settings;
+use crate::engines::pulls::SourceHealth;
+use prefixd_kinds::settings::{Connector, Settings};
 use prefixd_net::http_client::HttpClient;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How often the settings are read, and how soon again if the engine didn't answer.
@@ -12,6 +14,9 @@ const READ_INTERVAL: Duration = Duration::from_secs(300);
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Time for which an engine gets no slices after one was useless.
 const SLICE_BACKOFF: Duration = Duration::from_secs(30);
+/// Failed transfers in a row after which an engine takes part in none, and for how long.
+const MAX_FAILED_TRANSFERS: u32 = 3;
+const TRANSFER_BACKOFF: Duration = Duration::from_secs(30);
 
 /// What a node knows of an engine's features.
 #[derive(Debug, Default)]
@@ -21,9 +26,46 @@ pub(crate) struct Features {
     /// Whether the response to a slice has the cached tokens; `None` before the first response.
     pub(crate) slices_have_usage: Option<bool>,
     slice_failed_at: Option<Instant>,
+    pub(crate) transfers: Transfers,
+    pub(crate) pull_source: SourceHealth,
+}
+
+/// The results of the latest separate prefills on an engine.
+#[derive(Debug, Default)]
+pub(crate) struct Transfers {
+    failures_in_a_row: u32,
+    failed_at: Option<Instant>,
+    problem: &'static str,
+    /// The decode engine that has last read blocks from this engine, and when.
+    last_reader: Option<(Arc<str>, Instant)>,
+}
+
+impl Transfers {
+    /// Records a prefill whose response didn't offer its blocks.
+    pub(crate) fn record_missing_blocks(&mut self) {
+        self.add_failure("offers no blocks after a prefill: start it with NixlConnector in --kv-transfer-config");
+    }
+
+    fn add_failure(&mut self, problem: &'static str) {
+        self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
+        self.failed_at = Some(Instant::now());
+        self.problem = problem;
+    }
+
+    fn keep_failing(&self) -> bool {
+        self.failures_in_a_row >= MAX_FAILED_TRANSFERS
+    }
 }
 
 impl Features {
+    /// Why the engine can't take part in a separate prefill, as the end of a sentence.
+    pub(crate) fn transfer_problem(&self) -> Option<&'static str> {
+        if self.settings.connector == Connector::Other {
+            return Some("has no NixlConnector in its --kv-transfer-config");
+        }
+        self.transfers.keep_failing().then_some(self.transfers.problem)
+    }
+
     /// Records a slice that failed, or whose result the engine didn't keep.
     pub(crate) fn record_useless_slice(&mut self) {
         self.slice_failed_at = Some(Instant::now());
@@ -36,6 +78,33 @@ impl Features {
 }
 
 impl Engine {
+    /// Records that a decode engine has read blocks from this engine.
+    pub(crate) fn record_transfer_to(&self, decoder: &Self) {
+        let last_reader = Some((Arc::clone(&decoder.id), Instant::now()));
+        self.features().transfers = Transfers { last_reader, ..Transfers::default() };
+        decoder.features().transfers = Transfers::default();
+    }
+
+    /// Records that a decode engine couldn't read blocks. It is at fault if another decode engine recently could.
+    pub(crate) fn record_failed_transfer_to(&self, decoder: &Self) {
+        let last_reader = self.features().transfers.last_reader.clone();
+        let serves_others = last_reader.is_some_and(|(id, at)| id != decoder.id && at.elapsed() < TRANSFER_BACKOFF);
+        if serves_others && self.condition() == Condition::Healthy {
+            decoder.features().transfers.add_failure("can't read blocks that other decode engines can: check its log");
+        } else {
+            let problem = "offers blocks that decode engines can't read: check its VLLM_NIXL_SIDE_CHANNEL_HOST";
+            self.features().transfers.add_failure(problem);
+        }
+    }
+
+    /// True if the proxy may use the engine for one step of a request.
+    pub(crate) fn can_transfer(&self) -> bool {
+        let is_supported = self.kind().supports_separate_prefill();
+        let Features { settings, transfers, .. } = &*self.features();
+        let has_just_failed = transfers.failed_at.is_some_and(|at| at.elapsed() < TRANSFER_BACKOFF);
+        is_supported && settings.connector != Connector::Other && !(transfers.keep_failing() && has_just_failed)
+    }
+
     /// Reads the engine's settings, if that is due.
     pub(crate) async fn read_settings(&self, client: &HttpClient) {
         let now = Instant::now();

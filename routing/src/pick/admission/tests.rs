@@ -51,6 +51,7 @@ impl Site {
             reports_cache: self.reports_cache,
             cached_tokens: 0,
             load_tokens: 0,
+            pull: Default::default(),
             slots: Default::default(),
             order: Default::default(),
             capacity_tokens,

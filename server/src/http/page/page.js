@@ -68,6 +68,11 @@ const PROXIED_COLUMNS = ENGINE_COLUMNS.toSpliced(
   { name: "Errors", isNumber: true, key: (engine) => engine.errors, cell: errorCell },
 );
 
+const ROLE_COLUMN = { name: "Role", key: (engine) => engine.role ?? "", cell: (engine) => known(engine.role, String) };
+
+/** Each list of columns with the role. A table is only rebuilt if it gets another list. */
+const WITH_ROLE = new Map([ENGINE_COLUMNS, PROXIED_COLUMNS].map((columns) => [columns, columns.toSpliced(2, 0, ROLE_COLUMN)]));
+
 const isAway = (engine) => ["silent", "down", "leaving"].includes(stateCell(engine).text);
 const needsAttention = (engine) => isAway(engine) || Boolean(engine.conflict) || engine.errors > 0;
 
@@ -83,7 +88,8 @@ function showEngines() {
   const count = overview.engine_count;
   const sums = new Map(overview.requests.engines.map(({ name, totals }) => [name, totals]));
   const engines = overview.engines.map((engine) => ({ requests: 0, errors: 0, ...sums.get(engine.engine), ...engine }));
-  const columns = overview.latest.length ? PROXIED_COLUMNS : ENGINE_COLUMNS;
+  const usual = overview.latest.length ? PROXIED_COLUMNS : ENGINE_COLUMNS;
+  const columns = engines.some(({ role }) => role && role !== "both") ? WITH_ROLE.get(usual) : usual;
   const active = engines.filter((engine) => !isAway(engine)).length;
   const sum = (field) => compact.format(engines.reduce((total, engine) => total + (engine[field] ?? 0), 0));
   const unlisted = count > engines.length ? `, of which ${engines.length} are listed` : "";
@@ -92,7 +98,7 @@ function showEngines() {
     : "None yet";
   $("explain").hidden = !engines.some((engine) => engine.hash_scheme);
   const words = $("filter").value.toLowerCase().split(/\s+/);
-  const text = (engine) => [engine.replica, engine.model, engine.tenant, engine.address, engine.state, stateCell(engine).text].join(" ").toLowerCase();
+  const text = (engine) => [engine.replica, engine.model, engine.tenant, engine.address, engine.role, engine.state, stateCell(engine).text].join(" ").toLowerCase();
   const found = sorted(engines.filter((engine) => words.every((word) => text(engine).includes(word))));
   const limit = showsAll ? MOST_ENGINES : FIRST_ENGINES;
   $("engines").hidden = !found.length;

@@ -22,6 +22,7 @@ const PHASES = {
   queue_us: "Waiting for admission",
   choice_us: "Choosing the engine",
   retry_us: "Failed attempts",
+  prefill_us: "Separate prefill",
   engine_us: "Waiting for the engine",
   output_us: "Rest of the response",
 };
@@ -122,7 +123,7 @@ const REQUEST_COLUMNS = [
   { name: "First token", isNumber: true, cell: (request) => latency(request.duration_us - request.output_us) },
   { name: "Status", cell: statusCell },
   { name: "Client", cell: (request) => ({ text: request.key ?? "–", note: request.user_agent }) },
-  { name: "Engine", cell: (request) => request.engine ?? "–" },
+  { name: "Engine", cell: (request) => [request.prefill_engine, request.engine ?? "–"].filter(Boolean).join(" → ") },
   { name: "Why", cell: (request) => request.explanation },
 ];
 
@@ -155,7 +156,8 @@ const CANDIDATE_COLUMNS = [
   { name: "Cost", isNumber: true, cell: (candidate) => whole(candidate.cost) },
 ];
 
-function timeline(request) {
+function timeline(record) {
+  const request = { ...record, engine_us: record.engine_us - record.prefill_us };
   const items = [];
   let start = 0;
   for (const [field, name] of Object.entries(PHASES)) {
@@ -179,7 +181,10 @@ function facts(request) {
     ["Tenant", request.tenant],
     ["Pool", request.pool],
     ["Model", request.model],
+    ["Prefill engine", request.prefill_engine],
     ["Engine", request.engine],
+    ["Pulled from", request.pull_source && `${request.pull_source} (${whole(request.pulled_tokens)} tokens)`],
+    ["Failed pull from", request.failed_pull_source],
     ["Reason", request.reason],
     ["Failed on", request.failures?.map(({ engine, status }) => `${engine} (${status ?? "no response"})`).join("\n")],
     ["Tokens", kinds.map((kind) => `${whole(request[`${kind}_tokens`])} ${kind}`).join(", ")],

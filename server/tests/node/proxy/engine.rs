@@ -11,7 +11,7 @@ use prefixd_harness::in_process::{Server, TIMEOUT, wait_until};
 use prefixd_net::http_stream::StreamingClient;
 use prefixd_test_support::certs::TestFiles;
 use serde_json::{Value, json};
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -27,6 +27,8 @@ const METRICS: &str =
 pub const LONG_MODEL: &str = "long";
 /// A model whose engine lets short prefills pass by itself.
 pub const SELF_ORDERING_MODEL: &str = "self-ordering";
+/// Models whose engines have the tier `p2p`: at their own address, at that of a stranger, and without telling where.
+pub const PEER_MODELS: [&str; 3] = ["peer", "foreign-peer", "silent-peer"];
 
 /// A request that has reached an engine.
 pub struct Arrival {
@@ -88,10 +90,14 @@ pub struct Site {
     pub engines: Vec<SocketAddr>,
     arrivals: mpsc::UnboundedReceiver<Arrival>,
     crashed: Crashed,
+    metrics: MoreMetrics,
 }
 
 /// The engines whose `/health` fails.
 type Crashed = Arc<Mutex<HashSet<SocketAddr>>>;
+
+/// Further metrics of each engine, and how often they have been read.
+type MoreMetrics = Arc<Mutex<HashMap<SocketAddr, (String, usize)>>>;
 
 /// State of one engine.
 #[derive(Clone)]
@@ -100,6 +106,7 @@ struct Engine {
     model: &'static str,
     arrived: mpsc::UnboundedSender<Arrival>,
     crashed: Crashed,
+    metrics: MoreMetrics,
 }
 
 impl Site {
@@ -107,11 +114,18 @@ impl Site {
     pub async fn start(models: &[&'static str], flags: &[(&str, &str)]) -> Self {
         let ((arrived, arrivals), mut engines, mut listed) = (mpsc::unbounded_channel(), Vec::new(), Vec::new());
         let crashed = Crashed::default();
+        let metrics = MoreMetrics::default();
         for model in models {
             let (pool, model) = model.split_once('=').unwrap_or(("default", model));
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap();
-            let engine = Engine { address, model, arrived: arrived.clone(), crashed: Arc::clone(&crashed) };
+            let engine = Engine {
+                address,
+                model,
+                arrived: arrived.clone(),
+                crashed: Arc::clone(&crashed),
+                metrics: Arc::clone(&metrics),
+            };
             let routes = axum::Router::new().fallback(answer).with_state(engine);
             tokio::spawn(
                 axum::serve(listener, routes.into_make_service_with_connect_info::<SocketAddr>()).into_future(),
@@ -122,7 +136,7 @@ impl Site {
         let server =
             Server::start_with(&[&[("engines", &*listed.join(",")), ("proxy_addr", "127.0.0.1:0")], flags].concat())
                 .await;
-        let site = Self { server, engines, arrivals, crashed };
+        let site = Self { server, engines, arrivals, crashed, metrics };
         for engine in &site.engines {
             site.wait_for_condition(*engine, "healthy").await;
         }
@@ -143,6 +157,12 @@ impl Site {
         let key = files.write("key", "secret");
         let own = [("tenant_token_file", &*tokens), ("engine_key_file", &*key), ("reload_interval", "1h")];
         Self::start(models, &[&own, flags].concat()).await
+    }
+
+    /// Sets further metrics of an engine, and waits until the node has read them so often.
+    pub async fn show_metrics(&self, engine: SocketAddr, text: &str, readings: usize) {
+        self.metrics.lock().insert(engine, (text.to_owned(), 0));
+        wait_until("the readings", async || self.metrics.lock()[&engine].1 >= readings).await;
     }
 
     /// Lets the `/health` of an engine fail, as after the end of vLLM's core.
@@ -188,7 +208,7 @@ impl Site {
 }
 
 async fn answer(
-    State(Engine { address: engine, model, arrived, crashed }): State<Engine>,
+    State(Engine { address: engine, model, arrived, crashed, metrics }): State<Engine>,
     ConnectInfo(from): ConnectInfo<SocketAddr>,
     request: Request,
 ) -> Response {
@@ -208,6 +228,19 @@ async fn answer(
         "/server_info" if model == SELF_ORDERING_MODEL && request.uri().query() == Some("config_format=json") => {
             json!({"vllm_config": {"scheduler_config": {"long_prefill_token_threshold": 512}}})
                 .to_string()
+                .into_response()
+        }
+        "/server_info" if PEER_MODELS[..2].contains(&model) => {
+            let host = if model == PEER_MODELS[0] { "127.0.0.1" } else { "192.0.2.1" };
+            let tiers = json!({"secondary_tiers": [{"type": "p2p", "host": host, "port": engine.port()}]});
+            let connector = json!({"kv_connector_extra_config": tiers});
+            json!({"vllm_config": {"kv_transfer_config": connector}}).to_string().into_response()
+        }
+        "/metrics" if PEER_MODELS.contains(&model) => {
+            let mut metrics = metrics.lock();
+            let (text, readings) = metrics.entry(engine).or_default();
+            *readings += 1;
+            format!("{METRICS}vllm:kv_offload_tiering_active_promotion_jobs{{tier=\"1:p2p\"}} 0\n{text}")
                 .into_response()
         }
         "/metrics" => METRICS.into_response(),

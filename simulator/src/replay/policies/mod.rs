@@ -25,6 +25,12 @@ pub struct View<'a> {
     pub request: &'a Request,
     /// Leading blocks of its prompt on each engine, according to the index.
     pub cached_blocks: &'a [u32],
+    /// The same for the GPUs alone.
+    pub gpu_blocks: &'a [u32],
+    /// The same for the host tiers alone.
+    pub host_blocks: &'a [u32],
+    /// Number of leading engines that only compute prompts. Only prefixd's policy supports such engines.
+    pub prefill_engines: usize,
     /// Index and newest reports.
     pub knowledge: &'a Knowledge,
     /// Requests on each engine that this gateway knows of.
@@ -45,6 +51,17 @@ impl View<'_> {
         self.cached_tokens(engine).max(sent as u64 * self.model.block_tokens)
     }
 
+    /// Returns the cached tokens that an engine would have to load from its host tier.
+    fn offloaded_tokens(&self, engine: usize) -> u64 {
+        u64::from(self.cached_blocks[engine] - self.gpu_blocks[engine]) * self.model.block_tokens
+    }
+
+    /// Returns the engine whose host tier has most of the prompt, and these tokens.
+    pub fn best_peer(&self) -> (usize, u64) {
+        let best = self.host_blocks.iter().enumerate().max_by_key(|(_, blocks)| **blocks);
+        best.map_or((0, 0), |(peer, blocks)| (peer, u64::from(*blocks) * self.model.block_tokens))
+    }
+
     /// Returns the engine with the lowest cost; of several, a random one.
     fn lowest(&self, rng: &mut StdRng, mut cost: impl FnMut(usize) -> f64) -> usize {
         let (mut best, mut lowest, mut ties) = (0, f64::INFINITY, 0);
@@ -63,14 +80,25 @@ impl View<'_> {
     }
 }
 
+/// Engines for a request.
+#[derive(Debug, Default, Clone, Copy)]
+pub struct Route {
+    /// Engine that generates the answer.
+    pub engine: usize,
+    /// Engine that computes the prompt, if that is another one.
+    pub prefill: Option<usize>,
+    /// True if the computing engine pulls from [`View::best_peer`].
+    pub pulls: bool,
+}
+
 /// Way to choose an engine.
 pub trait Policy {
     /// Chooses the engine for a request.
     fn choose(&mut self, view: &View<'_>, rng: &mut StdRng) -> usize;
 
     /// Like [`Policy::choose`], unless the request must wait. The error is the time after which to ask again.
-    fn admit(&mut self, view: &View<'_>, rng: &mut StdRng) -> Result<usize, u64> {
-        Ok(self.choose(view, rng))
+    fn admit(&mut self, view: &View<'_>, rng: &mut StdRng) -> Result<Route, u64> {
+        Ok(Route { engine: self.choose(view, rng), ..Route::default() })
     }
 
     /// Does the periodic work of a router.
@@ -125,4 +153,14 @@ pub const ALL: [NamedPolicy; 9] = [
     NamedPolicy::new("SMG", Sharing::None, |_| Box::new(smg::Smg)),
     NamedPolicy::new("llm-d", Sharing::OnePicker, |_| Box::new(llm_d::LlmD)),
     NamedPolicy::new("LMetric", Sharing::OnePicker, |_| Box::new(lmetric::LMetric)),
+];
+
+/// The policies that pull from the host tiers of peers.
+pub const WITH_PULLS: [NamedPolicy; 4] = [
+    NamedPolicy::new("prefixd, pulls", Sharing::OnePicker, |engines| {
+        Box::new(prefixd::Prefixd::new(engines, false).with_pulls())
+    }),
+    NamedPolicy::new("Dynamo, pulls", Sharing::Broadcast, |_| Box::new(dynamo::DEFAULT.with_pulls())),
+    NamedPolicy::new("Dynamo, tuned, pulls", Sharing::Broadcast, |_| Box::new(dynamo::TUNED.with_pulls())),
+    NamedPolicy::new("Dynamo, retuned, pulls", Sharing::Broadcast, |_| Box::new(dynamo::RETUNED)),
 ];

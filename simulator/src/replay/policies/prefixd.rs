@@ -1,16 +1,19 @@
 //! prefixd's choice, made by the same code as in its nodes. As behind Envoy, it sees no responses: only the index and the
 //! load reports show how requests go on.
 
-use super::{Policy, View};
+use super::{Policy, Route, View};
 use crate::replay::knowledge::Knowledge;
 use prefixd_routing::pick::{
-    Candidate, Claim, Ledger, LoadReport, Mark, MarkKind, Request, RequestId, Role, Slots, capacity_tokens,
+    Candidate, Claim, HOST_LOAD_SHARE, Ledger, LoadReport, Mark, MarkKind, Pull, Request, RequestId, Role, Slots,
+    capacity_tokens,
 };
 use rand::rngs::StdRng;
 use std::sync::Arc;
 
 /// Tokens between two marks of an outline.
 const OUTLINE_TOKENS: u64 = 512;
+/// Expected time of a pull besides the transfer, for the steps of both engines.
+const PULL_DELAY_US: u64 = 100_000;
 
 /// Adapter for a [`Ledger`]. The name of an engine is its number.
 pub struct Prefixd {
@@ -18,22 +21,28 @@ pub struct Prefixd {
     names: Vec<Arc<str>>,
     requests: u64,
     has_admission: bool,
+    has_pulls: bool,
 }
 
 impl Prefixd {
     /// Creates the policy for this number of engines.
     pub fn new(engines: usize, has_admission: bool) -> Self {
         let names = (0..engines).map(|engine| engine.to_string().into()).collect();
-        Self { ledger: Ledger::default(), names, requests: 0, has_admission }
+        Self { ledger: Ledger::default(), names, requests: 0, has_admission, has_pulls: false }
+    }
+
+    /// Lets engines pull from their peers.
+    pub fn with_pulls(self) -> Self {
+        Self { has_pulls: true, ..self }
     }
 }
 
 impl Policy for Prefixd {
     fn choose(&mut self, view: &View<'_>, rng: &mut StdRng) -> usize {
-        self.admit(view, rng).unwrap_or(0)
+        self.admit(view, rng).unwrap_or_default().engine
     }
 
-    fn admit(&mut self, view: &View<'_>, _: &mut StdRng) -> Result<usize, u64> {
+    fn admit(&mut self, view: &View<'_>, _: &mut StdRng) -> Result<Route, u64> {
         self.requests += 1;
         let (prompt, block_tokens) = (view.request, view.model.block_tokens);
         let stride = OUTLINE_TOKENS.div_ceil(block_tokens) as usize;
@@ -56,21 +65,24 @@ impl Policy for Prefixd {
             preamble_tokens: 0,
             claim,
         };
+        let peer_tokens = if self.has_pulls { view.best_peer().1 } else { 0 };
+        let held_tokens = view.model.cache_tokens.max(view.model.host_tokens);
         let candidate = |(at, engine): (usize, &Arc<str>)| Candidate {
             engine: Arc::clone(engine),
-            role: Role::Both,
+            role: role(view, at),
             reports_cache: true,
             cached_tokens: view.cached_tokens(at) as u32,
-            load_tokens: 0,
+            load_tokens: (HOST_LOAD_SHARE * view.offloaded_tokens(at) as f64) as u32,
+            pull: pull(view, at, peer_tokens),
             slots: Slots::default(),
             order: Default::default(),
-            capacity_tokens: capacity_tokens(view.model.running_tokens, view.model.cache_tokens),
+            capacity_tokens: capacity_tokens(view.model.running_tokens, held_tokens),
         };
         let candidates: Vec<_> = self.names.iter().enumerate().map(candidate).collect();
         let admitted = self.ledger.admit(view.now_us, &request, &candidates, is_cached(view.knowledge));
-        let Some(choice) = admitted.map_err(|wait| wait.retry_us)? else { return Ok(0) };
+        let Some(choice) = admitted.map_err(|wait| wait.retry_us)? else { return Ok(Route::default()) };
         choice.booking(&request, &candidates).into_iter().for_each(|booking| self.ledger.book(view.now_us, booking));
-        Ok(choice.engine)
+        Ok(Route { engine: choice.engine, prefill: choice.prefill, pulls: choice.pulls })
     }
 
     fn tick(&mut self, now_us: u64, knowledge: &Knowledge) {
@@ -85,6 +97,21 @@ impl Policy for Prefixd {
         }
         self.ledger.maintain(now_us, is_cached(knowledge));
     }
+}
+
+fn role(view: &View<'_>, engine: usize) -> Role {
+    match view.prefill_engines {
+        0 => Role::Both,
+        count if engine < count => Role::Prefill,
+        _ => Role::Decode,
+    }
+}
+
+/// A node learns the time of a pull from earlier pulls. Here it is the time on an idle network.
+fn pull(view: &View<'_>, engine: usize, peer_tokens: u64) -> Pull {
+    let lacking = peer_tokens.saturating_sub(view.cached_tokens(engine));
+    let time_us = PULL_DELAY_US + view.model.transfer_us(lacking) + view.model.load_us(lacking);
+    Pull { tokens: peer_tokens as u32, time_us: time_us.try_into().unwrap_or(u32::MAX) }
 }
 
 fn is_cached(knowledge: &Knowledge) -> impl Fn(&str, &str, u64) -> bool {

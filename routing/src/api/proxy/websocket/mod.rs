@@ -12,7 +12,7 @@ use crate::api::proxy::error::ProxyError;
 use crate::api::proxy::exchange::Exchange;
 use crate::api::proxy::headers;
 use crate::api::proxy::paths::InferencePaths;
-use crate::api::proxy::prepare::prepare;
+use crate::api::proxy::prepare::{Transfer, prepare};
 use crate::api::proxy::upload::Received;
 use crate::api::recorder::Phase;
 use crate::request::parse::api_of_path;
@@ -116,7 +116,7 @@ async fn connect(exchange: &mut Exchange) -> Result<Accepted, ProxyError> {
         let (mut route, ticket) = exchange.route(RouteRequest { path: &path, ..request }).await?;
         exchange.recorder.attempt(&mut route);
         exchange.attempts += 1;
-        let upstream = prepare(&exchange.call, &route, Body::empty());
+        let upstream = prepare(&exchange.call, &route, Body::empty(), Transfer::None);
         let sent = exchange.worker.client.send(upstream.server, upstream.request);
         match tokio::time::timeout(HANDSHAKE_TIMEOUT, sent).await {
             Ok(Ok(response)) if is_acceptance(&response) => return Ok(Accepted { route, ticket, response }),

@@ -1,9 +1,9 @@
 //! Passes the messages of an open WebSocket in both directions, and decides when to close it.
 
-use crate::api::proxy::attempt::HEALTH_INTERVAL;
 use crate::api::proxy::call::split_tenant;
 use crate::api::proxy::error::ProxyError;
 use crate::api::proxy::exchange::Exchange;
+use crate::api::proxy::relay::HEALTH_INTERVAL;
 use crate::api::proxy::websocket::socket::{self, Receiver, Sender};
 use crate::api::proxy::websocket::turn::{self, Turn};
 use crate::api::recorder::{REQUEST_ID, Recorder};

@@ -63,6 +63,7 @@ impl Turn {
         let request = RouteRequest {
             pool: Some(pools.configured.name(socket.subject.pool.as_deref())),
             subset: Some(&subset),
+            is_single_step: true,
             ..call.route_request(&received, &excluded, &recorder.notes)
         };
         let (mut route, mut ticket) = match exchange.route(request).await {

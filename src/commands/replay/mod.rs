@@ -1,6 +1,8 @@
 //! `prefixd replay`: simulates engines and gateways on a request trace, and prints the time to the first token of each
 //! policy.
 
+mod sizing;
+
 use crate::error::usage;
 use crate::{print, table};
 use anyhow::{Result, anyhow};
@@ -10,8 +12,7 @@ use prefixd_client::flags::{Target, with_next_step_for_own_tenants};
 use prefixd_proto::inferencecache as pb;
 use prefixd_server::startup::telemetry::Telemetry;
 use prefixd_simulator::replay::{
-    self, Cluster, Lookups, MODEL_8B, MODEL_70B, MODEL_RACE, Options, PolicyResult, Results, SIMULATIONS_PER_LOAD,
-    Scope, trace,
+    self, Cluster, Lookups, MODEL_8B, MODEL_70B, MODEL_RACE, Options, PolicyResult, Results, Scope, trace,
 };
 use std::io::IsTerminal;
 use std::path::PathBuf;
@@ -38,6 +39,12 @@ the weights that were best on the Mooncake traces.
 With --fleet-sizes it shows how many engines the trace needs instead: it plays the trace once, at its own rate, on fleets of these \
 sizes, without and with admission control. Requests wait there without a time limit.
 
+With --target-ttft and --target-tpot it searches for the smallest fleets that meet these targets at the trace's rate: one of engines \
+that do both phases, and one of separate prefill and decode engines.
+
+With --host-tokens, engines copy their prompts to a host tier, and further policies pull prefixes from the host tiers of peers. \
+\"Retuned\" has the weights that were best with pulls on a trace of coding agents.
+
 With --server, the engines report to these nodes, and prefixd's policy asks them which engines have a prompt. A hint is stale if the \
 engine's cache has changed since, and wrong if the engine never had the blocks. The data belongs to a new tenant and is removed at the end.
 
@@ -52,6 +59,7 @@ pub const EXAMPLES: &str = "\
 Examples:
   prefixd replay --trace examples/trace.jsonl.gz --engines 4 --engine-model 8b
   prefixd replay --trace examples/trace.jsonl.gz --fleet-sizes 1,2,4
+  prefixd replay --trace examples/trace.jsonl.gz --target-ttft 2s --target-tpot 20ms
   prefixd replay --trace examples/trace.jsonl.gz --engines 4 --load 0.75 --server 127.0.0.1:9090";
 
 /// Flags of `prefixd replay`.
@@ -69,6 +77,8 @@ pub struct Args {
     /// Instead of policies, compare these numbers of engines, without and with admission control
     #[arg(long, value_name = "N[,N...]", value_delimiter = ',', num_args = 1, conflicts_with_all = ["engines", "load", "server"], value_parser = clap::value_parser!(u16).range(1..=1024))]
     fleet_sizes: Vec<u16>,
+    #[command(flatten)]
+    targets: sizing::TargetFlags,
     /// Conversations of kv-cache-tester that run at the same time
     #[arg(long, value_name = "N", default_value_t = 80, value_parser = clap::value_parser!(u16).range(1..))]
     conversations: u16,
@@ -81,6 +91,12 @@ pub struct Args {
     /// Tokens that each engine can cache [default: those of --engine-model]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1 << 40))]
     cache_tokens: Option<u64>,
+    /// Tokens of each engine's host tier, from which its peers can pull [default: no such tier]
+    #[arg(long, value_name = "N", conflicts_with = "server", value_parser = clap::value_parser!(u64).range(1..=1 << 40))]
+    host_tokens: Option<u64>,
+    /// Network bandwidth of each engine in Gb/s, for pulls and for transfers from prefill to decode engines
+    #[arg(long, value_name = "N", default_value_t = MODEL_70B.network_gbps, value_parser = parse_positive)]
+    network_gbps: f64,
     /// Tokens of a block: what an id of a Mooncake trace stands for
     #[arg(long, value_name = "N", default_value_t = trace::MOONCAKE_BLOCK_TOKENS, value_parser = clap::value_parser!(u64).range(1..=65_536))]
     block_tokens: u64,
@@ -100,7 +116,7 @@ pub struct Args {
         value_parser = parse_positive
     )]
     load: Vec<f64>,
-    /// Requests per second at load 1, instead of searching for that rate; with --fleet-sizes, instead of that of the trace
+    /// Requests per second at load 1, instead of searching for that rate; with --fleet-sizes or targets, instead of that of the trace
     #[arg(long, value_name = "N", value_parser = parse_positive)]
     rate: Option<f64>,
     /// Seed of random choices and delays
@@ -151,6 +167,8 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     };
     model.block_tokens = block_tokens;
     model.step_tokens = args.step_tokens;
+    model.host_tokens = args.host_tokens.unwrap_or(0);
+    model.network_gbps = args.network_gbps;
     let options = Options {
         engines: args.engines.into(),
         gateways: args.gateways.into(),
@@ -160,11 +178,15 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
         full_rate: args.rate,
         seed: args.seed,
     };
+    if let Some(targets) = args.targets.targets() {
+        sizing::run(&options, &trace, targets, args.json);
+        return Ok(ExitCode::SUCCESS);
+    }
     if !args.fleet_sizes.is_empty() {
         compare_fleets(&options, &trace, &args.fleet_sizes, args.json);
         return Ok(ExitCode::SUCCESS);
     }
-    let progress = progress_bar(options.loads.len() * SIMULATIONS_PER_LOAD);
+    let progress = progress_bar(options.simulations());
     let on_start = |policy: &str, load| {
         progress.set_message(format!("{policy} at load {load}"));
         progress.inc(1);
@@ -294,6 +316,15 @@ fn row(policy: &PolicyResult) -> [String; 7] {
 mod tests {
     use super::*;
     use crate::input::parse_flags;
+
+    #[test]
+    fn sizing_needs_both_targets_and_no_number_of_engines() {
+        let flags = "--trace t --target-ttft 2s --target-tpot 20ms";
+        let targets = parse_flags::<Args>(flags).unwrap().targets.targets().unwrap();
+        assert_eq!((targets.ttft_s, targets.tpot_s, targets.percentile), (2.0, 0.02, 90.0));
+        assert!(parse_flags::<Args>(&format!("{flags} --engines 4")).is_err());
+        assert!(parse_flags::<Args>("--trace t --target-ttft 2s").is_err());
+    }
 
     #[test]
     fn sizes_loads_and_rates_must_be_positive_numbers() {

@@ -1,0 +1,85 @@
+//! Reads the beginning of a response, while the request can still be retried.
+
+use crate::response::{Form, Signal};
+use crate::router::ticket::Ticket;
+use axum::body::Body;
+use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE};
+use axum::http::response::Parts;
+use axum::response::Response;
+use bytes::Bytes;
+use http_body_util::BodyExt;
+use prefixd_net::http_client::HttpError;
+use std::collections::VecDeque;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Longest time for which the head of a response waits for its first bytes. Engines send it before they compute the
+/// prompt, and until it is passed on, the request can still go to another engine.
+const HEAD_DELAY: Duration = Duration::from_secs(90);
+/// Longest time for which the events before the prefill wait for an error that may follow them, and their most bytes.
+const PREAMBLE_DELAY: Duration = Duration::from_millis(100);
+const MAX_PREAMBLE_BYTES: usize = 256 << 10;
+/// The same size for [`Preamble::Held`]. The Responses API repeats the instructions and the tools in two events.
+const MAX_HELD_PREAMBLE_BYTES: usize = 4 << 20;
+
+/// What happens to the events that precede the first token.
+#[derive(Copy, Clone, PartialEq, Eq)]
+pub(super) enum Preamble {
+    /// The client gets them after [`PREAMBLE_DELAY`].
+    Passed,
+    /// They wait for the first token, because a transfer of blocks may still fail.
+    Held,
+}
+
+/// A response of which nothing has been passed on.
+pub(super) struct Begun {
+    pub(super) head: Parts,
+    /// The pieces of the body that have been read, and the rest.
+    pub(super) first: VecDeque<Bytes>,
+    pub(super) rest: Body,
+    /// The last thing that these pieces have shown.
+    pub(super) signal: Signal,
+}
+
+impl Begun {
+    /// Reads a response up to its first token or error.
+    pub(super) async fn read(response: Response, ticket: &mut Ticket, preamble: Preamble) -> Result<Self, HttpError> {
+        let (head, rest) = response.into_parts();
+        let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
+        let form = Form::of(header(CONTENT_TYPE), header(CONTENT_ENCODING));
+        ticket.head(head.status.as_u16(), form);
+        let is_stream = form != Form::Whole && head.status.is_success();
+        let mut begun = Self { head, first: VecDeque::new(), rest, signal: Signal::None };
+        let mut deadline = Instant::now() + if begun.head.status.is_success() { HEAD_DELAY } else { PREAMBLE_DELAY };
+        let max_bytes = if preamble == Preamble::Held { MAX_HELD_PREAMBLE_BYTES } else { MAX_PREAMBLE_BYTES };
+        let mut bytes = 0;
+        while let Ok(frame) = tokio::time::timeout_at(deadline, begun.rest.frame()).await {
+            let Some(frame) = frame else {
+                if is_stream && bytes == 0 && ticket.is_inference() {
+                    return Err(HttpError::Invalid("its stream is empty".into()));
+                }
+                break;
+            };
+            let frame = frame.map_err(|error| HttpError::Invalid(error.to_string()))?;
+            let Ok(piece) = frame.into_data() else { break };
+            begun.signal = ticket.read(&piece);
+            bytes += piece.len();
+            begun.first.push_back(piece);
+            if !is_stream || begun.signal != Signal::None || bytes > max_bytes {
+                break;
+            }
+            if preamble == Preamble::Passed {
+                deadline = deadline.min(Instant::now() + PREAMBLE_DELAY);
+            }
+        }
+        Ok(begun)
+    }
+
+    /// Status of the response, or that of the error with which its stream begins.
+    pub(super) fn status(&self) -> u16 {
+        match self.signal {
+            Signal::Error(status) => status,
+            _ => self.head.status.as_u16(),
+        }
+    }
+}

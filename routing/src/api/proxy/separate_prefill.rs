@@ -1,0 +1,365 @@
+//! Runs a request in two steps on separate engines. docs/DISAGGREGATION.md explains it to operators.
+//!
+//! vLLM's prefill engine gets the request with a limit of one token, and returns the location of the computed blocks. The
+//! decode engine gets the request with that location, and reads the blocks. The prefill engine frees them after the
+//! read, or when their lease expires. [`concurrent`] has SGLang's protocol.
+
+mod concurrent;
+
+use crate::api::proxy::Worker;
+use crate::api::proxy::beginning::{Begun, Preamble};
+use crate::api::proxy::exchange::{Delivery, Exchange};
+use crate::api::proxy::prepare::{RemoteBlocks, Transfer, Upstream, prepare, release_request};
+use crate::api::proxy::relay::HEALTH_INTERVAL;
+use crate::api::proxy::upload::{Repeatable, Upload};
+use crate::engines::engine::Engine;
+use crate::engines::failures::Blame;
+use crate::engines::health::Condition;
+use crate::journal::FailedAttempt;
+use crate::response::correction::use_prefill_usage;
+use crate::router::route::Route;
+use crate::router::ticket::{NO_RESPONSE, Ticket};
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::header::CONTENT_LENGTH;
+use axum::response::Response;
+use futures::future::BoxFuture;
+use memchr::memmem;
+use prefixd_net::http_client::HttpError;
+use serde::Deserialize;
+use serde_json::Value;
+use serde_json::value::RawValue;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Most prefill engines that get one request.
+const MAX_PREFILL_ATTEMPTS: usize = 2;
+/// Limits of the prefill engine's response, which may repeat the prompt, and of its fields.
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
+const MAX_BLOCKS_BYTES: usize = 1 << 20;
+const MAX_USAGE_BYTES: usize = 16 << 10;
+/// Health checks in a row for which a decode engine may wait for a prefill engine that is down, or without other work.
+const MAX_CHECKS_WITHOUT_SOURCE: u32 = 2;
+const MAX_IDLE_CHECKS: u32 = 20;
+/// Health checks for which a busy decode engine may report a blocked request without interruption.
+const MAX_BLOCKED_CHECKS: u32 = 45;
+/// Time after which the metrics of a decode engine include a request.
+const VISIBLE_US: u64 = 3_000_000;
+/// Time within which a decode engine gets a request, or notices its cancellation.
+const DELIVERY_TIME: Duration = Duration::from_secs(1);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_ERROR_BYTES: usize = 64 << 10;
+const WITHHELD_ERROR: &str = r#"{"type":"error","error":{"type":"engine_error","message":"the engine's error is withheld because it may quote internal addresses"}}"#;
+
+/// The result of the first step.
+pub(super) enum Prefilled {
+    /// The decode engine has yet to get the request.
+    Blocks { body: Repeatable, blocks: RemoteBlocks, usage: Value },
+    /// It has had the request from the start.
+    Sent(BoxFuture<'static, Result<Response, HttpError>>),
+    /// The request has ended before its prefill.
+    Ended(Result<Response, HttpError>),
+}
+
+/// Why the first step has no result.
+#[derive(Copy, Clone, PartialEq, Eq)]
+enum PrefillError {
+    /// There is no memory to keep the body for the second step.
+    BodyNotKept,
+    NotConnected,
+    /// The engine closed the connection, stopped working or sent an invalid response.
+    Broken,
+    Status(u16),
+    /// The engine computed the prompt, but offers no blocks.
+    NoBlocks,
+}
+
+#[derive(Deserialize)]
+struct PrefillResponse<'a> {
+    #[serde(borrow)]
+    kv_transfer_params: Option<&'a RawValue>,
+    #[serde(borrow)]
+    usage: Option<&'a RawValue>,
+}
+
+/// The fields without which a decode engine fails an assertion, or waits forever.
+#[derive(Deserialize)]
+struct RequiredFields {
+    do_remote_prefill: bool,
+    remote_block_ids: Vec<BlockIds>,
+    remote_request_id: String,
+    remote_engine_id: String,
+    remote_host: String,
+    remote_port: u16,
+}
+
+/// The blocks of one group of layers. Older versions have a flat list.
+#[derive(Deserialize, PartialEq)]
+#[serde(untagged)]
+enum BlockIds {
+    Group(Vec<u32>),
+    Single(u32),
+}
+
+impl Exchange {
+    /// Runs the first step. After `None`, the request must be routed again.
+    pub(super) async fn prefill(&mut self, route: &Route, ticket: &mut Ticket, upload: &Upload) -> Option<Prefilled> {
+        let engine = &route.computing().engine;
+        let started = Instant::now();
+        self.unanswered = Delivery::of_prefill(route);
+        let result = tokio::select! {
+            biased;
+            result = self.send_prefill(route, upload) => result,
+            () = until_stuck(engine) => Err(PrefillError::Broken),
+            () = tokio::time::sleep(self.worker.proxy.config.response_timeout) => Err(PrefillError::Broken),
+        };
+        self.unanswered = None;
+        match result {
+            Ok(prefilled) => {
+                self.recorder.record.prefill_engine = Some(Arc::clone(&engine.id));
+                self.recorder.record.prefill_us = started.elapsed().as_micros() as u64;
+                if !matches!(prefilled, Prefilled::Ended(_)) {
+                    ticket.end_prefill();
+                }
+                ticket.begin_decode(&route.replica.engine);
+                Some(prefilled)
+            }
+            Err(error) => {
+                self.record_failed_prefill(route, ticket, error);
+                None
+            }
+        }
+    }
+
+    async fn send_prefill(&self, route: &Route, upload: &Upload) -> Result<Prefilled, PrefillError> {
+        let body = upload.repeatable().ok_or(PrefillError::BodyNotKept)?;
+        if route.replica.requires_two_steps() {
+            return self.send_to_both(route, &body).await;
+        }
+        let upstream = prepare(&self.call, route, body.body(), Transfer::Prefill);
+        let response = self.send_to_prefill_engine(route, upstream).await?;
+        if !response.status().is_success() {
+            return Err(PrefillError::Status(response.status().as_u16()));
+        }
+        let json = axum::body::to_bytes(response.into_body(), MAX_RESPONSE_BYTES).await;
+        let json = json.map_err(|_| PrefillError::Broken)?;
+        let response: PrefillResponse<'_> = serde_json::from_slice(&json).map_err(|_| PrefillError::Broken)?;
+        let blocks = response.kv_transfer_params.and_then(remote_blocks).ok_or(PrefillError::NoBlocks)?;
+        let usage = response.usage.map(RawValue::get).filter(|usage| usage.len() <= MAX_USAGE_BYTES);
+        let usage = usage.and_then(|usage| serde_json::from_str(usage).ok()).unwrap_or_default();
+        Ok(Prefilled::Blocks { body, blocks, usage })
+    }
+
+    async fn send_to_prefill_engine(&self, route: &Route, upstream: Upstream<'_>) -> Result<Response, PrefillError> {
+        match self.worker.client.send(upstream.server, upstream.request).await {
+            Ok(response) => Ok(response),
+            Err(HttpError::Refused) => {
+                route.computing().engine.record_unreachable();
+                Err(PrefillError::NotConnected)
+            }
+            Err(HttpError::Connect(_)) => Err(PrefillError::NotConnected),
+            Err(_) => Err(PrefillError::Broken),
+        }
+    }
+
+    fn record_failed_prefill(&mut self, route: &Route, ticket: &mut Ticket, error: PrefillError) {
+        let engine = &route.computing().engine;
+        let status = match error {
+            PrefillError::BodyNotKept => {
+                ticket.withdraw();
+                self.is_single_step = true;
+                return self.count_separate_prefill("body_not_kept");
+            }
+            PrefillError::Status(status) => Some(status),
+            PrefillError::NotConnected | PrefillError::Broken | PrefillError::NoBlocks => None,
+        };
+        ticket.fail(status.unwrap_or(NO_RESPONSE));
+        // The client gets the decode engine's opinion of its unchanged request.
+        if status.map(Blame::of_status) == Some(Blame::Unlikely) {
+            self.is_single_step = true;
+            return self.count_separate_prefill("refused");
+        }
+        if matches!(error, PrefillError::Broken | PrefillError::Status(500 | 502))
+            && let Some(delivery) = Delivery::of_prefill(route)
+        {
+            self.publish_failure(&delivery);
+        }
+        if error == PrefillError::NoBlocks {
+            engine.features().transfers.record_missing_blocks();
+        }
+        self.suspect_engine(engine, status);
+        self.excluded.insert(Arc::clone(&engine.id));
+        // Prefill engines often stop together, and a request that has seen two crashes is refused.
+        self.is_single_step = error == PrefillError::Broken || self.attempts >= MAX_PREFILL_ATTEMPTS;
+        self.recorder.record.failures.push(FailedAttempt { engine: Arc::clone(&engine.id), status });
+        self.count_separate_prefill("prefill_failed");
+    }
+
+    /// Runs the second step up to its first token. After `None`, the request must be routed again: the engine's
+    /// internal error may be that of the transfer.
+    pub(super) async fn decode(
+        &self,
+        route: &Route,
+        ticket: &mut Ticket,
+        prefilled: Prefilled,
+    ) -> Result<Option<Begun>, HttpError> {
+        let (body, blocks, usage) = match prefilled {
+            Prefilled::Blocks { body, blocks, usage } => (body, blocks, usage),
+            Prefilled::Sent(response) => return self.read_concurrent(response.await?, ticket).await,
+            Prefilled::Ended(response) => return self.read_concurrent(response?, ticket).await,
+        };
+        let upstream = prepare(&self.call, route, body.body(), Transfer::Decode(&blocks));
+        let mut lease = Lease {
+            worker: Arc::clone(&self.worker),
+            decoder: Arc::clone(&route.replica.engine),
+            release: Some(release_request(&self.call, route, &blocks)),
+            sent_at: Instant::now(),
+            was_refused: false,
+        };
+        let step = async {
+            let response = self.worker.client.send(upstream.server, upstream.request).await?;
+            if !response.status().is_success() {
+                lease.was_refused = true;
+                let status = response.status().as_u16();
+                if status >= 500 && status != 503 {
+                    ticket.fail(status);
+                    return Ok(None);
+                }
+                self.count_separate_prefill("refused");
+                return Begun::read(withhold_if_quoting(response, "remote_").await, ticket, Preamble::Passed)
+                    .await
+                    .map(Some);
+            }
+            let reading = Begun::read(use_prefill_usage(response, usage), ticket, Preamble::Held);
+            // vLLM breaks some streams off when their transfer fails.
+            let Ok(begun) = reading.await else { return Ok(None) };
+            if begun.status() >= 300 {
+                return Ok(None);
+            }
+            lease.release = None;
+            route.computing().engine.record_transfer_to(&route.replica.engine);
+            self.count_separate_prefill("ok");
+            Ok(Some(begun))
+        };
+        tokio::select! {
+            biased;
+            result = step => result,
+            () = self.until_transfer_hangs(route) => Ok(None),
+        }
+    }
+
+    /// Records that the second step has returned `None`.
+    pub(super) fn record_failed_transfer(&mut self, route: &Route, ticket: &mut Ticket) {
+        if ticket.is_waiting() {
+            ticket.withdraw();
+        }
+        self.is_single_step = true;
+        self.failed_transfer = Some([&route.computing().engine, &route.replica.engine].map(Arc::clone));
+        self.recorder.record.has_failed_transfer = true;
+        self.count_separate_prefill("decode_failed");
+    }
+
+    /// Waits until the decode engine seems to wait for blocks that won't come. Only its metrics can show that for a
+    /// response that is no stream: a request counts as waiting until its blocks have arrived.
+    async fn until_transfer_hangs(&self, route: &Route) {
+        let mut checks_without_source = 0;
+        let mut idle_checks = 0;
+        let mut blocked_checks = 0;
+        let visible_us = self.worker.proxy.router.index().now_us + VISIBLE_US;
+        while checks_without_source < MAX_CHECKS_WITHOUT_SOURCE
+            && idle_checks < MAX_IDLE_CHECKS
+            && blocked_checks < MAX_BLOCKED_CHECKS
+        {
+            tokio::time::sleep(HEALTH_INTERVAL).await;
+            let load = route.replica.current_load(self.worker.proxy.router.index().now_us);
+            let may_wait = load.is_none_or(|load| load.waiting_requests > 0);
+            let is_idle = load.is_some_and(|load| load.running_requests == 0);
+            let source = &route.computing().engine;
+            let is_source_down = is_stuck(source) || source.condition() == Condition::Unreachable;
+            let has_no_source = is_source_down || source.features().transfer_problem().is_some();
+            // A queue for slots is no reason to cancel an answer that may be running.
+            let reading = route.replica.engine.puller(route.replica.rank).map(|puller| puller.reading);
+            let may_be_blocked = load.is_none() || reading.map_or(may_wait, |reading| reading.has_blocked);
+            checks_without_source = if may_be_blocked && has_no_source { checks_without_source + 1 } else { 0 };
+            idle_checks = if may_wait && is_idle { idle_checks + 1 } else { 0 };
+            let is_blocked = reading.is_some_and(|reading| reading.has_blocked);
+            blocked_checks = if is_blocked { blocked_checks + 1 } else { 0 };
+            let has_started = reading.is_some_and(|reading| reading.at_us >= visible_us && !reading.has_waiting);
+            if has_started {
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    fn count_separate_prefill(&self, outcome: &'static str) {
+        self.worker.proxy.router.metrics().separate_prefills(outcome).inc();
+    }
+}
+
+/// Frees the blocks on the prefill engine if the decode engine's scheduler may never have got the request.
+struct Lease {
+    worker: Arc<Worker>,
+    decoder: Arc<Engine>,
+    /// `None` once the blocks have been read.
+    release: Option<Request>,
+    sent_at: Instant,
+    was_refused: bool,
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        let may_be_unknown = self.was_refused || self.sent_at.elapsed() < DELIVERY_TIME;
+        let Some(request) = self.release.take().filter(|_| may_be_unknown) else { return };
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        let worker = Arc::clone(&self.worker);
+        let decoder = Arc::clone(&self.decoder);
+        runtime.spawn(async move {
+            // A request that is still running must not read freed blocks.
+            tokio::time::sleep(DELIVERY_TIME).await;
+            _ = tokio::time::timeout(RELEASE_TIMEOUT, worker.client.send(&decoder.url, request)).await;
+        });
+    }
+}
+
+/// Replaces an error that quotes the fields which the proxy has added.
+async fn withhold_if_quoting(response: Response, field_prefix: &str) -> Response {
+    let (mut head, body) = response.into_parts();
+    head.headers.remove(CONTENT_LENGTH);
+    let body = match axum::body::to_bytes(body, MAX_ERROR_BYTES).await {
+        Ok(text) if memmem::find(&text, field_prefix.as_bytes()).is_none() => Body::from(text),
+        _ => Body::from(WITHHELD_ERROR),
+    };
+    Response::from_parts(head, body)
+}
+
+/// Validates the field `kv_transfer_params` of a prefill engine's response.
+fn remote_blocks(field: &RawValue) -> Option<RemoteBlocks> {
+    let json = Some(field.get()).filter(|json| json.len() <= MAX_BLOCKS_BYTES)?;
+    let required: RequiredFields = serde_json::from_str(json).ok()?;
+    let has_source = !required.remote_engine_id.is_empty() && !required.remote_host.is_empty();
+    let has_blocks = required.remote_block_ids.iter().any(|ids| *ids != BlockIds::Group(Vec::new()));
+    if !required.do_remote_prefill
+        || !has_blocks
+        || required.remote_request_id.is_empty()
+        || !has_source
+        || required.remote_port == 0
+    {
+        return None;
+    }
+    let mut blocks: RemoteBlocks = serde_json::from_str(json).ok()?;
+    blocks.remove("prompt_token_ids");
+    Some(blocks)
+}
+
+fn is_stuck(engine: &Engine) -> bool {
+    matches!(engine.condition(), Condition::Hanging | Condition::Unhealthy | Condition::Asleep | Condition::NoProgress)
+}
+
+async fn until_stuck(engine: &Engine) {
+    loop {
+        tokio::time::sleep(HEALTH_INTERVAL).await;
+        if is_stuck(engine) {
+            return;
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! SGLang's protocol. Both engines get the request at once, with the same *room*: a number under which they meet at the
+//! prefill engine's bootstrap port. Neither engine can answer alone, and closing their connections frees the blocks.
+
+use crate::api::proxy::beginning::{Begun, Preamble};
+use crate::api::proxy::exchange::Exchange;
+use crate::api::proxy::prepare::{Transfer, Upstream, prepare};
+use crate::api::proxy::separate_prefill::{MAX_RESPONSE_BYTES, PrefillError, Prefilled, withhold_if_quoting};
+use crate::api::proxy::upload::Repeatable;
+use crate::engines::failures::Blame;
+use crate::router::route::Route;
+use crate::router::ticket::Ticket;
+use axum::response::Response;
+use futures::{FutureExt, future};
+use prefixd_net::http_client::HttpError;
+use std::pin::pin;
+use std::sync::Arc;
+
+/// SGLang stores rooms as signed integers, and uses the following rooms for the further prompts of a request.
+const MAX_ROOM: u64 = 1 << 62;
+
+impl Exchange {
+    /// Sends the request to both engines, and waits for the end of the prefill or the first error.
+    pub(super) async fn send_to_both(&self, route: &Route, body: &Repeatable) -> Result<Prefilled, PrefillError> {
+        let room = rand::random_range(1..MAX_ROOM);
+        let Upstream { server, request } = prepare(&self.call, route, body.body(), Transfer::ConcurrentDecode(room));
+        let server = server.clone();
+        let worker = Arc::clone(&self.worker);
+        let mut decoding = async move { worker.client.send(&server, request).await }.boxed();
+        let upstream = prepare(&self.call, route, body.body(), Transfer::ConcurrentPrefill(room));
+        let mut prefilling = pin!(self.send_to_prefill_engine(route, upstream));
+        let response = tokio::select! {
+            biased;
+            response = &mut prefilling => response?,
+            early = &mut decoding => {
+                if !early.as_ref().is_ok_and(|response| response.status().is_success()) {
+                    return Ok(Prefilled::Ended(early));
+                }
+                decoding = future::ready(early).boxed();
+                prefilling.await?
+            }
+        };
+        match response.status().as_u16() {
+            200 => {
+                _ = axum::body::to_bytes(response.into_body(), MAX_RESPONSE_BYTES).await;
+                Ok(Prefilled::Sent(decoding))
+            }
+            status if Blame::of_status(status) == Blame::Unlikely => Ok(Prefilled::Ended(Ok(response))),
+            status => Err(PrefillError::Status(status)),
+        }
+    }
+
+    /// Reads the response up to its first token. `None` for the first internal error, which either engine may have caused.
+    pub(super) async fn read_concurrent(
+        &self,
+        mut response: Response,
+        ticket: &mut Ticket,
+    ) -> Result<Option<Begun>, HttpError> {
+        if !response.status().is_success() {
+            response = withhold_if_quoting(response, "bootstrap_").await;
+        }
+        let begun = Begun::read(response, ticket, Preamble::Held).await?;
+        match begun.status() {
+            ..300 => self.count_separate_prefill("ok"),
+            300..500 => self.count_separate_prefill("refused"),
+            500.. if self.failed_transfer.is_none() => return Ok(None),
+            500.. => self.count_separate_prefill("decode_failed"),
+        }
+        Ok(Some(begun))
+    }
+}

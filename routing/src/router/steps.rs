@@ -1,0 +1,76 @@
+//! Decides which requests and engines can have separate steps for prefill and decode. Behind a gateway, another program
+//! runs the steps, so these limits apply only to the proxy.
+
+use crate::Reason;
+use crate::pick::{Candidate, Progress, Role};
+use crate::request::parse::api_of_path;
+use crate::router::request::Front;
+use crate::router::resolve::Resolved;
+use crate::router::route::Route;
+use crate::router::select::Candidates;
+
+/// Removes the prefill engines that can't transfer their blocks.
+pub(super) fn limit_prefill_engines(resolved: &Resolved<'_>, candidates: &mut Candidates) {
+    if resolved.request.front == Front::Proxy {
+        let is_concurrent = candidates.decode.iter().any(|replica| replica.requires_two_steps());
+        candidates
+            .prefill
+            .retain(|replica| if is_concurrent { replica.requires_two_steps() } else { replica.engine.can_transfer() });
+    }
+}
+
+/// Gives the role `Both` to the candidates that would have to compute the prompt and generate the answer.
+pub(super) fn set_effective_roles(resolved: &Resolved<'_>, candidates: &Candidates, described: &mut [Candidate]) {
+    if candidates.decode.iter().all(|replica| replica.role == Role::Both) {
+        return;
+    }
+    let is_proxied = resolved.request.front == Front::Proxy;
+    let sources = if candidates.prefill.is_empty() { &candidates.decode } else { &candidates.prefill };
+    let can_separate = allows_two_steps(resolved) && sources.iter().all(|replica| replica.engine.can_transfer());
+    for (candidate, replica) in described.iter_mut().zip(&candidates.decode) {
+        let is_last_resort = replica.role == Role::Prefill;
+        let has_two_steps = if replica.requires_two_steps() {
+            resolved.may_generate()
+        } else {
+            can_separate && replica.engine.can_transfer()
+        };
+        if is_last_resort || is_proxied && !has_two_steps {
+            candidate.role = Role::Both;
+        }
+    }
+}
+
+/// Checks the route of the proxy to an engine that can't answer alone.
+///
+/// # Errors
+/// The request needs a second engine, and there is none. The choice is then withdrawn.
+pub(super) fn check_second_engine(resolved: &Resolved<'_>, route: &mut Route) -> Result<(), Reason> {
+    if resolved.request.front != Front::Proxy || !route.replica.requires_two_steps() {
+        return Ok(());
+    }
+    if !resolved.may_generate() || resolved.owner.is_some() {
+        route.prefill = None;
+    } else if route.prefill.is_none() {
+        route.booked.update(&Progress::Rejected);
+        return Err(Reason::NoHealthyEngine);
+    }
+    Ok(())
+}
+
+/// True if the engine of a request may be told to pull blocks. Only the proxy can repeat a request whose pull hangs.
+pub(super) fn allows_pull(resolved: &Resolved<'_>) -> bool {
+    resolved.request.front == Front::Proxy && allows_two_steps(resolved)
+}
+
+/// True if both engines would see the same single prompt, and the response needs nothing else from the prefill.
+fn allows_two_steps(resolved: &Resolved<'_>) -> bool {
+    let request = resolved.request;
+    let Some(prompt) = resolved.prompt.as_ref().filter(|_| !request.is_single_step) else { return false };
+    // Truncation depends on the limit of the answer, and a stored response is on one engine.
+    let is_same_prompt = prompt.truncation.is_none() && prompt.previous_response_id.is_none();
+    let needs_only_blocks = prompt.reads_cache && !prompt.returns_text;
+    // The prefill engine frees the blocks after the first read.
+    let is_read_once = prompt.sequences.len() == 1 && !prompt.has_several_answers;
+    let is_left_to_proxy = !prompt.has_transfer_params && !prompt.is_background;
+    is_same_prompt && needs_only_blocks && is_read_once && is_left_to_proxy && api_of_path(request.path) == prompt.api
+}

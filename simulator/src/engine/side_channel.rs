@@ -1,0 +1,111 @@
+//! The port on which engines get blocks from each other. It stands in for NIXL and its control messages: a connection
+//! carries one query and its reply, and no blocks.
+
+use super::Engine;
+use super::behavior::{Connector, Fault};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::collections::{HashMap, HashSet};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::Instant;
+
+/// Time for which a prefill engine keeps blocks that nobody reads. Unlike vLLM, a decode engine never extends it.
+const LEASE_DURATION: Duration = Duration::from_secs(30);
+const MAX_QUERY_BYTES: u64 = 1 << 20;
+
+/// A message to a peer. The reply is a number of blocks.
+#[derive(Serialize, Deserialize)]
+pub(super) enum Query {
+    /// Ends a lease. The reply is 0 if the peer doesn't have the lease.
+    EndLease(String),
+    /// Asks for the leading blocks of a chain from the host tier.
+    Pull(Vec<u64>),
+}
+
+/// Blocks that are kept for a decode engine.
+struct Lease {
+    blocks: usize,
+    start: Instant,
+}
+
+/// An engine's end of the side channel.
+pub(super) struct SideChannel {
+    pub(super) addr: SocketAddr,
+    leases: Mutex<HashMap<String, Lease>>,
+    /// Peers that have replied before.
+    sessions: Mutex<HashSet<SocketAddr>>,
+}
+
+impl SideChannel {
+    pub(super) fn new(addr: SocketAddr) -> Self {
+        Self { addr, leases: Mutex::default(), sessions: Mutex::default() }
+    }
+
+    /// Keeps blocks for a decode engine, and returns the id of the lease.
+    pub(super) fn lease(&self, blocks: usize) -> String {
+        let id = format!("lease-{:016x}", rand::random::<u64>());
+        let mut leases = self.leases.lock();
+        leases.retain(|_, lease| lease.start.elapsed() < LEASE_DURATION);
+        leases.insert(id.clone(), Lease { blocks, start: Instant::now() });
+        id
+    }
+
+    /// Returns a peer's reply, or 0 after a failure. As in vLLM, only the first contact with a peer has a timeout.
+    pub(super) async fn ask(&self, peer: SocketAddr, query: &Query, handshake_timeout: Duration) -> usize {
+        let has_session = self.sessions.lock().contains(&peer);
+        let timeout = if has_session { Duration::MAX } else { handshake_timeout };
+        let Ok(Ok(blocks)) = tokio::time::timeout(timeout, send(peer, query)).await else { return 0 };
+        self.sessions.lock().insert(peer);
+        blocks
+    }
+}
+
+/// Sends a query, and waits for the reply.
+pub(super) async fn send(peer: SocketAddr, query: &Query) -> io::Result<usize> {
+    let mut stream = TcpStream::connect(peer).await?;
+    stream.write_all(&serde_json::to_vec(query)?).await?;
+    stream.shutdown().await?;
+    Ok(stream.read_u64().await? as usize)
+}
+
+/// Replies to the queries of peers. Without a listener, the future never ends.
+pub(super) async fn serve(listener: Option<TcpListener>, engine: Arc<Engine>) -> io::Result<()> {
+    let Some(listener) = listener else { return std::future::pending().await };
+    loop {
+        let (stream, _) = listener.accept().await?;
+        tokio::spawn(reply(stream, Arc::clone(&engine)));
+    }
+}
+
+async fn reply(mut stream: TcpStream, engine: Arc<Engine>) -> io::Result<()> {
+    let mut query = Vec::new();
+    (&mut stream).take(MAX_QUERY_BYTES).read_to_end(&mut query).await?;
+    if engine.control.fault() == Some(Fault::CrashInTransfer) {
+        engine.control.set_fault(None);
+        engine.crash.cancel();
+        return Ok(());
+    }
+    engine.control.wait_for_end_of(Fault::SilentSideChannel).await;
+    let blocks = match serde_json::from_slice(&query)? {
+        Query::EndLease(id) => end_lease(&engine, &id).unwrap_or(0),
+        Query::Pull(chain) if engine.behavior.connector == Some(Connector::PeerTier) => {
+            // The scheduler replies between its steps.
+            engine.control.wait_for_end_of(Fault::Stall).await;
+            engine.blocks.lock().await.cache.cached_prefix(&chain)
+        }
+        Query::Pull(_) => 0,
+    };
+    stream.write_u64(blocks as u64).await
+}
+
+/// Frees the blocks of a lease, and returns their number unless the lease has expired.
+fn end_lease(engine: &Engine, id: &str) -> Option<usize> {
+    let lease = engine.side_channel.as_ref()?.leases.lock().remove(id)?;
+    engine.control.count().open_leases -= 1;
+    (lease.start.elapsed() < LEASE_DURATION).then_some(lease.blocks)
+}

@@ -1,0 +1,73 @@
+//! `prefixd replay --target-ttft --target-tpot`: prints how many engines a trace needs.
+
+use crate::{print, table};
+use indicatif::ProgressBar;
+use prefixd_server::config::parse;
+use prefixd_simulator::replay::{self, Fleet, Options, Sizing, Targets, trace};
+use std::time::Duration;
+
+/// Flags for the latency targets.
+#[derive(Debug, clap::Args)]
+pub(super) struct TargetFlags {
+    /// Instead of comparing policies, find the numbers of prefill and decode engines for this time to the first token
+    #[arg(long, value_name = "DURATION", requires = "target_tpot", conflicts_with_all = ["engines", "load", "server", "fleet_sizes"], value_parser = parse::argument(target))]
+    target_ttft: Option<Duration>,
+    /// Target for the mean time between the output tokens of a request
+    #[arg(long, value_name = "DURATION", requires = "target_ttft", value_parser = parse::argument(target))]
+    target_tpot: Option<Duration>,
+    /// Percentile of the requests to which each target applies
+    #[arg(long, value_name = "N", default_value_t = 90, requires = "target_ttft", value_parser = clap::value_parser!(u8).range(1..=100))]
+    target_percentile: u8,
+}
+
+impl TargetFlags {
+    pub(super) fn targets(&self) -> Option<Targets> {
+        Some(Targets {
+            ttft_s: self.target_ttft?.as_secs_f64(),
+            tpot_s: self.target_tpot?.as_secs_f64(),
+            percentile: self.target_percentile.into(),
+        })
+    }
+}
+
+fn target(text: &str) -> Result<Duration, String> {
+    parse::duration(Duration::from_millis(1)..=Duration::from_hours(1))(text)
+}
+
+/// Searches for the fleets, and prints the result.
+pub(super) fn run(options: &Options, trace: &[trace::Request], targets: Targets, as_json: bool) {
+    let progress = ProgressBar::new_spinner();
+    let on_start = |fleet: Fleet| progress.set_message(format!("simulating {fleet}"));
+    let sizing = tokio::task::block_in_place(|| replay::size(options, trace, targets, on_start));
+    progress.finish_and_clear();
+    match as_json {
+        true => {
+            print::line(&serde_json::json!({"seed": options.seed, "targets": targets, "sizing": sizing}).to_string())
+        }
+        false => print::text(&to_text(&sizing, targets.percentile)),
+    }
+}
+
+fn to_text(sizing: &Sizing, percentile: f64) -> String {
+    let ttft = format!("p{percentile} TTFT s");
+    let tpot = format!("p{percentile} TPOT ms");
+    let mut rows = vec![["engines", &ttft, &tpot, "cached", "targets"].map(str::to_owned)];
+    for trial in &sizing.trials {
+        rows.push([
+            trial.fleet.to_string(),
+            format!("{:.2}", trial.ttft_s),
+            format!("{:.1}", 1e3 * trial.tpot_s),
+            format!("{:.0}%", 100.0 * trial.cached),
+            if trial.meets_targets { "met" } else { "missed" }.to_owned(),
+        ]);
+    }
+    let answer = |fleet: Option<Fleet>| match fleet {
+        Some(fleet) => fleet.to_string(),
+        None => "none; the largest fleet above shows which target is out of reach".to_owned(),
+    };
+    let mut text = table::render(&rows);
+    text += &format!("\nSmallest fleets that meet the targets at {:.2} requests/s:\n", sizing.requests_per_s);
+    text += &format!("  without roles: {}\n", answer(sizing.combined));
+    text += &format!("  with roles:    {}\n", answer(sizing.separate));
+    text
+}

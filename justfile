@@ -124,10 +124,10 @@ generate-python:
 generate-manifests:
     PREFIXD_WRITE_MANIFESTS=1 cargo test --test tidy manifests
 
-# Write docs/CONFIGURATION.md
+# Write docs/CONFIGURATION.md and docs/COMMANDS.md
 [group('generate')]
-generate-settings:
-    PREFIXD_WRITE_DOCS=1 cargo test -p prefixd-server --lib config
+generate-references:
+    PREFIXD_WRITE_DOCS=1 cargo test --test tidy references
 
 # Build the book
 [group('generate')]
@@ -179,10 +179,20 @@ debian BINARY:
 check-debian PACKAGE:
     deploy/debian/check.sh {{ PACKAGE }}
 
-# Build a wheel with the binary, and try it
+# Print the licenses of the third-party code in the binary
 [group('release')]
-wheel *FLAGS:
-    deploy/wheel/build.sh {{ FLAGS }}
+licenses TARGET_TRIPLE:
+    deploy/licenses.py {{ TARGET_TRIPLE }}
+
+# Install and run the files of a release in a clean system
+[group('release')]
+check-release *DIRECTORY:
+    deploy/check-release.sh {{ DIRECTORY }}
+
+# Record the files and messages that later versions must read
+[group('release')]
+record-fixtures BINARY:
+    tests/fixtures/record.py {{ BINARY }}
 
 # Build the files of a release
 [group('release')]

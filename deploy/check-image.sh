@@ -2,7 +2,7 @@
 # Builds the final stage of the Dockerfile around an existing binary and runs it, without a container engine and without a
 # registry: buildah works in a chroot, and the base image is made from this machine's C library. Needs root and buildah.
 #
-#   deploy/check-image.sh [BINARY [ARCHIVE]]      default: target/debug/prefixd
+#   deploy/check-image.sh [BINARY [ARCHIVE THIRD_PARTY_LICENSES]]      default: target/debug/prefixd
 #
 # ARCHIVE is written for `docker load` and `podman load`.
 set -euo pipefail
@@ -20,6 +20,19 @@ mkdir -p "$work/base" "$work/build/out/data"
 { ldd "$binary" 2>/dev/null || true; } | { grep -o '/[^ ]*' || true; } | while read -r library; do
     install -D "$(realpath "$library")" "$work/base$library"
 done
+install -d --mode=1777 "$work/base/tmp"
+if [ -n "${2-}" ]; then
+    # Only the public authorities: the bundle in /etc/ssl may include private authorities of this machine.
+    mkdir -p "$work/base/etc/ssl/certs" "$work/base/var/lib/dpkg/status.d"
+    awk 1 /usr/share/ca-certificates/mozilla/*.crt >"$work/base/etc/ssl/certs/ca-certificates.crt"
+    # Vulnerability scanners read the versions of the system and its packages.
+    cp --parents /etc/os-release /usr/share/common-licenses/{LGPL-2.1,MPL-2.0} "$work/base"
+    for package in libc6 ca-certificates; do
+        dpkg --status "$package" >"$work/base/var/lib/dpkg/status.d/$package"
+        cp --parents "/usr/share/doc/$package/copyright" "$work/base"
+    done
+    cp "$3" "$work/base"
+fi
 container=$(buildah "${store[@]}" from scratch)
 buildah "${store[@]}" copy --quiet "$container" "$work/base" / >/dev/null
 buildah "${store[@]}" commit --quiet "$container" "$base" >/dev/null
@@ -32,8 +45,8 @@ buildah "${store[@]}" build --quiet --isolation chroot --pull-never --target ima
 
 echo "== the image's own settings are accepted"
 container=$(buildah "${store[@]}" from --pull-never "$image")
-buildah "${store[@]}" run --isolation chroot "$container" -- /usr/local/bin/prefixd serve --check
-buildah "${store[@]}" inspect --type image --format '{{.OCIv1.Config.User}} {{.OCIv1.Config.Entrypoint}} {{.OCIv1.Config.Cmd}}' "$image"
+buildah "${store[@]}" run --isolation chroot "$container" -- /usr/local/bin/prefixd serve --check >/dev/null
+buildah "${store[@]}" inspect --type image --format '{{.OCIv1.Config.User}} {{.OCIv1.Config.Entrypoint}} {{println .OCIv1.Config.Cmd}}' "$image"
 if [ -n "${2-}" ]; then
     version=$("$binary" --version | cut -d' ' -f2)
     buildah "${store[@]}" push --quiet "$image" "docker-archive:$2:prefixd:$version"

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 const FILES: [&str; 7] = [
     "inferencecache/v1alpha1/inferencecache.proto",
     "prefixd/engine/v1/engine.proto",
-    "prefixd/follow/v1/follow.proto",
+    "prefixd/subscribe/v1/subscribe.proto",
     "prefixd/live/v1/live.proto",
     "prefixd/node/v1/node.proto",
     "prefixd/admin/v1/admin.proto",
@@ -22,7 +22,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut public = descriptors.clone();
     public.file.retain(|file| file.package() == "inferencecache.v1alpha1");
     let mut prost = tonic_prost_build::Config::new();
-    prost.bytes([".inferencecache.v1alpha1", ".prefixd.engine.v1", ".prefixd.follow.v1", ".prefixd.node.v1", ".envoy"]);
+    prost.bytes([
+        ".inferencecache.v1alpha1",
+        ".prefixd.engine.v1",
+        ".prefixd.subscribe.v1",
+        ".prefixd.node.v1",
+        ".envoy",
+    ]);
     let builder = tonic_prost_build::configure().codec_path("crate::codec::Codec");
     builder.clone().include_file("packages.rs").compile_fds_with_config(descriptors, prost)?;
 

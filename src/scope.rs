@@ -3,16 +3,16 @@
 /// Values for fields that JSON from standard input leaves out.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Scope {
-    /// Tenant [default: default]
+    /// Tenant ID [default: default]
     #[arg(long, value_name = "ID")]
     tenant: Option<String>,
-    /// Model [default: default]
+    /// Model name [default: default]
     #[arg(long, value_name = "ID")]
     model: Option<String>,
     /// Hash scheme; hashes match only within the same scheme [default: vllm]
     #[arg(long, value_name = "NAME")]
     scheme: Option<String>,
-    /// Adapter (LoRA) [default: none, the base model]
+    /// LoRA adapter [default: the base model]
     #[arg(long, value_name = "ID")]
     adapter: Option<String>,
 }

@@ -36,6 +36,8 @@ const REPLICAS: usize = 500;
 const MAX_GROWTH_BYTES: u64 = (2 * (32 + 16) + 100) * MIB;
 /// CPU time for each byte of the attacker, compared with that of ordinary messages.
 const MAX_CPU_RATIO: f64 = 5.0;
+/// The same ratio for [`crowded`]. The work depends on the number of blocks, and its blocks take 5 bytes instead of 19.
+const MAX_CROWDED_CPU_RATIO: f64 = MAX_CPU_RATIO * 19.0 / 5.0;
 /// Time of the honest tenant's reports beside the attacker, compared with that beside a tenant with ordinary messages.
 const MAX_LATENCY_RATIO: f64 = 2.0;
 /// Replicas that share the blocks of [`crowded`], and the blocks.
@@ -344,4 +346,23 @@ async fn the_most_expensive_messages_cost_what_the_documentation_says() {
         let most = 3.0 * (2 * bytes + 100 * (messages + 1)) as f64 + MIB as f64;
         assert!(log <= most, "message {at} of {bytes} bytes takes {log} bytes of the log");
     }
+}
+
+/// Measures a fixed number of reports without other tenants. The log throttles these reports, so in a phase of fixed
+/// length the CPU time for the honest tenant would be attributed to few bytes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reports_of_blocks_on_many_replicas_take_bounded_cpu_time() {
+    let _alone = MACHINE.lock().await;
+    let mut cluster = Cluster::new(1, &["--max-index-entries=50000"]);
+    cluster.start().await;
+    let cpu_per_byte = async |calls: fn(u64) -> Vec<Call>| {
+        let bytes: usize = calls(0).iter().map(Call::bytes).sum();
+        cost(&cluster, calls).await.0.as_secs_f64() / bytes as f64
+    };
+    // CPU time is counted in steps of 10 ms, so the baseline has as many messages as fit into the index.
+    let baseline = cpu_per_byte(|round| [ordinary(2 * round), ordinary(2 * round + 1)].concat()).await;
+    fill_index(&cluster).await;
+    let ratio = cpu_per_byte(crowded).await / baseline;
+    println!("a byte takes {ratio:.1} times the {:.0} ns of an ordinary byte", baseline * 1e9);
+    assert!(ratio <= MAX_CROWDED_CPU_RATIO, "a byte takes {ratio:.1} times the CPU time of an ordinary byte");
 }

@@ -19,7 +19,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [chaos, loom, miri, fuzz, advisories, soak]
+        part: [chaos, loom, miri, fuzz, mutants, advisories, soak]
     steps:
       - uses: actions/checkout@v5
       - run: .ci/nightly ${{ matrix.part }}

@@ -16,7 +16,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     container:
       image: rust:1-trixie
-      # The check of the image runs a container.
+      # The checks of the files need namespaces.
       options: --privileged
     timeout-minutes: 60
     steps:

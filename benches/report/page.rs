@@ -6,9 +6,9 @@ use std::path::Path;
 use std::process::Command;
 
 const HEADER: &str = "\
-# Results of scripts/bench
+# All benchmark results
 
-The script writes this file. [BENCHMARKS.md](../BENCHMARKS.md) explains the figures.
+`scripts/bench` generates this page. [Benchmarks](../BENCHMARKS.md#index-and-replication) explains the figures.
 
 ";
 
@@ -36,7 +36,7 @@ pub fn write(path: &Path, figures: &Figures, rounds: u32) -> Result<(), BenchErr
     Ok(())
 }
 
-/// Returns date, commit, hardware and system.
+/// Returns date, hardware and system.
 fn machine(rounds: u32) -> Result<String, BenchError> {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let (processor, memory, load) = (read("/proc/cpuinfo"), read("/proc/meminfo"), read("/proc/loadavg"));
@@ -48,12 +48,9 @@ fn machine(rounds: u32) -> Result<String, BenchError> {
         let output = Command::new(program).args(arguments).output()?;
         Ok(String::from_utf8(output.stdout)?.trim().to_owned())
     };
-    let is_clean = run("git", &["status", "--porcelain", "-uno"])?.is_empty();
     Ok(format!(
-        "{}, commit {}{}; {} cores of {}, {} of memory, {}, {}; load at the end {}. {rounds} rounds.\n",
+        "{}; {} cores of {}, {} of memory, {}, {}; final load average {}. {rounds} rounds.\n",
         run("date", &["-u", "+%F"])?,
-        run("git", &["rev-parse", "--short", "HEAD"])?,
-        if is_clean { "" } else { " with uncommitted changes" },
         std::thread::available_parallelism()?,
         value(&processor, "model name"),
         value(&memory, "MemTotal"),

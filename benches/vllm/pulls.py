@@ -14,7 +14,7 @@ from offloading import COMPLETIONS, engine_command, parse_options, rng, tier_set
 from token_ids import CHAT, MESSAGES, RESPONSES
 
 TOKENS = 6000
-# See docs/OFFLOADING.md.
+# See docs/offload-caches.md.
 DEADLINE_SECONDS = 6
 
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds a Debian package with the binary, its systemd unit, man pages and completions.
 #
-#   deploy/debian/build.sh [BINARY]      default: a build with the profile `dist`
+#   deploy/debian/build.sh [BINARY [THIRD_PARTY_LICENSES]]      default: a build with the profile `dist`
 #
 # The package is written to target/debian.
 set -euo pipefail
@@ -12,18 +12,23 @@ fi
 binary=${1:-target/dist/prefixd}
 version=$("$binary" --version | cut -d' ' -f2)
 architecture=$(dpkg --print-architecture)
-# The C library that the binary was linked with, or a later one. A static binary needs none.
-depends=
-if readelf --dynamic "$binary" | grep --quiet NEEDED; then
-    depends="Depends: libc6 (>= $(dpkg-query --showformat='${Version}' --show libc6 | cut -d- -f1)), libgcc-s1"$'\n'
+# The newest version of the C library whose symbols the binary uses.
+glibc=$(readelf --version-info "$binary" | grep --only-matching 'GLIBC_[0-9][0-9.]*' | sort --version-sort | tail -n 1)
+depends="libc6 (>= ${glibc#GLIBC_})"
+if [[ $(readelf --dynamic "$binary") == *libgcc_s* ]]; then
+    depends+=", libgcc-s1"
 fi
 
 root=$(mktemp -d)
 trap 'rm -rf "$root"' EXIT
-install -D --mode=755 --strip "$binary" "$root/usr/bin/prefixd"
+install -d --mode=755 "$root" "$root/usr/bin"
+strip --strip-debug -o "$root/usr/bin/prefixd" "$binary"
 install -D --mode=644 --target-directory="$root/usr/lib/systemd/system" deploy/debian/prefixd.service
 install -D --mode=644 --target-directory="$root/etc/prefixd" deploy/debian/prefixd.toml
 install -D --mode=644 LICENSE "$root/usr/share/doc/prefixd/copyright"
+if [ -n "${2-}" ]; then
+    install --mode=644 "$2" "$root/usr/share/doc/prefixd"
+fi
 install -d "$root/usr/share/man/man1"
 "$binary" generate man "$root/usr/share/man/man1"
 gzip --best --no-name "$root"/usr/share/man/man1/*
@@ -39,13 +44,16 @@ Package: prefixd
 Version: $version
 Architecture: $architecture
 Maintainer: prefixd maintainers <maintainers@prefixd.invalid>
-${depends}Section: net
+Depends: $depends
+Recommends: ca-certificates
+Section: net
 Priority: optional
 Installed-Size: $(du --summarize --block-size=1K "$root" | cut -f1)
-Description: index of which inference engine has a prompt's prefix cached
- Inference engines report which prompt prefixes their KV cache holds. LLM gateways ask for the engine that has most of a prompt.
+Description: cache-aware router for LLM inference engines
+ prefixd sends each request to the inference engine that already has the
+ prefix of the prompt in its KV cache.
 CONTROL
 mkdir -p target/debian
 package=target/debian/prefixd_${version}_$architecture.deb
-dpkg-deb --root-owner-group --build "$root" "$package" >/dev/null
+dpkg-deb --root-owner-group -Zgzip -z6 --build "$root" "$package" >/dev/null
 echo "$package"

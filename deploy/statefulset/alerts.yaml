@@ -40,7 +40,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: prefixd member {{ $labels.member }} in {{ $labels.namespace }} is {{ $value | humanize }} log entries behind
-          description: Above --max-lag (10,000) it becomes unready. A quorum can't use it until it has caught up.
+          description: Above 10,000 log entries it becomes unready. A quorum can't use it until it has caught up.
           runbook: deploy/statefulset/README.md#member-lags
       - alert: PrefixdApplyLags
         expr: prefixd_raft_apply_lag_entries > 1000

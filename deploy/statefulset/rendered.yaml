@@ -291,14 +291,14 @@ spec:
             - name: POD_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
             - { name: PREFIXD_DATA_DIR, value: "/data/prefixd" }
+            - { name: PREFIXD_DEFAULT_TENANT, value: "default" }
             - { name: PREFIXD_ENDPOINT_PICKER_ADDR, value: "0.0.0.0:9002" }
             - { name: PREFIXD_ENDPOINT_PICKER_HEALTH_ADDR, value: "0.0.0.0:9003" }
             - { name: PREFIXD_ENGINE_NETWORKS, value: "none" }
-            - { name: PREFIXD_GATEWAY_TENANT, value: "default" }
             - { name: PREFIXD_GRPC_ADDR, value: "0.0.0.0:9090" }
             - { name: PREFIXD_HTTP_ADDR, value: "0.0.0.0:8080" }
+            - { name: PREFIXD_INSECURE_ANONYMOUS_CLIENTS, value: "true" }
             - { name: PREFIXD_INSECURE_DISABLE_AUTH, value: "true" }
-            - { name: PREFIXD_INSECURE_GATEWAY_PORTS, value: "true" }
             - { name: PREFIXD_LOG_FORMAT, value: "json" }
             - { name: PREFIXD_NODE_ADDR, value: "0.0.0.0:9091" }
             - { name: PREFIXD_PEERS, value: "router-0=router-0.router-nodes:9091,router-1=router-1.router-nodes:9091,router-2=router-2.router-nodes:9091" }

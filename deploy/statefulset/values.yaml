@@ -17,17 +17,17 @@ fullnameOverride: ""
 #     port: 8000                      # their HTTP port; default: 8000
 #     ports: [8000, 8001]             # instead of `port`, if each pod has several engines or data-parallel ranks
 #     namespace: inference            # default: that of the release
-#     shortestFirst: true             # short prefills overtake long ones (docs/SCHEDULING.md)
-#     admission: true                 # new conversations wait until the caches have room (docs/ADMISSION.md)
+#     shortestFirst: true             # short prefills overtake long ones (docs/schedule-prefills.md)
+#     admission: true                 # new conversations wait until the caches have room (docs/control-admission.md)
 #     createInferencePool: true       # also create an InferencePool that names this release as its endpoint picker
 #   qwen:
 #     inferencePool: qwen             # take the labels and the ports from this InferencePool
 #   lab:
 #     urls: [http://gpu1:8000]        # engines anywhere; for their KV events, add a rule to networkPolicy.egress
 # For separate prefill and decode, label the pods with prefixd.io/role or llm-d.ai/role, or write URLs as prefill=URL and
-# decode=URL (docs/DISAGGREGATION.md).
+# decode=URL (docs/separate-prefill.md).
 pools: {}
-# Networks of engines that are in no pool and register through a sidecar, as CIDR or TENANT=CIDR (docs/SECURITY.md).
+# Networks of engines that are in no pool and register through a sidecar, as CIDR or TENANT=CIDR (docs/secure-a-cluster.md).
 engineNetworks: []
 
 # The gateway that calls the endpoint picker: README.md, "Connect a gateway".
@@ -38,7 +38,7 @@ gateway:
   namespaces: []
   networks: []
 
-# docs/ADMISSION.md
+# docs/control-admission.md
 admission:
   # Longest wait for room, in pools with `admission: true`.
   timeoutSeconds: 540
@@ -46,13 +46,13 @@ admission:
   priorityHeader: ""
   # Requests get status 429 when all engines have this many waiting requests; 0 for no limit.
   maxWaitingRequests: 0
-# Paths that the proxy forwards besides the inference paths, such as /v1/files/** (docs/PROXY.md).
+# Paths that the proxy forwards besides the inference paths, such as /v1/files/** (docs/proxy-reference.md).
 proxyPaths: []
-# Pass on the fields with which clients can instruct an engine, such as kv_transfer_params (docs/SECURITY.md).
+# Pass on the fields with which clients can instruct an engine, such as kv_transfer_params (docs/secure-a-cluster.md).
 trustClients: false
 
 logLevel: info
-# One line of JSON for each request, on standard output (docs/REQUESTS.md).
+# One line of JSON for each request, on standard output (docs/inspect-requests.md).
 accessLog: false
 # Collector of traces (OTLP over gRPC), such as http://collector.monitoring:4317.
 otlpEndpoint: ""
@@ -62,14 +62,14 @@ tenant: ""
 # Secret whose entry `key` is the API key of the pools' engines, if they need one.
 engineKeySecret: ""
 # Secret whose entry `tokens` has the keys that clients then need, with their rights, names and cache salts
-# (docs/SECURITY.md). Its entry `test-token` is the key for `helm test`.
+# (docs/secure-a-cluster.md). Its entry `test-token` is the key for `helm test`.
 tenantTokensSecret: ""
 
 # Number of nodes. To use fewer later, remove members first: README.md, "Scale the nodes".
 replicas: 3
 # If true, no node runs: for a restore or a recovery.
 stopped: false
-# The index takes up to 40% of the memory limit (docs/SIZING.md). There is no CPU limit, since a throttled leader
+# The index takes up to 40% of the memory limit (docs/size-a-cluster.md). There is no CPU limit, since a throttled leader
 # misses heartbeats.
 resources:
   requests: { cpu: 500m, memory: 1Gi }
@@ -152,7 +152,7 @@ networkPolicy:
   egress: []
 
 policies:
-  # Source of policies and quotas (docs/POLICY.md):
+  # Source of policies and quotas (docs/set-policies.md):
   #   push        `prefixd ctl policy set`, or an external controller
   #   file        `document` below
   #   kubernetes  the CachePolicy and CacheTenant resources of all namespaces

@@ -1,6 +1,6 @@
-//! What an engine says about its settings and its events.
+//! The settings and event sockets that an engine reports.
 //!
-//! An engine chooses only the ports of its sockets. Their host is always that of its URL.
+//! An engine chooses only the ports of its sockets. The host always comes from the engine's URL.
 
 use crate::kind::Kind;
 use crate::metrics::MAX_RANKS;
@@ -10,15 +10,15 @@ use std::collections::BTreeMap;
 pub const EVENTS_PORT: u16 = 5557;
 /// Port for repeated events. Engines have no default; this is the one in our examples.
 pub const REPLAY_PORT: u16 = 5657;
-/// Most characters of a version or an address that are kept.
+/// Maximum number of characters of a version or an address that are kept.
 const MAX_TEXT_CHARS: usize = 128;
 
-/// What an engine says of itself.
+/// The properties that an engine reports about itself.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Description {
     /// Program.
     pub kind: Kind,
-    /// Version; empty if the engine doesn't tell.
+    /// The version; empty if the engine doesn't report it.
     pub version: String,
     /// Names of the model, of which requests use any; the first one is the default.
     pub models: Vec<String>,
@@ -28,17 +28,17 @@ pub struct Description {
     pub phase: Option<Phase>,
     /// Port for transfers from prefill to decode; 0 if there is none.
     pub bootstrap_port: u32,
-    /// Tokens of a block; 0 if only events tell.
+    /// Block size in tokens; 0 if it is only available from events.
     pub block_tokens: u32,
-    /// True if peers can pull the blocks that it has offloaded.
+    /// True if peers can pull the blocks that the engine has offloaded.
     pub has_peer_tier: bool,
     /// Where the events come from.
     pub events: Events,
-    /// False if `events` has the usual ports, because the engine doesn't tell its own.
+    /// False if `events` assumes the default ports, because the engine doesn't report its ports.
     pub has_told_sockets: bool,
     /// Settings that cost cache hits, or hide them.
     pub advice: Vec<Advice>,
-    /// Start of the process in seconds since the Unix epoch, if it tells.
+    /// Start of the process in seconds since the Unix epoch, if reported.
     pub started_at: Option<f64>,
 }
 
@@ -68,7 +68,7 @@ pub enum Phase {
 pub struct Advice {
     /// The effect of the setting, without a capital letter or a full stop.
     pub problem: &'static str,
-    /// What to do, as a sentence.
+    /// The suggested fix, as a sentence.
     pub remedy: &'static str,
     /// True if the engine can't have any cache hit.
     pub prevents_hits: bool,
@@ -87,12 +87,12 @@ impl Advice {
 /// Where an engine sends its events.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub enum Events {
-    /// Sockets of each data-parallel rank, as the engine says. If it doesn't tell, those with the usual ports.
+    /// The sockets of each data-parallel rank: as reported by the engine, or else at the default ports.
     On(BTreeMap<u32, Sockets>),
-    /// The engine says that it sends none.
+    /// The engine reports that events are disabled.
     #[default]
     Off,
-    /// The engine sends them to this address, instead of listening on it.
+    /// The engine connects to this address instead of listening on it.
     Outgoing(String),
 }
 
@@ -105,7 +105,7 @@ pub struct Sockets {
     pub replay: Option<String>,
 }
 
-/// The beginning of an engine's text, in a form that can be logged.
+/// Truncates and sanitizes a string from an engine for logging.
 pub(crate) fn shortened(text: &str) -> String {
     text.chars().take(MAX_TEXT_CHARS).filter(|c| !c.is_control()).collect()
 }

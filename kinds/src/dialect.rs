@@ -1,4 +1,4 @@
-//! What differs between the kinds of engines.
+//! The trait that each kind of engine implements.
 
 use crate::description::Description;
 use crate::metrics::Metrics;
@@ -49,7 +49,7 @@ pub trait Dialect: Sync {
         &[]
     }
 
-    /// The engine's load; `None` if the pages don't have it.
+    /// Parses the engine's load; `None` if the pages don't contain it.
     fn load(&self, _pages: &Pages) -> Option<Metrics> {
         None
     }
@@ -59,7 +59,7 @@ pub trait Dialect: Sync {
         false
     }
 
-    /// The pages for [`Dialect::describe`], besides those of the load.
+    /// The paths to fetch for [`Dialect::describe`], in addition to the load pages.
     fn description_pages(&self) -> &'static [&'static str] {
         &[]
     }
@@ -102,12 +102,13 @@ pub trait Dialect: Sync {
         None
     }
 
-    /// The calls for token ids; `None` if this kind is never asked for them.
+    /// The engine's tokenization API; `None` if prefixd doesn't use this kind for tokenization.
     fn tokenizer(&self) -> Option<&'static dyn Tokenizer> {
         None
     }
 
-    /// True if a version is known to use `kv_transfer_params.prompt_token_ids` at a path, instead of tokenizing the prompt.
+    /// True if a version is known to use `kv_transfer_params.prompt_token_ids` at a path, instead of tokenizing the
+    /// prompt.
     fn takes_token_ids(&self, _version: &str, _path: &str) -> bool {
         false
     }
@@ -171,7 +172,7 @@ pub trait Dialect: Sync {
 /// A path of an engine's own API, without a slash at its end, and its purpose.
 pub type NativePath = (&'static str, Purpose);
 
-/// What a [`NativePath`] is for.
+/// The purpose of a [`NativePath`].
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Purpose {
     /// POST with the messages of a chat.

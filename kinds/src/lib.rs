@@ -1,7 +1,8 @@
-//! What prefixd knows about each kind of inference engine. No other crate knows an engine's own paths or metric names.
+//! Support for each kind of inference engine. No other crate contains engine-specific paths or metric names.
 //!
 //! A [`Kind`] dereferences to its [`Dialect`], which each kind implements in a file of its own. Dialects do no IO: they
-//! name pages and parse them, and a [`PageReader`] requests the pages. Everything that an engine sends is untrusted.
+//! list and parse *pages*, the responses to GET requests such as `/metrics`, which a [`PageReader`] fetches. Everything
+//! that an engine sends is untrusted.
 
 #![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
 

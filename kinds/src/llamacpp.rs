@@ -94,10 +94,10 @@ impl Dialect for LlamaCpp {
         if pages.get(SLOTS).is_none() {
             let remedy = match pages.get(PROPS) {
                 Some(_) => "Run one server for each model, without --no-slots.",
-                None => "Put its current API key into --engine-key-file.",
+                None => "Put the engine's current API key into --engine-key-file.",
             };
             engine.advice.push(Advice {
-                problem: "its slots can't be read, so it is assumed to have four",
+                problem: "the engine's slots can't be read, so four slots are assumed",
                 remedy,
                 prevents_hits: false,
             });

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 pub const MAX_RANKS: usize = 256;
 /// Largest value of a sample. Larger and negative values are ignored, as is NaN.
 const MAX_VALUE: f64 = 1e18;
-/// Most running or waiting requests that count for a rank.
+/// Cap on the running or waiting requests that a rank can report.
 const MAX_REQUESTS: f64 = 1e6;
 
 /// Metrics of an engine.
@@ -50,7 +50,7 @@ pub struct RankMetrics {
     pub(crate) is_asleep: bool,
     /// Size of a block of the KV cache; 0 if it isn't on the page.
     pub block_tokens: u32,
-    /// True if the engine says that it doesn't reuse prefixes.
+    /// True if the engine reports that prefix caching is disabled.
     pub is_prefix_caching_off: bool,
     /// True if the engine keeps copies of blocks in its own host memory.
     pub has_host_tier: bool,
@@ -58,14 +58,14 @@ pub struct RankMetrics {
     pub pulls: PullMetrics,
 }
 
-/// What a rank tells of the blocks that it pulls from peers.
+/// A rank's metrics for pulls from peers.
 #[derive(Copy, Clone, Debug, Default, PartialEq)]
 pub struct PullMetrics {
     /// True if it can pull blocks, and serves its own.
     pub has_peer_tier: bool,
     /// Waiting requests that wait for something other than their turn, such as a pull.
     pub blocked_requests: Option<f64>,
-    /// Prompt tokens that it has pulled.
+    /// Prompt tokens that the rank has pulled.
     pub tokens: f64,
     /// Time that its requests have waited for blocks from any offload tier.
     pub seconds: f64,
@@ -73,7 +73,7 @@ pub struct PullMetrics {
 
 /// How the Prometheus page of a kind is read.
 pub(crate) struct Exposition {
-    /// Beginning of the metric names.
+    /// The common prefix of the metric names.
     pub(crate) prefix: &'static str,
     /// Label with the data-parallel rank.
     pub(crate) rank_label: &'static str,
@@ -114,7 +114,7 @@ pub(crate) fn requests(count: f64) -> Option<f64> {
 }
 
 impl Metrics {
-    /// True if the engine has stated how many requests it has.
+    /// True if the engine has reported its request counts.
     pub fn has_load(&self) -> bool {
         self.ranks.values().any(|rank| rank.running.is_some() || rank.waiting.is_some())
     }

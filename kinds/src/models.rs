@@ -3,9 +3,9 @@
 use prefixd_net::bounded_json::{FirstElements, Lenient};
 use serde::Deserialize;
 
-/// Most models and adapters of an engine. Further entries are ignored.
+/// Maximum number of models and adapters of an engine. Further entries are ignored.
 pub const MAX_MODELS: usize = 4_096;
-/// Most further names of a model.
+/// Maximum number of further names of a model.
 const MAX_ALIASES: usize = 8;
 /// Longest name of a model. An entry with a longer name is ignored.
 pub const MAX_NAME_BYTES: usize = 1_024;
@@ -21,7 +21,7 @@ pub struct ServedModel {
     pub parent: Option<String>,
     /// Name of the engine's program; empty if it is unknown.
     pub owned_by: String,
-    /// Most tokens of a prompt and its answer. Only vLLM and SGLang define it.
+    /// The context length in tokens. Only vLLM and SGLang define it.
     pub max_model_len: Option<u64>,
 }
 
@@ -41,7 +41,7 @@ struct Entry {
     max_model_len: Lenient<u64>,
 }
 
-/// Reads the page. Returns `None` if it is no list of models.
+/// Reads the page. Returns `None` if the page is not a list of models.
 pub fn parse_models(page: &[u8]) -> Option<Vec<ServedModel>> {
     let page: Page = serde_json::from_slice(page).ok()?;
     let is_short = |name: &String| name.len() <= MAX_NAME_BYTES;

@@ -1,4 +1,4 @@
-//! The pages that an engine has served.
+//! Response bodies fetched from an engine, by path.
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;

@@ -22,7 +22,7 @@ pub struct PageReader<'a> {
     pub url: &'a BaseUrl,
     /// Authorization header, if the engine needs one.
     pub authorization: Option<&'a str>,
-    /// Size limit of a page. A larger page counts as absent.
+    /// Size limit of a page. A larger page is considered absent.
     pub max_bytes: usize,
 }
 
@@ -52,7 +52,7 @@ impl PageReader<'_> {
         Ok(kind.load(&pages).unwrap_or_default())
     }
 
-    /// Reads the version, which is empty if the engine doesn't tell.
+    /// Reads the version, which is empty if the engine doesn't report it.
     pub async fn version(self, kind: Kind) -> String {
         let pages = self.pages(kind, kind.description_pages()).await.unwrap_or_default();
         let mut description = Description::default();

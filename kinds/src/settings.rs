@@ -2,7 +2,7 @@
 
 use crate::description::Phase;
 
-/// What an engine tells of its settings. The default is for an engine that tells nothing.
+/// The settings that an engine reports. The default applies to an engine that reports no settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     /// Set if it runs only this phase, and refuses ordinary requests.
@@ -20,7 +20,7 @@ pub struct Settings {
 /// The address at which an engine serves blocks to its peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerAddress {
-    /// `None` if the engine doesn't tell. The port is then only the default.
+    /// `None` if the engine doesn't report the host. The port is then only the default.
     pub host: Option<String>,
     /// Port of rank 0. The other ranks follow.
     pub port: u16,
@@ -34,14 +34,14 @@ pub enum Scheduler {
     Arrival,
     /// By [`crate::Dialect::priority_header`].
     Priority,
-    /// It lets short prefills pass long ones by itself.
+    /// The engine's own scheduler lets short prefills overtake long prefills.
     Own,
 }
 
 /// How an engine transfers blocks between prefill and decode.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub enum Connector {
-    /// The engine doesn't tell.
+    /// The engine doesn't report this setting.
     #[default]
     Unknown,
     /// With vLLM's `NixlConnector`.

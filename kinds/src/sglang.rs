@@ -147,7 +147,7 @@ impl Dialect for Sglang {
         if pages.get(METRICS).is_none() {
             engine.advice.push(Advice {
                 problem: "no metrics, so the predicted cache hits can't be confirmed",
-                remedy: "Start it with --enable-metrics --enable-cache-report.",
+                remedy: "Start the engine with --enable-metrics --enable-cache-report.",
                 prevents_hits: false,
             });
         }
@@ -268,7 +268,7 @@ fn read_server_info(engine: &mut Description, info: ServerInfo, host: &str) -> R
     if info.disable_radix_cache.0 == Some(true) {
         engine
             .advice
-            .push(Advice::no_prefix_caching("Turn prefix caching on: start it without --disable-radix-cache."));
+            .push(Advice::no_prefix_caching("Enable prefix caching: start the engine without --disable-radix-cache."));
     }
     let Some(events) = info.kv_events.0 else { return Ok(()) };
     let is_on = events.publisher.0.as_deref() != Some("null");

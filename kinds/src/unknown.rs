@@ -1,4 +1,4 @@
-//! A server of which only OpenAI's API is known. It is routed by conversation and requests in flight.
+//! The fallback for unrecognized OpenAI-compatible servers. Routing uses session affinity and the requests in flight.
 
 use crate::dialect::Dialect;
 use crate::tokenizer::Tokenizer;

@@ -86,7 +86,7 @@ impl Dialect for Vllm {
             ranks.insert(0, RankMetrics::default());
         }
         if ranks.values().any(|rank| rank.is_prefix_caching_off) {
-            let remedy = "Turn prefix caching on: start it without --no-enable-prefix-caching.";
+            let remedy = "Enable prefix caching: start the engine without --no-enable-prefix-caching.";
             engine.advice.push(Advice::no_prefix_caching(remedy));
         }
         engine.has_peer_tier = ranks.values().any(|rank| rank.pulls.has_peer_tier);

@@ -22,7 +22,7 @@ const MAX_RESPONSE_BYTES: usize = 64 << 20;
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for which an unused connection is kept. vLLM and SGLang close theirs after 5 s.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
-/// Most TLS servers with a client of their own. Beyond that, all of these clients are created again.
+/// Maximum number of TLS servers with a client of their own. Beyond that, all of these clients are created again.
 pub(crate) const MAX_TLS_SERVERS: usize = 4_096;
 
 /// HTTP/1.1 client that keeps connections alive. Clones share them. By default it trusts the CAs of the system, or

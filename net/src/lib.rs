@@ -6,13 +6,13 @@
 
 pub mod authority;
 pub mod bounded_json;
+pub mod caller_usage;
 pub mod certificates;
 mod connection_limit;
 mod flag_file;
 pub mod http_client;
 pub mod http_server;
 pub mod http_stream;
-pub mod ledger;
 pub mod listener;
 pub mod log_writer;
 pub mod metrics_text;

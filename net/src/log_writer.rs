@@ -7,9 +7,9 @@ use std::sync::mpsc::{self, Receiver, SendError, Sender};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
-/// Most bytes that wait for one destination.
+/// Maximum number of bytes that wait for one destination.
 const MAX_PENDING_BYTES: usize = 1 << 20;
-/// Longest time by which the last lines delay the end of the process.
+/// Maximum time by which the last lines delay the end of the process.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The writer of standard error.

@@ -16,8 +16,8 @@ use tokio::net::TcpStream;
 
 /// Most plaintext that one write accepts.
 const MAX_WRITE_BYTES: usize = 64 << 10;
-/// Most encrypted bytes that may wait for the socket. Only a client that provokes TLS messages without reading them
-/// reaches this limit.
+/// Maximum number of encrypted bytes that may wait for the socket. Only a client that provokes TLS messages without
+/// reading them reaches this limit.
 const MAX_UNSENT_BYTES: usize = 4 * MAX_WRITE_BYTES;
 
 /// Configuration of a gRPC server. Apart from the server name, it equals that of [`crate::server_config`].

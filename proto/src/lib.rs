@@ -23,12 +23,12 @@ pub use generated::inferencecache::v1alpha1 as inferencecache;
 pub use generated::prefixd::admin::v1 as admin;
 /// Calls of sidecars, `prefixd.engine.v1`.
 pub use generated::prefixd::engine::v1 as engine;
-/// Calls between nodes that follow engines, `prefixd.follow.v1`.
-pub use generated::prefixd::follow::v1 as follow;
 /// Live state that nodes share, `prefixd.live.v1`.
 pub use generated::prefixd::live::v1 as live;
 /// Calls between nodes, `prefixd.node.v1`.
 pub use generated::prefixd::node::v1 as node;
+/// Calls between nodes that subscribe to engines, `prefixd.subscribe.v1`.
+pub use generated::prefixd::subscribe::v1 as subscribe;
 
 #[expect(
     missing_docs,

@@ -1,6 +1,6 @@
-//! Compares the cached tokens that a node predicts with those that the engines count themselves.
+//! Compares the cache hits that a node predicts with the hits that the engines report.
 //!
-//! The engines also count the requests of other nodes, so only the shares are compared.
+//! The engines' counters include the requests of other nodes, so only the hit rates are compared.
 
 use std::collections::BTreeMap;
 use std::ops::AddAssign;
@@ -12,21 +12,22 @@ pub(crate) const PERIOD: Duration = Duration::from_secs(60);
 const MIN_PERIODS: u32 = 5;
 /// Least prompt tokens for a comparison.
 const MIN_TOKENS: f64 = 20_000.0;
-/// Largest difference of the shares that is normal. Engines also find their own answers, and requests that arrive together.
+/// Largest difference of the shares that is normal. Engines also find their own answers, and requests that arrive
+/// together.
 const TOLERANCE: f64 = 0.15;
 
 /// Prompt tokens of some time.
 #[derive(Copy, Clone, Debug, Default, PartialEq)]
 pub struct Comparison {
-    /// Those that were routed.
+    /// Prompt tokens that were routed.
     pub asked: f64,
-    /// Those of them that were expected to be cached.
+    /// Routed tokens that were predicted to be cached.
     pub predicted: f64,
-    /// Those of them whose engine was chosen without exact tokens, or without reports of its cache.
+    /// Tokens whose engine was chosen without exact tokens, or without reports of its cache.
     pub estimated: f64,
-    /// Those that the engines have looked for in their caches.
+    /// Tokens that the engines looked up in their caches.
     pub queried: f64,
-    /// Those of them that they have found.
+    /// Tokens that the engines found in their caches.
     pub found: f64,
 }
 
@@ -50,20 +51,21 @@ impl Comparison {
         }
         let cause = match (self.estimated > self.asked / 2.0, predicted > found) {
             (true, true) => {
-                "most requests are routed by their conversation alone, which doesn't see evictions: enlarge the caches, \
-                 or turn on the engines' events if they have any"
+                "most requests are routed by session affinity alone, which can't detect evictions: enlarge the \
+                 caches, or enable KV cache events if the engines support them"
             }
             (true, false) => {
-                "most prompts have no exact tokens or no reports: docs/ENGINES.md has the settings of each engine for both"
+                "most prompts lack exact token ids or cache reports: see docs/connect-engines.md for the required engine \
+                 settings"
             }
             (false, true) => {
-                "probably the gateway doesn't send requests to the chosen engine, or the caches are so full that blocks \
-                 are evicted while their request waits. Otherwise the engines drop blocks without events, as after a \
-                 cache reset"
+                "the gateway probably ignores the chosen engine, or the caches are so full that blocks are evicted \
+                 while their request is queued. The engines may also be dropping blocks without events, for example \
+                 after a cache reset"
             }
             (false, false) => {
-                "probably the sidecars miss blocks: see prefixd_sidecar_dropped_blocks_total. Otherwise many requests reach \
-                 the engines without prefixd"
+                "the sidecars are probably missing blocks: see prefixd_sidecar_dropped_blocks_total. Many requests \
+                 may also be bypassing prefixd"
             }
         };
         let predicted = predicted * 100.0;
@@ -95,7 +97,7 @@ struct History {
 }
 
 impl Accuracy {
-    /// Adds a period. It has the model and the comparison of each engine.
+    /// Adds a period, given each engine's model and comparison.
     pub(crate) fn add_period(&mut self, engines: impl Iterator<Item = (String, Comparison)>) {
         let mut before = std::mem::take(&mut self.0);
         for (model, comparison) in engines {
@@ -137,7 +139,7 @@ mod tests {
         assert_eq!(period(10.0, 0.2), "", "too few tokens");
         let warning = period(1e6, 0.2);
         assert!(warning.contains("80%") && warning.contains("found 20%") && warning.contains("gateway"), "{warning}");
-        assert!(period(1e6, 1.0).contains("sidecars miss blocks"));
+        assert!(period(1e6, 1.0).contains("probably missing blocks"));
         assert_eq!(period(1e6, 0.8), "");
     }
 }

@@ -9,7 +9,7 @@ pub struct IndexView {
     pub view: Arc<View>,
     /// Cluster time in microseconds.
     pub now_us: u64,
-    /// Whether the state is that of the cluster.
+    /// Whether the local state is up to date with the cluster.
     pub freshness: Freshness,
     /// Time since the node last knew that it is, in microseconds.
     pub stale_us: u64,
@@ -20,7 +20,7 @@ pub struct IndexView {
 pub enum Freshness {
     /// The node hasn't been ready yet.
     Starting,
-    /// It has heard from a leader recently.
+    /// The node has heard from a leader recently.
     Current,
     /// It hasn't for too long.
     Stale,

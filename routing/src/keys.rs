@@ -10,7 +10,7 @@ pub const MAX_TOKEN_BYTES: usize = 16 << 10;
 /// The name that stands for all tenants.
 pub const ANY_TENANT: &str = "*";
 
-/// What a caller may do with a tenant.
+/// A caller's permission for a tenant.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Right {
     /// Send requests for inference through the proxy.
@@ -53,7 +53,7 @@ impl ClientId {
     }
 }
 
-/// What the token file says about a token.
+/// A token's entry in the token file.
 #[derive(Clone, Debug)]
 pub struct Key {
     /// Name in logs and metrics.
@@ -115,5 +115,31 @@ mod tests {
             assert_eq!(ClientId::of_headers(Some(spelling), Some("other")), client);
         }
         assert_ne!(ClientId::of_headers(Some("Bearer other"), None), client);
+    }
+
+    #[test]
+    fn different_names_tokens_and_tenants_are_different_clients() {
+        assert_ne!(ClientId::of_name("a"), ClientId::of_name("b"));
+        assert_ne!(ClientId::of_name("a"), ClientId::of_token("a"));
+        assert_ne!(ClientId::of_tenant("a"), ClientId::of_tenant("b"));
+    }
+
+    #[test]
+    fn a_token_needs_the_bearer_scheme_and_a_bounded_length() {
+        let longest = format!("Bearer {}", "a".repeat(MAX_TOKEN_BYTES));
+        assert!(bearer(longest.as_bytes()).is_some());
+        for header in ["Basic key", "Bearer ", &(longest + "a")] {
+            assert_eq!(bearer(header.as_bytes()), None);
+        }
+    }
+
+    #[test]
+    fn the_default_tenant_is_the_preferred_one_only_if_the_key_may_use_it() {
+        for (tenants, expected) in [(["a", "b"], "a"), (["a", "main"], "main"), (["a", ANY_TENANT], "main")] {
+            let tenants = [(Right::Infer, tenants.map(Box::from).into())].into();
+            let key = Key { name: "".into(), client: ClientId::default(), tenants, salt: None, shares_engines: false };
+            assert_eq!(key.default_tenant(Right::Infer, "main"), expected);
+            assert!(!key.allows(Right::Admin, expected));
+        }
     }
 }

@@ -1,10 +1,10 @@
 //! Chooses the engine for a request, in the protocols that gateways speak.
 //!
-//! A request arrives at a front in [`api`]. The [`router`] then parses it (`request`), recognizes its
-//! conversation and its blocks (`identify`, with the token ids of [`tokenize`]), asks which [`engines`] exist and what
-//! they have cached, and chooses one ([`pick`]) together with the other nodes ([`live`]). `response` reads what the engine
-//! answers, and [`accuracy`] compares the predictions with what the engines find. The [`journal`] has the
-//! requests that have ended. Operators change the engines through [`admin`].
+//! A request arrives at a frontend in [`api`]. The [`router`] parses the body (`request`), identifies its conversation
+//! and blocks (`identify`, with token ids from [`tokenize`]), and looks up the [`engines`] and their cached prefixes.
+//! It then chooses an engine ([`pick`]) in coordination with the other nodes ([`live`]). `response` parses the engine's
+//! response, and [`accuracy`] compares predicted with actual cache hits. The [`journal`] records finished requests.
+//! Operators manage engines through [`admin`].
 
 #![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
 

@@ -1,7 +1,7 @@
-//! The sizes of the router's buffers and tables, as shares of the node's memory. docs/SIZING.md lists them.
+//! The sizes of the router's buffers and tables, as shares of the node's memory. See docs/size-a-cluster.md.
 
 const MIB: usize = 1 << 20;
-/// Memory that a connection of a client counts as, with that to its engine, their buffers and the headers.
+/// Memory charged per client connection, including the upstream connection, buffers and headers.
 const CONNECTION_BYTES: usize = 128 << 10;
 
 /// Limits that follow from the memory of a node. The default is for a node with plenty of memory.
@@ -17,7 +17,7 @@ impl Default for MemoryLimits {
 }
 
 impl MemoryLimits {
-    /// Limits for a node that may use so many bytes.
+    /// Limits for a node that may use `node_bytes` of memory.
     pub fn new(node_bytes: u64) -> Self {
         Self { node_bytes: usize::try_from(node_bytes).unwrap_or(usize::MAX) }
     }
@@ -52,8 +52,8 @@ impl MemoryLimits {
         self.share(16, 64 * MIB)
     }
 
-    /// Bytes for the places of a tenant's live conversations.
-    pub(crate) fn place_bytes(self) -> usize {
+    /// Bytes for the reservations of a tenant's live conversations.
+    pub(crate) fn reservation_bytes(self) -> usize {
         self.share(32, 96 * MIB)
     }
 
@@ -72,7 +72,7 @@ impl MemoryLimits {
         self.share(32, 64 * MIB)
     }
 
-    /// Bytes for the latest requests, and again for those that the journal has yet to read.
+    /// Memory limit in bytes for the latest requests. The journal's queue has a separate limit of the same size.
     pub(crate) fn journal_bytes(self) -> usize {
         self.share(128, 16 * MIB)
     }

@@ -1,4 +1,4 @@
-//! Metrics of the router. docs/METRICS.md lists them.
+//! Metrics of the router. See docs/METRICS.md.
 
 use crate::Reason;
 use crate::accuracy::Comparison;
@@ -40,7 +40,7 @@ pub struct RouterMetrics {
     unsliced_prompts: Counters,
 }
 
-/// Counts as a request in a gauge until it is dropped.
+/// A guard that counts one request in a gauge.
 pub(crate) struct InFlight(Gauge);
 
 impl InFlight {
@@ -59,11 +59,11 @@ impl Drop for InFlight {
 /// The node that chose the engine for a request.
 #[derive(Copy, Clone, Debug)]
 pub(crate) enum Chooser {
-    /// This one, as the owner.
+    /// This node, as the owner.
     Own,
     /// Another one, as the owner.
     Peer,
-    /// This one, because the owner didn't answer in time.
+    /// This node, because the owner didn't answer in time.
     Fallback,
 }
 
@@ -72,13 +72,13 @@ pub(crate) enum Chooser {
 pub enum TokenKind {
     /// All.
     Asked,
-    /// Those that the chosen engine was expected to have cached.
+    /// Tokens that the chosen engine was expected to have cached.
     Cached,
     /// Those whose engine was chosen without exact tokens, or without reports of its cache.
     Estimated,
     /// All that the engines have looked for in their caches, also for other nodes.
     Queried,
-    /// Those of them that they have found.
+    /// Tokens that the engines found in their caches.
     Found,
     /// The most that any engine had cached.
     BestCached,
@@ -146,7 +146,7 @@ impl RouterMetrics {
         family.get_or_create_owned(&[("kind", kind)])
     }
 
-    /// Counts what the node has predicted, or what an engine has reported.
+    /// Adds predicted or reported cache hits.
     pub(crate) fn add(&self, tokens: Comparison) {
         for (kind, count) in [
             (TokenKind::Asked, tokens.asked),

@@ -17,7 +17,8 @@ const UPDATE_BYTES: usize = 128;
 #[derive(Clone)]
 pub(crate) struct Outbox {
     subscribers: Arc<Mutex<Vec<Subscriber>>>,
-    /// Most bytes that wait for one subscriber. One that falls further behind loses its subscription, and starts again.
+    /// Maximum number of bytes queued per subscriber. A subscriber that exceeds the limit is disconnected and
+    /// resubscribes.
     max_bytes: usize,
 }
 

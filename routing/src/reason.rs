@@ -1,18 +1,19 @@
-//! Why a request got its engine, or none.
+//! Reasons for routing decisions, including the reasons why no engine was chosen.
 
 use std::time::{Duration, Instant};
 
 /// Length of one period of [`RecentReasons`].
 const PERIOD: Duration = Duration::from_secs(60);
 
-/// Reason for the answer to a request. docs/GATEWAYS.md explains each one to operators.
+/// Reason for the answer to a request. docs/proxy-reference.md explains each one to operators.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// The engine has the beginning of the prompt.
+    /// The engine has a prefix of the prompt.
     CachedPrefix,
-    /// The engine got the same beginning before, but no exact tokens or no reports can confirm that it still has it.
+    /// Session affinity: the engine received the same prefix before, but exact tokens or cache reports are lacking to
+    /// confirm the hit.
     Conversation,
-    /// No engine has it, so the load decided.
+    /// No engine has cached the prompt, so the engine was chosen by load.
     Load,
     /// Only this engine has the stored response that the request refers to.
     StoredResponse,
@@ -111,7 +112,7 @@ impl Reason {
         if self == Self::Overloaded { "10" } else { "1" }
     }
 
-    /// What the node lacked, and what the operator can do about it; `None` if it lacked nothing.
+    /// The problem that degraded routing, and the suggested fix; `None` if there was no problem.
     pub fn problem(self) -> Option<(&'static str, &'static str)> {
         Some(match self {
             Self::CachedPrefix
@@ -124,15 +125,18 @@ impl Reason {
             }
             Self::UnknownTokens => (
                 "The prompt was not tokenized in time",
-                "let the nodes ask the engines for tokens, with --engine-key-file if they need a key, or set --tokenizer-models-dir",
+                "enable tokenization by the engines, with --engine-key-file if they require a key, or set \
+                 --tokenizer-models-dir",
             ),
             Self::UnknownBody => (
-                "The body was not understood",
-                "let the gateway send the whole JSON body, of at most 10 MiB, in the chat, completions, Responses or Messages API",
+                "The request body could not be parsed",
+                "configure the gateway to send the whole JSON body, of at most 10 MiB, in the chat, completions, \
+                 Responses or Messages API",
             ),
             Self::NoCacheReports => (
                 "No engine of the model reports its cache",
-                "enable the engines' KV cache events (docs/ENGINES.md has the flags), and list them in --engines or run their sidecars",
+                "enable the engines' KV cache events (see docs/connect-engines.md), and list them in --engines or run their \
+                 sidecars",
             ),
             Self::NoEngine => {
                 ("No engine is known", "start sidecars for the gateway's tenant, or list the engines in --engines")
@@ -144,7 +148,7 @@ impl Reason {
             Self::UnknownPool => ("The gateway names an unknown pool", "add it to --engines"),
             Self::NoneAllowed => (
                 "The gateway allows no member of the pool",
-                "compare its addresses with --engines and the sidecars' --address",
+                "compare the gateway's endpoints with --engines and the sidecars' --address",
             ),
             Self::NoHealthyEngine => {
                 ("No engine of the model is healthy", "check the engines, and that the nodes can reach them")
@@ -152,12 +156,12 @@ impl Reason {
             Self::StaleIndex => {
                 ("The node had no contact with a leader", "restore the quorum, or this node's connection to it")
             }
-            Self::Starting => ("The node was starting", "let the gateway check the health of the nodes"),
+            Self::Starting => ("The node was starting", "configure the gateway to run health checks on the nodes"),
             Self::Busy => {
                 ("All engines have too many waiting requests", "add engines, or raise --max-waiting-requests")
             }
             Self::Overloaded => {
-                ("The caches had no room for the conversation in time", "add engines, or raise --admission-timeout")
+                ("The request timed out waiting for cache capacity", "add engines, or raise --admission-timeout")
             }
             Self::EmptyPool => ("The gateway has no ready engine", "check the engines"),
         })

@@ -1,14 +1,14 @@
 //! A bounded table that keeps the entries that were used last.
 //!
-//! It admits every new entry, however full it is. Caches that resist scans prefer entries that were read twice, but most
-//! entries here are read only once: by the next turn of their conversation.
+//! The table always admits a new entry. Scan-resistant caches prefer entries that were read twice, but most entries
+//! here are read only once: by the next turn of their conversation.
 
 use lru::{DefaultHasher, LruCache};
 use parking_lot::Mutex;
 use std::borrow::Borrow;
 use std::hash::{BuildHasher, Hash};
 
-/// Most shards of a table.
+/// Maximum number of shards of a table.
 const MAX_SHARDS: usize = 16;
 /// Fewest entries for each shard. Smaller shards would fill unevenly.
 const MIN_SHARD_ENTRIES: usize = 4_096;

@@ -1,16 +1,16 @@
-//! What `prefixd serve` runs: settings, ports, tokens and metrics around the Raft node and the router. [`startup::run`]
-//! starts and stops the parts in order; start reading there.
+//! The implementation of `prefixd serve`: settings, ports, tokens and metrics around the Raft node and the router.
+//! [`startup::run`] starts and stops the parts in order; start reading there.
 
 #![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
 
 pub mod advice;
 pub mod auth;
 pub mod config;
-mod follow;
 pub mod grpc;
 pub mod health;
 pub mod http;
 mod kubernetes;
 pub mod metrics;
 pub mod startup;
+mod subscribe;
 mod trace_context;

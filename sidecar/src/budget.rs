@@ -1,12 +1,12 @@
-//! Divides memory and CPU time among the engines that one process follows. All ranks of an engine use one [`Share`], so
+//! Divides memory and CPU time among the engines that one process subscribes to. All ranks of an engine use one [`Share`], so
 //! an engine gains nothing by announcing more ranks.
 
 use parking_lot::Mutex;
-use prefixd_net::ledger::Ledger;
+use prefixd_net::caller_usage::CallerUsage;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Most memory for the blocks of one rank, whatever the budget: about 16 million blocks.
+/// Maximum memory for the blocks of one rank, whatever the budget: about 16 million blocks.
 const MAX_RANK_BYTES: usize = 1 << 30;
 /// Largest message, whatever the budget.
 const MAX_MESSAGE_BYTES: usize = 64 << 20;
@@ -27,8 +27,8 @@ pub struct Budget {
 #[derive(Debug, Default)]
 struct Usage {
     /// Bytes by the id of a share.
-    blocks: Ledger<u64>,
-    messages: Ledger<u64>,
+    blocks: CallerUsage<u64>,
+    messages: CallerUsage<u64>,
     shares: usize,
     last_id: u64,
 }

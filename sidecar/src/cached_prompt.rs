@@ -17,7 +17,7 @@ const MAX_PROMPT_BLOCKS: usize = 1_024;
 struct Block {
     parent: Option<u64>,
     tokens: Vec<u32>,
-    /// Number of blocks from the beginning of the prompt to this one.
+    /// Number of blocks from the start of the prompt to this one.
     depth: usize,
 }
 
@@ -81,7 +81,7 @@ impl Blocks {
         ends.into_iter().find_map(|(_, end)| self.prompt(end)).unwrap_or_default()
     }
 
-    /// Tokens from the beginning of a prompt to the end of a block. `None` if a block is gone.
+    /// Tokens from the start of a prompt to the end of a block. `None` if a block is gone.
     fn prompt(&self, end: u64) -> Option<Vec<u32>> {
         let (mut blocks, mut next) = (Vec::new(), Some(end));
         while let Some(name) = next {

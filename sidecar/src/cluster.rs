@@ -1,5 +1,5 @@
-//! Where the reports of an engine go. A sidecar sends them over the network, and a node that follows engines itself takes
-//! them directly.
+//! The destination of an engine's reports: a remote cluster for a sidecar, or the local node for a node's own
+//! subscriptions.
 
 use crate::reporter::Identity;
 use prefixd_proto::engine::{

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-/// Longest time between two heartbeats. New statistics, which come every second, cause one at once.
+/// Maximum time between two heartbeats. New statistics, which come every second, cause one at once.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(1_100);
 /// Pause after a call failed on all nodes.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -212,7 +212,7 @@ fn handle(
                 tracing::error!(
                     replica,
                     conflict = response.conflict,
-                    "registered the engine, but it contradicts others: change its settings, or --replica-id"
+                    "registered the engine, but it conflicts with other engines: change its settings, or --replica-id"
                 );
             }
             reporter.registered(&response);
@@ -228,19 +228,19 @@ fn handle(
             return Some(async move { cluster.replaced(&identity).await }.map(|()| Answer::Available).boxed());
         }
         Answer::Reported(_) => {
-            tracing::warn!(replica, "the cluster doesn't know the engine any more: registering it again");
+            tracing::warn!(replica, "the cluster has lost the engine's registration: registering it again");
             reporter.forgotten();
         }
         Answer::InvalidRegistration(error) => {
             counters.reporting.set(0);
-            tracing::error!(replica, %error, "the cluster rejects the registration: correct the flags of the sidecar or the engine");
+            tracing::error!(replica, %error, "the cluster rejected the registration: correct the flags of the sidecar or the engine");
             reporter.rejected();
         }
         Answer::InvalidReport(error) => {
             counters.rejected_reports.inc();
             if counters.rejected_reports.get().is_power_of_two() {
                 let count = counters.rejected_reports.get();
-                tracing::error!(replica, %error, count, "the cluster rejects a report: dropping it");
+                tracing::error!(replica, %error, count, "the cluster rejected a report: dropping it");
             }
         }
         Answer::Available => {}
@@ -282,7 +282,7 @@ async fn until_answered<'c, T>(
                 counters.reporting.set(0);
                 if logged.is_none_or(|logged| logged.elapsed() >= REPEAT_LOG) {
                     logged = Some(Instant::now());
-                    tracing::error!(replica, %error, "can't report to the cluster: trying again until it answers; no change is lost");
+                    tracing::error!(replica, %error, "can't report to the cluster: retrying until it responds; no change is lost");
                 }
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
@@ -302,9 +302,12 @@ async fn leave(cluster: &dyn Cluster, mut reporter: Reporter, call: Option<BoxFu
             match outcome {
                 Ok(_) => tracing::info!(
                     replica,
-                    "told the cluster that this replica is leaving: it will not be recommended until it is reported again"
+                    "notified the cluster that this replica is leaving: it will not be recommended until it is \
+                     reported again"
                 ),
-                Err(error) => tracing::warn!(replica, %error, "could not tell the cluster that the engine is leaving"),
+                Err(error) => {
+                    tracing::warn!(replica, %error, "could not notify the cluster that the engine is leaving")
+                }
             }
         }
     };

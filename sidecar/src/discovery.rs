@@ -1,4 +1,4 @@
-//! Asks an engine over HTTP what it is, and where it sends its events.
+//! Discovers an engine's kind, models and event sockets over HTTP.
 
 use crate::engine_http::EngineApi;
 use prefixd_kinds::description::Description;
@@ -40,15 +40,16 @@ async fn models_page(api: &EngineApi) -> Result<Vec<ServedModel>, DiscoveryError
     let page = match response.status {
         StatusCode::OK => response.body,
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-            return Err(explained("the engine wants its API key: give it with --engine-key-file".to_owned()));
+            return Err(explained("the engine requires an API key: pass it with --engine-key-file".to_owned()));
         }
         status => {
             let reason =
-                format!("/v1/models answers {status}: is this the URL of the engine's OpenAI API, without /v1?");
+                format!("/v1/models returned {status}: is this the URL of the engine's OpenAI API, without /v1?");
             return Err(explained(reason));
         }
     };
-    parse_models(&page).ok_or_else(|| explained("/v1/models isn't the page of an engine: is the URL right?".to_owned()))
+    parse_models(&page)
+        .ok_or_else(|| explained("/v1/models did not return a list of models: is the URL correct?".to_owned()))
 }
 
 /// Returns the address of a data-parallel rank, whose port follows that of the first rank.

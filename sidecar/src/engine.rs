@@ -1,4 +1,5 @@
-//! Connects one engine: finds out what it is, follows the events of each data-parallel rank, and reads its metrics.
+//! Connects one engine: discovers its settings, subscribes to the events of each data-parallel rank, and reads its
+//! metrics.
 
 use crate::budget::Share;
 use crate::cluster::Cluster;
@@ -74,7 +75,7 @@ struct Connection {
 }
 
 /// Reports an engine until `stop` is cancelled. After a panic in any of its tasks, it starts again.
-pub async fn follow(
+pub async fn subscribe(
     settings: EngineSettings,
     cluster: Arc<dyn Cluster>,
     replicas: Arc<Replicas>,
@@ -96,7 +97,7 @@ pub async fn follow(
     };
     let mut pause = MIN_RESTART_PAUSE;
     while !stop.is_cancelled() {
-        let outcome = stop.run_until_cancelled(AssertUnwindSafe(connection.follow()).catch_unwind()).await;
+        let outcome = stop.run_until_cancelled(AssertUnwindSafe(connection.subscribe()).catch_unwind()).await;
         stop_ranks(std::mem::take(&mut connection.ranks), &connection.replicas).await;
         if outcome.is_none() {
             return;
@@ -105,7 +106,7 @@ pub async fn follow(
         connection.has_failed = true;
         connection.discovered_at = None;
         let engine = &connection.settings.api;
-        tracing::error!(%engine, ?pause, "internal error while reading an engine's events: starting again");
+        tracing::error!(%engine, ?pause, "internal error while reading an engine's events: resubscribing");
         stop.run_until_cancelled(tokio::time::sleep(pause)).await;
         pause = (pause * 2).min(MAX_RESTART_PAUSE);
     }
@@ -119,8 +120,8 @@ impl Rank {
 }
 
 impl Connection {
-    /// Follows the engine until a task of a rank has failed.
-    async fn follow(&mut self) {
+    /// Subscribes to the engine until a task of a rank has failed.
+    async fn subscribe(&mut self) {
         while !self.ranks.values().any(Rank::has_failed) {
             if self.discovered_at.is_none_or(|at| at.elapsed() >= DISCOVERY_PERIOD) {
                 self.discover().await;
@@ -194,7 +195,7 @@ impl Connection {
                     EVENTS_ADVICE.call_once(|| tracing::warn!(%engine, "cache hits are estimated, because {problem}"));
                 }
             }
-            Some(_) => tracing::warn!(%engine, "can't follow the cache of an engine yet: {problem}"),
+            Some(_) => tracing::warn!(%engine, "can't subscribe to an engine's events yet: {problem}"),
         }
     }
 

@@ -1,5 +1,5 @@
-//! Applies what a subscription has received, within the engine's budget. Events are decoded one at a time, since
-//! they take many times the memory of their message.
+//! Applies received events, within the engine's budget. Events are decoded one at a time, since they take many times
+//! the memory of their message.
 
 use crate::budget::{BlockMemory, Share};
 use crate::counters::Counters;
@@ -69,7 +69,7 @@ impl Intake {
         reporter.set_max_bytes(max_bytes.unwrap_or(0));
         if max_bytes.is_none() {
             let replica = &reporter.identity().replica.replica_id;
-            tracing::warn!(replica, "forgetting an engine's blocks, since other engines need the memory: add memory");
+            tracing::warn!(replica, "discarding an engine's blocks, since other engines need the memory: add memory");
             reporter.release_blocks(Instant::now());
             self.memory.resize(reporter.map().bytes());
         }

@@ -1,9 +1,10 @@
 //! Reports to the index what inference engines have cached.
 //!
-//! For each data-parallel rank of an engine, [`subscription`] follows the events, [`decode`] reads them, [`blocks`] keeps what
-//! the engine holds, [`reporter`] decides what to send, and `delivery` sends it. [`decode`], [`blocks`] and [`reporter`] do no
-//! IO. [`state_file`] keeps the blocks across a restart. [`run`] is a whole sidecar; a node calls [`follow`] for each engine.
-//! [`zmtp`] reads the sockets, and [`budget`] limits what an engine can take from the others.
+//! For each data-parallel rank of an engine, [`subscription`] subscribes to the events, [`decode`] reads them,
+//! [`blocks`] tracks the cached blocks, [`reporter`] decides what to send, and `delivery` sends the reports.
+//! [`decode`], [`blocks`] and [`reporter`] do no IO. [`state_file`] keeps the blocks across a restart. [`run`] is a
+//! whole sidecar; a node calls [`subscribe`] for each engine. [`zmtp`] reads the sockets, and [`budget`] limits each
+//! engine's memory and CPU time.
 
 #![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
 
@@ -30,7 +31,7 @@ pub mod zmtp;
 
 pub use cluster::{CallError, Cluster};
 pub use counters::Replicas;
-pub use engine::follow;
+pub use engine::subscribe;
 pub use remote::RemoteCluster;
 pub use settings::{EngineSettings, InPool, WITHOUT_EVENTS, default_replica_id};
 
@@ -58,7 +59,7 @@ pub fn run(
         let stop = CancellationToken::new();
         let mut running = JoinSet::new();
         for engine in engines {
-            running.spawn(follow(engine, cluster.clone(), Arc::clone(&replicas), stop.clone()));
+            running.spawn(subscribe(engine, cluster.clone(), Arc::clone(&replicas), stop.clone()));
         }
         stopped.await;
         tracing::info!("stopping the sidecar");

@@ -79,7 +79,7 @@ impl RemoteCluster {
         match Clients::new(&self.target) {
             Ok(clients) => *self.clients.lock() = clients,
             Err(error) => {
-                tracing::error!(error, "can't read the files for the connection to the cluster: using the earlier ones")
+                tracing::error!(error, "can't reload the credentials for the cluster: using the previous credentials")
             }
         }
     }
@@ -110,7 +110,8 @@ impl Cluster for RemoteCluster {
         let replica = identity.replica.replica_id.as_str();
         tracing::error!(
             replica,
-            "another sidecar reports this replica: give each engine its own --replica-id. This one waits until the other is silent"
+            "another sidecar reports this replica: give each engine its own --replica-id. This sidecar waits until \
+             the other stops reporting"
         );
         loop {
             tokio::time::sleep(TAKEOVER_INTERVAL).await;

@@ -1,8 +1,8 @@
-//! Decides what to send to the cluster, and when. It does no IO and gets the time as an argument.
+//! Decides what to send to the cluster, and when. It does no IO and takes the time as an argument.
 //!
 //! One call is in flight at a time. Changes that arrive meanwhile are merged into the next report, which has the net
 //! change of each prefix. So the queue never has more entries than the engine has blocks, however long the cluster is
-//! away. Heartbeats are independent of that call.
+//! unreachable. Heartbeats are independent of that call.
 
 use crate::blocks::{BlockMap, Chain, Changes, Orphan, reported_block_tokens};
 use crate::subscription::{Position, Update};
@@ -171,7 +171,7 @@ impl Reporter {
         self.identity = identity;
     }
 
-    /// Returns a heartbeat with the engine's statistics; `None` unless the engine is registered and followed.
+    /// Returns a heartbeat with the engine's statistics; `None` unless the engine is registered and subscribed to.
     pub fn heartbeat(&self, stats: Option<pb::ReplicaStats>, now: Instant) -> Option<HeartbeatRequest> {
         let Session { epoch, registered, .. } = self.session.as_ref().filter(|_| self.is_current && !self.is_down)?;
         let delay = self.sent_at.map_or(Duration::ZERO, |sent_at| now - sent_at);
@@ -194,7 +194,7 @@ impl Reporter {
     pub fn update(&mut self, update: &Update, now: Instant) {
         match update {
             Update::Events(batch, position) => {
-                self.map.apply_message(&batch.events);
+                batch.events.iter().for_each(|event| self.map.apply(event));
                 self.map.add_drops(&batch.drops);
                 self.position = Some(*position);
             }

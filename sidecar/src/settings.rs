@@ -43,7 +43,7 @@ pub struct EngineSettings {
     pub state_dir: Option<PathBuf>,
     /// Time between two reports of changes.
     pub report_interval: Duration,
-    /// Set if a node follows the engine, which gets requests whether or not it sends events.
+    /// Set if a node subscribes to the engine, which gets requests whether or not it sends events.
     pub in_pool: Option<InPool>,
     /// Memory that the engine shares with the others of this process.
     pub budget: Arc<Budget>,
@@ -105,7 +105,8 @@ impl EngineSettings {
             };
             let needs_sidecar = !engine.has_told_sockets && self.in_pool.is_some_and(|pool| pool.shares_host);
             let more = if needs_sidecar {
-                ". It doesn't tell its ports and shares its host, so it also needs a `prefixd sidecar` with --events"
+                ". The engine doesn't report its ports and shares its host, so it also needs a `prefixd sidecar` \
+                 with --events"
             } else {
                 ""
             };

@@ -1,5 +1,5 @@
-//! The blocks of a replica in a file, so that the next sidecar continues where this one stopped. An engine announces a
-//! block only once, and soon can't repeat that. The file has hashes, but no tokens.
+//! Saves a replica's blocks to a file, so that a restarted sidecar can resume. An engine announces each block only
+//! once, and its replay buffer is short. The file contains hashes, but no tokens.
 
 use crate::blocks::BlockMap;
 use crate::reporter::{Identity, Reporter};
@@ -18,7 +18,7 @@ use tokio::task::JoinHandle;
 use xxhash_rust::xxh3::xxh3_128;
 
 const MAGIC: Magic = *b"PXSB";
-/// Version of the format. Raise it with every change of [`BlockMap`]'s fields; files of other versions are ignored.
+/// Version of the format. Raise it with every change of [`BlockMap`]'s fields, and keep reading released versions.
 const VERSION: u16 = 2;
 /// Largest file.
 const MAX_BYTES: usize = 2 << 30;
@@ -56,7 +56,7 @@ pub fn saved_files(dir: &Path) -> HashMap<String, u64> {
 /// The name is not that of such a file, or it can't be written.
 pub fn store_copy(dir: &Path, name: &str, saved_us: u64, content: &[u8]) -> io::Result<()> {
     if !is_file_name(name) {
-        return Err(io::Error::other(format!("{name:?} is no file of blocks")));
+        return Err(io::Error::other(format!("{name:?} is not a file of saved blocks")));
     }
     let path = dir.join(name);
     write(&path, content)?;
@@ -179,6 +179,28 @@ fn remove_old_files(dir: &Path) {
         let age = fs::metadata(&path).ok().and_then(|file| file.modified().ok()?.elapsed().ok());
         if path.extension().is_some_and(|extension| extension == EXTENSION) && age.is_some_and(|age| age > MAX_AGE) {
             _ = fs::remove_file(path);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use prefixd_test_support::fixtures::{children, releases};
+
+    #[test]
+    fn reads_the_files_of_released_versions() {
+        for release in releases() {
+            let engines = children(&release.join("data/engines"));
+            let file = engines.iter().flat_map(|engine| children(engine)).next().unwrap();
+            let (_, _, mut map) = read(&file, MAX_BYTES).unwrap().unwrap();
+            assert_eq!(map.block_size(), 16);
+            map.report_all();
+            let chains = map.take_changes(MAX_BYTES).stored;
+            assert_eq!(chains.len(), 1);
+            assert_eq!(chains[0].hashes.len(), 25);
+            assert_eq!(chains[0].start_tokens, 0);
+            assert_eq!(chains[0].tier, 1);
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Follows the events of one engine over ZeroMQ, in order and without gaps.
+//! Subscribes to the events of one engine over ZeroMQ, in order and without gaps.
 //!
-//! The engine numbers its messages from 0, and repeats recent ones on a second socket. After each connection and each
-//! gap, the subscription asks for all messages since the last one that it has, that one included. If it differs, the engine
-//! was restarted. Meanwhile new messages wait in the connection.
+//! The engine numbers its messages from 0, and replays recent messages on a second socket. After connecting and after
+//! each gap, the subscription requests a replay that starts at the last message received. If that message differs, the
+//! engine has restarted. New messages stay buffered in the connection during the replay.
 
 use crate::budget::{Budget, Share};
 use crate::counters::Counters;
@@ -136,10 +136,10 @@ impl Subscription {
         (self.last, self.is_same_process) = (Some(last), is_same_process);
     }
 
-    /// Follows the engine until the receiver of the updates has ended.
+    /// Subscribes to the engine until the receiver of the updates has ended.
     pub async fn run(mut self) {
         let mut pause = RETRY_PAUSE;
-        while let Ok(reason) = self.follow().await {
+        while let Ok(reason) = self.subscribe().await {
             let events = &self.sockets.events;
             tracing::warn!(replica = self.replica_id, events, %reason, "lost the connection to the engine's events");
             if reason.kind() == ErrorKind::InvalidData {
@@ -150,12 +150,12 @@ impl Subscription {
         }
     }
 
-    /// Follows the engine until the connection ends, and returns the reason.
-    async fn follow(&mut self) -> Result<io::Error, Stopped> {
+    /// Subscribes to the engine until the connection ends, and returns the reason.
+    async fn subscribe(&mut self) -> Result<io::Error, Stopped> {
         let mut socket = self.connect().await?;
         self.can_replay = self.sockets.replay.is_some();
         self.catch_up().await?;
-        tracing::info!(replica = self.replica_id, events = self.sockets.events, "following the engine's events");
+        tracing::info!(replica = self.replica_id, events = self.sockets.events, "subscribed to the engine's events");
         // Number of the last message of this connection. Numbers rise until the engine is restarted.
         let mut received = None;
         let mut is_checked = false;
@@ -218,7 +218,7 @@ impl Subscription {
                     replica = self.replica_id,
                     events = self.sockets.events,
                     %error,
-                    "can't reach the engine's events: trying again until it answers; `prefixd sidecar --check` tells what may be wrong"
+                    "can't reach the engine's events: retrying; run `prefixd sidecar --check` to diagnose the problem"
                 );
             }
             tokio::time::sleep(RETRY_PAUSE).await;
@@ -234,16 +234,16 @@ impl Subscription {
                 tracing::warn!(
                     replica = self.replica_id,
                     reason,
-                    "events may be missing, and the engine can't repeat them: its cached prefixes count again when it uses them. \
-                     Set a replay_endpoint in the engine's --kv-events-config"
+                    "events may be missing, and the engine can't replay them: its cached prefixes are indexed again \
+                     when they are next used. Set a replay_endpoint in the engine's --kv-events-config"
                 );
                 self.lose_track().await?;
             } else if self.sockets.replay.is_some() {
                 tracing::warn!(
                     replica = self.replica_id,
                     reason,
-                    "the engine can't repeat its events: prefixes that it cached before now are unknown until a request that a node has routed uses them. \
-                     Set a replay_endpoint in the engine's --kv-events-config"
+                    "the engine can't replay its events: previously cached prefixes are unknown until a routed \
+                     request uses them. Set a replay_endpoint in the engine's --kv-events-config"
                 );
             }
         }
@@ -296,7 +296,7 @@ impl Subscription {
                 Err(_) => return Ok(Some(Replay::Unavailable("the replay took too long".to_owned()))),
             };
             let Some(message) = numbered(message) else {
-                return Ok(Some(Replay::Unavailable("the replay socket sent something else".to_owned())));
+                return Ok(Some(Replay::Unavailable("the replay socket sent an unexpected message".to_owned())));
             };
             if message.number == END {
                 // The last known message must be there, so this is a new engine that has sent fewer.
@@ -315,7 +315,8 @@ impl Subscription {
                             replica = self.replica_id,
                             first,
                             available = message.number,
-                            "the engine no longer has all missed events: its cached prefixes count again when it uses them"
+                            "the engine no longer has all missed events: its cached prefixes are indexed again when \
+                             they are next used"
                         );
                         self.lose_track().await?;
                     }
@@ -323,7 +324,8 @@ impl Subscription {
                         tracing::warn!(
                             replica = self.replica_id,
                             available = message.number,
-                            "the engine no longer has its first events: prefixes that it cached before are unknown until a request that a node has routed uses them"
+                            "the engine no longer has its first events: previously cached prefixes are unknown until \
+                             a routed request uses them"
                         );
                     }
                     None => {}
@@ -399,7 +401,7 @@ pub async fn repeated_messages(address: &str, mut read: impl FnMut(&[u8])) -> Re
                     read(&payload.bytes);
                 }
             }
-            None => return Err("this is another kind of socket".to_owned()),
+            None => return Err("unexpected ZeroMQ socket type".to_owned()),
         }
     }
 }

@@ -18,7 +18,7 @@ use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time in which a payload must arrive once it is announced.
 const PAYLOAD_TIMEOUT: Duration = Duration::from_secs(30);
-/// Most frames of a message. Engines send up to four.
+/// Maximum number of frames of a message. Engines send up to four.
 const MAX_FRAMES: usize = 8;
 /// Commands after which reading pauses, and the pause. Engines send none but heartbeats.
 const COMMANDS_PER_PAUSE: u64 = 100;
@@ -133,7 +133,7 @@ async fn exchange_greetings(stream: &mut (impl AsyncBufRead + AsyncWrite + Unpin
     let major_version = greeting[10];
     let mechanism = &greeting[12..];
     if !has_signature || major_version < 3 || !mechanism.starts_with(b"NULL\0") {
-        return Err(invalid("this is no ZeroMQ socket, or it requires authentication"));
+        return Err(invalid("this is not a ZeroMQ socket, or it requires authentication"));
     }
     Ok(())
 }
@@ -149,7 +149,7 @@ async fn exchange_types(
     let command = read_short_frame(stream, length).await?;
     let is_compatible = socket_type(&command).is_some_and(|peer| compatible.contains(&peer));
     if flags & COMMAND == 0 || !is_compatible {
-        return Err(invalid("this is another kind of socket"));
+        return Err(invalid("unexpected ZeroMQ socket type"));
     }
     Ok(())
 }

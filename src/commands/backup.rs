@@ -21,12 +21,12 @@ pub struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Check a backup: read the whole file, and compare its checksums and its digest
+    /// Read a whole backup file and verify its checksums and its digest
     Verify {
         /// The backup file
         file: PathBuf,
     },
-    /// Check a backup like `verify`, and show its contents
+    /// Verify a backup file and summarize its contents
     Inspect {
         /// The backup file
         file: PathBuf,

@@ -11,14 +11,16 @@ use std::process::ExitCode;
 /// Subcommands of `prefixd generate`.
 #[derive(Debug, Subcommand)]
 pub enum Generate {
-    /// Print the completions of a shell, for instance for `source <(prefixd generate completions bash)`
+    /// Print a shell completion script
+    ///
+    /// To enable completions in bash, run `source <(prefixd generate completions bash)`.
     Completions {
-        /// Shell
+        /// Shell to generate the script for
         shell: Shell,
     },
     /// Write a man page for each command
     Man {
-        /// Folder for the pages; it must exist
+        /// Existing directory to write the pages to
         folder: PathBuf,
     },
 }

@@ -7,6 +7,7 @@ pub mod demo;
 pub mod dev;
 pub mod doctor;
 pub mod generate;
+pub mod help;
 pub mod lookup;
 pub mod recover;
 pub mod replay;
@@ -30,7 +31,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// prefixd sends each LLM request to the inference engine that has its prefix in the KV cache.
 #[derive(Debug, Parser)]
-#[command(name = "prefixd", version, arg_required_else_help = true)]
+#[command(name = "prefixd", version, arg_required_else_help = true, help_template = help::template())]
 pub struct Cli {
     /// The subcommand.
     #[command(subcommand)]
@@ -40,21 +41,21 @@ pub struct Cli {
 /// Subcommands of prefixd.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run a node; without flags, a one-node cluster that listens on 127.0.0.1 only
-    #[command(after_long_help = serve::EXAMPLES)]
+    /// Run a node, which routes requests and stores the index
+    #[command(long_about = serve::LONG_ABOUT, after_long_help = serve::EXAMPLES)]
     Serve(Box<ServeArgs>),
-    /// Show what prefixd does, with three nodes and simulated engines
+    /// Run a demonstration with three nodes and simulated engines
     #[command(long_about = demo::LONG_ABOUT, after_long_help = demo::EXAMPLES)]
     Demo(demo::Args),
     /// Inspect and administer a node or cluster
     Ctl(ctl::Args),
-    /// Show the cluster, its engines and their load, refreshed every second
+    /// Monitor the cluster, its engines and their load
     #[command(long_about = top::LONG_ABOUT, after_long_help = top::EXAMPLES)]
     Top(top::Args),
-    /// Disaster recovery: start a new one-node cluster from this data directory
+    /// Create a new cluster from one surviving data directory
     #[command(long_about = recover::LONG_ABOUT, after_long_help = recover::EXAMPLES)]
     Recover(recover::Args),
-    /// Verify and inspect backup files (`prefixd ctl backup` creates them)
+    /// Verify and inspect the files of `prefixd ctl backup`
     Backup(backup::Args),
     /// Create a new cluster from a backup
     #[command(long_about = restore::LONG_ABOUT, after_long_help = restore::EXAMPLES)]
@@ -62,19 +63,19 @@ pub enum Command {
     /// Run a local cluster for development
     #[command(long_about = dev::LONG_ABOUT, after_long_help = dev::EXAMPLES)]
     Dev(dev::Args),
-    /// Ask which replicas have a prompt's prefix cached
+    /// Look up which replicas have a prompt's prefix cached
     #[command(long_about = lookup::LONG_ABOUT, after_long_help = lookup::EXAMPLES)]
     Lookup(lookup::Args),
-    /// Find out why a gateway gets no cache hits
+    /// Diagnose missing cache hits
     #[command(long_about = doctor::LONG_ABOUT, after_long_help = doctor::EXAMPLES)]
     Doctor(Box<doctor::Args>),
-    /// Report what an engine has cached
+    /// Send a cache report to the index manually
     #[command(long_about = report::LONG_ABOUT, after_long_help = report::EXAMPLES)]
     Report(report::Args),
-    /// Report what inference engines have cached, from their own events
+    /// Subscribe to engines' KV events and report them to a cluster
     #[command(long_about = sidecar::LONG_ABOUT, after_long_help = sidecar::EXAMPLES)]
     Sidecar(Box<sidecar::Args>),
-    /// Run an engine that computes nothing, to try prefixd without a model
+    /// Run a simulated engine that needs no model or GPU
     #[command(long_about = simulated_engine::LONG_ABOUT, after_long_help = simulated_engine::EXAMPLES)]
     SimulatedEngine(simulated_engine::Args),
     /// Replay a request trace against simulated engines
@@ -83,7 +84,7 @@ pub enum Command {
     /// Measure the throughput and latency of a cluster
     #[command(long_about = bench::LONG_ABOUT, after_long_help = bench::EXAMPLES)]
     Bench(bench::Args),
-    /// Write shell completions or man pages
+    /// Generate shell completions or man pages
     #[command(subcommand)]
     Generate(generate::Generate),
 }

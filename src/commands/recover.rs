@@ -18,18 +18,18 @@ use std::sync::Arc;
 
 /// The description in `--help`.
 pub const LONG_ABOUT: &str = "\
-Creates a new one-node cluster, with a new cluster id, from the data directory of one node. Use it when most of a \
-cluster's data directories are lost for good. The node must be stopped.
+Creates a new single-node cluster, with a new cluster id, from the data directory of a stopped node. Use this command \
+when a majority of a cluster's data directories is permanently lost.
 
-Every other voter must either answer, or be named by --lost as destroyed: a voter that is merely stopped or can't be \
-reached would otherwise be cut off from its data.
+Every other voter must either respond or be listed in --lost. This check protects the data of voters that are only \
+stopped or unreachable.
 
-Without --yes, it only shows what the data directory contains and what would be lost. If several disks survive, \
-recover the one with the highest term; if there are several with that term, the one with the highest last index. Data \
-that exists only on other disks will be lost.
+Without --yes, the command only prints what the data directory contains and what would be lost. If several data \
+directories survive, recover the directory with the highest term, and among equal terms the highest last index. Data \
+that exists only in other directories is lost.
 
-Afterwards, empty the data directories of the other nodes and start them with --bootstrap=never: they join the new \
-cluster. It rejects nodes that still have data of the old one.";
+Afterwards, empty the data directories of the other nodes and start them with --bootstrap=never to join the new \
+cluster. The new cluster rejects nodes that still have data of the old cluster.";
 
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\
@@ -48,7 +48,7 @@ pub struct Args {
     /// Node ports of the other members, to check whether they are alive [default: the addresses in the log]
     #[arg(long, value_name = "NAME=HOST:PORT,…", env = "PREFIXD_PEERS", value_delimiter = ',')]
     peers: Vec<String>,
-    /// Nodes whose disks are destroyed for good
+    /// Nodes whose data directories are permanently lost
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
     lost: Vec<String>,
     /// This node's certificate in PEM, if the node ports use mutual TLS
@@ -63,7 +63,7 @@ pub struct Args {
     /// Create the new cluster; without this flag, nothing is changed
     #[arg(long)]
     yes: bool,
-    /// Create the new cluster even if a quorum of the old one is alive; you then have two clusters
+    /// Create the new cluster even if the old cluster still has a quorum, which results in two clusters
     #[arg(long, requires = "yes")]
     beside_a_living_cluster: bool,
     /// Print JSON

@@ -17,14 +17,14 @@ use tonic::Code;
 
 /// The description in `--help`.
 pub const LONG_ABOUT: &str = "\
-Reports what a replica has cached, and waits until a quorum of the nodes has committed it.
+Reports what a replica has cached, and waits until a quorum of the nodes has committed the report.
 
-Give the cached prefix in one of these ways:
+Specify the cached prefix in one of these ways:
   --blocks HEX,HEX,...  hashes of a prompt's blocks, with --block-tokens tokens each
   --prefix-hash HEX     one hash for the whole prefix, with --prefix-tokens tokens
-  --tokens N,N,...      token ids: hashed here in blocks of --block-tokens
+  --tokens N,N,...      token ids: hashed locally in blocks of --block-tokens
   standard input        token ids separated by commas or white space, or whole messages as JSON
-Stats of the replica can be reported with it or alone.
+The replica's stats can be reported with or without a prefix.
 
 Other events:
   --evict  the given hashes are no longer cached (one PREFIX_EVICTED event per hash)
@@ -40,7 +40,7 @@ optional, hashes are hexadecimal. Several messages can follow each other or be i
    \"stats\": {\"cache_memory_bytes\": 0, \"hit_rate\": 0.5, \"pressure\": 0.1, \"client_version\": \"\",
              \"t2_hit_tokens\": 0, \"t2_query_tokens\": 0}}
   {\"type\": \"PREFIX_EVICTED\", \"replica_id\": \"r1\", \"prefix_hash\": \"00a1\"}
-Flags set the replica, tenant, model, scheme and adapter if the JSON doesn't.
+Flags set the replica, tenant, model, scheme and adapter unless the JSON contains them.
 
 Exit code: 0 if everything was acknowledged; 1 if not (it is safe to repeat the command); 2 for an invalid request.";
 
@@ -59,7 +59,7 @@ pub struct Args {
     target: Target,
     #[command(flatten)]
     scope: Scope,
-    /// The replica, i.e. the engine, that reports
+    /// Id of the replica that the report describes
     #[arg(long, value_name = "ID")]
     replica: Option<String>,
     /// Hashes of a prompt's blocks, in order
@@ -118,13 +118,13 @@ struct Stats {
     /// Stats: total number of tokens looked up in tier 2
     #[arg(long, value_name = "N")]
     t2_query_tokens: Option<i64>,
-    /// Stats: requests that the engine is working on
+    /// Stats: number of running requests
     #[arg(long, value_name = "N")]
     running_requests: Option<u32>,
-    /// Stats: requests that wait in the engine's queue
+    /// Stats: number of requests in the engine's queue
     #[arg(long, value_name = "N")]
     waiting_requests: Option<u32>,
-    /// Stats: used part of the KV cache, from 0 to 1
+    /// Stats: fraction of the KV cache in use, from 0 to 1
     #[arg(long, value_name = "PART")]
     kv_usage: Option<f32>,
     /// Stats: size of the KV cache in tokens

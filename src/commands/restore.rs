@@ -11,10 +11,10 @@ use std::process::ExitCode;
 
 /// The description in `--help`.
 pub const LONG_ABOUT: &str = "\
-Creates a new one-node cluster from a backup, in a new data directory. No running node is involved.
+Creates a new single-node cluster from a backup, in an empty data directory. The command does not contact any node.
 
-Start the node with `prefixd serve` afterwards. To add more nodes, start them with empty data directories and \
---bootstrap=never: they join. Nodes of the cluster that was backed up can't join, because the new cluster has a new id.";
+Afterwards, start the node with `prefixd serve`. To add more nodes, start them with empty data directories and \
+--bootstrap=never. The new cluster has a new id, so it rejects nodes that still have data of the original cluster.";
 
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\
@@ -26,10 +26,10 @@ Examples:
 pub struct Args {
     /// The backup file
     file: PathBuf,
-    /// Data directory of the new cluster's first node; must be empty or not exist
+    /// Data directory of the new cluster's first node; must be empty or absent
     #[arg(long, value_name = "DIR", env = "PREFIXD_DATA_DIR")]
     data_dir: PathBuf,
-    /// Name of the new cluster's first node, as it will be given to `prefixd serve`
+    /// Name of the new cluster's first node; pass the same name to `prefixd serve`
     #[arg(long, value_name = "NAME", default_value = "prefixd", env = "PREFIXD_NODE_NAME", value_parser = parse::argument(parse::member_name))]
     node_name: String,
     /// Print JSON

@@ -13,6 +13,14 @@ use std::net::IpAddr;
 use std::os::unix::process::CommandExt;
 use std::process::ExitCode;
 
+/// The description in `--help`.
+pub const LONG_ABOUT: &str = "\
+Runs a node. Without flags, the node forms a single-node cluster and listens on 127.0.0.1 only. To route requests, \
+set --engines and --proxy-addr.
+
+Every setting is available as a flag, an environment variable and a key in the --config file. The configuration \
+reference (docs/CONFIGURATION.md) also lists the tuning parameters of the gRPC lookup API.";
+
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\
 Examples:

@@ -20,12 +20,13 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// The description in `--help`.
 pub const LONG_ABOUT: &str = "\
-Reports to the index what inference engines have cached, from the events that vLLM and SGLang send.
+Subscribes to the KV cache events of vLLM and SGLang engines, and reports the cached blocks to a cluster.
 
-Run one beside each engine, or one for several. It finds out the model, the block size, the adapters, all data-parallel ranks \
-and the addresses of the events by itself. Each rank is a replica of its own. `--check` says what it found, and what is missing.
+Run one sidecar per engine, or one sidecar for several engines. The sidecar discovers the model, block size, \
+adapters, data-parallel ranks and event addresses automatically. Each rank is reported as a separate replica. Use \
+--check to print the discovered values and any problems.
 
-Exit code: 0 after SIGTERM or SIGINT, and for --check if nothing is missing; 1 if something is; 2 for invalid flags.";
+Exit code: 0 after SIGTERM or SIGINT, or if --check finds no problem; 1 if it finds a problem; 2 for invalid flags.";
 
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\
@@ -39,43 +40,44 @@ Examples:
 pub struct Args {
     #[command(flatten)]
     target: Target,
-    /// URL of an engine's HTTP API, e.g. http://127.0.0.1:8000; repeat it for several engines
+    /// URL of an engine's HTTP API, such as `http://127.0.0.1:8000`; repeat the flag for several engines
     #[arg(long, value_name = "URL", env = "PREFIXD_ENGINE", value_delimiter = ',', required = true)]
     engine: Vec<String>,
-    /// Tenant whose prompts the engines get
+    /// Tenant that the engines serve
     #[arg(long, value_name = "ID", env = "PREFIXD_TENANT", default_value = "default")]
     tenant: String,
-    /// Model, as gateways name it [default: the first model that the engine lists]
+    /// Model name that gateways use [default: the first model that the engine lists]
     #[arg(long, value_name = "ID", env = "PREFIXD_MODEL")]
     model: Option<String>,
     /// Replica id of each engine, in the order of --engine [default: HOST:PORT of the engine]
     #[arg(long, alias = "replica", value_name = "ID", env = "PREFIXD_REPLICA_ID", value_delimiter = ',')]
     replica_id: Vec<String>,
-    /// URL of each engine for gateways, in the order of --engine [default: that of --engine]
+    /// URL at which gateways reach each engine, in the order of --engine [default: the URL in --engine]
     #[arg(long, value_name = "URL", env = "PREFIXD_ADDRESS", value_delimiter = ',')]
     address: Vec<String>,
-    /// Address of each engine's events, in the order of --engine [default: what the engine says, or port 5557]
+    /// Address of each engine's KV event socket, in the order of --engine [default: discovered, or port 5557]
     #[arg(long, value_name = "tcp://HOST:PORT", env = "PREFIXD_EVENTS", value_delimiter = ',')]
     events: Vec<String>,
-    /// Address of each engine's replay socket, in the order of --engine [default: what the engine says, or port 5657]
+    /// Address of each engine's replay socket, in the order of --engine [default: discovered, or port 5657]
     #[arg(long, value_name = "tcp://HOST:PORT", env = "PREFIXD_REPLAY", value_delimiter = ',')]
     replay: Vec<String>,
-    /// Name of the hash method in lookups
+    /// Hash scheme that lookups use
     #[arg(long, value_name = "NAME", env = "PREFIXD_HASH_SCHEME", default_value = "vllm")]
     hash_scheme: String,
-    /// What the engines work on: both, prefill or decode [default: what the engine says, or both]
+    /// Role of the engines: both, prefill or decode [default: discovered, or both]
     #[arg(long, value_name = "ROLE", env = "PREFIXD_ROLE", value_parser = parse_role)]
     role: Option<Role>,
     /// File with the API key of the engines
     #[arg(long, value_name = "FILE", env = "PREFIXD_ENGINE_KEY_FILE")]
     engine_key_file: Option<PathBuf>,
-    /// Folder in which the engines' blocks are kept across a restart of the sidecar [default: prefixd-sidecar-UID in $TMPDIR or /tmp]
+    /// Directory that preserves the list of cached blocks across sidecar restarts [default: prefixd-sidecar-UID in
+    /// $TMPDIR or /tmp]
     #[arg(long, value_name = "DIR", env = "PREFIXD_SIDECAR_STATE_DIR")]
     state_dir: Option<PathBuf>,
     /// Serve /healthz and /metrics on this address [default: off]
     #[arg(long, value_name = "ADDR", env = "PREFIXD_SIDECAR_HTTP")]
     http: Option<SocketAddr>,
-    /// Check the engines, their events and the cluster, say what is missing, and exit
+    /// Check the engines, their KV events and the cluster, print any problems, and exit
     #[arg(long)]
     check: bool,
     /// Log format: text or json
@@ -113,7 +115,7 @@ impl Args {
         ] {
             if !values.is_empty() && values.len() != self.engine.len() {
                 return Err(format!(
-                    "{flag} has {} values for {} engines: give one for each",
+                    "{flag} has {} values for {} engines: pass one value per engine",
                     values.len(),
                     self.engine.len()
                 ));

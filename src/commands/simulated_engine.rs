@@ -14,9 +14,12 @@ use std::process::ExitCode;
 
 /// The description in `--help`.
 pub const LONG_ABOUT: &str = "\
-Runs an engine that computes nothing, to try prefixd without a model. It has vLLM's HTTP API and events, and a prefix cache that evicts the \
-least recently used blocks. Prompts take the time that --prefill-rate gives for the tokens that aren't cached, one prompt after the other. \
-Its sidecar runs in the same process, unless --no-sidecar is given. `prefixd dev --engines N` starts several.";
+Runs a simulated engine, so that you can try prefixd without a model. The engine provides vLLM's HTTP API and KV \
+events, and has a prefix cache with LRU eviction. It prefills one prompt at a time, and processes uncached tokens at \
+--prefill-rate.
+
+A sidecar runs in the same process unless you pass --no-sidecar. To start several engines together with a cluster, \
+use `prefixd dev --engines N`.";
 
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\
@@ -31,7 +34,7 @@ pub struct Args {
     addr: SocketAddr,
     #[command(flatten)]
     target: Target,
-    /// Tenant whose prompts the engine gets
+    /// Tenant that the engine serves
     #[arg(long, value_name = "ID", default_value = "default")]
     tenant: String,
     /// Name of the model
@@ -40,13 +43,13 @@ pub struct Args {
     /// Size of the KV cache in tokens
     #[arg(long, value_name = "N", default_value_t = 100_000)]
     cache_tokens: usize,
-    /// Prompt tokens that the engine computes in a second
+    /// Prefill speed in tokens per second
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
     prefill_rate: u32,
-    /// Answer tokens of each request in a second
+    /// Decode speed of each request in tokens per second
     #[arg(long, value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..))]
     decode_rate: u32,
-    /// Run the engine alone, to try `prefixd sidecar` or routing without reports
+    /// Disable the built-in sidecar, to try `prefixd sidecar` or routing without cache reports
     #[arg(long)]
     no_sidecar: bool,
 }

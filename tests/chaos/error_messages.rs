@@ -9,7 +9,7 @@ async fn errors_without_a_leader_say_so() {
     cluster.start().await;
     let survivor = (cluster.leader().await + 1) % 3;
     let removed = ctl_ok(&cluster, survivor, &["member", "remove", "n7", "--if-exists"]).await;
-    assert!(removed.starts_with("nothing to do: \"n7\" is no member"), "{removed}");
+    assert!(removed.starts_with("nothing to do: \"n7\" is not a member"), "{removed}");
     (0..3).filter(|i| *i != survivor).for_each(|i| cluster.nodes[i].kill());
     cluster.wait_status(survivor, "no leader", |status| status.leader.is_none()).await;
     let dead = format!("n{}", (survivor + 1) % 3);
@@ -18,7 +18,8 @@ async fn errors_without_a_leader_say_so() {
         let error = &output.stderr;
         assert!(!output.succeeded, "{args:?}: {}", output.stdout);
         let leads_without_quorum = error.contains("leads, but has lost contact with the quorum");
-        let parts = ["there is no leader now (term ", " led last, and ", "prefixd ctl status", "prefixd recover"];
+        let parts =
+            ["there is no leader now (term ", " was the last leader, and ", "prefixd ctl status", "prefixd recover"];
         assert!(leads_without_quorum || parts.iter().all(|part| error.contains(part)), "{args:?}: {error}");
         assert!(!error.contains("connect error") && !error.contains("does not lead"), "{args:?}: {error}");
     }
@@ -70,7 +71,7 @@ async fn status_begins_with_the_problem_and_the_next_step() {
     };
     verdict(0, "NO HINTS: 3 of 3 voters answer, n").await;
     cluster.nodes[2].kill();
-    let text = verdict(0, "DEGRADED: 2 of 3 voters answer, writes stop if another one fails; start n2").await;
+    let text = verdict(0, "DEGRADED: 2 of 3 voters answer, writes stop if another voter fails; start n2").await;
     assert_eq!(text.matches("no response").count(), 1, "{text}");
     cluster.nodes[1].kill();
     verdict(0, "WRITES DOWN: 1 of 3 voters answers; start n1 or n2").await;

@@ -73,7 +73,8 @@ async fn grows_from_one_node_to_five_and_shrinks_again_under_load() {
     let traffic = Traffic::start_unchecked(&cluster);
     traffic.wait_acknowledged(&[0], 50, &cluster).await;
     assert_refused(&cluster, 0, &["member", "remove", "n0"], &["n0 is the last voter"]).await;
-    assert_refused(&cluster, 0, &["member", "remove", "n7"], &["NotFound", "\"n7\" is no member", "member list"]).await;
+    assert_refused(&cluster, 0, &["member", "remove", "n7"], &["NotFound", "\"n7\" is not a member", "member list"])
+        .await;
     let stopped = cluster.nodes[1].node_addr();
     let parts = ["no node answers at", "prefixd serve --node-name=n1"];
     assert_refused(&cluster, 0, &["member", "add", "n1", &stopped], &parts).await;
@@ -150,7 +151,7 @@ async fn a_change_can_be_repeated_after_its_leader_was_killed() {
         let (output, ()) = tokio::join!(ctl(&cluster, other, &change), kill);
         assert!(output.succeeded || !output.stderr.is_empty());
         // Whatever its outcome was, the command can be repeated, and succeeds without the dead node.
-        let is_done = |output: &Output| output.succeeded || (!adds && output.stderr.contains("is no member"));
+        let is_done = |output: &Output| output.succeeded || (!adds && output.stderr.contains("is not a member"));
         ctl_until(&cluster, other, &change, is_done).await;
         cluster.nodes[leader].start();
         if adds {

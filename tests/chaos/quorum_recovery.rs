@@ -90,7 +90,7 @@ async fn recovers_a_lost_quorum_and_rejects_old_disks() {
     cluster.nodes[3].wait_failure().await;
     let log = cluster.nodes[3].log();
     assert!(log.contains(&format!("{new_id} at n0")) && log.contains(&format!("{old_id} at n2")), "{log}");
-    assert!(log.contains("take the nodes of the wrong one out of --peers"), "{log}");
+    assert!(log.contains("remove the nodes of the wrong cluster from --peers"), "{log}");
 
     // Empty nodes join.
     cluster.nodes[2].kill();

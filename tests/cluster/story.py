@@ -185,7 +185,7 @@ class Story:
         kubectl("rollout status deployment/vllm-llama --timeout=5m")
         with self.step("install"):
             with self.uneven_machines_without_zones():
-                assert "in its cache" in self.runbook("prefixd on Kubernetes")
+                assert "in its cache" in self.runbook("Run prefixd on Kubernetes")
             assert of_nodes("spec.securityContext.runAsUser") == [str(USER)] * 3
             wait_until("three voters", self.is_healthy)
             apply(objects.gateway(self.namespace, self.machine, self.args.envoy_image))
@@ -269,7 +269,7 @@ class Story:
 
     def lose_disk(self):
         with self.step("lose a disk"):
-            self.runbook("Lose a disk")
+            self.runbook("Replace a lost disk")
             wait_until("three voters", self.is_healthy)
 
     def power_failure(self):
@@ -304,7 +304,7 @@ class Story:
         on_node(0, f"report {entry} --replica a")
         with self.step("back up"):
             self.runbook("Back up")
-        for section in ("Restore a backup", "Lose a quorum", "Rotate certificates"):
+        for section in ("Restore a backup", "Recover from a lost quorum", "Rotate certificates"):
             with self.step(section.lower(), lambda one: True):
                 self.runbook(section)
                 wait_until("three voters with the old entries", lambda: self.is_healthy() and is_kept())

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test may panic")]
 
+mod compatibility;
 mod demo;
 mod doctor;
 mod exit_codes;

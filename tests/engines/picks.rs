@@ -41,7 +41,7 @@ struct Deployment {
 
 impl Deployment {
     async fn start(program: Program) -> Self {
-        let mut cluster = Cluster::new(3, &[&format!("--gateway-tenant={TENANT}")]);
+        let mut cluster = Cluster::new(3, &[&format!("--default-tenant={TENANT}")]);
         let models = cluster.root().join("models");
         if program == Program::Mock {
             // The mock engine can't tokenize for others.

@@ -6,6 +6,7 @@ mod imports;
 mod manifests;
 mod page_commands;
 mod pages;
+mod references;
 
 use imports::{Files, cycles, imports, layer_violations};
 use std::fs;
@@ -66,7 +67,14 @@ const LAYERS: [(&str, &[&[&str]]); 5] = [
     ),
     (
         "server/src",
-        &[&["startup"], &["follow", "kubernetes"], &["grpc", "http"], &["metrics"], &["config"], &["auth", "advice"]],
+        &[
+            &["startup"],
+            &["subscribe", "kubernetes"],
+            &["grpc", "http"],
+            &["metrics"],
+            &["config"],
+            &["auth", "advice"],
+        ],
     ),
     ("src", &[&["commands"]]),
 ];

@@ -108,7 +108,7 @@ fn run(page: &str) {
 
 #[test]
 fn the_commands_of_the_first_page_work() {
-    run("docs/START.md");
+    run("docs/get-started.md");
 }
 
 #[test]

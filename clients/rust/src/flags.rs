@@ -13,13 +13,13 @@ const DEFAULT_ADDRESS: &str = "127.0.0.1:9090";
 /// Connection flags, shared by all clients.
 #[derive(Debug, clap::Args)]
 pub struct Target {
-    /// gRPC addresses of one or more nodes; if one doesn't answer, the next is tried [default: 127.0.0.1:9090]
+    /// gRPC addresses of one or more nodes; if a node fails, the next node is tried [default: 127.0.0.1:9090]
     #[arg(long, value_name = "ADDR[,ADDR...]", env = "PREFIXD_SERVER", value_delimiter = ',', num_args = 1)]
     server: Option<Vec<String>>,
     /// Timeout of a call including all retries, in milliseconds [default: 2000 for reads, 15000 for writes]
     #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(1..=3_600_000))]
     timeout_ms: Option<u64>,
-    /// Use TLS and trust this CA (PEM file)
+    /// Enable TLS and trust this CA (PEM file)
     #[arg(long, value_name = "FILE", env = "PREFIXD_CLIENT_TLS_CA")]
     tls_ca: Option<PathBuf>,
     /// Client certificate (PEM file), if the nodes require one

@@ -55,7 +55,7 @@ PREFIXD_ENDPOINT_PICKER_ADDR: "{{ $host }}:9002"
 PREFIXD_ENDPOINT_PICKER_HEALTH_ADDR: "{{ $host }}:9003"
 PREFIXD_GRPC_ADDR: "{{ $host }}:9090"
 PREFIXD_NODE_ADDR: "{{ $host }}:9091"
-PREFIXD_GATEWAY_TENANT: {{ .Values.tenant | default .Release.Namespace | quote }}
+PREFIXD_DEFAULT_TENANT: {{ .Values.tenant | default .Release.Namespace | quote }}
 {{- if or .Values.pools .Values.engineNetworks }}
 # By default only the engines of the pools get prompts, whatever is registered on the gRPC port.
 PREFIXD_ENGINE_NETWORKS: {{ join "," .Values.engineNetworks | default "none" | quote }}
@@ -81,7 +81,7 @@ PREFIXD_TENANT_TOKEN_FILE: /secrets/tenants/tokens
 PREFIXD_INSECURE_ENDPOINT_PICKER: true
 {{- end }}
 {{- else }}
-PREFIXD_INSECURE_GATEWAY_PORTS: true
+PREFIXD_INSECURE_ANONYMOUS_CLIENTS: true
 {{- end }}
 {{- if eq .Values.tls.nodes "none" }}
 PREFIXD_INSECURE_DISABLE_AUTH: true

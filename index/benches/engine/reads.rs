@@ -110,12 +110,12 @@ pub fn lookups(set: Set, readers: u64) {
     let name = format!("lookup {}", set.name);
     if readers == 1 {
         let bytes = resident_bytes().saturating_sub(before) as f64;
-        print_result(&format!("{name}, resident bytes an entry"), bytes / totals.entries as f64, "bytes");
+        print_result(&format!("{name}, resident bytes/entry"), bytes / totals.entries as f64, "bytes");
         print_result(&format!("{name}, entries"), totals.entries as f64, "");
         print_result(&format!("{name}, prefixes"), totals.prefixes as f64, "");
     }
     let (view, later_us) = (log.index.view(), log.later_us);
-    for (is_borrowed, how) in [(false, ""), (true, ", answers lent")] {
+    for (is_borrowed, how) in [(false, ""), (true, ", borrowed")] {
         let rates: Vec<(u64, f64)> = std::thread::scope(|threads| {
             let spawn = |seed| {
                 let view = view.clone();
@@ -130,7 +130,7 @@ pub fn lookups(set: Set, readers: u64) {
     if readers > 1 {
         return;
     }
-    for (is_borrowed, how) in [(false, ""), (true, ", answers lent")] {
+    for (is_borrowed, how) in [(false, ""), (true, ", borrowed")] {
         match set.width {
             32 => spread::<32>(view.clone(), &set, later_us, (is_borrowed, how)),
             _ => spread::<8>(view.clone(), &set, later_us, (is_borrowed, how)),
@@ -152,7 +152,7 @@ fn spread<const WIDTH: usize>(view: View, set: &Set, later_us: u64, (is_borrowed
         samples.push(begun.elapsed());
     }
     if !is_borrowed {
-        print_result(&format!("{name}, scores an answer"), scores as f64 / samples.len() as f64, "");
+        print_result(&format!("{name}, scores per result"), scores as f64 / samples.len() as f64, "");
     }
     print_percentiles(&name, samples);
 }
@@ -162,7 +162,7 @@ pub fn under_pressure() {
     let mut log = Log::filled(&A);
     log.deltas((0..A.replicas).map(pressure).collect());
     let (lookups, seconds) = read(log.index.view(), &A, 1, log.later_us, true);
-    print_result("lookup A, all report pressure, answers lent", lookups as f64 / seconds, "lookups per CPU-s");
+    print_result("lookup A, all report pressure, borrowed", lookups as f64 / seconds, "lookups per CPU-s");
 }
 
 /// One chain of 64 blocks on 4,096 replicas. All of them match.
@@ -216,7 +216,7 @@ pub fn mixed() {
     });
     let rate = |(lookups, seconds): (u64, f64)| lookups as f64 / seconds;
     print_result("mixed, lookups alone", rate(alone), "lookups per CPU-s");
-    print_result("mixed, lookups beside the writer", rate(beside), "lookups per CPU-s");
-    print_result("mixed, kept beside the writer", rate(beside) / rate(alone), "of the rate alone");
-    print_result("mixed, applies beside the reader", written.1 as f64 / written.0, "applies per CPU-s");
+    print_result("mixed, lookups during writes", rate(beside), "lookups per CPU-s");
+    print_result("mixed, relative lookup rate", rate(beside) / rate(alone), "of the rate alone");
+    print_result("mixed, applies during lookups", written.1 as f64 / written.0, "applies per CPU-s");
 }

@@ -51,9 +51,9 @@ pub fn one_a_call() {
     let mut log = Log::new(0);
     let before = resident_bytes();
     let deltas = reports.iter().map(|(replica, hashes)| update(*replica, entries(hashes))).collect();
-    timed(&mut log, "one an entry, 64 in order an update", deltas, 8, blocks);
+    timed(&mut log, "single hashes, 64 per update", deltas, 8, blocks);
     let bytes = resident_bytes().saturating_sub(before) as f64 / log.index.totals().entries as f64;
-    print_result("one an entry, resident bytes an entry", bytes, "bytes, with the bench's own");
+    print_result("single hashes, resident bytes/entry", bytes, "bytes, including test data");
     let mut log = Log::new(0);
     let single = |(replica, hashes): &(u64, Vec<Vec<u8>>)| {
         let replica = *replica;
@@ -62,7 +62,7 @@ pub fn one_a_call() {
         each.collect::<Vec<_>>()
     };
     let deltas: Vec<Delta> = reports.iter().take(8_192).flat_map(single).collect();
-    timed(&mut log, "one an update", deltas, 512, 8_192 * 64);
+    timed(&mut log, "one block per update", deltas, 512, 8_192 * 64);
 }
 
 /// Expires a million entries.
@@ -91,7 +91,7 @@ pub fn clear() {
     let entries = log.index.totals().entries;
     log.longest = Duration::ZERO;
     log.deltas(vec![event(1, EventKind::AllCleared)]);
-    print_result("clear, its own apply", log.longest.as_secs_f64() * 1e6, "us");
+    print_result("clear, first apply", log.longest.as_secs_f64() * 1e6, "us");
     let (seconds, ()) = cpu_seconds(|| {
         while log.index.wants_sweep() {
             log.apply(Command::Sweep);
@@ -132,7 +132,7 @@ fn turn_over(name: &str, sizes: [Option<u64>; 11]) {
         }
         let of_what = size.map_or_else(|| "1 to 256 blocks".to_owned(), |blocks| format!("{blocks} blocks"));
         print_result(&format!("{name} {round}, chains of {of_what}, resident"), resident, "MB");
-        print_result(&format!("{name} {round}, of the first"), resident / first, "");
+        print_result(&format!("{name} {round}, relative to round 0"), resident / first, "");
     }
 }
 
@@ -149,10 +149,10 @@ pub fn tails() {
         }
     }
     let bytes = |log: &Log| resident_bytes().saturating_sub(before) as f64 / log.index.totals().entries as f64;
-    print_result("tails, grown block by block", bytes(&log), "resident bytes an entry");
+    print_result("tails, grown block by block", bytes(&log), "resident bytes/entry");
     for chains in (0..2_048u64).collect::<Vec<_>>().chunks(8) {
         let entries = chains.iter().map(|at| chain(&hashes(*at)));
         log.deltas(vec![update(chains[0] / 64, entries.collect())]);
     }
-    print_result("tails, reported whole", bytes(&log), "resident bytes an entry");
+    print_result("tails, reported whole", bytes(&log), "resident bytes/entry");
 }

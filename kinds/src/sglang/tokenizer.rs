@@ -1,5 +1,6 @@
-//! SGLang's `/tokenize` takes all fields of a chat, and runs the code of the request itself. Messages and Responses must
-//! be converted first. Their ids are exact only for the parts that SGLang 1.0 converts in the same way for all models.
+//! SGLang's `/tokenize` takes all fields of a chat, and runs the code of the request itself. Messages and Responses
+//! must be converted first. Their ids are exact only for the parts that SGLang 1.0 converts in the same way for all
+//! models.
 
 use crate::tokenizer::{Chat, PromptApi, TokenizeCall, Tokenizer};
 use serde_json::value::RawValue;
@@ -32,7 +33,7 @@ impl Tokenizer for SglangTokenizer {
     }
 }
 
-/// Adapts the node's conversion of a request to that of SGLang.
+/// Adapts the node's conversion of a request to match SGLang's conversion.
 fn converted_call(chat: &Chat<'_>, fields: &Fields<'_>) -> TokenizeCall {
     let field = |name: &str| fields.get(name).and_then(|raw| raw.get().parse::<Value>().ok()).unwrap_or_default();
     let mut messages = chat.messages.to_vec();

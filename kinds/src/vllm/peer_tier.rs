@@ -8,7 +8,7 @@ use prefixd_net::bounded_json::{FirstElements, Lenient};
 use serde::Deserialize;
 
 const DEFAULT_PORT: u16 = 5710;
-/// Most tiers of a connector, and most connectors within `MultiConnector`.
+/// Maximum number of tiers of a connector, and of connectors within `MultiConnector`.
 const MAX_PARTS: usize = 8;
 
 #[derive(Deserialize)]

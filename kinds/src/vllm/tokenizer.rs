@@ -1,4 +1,5 @@
-//! vLLM's `/render` paths run the code of the request itself. Without them, `/tokenize` takes a part of a chat's fields.
+//! vLLM's `/render` endpoints run the same preprocessing as a real request. The fallback, `/tokenize`, accepts only
+//! some of a chat's fields.
 
 use crate::tokenizer::{Chat, PromptApi, TokenizeCall, Tokenizer};
 use serde::Serialize;

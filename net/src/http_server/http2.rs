@@ -17,11 +17,11 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-/// Most concurrent streams of a connection.
+/// Maximum number of concurrent streams of a connection.
 pub(super) const MAX_STREAMS: u32 = 256;
 /// Bytes of a request's body that a client may send before they are read.
 pub(super) const STREAM_WINDOW_BYTES: u32 = 128 << 10;
-/// Most headers of a request, as for HTTP/1.1.
+/// Maximum number of headers of a request, as for HTTP/1.1.
 const MAX_HEADERS: usize = 100;
 
 tokio::task_local! {

@@ -164,8 +164,8 @@ pub(crate) fn align_log_to_state(
             Ok(())
         }
         other => Err(OpenLogError::Fatal(format!(
-            "the log was opened anew, but it holds {other:?} where {applied:?} was applied; the next start brings the \
-             two together"
+            "the log was reopened, but it holds {other:?} where {applied:?} was applied; the next start reconciles \
+             the log and the index"
         ))),
     }
 }

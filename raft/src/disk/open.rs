@@ -93,8 +93,8 @@ fn start_error(data_dir: &Path, error: DataDirError) -> StartError {
     let message = error.to_string();
     if error.is_disk_full() {
         return StartError::DiskFailed(format!(
-            "{message}: there is not enough space for a node. Free some on the file system of {dir} (`df -h {dir}` shows it), \
-             then start this node again",
+            "{message}: there is not enough space for a node. Free space on the file system of {dir} (`df -h {dir}` \
+             shows it), then start this node again",
             dir = data_dir.display()
         ));
     }

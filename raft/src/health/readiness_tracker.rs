@@ -116,10 +116,10 @@ impl ReadinessTracker {
             return None;
         }
         if observed.learner {
-            return Some("this learner has not heard from a leader how far it is behind".into());
+            return Some("this learner has not yet received its replication lag from a leader".into());
         }
         let left = self.limits.leader_wait.saturating_sub(observed.since_start);
-        Some(format!("no leader has been heard yet; ready without one in {} ms", left.as_millis()))
+        Some(format!("no leader has been seen yet; becoming ready without a leader in {} ms", left.as_millis()))
     }
 
     fn lagging(&self, lag: u64) -> String {

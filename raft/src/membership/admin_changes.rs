@@ -82,7 +82,9 @@ impl MembershipState {
                     // The requested successor failed, and an election found another leader.
                     ChangeRequest::TransferLeader(Some(_)) if leader != to => {
                         let (requested, other) = (describe_member(&members, to), describe_member(&members, leader));
-                        Err(ChangeError::Unclear(format!("{requested} did not take over, and {other} leads now")))
+                        Err(ChangeError::Unclear(format!(
+                            "{requested} did not take over, and {other} is now the leader"
+                        )))
                     }
                     ChangeRequest::TransferLeader(_) => {
                         let message = format!("{} leads now", describe_member(&members, leader));
@@ -92,7 +94,7 @@ impl MembershipState {
                     _ => Err(ChangeError::NotLeader),
                 }
             }
-            _ if is_newly_elected(&metrics) => Err(ChangeError::Busy("the leader was elected just now".into())),
+            _ if is_newly_elected(&metrics) => Err(ChangeError::Busy("the leader was only just elected".into())),
             change => self.run_change(raft.clone(), members, change, one_at_a_time).await,
         }
     }

@@ -205,7 +205,8 @@ impl Observations<'_> {
     fn identity_error(&self) -> Option<String> {
         let twin = self.answered().find(|answer| answer.node_id == self.disk.node_id)?;
         Some(format!(
-            "{} answers with this node's own id {:016x}: a data directory was copied; empty one of the two",
+            "{} answers with this node's own id {:016x}: a data directory was copied; empty one of the two \
+             directories",
             twin.name, twin.node_id
         ))
     }
@@ -214,8 +215,8 @@ impl Observations<'_> {
 fn two_clusters(clusters: &BTreeMap<u128, Vec<&str>>) -> String {
     let seen: Vec<String> = clusters.iter().map(|(id, names)| format!("{id:032x} at {}", names.join(","))).collect();
     format!(
-        "the peers belong to different clusters ({}); take the nodes of the wrong one out of --peers, or empty their \
-         data directories, then start this node again",
+        "the peers belong to different clusters ({}); remove the nodes of the wrong cluster from --peers, or empty \
+         their data directories, then start this node again",
         seen.join("; ")
     )
 }

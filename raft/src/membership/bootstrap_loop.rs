@@ -127,7 +127,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
                 self.adopt(seen, cluster_id, initial_members, !voter)
             }
             Action::DropPromise { reason } => {
-                tracing::warn!("this node takes its promise back: {reason}");
+                tracing::warn!("this node withdraws its promise: {reason}");
                 self.state.drop_promise(seen)?;
                 Ok(Step::Changed)
             }
@@ -176,8 +176,8 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
                 return Err(BootstrapError::Refused(reason));
             }
             Ok(JoinAnswer::NotLeader { .. }) => {
-                "its leader is not known now; if its quorum is lost for good, run `prefixd recover --data-dir DIR --lost NAMES` on a \
-                 surviving disk, or restore a backup"
+                "its leader is unknown; if its quorum is permanently lost, run `prefixd recover --data-dir DIR \
+                 --lost NAMES` on a surviving disk, or restore a backup"
                     .to_owned()
             }
             Ok(JoinAnswer::Busy { reason }) => reason,

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 
 /// Failed read or write of the identity or the promise.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the identity or the promise of this node can't be kept: {0}")]
+#[error("the identity or the promise of this node can't be stored: {0}")]
 pub struct DiskFailure(pub String);
 
 impl DiskFailure {

@@ -153,7 +153,7 @@ impl<'a> LeaderView<'a> {
         }
         let names: Vec<&str> = self.members.iter().map(|member| member.name.as_str()).collect();
         Err(Decision::Unknown(format!(
-            "{member_name:?} is no member of cluster {:032x}, which has {}; `prefixd ctl member list` shows them",
+            "{member_name:?} is not a member of cluster {:032x}, which has {}; `prefixd ctl member list` shows them",
             self.cluster_id,
             names.join(", ")
         )))
@@ -182,8 +182,9 @@ impl<'a> LeaderView<'a> {
         }
         if let Some(namesake) = self.members.iter().find(|member| member.name == name) {
             return Err(refuse(format!(
-                "{name} is a member already, with the disk {:016x}; a name has one member. A node that lost its disk \
-                 comes back by itself when it is started empty; else run `prefixd ctl member remove {name}` first",
+                "{name} is a member already, with the disk {:016x}; member names must be unique. A node that lost \
+                 its disk rejoins automatically when it is started empty; otherwise run `prefixd ctl member remove \
+                 {name}` first",
                 namesake.node_id
             )));
         }
@@ -231,7 +232,7 @@ impl<'a> LeaderView<'a> {
         let name = &member.name;
         if left.is_empty() {
             return Err(refuse(format!(
-                "{name} is the last voter, and a cluster can't be without one; to end the cluster stop its nodes"
+                "{name} is the last voter and can't be removed; to shut down the cluster, stop its nodes"
             )));
         }
         let silent: Vec<&str> =
@@ -266,8 +267,8 @@ impl<'a> LeaderView<'a> {
             self.members.iter().filter(|m| m.name == *name && m.node_id != member.node_id).collect();
         if let Some(alive) = namesakes.iter().find(|namesake| self.is_reachable(namesake.node_id)) {
             return Err(refuse(format!(
-                "the name {name} is held by the disk {id:016x}, which was heard of just now; stop one of the two nodes, \
-                 or run `prefixd ctl member remove {id:016x}`",
+                "the name {name} is held by the disk {id:016x}, which is still active; stop one of the two nodes, or \
+                 run `prefixd ctl member remove {id:016x}`",
                 id = alive.node_id
             )));
         }
@@ -331,9 +332,9 @@ impl<'a> LeaderView<'a> {
     fn successor_or_reason(&self) -> Result<u64, Decision> {
         self.successor(&[]).ok_or_else(|| {
             refuse(match self.voters().count() {
-                1 => "the leader is the only voter; run `prefixd ctl member add` to have another".to_owned(),
-                _ => "no other voter answers and is close enough behind to lead; `prefixd ctl member list` shows how \
-                      far each is"
+                1 => "the leader is the only voter; run `prefixd ctl member add` to add another voter".to_owned(),
+                _ => "no other voter answers and is sufficiently caught up to lead; `prefixd ctl member list` shows \
+                     each voter's lag"
                     .to_owned(),
             })
         })
@@ -344,11 +345,11 @@ impl<'a> LeaderView<'a> {
         let name = &member.name;
         if !self.is_reachable(member.node_id) {
             return Err(refuse(format!(
-                "{name} does not answer the leader at present; start it, or see to its disk or its address in --peers"
+                "{name} does not answer the leader at present; start it, or check its disk or its address in --peers"
             )));
         }
         if self.low_on_space.contains(&member.node_id) {
-            return Err(refuse(format!("the disk of {name} is low on space; free some there, and run this again")));
+            return Err(refuse(format!("the disk of {name} is low on space; free disk space, and run this again")));
         }
         let lag = self.last_log.saturating_sub(self.matched.get(&member.node_id).copied().unwrap_or(0));
         if member.node_id != self.leader && lag > self.max_lag {

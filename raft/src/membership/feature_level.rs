@@ -35,8 +35,8 @@ pub fn level_to_propose(current: u32, own_max: u32, others: &[Reader]) -> Result
 /// Error message of a node that does not support the level of its cluster.
 pub fn unsupported_level(level: u32, own_max: u32) -> String {
     format!(
-        "the cluster is at feature level {level}, this release ({}) reads up to {own_max}; start a release on this node \
-         that reads it: a level never goes down again",
+        "the cluster is at feature level {level}, this release ({}) reads up to {own_max}; upgrade this node, \
+         because the feature level can't be lowered",
         env!("CARGO_PKG_VERSION")
     )
 }

@@ -47,7 +47,7 @@ impl MembershipState {
             return JoinAnswer::NotLeader { leader };
         }
         if is_newly_elected(&metrics) {
-            return busy("the leader was elected just now");
+            return busy("the leader was only just elected");
         }
         let request = JoinRequest {
             node_id: member.node_id,
@@ -140,7 +140,7 @@ where
     {
         return Ok(());
     }
-    tracing::warn!("finishing a change of the membership that its leader left halfway");
+    tracing::warn!("finishing a membership change that the previous leader left incomplete");
     let finished = raft.change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), false).await;
     finished.map(|_| ()).map_err(change_error)
 }
@@ -160,7 +160,7 @@ where
     if gone.is_empty() {
         return Ok(());
     }
-    tracing::warn!(removed = ?gone, "learners whose place was taken by a later disk leave the membership");
+    tracing::warn!(removed = ?gone, "removing learners that were replaced by a newer disk");
     let removed = raft.change_membership(ChangeMembers::RemoveNodes(gone), true).await;
     removed.map(|_| ()).map_err(change_error)
 }
@@ -210,7 +210,7 @@ where
             if remove.is_empty() {
                 tracing::info!(name = ask.name, added, "a learner has caught up and becomes a voter");
             } else {
-                tracing::warn!(name = ask.name, added, removed = ?remove, "a new disk of a member replaces its old ones");
+                tracing::warn!(name = ask.name, added, removed = ?remove, "a new disk of a member replaces its old disks");
             }
             swap(&raft, add, &remove).await?;
             Ok(JoinAnswer::Voter)

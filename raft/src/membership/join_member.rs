@@ -37,9 +37,9 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
                     return Err(BootstrapError::Refused(reason));
                 }
                 Ok(JoinAnswer::Learner) => "a learner, catching up".to_owned(),
-                Ok(JoinAnswer::NotLeader { .. }) => "a learner; the leader is not known now".to_owned(),
+                Ok(JoinAnswer::NotLeader { .. }) => "a learner; the leader is unknown".to_owned(),
                 Ok(JoinAnswer::Busy { reason }) => format!("a learner, not promoted yet: {reason}"),
-                Err(error) => format!("a learner; the leader is out of reach: {error}"),
+                Err(error) => format!("a learner; the leader is unreachable: {error}"),
             };
             self.set_waiting(&reason);
             self.net.sleep(backoff.pause(rng.random())).await;

@@ -68,7 +68,7 @@ pub fn next_join_step(view: &JoinView<'_>, joiner: &JoinRequest) -> JoinStep {
         view.members.iter().filter(|member| member.name == joiner.name && member.node_id != joiner.node_id).collect();
     if let Some(alive) = namesakes.iter().find(|member| view.heard.contains(&member.node_id)) {
         let (name, id) = (&joiner.name, alive.node_id);
-        return JoinStep::Busy(format!("the name {name} is held by the disk {id:016x}, which was heard of just now"));
+        return JoinStep::Busy(format!("the name {name} is held by the disk {id:016x}, which is still active"));
     }
     let others = namesakes.iter().map(|member| member.node_id);
     if mine.is_none() {
@@ -126,7 +126,7 @@ fn unexpected_name(view: &JoinView<'_>, joiner: &JoinRequest) -> Option<JoinStep
     if joiner.promotion {
         return Some(JoinStep::Refuse(format!(
             "the disk {node_id:016x} of {name} was removed from the cluster; stop this node, or run `prefixd ctl \
-             member add {name} {addr}` to let it in again"
+             member add {name} {addr}` to add it again"
         )));
     }
     (!joiner.is_additional && !view.peer_names.contains(name)).then(|| {

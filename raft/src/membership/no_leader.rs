@@ -34,17 +34,20 @@ impl fmt::Display for NoLeaderMessage<'_> {
         let Self { node_name, term, last } = self;
         write!(f, "there is no leader now (term {term}), so nothing can be changed: ")?;
         match last {
-            LastLeader::Unknown => write!(f, "{node_name} has heard of none since it was started"),
-            LastLeader::ThisNode => write!(f, "{node_name} itself led last, and no quorum answers it"),
+            LastLeader::Unknown => write!(f, "{node_name} has had no contact with a leader since it started"),
+            LastLeader::ThisNode => write!(f, "{node_name} itself was the last leader, and no quorum answers it"),
             LastLeader::Other { member, addr, last_contact_ms } => {
                 let silent = *last_contact_ms as f64 / 1_000.0;
-                write!(f, "{member} at {addr} led last, and {node_name} has not heard of it for {silent:.1} s")
+                write!(
+                    f,
+                    "{member} at {addr} was the last leader, and {node_name} has not heard from it for {silent:.1} s"
+                )
             }
         }?;
         f.write_str(
-            ". A quorum of the voters elects one by itself: `prefixd ctl status` tells what keeps them from it. \
-             If the quorum is lost for good, stop the nodes that are left and run `prefixd recover --data-dir DIR --lost NAMES` \
-             on the one with the longest log",
+            ". A quorum of the voters elects a leader automatically: `prefixd ctl status` shows what prevents the \
+             election. If the quorum is permanently lost, stop the remaining nodes and run `prefixd recover \
+             --data-dir DIR --lost NAMES` on the node with the longest log",
         )
     }
 }
@@ -81,9 +84,9 @@ mod tests {
             last_contact_ms: 12_340,
         };
         let rows = [
-            (LastLeader::Unknown, "n0 has heard of none since it was started."),
-            (LastLeader::ThisNode, "n0 itself led last, and no quorum answers it."),
-            (other, "n1 (000000000000000b) at n1:9091 led last, and n0 has not heard of it for 12.3 s."),
+            (LastLeader::Unknown, "n0 has had no contact with a leader since it started."),
+            (LastLeader::ThisNode, "n0 itself was the last leader, and no quorum answers it."),
+            (other, "n1 (000000000000000b) at n1:9091 was the last leader, and n0 has not heard from it for 12.3 s."),
         ];
         for (last, part) in rows {
             let said = NoLeaderMessage { node_name: "n0", term: 7, last }.to_string();

@@ -21,9 +21,9 @@ pub fn detect_other_cluster(cluster_id: u128, reports: &[PeerReport]) -> Option<
     (has_leader && peers.len() > own).then(|| {
         let names: Vec<&str> = peers.iter().map(|peer| peer.name.as_str()).collect();
         format!(
-            "{} of --peers are running as cluster {other_id:032x}, but this node belongs to cluster {cluster_id:032x}. If theirs is \
-             the right one, move this node's data directory away and start it empty with --bootstrap=never. If this one is, stop \
-             them, or remove them from --peers",
+            "{} of --peers are running as cluster {other_id:032x}, but this node belongs to cluster \
+             {cluster_id:032x}. To keep their cluster, move this node's data directory away and start it empty with \
+             --bootstrap=never. To keep this node's cluster, stop those nodes or remove them from --peers",
             names.join(" and ")
         )
     })

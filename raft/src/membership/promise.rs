@@ -27,10 +27,13 @@ impl Promise {
             return Err("a founding list with cluster id 0".into());
         }
         if members.is_empty() || members.len() > FOUNDERS_MAX {
-            return Err(format!("a founding list of {} members; 1 to {FOUNDERS_MAX} can be", members.len()));
+            return Err(format!("a founding list of {} members; 1 to {FOUNDERS_MAX} are allowed", members.len()));
         }
         if let Some((name, _)) = members.iter().find(|(name, _)| name.is_empty() || name.len() > NAME_BYTES_MAX) {
-            return Err(format!("a founding list with a name of {} bytes; 1 to {NAME_BYTES_MAX} can be", name.len()));
+            return Err(format!(
+                "a founding list with a name of {} bytes; 1 to {NAME_BYTES_MAX} are allowed",
+                name.len()
+            ));
         }
         if let Some(pair) = members.windows(2).find(|pair| pair[0].0 >= pair[1].0) {
             return Err(format!("a founding list that is not sorted by name: {:?} before {:?}", pair[0].0, pair[1].0));

@@ -77,7 +77,8 @@ async fn run_leader_tasks(inner: Arc<Inner>) {
             let own_meta = ClusterMeta { feature_level: level, max_entries, max_bytes, ..context.config.meta.clone() };
             if summary.meta_was_set && summary.meta != own_meta && warned.as_ref() != Some(&summary.meta) {
                 tracing::warn!(cluster = ?summary.meta, own = ?context.config.meta,
-                    "the flags of this node differ from the cluster's parameters; they would only apply if this node led");
+                    "the flags of this node differ from the cluster's parameters; they would only apply if this node \
+                     became the leader");
                 warned = Some(summary.meta);
             }
             // A new leader sweeps at once: this also sets cluster time, which stood still while nothing was written.

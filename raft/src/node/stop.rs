@@ -63,7 +63,7 @@ impl Inner {
         match timeout_at(started + phases.raft_stopped, raft.shutdown()).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(%error, "Raft did not stop cleanly"),
-            Err(_) => tracing::warn!("Raft did not stop in time: closing its log all the same"),
+            Err(_) => tracing::warn!("Raft did not stop in time: closing its log anyway"),
         }
         context.stopped.cancel();
         let store = self.storage.log.store().clone();

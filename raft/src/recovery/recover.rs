@@ -83,7 +83,9 @@ impl Survey {
     pub fn open(data_dir: &Path) -> Result<Survey, StartError> {
         let shown = data_dir.display();
         if !data_dir.join("identity").is_file() {
-            return Err(StartError::disk(format!("{shown}: no node's disk: it holds no identity; see to --data-dir")));
+            return Err(StartError::disk(format!(
+                "{shown}: not a node's data directory: it holds no identity; check --data-dir"
+            )));
         }
         let dir = DataDir::open(data_dir).map_err(|error| match error {
             prefixd_storage::DataDirError::InUse { .. } => {

@@ -114,7 +114,7 @@ impl Node {
             return JoinAnswer::NotLeader { leader };
         }
         if is_newly_elected(&metrics) {
-            return busy("the leader was elected just now");
+            return busy("the leader was only just elected");
         }
         let step = next_join_step(
             &JoinView {

@@ -55,8 +55,8 @@ pub(crate) fn load_snapshot(
         && (identity.cluster_id.is_none() || !has_peers)
     {
         return Err(StartError::Damaged(format!(
-            "{}: the log is purged up to index {}, no snapshot that reaches it is whole, and there is no peer to fetch \
-             one from. {}",
+            "{}: the log is purged up to index {}, no snapshot that reaches it is intact, and there is no peer to \
+             fetch one from. {}",
             data_dir.display(),
             purged.index,
             RejoinHelp(data_dir)

@@ -147,7 +147,9 @@ impl IngestQueues {
         }
         if total > self.limit_bytes {
             let limit = self.limit_bytes;
-            return Err(SubmitError::Rejected(format!("an update takes {total} bytes, but --queue-bytes is {limit}")));
+            return Err(SubmitError::Rejected(format!(
+                "an update takes {total} bytes, but the queue limit is {limit}"
+            )));
         }
         let full = |what| SubmitError::QueueFull(format!("this node's {what}"));
         if self.waiting_bytes.fetch_add(total, Ordering::Relaxed).saturating_add(total) > self.limit_bytes {

@@ -98,7 +98,7 @@ impl<'a> Edit<'a> {
         Ok(())
     }
 
-    /// Replaces the overrides of the engines' role, unless the newest one that concerns them already has this role.
+    /// Replaces the overrides of the engines' role, unless the newest applicable override already has this role.
     fn set_role(&mut self, role: Role) {
         let fleet = self.fleet;
         let name = fleet.durable_name(self.name);

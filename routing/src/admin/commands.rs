@@ -11,7 +11,7 @@ use std::time::Duration;
 /// Timeout of a command. Loading weights or an adapter may take minutes.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
-/// Most characters of a response that are reported.
+/// Maximum number of characters of a response that are reported.
 const MAX_MESSAGE_CHARS: usize = 1_024;
 
 /// A POST request to an engine.
@@ -34,7 +34,7 @@ impl<'a> Command<'a> {
             "load-adapter" => Self::Named(Named::LoadAdapter { name: adapter?, path: path? }),
             "unload-adapter" => Self::Named(Named::UnloadAdapter(adapter?)),
             "call" => Self::Call(check_path(path?)?, arguments.body.clone().unwrap_or_else(|| json!({}))),
-            _ => return Err(AdminError::NotFound(format!("there is no operation {operation:?}"))),
+            _ => return Err(AdminError::NotFound(format!("unknown operation {operation:?}"))),
         })
     }
 
@@ -87,5 +87,5 @@ fn check_path(target: &str) -> Result<&str, AdminError> {
     if path.strip_prefix('/').is_some_and(|rest| rest.split('/').all(is_plain_segment)) {
         return Ok(target);
     }
-    Err(AdminError::Invalid(format!("{target:?} is no path such as /sleep?level=2")))
+    Err(AdminError::Invalid(format!("{target:?} is not a valid path; expected a path such as /sleep?level=2")))
 }

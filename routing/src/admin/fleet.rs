@@ -1,4 +1,4 @@
-//! The engines of a tenant as operators name and see them.
+//! Resolves the engine names that operators use, and lists a tenant's engines.
 
 use crate::admin::messages::{AdminError, EngineReport, State};
 use crate::engines::config::DEFAULT_POOL;
@@ -141,7 +141,7 @@ impl Fleet {
         match Vec::from_iter(pools).as_slice() {
             [only] => Ok(only),
             all if all.is_empty() || all.contains(&DEFAULT_POOL) => Ok(DEFAULT_POOL),
-            all => Err(AdminError::Invalid(format!("name the engine's pool; there are {}", all.join(", ")))),
+            all => Err(AdminError::Invalid(format!("specify the engine's pool, one of: {}", all.join(", ")))),
         }
     }
 

@@ -1,4 +1,4 @@
-//! The JSON of the operations on engines. docs/POOLS.md describes it.
+//! JSON requests and responses of the engine admin API. See docs/manage-engines.md.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -89,12 +89,12 @@ pub struct EngineReport {
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum State {
-    /// It gets requests while it is healthy.
+    /// The engine receives requests while it is healthy.
     #[default]
     Active,
-    /// It gets no new conversations.
+    /// The engine receives no new conversations.
     Draining,
-    /// It gets no requests and has none, so it can be stopped.
+    /// The engine receives no requests and has none in flight, so it can be stopped.
     Drained,
     /// It is in no pool.
     Removed,

@@ -1,4 +1,4 @@
-//! The operations of `prefixd ctl engine`, which the proxy also serves over HTTP. docs/POOLS.md describes them.
+//! The operations of `prefixd ctl engine`, which the proxy also serves over HTTP. See docs/manage-engines.md.
 //!
 //! Added, drained and removed engines are *overrides* in the replicated state. A node computes the new overrides from
 //! the engines that it knows (`fleet`, `changes`), and commits them by compare-and-swap.
@@ -37,11 +37,11 @@ const MAX_DRAIN_SECONDS: u64 = 24 * 3_600;
 const UNUSED_SECONDS: u64 = 10;
 /// How often a caller that waits for an engine checks it.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Longest wait for the health check that follows an addition or a command.
+/// Maximum wait for the health check that follows an addition or a command.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
-/// Most attempts to commit a change while other nodes commit theirs.
+/// Maximum number of attempts to commit a change while other nodes commit theirs.
 const MAX_ATTEMPTS: usize = 50;
-/// Most bytes of overrides for a tenant other than the gateway tenant.
+/// Maximum number of bytes of overrides for a tenant other than the default tenant.
 const MAX_TENANT_BYTES: usize = MAX_OVERRIDE_BYTES / 16;
 
 /// Proposes overrides to the cluster, and returns once this node has applied the log entry.
@@ -71,7 +71,9 @@ impl EngineAdmin {
         Self { router, propose, changing: Mutex::default(), started: Instant::now() }
     }
 
-    /// Runs an operation for a tenant, by default the gateway tenant. `arguments` is empty, or the JSON of [`Arguments`].
+    /// Runs an operation for `tenant`, or else for the default tenant. `arguments` is empty, or
+    /// the JSON of
+    /// [`Arguments`].
     ///
     /// # Errors
     /// See [`AdminError`]. A command that engines fail is no error: see [`Outcome::is_success`].
@@ -87,7 +89,7 @@ impl EngineAdmin {
             json => serde_json::from_slice(json).map_err(|error| AdminError::Invalid(error.to_string()))?,
         };
         let pools = self.router.pools();
-        let name = tenant.unwrap_or(&pools.config().gateway_tenant);
+        let name = tenant.unwrap_or(&pools.config().default_tenant);
         let tenant =
             pools.tenant(name).ok_or_else(|| AdminError::NotFound(format!("the tenant {name} has no engines")))?;
         let engine = required(arguments.engine.as_ref(), "engine");
@@ -149,10 +151,10 @@ impl EngineAdmin {
         self.commit(tenant, &name, change).await
     }
 
-    /// Proposes a change until the replicated state has it.
+    /// Proposes a change, and retries until it is committed.
     async fn commit(&self, tenant: &Arc<Tenant>, name: &str, change: Change<'_>) -> Result<Outcome, AdminError> {
         let _changing = self.changing.lock().await;
-        let max_bytes = if tenant.is_gateway_tenant() { MAX_OVERRIDE_BYTES } else { MAX_TENANT_BYTES };
+        let max_bytes = if tenant.is_default_tenant() { MAX_OVERRIDE_BYTES } else { MAX_TENANT_BYTES };
         for _ in 0..MAX_ATTEMPTS {
             let fleet = self.fleet(tenant);
             let rows = changes::apply(&fleet, name, change)?;
@@ -167,7 +169,7 @@ impl EngineAdmin {
             }
             (self.propose)(overrides).await.map_err(AdminError::Unavailable)?;
         }
-        Err(AdminError::Unavailable("other nodes keep changing the engines".into()))
+        Err(AdminError::Unavailable("the change conflicted repeatedly with concurrent changes on other nodes".into()))
     }
 
     async fn add(
@@ -186,9 +188,9 @@ impl EngineAdmin {
         if pool.is_none() && is_member && (role.is_some() || !has_sidecar_only) {
             return self.commit(tenant, &known, Change::Add { pool: None, role }).await;
         }
-        if !tenant.is_gateway_tenant() {
+        if !tenant.is_default_tenant() {
             return Err(AdminError::Invalid(
-                "only the gateway tenant has pools; other tenants add engines with sidecars".into(),
+                "only the default tenant has pools; other tenants add engines with sidecars".into(),
             ));
         }
         let pool = match pool {
@@ -234,7 +236,7 @@ impl EngineAdmin {
 
     async fn drain(&self, tenant: &Arc<Tenant>, given: &str, seconds: Option<u64>) -> Result<Outcome, AdminError> {
         if seconds > Some(MAX_DRAIN_SECONDS) {
-            return Err(AdminError::Invalid("a drain takes at most 24 hours".into()));
+            return Err(AdminError::Invalid("the timeout of a drain must not exceed 24 hours".into()));
         }
         let fleet = self.current_fleet(tenant).await?;
         let name = fleet.find(given)?;
@@ -273,7 +275,7 @@ impl EngineAdmin {
                 return Ok(outcome);
             }
             if self.router.admission().stopping.is_cancelled() {
-                return Err(AdminError::Unavailable("the node is stopping: repeat the call".into()));
+                return Err(AdminError::Unavailable("the node is stopping: retry the call".into()));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -4,7 +4,7 @@ use axum::http::HeaderMap;
 use std::sync::Arc;
 use tonic::Status;
 
-/// What the Authorization header of an allowed call is.
+/// The kind of credential in the Authorization header of an authorized call.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Credential {
     /// A token of prefixd, which no engine may get.

@@ -1,4 +1,4 @@
-//! Errors of the HTTP fronts.
+//! Errors of the HTTP frontends.
 
 use axum::Json;
 use axum::http::StatusCode;

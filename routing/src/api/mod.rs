@@ -1,5 +1,5 @@
-//! Protocols in which gateways call the router, and the proxy for clients. Each front only converts messages; every decision is in
-//! [`crate::router`].
+//! Protocols in which gateways call the router, and the proxy for clients. Each frontend only converts messages; every
+//! decision is in [`crate::router`].
 
 pub mod authorize;
 pub mod ext_proc;

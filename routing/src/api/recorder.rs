@@ -1,4 +1,4 @@
-//! Times the phases of a request, and reports it once, however it ends.
+//! Times the phases of a request, and records the request exactly once, regardless of its outcome.
 
 use crate::journal::{
     self, CLIENT_CLOSED, Ended, Evidence, FailedAttempt, Journal, MAX_TEXT_BYTES, RequestRecord, bounded,
@@ -20,7 +20,7 @@ pub(super) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id"
 const SESSION_HEADERS: [&str; 5] =
     ["x-session-id", "session-id", "session_id", "x-claude-code-session-id", "x-session-affinity"];
 
-/// What a request is waiting for.
+/// The current phase of a request.
 #[derive(Copy, Clone, PartialEq, Eq)]
 pub(super) enum Phase {
     Read,
@@ -46,7 +46,7 @@ pub(super) struct Recorder {
     journal: Arc<Journal>,
 }
 
-/// The id of a request. A request without a usable one gets a new one. Its headers then have only this id.
+/// Returns the request id, or generates an id if the request has no valid one. Other ids are removed from the headers.
 pub(super) fn request_id(headers: &mut HeaderMap) -> HeaderValue {
     let is_usable =
         |id: &&HeaderValue| (1..=MAX_TEXT_BYTES).contains(&id.len()) && id.as_bytes().iter().all(u8::is_ascii_graphic);
@@ -106,7 +106,7 @@ impl Recorder {
         self.phase_started = now;
     }
 
-    /// Begins an attempt, and takes what its route has for the journal.
+    /// Begins an attempt, and moves the journal data out of its route.
     pub(super) fn attempt(&mut self, route: &mut Route) {
         self.enter(Phase::Engine);
         let record = &mut self.record;
@@ -178,7 +178,8 @@ impl Recorder {
         self.has_usage = true;
     }
 
-    /// Sets the attributes of OpenTelemetry's conventions for HTTP and for generative AI, which the server has declared.
+    /// Sets the attributes of OpenTelemetry's conventions for HTTP and for generative AI, which the server has
+    /// declared.
     fn describe_in_span(&self) {
         let Self { span, record, .. } = self;
         // An exported span ends when it was last left, not when it is dropped.

@@ -1,6 +1,6 @@
-//! `POST /v1/route`: takes the unchanged body of a client's request, and answers with the engine that should get it.
-//! For proxies that can call a URL, but speak none of the other protocols. `POST /v1/tickets/ID` takes what they see of
-//! the response.
+//! The route API, for gateways that can call a URL but don't support ext_proc. `POST /v1/route` accepts the unchanged
+//! body of a client's request and returns the chosen engine. The gateway reports the progress of the response with
+//! `POST /v1/tickets/ID`.
 
 use crate::Reason;
 use crate::api::authorize::{Authorize, Credential};
@@ -9,7 +9,7 @@ use crate::api::tickets::Tickets;
 use crate::engines::filter::Subset;
 use crate::keys::ClientId;
 use crate::router::Router;
-use crate::router::request::{Front, NO_ENGINES, RouteRequest};
+use crate::router::request::{Frontend, NO_ENGINES, RouteRequest};
 use crate::router::route::{Route, reason_of};
 use crate::router::ticket::Observer;
 use crate::router::waiting::{Holder, NoRoute};
@@ -45,7 +45,8 @@ struct Names {
     ticket: String,
 }
 
-/// Routes of the front. `tenant` is that of requests whose path names none. Bodies must arrive within `body_timeout`.
+/// Routes of the frontend. `tenant` is the default for paths without a tenant. Bodies must arrive within
+/// `body_timeout`.
 pub fn routes(router: Arc<Router>, tenant: &str, authorize: Authorize, body_timeout: Duration) -> axum::Router {
     let api = RouteApi { router, tenant: tenant.into(), authorize, body_timeout, tickets: Tickets::default() };
     axum::Router::new()
@@ -79,7 +80,7 @@ async fn route(
     let subset = header("x-prefixd-endpoints").map(|list| Subset::new([list], false));
     let parameters = || query.iter().flat_map(|query| query.split('&'));
     let request = RouteRequest {
-        front: Front::RouteApi,
+        frontend: Frontend::RouteApi,
         tenant,
         // Proxies pass a client's headers on by default, but not its query.
         pool: parameters().find_map(|pair| pair.strip_prefix("pool=")),
@@ -123,7 +124,7 @@ async fn report(
     };
     match serde_json::from_slice(&body.unwrap_or_default()) {
         Ok(report) if api.tickets.report(tenant, &names.ticket, &report) => StatusCode::NO_CONTENT.into_response(),
-        Ok(_) => error(StatusCode::NOT_FOUND, "this node has no such ticket: it has ended, or another node gave it"),
+        Ok(_) => error(StatusCode::NOT_FOUND, "unknown ticket: it has ended, or was issued by another node"),
         Err(why) => error(StatusCode::BAD_REQUEST, &format!("invalid report: {why}")),
     }
 }

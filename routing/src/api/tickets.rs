@@ -2,19 +2,19 @@
 
 use crate::router::ticket::Ticket;
 use parking_lot::Mutex;
-use prefixd_net::ledger::Ledger;
+use prefixd_net::caller_usage::CallerUsage;
 use serde::Deserialize;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Most open tickets. One tenant gets at most half.
+/// Maximum number of open tickets. One tenant gets at most half.
 const MAX_TICKETS: usize = 100_000;
-/// Time without a report after which a request counts as ended, and how often this is checked.
+/// Time without a report after which a request is considered ended, and how often this is checked.
 const IDLE_LIMIT: Duration = Duration::from_secs(300);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What a caller has seen of a response.
+/// A caller's report on the progress of a response.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct TicketReport {
@@ -31,7 +31,7 @@ pub(super) struct Tickets(Mutex<Open>);
 #[derive(Default)]
 struct Open {
     by_id: HashMap<u128, Entry>,
-    by_tenant: Ledger<Arc<str>>,
+    by_tenant: CallerUsage<Arc<str>>,
     swept_at: Option<Instant>,
 }
 

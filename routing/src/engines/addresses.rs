@@ -66,16 +66,16 @@ impl Addresses {
 
     /// Checks whether a tenant may use an address.
     pub(super) fn check(&self, tenant: &str, address: SocketAddr) -> Result<(), Refusal> {
-        let is_gateway_tenant = *self.config.gateway_tenant == *tenant;
+        let is_default_tenant = *self.config.default_tenant == *tenant;
         let known = self.known.lock();
-        if is_gateway_tenant && known.listed.contains(&address) {
+        if is_default_tenant && known.listed.contains(&address) {
             return Ok(());
         }
         if !self.config.networks.allow(tenant, address.ip()) {
             return Err(Refusal::OutsideNetworks);
         }
         let identity = identity(address);
-        let is_of_operator = !is_gateway_tenant && known.listed_identities.contains(&identity);
+        let is_of_operator = !is_default_tenant && known.listed_identities.contains(&identity);
         let is_of_other = known.tenants.get(&identity).is_some_and(|owner| owner != tenant);
         if self.config.separates_tenants && (is_of_operator || is_of_other) {
             return Err(Refusal::OtherTenant);
@@ -87,7 +87,8 @@ impl Addresses {
         Ok(())
     }
 
-    /// Checks the address in a new registration. A host name passes, and its addresses are checked before they are used.
+    /// Checks the address in a new registration. A host name passes, and its addresses are checked before they are
+    /// used.
     pub(super) fn register(&self, tenant: &str, text: &str) -> Result<(), String> {
         let url = engine_url(text)?;
         let Some(ip) = url.ip() else { return Ok(()) };

@@ -1,7 +1,7 @@
 //! Finds out whether the engines accept a key that prefixd only passes on.
 //!
-//! The choice of an engine, the time that it takes and the wait for admission all depend on the prompts of other clients.
-//! So a prompt is only examined once its key is known to be valid.
+//! The chosen engine, the routing latency and the admission delay all reveal information about other clients' prompts.
+//! A prompt is therefore examined only after its key has been validated.
 
 use crate::engines::engine::Engine;
 use crate::engines::health::Condition;
@@ -16,24 +16,24 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
-/// Most accepted keys, and most refused keys, that are remembered.
+/// Maximum number of cached accepted keys, and of cached rejected keys.
 const MAX_KEYS: usize = 10_000;
 /// Times after which the engines are asked again about an accepted key, and about a refused key.
 const ACCEPTED_LIMIT: Duration = Duration::from_secs(60);
 const REFUSED_LIMIT: Duration = Duration::from_secs(10);
 /// Engines that are asked about a key, since one may have an old key.
 const ASKED_ENGINES: usize = 3;
-/// Most checks at a time, and the longest wait for one.
+/// Maximum number of concurrent checks, and the maximum wait for a check.
 const MAX_CHECKS: usize = 16;
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What the engines think of a client's key.
+/// Whether the engines accept a client's key.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Validity {
     /// An engine takes requests without a key.
     NotRequired,
     Accepted,
-    /// No engine has accepted it so far.
+    /// No engine has accepted the key yet.
     Doubtful,
 }
 
@@ -146,4 +146,33 @@ fn healthy_engines<'a>(pools: &'a Pools, model: &'a str) -> impl Iterator<Item =
     let replicas = pools.defined.values().flatten().chain(registered);
     let serving = replicas.filter(move |replica| model.is_empty() || replica.has_served(model) != Some(false));
     serving.map(|replica| &*replica.engine).filter(|engine| engine.condition() == Condition::Healthy)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KEY: PassedKey<'_> = PassedKey { authorization: Some("Bearer key"), model: "m" };
+
+    #[test]
+    fn a_key_is_accepted_for_its_model_until_it_is_forgotten() {
+        let keys = ClientKeys::default();
+        let valid = [KEY, PassedKey { model: "", ..KEY }];
+        let others = [PassedKey { model: "other", ..KEY }, PassedKey { authorization: None, ..KEY }];
+        keys.accept(KEY);
+        assert_eq!(valid.map(|key| keys.known(key)), [Some(Validity::Accepted); 2]);
+        assert_eq!(others.map(|key| keys.known(key)), [None; 2]);
+        keys.forget(KEY);
+        assert_eq!(valid.map(|key| keys.known(key)), [None; 2]);
+    }
+
+    #[test]
+    fn the_answers_of_engines_expire() {
+        let keys = ClientKeys::default();
+        keys.accepted_at.insert(KEY.digest(), Instant::now() - ACCEPTED_LIMIT);
+        keys.refused_at.insert(KEY.digest(), Instant::now() - REFUSED_LIMIT);
+        assert_eq!(keys.known(KEY), None);
+        keys.refused_at.insert(KEY.digest(), Instant::now());
+        assert_eq!(keys.known(KEY), Some(Validity::Doubtful));
+    }
 }

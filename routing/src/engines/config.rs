@@ -1,4 +1,4 @@
-//! What the operator says about engines: their pools, their networks and their key.
+//! The operator's engine configuration: pools, allowed networks and the API key.
 
 use crate::MemoryLimits;
 use crate::engines::dns;
@@ -24,7 +24,7 @@ pub type ReadEngineKey = Arc<dyn Fn() -> Option<Arc<str>> + Send + Sync>;
 #[derive(Clone)]
 pub struct EngineConfig {
     /// Tenant to which `pools` and `key` belong.
-    pub gateway_tenant: Arc<str>,
+    pub default_tenant: Arc<str>,
     /// The pools of `--engines` at the start of the node.
     pub pools: DefinedPools,
     /// The pods in these pools.
@@ -43,16 +43,16 @@ pub struct EngineConfig {
     pub memory: MemoryLimits,
     /// Key of the engines in `pools`.
     pub key: ReadEngineKey,
-    /// Time after which a sidecar counts as silent; zero for never.
+    /// Time after which a sidecar is considered silent; zero for never.
     pub replica_timeout: Duration,
-    /// Where the requests to the engines of the gateway tenant are recorded.
+    /// Where the requests to the engines of the default tenant are recorded.
     pub trace: Option<TraceRecorder>,
 }
 
 impl Default for EngineConfig {
     fn default() -> Self {
         Self {
-            gateway_tenant: "default".into(),
+            default_tenant: "default".into(),
             pools: DefinedPools::default(),
             pods: Arc::default(),
             networks: Networks::default(),
@@ -72,7 +72,7 @@ impl Default for EngineConfig {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DefinedPools(pub(crate) BTreeMap<String, DefinedPool>);
 
-/// What the operator has listed for one pool.
+/// The operator's definition of one pool.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DefinedPool {
     /// A host name stands for all of its addresses.
@@ -176,13 +176,13 @@ pub(crate) fn check_pool_name(name: &str) -> Result<(), String> {
     if name.parse::<Role>().is_ok() {
         return Err(format!("{name} is a role, and can't be the name of a pool"));
     }
-    if is_name(name) { Ok(()) } else { Err("a pool's name has letters, digits, '-', '_' and '.'".into()) }
+    if is_name(name) { Ok(()) } else { Err("a pool name may only contain letters, digits, '-', '_' and '.'".into()) }
 }
 
 /// Parses a URL of the operator. The paths of requests are appended to it, and these begin with `/v1`.
 pub(crate) fn listed_url(text: &str) -> Result<BaseUrl, String> {
     let url: BaseUrl = text.parse()?;
-    if url.path().ends_with("/v1") { Err(format!("{text:?}: leave out /v1 at the end of the path")) } else { Ok(url) }
+    if url.path().ends_with("/v1") { Err(format!("{text:?}: remove /v1 from the end of the path")) } else { Ok(url) }
 }
 
 #[cfg(test)]

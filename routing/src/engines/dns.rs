@@ -1,4 +1,4 @@
-//! Addresses of the engines' host names. Readers never wait: they get the last answer.
+//! Resolves the engines' host names in the background. Readers use the latest result and never wait.
 
 use futures::StreamExt;
 use parking_lot::Mutex;
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Time after which a name is forgotten that nobody asks for.
 const UNUSED_LIMIT: Duration = Duration::from_secs(60);
-/// Most names that are resolved at a time. Each takes a thread until the resolver answers.
+/// Maximum number of names that are resolved at a time. Each takes a thread until the resolver answers.
 const CONCURRENCY: usize = 4;
 
 /// Cache of DNS answers.

@@ -1,4 +1,4 @@
-//! What a node has found out about one engine: its health, its load, and the models that it serves.
+//! The observed state of one engine: its health, its load, and the models that it serves.
 
 mod features;
 mod tiers;
@@ -27,7 +27,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// Time for which an engine keeps the operator's key after it has left the pools, for requests that are being routed to it.
+/// Time for which an engine keeps the operator's key after it has left the pools, for requests that are being routed to
+/// it.
 const UNLISTED_GRACE: Duration = Duration::from_secs(5);
 /// Longest prompt in a usage that is believed.
 const MAX_PROMPT_TOKENS: u32 = 2 << 20;
@@ -82,7 +83,7 @@ struct State {
     rank_numbers: RankNumbers,
     /// True if a real request has succeeded since `rank_numbers` was set.
     are_rank_numbers_confirmed: bool,
-    /// The condition that the other nodes have been told, or that one of them has told.
+    /// The condition last published to the other nodes, or received from a peer.
     shared_condition: Condition,
     /// The engine's `/v1/models`, and when it was read.
     models: Option<(Vec<ServedModel>, Instant)>,
@@ -115,7 +116,7 @@ enum RankNumbers {
     Global,
 }
 
-/// What the choice needs to know of an engine's health.
+/// The summary of an engine's health that routing uses.
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct Standing {
     pub(crate) condition: Condition,
@@ -123,7 +124,7 @@ pub(crate) struct Standing {
     pub(crate) service: Service,
 }
 
-/// Counts as a call for token ids until it is dropped.
+/// A guard that counts one tokenization call in flight.
 pub(crate) struct Tokenizing<'e>(&'e Engine);
 
 impl Drop for Tokenizing<'_> {
@@ -192,7 +193,7 @@ impl Engine {
         self.state.lock().key.clone()
     }
 
-    /// True if only the engine's URL reaches it, and its address doesn't: it has a path, or shares the address.
+    /// True if the engine is reachable only by URL, because the URL has a path or the address is shared.
     pub(crate) fn is_behind_ingress(&self) -> bool {
         !self.url.path().is_empty() || self.id.contains('@')
     }
@@ -257,7 +258,8 @@ impl Engine {
         }
     }
 
-    /// Judges the engine's progress. `prefill_tokens` gives the uncached tokens of the longest prompt that it may be computing.
+    /// Judges the engine's progress. `prefill_tokens` gives the uncached tokens of the longest prompt that it may be
+    /// computing.
     pub(super) fn review(&self, now: Instant, prefill_tokens: impl FnOnce() -> u32) {
         if self.has_streamed.swap(false, Ordering::Relaxed) {
             self.update(|state| state.health.record_progress(now));
@@ -305,7 +307,7 @@ impl Engine {
         !state.are_rank_numbers_confirmed && state.load.first_of_several_ranks() > Some(0)
     }
 
-    /// Has the numbers of the ranks tested again, after a status 400, unless a real request has confirmed them.
+    /// Schedules a new test of the rank numbers after a status 400, unless a real request has confirmed them.
     pub(crate) fn doubt_rank_numbers(&self) {
         let mut state = self.state.lock();
         if !state.are_rank_numbers_confirmed && matches!(state.rank_numbers, RankNumbers::Local | RankNumbers::Global) {
@@ -313,7 +315,7 @@ impl Engine {
         }
     }
 
-    /// Most tokens of a prompt and its answer for a model or its adapters; `None` if the engine doesn't list that.
+    /// The context length of the model and its adapters, in tokens; `None` if the engine doesn't list it.
     pub(crate) fn context_tokens(&self) -> Option<u64> {
         self.state.lock().models.as_ref()?.0.iter().find_map(|model| model.max_model_len)
     }
@@ -328,7 +330,7 @@ impl Engine {
         self.state.lock().probed_at.is_some()
     }
 
-    /// What the node thinks of the engine.
+    /// The engine's health, as seen by this node.
     pub fn condition(&self) -> Condition {
         self.state.lock().health.condition()
     }
@@ -338,7 +340,8 @@ impl Engine {
         MutexGuard::map(self.state.lock(), |state| &mut state.health)
     }
 
-    /// What is wrong with the engine, for other nodes. That it was never reached may be a fault of this node alone.
+    /// The fault to publish to other nodes. An engine that was never reached is excluded, since the problem may be
+    /// local to this node.
     pub(crate) fn fault(&self) -> Option<live::Health> {
         let condition = Some(self.condition()).filter(|condition| Condition::SHARED.contains(condition))?;
         Some(live::Health { engine: self.id.to_string(), condition: condition.as_str().to_owned() })
@@ -365,7 +368,7 @@ impl Engine {
         });
     }
 
-    /// How the engine says that it serves a name; `None` if its models aren't known.
+    /// Whether the engine lists `name` as a model or an adapter; `None` if its models are unknown.
     pub(crate) fn serves(&self, name: &str) -> Option<Serves> {
         let state = self.state.lock();
         Some(match state.kind.resolve(name, &state.models.as_ref()?.0) {
@@ -387,12 +390,12 @@ impl Engine {
         self.state.lock().load.loaded_models.as_ref().is_some_and(|loaded| !loaded.contains(&listed))
     }
 
-    /// The engine's program, as far as it has been recognized.
+    /// The detected kind of engine.
     pub fn kind(&self) -> Kind {
         self.state.lock().kind
     }
 
-    /// Counts the cache hits of a response, unless the engine's metrics have them. Returns what was counted.
+    /// Counts the cache hits of a response, unless the engine's metrics include them. Returns the counted tokens.
     pub(crate) fn record_usage(&self, usage: Usage) -> Option<Comparison> {
         let queried = f64::from(usage.prompt_tokens.filter(|tokens| *tokens <= MAX_PROMPT_TOKENS)?);
         let found = f64::from(usage.cached_tokens?).min(queried);
@@ -513,7 +516,7 @@ impl Engine {
         self.state.lock().tokenization_failed_at = Some(Instant::now());
     }
 
-    /// Adds what the node has predicted for a request, or what the engine has reported.
+    /// Adds predicted or reported cache hits.
     pub(crate) fn compare(&self, more: Comparison) {
         self.state.lock().comparison += more;
     }
@@ -551,8 +554,8 @@ impl Engine {
         is_due
     }
 
-    /// Reads the engine's health and metrics, and its models if they are due. `now_us` is the cluster time. Returns what
-    /// the engine has newly reported of its cache.
+    /// Reads the engine's health and metrics, and its models if they are due. `now_us` is the cluster time. Returns the
+    /// increase of the engine's cache counters.
     pub(super) async fn probe(&self, client: &HttpClient, now_us: u64) -> Comparison {
         let key = self.key();
         let probe = Probe { client, url: &self.url, authorization: key.as_deref() };

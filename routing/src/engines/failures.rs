@@ -1,9 +1,9 @@
-//! The share of its recent requests that an engine has failed. An engine that fails quickly looks idle, so one that fails
-//! more often than its peers is avoided until its failures have faded. Its next requests then show whether it has recovered.
+//! Tracks an engine's recent failure rate. An engine that fails quickly looks idle, so the router avoids an engine that
+//! fails more often than its peers. When the failures have decayed, new requests test whether the engine has recovered.
 
-use crate::pick::fading::FadingSum;
+use crate::pick::decaying::DecayingSum;
 
-/// Time constant with which requests fade, in seconds.
+/// Time constant with which requests decay, in seconds.
 const FADE_SECONDS: u64 = 10;
 /// Fewest recent failures of an engine that is avoided.
 const MIN_FAILURES: f64 = 2.5;
@@ -34,7 +34,7 @@ impl Blame {
         }
     }
 
-    /// Number of failures that it counts as.
+    /// The weight of this outcome, in failures.
     fn weight(self) -> f64 {
         match self {
             Self::Certain | Self::Likely => 1.0,
@@ -47,8 +47,8 @@ impl Blame {
 /// Recent outcomes of an engine's requests.
 #[derive(Debug, Default)]
 pub(super) struct Outcomes {
-    failed: FadingSum<FADE_SECONDS>,
-    succeeded: FadingSum<FADE_SECONDS>,
+    failed: DecayingSum<FADE_SECONDS>,
+    succeeded: DecayingSum<FADE_SECONDS>,
     /// Requests that the engine has called invalid since its last success.
     pub(super) rejections_in_a_row: u32,
 }
@@ -85,7 +85,7 @@ impl Outcomes {
 }
 
 impl Failures {
-    /// Share of failures above which one of these engines is avoided. At most half of them exceed it.
+    /// The failure rate above which an engine is avoided. At most half of the engines exceed the limit.
     pub(super) fn limit(all: impl Iterator<Item = Self> + Clone) -> f64 {
         if all.clone().all(|one| one.count < MIN_FAILURES) {
             return 1.0;
@@ -104,7 +104,7 @@ impl Failures {
 mod tests {
     use super::*;
 
-    /// Which engines are avoided some seconds after they have failed so many of ten requests.
+    /// Which engines are avoided `seconds` after each has failed the given number of ten requests.
     fn avoided(failed: &[u32], seconds: u64) -> Vec<bool> {
         let mut all = Vec::new();
         for failed in failed {
@@ -124,5 +124,26 @@ mod tests {
         assert_eq!(avoided(&[6, 5, 4], 0), [false; 3], "the requests are at fault");
         assert_eq!(avoided(&[10], 0), [false]);
         assert_eq!(avoided(&[10, 0], 15), [false; 2], "the failures have faded");
+    }
+
+    #[test]
+    fn the_limit_follows_the_median_engine() {
+        assert_eq!(avoided(&[6, 5, 0], 0), [false; 3]);
+        assert_eq!(avoided(&[10, 4, 4], 0), [true, false, false]);
+        assert!(avoided(&[], 0).is_empty());
+    }
+
+    #[test]
+    fn a_failure_is_weighted_by_its_status_and_can_be_withdrawn() {
+        for (status, share) in [(429, 0.5), (503, 0.5), (400, 0.2), (500, 0.0)] {
+            let blame = Blame::of_status(status);
+            let mut outcomes = Outcomes::default();
+            outcomes.record_success(0);
+            for _ in 0..3 {
+                outcomes.record_failure(0, blame);
+            }
+            outcomes.withdraw_failure(0, 0, blame);
+            assert_eq!(outcomes.failures(0).share, share, "{status}");
+        }
     }
 }

@@ -78,7 +78,7 @@ pub(crate) struct Serving {
     pub(crate) replicas: Replicas,
     /// The model under which their caches are reported.
     pub(crate) model: Option<Arc<RegisteredModel>>,
-    /// True if the name is that of an adapter.
+    /// True if the name refers to an adapter.
     pub(crate) is_adapter: bool,
 }
 
@@ -132,9 +132,9 @@ fn registered_model(replicas: &[Arc<Replica>], name: &str) -> Option<Arc<Registe
     counts.into_values().max_by_key(|(count, model)| (*count, &model.name)).map(|(_, model)| Arc::clone(model))
 }
 
-/// Keeps the replicas that may serve a name although [`serving`] finds none that works: those that serve it or did before
-/// they went down, or else those whose models are unknown. If the tenant has only one model, its engines may accept a
-/// name that they don't list.
+/// The fallback when [`serving`] finds no healthy replica. Keeps the replicas that serve `name` or served it before
+/// they went down, or else the replicas whose models are unknown. If the tenant has only one model, its engines may
+/// accept an unlisted name.
 pub(crate) fn may_serve(mut members: Replicas, name: &str, has_several_models: impl FnOnce() -> bool) -> Replicas {
     if members.iter().any(|replica| replica.has_served(name) == Some(true)) {
         members.retain(|replica| replica.has_served(name) == Some(true));
@@ -166,7 +166,7 @@ pub(crate) fn have_one_model(members: &[Arc<Replica>]) -> bool {
     })
 }
 
-/// What limits the candidates for one phase of a request.
+/// The constraints on the candidates for one phase of a request.
 #[derive(Copy, Clone)]
 pub(crate) struct Filters {
     pub(crate) now_us: u64,
@@ -184,15 +184,15 @@ pub(crate) enum Confidence {
     Works,
     /// It fails more requests than its peers.
     FailsOften,
-    /// It has failed a canary.
+    /// The engine has failed a canary.
     Ejected,
-    /// It is draining; or the node can't tell, but it is registered or listed.
+    /// The engine is draining, or it is registered or listed but its health is unknown.
     Possible,
     /// It is stuck, or too full to compute a canary.
     NoProgress,
     /// This node couldn't connect to it. Trying again costs no time.
     Unreachable,
-    /// It would take a request, and fail it or leave it unanswered.
+    /// The engine would accept a request, and then fail or never respond.
     Broken,
 }
 

@@ -1,12 +1,12 @@
-//! Decides whether an engine works. It does no IO and gets the time as an argument.
+//! The health state machine of an engine. It does no IO and takes the time as an argument.
 //!
-//! An engine is well while it makes *progress*: a token, a finished generation, a stored block, or a rising counter in its
-//! metrics. A *probe* reads `/health` and the metrics, and only shows that the process is there. A *canary* is a request for
-//! one token, which the node sends when real requests fail, or when the engine has been silent for longer than its work
-//! explains. Real requests never eject an engine themselves, because a client can make them fail.
+//! An engine is healthy while it makes *progress*: a token, a finished generation, a stored block, or a rising counter
+//! in its metrics. A *probe* reads `/health` and the metrics, and only proves that the process is alive. A *canary* is
+//! a request for one token, which the node sends when real requests fail, or when the engine has been silent for longer
+//! than its work explains. Real requests never eject an engine themselves, because a client can make them fail.
 //!
-//! Suspicion stops new requests within seconds, since a mistake costs little. Running requests are given up only after a
-//! much longer [`Silence`].
+//! Suspicion stops new requests within seconds, since a mistake costs little. Running requests are given up only after
+//! a much longer [`Silence`].
 
 #[cfg(test)]
 mod tests;
@@ -14,7 +14,7 @@ mod tests;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Probes in a row without an answer after which an engine counts as hanging.
+/// Consecutive probe timeouts after which an engine is considered hung.
 const MAX_TIMEOUTS: u32 = 2;
 /// Time for which progress outweighs slow probes, and for which metrics count.
 const RECENT: Duration = Duration::from_secs(5);
@@ -33,13 +33,13 @@ const MAX_EJECTION: Duration = Duration::from_secs(30);
 /// Time that a prompt token may take before a prefill has been timed, and at least.
 const UNKNOWN_TIME_PER_TOKEN: Duration = Duration::from_millis(1);
 const MIN_TIME_PER_TOKEN: Duration = Duration::from_micros(200);
-/// Factor by which a prefill may be slower than those that were timed, and the least tokens of a timed one.
-const PACE_MARGIN: u32 = 4;
+/// Factor by which a prefill may be slower than the measured prefills, and the minimum tokens of a measured prefill.
+const TOKEN_TIME_MARGIN: u32 = 4;
 const MIN_TIMED_TOKENS: u32 = 256;
 /// Longest silence that a prefill explains.
 const MAX_PREFILL: Duration = Duration::from_secs(200);
-/// Silence that is long: if the engine answers nothing at all, if its metrics show that it computes nothing, and if it
-/// may only be full. [`PREFILL_MARGIN`] times the time for the prefill is added.
+/// Thresholds for a long silence: if the engine answers nothing at all, if its metrics show that it computes nothing,
+/// and if it may only be full. [`PREFILL_MARGIN`] times the time for the prefill is added.
 const LONG_IF_HANGING: Duration = Duration::from_secs(20);
 const LONG_IF_IDLE: Duration = Duration::from_secs(45);
 const LONG_IF_UNKNOWN: Duration = Duration::from_secs(240);
@@ -47,7 +47,7 @@ const PREFILL_MARGIN: u32 = 3;
 /// Further silence after which an engine that computes nothing isn't expected to recover.
 const FINAL_WAIT: Duration = Duration::from_secs(180);
 
-/// What a node thinks of an engine.
+/// The health of an engine, as seen by one node.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Condition {
     /// It hasn't been probed yet.
@@ -63,16 +63,16 @@ pub enum Condition {
     Hanging,
     /// Its `/health` answers 5xx.
     Unhealthy,
-    /// It was put to sleep: it takes requests, but doesn't work on them.
+    /// The engine is asleep: it accepts requests, but doesn't process them.
     Asleep,
-    /// It passes probes, but has work and shows no progress.
+    /// The engine passes probes, but makes no progress on its requests.
     NoProgress,
     /// It passes probes, but failed a canary.
     Ejected,
 }
 
 impl Condition {
-    /// The faults that nodes tell each other.
+    /// The faults that nodes share with each other.
     pub(crate) const SHARED: [Self; 5] =
         [Self::Unreachable, Self::Hanging, Self::Unhealthy, Self::Asleep, Self::Ejected];
 
@@ -91,7 +91,7 @@ impl Condition {
         }
     }
 
-    /// What is wrong with the engine, as the end of a sentence; `None` if nothing is known to be.
+    /// Describes the fault as the predicate of a sentence; `None` if no fault is known.
     pub fn problem(self) -> Option<&'static str> {
         match self {
             Self::Unknown | Self::Healthy => None,
@@ -112,35 +112,35 @@ pub(crate) enum Canary {
     Passed,
     /// The engine refused it, for instance because its queue is full. That says nothing about its health.
     Refused,
-    /// It got a status for an internal error.
+    /// The engine returned an internal error.
     Failed,
-    /// It got no answer.
+    /// The engine did not respond.
     Unanswered,
 }
 
-/// What the silence of an engine means for its running requests.
+/// The effect of an engine's silence on its running requests.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Silence {
     /// They go on.
     Short,
-    /// Those that another engine can take move there, and streams end.
+    /// Requests are moved to another engine where possible, and streams are ended.
     Long,
     /// All end.
     Final,
 }
 
-/// What an engine's metrics show of its work.
+/// The activity that an engine's metrics report.
 #[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct Activity {
-    /// True if it has computed something since the last probe.
+    /// True if the engine has computed something since the last probe.
     pub(crate) has_advanced: bool,
-    /// True if it counts generated tokens, so that any progress would show.
+    /// True if the metrics count generated tokens, so that any progress is observable.
     pub(crate) counts_tokens: bool,
     /// True if requests run or wait.
     pub(crate) has_work: bool,
 }
 
-/// What a canary copies from the request that made an engine suspect. The engine has received both before.
+/// The values that a canary copies from the request that made an engine suspect. The engine has received both before.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Caller {
     pub(crate) authorization: Option<Arc<str>>,
@@ -221,8 +221,8 @@ impl Health {
         self.down_at.is_some_and(|at| at >= since)
     }
 
-    /// Records a fault that another node has found. An ejection is taken over, since only that node may have seen
-    /// requests fail. What a probe can find counts only until this node has its own.
+    /// Records a fault that a peer has detected. An ejection is adopted, since only the peer may have seen requests
+    /// fail. A fault that probes can detect applies only until this node has its own probe result.
     pub(crate) fn record_hearsay(&mut self, fault: Condition, now: Instant) {
         if fault == Condition::Ejected {
             self.missing_passes = PASSES_TO_RETURN;
@@ -247,7 +247,7 @@ impl Health {
         }
     }
 
-    /// Records a request whose response this node may see. Returns true if it is the only one.
+    /// Records a request whose response this node may see. Returns true if no other request is open.
     pub(crate) fn open_request(&mut self, caller: &Caller, now: Instant) -> bool {
         if !self.is_suspect() && (self.silent_since.is_none() || self.caller == Caller::default()) {
             self.caller.clone_from(caller);
@@ -309,9 +309,10 @@ impl Health {
         self.silent_for(now) >= MAX_SILENCE
     }
 
-    /// Decides whether the engine has stalled, given the uncached tokens of the longest prompt that it may be computing.
+    /// Decides whether the engine has stalled, given the uncached tokens of the longest prompt that it may be
+    /// computing.
     pub(crate) fn review(&mut self, prefill_tokens: u32, now: Instant) {
-        let timed = self.time_per_token.map(|time| (time * PACE_MARGIN).max(MIN_TIME_PER_TOKEN));
+        let timed = self.time_per_token.map(|time| (time * TOKEN_TIME_MARGIN).max(MIN_TIME_PER_TOKEN));
         self.prefill = timed.unwrap_or(UNKNOWN_TIME_PER_TOKEN).saturating_mul(prefill_tokens).min(MAX_PREFILL);
         let canary_waits = self.canary_sent_at.is_some_and(|at| now >= at + CANARY_PATIENCE);
         let canary_was_refused = self.last_canary.is_some_and(|(at, result)| {
@@ -326,7 +327,7 @@ impl Health {
         }
     }
 
-    /// What the engine's silence means for its running requests.
+    /// The effect of the engine's silence on its running requests.
     pub(crate) fn silence(&self, now: Instant) -> Silence {
         let long = match self.condition() {
             Condition::Hanging => LONG_IF_HANGING,

@@ -1,5 +1,5 @@
-//! Which engines a tenant has. They come from the operator's pools ([`super::discovery`]), from registrations in the index, and
-//! from the subsets of gateways. An engine that several of these name exists once.
+//! The inventory of a tenant's engines. It merges and deduplicates the operator's pools ([`super::discovery`]), the
+//! registrations in the index, and the endpoint subsets of gateways.
 
 use crate::engines::addresses::Addresses;
 use crate::engines::config::{DEFAULT_POOL, DefinedPools, EngineConfig};
@@ -25,7 +25,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Most endpoints that are only known from the subsets of gateways, and the time for which they are remembered.
+/// Maximum number of endpoints that are only known from the subsets of gateways, and the time for which they are
+/// remembered.
 const MAX_NAMED_ENDPOINTS: usize = 4_096;
 const NAMED_LIMIT: Duration = Duration::from_secs(60);
 
@@ -33,7 +34,7 @@ const NAMED_LIMIT: Duration = Duration::from_secs(60);
 pub(crate) struct Inventory {
     tenant: Arc<str>,
     config: Arc<EngineConfig>,
-    /// The pools of the settings; none for other tenants than the gateway tenant.
+    /// The pools of the settings; none for other tenants than the default tenant.
     configured: ArcSwap<DefinedPools>,
     /// Reloaded pools, which take effect once their host names are resolved.
     pub(super) reloaded: Mutex<Option<DefinedPools>>,
@@ -61,7 +62,8 @@ pub(crate) struct Pools {
     /// The pools of the settings, and the ids of their engines.
     pub(crate) configured: Arc<DefinedPools>,
     pub(crate) configured_engines: HashSet<Arc<str>>,
-    /// The replicas of all pools, those that only gateways name, and removed ones. A replica may come more than once.
+    /// All replicas: pool members, replicas that only gateways name, and removed replicas. The list may contain
+    /// duplicates.
     pub(crate) known: Vec<Arc<Replica>>,
     /// The assigned roles, which all these replicas already have.
     pub(crate) roles: Roles,
@@ -137,7 +139,7 @@ impl Listed {
 
 impl Inventory {
     pub(super) fn new(tenant: &str, config: Arc<EngineConfig>, addresses: Arc<Addresses>, started: Instant) -> Self {
-        let configured = if *tenant == *config.gateway_tenant { config.pools.clone() } else { DefinedPools::default() };
+        let configured = if *tenant == *config.default_tenant { config.pools.clone() } else { DefinedPools::default() };
         Self {
             tenant: tenant.into(),
             configured: ArcSwap::from_pointee(configured),
@@ -214,7 +216,7 @@ impl Inventory {
         all
     }
 
-    /// Forgets all engines but those of these replicas.
+    /// Removes the engines that none of `replicas` belongs to.
     pub(super) fn retain(&self, replicas: &[Arc<Replica>]) {
         let ids: HashSet<&str> = replicas.iter().map(|replica| &*replica.engine.id).collect();
         self.engines.lock().retain(|id, _| ids.contains(&**id));
@@ -227,7 +229,7 @@ impl Inventory {
         let overrides: Vec<_> = all_overrides.rows.iter().filter(|row| *row.tenant == *self.tenant).collect();
         let configured = self.configured.load_full();
         let mut listed = Listed::default();
-        if self.tenant == self.config.gateway_tenant {
+        if self.tenant == self.config.default_tenant {
             let directories = Directories { hosts: &self.hosts, pods: &self.config.pods };
             let mut discovered = directories.configured(&configured);
             directories.add(&overrides, &mut discovered);
@@ -264,14 +266,15 @@ impl Inventory {
         }
     }
 
-    /// The engine at an address. If there is none yet, it gets this URL.
+    /// Returns the engine at `address`, creating it with `url` if necessary.
     fn engine(&self, address: SocketAddr, url: &BaseUrl) -> Arc<Engine> {
         let mut engines = self.engines.lock();
         let new = || Arc::new(Engine::new(address, &url.clone().unverified()));
         Arc::clone(engines.entry(address.to_string().into()).or_insert_with(new))
     }
 
-    /// The engine of a registration: the listed one with this URL at this address, or else the one at the address.
+    /// The engine of a registration: the listed engine with this URL at this address, or else the engine at the
+    /// address.
     fn registered_engine(&self, address: SocketAddr, url: &BaseUrl) -> Arc<Engine> {
         self.get(&format!("{url}@{address}")).unwrap_or_else(|| self.engine(address, url))
     }

@@ -1,8 +1,9 @@
 //! Pools with too many replicas to consider all of them for each request.
 //!
-//! Their filters run once after each refresh of the pools. A request is then compared on those replicas that have most of
-//! its prompt or recently got a beginning of it, and on a random sample, whose least loaded one is almost as good as the
-//! best of all (Mitzenmacher, "The Power of Two Choices in Randomized Load Balancing").
+//! The filters of a large pool run once after each refresh. The candidates of a request are the replicas with the
+//! longest cached prefixes, the replicas that recently received a prefix of the prompt, and a random sample. The least
+//! loaded replica of the sample is almost as good as the best of the whole pool (Mitzenmacher, "The Power of Two
+//! Choices in Randomized Load Balancing").
 
 use crate::engines::filter::{Replicas, Serving};
 use crate::engines::pool::{RegisteredModel, Replica};
@@ -16,12 +17,12 @@ use std::sync::Arc;
 
 /// Replicas above which a pool is large.
 pub(crate) const LARGE: usize = 128;
-/// Replicas of each role in a sample: random ones, and ones that are the same for all requests of a conversation.
+/// Sample sizes per role: replicas chosen at random, and replicas that are fixed for each conversation.
 const RANDOM: usize = 32;
 const BY_CONVERSATION: usize = 4;
 /// Replicas with the longest matches that are considered.
 const HOLDERS: usize = 16;
-/// Most results that are kept until the next refresh.
+/// Maximum number of results that are kept until the next refresh.
 const MAX_KEPT: usize = 64;
 
 /// The candidates for all requests with the same [`PoolKey`].
@@ -33,7 +34,7 @@ pub(crate) struct LargePool {
     by_key: HashMap<Arc<str>, Arc<Replica>>,
 }
 
-/// What the candidates of a request depend on.
+/// The inputs that determine the candidates of a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct PoolKey {
     pub(crate) pool: Option<String>,
@@ -89,7 +90,7 @@ impl LargePool {
         self.serving(sample)
     }
 
-    /// The replicas of this pool with the longest matches; random ones of those with equal matches.
+    /// The replicas of this pool with the longest matches. Ties are broken at random.
     pub(crate) fn best(&self, holders: Holders<'_>) -> Replicas {
         let all = holders.iter().collect::<Vec<_>>();
         let seed = rand::random::<u32>();

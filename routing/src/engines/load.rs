@@ -1,4 +1,4 @@
-//! The load of an engine's data-parallel ranks, as a node reads it from the metrics. It needs no events.
+//! The load of an engine's data-parallel ranks, read from its metrics. KV events are not required.
 
 use crate::accuracy::Comparison;
 use crate::engines::health::Activity;
@@ -7,16 +7,16 @@ use crate::pick::LoadReport;
 use prefixd_kinds::metrics::{Metrics, RankMetrics};
 use std::collections::BTreeMap;
 
-/// Time after which one of several ranks counts as stalled if it has work and shows no progress.
+/// Time after which one of several ranks is considered stalled if it has work and shows no progress.
 const RANK_SILENCE_US: u64 = 10_000_000;
-/// Most prompt tokens between two readings. More are a fault of the metrics.
+/// Maximum number of prompt tokens between two readings. More are a fault of the metrics.
 const MAX_NEW_TOKENS: f64 = 1e9;
 /// Time after which the hits of a slice are no longer expected, because the slice has failed or was cancelled.
 const REPEATED_LIMIT_US: u64 = 60_000_000;
 /// Prompt tokens over which the hit rate is averaged.
 const HIT_RATE_TOKENS: f64 = 200_000.0;
 
-/// Load of one rank; `None` where the metrics don't say.
+/// Load of one rank; `None` for values that the metrics lack.
 #[derive(Copy, Clone, Debug, Default, PartialEq)]
 pub struct RankLoad {
     /// Requests that it works on.
@@ -79,16 +79,16 @@ struct Rank {
     puller: Puller,
 }
 
-/// What has changed between two readings of the metrics.
+/// The difference between two readings of the metrics.
 #[derive(Default)]
 pub(super) struct Change {
-    /// `None` if the metrics aren't those of a known engine.
+    /// `None` if the metrics are not recognized.
     pub(super) activity: Option<Activity>,
     pub(super) cache: Comparison,
 }
 
 impl Load {
-    /// Replaces the metrics by those that were requested at a cluster time.
+    /// Stores new metrics, which were requested at the cluster time `read_us`.
     pub(super) fn record(&mut self, metrics: Metrics, read_us: u64) -> Change {
         let mut earlier = std::mem::take(&mut self.ranks);
         self.read_us = read_us;
@@ -132,7 +132,7 @@ impl Load {
         change
     }
 
-    /// Leaves so many of the next cache hits of a rank, or of the only one, out of its hit rate.
+    /// Excludes the next `tokens` cache hits from the hit rate of a rank, or of the engine's only rank.
     pub(super) fn discount_hits(&mut self, number: Option<u32>, tokens: u64) {
         let read_us = self.read_us;
         if let Some(rank) = self.rank_mut(number) {
@@ -141,7 +141,7 @@ impl Load {
         }
     }
 
-    /// The pulls of a rank, or of the only one.
+    /// The pull state of a rank, or of the engine's only rank.
     pub(super) fn puller(&mut self, number: Option<u32>) -> Option<&mut Puller> {
         Some(&mut self.rank_mut(number)?.puller)
     }
@@ -163,7 +163,8 @@ impl Load {
         (metrics.block_tokens > 0 && !metrics.is_prefix_caching_off).then_some(metrics.block_tokens)
     }
 
-    /// True if a rank has work and computes nothing. The progress of other ranks would hide that from the engine's health.
+    /// True if a rank has work and computes nothing. The progress of other ranks would hide that from the engine's
+    /// health.
     pub(super) fn is_stalled(&self, number: u32) -> bool {
         let silent_since_us = self.ranks.get(&number).and_then(|rank| rank.silent_since_us);
         silent_since_us.is_some_and(|since_us| self.read_us >= since_us + RANK_SILENCE_US)
@@ -179,7 +180,7 @@ impl Load {
         self.ranks.keys().next().copied().filter(|_| self.ranks.len() > 1)
     }
 
-    /// The load of a rank, or of the only one.
+    /// The load of a rank, or of the engine's only rank.
     pub(super) fn of_rank(&self, number: Option<u32>) -> Option<RankLoad> {
         let Rank { metrics, hit_rate, .. } = match number {
             Some(number) => self.ranks.get(&number)?,
@@ -212,7 +213,7 @@ impl RankLoad {
         Some(LoadReport {
             reported_us,
             waiting_requests,
-            // An engine that doesn't tell isn't known to be idle.
+            // An engine that reports no count must not appear idle.
             running_requests: self.running.unwrap_or(1),
             running_tokens: usage * capacity as f64,
         })

@@ -46,8 +46,8 @@ impl<'a> Scope<'a> {
         self.find(index, request, |holders| Some(holders.get(replica)?.tier))
     }
 
-    /// Time to load the blocks of a run that aren't on the GPU, as the blocks that could be computed in it. Engines evict
-    /// the end of a prompt first, so the tiers of a run get colder towards its end.
+    /// Time to load the blocks of a run that aren't on the GPU, as the blocks that could be computed in it. Engines
+    /// evict the end of a prompt first, so the tiers of a run get colder towards its end.
     pub(crate) fn load_blocks(self, index: &IndexView, replica: &str, hashes: &[[u8; 8]], run: HeldBlocks) -> f64 {
         let hashes = hashes.get(..run.blocks as usize).unwrap_or_default();
         let colder_than = |tier: i32| match run.tier > tier {

@@ -1,8 +1,8 @@
-//! What the router knows of the engines. A [`pool`] says which may get a request, [`health`] and `failures` which of them
-//! work, [`load`] how busy they are, and the index what they have cached (`matches`).
+//! The router's view of the engines. A [`pool`] lists the eligible replicas, [`health`] and `failures` detect broken
+//! engines, [`load`] measures how busy the engines are, and `matches` looks up their cached prefixes in the index.
 //!
-//! The [`registry`] has this knowledge for each tenant. A task for each tenant (`watch`) resolves host names and probes
-//! the engines, so that no request waits for that.
+//! The [`registry`] holds this state for each tenant. A background task per tenant (`watch`) resolves host names and
+//! probes the engines, off the request path.
 
 pub(crate) mod addresses;
 pub(crate) mod client_keys;

@@ -1,4 +1,4 @@
-//! The models of a tenant's engines, beyond what the latest probes have found.
+//! Supplements the probes' model lists: remembers a tenant's former models, and discovers new models on demand.
 
 use crate::engines::engine::Engine;
 use crate::engines::health::Condition;
@@ -11,16 +11,17 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// Longest time that a request waits for the engines' lists of models.
+/// Maximum time that a request waits for the engines' lists of models.
 const MAX_WAIT: Duration = Duration::from_millis(300);
 /// Minimum interval between two rounds of these requests, which any client can cause. It grows with the pool.
 const INTERVAL: Duration = Duration::from_millis(50);
 const INTERVAL_PER_ENGINE: Duration = Duration::from_millis(5);
 const CONCURRENCY: usize = 32;
-/// Time for which a model counts as away after its last engine has left the pools, and the most such models.
+/// Time for which a model is considered temporarily unavailable after its last engine has left the pools, and the
+/// maximum number of such models.
 const AWAY_LIMIT: Duration = Duration::from_secs(24 * 3_600);
 const MAX_KNOWN_MODELS: usize = 4_096;
-/// Time for which an unlisted name counts as accepted.
+/// Time for which an unlisted name is considered accepted.
 const ACCEPTED_LIMIT: Duration = Duration::from_secs(900);
 
 /// Remembers former models, and reads new ones on demand.

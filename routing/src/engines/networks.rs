@@ -5,7 +5,8 @@ use prefixd_net::BaseUrl;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-/// The value of `--engine-networks`. The default allows all addresses but link-local ones, where clouds serve credentials.
+/// The value of `--engine-networks`. The default allows all addresses but link-local ones, where clouds serve
+/// credentials.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Networks(Option<Vec<Network>>);
 
@@ -70,7 +71,8 @@ pub(super) fn items(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|item| !item.is_empty())
 }
 
-/// Parses the address in a registration. It has no path, so that nobody can choose which page of a server the node calls.
+/// Parses the address in a registration. It has no path, so that nobody can choose which page of a server the node
+/// calls.
 pub(super) fn engine_url(text: &str) -> Result<BaseUrl, String> {
     let url: BaseUrl = text.parse()?;
     if url.path().is_empty() { Ok(url) } else { Err(format!("{text:?} has a path: use http://HOST:PORT")) }

@@ -1,4 +1,4 @@
-//! Engines that are pods in Kubernetes. The server watches them, and this crate reads what it has found.
+//! Engines that are Kubernetes pods. The server crate watches the pods and publishes them to the router.
 
 use crate::pick::Role;
 use arc_swap::ArcSwap;
@@ -54,7 +54,8 @@ pub struct PodEngine {
 }
 
 impl PodEngine {
-    /// The role according to the label; `None` if the value is unknown. llm-d's values also name the encoding of images.
+    /// The role according to the label; `None` if the value is unknown. llm-d's values also name the encoding of
+    /// images.
     pub(super) fn role(&self) -> Option<Role> {
         match self.role_label.as_deref()?.trim_start_matches("encode-") {
             "prefill-decode" => Some(Role::Both),

@@ -1,6 +1,6 @@
-//! Pools: the replicas that may get a request. A pool is a list that the operator has defined, or else all registered
-//! engines of a tenant. A registration adds what an engine has cached and how busy it is; it never adds a member to a
-//! list.
+//! Pools: the replicas that may receive a request. A pool is a list that the operator has defined, or else all
+//! registered engines of a tenant. A registration supplies an engine's cache contents and load, but never adds a member
+//! to a list.
 
 use crate::engines::engine::{Engine, Serves};
 use crate::engines::health::Condition;
@@ -14,8 +14,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Time for which an engine is avoided after its sidecar said that it stops. If it is healthy after that, only the
-/// sidecar has stopped.
+/// Time for which an engine is avoided after its sidecar announced a shutdown. If the engine is healthy after that,
+/// only the sidecar has stopped.
 const DRAIN_US: u64 = 30_000_000;
 
 /// Latest load and size of the KV cache in tokens, by replica id.
@@ -26,9 +26,9 @@ pub(super) type Loads = HashMap<Arc<str>, (LoadReport, Option<u64>)>;
 pub(crate) enum Reports {
     /// Its sidecar reports.
     Current,
-    /// Its sidecar has just said that it stops.
+    /// The sidecar has just announced a shutdown.
     Draining,
-    /// It has no sidecar, or a silent one.
+    /// The engine has no sidecar, or its sidecar is silent.
     None,
 }
 
@@ -40,7 +40,7 @@ pub struct RegisteredModel {
     pub name: Arc<str>,
     /// Hash scheme of the reports.
     pub(crate) scheme: Arc<str>,
-    /// Tokens of a block; 0 if no engine has told.
+    /// Block size in tokens; 0 if no engine has reported it.
     pub(crate) block_tokens: u32,
 }
 
@@ -71,9 +71,9 @@ pub struct Replica {
     pub(crate) reports: Reports,
     /// Requests that it can run at once; 0 for no limit.
     pub(crate) slots: u32,
-    /// True if it reports its cache, and the index takes these reports.
+    /// True if the replica reports its cache, and the index accepts the reports.
     pub(crate) is_cache_known: bool,
-    /// True if a node has registered it, not a sidecar.
+    /// True if a node registered the replica, rather than a sidecar.
     pub(crate) is_from_node: bool,
     /// Cluster time of its latest report or heartbeat; 0 if there is none.
     pub(crate) last_report_us: u64,
@@ -111,8 +111,8 @@ impl Registered {
 }
 
 impl Reports {
-    /// Judges a registration. The node counts the silence itself, because the leader can't while there is none. It has
-    /// no heartbeats from before its start, which was `uptime` ago.
+    /// Classifies a registration. The node measures the silence locally, so that this also works without a leader.
+    /// Heartbeats from before the node's start, `uptime` ago, are unknown.
     pub(super) fn of(state: EngineState, now_us: u64, uptime: Duration, timeout: Duration) -> Self {
         let age_us = now_us.saturating_sub(state.last_report_us);
         let silence = Duration::from_micros(age_us).min(uptime);
@@ -171,7 +171,7 @@ impl Replica {
 
     /// Creates the replicas of one model. `loads` has their load reports.
     pub(super) fn of_model(mut all: Vec<Registered>, loads: &Loads) -> Vec<Arc<Self>> {
-        // A sidecar takes precedence over a node. A pod that got the address of an earlier one has another replica id.
+        // A sidecar takes precedence over a node. A pod that reuses an address has a different replica id.
         let place = |one: &Registered| (Arc::clone(&one.engine.id), one.record.registration.info.rank);
         all.sort_by_key(|one| {
             (place(one), one.reports == Reports::None, one.is_from_node(), Reverse(one.last_report_us))
@@ -192,7 +192,7 @@ impl Replica {
         let replica = |(one, has_ranks): (Registered, bool)| {
             let is_from_node = one.is_from_node();
             let Registered { record, reports, is_index_read_only, last_report_us, entries, url, engine } = one;
-            // A node that stops following an engine says nothing about the engine itself.
+            // A node that unsubscribes from an engine says nothing about the engine itself.
             let reports = if is_from_node && reports == Reports::Draining { Reports::None } else { reports };
             let id = record.registration.id.replica;
             let info = record.registration.info;
@@ -282,7 +282,7 @@ impl Replica {
         self.reported_load(now_us).or_else(|| self.engine.load_report(self.rank).filter(|load| load.is_valid(now_us)))
     }
 
-    /// True if the engine reports that all slots are busy, and earlier requests than this one account for all of them.
+    /// True if the engine reports that all slots are busy, and earlier requests occupy all slots.
     pub(crate) fn is_waiting_for_slot(&self, number: u64) -> bool {
         self.busy_slots() == Some(self.slots) && self.engine.slot_queue.lock().is_full_before(number, self.slots)
     }

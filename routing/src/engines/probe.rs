@@ -37,7 +37,7 @@ pub(crate) enum NoModels {
 }
 
 impl<'a> Probe<'a> {
-    /// Reads the health page. An engine without that page counts as healthy.
+    /// Reads the health page. An engine without that page is considered healthy.
     pub async fn health(self, kind: Kind) -> Condition {
         match self.get(kind.health_page(), kind.allows_keep_alive()).await {
             Ok((status, _)) if status.is_server_error() => Condition::Unhealthy,

@@ -1,19 +1,19 @@
-//! What a node has learned about pulls: how fast a rank pulls, and whether an engine serves its peers.
+//! Pull statistics: the transfer rate of each rank, and the health of each engine as a source.
 
-use crate::pick::fading::FadingSum;
+use crate::pick::decaying::DecayingSum;
 use prefixd_kinds::metrics::RankMetrics;
 use std::time::{Duration, Instant};
 
-/// Microseconds for a token before anything is known, which is 128 KiB at 100 Gb/s, and the tokens that this counts as.
+/// The prior for the pull time per token in microseconds (128 KiB at 100 Gb/s), and the prior's weight in tokens.
 const USUAL_US_PER_TOKEN: f64 = 10.0;
 const PRIOR_TOKENS: f64 = 8_000.0;
-/// Slowest pace that counts, so that a wrong counter is forgotten in time.
+/// Slowest time per token that counts, so that a wrong counter is forgotten in time.
 const MAX_US_PER_TOKEN: f64 = 10_000.0;
 /// Time of a pull besides its tokens. Both engines act only between their steps.
 const ROUND_TRIPS_US: f64 = 10_000.0;
 /// Growth of the used cache between two readings, besides generated tokens, that shows a prefill.
 const PREFILL_TOKENS: f64 = 512.0;
-/// Pulls in a row without any block after which their source counts as failed.
+/// Consecutive empty pulls after which the source is considered failed.
 const MAX_MISSES: u32 = 3;
 /// Time for which a source is avoided. It doubles with each further failure.
 const MIN_BACKOFF: Duration = Duration::from_secs(30);
@@ -23,16 +23,17 @@ const MAX_BACKOFF: Duration = Duration::from_secs(600);
 #[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct Puller {
     pub(crate) reading: Reading,
-    /// Sums of the expected tokens of this node's pulls: all, those that ended before the reading, and those since.
+    /// Expected tokens of this node's pulls, summed over all pulls, the pulls that ended before the reading, and the
+    /// pulls that ended since.
     pub(crate) begun_tokens: u64,
     pub(crate) ended_tokens: u64,
     pub(crate) just_ended_tokens: u64,
-    /// Recent pulls for all nodes. They fade, so that slow pulls are tried again.
-    tokens: FadingSum<120>,
-    time_us: FadingSum<120>,
+    /// Recent pulls for all nodes. They decay, so that slow pulls are tried again.
+    tokens: DecayingSum<120>,
+    time_us: DecayingSum<120>,
 }
 
-/// What the latest metrics of a rank say about its pulls.
+/// The pull statistics in the latest metrics of a rank.
 #[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct Reading {
     /// Cluster time at which they were requested.

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 
-/// Time without a request after which a tenant is no longer watched, unless it is the gateway tenant.
+/// Time without a request after which a tenant is no longer watched, unless it is the default tenant.
 const IDLE_LIMIT: Duration = Duration::from_secs(600);
 
 /// Who reports the cache of an engine.
@@ -27,7 +27,7 @@ pub enum ReportedBy {
     Nobody,
     /// A node, which was last heard this long ago.
     Node(Duration),
-    /// A sidecar, or one that has just said that the engine leaves.
+    /// A sidecar, including a sidecar that has just announced the engine's shutdown.
     Sidecar,
 }
 
@@ -68,22 +68,22 @@ impl PoolRegistry {
 
     /// Replaces the pools of the settings, as soon as their host names are resolved. Requests in flight continue.
     pub fn set_configured(&self, pools: DefinedPools) {
-        *self.gateway_tenant().inventory.reloaded.lock() = Some(pools);
+        *self.default_tenant().inventory.reloaded.lock() = Some(pools);
     }
 
     /// True once requests are routed by these pools of the settings.
     pub fn uses_configured(&self, pools: &DefinedPools) -> bool {
-        *self.gateway_tenant().pools().configured == *pools
+        *self.default_tenant().pools().configured == *pools
     }
 
     /// True if the operator has listed or added engines.
     pub(crate) fn has_operator_pools(&self) -> bool {
-        !self.gateway_tenant().pools().defined.is_empty()
+        !self.default_tenant().pools().defined.is_empty()
     }
 
-    /// Checks whether the gateway tenant may have an engine at an address.
+    /// Checks whether the default tenant may have an engine at an address.
     pub(crate) fn check_address(&self, address: SocketAddr) -> Result<(), Refusal> {
-        self.addresses.check(&self.config.gateway_tenant, address)
+        self.addresses.check(&self.config.default_tenant, address)
     }
 
     /// Checks the address in a tenant's registration.
@@ -105,9 +105,9 @@ impl PoolRegistry {
         has_any
     }
 
-    /// Starts to watch the engines of the gateway tenant, so that their health is known before the first request.
-    pub fn watch_gateway_tenant(&self) {
-        self.gateway_tenant();
+    /// Starts to watch the engines of the default tenant, so that their health is known before the first request.
+    pub fn watch_default_tenant(&self) {
+        self.default_tenant();
     }
 
     /// Waits until the addresses, health and models of the watched engines are known. The caller must limit the wait.
@@ -127,19 +127,20 @@ impl PoolRegistry {
         }
     }
 
-    fn gateway_tenant(&self) -> Arc<Tenant> {
-        let name = &self.config.gateway_tenant;
+    fn default_tenant(&self) -> Arc<Tenant> {
+        let name = &self.config.default_tenant;
         let known = self.tenants.read().get(name).cloned();
         known.unwrap_or_else(|| self.watched(name))
     }
 
-    /// The engines in the operator's pools whose events a node can read, by the replica id that a node gives them, each with its URL and who reports it.
+    /// The engines in the operator's pools whose events a node can read, by the replica id that a node gives them, each
+    /// with its URL and who reports it.
     pub fn listed_engines(&self) -> HashMap<String, (BaseUrl, ReportedBy)> {
-        let is_watched = self.tenants.read().contains_key(&self.config.gateway_tenant);
+        let is_watched = self.tenants.read().contains_key(&self.config.default_tenant);
         if !is_watched && self.config.pools.is_empty() && (self.index)().view.engine_overrides().rows.is_empty() {
             return HashMap::new();
         }
-        let tenant = self.gateway_tenant();
+        let tenant = self.default_tenant();
         let pools = tenant.pools();
         let now_us = (self.index)().now_us;
         let mut all = HashMap::new();
@@ -163,7 +164,7 @@ impl PoolRegistry {
     pub(crate) fn tenant(&self, name: &str) -> Option<Arc<Tenant>> {
         let known = self.tenants.read().get(name).cloned();
         let tenant = known.or_else(|| {
-            let has_engines = *self.config.gateway_tenant == *name || self.has_registrations(name);
+            let has_engines = *self.config.default_tenant == *name || self.has_registrations(name);
             has_engines.then(|| self.watched(name))
         })?;
         *tenant.used_at.lock() = Some(Instant::now());
@@ -185,7 +186,7 @@ impl PoolRegistry {
             let outbox = self.outbox.clone();
             self.runtime.spawn(async move {
                 let is_idle =
-                    || !new.is_gateway_tenant() && new.used_at.lock().is_some_and(|at| at.elapsed() > IDLE_LIMIT);
+                    || !new.is_default_tenant() && new.used_at.lock().is_some_and(|at| at.elapsed() > IDLE_LIMIT);
                 watch(Arc::clone(&new), metrics, outbox, is_idle).await;
                 tenants.write().remove(&new.name);
             });

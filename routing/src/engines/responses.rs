@@ -1,11 +1,12 @@
-//! Which engine has a stored response of the Responses API. An engine keeps these in its own memory, so any other one
-//! answers 404.
+//! Locates stored responses of the Responses API. An engine stores responses in its own memory, so all other engines
+//! return 404.
 //!
-//! A node remembers the ids that gateways show it. For any other id it asks the engines, which works whichever node
-//! routed the first request, and after a restart.
+//! A node remembers the response ids that it observes, and queries the engines for unknown ids. The query also works
+//! after a restart, or if another node routed the first request.
 //!
-//! At the proxy, a response belongs to the client that made it. For a tenant token the proxy proposes a *tagged* id, which
-//! contains a hash of the client and so needs no memory. The nodes tell each other the clients of all other ids.
+//! At the proxy, a response belongs to the client that created it. For a tenant token the proxy proposes a *tagged* id,
+//! which contains a hash of the client and so needs no memory. For all other ids, the nodes share the client through
+//! the live state.
 
 use crate::engines::engine::Engine;
 use crate::engines::probe::Probe;
@@ -24,7 +25,7 @@ const TAGGED: &str = "resp_pd";
 const NONCE_DIGITS: usize = 24;
 /// Names below `/v1/responses` that are no ids.
 const OPERATIONS: [&str; 3] = ["compact", "input_tokens", "render"];
-/// Most requests to engines at a time, for all searches of a tenant and for one.
+/// Maximum number of requests to engines at a time, for all searches of a tenant and for one.
 const MAX_REQUESTS: usize = 256;
 const MAX_REQUESTS_PER_SEARCH: usize = 32;
 /// Longest search. Gateways wait about a second for the picker.
@@ -37,7 +38,7 @@ pub(crate) struct StoredResponses {
     requests: Semaphore,
 }
 
-/// A new id that shows to which client it belongs.
+/// Generates a response id that identifies its client.
 pub(crate) fn tagged_id(client: ClientId) -> String {
     let random = format!("{:032x}", rand::random::<u128>());
     tag(&random[..NONCE_DIGITS], client)
@@ -72,7 +73,7 @@ impl StoredResponses {
         Self { owners: Recent::new(max_ids), clients: Recent::new(max_ids), requests: Semaphore::new(MAX_REQUESTS) }
     }
 
-    /// Whether a client has made a response; `None` if it isn't known who has.
+    /// Whether `client` created the response; `None` if the creator is unknown.
     pub(crate) fn is_made_by(&self, id: &str, client: ClientId) -> Option<bool> {
         match id.strip_prefix(TAGGED) {
             Some(rest) => Some(rest.get(..NONCE_DIGITS).is_some_and(|nonce| tag(nonce, client) == id)),
@@ -100,7 +101,7 @@ impl StoredResponses {
         }
     }
 
-    /// The one of these engines that has a response; `None` if none says so in time.
+    /// Finds the engine that stores a response; `None` if no engine confirms it in time.
     pub(crate) async fn owner(
         &self,
         id: &str,

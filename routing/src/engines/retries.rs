@@ -14,7 +14,7 @@ use tower::retry::budget::TpsBudget;
 const RETRY_WINDOW: Duration = Duration::from_secs(10);
 const RETRY_SHARE: f32 = 0.2;
 const MIN_RETRIES_PER_SECOND: u32 = 10;
-/// Most clients with a budget. The least recently active one starts again with a full budget.
+/// Maximum number of clients with a budget. The least recently active one starts again with a full budget.
 const MAX_CLIENTS: usize = 10_000;
 /// Engines that one request may crash.
 pub(crate) const MAX_CRASHES: usize = 2;
@@ -22,7 +22,8 @@ pub(crate) const MAX_CRASHES: usize = 2;
 const CRASH_WINDOW: Duration = Duration::from_secs(10);
 /// Time for which a crash is remembered.
 const CRASH_MEMORY: Duration = Duration::from_secs(300);
-/// Most requests with failed deliveries, and most deliveries of each. Those without a crash expire within seconds.
+/// Maximum number of requests with failed deliveries, and of deliveries per request. Entries without a crash expire
+/// within seconds.
 const MAX_REQUESTS: usize = 100_000;
 const MAX_DELIVERIES: usize = 16;
 
@@ -57,12 +58,12 @@ struct Delivery {
     has_crashed: bool,
 }
 
-/// What is known of the engines that have failed a request.
+/// The state of the engines that have failed a request.
 #[derive(Default)]
 pub(crate) struct Suspects {
-    /// Number of those that went down.
+    /// Number of engines that went down.
     pub(crate) crashes: usize,
-    /// Those that failed it just now, and aren't known to be down.
+    /// Engines that have just failed the request, and aren't known to be down.
     pub(crate) unconfirmed: Vec<Arc<Engine>>,
 }
 
@@ -112,5 +113,85 @@ impl Delivery {
     fn has_crashed(&mut self) -> bool {
         self.has_crashed = self.has_crashed || self.engine.health().was_down_since(self.failed_at);
         self.has_crashed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::SocketAddr;
+    use tower::retry::budget::Budget;
+
+    const REQUEST: u64 = 0;
+
+    fn engine(port: u16) -> Arc<Engine> {
+        let address = SocketAddr::from(([127, 0, 0, 1], port));
+        Arc::new(Engine::new(address, &address.into()))
+    }
+
+    /// The numbers of crashes and of unconfirmed suspects.
+    fn counts(failed: &FailedDeliveries) -> (usize, usize) {
+        let suspects = failed.suspects(REQUEST);
+        (suspects.crashes, suspects.unconfirmed.len())
+    }
+
+    fn pass(failed: &FailedDeliveries, time: Duration) {
+        for delivery in failed.0.lock().values_mut().flatten() {
+            delivery.failed_at -= time;
+        }
+        failed.expire();
+    }
+
+    #[test]
+    fn a_client_may_retry_a_hundred_times_and_a_fifth_of_its_requests() {
+        let budgets = RetryBudgets::default();
+        for (client, requests, expected) in [(ClientId(1), 300, 160), (ClientId(2), 0, 100)] {
+            for _ in 0..requests {
+                budgets.of(client).deposit();
+            }
+            let retries = (0..1_000).filter(|_| budgets.of(client).withdraw()).count();
+            assert_eq!(retries, expected);
+        }
+    }
+
+    #[test]
+    fn copies_of_a_request_crash_an_engine_once_until_it_restarts() {
+        let failed = FailedDeliveries::default();
+        let engine = engine(1);
+        for crashes in 1..=2 {
+            for _ in 0..3 {
+                failed.record(REQUEST, &engine);
+                engine.health().record_down(Instant::now());
+            }
+            assert_eq!(counts(&failed), (crashes, 0));
+            pass(&failed, CRASH_WINDOW);
+        }
+    }
+
+    #[test]
+    fn a_crash_is_remembered_longer_than_a_failure() {
+        let failed = FailedDeliveries::default();
+        let crashing = engine(1);
+        failed.record(REQUEST, &crashing);
+        failed.record(REQUEST, &engine(2));
+        assert_eq!(counts(&failed), (0, 2));
+        crashing.health().record_down(Instant::now());
+        for (time, expected) in [(Duration::ZERO, (1, 1)), (CRASH_WINDOW, (1, 0)), (CRASH_MEMORY, (0, 0))] {
+            pass(&failed, time);
+            assert_eq!(counts(&failed), expected, "{time:?}");
+        }
+        assert!(failed.0.lock().is_empty());
+    }
+
+    #[test]
+    fn the_numbers_of_requests_and_deliveries_are_bounded() {
+        let failed = FailedDeliveries::default();
+        failed.0.lock().extend((0..MAX_REQUESTS as u64).map(|request| (request, Vec::new())));
+        failed.record(u64::MAX, &engine(1));
+        assert_eq!(failed.0.lock().len(), MAX_REQUESTS);
+        for port in 1..100 {
+            failed.record(REQUEST, &engine(port));
+        }
+        assert_eq!(counts(&failed), (0, MAX_DELIVERIES));
     }
 }

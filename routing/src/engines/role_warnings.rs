@@ -1,4 +1,4 @@
-//! Finds the setups for separate prefill and decode that can't work. docs/DISAGGREGATION.md lists them.
+//! Finds the setups for separate prefill and decode that can't work. See docs/separate-prefill.md.
 
 use crate::engines::config::EngineConfig;
 use crate::engines::health::Condition;
@@ -11,7 +11,7 @@ use prefixd_kinds::settings::Connector;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The beginning of all these warnings.
+/// The common prefix of the role warnings.
 pub const PREFIX: &str = "separate prefill: ";
 
 const NO_DECODE_ENGINE: &str = "has the role prefill, but its pool has no decode engine for its model: \
@@ -25,14 +25,14 @@ const ONE_PHASE_ONLY: &str = "runs in a disaggregation mode, and refuses request
 const UNKNOWN_LABEL: &str = "is a pod with an unknown role, which is ignored: \
     label it prefill, decode or both, or exclude it from the pool";
 
-/// The fronts through which a tenant's requests have arrived.
+/// The frontends through which a tenant's requests have arrived.
 #[derive(Default)]
-pub(crate) struct UsedFronts {
+pub(crate) struct UsedFrontends {
     proxy: AtomicBool,
     gateway: AtomicBool,
 }
 
-impl UsedFronts {
+impl UsedFrontends {
     /// Records a request. Only the first one writes to the shared memory.
     pub(crate) fn record(&self, is_proxied: bool) {
         let is_used = if is_proxied { &self.proxy } else { &self.gateway };
@@ -52,8 +52,8 @@ pub(crate) struct RoleProblems(BTreeMap<&'static str, BTreeSet<String>>);
 
 impl RoleProblems {
     /// Examines the pools of a tenant. Behind a gateway, another program runs the steps, and may support more engines.
-    pub(super) fn find(pools: &Pools, config: &EngineConfig, fronts: &UsedFronts) -> Self {
-        let is_proxied = config.has_proxy && !fronts.has_only_gateways();
+    pub(super) fn find(pools: &Pools, config: &EngineConfig, frontends: &UsedFrontends) -> Self {
+        let is_proxied = config.has_proxy && !frontends.has_only_gateways();
         let active: Vec<_> = pools.members().filter(|(_, one)| one.engine.service() == Service::Active).collect();
         let mut with_decode = HashSet::new();
         let mut with_prefill = HashSet::new();

@@ -1,4 +1,4 @@
-//! The roles that the operator gives to engines. They take precedence over what a sidecar or the engine itself says.
+//! Roles assigned by the operator. They override the role that a sidecar or the engine reports.
 
 use crate::engines::discovery::Assignment;
 use crate::engines::pool::Replica;

@@ -35,8 +35,8 @@ impl Service {
 impl Drain {
     /// Probability that a conversation stays for a turn at `now_us`, given that it stayed at `previous_us`.
     ///
-    /// This is the conditional survival function of a uniform distribution. The moves are therefore spread evenly, however
-    /// often conversations have turns, and nodes needn't agree on a schedule.
+    /// This is the conditional survival function of a uniform distribution. The moves are therefore spread evenly,
+    /// however often conversations have turns, and nodes needn't agree on a schedule.
     pub(crate) fn stay_probability(self, previous_us: u64, now_us: u64) -> f64 {
         let remaining = self.remaining_share(now_us);
         if remaining == 0.0 { 0.0 } else { remaining / self.remaining_share(previous_us.min(now_us)) }

@@ -1,5 +1,5 @@
-//! The order of this node's requests on an engine with slots. The engine doesn't say which requests wait, but it assigns
-//! its slots in the order of arrival.
+//! The order of this node's requests on an engine with slots. The engine doesn't report which requests are waiting, but
+//! it assigns its slots in the order of arrival.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ impl SlotQueue {
         number
     }
 
-    /// True if the requests before this one need all slots.
+    /// True if earlier requests occupy all slots.
     pub(super) fn is_full_before(&self, number: u64, slots: u32) -> bool {
         self.0.range(..number).take(slots as usize).count() == slots as usize
     }

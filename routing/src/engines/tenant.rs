@@ -1,4 +1,4 @@
-//! The engines of one tenant, and everything that a node has learned about them. Tenants share none of it.
+//! The routing state of one tenant and its engines. No state is shared between tenants.
 
 use crate::ReadIndex;
 use crate::accuracy::Accuracy;
@@ -10,9 +10,9 @@ use crate::engines::models::Models;
 use crate::engines::pool::Replica;
 use crate::engines::responses::StoredResponses;
 use crate::engines::retries::{FailedDeliveries, RetryBudgets};
-use crate::engines::role_warnings::{RoleProblems, UsedFronts};
+use crate::engines::role_warnings::{RoleProblems, UsedFrontends};
 use crate::engines::service::Service;
-use crate::pick::{Booking, Candidate, Choice, Estimate, Ledger, Progress, Request, RequestId, Wait};
+use crate::pick::{Assignment, Candidate, Choice, Estimate, Ledger, Progress, Request, RequestId, Wait};
 use arc_swap::ArcSwap;
 use hashbrown::{HashMap, HashSet};
 use parking_lot::Mutex;
@@ -29,7 +29,7 @@ const REFRESH_INTERVAL_PER_REPLICA: Duration = Duration::from_micros(250);
 pub(crate) struct Tenant {
     pub(crate) name: Arc<str>,
     pub(crate) inventory: Inventory,
-    /// The work of all replicas of the tenant, so that one in several pools has one queue.
+    /// The work of all replicas of the tenant, so that a replica in several pools has one queue.
     pub(crate) ledger: Mutex<Ledger>,
     pub(crate) responses: StoredResponses,
     pub(crate) accuracy: Mutex<Accuracy>,
@@ -44,7 +44,7 @@ pub(crate) struct Tenant {
     pub(crate) requests: Mutex<HashMap<ModelReplica, u64>>,
     /// Time of the last request.
     pub(crate) used_at: Mutex<Option<Instant>>,
-    pub(crate) fronts: UsedFronts,
+    pub(crate) frontends: UsedFrontends,
     index: ReadIndex,
     config: Arc<EngineConfig>,
     pools: ArcSwap<Pools>,
@@ -60,7 +60,7 @@ impl Tenant {
             name: name.into(),
             inventory,
             client_keys: ClientKeys::default(),
-            ledger: Mutex::new(Ledger::with_place_bytes(config.memory.place_bytes())),
+            ledger: Mutex::new(Ledger::with_reservation_bytes(config.memory.reservation_bytes())),
             responses: StoredResponses::new(config.memory.stored_response_bytes()),
             accuracy: Mutex::default(),
             client: HttpClient::default(),
@@ -69,7 +69,7 @@ impl Tenant {
             models: Models::default(),
             requests: Mutex::default(),
             used_at: Mutex::default(),
-            fronts: UsedFronts::default(),
+            frontends: UsedFrontends::default(),
             index,
             config,
             pools: ArcSwap::default(),
@@ -80,8 +80,8 @@ impl Tenant {
     }
 
     /// True if the operator's pools and key belong to this tenant.
-    pub(crate) fn is_gateway_tenant(&self) -> bool {
-        self.name == self.config.gateway_tenant
+    pub(crate) fn is_default_tenant(&self) -> bool {
+        self.name == self.config.default_tenant
     }
 
     /// The current pools. The refresh of large ones is left to [`Tenant::maintain`], unless that is late.
@@ -89,7 +89,8 @@ impl Tenant {
         self.refreshed_pools(if self.pools.load().len() > LARGE { 4 } else { 1 })
     }
 
-    /// Pools that are at most some intervals old. While one caller reads them again, the others get the old ones.
+    /// Returns pools that are at most `intervals` refresh intervals old. While one caller refreshes the pools, other
+    /// callers use the previous value.
     fn refreshed_pools(&self, intervals: u32) -> Arc<Pools> {
         if let Some(mut refreshed_at) = self.refreshed_at.try_lock() {
             let replicas = u32::try_from(self.pools.load().len()).unwrap_or(u32::MAX);
@@ -102,9 +103,9 @@ impl Tenant {
         self.pools.load_full()
     }
 
-    /// What keeps the engines from working as their roles say.
+    /// Problems that prevent the engines from working in their roles.
     pub(crate) fn role_problems(&self) -> RoleProblems {
-        RoleProblems::find(&self.pools(), &self.config, &self.fronts)
+        RoleProblems::find(&self.pools(), &self.config, &self.frontends)
     }
 
     /// Cluster time in microseconds.
@@ -131,13 +132,13 @@ impl Tenant {
         self.ledger.lock().shortlist((self.index)().now_us, request, candidates, count)
     }
 
-    /// See [`Ledger::book`].
-    pub(crate) fn book(&self, booking: Booking) {
+    /// See [`Ledger::assign`].
+    pub(crate) fn assign(&self, assignment: Assignment) {
         let now_us = (self.index)().now_us;
-        if let Some(trace) = self.config.trace.as_ref().filter(|_| self.is_gateway_tenant()) {
-            trace.record(now_us, &booking.request.claim);
+        if let Some(trace) = self.config.trace.as_ref().filter(|_| self.is_default_tenant()) {
+            trace.record(now_us, &assignment.request.claim);
         }
-        self.ledger.lock().book(now_us, booking);
+        self.ledger.lock().assign(now_us, assignment);
     }
 
     /// See [`Ledger::update`].
@@ -153,7 +154,8 @@ impl Tenant {
         Duration::from_micros(self.ledger.lock().hold_us(index.now_us, id, is_cached))
     }
 
-    /// Refreshes the pools and the ledger, and judges the progress of the engines. A prompt in the index is progress too.
+    /// Refreshes the pools and the ledger, and judges the progress of the engines. A prompt in the index is progress
+    /// too.
     pub(super) fn maintain(&self) {
         let pools = self.refreshed_pools(1);
         let index = (self.index)();
@@ -203,7 +205,7 @@ impl Tenant {
         let mut finishing = Vec::new();
         for replica in &self.pools.load().known {
             let is_draining = matches!(replica.engine.service(), Service::Draining(_));
-            if is_draining && self.ledger.lock().work(self.now_us(), &replica.key).followed_tokens > 0.0 {
+            if is_draining && self.ledger.lock().work(self.now_us(), &replica.key).tracked_tokens > 0.0 {
                 finishing.push(Arc::clone(replica));
             }
         }

@@ -1,4 +1,5 @@
-//! Records the requests of all nodes as a trace for `prefixd replay`: times, lengths and keyed hashes, never text or tokens.
+//! Records the requests of all nodes as a trace for `prefixd replay`: times, lengths and keyed hashes, never text or
+//! tokens.
 
 use crate::pick::Claim;
 use std::fs::File;
@@ -7,9 +8,9 @@ use std::path::Path;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Bytes of text between two marks of an outline.
+/// Bytes of text between two hashed prefixes of an outline.
 pub const OUTLINE_BYTES: usize = 2 << 10;
-/// Most requests that wait to be written. Further ones are left out.
+/// Capacity of the write queue. Further requests are dropped from the trace.
 const MAX_QUEUED: usize = 4_096;
 /// Size of the file at which the recording ends.
 const MAX_FILE_BYTES: u64 = 1 << 30;
@@ -48,7 +49,7 @@ fn write(mut file: File, requests: &Receiver<(u64, Claim)>) -> io::Result<()> {
     let mut bytes = file.metadata()?.len();
     for (arrived_us, claim) in requests {
         // JSON has integers of 53 bits.
-        let ids = claim.outline.iter().map(|mark| xxh3_64_with_seed(&mark.hash.to_le_bytes(), key) >> 11);
+        let ids = claim.outline.iter().map(|prefix| xxh3_64_with_seed(&prefix.hash.to_le_bytes(), key) >> 11);
         let line = serde_json::json!({
             "timestamp": arrived_us / 1_000,
             "input_length": claim.tokens,

@@ -17,12 +17,12 @@ pub(super) const TICK: Duration = Duration::from_millis(200);
 /// Minimum interval between probes of an engine. It grows with the number of engines, to limit the total rate.
 const PROBE_INTERVAL: Duration = Duration::from_millis(900);
 const PROBE_INTERVAL_PER_ENGINE: Duration = Duration::from_millis(12);
-/// Most probes, and most canaries, that start in one tick.
+/// Maximum number of probes, and of canaries, started per tick.
 const MAX_STARTS: usize = 20;
 /// How often the roles are examined for the log.
 const ROLES_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Resolves host names, probes engines, sends canaries, and tells the other nodes of faults, until `is_done` says so.
+/// Resolves host names, probes engines, sends canaries, and publishes faults, until `is_done` returns true.
 pub(super) async fn watch(
     tenant: Arc<Tenant>,
     metrics: Arc<RouterMetrics>,

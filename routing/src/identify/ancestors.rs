@@ -1,4 +1,4 @@
-//! Finds the blocks before those of an event whose parent a sidecar doesn't know, among the prompts that its replica got.
+//! Finds the ancestors of orphaned blocks by searching the prompts that were recently routed to their replica.
 
 use crate::identify::Key;
 use crate::recent::Recent;
@@ -8,7 +8,7 @@ use prefixd_proto::engines::MAX_ORPHAN_BLOCKS;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Most replicas whose prompts are remembered, and the prompts of each.
+/// Maximum number of replicas whose prompts are remembered, and the prompts of each.
 const MAX_REPLICAS: usize = 8_192;
 const MAX_PROMPTS: usize = 64;
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 #[derive(Clone, Debug)]
 pub(crate) struct BlockScheme {
     pub(crate) tenant: Arc<str>,
-    /// Tokens of a block; 0 if no engine has told, so that there are no blocks.
+    /// Block size in tokens; 0 if no engine has reported it, in which case no blocks are computed.
     pub(crate) block_tokens: u32,
     /// Adapter; empty for the base model.
     pub(crate) adapter: Arc<str>,

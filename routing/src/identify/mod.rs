@@ -1,11 +1,11 @@
-//! Finds out as much of a prompt as is possible in time. The best of these is used:
+//! Identifies a prompt as precisely as the time limit allows, using the best available source:
 //!
 //! 1. Token ids in the request.
 //! 2. The blocks of the conversation's previous turn (`turns`), found by the digests of its messages.
 //! 3. The tokens from a tokenizer, which a request waits for only briefly.
 //! 4. The replicas that got the same beginning before (`placements`).
 //!
-//! It keeps digests and hashes, but no text, and shares 2 and 4 with the other nodes.
+//! This module stores digests and hashes, but no text, and shares sources 2 and 4 with the other nodes.
 
 pub(crate) mod ancestors;
 pub(crate) mod blocks;
@@ -32,16 +32,16 @@ use turns::Turns;
 
 /// Bytes of text for each token, for prompts that couldn't be tokenized.
 const BYTES_PER_TOKEN: usize = 4;
-/// Highest such estimate. Longer prompts don't fit into the context of most models, and a request may say what it likes
-/// of its size.
+/// Upper bound of the estimate. Longer prompts don't fit into the context of most models, and a request can declare any
+/// size.
 const MAX_ESTIMATE: usize = 128 << 10;
-/// Most placements in one message.
+/// Maximum number of placements in one message.
 const PLACEMENTS_PER_MESSAGE: usize = 256;
 
-/// Hash of a [`BlockScheme`], and the digest of a beginning.
+/// Hash of a [`BlockScheme`], and the digest of a prefix.
 type Key = (u64, Digest);
 
-/// What is known of one sequence.
+/// The known length and blocks of one sequence.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Known {
     /// Hashes of its first blocks.
@@ -50,7 +50,7 @@ pub(crate) struct Known {
     pub(crate) tokens: u32,
     /// True if `blocks` has all full blocks.
     pub(crate) is_complete: bool,
-    /// True if `blocks` are the engine's, so that the index tells who has the sequence.
+    /// True if `blocks` match the engine's blocks, so that the index can locate the sequence.
     pub(crate) is_exact: bool,
 }
 
@@ -60,8 +60,8 @@ impl Known {
         Self { tokens: (bytes / BYTES_PER_TOKEN).min(MAX_ESTIMATE) as u32, ..Self::default() }
     }
 
-    /// Keeps what the index can tell about a sequence of a prompt. `sets_salt` is true if the engine gets the salt that
-    /// stands for an extra key.
+    /// Restricts a sequence to the blocks that can be looked up in the index. `sets_salt` is true if the engine
+    /// receives the salt that stands for an extra key.
     pub(crate) fn for_lookup(mut self, prompt: &Prompt, scheme: &BlockScheme, sets_salt: bool) -> Self {
         self.is_exact &= sets_salt || !prompt.has_extra_key;
         let max_blocks = prompt.max_cached_tokens.and_then(|tokens| tokens.checked_div(scheme.block_tokens));
@@ -72,7 +72,7 @@ impl Known {
         self
     }
 
-    /// A sequence with these tokens, whose text has this size.
+    /// Describes a tokenized sequence whose text is `bytes` long.
     pub(crate) fn of_tokens(tokens: &Tokens, scheme: &BlockScheme, salt: &str, bytes: usize) -> Self {
         let count = u32::try_from(tokens.ids.len()).unwrap_or(u32::MAX);
         Self {
@@ -84,7 +84,7 @@ impl Known {
     }
 }
 
-/// What the tokenizer has shown about a prompt.
+/// The result of tokenizing a prompt.
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct Tokenized {
     pub(crate) tokens: u32,
@@ -92,12 +92,12 @@ pub(crate) struct Tokenized {
     pub(crate) unchanged_tokens: Option<u32>,
 }
 
-/// What is known of a prompt.
+/// The result of identifying a prompt.
 #[derive(Debug, Default)]
 pub(crate) struct Identified {
     /// One for each sequence.
     pub(crate) sequences: Vec<Known>,
-    /// The exact tokens of the first one, if they were found for this request.
+    /// The exact tokens of the first sequence, if they were found for this request.
     pub(crate) tokens: Option<Tokens>,
     /// Set if the prompt has one sequence, which was tokenized exactly.
     pub(crate) tokenized: Option<Tokenized>,
@@ -167,7 +167,7 @@ impl Identifier {
         };
         let (sequences, are_enough): (Vec<Known>, Vec<bool>) = prompt.sequences.iter().map(find).unzip();
         let is_enough = need != Need::TokenIds && !are_enough.contains(&false);
-        // An engine has the beginning of a prompt that continues a stored response, and can't render it for others.
+        // An engine has a prefix of a prompt that continues a stored response, and can't render it for others.
         let is_useless = need == Need::None || prompt.previous_response_id.is_some();
         if is_useless || is_enough && sequences.iter().all(|known| known.is_complete) {
             return Identified { sequences, ..Identified::default() };
@@ -181,7 +181,7 @@ impl Identifier {
         let wait = if need == Need::TokenIds { Duration::MAX } else { self.tokenizer.max_wait(prompt.body.len()) };
         let scheme = scheme.clone();
         let prompt = Arc::clone(prompt);
-        // The work goes on after the request has its engine, so that the next turn finds its beginning.
+        // Tokenization continues after the request is routed, so that the next turn finds its prefix.
         let mut work = tokio::spawn(async move { Some(remember(&turns, scope, &scheme, &prompt, tokens.await?)) });
         if is_enough && !is_local {
             return Identified { sequences, tokens: None, tokenized: None, rest: Some(work) };
@@ -199,7 +199,7 @@ impl Identifier {
         Identified { sequences, tokens: None, tokenized: None, rest }
     }
 
-    /// The replicas that got a beginning of a sequence, each with the share of its text that this is.
+    /// The replicas that received a prefix of a sequence, each with the prefix's share of the text.
     pub(crate) fn placements(&self, scheme: &BlockScheme, sequence: &Sequence, now_us: u64) -> Vec<(Arc<str>, f64)> {
         self.placements.find(scheme.scope, &sequence.digests, now_us)
     }

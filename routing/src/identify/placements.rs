@@ -1,5 +1,5 @@
-//! Which replicas got a prompt with the same beginning, by digests. It needs neither tokens nor reports, but doesn't see
-//! evictions.
+//! Session affinity: maps the digests of prompt prefixes to the replicas that received them. Affinity needs neither
+//! token ids nor KV events, but can't detect evictions.
 
 use crate::identify::{Key, read_digest};
 use crate::recent::Recent;
@@ -9,9 +9,9 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_128;
 
-/// Memory of one beginning.
+/// Memory of one prefix.
 const BEGINNING_BYTES: usize = 168;
-/// Most replicas that are remembered for one beginning.
+/// Maximum number of replicas that are remembered for one prefix.
 const MAX_HOLDERS: usize = 8;
 /// Time after which an engine has probably evicted a prompt.
 const EXPIRE_US: u64 = 15 * 60 * 1_000_000;
@@ -20,23 +20,23 @@ const SEARCHED_AT_END: usize = 512;
 /// Shortest beginning of a longer text that is recorded for other prompts.
 const MIN_SHARED_BYTES: usize = 1 << 10;
 
-/// Key of a replica, and when it got the prompt.
+/// Key of a replica, and when it received the prompt.
 type Holder = (Arc<str>, u64);
 
-/// Replicas by the beginnings of their prompts.
+/// Replicas by the prefixes of their prompts.
 pub(super) struct Placements(Recent<Key, Arc<[Holder]>>);
 
-/// The beginnings of one request that were recorded for its replica.
+/// The prefixes of one request that were recorded for its replica.
 pub(crate) struct Placed {
     pub(super) replica: Arc<str>,
     pub(super) keys: Vec<Key>,
 }
 
-/// The replica that got the previous turn of a conversation.
+/// The replica that received the previous turn of a conversation.
 pub(crate) struct PreviousTurn {
     /// Key of the replica.
     pub(crate) replica: Arc<str>,
-    /// Key of a second replica that got the same beginning, as after a separate prefill.
+    /// Key of a second replica that received the same prefix, as after a separate prefill.
     pub(crate) partner: Option<Arc<str>>,
     /// Cluster time in microseconds.
     pub(crate) sent_us: u64,
@@ -55,7 +55,8 @@ impl Placements {
         Self(Recent::new(max_bytes / BEGINNING_BYTES))
     }
 
-    /// Records that a replica got a prompt: its end, which the next turn has, and some beginnings that others may share.
+    /// Records that a replica received a prompt. Stores the whole prompt's digest for the next turn, and some prefixes
+    /// that other prompts may share.
     pub(super) fn record(&self, scope: u64, digests: &Digests, placed: &mut Placed, now_us: u64) {
         for (key, _) in sampled(scope, digests, 2) {
             self.insert(key, (Arc::clone(&placed.replica), now_us));
@@ -79,7 +80,7 @@ impl Placements {
         Some(bytes as f64 / digests.end.bytes.max(1) as f64)
     }
 
-    /// Records what another node has told.
+    /// Records a placement that a peer has published.
     pub(super) fn hear(&self, placement: &Placement, now_us: u64) {
         if let Some(digest) = read_digest(&placement.digest) {
             let holder = (placement.replica.as_str().into(), now_us.saturating_sub(placement.age_us));
@@ -87,7 +88,7 @@ impl Placements {
         }
     }
 
-    /// Forgets that a replica got a beginning.
+    /// Forgets that a replica received a prefix.
     pub(super) fn withdraw(&self, placement: &Placement) {
         let Some(digest) = read_digest(&placement.digest) else { return };
         self.0.update((placement.scope, digest), |holders| {
@@ -123,7 +124,7 @@ impl Placements {
         });
     }
 
-    /// The replica that last got the longest known beginning of a prompt, if that beginning has at least `min_bytes`.
+    /// The replica that last received the longest known prefix of a prompt, if that prefix has at least `min_bytes`.
     pub(super) fn longest(&self, scope: u64, digests: &Digests, min_bytes: usize, now_us: u64) -> Option<PreviousTurn> {
         let mut beginnings = sampled(scope, digests, SEARCHED_AT_END).take_while(|(_, bytes)| *bytes >= min_bytes);
         let holders = beginnings.find_map(|(key, _)| self.0.get(&key).filter(|holders| !holders.is_empty()))?;
@@ -132,7 +133,7 @@ impl Placements {
         (now_us <= sent_us + EXPIRE_US).then_some(PreviousTurn { replica, partner, sent_us })
     }
 
-    /// The replicas that got a beginning of a prompt, each with the share of the prompt's text that this is.
+    /// The replicas that received a prefix of a prompt, each with the prefix's share of the text.
     pub(super) fn find(&self, scope: u64, digests: &Digests, now_us: u64) -> Vec<(Arc<str>, f64)> {
         let mut found: Vec<(Arc<str>, f64)> = Vec::new();
         for (key, bytes) in sampled(scope, digests, SEARCHED_AT_END) {

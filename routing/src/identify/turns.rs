@@ -1,8 +1,8 @@
-//! The blocks of the latest turn of each conversation. They are the beginning of its next turn, which therefore needn't
-//! wait for its own tokens.
+//! Caches the blocks of each conversation's latest turn. These blocks are a prefix of the next turn, which can
+//! therefore be routed without waiting for tokenization.
 //!
-//! A template may render the end of a prompt differently once an answer follows. How many tokens that concerns is learned
-//! from the turns that were tokenized. Nodes tell each other both, since the next turn may come to any of them.
+//! A template may render the end of a prompt differently once an answer follows. The number of affected tokens is
+//! learned from tokenized turns. Nodes share the blocks and this number, since the next turn may arrive at any node.
 
 use crate::identify::{Key, Known, read_digest};
 use crate::outbox::Outbox;
@@ -16,9 +16,9 @@ use std::sync::Arc;
 const TURN_BYTES: usize = 512;
 /// Tokens at the end of a turn that are compared with the next one.
 const TAIL_TOKENS: usize = 64;
-/// Most combinations of model and options whose tails are remembered.
+/// Maximum number of combinations of model and options whose tails are remembered.
 const MAX_TAILS: usize = 10_000;
-/// Most messages after the previous turn.
+/// Maximum number of messages after the previous turn.
 const MAX_NEW_MESSAGES: usize = 256;
 
 /// The options of a prompt, and whether a user has written the next turn.
@@ -43,11 +43,11 @@ struct Previous {
     tail_key: Option<TailKey>,
 }
 
-/// Turns by the digest of their last message, combined with that of their deferred tools. A turn that has loaded a tool
-/// therefore continues no other: only the engine's template knows whether its beginning has changed.
+/// Turns by the digest of their last message, combined with the digest of their deferred tools. A turn that has loaded
+/// a tool therefore continues no earlier turn: only the engine's template knows whether its beginning has changed.
 pub(super) struct Turns {
     turns: Recent<Key, Arc<Turn>>,
-    /// Tokens at the end of a turn that the next one doesn't have. `None` if it was more than [`TAIL_TOKENS`].
+    /// Number of trailing tokens of a turn that differ in the next turn; `None` if more than [`TAIL_TOKENS`] differ.
     tails: Recent<TailKey, Option<u32>>,
     outbox: Outbox,
 }
@@ -58,12 +58,13 @@ impl Turns {
         Self { turns, tails: Recent::new(MAX_TAILS), outbox }
     }
 
-    /// What is known of the sequence that has this [`last_key`].
+    /// Looks up the sequence with this [`last_key`].
     pub(super) fn get(&self, key: &Key) -> Option<Known> {
         self.turns.get(key).map(|turn| turn.known.clone())
     }
 
-    /// What is known of a sequence without tokenizing it, and whether that is as good as its tokens for a choice.
+    /// Looks up a sequence without tokenizing it. The flag is true if the result is as good for routing as exact
+    /// tokens.
     pub(super) fn find(&self, scope: u64, sequence: &Sequence, block_tokens: u32) -> Option<(Known, bool)> {
         let end = sequence.digests.end;
         if let Some(turn) =
@@ -123,7 +124,8 @@ impl Turns {
         unchanged_blocks.map(|blocks| block_tokens.saturating_mul(blocks as u32))
     }
 
-    /// Remembers a turn that another node has tokenized. `None` if that needs an earlier one that this node lacks.
+    /// Remembers a turn that another node has tokenized. Returns `None` if the message refers to an earlier turn that
+    /// this node lacks.
     pub(super) fn hear(&self, message: &live::Turn) -> Option<()> {
         let key = |digest: &[u8]| Some((message.scope, read_digest(digest)?));
         if let Some(tail) = &message.tail {
@@ -157,7 +159,7 @@ impl Turns {
 }
 
 impl Turn {
-    /// The turn for other nodes, without the blocks that they have from the previous one.
+    /// Encodes the turn for peers, omitting the blocks that it shares with the previous turn.
     fn message(&self, key: Key, previous: Option<&Previous>, tail: Option<(TailKey, Option<u32>)>) -> live::Turn {
         let bytes = |digest: Digest| digest.to_be_bytes().to_vec();
         let blocks = &self.known.blocks;
@@ -194,8 +196,9 @@ pub(super) fn last_key(scope: u64, digests: &Digests) -> Key {
     (scope, digests.end.digest ^ digests.deferred_tools)
 }
 
-/// Whether a user has written any of the messages after the first `old` ones. `None` unless these are exactly one turn, and
-/// leave the old ones as they were: templates drop the reasoning before a new question.
+/// Whether a user has written any of the messages after the first `old` messages. `None` unless the new messages form
+/// exactly one turn and don't change how the old messages are rendered: templates drop the reasoning before a new
+/// question.
 fn next_turn_is_by_user(chat: &Conversation, old: usize) -> Option<bool> {
     let (old, new) = chat.messages().split_at_checked(old)?;
     let is_by_user = new.iter().any(|message| message["role"] == "user");

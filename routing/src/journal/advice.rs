@@ -6,7 +6,7 @@ use crate::journal::summary::{Advice, CauseRow, Source, Summary};
 /// A cause is worth a warning from this share of the prompt tokens on, and from this number.
 const NOTABLE_SHARE: f64 = 0.15;
 const NOTABLE_TOKENS: u64 = 20_000;
-/// Most clients that are named.
+/// Maximum number of clients that are named.
 const MAX_CLIENTS: usize = 3;
 
 /// `suspected` has the unconfirmed tokens of the turns that have added a system message.
@@ -18,8 +18,8 @@ pub(super) fn advice(summary: &Summary, suspected: &CauseRow) -> Option<Advice> 
     let missing = missing_tokens(summary).min(suspected.tokens);
     if is_notable(missing) && largest.is_none_or(|row| row.tokens < missing) {
         let finding = format!(
-            "the engines computed {:.0}% of the prompt tokens although they had got them before, probably because a system \
-             message is added in each turn{}. Without KV events, an eviction can't be ruled out",
+            "the engines computed {:.0}% of the prompt tokens although they had received them before, probably \
+             because a system message is added in each turn{}. Without KV events, an eviction can't be ruled out",
             100.0 * share(missing),
             clients(&suspected.sources),
         );
@@ -43,7 +43,7 @@ pub(super) fn advice(summary: &Summary, suspected: &CauseRow) -> Option<Advice> 
     Some(Advice { finding, remedy, is_notable: is_notable(*tokens) })
 }
 
-/// Tokens that count as cached beyond the share that the engines' own metrics show.
+/// Tokens assumed to be cached in excess of the hit rate in the engines' metrics.
 fn missing_tokens(summary: &Summary) -> u64 {
     if summary.engines_queried == 0 {
         return 0;
@@ -72,17 +72,18 @@ fn clients(sources: &[Source]) -> String {
 fn remedy(cause: Cause, pattern: Option<Pattern>) -> &'static str {
     match (cause, pattern) {
         (_, Some(Pattern::LateSystemMessage)) => {
-            "use a chat template that leaves a later system message in its place, or let the client send that text as a user message"
+            "use a chat template that leaves a later system message in place, or configure the client to send that \
+             text as a user message"
         }
         (_, Some(Pattern::DroppedReasoning)) => "use a chat template that keeps the reasoning of earlier answers",
         (_, Some(Pattern::Unavailable)) => "check the health of the engines",
         (_, Some(Pattern::FailedPull)) => {
-            "check the size of the host tiers, and that the engines reach each other's tier p2p"
+            "check the size of the host tiers, and that the engines can reach each other's p2p tier"
         }
-        (Cause::OtherEngine, _) => "add engines, so that conversations needn't move",
+        (Cause::OtherEngine, _) => "add engines, so that conversations can stay on their engine",
         (Cause::Evicted, _) => "add engines or an offload tier, or set --admission",
         (Cause::ClientChange, _) => {
-            "let the client only append to its prompts, and put values that change, such as the time, at the end"
+            "make the client only append to its prompts, and put values that change, such as the time, at the end"
         }
         (Cause::TemplateChange, _) => "use a chat template that renders earlier messages the same way in every turn",
         (Cause::Unknown | Cause::New, _) => {

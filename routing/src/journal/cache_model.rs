@@ -1,4 +1,5 @@
-//! A model of a replica's cache, which tells when tokens were evicted and whether a larger cache would have kept them.
+//! A model of a replica's cache, which estimates when tokens were evicted and whether a larger cache would have kept
+//! them.
 //!
 //! An LRU cache holds a token if fewer distinct tokens than its capacity have been used since (Mattson et al.,
 //! "Evaluation Techniques for Storage Hierarchies"). The model counts these tokens by the period of their last use.
@@ -8,7 +9,7 @@ use std::collections::VecDeque;
 /// Periods for each capacity of tokens, and the number of capacities that are kept.
 const PERIODS_PER_CAPACITY: u64 = 32;
 const KEPT_CAPACITIES: u64 = 4;
-/// Most periods. Beyond it, the smallest one is merged into its predecessor.
+/// Maximum number of periods. Above the limit, the smallest period is merged into its predecessor.
 const MAX_PERIODS: usize = 192;
 
 /// The tokens that a replica has used, the least recently used first.
@@ -66,8 +67,8 @@ impl CacheModel {
         self.periods[self.period_of(used_us)?].evicted_us
     }
 
-    /// True if twice the capacity would have kept evicted tokens that were last used at a time. It wouldn't if they were lost
-    /// in a cache that was half empty, as after a restart.
+    /// True if twice the capacity would have kept evicted tokens that were last used at a time. It wouldn't if they
+    /// were lost in a cache that was half empty, as after a restart.
     pub(super) fn fits_twice(&self, used_us: u64) -> bool {
         let Some(at) = self.period_of(used_us) else { return false };
         let used_since: u64 = self.periods.range(at..).map(|period| period.tokens).sum();

@@ -10,9 +10,10 @@ use std::sync::Arc;
 const ENTRY_BYTES: usize = 128;
 /// Size below which a prompt isn't worth remembering.
 const MIN_PROMPT_BYTES: u32 = 1 << 10;
-/// Size below which a message is only recognized together with the one before it, since many conversations have it.
+/// Size below which a message is only recognized together with its predecessor, since short messages recur in many
+/// conversations.
 const MIN_UNIQUE_BYTES: u32 = 128;
-/// Most messages at the end of a prompt among which its previous turn is looked for.
+/// Maximum number of messages at the end of a prompt among which its previous turn is looked for.
 const MAX_NEW_MESSAGES: usize = 64;
 
 /// The sections of earlier prompts, by their last message and by their landmark.

@@ -1,11 +1,11 @@
-//! What the router knew about a prompt when it chose the engine. It has hashes and sizes, but no text.
+//! A snapshot of the router's information about a prompt at routing time. It contains hashes and sizes, but no text.
 
 use crate::identify::Tokenized;
 use crate::request::prompt::{Digests, Landmark, Section};
 use serde::{Deserialize, Serialize};
 use std::sync::{Arc, OnceLock};
 
-/// Most beginnings of a prompt that are remembered, besides its end.
+/// Maximum number of prefixes of a prompt that are remembered, besides its end.
 const MAX_PREFIXES: usize = 8_192;
 
 /// The facts from which a cache miss is explained.
@@ -39,7 +39,7 @@ pub(crate) struct Evidence {
 pub(crate) struct Outline {
     /// Hash of the tenant and the pool.
     pub(super) scope: u64,
-    /// Hash and size in bytes of its beginnings, the shortest first.
+    /// Hash and size in bytes of its prefixes, the shortest first.
     pub(super) prefixes: Vec<(u64, u32)>,
     pub(super) sections: Arc<[Section]>,
     pub(super) landmark: Option<Landmark>,

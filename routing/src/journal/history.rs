@@ -1,7 +1,7 @@
-//! Explains the computed tokens of a request by the prompts before it.
+//! Attributes the computed tokens of a request to causes, by comparing its prompt with earlier prompts.
 //!
-//! From its beginning, a prompt has these ranges, each of which may be empty: cached; cached on another engine; evicted;
-//! rendered differently by the template; sent before, but after a change by the client; new.
+//! A prompt consists of these consecutive ranges, each of which may be empty: cached; cached on another engine;
+//! evicted; rendered differently by the template; sent before, but after a change by the client; new.
 
 #[cfg(test)]
 mod tests;
@@ -18,13 +18,13 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// Memory of a prefix in its table.
 const PREFIX_BYTES: usize = 96;
-/// Most replicas with a model of their cache, and most pools with a round-robin counter.
+/// Maximum number of replicas with a model of their cache, and of pools with a round-robin counter.
 const MAX_REPLICAS: usize = 4_096;
 /// Tokens at the end of a prompt that open the answer, and that its next turn may lack.
 const VOLATILE_TOKENS: u32 = 32;
-/// Tokens of a block of an engine that doesn't tell, at most.
+/// Upper bound for the block size of an engine that doesn't report it, in tokens.
 const UNKNOWN_BLOCK_TOKENS: u32 = 128;
-/// One in so many tokens may be wrong if a position is estimated from the bytes before it.
+/// A token position estimated from a byte offset may be off by the position divided by this value.
 const ESTIMATE_ERROR: u32 = 5;
 /// Factor by which the tokens for each byte may differ between the parts of a prompt.
 const MAX_DENSITY_RATIO: u32 = 3;
@@ -42,13 +42,13 @@ pub(super) struct History {
     turns: LruCache<u64, u64>,
 }
 
-/// A beginning of an earlier prompt.
+/// A prefix of an earlier prompt.
 #[derive(Copy, Clone)]
 struct Prefix {
     /// When its first request got its first token, and when its latest request ended.
     first_us: u64,
     used_us: u64,
-    /// Hash of the key of the replica that got it last.
+    /// Hash of the key of the replica that received it last.
     replica: u32,
     /// Its tokens if a prompt has ended here, and else 0.
     tokens: u32,
@@ -56,7 +56,7 @@ struct Prefix {
     round_robin: u64,
 }
 
-/// What other setups would have cached of a prompt, and what is uncertain about it, in tokens.
+/// Estimated cache hits of a prompt under other setups, and its unconfirmed hits, in tokens.
 #[derive(Copy, Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Estimates {
     pub(super) round_robin: u32,
@@ -68,7 +68,7 @@ pub(super) struct Estimates {
     pub(super) has_late_system_message: bool,
 }
 
-/// The longest beginning of a prompt that an earlier one had.
+/// The longest prefix that a prompt shares with an earlier prompt.
 struct Known {
     prefixes: Vec<Prefix>,
     bytes: u32,
@@ -143,7 +143,7 @@ impl History {
             ranges.extend_to(elsewhere, Cause::OtherEngine, Some(pattern), detail);
         }
         let lost = known.tokens.min(unchanged);
-        // The tokens of a shared beginning are far fewer than estimated if denser text follows, such as numbers.
+        // The tokens of a shared prefix are far fewer than estimated if denser text follows, such as numbers.
         let is_loss_certain = known.is_whole_prompt || ranges.position < known.tokens / MAX_DENSITY_RATIO;
         if is_loss_certain && ranges.is_before(lost, tolerance) {
             if evidence.is_exact {
@@ -158,7 +158,7 @@ impl History {
                     lost,
                     Cause::Unknown,
                     None,
-                    "only KV events and exact tokens can tell which".to_owned(),
+                    "KV events and exact token ids are needed to determine the cause".to_owned(),
                 );
             }
         }
@@ -204,8 +204,8 @@ impl History {
 
     /// Records a prompt, and returns the tokens of it that round-robin would have found cached.
     ///
-    /// In round-robin's favor, its replicas evict only what all real ones have evicted, a pool has at most 64, and a
-    /// replica that has all known text is credited with all tokens that any real one had.
+    /// The estimate favors round-robin: simulated replicas evict only tokens that all real replicas have evicted, a
+    /// pool has at most 64 replicas, and a replica with all known text is credited with the best real cache hit.
     fn remember(&mut self, record: &RequestRecord, evidence: &Evidence, known: &Known) -> u32 {
         let outline = &evidence.outline;
         let cached = known.prompt_tokens.saturating_sub(record.computed_tokens());
@@ -234,7 +234,8 @@ impl History {
             let tokens = end.saturating_sub(start);
             let holders = match known.prefixes.last() {
                 _ if at < known.prefixes.len() => 0,
-                // Cached text after an earlier prompt is its answer, which the replicas with that prompt have generated.
+                // Cached text after an earlier prompt is its answer, which the replicas with that prompt have
+                // generated.
                 Some(previous) if known.is_whole_prompt && start < available => previous.round_robin,
                 _ if end <= available => earlier_holders.of(*bytes),
                 _ => 0,
@@ -310,7 +311,7 @@ struct EarlierHolders<'a> {
 }
 
 impl EarlierHolders<'_> {
-    /// The replicas with a beginning of this size. The sizes must not grow from call to call.
+    /// The replicas with a prefix of this size. The sizes must not grow from call to call.
     fn of(&mut self, bytes: u32) -> u64 {
         while let Some((last, rest)) = self.sections.split_last()
             && last.end_bytes >= bytes
@@ -348,7 +349,10 @@ fn detour(record: &RequestRecord, evidence: &Evidence) -> (Pattern, String) {
         return (Pattern::FailedPull, format!("the pull from {source} failed"));
     }
     if let Some(source) = &record.pull_source {
-        return (Pattern::FailedPull, format!("the pull from {source} brought only {} tokens", record.pulled_tokens));
+        return (
+            Pattern::FailedPull,
+            format!("the pull from {source} transferred only {} tokens", record.pulled_tokens),
+        );
     }
     if let Some(failure) = record.failures.first() {
         return (Pattern::Unavailable, format!("{} failed the request", failure.engine));
@@ -361,7 +365,7 @@ fn detour(record: &RequestRecord, evidence: &Evidence) -> (Pattern, String) {
         Some(holder) => {
             (Pattern::Busy, format!("{} had more work, with {} tokens queued", holder.replica, holder.queued_tokens))
         }
-        None => (Pattern::NoRoom, "that engine had no room for the conversation".to_owned()),
+        None => (Pattern::NoRoom, "that engine had no cache capacity for the conversation".to_owned()),
     }
 }
 

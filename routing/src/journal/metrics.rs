@@ -13,12 +13,12 @@ use std::fmt;
 use std::hash::Hash;
 use std::sync::Arc;
 
-/// Most label sets of a metric. Further ones count under the label value [`OTHER`].
+/// Maximum number of label sets of a metric. Further label sets are aggregated under the label value [`OTHER`].
 const MAX_SERIES: usize = 256;
 const OTHER: &str = "other";
 /// Seconds without a request after which a label set is dropped.
 const IDLE_SECONDS: u64 = 3_600;
-/// Buckets in seconds: those of the conventions, and further ones for long prompts.
+/// Buckets in seconds: OpenTelemetry's recommended buckets, extended for long prompts.
 const FIRST_TOKEN_BUCKETS: [f64; 20] = [
     0.001, 0.005, 0.01, 0.02, 0.04, 0.06, 0.08, 0.1, 0.25, 0.5, 0.75, 1.0, 2.5, 5.0, 7.5, 10.0, 20.0, 40.0, 80.0, 160.0,
 ];

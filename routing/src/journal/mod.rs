@@ -1,8 +1,9 @@
 //! The requests that have ended at the proxies of all nodes.
 //!
-//! The proxy only queues a [`RequestRecord`]. A thread of its own takes these in batches, explains their computed tokens
-//! (`history`), writes the access log and the `metrics`, and tells the other nodes. So each node has the `statistics` of
-//! the whole cluster since its own start. No request waits for any of this, and records beyond the queue's limit are dropped.
+//! The proxy only queues a [`RequestRecord`]. A dedicated thread processes the records in batches, explains their
+//! computed tokens (`history`), writes the access log and the `metrics`, and publishes the records to the other nodes.
+//! Each node therefore has the `statistics` of the whole cluster since its own start. No request waits for this thread,
+//! and records beyond the queue's limit are dropped.
 
 mod access_log;
 mod advice;
@@ -37,7 +38,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// The window of the verdict.
+/// The window of the status summary.
 pub const RECENT: Duration = Duration::from_secs(300);
 /// Time between two batches.
 const INTERVAL: Duration = Duration::from_millis(25);
@@ -45,7 +46,7 @@ const INTERVAL: Duration = Duration::from_millis(25);
 const RECORD_BYTES: usize = 1 << 10;
 /// Bytes from which lines go to the access log, or to the other nodes, before their batch has ended.
 const CHUNK_BYTES: usize = 64 << 10;
-/// Longest wait for the access log at the end of the process.
+/// Maximum wait for the access log at the end of the process.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Settings of the journal.
@@ -69,7 +70,7 @@ pub(crate) struct Ended {
     pub(crate) pieces: u32,
 }
 
-/// A request as other nodes get it.
+/// A request record as it is published to peers.
 #[derive(Serialize, Deserialize)]
 struct Entry {
     record: Arc<RequestRecord>,
@@ -323,4 +324,30 @@ pub(crate) fn now_us() -> u64 {
 
 fn now_s() -> u64 {
     now_us() / 1_000_000
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use prefixd_proto::live::{Update, update};
+    use prefixd_test_support::fixtures::{live_state_frames, releases};
+    use prost::Message;
+
+    #[test]
+    fn reads_the_entries_of_released_versions() {
+        for release in releases() {
+            let mut entries: Vec<Entry> = Vec::new();
+            for frame in live_state_frames(&release) {
+                if let Some(update::Kind::Journal(line)) = Update::decode(frame.as_slice()).unwrap().kind {
+                    entries.push(serde_json::from_slice(&line).unwrap());
+                }
+            }
+            let entry = entries.pop().unwrap();
+            assert_eq!(entry.record.id, "fixture");
+            assert_eq!(entry.record.cached_tokens, Some(400));
+            assert_eq!(entry.record.computed_tokens(), 3);
+            assert_eq!(entry.evidence.unwrap().block_tokens, 16);
+            assert_eq!(entry.estimates.unwrap().round_robin, 400);
+        }
+    }
 }

@@ -1,4 +1,4 @@
-//! What is known of a request that has ended. docs/REQUESTS.md explains the fields to operators.
+//! The record of a finished request. docs/inspect-requests.md documents the fields.
 
 use crate::pick::Estimate;
 use crate::request::parse::api_of_path;
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::sync::Arc;
 
-/// Most bytes of a text that a client has chosen.
+/// Maximum number of bytes of a text that a client has chosen.
 pub(crate) const MAX_TEXT_BYTES: usize = 128;
 /// The fixed cost of a request in an engine, as prompt tokens.
 const MIN_WORK_TOKENS: u32 = 256;
@@ -22,7 +22,7 @@ pub struct RequestRecord {
     pub start_us: u64,
     /// The header `x-request-id`: the client's, or a new one.
     pub id: String,
-    /// The node that got the request.
+    /// The node that received the request.
     pub node: Arc<str>,
     /// HTTP method.
     pub method: Arc<str>,
@@ -40,7 +40,7 @@ pub struct RequestRecord {
     pub pool: Option<Arc<str>>,
     /// Model or adapter, as the client names it.
     pub model: Option<Arc<str>>,
-    /// Id of the last engine that got the request.
+    /// Id of the last engine that received the request.
     pub engine: Option<Arc<str>>,
     /// Why that engine was chosen, or none.
     pub reason: Option<Cow<'static, str>>,
@@ -129,15 +129,16 @@ pub struct Computed {
 pub enum Cause {
     /// No earlier prompt had them.
     New,
-    /// An engine had them, and has evicted them.
+    /// An engine had cached the tokens, but evicted them.
     Evicted,
     /// Another engine had them.
     OtherEngine,
-    /// The client sent them before, but has changed something that precedes them.
+    /// The client sent the tokens before, but has changed an earlier part of the prompt.
     ClientChange,
     /// The messages are the same, but the chat template renders them differently now.
     TemplateChange,
-    /// They were sent before, and without KV events an eviction can't be told from a change by the template.
+    /// The tokens were sent before, and without KV events an eviction can't be distinguished from a change by the
+    /// template.
     Unknown,
 }
 
@@ -195,7 +196,7 @@ impl RequestRecord {
         self.duration_us.saturating_sub(self.output_us)
     }
 
-    /// True if the client got an error. One that left got none.
+    /// True if the client received an error. A client that disconnected is not a failure.
     pub fn has_failed(&self) -> bool {
         self.error.as_deref().is_some_and(|error| error != CLIENT_CLOSED)
     }
@@ -230,7 +231,8 @@ impl RequestRecord {
         self.candidates.first().map_or(0, |chosen| chosen.queued_tokens)
     }
 
-    /// Estimate of the time that a stream waited behind other prompts: their share of the tokens before its first token.
+    /// Estimate of the time that a stream waited behind other prompts: their share of the tokens before its first
+    /// token.
     pub(super) fn behind_us(&self) -> u64 {
         let queued = f64::from(self.queued_tokens());
         let own = f64::from(self.computed_tokens().max(MIN_WORK_TOKENS));
@@ -246,7 +248,7 @@ impl RequestRecord {
             return format!("Reading the request took {time}.");
         }
         if longest == self.queue_us {
-            return format!("The request waited {time} for room in the caches.");
+            return format!("The request waited {time} for cache capacity.");
         }
         if longest == self.choice_us {
             return format!("Tokenizing the prompt and choosing the engine took {time}.");
@@ -298,7 +300,7 @@ pub fn format_us(us: u64) -> String {
     }
 }
 
-/// The beginning of a text that a client has chosen, without control characters.
+/// Truncates a client-supplied string, and removes control characters.
 pub(crate) fn bounded(text: &str) -> Arc<str> {
     let text = &text[..text.floor_char_boundary(MAX_TEXT_BYTES)];
     if text.contains(char::is_control) { text.replace(char::is_control, " ").into() } else { text.into() }

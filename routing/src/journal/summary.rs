@@ -20,7 +20,7 @@ pub struct Summary {
     pub points: Vec<Point>,
     /// Prompt tokens that the engines have looked for in their caches according to their metrics.
     pub engines_queried: u64,
-    /// Those that they have found.
+    /// Tokens that the engines found in their caches.
     pub engines_found: u64,
     /// Sums by engine id. Each failed attempt counts as a request and an error of its engine.
     pub engines: Vec<Row>,
@@ -40,7 +40,7 @@ pub struct Summary {
 pub struct Totals {
     /// Requests.
     pub requests: u64,
-    /// Those that failed.
+    /// Number of failed requests.
     pub errors: u64,
     /// Tokens of their prompts.
     pub prompt_tokens: u64,
@@ -117,7 +117,7 @@ pub struct Source {
 pub struct Advice {
     /// How many tokens have the cause, and whose they are, without a full stop.
     pub finding: String,
-    /// What to do, without a capital letter or a full stop.
+    /// The suggested fix, without a capital letter or a full stop.
     pub remedy: String,
     /// True if it is worth a warning.
     pub is_notable: bool,

@@ -20,12 +20,12 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 /// How often the members are read: while this node waits for their state, and afterwards.
 const FIRST_INTERVAL: Duration = Duration::from_millis(20);
 const MEMBERS_INTERVAL: Duration = Duration::from_millis(250);
-/// Longest wait of a starting node for the state of the others.
+/// Maximum wait of a starting node for the state of the others.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 /// Shortest and longest backoff after a subscription has failed.
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
-/// Most requests that wait to be sent to one node.
+/// Maximum number of requests that wait to be sent to one node.
 const MAX_REQUESTS: usize = 1_024;
 
 /// Encoded messages in one direction.
@@ -56,7 +56,7 @@ struct Link<T> {
 }
 
 /// Keeps a subscription to each member. Cancels `synced` when all have been tried.
-pub(super) async fn follow_all(
+pub(super) async fn subscribe_to_all(
     transport: Arc<impl Transport>,
     state: &Arc<LiveState>,
     peers: &Arc<Peers>,
@@ -99,7 +99,7 @@ impl<T: Transport> Link<T> {
         while !removed.is_cancelled() {
             let mut origin = None;
             let retry = self.peers.retry.notified();
-            if let Some(Err(why)) = removed.run_until_cancelled(self.follow(&mut origin)).await {
+            if let Some(Err(why)) = removed.run_until_cancelled(self.receive_updates(&mut origin)).await {
                 tracing::debug!(peer = self.name, why, "can't subscribe to the live state of a peer");
             }
             self.tried.cancel();
@@ -107,7 +107,7 @@ impl<T: Transport> Link<T> {
                 self.peers.remove(self.id);
                 self.count_peers();
                 self.state.lose_origin(origin);
-                tracing::info!(peer = self.name, "lost the live state of a peer");
+                tracing::info!(peer = self.name, "lost the subscription to a peer's live state");
                 backoff = MIN_BACKOFF;
             }
             tokio::time::sleep(MIN_BACKOFF).await;
@@ -117,7 +117,7 @@ impl<T: Transport> Link<T> {
     }
 
     /// Applies the member's updates until the subscription ends. `origin` is set once its state has arrived.
-    async fn follow(&self, origin: &mut Option<u64>) -> Result<(), String> {
+    async fn receive_updates(&self, origin: &mut Option<u64>) -> Result<(), String> {
         let (requests, to_send) = mpsc::channel(MAX_REQUESTS);
         let peer = Arc::new(Peer::new(requests));
         let mut frames = self.transport.subscribe(self.id, ReceiverStream::new(to_send).boxed()).await?;
@@ -130,7 +130,7 @@ impl<T: Transport> Link<T> {
                     self.peers.insert(self.id, Arc::clone(&peer));
                     self.count_peers();
                     self.tried.cancel();
-                    tracing::info!(peer = self.name, "has the live state of a peer");
+                    tracing::info!(peer = self.name, "synchronized the live state of a peer");
                 }
                 Some(kind) => _ = self.state.apply(&tenant, kind),
                 None => {}

@@ -1,11 +1,13 @@
-//! State that nodes share outside the Raft log: requests in flight, heartbeats and health of engines, and where each
-//! conversation went. It needs no quorum, and never changes the replicated state.
+//! State that nodes share outside the Raft log: requests in flight, heartbeats and health of engines, and session
+//! affinity. Live state needs no quorum, and never changes the replicated state.
 //!
-//! Every node subscribes to every other (`link`), and gets its state and then its updates (`state`). One node, the *owner*,
-//! chooses the engines of a model for all (`peers`), so that two requests at the same instant see each other. If it doesn't
-//! answer in time, the node that got the request chooses from its own copy. Two owners only make choices worse, so there
-//! is no consensus on who it is.
+//! Every node subscribes to every peer (`link`), and receives a snapshot followed by updates (`state`). One node, the
+//! *owner*, makes all routing decisions for a model (`peers`), so that concurrent requests account for each other's
+//! load. If the owner doesn't respond in time, the node that received the request decides from its local copy. Two
+//! owners only reduce routing quality, so ownership needs no consensus.
 
+#[cfg(test)]
+mod fixture_tests;
 mod link;
 mod peers;
 mod restart;
@@ -32,7 +34,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// Most candidates of each role that the owner is told. It knows little more than this node's copy does.
+/// Maximum number of candidates per role that are sent to the owner. The local ledger is accurate enough to preselect
+/// them.
 const SHORTLIST: usize = 64;
 
 /// The live state of one node, and its exchange with the others.
@@ -49,18 +52,18 @@ pub struct Live {
 pub(crate) struct Chosen {
     pub(crate) choice: Choice,
     pub(crate) estimates: Vec<Estimate>,
-    pub(crate) booked: Booked,
+    pub(crate) assigned: Assigned,
 }
 
-/// A request that has been counted, to tell all nodes how it goes on.
+/// A handle to an assigned request, which publishes its progress to all nodes.
 #[derive(Clone)]
-pub(crate) struct Booked {
+pub(crate) struct Assigned {
     state: Arc<LiveState>,
     pub(crate) tenant: Arc<Tenant>,
     id: RequestId,
 }
 
-impl Booked {
+impl Assigned {
     /// Records on all nodes that a client has made a stored response.
     pub(crate) fn assign_response(&self, id: &str, client: ClientId) {
         if self.tenant.responses.assign(id, client) {
@@ -88,7 +91,7 @@ impl Live {
 
     /// Subscribes to the other nodes, and stays subscribed. It never ends.
     pub async fn run(&self, transport: impl Transport) {
-        link::follow_all(Arc::new(transport), &self.state, &self.peers, &self.metrics, &self.synced).await;
+        link::subscribe_to_all(Arc::new(transport), &self.state, &self.peers, &self.metrics, &self.synced).await;
     }
 
     /// Is cancelled once [`Live::run`] has the state of all nodes that answer.
@@ -96,7 +99,7 @@ impl Live {
         self.synced.clone()
     }
 
-    /// Ids of the other nodes whose state this one receives.
+    /// Ids of the other nodes whose state this node receives.
     pub fn peers(&self) -> Vec<u64> {
         self.peers.ids()
     }
@@ -106,8 +109,8 @@ impl Live {
         self.peers.rank(name)
     }
 
-    /// Serves a subscriber: returns the state of this node, its updates, and the answers to the subscriber's requests. The
-    /// stream ends when the requests do, or when the subscriber has fallen behind.
+    /// Serves a subscriber: returns the state of this node, its updates, and the answers to the subscriber's requests.
+    /// The stream ends when the requests do, or when the subscriber has fallen behind.
     pub fn serve(&self, requests: Frames) -> Frames {
         self.peers.retry.notify_waiters();
         let state = Arc::clone(&self.state);
@@ -120,7 +123,7 @@ impl Live {
         all.scan((), |(), frame| std::future::ready(frame)).boxed()
     }
 
-    /// Records a sidecar's heartbeat, and tells the other nodes.
+    /// Records a sidecar's heartbeat, and publishes it to the other nodes.
     pub fn record_heartbeat(&self, mut heartbeat: HeartbeatRequest) {
         if let Some(stats) = &mut heartbeat.stats {
             stats.replica_id.clear();
@@ -144,8 +147,8 @@ impl Live {
         RequestId { origin: self.state.origin, number: self.requests.fetch_add(1, Ordering::Relaxed) }
     }
 
-    /// Has the owner of a model choose the engines for a request, and counts the request on all nodes. The error says
-    /// that it must wait for room.
+    /// Asks the model's owner to choose the engines for a request, and publishes the assignment to all nodes. An error
+    /// means that the request must wait for admission.
     pub(crate) async fn choose(
         &self,
         tenant: &Arc<Tenant>,
@@ -156,7 +159,7 @@ impl Live {
         let here = |chooser| {
             let choice = tenant.admit(request, candidates)?;
             Ok(choice
-                .and_then(|(choice, estimates)| self.book(tenant, request, candidates, choice, estimates, chooser)))
+                .and_then(|(choice, estimates)| self.assign(tenant, request, candidates, choice, estimates, chooser)))
         };
         let has_a_choice = candidates.len() > 1 || request.claim.may_wait;
         let Some(owner) = self.peers.owner(&tenant.name, model).filter(|_| has_a_choice) else {
@@ -177,10 +180,10 @@ impl Live {
             Some((choice, answer.estimates.into_iter().map(wire::read_estimate).collect()))
         });
         match chosen
-            .and_then(|(choice, estimates)| self.book(tenant, request, candidates, choice, estimates, Chooser::Peer))
+            .and_then(|(choice, estimates)| self.assign(tenant, request, candidates, choice, estimates, Chooser::Peer))
         {
             None => here(Chooser::Fallback),
-            booked => Ok(booked),
+            assigned => Ok(assigned),
         }
     }
 
@@ -192,10 +195,10 @@ impl Live {
         candidates: &[Candidate],
     ) -> Option<Chosen> {
         let (choice, estimates) = tenant.admit(request, candidates).ok()??;
-        self.book(tenant, request, candidates, choice, estimates, Chooser::Own)
+        self.assign(tenant, request, candidates, choice, estimates, Chooser::Own)
     }
 
-    fn book(
+    fn assign(
         &self,
         tenant: &Arc<Tenant>,
         request: &Request,
@@ -204,11 +207,11 @@ impl Live {
         estimates: Vec<Estimate>,
         chooser: Chooser,
     ) -> Option<Chosen> {
-        let booking = choice.booking(request, candidates)?;
-        self.state.outbox.publish(&tenant.name, || Kind::Booked(wire::booking(&booking)));
-        tenant.book(booking);
+        let assignment = choice.assignment(request, candidates)?;
+        self.state.outbox.publish(&tenant.name, || Kind::Assigned(wire::assignment(&assignment)));
+        tenant.assign(assignment);
         self.metrics.choices(chooser).inc();
-        let booked = Booked { state: Arc::clone(&self.state), tenant: Arc::clone(tenant), id: request.id };
-        Some(Chosen { choice, estimates, booked })
+        let assigned = Assigned { state: Arc::clone(&self.state), tenant: Arc::clone(tenant), id: request.id };
+        Some(Chosen { choice, estimates, assigned })
     }
 }

@@ -1,4 +1,4 @@
-//! The nodes that this one is subscribed to, and which of them chooses the engines of a model.
+//! Tracks the peers to which this node subscribes, and determines the owner of each model.
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
@@ -11,7 +11,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Longest wait for the owner's choice.
+/// Maximum wait for the owner's choice.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(50);
 /// Time for which a node isn't asked after it has answered late, or declined.
 const BACKOFF: Duration = Duration::from_millis(500);
@@ -20,7 +20,7 @@ const BACKOFF: Duration = Duration::from_millis(500);
 #[derive(Default)]
 pub(super) struct Peers {
     members: RwLock<Members>,
-    /// Notified when a node subscribes to this one, so that a subscription to it needn't wait for its backoff.
+    /// Notified when a peer subscribes to this node, so that the reverse subscription can skip its backoff.
     pub(super) retry: Notify,
 }
 

@@ -102,7 +102,7 @@ impl Live {
 /// The process that serves a request in flight; `None` for other updates.
 fn open_request_origin(frame: &[u8]) -> Option<u64> {
     let Kind::Open(open) = Update::decode(frame).ok()?.kind? else { return None };
-    Some(open.booking?.request?.id?.origin)
+    Some(open.assignment?.request?.id?.origin)
 }
 
 fn add_age(kind: &mut Kind, age_us: u64) {
@@ -112,9 +112,9 @@ fn add_age(kind: &mut Kind, age_us: u64) {
                 placement.age_us = placement.age_us.saturating_add(age_us);
             }
         }
-        Kind::Place(place) => {
-            place.age_us = place.age_us.saturating_add(age_us);
-            place.idle_us = place.idle_us.saturating_add(age_us);
+        Kind::Reservation(reservation) => {
+            reservation.age_us = reservation.age_us.saturating_add(age_us);
+            reservation.idle_us = reservation.idle_us.saturating_add(age_us);
         }
         _ => {}
     }

@@ -30,8 +30,8 @@ pub(crate) struct LiveState {
 }
 
 impl LiveState {
-    /// All that this node knows, as updates. The blocks of conversations are left out: they are large, and a node gets them
-    /// again by tokenizing one turn.
+    /// Encodes this node's live state as updates. The blocks of conversations are omitted, because they are large and a
+    /// node can recover them by tokenizing one turn.
     pub(super) async fn snapshot(self: Arc<Self>) -> Vec<Bytes> {
         tokio::task::spawn_blocking(move || {
             let index = (self.index)();
@@ -64,9 +64,9 @@ impl LiveState {
     pub(super) fn for_each_affinity(&self, mut visit: impl FnMut(&str, Kind)) {
         let now_us = (self.index)().now_us;
         for tenant in self.pools.tenants() {
-            let places: Vec<_> = tenant.ledger.lock().places().cloned().collect();
-            for place in &places {
-                visit(&tenant.name, Kind::Place(wire::place(now_us, place)));
+            let reservations: Vec<_> = tenant.ledger.lock().reservations().cloned().collect();
+            for reservation in &reservations {
+                visit(&tenant.name, Kind::Reservation(wire::reservation(now_us, reservation)));
             }
             for (id, client) in tenant.responses.clients() {
                 visit(&tenant.name, Kind::StoredResponse(live::StoredResponse { id: id.into(), client: client.0 }));
@@ -82,9 +82,11 @@ impl LiveState {
         let tenant = || self.pools.tenant(tenant);
         let now_us = || (self.index)().now_us;
         match kind {
-            Kind::Booked(booking) => tenant()?.book(wire::read_booking(booking)?),
+            Kind::Assigned(assignment) => tenant()?.assign(wire::read_assignment(assignment)?),
             Kind::Open(open) => tenant()?.ledger.lock().restore(now_us(), wire::read_open_request(open)?),
-            Kind::Place(place) => tenant()?.ledger.lock().restore_place(now_us(), wire::read_place(now_us(), place)?),
+            Kind::Reservation(reservation) => {
+                tenant()?.ledger.lock().restore_reservation(now_us(), wire::read_reservation(now_us(), reservation)?)
+            }
             Kind::Progress(progress) => {
                 let (id, progress) = wire::read_progress(progress)?;
                 tenant()?.update(id, &progress);

@@ -1,9 +1,9 @@
-//! Converts between the types of the ledger and the messages of `live.proto`. A `read_` function returns `None` if a field
-//! is missing.
+//! Converts between the types of the ledger and the messages of `live.proto`. A `read_` function returns `None` if a
+//! field is missing.
 
 use crate::pick::{
-    Booking, Candidate, Choice, Claim, Deferral, Estimate, History, Mark, MarkKind, OpenRequest, Order, Place,
-    Progress, Pull, Request, RequestId, Role, Slots, Wait,
+    Assignment, Candidate, Choice, Claim, Deferral, Estimate, HashedPrefix, History, OpenRequest, Order, PrefixKind,
+    Progress, Pull, Request, RequestId, Reservation, Role, Slots, Wait,
 };
 use prefixd_proto::live as wire;
 use prefixd_proto::live::progress::Kind;
@@ -62,57 +62,57 @@ pub(super) fn read_choice(choice: &wire::Choice, position: impl Fn(usize) -> Opt
 }
 
 fn request(request: &Request) -> wire::Request {
-    let mark_kind = match request.mark_kind {
-        MarkKind::Digests => wire::request::MarkKind::Digests,
-        MarkKind::FirstBlocks => wire::request::MarkKind::FirstBlocks,
-        MarkKind::AllBlocks => wire::request::MarkKind::AllBlocks,
+    let prefix_kind = match request.prefix_kind {
+        PrefixKind::Digests => wire::request::PrefixKind::Digests,
+        PrefixKind::FirstBlocks => wire::request::PrefixKind::FirstBlocks,
+        PrefixKind::AllBlocks => wire::request::PrefixKind::AllBlocks,
     };
     wire::Request {
         id: Some(id(request.id)),
         tokens: request.tokens,
-        marks: Some(marks(&request.marks)),
-        mark_kind: mark_kind.into(),
+        prefixes: Some(prefixes(&request.prefixes)),
+        prefix_kind: prefix_kind.into(),
         adapter: request.adapter.to_string(),
         conversation: request.conversation,
-        preamble_tokens: request.preamble_tokens,
+        system_prompt_tokens: request.system_prompt_tokens,
         claim: Some(claim(&request.claim)),
     }
 }
 
 fn claim(claim: &Claim) -> wire::Claim {
     let Claim { tokens, digest, pool, client, priority, may_wait, waited_us, .. } = *claim;
-    let outline = Some(marks(&claim.outline));
+    let outline = Some(prefixes(&claim.outline));
     wire::Claim { outline, tokens, digest, pool, client, priority: priority.into(), may_wait, waited_us }
 }
 
 fn read_claim(claim: wire::Claim) -> Option<Claim> {
     let wire::Claim { outline, tokens, digest, pool, client, priority, may_wait, waited_us } = claim;
-    let outline = read_marks(outline?);
+    let outline = read_prefixes(outline?);
     let priority = priority.try_into().ok()?;
     Some(Claim { outline, tokens, digest, pool, client, priority, may_wait, waited_us })
 }
 
-pub(super) fn place(now_us: u64, place: &Place) -> wire::Place {
-    wire::Place {
-        engine: place.engine.to_string(),
-        capacity_tokens: place.capacity,
-        claim: Some(claim(&place.claim)),
-        request: Some(id(place.request)),
-        age_us: now_us.saturating_sub(place.since_us),
-        idle_us: now_us.saturating_sub(place.active_us),
-        recurs: place.recurs,
+pub(super) fn reservation(now_us: u64, reservation: &Reservation) -> wire::Reservation {
+    wire::Reservation {
+        engine: reservation.engine.to_string(),
+        capacity_tokens: reservation.capacity,
+        claim: Some(claim(&reservation.claim)),
+        request: Some(id(reservation.request)),
+        age_us: now_us.saturating_sub(reservation.since_us),
+        idle_us: now_us.saturating_sub(reservation.active_us),
+        recurs: reservation.recurs,
     }
 }
 
-pub(super) fn read_place(now_us: u64, place: wire::Place) -> Option<Place> {
-    Some(Place {
-        engine: place.engine.into(),
-        capacity: place.capacity_tokens,
-        claim: read_claim(place.claim?)?,
-        request: read_id(place.request?),
-        since_us: now_us.saturating_sub(place.age_us),
-        active_us: now_us.saturating_sub(place.idle_us),
-        recurs: place.recurs,
+pub(super) fn read_reservation(now_us: u64, reservation: wire::Reservation) -> Option<Reservation> {
+    Some(Reservation {
+        engine: reservation.engine.into(),
+        capacity: reservation.capacity_tokens,
+        claim: read_claim(reservation.claim?)?,
+        request: read_id(reservation.request?),
+        since_us: now_us.saturating_sub(reservation.age_us),
+        active_us: now_us.saturating_sub(reservation.idle_us),
+        recurs: reservation.recurs,
     })
 }
 
@@ -120,15 +120,15 @@ pub(super) fn read_request(request: wire::Request) -> Option<Request> {
     Some(Request {
         id: read_id(request.id?),
         tokens: request.tokens,
-        mark_kind: match request.mark_kind() {
-            wire::request::MarkKind::Digests => MarkKind::Digests,
-            wire::request::MarkKind::FirstBlocks => MarkKind::FirstBlocks,
-            wire::request::MarkKind::AllBlocks => MarkKind::AllBlocks,
+        prefix_kind: match request.prefix_kind() {
+            wire::request::PrefixKind::Digests => PrefixKind::Digests,
+            wire::request::PrefixKind::FirstBlocks => PrefixKind::FirstBlocks,
+            wire::request::PrefixKind::AllBlocks => PrefixKind::AllBlocks,
         },
-        marks: read_marks(request.marks?),
+        prefixes: read_prefixes(request.prefixes?),
         adapter: request.adapter.into(),
         conversation: request.conversation,
-        preamble_tokens: request.preamble_tokens,
+        system_prompt_tokens: request.system_prompt_tokens,
         claim: read_claim(request.claim?)?,
     })
 }
@@ -197,14 +197,14 @@ fn read_order(order: wire::Order) -> Order {
     }
 }
 
-pub(super) fn booking(booking: &Booking) -> wire::Booking {
-    let Booking { uncached, reports_cache, capacity_tokens, .. } = *booking;
-    let engine = booking.engine.to_string();
-    let decoder = booking.decoder.as_deref().map(str::to_owned);
-    wire::Booking {
-        request: Some(request(&booking.request)),
-        order: order(booking.order).into(),
-        pulls: booking.pulls,
+pub(super) fn assignment(assignment: &Assignment) -> wire::Assignment {
+    let Assignment { uncached, reports_cache, capacity_tokens, .. } = *assignment;
+    let engine = assignment.engine.to_string();
+    let decoder = assignment.decoder.as_deref().map(str::to_owned);
+    wire::Assignment {
+        request: Some(request(&assignment.request)),
+        order: order(assignment.order).into(),
+        pulls: assignment.pulls,
         engine,
         decoder,
         uncached,
@@ -213,28 +213,28 @@ pub(super) fn booking(booking: &Booking) -> wire::Booking {
     }
 }
 
-pub(super) fn read_booking(booking: wire::Booking) -> Option<Booking> {
-    let order = read_order(booking.order());
-    let wire::Booking { request, engine, decoder, uncached, pulls, reports_cache, capacity_tokens, .. } = booking;
+pub(super) fn read_assignment(assignment: wire::Assignment) -> Option<Assignment> {
+    let order = read_order(assignment.order());
+    let wire::Assignment { request, engine, decoder, uncached, pulls, reports_cache, capacity_tokens, .. } = assignment;
     let engine = engine.into();
     let decoder = decoder.map(Arc::from);
     let request = read_request(request?)?;
-    Some(Booking { request, engine, decoder, uncached, pulls, reports_cache, capacity_tokens, order })
+    Some(Assignment { request, engine, decoder, uncached, pulls, reports_cache, capacity_tokens, order })
 }
 
 pub(super) fn open_request(open: &OpenRequest) -> wire::OpenRequest {
-    wire::OpenRequest { booking: Some(booking(&open.booking)), age_us: open.age_us, followed: open.is_followed }
+    wire::OpenRequest { assignment: Some(assignment(&open.assignment)), age_us: open.age_us, tracked: open.is_tracked }
 }
 
 pub(super) fn read_open_request(open: wire::OpenRequest) -> Option<OpenRequest> {
-    Some(OpenRequest { booking: read_booking(open.booking?)?, age_us: open.age_us, is_followed: open.followed })
+    Some(OpenRequest { assignment: read_assignment(open.assignment?)?, age_us: open.age_us, is_tracked: open.tracked })
 }
 
 pub(super) fn progress(request: RequestId, progress: &Progress) -> wire::Progress {
     let mut message = wire::Progress { id: Some(id(request)), ..wire::Progress::default() };
     let kind = match *progress {
         Progress::Tokenized(ref all) => {
-            message.marks = Some(marks(all));
+            message.prefixes = Some(prefixes(all));
             Kind::Tokenized
         }
         Progress::Deferred(Deferral { deadline_us, remaining_tokens, unsent_tokens, repeated_tokens }) => {
@@ -242,8 +242,8 @@ pub(super) fn progress(request: RequestId, progress: &Progress) -> wire::Progres
             Kind::Deferred
         }
         Progress::Released => Kind::Released,
-        Progress::Followed => Kind::Followed,
-        Progress::Unfollowed => Kind::Unfollowed,
+        Progress::Tracked => Kind::Tracked,
+        Progress::Untracked => Kind::Untracked,
         Progress::FirstToken => Kind::FirstToken,
         Progress::Rejected => Kind::Rejected,
         Progress::Failed => Kind::Failed,
@@ -256,14 +256,14 @@ pub(super) fn progress(request: RequestId, progress: &Progress) -> wire::Progres
 pub(super) fn read_progress(message: wire::Progress) -> Option<(RequestId, Progress)> {
     let progress = match message.kind() {
         Kind::Unspecified => return None,
-        Kind::Tokenized => Progress::Tokenized(read_marks(message.marks?)),
+        Kind::Tokenized => Progress::Tokenized(read_prefixes(message.prefixes?)),
         Kind::Deferred => {
             let wire::Deferral { deadline_us, remaining_tokens, unsent_tokens, repeated_tokens } = message.deferral?;
             Progress::Deferred(Deferral { deadline_us, remaining_tokens, unsent_tokens, repeated_tokens })
         }
         Kind::Released => Progress::Released,
-        Kind::Followed => Progress::Followed,
-        Kind::Unfollowed => Progress::Unfollowed,
+        Kind::Tracked => Progress::Tracked,
+        Kind::Untracked => Progress::Untracked,
         Kind::FirstToken => Progress::FirstToken,
         Kind::Rejected => Progress::Rejected,
         Kind::Failed => Progress::Failed,
@@ -273,13 +273,13 @@ pub(super) fn read_progress(message: wire::Progress) -> Option<(RequestId, Progr
 }
 
 pub(super) fn history(engine: &str, history: &History) -> wire::History {
-    let History { sent_tokens, sent_uncached, pace_weight, pace_product } = *history;
-    wire::History { engine: engine.to_owned(), sent_tokens, sent_uncached, pace_weight, pace_product }
+    let History { sent_tokens, sent_uncached, token_time_weight, token_time_product } = *history;
+    wire::History { engine: engine.to_owned(), sent_tokens, sent_uncached, token_time_weight, token_time_product }
 }
 
 pub(super) fn read_history(history: wire::History) -> (Arc<str>, History) {
-    let wire::History { engine, sent_tokens, sent_uncached, pace_weight, pace_product } = history;
-    (engine.into(), History { sent_tokens, sent_uncached, pace_weight, pace_product })
+    let wire::History { engine, sent_tokens, sent_uncached, token_time_weight, token_time_product } = history;
+    (engine.into(), History { sent_tokens, sent_uncached, token_time_weight, token_time_product })
 }
 
 fn id(RequestId { origin, number }: RequestId) -> wire::RequestId {
@@ -290,13 +290,13 @@ fn read_id(wire::RequestId { origin, number }: wire::RequestId) -> RequestId {
     RequestId { origin, number }
 }
 
-fn marks(marks: &[Mark]) -> wire::Marks {
-    let (tokens, hashes) = marks.iter().map(|mark| (mark.tokens, mark.hash)).unzip();
-    wire::Marks { tokens, hashes }
+fn prefixes(prefixes: &[HashedPrefix]) -> wire::HashedPrefixes {
+    let (tokens, hashes) = prefixes.iter().map(|prefix| (prefix.tokens, prefix.hash)).unzip();
+    wire::HashedPrefixes { tokens, hashes }
 }
 
-fn read_marks(marks: wire::Marks) -> Arc<[Mark]> {
-    marks.tokens.into_iter().zip(marks.hashes).map(|(tokens, hash)| Mark { tokens, hash }).collect()
+fn read_prefixes(prefixes: wire::HashedPrefixes) -> Arc<[HashedPrefix]> {
+    prefixes.tokens.into_iter().zip(prefixes.hashes).map(|(tokens, hash)| HashedPrefix { tokens, hash }).collect()
 }
 
 #[cfg(test)]
@@ -306,18 +306,18 @@ mod tests {
     #[test]
     fn reads_what_was_written() {
         let id = RequestId { origin: 1, number: 2 };
-        let marks = Mark::of_blocks(&[7, 8], 16);
-        for mark_kind in [MarkKind::Digests, MarkKind::FirstBlocks, MarkKind::AllBlocks] {
+        let prefixes = HashedPrefix::of_blocks(&[7, 8], 16);
+        for prefix_kind in [PrefixKind::Digests, PrefixKind::FirstBlocks, PrefixKind::AllBlocks] {
             let request = Request {
                 id,
                 tokens: 3,
-                marks: marks.clone(),
-                mark_kind,
+                prefixes: prefixes.clone(),
+                prefix_kind,
                 adapter: "a".into(),
                 conversation: 4,
-                preamble_tokens: 2,
+                system_prompt_tokens: 2,
                 claim: Claim {
-                    outline: marks.clone(),
+                    outline: prefixes.clone(),
                     tokens: 1,
                     digest: 2,
                     pool: 3,
@@ -329,11 +329,11 @@ mod tests {
             };
             let engine = "e".into();
             let claim = request.claim.clone();
-            let one = Place { engine, capacity: 1, claim, request: id, since_us: 2, active_us: 3, recurs: true };
-            assert_eq!(read_place(9, place(9, &one)), Some(one));
+            let one = Reservation { engine, capacity: 1, claim, request: id, since_us: 2, active_us: 3, recurs: true };
+            assert_eq!(read_reservation(9, reservation(9, &one)), Some(one));
             let engine = "e".into();
             let decoder = Some("d".into());
-            let booking = Booking {
+            let assignment = Assignment {
                 request,
                 engine,
                 decoder,
@@ -343,7 +343,7 @@ mod tests {
                 capacity_tokens: 6,
                 order: Order::Held,
             };
-            let open = OpenRequest { booking, age_us: 9, is_followed: true };
+            let open = OpenRequest { assignment, age_us: 9, is_tracked: true };
             assert_eq!(read_open_request(open_request(&open)), Some(open));
         }
         for role in [Role::Both, Role::Prefill, Role::Decode] {
@@ -363,7 +363,7 @@ mod tests {
         use Progress::*;
         let deferral = Deferral { deadline_us: 1, remaining_tokens: 2, unsent_tokens: 3, repeated_tokens: 4 };
         for one in
-            [Tokenized(marks), Deferred(deferral), Released, Followed, Unfollowed, FirstToken, Rejected, Failed, Ended]
+            [Tokenized(prefixes), Deferred(deferral), Released, Tracked, Untracked, FirstToken, Rejected, Failed, Ended]
         {
             assert_eq!(read_progress(progress(id, &one)), Some((id, one)));
         }

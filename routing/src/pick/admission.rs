@@ -1,17 +1,18 @@
-//! Decides which engines have room for a request, or that it waits. docs/ADMISSION.md explains the rules to operators.
+//! Admission control: finds the engines with cache capacity for a request, or queues the request. See
+//! docs/control-admission.md.
 //!
-//! Waiting requests stay with their origins, which ask again and again. This queue only has their order, so another node
-//! can rebuild it from their next calls, and a request that is no longer asked for leaves it.
+//! A waiting request stays on its origin node, which polls the owner. The queue stores only the order of the requests,
+//! so a new owner can rebuild it from the next polls. An entry expires when its origin stops polling.
 
 use crate::pick::input::{Candidate, Claim, Role};
-use crate::pick::places::{HIGH_WATERMARK, LOW_WATERMARK, OVERSIZED_SHARE, Places};
+use crate::pick::reservations::{HIGH_WATERMARK, LOW_WATERMARK, OVERSIZED_SHARE, Reservations};
 use hashbrown::HashMap;
 use std::cmp::Reverse;
 use std::sync::Arc;
 
 /// Share of a cache up to which a request is small, and needn't queue.
 const SMALL_SHARE: f64 = 0.02;
-/// Share of a prompt that an engine must have for it to count as cached.
+/// Minimum cached share at which a prompt is considered cached.
 const CACHED_SHARE: f64 = 0.8;
 /// Share of its tokens by which a conversation may grow in one turn while others wait. A larger step queues.
 const MAX_GROWTH: f64 = 0.5;
@@ -20,9 +21,10 @@ const RETRY_US: u64 = 100_000;
 const MAX_RETRY_US: u64 = 2_000_000;
 /// Time by which a request may ask late without losing its position.
 const LATE_US: u64 = 2_000_000;
-/// Most requests that are admitted before those ahead of them have asked again.
+/// Maximum number of requests that are admitted before earlier requests have polled again.
 const MAX_AHEAD: usize = 64;
-/// Most requests in the queue. Beyond it, the newest one of the client with the most loses its position.
+/// Capacity of the queue. On overflow, the client with the most waiting requests loses the position of its newest
+/// request.
 const MAX_WAITING: usize = 10_000;
 
 /// The answer to a request for which there is no room.
@@ -50,16 +52,16 @@ struct Waiting {
 #[derive(Debug, Default)]
 pub(super) struct Queue(HashMap<u64, Waiting>);
 
-/// What the ledger knows of a candidate.
+/// The ledger's state of a candidate.
 #[derive(Copy, Clone)]
 pub(super) struct EngineState {
-    /// Leading tokens of the prompt that it has, or has just been sent.
+    /// Leading tokens of the prompt that the engine has cached or has just received.
     pub(super) cached_tokens: u32,
-    /// True if it has no work.
+    /// True if the engine has no work.
     pub(super) is_idle: bool,
 }
 
-/// What a candidate has left, and what the request needs there, in tokens.
+/// A candidate's cache capacity and the request's demand on it, in tokens.
 struct Room {
     /// Position of the candidate.
     at: usize,
@@ -68,21 +70,21 @@ struct Room {
     /// Set aside for the requests that are ahead.
     reserved: f64,
     need: f64,
-    /// Tokens of the prompt that places on the engine have.
+    /// Tokens of the prompt that reservations on the engine have.
     live: f64,
-    /// True if the engine has evicted what the places have of the prompt. Its conversation then queues like a new one, since
-    /// computing it again would evict the next.
+    /// True if the engine has evicted the reserved prefix of the prompt. The conversation is then queued as if it were
+    /// new, since recomputing it would evict another conversation.
     was_evicted: bool,
     state: EngineState,
 }
 
 /// Why a request needn't wait for an engine.
 enum Rule {
-    /// Its conversation has a place there.
-    HasPlace,
+    /// Its conversation has a reservation there.
+    HasReservation,
     /// It is small or mostly cached, and stays below the high watermark.
     IsCheap,
-    /// There is room for it and for those ahead of it, below the low watermark.
+    /// The request and all requests ahead of it fit below the low watermark.
     Fits,
     /// It is the first in the queue, and the engine is nearly empty or has no work.
     EngineIsIdle,
@@ -91,11 +93,11 @@ enum Rule {
 impl Room {
     /// The first rule that admits a request with `ahead` others before it. `displaced` is the number of tokens that
     /// other conversations would give up for it.
-    fn admits(&self, claim: &Claim, has_place: bool, ahead: usize, displaced: f64) -> Option<Rule> {
+    fn admits(&self, claim: &Claim, has_reservation: bool, ahead: usize, displaced: f64) -> Option<Rule> {
         let is_small = self.need <= SMALL_SHARE * self.capacity;
         let may_grow = ahead == 0 || is_small || self.need <= MAX_GROWTH * self.live;
-        if has_place && may_grow && !self.was_evicted {
-            return Some(Rule::HasPlace);
+        if has_reservation && may_grow && !self.was_evicted {
+            return Some(Rule::HasReservation);
         }
         let is_cached = f64::from(self.state.cached_tokens) >= CACHED_SHARE * f64::from(claim.tokens);
         if (is_cached || is_small) && self.used + self.need <= HIGH_WATERMARK * self.capacity {
@@ -122,33 +124,33 @@ impl Queue {
         self.0.get(&claim.digest).map_or(0, |waiting| now_us.saturating_sub(waiting.since_us)).max(claim.waited_us)
     }
 
-    /// Positions of the candidates that may get a request; `None` for all. A conversation needs room on the engine that
-    /// generates its answers, so prefill engines are always among them.
+    /// Positions of the candidates that may receive a request; `None` for all. A conversation needs room on the engine
+    /// that generates its answers, so prefill engines are always among them.
     pub(super) fn admit(
         &mut self,
         now_us: u64,
-        places: &Places,
+        reservations: &Reservations,
         claim: &Claim,
         candidates: &[Candidate],
         state: impl Fn(&Candidate) -> EngineState,
     ) -> Result<Option<Vec<usize>>, Wait> {
         self.0.remove(&claim.digest);
-        let Some(mut rooms) = rooms(places, claim, candidates, state) else { return Ok(None) };
+        let Some(mut rooms) = rooms(reservations, claim, candidates, state) else { return Ok(None) };
         let since_us = now_us.saturating_sub(claim.waited_us);
-        let ahead = self.ahead(places, claim, since_us, rooms.iter().map(|room| room.capacity).sum());
+        let ahead = self.ahead(reservations, claim, since_us, rooms.iter().map(|room| room.capacity).sum());
         for need in &ahead {
             if let Some(roomiest) = rooms.iter_mut().max_by(|a, b| a.free().total_cmp(&b.free())) {
                 roomiest.reserved += need;
             }
         }
-        let own_engine = places.engine_of(claim);
+        let own_engine = reservations.engine_of(claim);
         let mut allowed = Vec::new();
         for room in &rooms {
             let candidate = &candidates[room.at];
-            let has_place = own_engine == Some(&candidate.engine);
+            let has_reservation = own_engine == Some(&candidate.engine);
             let displaced =
-                if claim.is_overdue() { places.long_running_tokens(now_us, &candidate.engine) } else { 0.0 };
-            if room.admits(claim, has_place, ahead.len(), displaced).is_some() {
+                if claim.is_overdue() { reservations.long_running_tokens(now_us, &candidate.engine) } else { 0.0 };
+            if room.admits(claim, has_reservation, ahead.len(), displaced).is_some() {
                 allowed.push(room.at);
             }
         }
@@ -179,11 +181,16 @@ impl Queue {
         }
     }
 
-    /// What the requests need that go before one: those with a higher priority, then those of clients that have fewer fair
-    /// shares of the pool's `capacity`, then older ones. At most [`MAX_AHEAD`].
-    fn ahead(&self, places: &Places, claim: &Claim, since_us: u64, capacity: f64) -> Vec<f64> {
+    /// The demands of up to [`MAX_AHEAD`] requests ahead of `claim`. The queue is ordered by priority, then by the
+    /// client's usage of its fair share of `capacity`, then by age.
+    fn ahead(&self, reservations: &Reservations, claim: &Claim, since_us: u64, capacity: f64) -> Vec<f64> {
         let rank = |priority, client, since_us, digest| {
-            (Reverse(priority), places.fair_shares(claim.pool, client, LOW_WATERMARK * capacity), since_us, digest)
+            (
+                Reverse(priority),
+                reservations.fair_shares(claim.pool, client, LOW_WATERMARK * capacity),
+                since_us,
+                digest,
+            )
         };
         let own = rank(claim.priority, claim.client, since_us, claim.digest);
         // Otherwise a stream of new clients could starve it.
@@ -196,7 +203,7 @@ impl Queue {
         ahead.into_iter().map(|(_, need)| need).collect()
     }
 
-    /// Removes a request, which an engine has got.
+    /// Removes a request that has been assigned to an engine.
     pub(super) fn remove(&mut self, claim: &Claim) {
         self.0.remove(&claim.digest);
     }
@@ -212,10 +219,10 @@ impl Queue {
     }
 }
 
-/// The room of each candidate that generates answers; `None` if the request needn't wait, or too little is known to let
-/// it. An engine that hasn't told its capacity yet is taken to have that of the largest other one.
+/// The cache capacity of each decode candidate; `None` if the request is exempt from waiting, or capacities are
+/// unknown. An engine that hasn't reported its capacity is assumed to be as large as the largest candidate.
 fn rooms(
-    places: &Places,
+    reservations: &Reservations,
     claim: &Claim,
     candidates: &[Candidate],
     state: impl Fn(&Candidate) -> EngineState,
@@ -226,13 +233,13 @@ fn rooms(
     let room = |(at, candidate): (usize, &Candidate)| {
         let Candidate { engine, capacity_tokens, reports_cache, .. } = candidate;
         let state = state(candidate);
-        let live = places.live_tokens(engine, claim);
+        let live = reservations.live_tokens(engine, claim);
         let was_evicted = *reports_cache && f64::from(state.cached_tokens) < CACHED_SHARE * f64::from(live);
         let lacking = claim.tokens.saturating_sub(if was_evicted { state.cached_tokens } else { live });
         Room {
             at,
             capacity: f64::from(if *capacity_tokens == 0 { largest } else { *capacity_tokens }),
-            used: places.tokens(engine),
+            used: reservations.tokens(engine),
             reserved: 0.0,
             need: if claim.tokens > largest { OVERSIZED_SHARE * f64::from(largest) } else { lacking.into() },
             live: live.into(),
@@ -243,7 +250,8 @@ fn rooms(
     applies.then(|| generating.map(room).collect())
 }
 
-/// Tokens that an engine can keep for conversations. Those beyond its GPU count as much as loading them saves.
+/// Tokens that an engine can keep for conversations. Offloaded tokens are weighted by the time that loading saves over
+/// recomputing.
 pub fn capacity_tokens(gpu_tokens: u64, held_tokens: u64) -> u32 {
     const OFFLOADED_WORTH: f64 = 0.8;
     (gpu_tokens as f64 + OFFLOADED_WORTH * held_tokens.saturating_sub(gpu_tokens) as f64) as u32

@@ -3,8 +3,8 @@
 use crate::pick::input::{Pull, Request, Role};
 use crate::pick::order::Overtaken;
 
-/// Time to load a token from host memory, as a share of the time to compute it. Other routers give this tier 0.75 to 0.8
-/// of the credit; prefixd hasn't measured it.
+/// Time to load a token from host memory, as a share of the time to compute it. Other routers give this tier 0.75 to
+/// 0.8 of the credit; prefixd hasn't measured it.
 pub const HOST_LOAD_SHARE: f64 = 0.2;
 /// Weight of a token that a running request holds in the KV cache. Each step of the engine reads it.
 const RUNNING_WEIGHT: f64 = 0.03;
@@ -12,10 +12,11 @@ const RUNNING_WEIGHT: f64 = 0.03;
 const SENT_WEIGHT: f64 = 0.03;
 /// Weight of the uncached tokens sent recently, while a candidate doesn't report its cache or its load.
 const BLIND_WEIGHT: f64 = 0.2;
-/// Weight of a token of an agent's preamble that an engine lacks. All later agents there use it too, and an agent that
-/// starts on a crowded engine would have to move with its whole history.
-const PREAMBLE_WEIGHT: f64 = SENT_WEIGHT;
-/// Weight of a token that a prompt overtakes. Short prompts would otherwise delay the longest ones as often as any others.
+/// Weight of a token of an agent's system prompt that an engine lacks. All later agents there use it too, and an agent
+/// that starts on a crowded engine would have to move with its whole history.
+const SYSTEM_PROMPT_WEIGHT: f64 = SENT_WEIGHT;
+/// Weight of a token that a prompt overtakes. Short prompts would otherwise delay the longest ones as often as any
+/// others.
 const OVERTAKEN_WEIGHT: f64 = 0.1;
 /// Cost of computing a rare token again, besides its time.
 const RARE_WEIGHT: f64 = 1.0;
@@ -30,8 +31,8 @@ const LOCAL_MAX_TOKENS: f64 = 2_048.0;
 const PULL_MIN_SPEEDUP: f64 = 1.5;
 /// Cost of pulling a token, besides its time. The copy displaces other prefixes from the cache.
 const PULLED_WEIGHT: f64 = 0.1;
-/// Factor for the weights of running and sent tokens while a conversation can be pulled. It can then move once its engine
-/// has a queue, and needn't pay for a pull just to even out the load.
+/// Factor for the weights of running and sent tokens while a conversation can be pulled. It can then move once its
+/// engine has a queue, and needn't pay for a pull just to even out the load.
 const PULLABLE_BALANCE: f64 = 0.25;
 
 /// The part of a prompt that a candidate would pull from a peer.
@@ -44,22 +45,28 @@ pub(super) struct Pulled {
 }
 
 impl Pulled {
-    /// The pull of an engine that has `cached` tokens; nothing unless pulling is faster than computing. The paces of the
-    /// engine and of its pool are in microseconds for a token.
-    pub(super) fn if_faster(pull: Pull, request: &Request, cached: u32, pace: f64, typical_pace: f64) -> Self {
+    /// The pull of an engine that has `cached` tokens; nothing unless pulling is faster than computing. The times per
+    /// token of the engine and of its pool are in microseconds for a token.
+    pub(super) fn if_faster(
+        pull: Pull,
+        request: &Request,
+        cached: u32,
+        token_time: f64,
+        typical_token_time: f64,
+    ) -> Self {
         let tokens = pull.tokens.min(request.tokens).saturating_sub(cached);
         let time_us = f64::from(pull.time_us);
-        if PULL_MIN_SPEEDUP * time_us >= f64::from(tokens) * pace {
+        if PULL_MIN_SPEEDUP * time_us >= f64::from(tokens) * token_time {
             return Self::default();
         }
-        let preamble = f64::from(request.preamble_tokens.saturating_sub(cached).min(tokens));
-        let own_tokens = f64::from(tokens) - preamble;
-        let token_cost = time_us / f64::from(tokens) / typical_pace + PULLED_WEIGHT;
-        Self { tokens, own_tokens, cost: token_cost * (own_tokens + PREAMBLE_WEIGHT * preamble) }
+        let system_prompt = f64::from(request.system_prompt_tokens.saturating_sub(cached).min(tokens));
+        let own_tokens = f64::from(tokens) - system_prompt;
+        let token_cost = time_us / f64::from(tokens) / typical_token_time + PULLED_WEIGHT;
+        Self { tokens, own_tokens, cost: token_cost * (own_tokens + SYSTEM_PROMPT_WEIGHT * system_prompt) }
     }
 }
 
-/// What is known of one candidate.
+/// The inputs of the cost function for one candidate.
 #[derive(Copy, Clone, Debug)]
 pub(super) struct Terms {
     pub(super) role: Role,
@@ -67,31 +74,31 @@ pub(super) struct Terms {
     pub(super) prompt: f64,
     /// The wait for a free slot, as the tokens that could be computed in that time.
     pub(super) slot_wait: f64,
-    /// Tokens that it has to compute before it begins the prompt.
+    /// Tokens that the engine must compute before it starts this prompt.
     pub(super) queued: f64,
-    /// The prompts that it would compute later because of this one.
+    /// The prompts that this request would delay.
     pub(super) overtaken: Overtaken,
-    /// Tokens of the prompt that it has to compute, and their equivalent for those that it has to load.
+    /// Prompt tokens that the engine must compute, plus the equivalent cost of the tokens that it must load.
     pub(super) uncached: f64,
-    /// What it would pull instead of computing.
+    /// Tokens that the engine would pull instead of computing.
     pub(super) pulled: Pulled,
-    /// The part of `uncached` that is the preamble of a new agent.
-    pub(super) preamble: f64,
-    /// True if the index shows what it computes.
+    /// The part of `uncached` that is the system prompt of a new agent.
+    pub(super) system_prompt: f64,
+    /// True if the engine reports its cache to the index.
     pub(super) reports_cache: bool,
     /// Tokens of its running requests, if it reports its load.
     pub(super) running: Option<f64>,
     /// Tokens of the requests that gateways show to be in flight there.
-    pub(super) followed: f64,
-    /// Tokens that it got recently, and the uncached ones of them.
+    pub(super) tracked: f64,
+    /// Tokens recently sent to the engine: in total, and uncached.
     pub(super) sent: f64,
     pub(super) sent_uncached: f64,
     /// Its time for a token, relative to a typical engine.
-    pub(super) pace: f64,
+    pub(super) token_time: f64,
 }
 
 impl Terms {
-    /// True if another engine should compute the prompt for this one.
+    /// True if another engine should compute the prompt for this candidate.
     pub(super) fn wants_separate_prefill(&self) -> bool {
         let local_tokens = (LOCAL_MAX_SHARE * self.prompt).clamp(PREFILL_MIN_TOKENS, LOCAL_MAX_TOKENS);
         self.role == Role::Decode && self.uncached >= local_tokens
@@ -99,7 +106,7 @@ impl Terms {
 
     /// Uncached tokens that serve only this conversation.
     fn own_tokens(&self) -> f64 {
-        self.uncached - self.preamble
+        self.uncached - self.system_prompt
     }
 }
 
@@ -108,8 +115,8 @@ pub(super) struct Costs {
     least_queued: f64,
     /// Factor for the weights of running and sent tokens.
     balance: f64,
-    /// Tokens of the prompt that at most one engine has: what the engine with the second longest match lacks. What two
-    /// engines have will be used by many more requests, so computing it once more pays off.
+    /// Prompt tokens beyond the second longest match, which at most one engine has cached. A prefix that two engines
+    /// have cached is popular, so computing another copy pays off.
     rare: f64,
     /// Running tokens of the engines that report them, on average; `None` if all report their load and their cache.
     assumed_running: Option<f64>,
@@ -123,7 +130,7 @@ impl Costs {
         let mut running = 0.0;
         let mut reporting = 0;
         for terms in all {
-            least_queued = least_queued.min((terms.queued + terms.overtaken.tokens) * terms.pace);
+            least_queued = least_queued.min((terms.queued + terms.overtaken.tokens) * terms.token_time);
             let lacking = terms.own_tokens() + terms.pulled.own_tokens;
             rare = rare.min(least_own.max(lacking));
             least_own = least_own.min(lacking);
@@ -141,28 +148,30 @@ impl Costs {
 
     /// Cost of computing the prompt on an engine.
     pub(super) fn prefill(&self, terms: &Terms) -> f64 {
-        let computed = terms.own_tokens() + PREAMBLE_WEIGHT * terms.preamble;
+        let computed = terms.own_tokens() + SYSTEM_PROMPT_WEIGHT * terms.system_prompt;
         let recomputed = terms.own_tokens().min(self.rare) * (RARE_WEIGHT + self.least_queued / QUEUE_SCALE_TOKENS);
         let blind = if self.assumed_running.is_some() { BLIND_WEIGHT * terms.sent_uncached } else { 0.0 };
         let delay_of_others = terms.overtaken.prompts * computed + OVERTAKEN_WEIGHT * terms.overtaken.tokens;
         let work = terms.queued + computed + delay_of_others + self.balance * SENT_WEIGHT * terms.sent + blind;
-        terms.pace * work + recomputed + terms.pulled.cost
+        terms.token_time * work + recomputed + terms.pulled.cost
     }
 
-    /// Cost of generating the answer on an engine. One without a load report is taken to be as busy as the others, plus
-    /// what the gateways show; that then counts for all, so that none is preferred for it.
+    /// Cost of generating the answer on an engine. Without a load report, the engine's load is assumed to be the
+    /// average plus its tracked requests. Tracked requests are then added for all engines, so that the comparison stays
+    /// unbiased.
     fn decode(&self, terms: &Terms) -> f64 {
         let running = match self.assumed_running {
-            Some(assumed) => terms.running.unwrap_or(assumed) + terms.followed,
+            Some(assumed) => terms.running.unwrap_or(assumed) + terms.tracked,
             None => terms.running.unwrap_or(0.0),
         };
-        self.balance * RUNNING_WEIGHT * terms.pace * running + terms.slot_wait
+        self.balance * RUNNING_WEIGHT * terms.token_time * running + terms.slot_wait
     }
 
-    /// Cost of sending the request to an engine. `separate_prefill` is the lowest cost of computing the prompt on another.
+    /// Cost of sending the request to an engine. `separate_prefill` is the lowest cost of computing the prompt on
+    /// another.
     pub(super) fn total(&self, terms: &Terms, separate_prefill: Option<f64>) -> f64 {
         match separate_prefill {
-            // The transferred tokens take as much room as running ones.
+            // Transferred tokens occupy as much cache as the tokens of running requests.
             Some(prefill) if terms.wants_separate_prefill() => {
                 prefill + self.decode(terms) + RUNNING_WEIGHT * terms.uncached
             }

@@ -1,63 +1,64 @@
 //! The work of one engine: the prompts that it has yet to compute, and the tokens that its running requests hold.
 //!
-//! A prompt is computed when its last block appears in the index, or its first token at the gateway. Where neither can be
-//! seen, it counts for the time that it should take.
+//! A prefill is complete when its last block appears in the index, or its first token reaches the gateway. If neither
+//! is observable, the prefill is assumed to take its estimated time.
 
 mod order;
 
-use crate::pick::fading::FadingSum;
-use crate::pick::input::{Booking, LoadReport, Mark, MarkKind, Request, RequestId};
+use crate::pick::decaying::DecayingSum;
+use crate::pick::input::{Assignment, HashedPrefix, LoadReport, PrefixKind, Request, RequestId};
 use crate::pick::order::{DeferredPrompts, MAX_PARTS_IN_FLIGHT, deadline_us};
-use crate::pick::pace::Pace;
 use crate::pick::slots::SlotUse;
+use crate::pick::token_time::TokenTime;
 use hashbrown::HashMap;
 use std::collections::VecDeque;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Time after which a request is forgotten whose last block never appeared in the index.
 const EXPIRE_US: u64 = 100_000_000;
-/// A request counts as lost if nothing waits at the engine and none of its blocks appears for this long, plus the time
-/// for its tokens. The engine has probably rejected it.
+/// A request is considered lost if nothing waits at the engine and none of its blocks appears for this long, plus the
+/// time for its tokens. The engine has probably rejected it.
 const LOST_US: u64 = 3_000_000;
 const LOST_US_PER_TOKEN: f64 = 50.0;
 /// Time that a request may need to reach the engine, and its blocks to reach the index.
 const TRANSIT_US: u64 = 1_000_000;
-/// Time for which the marks of a prompt count as cached, unless the index takes over.
+/// Time for which the hashed prefixes of a prompt are assumed to be cached, unless the index confirms them earlier.
 const REMEMBER_US: u64 = 30_000_000;
 /// Shortest interval at which the index is asked for progress.
 const PROGRESS_INTERVAL_US: u64 = 10_000;
-/// Most prompts in the queue, and most marks that are remembered.
+/// Maximum number of prompts in the queue, and of hashed prefixes that are remembered.
 const MAX_QUEUED: usize = 4_096;
-const MAX_MARKS: usize = 1 << 15;
-/// Most tokens of a failed request that still count as sent. A prompt that is too long must not repel other requests.
+const MAX_PREFIXES: usize = 1 << 15;
+/// Maximum number of tokens of a failed request that still count as sent. A prompt that is too long must not repel
+/// other requests.
 const MAX_FAILED_TOKENS: u32 = 8_192;
-/// Most overdue prompts that are kept, and for how long.
+/// Maximum number of overdue prompts that are kept, and for how long.
 const MAX_OVERDUE: usize = 32;
 const OVERDUE_LIMIT_US: u64 = 600_000_000;
 
-/// What an engine has got and done recently, as sums that decay. A node that starts takes it from its peers.
+/// Decaying sums of an engine's recent work. A starting node copies them from its peers.
 #[derive(Copy, Clone, Debug, Default, PartialEq)]
 pub struct History {
     /// Tokens of the prompts that were sent there.
     pub sent_tokens: f64,
-    /// Those that weren't cached.
+    /// Sent tokens that weren't cached.
     pub sent_uncached: f64,
     /// Squared tokens of the prefills that were timed.
-    pub pace_weight: f64,
+    pub token_time_weight: f64,
     /// Their tokens × microseconds.
-    pub pace_product: f64,
+    pub token_time_product: f64,
 }
 
 /// A prompt that isn't computed yet, as far as the ledger knows.
 #[derive(Debug)]
 pub(super) struct Queued {
-    pub(super) booking: Booking,
+    pub(super) assignment: Assignment,
     pub(super) sent_us: u64,
     /// See [`crate::pick::order`].
     deadline_us: u64,
     /// Tokens that the index doesn't show yet.
     remaining: f64,
-    /// Leading tokens that it does show, if these are more than were cached.
+    /// Leading tokens that have appeared in the index, if more than were cached initially.
     shown: u32,
     /// Tokens that the engine had to compute until this prompt's end when it was sent; `None` if that isn't known.
     work: Option<f64>,
@@ -66,25 +67,25 @@ pub(super) struct Queued {
 impl Queued {
     /// True if the index will show the end of the prefill.
     fn is_visible(&self) -> bool {
-        let Booking { request, reports_cache, .. } = &self.booking;
-        *reports_cache && request.mark_kind == MarkKind::AllBlocks && !request.marks.is_empty()
+        let Assignment { request, reports_cache, .. } = &self.assignment;
+        *reports_cache && request.prefix_kind == PrefixKind::AllBlocks && !request.prefixes.is_empty()
     }
 
     fn is_computed(&self, is_cached: impl Fn(&str, u64) -> bool) -> bool {
-        let Request { marks, adapter, .. } = &self.booking.request;
-        self.is_visible() && marks.last().is_some_and(|last| is_cached(adapter, last.hash))
+        let Request { prefixes, adapter, .. } = &self.assignment.request;
+        self.is_visible() && prefixes.last().is_some_and(|last| is_cached(adapter, last.hash))
     }
 }
 
-/// Marks of a prompt that an engine has or will have, although the index may not show them.
+/// Hashed prefixes of a prompt that an engine has or will have, although the index may not show them.
 #[derive(Debug)]
-struct SentMarks {
+struct SentPrefixes {
     id: RequestId,
     sent_us: u64,
     keys: Box<[u64]>,
 }
 
-/// What a ledger knows of one engine.
+/// The ledger's state of one engine.
 #[derive(Debug, Default)]
 pub(super) struct EngineWork {
     /// Hash of the engine's pool and model. Engines are only compared within a pool.
@@ -94,7 +95,7 @@ pub(super) struct EngineWork {
     pub(super) deferred: DeferredPrompts,
     /// The entries of the deferred prompts, until they return to the queue.
     parked: Vec<Queued>,
-    /// The latest prompts whose time is over, but whose first token may still tell how long they took.
+    /// Recent prompts that have exceeded their estimated time. Their first token can still provide a timing sample.
     overdue: VecDeque<Queued>,
     /// Sum of the remaining tokens in the queue.
     remaining: f64,
@@ -111,23 +112,23 @@ pub(super) struct EngineWork {
     /// Tokens of the requests that have come since the report, less those that have ended.
     pub(super) tokens_since_report: f64,
     /// Tokens of the requests whose end a gateway will show.
-    pub(super) followed_tokens: f64,
+    pub(super) tracked_tokens: f64,
     /// True if a request was lost since this was last reset.
     pub(super) has_lost_request: bool,
     /// True if the index has shown progress of a prompt since this was last reset.
     pub(super) has_computed: bool,
-    pub(super) pace: Pace,
+    pub(super) token_time: TokenTime,
     pub(super) slots: SlotUse,
-    pub(super) sent_tokens: FadingSum<20>,
-    pub(super) sent_uncached: FadingSum<20>,
-    /// Number of prompts in `sent_marks` that have each mark.
-    mark_counts: HashMap<u64, u32>,
-    sent_marks: VecDeque<SentMarks>,
-    remembered_marks: usize,
+    pub(super) sent_tokens: DecayingSum<20>,
+    pub(super) sent_uncached: DecayingSum<20>,
+    /// Number of prompts in `sent_prefixes` that have each hashed prefix.
+    prefix_counts: HashMap<u64, u32>,
+    sent_prefixes: VecDeque<SentPrefixes>,
+    remembered_prefixes: usize,
 }
 
 impl EngineWork {
-    /// Records the newest report. A repeated one changes nothing.
+    /// Records the newest report. Duplicates are ignored.
     pub(super) fn report(&mut self, report: LoadReport) {
         if self.report.is_some_and(|old| old.reported_us >= report.reported_us) {
             return;
@@ -140,7 +141,7 @@ impl EngineWork {
         let slices = MAX_PARTS_IN_FLIGHT * self.deferred.in_engine();
         self.unknown_waiting = report.waiting_requests.saturating_sub((known + slices) as u32);
         let later = self.queue.iter().filter(|queued| queued.sent_us >= report.reported_us);
-        self.tokens_since_report = later.map(|queued| f64::from(queued.booking.request.tokens)).sum();
+        self.tokens_since_report = later.map(|queued| f64::from(queued.assignment.request.tokens)).sum();
         // Engines work in order: of the prompts that had arrived, only one can be in progress, and those after it wait.
         for _ in 0..arrived.saturating_sub(report.waiting_requests as usize + 1) {
             self.dequeue(0, report.reported_us);
@@ -151,8 +152,8 @@ impl EngineWork {
         self.report.filter(|report| report.is_valid(now_us))
     }
 
-    /// Tokens that the engine has to compute before it begins a new prompt. `mean_uncached` counts for each waiting
-    /// request that the ledger doesn't know.
+    /// Tokens that the engine has to compute before it begins a new prompt. `mean_uncached` is the assumed size of each
+    /// waiting request that is missing from the ledger.
     pub(super) fn queued_tokens(&self, now_us: u64, us_per_token: f64, mean_uncached: f64) -> f64 {
         let unknown = self.valid_report(now_us).map_or(0, |_| self.unknown_waiting);
         let deferred = self.deferred.remaining_tokens(now_us, us_per_token);
@@ -165,7 +166,7 @@ impl EngineWork {
         (self.remaining - computed).max(0.0)
     }
 
-    /// True if the engine has reported that it has nothing to do, and has got no request since shortly before that.
+    /// True if the engine has reported being idle, and has received no request since shortly before the report.
     pub(super) fn is_idle(&self, now_us: u64) -> bool {
         self.valid_report(now_us)
             .is_some_and(|report| report.is_idle() && self.used_us + TRANSIT_US < report.reported_us)
@@ -177,29 +178,36 @@ impl EngineWork {
     }
 
     /// Leading tokens of a prompt that the engine will have: `cached_tokens`, and those of the prompts in flight.
-    pub(super) fn with_sent_marks(&self, request: &Request, cached_tokens: u32) -> u32 {
-        if self.mark_counts.is_empty() {
+    pub(super) fn with_sent_prefixes(&self, request: &Request, cached_tokens: u32) -> u32 {
+        if self.prefix_counts.is_empty() {
             return cached_tokens;
         }
-        let new = marks_after(&request.marks, cached_tokens);
+        let new = prefixes_after(&request.prefixes, cached_tokens);
         let adapter = xxh3_64(request.adapter.as_bytes());
-        let sent = new.iter().take_while(|mark| self.mark_counts.contains_key(&(mark.hash ^ adapter)));
-        sent.last().map_or(cached_tokens, |mark| mark.tokens)
+        let sent = new.iter().take_while(|prefix| self.prefix_counts.contains_key(&(prefix.hash ^ adapter)));
+        sent.last().map_or(cached_tokens, |prefix| prefix.tokens)
     }
 
-    /// Adds a prompt. `is_new` is false for one that another node has known for a while.
-    pub(super) fn add(&mut self, now_us: u64, sent_us: u64, booking: Booking, is_new: bool, typical_pace: f64) {
-        let uncached = f64::from(booking.uncached);
+    /// Adds a prompt. `is_new` is false for a prompt restored from a peer.
+    pub(super) fn add(
+        &mut self,
+        now_us: u64,
+        sent_us: u64,
+        assignment: Assignment,
+        is_new: bool,
+        typical_token_time: f64,
+    ) {
+        let uncached = f64::from(assignment.uncached);
         self.used_us = now_us;
         if is_new {
-            self.sent_tokens.add(now_us, f64::from(booking.request.tokens));
+            self.sent_tokens.add(now_us, f64::from(assignment.request.tokens));
             self.sent_uncached.add(now_us, uncached);
         }
-        self.remember_marks(sent_us, &booking.request);
-        let deadline_us = deadline_us(sent_us, booking.uncached, typical_pace);
+        self.remember_prefixes(sent_us, &assignment.request);
+        let deadline_us = deadline_us(sent_us, assignment.uncached, typical_token_time);
         self.enqueue(
             now_us,
-            Queued { booking, sent_us, deadline_us, remaining: uncached, shown: 0, work: None },
+            Queued { assignment, sent_us, deadline_us, remaining: uncached, shown: 0, work: None },
             is_new,
         );
     }
@@ -213,15 +221,15 @@ impl EngineWork {
             self.progress_us = now_us;
         }
         self.remaining += queued.remaining;
-        let position = self.position_for(queued.deadline_us, queued.booking.order);
+        let position = self.position_for(queued.deadline_us, queued.assignment.order);
         let mut work = self.remaining;
         for later in self.queue.range_mut(position..) {
             work -= later.remaining;
-            later.work = later.work.filter(|_| !queued.booking.pulls).map(|tokens| tokens + queued.remaining);
+            later.work = later.work.filter(|_| !queued.assignment.pulls).map(|tokens| tokens + queued.remaining);
         }
-        // A pull takes time without computing, and a failed pull adds tokens that aren't booked.
-        let has_pull = queued.booking.pulls || self.pulls > 0;
-        self.pulls += usize::from(queued.booking.pulls);
+        // A pull takes time without computing, and a failed pull adds tokens that aren't assigned.
+        let has_pull = queued.assignment.pulls || self.pulls > 0;
+        self.pulls += usize::from(queued.assignment.pulls);
         let is_work_known = is_timed && !has_pull && self.unknown_waiting == 0 && self.deferred.in_engine() == 0;
         queued.work = is_work_known.then_some(work);
         self.queue.insert(position, queued);
@@ -235,11 +243,11 @@ impl EngineWork {
     /// Uncached tokens of the longest prompt that the engine may be computing.
     pub(super) fn longest_prefill(&self) -> u32 {
         let unanswered = self.overdue.iter().chain(self.queue.front());
-        let uncached = |Queued { booking, .. }: &Queued| {
-            // A booking counts only the beginning of a very long prompt.
-            let uncounted = booking.request.claim.tokens.saturating_sub(booking.request.tokens);
+        let uncached = |Queued { assignment, .. }: &Queued| {
+            // An assignment counts only the beginning of a very long prompt.
+            let uncounted = assignment.request.claim.tokens.saturating_sub(assignment.request.tokens);
             // After a failed pull, the engine may compute the whole prompt.
-            let counted = if booking.pulls { booking.request.tokens } else { booking.uncached };
+            let counted = if assignment.pulls { assignment.request.tokens } else { assignment.uncached };
             counted.saturating_add(uncounted)
         };
         unanswered.map(uncached).fold(self.deferred.longest_prefill(), u32::max)
@@ -247,30 +255,31 @@ impl EngineWork {
 
     /// True if the prompt of a request is one of them.
     pub(super) fn has(&self, id: RequestId) -> bool {
-        self.queue().any(|queued| queued.booking.request.id == id)
+        self.queue().any(|queued| queued.assignment.request.id == id)
     }
 
-    /// Sets all marks of a prompt of which only the beginning was known.
-    pub(super) fn tokenized(&mut self, id: RequestId, marks: &[Mark]) {
+    /// Sets all hashed prefixes of a prompt of which only the beginning was known.
+    pub(super) fn tokenized(&mut self, id: RequestId, prefixes: &[HashedPrefix]) {
         let mut all = self.queue.iter_mut().chain(&mut self.parked);
-        let Some(Queued { booking, sent_us, .. }) = all.find(|queued| queued.booking.request.id == id) else {
+        let Some(Queued { assignment, sent_us, .. }) = all.find(|queued| queued.assignment.request.id == id) else {
             return;
         };
-        let cached_tokens = booking.request.tokens.saturating_sub(booking.uncached);
-        let first = (marks.len() - marks_after(marks, cached_tokens).len()).min(marks.len().saturating_sub(1));
-        booking.request.marks = marks[first..].into();
-        booking.request.mark_kind = MarkKind::AllBlocks;
+        let cached_tokens = assignment.request.tokens.saturating_sub(assignment.uncached);
+        let first =
+            (prefixes.len() - prefixes_after(prefixes, cached_tokens).len()).min(prefixes.len().saturating_sub(1));
+        assignment.request.prefixes = prefixes[first..].into();
+        assignment.request.prefix_kind = PrefixKind::AllBlocks;
         let sent_us = *sent_us;
-        let request = booking.request.clone();
-        self.forget_marks(id);
-        self.remember_marks(sent_us, &request);
+        let request = assignment.request.clone();
+        self.forget_prefixes(id);
+        self.remember_prefixes(sent_us, &request);
     }
 
     /// Records the first token of a request.
-    pub(super) fn first_token(&mut self, now_us: u64, id: RequestId, typical_pace: f64) {
+    pub(super) fn first_token(&mut self, now_us: u64, id: RequestId, typical_token_time: f64) {
         let overdue = self.take_overdue(id);
         if let Some(queued) = overdue.or_else(|| self.dequeue(self.position(id)?, now_us)) {
-            self.computed(now_us, now_us, &queued, typical_pace);
+            self.computed(now_us, now_us, &queued, typical_token_time);
         }
     }
 
@@ -279,7 +288,8 @@ impl EngineWork {
         self.withdraw(now_us, id);
     }
 
-    /// Removes a prompt of which an unknown part was computed, so that the later ones tell nothing about the pace.
+    /// Removes a partially computed prompt. The computed share is unknown, so the prompts behind it yield no timing
+    /// samples.
     fn withdraw(&mut self, now_us: u64, id: RequestId) -> Option<Queued> {
         if self.deferred.remove(id).is_some() {
             return self.unpark(id);
@@ -292,7 +302,7 @@ impl EngineWork {
     }
 
     fn take_overdue(&mut self, id: RequestId) -> Option<Queued> {
-        let position = self.overdue.iter().position(|queued| queued.booking.request.id == id)?;
+        let position = self.overdue.iter().position(|queued| queued.assignment.request.id == id)?;
         self.overdue.remove(position)
     }
 
@@ -308,37 +318,37 @@ impl EngineWork {
 
     /// Forgets a request. Up to `kept_tokens` of it still count as sent.
     fn take_back(&mut self, now_us: u64, id: RequestId, kept_tokens: u32) {
-        if let Some(Queued { booking, sent_us, .. }) = self.withdraw(now_us, id) {
-            self.sent_tokens.remove(now_us, sent_us, booking.request.tokens.saturating_sub(kept_tokens).into());
-            self.sent_uncached.remove(now_us, sent_us, booking.uncached.saturating_sub(kept_tokens).into());
+        if let Some(Queued { assignment, sent_us, .. }) = self.withdraw(now_us, id) {
+            self.sent_tokens.remove(now_us, sent_us, assignment.request.tokens.saturating_sub(kept_tokens).into());
+            self.sent_uncached.remove(now_us, sent_us, assignment.uncached.saturating_sub(kept_tokens).into());
         }
-        self.forget_marks(id);
+        self.forget_prefixes(id);
     }
 
-    /// Removes the prompts that are computed or lost, and finds out how far the first of the others is. `is_cached` tells
-    /// whether the engine has the block of an adapter.
-    pub(super) fn advance(&mut self, now_us: u64, typical_pace: f64, is_cached: impl Fn(&str, u64) -> bool) {
+    /// Removes the prompts that are computed or lost, and updates the progress of the first remaining prompt.
+    /// `is_cached` returns whether the engine has the block of an adapter.
+    pub(super) fn advance(&mut self, now_us: u64, typical_token_time: f64, is_cached: impl Fn(&str, u64) -> bool) {
         if now_us < self.checked_us + PROGRESS_INTERVAL_US {
             return;
         }
         let checked_us = std::mem::replace(&mut self.checked_us, now_us);
-        while let Some(old) = self.sent_marks.front().filter(|old| now_us > old.sent_us + REMEMBER_US) {
-            self.forget_marks(old.id);
+        while let Some(old) = self.sent_prefixes.front().filter(|old| now_us > old.sent_us + REMEMBER_US) {
+            self.forget_prefixes(old.id);
         }
         while self.overdue.back().is_some_and(|old| now_us > old.sent_us + OVERDUE_LIMIT_US) {
             self.overdue.pop_back();
         }
-        // These have passed the first one, which the engine may have rejected.
+        // These prompts have overtaken the first prompt, which the engine may have rejected.
         while self.queue.get(1).is_some_and(|next| next.is_computed(&is_cached))
             && self.queue.front().is_some_and(|first| !first.is_computed(&is_cached))
         {
             self.dequeue(1, now_us);
         }
         let report = self.valid_report(now_us);
-        let us_per_token = self.pace.us_per_token(now_us, typical_pace);
+        let us_per_token = self.token_time.us_per_token(now_us, typical_token_time);
         while let Some(first) = self.queue.front_mut() {
-            let id = first.booking.request.id;
-            let request = &first.booking.request;
+            let id = first.assignment.request.id;
+            let request = &first.assignment.request;
             if !first.is_visible() {
                 let due_us = self.progress_us.max(first.sent_us) + (first.remaining * us_per_token) as u64;
                 if now_us < due_us {
@@ -351,22 +361,22 @@ impl EngineWork {
                 }
                 continue;
             }
-            let done = request.marks.partition_point(|mark| is_cached(&request.adapter, mark.hash));
-            if done == request.marks.len() {
+            let done = request.prefixes.partition_point(|prefix| is_cached(&request.adapter, prefix.hash));
+            if done == request.prefixes.len() {
                 let seen_us = now_us.midpoint(checked_us.max(first.sent_us));
                 if let Some(queued) = self.dequeue(0, seen_us) {
-                    self.computed(now_us, seen_us, &queued, typical_pace);
+                    self.computed(now_us, seen_us, &queued, typical_token_time);
                 }
-                self.forget_marks(id);
+                self.forget_prefixes(id);
                 self.has_computed = true;
                 continue;
             }
-            let shown = request.marks[..done].last().map_or(0, |mark| mark.tokens);
+            let shown = request.prefixes[..done].last().map_or(0, |prefix| prefix.tokens);
             if shown > first.shown {
-                // The booking may have counted less than the prompt has, or a pull may have failed.
-                let tokens = request.marks.last().map_or(0, |last| last.tokens).max(request.tokens);
+                // The assignment may have counted less than the prompt has, or a pull may have failed.
+                let tokens = request.prefixes.last().map_or(0, |last| last.tokens).max(request.tokens);
                 let remaining = f64::from(tokens.saturating_sub(shown));
-                let is_longer = (tokens > request.tokens || first.booking.pulls) && remaining > first.remaining;
+                let is_longer = (tokens > request.tokens || first.assignment.pulls) && remaining > first.remaining;
                 let remaining = if is_longer { remaining } else { remaining.min(first.remaining) };
                 self.remaining += remaining - first.remaining;
                 self.progress_us = now_us.midpoint(checked_us.max(first.sent_us));
@@ -390,7 +400,7 @@ impl EngineWork {
             if !is_lost && now_us <= first.sent_us + EXPIRE_US {
                 return;
             }
-            // The next one has waited as long.
+            // The next prompt has waited equally long.
             let progress_us = self.progress_us;
             match done {
                 0 => {
@@ -407,8 +417,8 @@ impl EngineWork {
         History {
             sent_tokens: self.sent_tokens.at(now_us),
             sent_uncached: self.sent_uncached.at(now_us),
-            pace_weight: self.pace.weight.at(now_us),
-            pace_product: self.pace.product.at(now_us),
+            token_time_weight: self.token_time.weight.at(now_us),
+            token_time_product: self.token_time.product.at(now_us),
         }
     }
 
@@ -416,19 +426,19 @@ impl EngineWork {
     pub(super) fn merge(&mut self, now_us: u64, other: History) {
         self.sent_tokens.raise(now_us, other.sent_tokens);
         self.sent_uncached.raise(now_us, other.sent_uncached);
-        if other.pace_weight > self.pace.weight.at(now_us) {
-            self.pace = Pace::default();
-            self.pace.weight.raise(now_us, other.pace_weight);
-            self.pace.product.raise(now_us, other.pace_product);
+        if other.token_time_weight > self.token_time.weight.at(now_us) {
+            self.token_time = TokenTime::default();
+            self.token_time.weight.raise(now_us, other.token_time_weight);
+            self.token_time.product.raise(now_us, other.token_time_product);
         }
     }
 
     /// Learns from a prompt that was seen to be computed at a time.
-    fn computed(&mut self, now_us: u64, at_us: u64, queued: &Queued, typical_pace: f64) {
+    fn computed(&mut self, now_us: u64, at_us: u64, queued: &Queued, typical_token_time: f64) {
         self.deferred.other_tokens += queued.remaining;
         if let Some(work) = queued.work {
-            let expected = self.pace.us_per_token(now_us, typical_pace);
-            self.pace.add(now_us, work, at_us.saturating_sub(queued.sent_us), expected);
+            let expected = self.token_time.us_per_token(now_us, typical_token_time);
+            self.token_time.add(now_us, work, at_us.saturating_sub(queued.sent_us), expected);
         }
         // All that waited before it is done too.
         if self.report.is_some_and(|report| queued.sent_us >= report.reported_us) {
@@ -437,12 +447,12 @@ impl EngineWork {
     }
 
     fn position(&self, id: RequestId) -> Option<usize> {
-        self.queue.iter().position(|queued| queued.booking.request.id == id)
+        self.queue.iter().position(|queued| queued.assignment.request.id == id)
     }
 
     fn dequeue(&mut self, position: usize, at_us: u64) -> Option<Queued> {
         let queued = self.queue.remove(position)?;
-        self.pulls -= usize::from(queued.booking.pulls);
+        self.pulls -= usize::from(queued.assignment.pulls);
         self.remaining = if self.queue.is_empty() { 0.0 } else { self.remaining - queued.remaining };
         if position == 0 {
             self.progress_us = self.progress_us.max(at_us);
@@ -450,38 +460,38 @@ impl EngineWork {
         Some(queued)
     }
 
-    fn remember_marks(&mut self, sent_us: u64, request: &Request) {
-        if request.marks.is_empty() || request.marks.len() > MAX_MARKS {
+    fn remember_prefixes(&mut self, sent_us: u64, request: &Request) {
+        if request.prefixes.is_empty() || request.prefixes.len() > MAX_PREFIXES {
             return;
         }
-        while self.remembered_marks + request.marks.len() > MAX_MARKS
-            && let Some(oldest) = self.sent_marks.front()
+        while self.remembered_prefixes + request.prefixes.len() > MAX_PREFIXES
+            && let Some(oldest) = self.sent_prefixes.front()
         {
-            self.forget_marks(oldest.id);
+            self.forget_prefixes(oldest.id);
         }
         let adapter = xxh3_64(request.adapter.as_bytes());
-        let keys: Box<[u64]> = request.marks.iter().map(|mark| mark.hash ^ adapter).collect();
+        let keys: Box<[u64]> = request.prefixes.iter().map(|prefix| prefix.hash ^ adapter).collect();
         for key in &keys {
-            *self.mark_counts.entry(*key).or_default() += 1;
+            *self.prefix_counts.entry(*key).or_default() += 1;
         }
-        self.remembered_marks += keys.len();
-        self.sent_marks.push_back(SentMarks { id: request.id, sent_us, keys });
+        self.remembered_prefixes += keys.len();
+        self.sent_prefixes.push_back(SentPrefixes { id: request.id, sent_us, keys });
     }
 
-    fn forget_marks(&mut self, id: RequestId) {
-        let position = self.sent_marks.iter().position(|sent| sent.id == id);
-        let Some(sent) = position.and_then(|position| self.sent_marks.remove(position)) else { return };
-        self.remembered_marks -= sent.keys.len();
+    fn forget_prefixes(&mut self, id: RequestId) {
+        let position = self.sent_prefixes.iter().position(|sent| sent.id == id);
+        let Some(sent) = position.and_then(|position| self.sent_prefixes.remove(position)) else { return };
+        self.remembered_prefixes -= sent.keys.len();
         for key in &sent.keys {
-            match self.mark_counts.get_mut(key) {
+            match self.prefix_counts.get_mut(key) {
                 Some(count) if *count > 1 => *count -= 1,
-                _ => _ = self.mark_counts.remove(key),
+                _ => _ = self.prefix_counts.remove(key),
             }
         }
     }
 }
 
-/// The marks beyond a number of tokens.
-pub(super) fn marks_after(marks: &[Mark], tokens: u32) -> &[Mark] {
-    &marks[marks.partition_point(|mark| mark.tokens <= tokens)..]
+/// The hashed prefixes beyond a number of tokens.
+pub(super) fn prefixes_after(prefixes: &[HashedPrefix], tokens: u32) -> &[HashedPrefix] {
+    &prefixes[prefixes.partition_point(|prefix| prefix.tokens <= tokens)..]
 }

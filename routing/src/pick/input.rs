@@ -1,17 +1,17 @@
-//! What a ledger is told: requests, their candidates, their progress, and the load reports of engines.
+//! Inputs of the ledger: requests, their candidates, their progress, and the load reports of engines.
 
 use std::str::FromStr;
 use std::sync::Arc;
 
-/// Most tokens that count for a request until the index shows that its engine works on it.
+/// Maximum number of tokens charged for a request until the index confirms that its engine is computing it.
 pub(super) const MAX_UNPROVEN_TOKENS: u32 = 128 << 10;
 /// Older reports are ignored.
 const REPORT_VALID_US: u64 = 5_000_000;
 /// Time after which a waiting request is overdue.
 const OVERDUE_US: u64 = 120_000_000;
-/// Blocks at the beginning of a prompt that are all marks, and the tokens between two later marks.
-const DENSE_MARKS: usize = 32;
-const MARK_TOKENS: u32 = 256;
+/// Number of leading blocks that are all sampled, and the distance between later samples in tokens.
+const DENSE_PREFIXES: usize = 32;
+const PREFIX_STRIDE_TOKENS: u32 = 256;
 
 /// Phases of a request that an engine works on.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -72,39 +72,41 @@ impl LoadReport {
 /// Id of a request in the whole cluster.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId {
-    /// Random id of the process that got the request.
+    /// Random id of the process that received the request.
     pub origin: u64,
     /// Number of the request there.
     pub number: u64,
 }
 
-/// A beginning of a prompt. Two prompts with an equal mark are equal up to there.
+/// A prefix of a prompt. Two prompts with an equal hashed prefix are equal up to there.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub struct Mark {
+pub struct HashedPrefix {
     /// Its length.
     pub tokens: u32,
     /// Hash of its last block, or a digest of its text.
     pub hash: u64,
 }
 
-impl Mark {
-    /// The marks of a prompt with these blocks: a sample that is the same for all prompts, and the last block.
+impl HashedPrefix {
+    /// The hashed prefixes of a prompt with these blocks: a sample that is the same for all prompts, and the last
+    /// block.
     pub fn of_blocks(blocks: &[u64], block_tokens: u32) -> Arc<[Self]> {
-        let stride = (MARK_TOKENS / block_tokens.max(1)).max(1) as usize;
-        let is_mark = |count: usize| count <= DENSE_MARKS || count.is_multiple_of(stride) || count == blocks.len();
-        let mark =
+        let stride = (PREFIX_STRIDE_TOKENS / block_tokens.max(1)).max(1) as usize;
+        let is_sampled =
+            |count: usize| count <= DENSE_PREFIXES || count.is_multiple_of(stride) || count == blocks.len();
+        let prefix =
             |(hash, count): (&u64, usize)| Self { tokens: block_tokens.saturating_mul(count as u32), hash: *hash };
-        blocks.iter().zip(1..).filter(|(_, count)| is_mark(*count)).map(mark).collect()
+        blocks.iter().zip(1..).filter(|(_, count)| is_sampled(*count)).map(prefix).collect()
     }
 }
 
-/// What the marks of a prompt are.
+/// How the prefixes of a prompt were hashed.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
-pub enum MarkKind {
+pub enum PrefixKind {
     /// Digests of its text, with estimated lengths.
     #[default]
     Digests,
-    /// Blocks at its beginning.
+    /// The leading blocks of the prompt.
     FirstBlocks,
     /// Blocks up to its last full one, so that the index shows when it is computed.
     AllBlocks,
@@ -117,25 +119,25 @@ pub struct Request {
     pub id: RequestId,
     /// Tokens of the prompt, at least 1.
     pub tokens: u32,
-    /// Beginnings of the prompt, the shortest first.
-    pub marks: Arc<[Mark]>,
-    /// What the marks are.
-    pub mark_kind: MarkKind,
+    /// Prefixes of the prompt, the shortest first.
+    pub prefixes: Arc<[HashedPrefix]>,
+    /// How `prefixes` were hashed.
+    pub prefix_kind: PrefixKind,
     /// Adapter under which the index has the blocks; empty for the base model.
     pub adapter: Arc<str>,
     /// Decides ties. It is the same for all turns of a conversation.
     pub conversation: u64,
     /// Tokens of the system prompt and the tools, if the request is the first turn of an agent; otherwise 0.
-    pub preamble_tokens: u32,
+    pub system_prompt_tokens: u32,
     /// The room that it asks for in a cache.
     pub claim: Claim,
 }
 
-/// What admission knows of a request. The default asks for no room.
+/// A request's claim on cache capacity, for admission control. The default claims nothing.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Claim {
-    /// Beginnings of the prompt, about 512 tokens apart, the shortest first. Unlike blocks, they need no tokenizer.
-    pub outline: Arc<[Mark]>,
+    /// Prefixes of the prompt, about 512 tokens apart, the shortest first. Unlike blocks, they need no tokenizer.
+    pub outline: Arc<[HashedPrefix]>,
     /// Tokens of the prompt.
     pub tokens: u32,
     /// Identifies the request while it waits.
@@ -144,35 +146,35 @@ pub struct Claim {
     pub pool: u64,
     /// Hash of its client.
     pub client: u64,
-    /// Higher ones go first.
+    /// Requests with a higher priority are admitted first.
     pub priority: u8,
     /// True if admission control is on for it.
     pub may_wait: bool,
-    /// Time that it has waited, in microseconds.
+    /// Time that the request has waited, in microseconds.
     pub waited_us: u64,
 }
 
 impl Claim {
-    /// True if long-running conversations give up their place for the request.
+    /// True if long-running conversations give up their reservation for the request.
     pub(super) fn is_overdue(&self) -> bool {
         self.priority > 0 || self.waited_us >= OVERDUE_US
     }
 }
 
-/// Engine that may get a request.
+/// Engine that may receive a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
     /// Name of the engine.
     pub engine: Arc<str>,
     /// Its role.
     pub role: Role,
-    /// True if the index shows what the engine computes.
+    /// True if the engine reports its cache to the index.
     pub reports_cache: bool,
     /// Leading tokens of the prompt that the engine has, in any tier.
     pub cached_tokens: u32,
-    /// Time to load those of them that aren't on the GPU, as the tokens that could be computed in it.
+    /// Time to load the cached tokens that aren't on the GPU, expressed in computed tokens.
     pub load_tokens: u32,
-    /// What the engine could pull from a peer.
+    /// The prefix that the engine could pull from a peer.
     pub pull: Pull,
     /// Tokens that it can keep for conversations; 0 if that isn't known.
     pub capacity_tokens: u32,
@@ -191,7 +193,7 @@ pub struct Pull {
     pub time_us: u32,
 }
 
-/// What decides the wait on an engine that runs only a few requests at once. The default is an engine without a limit.
+/// The slots of an engine that runs only a few requests at once. The default is an engine without a limit.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Slots {
     /// Requests that can run at once; 0 for no limit.
@@ -202,10 +204,10 @@ pub struct Slots {
     pub must_load_model: bool,
 }
 
-/// A request with its engine. It has all that another node needs to count the request.
+/// The assignment of a request to an engine, with all data that peers need for their ledgers.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Booking {
-    /// The request, with only the marks that the engine lacked.
+pub struct Assignment {
+    /// The request, with only the hashed prefixes that the engine lacked.
     pub request: Request,
     /// Engine that computes the prompt.
     pub engine: Arc<str>,
@@ -215,7 +217,7 @@ pub struct Booking {
     pub uncached: u32,
     /// True if the engine first pulls a prefix, which isn't part of `uncached`.
     pub pulls: bool,
-    /// True if the index shows what the engine computes.
+    /// True if the engine reports its cache to the index.
     pub reports_cache: bool,
     /// [`Candidate::capacity_tokens`] of the engine that generates the answer.
     pub capacity_tokens: u32,
@@ -244,19 +246,21 @@ pub struct Deferral {
     pub remaining_tokens: u32,
     /// The part of the remaining tokens that hasn't been sent.
     pub unsent_tokens: u32,
-    /// Sum of the lengths of the slices that have been sent. The engine's metrics count that many additional cache hits.
+    /// Sum of the lengths of the slices that have been sent. The engine's metrics count that many additional cache
+    /// hits.
     pub repeated_tokens: u64,
 }
 
-/// What has become of a request.
+/// A change in the state of a request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Progress {
-    /// The marks are known up to the last block, so that the end of the prefill can be recognized in the index.
-    Tokenized(Arc<[Mark]>),
-    /// The origin will tell when the request has ended.
-    Followed,
+    /// The hashed prefixes are known up to the last block, so that the end of the prefill can be recognized in the
+    /// index.
+    Tokenized(Arc<[HashedPrefix]>),
+    /// The origin tracks the response, and will publish its end.
+    Tracked,
     /// The origin sees no more of the request, which may go on.
-    Unfollowed,
+    Untracked,
     /// The proxy holds the request, or sends its prompt in slices.
     Deferred(Deferral),
     /// The engine has the request that was deferred.

@@ -1,22 +1,22 @@
 //! The requests in flight of one tenant, on all its engines and through all nodes.
 //!
-//! Every node has a ledger. Only the node that got a request, its *origin*, tells the others what becomes of it. Its
-//! messages may be lost, late or repeated: a repeated one changes nothing, and what a lost one would have said is also
-//! seen in the index, or expires.
+//! Every node has a ledger. Only the node that received a request, its *origin*, publishes the request's progress.
+//! Updates may be lost, delayed or duplicated. Duplicates have no effect. After a lost update, the ledger infers the
+//! progress from the index, or the entry expires.
 
 mod order;
 
 use crate::pick::admission::{EngineState, Queue, Wait};
 use crate::pick::cost::{Costs, Pulled, Terms};
-use crate::pick::engine::{EngineWork, History, marks_after};
-use crate::pick::fading::FadingSum;
+use crate::pick::decaying::DecayingSum;
+use crate::pick::engine::{EngineWork, History, prefixes_after};
 use crate::pick::input::{
-    Booking, Candidate, Claim, LoadReport, MAX_UNPROVEN_TOKENS, MarkKind, Order, Progress, Request, RequestId, Role,
-    Slots,
+    Assignment, Candidate, Claim, LoadReport, MAX_UNPROVEN_TOKENS, Order, PrefixKind, Progress, Request, RequestId,
+    Role, Slots,
 };
 use crate::pick::order::MIN_SLICED_TOKENS;
-use crate::pick::pace::Pace;
-use crate::pick::places::{Place, Places};
+use crate::pick::reservations::{Reservation, Reservations};
+use crate::pick::token_time::TokenTime;
 use hashbrown::HashMap;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashSet};
@@ -28,21 +28,22 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 const MEAN_REQUESTS: f64 = 50.0;
 /// Time over which the rate of short requests is averaged.
 const SHORT_REQUEST_SECONDS: u64 = 60;
-/// Most tokens that count for a request that may be rejected unseen, so that it does little harm then.
+/// Maximum number of tokens charged for a request whose rejection would go unnoticed.
 const MAX_UNSEEN_TOKENS: u32 = 8_192;
 /// Time after which a choice is withdrawn that the origin hasn't confirmed.
 const CONFIRM_US: u64 = 1_000_000;
-/// Time for which a request is known after the last that is expected of it, so that a late message doesn't bring it back.
+/// Time for which a request is known after the last that is expected of it, so that a late message doesn't bring it
+/// back.
 const KNOWN_US: u64 = 10_000_000;
-/// Longest time that a request counts as running.
-const FOLLOW_US: u64 = 1_800_000_000;
+/// Maximum time for which a request is tracked as running.
+const TRACK_US: u64 = 1_800_000_000;
 /// Time without a request after which an engine is forgotten that this node has in no pool.
 const UNUSED_US: u64 = 60_000_000;
 /// Interval at which old requests are removed.
 const SWEEP_INTERVAL_US: u64 = 500_000;
-/// Most candidates of a request whose costs are kept, besides the one with the longest match.
+/// Maximum number of candidates of a request whose costs are kept, besides the one with the longest match.
 const MAX_ESTIMATES: usize = 6;
-/// Most requests that are known. Further ones get an engine, but aren't counted.
+/// Maximum number of requests in the ledger. Further requests are routed, but not recorded.
 const MAX_REQUESTS: usize = 250_000;
 
 /// Engines for a request.
@@ -60,31 +61,31 @@ pub struct Choice {
     pub waited_us: u64,
 }
 
-/// What a request would cost on a candidate.
+/// The estimated cost of a request on a candidate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Estimate {
     /// The engine and its rank.
     pub replica: Arc<str>,
-    /// Tokens of the prompt that it has.
+    /// Tokens of the prompt that the candidate has cached.
     pub cached_tokens: u32,
-    /// Tokens of other prompts that it has to compute first.
+    /// Tokens of other prompts that the candidate must compute first.
     pub queued_tokens: u32,
     /// Result of the cost function, in tokens of a typical engine.
     pub cost: u32,
 }
 
 impl Choice {
-    /// What is to be counted for the request; `None` if the positions aren't those of these candidates.
-    pub fn booking(self, request: &Request, candidates: &[Candidate]) -> Option<Booking> {
+    /// Converts the choice to an assignment; `None` if its positions don't match `candidates`.
+    pub fn assignment(self, request: &Request, candidates: &[Candidate]) -> Option<Assignment> {
         let chosen = candidates.get(self.engine)?;
         let computing = candidates.get(self.prefill.unwrap_or(self.engine))?;
-        let is_seen = computing.reports_cache && request.mark_kind != MarkKind::Digests;
+        let is_seen = computing.reports_cache && request.prefix_kind != PrefixKind::Digests;
         let limit = if is_seen { MAX_UNPROVEN_TOKENS } else { MAX_UNSEEN_TOKENS };
-        let marks = marks_after(&request.marks, computing.cached_tokens).into();
+        let prefixes = prefixes_after(&request.prefixes, computing.cached_tokens).into();
         let claim = Claim { waited_us: self.waited_us, ..request.claim.clone() };
-        Some(Booking {
+        Some(Assignment {
             capacity_tokens: chosen.capacity_tokens,
-            request: Request { marks, claim, tokens: request.tokens.min(limit), ..request.clone() },
+            request: Request { prefixes, claim, tokens: request.tokens.min(limit), ..request.clone() },
             engine: Arc::clone(&computing.engine),
             decoder: self.prefill.map(|_| Arc::clone(&chosen.engine)),
             uncached: self.uncached.min(limit),
@@ -98,26 +99,26 @@ impl Choice {
 /// A request in flight, for a node that has missed its messages.
 #[derive(Clone, Debug, PartialEq)]
 pub struct OpenRequest {
-    /// The request. If its prompt is computed, it has neither marks nor uncached tokens.
-    pub booking: Booking,
+    /// The request. If its prompt is computed, it has neither hashed prefixes nor uncached tokens.
+    pub assignment: Assignment,
     /// Time since it was sent, in microseconds.
     pub age_us: u64,
-    /// True if its origin will tell when it has ended.
-    pub is_followed: bool,
+    /// True if the origin will publish the end of the request.
+    pub is_tracked: bool,
 }
 
-/// What a ledger counts for an engine.
+/// An engine's load according to the ledger.
 #[derive(Copy, Clone, Debug, PartialEq)]
 pub struct Work {
-    /// Prompt tokens that it has yet to compute.
+    /// Prompt tokens that the engine has yet to compute.
     pub queued_tokens: f64,
     /// Prompt tokens of the requests that gateways show to be in flight.
-    pub followed_tokens: f64,
+    pub tracked_tokens: f64,
     /// Its time for a token, relative to a typical engine.
-    pub pace: f64,
+    pub token_time: f64,
 }
 
-/// What would be lost if an engine stopped.
+/// The requests and conversations that depend on an engine.
 #[derive(Copy, Clone, Debug, Default)]
 pub struct Occupancy {
     /// Requests in flight whose responses a node observes.
@@ -135,7 +136,7 @@ enum State {
     /// This ledger has chosen the engine, but the origin may have given up waiting for that.
     Proposed,
     Sent,
-    Followed,
+    Tracked,
     Ended,
 }
 
@@ -150,7 +151,7 @@ struct Entry {
     expires_us: u64,
 }
 
-/// What the engines of one pool and model have in common.
+/// State shared by the engines of one pool and model.
 #[derive(Debug, Default)]
 struct PoolWork {
     /// Uncached tokens of a request, as a moving average.
@@ -158,12 +159,12 @@ struct PoolWork {
     /// Requests in that average.
     averaged: f64,
     /// Microseconds for a token on a typical engine, as of the last sweep.
-    typical_pace: Option<f64>,
+    typical_token_time: Option<f64>,
     /// Recent requests that would overtake a sliced prompt.
-    short_requests: FadingSum<SHORT_REQUEST_SECONDS>,
+    short_requests: DecayingSum<SHORT_REQUEST_SECONDS>,
 }
 
-/// What a node knows of the work of a tenant's engines, which it tells apart by name.
+/// Tracks the work in flight on a tenant's engines, by engine name.
 #[derive(Debug, Default)]
 pub struct Ledger {
     engines: BTreeMap<Arc<str>, EngineWork>,
@@ -171,17 +172,17 @@ pub struct Ledger {
     /// By [`EngineWork::pool`].
     pools: HashMap<u64, PoolWork>,
     swept_us: u64,
-    places: Places,
+    reservations: Reservations,
     queue: Queue,
     /// Of the latest choice.
     estimates: Vec<Estimate>,
 }
 
 impl Ledger {
-    /// Creates a ledger whose places take at most so many bytes.
-    pub fn with_place_bytes(max_bytes: usize) -> Self {
+    /// Creates a ledger whose reservations take at most `max_bytes` of memory.
+    pub fn with_reservation_bytes(max_bytes: usize) -> Self {
         let mut ledger = Self::default();
-        ledger.places.max_bytes = Some(max_bytes);
+        ledger.reservations.max_bytes = Some(max_bytes);
         ledger
     }
 
@@ -192,12 +193,14 @@ impl Ledger {
         self.pools.retain(|pool, _| used.contains(pool));
     }
 
-    /// Puts an engine into a pool, given by a hash. Its pace is compared with that of the other engines there.
+    /// Puts an engine into a pool, given by a hash. Its time per token is compared with that of the other engines
+    /// there.
     pub fn set_pool(&mut self, engine: &Arc<str>, pool: u64) {
         self.engine(engine).pool = pool;
     }
 
-    /// Uncached tokens of the longest prompt that may be in progress, for any node, on the engines whose names have a prefix.
+    /// Uncached tokens of the longest prompt that may be in progress, for any node, on the engines whose names have a
+    /// prefix.
     pub fn longest_prefill(&self, prefix: &str) -> u32 {
         let from_prefix = self.engines.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
         let engines = from_prefix.take_while(|(name, _)| name.starts_with(prefix));
@@ -223,12 +226,12 @@ impl Ledger {
         let claim = Claim { waited_us: self.queue.waited_us(now_us, &request.claim), ..request.claim.clone() };
         let state = |candidate: &Candidate| match self.engines.get(&candidate.engine) {
             Some(engine) => EngineState {
-                cached_tokens: engine.with_sent_marks(request, candidate.cached_tokens),
+                cached_tokens: engine.with_sent_prefixes(request, candidate.cached_tokens),
                 is_idle: engine.is_idle(now_us),
             },
             None => EngineState { cached_tokens: candidate.cached_tokens, is_idle: false },
         };
-        let Some(positions) = self.queue.admit(now_us, &self.places, &claim, candidates, state)? else {
+        let Some(positions) = self.queue.admit(now_us, &self.reservations, &claim, candidates, state)? else {
             return Ok(self.choose(now_us, request, candidates, is_cached));
         };
         let allowed: Vec<_> = positions.iter().map(|at| candidates[*at].clone()).collect();
@@ -240,8 +243,9 @@ impl Ledger {
         }))
     }
 
-    /// Chooses the engines for a request, and counts it until [`Ledger::book`] confirms or changes that. `is_cached` tells
-    /// whether an engine has the block of an adapter, according to the index. `None` if no candidate generates answers.
+    /// Chooses the engines for a request, and records the choice provisionally until [`Ledger::assign`] confirms or
+    /// replaces it. `is_cached` returns whether an engine has the block of an adapter, according to the index. `None`
+    /// if no candidate generates answers.
     pub fn choose(
         &mut self,
         now_us: u64,
@@ -270,7 +274,7 @@ impl Ledger {
         let pulls = pulled.tokens > 0;
         let choice = Choice { engine, prefill, uncached: uncached as u32, pulls, waited_us: request.claim.waited_us };
         if !self.requests.contains_key(&request.id) {
-            self.insert(now_us, 0, choice.booking(request, candidates)?, State::Proposed);
+            self.insert(now_us, 0, choice.assignment(request, candidates)?, State::Proposed);
         }
         Some(choice)
     }
@@ -280,7 +284,7 @@ impl Ledger {
         std::mem::take(&mut self.estimates)
     }
 
-    /// Positions of the `count` best candidates of each role, in their order. It counts nothing.
+    /// Positions of the `count` best candidates of each role, in their order. The request is not recorded.
     pub fn shortlist(&mut self, now_us: u64, request: &Request, candidates: &[Candidate], count: usize) -> Vec<usize> {
         let terms = self.terms_without_progress(now_us, request, candidates);
         let costs = Costs::new(&terms);
@@ -297,114 +301,117 @@ impl Ledger {
         best
     }
 
-    /// Counts a request that its origin has just sent.
-    pub fn book(&mut self, now_us: u64, booking: Booking) {
-        let id = booking.request.id;
+    /// Records a request that its origin has just sent.
+    pub fn assign(&mut self, now_us: u64, assignment: Assignment) {
+        let id = assignment.request.id;
         if let Some(entry) = self.requests.get_mut(&id) {
             if entry.state != State::Proposed {
                 return;
             }
-            if entry.engine == booking.engine && entry.holder == *booking.decoder.as_ref().unwrap_or(&booking.engine) {
+            if entry.engine == assignment.engine
+                && entry.holder == *assignment.decoder.as_ref().unwrap_or(&assignment.engine)
+            {
                 entry.state = State::Sent;
                 entry.expires_us = now_us + KNOWN_US;
                 return;
             }
             self.update(now_us, id, &Progress::Rejected);
         }
-        self.insert(now_us, 0, booking, State::Sent);
+        self.insert(now_us, 0, assignment, State::Sent);
     }
 
     /// Records how a request goes on.
     pub fn update(&mut self, now_us: u64, id: RequestId, progress: &Progress) {
         let engine = self.requests.get(&id).map(|entry| &*entry.engine);
-        let typical_pace = self.typical_pace(now_us, self.pool_of(engine));
+        let typical_token_time = self.typical_token_time(now_us, self.pool_of(engine));
         let Some(entry) = self.requests.get_mut(&id).filter(|entry| entry.state != State::Ended) else {
             return;
         };
         let state = match progress {
             // The engine isn't certain, so the choice is left to expire.
-            Progress::Followed | Progress::Unfollowed if entry.state == State::Proposed => return,
-            Progress::Followed => State::Followed,
-            Progress::Unfollowed => State::Sent,
+            Progress::Tracked | Progress::Untracked if entry.state == State::Proposed => return,
+            Progress::Tracked => State::Tracked,
+            Progress::Untracked => State::Sent,
             Progress::Rejected | Progress::Failed | Progress::Ended => State::Ended,
-            // Only the end of a followed request is certain to remove its deferral.
-            Progress::Deferred(_) if entry.state != State::Followed => return,
+            // Only the end of a tracked request is certain to remove its deferral.
+            Progress::Deferred(_) if entry.state != State::Tracked => return,
             Progress::Tokenized(_) | Progress::Deferred(_) | Progress::Released | Progress::FirstToken => entry.state,
         };
         if let Some(engine) = self.engines.get_mut(&entry.engine) {
             match progress {
-                Progress::Tokenized(marks) => engine.tokenized(id, marks),
-                Progress::FirstToken => engine.first_token(now_us, id, typical_pace),
+                Progress::Tokenized(prefixes) => engine.tokenized(id, prefixes),
+                Progress::FirstToken => engine.first_token(now_us, id, typical_token_time),
                 Progress::Rejected => engine.cancel(now_us, id),
                 Progress::Failed => engine.fail(now_us, id),
                 Progress::Ended => engine.ended(now_us, id),
-                Progress::Deferred(deferral) => engine.defer(now_us, id, *deferral, typical_pace),
-                Progress::Released | Progress::Unfollowed => engine.release(now_us, id),
-                Progress::Followed => {}
+                Progress::Deferred(deferral) => engine.defer(now_us, id, *deferral, typical_token_time),
+                Progress::Released | Progress::Untracked => engine.release(now_us, id),
+                Progress::Tracked => {}
             }
         }
         if matches!(progress, Progress::Rejected | Progress::Failed) {
-            self.places.withdraw(&entry.holder, id);
+            self.reservations.withdraw(&entry.holder, id);
         }
         if let Some(holder) = self.engines.get_mut(&entry.holder) {
-            match (entry.state == State::Followed, state == State::Followed) {
+            match (entry.state == State::Tracked, state == State::Tracked) {
                 (false, true) => holder.slots.begin(now_us),
                 (true, false) => holder.slots.end(now_us, entry.sent_us),
                 _ => {}
             }
             let tokens = f64::from(entry.tokens);
-            if entry.state == State::Followed {
-                holder.followed_tokens = (holder.followed_tokens - tokens).max(0.0);
+            if entry.state == State::Tracked {
+                holder.tracked_tokens = (holder.tracked_tokens - tokens).max(0.0);
             }
             match state {
-                State::Followed => holder.followed_tokens += tokens,
+                State::Tracked => holder.tracked_tokens += tokens,
                 State::Ended => holder.tokens_since_report -= tokens,
                 State::Proposed | State::Sent => {}
             }
         }
         if state != entry.state {
             entry.state = state;
-            entry.expires_us = now_us + if state == State::Followed { FOLLOW_US } else { KNOWN_US };
+            entry.expires_us = now_us + if state == State::Tracked { TRACK_US } else { KNOWN_US };
         }
     }
 
     /// Records that nothing more will be heard of the requests of an origin.
     pub fn lose_origin(&mut self, now_us: u64, origin: u64) {
-        let followed = self.requests.iter().filter(|(id, entry)| id.origin == origin && entry.state == State::Followed);
-        for id in followed.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.update(now_us, id, &Progress::Unfollowed);
+        let tracked = self.requests.iter().filter(|(id, entry)| id.origin == origin && entry.state == State::Tracked);
+        for id in tracked.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.update(now_us, id, &Progress::Untracked);
         }
     }
 
-    /// Follows the progress of all engines, and forgets old requests. Call it a few times a second. `is_cached` is as for
-    /// [`Ledger::choose`].
+    /// Tracks the progress of all engines, and forgets old requests. Call it a few times a second. `is_cached` is as
+    /// for [`Ledger::choose`].
     pub fn maintain(&mut self, now_us: u64, is_cached: impl Fn(&str, &str, u64) -> bool) {
         let pools: HashSet<u64> = self.engines.values().map(|engine| engine.pool).collect();
-        let paces: HashMap<u64, f64> = pools.into_iter().map(|pool| (pool, self.typical_pace(now_us, pool))).collect();
+        let token_times: HashMap<u64, f64> =
+            pools.into_iter().map(|pool| (pool, self.typical_token_time(now_us, pool))).collect();
         for (name, engine) in &mut self.engines {
-            let typical_pace = paces[&engine.pool];
-            engine.advance(now_us, typical_pace, |adapter, block| is_cached(name, adapter, block));
+            let typical_token_time = token_times[&engine.pool];
+            engine.advance(now_us, typical_token_time, |adapter, block| is_cached(name, adapter, block));
         }
         if now_us < self.swept_us + SWEEP_INTERVAL_US {
             return;
         }
         let elapsed_us = now_us - std::mem::replace(&mut self.swept_us, now_us);
-        self.forget_typical_paces();
+        self.forget_typical_token_times();
         self.queue.sweep(now_us);
-        let is_in_flight = |Place { request, engine, .. }: &Place| {
+        let is_in_flight = |Reservation { request, engine, .. }: &Reservation| {
             let entry = self.requests.get(request);
             let computing = entry.map_or(engine, |entry| &entry.engine);
-            entry.is_some_and(|entry| entry.state == State::Followed)
+            entry.is_some_and(|entry| entry.state == State::Tracked)
                 || self.engines.get(computing).is_some_and(|engine| engine.has(*request))
         };
         let running =
             |name: &str| self.engines.get(name).and_then(|engine| engine.running_tokens(now_us)).unwrap_or(0.0);
-        self.places.sweep(now_us, elapsed_us, is_in_flight, running);
+        self.reservations.sweep(now_us, elapsed_us, is_in_flight, running);
         let overdue = self.requests.iter().filter(|(_, entry)| now_us >= entry.expires_us);
         for (id, state) in overdue.map(|(id, entry)| (*id, entry.state)).collect::<Vec<_>>() {
             match state {
                 State::Proposed => self.update(now_us, id, &Progress::Rejected),
-                State::Followed => self.update(now_us, id, &Progress::Unfollowed),
+                State::Tracked => self.update(now_us, id, &Progress::Untracked),
                 State::Sent | State::Ended => {}
             }
             self.requests.remove(&id);
@@ -427,25 +434,25 @@ impl Ledger {
         working
     }
 
-    /// The requests whose prompts aren't computed yet, and those that this node follows; the oldest first. `origin` is that
-    /// of this node, which can't vouch for the end of others.
+    /// The requests with an unfinished prefill and the requests that this node tracks, oldest first. `origin`
+    /// identifies this node, which can publish the end of its own requests only.
     pub fn open_requests(&self, now_us: u64, origin: u64) -> Vec<OpenRequest> {
         let state = |id: &RequestId| self.requests.get(id).map_or(State::Sent, |entry| entry.state);
-        let is_followed = |id: &RequestId| id.origin == origin && state(id) == State::Followed;
-        let open = |booking: Booking, sent_us: u64| OpenRequest {
-            is_followed: is_followed(&booking.request.id),
+        let is_tracked = |id: &RequestId| id.origin == origin && state(id) == State::Tracked;
+        let open = |assignment: Assignment, sent_us: u64| OpenRequest {
+            is_tracked: is_tracked(&assignment.request.id),
             age_us: now_us.saturating_sub(sent_us),
-            booking,
+            assignment,
         };
         let mut all = HashMap::new();
         for queued in self.engines.values().flat_map(EngineWork::queue) {
-            let id = queued.booking.request.id;
+            let id = queued.assignment.request.id;
             if state(&id) != State::Proposed {
-                all.insert(id, open(queued.booking.clone(), queued.sent_us));
+                all.insert(id, open(queued.assignment.clone(), queued.sent_us));
             }
         }
-        for (id, entry) in self.requests.iter().filter(|(id, _)| is_followed(id)) {
-            let booking = || Booking {
+        for (id, entry) in self.requests.iter().filter(|(id, _)| is_tracked(id)) {
+            let assignment = || Assignment {
                 request: Request { id: *id, tokens: entry.tokens, ..Request::default() },
                 engine: Arc::clone(&entry.holder),
                 decoder: None,
@@ -455,39 +462,39 @@ impl Ledger {
                 capacity_tokens: 0,
                 order: Order::Unchanged,
             };
-            all.entry(*id).or_insert_with(|| open(booking(), entry.sent_us));
+            all.entry(*id).or_insert_with(|| open(assignment(), entry.sent_us));
         }
         let mut all: Vec<_> = all.into_values().collect();
-        all.sort_by_key(|open| (std::cmp::Reverse(open.age_us), open.booking.request.id.number));
+        all.sort_by_key(|open| (std::cmp::Reverse(open.age_us), open.assignment.request.id.number));
         all
     }
 
-    /// Counts a request that another node knows, unless this one knows it too.
+    /// Adds a request from a peer's snapshot, unless the ledger already contains it.
     pub fn restore(&mut self, now_us: u64, open: OpenRequest) {
-        let id = open.booking.request.id;
+        let id = open.assignment.request.id;
         if self.requests.get(&id).is_some_and(|entry| entry.state == State::Proposed) {
-            self.book(now_us, open.booking);
+            self.assign(now_us, open.assignment);
         } else if !self.requests.contains_key(&id) {
-            self.insert(now_us, open.age_us.max(1), open.booking, State::Sent);
+            self.insert(now_us, open.age_us.max(1), open.assignment, State::Sent);
         }
-        if open.is_followed {
-            self.update(now_us, id, &Progress::Followed);
+        if open.is_tracked {
+            self.update(now_us, id, &Progress::Tracked);
         }
     }
 
-    /// The places of the live conversations.
-    pub fn places(&self) -> impl Iterator<Item = &Place> {
-        self.places.counting()
+    /// The reservations of the live conversations.
+    pub fn reservations(&self) -> impl Iterator<Item = &Reservation> {
+        self.reservations.counting()
     }
 
-    /// Adds a place that another node knows, unless this one knows its conversation.
-    pub fn restore_place(&mut self, now_us: u64, place: Place) {
-        self.places.restore(now_us, place);
+    /// Adds a reservation that another node knows, unless this one knows its conversation.
+    pub fn restore_reservation(&mut self, now_us: u64, reservation: Reservation) {
+        self.reservations.restore(now_us, reservation);
     }
 
-    /// Tokens of the conversations that have a place on some engines, or wait for one.
+    /// Tokens of the conversations that have a reservation on some engines, or wait for one.
     pub fn live_tokens(&self, engines: &HashSet<&str>) -> f64 {
-        let mut sum = engines.iter().map(|engine| self.places.tokens(engine)).sum();
+        let mut sum = engines.iter().map(|engine| self.reservations.tokens(engine)).sum();
         for (engine, tokens) in self.queue.tokens() {
             if engines.contains(&**engine) {
                 sum += tokens;
@@ -502,23 +509,23 @@ impl Ledger {
         for (name, engine) in &self.engines {
             all.entry(Arc::clone(name)).or_default().used_us = engine.used_us;
         }
-        for entry in self.requests.values().filter(|entry| entry.state == State::Followed) {
+        for entry in self.requests.values().filter(|entry| entry.state == State::Tracked) {
             all.entry(Arc::clone(&entry.holder)).or_default().requests += 1;
             // The ledger isn't told when the decode engine has read the blocks.
             if entry.engine != entry.holder {
                 all.entry(Arc::clone(&entry.engine)).or_default().requests += 1;
             }
         }
-        for place in self.places.counting() {
-            all.entry(Arc::clone(&place.engine)).or_default().conversations += 1;
+        for reservation in self.reservations.counting() {
+            all.entry(Arc::clone(&reservation.engine)).or_default().conversations += 1;
         }
-        for (name, tokens) in self.places.exclusive_tokens() {
+        for (name, tokens) in self.reservations.exclusive_tokens() {
             all.entry(Arc::clone(name)).or_default().exclusive_tokens = tokens;
         }
         all
     }
 
-    /// What each engine has got and done recently.
+    /// The recent work of each engine.
     pub fn histories(&self, now_us: u64) -> Vec<(Arc<str>, History)> {
         self.engines.iter().map(|(name, engine)| (Arc::clone(name), engine.history(now_us))).collect()
     }
@@ -526,52 +533,57 @@ impl Ledger {
     /// Takes over what another node knows of an engine, as far as that is more.
     pub fn merge_history(&mut self, now_us: u64, engine: &Arc<str>, history: History) {
         self.engine(engine).merge(now_us, history);
-        self.forget_typical_paces();
+        self.forget_typical_token_times();
     }
 
-    /// What is counted for an engine.
+    /// Returns an engine's load.
     pub fn work(&mut self, now_us: u64, engine: &Arc<str>) -> Work {
         let pool = self.pool_of(Some(engine));
-        let typical = self.typical_pace(now_us, pool);
+        let typical = self.typical_token_time(now_us, pool);
         let mean_uncached = self.pool(pool).mean_uncached;
         let engine = self.engine(engine);
-        let queued_tokens = engine.queued_tokens(now_us, engine.pace.us_per_token(now_us, typical), mean_uncached);
-        Work { queued_tokens, followed_tokens: engine.followed_tokens, pace: engine.pace.relative(now_us, typical) }
+        let queued_tokens =
+            engine.queued_tokens(now_us, engine.token_time.us_per_token(now_us, typical), mean_uncached);
+        Work {
+            queued_tokens,
+            tracked_tokens: engine.tracked_tokens,
+            token_time: engine.token_time.relative(now_us, typical),
+        }
     }
 
-    fn insert(&mut self, now_us: u64, age_us: u64, booking: Booking, state: State) {
-        let id = booking.request.id;
+    fn insert(&mut self, now_us: u64, age_us: u64, assignment: Assignment, state: State) {
+        let id = assignment.request.id;
         let sent_us = now_us.saturating_sub(age_us);
-        if self.requests.len() >= MAX_REQUESTS || self.engine(&booking.engine).has(id) {
+        if self.requests.len() >= MAX_REQUESTS || self.engine(&assignment.engine).has(id) {
             return;
         }
         let entry = Entry {
             state,
-            engine: Arc::clone(&booking.engine),
-            holder: Arc::clone(booking.decoder.as_ref().unwrap_or(&booking.engine)),
-            tokens: booking.request.tokens,
+            engine: Arc::clone(&assignment.engine),
+            holder: Arc::clone(assignment.decoder.as_ref().unwrap_or(&assignment.engine)),
+            tokens: assignment.request.tokens,
             sent_us,
             expires_us: now_us + if state == State::Proposed { CONFIRM_US } else { KNOWN_US },
         };
         if age_us == 0 {
-            self.queue.remove(&booking.request.claim);
-            self.places.occupy(now_us, &entry.holder, booking.capacity_tokens, id, &booking.request.claim);
+            self.queue.remove(&assignment.request.claim);
+            self.reservations.occupy(now_us, &entry.holder, assignment.capacity_tokens, id, &assignment.request.claim);
             self.engine(&entry.holder).tokens_since_report += f64::from(entry.tokens);
-            if let Some(decoder) = &booking.decoder {
+            if let Some(decoder) = &assignment.decoder {
                 self.engine(decoder).used_us = now_us;
                 // Its metrics count the transferred prompt as a cache hit.
-                self.engine(decoder).deferred.repeated_tokens += u64::from(booking.request.claim.tokens);
+                self.engine(decoder).deferred.repeated_tokens += u64::from(assignment.request.claim.tokens);
             }
             let pool = self.pool(self.pool_of(Some(&entry.engine)));
             pool.averaged = (pool.averaged + 1.0).min(MEAN_REQUESTS);
-            pool.mean_uncached += (f64::from(booking.uncached) - pool.mean_uncached) / pool.averaged;
-            if booking.order != Order::Unchanged && booking.uncached < MIN_SLICED_TOKENS {
+            pool.mean_uncached += (f64::from(assignment.uncached) - pool.mean_uncached) / pool.averaged;
+            if assignment.order != Order::Unchanged && assignment.uncached < MIN_SLICED_TOKENS {
                 pool.short_requests.add(now_us, 1.0);
             }
         }
-        if booking.uncached > 0 {
-            let typical_pace = self.pace_of_pool(now_us, &entry.engine);
-            self.engine(&entry.engine).add(now_us, sent_us, booking, age_us == 0, typical_pace);
+        if assignment.uncached > 0 {
+            let typical_token_time = self.token_time_of_pool(now_us, &entry.engine);
+            self.engine(&entry.engine).add(now_us, sent_us, assignment, age_us == 0, typical_token_time);
         }
         self.requests.insert(id, entry);
     }
@@ -584,10 +596,10 @@ impl Ledger {
         is_cached: impl Fn(&str, &str, u64) -> bool,
     ) -> Vec<Terms> {
         let pool = self.pool_of(candidates.first().map(|first| &*first.engine));
-        let typical_pace = self.typical_pace(now_us, pool);
+        let typical_token_time = self.typical_token_time(now_us, pool);
         for Candidate { engine, .. } in candidates {
             if let Some(work) = self.engines.get_mut(engine) {
-                work.advance(now_us, typical_pace, |adapter, block| is_cached(engine, adapter, block));
+                work.advance(now_us, typical_token_time, |adapter, block| is_cached(engine, adapter, block));
             }
         }
         self.terms_without_progress(now_us, request, candidates)
@@ -595,13 +607,13 @@ impl Ledger {
 
     fn terms_without_progress(&mut self, now_us: u64, request: &Request, candidates: &[Candidate]) -> Vec<Terms> {
         let pool = self.pool_of(candidates.first().map(|first| &*first.engine));
-        let typical = self.typical_pace(now_us, pool);
+        let typical = self.typical_token_time(now_us, pool);
         let mean_uncached = self.pool(pool).mean_uncached;
         let unused = EngineWork::default();
         let terms = |candidate: &Candidate| {
             let engine = self.engines.get(&candidate.engine).unwrap_or(&unused);
-            let us_per_token = engine.pace.us_per_token(now_us, typical);
-            let local = engine.with_sent_marks(request, candidate.cached_tokens);
+            let us_per_token = engine.token_time.us_per_token(now_us, typical);
+            let local = engine.with_sent_prefixes(request, candidate.cached_tokens);
             let pulled = Pulled::if_faster(candidate.pull, request, local, us_per_token, typical);
             let cached = local + pulled.tokens;
             // An engine always computes at least the last token.
@@ -615,13 +627,13 @@ impl Ledger {
                 overtaken,
                 pulled,
                 uncached: f64::from(uncached) + f64::from(candidate.load_tokens),
-                preamble: request.preamble_tokens.saturating_sub(cached).min(uncached).into(),
+                system_prompt: request.system_prompt_tokens.saturating_sub(cached).min(uncached).into(),
                 reports_cache: candidate.reports_cache,
                 running: engine.running_tokens(now_us),
-                followed: engine.followed_tokens,
+                tracked: engine.tracked_tokens,
                 sent: engine.sent_tokens.at(now_us),
                 sent_uncached: engine.sent_uncached.at(now_us),
-                pace: engine.pace.relative(now_us, typical),
+                token_time: engine.token_time.relative(now_us, typical),
             }
         };
         candidates.iter().map(terms).collect()
@@ -632,20 +644,25 @@ impl Ledger {
         if slots.count == 0 {
             return 0.0;
         }
-        let entries = engine.queue().filter_map(|queued| self.requests.get(&queued.booking.request.id));
+        let entries = engine.queue().filter_map(|queued| self.requests.get(&queued.assignment.request.id));
         let starting = entries.filter(|entry| matches!(entry.state, State::Proposed | State::Sent)).count();
         engine.slots.cost_us(now_us, slots, starting as u32)
     }
 
     /// Microseconds for a token on a typical engine of a pool.
-    fn typical_pace(&mut self, now_us: u64, pool: u64) -> f64 {
-        let paces = self.engines.values().filter(|engine| engine.pool == pool).map(|engine| &engine.pace);
-        *self.pools.entry(pool).or_default().typical_pace.get_or_insert_with(|| Pace::typical(now_us, paces))
+    fn typical_token_time(&mut self, now_us: u64, pool: u64) -> f64 {
+        let token_times = self.engines.values().filter(|engine| engine.pool == pool).map(|engine| &engine.token_time);
+        *self
+            .pools
+            .entry(pool)
+            .or_default()
+            .typical_token_time
+            .get_or_insert_with(|| TokenTime::typical(now_us, token_times))
     }
 
-    fn forget_typical_paces(&mut self) {
+    fn forget_typical_token_times(&mut self) {
         for pool in self.pools.values_mut() {
-            pool.typical_pace = None;
+            pool.typical_token_time = None;
         }
     }
 
@@ -665,7 +682,7 @@ impl Ledger {
 
 /// Position of the candidate with the lowest cost, leaving out one role. A hash of the prompt decides ties.
 fn cheapest(request: &Request, candidates: &[Candidate], excluded: Role, cost: impl Fn(usize) -> f64) -> Option<usize> {
-    let seed = request.marks.last().map_or(request.conversation, |mark| mark.hash);
+    let seed = request.prefixes.last().map_or(request.conversation, |prefix| prefix.hash);
     let tiebreaker = |at: usize| xxh3_64_with_seed(candidates[at].engine.as_bytes(), seed);
     let mut best = None;
     let mut lowest_cost = f64::INFINITY;

@@ -1,16 +1,16 @@
-//! Shortest remaining prefill first, with aging. docs/SCHEDULING.md explains it to operators.
+//! Shortest remaining prefill first, with aging. See docs/schedule-prefills.md.
 //!
 //! Each prompt has a *deadline*: its arrival, plus a delay that grows with the time that its remaining prefill takes.
-//! The earliest deadline goes first. After a prompt's deadline, only short prompts overtake it, and only for a grace period.
-//! A prompt is *deferred* while the proxy holds it or sends it in slices. Its origin publishes its deadline, so that all
-//! nodes keep the same order.
+//! The earliest deadline goes first. After a prompt's deadline, only short prompts overtake it, and only for a grace
+//! period. A prompt is *deferred* while the proxy holds it or sends it in slices. Its origin publishes its deadline, so
+//! that all nodes keep the same order.
 
 use crate::pick::input::{Deferral, RequestId};
 
 /// Time for which a prompt can be overtaken, as a multiple of the time for its remaining prefill.
 const DELAY_FACTOR: f64 = 20.0;
-/// Limits of the tokens that count for that time, and of the time itself. Long prompts therefore keep the order of their
-/// arrival: among them, shortest first would gain little and lengthen the longest waits.
+/// Limits of the tokens that count for that time, and of the time itself. Long prompts therefore keep the order of
+/// their arrival: among them, shortest first would gain little and lengthen the longest waits.
 const MAX_DELAY_TOKENS: u32 = 8_192;
 const MAX_DELAY_US: f64 = 30e6;
 /// Time after its deadline for which a sliced prompt still yields to prompts that are shorter than a slice.
@@ -19,13 +19,14 @@ const GRACE_US: u64 = 30_000_000;
 pub(crate) const SLICE_TOKENS: u32 = 4_096;
 /// Fewest uncached tokens of a prompt that is sliced.
 pub(crate) const MIN_SLICED_TOKENS: u32 = SLICE_TOKENS * 3 / 2;
-/// Tokens that an engine may have left when it gets a held prompt, so that it is never idle. Shorter prompts aren't held.
+/// A held prompt is released when this many tokens remain on the engine, so that the engine is never idle. Shorter
+/// prompts aren't held.
 pub(crate) const LOOKAHEAD_TOKENS: u32 = 2_048;
-/// Most parts of a prompt that an engine has at once: the part in progress, and the next one.
+/// Maximum number of parts of a prompt that an engine has at once: the part in progress, and the next one.
 pub(crate) const MAX_PARTS_IN_FLIGHT: usize = 2;
 /// Time without a finished slice after which a prompt no longer holds others back.
 const STALL_US: u64 = 5_000_000;
-/// Most deferred prompts of an engine. Further prompts aren't held.
+/// Maximum number of deferred prompts of an engine. Further prompts aren't held.
 const MAX_DEFERRED: usize = 256;
 
 impl Deferral {
@@ -34,14 +35,14 @@ impl Deferral {
     }
 }
 
-/// The deadline of a prompt that arrived at a time, and has so many tokens left to compute.
+/// The deadline of a prompt, given its arrival time and the tokens left to compute.
 pub(crate) fn deadline_us(arrived_us: u64, remaining_tokens: u32, us_per_token: f64) -> u64 {
     let delay_us = DELAY_FACTOR * f64::from(remaining_tokens.min(MAX_DELAY_TOKENS)) * us_per_token;
     arrived_us.saturating_add(delay_us.min(MAX_DELAY_US) as u64)
 }
 
-/// The deadline of a slice that is sent now, given the deadline of its prompt. A prefill may last much longer than it can be
-/// delayed, and short prompts must not wait for all of it.
+/// The deadline of a slice that is sent now, given the deadline of its prompt. A prefill may last much longer than it
+/// can be delayed, and short prompts must not wait for all of it.
 pub(crate) fn slice_deadline_us(now_us: u64, prompt_deadline_us: u64, us_per_token: f64) -> u64 {
     let as_new_prompt_us = deadline_us(now_us, SLICE_TOKENS, us_per_token);
     as_new_prompt_us.clamp(prompt_deadline_us, prompt_deadline_us.saturating_add(GRACE_US))
@@ -72,7 +73,7 @@ struct Entry {
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct SharedPrefix {
     pub(super) id: RequestId,
-    /// Tokens of that prompt after the shared ones.
+    /// Tokens of that prompt after the shared prefix.
     pub(super) later_tokens: u32,
 }
 
@@ -80,9 +81,9 @@ pub(crate) struct SharedPrefix {
 #[derive(Debug, Default)]
 pub(super) struct DeferredPrompts {
     prompts: Vec<Entry>,
-    /// When the engine last finished a slice, or got one while it had none.
+    /// When the engine last finished a slice, or received a slice while none was in flight.
     progress_us: u64,
-    /// Tokens of other prompts that it has computed since.
+    /// Tokens of other prompts that the engine has computed since.
     pub(super) other_tokens: f64,
     /// Increase of [`Deferral::repeated_tokens`] since this field was last reset.
     pub(super) repeated_tokens: u64,
@@ -138,7 +139,7 @@ impl DeferredPrompts {
         begun.map(|deferral| deferral.remaining_tokens).max().unwrap_or(0)
     }
 
-    /// What a prompt with this deadline would overtake.
+    /// The work that a prompt with this deadline would overtake.
     pub(super) fn overtaken(&self, now_us: u64, deadline_us: u64, us_per_token: f64) -> Overtaken {
         let mut overtaken = Overtaken::default();
         for deferral in self.all() {
@@ -155,7 +156,8 @@ impl DeferredPrompts {
         self.get(id).is_some_and(|own| now_us >= own.deadline_us)
     }
 
-    /// Unsent tokens of the prompts that go before a prompt; `None` if the prompt isn't deferred, or its grace period has ended.
+    /// Unsent tokens of the prompts that go before a prompt; `None` if the prompt isn't deferred, or its grace period
+    /// has ended.
     pub(super) fn unsent_before(&self, now_us: u64, id: RequestId) -> Option<f64> {
         let own = self.get(id).filter(|own| now_us < own.deadline_us.saturating_add(GRACE_US))?;
         let mut tokens = 0.0;

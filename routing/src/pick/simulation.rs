@@ -1,7 +1,7 @@
 //! Three ledgers that exchange their messages over a faulty network, in virtual time. A seed decides everything.
 //!
-//! Messages are lost, late, reordered and repeated, and partitions leave two owners at once. That is worse than the real
-//! channel, which keeps the order and starts again after a loss.
+//! Messages are lost, late, reordered and repeated, and partitions leave two owners at once. That is worse than the
+//! real channel, which keeps the order and starts again after a loss.
 
 use super::tests::{Fleet, blocks, request};
 use super::*;
@@ -19,7 +19,7 @@ const ANSWER_US: u64 = SECOND;
 #[derive(Clone)]
 enum Event {
     /// A message arrives at a node.
-    Booked(usize, Booking),
+    Assigned(usize, Assignment),
     Progress(usize, RequestId, Progress),
     /// A request whose origin has stopped waiting arrives at the owner.
     LateChoose(usize, Request, Vec<Candidate>),
@@ -36,7 +36,7 @@ struct World {
     now_us: u64,
     ledgers: [Ledger; NODES],
     fleet: Fleet,
-    /// Time at which each engine has computed all that it got.
+    /// Time at which each engine finishes its queued work.
     busy_until_us: [u64; ENGINES],
     events: BTreeMap<(u64, u64), Event>,
     count: u64,
@@ -97,16 +97,16 @@ impl World {
             owner = origin;
         }
         let choice = self.ledgers[owner].choose(self.now_us, &request, &candidates, self.fleet.is_cached()).unwrap();
-        let booking = choice.booking(&request, &candidates).unwrap();
-        self.ledgers[origin].book(self.now_us, booking.clone());
-        self.broadcast(origin, |to| Event::Booked(to, booking.clone()));
+        let assignment = choice.assignment(&request, &candidates).unwrap();
+        self.ledgers[origin].assign(self.now_us, assignment.clone());
+        self.broadcast(origin, |to| Event::Assigned(to, assignment.clone()));
 
         let busy_until_us = &mut self.busy_until_us[choice.engine];
         *busy_until_us = self.now_us.max(*busy_until_us) + u64::from(request.tokens) * US_PER_TOKEN;
         let computed_us = *busy_until_us;
         self.waits_us.push(computed_us - self.now_us);
         self.at(computed_us, Event::Computed(choice.engine, chat));
-        self.at(self.now_us, Event::Seen(id, Progress::Followed));
+        self.at(self.now_us, Event::Seen(id, Progress::Tracked));
         self.at(computed_us + ANSWER_US, Event::Seen(id, Progress::Ended));
     }
 
@@ -129,7 +129,7 @@ impl World {
 
     fn handle(&mut self, event: Event) {
         match event {
-            Event::Booked(node, booking) => self.ledgers[node].book(self.now_us, booking),
+            Event::Assigned(node, assignment) => self.ledgers[node].assign(self.now_us, assignment),
             Event::Progress(node, id, progress) => self.ledgers[node].update(self.now_us, id, &progress),
             Event::LateChoose(node, request, candidates) => {
                 self.ledgers[node].choose(self.now_us, &request, &candidates, self.fleet.is_cached());
@@ -152,10 +152,10 @@ impl World {
         }
     }
 
-    /// Queued and followed tokens of each engine, as a node sees them.
+    /// Queued and tracked tokens of each engine, as a node sees them.
     fn work(&mut self, node: usize) -> Vec<(f64, f64)> {
         let work = |name| self.ledgers[node].work(self.now_us, name);
-        self.fleet.names.iter().map(work).map(|work| (work.queued_tokens, work.followed_tokens)).collect()
+        self.fleet.names.iter().map(work).map(|work| (work.queued_tokens, work.tracked_tokens)).collect()
     }
 
     fn take_mean_wait_us(&mut self) -> u64 {

@@ -69,7 +69,7 @@ impl Pool {
         self.last.number += 1;
         let request = Request { id: self.last, ..request };
         let choice = self.ledger.choose(self.now_us, &request, candidates, self.fleet.is_cached()).unwrap();
-        self.ledger.book(self.now_us, choice.booking(&request, candidates).unwrap());
+        self.ledger.assign(self.now_us, choice.assignment(&request, candidates).unwrap());
         choice
     }
 
@@ -118,8 +118,8 @@ impl Pool {
 
 pub(super) fn request(blocks: &[u64]) -> Request {
     let tokens = blocks.len() as u32 * BLOCK + 5;
-    let marks = Mark::of_blocks(blocks, BLOCK);
-    Request { tokens, marks, mark_kind: MarkKind::AllBlocks, ..Request::default() }
+    let prefixes = HashedPrefix::of_blocks(blocks, BLOCK);
+    Request { tokens, prefixes, prefix_kind: PrefixKind::AllBlocks, ..Request::default() }
 }
 
 /// Blocks of a prompt with its own name and `shared` blocks that others have too.
@@ -147,13 +147,13 @@ fn an_engine_always_computes_one_token() {
 
 #[test]
 fn parallel_requests_on_a_new_prefix_stay_together() {
-    for mark_kind in [MarkKind::AllBlocks, MarkKind::Digests] {
+    for prefix_kind in [PrefixKind::AllBlocks, PrefixKind::Digests] {
         let mut pool = Pool::new(8);
         let mut ask = |name| {
             let chat = blocks(400, name, 15);
-            pool.send(Request { mark_kind, ..request(&chat) }, &pool.fleet.candidates(&chat)).engine
+            pool.send(Request { prefix_kind, ..request(&chat) }, &pool.fleet.candidates(&chat)).engine
         };
-        assert_eq!((1..=8).map(&mut ask).collect::<HashSet<_>>().len(), 1, "{mark_kind:?}");
+        assert_eq!((1..=8).map(&mut ask).collect::<HashSet<_>>().len(), 1, "{prefix_kind:?}");
     }
 }
 
@@ -297,7 +297,7 @@ fn a_huge_prompt_counts_fully_only_once_its_engine_works_on_it() {
 }
 
 #[test]
-fn the_first_token_shows_the_pace_of_an_engine_without_a_sidecar() {
+fn the_first_token_shows_the_token_time_of_an_engine_without_a_sidecar() {
     let mut pool = Pool::new(2);
     pool.fleet.sidecars = 0;
     for (name, engine) in (1..=20).zip([0, 1].into_iter().cycle()) {
@@ -306,7 +306,7 @@ fn the_first_token_shows_the_pace_of_an_engine_without_a_sidecar() {
         pool.wait([SECOND / 2, 3 * SECOND / 2][engine]);
         pool.update(&Progress::FirstToken);
     }
-    let [fast, slow] = [0, 1].map(|engine| pool.ledger.work(pool.now_us, &pool.fleet.names[engine]).pace);
+    let [fast, slow] = [0, 1].map(|engine| pool.ledger.work(pool.now_us, &pool.fleet.names[engine]).token_time);
     assert!(slow > 1.3 * fast, "{fast} and {slow}");
 }
 
@@ -356,10 +356,10 @@ fn a_prompt_without_its_last_block_counts_for_the_time_that_it_should_take() {
     for is_tokenized_later in [false, true] {
         let mut pool = Pool::new(1);
         let chat = blocks(0, 1, 100);
-        let known = Request { tokens: 1_600, mark_kind: MarkKind::FirstBlocks, ..request(&chat[..10]) };
+        let known = Request { tokens: 1_600, prefix_kind: PrefixKind::FirstBlocks, ..request(&chat[..10]) };
         pool.send(known, &pool.fleet.candidates(&chat));
         if is_tokenized_later {
-            pool.update(&Progress::Tokenized(request(&chat).marks));
+            pool.update(&Progress::Tokenized(request(&chat).prefixes));
         }
         pool.wait(SECOND / 10);
         assert_eq!(pool.queued(), if is_tokenized_later { 1_600.0 } else { 600.0 });
@@ -422,9 +422,9 @@ fn a_request_counts_until_its_first_token_and_its_end() {
     let mut work_after = |progress| {
         pool.update(&progress);
         let work = pool.ledger.work(pool.now_us, &pool.fleet.names[0]);
-        (work.queued_tokens, work.followed_tokens)
+        (work.queued_tokens, work.tracked_tokens)
     };
-    let works = [Progress::Followed, Progress::FirstToken, Progress::Ended, Progress::Followed].map(&mut work_after);
+    let works = [Progress::Tracked, Progress::FirstToken, Progress::Ended, Progress::Tracked].map(&mut work_after);
     assert_eq!(works, [(165.0, 165.0), (0.0, 165.0), (0.0, 0.0), (0.0, 0.0)]);
 }
 
@@ -437,8 +437,8 @@ fn a_choice_counts_only_if_its_origin_confirms_it() {
     for confirmed in [None, Some(0), Some(1)] {
         let mut ledger = Ledger::default();
         let choice = ledger.choose(SECOND, &request, &candidates, fleet.is_cached()).unwrap();
-        let booked = confirmed.and_then(|engine| Choice { engine, ..choice }.booking(&request, &candidates));
-        booked.into_iter().for_each(|booking| ledger.book(SECOND, booking));
+        let assigned = confirmed.and_then(|engine| Choice { engine, ..choice }.assignment(&request, &candidates));
+        assigned.into_iter().for_each(|assignment| ledger.assign(SECOND, assignment));
         ledger.maintain(3 * SECOND, fleet.is_cached());
         let queued = [0, 1].map(|engine| ledger.work(3 * SECOND, &fleet.names[engine]).queued_tokens);
         assert_eq!(queued, [0, 1].map(|engine| if confirmed == Some(engine) { 165.0 } else { 0.0 }));
@@ -462,12 +462,12 @@ fn an_engine_that_fails_at_once_gets_no_more_than_its_share() {
 }
 
 #[test]
-fn agents_with_one_preamble_start_on_all_engines() {
+fn agents_with_one_system_prompt_start_on_all_engines() {
     let mut pool = Pool::new(4);
     let mut started = [0; 4];
     for agent in 0..12 {
         let prompt: Vec<u64> = (1..=200).chain((1..=20).map(|block| 1_000 * (agent + 1) + block)).collect();
-        let first_turn = Request { preamble_tokens: 200 * BLOCK, ..request(&prompt) };
+        let first_turn = Request { system_prompt_tokens: 200 * BLOCK, ..request(&prompt) };
         let engine = pool.send(first_turn, &pool.fleet.candidates(&prompt)).engine;
         started[engine] += 1;
         pool.computed(engine, &prompt);

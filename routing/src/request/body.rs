@@ -28,8 +28,8 @@ const MAX_INLINE_BYTES: usize = 64 << 10;
 pub(crate) const LARGE_BYTES: usize = 1 << 20;
 const MAX_TURN_WAIT: Duration = Duration::from_secs(3);
 
-/// Body of a request, as far as it was received. The pieces of a body that is too long, or for which there is no memory, are only kept to be
-/// sent on.
+/// Body of a request, as far as it was received. The pieces of a body that is too long, or for which there is no
+/// memory, are only kept to be sent on.
 #[derive(Debug)]
 pub struct RequestBody {
     held: HeldBytes,
@@ -46,8 +46,8 @@ impl RequestBody {
         Self { held, pieces: Vec::new(), bytes: 0, is_readable: true, started: Instant::now() }
     }
 
-    /// Receives a whole body, even if it is too long to be read, since some clients take an early answer for a failure. Returns `None` if it
-    /// takes longer than the timeout.
+    /// Receives a whole body, even if it is too long to be read, since some clients take an early answer for a failure.
+    /// Returns `None` if it takes longer than the timeout.
     pub(crate) async fn receive(mut self, mut body: Body, timeout: Duration) -> Option<Self> {
         let received = async {
             while self.bytes <= MAX_RECEIVED_BYTES {
@@ -65,8 +65,8 @@ impl RequestBody {
         Some(self)
     }
 
-    /// Prepares to read a body of so many bytes. A large one waits while many others of its account are being read or
-    /// sent. If that takes too long and these hold memory, it isn't read for the choice.
+    /// Prepares to read a body of `bytes` bytes. A large body waits while its account has many other large bodies in
+    /// flight. If the wait times out while those bodies hold memory, the request is routed without reading its body.
     pub(crate) async fn wait_for_turn(&mut self, bytes: usize) {
         if bytes > MAX_BYTES {
             self.is_readable = false;
@@ -90,8 +90,8 @@ impl RequestBody {
         self.is_readable
     }
 
-    /// Waits for the next piece. Returns `None`, and stops reading the body for the choice, if the upload has taken long
-    /// and memory is scarce: slow clients must not take the memory of all others.
+    /// Waits for the next piece. Returns `None`, and stops reading the body for the choice, if the upload has taken
+    /// long and memory is scarce: slow clients must not take the memory of all others.
     pub(crate) async fn unless_stalled<T>(&mut self, next: impl Future<Output = T>) -> Option<T> {
         let stalled = async {
             tokio::time::sleep_until(self.started + STALL_LIMIT).await;
@@ -123,7 +123,7 @@ impl RequestBody {
         self.held.is_scarce()
     }
 
-    /// The pieces, and the memory that they count as.
+    /// Returns the chunks and the memory charged for them.
     pub(crate) fn into_pieces(self) -> (Vec<Bytes>, HeldBytes) {
         (self.pieces, self.held)
     }

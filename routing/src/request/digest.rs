@@ -1,8 +1,9 @@
-//! Digests of the beginnings of a prompt, by which it is recognized without its tokens.
+//! Digests of a prompt's prefixes, which identify the prompt without tokenizing it.
 //!
-//! One SHA-256 runs over all that decides the prompt: model, salt, template arguments, tools, and then the messages. Its
-//! value is taken at the end of each message, and after each KiB of text. Two prompts with an equal checkpoint are equal up
-//! to there, except for their deferred tools: agents insert these in the middle of a conversation.
+//! One SHA-256 runs over all inputs of the prompt: model, salt, template arguments, tools, and then the messages. Its
+//! value is taken at the end of each message, and after each KiB of text. Two prompts with an equal checkpoint are
+//! equal up to that position, except for their deferred tools: agents insert such tools in the middle of a
+//! conversation.
 
 use crate::request::prompt::{
     Checkpoint, Content, Conversation, Digest, Digests, Landmark, Prompt, Section, SectionKind, has_reasoning, is_media,
@@ -18,10 +19,10 @@ const CHUNK_BYTES: usize = 1 << 10;
 /// rounding down to a whole chunk would lose much of a short match.
 const SHORT_CHUNK_BYTES: usize = 256;
 const SHORT_PROMPT_BYTES: usize = 4 << 10;
-/// Bytes of text that an image counts as, and the markup of a message.
+/// Size of an image, and of a message's markup, in equivalent bytes of text.
 const MEDIA_BYTES: usize = 4 << 10;
 const MESSAGE_BYTES: usize = 16;
-/// Most sections of a prompt. Later messages aren't compared.
+/// Maximum number of sections of a prompt. Later messages aren't compared.
 const MAX_SECTIONS: usize = 4_096;
 /// Ends a text. It is no byte of UTF-8, so that two texts never look like one.
 const END: u8 = 0xff;

@@ -1,5 +1,5 @@
-//! The fields of a body that can decide its prompt. Each is parsed only if there is memory for it, and all but the
-//! messages only when a parser asks for them.
+//! The body fields that can affect the prompt. Fields are parsed within the memory budget and, except for the messages,
+//! lazily.
 
 use crate::request::memory::HeldBytes;
 use memchr::memchr;
@@ -11,13 +11,14 @@ use std::fmt;
 
 /// Memory of a JSON value.
 const VALUE_BYTES: usize = 160;
-/// Values that an array or object counts as: its first element makes it allocate room for several.
+/// Memory charged for an array or object, in values: its first element makes it allocate room for several.
 const CONTAINER_VALUES: usize = 3;
-/// Most fields of a body. The APIs have fewer than a hundred.
+/// Maximum number of fields of a body. The APIs have fewer than a hundred.
 const MAX_FIELDS: usize = 256;
-/// Beginning of the keys whose text `serde_json` parses as JSON once more, without counting the depth that it has reached.
+/// Beginning of the keys whose text `serde_json` parses as JSON once more, without counting the depth that it has
+/// reached.
 const RESERVED_KEY: &str = "$serde_json::private::";
-/// Most bytes of such a key with all its characters escaped.
+/// Maximum number of bytes of such a key with all its characters escaped.
 const MAX_RESERVED_KEY_BYTES: usize = 256;
 
 /// A field has another type than in the API, isn't safe to parse, or there is no memory for it.
@@ -37,7 +38,7 @@ enum Field<'a> {
 }
 
 impl<'a> Fields<'a> {
-    /// Finds the fields of a JSON object. `memory` gets the memory of those that are parsed.
+    /// Finds the fields of a JSON object. Parsed fields are charged to `memory`.
     pub(super) fn new(body: &'a [u8], memory: Option<HeldBytes>) -> Option<Self> {
         let text = str::from_utf8(body).ok()?;
         let mut fields = Self { all: BTreeMap::new(), memory };
@@ -74,7 +75,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// Parses those of these fields that are present, each with its name.
+    /// Parses each of the named fields that is present, and returns it with its name.
     pub(super) fn named_values(&mut self, names: &[&str]) -> Result<Vec<Value>, Invalid> {
         let named =
             |name: &&str| Some(self.value(name).transpose()?.map(|value| vec![Value::from(*name), value].into()));
@@ -105,7 +106,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Removes a field of an object. Null if it has none, or is no object.
+/// Removes and returns a field. Returns null if the field is missing or `object` is not an object.
 pub(super) fn take(object: &mut Value, name: &str) -> Value {
     object.as_object_mut().and_then(|fields| fields.shift_remove(name)).unwrap_or_default()
 }

@@ -2,7 +2,7 @@
 
 use crate::keys::ClientId;
 use parking_lot::Mutex;
-use prefixd_net::ledger::Ledger;
+use prefixd_net::caller_usage::CallerUsage;
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -10,15 +10,15 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// One in so many bytes of the budget are for the large bodies of an account that are being read or sent.
 const LARGE_SHARE: usize = 8;
 
-/// Memory for the bodies of all requests. It is counted by *account*: a checked key, or else a tenant. An account's usage
-/// may not exceed the free part of the budget, so one account gets at most half.
+/// Memory for the bodies of all requests. It is counted by *account*: a checked key, or else a tenant. An account's
+/// usage may not exceed the free part of the budget, so one account gets at most half.
 #[derive(Clone, Debug)]
 pub(crate) struct BodyMemory(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
     max_bytes: usize,
-    used: Mutex<Ledger<ClientId>>,
+    used: Mutex<CallerUsage<ClientId>>,
     /// The bytes of large bodies that each account may still read. Announcing a body thus delays no other account.
     large_bytes: Mutex<HashMap<ClientId, Weak<Semaphore>>>,
 }
@@ -100,7 +100,7 @@ impl HeldBytes {
         is_added
     }
 
-    /// True if the account has used half of what it may hold.
+    /// True if the account has used half of its limit.
     pub(crate) fn is_scarce(&self) -> bool {
         let used = self.memory.0.used.lock();
         used.held_by(&self.account) + used.total() > self.memory.0.max_bytes / 2

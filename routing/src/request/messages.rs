@@ -6,7 +6,8 @@ use crate::request::prompt::{Conversation, parts};
 use serde_json::Value;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// True if a body with these messages and tools has something that no chat has. Without that, both give the same prompt.
+/// True if the body uses a feature specific to the Messages API. Otherwise it yields the same prompt as a chat
+/// completion.
 pub(super) fn has_shape(fields: &Fields<'_>, messages: &[Value], tools: &[Value]) -> bool {
     let has_own_field = ["system", "stop_sequences", "output_config"].iter().any(|name| fields.has(name));
     if has_own_field || tools.iter().any(|tool| tool.get("input_schema").is_some()) {
@@ -35,7 +36,7 @@ pub(super) fn parse(fields: &mut Fields<'_>, messages: Vec<Value>, tools: Vec<Va
         match (take(&mut message, "role"), take(&mut message, "content")) {
             (Value::Null, _) => return Err(Invalid),
             (role, content) if role == "system" => {
-                // It depends on the template whether vLLM leaves it in its place.
+                // Whether vLLM keeps the message in place depends on the template.
                 chat.is_lossy = true;
                 chat.add_system(content);
             }

@@ -1,7 +1,7 @@
-//! Reads the body of a client's request within a memory budget, and parses it. Everything in it is hostile.
+//! Reads the body of a client's request within a memory budget, and parses it. All input is untrusted.
 //!
-//! `parse` chooses the parser of the API: `chat`, `completions`, `responses` or `messages`. Each gives a [`prompt::Prompt`],
-//! and nothing outside this module knows their formats.
+//! `parse` chooses the parser of the API: `chat`, `completions`, `responses` or `messages`. Each gives a
+//! [`prompt::Prompt`], and nothing outside this module knows their formats.
 
 pub(crate) mod body;
 mod cache_options;

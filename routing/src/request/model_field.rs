@@ -2,7 +2,7 @@
 
 use memchr::{memchr2, memmem};
 
-/// Most places that are examined.
+/// Maximum number of places that are examined.
 const MAX_PLACES: usize = 64;
 /// Bytes after the field's name in which its value must end.
 const WINDOW_BYTES: usize = 1 << 10;

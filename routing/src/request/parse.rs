@@ -14,7 +14,7 @@ const POOLING_FIELDS: [&str; 5] = ["encoding_format", "dimensions", "query", "qu
 /// Fields that ask for the text of the prompt in the response.
 const ECHO_FIELDS: [&str; 3] = ["echo", "return_prompt_text", "enable_response_messages"];
 
-/// API of a path; [`Api::Unknown`] if it doesn't tell.
+/// API of a path; [`Api::Unknown`] if the path is not recognized.
 pub(crate) fn api_of_path(path: &str) -> Api {
     let path = path.split('?').next().unwrap_or_default().trim_end_matches('/');
     match path.rsplit('/').next().unwrap_or_default() {
@@ -33,7 +33,7 @@ pub(crate) fn api_of_path(path: &str) -> Api {
     }
 }
 
-/// Parses a body. Returns `None` if it is no JSON object; one that isn't understood has [`Api::Unknown`].
+/// Parses a body. Returns `None` if the body is not a JSON object. An unrecognized object yields [`Api::Unknown`].
 pub(crate) fn parse(body: Bytes, api: Api, memory: Option<HeldBytes>) -> Option<Prompt> {
     let mut fields = Fields::new(&body, memory)?;
     let mut prompt = Prompt {

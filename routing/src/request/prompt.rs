@@ -1,4 +1,4 @@
-//! What a request asks an engine to compute, independent of the API that it uses.
+//! The API-independent representation of a request's prompt.
 
 use crate::request::memory::HeldBytes;
 use bytes::Bytes;
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::sync::Arc;
 
-/// Most prompts of one request that count for its routing.
+/// Maximum number of prompts of one request that count for its routing.
 pub(crate) const MAX_PROMPTS: usize = 16;
 
 /// Types of the content parts that an engine replaces with placeholder tokens.
@@ -51,16 +51,17 @@ pub(crate) enum Api {
 #[derive(Debug)]
 pub(crate) struct Prompt {
     pub(crate) api: Api,
-    /// Model or adapter, as the client names it; empty if it names none.
+    /// The requested model or adapter; empty if unspecified.
     pub(crate) model: String,
-    /// What the engine computes separately. Only completions can have several; [`Api::Other`] and [`Api::Unknown`] have none.
+    /// The sequences that the engine computes separately. Only completions can have several; [`Api::Other`] and
+    /// [`Api::Unknown`] have none.
     pub(crate) sequences: Vec<Sequence>,
     /// Cache salt; empty if there is none.
     pub(crate) cache_salt: String,
-    /// True if `cache_salt` was derived from SGLang's `extra_key`. That key separates caches, but events omit it, so the
-    /// proxy sends the derived salt too.
+    /// True if `cache_salt` was derived from SGLang's `extra_key`. That key separates caches, but events omit it, so
+    /// the proxy sends the derived salt too.
     pub(crate) has_extra_key: bool,
-    /// Most tokens that the engine takes from its cache, if the request limits them.
+    /// Maximum number of tokens that the engine takes from its cache, if the request limits them.
     pub(crate) max_cached_tokens: Option<u32>,
     /// Id of a stored response that the request continues.
     pub(crate) previous_response_id: Option<String>,
@@ -95,7 +96,7 @@ pub(crate) struct Sequence {
 /// First half of a SHA-256.
 pub(crate) type Digest = u128;
 
-/// A beginning of a prompt.
+/// A prefix of a prompt.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Checkpoint {
     pub(crate) digest: Digest,
@@ -115,7 +116,7 @@ pub(crate) struct Section {
     pub(crate) end_bytes: u32,
 }
 
-/// What a [`Section`] is.
+/// The kind of a [`Section`].
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum SectionKind {
     Model,
@@ -146,14 +147,14 @@ pub(crate) struct Landmark {
 pub(crate) struct Digests {
     /// Digest of the settings that come before the text.
     pub(crate) options: Digest,
-    /// Beginnings, the shortest first.
+    /// Prefixes, the shortest first.
     pub(crate) chain: Vec<Checkpoint>,
     /// The last of them.
     pub(crate) end: Checkpoint,
     /// Digest of that, and of the settings for the end of the prompt.
     pub(crate) whole: Digest,
-    /// Digest of the tools if some are deferred, and else 0. The checkpoints leave deferred tools out, as the templates that
-    /// know them do. Other templates print them, so two prompts have the same tokens only if this is equal too.
+    /// Digest of the tools if some are deferred, and else 0. The checkpoints leave deferred tools out, as the templates
+    /// that know them do. Other templates print them, so two prompts have the same tokens only if this is equal too.
     pub(crate) deferred_tools: Digest,
     /// Size of the deferred tools and of the options that a template may print. No checkpoint counts them.
     pub(crate) option_bytes: usize,
@@ -255,8 +256,8 @@ fn is_text(part: &Value) -> bool {
     }
 }
 
-/// True if a part of a message's content is known to be an image or the like. A part of an unknown type is neither media
-/// nor text: the engine is asked for its tokens.
+/// True if a part of a message's content is known to be an image or the like. A part of an unknown type is neither
+/// media nor text: the engine is asked for its tokens.
 pub(super) fn is_media(part: &Value) -> bool {
     match part["type"].as_str() {
         Some(kind) => MEDIA_TYPES.contains(&kind),

@@ -86,7 +86,7 @@ fn first_text(mut content: Value) -> Value {
     }
 }
 
-/// Sets a field of the last message if that is the assistant's and lacks it, and else begins a new one.
+/// Sets a field on the last message if it is an assistant message without that field. Otherwise appends a new message.
 fn add_to_answer(messages: &mut Vec<Value>, name: &str, value: Value) {
     let last = messages.last_mut().filter(|last| last["role"] == "assistant" && last[name].is_null());
     match last.and_then(Value::as_object_mut) {

@@ -1,8 +1,8 @@
-//! Removes the fields from a JSON body that only a router may send, and adds those that belong to the client's key.
+//! Removes router-only fields from a JSON body, and adds the fields that the client's key requires.
 //!
-//! It scans the top-level fields while the body passes, instead of parsing it. So it also covers bodies that are too
-//! large for the parser, and those that only an engine accepts, such as one with `NaN`. A removed field is replaced by
-//! spaces: the length of a body changes only if a field is added.
+//! The sanitizer scans the top-level fields of the streaming body without parsing it. It therefore also handles bodies
+//! that are too large for the parser, and invalid JSON that engines accept, such as `NaN`. A removed field is replaced
+//! by spaces, so the length of a body changes only if a field is added.
 
 #[cfg(test)]
 mod tests;
@@ -15,7 +15,8 @@ use serde_json::value::RawValue;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Fields with which a router tells vLLM or SGLang where to transfer a cache, which rank computes, and what goes first.
+/// Fields with which a router tells vLLM or SGLang where to transfer a cache, which rank computes, and which priority
+/// applies.
 const INSTRUCTIONS: [&str; 11] = [
     "kv_transfer_params",
     "ec_transfer_params",
@@ -31,9 +32,9 @@ const INSTRUCTIONS: [&str; 11] = [
 ];
 /// Beginning of the cache salts that prefixd sets.
 const SALT_PREFIX: &str = "prefixd-";
-/// Most bytes of a name that matters, with all its characters escaped.
+/// Maximum number of bytes of a name that matters, with all its characters escaped.
 const MAX_NAME_BYTES: usize = 256;
-/// Most bytes of a field whose value is examined.
+/// Maximum number of bytes of a field whose value is examined.
 const MAX_FIELD_BYTES: usize = 16 << 10;
 
 /// Whether the client has made the stored response with an id; `None` if that isn't known.
@@ -52,7 +53,7 @@ pub(crate) fn added_bytes(fields: &[Field]) -> usize {
     fields.iter().map(|(name, value)| r#","":"#.len() + name.len() + value.get().len()).sum()
 }
 
-/// What is done to a body. The default changes nothing.
+/// The edits to apply to a body. The default changes nothing.
 #[derive(Default)]
 pub(crate) struct Rules {
     pub(crate) removes_instructions: bool,
@@ -64,7 +65,7 @@ pub(crate) struct Rules {
     pub(crate) is_author: Option<IsAuthor>,
     /// True if a stored response of an unknown client is refused.
     pub(crate) requires_author: bool,
-    /// Fields that the router sets, in place of those of the client.
+    /// Fields that the router sets, overriding the client's values.
     pub(crate) fields: Vec<Field>,
 }
 
@@ -77,7 +78,7 @@ pub(crate) enum Violation {
     LongField,
     #[error("cache_salt must not begin with {SALT_PREFIX:?}")]
     ReservedSalt,
-    #[error("no response with this id was made with this key")]
+    #[error("no response with this id was created with this key")]
     ForeignResponse,
 }
 
@@ -93,7 +94,7 @@ pub(crate) struct Sanitizer {
     pending: Vec<u8>,
     /// Where in `pending` the name begins, and later where it ends.
     mark: usize,
-    /// True once a field has stayed. The first one must have no comma.
+    /// True once a field has been kept. No comma may precede the first kept field.
     has_field: bool,
     /// True if the body begins like UTF-16 or UTF-32, which Python reads as JSON too.
     has_wide_characters: bool,

@@ -4,7 +4,7 @@ use crate::response::editor;
 use axum::response::Response;
 use serde_json::Value;
 
-/// Where each API's `usage` has the tokens that were read from the cache, and those that were written to it.
+/// The fields of each API's `usage` for cache reads and cache writes.
 const CACHE_FIELDS: [(&str, &[&str]); 4] = [
     ("/prompt_tokens_details/cached_tokens", &["/prompt_tokens_details/created_cache_tokens"]),
     ("/input_tokens_details/cached_tokens", &["/input_tokens_details/cache_write_tokens"]),
@@ -13,7 +13,7 @@ const CACHE_FIELDS: [(&str, &[&str]); 4] = [
     ("/cache_read_input_tokens", &["/cache_creation_input_tokens", "/input_tokens"]),
 ];
 
-/// What the slices of a request have computed.
+/// The tokens that the slices of a request have computed.
 #[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct Precomputed {
     tokens: u64,
@@ -22,7 +22,7 @@ pub(crate) struct Precomputed {
 }
 
 impl Precomputed {
-    /// Adds a slice that has found so many tokens in the cache, and computed the others up to `end`.
+    /// Adds a slice that found `cached_tokens` in the cache, and computed the remaining tokens up to `end`.
     pub(crate) fn add(&mut self, cached_tokens: u32, end: u32) {
         if cached_tokens < end {
             self.tokens += u64::from(end - cached_tokens);
@@ -123,5 +123,12 @@ mod tests {
         ] {
             assert_eq!(corrected(&slices, usage(reported)), usage(expected), "{case}");
         }
+    }
+
+    #[test]
+    fn input_tokens_are_copied_only_together_with_cached_tokens() {
+        let mut usage = json!({"input_tokens": 100});
+        copy_cache_fields(&json!({"input_tokens": 10, "cache_read_input_tokens": 90}), &mut usage);
+        assert_eq!(usage, json!({"input_tokens": 100}));
     }
 }

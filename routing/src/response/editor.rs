@@ -1,6 +1,6 @@
 //! Replaces objects in a JSON response or in the events of a stream, and leaves all other bytes as they are.
 //!
-//! It scans the body while it passes, so it buffers only the object that it replaces.
+//! The editor scans the streaming body, and buffers only the object that it replaces.
 
 use axum::body::Body;
 use axum::http::header::CONTENT_LENGTH;
@@ -151,5 +151,17 @@ mod tests {
             assert_eq!(edited(body, piece_bytes).await.unwrap(), body.replace("old", "new"));
         }
         assert!(edited(r#"{"usage": {"n""#, 1).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn an_escaped_quote_does_not_end_a_string() {
+        let body = r#"{"text": "\"", "usage": {"n":"old"}}"#;
+        assert_eq!(edited(body, 1).await.unwrap(), body.replace("old", "new"));
+    }
+
+    #[tokio::test]
+    async fn an_oversized_object_is_not_buffered() {
+        let body = format!(r#"{{"usage": {{"text": "{}"}}}}"#, "a".repeat(MAX_OBJECT_BYTES));
+        assert_eq!(edited(&body, 100).await.unwrap(), r#"{"usage": {"n":"new"}}"#);
     }
 }

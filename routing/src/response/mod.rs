@@ -1,10 +1,10 @@
-//! Reads the response of an engine while it passes: its first token, its progress, its id, its usage, and an error within
-//! a stream. The proxy and the endpoint picker share it.
+//! Extracts the first token, progress, id, usage and in-stream errors from a response while it is forwarded. Both the
+//! proxy and the endpoint picker use this module.
 //!
-//! A [`Reader`] never delays or changes a byte, and its memory is bounded. It parses the events of a stream only up to the
-//! first token (`events`), and then keeps the end of the body, where all APIs have the usage and a late error.
+//! A [`Reader`] never delays or changes a byte, and its memory is bounded. It parses the events of a stream only up to
+//! the first token (`events`), and then keeps the end of the body, where all APIs have the usage and a late error.
 //!
-//! Only `correction` changes a response, after the proxy has sent requests of its own for it.
+//! Only `correction` changes a response, after the proxy has sent slices or a separate prefill.
 
 pub(crate) mod correction;
 mod editor;
@@ -25,13 +25,13 @@ const HEAD_BYTES: usize = 512;
 const TAIL_BYTES: usize = 2 << 10;
 /// Bytes of a line of a stream that are examined.
 const MAX_LINE_BYTES: usize = 4 << 10;
-/// Beginnings of the pieces with which servers keep an idle stream open.
+/// Prefixes of the pieces with which servers keep an idle stream open.
 const KEEPALIVES: [&[u8]; 2] = [b":", b"event: ping"];
 
 /// Form of a response's body.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Form {
-    /// The engine sends it after it has finished.
+    /// The engine sends the body after generation has finished.
     Whole,
     /// Server-sent events.
     Events,
@@ -55,7 +55,7 @@ impl Form {
         Self::Whole
     }
 
-    /// What precedes the JSON in a line of a stream; `None` if the body has no such lines.
+    /// The prefix that precedes the JSON in a line of a stream; `None` if the body has no such lines.
     fn data_prefix(self) -> Option<&'static [u8]> {
         match self {
             Self::Events => Some(b"data:"),
@@ -65,20 +65,20 @@ impl Form {
     }
 }
 
-/// What a piece of a body shows.
+/// The progress that a chunk of a body indicates.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Signal {
     /// Nothing about the engine's work.
     None,
     /// The engine has computed the prompt.
     FirstToken,
-    /// It has generated further tokens.
+    /// The engine has generated further tokens.
     Progress,
     /// The stream has an error instead of its first token, with this HTTP status.
     Error(u16),
 }
 
-/// What the end of a body shows.
+/// The information extracted from the end of a body.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Ending {
     pub(crate) usage: Usage,
@@ -100,7 +100,7 @@ pub(crate) struct Reader {
     /// The first bytes; `None` once the id was taken, or if the API stores no responses.
     head: Option<Vec<u8>>,
     tail: Vec<u8>,
-    /// Usage in the first events, where the Messages API has that of the prompt.
+    /// Usage in the first events, where the Messages API reports the prompt tokens.
     early_usage: Usage,
 }
 
@@ -185,6 +185,10 @@ impl Reader {
     }
 
     fn keep_tail(&mut self, piece: &[u8]) {
+        if piece.len() > TAIL_BYTES {
+            // The beginning of the piece is skipped, so earlier bytes aren't adjacent to its end.
+            self.tail.clear();
+        }
         let piece = &piece[piece.len().saturating_sub(TAIL_BYTES)..];
         if self.tail.len() + piece.len() > 2 * TAIL_BYTES {
             let kept = TAIL_BYTES - piece.len();

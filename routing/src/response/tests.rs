@@ -113,3 +113,43 @@ fn reads_lines_of_json() {
         assert_eq!(reader.finish(), Ending { error, is_complete, usage: Usage::default() });
     }
 }
+
+#[test]
+fn any_byte_of_a_compressed_stream_is_a_token() {
+    for (content_type, coding, expected) in [
+        ("text/event-stream", "gzip", Signal::FirstToken),
+        ("text/event-stream", "identity", Signal::None),
+        ("application/json", "gzip", Signal::None),
+    ] {
+        let mut reader = Reader::new(Api::Chat, Form::of(Some(content_type), Some(coding)));
+        assert_eq!(reader.read(b""), Signal::None);
+        assert_eq!(reader.read(b"x"), expected, "{content_type}, {coding}");
+    }
+}
+
+#[test]
+fn keeps_the_end_of_the_body_wherever_pieces_end() {
+    let body: Vec<u8> = (0..=250).cycle().take(20_000).collect();
+    for size in [7, 1_500, TAIL_BYTES, 5_000] {
+        let mut reader = Reader::new(Api::Chat, Form::Whole);
+        let mut length = 0;
+        for piece in body.chunks(size) {
+            reader.read(piece);
+            length += piece.len();
+            assert!(body[..length].ends_with(reader.tail()), "pieces of {size} bytes");
+            assert!((length.min(TAIL_BYTES)..=2 * TAIL_BYTES).contains(&reader.tail().len()), "pieces of {size} bytes");
+        }
+    }
+}
+
+#[test]
+fn an_opening_event_is_a_token_only_if_it_has_output() {
+    for (api, event, expected) in [
+        (Api::Chat, r#"{"choices":[{"delta":{"role":"assistant","content":"a"}}]}"#, Signal::FirstToken),
+        (Api::Chat, r#"{"choices":[{"delta":{"role":"assistant"},"finish_reason":"stop"}]}"#, Signal::FirstToken),
+        (Api::Unknown, r#"{"type":"response.created"}"#, Signal::None),
+        (Api::Unknown, r#"{"type":"message_start"}"#, Signal::None),
+    ] {
+        assert_eq!(Reader::new(api, Form::Events).read(stream(&[event]).as_bytes()), expected, "{event}");
+    }
+}

@@ -10,10 +10,10 @@ use crate::pick::{Claim, Order, Progress, Request};
 use crate::request::parse::api_of_path;
 use crate::request::prompt::{Digests, MAX_PROMPTS, Prompt};
 use crate::router::Router;
-use crate::router::exact_tokens::book_when_tokenized;
+use crate::router::exact_tokens::assign_when_tokenized;
 use crate::router::held::Held;
 use crate::router::members::members;
-use crate::router::request::{EngineIds, Front, RouteRequest, is_inference_path};
+use crate::router::request::{EngineIds, Frontend, RouteRequest, is_inference_path};
 use crate::router::resolve::Resolved;
 use crate::router::route::{Route, Subject};
 use crate::router::schedule::order_of;
@@ -36,12 +36,12 @@ const ESTIMATE_MARGIN: f64 = 1.25;
 struct Round {
     /// Time for which this node has held the request.
     waited: Duration,
-    /// True if the request has been told to wait. No engine is then asked about it again.
+    /// True if admission control has already queued the request. Engines are not queried for it again.
     is_repeated: bool,
 }
 
 impl Router {
-    /// Chooses the engine for a request, or says why there is none.
+    /// Chooses the engine for a request, or returns the reason why no engine is available.
     pub(crate) async fn route(&self, request: &RouteRequest<'_>) -> Result<Route, NoRoute> {
         let Some(tenant) = self.pools.tenant(request.tenant) else {
             let reason = self.unless_starting(Reason::NoEngine);
@@ -49,7 +49,7 @@ impl Router {
             return Err(reason.into());
         };
         if !request.is_dry_run {
-            tenant.fronts.record(request.front == Front::Proxy);
+            tenant.frontends.record(request.frontend == Frontend::Proxy);
         }
         let resolved = Resolved::new(tenant, request).await;
         if let Some(notes) = request.holder.notes() {
@@ -66,7 +66,7 @@ impl Router {
         );
         let mut route = chosen?;
         if request.is_dry_run {
-            route.booked.update(&Progress::Rejected);
+            route.assigned.update(&Progress::Rejected);
         }
         route.subject = Subject { exact_tokens: route.subject.exact_tokens.take(), ..subject(resolved) };
         Ok(route)
@@ -171,19 +171,21 @@ impl Router {
         Ok(route)
     }
 
-    /// Chooses among the engines that are most likely to serve a request, for a front that has no other way to choose.
-    /// `reason` says why the usual rules found none.
+    /// Chooses among the engines that are most likely to serve a request, for a frontend that has no other way to
+    /// choose. `reason` says why the usual rules found none.
     async fn last_resort(&self, resolved: &Resolved<'_>, reason: Reason, round: Round) -> Result<Route, NoRoute> {
         let Resolved { request, tenant, model, pool, .. } = resolved;
         let has_pods = resolved.configured.has_pods(resolved.pool_name());
-        let mut replicas = match request.front {
+        let mut replicas = match request.frontend {
             _ if reason.refusal_status().is_some() => return Err(reason.into()),
-            Front::Proxy => may_serve(tenant, pool.as_deref(), model)?,
-            Front::Picker if has_pods => members(tenant, pool.as_deref(), request.subset, Freshness::Current)?.replicas,
-            Front::Picker | Front::RouteApi => return Err(reason.into()),
+            Frontend::Proxy => may_serve(tenant, pool.as_deref(), model)?,
+            Frontend::Picker if has_pods => {
+                members(tenant, pool.as_deref(), request.subset, Freshness::Current)?.replicas
+            }
+            Frontend::Picker | Frontend::RouteApi => return Err(reason.into()),
         };
         replicas.retain(|replica| !request.excluded.contains(&replica.engine.id));
-        if let Some(subset) = request.subset.filter(|_| request.front == Front::Proxy) {
+        if let Some(subset) = request.subset.filter(|_| request.frontend == Frontend::Proxy) {
             replicas.retain(|replica| subset.endpoints().contains(replica.engine.address));
         }
         let filters = self.filters(request.subset);
@@ -258,11 +260,15 @@ impl Router {
 
         let demand = demand(resolved, &sequence.digests, &sequences);
         let claim = self.claim(resolved, candidates, demand, round);
-        let wanted =
-            Request { conversation, preamble_tokens: preamble_tokens(prompt, known), claim, ..Request::default() };
+        let wanted = Request {
+            conversation,
+            system_prompt_tokens: system_prompt_tokens(prompt, known),
+            claim,
+            ..Request::default()
+        };
         let mut matches = Vec::with_capacity(sequences.len());
         for (known, sequence) in sequences.into_iter().zip(&prompt.sequences) {
-            let known = known.for_lookup(prompt, scheme, request.front == Front::Proxy);
+            let known = known.for_lookup(prompt, scheme, request.frontend == Frontend::Proxy);
             if !prompt.reads_cache {
                 matches.push(Matches::none(known));
                 continue;
@@ -314,7 +320,7 @@ impl Router {
                 tokenized: Arc::new(tokenized.map(OnceLock::from).unwrap_or_default()),
             }));
         }
-        let rest = rest.map(|rest| book_when_tokenized(&route, rest, scheme.block_tokens));
+        let rest = rest.map(|rest| assign_when_tokenized(&route, rest, scheme.block_tokens));
         let wants_exact_tokens = route.schedule.as_ref().is_some_and(|schedule| schedule.slicing.is_some());
         if wants_exact_tokens && tokens.is_none() {
             tokens = Box::pin(self.tokens_of_long_prefill(resolved, candidates, &route, rest)).await;
@@ -344,7 +350,7 @@ impl Router {
         Ok(Route { reason, ..route })
     }
 
-    /// What admission is told about a request. All names and adapters of a model have the same queue.
+    /// Builds a request's claim for admission control. All names and adapters of a model have the same queue.
     fn claim(&self, resolved: &Resolved<'_>, candidates: &Candidates, demand: Demand, round: Round) -> Claim {
         let pool = resolved.pool_name();
         let model = candidates.all().find_map(|replica| replica.base_model()).unwrap_or_default();
@@ -357,7 +363,8 @@ impl Router {
         }
     }
 
-    /// Has the owner of the model pick among the candidates. `wanted` has the fields of the request that the sequences don't give.
+    /// Has the owner of the model pick among the candidates. `wanted` has the fields of the request that the sequences
+    /// don't give.
     async fn select(
         &self,
         resolved: &Resolved<'_>,
@@ -434,7 +441,7 @@ impl Router {
     }
 }
 
-/// What remains of a request after its prompt has been dropped.
+/// Extracts the request data that outlives the parsed prompt.
 fn subject(resolved: Resolved<'_>) -> Subject {
     let request = resolved.request;
     let prompt = resolved.prompt.as_deref();
@@ -483,9 +490,10 @@ fn needed_context(sequences: &[Known]) -> u64 {
     longest + 1
 }
 
-/// Tokens of the tools and the system prompt if a prompt is the first turn of an agent, and else 0. A request with tools
-/// is all but certain to have further turns, whereas a system prompt alone may be a document that is asked about once.
-fn preamble_tokens(prompt: &Prompt, known: &Known) -> u32 {
+/// Tokens of the tools and the system prompt if a prompt is the first turn of an agent, and else 0. A request with
+/// tools is all but certain to have further turns, whereas a system prompt alone may be a document that is asked about
+/// once.
+fn system_prompt_tokens(prompt: &Prompt, known: &Known) -> u32 {
     let Some(chat) = prompt.conversation() else { return 0 };
     let Some(sequence) = prompt.sequences.first() else { return 0 };
     let Some(tools) = &chat.tools else { return 0 };

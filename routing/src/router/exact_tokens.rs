@@ -1,14 +1,14 @@
-//! The token ids that the proxy keeps after the choice, and the rules by which the chosen engine gets them instead of
-//! tokenizing the prompt again. An engine doesn't compare the ids with the messages, so any doubt leaves them out.
+//! Decides when the proxy keeps a prompt's token ids and sends them to the chosen engine, which then skips
+//! tokenization. Engines don't verify the ids against the messages, so the ids are omitted if there is any doubt.
 
 use crate::engines::engine::Engine;
 use crate::engines::pool::Replica;
 use crate::engines::probe::Probe;
 use crate::identify::{Identified, Identifier};
-use crate::pick::{Mark, Progress};
+use crate::pick::{HashedPrefix, Progress};
 use crate::request::prompt::{Api, Prompt};
 use crate::router::Router;
-use crate::router::request::Front;
+use crate::router::request::Frontend;
 use crate::router::resolve::Resolved;
 use crate::router::route::Route;
 use crate::router::select::Candidates;
@@ -21,7 +21,7 @@ use tokio::task::JoinHandle;
 
 /// Fewest ids that are kept. An engine tokenizes a shorter prompt in less than a millisecond.
 const MIN_TOKENS: usize = 256;
-/// Longest wait for the ids of a prompt that is to be sliced.
+/// Maximum wait for the ids of a prompt that is to be sliced.
 const LONG_PREFILL_WAIT: Duration = Duration::from_secs(1);
 /// Memory of an id, as a number and as JSON.
 const ID_BYTES: usize = 12;
@@ -35,7 +35,7 @@ struct PendingRoute<'r> {
 impl Drop for PendingRoute<'_> {
     fn drop(&mut self) {
         let Some(route) = self.route else { return };
-        route.booked.update(&Progress::Rejected);
+        route.assigned.update(&Progress::Rejected);
         if let Some(placed) = &route.placements {
             self.identifier.withdraw(placed);
         }
@@ -43,8 +43,8 @@ impl Drop for PendingRoute<'_> {
 }
 
 impl Router {
-    /// Gets the tokens that the choice has done without, for a prompt that is to be sliced. `rest` is a
-    /// tokenization that has already begun.
+    /// Tokenizes a prompt that was routed without its tokens, but needs them for slicing. `rest` is a tokenization that
+    /// has already begun.
     pub(super) async fn tokens_of_long_prefill(
         &self,
         resolved: &Resolved<'_>,
@@ -111,13 +111,13 @@ impl Router {
 
 /// The prompt of a request that the proxy will send, if it is one text that is entirely in the body.
 fn proxied_text<'r>(resolved: &'r Resolved<'_>) -> Option<&'r Arc<Prompt>> {
-    let is_proxied = resolved.request.front == Front::Proxy && !resolved.request.is_dry_run;
+    let is_proxied = resolved.request.frontend == Frontend::Proxy && !resolved.request.is_dry_run;
     let prompt = resolved.prompt.as_ref().filter(|_| is_proxied)?;
     let has_media = prompt.conversation().is_some_and(|chat| chat.first_media().is_some());
     (prompt.sequences.len() == 1 && !has_media && prompt.previous_response_id.is_none()).then_some(prompt)
 }
 
-/// True if a request has the same effect with its ids as without them.
+/// True if adding the token ids to the request doesn't change its response.
 fn ids_keep_response(prompt: &Prompt, tokens: &Tokens) -> bool {
     // vLLM would hand these ids to its connector, or log that it has none.
     let are_ignored = prompt.api == Api::Responses && tokens.is_harmony();
@@ -171,13 +171,13 @@ async fn take_sample(target: Target, replica: Arc<Replica>, path: String) {
     }
 }
 
-/// Completes the booking of a request once the rest of its prompt is tokenized. The task returns the exact tokens.
-pub(super) fn book_when_tokenized(
+/// Completes the assignment of a request once the rest of its prompt is tokenized. The task returns the exact tokens.
+pub(super) fn assign_when_tokenized(
     route: &Route,
     rest: JoinHandle<Option<Identified>>,
     block_tokens: u32,
 ) -> JoinHandle<Option<Tokens>> {
-    let booked = route.booked.clone();
+    let assigned = route.assigned.clone();
     let for_journal = route.evidence.as_ref().map(|evidence| Arc::clone(&evidence.tokenized));
     tokio::spawn(async move {
         let found = rest.await.ok()??;
@@ -185,7 +185,7 @@ pub(super) fn book_when_tokenized(
         if let Some((for_journal, tokenized)) = for_journal.zip(found.tokenized) {
             _ = for_journal.set(tokenized);
         }
-        booked.update(&Progress::Tokenized(Mark::of_blocks(&first.blocks, block_tokens)));
+        assigned.update(&Progress::Tokenized(HashedPrefix::of_blocks(&first.blocks, block_tokens)));
         found.tokens
     })
 }

@@ -1,17 +1,18 @@
-//! The requests that wait for admission at this node, within a limit of memory. At the limit, the client that holds most
-//! loses its newest request.
+//! The requests that wait for admission at this node, within a limit of memory. At the limit, the client that holds
+//! most loses its newest request.
 
 use crate::keys::ClientId;
 use crate::recent::Recent;
 use parking_lot::Mutex;
-use prefixd_net::ledger::Ledger;
+use prefixd_net::caller_usage::CallerUsage;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 /// Memory of a waiting request besides its body and its prompt.
 const REQUEST_BYTES: usize = 32 << 10;
-/// Most requests that are known to wait at their callers, and the time within which these ask again.
+/// Maximum number of requests that are known to wait at their callers, and the time within which the callers must
+/// retry.
 const MAX_DEFERRED: usize = 10_000;
 const DEFERRED_LIMIT: Duration = Duration::from_secs(5);
 
@@ -25,7 +26,7 @@ pub(super) struct WaitingRequests {
 
 #[derive(Default)]
 struct State {
-    bytes: Ledger<ClientId>,
+    bytes: CallerUsage<ClientId>,
     /// By number, the oldest first.
     requests: BTreeMap<u64, Entry>,
     next_number: u64,
@@ -37,7 +38,7 @@ struct Entry {
     refusal: CancellationToken,
 }
 
-/// A request that this node holds. It counts until it is dropped.
+/// A guard for a request that this node holds.
 pub(super) struct Held<'a> {
     all: &'a WaitingRequests,
     number: u64,
@@ -51,7 +52,7 @@ impl WaitingRequests {
         Self { max_bytes, state: Mutex::default(), deferred_at: Recent::new(MAX_DEFERRED) }
     }
 
-    /// Adds a request whose body and prompt take so many bytes. This request or others may be refused for it.
+    /// Adds a request whose body and prompt take `bytes` of memory. This request or others may be refused to make room.
     pub(super) fn hold(&self, client: ClientId, bytes: usize) -> Held<'_> {
         let bytes = bytes + REQUEST_BYTES;
         let refusal = CancellationToken::new();

@@ -13,7 +13,8 @@ use std::sync::Arc;
 /// Replicas of a pool within the gateway's subset.
 pub(super) struct Members {
     pub(super) replicas: Replicas,
-    /// True if the operator or the gateway has listed them, so that each may get any request of this gateway.
+    /// True if the operator or the gateway has listed the replicas, so that each may receive any request of this
+    /// gateway.
     pub(super) are_listed: bool,
 }
 

@@ -1,15 +1,16 @@
-//! Chooses the engine for one request. All fronts use it.
+//! Chooses the engine for one request. All frontends use it.
 //!
 //! 1. Parse the body, and find its model and its pool (`resolve`).
-//! 2. Find the members of the pool (`members`), and filter them by model (`serving`), role, health and queue length. Of a
-//!    large pool only a sample goes on ([`crate::engines::large_pool`]).
+//! 2. Find the members of the pool (`members`), and filter them by model (`serving`), role, health and queue length. A
+//!    large pool is reduced to a sample ([`crate::engines::large_pool`]).
 //! 3. Identify the prompt: its conversation, its tokens and its blocks.
 //! 4. Match its blocks in the index (`select`), and have the owner of the model pick a replica ([`crate::live`]).
-//!    If no engine has room for it, wait and start again at 2 (`waiting`).
-//! 5. Observe the response to its end (`ticket`).
+//!    If no engine has cache capacity, wait and start again at 2 (`waiting`).
+//! 5. Track the response to its end (`ticket`).
 //!
-//! `choose` runs these steps. If one fails, the choice is made without its result, left to the gateway, or made among the
-//! engines that are most likely to work. [`Reason::refusal_status`] has the only cases in which a request is refused.
+//! `choose` runs these steps. If a step fails, the choice is made without its result, left to the gateway, or made
+//! among the engines that are most likely to work. [`Reason::refusal_status`] lists the only cases in which a request
+//! is refused.
 
 mod choose;
 mod exact_tokens;
@@ -222,7 +223,7 @@ impl Router {
     /// The reason why no engine can be named.
     pub fn route_prompt(&self, request: &PromptRequest<'_>) -> Result<Route, Reason> {
         let tenant = self.pools.tenant(request.tenant).ok_or(Reason::NoEngine)?;
-        tenant.fronts.record(false);
+        tenant.frontends.record(false);
         let pools = tenant.pools();
         let name = if request.adapter.is_empty() { request.model } else { request.adapter };
         let has_pool = pools.defined.contains_key(request.pool);

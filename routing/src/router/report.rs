@@ -1,4 +1,4 @@
-//! What operators see of the router: warnings for the status, and metrics of each engine.
+//! Status warnings and per-engine metrics for operators.
 
 use crate::Reason;
 use crate::engines::health::Condition;
@@ -19,11 +19,11 @@ use std::time::Duration;
 /// Share of the recent requests from which their problems are worth a warning, and the least number of requests.
 const NOTABLE_SHARE: f64 = 0.25;
 const MIN_REQUESTS: u64 = 10;
-/// Time after a request to the gateway tenant for which it counts as being in use.
+/// Time after a request to the default tenant for which it counts as being in use.
 const IN_USE: Duration = Duration::from_secs(300);
 /// Share of the caches from which the live conversations are worth a warning.
 const NOTABLE_WORKING_SET: f64 = 0.7;
-/// Most names in one warning.
+/// Maximum number of names in one warning.
 const MAX_NAMES: usize = 5;
 
 /// A replica in one of the operator's pools for which nobody reports events.
@@ -44,7 +44,7 @@ pub struct UnregisteredReplica {
 }
 
 impl Router {
-    /// Says what prevents good choices, each with the next step.
+    /// Returns the problems that degrade routing, each with a suggested fix.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings: Vec<String> = [self.other_tenants(), self.failing_engines()].into_iter().flatten().collect();
         warnings.extend(self.pools.tenants().iter().flat_map(|tenant| tenant.role_problems().warnings()));
@@ -60,14 +60,20 @@ impl Router {
             warnings.extend(drained_models(&tenant.pools()));
             let refused = tenant.inventory.refused.lock().clone();
             if !refused.is_empty() {
-                warnings.push(format!("the tenant {} has registered addresses that get no requests, because {}: check its sidecars' --address", tenant.name, some_of(refused)));
+                warnings.push(format!(
+                    "the tenant {} has registered addresses that receive no requests, because {}: check its \
+                     sidecars' --address",
+                    tenant.name,
+                    some_of(refused)
+                ));
             }
         }
         let different = self.tokenizer().states().into_iter().filter(|(_, state)| *state == TokenizerState::Different);
         warnings.extend(different.map(|((tenant, model), _)| {
             format!(
-                "the tokenizer of {model} in --tokenizer-models-dir gives other token ids than the engine of the tenant {tenant}, \
-                 which is asked instead: copy the engine's tokenizer and chat template, and restart this node"
+                "the tokenizer of {model} in --tokenizer-models-dir produces different token ids than the engine of \
+                 the tenant {tenant}, which tokenizes the prompts instead: copy the engine's tokenizer and chat \
+                 template, and restart this node"
             )
         }));
         warnings
@@ -148,8 +154,8 @@ impl Router {
         all
     }
 
-    /// Tokens of the live conversations as a share of the caches, by tenant, pool and model. Engines whose capacity isn't
-    /// known or that don't work are left out, and so are prefill engines.
+    /// Tokens of the live conversations as a share of the caches, by tenant, pool and model. Engines whose capacity
+    /// isn't known or that don't work are left out, and so are prefill engines.
     pub fn working_sets(&self) -> BTreeMap<(Arc<str>, String, String), f64> {
         let mut all = BTreeMap::new();
         for tenant in self.pools.tenants() {
@@ -177,7 +183,7 @@ impl Router {
     fn full_caches(&self) -> Option<String> {
         let ((_, pool, model), share) = self.working_sets().into_iter().max_by(|a, b| a.1.total_cmp(&b.1))?;
         let consequence = match self.admission().applies_to(&pool) {
-            true => "from 75% on, further ones wait: add engines or an offload tier",
+            true => "above 75%, new conversations are queued: add engines or an offload tier",
             false => "near 100% they evict each other: add engines or an offload tier, or set --admission",
         };
         (share >= NOTABLE_WORKING_SET).then(|| {
@@ -201,14 +207,14 @@ impl Router {
 
     /// Warns if gateways ask for a tenant for which no sidecar reports, while sidecars report for others.
     fn other_tenants(&self) -> Option<String> {
-        let own = self.pools.tenants().into_iter().find(|tenant| tenant.is_gateway_tenant())?;
+        let own = self.pools.tenants().into_iter().find(|tenant| tenant.is_default_tenant())?;
         own.used_at.lock().filter(|at| at.elapsed() < IN_USE)?;
         let engines =
             self.index().view.engines().into_iter().filter(|engine| engine.state.status == EngineStatus::Active);
         let tenants: BTreeSet<String> = engines.map(|engine| engine.engine.registration.id.tenant).collect();
         (!tenants.is_empty() && !tenants.contains(&*own.name)).then(|| {
             format!(
-                "gateways are served as the tenant {}, but sidecars report only for {}: give --gateway-tenant and the sidecars' \
+                "gateways are served as the tenant {}, but sidecars report only for {}: give --default-tenant and the sidecars' \
                  --tenant the same name",
                 own.name,
                 some_of(tenants.into_iter().collect())

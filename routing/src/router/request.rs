@@ -1,4 +1,4 @@
-//! What the fronts ask the router.
+//! The routing request that frontends pass to the router.
 
 use crate::engines::filter::Subset;
 use crate::request::body::RequestBody;
@@ -33,7 +33,7 @@ pub(crate) static NO_ENGINES: EngineIds = EngineIds::new();
 
 /// Who asks, which decides what happens if the router can't choose by its usual rules.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Front {
+pub(crate) enum Frontend {
     /// The caller of `/v1/route` then chooses.
     RouteApi,
     /// The gateway then chooses, unless the pool is one of pods, for which it may have no load balancer.
@@ -42,10 +42,10 @@ pub(crate) enum Front {
     Proxy,
 }
 
-/// A client's request, as a front describes it.
+/// A client's request, as a frontend describes it.
 #[derive(Clone, Copy)]
 pub(crate) struct RouteRequest<'a> {
-    pub(crate) front: Front,
+    pub(crate) frontend: Frontend,
     pub(crate) tenant: &'a str,
     /// Name of the pool; `None` for the default one.
     pub(crate) pool: Option<&'a str>,
@@ -80,7 +80,7 @@ impl RouteRequest<'_> {
     /// A hash that is the same when a client repeats the request. A body that the proxy streams is like no other.
     pub(super) fn fingerprint(&self, prompt: Option<&Prompt>) -> u64 {
         let is_complete = self.is_size_known && self.body.len() >= self.body_bytes;
-        if self.front == Front::Proxy && !is_complete {
+        if self.frontend == Frontend::Proxy && !is_complete {
             return rand::random();
         }
         let mut hasher = Xxh3::new();

@@ -1,4 +1,4 @@
-//! Finds out, once for each attempt, what a request asks for: its prompt, its model and its pool.
+//! Resolves the prompt, model and pool of a request, once per attempt.
 
 use crate::engines::client_keys::{PassedKey, Validity};
 use crate::engines::config::{DEFAULT_POOL, DefinedPools};
@@ -15,7 +15,7 @@ use crate::request::model_field::find_model;
 use crate::request::parse::api_of_path;
 use crate::request::prompt::{Api, Prompt};
 use crate::router::members::{engines_of, members};
-use crate::router::request::{Front, RouteRequest};
+use crate::router::request::{Frontend, RouteRequest};
 use crate::{Freshness, Reason};
 use prefixd_index::limits::MAX_ID_BYTES;
 use std::sync::{Arc, OnceLock};
@@ -50,12 +50,13 @@ enum Likelihood {
 }
 
 impl<'a> Resolved<'a> {
-    /// Parses a request. At the proxy, one that names no pool gets the first that has its stored response or its model.
+    /// Parses a request. At the proxy, a request without a pool uses the first pool that has its stored response or its
+    /// model.
     pub(super) async fn new(tenant: Arc<Tenant>, request: &'a RouteRequest<'a>) -> Self {
         let prompt = request.body.parse(request.path).await;
         let model = match &prompt {
             Some(prompt) => prompt.model.clone(),
-            None if request.front == Front::Proxy => model_of_other_request(&tenant, request).await,
+            None if request.frontend == Frontend::Proxy => model_of_other_request(&tenant, request).await,
             None => String::new(),
         };
         let is_key_doubtful = is_key_doubtful(&tenant, request, &model).await;
@@ -71,7 +72,7 @@ impl<'a> Resolved<'a> {
             owner: None,
             fingerprint: OnceLock::new(),
         };
-        let is_pool_open = request.front == Front::Proxy && request.pool.is_none();
+        let is_pool_open = request.frontend == Frontend::Proxy && request.pool.is_none();
         resolved.owner = resolved.find_owner(is_pool_open).await;
         if is_pool_open {
             resolved.pool = match &resolved.owner {

@@ -1,4 +1,4 @@
-//! Result of a choice, for all fronts.
+//! Result of a choice, for all frontends.
 
 use crate::Reason;
 use crate::engines::pool::Replica;
@@ -6,7 +6,7 @@ use crate::engines::probe::RANK_HEADER;
 use crate::engines::tenant::Tenant;
 use crate::identify::Placed;
 use crate::journal::Evidence;
-use crate::live::Booked;
+use crate::live::Assigned;
 use crate::pick::order::{SharedPrefix, deadline_us, slice_deadline_us};
 use crate::pick::{Estimate, Order};
 use crate::request::prompt::Api;
@@ -42,7 +42,7 @@ pub(crate) fn reserved_headers(trusts_clients: bool) -> impl Iterator<Item = &'s
 pub struct Route {
     /// Replica that gets the request.
     pub replica: Arc<Replica>,
-    /// Replica that computes the prompt for it, if prefill and decode are separate and it is worth it.
+    /// The prefill replica, if the pool has separate roles and a transfer pays off.
     pub prefill: Option<Arc<Replica>>,
     /// Reason for the choice.
     pub reason: Reason,
@@ -65,28 +65,28 @@ pub struct Route {
     pub(crate) pull: Option<Box<PlannedPull>>,
     /// True if that setting is off, and would apply to the engine.
     pub(crate) could_be_ordered: bool,
-    /// False if the engine was known to have a problem before it got the request.
-    pub(crate) was_engine_well: bool,
+    /// False if the engine was known to have a problem before it received the request.
+    pub(crate) was_engine_healthy: bool,
     /// The best candidates with their costs.
     pub(crate) estimates: Vec<Estimate>,
     /// The most tokens of the prompt that any candidate has.
     pub(super) best_candidate_tokens: u32,
     /// For the journal, if the request is recorded and has a prompt.
     pub(crate) evidence: Option<Box<Evidence>>,
-    pub(crate) booked: Booked,
+    pub(crate) assigned: Assigned,
     /// Where the prompt was recorded to be, until a ticket takes that over.
     pub(super) placements: Option<Placed>,
     /// The same for the decode engine, if the prefill is separate.
     pub(super) decoder_placements: Option<Placed>,
 }
 
-/// A replica that has offloaded the beginning of a prompt.
+/// A replica that has offloaded a prefix of a prompt.
 pub(crate) struct PullSource {
     pub(crate) replica: Arc<Replica>,
     /// Address of its tier.
     pub(crate) host: String,
     pub(crate) port: u16,
-    /// Length of that beginning.
+    /// Length of that prefix.
     pub(crate) tokens: u32,
 }
 
@@ -98,7 +98,7 @@ pub(crate) struct PlannedPull {
     pub(crate) time_us: u32,
 }
 
-/// What a route is for. It outlasts the parsed prompt, whose memory other requests need.
+/// The request that a route belongs to. This data outlives the parsed prompt, whose memory other requests need.
 pub(crate) struct Subject {
     /// `None` for the default pool.
     pub(crate) pool: Option<String>,
@@ -153,7 +153,7 @@ pub(crate) struct Schedule {
     pub(super) us_per_token: f64,
 }
 
-/// What the slices of a prompt need besides its tokens.
+/// The parameters that the slices of a prompt need besides its tokens.
 #[derive(Clone)]
 pub(crate) struct Slicing {
     pub(crate) block_tokens: u32,
@@ -162,7 +162,7 @@ pub(crate) struct Slicing {
 }
 
 impl Schedule {
-    /// The deadline in cluster time, while so many tokens remain.
+    /// The deadline in cluster time, given the tokens left to compute.
     pub(crate) fn deadline_us(&self, remaining_tokens: u32) -> u64 {
         deadline_us(self.arrived_us, remaining_tokens, self.us_per_token)
     }
@@ -210,7 +210,7 @@ impl Route {
 
     /// The tenant whose engine was chosen.
     pub(crate) fn tenant(&self) -> &Tenant {
-        &self.booked.tenant
+        &self.assigned.tenant
     }
 
     /// Headers that tell gateways and engines about the choice.

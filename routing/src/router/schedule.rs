@@ -5,7 +5,7 @@ use crate::pick::order::MIN_SLICED_TOKENS;
 use crate::pick::{Order, Request};
 use crate::request::prompt::Prompt;
 use crate::router::Router;
-use crate::router::request::Front;
+use crate::router::request::Frontend;
 use crate::router::resolve::Resolved;
 use crate::router::route::{Route, Schedule, Slicing};
 use prefixd_kinds::settings::Scheduler;
@@ -51,9 +51,9 @@ impl Router {
             });
         }
         let mut ledger = route.tenant().ledger.lock();
-        let us_per_token = ledger.pace_of_pool(arrived_us, &replica.key);
+        let us_per_token = ledger.token_time_of_pool(arrived_us, &replica.key);
         let wants_slices = uncached_tokens >= MIN_SLICED_TOKENS
-            && resolved.request.front == Front::Proxy
+            && resolved.request.frontend == Frontend::Proxy
             && route.prefill.is_none()
             && route.pull.is_none()
             && self.admission().slices_prefills

@@ -13,7 +13,7 @@ use crate::engines::tenant::Tenant;
 use crate::identify::blocks::BlockScheme;
 use crate::identify::{Known, PreviousTurn};
 use crate::live::Chosen;
-use crate::pick::{Candidate, Mark, MarkKind, Order, Request, Role, Slots};
+use crate::pick::{Candidate, HashedPrefix, Order, PrefixKind, Request, Role, Slots};
 use crate::request::prompt::{Checkpoint, Digests, MAX_PROMPTS, Prompt};
 use crate::router::members::engines_of;
 use crate::router::route::{Route, Subject};
@@ -22,47 +22,48 @@ use crate::{IndexView, Reason};
 use prefixd_index::fingerprint;
 use std::sync::Arc;
 
-/// Tokens of a block of an engine that doesn't tell.
+/// Assumed block size of an engine that doesn't report it, in tokens.
 const USUAL_BLOCK_TOKENS: u32 = 16;
-/// Share of what a replica got before that the index must show for it to count instead.
+/// Share of a previously routed prefix that the index must confirm in order to override session affinity.
 const CONFIRMED_SHARE: f64 = 0.8;
-/// Most replicas of a large pool that are considered because they got a beginning of the prompt.
+/// Maximum number of replicas of a large pool that are considered because they received a prefix of the prompt.
 const MAX_PLACED: usize = 12;
-/// Time after a turn for which its model counts as loaded, although the last probe may not show that.
+/// Time after a turn for which its model is considered loaded, although the last probe may not show that.
 const JUST_LOADED_US: u64 = 30_000_000;
-/// Most checkpoints of a prompt without blocks that become marks.
-const MAX_DIGEST_MARKS: usize = 1_024;
+/// Maximum number of checkpoints of a prompt without blocks that become hashed prefixes.
+const MAX_DIGEST_PREFIXES: usize = 1_024;
 
-/// The replicas that may get a request, and where their caches are in the index.
+/// The replicas that may receive a request, and where their caches are in the index.
 pub(super) struct Candidates {
     pub(super) tenant: Arc<Tenant>,
     pub(super) model: Option<Arc<RegisteredModel>>,
     pub(super) scheme: BlockScheme,
-    /// Those that generate the answer; never empty.
+    /// Replicas that generate the answer; never empty.
     pub(super) decode: Replicas,
-    /// Those that only compute prompts, if any of the others only decodes.
+    /// Prefill-only replicas, if any other candidate is decode-only.
     pub(super) prefill: Replicas,
-    /// Replicas that only get the conversations that they already have.
+    /// Replicas that serve only their existing conversations.
     draining: Replicas,
     /// Replicas of the pool with a tier for pulls, whether or not they are candidates.
     peers: Replicas,
     /// Where the previous turn went. It is only looked up if a replica is draining or has slots.
     previous_turn: Option<PreviousTurn>,
     filters: Filters,
-    /// The pool, if these are only a sample of it.
+    /// The whole pool, if the candidates are a sample.
     large: Option<Arc<LargePool>>,
 }
 
 /// Who has one sequence of a prompt.
 pub(super) struct Matches {
     known: Known,
-    /// What the index has, for each candidate.
+    /// Each candidate's match in the index.
     runs: Vec<InIndex>,
     /// The most blocks that any replica of the model has.
     best_blocks: u32,
-    /// Marks from the digests of its text, if it has no blocks.
-    digest_marks: Arc<[Mark]>,
-    /// Keys of the replicas that got the same beginning before, each with the share of the sequence that this is.
+    /// Hashed prefixes from the digests of its text, if it has no blocks.
+    digest_prefixes: Arc<[HashedPrefix]>,
+    /// Keys of the replicas that previously received a prefix of the sequence, each with the prefix's share of the
+    /// sequence.
     placements: Vec<(Arc<str>, f64)>,
 }
 
@@ -73,17 +74,19 @@ impl Matches {
     }
 
     fn new(known: Known, runs: Vec<InIndex>, best_blocks: u32, placements: Vec<(Arc<str>, f64)>) -> Self {
-        Self { known, runs, best_blocks, digest_marks: Arc::default(), placements }
+        Self { known, runs, best_blocks, digest_prefixes: Arc::default(), placements }
     }
 
     /// Lets parallel requests find each other by these digests, if the sequence has no blocks.
     pub(super) fn with_digests(mut self, digests: &Digests) -> Self {
         if self.known.blocks.is_empty() {
             let tokens_per_byte = f64::from(self.known.tokens) / digests.end.bytes.max(1) as f64;
-            let marks = digests.chain.iter().take(MAX_DIGEST_MARKS);
-            let mark =
-                |at: &Checkpoint| Mark { tokens: (at.bytes as f64 * tokens_per_byte) as u32, hash: at.digest as u64 };
-            self.digest_marks = marks.map(mark).collect();
+            let prefixes = digests.chain.iter().take(MAX_DIGEST_PREFIXES);
+            let prefix = |at: &Checkpoint| HashedPrefix {
+                tokens: (at.bytes as f64 * tokens_per_byte) as u32,
+                hash: at.digest as u64,
+            };
+            self.digest_prefixes = prefixes.map(prefix).collect();
         }
         self
     }
@@ -97,11 +100,11 @@ impl Matches {
         usable - usable % block_tokens
     }
 
-    fn marks(&self, block_tokens: u32) -> (Arc<[Mark]>, MarkKind) {
+    fn prefixes(&self, block_tokens: u32) -> (Arc<[HashedPrefix]>, PrefixKind) {
         match &*self.known.blocks {
-            [] => (Arc::clone(&self.digest_marks), MarkKind::Digests),
-            blocks if self.known.is_complete => (Mark::of_blocks(blocks, block_tokens), MarkKind::AllBlocks),
-            blocks => (Mark::of_blocks(blocks, block_tokens), MarkKind::FirstBlocks),
+            [] => (Arc::clone(&self.digest_prefixes), PrefixKind::Digests),
+            blocks if self.known.is_complete => (HashedPrefix::of_blocks(blocks, block_tokens), PrefixKind::AllBlocks),
+            blocks => (HashedPrefix::of_blocks(blocks, block_tokens), PrefixKind::FirstBlocks),
         }
     }
 }
@@ -229,7 +232,7 @@ impl Candidates {
         }
     }
 
-    /// What decides the wait of a request for a model on a replica.
+    /// The slot state of a replica, for a request for `model`.
     pub(super) fn slots(&self, replica: &Replica, model: &str) -> Slots {
         if replica.slots == 0 {
             return Slots::default();
@@ -240,7 +243,7 @@ impl Candidates {
         Slots { count: replica.slots, has_previous_turn: previous.is_some(), must_load_model }
     }
 
-    /// Adds the draining replica that got the previous turn of a prompt, unless the conversation is due to move.
+    /// Adds the draining replica that received the previous turn of a prompt, unless the conversation is due to move.
     fn add_draining_home(&mut self, digests: &Digests) {
         let Some(previous) = &self.previous_turn else { return };
         let is_partner = |one: &Replica| one.role != Role::Both && previous.partner.as_ref() == Some(&one.key);
@@ -284,7 +287,7 @@ impl Candidates {
         self.scheme.clone()
     }
 
-    /// The engines that may tokenize a prompt: only those that could get the request itself.
+    /// The engines that may tokenize a prompt: only engines that could receive the request itself.
     pub(super) fn tokenizers(&self, prompt: &Prompt, pool: Option<&str>, client_key: Option<&Arc<str>>) -> Target {
         let model = match &self.model {
             Some(model) => Arc::clone(&model.name),
@@ -311,7 +314,8 @@ impl Candidates {
         self.decode.iter().chain(&self.prefill)
     }
 
-    /// Finds who has a sequence. `placements` is only called if the index can't tell for every candidate.
+    /// Matches a sequence against the candidates. `placements` is only called if the index doesn't cover every
+    /// candidate.
     pub(super) fn matches(
         &self,
         index: &IndexView,
@@ -338,12 +342,13 @@ impl Candidates {
         Matches::new(known, runs, best_blocks, Vec::new())
     }
 
-    /// Describes the sequences of a prompt and the candidates for a ledger. `wanted` has the other fields of the request.
+    /// Describes the sequences of a prompt and the candidates for a ledger. `wanted` has the other fields of the
+    /// request.
     pub(super) fn describe(&self, model: &str, sequences: &[Matches], wanted: Request) -> (Request, Vec<Candidate>) {
-        let (marks, mark_kind) =
-            sequences.first().map(|first| first.marks(self.scheme.block_tokens)).unwrap_or_default();
+        let (prefixes, prefix_kind) =
+            sequences.first().map(|first| first.prefixes(self.scheme.block_tokens)).unwrap_or_default();
         let tokens = sequences.iter().fold(0, |sum: u32, one| sum.saturating_add(one.known.tokens)).max(1);
-        let request = Request { tokens, marks, mark_kind, adapter: Arc::clone(&self.scheme.adapter), ..wanted };
+        let request = Request { tokens, prefixes, prefix_kind, adapter: Arc::clone(&self.scheme.adapter), ..wanted };
         let mut candidates = Vec::with_capacity(self.decode.len() + self.prefill.len());
         for (at, replica) in self.all().enumerate() {
             let cached = self.cached_in_all(sequences, at, replica);
@@ -362,8 +367,8 @@ impl Candidates {
         (request, candidates)
     }
 
-    /// Tells the health of the candidates about prompts that never appeared in their caches. `authorization` is the header
-    /// of the current client, for a canary.
+    /// Tells the health of the candidates about prompts that never appeared in their caches. `authorization` is the
+    /// header of the current client, for a canary.
     pub(super) fn report_lost_requests(&self, authorization: Option<&Arc<str>>) {
         if self.model.is_none() {
             return;
@@ -384,7 +389,7 @@ impl Candidates {
         chosen: Option<Chosen>,
     ) -> Result<Route, Reason> {
         let first = sequences.first().ok_or(Reason::NoPrompt)?;
-        let Chosen { mut choice, estimates, booked } = chosen.ok_or(Reason::NoEngine)?;
+        let Chosen { mut choice, estimates, assigned } = chosen.ok_or(Reason::NoEngine)?;
         let at = |position: usize| self.all().nth(position).cloned();
         let replica = at(choice.engine).ok_or(Reason::NoEngine)?;
         if choice.prefill.is_none() && replica.requires_two_steps() {
@@ -403,7 +408,7 @@ impl Candidates {
                 _ => Reason::Conversation,
             },
             is_estimate: !self.is_reported(computing) || !sequences.iter().all(|one| one.known.is_exact),
-            was_engine_well: replica.engine.condition().problem().is_none(),
+            was_engine_healthy: replica.engine.condition().problem().is_none(),
             replica,
             prefill,
             prompt_tokens: request.tokens,
@@ -413,7 +418,7 @@ impl Candidates {
                 && sequences.iter().all(|one| one.known.is_exact && one.known.is_complete),
             token_ids: None,
             subject: Subject::default(),
-            booked,
+            assigned,
             estimates,
             best_candidate_tokens: 0,
             evidence: None,
@@ -425,7 +430,8 @@ impl Candidates {
         })
     }
 
-    /// What the candidate at a position has of all sequences. The first one decides whether the index shows it.
+    /// The cached tokens of candidate `at`, over all sequences. The first sequence determines whether the index
+    /// confirms the match.
     fn cached_in_all(&self, sequences: &[Matches], at: usize, replica: &Replica) -> Cached {
         // Its own cache saves no prefill.
         if replica.role == Role::Decode && replica.requires_two_steps() {
@@ -441,7 +447,7 @@ impl Candidates {
         sum
     }
 
-    /// What the candidate at a position has of a sequence.
+    /// The cached tokens of candidate `at` for one sequence.
     fn cached(&self, sequence: &Matches, at: usize, replica: &Replica) -> Cached {
         let size = self.scheme.block_tokens;
         let run = sequence.runs.get(at).copied().unwrap_or_default();
@@ -453,7 +459,7 @@ impl Candidates {
         Cached { tokens: if is_in_index { in_index } else { sent }, load_tokens, is_in_index }
     }
 
-    /// True if the index shows what a replica has cached.
+    /// True if the index contains the replica's cached blocks.
     fn is_reported(&self, replica: &Replica) -> bool {
         replica.is_cache_known && self.is_of_model(replica)
     }
@@ -467,7 +473,7 @@ impl Candidates {
         Some(Scope::new(self.model.as_deref()?, &self.scheme.adapter))
     }
 
-    /// What each candidate has of a chain, and the most blocks that any replica has.
+    /// Each candidate's match for a chain, and the longest match of any replica in blocks.
     fn runs_in_index(&self, index: &IndexView, hashes: &[[u8; 8]]) -> (Vec<InIndex>, u32) {
         let Some(scope) = self.scope() else { return (Vec::new(), 0) };
         let mut held = Vec::new();
@@ -485,7 +491,7 @@ impl Candidates {
     }
 }
 
-/// The replicas that may generate the answer, and those that may compute the prompt for them.
+/// Splits the replicas into decode candidates and prefill candidates.
 fn by_phase(replicas: &[Arc<Replica>], filters: Filters) -> Result<(Replicas, Replicas), Reason> {
     let decode = filters.candidates(replicas, Role::Decode)?;
     let mut prefill = match decode.iter().any(|replica| replica.role == Role::Decode) {

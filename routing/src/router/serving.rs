@@ -5,14 +5,14 @@ use crate::engines::pool::Replica;
 use crate::engines::tenant::Tenant;
 use crate::request::prompt::Api;
 use crate::router::members::{engines_of, members};
-use crate::router::request::Front;
+use crate::router::request::Frontend;
 use crate::router::resolve::{Resolved, has_several_models, is_model_away};
 use crate::{Freshness, Reason};
 use prefixd_kinds::Kind;
 use std::sync::Arc;
 
-/// The replicas of a request's pool that serve its model, and have its stored response if it refers to one. No engine is
-/// asked about a request that `is_repeated`.
+/// The replicas of a request's pool that serve its model, and have its stored response if it refers to one. No engine
+/// is asked about a request that `is_repeated`.
 pub(super) async fn serving(
     resolved: &Resolved<'_>,
     freshness: Freshness,
@@ -60,7 +60,8 @@ fn keep_with_path(replicas: &mut Replicas, path: &str) {
     }
 }
 
-/// Keeps the replicas that serve the request's model. If none is known to, the engines are asked for their models first.
+/// Keeps the replicas that serve the request's model. If none is known to, the engines are asked for their models
+/// first.
 async fn find_model(resolved: &Resolved<'_>, members: Replicas, is_repeated: bool) -> Option<Serving> {
     let Resolved { request, tenant, model, .. } = resolved;
     let serving = filter::serving(&members, model).or_else(|| serving_unlisted(resolved, &members, false));
@@ -75,7 +76,8 @@ async fn find_model(resolved: &Resolved<'_>, members: Replicas, is_repeated: boo
         Box::pin(tenant.models.read(engines_of(&members), &tenant.client, client_key)).await;
     }
     // The proxy would send the request to one of these engines anyway. A gateway may have others.
-    filter::serving(&members, model).or_else(|| serving_unlisted(resolved, &members, request.front == Front::Proxy))
+    filter::serving(&members, model)
+        .or_else(|| serving_unlisted(resolved, &members, request.frontend == Frontend::Proxy))
 }
 
 /// The replicas that accept a name which none of them lists. `if_unknown` is assumed for a kind that may do so.

@@ -4,14 +4,14 @@
 use crate::Reason;
 use crate::pick::{Candidate, Progress, Role};
 use crate::request::parse::api_of_path;
-use crate::router::request::Front;
+use crate::router::request::Frontend;
 use crate::router::resolve::Resolved;
 use crate::router::route::Route;
 use crate::router::select::Candidates;
 
 /// Removes the prefill engines that can't transfer their blocks.
 pub(super) fn limit_prefill_engines(resolved: &Resolved<'_>, candidates: &mut Candidates) {
-    if resolved.request.front == Front::Proxy {
+    if resolved.request.frontend == Frontend::Proxy {
         let is_concurrent = candidates.decode.iter().any(|replica| replica.requires_two_steps());
         candidates
             .prefill
@@ -24,7 +24,7 @@ pub(super) fn set_effective_roles(resolved: &Resolved<'_>, candidates: &Candidat
     if candidates.decode.iter().all(|replica| replica.role == Role::Both) {
         return;
     }
-    let is_proxied = resolved.request.front == Front::Proxy;
+    let is_proxied = resolved.request.frontend == Frontend::Proxy;
     let sources = if candidates.prefill.is_empty() { &candidates.decode } else { &candidates.prefill };
     let can_separate = allows_two_steps(resolved) && sources.iter().all(|replica| replica.engine.can_transfer());
     for (candidate, replica) in described.iter_mut().zip(&candidates.decode) {
@@ -45,13 +45,13 @@ pub(super) fn set_effective_roles(resolved: &Resolved<'_>, candidates: &Candidat
 /// # Errors
 /// The request needs a second engine, and there is none. The choice is then withdrawn.
 pub(super) fn check_second_engine(resolved: &Resolved<'_>, route: &mut Route) -> Result<(), Reason> {
-    if resolved.request.front != Front::Proxy || !route.replica.requires_two_steps() {
+    if resolved.request.frontend != Frontend::Proxy || !route.replica.requires_two_steps() {
         return Ok(());
     }
     if !resolved.may_generate() || resolved.owner.is_some() {
         route.prefill = None;
     } else if route.prefill.is_none() {
-        route.booked.update(&Progress::Rejected);
+        route.assigned.update(&Progress::Rejected);
         return Err(Reason::NoHealthyEngine);
     }
     Ok(())
@@ -59,7 +59,7 @@ pub(super) fn check_second_engine(resolved: &Resolved<'_>, route: &mut Route) ->
 
 /// True if the engine of a request may be told to pull blocks. Only the proxy can repeat a request whose pull hangs.
 pub(super) fn allows_pull(resolved: &Resolved<'_>) -> bool {
-    resolved.request.front == Front::Proxy && allows_two_steps(resolved)
+    resolved.request.frontend == Frontend::Proxy && allows_two_steps(resolved)
 }
 
 /// True if both engines would see the same single prompt, and the response needs nothing else from the prefill.

@@ -1,12 +1,12 @@
-//! Observes one delivery of a request, from the choice to the end of the response. It tells the ledger what is no longer
-//! queued, health whether the engine works, and the placements whether the engine has the prompt.
+//! Tracks one delivery of a request, from the routing decision to the end of the response. A ticket updates the queued
+//! work in the ledger, the engine's health, and session affinity.
 
 use crate::engines::engine::{Engine, Serves};
 use crate::engines::failures::Blame;
 use crate::engines::health::Caller;
 use crate::identify::{Identifier, Placed};
 use crate::keys::ClientId;
-use crate::live::Booked;
+use crate::live::Assigned;
 use crate::metrics::RouterMetrics;
 use crate::pick::Progress;
 use crate::request::prompt::Api;
@@ -24,7 +24,7 @@ pub(crate) const NO_RESPONSE: u16 = 502;
 /// Who holds a ticket.
 #[derive(Copy, Clone, PartialEq, Eq)]
 pub(crate) enum Observer {
-    /// A front that sees what a gateway shows it. The request may outlast the ticket.
+    /// A frontend that depends on a gateway's reports. The request may outlast the ticket.
     Gateway,
     /// The proxy. The request ends with the ticket, and the proxy assigns the blame for a failure after its retries.
     Proxy,
@@ -32,7 +32,7 @@ pub(crate) enum Observer {
 
 /// A request in flight. Dropping it ends the request. Events may be missing or repeated.
 pub(crate) struct Ticket {
-    booked: Booked,
+    assigned: Assigned,
     engine: Arc<Engine>,
     caller: Caller,
     /// The client to which a stored response will belong.
@@ -65,7 +65,7 @@ pub(crate) struct Ticket {
 #[derive(Copy, Clone, PartialEq, Eq)]
 enum State {
     Sent,
-    /// The response has a successful status. A stream has it before its prompt is computed.
+    /// The response has a successful status. A stream reaches this state before its prefill.
     Accepted,
     Answered,
     Complete,
@@ -86,9 +86,9 @@ impl Router {
         let is_timed = is_alone && route.pull.is_none();
         let needs_slot = subject.is_inference && route.replica.slots > 0;
         let queue_number = needs_slot.then(|| engine.slot_queue.lock().push());
-        route.booked.update(&Progress::Followed);
+        route.assigned.update(&Progress::Tracked);
         Ticket {
-            booked: route.booked.clone(),
+            assigned: route.assigned.clone(),
             engine,
             caller,
             author: None,
@@ -115,7 +115,7 @@ impl Ticket {
     /// Records the end of a separate prefill.
     pub(crate) fn end_prefill(&mut self) {
         let now = Instant::now();
-        self.booked.update(&Progress::FirstToken);
+        self.assigned.update(&Progress::FirstToken);
         if let Some(tokens) = self.timed_tokens.take() {
             self.engine.health().record_prefill(tokens, now - self.sent_at);
         }
@@ -202,7 +202,7 @@ impl Ticket {
             return;
         }
         self.state = State::Answered;
-        self.booked.update(&Progress::FirstToken);
+        self.assigned.update(&Progress::FirstToken);
         if let Some(tokens) = self.timed_tokens {
             self.engine.health().record_prefill(tokens, self.sent_at.elapsed());
         }
@@ -218,7 +218,7 @@ impl Ticket {
             self.record_success();
         }
         self.state = State::Complete;
-        self.booked.update(&Progress::Ended);
+        self.assigned.update(&Progress::Ended);
         self.close(false);
     }
 
@@ -234,10 +234,10 @@ impl Ticket {
         let is_late = self.state == State::Answered;
         self.state = State::Failed;
         if is_late {
-            self.booked.update(&Progress::Ended);
+            self.assigned.update(&Progress::Ended);
         } else {
             self.metrics.responses(if status < 500 { "rejected" } else { "failed" }).inc();
-            self.booked.update(&Progress::Failed);
+            self.assigned.update(&Progress::Failed);
             self.withdraw_placements();
         }
         if self.is_inference && status < 500 {
@@ -260,7 +260,7 @@ impl Ticket {
     /// Records that the proxy has taken the request back before the engine could begin it. The engine isn't at fault.
     pub(crate) fn withdraw(&mut self) {
         self.state = State::Failed;
-        self.booked.update(&Progress::Rejected);
+        self.assigned.update(&Progress::Rejected);
         self.withdraw_placements();
         self.close(false);
     }
@@ -270,13 +270,13 @@ impl Ticket {
         if self.state == State::Failed {
             return;
         }
-        self.booked.tenant.responses.remember(id, &self.engine);
+        self.assigned.tenant.responses.remember(id, &self.engine);
         if let Some(client) = self.author.filter(|_| self.is_inference) {
-            self.booked.assign_response(id, client);
+            self.assigned.assign_response(id, client);
         }
     }
 
-    /// The engine that got the request.
+    /// The engine that received the request.
     pub(crate) fn engine(&self) -> &Arc<Engine> {
         &self.engine
     }
@@ -305,7 +305,7 @@ impl Ticket {
             if let Some(name) = &self.caller.model
                 && self.engine.serves(name) == Some(Serves::No)
             {
-                self.booked.tenant.models.record_accepted(name);
+                self.assigned.tenant.models.record_accepted(name);
             }
         }
     }
@@ -332,7 +332,7 @@ impl Drop for Ticket {
         if matches!(self.state, State::Complete | State::Failed) {
             return;
         }
-        // A gateway that shows only the head of a stream can't tell more than this.
+        // No more information is available from a gateway that forwards only the headers of a stream.
         if self.state == State::Accepted {
             self.metrics.responses("ok").inc();
         }
@@ -345,9 +345,9 @@ impl Drop for Ticket {
             Observer::Proxy if has_waited => Progress::Failed,
             Observer::Proxy => Progress::Rejected,
             Observer::Gateway if has_waited => Progress::Ended,
-            Observer::Gateway => Progress::Unfollowed,
+            Observer::Gateway => Progress::Untracked,
         };
-        self.booked.update(&progress);
+        self.assigned.update(&progress);
         self.close(self.is_waiting() && has_waited);
     }
 }

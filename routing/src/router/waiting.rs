@@ -1,10 +1,10 @@
-//! Holds requests while there is no room for them in the caches. [`crate::pick`] decides that.
+//! Holds requests until admission control in [`crate::pick`] admits them.
 
 use crate::Reason;
 use crate::engines::client_keys::Validity;
 use crate::engines::trace::OUTLINE_BYTES;
 use crate::keys::ClientId;
-use crate::pick::{Claim, Mark, Wait};
+use crate::pick::{Claim, HashedPrefix, Wait};
 use crate::request::prompt::{Checkpoint, Digests};
 use axum::http::{HeaderMap, HeaderName};
 use std::sync::{Arc, OnceLock};
@@ -13,10 +13,10 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// Most marks of an outline. The rest of a longer prompt counts as its own.
+/// Maximum number of hashed prefixes of an outline. The rest of a longer prompt is assumed to be unshared.
 const MAX_OUTLINE: usize = 1_024;
-/// Most tokens of a request without an outline that needs no place.
-const MAX_UNPLACED_TOKENS: u32 = 1_024;
+/// Maximum number of tokens of a request without an outline that needs no reservation.
+const MAX_UNRESERVED_TOKENS: u32 = 1_024;
 /// The name that stands for all pools.
 const ALL_POOLS: &str = "*";
 
@@ -25,7 +25,7 @@ const ALL_POOLS: &str = "*";
 pub struct AdmissionConfig {
     /// Names of the pools for which it is on, or `*`.
     pub pools: Vec<String>,
-    /// Longest wait of a request.
+    /// Maximum wait of a request.
     pub timeout: Duration,
     /// Header with the priority of a request.
     pub priority_header: Option<HeaderName>,
@@ -70,7 +70,7 @@ fn includes(pools: &[String], pool: &str) -> bool {
 #[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct Client {
     pub(crate) id: ClientId,
-    /// What the engines think of its key, if the proxy only passes that on.
+    /// Whether the engines accept the request's key, if the proxy passes the key through.
     pub(crate) passed_key: Option<Validity>,
     pub(super) priority: u8,
 }
@@ -104,7 +104,7 @@ impl<'a> Holder<'a> {
     }
 }
 
-/// What the router finds out before it has chosen. The proxy reports it also if the request is refused or abandoned.
+/// Information collected during routing. The proxy records it even if the request is refused or abandoned.
 #[derive(Default)]
 pub(crate) struct Notes {
     pub(crate) model: OnceLock<Arc<str>>,
@@ -112,7 +112,7 @@ pub(crate) struct Notes {
     pub(crate) waiting_since: OnceLock<Instant>,
 }
 
-/// Why a request has no engine yet, or gets none.
+/// Why a request must wait or can't be routed.
 #[derive(Copy, Clone, Debug)]
 pub(crate) enum NoRoute {
     Because(Reason),
@@ -136,7 +136,7 @@ impl NoRoute {
 
 /// The room that a request needs.
 pub(super) struct Demand {
-    outline: Arc<[Mark]>,
+    outline: Arc<[HashedPrefix]>,
     tokens: u32,
     /// A hash that is the same when the request is repeated.
     digest: u64,
@@ -149,19 +149,20 @@ impl Demand {
         // Prompts that consist mostly of deferred tools share their room only if these are equal.
         let tools = if digests.option_bytes > digests.end.bytes { digests.deferred_tools } else { 0 };
         let marked = digests.chain.iter().filter(|at| at.messages.is_none() && at.bytes.is_multiple_of(OUTLINE_BYTES));
-        let mark = |at: &Checkpoint| Mark {
+        let prefix = |at: &Checkpoint| HashedPrefix {
             tokens: (at.bytes as f64 * tokens_per_byte) as u32,
             hash: (at.digest ^ tools) as u64,
         };
-        let outline: Arc<[Mark]> = marked.take(MAX_OUTLINE).map(mark).collect();
+        let outline: Arc<[HashedPrefix]> = marked.take(MAX_OUTLINE).map(prefix).collect();
         let digest = digests.whole as u64;
         if outline.is_empty() { Self::of_size(tokens, digest) } else { Self { outline, tokens, digest } }
     }
 
     /// The demand of a request that shares nothing with others, as far as is known.
     pub(super) fn of_size(tokens: u32, digest: u64) -> Self {
-        let needs_place = tokens > MAX_UNPLACED_TOKENS;
-        let outline = if needs_place { Arc::from([Mark { tokens: 1, hash: digest }]) } else { Arc::default() };
+        let needs_reservation = tokens > MAX_UNRESERVED_TOKENS;
+        let outline =
+            if needs_reservation { Arc::from([HashedPrefix { tokens: 1, hash: digest }]) } else { Arc::default() };
         Self { outline, tokens, digest }
     }
 

@@ -1,5 +1,5 @@
-//! Token ids of the pieces of rendered chats, so that a turn of a conversation only costs what is new in it. The cache
-//! holds no text.
+//! Caches the token ids of segments of rendered chats, so that each turn tokenizes only its new text. The cache stores
+//! no text.
 
 use crate::recent::Recent;
 use crate::tokenize::local::{LocalModel, RenderError};
@@ -20,8 +20,8 @@ impl PieceCache {
         Self(Arc::new(Recent::weighted(max_bytes, |ids| ENTRY_BYTES + size_of_val(&**ids))))
     }
 
-    /// Token ids of a text, without the special tokens that the tokenizer adds. `scope` has the tenant, the model and the
-    /// salt, without which the time of an answer would tell that another user has sent a text.
+    /// Token ids of a text, without the special tokens that the tokenizer adds. `scope` contains the tenant, the model
+    /// and the salt, without which response times would reveal that another user has sent a text.
     pub(super) fn encode(&self, model: &LocalModel, scope: [&str; 3], text: &str) -> Result<Arc<[u32]>, RenderError> {
         let scope = Sha256::new_with_prefix(format!("{scope:?}"));
         let ids_of = |piece: &str| -> Result<Arc<[u32]>, RenderError> {

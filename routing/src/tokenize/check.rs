@@ -1,5 +1,6 @@
-//! Compares the tokenizers of this node with those of the engines. Both tokenize a fixed request of each form, and the
-//! node's tokenizer is then used for the forms in which they agree. The same requests compare engines with each other.
+//! Compares this node's tokenizers with the engines' tokenizers. Both tokenize a fixed request of each form, and the
+//! local tokenizer is used for the forms on which they agree. The same requests are used to compare engines with each
+//! other.
 
 use crate::engines::engine::Engine;
 use crate::request::parse::parse;
@@ -196,7 +197,8 @@ struct Check {
 }
 
 impl TokenizerChecks {
-    /// The latest verdict for these engines, which is `None` until the first comparison has ended. Begins one if it is due.
+    /// The latest verdict for these engines, which is `None` until the first comparison has ended. Starts a comparison
+    /// if one is due.
     pub(super) fn verdict(
         &self,
         target: &Target,
@@ -256,7 +258,7 @@ async fn compare(target: Target, local: Arc<LocalModel>, cache: PieceCache, resu
         };
     }
     let before = *result.borrow();
-    // An engine that is away doesn't undo what it has shown before.
+    // Keep the previous result if the engine is unreachable.
     if verdict.has_answer || before.is_none() {
         result.send_replace(Some(verdict));
     }
@@ -267,7 +269,8 @@ async fn compare(target: Target, local: Arc<LocalModel>, cache: PieceCache, resu
             tenant = %target.tenant,
             model = %target.model,
             ?forms,
-            "the tokenizer of --tokenizer-models-dir gives other token ids than the engine, so the engine is asked instead"
+            "the tokenizer in --tokenizer-models-dir produces different token ids than the engine; using the \
+             engine's tokenizer instead"
         );
     }
 }

@@ -1,5 +1,5 @@
-//! Token ids of a request's prompt. They come from the tokenizer of this node ([`local`]) where it agrees with the
-//! engine's ([`check`]), and else from an engine (`remote`). Text is neither stored nor logged.
+//! Tokenizes a request's prompt. The [`local`] tokenizer is used where it agrees with the engine's tokenizer
+//! ([`check`]); otherwise an engine tokenizes the prompt (`remote`). Text is neither stored nor logged.
 
 mod cache;
 pub mod check;
@@ -23,14 +23,14 @@ use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-/// Longest time that a request waits for its tokens, besides a microsecond for each byte of its body.
+/// Maximum time that a request waits for its tokens, besides a microsecond for each byte of its body.
 const TOKENS_WAIT: Duration = Duration::from_millis(250);
 /// The same after a restart, and for the largest bodies. Gateways wait about a second for the picker.
 const MAX_TOKENS_WAIT: Duration = Duration::from_millis(800);
 /// Time after a restart in which the clients of unknown conversations are expected to return.
 const RESTART_PERIOD: Duration = Duration::from_secs(30);
 
-/// The engines that may get a prompt, and how to call them.
+/// The engines that may receive a prompt, and how to call them.
 #[derive(Clone)]
 pub(crate) struct Target {
     pub(crate) tenant: Arc<str>,
@@ -59,7 +59,7 @@ impl Target {
 pub struct TokenLimits {
     /// Longest text of a lookup.
     pub max_bytes: usize,
-    /// Most prompts that are being tokenized or wait for it.
+    /// Maximum number of prompts that are being tokenized or wait for it.
     pub max_concurrent: usize,
     /// Timeout of one tokenization.
     pub timeout: Duration,
@@ -126,7 +126,7 @@ impl PromptTokenizer {
         self.restarted_at.get().is_some_and(|at| at.elapsed() < RESTART_PERIOD)
     }
 
-    /// Longest time that a request waits for its tokens.
+    /// Maximum time that a request waits for its tokens.
     pub(crate) fn max_wait(&self, body_bytes: usize) -> Duration {
         if self.has_just_restarted() {
             return MAX_TOKENS_WAIT;
@@ -161,8 +161,8 @@ impl PromptTokenizer {
         tokens.flatten().ok_or(TokenizeError::Failed)
     }
 
-    /// Prepares to tokenize a prompt. Returns the work, which gives the tokens of its first sequences, and true if that
-    /// takes no call to an engine. With `wants_exact`, it doesn't settle for an estimate while it could get more.
+    /// Prepares to tokenize a prompt. Returns a future for the tokens of its first sequences, and true if no engine
+    /// call is needed. With `wants_exact`, an estimate is only used if exact tokens are unavailable.
     pub(crate) fn tokenize(
         &self,
         target: Target,
@@ -236,7 +236,7 @@ fn local_tokens(
     prompt.sequences.iter().map(|sequence| Some(tokens(&sequence.content)?.truncated(prompt.truncation))).collect()
 }
 
-/// The messages before the first one with an image, and whether these are all.
+/// The messages that precede the first image, and whether they are the whole chat.
 fn text_messages(chat: &Conversation) -> (&[Value], bool) {
     chat.first_media().map_or((chat.messages(), true), |first| (&chat.messages()[..first], false))
 }

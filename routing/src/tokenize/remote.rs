@@ -1,5 +1,5 @@
-//! Asks engines for token ids, with the calls that their kind has: a path that renders the request itself, or else one
-//! that takes a text or a chat.
+//! Requests token ids from engines. An endpoint that renders the original request is preferred to an endpoint that
+//! tokenizes a text or a chat.
 
 use crate::engines::engine::Engine;
 use crate::request::prompt::{Api, Content, MAX_PROMPTS, Prompt};
@@ -31,7 +31,7 @@ enum Failure {
     Absent,
     /// It refuses the prompt or the key, as any other engine would.
     Refused(StatusCode),
-    /// It can't be reached, or has failed.
+    /// The engine is unreachable or returned an error.
     Broken,
 }
 
@@ -40,8 +40,8 @@ struct Tokenized {
     tokens: Vec<u32>,
 }
 
-/// Token ids of the first sequences of a prompt, from the engine that has the fewest such calls in flight. Another one is
-/// asked only if that one fails.
+/// Token ids of the first sequences of a prompt, from the engine that has the fewest such calls in flight. Another
+/// engine is tried only after a failure.
 pub(super) async fn tokenize(to: &Target, prompt: &Prompt) -> Option<Vec<Tokens>> {
     let mut engines: Vec<_> =
         to.engines.iter().map(|engine| (engine.tokenizer_load(), rand::random::<u32>(), engine)).collect();
@@ -92,7 +92,8 @@ pub(super) async fn render(
         Api::Completions => post(to, engine, path, body).await.map(|all: FirstElements<Rendered, MAX_PROMPTS>| all.0),
         _ => post(to, engine, path, body).await.map(|rendered| vec![rendered]),
     };
-    // An empty prompt finds out whether the path exists, so that no server gets a user's prompt at a path it doesn't know.
+    // An empty prompt finds out whether the path exists, so that no server gets a user's prompt at a path it doesn't
+    // know.
     if engine.has_path(path).is_none() {
         match call(json!({"model": &*to.model, field: empty, "max_tokens": 1}).to_string().into()).await {
             Err(Failure::Refused(StatusCode::UNAUTHORIZED)) => return None,
@@ -190,7 +191,7 @@ async fn post<T: DeserializeOwned + Send + 'static>(
     let key = engine.key().or_else(|| to.authorization.clone());
     let request = to.client.post(&engine.url, path, body).authorization(key.as_deref());
     let response = request.max_bytes(max_bytes).send(TIMEOUT).await.map_err(|error| {
-        tracing::debug!(engine = %engine.address, path, %error, "an engine didn't tokenize a prompt");
+        tracing::debug!(engine = %engine.address, path, %error, "an engine failed to tokenize a prompt");
         if matches!(error, HttpError::Refused) {
             engine.record_unreachable();
         }

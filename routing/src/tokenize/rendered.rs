@@ -4,7 +4,7 @@ use crate::tokenize::tokens::{Media, Tokens};
 use prefixd_net::bounded_json::{FirstElements, SmallMap};
 use serde::Deserialize;
 
-/// Most images and the like in a sequence, and most kinds of them.
+/// Maximum number of media items in a sequence, and of media types.
 const MAX_MEDIA: usize = 1_024;
 const MAX_MODALITIES: usize = 8;
 /// Longest identifier of an image. It is hashed for each block that the image overlaps.

@@ -5,7 +5,8 @@ use crate::request::memory::HeldBytes;
 use crate::request::prompt::Truncation;
 use std::sync::Arc;
 
-/// `<|start|>system<|message|>` in the vocabulary of gpt-oss, whose prompts vLLM renders with code instead of the template.
+/// `<|start|>system<|message|>` in the vocabulary of gpt-oss, whose prompts vLLM renders with code instead of the
+/// template.
 const HARMONY_START: [u32; 3] = [200_006, 17_360, 200_008];
 
 /// Token ids of a sequence, or of its beginning.
@@ -71,7 +72,7 @@ pub(crate) struct ExactTokens {
 }
 
 impl ExactTokens {
-    /// Keeps ids that count as `memory` until the last clone is dropped.
+    /// Stores token ids, and holds `memory` until the last clone is dropped.
     pub(crate) fn new(ids: Arc<[u32]>, are_for_engine: bool, memory: HeldBytes) -> Self {
         Self { ids, are_for_engine, _memory: Arc::new(memory) }
     }

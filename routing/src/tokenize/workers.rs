@@ -1,14 +1,14 @@
-//! Threads for work on texts, such as tokenizing and rendering. It takes milliseconds, so it never runs on the threads
-//! that serve connections.
+//! Worker threads for tokenizing and rendering. This work takes milliseconds, so it never runs on the threads that
+//! serve connections.
 
 use parking_lot::Mutex;
-use prefixd_net::ledger::Ledger;
+use prefixd_net::caller_usage::CallerUsage;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::thread::available_parallelism;
 use tokio::sync::{Notify, Semaphore};
 
-/// Most threads. Each can need 100 MB for a text.
+/// Maximum number of threads. Each can need 100 MB for a text.
 const MAX_THREADS: usize = 8;
 
 /// Limits the work on texts, and shares it between tenants. Clones share the limits.
@@ -27,12 +27,12 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct Admitted {
-    texts: Ledger<Arc<str>>,
+    texts: CallerUsage<Arc<str>>,
     /// Lets each tenant wait for a thread with as many texts as there are threads, so that others soon get their turn.
     turns: HashMap<Arc<str>, Arc<Semaphore>>,
 }
 
-/// Admission of one text. It counts until it is dropped, or its work has ended.
+/// A permit to process one text. It is released when it is dropped or its work ends.
 #[derive(Debug)]
 pub struct Slot {
     shared: Arc<Shared>,

@@ -1,4 +1,4 @@
-//! Says in plain words why a lookup got no PREFIX_MATCH, and what to do.
+//! Explains why a lookup returned no PREFIX_MATCH, and suggests a fix.
 
 use prefixd_index::Gate;
 use prefixd_proto::admin::ExplainRouteResponse;
@@ -10,10 +10,10 @@ use std::time::Duration;
 /// Explains the gate that refused the lookup.
 pub fn advice(request: &LookupRouteRequest, response: &ExplainRouteResponse) -> String {
     if response.gate.is_empty() {
-        return "The replicas below hold the beginning of the prompt.".into();
+        return "The replicas below have cached a prefix of the prompt.".into();
     }
     let Some(gate) = Gate::ALL.into_iter().find(|gate| gate.as_str() == response.gate) else {
-        return "This release of prefixd doesn't know the gate. Use the release of the node.".into();
+        return "This version of prefixd doesn't recognize the gate. Use the same version as the node.".into();
     };
     let LookupRouteRequest { tenant_id, model_id, hash_scheme, adapter_id, .. } = request;
     let known = || match response.known_names.is_empty() {
@@ -22,17 +22,16 @@ pub fn advice(request: &LookupRouteRequest, response: &ExplainRouteResponse) -> 
     };
     let fixed = match gate {
         Gate::Timeout => "The lookup took too long.",
-        Gate::ReservedTenant => "The tenant is the one of the self-test. Use the tenant that the engines report.",
+        Gate::ReservedTenant => "This tenant is reserved for the self-test. Use the tenant that the engines report.",
         Gate::ChainRequired => "The tenant's policy has require_chain. Send block_hashes and block_token_counts.",
         Gate::ChainMatchingOff => {
-            "The request has only block_hashes, and chain matching is off. Turn it on in the tenant's policy or with \
-             --chain-matching, or send prefix_hash."
+            "The request has only block_hashes, and chain matching is off. Enable it in the tenant's policy, or send prefix_hash."
         }
         Gate::Untokenized => {
-            "The request has only text, which the node couldn't tokenize, or more token ids than --max-token-ids. \
-             docs/PROMPTS.md says what a node needs to tokenize text."
+            "The node couldn't tokenize the request's text, or the request exceeds the limit for token ids. See \
+             docs/tokenize-prompts.md for how to set up tokenization."
         }
-        Gate::NoFullBlock => "The token ids don't fill a block. Prompts that are so short get no hint.",
+        Gate::NoFullBlock => "The token ids don't fill a block. Prompts shorter than one block get no hint.",
         Gate::NoInput => "The request has no block_hashes, prefix_hash or token_ids. Send one of them.",
         Gate::EmptyIndex => {
             "The index is empty. No engine reports its cache to this cluster, or all entries have expired."
@@ -41,7 +40,8 @@ pub fn advice(request: &LookupRouteRequest, response: &ExplainRouteResponse) -> 
             "Replicas hold the first blocks, but their block_token_counts are 0. Send the number of tokens of each block."
         }
         Gate::InactiveReplica => {
-            "The replicas that hold the first blocks have stopped or don't report any more. `prefixd ctl replicas` shows their state."
+            "The replicas that hold the first blocks have stopped or are no longer reporting. `prefixd ctl replicas` \
+             shows their state."
         }
         Gate::ChainLengths => {
             let (hashes, counts) = (request.block_hashes.len(), request.block_token_counts.len());
@@ -72,8 +72,7 @@ pub fn advice(request: &LookupRouteRequest, response: &ExplainRouteResponse) -> 
         }
         Gate::MinimumPrefixTokens => {
             return format!(
-                "The request covers {} tokens, and minimum_prefix_tokens is {}. Lower that in the tenant's policy or with \
-                 --minimum-prefix-tokens, if shorter prefixes are worth a hint.",
+                "The request covers {} tokens, and minimum_prefix_tokens is {}. Lower the limit in the tenant's policy if shorter prefixes are worth a hint.",
                 response.tokens, response.minimum_prefix_tokens
             );
         }
@@ -94,10 +93,10 @@ pub fn to_json(request: &LookupRouteRequest, response: &ExplainRouteResponse) ->
 /// Says in a few words why lookups get no PREFIX_MATCH because of a gate.
 pub fn gate_label(gate: Gate) -> &'static str {
     match gate {
-        Gate::ReservedTenant => "The tenant is the one of the self-test",
+        Gate::ReservedTenant => "The tenant is reserved for the self-test",
         Gate::Timeout => "The deadline had passed",
         Gate::ChainRequired => "The tenant's policy requires block hashes",
-        Gate::ChainLengths => "The token counts don't fit the block hashes",
+        Gate::ChainLengths => "The token counts don't match the block hashes",
         Gate::ChainMatchingOff => "Chain matching is off",
         Gate::Untokenized => "The prompt couldn't be tokenized",
         Gate::NoFullBlock => "The prompt is shorter than a block",
@@ -111,11 +110,11 @@ pub fn gate_label(gate: Gate) -> &'static str {
         Gate::MinimumPrefixTokens => "The prompt is shorter than the tenant's minimum",
         Gate::NoInput => "The request has no prompt",
         Gate::UnknownAdapter => "No engine reports the adapter",
-        Gate::NoMatch => "No engine has the beginning of the prompt",
+        Gate::NoMatch => "No engine has cached a prefix of the prompt",
         Gate::ZeroTokenCounts => "The token counts are 0",
-        Gate::InactiveReplica => "The engines that have it don't report any more",
-        Gate::MinimumMatchedTokens => "Engines have too little of the prompt",
-        Gate::RoutingFloor => "All engines have it, so that any will do",
+        Gate::InactiveReplica => "The engines with the prefix are no longer reporting",
+        Gate::MinimumMatchedTokens => "The cached prefix is too short",
+        Gate::RoutingFloor => "All engines have cached the same prefix",
     }
 }
 
@@ -141,8 +140,8 @@ fn no_match(response: &ExplainRouteResponse) -> String {
     }
     if registered > 0 && i32::try_from(registered) != Ok(block_tokens) && response.input == "block_hashes" {
         return format!(
-            "The request has blocks of {block_tokens} tokens, but those of the engines have {registered}. Hash the prompt in blocks of \
-             {registered} tokens, or send token_ids."
+            "The request has blocks of {block_tokens} tokens, but the engines use blocks of {registered}. Hash the \
+             prompt in blocks of {registered} tokens, or send token_ids."
         );
     }
     if let Some(place) = response.known_elsewhere.first() {
@@ -154,20 +153,22 @@ fn no_match(response: &ExplainRouteResponse) -> String {
     }
     if let Some(expired) = response.replicas.iter().map(|found| found.expired_us).min() {
         return format!(
-            "The first block expired {} ago, since no engine had reported it for {}. Engines must report again what they still have, \
-             or the tenant needs a longer TTL.",
+            "The first block expired {} ago, since no engine had reported it for {}. Engines must periodically \
+             report their cached blocks, or the tenant needs a longer TTL.",
             duration(expired),
             duration(response.ttl_us)
         );
     }
     if response.input == "prefix_hash" {
-        return "No replica holds this prefix_hash. Either no engine has seen the prefix, or the gateway hashes it in another way than \
-                the engines: compare the hash function, the length of the hash and where the prefix ends."
+        return "No replica holds this prefix_hash. Either no engine has seen the prefix, or the gateway hashes it \
+             differently from the engines: compare the hash function, the length of the hash and where the prefix \
+             ends."
             .into();
     }
     format!(
-        "No replica holds the first block. Either no engine has seen the prompt, or the gateway hashes it in another way than the \
-         engines: compare the token ids, the chat template and the block size (here {block_tokens} tokens)."
+        "No replica holds the first block. Either no engine has seen the prompt, or the gateway hashes it \
+         differently from the engines: compare the token ids, the chat template and the block size (here \
+         {block_tokens} tokens)."
     )
 }
 
@@ -183,9 +184,7 @@ fn too_few_tokens(response: &ExplainRouteResponse) -> String {
         true => format!(
             "{start} But the engines reported {reported} tokens for the same blocks: check the block_token_counts of the request."
         ),
-        false => format!(
-            "{start} Lower that in the tenant's policy or with --minimum-matched-tokens, if shorter matches are worth a hint."
-        ),
+        false => format!("{start} Lower the limit in the tenant's policy if shorter matches are worth a hint."),
     }
 }
 
@@ -194,12 +193,12 @@ fn low_score(response: &ExplainRouteResponse) -> String {
     let Some(best) = response.replicas.first() else { return "The best score is too low.".into() };
     if best.distinguishing_power == 0.0 {
         return format!(
-            "All {} replicas hold the beginning of the prompt equally well, so any of them will do.",
+            "All {} replicas have cached the same prefix of the prompt, so none is preferred.",
             response.serving_replicas
         );
     }
     format!(
-        "The best score is {:.3}, and routing_floor_score is {}. Lower that in the tenant's policy or with --routing-floor-score.",
+        "The best score is {:.3}, and routing_floor_score is {}. Lower the limit in the tenant's policy.",
         best.score, response.routing_floor_score
     )
 }
@@ -230,7 +229,7 @@ mod tests {
             let text = advice_for(gate.as_str(), ExplainRouteResponse::default());
             assert!(text.ends_with('.') && !text.contains("  "), "{gate:?}: {text}");
         }
-        assert!(advice_for("new_gate", ExplainRouteResponse::default()).contains("release of the node"));
+        assert!(advice_for("new_gate", ExplainRouteResponse::default()).contains("same version as the node"));
     }
 
     #[test]
@@ -251,12 +250,12 @@ mod tests {
         for (gate, response, part) in [
             ("no_match", single_hash, "the length of the hash"),
             ("no_match", with(|response| response.matching_block_tokens = 64), "blocks of 16, but engines"),
-            ("no_match", with(|response| response.registered_block_tokens = 64), "those of the engines have 64"),
+            ("no_match", with(|response| response.registered_block_tokens = 64), "the engines use blocks of 64"),
             ("no_match", with(elsewhere), "\"vllm\" and \"sql\""),
             ("no_match", with(|_| {}), "expired 5 s ago"),
             ("no_match", with(|response| response.replicas.clear()), "(here 16 tokens)"),
             ("minimum_matched_tokens", with(|_| {}), "reported 96 tokens"),
-            ("routing_floor", with(|_| {}), "any of them will do"),
+            ("routing_floor", with(|_| {}), "none is preferred"),
             ("unknown_model", with(|response| response.known_names = vec!["llama".into()]), "Its models: llama."),
         ] {
             let text = advice_for(gate, response);

@@ -1,4 +1,4 @@
-//! Says in plain words what is wrong and what to do, on the command line and in the browser.
+//! Human-readable diagnoses and next steps, for the command line and the overview page.
 
 pub mod lookup;
-pub mod verdict;
+pub mod summary;

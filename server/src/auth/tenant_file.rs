@@ -1,5 +1,5 @@
 //! The file of `--tenant-token-file`. Each line is `TOKEN [RIGHT:]TENANT,… [OPTION=VALUE]…`, and a token on several lines
-//! has the rights of all. docs/SECURITY.md explains the rights and the options.
+//! has the rights of all. docs/secure-a-cluster.md explains the rights and the options.
 
 use crate::auth::{TokenHash, check_token, token_hash, token_lines};
 use prefixd_routing::keys::{ANY_TENANT, ClientId, Key, Right};
@@ -94,7 +94,9 @@ fn grant(key: &mut Key, item: &str) -> Result<(), &'static str> {
         Some(("report", tenant)) => (&[Right::Report], tenant),
         Some(("admin", tenant)) => (&[Right::Admin], tenant),
         Some(("metrics", ANY_TENANT)) => (&[Right::Metrics], ANY_TENANT),
-        Some(("metrics", _)) => return Err("names a tenant for the metrics, which concern all; expected metrics:*"),
+        Some(("metrics", _)) => {
+            return Err("names a tenant for the metrics, which cover all tenants; expected metrics:*");
+        }
         _ => (&[Right::Infer, Right::Lookup, Right::Report], item),
     };
     if tenant.is_empty() {

@@ -19,6 +19,8 @@ use tokio::sync::Semaphore;
 const MAX_CONCURRENT_REVIEWS: usize = 16;
 /// Maximum allowed tokens in the cache.
 const MAX_CACHED: usize = 1_024;
+/// Time for which an allowed token is cached.
+const CACHE_TTL: Duration = Duration::from_secs(10);
 const DEFAULT_PATH: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
 
 /// Audience of a token, as in a Kubernetes TokenReview.
@@ -49,19 +51,13 @@ pub struct TokenReviewConfig {
     pub ca: Option<Arc<Reloadable<Arc<rustls::ClientConfig>>>>,
     /// Token that authenticates this node to the API server.
     pub own_token: Option<Arc<Reloadable<String>>>,
-    /// Audience that tokens for /policy must have.
-    pub policy_audience: String,
-    /// Audience that tokens for /snapshot and /probe must have.
-    pub controller_audience: String,
     /// Names of the allowed users.
     pub users: Vec<String>,
     /// Timeout of a review.
     pub timeout: Duration,
-    /// Time for which an allowed token is cached; zero disables the cache.
-    pub cache_ttl: Duration,
 }
 
-/// Token and audience; the audience by the name of its paths.
+/// A token and its audience.
 type CacheKey = (TokenHash, &'static str);
 
 /// Reviews tokens and caches the allowed ones.
@@ -104,11 +100,11 @@ impl TokenReviewer {
     /// # Errors
     /// The API server can't be reached, is too slow, or returns an error.
     pub async fn review(&self, audience: Audience, token: &str) -> Result<ReviewResult, String> {
-        let (name, expected) = match audience {
-            Audience::Policy => ("policy", &self.config.policy_audience),
-            Audience::Controller => ("controller", &self.config.controller_audience),
+        let expected = match audience {
+            Audience::Policy => "inferencecache.io/policy",
+            Audience::Controller => "inferencecache.io/controller",
         };
-        let key = (token_hash(token), name);
+        let key = (token_hash(token), expected);
         if self.is_cached(&key) {
             return Ok(ReviewResult::Allowed);
         }
@@ -140,13 +136,13 @@ impl TokenReviewer {
 
     fn is_cached(&self, key: &CacheKey) -> bool {
         let cache = self.cache.lock();
-        cache.get(key).is_some_and(|begun| begun.elapsed() < self.config.cache_ttl)
+        cache.get(key).is_some_and(|begun| begun.elapsed() < CACHE_TTL)
     }
 
     fn add_to_cache(&self, key: CacheKey, begun: Instant) {
         let mut cache = self.cache.lock();
         if cache.len() >= MAX_CACHED {
-            cache.retain(|_, begun| begun.elapsed() < self.config.cache_ttl);
+            cache.retain(|_, begun| begun.elapsed() < CACHE_TTL);
         }
         if cache.len() < MAX_CACHED {
             cache.insert(key, begun);
@@ -182,11 +178,8 @@ mod tests {
             url: "http://127.0.0.1:1".parse().unwrap(),
             ca: None,
             own_token: None,
-            policy_audience: "p".into(),
-            controller_audience: "c".into(),
             users: users.iter().map(|user| (*user).to_owned()).collect(),
             timeout: Duration::from_secs(1),
-            cache_ttl: Duration::from_secs(60),
         })
     }
 

@@ -1,7 +1,7 @@
 //! Command-line flags of `prefixd serve`, generated from the table of settings. The help text shows the defaults;
 //! [`crate::config::sources`] applies them.
 
-use crate::config::settings::{SPECS, SettingSpec};
+use crate::config::settings::{SPECS, SettingSpec, Visibility, flag_of, variable_of};
 use crate::config::sources::Overrides;
 use clap::builder::PossibleValuesParser;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
@@ -20,16 +20,16 @@ pub struct ServeArgs {
 
 impl clap::Args for ServeArgs {
     fn augment_args(command: Command) -> Command {
-        let config =
-            Arg::new("config").long("config").value_name("FILE").value_parser(value_parser!(PathBuf)).help(
-                "Read settings from this TOML file, and again when it changes or on SIGHUP. Its keys are the flags with underscores [env: PREFIXD_CONFIG=]",
-            );
+        let config = Arg::new("config").long("config").value_name("FILE").value_parser(value_parser!(PathBuf)).help(
+            "Read settings from this TOML file, which is reloaded when it changes and on SIGHUP. Keys are flag names \
+             with underscores [env: PREFIXD_CONFIG=]",
+        );
         let check = Arg::new("check")
             .long("check")
             .action(ArgAction::SetTrue)
             .help("Validate the configuration, print it with the source of each value, and exit");
         let command = SPECS.iter().fold(command, |command, spec| command.arg(argument(spec)));
-        command.arg(config).arg(check).after_help("`prefixd serve --help` lists all settings.")
+        command.arg(config).arg(check).after_help("Run `prefixd serve --help` for more settings.")
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -62,7 +62,8 @@ impl ServeArgs {
     pub fn with_environment(mut self, variable: impl Fn(&str) -> Option<String>) -> Self {
         self.config = self.config.or_else(|| variable("PREFIXD_CONFIG").map(PathBuf::from));
         for spec in SPECS {
-            if let Some(text) = variable(&spec.variable()) {
+            let former = spec.former_key().and_then(|key| variable(&variable_of(key)));
+            if let Some(text) = variable(&spec.variable()).or(former) {
                 self.overrides.environment.insert(spec.key.into(), text);
             }
         }
@@ -70,24 +71,22 @@ impl ServeArgs {
     }
 }
 
-/// The flag of a setting. `-h` shows only those of the first group.
+/// The flag of a setting. `-h` lists only the first group.
 fn argument(spec: &SettingSpec) -> Arg {
     let default = if (spec.default)().is_empty() { String::new() } else { format!(" [default: {}]", (spec.default)()) };
     let summary = spec.help.split_once(". ").map_or(spec.help, |(first, _)| first).trim_end_matches('.');
     let argument = Arg::new(spec.key)
         .long(spec.flag())
+        .aliases(spec.former_key().map(flag_of))
+        .value_name(spec.value_name())
+        .hide(spec.visibility != Visibility::Help)
         .help_heading(spec.group)
         .hide_short_help(spec.group != SPECS[0].group)
         .help(format!("{summary}{default}"))
         .long_help(format!("{}{default} [env: {}=]", spec.help, spec.variable()));
-    if spec.switch {
+    if spec.is_switch() {
         let values = PossibleValuesParser::new(["true", "false"]);
-        return argument
-            .value_name("BOOL")
-            .num_args(0..=1)
-            .default_missing_value("true")
-            .value_parser(values)
-            .hide_possible_values(true);
+        return argument.num_args(0..=1).default_missing_value("true").value_parser(values).hide_possible_values(true);
     }
-    argument.value_name("VALUE").allow_hyphen_values(true)
+    argument.allow_hyphen_values(true)
 }

@@ -187,11 +187,8 @@ fn open_token_reviewer(
     let config = TokenReviewConfig {
         ca: open("token-review-ca-file", ca, certificates::client_config_from_ca, reloadable)?,
         own_token: open("token-review-token-file", own_token, parse_own_token, reloadable)?,
-        policy_audience: settings.token_review_policy_audience.clone(),
-        controller_audience: settings.token_review_controller_audience.clone(),
         users: settings.token_review_users.clone(),
         timeout: settings.token_review_timeout,
-        cache_ttl: settings.token_review_remember,
         url,
     };
     Ok(Some(TokenReviewer::new(config)))

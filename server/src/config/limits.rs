@@ -1,9 +1,10 @@
-//! The limits whose defaults follow from the node's memory.
+//! The limits whose defaults follow from the node's memory or from other settings.
 
-use crate::config::Config;
 use crate::config::memory::node_bytes;
+use crate::config::{Config, Settings};
 use prefixd_routing::MemoryLimits;
 use rustix::process::{Resource, getrlimit};
+use std::time::Duration;
 
 const MIB: usize = 1 << 20;
 /// Most connections of a port by default.
@@ -15,7 +16,7 @@ const DESCRIPTORS_PER_CONNECTION: u64 = 4;
 impl Config {
     /// Connection limit of each port for clients and gateways: the setting, or its default for this machine.
     pub fn max_connections(&self) -> usize {
-        if let Some(limit) = self.settings.max_grpc_connections {
+        if let Some(limit) = self.settings.max_connections {
             return saturate(limit);
         }
         let descriptors = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
@@ -32,6 +33,13 @@ impl Config {
     /// Bytes for the updates that wait for the log: the setting, or its default for this machine.
     pub fn queue_bytes(&self) -> usize {
         self.settings.queue_bytes.unwrap_or(saturate(node_bytes() / 16).clamp(16 * MIB, 64 * MIB))
+    }
+}
+
+impl Settings {
+    /// Time within which a gRPC client must respond to a keepalive ping.
+    pub(crate) fn grpc_keepalive_timeout(&self) -> Duration {
+        self.grpc_keepalive_interval / 2
     }
 }
 

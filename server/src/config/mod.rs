@@ -98,10 +98,7 @@ fn suggestion(key: &str) -> String {
     let plain = key.replace('-', "_");
     let keys = SPECS.iter().map(|spec| (strsim::jaro_winkler(spec.key, &plain), spec.key));
     let best = keys.max_by(|a, b| a.0.total_cmp(&b.0)).filter(|(similarity, _)| *similarity > 0.8);
-    best.map_or_else(
-        || "; `prefixd serve --help` lists all keys".into(),
-        |(_, known)| format!("; did you mean {known:?}?"),
-    )
+    best.map_or_else(|| "; see `prefixd serve --help`".into(), |(_, known)| format!("; did you mean {known:?}?"))
 }
 
 impl Config {
@@ -148,10 +145,10 @@ impl Config {
     /// True for a single node that routes requests, and therefore keeps running without its disk.
     pub fn is_standalone(&self) -> bool {
         let settings = &self.settings;
-        let fronts = [settings.proxy_addr, settings.endpoint_picker_addr, settings.route_addr];
-        let has_front = fronts.iter().any(Option::is_some) || !settings.pool_picker_addrs.is_empty();
+        let frontends = [settings.proxy_addr, settings.endpoint_picker_addr, settings.route_addr];
+        let has_frontend = frontends.iter().any(Option::is_some) || !settings.pool_picker_addrs.is_empty();
         let has_peers = settings.peers.iter().any(|peer| peer.name != self.node_name);
-        has_front && !has_peers && self.bootstrap != BootstrapMode::Never
+        has_frontend && !has_peers && self.bootstrap != BootstrapMode::Never
     }
 
     /// True if a node with an empty data directory would join its peers, and never create a cluster beside theirs.

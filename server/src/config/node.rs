@@ -31,13 +31,12 @@ impl Config {
                 replica_timeout: settings.replica_timeout,
             },
             limits: Limits {
-                entry_bytes: settings.entry_bytes,
                 queue_bytes: self.queue_bytes(),
                 snapshot_log_entries: settings.snapshot_log_entries,
                 keep_log_entries: settings.keep_log_entries,
                 max_lag_entries: settings.max_lag,
                 disk_reserve_bytes: settings.disk_reserve_bytes.map(|bytes| bytes as u64),
-                snapshot_preimage_entries: usize::try_from(settings.snapshot_preimage_entries).unwrap_or(usize::MAX),
+                ..Limits::default()
             },
             rank: self.rank(),
             max_token_ids: usize::try_from(settings.max_token_ids).unwrap_or(usize::MAX),
@@ -86,11 +85,10 @@ impl Config {
             default_ttl_us: micros(settings.default_ttl),
             max_entries: settings.max_index_entries,
             max_bytes: settings.max_index_bytes.map_or_else(memory::default_index_bytes, |bytes| bytes as u64),
-            slice_entries: u32::try_from(settings.slice_entries).unwrap_or(u32::MAX),
             session_ttl_us: micros(settings.session_ttl),
             tenant_limits: TenantLimits {
-                entries_per_prefix: u32::try_from(settings.tenant_entries_per_prefix).unwrap_or(u32::MAX),
                 max_replicas: u32::try_from(settings.tenant_max_replicas).unwrap_or(u32::MAX),
+                ..TenantLimits::default()
             },
             ..ClusterMeta::default()
         }

@@ -14,15 +14,18 @@ const UNSET_EXPLICITLY: [&str; 2] = ["engines", "engine_key_file"];
 
 /// When a running node applies a new value of a setting.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(super) enum Reloading {
+pub enum Reloading {
+    /// At the next reload.
     Always,
     /// The path may change, but TLS and authentication aren't turned on or off.
     WhileSet,
+    /// Only after a restart.
     Never,
 }
 
 impl Reloading {
-    pub(super) fn of(key: &str) -> Self {
+    /// Returns the rule for the setting with this key.
+    pub fn of(key: &str) -> Self {
         match key {
             "engines" | "engine_key_file" | "log_level" => Self::Always,
             "admission" | "admission_timeout" | "priority_header" | "max_waiting_requests" => Self::Always,

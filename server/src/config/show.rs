@@ -1,17 +1,21 @@
-//! Formats the configuration: as TOML with the source of each value for `--check`, and as docs/CONFIGURATION.md.
+//! Formats the configuration for `--check`: as TOML, with the source of each value.
 
 use crate::config::Config;
 use crate::config::parse::format_duration;
-use crate::config::settings::SPECS;
+use crate::config::settings::{SPECS, Visibility};
 use prefixd_raft::BootstrapMode;
 use std::fmt::Write;
 
 impl Config {
-    /// Returns the configuration as TOML that `--config` accepts. Unset settings are comments.
+    /// Returns the configuration as TOML that `--config` accepts. Unset settings are comments, and settings that
+    /// `--help` omits appear only if they are set.
     pub fn to_toml(&self) -> String {
         let mut out = String::from("# Configuration of prefixd serve\n");
         let mut group = "";
         for spec in SPECS {
+            if spec.visibility != Visibility::Help && self.raw.is_default(spec.key) {
+                continue;
+            }
             if spec.group != group {
                 group = spec.group;
                 let _ = write!(out, "\n# {group}\n");
@@ -43,39 +47,6 @@ impl Config {
         let is_resolved = text.is_empty() && !effective.is_empty();
         (effective.to_owned(), if is_resolved { "derived from other settings" } else { source })
     }
-}
-
-/// Returns the text of docs/CONFIGURATION.md. A test compares the file with it.
-#[cfg(test)]
-pub(super) fn markdown() -> String {
-    use crate::config::reload::Reloading;
-
-    let mut out = String::from(
-        "# Configuration\n\n\
-         `prefixd serve` reads each setting from these sources; the first that has it wins:\n\n\
-         1. the flag, e.g. `--default-ttl 30m`\n\
-         2. the environment variable, e.g. `PREFIXD_DEFAULT_TTL=30m`\n\
-         3. the TOML file given by `--config` or `PREFIXD_CONFIG`, e.g. `default_ttl = \"30m\"`\n\
-         4. the default in the tables below\n\n\
-         Durations need a unit (500ms, 60s, 30m, 1h30m); sizes may have one (64KiB, 8MiB). The whole configuration is\n\
-         validated before any port is bound. `prefixd serve --check` prints it with the source of each value.\n\n\
-         A running node [reloads the file](OPERATIONS.md#reload-the-settings). The column *Change* says what a new value needs.\n",
-    );
-    let mut group = "";
-    for spec in SPECS {
-        if spec.group != group {
-            group = spec.group;
-            let _ = write!(out, "\n## {group}\n\n| Flag | Default | Change | Description |\n|---|---|---|---|\n");
-        }
-        let default = if (spec.default)().is_empty() { "unset".to_owned() } else { format!("`{}`", (spec.default)()) };
-        let change = match Reloading::of(spec.key) {
-            Reloading::Always => "reload",
-            Reloading::WhileSet => "reload; restart to set or unset",
-            Reloading::Never => "restart",
-        };
-        let _ = writeln!(out, "| `--{}` | {default} | {change} | {} |", spec.flag(), spec.help.replace('|', "\\|"));
-    }
-    out
 }
 
 /// Formats a value for TOML: numbers and booleans plain, everything else quoted.

@@ -4,7 +4,7 @@
 use crate::config::raw::{RawSetting, RawSettings};
 use crate::config::settings::{SPECS, SettingSpec};
 use crate::config::{ConfigError, Problem};
-use figment::providers::{Format, Toml};
+use figment::providers::{Format, Serialized, Toml};
 use figment::value::{Dict, Map, Num, Value};
 use figment::{Figment, Metadata, Profile, Provider};
 use std::collections::BTreeMap;
@@ -52,10 +52,11 @@ pub fn merge(overrides: &Overrides, file: Option<(&Path, &str)>) -> Result<RawSe
     let defaults = SPECS.iter().map(|spec| (spec.key.to_owned(), (spec.default)())).collect();
     let mut figment = Figment::from(Layer { name: "default", values: &defaults });
     if let Some((path, content)) = file {
-        let table = Toml::from_str::<Dict>(content)
+        let mut table = Toml::from_str::<Dict>(content)
             .map_err(|error| ConfigError::File { path: path.into(), reason: error.to_string() })?;
+        rename_former_keys(&mut table);
         reject_unknown_keys(path, &table)?;
-        figment = figment.merge(Toml::string(content));
+        figment = figment.merge(Serialized::defaults(table));
     }
     let figment = figment
         .merge(Layer { name: "environment", values: &overrides.environment })
@@ -69,6 +70,15 @@ pub fn merge(overrides: &Overrides, file: Option<(&Path, &str)>) -> Result<RawSe
         }
     }
     if problems.is_empty() { Ok(RawSettings::new(settings)) } else { Err(ConfigError::Problems(problems)) }
+}
+
+/// Moves the values of renamed settings to their current keys. If the file has both keys, the current key wins.
+fn rename_former_keys(table: &mut Dict) {
+    for spec in SPECS {
+        if let Some(value) = spec.former_key().and_then(|key| table.remove(key)) {
+            table.entry(spec.key.to_owned()).or_insert(value);
+        }
+    }
 }
 
 fn reject_unknown_keys(path: &Path, table: &Dict) -> Result<(), ConfigError> {

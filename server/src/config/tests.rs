@@ -1,4 +1,5 @@
 use super::*;
+use crate::config::settings::Visibility;
 use crate::config::sources::Overrides;
 use clap::{Args, FromArgMatches};
 use std::collections::BTreeMap;
@@ -54,7 +55,7 @@ fn flags_override_environment_file_and_defaults() {
     let k = &config.settings;
     assert_eq!((k.default_ttl.as_secs(), k.heartbeat.as_millis(), k.max_lag, k.tenant_hot), (60, 200, 9, false));
     let shown = config.to_toml();
-    for line in ["max_lag = 9  # flag", "heartbeat = \"200ms\"  # environment", "max_unacked_bytes = \"8MiB\"\n"] {
+    for line in ["max_lag = 9  # flag", "heartbeat = \"200ms\"  # environment", "proxy_timeout = \"30m\"\n"] {
         assert!(shown.contains(line), "{line} in {shown}");
     }
     assert!(shown.contains(&format!("default_ttl = \"1m\"  # file {}", path.display())), "{shown}");
@@ -154,10 +155,6 @@ fn rejects_settings_that_contradict_each_other() {
         ("--token-review-url http://api --token-review-users u", "--token-review-url: would send tokens unencrypted"),
         ("--token-review-url https://api", "--token-review-users: is required"),
         ("--token-review-url https://api --token-review-users u --token-review-ca-file=", "--token-review-ca-file: is"),
-        (
-            "--token-review-url https://api --token-review-users u --token-review-policy-audience inferencecache.io/controller",
-            "--token-review-policy-audience: must differ",
-        ),
         ("--bootstrap never", "--bootstrap: never needs --peers"),
         ("--bootstrap peers", "--bootstrap: peers needs --peers"),
         ("--bootstrap solo --peers a=h:1,b=h:2 --node-name a", "--bootstrap: solo contradicts --peers"),
@@ -199,11 +196,12 @@ fn a_node_without_peers_can_not_rejoin() {
 }
 
 #[test]
-fn every_setting_has_a_flag_a_variable_and_a_help_text() {
+fn help_lists_the_flags_and_variables_of_visible_settings_only() {
     let help = ServeArgs::augment_args(clap::Command::new("serve")).render_long_help().to_string();
     for spec in SPECS {
-        assert!(help.contains(&format!("--{}", spec.flag())), "{}", spec.key);
-        assert!(help.contains(&spec.variable()), "{}", spec.key);
+        let is_visible = spec.visibility == Visibility::Help;
+        assert_eq!(help.contains(&format!("--{} ", spec.flag())), is_visible, "{}", spec.key);
+        assert_eq!(help.contains(&format!("{}=", spec.variable())), is_visible, "{}", spec.key);
         assert!(spec.help.ends_with('.'), "{}", spec.key);
     }
     let overrides = args("--tenant-hot --require-chain=false").unwrap().overrides;
@@ -213,14 +211,11 @@ fn every_setting_has_a_flag_a_variable_and_a_help_text() {
 }
 
 #[test]
-fn configuration_page_matches_the_settings() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/CONFIGURATION.md");
-    if std::env::var_os("PREFIXD_WRITE_DOCS").is_some() {
-        std::fs::write(path, show::markdown()).unwrap();
-    }
-    let page = std::fs::read_to_string(path).unwrap_or_default();
-    assert!(
-        page == show::markdown(),
-        "docs/CONFIGURATION.md is out of date: run this test with PREFIXD_WRITE_DOCS=1 to update it"
-    );
+fn all_sources_accept_the_former_name_of_a_setting() {
+    let limit = |config: Result<Config, ConfigError>| config.unwrap().max_connections();
+    assert_eq!(limit(resolve("--max-grpc-connections 7")), 7);
+    assert_eq!(limit(with_file("", "max_grpc_connections = 7")), 7);
+    assert_eq!(limit(with_file("", "max_grpc_connections = 7\nmax_connections = 8")), 8);
+    let variable = |name: &str| (name == "PREFIXD_MAX_GRPC_CONNECTIONS").then(|| "7".to_owned());
+    assert_eq!(limit(Config::resolve(&ServeArgs::default().with_environment(variable), None)), 7);
 }

@@ -91,7 +91,7 @@ fn gateway_addrs(settings: &Settings) -> impl Iterator<Item = (&'static str, Soc
     addrs.into_iter().filter_map(|(key, addr)| Some((key, addr?))).chain(of_pools)
 }
 
-/// Rejects ports for gateways that other machines could use without a token, unless --insecure-gateway-ports allows it.
+/// Rejects ports for gateways that other machines could use without a token, unless --insecure-anonymous-clients allows it.
 fn check_gateways(settings: &Settings, problems: &mut Vec<Problem>) {
     for (pool, _) in settings.pool_picker_addrs.iter().filter(|(pool, _)| !settings.engines.contains(pool)) {
         problems.push(Problem::new("pool_picker_addrs", &format!("--engines has no pool {pool:?}")));
@@ -111,7 +111,7 @@ fn check_gateways(settings: &Settings, problems: &mut Vec<Problem>) {
             problems.push(Problem::new("proxy_addr", &format!("is the address of the engine {url}: use another port")));
         }
     }
-    if settings.insecure_gateway_ports || settings.tenant_token_file.is_some() {
+    if settings.insecure_anonymous_clients || settings.tenant_token_file.is_some() {
         return;
     }
     for (key, addr) in gateway_addrs(settings).filter(|(key, addr)| !key.contains("health") && !addr.ip().is_loopback())
@@ -123,7 +123,7 @@ fn check_gateways(settings: &Settings, problems: &mut Vec<Problem>) {
         };
         let reason = format!(
             "{addr} is not a loopback address and needs no token: set --tenant-token-file, or bind 127.0.0.1, or accept \
-             with --insecure-gateway-ports that everyone who can connect {risk}"
+             with --insecure-anonymous-clients that everyone who can connect {risk}"
         );
         problems.push(Problem::new(key, &reason));
     }
@@ -176,9 +176,6 @@ fn check_tokens(settings: &Settings, problems: &mut Vec<Problem>) {
     if settings.token_review_users.is_empty() {
         let reason = "is required with --token-review-url: any pod can get a token for any audience";
         problem("token_review_users", reason);
-    }
-    if settings.token_review_policy_audience == settings.token_review_controller_audience {
-        problem("token_review_policy_audience", "must differ from --token-review-controller-audience");
     }
 }
 

@@ -6,7 +6,7 @@ use crate::auth::CallerToken;
 use crate::metrics::Metrics;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
-use prefixd_net::ledger::Ledger;
+use prefixd_net::caller_usage::CallerUsage;
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -51,8 +51,8 @@ pub(super) struct ByteBudget {
 
 #[derive(Default)]
 struct Held {
-    requests: Ledger<Caller>,
-    answers: Ledger<Caller>,
+    requests: CallerUsage<Caller>,
+    answers: CallerUsage<Caller>,
     /// Counted requests by number.
     messages: HashMap<u64, Message>,
     last_number: u64,
@@ -103,9 +103,7 @@ impl ByteBudget {
 
     fn exhausted(&self) -> Status {
         self.metrics.connections.call_bytes_rejected.fetch_add(1, Relaxed);
-        Status::resource_exhausted(
-            "too many bytes of unfinished calls on this node (--max-call-bytes); try again later",
-        )
+        Status::resource_exhausted("too many bytes of unfinished calls on this node; try again later")
     }
 }
 

@@ -1,5 +1,5 @@
-//! EngineReports: registrations and reports of sidecars. The log decides whether a report applies; this service tells the sidecar
-//! by comparing what the index has of its replica afterwards. Heartbeats, and reports without changes, stay out of the log.
+//! EngineReports: registrations and reports of sidecars. The log decides whether a report applies; this service derives
+//! the result from the replica's state in the index. Heartbeats, and reports without changes, stay out of the log.
 
 use crate::auth::tenants::Right;
 use crate::grpc::service::authorize;
@@ -64,7 +64,8 @@ impl GrpcContext {
         registrant: Registrant,
     ) -> Result<wire::RegisterResponse, Status> {
         self.check_not_stopping()?;
-        let cluster_id = self.node.cluster_id().ok_or_else(|| Status::unavailable("this node is in no cluster yet"))?;
+        let cluster_id =
+            self.node.cluster_id().ok_or_else(|| Status::unavailable("this node belongs to no cluster yet"))?;
         let mut registration = engines::registration(message, cluster_id).map_err(Status::invalid_argument)?;
         registration.info.is_from_node = registrant == Registrant::Node;
         // A replica without an address is found by lookups, but is in no pool.

@@ -4,7 +4,7 @@
 use crate::grpc::call_bytes::Caller;
 use crate::metrics::Metrics;
 use parking_lot::Mutex;
-use prefixd_net::ledger::Ledger;
+use prefixd_net::caller_usage::CallerUsage;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -25,7 +25,7 @@ pub(super) struct IngestStreams {
 struct Open {
     /// Streams by number, the oldest first.
     streams: BTreeMap<u64, Arc<IngestStream>>,
-    by_caller: Ledger<Caller>,
+    by_caller: CallerUsage<Caller>,
     last: u64,
 }
 
@@ -121,12 +121,13 @@ impl OpenStream {
         tokio::select! {
             () = idle => {
                 self.streams.metrics.connections.streams_idle.fetch_add(1, Relaxed);
-                Status::unavailable("no whole message came for --ingest-idle-timeout; open a new stream to send more")
+                Status::unavailable("timed out waiting for a complete message; open a new stream to send more")
             }
             () = self.stream.replaced.cancelled() => {
                 self.streams.metrics.connections.streams_replaced.fetch_add(1, Relaxed);
                 Status::resource_exhausted(
-                    "this node has --max-ingest-streams, and most are yours: this one was ended for another caller",
+                    "this node has reached --max-ingest-streams, and most streams are yours: this stream was closed \
+                     to admit another caller",
                 )
             }
         }

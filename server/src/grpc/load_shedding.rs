@@ -144,7 +144,7 @@ impl GrpcContext {
         self.metrics.connections.call_timed_out(kind);
         match kind {
             CallKind::Lookup => self.lookup_timeout(),
-            _ => Status::deadline_exceeded("the call took longer than --call-timeout").into_http(),
+            _ => Status::deadline_exceeded("the call exceeded the server's timeout").into_http(),
         }
     }
 

@@ -50,7 +50,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 use tonic_health::pb::health_server::{Health, HealthServer};
 
-/// Most calls of a connection that may be cancelled before the node has read them.
+/// Maximum number of calls of a connection that may be cancelled before the node has read them.
 pub(crate) const MAX_PENDING_RESETS: usize = 1_024;
 /// HTTP/2 flow-control window of a stream.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
@@ -150,7 +150,7 @@ impl GrpcContext {
             max_concurrent_calls: settings.max_concurrent_calls,
             call_timeout: settings.call_timeout,
             keepalive_interval: settings.grpc_keepalive_interval,
-            keepalive_timeout: settings.grpc_keepalive_timeout,
+            keepalive_timeout: settings.grpc_keepalive_timeout(),
             stopping,
         })
     }

@@ -83,7 +83,7 @@ struct MessageSizes {
     received: usize,
     /// Length of the current message, as far as its prefix has arrived.
     length: usize,
-    /// Most bytes received of one message, without its prefix.
+    /// Peak number of bytes received of one message, without its prefix.
     largest: usize,
 }
 

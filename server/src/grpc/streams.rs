@@ -1,4 +1,5 @@
-//! StreamCacheEvents and StreamMetrics. A slow reader delays nobody: it misses events and is told so, and gets only the latest metrics.
+//! StreamCacheEvents and StreamMetrics. A slow reader never blocks the node: it is notified of missed events, and
+//! receives only the latest metrics.
 
 use crate::auth::tenants::Right;
 use crate::auth::{ALL_TENANTS, CallerToken};
@@ -7,7 +8,7 @@ use crate::grpc::call_bytes::Caller;
 use crate::grpc::lookup::APPLIED_INDEX;
 use parking_lot::Mutex;
 use prefixd_index::{CacheChange, ChangeKind};
-use prefixd_net::ledger::Ledger;
+use prefixd_net::caller_usage::CallerUsage;
 use prefixd_proto::inferencecache::cache_event::Type;
 use prefixd_proto::inferencecache::{CacheEvent, Metric, StreamEventsRequest, StreamMetricsRequest};
 use prefixd_raft::EntryChanges;
@@ -20,15 +21,15 @@ use tonic::codegen::http::HeaderMap;
 use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Response, Status};
 
-/// Most streams of a node, of both kinds.
+/// Maximum number of streams of a node, of both kinds.
 const MAX_STREAMS: usize = 1_024;
-/// Most streams of one caller, so that nobody can keep others out.
+/// Maximum number of streams of one caller, so that nobody can keep others out.
 const MAX_STREAMS_OF_CALLER: usize = 256;
 /// Messages that wait for the connection of a reader.
 const QUEUE: usize = 64;
 /// Log entries that are read at a time.
 const ENTRIES_AT_ONCE: usize = 64;
-/// Shortest time between two reads of a stream, so that many streams read many events at a time.
+/// Minimum time between two reads of a stream, so that many streams read many events at a time.
 const READ_INTERVAL: Duration = Duration::from_millis(5);
 const DEFAULT_METRICS_INTERVAL: Duration = Duration::from_secs(10);
 const MIN_METRICS_INTERVAL: Duration = Duration::from_secs(1);
@@ -44,7 +45,7 @@ pub(super) type Responses<T> = ReceiverStream<Result<T, Status>>;
 
 /// Open streams by caller.
 #[derive(Default)]
-pub(super) struct OpenStreams(Mutex<Ledger<Caller>>);
+pub(super) struct OpenStreams(Mutex<CallerUsage<Caller>>);
 
 /// Counts a stream as open until dropped.
 struct OpenStream {
@@ -57,7 +58,7 @@ impl OpenStream {
         let mut open = context.open_streams.0.lock();
         if open.total() >= MAX_STREAMS {
             return Err(Status::resource_exhausted(format!(
-                "this node has {MAX_STREAMS} open streams; use another one"
+                "this node has {MAX_STREAMS} open streams; use another node"
             )));
         }
         if open.held_by(&caller) >= MAX_STREAMS_OF_CALLER {

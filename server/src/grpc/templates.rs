@@ -23,7 +23,7 @@ impl GrpcContext {
                 let rendered = match self.router.tokenizer().workers().admit(&template.id.tenant) {
                     Some(slot) => slot.run(move || render_prompt(&template.text, variables, max_bytes)).await,
                     None => {
-                        response.error = "the tenant has its share of --max-tokenizations: retry later".into();
+                        response.error = "the tenant has used up its share of --max-tokenizations: retry later".into();
                         None
                     }
                 };

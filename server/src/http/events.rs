@@ -6,7 +6,7 @@ use prefixd_routing::router::Router;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 
-/// Most events that are kept.
+/// Maximum number of events that are kept.
 const MAX_EVENTS: usize = 50;
 
 /// A change of a node or an engine.
@@ -124,11 +124,11 @@ impl Observation {
             let [.., id] = key;
             let Some(old) = before.registrations.get(key) else { continue };
             if registration.epoch != old.epoch && !registration.is_from_node {
-                events.push(self.notice(format!("Engine {id} has registered again, as after a restart.")));
+                events.push(self.notice(format!("Engine {id} has registered again, probably after a restart.")));
             } else if registration.status != old.status {
                 events.push(match registration.status {
                     EngineStatus::Active => self.notice(format!("Engine {id} reports again.")),
-                    EngineStatus::Silent => self.problem(format!("Engine {id} doesn't report any more.")),
+                    EngineStatus::Silent => self.problem(format!("Engine {id} has stopped reporting.")),
                     EngineStatus::Leaving => self.problem(format!("Engine {id} is leaving.")),
                 });
             }

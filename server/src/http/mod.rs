@@ -1,7 +1,7 @@
-//! Public HTTP port: /healthz, /readyz and /metrics, and a page with the verdict on the cluster. It responds as soon as
-//! the process runs, also while the node still loads its state. Metrics pages are encoded on another thread
-//! ([`prefixd_net::single_flight`]), so that probes never wait for them. What the controller may change is on a
-//! separate port ([`internal`]).
+//! Public HTTP port: /healthz, /readyz and /metrics, and a page with the status summary of the cluster. It responds as
+//! soon as the process runs, also while the node still loads its state. Metrics pages are encoded on another thread
+//! ([`prefixd_net::single_flight`]), so that probes never wait for them. The controller's endpoints are on a separate
+//! port ([`internal`]).
 
 pub mod events;
 pub mod internal;
@@ -51,7 +51,7 @@ type MetricsPages = SingleFlight<Option<Bytes>>;
 
 /// Routes of the public port. `loaded` is set when the node has loaded its state.
 pub fn public(loaded: Arc<OnceLock<LoadedNode>>, overviews: Arc<Overviews>) -> Router {
-    health_and_metrics(loaded).merge(page::verdict_routes(overviews)).layer(trace_layer())
+    health_and_metrics(loaded).merge(page::summary_routes(overviews)).layer(trace_layer())
 }
 
 /// The routes that the proxy port has too. `/health` is for load balancers that were set up for an engine.

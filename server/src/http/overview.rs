@@ -1,7 +1,7 @@
-//! Overview of the cluster for people: the verdict, the requests, the engines, recent events and the nodes. GET /overview
+//! Overview of the cluster for people: the status summary, the requests, the engines, recent events and the nodes. GET /overview
 //! returns it as JSON, for the page of the internal port and `prefixd top`.
 
-use crate::advice::verdict::Verdict;
+use crate::advice::summary::StatusSummary;
 use crate::http::events::{Event, Events, Observation};
 use crate::metrics::Metrics;
 use crate::metrics::traffic::LastHour;
@@ -31,7 +31,7 @@ const EVENT_INTERVAL: Duration = Duration::from_secs(1);
 /// The time whose requests an overview summarizes.
 #[derive(Copy, Clone, Debug)]
 pub enum Window {
-    /// The last five minutes, as for the verdict.
+    /// The last five minutes, as for the status summary.
     Recent,
     /// The last hour.
     Hour,
@@ -53,8 +53,8 @@ pub struct Overview {
     pub node: String,
     /// Release of the node.
     pub release: String,
-    /// Verdict on the cluster and its engines.
-    pub verdict: VerdictText,
+    /// Status summary of the cluster and its engines.
+    pub verdict: SummaryText,
     /// Nodes by name.
     pub nodes: Vec<NodeRow>,
     /// Engines by tenant, model and name; at most 4,096.
@@ -89,9 +89,9 @@ impl From<Arc<RequestRecord>> for ExplainedRequest {
     }
 }
 
-/// Verdict in whole sentences.
+/// Status summary in whole sentences.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct VerdictText {
+pub struct SummaryText {
     /// Severity: ok, degraded, no_hints, not_ready or writes_down.
     pub level: String,
     /// Headline.
@@ -155,11 +155,11 @@ pub struct EngineRow {
     pub problem: Option<String>,
 }
 
-/// Verdict and encoded overview.
+/// Status summary and encoded overview.
 #[derive(Clone, Debug)]
 pub struct EncodedOverview {
-    /// Verdict on the cluster and its engines.
-    pub verdict: Verdict,
+    /// Status summary of the cluster and its engines.
+    pub verdict: StatusSummary,
     /// [`Overview`] as JSON.
     pub json: Bytes,
 }
@@ -250,11 +250,11 @@ fn encode(
         requests = router.journal().summary(window.duration());
         latest = router.journal().latest(LATEST_REQUESTS);
     }
-    let verdict = Verdict::of(&status, members);
+    let verdict = StatusSummary::of(&status, members);
     let overview = Overview {
         node: status.node_name,
         release: status.release,
-        verdict: VerdictText {
+        verdict: SummaryText {
             level: verdict.level.as_str().to_owned(),
             title: verdict.title.to_owned(),
             summary: verdict.explanation(),

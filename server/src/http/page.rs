@@ -1,7 +1,7 @@
-//! Pages for browsers. That of the internal port shows the overview: its HTML has no data, and its script reads /overview. That of the public
-//! port shows the verdict only.
+//! Pages for browsers. The internal port serves the overview, a static page whose script fetches /overview. The public
+//! port serves only the status summary.
 
-use crate::advice::verdict::{Level, Verdict};
+use crate::advice::summary::{Level, StatusSummary};
 use crate::http::overview::{Overviews, Window};
 use axum::Router;
 use axum::http::header::{
@@ -44,8 +44,8 @@ pub(super) fn overview_routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
 }
 
 /// Routes of the page on the public port.
-pub(super) fn verdict_routes<S: Clone + Send + Sync + 'static>(overviews: Arc<Overviews>) -> Router<S> {
-    let page = move |headers: HeaderMap| verdict_page(Arc::clone(&overviews), headers);
+pub(super) fn summary_routes<S: Clone + Send + Sync + 'static>(overviews: Arc<Overviews>) -> Router<S> {
+    let page = move |headers: HeaderMap| summary_page(Arc::clone(&overviews), headers);
     Router::new().route("/", get(page)).route("/page.css", get(async || file(CSS, STYLE)))
 }
 
@@ -60,9 +60,10 @@ fn file(content_type: &'static str, content: impl IntoResponse) -> Response {
     (headers, content).into_response()
 }
 
-/// The verdict as HTML for browsers, as text for others. Without the next step, which may contain addresses.
-async fn verdict_page(overviews: Arc<Overviews>, headers: HeaderMap) -> Response {
-    let verdict = overviews.latest(Window::Recent).await.map_or_else(Verdict::loading, |overview| overview.verdict);
+/// The status summary as HTML for browsers, as text for others. Without the next step, which may contain addresses.
+async fn summary_page(overviews: Arc<Overviews>, headers: HeaderMap) -> Response {
+    let verdict =
+        overviews.latest(Window::Recent).await.map_or_else(StatusSummary::loading, |overview| overview.verdict);
     let title = verdict.title;
     let explanation = verdict.public_explanation();
     let accepts_html =
@@ -75,7 +76,7 @@ async fn verdict_page(overviews: Arc<Overviews>, headers: HeaderMap) -> Response
         Level::Degraded | Level::NoHints | Level::NotReady => "warning",
         Level::WritesDown => "bad",
     };
-    let page = include_str!("page/verdict.html")
+    let page = include_str!("page/summary.html")
         .replace("{class}", class)
         .replace("{title}", title)
         .replace("{explanation}", &escape(&explanation));

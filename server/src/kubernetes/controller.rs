@@ -1,5 +1,5 @@
-//! On the leader, applies the CachePolicy and CacheTenant resources, and writes their status and that of the
-//! CacheIndex. A new leader lists them anew, so that it never applies an older state than its predecessor.
+//! On the leader, applies the CachePolicy and CacheTenant resources, and writes their status and the CacheIndex status.
+//! A new leader relists the resources, so that it never applies an older state than its predecessor.
 
 use crate::http::internal::snapshot::{self, Document};
 use crate::http::internal::time::rfc3339;
@@ -18,14 +18,14 @@ use tokio::sync::watch;
 
 /// How often leadership is checked, and a failed proposal is repeated.
 const TICK: Duration = Duration::from_millis(500);
-/// Shortest time between two scans of the index for the totals, and its multiple of the time that a scan takes.
+/// Minimum time between two scans of the index for the totals, and its multiple of the time that a scan takes.
 const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 const SCAN_INTERVAL_FACTOR: u32 = 50;
 /// Time limit of a call to the API server.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Name of the CacheIndex.
 const INDEX_NAME: &str = "cluster-default";
-/// Most replicas and tenants in its status, since the API server limits the size of an object.
+/// Maximum number of replicas and tenants in its status, since the API server limits the size of an object.
 const MAX_ROWS: usize = 2_000;
 
 struct Controller {

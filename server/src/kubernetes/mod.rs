@@ -1,5 +1,5 @@
-//! What a node reads from the API server of Kubernetes and writes to it: the pods of its pools (`pods`), and the
-//! resources of the contract (`controller`).
+//! The Kubernetes integration: watches the pods of pools (`pods`), and reconciles the contract's custom resources
+//! (`controller`).
 //!
 //! It uses the service account of its pod, or else the kubeconfig. While a watch fails, its last result stays in use.
 

@@ -24,9 +24,9 @@ use tokio_util::sync::CancellationToken;
 
 /// Name of the file in the data directory.
 const FILE: &str = "pods.json";
-/// Longest time that a start or a reload waits for the first lists.
+/// Maximum time that a start or a reload waits for the first lists.
 const FIRST_LIST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest time that the start waits for the file.
+/// Maximum time that the start waits for the file.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(2);
 
 type EnginesBySource = BTreeMap<String, Vec<PodEngine>>;

@@ -1,5 +1,5 @@
-//! The custom resources, and their conversion to policies. `deploy/statefulset/definitions` has the schemas of those of
-//! the contract. Objects are watched without a type, so that one that can't be parsed doesn't hide the others.
+//! The custom resources, and their conversion to policies. `deploy/statefulset/definitions` has the schemas of the
+//! contract's resources. Objects are watched without a type, so that a malformed object doesn't hide the others.
 
 use crate::config::parse::parse_duration;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
@@ -146,7 +146,7 @@ fn tenant_policy(object: &DynamicObject) -> Result<(String, TenantPolicy), Strin
     let spec: PolicySpec = spec(object)?;
     let ttl_ns = spec.eviction_ttl.map(|text| {
         let ns = parse_duration(&text).and_then(|ttl| i64::try_from(ttl.as_nanos()).ok());
-        ns.ok_or_else(|| format!("evictionTTL {text:.64} is no duration from 0 to 292 years, such as 30m or 1h30m"))
+        ns.ok_or_else(|| format!("evictionTTL {text:.64} is not a duration from 0 to 292 years, such as 30m or 1h30m"))
     });
     let floor = spec.routing_floor_score.as_deref().unwrap_or("0.1").parse::<f64>().ok().filter(|n| n.is_finite());
     let policy = json!({
@@ -155,7 +155,7 @@ fn tenant_policy(object: &DynamicObject) -> Result<(String, TenantPolicy), Strin
         "evictionTTL": ttl_ns.transpose()?,
         "minimumPrefixTokens": spec.minimum_prefix_tokens,
         "minimumMatchedTokens": spec.minimum_matched_tokens.unwrap_or(64),
-        "routingFloorScore": floor.ok_or("routingFloorScore is no decimal number")?,
+        "routingFloorScore": floor.ok_or("routingFloorScore is not a decimal number")?,
         "lookupTimeoutMs": spec.lookup_timeout_ms,
         "affinityRouting": spec.affinity_routing.as_deref() != Some("Disabled"),
         "strategy": spec.strategy,

@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 
 /// Time after which a watch is renewed, so that a connection to a dead API server is noticed.
 const WATCH_SECONDS: u32 = 30;
-/// Shortest wait after a failure. It is doubled at most, at random.
+/// Minimum wait after a failure. It is doubled at most, at random.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Time after which a failure that wasn't repeated is over. A watch that resumes has no event that says so.
 const FAILURE_LIMIT: Duration = Duration::from_secs(45);
-/// Most events that are applied before the objects are listed again.
+/// Maximum number of events that are applied before the objects are listed again.
 const MAX_BATCH: usize = 1_024;
 
 /// Creates a client of the API server. `flag` is the setting that needs it.
@@ -53,7 +53,7 @@ impl Failures {
         let mut failures = self.0.lock();
         failures.retain(|_, (_, at)| at.elapsed() < FAILURE_LIMIT);
         let warning = |(what, (error, _)): (&String, &(String, Instant))| {
-            format!("can't {what}, so what was last known stays in use: {error}")
+            format!("can't {what}, so the last known state stays in use: {error}")
         };
         failures.iter().map(warning).collect()
     }

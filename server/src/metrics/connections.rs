@@ -105,12 +105,12 @@ impl ConnectionCounters {
     pub(super) fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let (open, rejected) = self.grpc.get().map_or((0, 0), |limiter| (limiter.open(), limiter.closed()));
         gauge(encoder, "prefixd_grpc_connections", "Open connections on the gRPC port", open as f64)?;
-        let help = "Connections rejected at --max-grpc-connections";
+        let help = "Connections rejected at --max-connections";
         counter(encoder, "prefixd_grpc_connections_turned_away", help, rejected)?;
         let http = || self.http.get().into_iter().flatten().map(|(port, limiter)| ([("port", *port)], limiter));
         let open = http().map(|(port, limiter)| (port, limiter.open() as f64));
         gauges(encoder, "prefixd_http_connections", "Open connections on an HTTP port", open)?;
-        let help = "Connections closed in favor of new ones at --max-http-connections";
+        let help = "Connections closed in favor of new ones at the connection limit of an HTTP port";
         let closed = http().map(|(port, limiter)| (port, limiter.closed()));
         counters(encoder, "prefixd_http_connections_displaced", help, closed)?;
         let by_kind =
@@ -119,11 +119,11 @@ impl ConnectionCounters {
         gauges(encoder, "prefixd_grpc_calls", "Running calls of the InferenceCache service", running)?;
         let help = "Calls rejected because too many were running";
         counters(encoder, "prefixd_grpc_calls_shed", help, by_kind(&self.shed))?;
-        let help = "Calls that exceeded --call-timeout";
+        let help = "Calls that exceeded the server's timeout";
         counters(encoder, "prefixd_grpc_calls_late", help, by_kind(&self.timed_out))?;
         let help = "Bytes of large messages that are being received or sent";
         gauge(encoder, "prefixd_grpc_call_bytes", help, self.call_bytes.load(Relaxed) as f64)?;
-        let help = "Messages rejected at --max-call-bytes";
+        let help = "Messages rejected at the memory limit of the gRPC port";
         counter(encoder, "prefixd_grpc_call_bytes_rejected", help, self.call_bytes_rejected.load(Relaxed))?;
         let help = "Open streams of StreamCacheEvents and StreamMetrics";
         gauge(encoder, "prefixd_event_streams", help, self.event_streams.load(Relaxed) as f64)?;

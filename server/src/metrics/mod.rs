@@ -64,8 +64,8 @@ pub struct Metrics {
     pub policies: PolicyCounters,
     /// Router of the node, set when the node has loaded its state.
     pub router: OnceLock<Arc<Router>>,
-    /// Engines that the node follows itself.
-    pub followed: Arc<Replicas>,
+    /// Engines that the node subscribes to itself.
+    pub subscribed: Arc<Replicas>,
     model_labels: Mutex<ModelLabels>,
     traffic: TrafficHistory,
 }
@@ -143,9 +143,9 @@ pub fn registry(metrics: Arc<Metrics>, node: Node, credentials: Arc<Credentials>
 
 fn registry_of(collector: NodeCollector) -> Registry {
     let mut registry = Registry::default();
-    let followed = Arc::clone(&collector.metrics.followed);
+    let subscribed = Arc::clone(&collector.metrics.subscribed);
     registry.register_collector(Box::new(collector));
-    followed.register(&mut registry);
+    subscribed.register(&mut registry);
     registry
 }
 

@@ -1,5 +1,5 @@
-//! Selects the models that get a `model` label of their own: those in the index, and models that left it, at 0, until
-//! there are too many. Pure code; time is counted in scrapes.
+//! Selects the models that have their own `model` label: the models in the index and, up to a limit, removed models
+//! with the value 0. The code does no IO, and measures time in scrapes.
 
 use crate::metrics::MAX_LABEL_VALUES;
 use std::collections::{BTreeMap, BTreeSet};

@@ -19,7 +19,7 @@ const FILE_NAME: &str = "affinity";
 const MAGIC: Magic = *b"PFAF";
 const VERSION: u16 = 1;
 const MAX_BYTES: usize = 256 << 20;
-/// Shortest time between two saves.
+/// Minimum time between two saves.
 const MIN_INTERVAL: Duration = Duration::from_secs(2);
 /// A large file is saved less often, to stay within this rate.
 const MAX_BYTES_PER_SECOND: usize = 256 << 10;
@@ -112,4 +112,29 @@ fn write(path: &Path, content: &Content) -> io::Result<()> {
         return Err(error);
     }
     fs::rename(&temporary, path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use prefixd_proto::live::Update;
+    use prefixd_proto::live::update::Kind;
+    use prefixd_test_support::fixtures::releases;
+    use prost::Message;
+
+    #[test]
+    fn reads_the_files_of_released_versions() {
+        for release in releases() {
+            let content = read(&release.join("data").join(FILE_NAME)).unwrap();
+            let mut updates = content.updates.as_slice();
+            let mut placements = Vec::new();
+            while !updates.is_empty() {
+                if let Some(Kind::Placements(message)) = Update::decode_length_delimited(&mut updates).unwrap().kind {
+                    placements.extend(message.placements);
+                }
+            }
+            assert_eq!(placements.len(), 3);
+            assert!(placements.iter().all(|placement| placement.replica.starts_with("127.255.255.1:")));
+        }
+    }
 }

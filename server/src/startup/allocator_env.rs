@@ -1,5 +1,5 @@
 //! Environment variables for the memory allocator. It reads them before `main`, so that whoever starts a node must set
-//! them: the container image, `prefixd dev` and the benchmarks do. docs/OPERATIONS.md, "Memory", explains each variable.
+//! them: the container image, `prefixd dev` and the benchmarks do. docs/operate-a-cluster.md, "Memory", explains each variable.
 
 use std::ffi::OsStr;
 
@@ -30,11 +30,11 @@ mod tests {
     fn image_and_documentation_have_the_same_variables() {
         let text =
             |path: &str| std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)).unwrap();
-        let (image, page) = (text("deploy/Dockerfile"), text("docs/OPERATIONS.md"));
+        let (image, page) = (text("deploy/Dockerfile"), text("docs/operate-a-cluster.md"));
         for (name, value) in VARIABLES {
             let assignment = format!("{name}={value}");
             assert!(image.split_whitespace().any(|word| word == assignment), "deploy/Dockerfile doesn't set {name}");
-            assert!(page.contains(&format!("`{name}={value}`")), "docs/OPERATIONS.md doesn't mention {name}");
+            assert!(page.contains(&format!("`{name}={value}`")), "docs/operate-a-cluster.md doesn't mention {name}");
         }
         let is_assignment = |word: &&str| word.starts_with("MIMALLOC_") && word.contains('=');
         let set = image.split_whitespace().filter(is_assignment).count();

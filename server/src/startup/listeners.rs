@@ -49,14 +49,14 @@ pub struct Listeners {
     /// gRPC between nodes.
     pub node: TcpListener,
     /// Ports for gateways.
-    pub fronts: FrontListeners,
+    pub frontends: FrontendListeners,
     /// Addresses of all ports.
     pub bound: BoundAddrs,
 }
 
 /// Listeners of the ports for gateways that are turned on.
 #[derive(Debug)]
-pub struct FrontListeners {
+pub struct FrontendListeners {
     /// gRPC for Envoy and the Kubernetes Gateway API, each with its pool if it has one.
     pub endpoint_pickers: Vec<(Option<String>, TcpListener)>,
     /// gRPC for its health.
@@ -150,14 +150,14 @@ impl Listeners {
         for (pool, addr) in &settings.pool_picker_addrs {
             endpoint_pickers.push((Some(pool.clone()), binder.bind("--pool-picker-addrs", *addr)?.0));
         }
-        let fronts =
-            FrontListeners { endpoint_pickers, endpoint_picker_health: health.0, route: route.0, proxy: proxy.0 };
-        Ok((Self { grpc, http, internal, node, fronts, bound }, binder.duplicates))
+        let frontends =
+            FrontendListeners { endpoint_pickers, endpoint_picker_health: health.0, route: route.0, proxy: proxy.0 };
+        Ok((Self { grpc, http, internal, node, frontends, bound }, binder.duplicates))
     }
 
     /// The addresses of all ports.
     pub(super) fn addresses(&self) -> Vec<SocketAddr> {
-        let FrontListeners { endpoint_pickers, endpoint_picker_health, route, proxy } = &self.fronts;
+        let FrontendListeners { endpoint_pickers, endpoint_picker_health, route, proxy } = &self.frontends;
         let mut all = vec![&self.grpc, &self.http, &self.internal, &self.node];
         all.extend(endpoint_pickers.iter().map(|(_, listener)| listener));
         all.extend([endpoint_picker_health, route, proxy].into_iter().flatten());

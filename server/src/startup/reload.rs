@@ -24,9 +24,9 @@ use tokio_util::sync::CancellationToken;
 
 /// Time for which a changed file must stay the same before it is applied. Many editors truncate a file and then write.
 const SETTLE_TIME: Duration = Duration::from_millis(200);
-/// Most waits for that. A file that still changes is left to the next check.
+/// Maximum number of waits for that. A file that still changes is left to the next check.
 const MAX_SETTLE_ROUNDS: usize = 10;
-/// Longest wait until the router uses new pools, and the interval at which that is checked.
+/// Maximum wait until the router uses new pools, and the interval at which that is checked.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(30);
 const SWITCH_POLL_INTERVAL: Duration = Duration::from_millis(50);
 

@@ -1,4 +1,5 @@
-//! Ports on which gateways ask for the engine of a request. Each is off unless its address is set. docs/GATEWAYS.md describes them.
+//! Ports on which gateways ask for the engine of a request. Each is off unless its address is set. See
+//! docs/use-a-gateway.md.
 
 use crate::auth::TenantTokens;
 use crate::auth::tenants::Right;
@@ -10,7 +11,7 @@ use crate::http::overview::ExplainedRequest;
 use crate::kubernetes::Kubernetes;
 use crate::metrics::settings::SettingsStatus;
 use crate::startup::affinity_file::AffinityFile;
-use crate::startup::listeners::FrontListeners;
+use crate::startup::listeners::FrontendListeners;
 use crate::trace_context::Traced;
 use futures::{FutureExt, TryStreamExt};
 use parking_lot::Mutex;
@@ -59,8 +60,8 @@ const MAX_PROCESSING_BYTES: usize = 64 << 20;
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = 1_024 * STREAM_WINDOW_BYTES;
 
-/// Most streams of a gateway's connection that may be cancelled before the picker has read them. One more closes the
-/// connection, and fails all its responses.
+/// Maximum number of streams of a gateway's connection that may be cancelled before the picker has read them. One more
+/// closes the connection, and fails all its responses.
 const MAX_PENDING_RESETS: usize = 16_384;
 
 /// Time for which a client of the proxy may not read, as a multiple of `--http-timeout`.
@@ -70,10 +71,11 @@ const STALL_TIMEOUTS: u32 = 6;
 /// reused. Most reuse one for 60 s, and Google Cloud's for 600 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(620);
 
-/// Longest time by which the live state of the previous process delays the readiness.
+/// Maximum time by which the live state of the previous process delays the readiness.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Longest time for which a starting node leaves the connections to its proxy waiting. An election takes about half of it.
+/// Maximum time for which a starting node leaves the connections to its proxy waiting. An election takes about half of
+/// it.
 const MAX_PROXY_DELAY: Duration = Duration::from_secs(4);
 
 /// Difference from the wall clock above which a starting node sets its cluster time, and its longest wait for that.
@@ -94,7 +96,7 @@ pub(crate) struct Process<'a> {
     pub(crate) settings_status: Arc<Mutex<SettingsStatus>>,
 }
 
-/// Creates the router that all fronts share. It fails if the trace or the access log can't be opened.
+/// Creates the router that all frontends share. It fails if the trace or the access log can't be opened.
 pub(crate) fn router(
     config: &Config,
     node: &Node,
@@ -110,7 +112,7 @@ pub(crate) fn router(
     let settings = &config.settings;
     let router = RouterConfig {
         engines: EngineConfig {
-            gateway_tenant: settings.gateway_tenant.as_str().into(),
+            default_tenant: settings.default_tenant.as_str().into(),
             pools: settings.engines.clone(),
             pods: Arc::clone(&kubernetes.pods),
             networks: settings.engine_networks.clone(),
@@ -293,22 +295,22 @@ pub(crate) struct Lifecycle<'a> {
 /// A thread or a certificate can't be created.
 pub(crate) async fn start(
     config: &Config,
-    listeners: FrontListeners,
+    listeners: FrontendListeners,
     router: &Arc<Router>,
     admin: &Arc<EngineAdmin>,
     credentials: &Credentials,
     servers: &mut JoinSet<Result<(), BoxError>>,
     lifecycle: Lifecycle<'_>,
 ) -> Result<Vec<PortRuntime>, BoxError> {
-    let FrontListeners { endpoint_pickers, endpoint_picker_health, route, proxy } = listeners;
+    let FrontendListeners { endpoint_pickers, endpoint_picker_health, route, proxy } = listeners;
     let Lifecycle { readiness, pages, stopping, draining, accepting, proxying } = lifecycle;
     if endpoint_pickers.is_empty() && [&endpoint_picker_health, &route, &proxy].iter().all(|port| port.is_none()) {
         return Ok(Vec::new());
     }
     let settings = &config.settings;
-    let tenant = settings.gateway_tenant.as_str();
+    let tenant = settings.default_tenant.as_str();
     let tls = credentials.grpc.as_ref().map(PortCertificates::any_name_tls);
-    router.pools().watch_gateway_tenant();
+    router.pools().watch_default_tenant();
     let runtimes = PortRuntime::start_per_core("gateway")?;
     let max_connections = config.max_connections();
     let handles: Vec<_> = runtimes.iter().map(PortRuntime::handle).cloned().collect();
@@ -322,7 +324,7 @@ pub(crate) async fn start(
         for (incoming, runtime) in incoming.into_iter().zip(&handles) {
             let server = Server::builder()
                 .http2_keepalive_interval(Some(settings.grpc_keepalive_interval))
-                .http2_keepalive_timeout(Some(settings.grpc_keepalive_timeout))
+                .http2_keepalive_timeout(Some(settings.grpc_keepalive_timeout()))
                 .initial_stream_window_size(STREAM_WINDOW_BYTES)
                 .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
                 .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))
@@ -341,7 +343,7 @@ pub(crate) async fn start(
     };
     if !endpoint_pickers.is_empty() || endpoint_picker_health.is_some() {
         let health = health(readiness.clone(), draining.clone()).await;
-        let is_insecure = settings.insecure_gateway_ports || settings.insecure_endpoint_picker;
+        let is_insecure = settings.insecure_anonymous_clients || settings.insecure_endpoint_picker;
         let authorize = authorize(&credentials.tenants, is_insecure);
         for (pool, listener) in endpoint_pickers {
             let picker = EndpointPicker::new(Arc::clone(router), tenant, Arc::clone(&authorize), draining.clone());
@@ -363,7 +365,7 @@ pub(crate) async fn start(
         let config = ProxyConfig {
             tenant: tenant.into(),
             find_key: credentials.tenants.keys(),
-            requires_key: settings.tenant_token_file.is_some() && !settings.insecure_gateway_ports,
+            requires_key: settings.tenant_token_file.is_some() && !settings.insecure_anonymous_clients,
             paths: settings.proxy_paths.clone(),
             admin: Arc::clone(admin),
             pages,
@@ -396,7 +398,7 @@ pub(crate) async fn start(
         }
     }
     if let Some(listener) = route {
-        let authorize = authorize(&credentials.tenants, settings.insecure_gateway_ports);
+        let authorize = authorize(&credentials.tenants, settings.insecure_anonymous_clients);
         let routes = route::routes(Arc::clone(router), tenant, authorize, timeout);
         let incoming = tls::incoming_balanced(
             accepting.listener(listener),

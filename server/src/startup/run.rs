@@ -2,7 +2,6 @@
 
 use crate::config::credentials::Credentials;
 use crate::config::{Config, NODE_STOP_TIMEOUT, ServeArgs};
-use crate::follow::Followers;
 use crate::grpc;
 use crate::health::HealthSampler;
 use crate::http::overview::Overviews;
@@ -16,6 +15,7 @@ use crate::startup::local_models;
 use crate::startup::reload::Reloader;
 use crate::startup::routing::{self, Lifecycle};
 use crate::startup::warm_up;
+use crate::subscribe::Subscribers;
 use arc_swap::ArcSwap;
 use prefixd_net::certificates::PortCertificates;
 use prefixd_net::http_server::{self, HttpLimits};
@@ -81,7 +81,7 @@ pub struct RunningNode {
     needs_notice: bool,
     /// Cancelled when no response passes through the proxy or the endpoint picker any more.
     responses_ended: CancellationToken,
-    /// The tasks that write to the data directory besides the node: they follow engines, and save session affinity.
+    /// The tasks that write to the data directory besides the node: they subscribe to engines, and save session affinity.
     writers: JoinSet<()>,
     /// Cancelled when the writers are to save their state and end.
     writers_stopping: CancellationToken,
@@ -115,7 +115,7 @@ impl RunningNode {
         let accepting = if is_successor { AcceptPeriod::default() } else { AcceptPeriod::begun() };
         let (settings, stopping, responses_ended) =
             (&config.settings, CancellationToken::new(), CancellationToken::new());
-        let has_picker = !listeners.fronts.endpoint_pickers.is_empty();
+        let has_picker = !listeners.frontends.endpoint_pickers.is_empty();
         let needs_notice = has_picker || settings.proxy_addr.is_some() && settings.peers.len() > 1;
         let (draining, ingest_ended) = (CancellationToken::new(), CancellationToken::new());
         let closing = CancellationToken::new();
@@ -171,7 +171,7 @@ impl RunningNode {
             closing.clone(),
         ));
         let warm_up =
-            warm_up::run(Arc::clone(&router), node.clone(), settings.gateway_tenant.as_str().to_owned(), is_successor);
+            warm_up::run(Arc::clone(&router), node.clone(), settings.default_tenant.as_str().to_owned(), is_successor);
         let warm_up = engines_runtime.handle().spawn(warm_up);
         tokio::spawn(health.clone().run(node.clone(), router.live().synced(), warm_up, is_successor));
         let (traffic, ended) = (metrics.clone(), closing.clone());
@@ -187,7 +187,7 @@ impl RunningNode {
             proxying,
         };
         let mut gateway_runtimes =
-            routing::start(config, listeners.fronts, &router, &admin, &credentials, &mut servers, state).await?;
+            routing::start(config, listeners.frontends, &router, &admin, &credentials, &mut servers, state).await?;
         let registry = metrics::registry(metrics.clone(), node.clone(), credentials.clone());
         let parts = grpc::GrpcParts {
             node: node.clone(),
@@ -200,12 +200,12 @@ impl RunningNode {
             stopping: ingest_ended.clone(),
         };
         let context = grpc::GrpcContext::new(config, parts);
-        let follow_runtime = PortRuntime::start("follow")?;
-        let counters = Arc::clone(&metrics.followed);
+        let subscribe_runtime = PortRuntime::start("subscribe")?;
+        let counters = Arc::clone(&metrics.subscribed);
         let engines =
-            Followers::new(Arc::clone(&context), node.clone(), Arc::clone(&router), &settings.data_dir, counters);
-        writers.spawn_on(engines.run(writers_stopping.clone()), follow_runtime.handle());
-        gateway_runtimes.push(follow_runtime);
+            Subscribers::new(Arc::clone(&context), node.clone(), Arc::clone(&router), &settings.data_dir, counters);
+        writers.spawn_on(engines.run(writers_stopping.clone()), subscribe_runtime.handle());
+        gateway_runtimes.push(subscribe_runtime);
         let (tls, grpc_closing) = (credentials.grpc.as_ref().map(PortCertificates::server_tls), draining.clone());
         let grpc_port = accepting.until(&draining).listener(listeners.grpc);
         servers.spawn(async move { Ok(grpc::serve(context, grpc_port, tls, connections, grpc_closing).await?) });
@@ -251,7 +251,7 @@ impl RunningNode {
         self.announce_stop(timeout).await;
         self.drain(timeout).await;
         if !self.responses_ended.is_cancelled() {
-            tracing::warn!("responses in flight will be cut off: raise --stop-timeout to let them end");
+            tracing::warn!("responses in flight will be cut off: raise --stop-timeout to let them finish");
         }
         self.stop_writing(timeout.min(NODE_STOP_TIMEOUT) / 10).await;
         let left = timeout.saturating_sub(self.stopping_for());

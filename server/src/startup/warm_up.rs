@@ -10,11 +10,11 @@ use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Longest time by which engines that don't answer delay the readiness.
+/// Maximum time by which engines that don't answer delay the readiness.
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// The same for the first health checks of a successor, whose predecessor serves in the meantime.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(10);
-/// Most prompts that are tokenized.
+/// Maximum number of prompts that are tokenized.
 const MAX_PROMPTS: usize = 16;
 /// Time before the second attempt. The router reads the registrations about ten times a second, so at the first attempt
 /// it may lack those that the log has just brought.
@@ -42,7 +42,7 @@ pub(super) async fn run(router: Arc<Router>, node: Node, tenant: String, is_succ
     let engines_known = tokio::time::timeout(engines_timeout, router.pools().wait_for_engines());
     let (tokenized, _) = tokio::join!(tokio::time::timeout(TIMEOUT, all), engines_known);
     if tokenized.is_err() {
-        tracing::warn!("some engines didn't tokenize a prompt in time; the node takes requests all the same");
+        tracing::warn!("some engines didn't tokenize a prompt in time; accepting requests anyway");
     }
 }
 

@@ -26,7 +26,7 @@ const TOKENS: std::ops::Range<u32> = 100..181;
 pub(super) async fn start(flags: &[(&str, &str)]) -> (Server, [String; 2]) {
     let ports = ["endpoint_picker_addr", "endpoint_picker_health_addr", "route_addr"];
     let mut all: Vec<(&str, &str)> = ports.iter().map(|key| (*key, "127.0.0.1:0")).collect();
-    all.extend([("gateway_tenant", "t"), ("endpoint_picker_tls", "false")]);
+    all.extend([("default_tenant", "t"), ("endpoint_picker_tls", "false")]);
     all.extend(flags);
     let server = Server::start_with(&all).await;
     // Answers calls of /tokenize, and nothing else.

@@ -153,7 +153,7 @@ async fn wait_until_closed(addr: SocketAddr, sent: &'static [u8]) {
 
 #[tokio::test]
 async fn closes_connections_of_unresponsive_clients() {
-    let flags = [("grpc_keepalive_interval", "200ms"), ("grpc_keepalive_timeout", "200ms"), ("http_timeout", "300ms")];
+    let flags = [("grpc_keepalive_interval", "400ms"), ("http_timeout", "300ms")];
     let server = Server::start_with(&flags).await;
     // An HTTP/2 preface and empty settings; keepalive pings get no response.
     wait_until_closed(server.bound.grpc, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await;
@@ -177,7 +177,7 @@ async fn closes_connections_with_an_incomplete_preface() {
 
 #[tokio::test]
 async fn rejects_a_grpc_connection_above_the_limit() {
-    let server = Server::start_with(&[("max_grpc_connections", "2")]).await;
+    let server = Server::start_with(&[("max_connections", "2")]).await;
     let held = [server.channel().await, server.channel().await];
     let open = async || server.metric("prefixd_grpc_connections").await;
     wait_until("two connections are open", async || open().await == Some(2.0)).await;

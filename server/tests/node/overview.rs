@@ -25,7 +25,7 @@ async fn counts_the_tokens_and_reasons_of_lookups() {
     let (asked, matched) = (&shown.traffic.asked, &shown.traffic.matched);
     assert_eq!((asked.iter().sum::<u64>(), matched.iter().sum::<u64>()), (200, 100));
     let reasons: Vec<_> = shown.traffic.without_hint.iter().map(|row| (&*row.reason, row.count)).collect();
-    assert_eq!(reasons, [("No engine has the beginning of the prompt", 1)]);
+    assert_eq!(reasons, [("No engine has cached a prefix of the prompt", 1)]);
     let engine = &shown.engines[0];
     assert_eq!((&*engine.replica, &*engine.state, engine.blocks), ("r1", "unregistered", 1));
     assert_eq!((shown.nodes[0].role.as_str(), shown.nodes[0].ready), ("leader", Some(true)));

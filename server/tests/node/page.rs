@@ -68,7 +68,7 @@ async fn shows_the_cluster_and_explains_a_lookup() {
     let server = Server::start().await;
     server.client().await.report_cache_state(tokio_stream::iter([engine("r1"), engine(MARKUP)])).await.unwrap();
     browser.open(&format!("http://{}/", server.bound.internal)).await;
-    browser.wait_for("document.querySelector('h1').textContent === 'All is well'").await;
+    browser.wait_for("document.querySelector('h1').textContent === 'Healthy'").await;
     browser.wait_for("document.querySelectorAll('#engines tbody tr').length === 2").await;
     let names = browser.value("[...document.querySelectorAll('#engines tbody th')].map((th) => th.innerText)").await;
     assert_eq!(names, json!([MARKUP, "r1"]), "names must be shown as text");
@@ -99,7 +99,7 @@ async fn asks_for_a_token_and_keeps_it_in_the_tab() {
     browser.wait_for("document.activeElement.id === 'token'").await;
     for (token, expected) in [
         ("wrong", "document.getElementById('sign-in-error').textContent.includes(\"doesn't know\")"),
-        ("for-policies", "document.getElementById('sign-in-error').textContent.includes('another purpose')"),
+        ("for-policies", "document.getElementById('sign-in-error').textContent.includes('not a controller token')"),
         ("secret", "document.getElementById('engines-title').checkVisibility()"),
     ] {
         browser.value("document.getElementById('token').focus()").await;

@@ -103,7 +103,7 @@ pub(super) async fn start(pools: &[(&str, &FakeEngine)], flags: &[(&str, &str)])
         ("route_addr", any),
         ("endpoint_picker_addr", any),
         ("endpoint_picker_tls", "false"),
-        ("gateway_tenant", "t"),
+        ("default_tenant", "t"),
     ];
     let server = Server::start_with(&[&own, flags].concat()).await;
     for (_, engine) in pools {
@@ -317,7 +317,7 @@ async fn listed_engines_get_the_key_of_the_operator_and_others_that_of_the_clien
         (&[("engine_key_file", key.as_str())], true, "Bearer user", "Bearer own"),
         (&[("engine_key_file", key.as_str())], false, "Bearer user", "Bearer user"),
         (
-            &[("tenant_token_file", tokens.as_str()), ("insecure_gateway_ports", "true")],
+            &[("tenant_token_file", tokens.as_str()), ("insecure_anonymous_clients", "true")],
             false,
             "Bearer token-0123456789abcdef",
             "",

@@ -39,7 +39,7 @@ impl Restarted {
             ("data_dir", dir.path().to_str().unwrap()),
             ("node_addr", &node_addr),
             ("route_addr", "127.0.0.1:0"),
-            ("gateway_tenant", "t"),
+            ("default_tenant", "t"),
             ("max_tokenizations", "2"),
         ];
         let server = Server::start_with(&flags).await;

@@ -1,4 +1,4 @@
-//! Blocks with several names, or none yet. LMCache has names of its own, and recovered blocks get theirs later.
+//! Blocks with several names or no name. LMCache uses its own names, and recovered blocks are named later.
 
 use super::block::{Block, FREE, Slot};
 use super::{BlockMap, slot_of};

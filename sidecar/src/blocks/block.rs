@@ -30,7 +30,7 @@ pub(super) struct Block {
     pub(super) parent: Slot,
     /// Number of known blocks that follow this one directly.
     pub(super) children: u32,
-    /// Number of tokens from the beginning of the prompt to the end of the block.
+    /// Number of tokens from the start of the prompt to the end of the block.
     pub(super) end_tokens: u32,
     /// Number of copies in the GPU. For an [`INFERRED`] block, the number of its children that are there.
     pub(super) gpu_copies: u16,

@@ -6,7 +6,7 @@ use super::store::Dropped;
 use crate::decode::{Medium, Stored};
 use crate::drops::DropReason;
 
-/// Most chunks that wait for their tokens.
+/// Maximum number of chunks that wait for their tokens.
 const MAX_EARLY_CHUNKS: usize = 50_000;
 
 impl BlockMap {

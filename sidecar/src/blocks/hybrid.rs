@@ -1,9 +1,10 @@
 //! Finds the blocks after which a hybrid model can resume a prompt.
 //!
-//! Its layers form groups. Those with full attention keep every block, and are followed like any other engine. A *sparse*
-//! group keeps only some blocks, under the same names. A hit needs the blocks of the last window in each group with a
-//! sliding window, and the last block in each group with a state (vLLM's `KVCacheCoordinator`). For each block that meets
-//! this, the map has a synthetic entry with the hash [`resume_point`], and the index ends its matches there.
+//! The model's layers form groups. Groups with full attention keep every block, and are tracked as for any other
+//! engine. A *sparse* group keeps only some blocks, under the same names. A hit needs the blocks of the last window in
+//! each group with a sliding window, and the last block in each group with a state (vLLM's `KVCacheCoordinator`). For
+//! each block that meets this, the map has a synthetic entry with the hash [`resume_point`], and the index ends its
+//! matches there.
 
 use super::block::{Block, CHANGED, NO_SLOT, SYNTHETIC, Slot};
 use super::store::Dropped;
@@ -15,12 +16,13 @@ use prefixd_index::fingerprint::{HYBRID_MARKER, resume_point};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// Most sparse groups.
+/// Maximum number of sparse groups.
 const MAX_GROUPS: usize = 32;
 /// Average memory of a name in `copies`, and of a link.
 const NAME_BYTES: usize = 64;
 const LINK_BYTES: usize = 32;
-/// Most updates of resume points for one event. Crafted events would need a number that is quadratic in their size.
+/// Maximum number of updates of resume points for one event. Crafted events would need a number that is quadratic in
+/// their size.
 const MAX_STEPS: usize = 1 << 22;
 
 /// The sparse groups of an engine; none unless its model is hybrid.
@@ -33,7 +35,7 @@ pub(super) struct Hybrid {
     copies: HashMap<u64, [u8; MAX_GROUPS]>,
     /// Parent and slot of each block that a sparse group has, with the name under which it has it.
     links: BTreeSet<(Slot, Slot, u64)>,
-    /// Most names that `copies` has had.
+    /// Peak number of names that `copies` has had.
     #[serde(skip)]
     most_names: usize,
     /// Updates of resume points for the current event.

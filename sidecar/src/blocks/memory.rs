@@ -1,4 +1,4 @@
-//! The memory of a map, and its limit. Tables don't shrink, so they count with the most entries that they have had.
+//! Memory accounting for a block map. Tables don't shrink, so they are charged at their peak size.
 
 use super::BlockMap;
 

@@ -1,13 +1,14 @@
-//! What an engine has cached: follows its events, and says what to report to the index. It does no IO and gets the time
-//! as an argument.
+//! Tracks an engine's cached blocks from its events, and computes the changes to report to the index. The map does no
+//! IO and takes the time as an argument.
 //!
 //! Engines name blocks by hashes of their own. The map computes the prefix hash of the index from the tokens of an event
 //! and the previous block, and keeps both, since removals have the engine's name only. It also keeps some blocks that no
 //! storage has any more, because a late event may say that another storage got a copy.
 //!
-//! `store` adds blocks. `chunks` follows storage that keeps several blocks together, `hybrid` finds where a hybrid model
-//! can resume a prompt, and `orphans` recovers blocks whose parent was stored before the sidecar started. `pages` merges
-//! pages of one token into blocks. `offload` keeps the copies that survive a reset, and marks what peers can't pull.
+//! `store` adds blocks. `chunks` tracks storage that keeps several blocks together, `hybrid` finds where a hybrid model
+//! can resume a prompt, and `orphans` recovers blocks whose parent was stored before the sidecar started. `pages`
+//! merges pages of one token into blocks. `offload` keeps the copies that survive a reset, and marks what peers can't
+//! pull.
 
 mod aliases;
 mod block;
@@ -55,8 +56,8 @@ pub struct BlockMap {
     hasher: DefaultHashBuilder,
     /// Names of adapters; the base model is the first, with an empty name.
     adapters: Vec<String>,
-    /// Group of layers that is followed. With several that need the whole prefix this is the first one: the engine removes
-    /// its blocks before those of the others.
+    /// Group of layers that is tracked. With several that need the whole prefix this is the first one: the engine
+    /// removes its blocks before those of the others.
     group: Option<u32>,
     block_size: u32,
     /// Block size in the engine's settings; 0 if it is unknown.

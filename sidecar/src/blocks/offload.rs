@@ -18,18 +18,6 @@ pub(super) enum Reset {
 }
 
 impl BlockMap {
-    /// Applies the events of one message. Stores in host memory that follow a reset there may have preceded it.
-    pub fn apply_message(&mut self, events: &[Event]) {
-        let mut has_reset = false;
-        for event in events {
-            has_reset |= matches!(event, Event::Cleared);
-            let is_host_store = matches!(event, Event::Stored(stored) if stored.medium == Medium::Host);
-            if !(has_reset && is_host_store) {
-                self.apply(event);
-            }
-        }
-    }
-
     /// Sets whether peers can pull offloaded blocks. If so, the index is told which blocks aren't offloaded.
     pub fn declare_peer_tier(&mut self, has_peer_tier: bool) {
         self.has_peer_tier = has_peer_tier;

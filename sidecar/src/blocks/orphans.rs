@@ -12,7 +12,7 @@ use hashbrown::HashMap;
 use prefixd_proto::engines::{MAX_ORPHAN_BLOCKS, MAX_ORPHANS};
 use std::collections::BTreeMap;
 
-/// Most events that wait for their parent, and most memory for them.
+/// Maximum number of events that wait for their parent, and their memory limit.
 const MAX_EVENTS: usize = 4_096;
 const MAX_BYTES: usize = 16 << 20;
 /// Memory of a name in an event and in the table of names.

@@ -18,7 +18,7 @@ const PAGE_BYTES: usize = 48;
 #[derive(Debug, Default)]
 pub(super) struct Pages {
     by_name: HashMap<u64, Page>,
-    /// Most pages that the table has had.
+    /// Peak number of pages that the table has had.
     most_pages: usize,
     /// True if the table has pages from before a loss of events.
     has_lost_pages: bool,
@@ -169,7 +169,7 @@ impl BlockMap {
         run
     }
 
-    /// True if a block is known to begin after a page. `None` is the beginning of a prompt.
+    /// True if a block is known to begin after a page. `None` is the start of a prompt.
     fn is_block_boundary(&self, page: Option<u64>) -> bool {
         page.is_none_or(|name| self.find(name).is_some())
     }

@@ -6,7 +6,7 @@ use crate::decode::{Adapter, Attention, ExtraKey, Medium, Stored};
 use crate::drops::DropReason;
 use prefixd_index::fingerprint;
 
-/// Most votes for the block size, so that as many blocks of another size replace it.
+/// Maximum number of votes for the block size, so that as many blocks of another size replace it.
 const MAX_VOTES: usize = 64;
 
 /// Why blocks of an event were not stored, and their number.
@@ -22,7 +22,7 @@ pub(super) struct Continuation {
 }
 
 impl Continuation {
-    /// The beginning of a prompt.
+    /// The start of a prompt.
     pub(super) fn start(adapter: u16, salt: Option<&str>) -> Self {
         Self { parent: NO_SLOT, parent_hash: salt.map(fingerprint::salt_root), end_tokens: 0, adapter }
     }
@@ -40,14 +40,14 @@ impl BlockMap {
         if event.medium == Medium::Unknown {
             return Err((DropReason::UnknownMedium, all));
         }
-        let is_followed = match event.attention {
+        let is_tracked = match event.attention {
             Attention::Window(_) | Attention::State => return self.store_sparse(event),
             Attention::WholePrefix => *self.group.get_or_insert(event.group) == event.group,
             Attention::Unspecified if self.hybrid.has_group(event.group) => return self.store_sparse(event),
             Attention::Unspecified => self.group.unwrap_or(0) == event.group,
             Attention::Other => false,
         };
-        if !is_followed {
+        if !is_tracked {
             return Err((DropReason::OtherGroup, all));
         }
         if event.tokens.is_empty() {

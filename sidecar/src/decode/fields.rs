@@ -4,10 +4,10 @@ use super::{Attention, ExtraKey, Read, Reader};
 use crate::drops::DropReason;
 use prefixd_index::limits::MAX_ID_BYTES;
 
-/// Most blocks and tokens of an event.
+/// Maximum number of blocks and tokens of an event.
 const MAX_BLOCKS: usize = 1 << 20;
 const MAX_TOKENS: usize = 4 << 20;
-/// Most extra keys of an event, and most lists of them.
+/// Maximum number of extra keys of an event, and of lists of them.
 const MAX_EXTRA_KEYS: usize = 1 << 18;
 
 /// Fields of an event of any type. Absent ones have the default.

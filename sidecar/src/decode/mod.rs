@@ -36,7 +36,7 @@ pub enum Event {
 pub struct Stored {
     /// Name of each block. It says nothing about the content.
     pub hashes: Vec<u64>,
-    /// Name of the block before the first one; `None` at the beginning of a prompt.
+    /// Name of the block before the first one; `None` at the start of a prompt.
     pub parent: Option<u64>,
     /// Tokens of all blocks; empty if only the storage is new.
     pub tokens: Vec<u32>,
@@ -144,6 +144,7 @@ pub fn decode(message: &[u8]) -> Result<Batch, Malformed> {
 pub(crate) struct Decoder<'m> {
     reader: Reader<'m>,
     events_left: usize,
+    has_reset: bool,
 }
 
 impl<'m> Decoder<'m> {
@@ -154,7 +155,7 @@ impl<'m> Decoder<'m> {
         }
         reader.skip()?;
         let events_left = reader.array()?;
-        Ok(Self { reader, events_left })
+        Ok(Self { reader, events_left, has_reset: false })
     }
 
     pub(crate) fn is_finished(&self) -> bool {
@@ -169,7 +170,12 @@ impl<'m> Decoder<'m> {
         self.events_left -= 1;
         let start = self.reader;
         match read_event(&mut self.reader).and_then(build_event) {
-            Ok(event) => batch.events.push(event),
+            // vLLM appends the events of its host tier to a message, so this store may have preceded the reset.
+            Ok(Event::Stored(stored)) if self.has_reset && stored.medium == Medium::Host => {}
+            Ok(event) => {
+                self.has_reset |= event == Event::Cleared;
+                batch.events.push(event);
+            }
             Err(reason) => {
                 batch.drops.add(reason, 1);
                 self.reader = start;

@@ -149,3 +149,11 @@ fn recognises_storage() {
         assert_eq!(medium(name, locality), expected, "{name:?} {locality:?}");
     }
 }
+
+#[test]
+fn a_host_store_in_the_message_of_a_reset_is_ignored() {
+    let reset = &b"\x91\xb0AllBlocksCleared"[..];
+    let store = b"\x97\xabBlockStored\x91\x01\xc0\x90\x00\xc0\xa3CPU";
+    let message = [&b"\x92\x00\x93"[..], store, reset, store].concat();
+    assert!(matches!(decode(&message).unwrap().events[..], [Event::Stored(_), Event::Cleared]));
+}

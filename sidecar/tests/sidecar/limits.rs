@@ -13,7 +13,7 @@ use prefixd_sidecar::drops::DropReason;
 use prefixd_sidecar::engine_http::EngineApi;
 use prefixd_sidecar::reporter::Identity;
 use prefixd_sidecar::state_file::{saved_files, store_copy, trim_folder};
-use prefixd_sidecar::{CallError, Cluster, EngineSettings, Replicas, follow};
+use prefixd_sidecar::{CallError, Cluster, EngineSettings, Replicas, subscribe};
 use prefixd_simulator::engine::events::EventPublisher;
 use prometheus_client::registry::Registry;
 use std::ops::Range;
@@ -54,12 +54,12 @@ impl Cluster for Silent {
 }
 
 /// An engine, and the metrics of its subscription.
-struct Followed {
+struct Subscribed {
     events: EventPublisher,
     metrics: Registry,
 }
 
-impl Followed {
+impl Subscribed {
     async fn start(budget: &Arc<Budget>, panics: bool) -> Self {
         let sockets = reserve_socket_addrs();
         let sockets = [sockets[0].as_str(), sockets[1].as_str()];
@@ -70,7 +70,7 @@ impl Followed {
         let mut metrics = Registry::default();
         Arc::clone(&replicas).register(&mut metrics);
         let cluster = Arc::new(Silent { panics: Mutex::new(panics) });
-        tokio::spawn(follow(settings, cluster, replicas, CancellationToken::new()));
+        tokio::spawn(subscribe(settings, cluster, replicas, CancellationToken::new()));
         Self { events, metrics }
     }
 
@@ -96,7 +96,7 @@ impl Followed {
 
 #[tokio::test]
 async fn a_subscription_starts_again_after_a_panic() {
-    let mut engine = Followed::start(&Arc::default(), true).await;
+    let mut engine = Subscribed::start(&Arc::default(), true).await;
     engine.wait_for("restarts_total", 1.0).await;
     engine.store(0..3).await;
     engine.wait_for("held_blocks", 3.0).await;
@@ -105,7 +105,7 @@ async fn a_subscription_starts_again_after_a_panic() {
 #[tokio::test]
 async fn an_engine_cannot_take_the_memory_of_another() {
     let budget = Arc::new(Budget::new(1_000 * 64));
-    let mut greedy = Followed::start(&budget, false).await;
+    let mut greedy = Subscribed::start(&budget, false).await;
     greedy.store(0..2_000).await;
     for first in (0..2_000).step_by(200) {
         greedy.store(first..first + 200).await;
@@ -113,7 +113,7 @@ async fn an_engine_cannot_take_the_memory_of_another() {
     greedy.wait_for("oversized_messages_total", 1.0).await;
     greedy.wait_for("dropped_blocks_total", 1_000.0).await;
     greedy.wait_for("held_blocks", 1_000.0).await;
-    let mut modest = Followed::start(&budget, false).await;
+    let mut modest = Subscribed::start(&budget, false).await;
     modest.store(0..200).await;
     modest.wait_for("held_blocks", 200.0).await;
     greedy.wait_for("held_blocks", 0.0).await;

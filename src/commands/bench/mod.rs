@@ -24,29 +24,28 @@ use tokio_util::sync::CancellationToken;
 
 /// The description in `--help`.
 pub const LONG_ABOUT: &str = "\
-Puts load on a running cluster and measures throughput and latency, as its clients see them.
+Generates load on the gRPC API of a running cluster, and measures throughput and latency at the client.
 
-With a rate (--rate, --block-rate), calls start on schedule even if earlier ones are still waiting, and latency is \
-measured from the scheduled start: if the server stalls, every call that had to wait counts. Without a rate, each \
-connection keeps a fixed number of calls in flight. That measures the maximum throughput; the latencies are those of a \
-saturated server.
+With --rate or --block-rate, calls start on schedule even if earlier calls are still in flight. Latency is measured \
+from the scheduled start, so it includes server stalls. Without a rate, each connection keeps a fixed number of calls \
+in flight, which measures the maximum throughput and the latency of a saturated server.
 
-Prompts are chains of blocks. Every 16 chains share their first half, like prompts with the same system prompt, and \
-each chain is cached on one replica. `lookup` and `mixed` first report --chains of them and wait until all are \
-committed. The data belongs to a new tenant and is removed at the end. If the index is full, it replaces entries of \
-other tenants.
+Prompts are chains of blocks. Each group of 16 chains shares its first half, like prompts with a common system \
+prompt, and each chain is cached on one replica. `lookup` and `mixed` first report --chains chains and wait until all \
+are committed. The data belongs to a temporary tenant and is deleted afterwards. If the index is full, the data \
+evicts entries of other tenants.
 
-The clients need CPU time too: on the same machine as the server, the results are for both together.
+If the benchmark runs on the server's machine, the two compete for CPU time.
 
-Exit code: 0 if every call was answered; 1 if not, or if no node was reached; 2 for invalid arguments.";
+Exit code: 0 if every call was answered; 1 if a call failed or no node was reachable; 2 for invalid arguments.";
 
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\
 Examples:
-  prefixd bench lookup --seconds 30                           maximum throughput of lookups
-  prefixd bench lookup --rate 5000                            latency at 5000 lookups per second
-  prefixd bench mixed --rate 5000 --block-rate 100000 --json  with reports at the same time
-  prefixd bench events --in-flight 32                         evicted blocks, reported one by one";
+  prefixd bench lookup --seconds 30                           # maximum throughput of lookups
+  prefixd bench lookup --rate 5000                            # latency at 5000 lookups per second
+  prefixd bench mixed --rate 5000 --block-rate 100000 --json  # with reports at the same time
+  prefixd bench events --in-flight 32                         # evicted blocks, reported one by one";
 
 /// Maximum streams in flight per connection with --block-rate.
 const MAX_STREAMS: u16 = 64;
@@ -74,7 +73,7 @@ enum Workload {
         #[command(flatten)]
         reports: Reports,
     },
-    /// Measure events of single evicted blocks
+    /// Measure eviction events for single blocks
     Events {
         #[command(flatten)]
         common: Common,
@@ -127,7 +126,7 @@ struct Lookups {
     /// Connections for lookups
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = value_parser!(u16).range(1..=1_024))]
     connections: u16,
-    /// Lookups per second on all connections together; 0 for the maximum
+    /// Total lookups per second; 0 for the maximum rate
     #[arg(long, value_name = "N", default_value_t = 0.0, value_parser = parse_rate)]
     rate: f64,
     /// Lookups in flight per connection: exactly this many with --rate 0 [default: 1], at most this many otherwise [default: 256]
@@ -143,7 +142,7 @@ struct Reports {
     /// Updates per stream, each with one chain; they are acknowledged together
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u64).range(1..=4_096))]
     updates: u64,
-    /// Blocks per second on all connections together; 0 for the maximum
+    /// Total blocks per second; 0 for the maximum rate
     #[arg(long, value_name = "N", default_value_t = 0.0, value_parser = parse_rate)]
     block_rate: f64,
 }

@@ -20,7 +20,7 @@ use tonic::transport::Channel;
 /// Flags of `prefixd ctl backup`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Backup {
-    /// The backup file; named FILE.partial until it is complete
+    /// File to write; it is named FILE.partial until the backup is complete
     #[arg(value_parser = OsStringValueParser::new().try_map(parse_file))]
     file: PathBuf,
     /// Replace FILE if it exists

@@ -19,7 +19,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// Flags of `prefixd ctl engine`.
 #[derive(Debug, clap::Args)]
 pub(super) struct EngineArgs {
-    /// Tenant of the engines [default: the node's gateway tenant]
+    /// Tenant of the engines [default: the node's --default-tenant]
     #[arg(long, value_name = "NAME", global = true)]
     tenant: Option<String>,
     #[command(subcommand)]
@@ -28,40 +28,40 @@ pub(super) struct EngineArgs {
 
 #[derive(Debug, Subcommand)]
 enum EngineCommand {
-    /// List the engines, with the cost of removing each
+    /// List the engines and the cost of removing each engine
     ///
-    /// Exclusive tokens are the tokens of live conversations that no other engine has.
+    /// Exclusive tokens belong to active conversations and are cached on no other engine.
     List,
     /// Add an engine to a pool on all nodes, change its role, or return a removed engine to service
     Add {
         /// URL of the engine, as in --engines
         url: String,
-        /// Name of the pool [default: the default pool, or the only one]
+        /// Name of the pool [default: the default pool, or the only pool]
         #[arg(long, value_name = "NAME")]
         pool: Option<String>,
-        /// Phases of a request that the engine works on [default: its current role, or both]
+        /// Phases of a request that the engine runs [default: its current role, or both]
         #[arg(long, value_parser = ["prefill", "decode", "both"])]
         role: Option<String>,
     },
-    /// Send no new conversations to an engine, and move its live conversations gradually
+    /// Stop sending new conversations to an engine, and gradually move its active conversations to other engines
     Drain {
-        /// URL, address or replica id
+        /// URL, address or replica id of the engine
         engine: String,
-        /// Time after which the engine gets no requests [default: 5m]
+        /// Time after which the engine receives no more requests [default: 5m]
         #[arg(long, value_name = "DURATION", value_parser = parse::argument(deadline))]
         deadline: Option<Duration>,
-        /// Return when the engine can be stopped
+        /// Wait until the engine can be stopped
         #[arg(long)]
         wait: bool,
     },
     /// Return a drained engine to service
     Undrain {
-        /// URL, address or replica id
+        /// URL, address or replica id of the engine
         engine: String,
     },
-    /// Remove an engine from all pools at once; its requests in flight continue
+    /// Remove an engine from all pools immediately; in-flight requests continue
     Remove {
-        /// URL, address or replica id
+        /// URL, address or replica id of the engine
         engine: String,
     },
     /// Put engines to sleep, which frees their GPU memory
@@ -77,7 +77,7 @@ enum EngineCommand {
         /// Model name under which clients use the adapter
         #[arg(long)]
         name: String,
-        /// Location of the adapter, as the engines see it
+        /// Path of the adapter on the engines
         #[arg(long)]
         path: String,
     },
@@ -89,7 +89,7 @@ enum EngineCommand {
         #[arg(long)]
         name: String,
     },
-    /// Send any POST request to engines
+    /// Send an arbitrary POST request to engines
     Call {
         #[command(flatten)]
         target: Target,
@@ -106,9 +106,9 @@ enum EngineCommand {
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = false)]
 struct Target {
-    /// URL, address or replica id
+    /// URL, address or replica id of the engine
     engine: Option<String>,
-    /// All engines of this pool, such as "default"
+    /// Select all engines of this pool, such as "default"
     #[arg(long, value_name = "NAME")]
     pool: Option<String>,
 }

@@ -20,7 +20,7 @@ use tonic::{Code, Response, Status};
 /// Subcommands of `prefixd ctl member`.
 #[derive(Debug, Subcommand)]
 pub(super) enum MemberCommand {
-    /// Show all members with their role, their lag, and when the leader last heard from them
+    /// List all members with their role, replication lag and last contact with the leader
     List,
     /// Add a running node that has an empty data directory
     ///
@@ -29,24 +29,24 @@ pub(super) enum MemberCommand {
         /// Name of the node (its --node-name)
         #[arg(value_parser = parse::argument(parse::member_name))]
         name: String,
-        /// Address of its node port, as the members reach it
+        /// Address at which the other members reach the node port
         #[arg(value_name = "HOST:PORT", value_parser = parse::argument(parse::host_port))]
         node_addr: String,
     },
-    /// Remove a member for good
+    /// Remove a member permanently
     ///
-    /// Fails for the last voter, and if the remaining members would have no quorum.
+    /// The command fails if the member is the last voter, or if the remaining members would have no quorum.
     Remove {
         /// Name of the member, or its id as shown by `list`
         #[arg(value_parser = parse::argument(parse::member_name))]
         member: String,
-        /// Succeed even if there is no such member, so that scripts can run twice
+        /// Succeed even if the member does not exist
         #[arg(long)]
         if_exists: bool,
     },
-    /// Make a learner a voter now
+    /// Promote a learner to a voter
     ///
-    /// Fails while it is too far behind.
+    /// The command fails if the learner lags too far behind the leader.
     Promote {
         /// Name of the member, or its id as shown by `list`
         #[arg(value_parser = parse::argument(parse::member_name))]
@@ -54,12 +54,13 @@ pub(super) enum MemberCommand {
     },
     /// Change the address of a member
     ///
-    /// Needed only if the other members' --peers don't have it. The member must already run at the new address.
+    /// This is necessary only if the new address is missing from the other members' --peers. The member must already be
+    /// running at the new address.
     Update {
         /// Name of the member, or its id as shown by `list`
         #[arg(value_parser = parse::argument(parse::member_name))]
         member: String,
-        /// New address of its node port, as the members reach it
+        /// New address at which the other members reach the node port
         #[arg(value_name = "HOST:PORT", value_parser = parse::argument(parse::host_port))]
         node_addr: String,
     },
@@ -134,7 +135,7 @@ fn change_json(response: &ChangeResponse) -> String {
     }))
 }
 
-/// Formats the members as JSON, with the verdict of `ctl status`.
+/// Formats the members as JSON, with the status summary of `ctl status`.
 pub(super) fn list_json(list: &ListMembersResponse, verdict: Option<&str>) -> String {
     pretty_json(&json!({
         "verdict": verdict,
@@ -245,8 +246,8 @@ mod tests {
 
     #[test]
     fn if_exists_accepts_only_the_error_for_an_unknown_member() {
-        let accepted = accept_not_found(Err(Status::not_found("\"n9\" is no member"))).unwrap().into_inner();
-        assert_eq!((accepted.changed, &*accepted.message), (false, "nothing to do: \"n9\" is no member"));
+        let accepted = accept_not_found(Err(Status::not_found("\"n9\" is not a member"))).unwrap().into_inner();
+        assert_eq!((accepted.changed, &*accepted.message), (false, "nothing to do: \"n9\" is not a member"));
         let error = accept_not_found(Err(Status::failed_precondition("the last voter"))).unwrap_err();
         assert_eq!(error.code(), Code::FailedPrecondition);
     }

@@ -24,7 +24,7 @@ use prefixd_proto::admin::{
     DigestRequest, ListMembersRequest, ReadJournalRequest, StatusRequest, StatusResponse, SweepRequest,
 };
 use prefixd_proto::call_failure::CallFailure;
-use prefixd_server::advice::verdict::{Level, Verdict};
+use prefixd_server::advice::summary::{Level, StatusSummary};
 use prefixd_server::config::parse;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -39,7 +39,7 @@ pub struct Args {
     /// Print JSON
     #[arg(long, global = true)]
     json: bool,
-    /// Timeout in seconds; for backups: seconds without progress
+    /// Timeout in seconds; a backup times out only after this time without progress
     #[arg(
         long,
         value_name = "SECONDS",
@@ -54,9 +54,10 @@ pub struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show the state of the cluster and of the node
+    /// Show the status of the cluster and the node
     ///
-    /// The first line is a verdict with the next step. The exit code is 0 only if the node is ready and writes work.
+    /// The first line summarizes the status and recommends an action. The exit code is 0 only if the node is ready and
+    /// the cluster accepts writes.
     Status {
         /// Show all nodes of the cluster in one table
         #[arg(long)]
@@ -66,7 +67,7 @@ enum Command {
     ///
     /// All nodes have the same digest at the same log index.
     Digest {
-        /// The log index; only recent ones are known [default: the last applied one]
+        /// Log index, which must be recent [default: the last applied index]
         #[arg(long, value_name = "INDEX")]
         at: Option<u64>,
     },
@@ -74,18 +75,18 @@ enum Command {
     Engine(EngineArgs),
     /// List the engines (replicas) with their state and load
     Replicas {
-        /// Only those of this tenant [default: all]
+        /// List only the replicas of this tenant
         #[arg(long, value_name = "NAME")]
         tenant: Option<String>,
-        /// Only those of this model [default: all]
+        /// List only the replicas of this model
         #[arg(long, value_name = "NAME")]
         model: Option<String>,
     },
-    /// Show one request to a proxy of the cluster: its times, its tokens and the candidates
+    /// Show the timings, token counts and candidate engines of a proxied request
     ///
-    /// Nodes remember the latest requests, and the slowest ones of the last hour.
+    /// Nodes retain the most recent requests and the slowest requests of the last hour.
     Request {
-        /// The header x-request-id of the request or its response
+        /// Value of the x-request-id header of the request or its response
         id: String,
     },
     /// Remove all expired entries now
@@ -149,7 +150,7 @@ pub async fn execute(args: &Args) -> Result<bool> {
         Command::Status { cluster } => {
             let status = node.status(StatusRequest {}).await.map_err(failed)?.into_inner();
             let list = node.list_members(ListMembersRequest::default()).await.map_err(failed)?.into_inner();
-            let verdict = Verdict::of(&status, &list);
+            let verdict = StatusSummary::of(&status, &list);
             let (level, verdict) = (verdict.level, verdict.to_string());
             print::line(&match (cluster, args.json) {
                 (true, true) => member::list_json(&list, Some(&verdict)),

@@ -35,10 +35,10 @@ pub(crate) struct NodePort {
         global = true
     )]
     pub(crate) admin: String,
-    /// CA of the node port's certificate, in PEM; turns TLS on
+    /// Enable TLS for the node port and trust this CA (PEM file)
     #[arg(long, value_name = "FILE", env = "PREFIXD_CTL_TLS_CA", global = true)]
     pub(crate) tls_ca: Option<PathBuf>,
-    /// Your certificate, in PEM, signed by the same CA
+    /// Client certificate (PEM file), signed by the nodes' CA
     #[arg(long, value_name = "FILE", env = "PREFIXD_CTL_TLS_CERT", global = true)]
     pub(crate) tls_cert: Option<PathBuf>,
     /// Private key of --tls-cert
@@ -54,10 +54,10 @@ pub(crate) struct NodePort {
 /// Flags for TLS on a node port, of commands that also have flags for the gRPC port.
 #[derive(Debug, clap::Args)]
 pub(crate) struct AdminTls {
-    /// CA of the node port's certificate, in PEM; turns TLS on
+    /// Enable TLS for the node port and trust this CA (PEM file)
     #[arg(long, value_name = "FILE", env = "PREFIXD_CTL_TLS_CA")]
     admin_tls_ca: Option<PathBuf>,
-    /// Your certificate for the node port, in PEM
+    /// Client certificate for the node port (PEM file)
     #[arg(long, value_name = "FILE", env = "PREFIXD_CTL_TLS_CERT")]
     admin_tls_cert: Option<PathBuf>,
     /// Private key of --admin-tls-cert

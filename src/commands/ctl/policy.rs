@@ -22,9 +22,9 @@ const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// Subcommands of `prefixd ctl policy`.
 #[derive(Debug, Subcommand)]
 pub(super) enum PolicyCommand {
-    /// Show the current policy set, in the format that `set` accepts
+    /// Print the current policy document, in the format that `set` accepts
     Get,
-    /// Replace the policy set, if the nodes' --policy-source is push
+    /// Replace the policy document; requires nodes with --policy-source=push
     Set {
         /// JSON file, or YAML if the name ends in .yaml or .yml; - reads JSON from standard input
         file: PathBuf,

@@ -25,15 +25,15 @@ pub(super) enum TemplateCommand {
     Set {
         /// Name of the template
         name: String,
-        /// Tenant whose requests can use it
+        /// Tenant whose requests can use the template
         #[arg(long, value_name = "NAME")]
         tenant: String,
-        /// File with the text in the syntax of Jinja; - reads standard input
+        /// File with the Jinja template, or - for standard input
         file: PathBuf,
     },
     /// List the templates
     List {
-        /// Only those of this tenant
+        /// List only the templates of this tenant
         #[arg(long, value_name = "NAME")]
         tenant: Option<String>,
     },

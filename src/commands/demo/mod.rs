@@ -20,12 +20,12 @@ const LATER_TURNS: usize = 2;
 
 /// The description in `--help`.
 pub const LONG_ABOUT: &str = "\
-Shows what prefixd does, without a model or a GPU. Three nodes route multi-turn conversations to four simulated engines, while the \
-same conversations go round-robin to four others. The demo kills the leader and then all nodes, and measures the cached share of \
-the prompt tokens and the time to the first token in each step.
+Demonstrates prefixd without a model or a GPU. Three nodes route multi-turn conversations to four simulated engines. \
+For comparison, the same conversations are sent round-robin to four other engines. The demo kills the leader and then \
+all nodes, and measures the cache hit rate and the time to first token at each step.
 
-It then keeps running until Ctrl-C, so that you can open the page and call the proxy. It listens on 127.0.0.1 only, and removes its data \
-at the end.";
+The demo then keeps running until you press Ctrl-C, so that you can open the overview page and call the proxy. It \
+listens on 127.0.0.1 only and deletes its data on exit.";
 
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\
@@ -36,7 +36,7 @@ Examples:
 /// Flags of `prefixd demo`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// End after the measurements
+    /// Exit after the measurements
     #[arg(long)]
     once: bool,
 }

@@ -12,6 +12,7 @@ use prefixd_simulator::engine::{self, Config};
 use std::fs::File;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::path::PathBuf;
 use std::time::Duration;
 use tempfile::TempDir;
 
@@ -35,6 +36,8 @@ pub(super) struct Site {
     nodes: Vec<(Node, Option<Child>)>,
     plain_engines: Vec<BaseUrl>,
     environment: Environment,
+    /// Resolved once, because Linux reports another path after a build has replaced the file.
+    executable: PathBuf,
     folder: TempDir,
 }
 
@@ -79,16 +82,17 @@ impl Site {
         let listed = format!("--engines={}", engines.iter().map(ToString::to_string).collect::<Vec<_>>().join(","));
         let mut nodes = plan::nodes(NODES, base, folder.path(), &[listed]).map_err(anyhow::Error::msg)?;
         nodes.iter_mut().for_each(|node| node.arguments.push(format!("--proxy-addr={}", node.proxy())));
-        Ok(Self { nodes: nodes.into_iter().map(|node| (node, None)).collect(), plain_engines, environment, folder })
+        let nodes = nodes.into_iter().map(|node| (node, None)).collect();
+        Ok(Self { nodes, plain_engines, environment, executable: std::env::current_exe()?, folder })
     }
 
-    /// Starts all nodes, and waits until they are ready and follow all engines. It must run on the main thread, see
+    /// Starts all nodes, and waits until they are ready and know all engines. It must run on the main thread, see
     /// [`crate::commands::dev::exit_with_parent`].
     pub(super) async fn start_nodes(&mut self) -> Result<()> {
-        let executable = std::env::current_exe()?;
         for (node, child) in &mut self.nodes {
             let log = File::options().create(true).append(true).open(node.data_dir.with_extension("log"))?;
-            *child = Some(Child::start(&executable, (&node.name, &node.arguments), &self.environment, Some(&log))?);
+            *child =
+                Some(Child::start(&self.executable, (&node.name, &node.arguments), &self.environment, Some(&log))?);
         }
         let started = join_all(self.nodes.iter().map(async |(node, _)| {
             ready::wait(node.http).await;

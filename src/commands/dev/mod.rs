@@ -27,7 +27,7 @@ const PARENT_VARIABLE: &str = "PREFIXD_EXIT_WITH_PARENT";
 
 /// The description in `--help`.
 pub const LONG_ABOUT: &str = "\
-Runs a local cluster for development and tests. Each node is a process with its own data directory; they listen on \
+Runs a local cluster for development and tests. Each node is a process with its own data directory, and listens on \
 127.0.0.1 only. In production, run one `prefixd serve` per node.
 
 The nodes are called n0, n1, … and keep their data in DIR/n0, DIR/n1, … Node i uses these ports:
@@ -38,17 +38,17 @@ The nodes are called n0, n1, … and keep their data in DIR/n0, DIR/n1, … Node
   base port + 10 * i + 4  with --engines: POST /v1/route, which returns the engine for a request
   base port + 10 * i + 5  with --engines: endpoint picker for Envoy
   base port + 10 * i + 6  with --engines: proxy for clients of the OpenAI and Anthropic APIs
-The HTTP APIs of the engines follow, in steps of 10.
+The engines use the next ports, in steps of 10.
 
-Ctrl-C or SIGTERM stops all nodes gracefully, a second one kills them. The same --data-dir continues the same cluster. \
-Nodes that end are not restarted: kill one to see how the others behave.";
+Ctrl-C or SIGTERM stops all nodes gracefully, and a second signal kills them. Reuse the same --data-dir to restart \
+the cluster. Nodes that exit are not restarted, so you can kill a node to observe a failover.";
 
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\
 Examples:
   prefixd dev --nodes 3 --data-dir /tmp/prefixd
   prefixd dev --nodes 1 --engines 2
-  prefixd dev --nodes 3 -- --log-level debug      pass flags to each node's `prefixd serve`";
+  prefixd dev --nodes 3 -- --log-level debug    # pass flags to each node's `prefixd serve`";
 
 /// Flags of `prefixd dev`.
 #[derive(Debug, clap::Args)]
@@ -59,16 +59,16 @@ pub struct Args {
     /// Number of simulated engines, to try routing without a model
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u16).range(0..=i64::from(MAX_ENGINES)))]
     engines: u16,
-    /// gRPC port of the first node; the other ports follow
+    /// gRPC port of the first node, from which all other ports are derived
     #[arg(long, value_name = "PORT", default_value_t = 19000, value_parser = clap::value_parser!(u16).range(1..))]
     base_port: u16,
     /// Directory for the data of all nodes
     #[arg(long, value_name = "DIR", default_value = "./prefixd-dev")]
     data_dir: PathBuf,
-    /// Time limit for the graceful shutdown of a node, in seconds; then it is killed
+    /// Seconds to wait for a node's graceful shutdown before killing the node
     #[arg(long, value_name = "SECONDS", default_value_t = 15)]
     stop_timeout_secs: u64,
-    /// Flags for the `prefixd serve` of every node
+    /// Flags to pass to `prefixd serve` on every node
     #[arg(last = true, value_name = "SERVE FLAGS")]
     serve_flags: Vec<String>,
 }

@@ -42,7 +42,8 @@ pub(super) async fn inspect(settings: &EngineSettings) -> Result<Inspection, Pro
     let found = discover(api).await.map_err(|error| {
         Problem::new(
             error.to_string(),
-            "Start the engine, or correct its address: --engine here, --engines at the nodes, --address at its sidecar.",
+            "Start the engine, or correct its address in this command's --engine, the nodes' --engines, or the \
+             sidecar's --address.",
         )
     })?;
     let sockets = settings.sockets(&found);
@@ -54,18 +55,18 @@ pub(super) async fn inspect(settings: &EngineSettings) -> Result<Inspection, Pro
         add(
             Effect::NoHits,
             &format!("the engine {problem}"),
-            "Read its log. Nodes send it no requests until it is healthy.".into(),
+            "Check the engine's log. The engine receives no requests until it is healthy.".into(),
         );
     } else if api.reader().load(found.kind).await.is_ok_and(|metrics| metrics.is_asleep()) {
         add(
             Effect::NoHits,
             "the engine is asleep",
-            "Wake it with `prefixd ctl engine wake`. Nodes send it no requests until then.".into(),
+            "Wake the engine with `prefixd ctl engine wake`. A sleeping engine receives no requests.".into(),
         );
     }
     let events_cure = match found.kind.events_flag() {
         Some(flag) => format!("Start it with {flag}"),
-        None => format!("This kind of engine isn't known to have any: {WITHOUT_EVENTS}."),
+        None => format!("This kind of engine is not known to publish KV cache events: {WITHOUT_EVENTS}."),
     };
     if sockets.is_empty() {
         add(Effect::NoEvents, &found.events_problem(), events_cure.clone());
@@ -94,7 +95,7 @@ async fn check_sockets(sockets: &Sockets, rank: u32, is_local: bool) -> Result<V
         let reason = if is_local && connects_out(rank).await {
             "the engine connects to this port instead of listening on it: its endpoint must have a * for the host"
         } else {
-            "events are off, or the engine has another port"
+            "events are disabled, or the engine uses a different port"
         };
         let what = format!("no KV cache events at {} (rank {rank}): {error}; {reason}", sockets.events);
         return Err((Effect::EventsUnreachable, what));

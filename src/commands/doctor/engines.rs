@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 /// Tenants and models that are shown in a message.
 const SHOWN_NAMES: usize = 5;
 /// Reason to skip the checks of engines.
-const NOT_REGISTERED: &str = "no engine is followed by a node or a sidecar";
+const NOT_REGISTERED: &str = "no node or sidecar subscribes to an engine's events";
 
 /// Asks each engine what it is, and whether it sends events.
 pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem> {
@@ -90,7 +90,7 @@ async fn engine_urls(setup: &mut Setup) -> Result<Vec<String>, Problem> {
         if let Some(second) = models.next().filter(|_| setup.ports.iter().all(|ports| ports.proxy.is_none())) {
             return Err(Problem::new(
                 format!("the tenant has engines of several models, such as {first:?} and {second:?}"),
-                "Name the one of the gateway's requests with --model.",
+                "Pass the model that the gateway requests with --model.",
             ));
         }
         // Other producers register no engines.
@@ -103,8 +103,8 @@ async fn engine_urls(setup: &mut Setup) -> Result<Vec<String>, Problem> {
     }
     if setup.model.is_empty() && setup.admin.is_none() {
         return Err(Problem::new(
-            "no node port tells which engines the tenant has",
-            "Give a node port with --admin, or the gateway's model with --model, or engines with --engine.",
+            "can't list the tenant's engines without a node port",
+            "Pass a node port with --admin, or the gateway's model with --model, or engines with --engine.",
         ));
     }
     let state = setup.cache_state(&setup.model).await?;
@@ -156,14 +156,14 @@ pub(super) async fn check_sidecars(setup: &mut Setup) -> Result<Outcome, Problem
     });
     if let Some(replica) = only_local {
         return Ok(Outcome::Warning(Problem::new(
-            format!("gateways get the address {}, which only works on the machine of the engine", replica.address),
+            format!("gateways receive the address {}, which is only reachable from the engine's host", replica.address),
             "Start the sidecar with --address and the URL that gateways can reach.",
         )));
     }
     if let Some(stopped) = setup.registered.iter().find(|replica| replica.state() != State::Active) {
         return Ok(Outcome::Warning(Problem::new(
-            format!("{count} registered, but {} doesn't report any more", stopped.replica_id),
-            "Start its sidecar again if the engine still runs.",
+            format!("{count} registered, but {} is no longer reporting", stopped.replica_id),
+            "If the engine is still running, restart its sidecar.",
         )));
     }
     let (scheme, block) = first.map_or(("", 0), |replica| (replica.hash_scheme.as_str(), replica.block_tokens));
@@ -178,25 +178,29 @@ pub(super) async fn check_sidecars(setup: &mut Setup) -> Result<Outcome, Problem
 fn check_registration(setup: &Setup, replica: &RegisteredReplica) -> Result<(), Problem> {
     let RegisteredReplica { replica_id: id, block_tokens, hash_scheme, conflict, .. } = replica;
     if !conflict.is_empty() {
-        let (what, cure) = conflict.split_once("; ").unwrap_or((conflict, "change the settings of one of them"));
+        let (what, cure) =
+            conflict.split_once("; ").unwrap_or((conflict, "change the settings of one of the conflicting engines"));
         return Err(Problem::new(format!("{id}: {what}"), format!("To fix it, {cure}.")));
     }
     if replica.state() != State::Active {
         return Err(Problem::new(
-            format!("the sidecar of {id} has stopped or lost its engine, so that the engine isn't recommended"),
-            "Start the sidecar again, or see its log. `prefixd ctl replicas` shows its last report.",
+            format!("the sidecar of {id} has stopped or lost its engine, so the engine isn't recommended"),
+            "Restart the sidecar, or check its log. `prefixd ctl replicas` shows its last report.",
         ));
     }
     if *hash_scheme != setup.args.hash_scheme {
         return Err(Problem::new(
             format!("{id} reports hashes of the scheme {hash_scheme:?}, but lookups use {:?}", setup.args.hash_scheme),
-            format!("Let the gateway send the hash_scheme {hash_scheme:?}, or start the sidecars with --hash-scheme."),
+            format!(
+                "Configure the gateway to send the hash_scheme {hash_scheme:?}, or start the sidecars with \
+                 --hash-scheme."
+            ),
         ));
     }
     match setup.args.block_tokens.map(|tokens| u32::from(tokens.get())) {
         Some(tokens) if *block_tokens > 0 && tokens != *block_tokens => Err(Problem::new(
-            format!("the gateway hashes blocks of {tokens} tokens, but those of {id} have {block_tokens}"),
-            format!("Let the gateway hash blocks of {block_tokens} tokens, or send token_ids."),
+            format!("the gateway hashes blocks of {tokens} tokens, but {id} uses blocks of {block_tokens}"),
+            format!("Configure the gateway to hash blocks of {block_tokens} tokens, or send token_ids."),
         )),
         _ => Ok(()),
     }
@@ -215,7 +219,8 @@ async fn unregistered_problem(setup: &Setup, url: &BaseUrl) -> Problem {
                     "{url} is registered for the tenant {tenant:?} and the model {model:?}, but lookups ask for {:?} and {:?}",
                     setup.args.tenant, setup.model
                 ),
-                "Start its sidecar with the --tenant and --model of the gateway's requests, or change those of the gateway.",
+                "Start its sidecar with the --tenant and --model of the gateway's requests, or change the gateway's \
+                 tenant and model.",
             );
         }
     }
@@ -233,13 +238,15 @@ fn not_registered(setup: &Setup, what: &str, url: &str, known: &[TenantModel]) -
         true => Problem::new(
             what,
             format!(
-                "If it is in --engines, the node's log says why it isn't followed. Else run this beside it, first with --check: {run}"
+                "If the engine is in --engines, the node's log explains why the subscription failed. Otherwise run \
+                 this command on the engine's host, first with --check: {run}"
             ),
         ),
         false => Problem::new(
             format!("{what}. Tenants and models that have engines: {others}"),
             format!(
-                "Let the gateway use these names, or start the sidecars with --tenant and --model. For another engine: {run}"
+                "Configure the gateway to use these names, or start the sidecars with --tenant and --model. For \
+                 another engine: {run}"
             ),
         ),
     }

@@ -61,13 +61,13 @@ pub(super) async fn check_proxy(setup: &Setup) -> Outcome {
         Ok(HttpResponse { status, body }) => format!("answers {status}: {}", String::from_utf8_lossy(&body)),
         Err(error) => format!("doesn't answer: {error}"),
     };
-    let cure =
-        "Check --engines and --gateway-tenant of the nodes, and give their key with --token-file or --engine-key-file.";
+    let cure = "Check --engines and --default-tenant of the nodes, and pass their key with --token-file or \
+         --engine-key-file.";
     Outcome::Warning(Problem::new(format!("{url}/v1/models {what}"), cure))
 }
 
 fn not_open(flag: &str) -> Outcome {
-    Outcome::Skipped(format!("the nodes have no {flag}, or one on loopback only"))
+    Outcome::Skipped(format!("the nodes have no {flag}, or it listens on loopback only"))
 }
 
 /// Sends a request to /v1/route, with a prompt that an engine has cached if one is known.
@@ -81,7 +81,8 @@ async fn ask_route(setup: &Setup, server: &BaseUrl) -> Result<Outcome, Problem> 
     let HttpResponse { status, body } = response.map_err(|error| {
         Problem::new(
             format!("{url} doesn't answer: {error}"),
-            "Start the nodes with --route-addr, and give its address here and to the gateway. With --tls-cert-file it needs https.",
+            "Start the nodes with --route-addr, and pass that address to this command and to the gateway. With \
+             --tls-cert-file the URL must use https.",
         )
     })?;
     let answer: Value = serde_json::from_slice(&body).unwrap_or_default();
@@ -92,7 +93,7 @@ async fn ask_route(setup: &Setup, server: &BaseUrl) -> Result<Outcome, Problem> 
         (Some(endpoint), Some(reason)) => setup.chosen(&url, endpoint, reason),
         (None, Some(reason)) => setup.not_chosen(&url, reason),
         _ => Err(Problem::new(
-            format!("{url} answers HTTP status {status}, but no route"),
+            format!("{url} returned HTTP status {status}, but no route"),
             "Correct --route: it needs the port of --route-addr.",
         )),
     }
@@ -103,7 +104,7 @@ async fn ask_picker(setup: &Setup, address: &str) -> Result<Outcome, Problem> {
     let unreachable = |error: String| {
         Problem::new(
             format!("the endpoint picker at {address} can't be reached: {error}"),
-            "Start the nodes with --endpoint-picker-addr, and give its address here and to the gateway.",
+            "Start the nodes with --endpoint-picker-addr, and pass that address to this command and to the gateway.",
         )
     };
     let (channel, has_tls) = connect(address).await.map_err(unreachable)?;
@@ -165,7 +166,7 @@ async fn pick(channel: Channel, request: &Value) -> Result<Result<String, String
         Some(Answer::RequestHeaders(answer)) => {
             let mutation = answer.response.as_ref().and_then(|common| common.header_mutation.as_ref());
             Ok(header(mutation, DESTINATION)
-                .ok_or_else(|| reason.unwrap_or_else(|| "no reason in the answer".to_owned())))
+                .ok_or_else(|| reason.unwrap_or_else(|| "the response contains no reason".to_owned())))
         }
         Some(Answer::ImmediateResponse(refusal)) => {
             Ok(Err(header(refusal.headers.as_ref(), "x-prefixd-refused").unwrap_or_default()))
@@ -184,7 +185,8 @@ fn reason_in(metadata: &Struct) -> Option<String> {
 fn token_problem(what: &str) -> Problem {
     Problem::new(
         format!("{what} wants a tenant token"),
-        "Let the gateway send it, or start the nodes with --insecure-gateway-ports: most gateways can't.",
+        "Configure the gateway to send the token, or start the nodes with --insecure-anonymous-clients: most \
+         gateways can't send tokens.",
     )
 }
 
@@ -212,14 +214,14 @@ impl Setup {
         match is_registered || self.pool_engines().contains(endpoint) {
             true => Ok(Outcome::Ok(format!("{what} chooses {endpoint} ({reason})"))),
             false => {
-                Err(self.other_tenant(format!("{what} chooses {endpoint}, which is none of the tenant's engines")))
+                Err(self.other_tenant(format!("{what} chooses {endpoint}, which is not one of the tenant's engines")))
             }
         }
     }
 
     fn not_chosen(&self, what: &str, reason: &str) -> Result<Outcome, Problem> {
         if reason == Reason::Waiting.as_str() {
-            let what = format!("{what} lets new conversations wait, because the caches are full");
+            let what = format!("{what} is queueing new conversations because the caches are full");
             return Ok(Outcome::Warning(Problem::new(what, "Add engines or an offload tier.")));
         }
         let what = format!("{what} chooses no engine: {reason}");
@@ -235,7 +237,7 @@ impl Setup {
         Problem::new(
             what,
             format!(
-                "Start the nodes with --gateway-tenant={tenant}: their ports for gateways serve one tenant. /v1/route \
+                "Start the nodes with --default-tenant={tenant}: their ports for gateways serve one tenant. /v1/route \
                  also serves /t/{tenant}/v1/route."
             ),
         )

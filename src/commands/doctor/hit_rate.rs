@@ -84,7 +84,7 @@ fn check_metrics(pages: &[MetricsPage], model: &str) -> Outcome {
     let route = |kind| sum("prefixd_route_prompt_tokens_total", kind);
     let lookup = |kind| sum("prefixd_lookup_prompt_tokens_total", kind);
     if pages.is_empty() {
-        return Outcome::Skipped("no HTTP port of a node can be reached; give them with --http".to_owned());
+        return Outcome::Skipped("no node's HTTP port is reachable; pass the addresses with --http".to_owned());
     }
     let (routed, looked_up) = (route("asked"), lookup("asked"));
     let (asked, found, best) = match routed >= looked_up {
@@ -93,8 +93,8 @@ fn check_metrics(pages: &[MetricsPage], model: &str) -> Outcome {
     };
     if asked < FEW_TOKENS {
         return Outcome::Warning(Problem::new(
-            format!("gateways have asked these nodes for {asked:.0} tokens only since they started"),
-            "Check the gateway's setting for prefixd: docs/GATEWAYS.md lists them.",
+            format!("gateways have looked up only {asked:.0} tokens since these nodes started"),
+            "Check that the gateway is configured to use prefixd: see docs/use-a-gateway.md.",
         ));
     }
     let percent = |tokens: f64| format!("{:.0}%", tokens / asked * 100.0);
@@ -111,11 +111,11 @@ fn check_metrics(pages: &[MetricsPage], model: &str) -> Outcome {
         Some(problem) => Outcome::Warning(Problem::new(format!("{text}; {}", problem.what), problem.cure)),
         None if best - found > asked * NOTABLE_SHARE => Outcome::Warning(Problem::new(
             format!("{text}, but {} on another one", percent(best)),
-            "The engines that had the prefix were too busy. More engines, or larger KV caches, make that rarer.",
+            "The engines that had the prefix were too busy. Add engines or enlarge their KV caches.",
         )),
         None if found < asked * NOTABLE_SHARE => Outcome::Warning(Problem::new(
-            format!("{text}; no engine had the others"),
-            "Either the prompts have little in common, or the KV caches are too small for them: see the evictions of the engines.",
+            format!("{text}; the remaining tokens were not cached on any engine"),
+            "Either the prompts have little in common, or the KV caches are too small: check the engines' evictions.",
         )),
         None => Outcome::Ok(text),
     }
@@ -139,7 +139,7 @@ fn refusals(pages: &[MetricsPage], model: &str) -> Option<Problem> {
     (count > calls * NOTABLE_SHARE).then(|| {
         Problem::new(
             format!("{count:.0} of {calls:.0} lookups were refused by the gate {gate}"),
-            "Pipe such a lookup into `prefixd lookup --explain`. docs/OPERATIONS.md lists the gates with their causes.",
+            "Pipe such a lookup into `prefixd lookup --explain`. docs/operate-a-cluster.md lists the gates with their causes.",
         )
     })
 }
@@ -184,12 +184,12 @@ mod tests {
         let untokenized = "prefixd_route_requests_total{reason=\"unknown_tokens\"} 5\n\
              prefixd_route_requests_total{reason=\"load\"} 5";
         for (lines, expected) in [
-            (vec![String::new()], "for 0 tokens only"),
+            (vec![String::new()], "only 0 tokens"),
             (
                 vec![route(1000, 200, 700)],
                 "20% of 1000 prompt tokens were cached on the recommended engine, but 70% on another",
             ),
-            (vec![route(1000, 10, 20)], "no engine had the others"),
+            (vec![route(1000, 10, 20)], "the remaining tokens were not cached on any engine"),
             (
                 vec![route(100_000, 90_000, 90_000), counted.to_owned()],
                 "90% of the prompt tokens were predicted to be cached, but the engines found 10%",

@@ -13,13 +13,20 @@ use std::time::{Duration, Instant};
 /// Time in which the index must know what an engine has cached.
 const PATIENCE: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// With the default policy, the lookup API returns no hint for a shorter prompt.
+const MIN_PROMPT_TOKENS: usize = 64;
 const INDEX_IS_FULL: &str = "the index is full";
 const PREFIX_MATCH: &str = "PREFIX_MATCH";
 
 /// Looks up a prompt that an engine has cached, according to its events.
 pub(super) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
     match setup.engines.iter().max_by_key(|engine| engine.prompt.len()) {
-        Some(engine) if !engine.prompt.is_empty() => setup.find(engine, &engine.prompt).await.map(Outcome::Ok),
+        Some(engine) if engine.prompt.len() >= MIN_PROMPT_TOKENS => {
+            setup.find(engine, &engine.prompt).await.map(Outcome::Ok)
+        }
+        Some(engine) if !engine.prompt.is_empty() => Ok(Outcome::Skipped(format!(
+            "no cached prompt has {MIN_PROMPT_TOKENS} tokens: send a longer request, or add --send-request"
+        ))),
         _ => Ok(Outcome::Skipped(
             "no cached prompt is known: send requests to the engines, or add --send-request".to_owned(),
         )),
@@ -49,7 +56,7 @@ impl Setup {
             let is_known = replicas.into_iter().any(|found| found.end == "complete");
             if is_equal_match(explained.as_ref()) {
                 return Ok(format!(
-                    "all engines have the beginning of a prompt of {} tokens, so any will do",
+                    "all engines have cached the same prefix of a prompt of {} tokens, so none is preferred",
                     tokens.len()
                 ));
             }
@@ -83,7 +90,7 @@ impl Setup {
     ) -> Problem {
         let what = format!("an engine has a prompt cached, but its lookup returns {reason}");
         let Some(explained) = explained else {
-            return Problem::new(what, "Give the address of a node port with --admin: then this command can say why.");
+            return Problem::new(what, "Pass the address of a node port with --admin to see the reason.");
         };
         let what = format!("{what} (gate: {})", explained.gate);
         let tenant = &request.tenant_id;
@@ -103,13 +110,13 @@ impl Setup {
         if may_pass(&explained.gate)
             && let Some(warning) = self.full_index().await
         {
-            return Problem::new(format!("{what}, and {warning}"), "docs/SIZING.md tells how large it must be.");
+            return Problem::new(format!("{what}, and {warning}"), "See docs/size-a-cluster.md for the required size.");
         }
         if may_pass(&explained.gate) && prefixes == 0 {
             return Problem::new(
                 format!("{what}, because its sidecar has reported no prefixes"),
-                "Check the sidecar's --events and --replay. With --http it counts the blocks that it \
-                 had to drop, by reason: docs/SIDECAR.md lists them.",
+                "Check the sidecar's --events and --replay. With --http, its metrics count dropped blocks by reason: \
+                 see docs/run-a-sidecar.md.",
             );
         }
         Problem::new(what, advice(request, &explained))

@@ -31,13 +31,15 @@ pub use tokenizer::TOKENIZER_TEXT;
 
 /// The description in `--help`.
 pub const LONG_ABOUT: &str = "\
-Finds out why a gateway gets no cache hits. Checks the nodes, the engines with their events, the sidecars, the names and the policy that \
-lookups use, and the ports for gateways, in this order. Stops at the first thing that prevents hits, and says what to do. The gRPC address of one \
-node is enough: it tells its other ports.
+Diagnoses why requests miss the cache. The command checks, in order, the nodes, the engines and their KV events, the \
+sidecars, the names and the policy that lookups use, and the gateway ports. It stops at the first problem that \
+prevents cache hits and recommends a fix. Pass the gRPC address of one node; the other ports are discovered \
+automatically.
 
-Engines get no requests unless you add --send-request. Run it where the gateway runs, with the gateway's settings.
+The command sends no inference requests unless you pass --send-request. If you use a gateway, run the command on the \
+gateway's host with the gateway's settings.
 
-Exit code: 0 if hits are possible, 1 if something prevents them, 2 for invalid flags.";
+Exit code: 0 if cache hits are possible; 1 if a problem prevents them; 2 for invalid flags.";
 
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\

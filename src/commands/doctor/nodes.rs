@@ -12,7 +12,7 @@ use prefixd_net::{ALPN_GRPC, unverified_client_config};
 use prefixd_proto::admin::{ListMembersRequest, StatusRequest};
 use prefixd_proto::call_failure::{CallFailure, ServerPort};
 use prefixd_proto::inferencecache::GetCacheStateRequest;
-use prefixd_server::advice::verdict::Verdict;
+use prefixd_server::advice::summary::StatusSummary;
 use prefixd_server::grpc::ADDRESSES_HEADER;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tonic::{Code, Status};
@@ -59,8 +59,9 @@ async fn access_problem(setup: &Setup, address: &str, error: &Error) -> Problem 
     let has_tls = setup.config.tls.is_some();
     let cure = match &failure {
         CallFailure::Answered { code: Code::Unauthenticated, .. } => match setup.config.authorization {
-            Some(_) => "The nodes don't know this token: use another --token-file, or add it to their --tenant-token-file.".to_owned(),
-            None => "Give the tenant's token with --token-file. Gateways and sidecars need it too.".to_owned(),
+            Some(_) => "The nodes don't recognize this token: use another --token-file, or add it to their \
+                 --tenant-token-file.".to_owned(),
+            None => "Pass the tenant's token with --token-file. Gateways and sidecars need it too.".to_owned(),
         },
         CallFailure::Answered { code: Code::PermissionDenied, .. } => format!(
             "Use the token of the tenant {:?}, or add the tenant to the line of this token in the nodes' --tenant-token-file.",
@@ -71,13 +72,13 @@ async fn access_problem(setup: &Setup, address: &str, error: &Error) -> Problem 
             None if !has_tls && speaks_tls(address).await => {
                 return Problem::new(
                     format!("{address} uses TLS, but this command doesn't"),
-                    "Give the CA of the node's certificate with --tls-ca. Gateways and sidecars need it too.",
+                    "Pass the CA of the node's certificate with --tls-ca. Gateways and sidecars need it too.",
                 );
             }
             None => "Start the node with `prefixd serve`, or correct --server: it needs the port of --grpc-addr, which is 9090 by default."
                 .to_owned(),
         },
-        CallFailure::Deadline => "Check that the node runs, and that no firewall is in between.".to_owned(),
+        CallFailure::Deadline => "Check that the node is running and that no firewall blocks the connection.".to_owned(),
         _ => "Correct --server: it needs the port of --grpc-addr, which is 9090 by default.".to_owned(),
     };
     Problem::new(what, cure)
@@ -86,19 +87,20 @@ async fn access_problem(setup: &Setup, address: &str, error: &Error) -> Problem 
 /// Returns the cure for an error of TLS.
 fn certificate_cure(why: &str) -> Option<&'static str> {
     let cures = [
-        ("UnknownIssuer", "Give the CA that has signed the node's certificate with --tls-ca."),
+        ("UnknownIssuer", "Pass the CA that has signed the node's certificate with --tls-ca."),
         // Another CA with the same name.
-        ("BadSignature", "Give the CA that has signed the node's certificate with --tls-ca."),
+        ("BadSignature", "Pass the CA that has signed the node's certificate with --tls-ca."),
         (
             "not valid for",
             "Use a name in --server that is in the node's certificate, or issue a certificate for this name.",
         ),
-        ("expired", "Renew the certificate in the node's --tls-cert-file. The node reads the new file by itself."),
-        ("not valid yet", "Set the clock of this machine or of the one that issued the certificate."),
-        ("CertificateRequired", "Give a client certificate with --tls-cert and --tls-key."),
+        ("expired", "Renew the certificate in the node's --tls-cert-file. The node reloads the file automatically."),
+        ("not valid yet", "Correct the clock on this machine or on the machine that issued the certificate."),
+        ("CertificateRequired", "Pass a client certificate with --tls-cert and --tls-key."),
         (
             "corrupt message",
-            "The node has no TLS on this port. Leave out --tls-ca, or start the node with --tls-cert-file and --tls-key-file.",
+            "The node doesn't use TLS on this port. Omit --tls-ca, or start the node with --tls-cert-file and \
+             --tls-key-file.",
         ),
     ];
     cures.into_iter().find(|(part, _)| why.contains(part)).map(|(_, cure)| cure)
@@ -126,7 +128,7 @@ pub(super) async fn check_quorum(setup: &mut Setup) -> Result<Outcome, Problem> 
     }
     let first_node = setup.ports.iter().find_map(|ports| ports.node.clone());
     let Some(address) = setup.args.admin.clone().or(first_node) else {
-        return quorum_by_metrics(&setup.pages, "the node ports are only open on the nodes' machines");
+        return quorum_by_metrics(&setup.pages, "the node ports are only reachable from the nodes' own hosts");
     };
     let port = setup.args.admin_tls.node_port(address.clone());
     let mut admin = match port.connect(ADMIN_TIMEOUT).await {
@@ -150,22 +152,21 @@ pub(super) async fn check_quorum(setup: &mut Setup) -> Result<Outcome, Problem> 
     {
         return Err(Problem::new(
             format!("the node port {address} belongs to another cluster than {}", answer.endpoint),
-            "Give the node port of a node in --server with --admin, and its HTTP port with --http.",
+            "Pass the node port of a node in --server with --admin, and its HTTP port with --http.",
         ));
     }
     setup.admin = Some(admin);
-    setup.verdict = Some(Verdict::of(&status, &list).to_string());
+    setup.verdict = Some(StatusSummary::of(&status, &list).to_string());
     // These say nothing about the quorum.
     setup.warnings = std::mem::take(&mut status.warnings);
-    let verdict = Verdict::of_cluster(&status, &list).to_string();
+    let verdict = StatusSummary::of_cluster(&status, &list).to_string();
     let details = format!("`prefixd ctl --admin {address} status --cluster` shows all nodes.");
     if verdict.starts_with("OK: ") {
         Ok(Outcome::Ok(verdict.trim_start_matches("OK: ").to_owned()))
     } else if verdict.starts_with("DEGRADED") {
         Ok(Outcome::Warning(Problem::new(verdict, details)))
     } else {
-        let cure =
-            format!("Without a quorum the nodes accept no reports, so they don't learn what engines cache. {details}");
+        let cure = format!("Without a quorum the nodes accept no reports, so the index is not updated. {details}");
         Err(Problem::new(verdict, cure))
     }
 }
@@ -176,12 +177,12 @@ fn quorum_by_metrics(pages: &[MetricsPage], error: &str) -> Result<Outcome, Prob
     if pages.is_empty() {
         // The second line is advice for `prefixd ctl`.
         let reason = error.lines().next().unwrap_or_default();
-        return Ok(Outcome::Skipped(format!("{reason}; give a node port with --admin, or HTTP ports with --http")));
+        return Ok(Outcome::Skipped(format!("{reason}; pass a node port with --admin, or HTTP ports with --http")));
     }
     match pages.iter().filter(|page| is_set(page, "prefixd_raft_leader_known")).count() {
         0 => Err(Problem::new(
             "no node has a leader",
-            "Start the other nodes: without a quorum they accept no reports, so they don't learn what engines cache.",
+            "Start the other nodes: without a quorum they accept no reports, so the index is not updated.",
         )),
         count => Ok(Outcome::Ok(format!("{count} of {} nodes have a leader", pages.len()))),
     }
@@ -206,7 +207,7 @@ pub(super) async fn check_clocks(setup: &Setup) -> Result<Outcome, Problem> {
         let clock = time + skew;
         // Zero if the node read its clock while this command waited for the page.
         let difference = clock - clock.max(before).min(seconds_since_epoch());
-        differences.push((difference, format!("the clock of {} and that of this machine", page.address)));
+        differences.push((difference, format!("the clocks of {} and this machine", page.address)));
         // Cluster time counts from zero until the first command sets it.
         let is_cluster_time_set = time > Duration::from_hours(24).as_secs_f64();
         if is_cluster_time_set {
@@ -215,10 +216,10 @@ pub(super) async fn check_clocks(setup: &Setup) -> Result<Outcome, Problem> {
     }
     let largest = differences.into_iter().max_by(|(a, _), (b, _)| a.abs().total_cmp(&b.abs()));
     Ok(match largest {
-        None => Outcome::Skipped("no HTTP port of a node can be reached; give them with --http".to_owned()),
+        None => Outcome::Skipped("no node's HTTP port is reachable; pass the addresses with --http".to_owned()),
         Some((difference, which)) if difference.abs() > CLOCK_TOLERANCE_S => Outcome::Warning(Problem::new(
             format!("{which} differ by {difference:.0} s"),
-            "Synchronize the clocks with NTP: certificates and the age of reports depend on them.",
+            "Synchronize the clocks with NTP: certificates and the age of reports depend on the correct time.",
         )),
         Some((difference, _)) => Outcome::Ok(format!("all within {:.0} s", difference.abs().ceil().max(1.0))),
     })

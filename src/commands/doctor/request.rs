@@ -14,7 +14,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Sends a chat to the first engine, looks it up, and sends it again.
 pub(super) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
     if !setup.args.send_request {
-        return Ok(Outcome::Skipped("engines get requests only with --send-request".to_owned()));
+        return Ok(Outcome::Skipped("test requests are only sent with --send-request".to_owned()));
     }
     let Some(engine) = setup.engines.first() else {
         return Ok(Outcome::Skipped("no engine with events is known".to_owned()));
@@ -29,8 +29,8 @@ pub(super) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
     let found = setup.find(engine, &tokens).await?;
     match setup.chat(engine, &messages).await? {
         Some(0) => Err(Problem::new(
-            format!("{} computed a repeated chat of {} tokens again", engine.api, tokens.len()),
-            "Turn prefix caching on in the engine's settings.",
+            format!("{} recomputed a repeated chat of {} tokens", engine.api, tokens.len()),
+            "Enable prefix caching in the engine's settings.",
         )),
         Some(cached) => Ok(Outcome::Ok(format!("{found}; the engine reused {cached} tokens"))),
         None => Ok(Outcome::Ok(found)),
@@ -41,7 +41,8 @@ impl Setup {
     /// Token ids that an engine gives a chat.
     pub(super) async fn tokenize(&self, engine: &Engine, messages: &Value) -> Result<Vec<u32>, String> {
         let request = json!({"model": self.engine_model(engine), "messages": messages});
-        let path = engine.found.kind.tokenizer().ok_or("this kind of engine isn't asked for tokens")?.path();
+        let path =
+            engine.found.kind.tokenizer().ok_or("prefixd doesn't use this kind of engine for tokenization")?.path();
         let (status, answer) = post(engine, path, &request).await?;
         let tokens = answer["tokens"].as_array().into_iter().flatten();
         let tokens: Vec<u32> = tokens.filter_map(|token| u32::try_from(token.as_u64()?).ok()).collect();
@@ -52,9 +53,8 @@ impl Setup {
     async fn chat(&self, engine: &Engine, messages: &Value) -> Result<Option<u64>, Problem> {
         let request = json!({"model": self.engine_model(engine), "messages": messages, "max_tokens": 1});
         let answer = post(engine, "/v1/chat/completions", &request).await;
-        let problem = |error: String| {
-            Problem::new(format!("{} refuses a chat: {error}", engine.api), "See the log of the engine.")
-        };
+        let problem =
+            |error: String| Problem::new(format!("{} refuses a chat: {error}", engine.api), "Check the engine's log.");
         match answer.map_err(problem)? {
             (status, answer) if status.is_success() => {
                 Ok(answer["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64())

@@ -26,37 +26,37 @@ use tonic::transport::Channel;
 pub struct Args {
     #[command(flatten)]
     pub(super) target: Target,
-    /// Tenant of the gateway's requests
+    /// Tenant of the requests
     #[arg(long, value_name = "ID", env = "PREFIXD_TENANT", default_value = "default")]
     pub(super) tenant: String,
-    /// Model, as the gateway names it [default: the only one of the tenant]
+    /// Model name in the requests [default: the tenant's only model]
     #[arg(long, value_name = "ID", env = "PREFIXD_MODEL")]
     pub(super) model: Option<String>,
-    /// hash_scheme of the gateway's lookups
+    /// Hash scheme of the gateway's lookups
     #[arg(long, value_name = "NAME", env = "PREFIXD_HASH_SCHEME", default_value = "vllm")]
     pub(super) hash_scheme: String,
     /// Tokens per block, if the gateway computes the hashes itself
     #[arg(long, value_name = "N")]
     pub(super) block_tokens: Option<NonZeroU16>,
-    /// URL of an engine's HTTP API; repeat it for several engines [default: those that the nodes know]
+    /// URL of an engine's HTTP API; repeat the flag for several engines [default: all engines known to the nodes]
     #[arg(long, value_name = "URL", env = "PREFIXD_ENGINE", value_delimiter = ',')]
     pub(super) engine: Vec<String>,
     /// File with the API key of the engines
     #[arg(long, value_name = "FILE", env = "PREFIXD_ENGINE_KEY_FILE")]
     pub(super) engine_key_file: Option<PathBuf>,
-    /// Address of the endpoint picker (--endpoint-picker-addr) [default: that of the first node]
+    /// Address of the endpoint picker (--endpoint-picker-addr) [default: discovered from the first node]
     #[arg(long, value_name = "HOST:PORT", value_parser = parse::argument(parse::host_port))]
     pub(super) picker: Option<String>,
-    /// URL of the port for POST /v1/route (--route-addr) [default: that of the first node]
+    /// URL of the port for POST /v1/route (--route-addr) [default: discovered from the first node]
     #[arg(long, value_name = "URL")]
     pub(super) route: Option<BaseUrl>,
-    /// Send a short chat to an engine, twice, and look it up
+    /// Send a short chat request to an engine twice, and check that a lookup finds the prompt
     #[arg(long)]
     pub(super) send_request: bool,
-    /// HTTP ports of the nodes (--http-addr) [default: what each node says]
+    /// Addresses of the nodes' HTTP ports (--http-addr) [default: discovered from each node]
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = parse::argument(parse::host_port))]
     pub(super) http: Vec<String>,
-    /// Address of a node port (--node-addr) [default: what the first node says]
+    /// Address of a node port (--node-addr) [default: discovered from the first node]
     #[arg(long, value_name = "HOST:PORT", env = "PREFIXD_ADMIN", value_parser = parse::argument(parse::host_port))]
     pub(super) admin: Option<String>,
     #[command(flatten)]

@@ -46,7 +46,8 @@ async fn check_engine(settings: &EngineSettings, client: &Client) -> Vec<Check> 
     }
     checks.extend(faults.into_iter().map(|(_, problem)| ("engine", Err(problem))));
     if settings.address.parse::<BaseUrl>().is_ok_and(|url| url.is_loopback()) {
-        let what = format!("gateways get the address {}, which only works on this machine", settings.address);
+        let what =
+            format!("gateways receive the address {}, which is only reachable from this machine", settings.address);
         checks.push(("address", Ok(Outcome::Warning(Problem::new(what, "Change it with --address.")))));
     }
     for rank in ranks.keys() {
@@ -67,8 +68,8 @@ async fn check_cluster(identity: &Identity, client: &Client) -> Result<Outcome, 
 
 fn cluster_problem(error: &Error) -> Problem {
     let cure = match error.status().map(tonic::Status::code) {
-        Some(Code::Unauthenticated | Code::PermissionDenied) => "Give a token of this tenant with --token-file.",
-        _ => "Give the gRPC addresses of its nodes with --server.",
+        Some(Code::Unauthenticated | Code::PermissionDenied) => "Pass a token of this tenant with --token-file.",
+        _ => "Pass the gRPC addresses of its nodes with --server.",
     };
     Problem::new(format!("no connection to the cluster: {error}"), cure)
 }
@@ -96,7 +97,7 @@ fn conflict(replica: &RegisteredReplica, others: &[RegisteredReplica]) -> Option
             other.replica_id,
             other.block_tokens
         ),
-        "Start all engines of a model with the same block size, or give these another --hash-scheme.",
+        "Start all engines of a model with the same block size, or give these engines a different --hash-scheme.",
     ))
 }
 

@@ -26,12 +26,12 @@ pub(super) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
         Err(error) => return Ok(Outcome::Skipped(format!("{} can't tokenize: {error}", engine.api))),
     };
     if ours == theirs {
-        return Ok(Outcome::Ok(format!("the nodes and {} give the same token ids", engine.api)));
+        return Ok(Outcome::Ok(format!("the nodes and {} produce the same token ids", engine.api)));
     }
     let at = ours.iter().zip(&theirs).take_while(|(ours, theirs)| ours == theirs).count();
     let problem = Problem::new(
         format!(
-            "the nodes and {} give other token ids from token {at} on: {} and {} for a short chat",
+            "the nodes and {} produce different token ids starting at token {at}: {} and {} for a short chat",
             engine.api,
             ours.len(),
             theirs.len()

@@ -22,7 +22,7 @@ pub(super) fn check(recent: Option<&Summary>) -> Outcome {
     }
     Outcome::Warning(Problem::new(
         format!("{text}, and short prompts waited behind long ones"),
-        "Start the nodes with --shortest-first '*': see docs/SCHEDULING.md.",
+        "Start the nodes with --shortest-first '*': see docs/schedule-prefills.md.",
     ))
 }
 

@@ -27,7 +27,7 @@ pub(super) fn text(request: &LookupRouteRequest, response: &ExplainRouteResponse
     }
     if !response.replicas.is_empty() {
         text += &format!("\n{}", replicas(response));
-        text += "\nscore = tokens x freshness x pressure x slo x power; power is 0 if all replicas match as well\n";
+        text += "\nscore = tokens x freshness x pressure x slo x power; power is 0 if all replicas match equally\n";
     }
     text.truncate(text.trim_end().len());
     text

@@ -34,7 +34,8 @@ pub struct Args {
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Explanation")]
 struct ExplainArgs {
-    /// Explain the answer: what each replica holds, its score, and why there is no hint. Asks --admin; --server only for the tokens of a --text
+    /// Print each replica's cached blocks and score, and the reason for a missing hint. Queries --admin, and uses
+    /// --server only to tokenize --text
     #[arg(long)]
     explain: bool,
     /// Address of a node port (--node-addr) of the cluster, for --explain

@@ -15,13 +15,13 @@ use std::process::ExitCode;
 
 /// The description in `--help`.
 pub const LONG_ABOUT: &str = "\
-Asks which replicas have a prompt's prefix cached. Prints them by score, with the reason code.
+Looks up which replicas have a prompt's prefix cached, and prints the reason code and the replicas ordered by score.
 
-Give the prompt in one of these ways:
+Specify the prompt in one of these ways:
   --blocks HEX,HEX,...   hashes of its blocks: finds the longest cached prefix
   --prefix-hash HEX      one hash for the whole prompt: finds exact matches only
   --tokens N,N,...       token ids: the server hashes them in blocks of --engine-block-size
-  --hash-tokens N,N,...  token ids: hashed here in blocks of --block-tokens
+  --hash-tokens N,N,...  token ids: hashed locally in blocks of --block-tokens
   --text TEXT            text: needs a server with a tokenizer
   standard input         token ids separated by commas or white space, or the whole request as JSON
 
@@ -30,12 +30,12 @@ The JSON has the fields of LookupRouteRequest in snake_case or camelCase. All ar
    \"block_hashes\": [\"00a1\", \"00a2\"], \"block_token_counts\": [16, 16],
    \"prefix_hash\": \"00a2\", \"prefix_token_count\": 32, \"token_ids\": [1, 2], \"prompt_text\": \"\",
    \"slo\": {\"ttft_ms\": 100, \"tbt_ms\": 20}}
-Flags set the tenant, model, scheme and adapter if the JSON doesn't.
+Flags set the tenant, model, scheme and adapter unless the JSON contains them.
 
-If you expected another answer, add --explain. It asks the node port (--admin) what each replica holds, and says why there is
-no hint and what to do.
+To investigate an unexpected result, add --explain. The command then queries the node port (--admin) for each \
+replica's cached blocks, explains a missing hint and recommends a fix.
 
-Exit code: 0 if a node answered, with or without a match; 1 if none did; 2 for an invalid request.";
+Exit code: 0 if a node answered, with or without a match; 1 if no node answered; 2 for an invalid request.";
 
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\

@@ -22,35 +22,43 @@ use tokio_util::sync::CancellationToken;
 
 /// The description in `--help`.
 pub const LONG_ABOUT: &str = "\
-Replays a request trace against simulated engines, and shows how long requests wait for their first token if prefixd chooses the \
-engine, and with other policies. Everything runs in virtual time, and needs no cluster.
+Replays a request trace against simulated engines, and compares the time to first token of prefixd's routing with \
+other routing policies. The simulation runs in virtual time and needs no cluster.
 
-  - Engines work in steps of up to --step-tokens: one token for each answer in flight, and the rest for prompts in the order of \
-their arrival. Steps and KV cache are those of Llama 3.1 on H100s, calculated from data sheets.
-  - Requests come at random to the gateways. prefixd, llm-d and LMetric have one picker for all, Dynamo's routers tell each \
-other of their requests, and the others share nothing. The index is 10 to 100 ms late, and engines report their load once a second.
-  - The times of the trace are scaled to a rate. A follow-up comes at least a second after the last answer. For every four \
-engines there is one copy of the trace, up to 32,000 requests. The first 20% of the requests only fill the caches.
-  - Load 1 is the highest rate that the engines keep up with if prefixd chooses: requests wait for their first token at most 1% of \
-the simulated time on average.
-  - The other policies are models of published cost functions, and don't predict how the real programs compare. \"Tuned\" ones have \
-the weights that were best on the Mooncake traces.
+Engines run in steps of up to --step-tokens tokens. Each step decodes one token per running request and spends the \
+remainder on prompts in arrival order. Step times and KV cache sizes are calculated from data sheets for Llama 3.1 on \
+H100 GPUs.
 
-With --fleet-sizes it shows how many engines the trace needs instead: it plays the trace once, at its own rate, on fleets of these \
-sizes, without and with admission control. Requests wait there without a time limit.
+Each request arrives at a random gateway. With prefixd, llm-d and LMetric, all gateways share one picker. Dynamo's \
+routers exchange their in-flight requests, and the other policies share no state. The index lags by 10 to 100 ms, and \
+engines report their load once per second.
 
-With --target-ttft and --target-tpot it searches for the smallest fleets that meet these targets at the trace's rate: one of engines \
-that do both phases, and one of separate prefill and decode engines.
+The trace's timestamps are scaled to the request rate. The next turn of a conversation starts at least one second \
+after the previous response. The trace is copied once for every four engines, up to 32,000 requests. The first 20% of \
+the requests warm the caches and are not measured. Load 1 is the highest rate that the engines sustain with prefixd's \
+routing, meaning that the mean time to first token is at most 1% of the simulated time.
 
-With --host-tokens, engines copy their prompts to a host tier, and further policies pull prefixes from the host tiers of peers. \
-\"Retuned\" has the weights that were best with pulls on a trace of coding agents.
+The other policies are models of published cost functions, and do not predict how the real routers compare. Policies \
+marked \"tuned\" use the weights that performed best on the Mooncake traces.
 
-With --server, the engines report to these nodes, and prefixd's policy asks them which engines have a prompt. A hint is stale if the \
-engine's cache has changed since, and wrong if the engine never had the blocks. The data belongs to a new tenant and is removed at the end.
+With --fleet-sizes, the command estimates how many engines the trace needs. It replays the trace once at its original \
+rate for each fleet size, with and without admission control. Requests wait for admission without a timeout.
 
-Trace format (of the Mooncake traces): one JSON object per line, {\"timestamp\": ms, \"input_length\": tokens, \
-\"output_length\": tokens, \"hash_ids\": [id, ...]}. Each id stands for a block of --block-tokens and all blocks before it. \
-Traces of Qwen Bailian, of kv-cache-tester and of `prefixd serve --record-trace` are recognized too.
+With --target-ttft and --target-tpot, the command searches for the smallest fleets that meet both targets at the \
+trace's rate: a fleet whose engines run both phases, and a fleet with separate prefill and decode engines.
+
+With --host-tokens, engines offload their prompts to a host tier, and additional policies pull prefixes from the host \
+tiers of other engines. The policy marked \"retuned\" uses the weights that performed best with pulls on a trace of \
+coding agents.
+
+With --server, the engines report to a real cluster, and prefixd's policy looks up each prompt in that cluster. A \
+hint is stale if the engine's cache has changed since the report, and wrong if the engine never had the blocks. The \
+data belongs to a temporary tenant and is deleted afterwards.
+
+Traces use the Mooncake format, with one JSON object per line: `{\"timestamp\": ms, \"input_length\": tokens, \
+\"output_length\": tokens, \"hash_ids\": [id, ...]}`. Each id identifies a block of --block-tokens tokens together \
+with all preceding blocks. Traces from Qwen Bailian, kv-cache-tester and `prefixd serve --record-trace` are also \
+accepted.
 
 Exit code: 0 after a complete replay without a wrong hint; 1 otherwise; 2 for an invalid trace or invalid flags.";
 
@@ -65,7 +73,7 @@ Examples:
 /// Flags of `prefixd replay`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The trace: a .jsonl or .jsonl.gz file, or a folder with the conversations of kv-cache-tester
+    /// Trace to replay: a .jsonl or .jsonl.gz file, or a directory with kv-cache-tester conversations
     #[arg(long, value_name = "FILE")]
     trace: PathBuf,
     /// Replay only the first N requests
@@ -74,12 +82,12 @@ pub struct Args {
     /// Number of simulated engines
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=1024))]
     engines: u16,
-    /// Instead of policies, compare these numbers of engines, without and with admission control
+    /// Compare these numbers of engines, with and without admission control, instead of comparing policies
     #[arg(long, value_name = "N[,N...]", value_delimiter = ',', num_args = 1, conflicts_with_all = ["engines", "load", "server"], value_parser = clap::value_parser!(u16).range(1..=1024))]
     fleet_sizes: Vec<u16>,
     #[command(flatten)]
     targets: sizing::TargetFlags,
-    /// Conversations of kv-cache-tester that run at the same time
+    /// Number of concurrent kv-cache-tester conversations
     #[arg(long, value_name = "N", default_value_t = 80, value_parser = clap::value_parser!(u16).range(1..))]
     conversations: u16,
     /// Number of gateways
@@ -88,25 +96,25 @@ pub struct Args {
     /// Copies of the trace [default: one for every four engines]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     copies: Option<u16>,
-    /// Tokens that each engine can cache [default: those of --engine-model]
+    /// KV cache size of each engine in tokens [default: depends on --engine-model]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1 << 40))]
     cache_tokens: Option<u64>,
-    /// Tokens of each engine's host tier, from which its peers can pull [default: no such tier]
+    /// Size in tokens of each engine's host tier, from which other engines can pull [default: no host tier]
     #[arg(long, value_name = "N", conflicts_with = "server", value_parser = clap::value_parser!(u64).range(1..=1 << 40))]
     host_tokens: Option<u64>,
     /// Network bandwidth of each engine in Gb/s, for pulls and for transfers from prefill to decode engines
     #[arg(long, value_name = "N", default_value_t = MODEL_70B.network_gbps, value_parser = parse_positive)]
     network_gbps: f64,
-    /// Tokens of a block: what an id of a Mooncake trace stands for
+    /// Tokens per hash id in a Mooncake trace
     #[arg(long, value_name = "N", default_value_t = trace::MOONCAKE_BLOCK_TOKENS, value_parser = clap::value_parser!(u64).range(1..=65_536))]
     block_tokens: u64,
-    /// Most tokens of an engine's step. vLLM's default is 2048 on an A100, and 8192 on an H100
+    /// Maximum tokens per engine step. vLLM's default is 2048 on an A100 and 8192 on an H100
     #[arg(long, value_name = "N", default_value_t = MODEL_70B.step_tokens, value_parser = clap::value_parser!(u64).range(512..=1 << 20))]
     step_tokens: u64,
     /// Speed and memory of the engines: Llama 3.1 8B on one H100, 70B on eight, or the engine of benches/race
     #[arg(long, value_enum, default_value_t = EngineModel::Llama70b)]
     engine_model: EngineModel,
-    /// Loads to simulate; 1 is the highest rate that the engines keep up with if prefixd chooses
+    /// Loads to simulate; 1 is the highest request rate that the engines sustain with prefixd's routing
     #[arg(
         long,
         value_name = "LOAD[,LOAD...]",
@@ -116,7 +124,7 @@ pub struct Args {
         value_parser = parse_positive
     )]
     load: Vec<f64>,
-    /// Requests per second at load 1, instead of searching for that rate; with --fleet-sizes or targets, instead of that of the trace
+    /// Requests per second at load 1 [default: found by a search; with --fleet-sizes or targets, the trace's rate]
     #[arg(long, value_name = "N", value_parser = parse_positive)]
     rate: Option<f64>,
     /// Seed of random choices and delays

@@ -9,7 +9,7 @@ use std::time::Duration;
 /// Flags for the latency targets.
 #[derive(Debug, clap::Args)]
 pub(super) struct TargetFlags {
-    /// Instead of comparing policies, find the numbers of prefill and decode engines for this time to the first token
+    /// Target time to first token; finds the required numbers of engines instead of comparing policies
     #[arg(long, value_name = "DURATION", requires = "target_tpot", conflicts_with_all = ["engines", "load", "server", "fleet_sizes"], value_parser = parse::argument(target))]
     target_ttft: Option<Duration>,
     /// Target for the mean time between the output tokens of a request

@@ -21,10 +21,11 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The description in `--help`.
 pub const LONG_ABOUT: &str = "\
-Shows whether the cluster works, the time to the first token, the cached tokens and the causes of the others, the engines, \
-the slowest requests, recent events and the nodes. Refreshed every second; q ends. A browser shows the same at http://HOST:8081/.
+Displays the cluster status, the time to first token, the cache hit rate, the causes of cache misses, the engines, \
+the slowest requests, recent events and the nodes. The display refreshes every second; press q to quit. The same \
+overview is available in a browser at http://HOST:8081/.
 
-Prints one table and ends if the output is no terminal, or with --once.";
+With --once, or if standard output is not a terminal, the command prints the overview once and exits.";
 
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\
@@ -39,13 +40,13 @@ pub struct Args {
     /// Address of a node's internal HTTP port (--internal-addr) [default: 127.0.0.1:8081, or 127.0.0.1:19002 for `prefixd dev`]
     #[arg(long, value_name = "HOST:PORT", env = "PREFIXD_INTERNAL", value_parser = parse::argument(parse::host_port))]
     internal: Option<String>,
-    /// File with a controller token, as for --controller-token-file; the first one is used
+    /// File with controller tokens, in the format of --controller-token-file; the first token is used
     #[arg(long, value_name = "FILE", env = "PREFIXD_TOP_TOKEN_FILE")]
     token_file: Option<PathBuf>,
-    /// CA of the port's certificate, in PEM; turns TLS on
+    /// Enable TLS and trust this CA (PEM file)
     #[arg(long, value_name = "FILE", env = "PREFIXD_TOP_TLS_CA")]
     tls_ca: Option<PathBuf>,
-    /// Print one table and end
+    /// Print the overview once and exit
     #[arg(long)]
     once: bool,
 }
@@ -123,9 +124,9 @@ impl Source {
         Err(Some(match status {
             StatusCode::OK => match serde_json::from_slice(&body) {
                 Ok(overview) => return Ok(overview),
-                Err(error) => format!("the answer is no overview of this release: {error}"),
+                Err(error) => format!("can't parse the overview; the node may run a different version: {error}"),
             },
-            StatusCode::UNAUTHORIZED => format!("{reason}\nGive a controller token of the node with --token-file."),
+            StatusCode::UNAUTHORIZED => format!("{reason}\nPass a controller token of the node with --token-file."),
             StatusCode::NOT_FOUND => "this is not the internal HTTP port of a node, or its release is older".to_owned(),
             status => format!("{reason} ({status})"),
         }))

@@ -139,7 +139,7 @@ fn lookups(overview: &Overview) -> String {
     let LastHour { asked, matched, engines_queried, engines_found, lookups, without_hint, .. } = &overview.traffic;
     let (asked, matched) = (asked.iter().sum::<u64>(), matched.iter().sum::<u64>());
     if asked == 0 {
-        return format!("no prompt tokens asked of {} in the last hour", overview.node);
+        return format!("{} has looked up no prompt tokens in the last hour", overview.node);
     }
     let misses: u64 = without_hint.iter().map(|row| row.count).sum();
     let share = percent(matched as f32 / asked as f32);

@@ -124,7 +124,7 @@ impl Screen {
     fn verdict(&self) -> Text<'_> {
         let verdict = &self.overview.verdict;
         if let Some(error) = &self.error {
-            let mut text = Text::from("✕ No answer; the figures below are old").red().bold();
+            let mut text = Text::from("✕ No answer; the figures below are stale").red().bold();
             text.extend(error.lines().map(Line::from));
             return text;
         }

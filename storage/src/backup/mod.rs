@@ -1,4 +1,4 @@
-//! Backup files: a header, compressed chunks of records, and an end with counts and checksum. docs/BACKUP.md describes
+//! Backup files: a header, compressed chunks of records, and an end with counts and checksum. docs/back-up-and-restore.md describes
 //! the format.
 //!
 //! Reader and writer hold one chunk in memory. The reader uses no length before it has checked its checksum, and

@@ -105,18 +105,18 @@ async fn names_a_sidecar_that_has_stopped() {
     wait_for_state(&cluster, TENANT, MODEL, "a registered engine", has_state(State::Active)).await;
     sidecar.kill();
     wait_for_state(&cluster, TENANT, MODEL, "a silent engine", has_state(State::Silent)).await;
-    assert_names(&doctor(&cluster, &[]).await, "sidecars", &["has stopped", "Start the sidecar again"]);
+    assert_names(&doctor(&cluster, &[]).await, "sidecars", &["has stopped", "Restart the sidecar"]);
     // A sidecar with another replica id replaces it. The old registration stays for a while.
     let names = ["--tenant", TENANT, "--replica-id", "new"];
     let _sidecar =
         Process::start(&cluster, &[&["sidecar", "--engine", &engine, "--server", &servers], &names[..]].concat());
     wait_for_state(&cluster, TENANT, MODEL, "the new registration", has_state(State::Active)).await;
     let output = doctor(&cluster, &[]).await;
-    assert!(output.succeeded && output.stdout.contains("doesn't report any more"), "{}", output.text());
+    assert!(output.succeeded && output.stdout.contains("is no longer reporting"), "{}", output.text());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_a_sidecar_that_follows_the_events_of_another_engine() {
+async fn names_a_sidecar_that_subscribes_to_the_events_of_another_engine() {
     let mut cluster = Cluster::new(1, &[]);
     cluster.start().await;
     let any = "tcp://127.0.0.1:0";
@@ -146,5 +146,5 @@ async fn accepts_producers_that_register_no_engines() {
     let reported = prefixd(&[&["report", "--server", &server], &names[..]].concat()).await;
     assert!(reported.succeeded, "{}", reported.text());
     let output = doctor(&cluster, &[]).await;
-    assert!(output.succeeded && output.stdout.contains("no engine is followed by"), "{}", output.text());
+    assert!(output.succeeded && output.stdout.contains("no node or sidecar subscribes"), "{}", output.text());
 }

@@ -17,7 +17,7 @@ fn open_gateway_ports(cluster: &mut Cluster, tenant: &str) {
         node.flags.push(format!("--endpoint-picker-addr={}:9002", node.host));
         node.flags.push(format!("--route-addr={}:8090", node.host));
         node.flags.push(format!("--proxy-addr={}:8000", node.host));
-        node.flags.push(format!("--gateway-tenant={tenant}"));
+        node.flags.push(format!("--default-tenant={tenant}"));
     }
 }
 
@@ -88,7 +88,7 @@ async fn finds_nothing_wrong_with_a_sound_set_up() {
         assert!(line.starts_with(&format!("{check:9}  ok ")), "{check}:\n{}", output.text());
     }
     assert!(output.stdout.contains("the engine reused"), "{}", output.text());
-    assert!(output.stdout.contains("gateways have asked these nodes for 0 tokens only"), "{}", output.text());
+    assert!(output.stdout.contains("gateways have looked up only 0 tokens"), "{}", output.text());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -102,9 +102,9 @@ async fn names_each_wrong_setting_of_a_gateway() {
     let (no_picker, no_route) = (format!("{host}:9003"), format!("http://{host}:8091"));
     let rows: [(&[&str], &str, &[&str]); 6] = [
         (&["--hash-scheme", "sglang"], "sidecars", &["reports hashes of the scheme \"vllm\"", "\"sglang\""]),
-        (&["--block-tokens", "64"], "sidecars", &["blocks of 64 tokens, but those of", "have 16", "send token_ids"]),
+        (&["--block-tokens", "64"], "sidecars", &["blocks of 64 tokens, but", "blocks of 16", "send token_ids"]),
         (&["--picker", &no_picker], "picker", &["Connection refused", "--endpoint-picker-addr"]),
-        (&["--picker", &picker], "picker", &["chooses no engine: no_engine", "--gateway-tenant=acme"]),
+        (&["--picker", &picker], "picker", &["chooses no engine: no_engine", "--default-tenant=acme"]),
         (&["--route", &no_route], "route", &["Connection refused", "--route-addr"]),
         (&["--route", &route], "route", &["chooses no engine: no_engine", "/t/acme/v1/route"]),
     ];
@@ -125,7 +125,7 @@ async fn names_policies_and_quotas_that_hide_a_match() {
     let rows: [(Value, &[&str]); 5] = [
         (
             policy(json!({"namespace": TENANT, "minimumMatchedTokens": 4096})),
-            &["minimum_matched_tokens is 4096", "Lower that"],
+            &["minimum_matched_tokens is 4096", "Lower the limit"],
         ),
         (policy(json!({"namespace": TENANT, "minimumPrefixTokens": 4096})), &["minimum_prefix_tokens is 4096"]),
         (policy(json!({"namespace": TENANT, "routingFloorScore": 1e6})), &["routing_floor_score is 1000000"]),
@@ -153,7 +153,7 @@ async fn names_a_tokenizer_that_differs_from_the_engine() {
     cluster.start().await;
     let _engine = start_engine(&cluster, 0, TENANT, MODEL).await;
     let output = doctor(&cluster, &["--engine", &engine_url(&cluster, 0)]).await;
-    assert_names(&output, "tokenizer", &["other token ids from token 0 on", "--tokenizer-models-dir"]);
+    assert_names(&output, "tokenizer", &["different token ids starting at token 0", "--tokenizer-models-dir"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -42,9 +42,9 @@ async fn names_each_reason_why_a_node_refuses_the_connection() {
         (0, &[], &["uses TLS, but this command doesn't", "--tls-ca"]),
         (0, &["--tls-ca", &other_ca], &["invalid peer certificate", "the CA that has signed"]),
         (1, &["--tls-ca", &ca_file], &["not valid for", "issue a certificate for this name"]),
-        (2, &["--tls-ca", &ca_file], &["does not speak TLS", "Leave out --tls-ca"]),
-        (2, &[], &["Unauthenticated", "Give the tenant's token with --token-file"]),
-        (2, &["--token-file", &unknown], &["Unauthenticated", "don't know this token"]),
+        (2, &["--tls-ca", &ca_file], &["does not speak TLS", "Omit --tls-ca"]),
+        (2, &[], &["Unauthenticated", "Pass the tenant's token with --token-file"]),
+        (2, &["--token-file", &unknown], &["Unauthenticated", "don't recognize this token"]),
         (2, &["--token-file", &wrong], &["PermissionDenied", "Use the token of the tenant \"acme\""]),
         (3, &[], &["Connection refused", "Start the node with `prefixd serve`"]),
     ];
@@ -110,7 +110,7 @@ async fn warns_of_a_wrong_clock() {
     clock.set_offset(3_600);
     cluster.start().await;
     let output = doctor(&cluster, &[]).await;
-    assert!(output.stdout.contains("clocks     warning: the clock of"), "{}", output.text());
+    assert!(output.stdout.contains("clocks     warning: the clocks of"), "{}", output.text());
     assert!(output.stdout.contains("differ by 36") && output.stdout.contains("NTP"), "{}", output.text());
 }
 

@@ -29,7 +29,7 @@ fn line<'a>(text: &'a str, name: &str) -> &'a str {
 async fn all_commands_name_the_client_that_defeats_the_cache_at_another_node() {
     let mut cluster = Cluster::new(2, &[]);
     let proxy = format!("{}:8000", cluster.nodes[1].host);
-    cluster.nodes[1].flags.extend([format!("--proxy-addr={proxy}"), format!("--gateway-tenant={TENANT}")]);
+    cluster.nodes[1].flags.extend([format!("--proxy-addr={proxy}"), format!("--default-tenant={TENANT}")]);
     cluster.start().await;
     let _engine = start_engine(&cluster, 0, TENANT, MODEL).await;
     let is_served = || post(format!("http://{proxy}/tokenize"), json!({"model": MODEL, "prompt": "Hello"}));

@@ -8,7 +8,7 @@ mod site;
 use prefixd_harness::options::{rounds, seeded_rng};
 use rand::seq::SliceRandom;
 use requests::{Outcome, Requests};
-use site::{Fault, Front, Site};
+use site::{Fault, Frontend, Site};
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
@@ -73,28 +73,28 @@ async fn play(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Envoy: tests/engines/install-envoy.sh"]
 async fn no_more_requests_fail_with_the_picker_than_without() {
-    compare(Front::Picker).await;
+    compare(Frontend::Picker).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Envoy: tests/engines/install-envoy.sh"]
 async fn no_more_requests_fail_with_the_proxy_than_without() {
-    compare(Front::Proxy).await;
+    compare(Frontend::Proxy).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Envoy: tests/engines/install-envoy.sh"]
 async fn no_more_requests_fail_with_the_settings_of_istio() {
-    compare(Front::Istio).await;
+    compare(Frontend::Istio).await;
 }
 
-async fn compare(front: Front) {
+async fn compare(frontend: Frontend) {
     let (seed, mut rng) = seeded_rng("fail_open");
-    let (mut site, mut requests) = (Site::start(front, seed).await, Requests::new(seed));
+    let (mut site, mut requests) = (Site::start(frontend, seed).await, Requests::new(seed));
     let (began, mut active, mut idle_steps) = (Instant::now(), VecDeque::<(Fault, usize)>::new(), HashMap::new());
     let (mut steps, mut failed_with, mut failed_without) = (0, 0, 0);
     for round in 0..rounds(1, 20) {
-        let mut faults = front.faults();
+        let mut faults = frontend.faults();
         faults.shuffle(&mut rng);
         if round == 0 {
             faults.splice(0..0, OPENING_FAULTS);
@@ -104,7 +104,7 @@ async fn compare(front: Front) {
                 .iter()
                 .map(|(old, _)| *old)
                 .chain([fault])
-                .any(|one| one == Fault::EngineFrozen || one == Fault::NodeFrozen && front == Front::Proxy);
+                .any(|one| one == Fault::EngineFrozen || one == Fault::NodeFrozen && frontend == Frontend::Proxy);
             let timeout = if may_hang { FROZEN_TIMEOUT } else { TIMEOUT };
             let change = async |site: &mut Site| {
                 while let Some((old, target)) = active.front().copied()
@@ -134,7 +134,7 @@ async fn compare(front: Front) {
         }
     }
     println!(
-        "CHAOS fail_open front={front:?} seed={seed} seconds={} faults={steps} requests={} failed_with={failed_with} \
+        "CHAOS fail_open front={frontend:?} seed={seed} seconds={} faults={steps} requests={} failed_with={failed_with} \
          failed_without={failed_without}",
         began.elapsed().as_secs(),
         steps * STEP_REQUESTS,

@@ -23,7 +23,7 @@ const REGISTERED: &str = "registered the engine";
 
 /// How requests get to the engines that prefixd chooses.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum Front {
+pub enum Frontend {
     /// Envoy asks the endpoint picker.
     Picker,
     /// Envoy asks the endpoint picker as under Istio. A node that crashes or freezes fails its requests in this mode,
@@ -33,7 +33,7 @@ pub enum Front {
     Proxy,
 }
 
-impl Front {
+impl Frontend {
     /// The faults that it can hide. A proxy can't work without any node, or without the right engines.
     pub fn faults(self) -> Vec<Fault> {
         let fatal: &[Fault] = match self {
@@ -124,10 +124,10 @@ impl Fault {
 
 /// All processes of the test.
 pub struct Site {
-    /// `None` for [`Front::Proxy`].
+    /// `None` for [`Frontend::Proxy`].
     envoy: Option<Envoy>,
     envoy_alone: Envoy,
-    /// Only for [`Front::Istio`].
+    /// Only for [`Frontend::Istio`].
     endpoints: Option<Endpoints>,
     pub cluster: Cluster,
     network: Proxy,
@@ -143,14 +143,14 @@ pub struct Site {
 impl Site {
     /// Starts everything. For even seeds and for the proxy, the nodes have a list of the engines. Else they know the
     /// registered ones.
-    pub async fn start(front: Front, seed: u64) -> Self {
+    pub async fn start(frontend: Frontend, seed: u64) -> Self {
         let addresses: [SocketAddr; ENGINES] = std::array::from_fn(|_| reserve_addr());
         let (mut cluster, network) = Cluster::with_proxy(3, &["--replica-timeout=3s", "--max-staleness=3s"], seed);
         for node in &mut cluster.nodes {
             node.flags.push(format!("--endpoint-picker-addr={}:{PICKER_PORT}", node.host));
             node.flags.push(format!("--proxy-addr={}:{PROXY_PORT}", node.host));
-            node.env.push(("PREFIXD_GATEWAY_TENANT".to_owned(), TENANT.to_owned()));
-            if seed.is_multiple_of(2) || front == Front::Proxy {
+            node.env.push(("PREFIXD_DEFAULT_TENANT".to_owned(), TENANT.to_owned()));
+            if seed.is_multiple_of(2) || frontend == Frontend::Proxy {
                 node.env.push(("PREFIXD_ENGINES".to_owned(), addresses.map(|at| at.to_string()).join(",")));
             }
         }
@@ -159,11 +159,15 @@ impl Site {
         let processes = |name: &str| {
             (0..ENGINES).map(|at| Process::new(format!("{name}-{at}"), Vec::new(), &cluster)).collect::<Vec<_>>()
         };
-        let endpoints = (front == Front::Istio).then(|| Endpoints::publish(&cluster, PICKER_PORT));
+        let endpoints = (frontend == Frontend::Istio).then(|| Endpoints::publish(&cluster, PICKER_PORT));
         let config = endpoints.as_ref().map_or_else(envoy::example, envoy::like_istio);
         let mut site = Self {
             envoy_alone: Envoy::without_picker(config.clone(), &cluster, &ports).await,
-            envoy: if front == Front::Proxy { None } else { Some(Envoy::with_picker(config, &cluster, &ports).await) },
+            envoy: if frontend == Frontend::Proxy {
+                None
+            } else {
+                Some(Envoy::with_picker(config, &cluster, &ports).await)
+            },
             endpoints,
             engines: processes("engine"),
             sidecars: processes("sidecar"),
@@ -199,7 +203,7 @@ impl Site {
                 _ = join_all(self.cluster.nodes.iter().map(Node::stop)).await
             }
             Fault::AllNodesKilled => self.cluster.kill_all(),
-            Fault::NodeOfOtherTenant => self.restart_node(at, "--gateway-tenant=other".to_owned()).await,
+            Fault::NodeOfOtherTenant => self.restart_node(at, "--default-tenant=other".to_owned()).await,
             Fault::NodeWithWrongEngines => self.restart_node(at, format!("--engines={}", reserve_addr())).await,
             Fault::SidecarKilled => self.sidecars[at].kill(),
             Fault::AllSidecarsKilled => self.sidecars.iter_mut().for_each(Process::kill),

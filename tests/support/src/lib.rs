@@ -3,5 +3,6 @@
 #![expect(clippy::unwrap_used, missing_docs, reason = "only tests use this crate, and they may panic")]
 
 pub mod certs;
+pub mod fixtures;
 pub mod model;
 pub mod ports;

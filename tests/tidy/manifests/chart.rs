@@ -97,7 +97,7 @@ fn all_optional_parts_are_valid() {
     assert_eq!(engines[..2], ["a=pods://default:80?app=a&version=2", "a=pods://default:81?app=a&version=2"]);
     assert_eq!(engines[2..], ["b=inferencepool://ml/b", "c=https://gpu1", "c:prefill=https://gpu2"]);
     assert_eq!(settings["insecure_endpoint_picker"], "true");
-    assert_eq!(settings["insecure_gateway_ports"], "false");
+    assert_eq!(settings["insecure_anonymous_clients"], "false");
     assert_eq!(settings["admission"], "b");
     assert_eq!((&*settings["max_index_entries"], &*settings["log_format"]), ("20000000", "text"));
 }

@@ -24,7 +24,8 @@ fn help(path: &[&str]) -> Option<Help> {
     let known =
         output.status.success() && text.contains(&format!("Usage: prefixd {}", path.join(" ")).trim_end().to_owned());
     known.then(|| {
-        let commands = text.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
+        let lists = text.split("\n\n").filter(|section| section.to_lowercase().contains("commands:\n"));
+        let commands = lists.flat_map(str::lines);
         let commands = commands.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
         let commands = commands.filter(|name| !name.is_empty()).map(str::to_owned).collect();
         Help { commands, flat: text.split_whitespace().collect::<Vec<_>>().join(" ") }

@@ -20,7 +20,7 @@ class RouteClient:
 
     Args:
         urls: URL of each node's `--route-addr`, like http://10.0.0.1:9004.
-        tenant: Tenant of the requests. The default is the `--gateway-tenant` of the nodes.
+        tenant: Tenant of the requests. The default is the `--default-tenant` of the nodes.
         token: Bearer token, or a function that returns the current one.
         tls: For https, if the system's certificates aren't the right ones.
         timeout: Longest duration of a choice in seconds, with all attempts.

@@ -43,7 +43,7 @@ fn waits_for_the_committed_index_at_start() {
         50,
         &[
             (0, 10, None, false, Err("10 of 50")),
-            (100, 50, None, false, Err("ready without one in 3900 ms")),
+            (100, 50, None, false, Err("ready without a leader in 3900 ms")),
             (200, 50, Some(80), false, Err("50 of 80")),
             (300, 80, Some(95), false, Ok(())),
         ],
@@ -79,8 +79,8 @@ fn learner_waits_for_a_leader() {
     run(
         0,
         &[
-            (0, 0, None, true, Err("this learner has not heard")),
-            (60_000, 0, None, true, Err("this learner has not heard")),
+            (0, 0, None, true, Err("this learner has not yet received")),
+            (60_000, 0, None, true, Err("this learner has not yet received")),
             (60_001, 0, Some(500), true, Err("this learner has applied 0 of 500")),
             (60_002, 500, Some(510), true, Ok(())),
         ],

@@ -46,8 +46,8 @@ fn ask(seen: &Observations<'_>, cluster_id: u128) -> Action {
     if !voters.is_empty() && voters.len() - gone.len() < quorum(voters.len()) {
         return Action::Wait {
             reason: format!(
-                "cluster {cluster_id:032x} has lost its quorum for good: the disks of {} are gone, of {} voters; run \
-                 `prefixd recover --data-dir DIR --lost {}` on a surviving disk, or restore a backup",
+                "cluster {cluster_id:032x} has permanently lost its quorum: the disks of {} are gone, of {} voters; \
+                 run `prefixd recover --data-dir DIR --lost {}` on a surviving disk, or restore a backup",
                 gone.join(", "),
                 voters.len(),
                 gone.join(",")
@@ -58,8 +58,8 @@ fn ask(seen: &Observations<'_>, cluster_id: u128) -> Action {
     if via.is_empty() {
         return Action::Wait {
             reason: format!(
-                "cluster {cluster_id:032x} has no leader now that could let this node in; if its quorum is lost for \
-                 good, run `prefixd recover --data-dir DIR --lost NAMES` on a surviving disk"
+                "cluster {cluster_id:032x} has no leader to admit this node; if its quorum is permanently lost, run \
+                 `prefixd recover --data-dir DIR --lost NAMES` on a surviving disk"
             ),
         };
     }

@@ -11,8 +11,8 @@ pub(super) fn bootstrap_single(seen: &Observations<'_>, fresh_cluster_id: u128) 
     let name = &seen.identity.name;
     if seen.identity.peer_names.iter().any(|peer| peer != name) {
         return Action::Stop {
-            reason: "--bootstrap=solo founds a cluster of one, but --peers names others: use --bootstrap=peers to \
-                     found one with them, or --bootstrap=never to join theirs"
+            reason: "--bootstrap=solo creates a single-node cluster, but --peers lists other nodes: use \
+                 --bootstrap=peers to create a cluster with them, or --bootstrap=never to join their cluster"
                 .into(),
         };
     }
@@ -47,11 +47,11 @@ pub(super) fn bootstrap_with_peers(seen: &Observations<'_>, fresh_cluster_id: u1
         return Action::Stop { reason };
     }
     if let Some(unanswered) = seen.unanswered() {
-        return Action::Wait { reason: format!("founding a cluster takes all peers; no answer from {unanswered}") };
+        return Action::Wait { reason: format!("creating a cluster requires all peers; no answer from {unanswered}") };
     }
     match coordinator(seen) {
         Some(name) if name != seen.identity.name => {
-            Action::Wait { reason: format!("all peers are empty; {name} is to propose the new cluster") }
+            Action::Wait { reason: format!("all peers are empty; waiting for {name} to propose the new cluster") }
         }
         _ => propose_anew(seen, fresh_cluster_id),
     }
@@ -111,8 +111,10 @@ fn propose_anew(seen: &Observations<'_>, fresh_cluster_id: u128) -> Action {
     for answer in seen.answered() {
         if let PeerState::Promised(held) = &answer.state {
             if held.members() != promise.members() {
-                let reason =
-                    format!("{} must first drop its promise to found {held}, which can't come true", answer.name);
+                let reason = format!(
+                    "{} must first drop its promise to found {held}, which can no longer be fulfilled",
+                    answer.name
+                );
                 return Action::Wait { reason };
             }
             promise = held.clone();
@@ -140,7 +142,8 @@ fn other_names(seen: &Observations<'_>) -> Option<String> {
 }
 
 fn nobody_yet(seen: &Observations<'_>) -> String {
-    let text = "no peer is a member of a cluster, and this node founds none (--bootstrap=never, or not in --peers)";
+    let text = "no peer is a member of a cluster, and this node may not create a cluster (--bootstrap=never, or not in \
+         --peers)";
     match seen.unanswered() {
         Some(unanswered) => format!("{text}; no answer from {unanswered}"),
         None => text.into(),

@@ -63,9 +63,9 @@ fn removes_members() {
         ("a1 d4?", &[1], &[], "d", "RemoveLearner(4)"),
         // The leader first transfers leadership, which needs a successor.
         ("a1 b2 c3", &[1, 2, 3], &[3], "a", "TransferLeader(2)"),
-        ("a1 b2 c3", &[1, 2, 3], &[2, 3], "a", "no other voter answers and is close enough"),
+        ("a1 b2 c3", &[1, 2, 3], &[2, 3], "a", "no other voter answers and is sufficiently caught up"),
         ("a1 b2 c3 c9?", &[1, 2, 9], &[], "c", "the name of 2 disks (0000000000000003, 0000000000000009)"),
-        ("a1 b2 c3", &[1, 2, 3], &[], "z", "\"z\" is no member of cluster 00000000000000000000000000000007, which"),
+        ("a1 b2 c3", &[1, 2, 3], &[], "z", "\"z\" is not a member of cluster 00000000000000000000000000000007, which"),
     ];
     for (text, heard, behind, member_name, expected) in rows {
         let said = format!("{:?}", decide(text, heard, behind, &remove(member_name)));

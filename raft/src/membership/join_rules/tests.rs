@@ -81,15 +81,15 @@ fn rejects_or_postpones_joins() {
         ("a1 b2 c3", "c0", &[1], "needs an id"),
         ("a1 b2 c3", "a9", &[1, 2], "the leader itself has the name a"),
         ("a1 b2 c3 a9?", "a9", &[1, 2], "the leader itself has the name a"),
-        ("a1 b2 c3", "c9", &[1, 2, 3], "heard of just now"),
-        ("a1 b2 c3 c9?", "c9", &[1, 2, 3, 9], "heard of just now"),
-        ("a1 b2 c3 c9?", "c10", &[1, 2, 9], "heard of just now"),
+        ("a1 b2 c3", "c9", &[1, 2, 3], "is still active"),
+        ("a1 b2 c3 c9?", "c9", &[1, 2, 3, 9], "is still active"),
+        ("a1 b2 c3 c9?", "c10", &[1, 2, 9], "is still active"),
     ];
     for (members, joiner, heard, part) in cases {
         let step = run(&Case { members, joiner, heard, matched: None, expected: AlreadyVoter });
         let (Refuse(reason) | Busy(reason)) = &step else { panic!("{joiner} into {members}: {step:?}") };
         assert!(reason.contains(part), "{joiner} into {members}: {reason}");
-        let may_pass = ["heard of just now", "no member has the name e"].contains(&part);
+        let may_pass = ["is still active", "no member has the name e"].contains(&part);
         assert_eq!(matches!(step, Busy(_)), may_pass, "{joiner} into {members}: {step:?}");
     }
 }

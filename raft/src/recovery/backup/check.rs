@@ -126,7 +126,7 @@ impl Tally {
     fn compare(&mut self, header: &BackupHeader) -> Result<(), String> {
         let digest = std::mem::take(&mut self.digest).finish();
         if digest != header.digest {
-            return Err(format!("its records make digest {digest:032x}, its header says {:032x}", header.digest));
+            return Err(format!("its records have digest {digest:032x}, its header says {:032x}", header.digest));
         }
         let found = [self.entries, self.dead_entries, self.stats_rows, self.sessions];
         let told = [header.entries, header.dead_entries, header.stats_rows, header.sessions];

@@ -74,7 +74,7 @@ pub fn restore(backup: &Path, data_dir: &Path, node_name: &str, ids: Ids) -> Res
         }
         Err(fault) => {
             if let Err(error) = dir.abort_restore() {
-                tracing::warn!(%error, "what the restore made could not be removed; the next restore will");
+                tracing::warn!(%error, "could not remove the files of the failed restore; the next restore will remove them");
             }
             Err(fault)
         }

@@ -62,7 +62,9 @@ impl Backups {
     /// Starts a backup and returns its file in parts.
     pub(crate) fn take(&self) -> Result<Parts, Status> {
         let Ok(one_at_a_time) = self.lock.clone().try_lock_owned() else {
-            return Err(Status::resource_exhausted("another backup of this node is in progress; try again after it"));
+            return Err(Status::resource_exhausted(
+                "another backup of this node is in progress; retry when it has finished",
+            ));
         };
         let (send, receive) = mpsc::channel(PARTS_AHEAD);
         let context = self.context.clone();
@@ -128,7 +130,7 @@ async fn take(context: &Context, send: &Sender) -> Result<(), Status> {
     }
     Err(Status::aborted(format!(
         "too much changed while the index was walked, {MAX_WALKS} times in a row; take the backup from a node that is \
-         less busy, or raise --snapshot-preimage-entries"
+         less busy"
     )))
 }
 
@@ -151,7 +153,8 @@ fn check_disk_space(context: &Context) -> Result<(), Status> {
     let needed = context.state.published.summary().totals.entries.saturating_mul(ENTRY_BYTES).saturating_add(kept);
     match disk_free_bytes(dir) {
         Ok(free) if free < needed => Err(Status::resource_exhausted(format!(
-            "{} has {free} bytes free, a backup passes through it and wants {needed}: take it from another node",
+            "{} has {free} bytes free, but the backup needs {needed} of temporary space: take the backup from \
+             another node",
             dir.display()
         ))),
         Ok(_) => Ok(()),
@@ -165,7 +168,7 @@ fn spool_status(path: &Path, error: &io::Error) -> Status {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
             Status::resource_exhausted(format!("{said}; take the backup from another node"))
         }
-        io::ErrorKind::TimedOut => Status::deadline_exceeded(format!("the receiver took nothing for {MAX_STALL:?}")),
+        io::ErrorKind::TimedOut => Status::deadline_exceeded(format!("the receiver read no data for {MAX_STALL:?}")),
         io::ErrorKind::BrokenPipe => Status::cancelled("the receiver has gone"),
         _ => Status::internal(said),
     }

@@ -232,9 +232,9 @@ async fn rejects_inconsistent_files_and_later_versions() {
         (verified.err().unwrap_or_default(), restored)
     };
     let (verified, restored) = refused(|header, _| header.digest ^= 1);
-    assert!(verified.contains("make digest") && restored.contains("has digest"), "{verified}\n{restored}");
+    assert!(verified.contains("have digest") && restored.contains("has digest"), "{verified}\n{restored}");
     let (verified, restored) = refused(|_, records| drop(records.pop()));
-    assert!(verified.contains("make digest") && restored.contains("has digest"), "{verified}\n{restored}");
+    assert!(verified.contains("have digest") && restored.contains("has digest"), "{verified}\n{restored}");
     let (_, restored) = refused(|header, _| header.feature_level = 9);
     assert!(restored.contains("feature level 9") && restored.contains("up to 1"), "{restored}");
     let (verified, restored) = refused(|_, records| records[1] = codec::encode(*b"PXSR", 9, &0u8).unwrap());

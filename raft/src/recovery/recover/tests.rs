@@ -122,7 +122,10 @@ fn rejects_a_directory_without_a_node() {
     let nothing: PathBuf = dir.path().join("nothing");
     for path in [dir.path(), &nothing] {
         let error = Survey::open(path).err().unwrap().to_string();
-        assert!(error.contains("no node's disk") && error.contains(&path.display().to_string()), "{error}");
+        assert!(
+            error.contains("not a node's data directory") && error.contains(&path.display().to_string()),
+            "{error}"
+        );
     }
     assert!(!nothing.exists() && std::fs::read_dir(dir.path()).unwrap().next().is_none());
 }

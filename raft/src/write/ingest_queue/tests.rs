@@ -134,7 +134,7 @@ async fn rejects_submissions_when_full() {
     assert_eq!(queues.waiting_bytes(), 0);
     assert_eq!(queues.submit(vec![delta("r")]).await, Ok(1));
     let too_large = queues.submit(vec![delta("r"); 4]).await;
-    assert!(matches!(&too_large, Err(SubmitError::Rejected(why)) if why.contains("--queue-bytes")), "{too_large:?}");
+    assert!(matches!(&too_large, Err(SubmitError::Rejected(why)) if why.contains("queue limit")), "{too_large:?}");
 }
 
 #[tokio::test]

@@ -11,7 +11,7 @@ use tonic::Streaming;
 
 /// Longest piece of a body that gateways take.
 const PIECE_BYTES: usize = 62_000;
-/// Longest wait for a gateway until an engine is chosen.
+/// Maximum wait for a gateway until an engine is chosen.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why a stream ends before its response has.
@@ -43,8 +43,8 @@ impl Incoming {
         match tokio::time::timeout(self.timeout, self.messages.message()).await {
             Ok(Ok(Some(message))) => Ok(message),
             Ok(Ok(None)) => Err(Closed::Cleanly),
-            Ok(Err(_)) => Err(Closed::Aborted("a message of the gateway can't be read")),
-            Err(_) => Err(Closed::Aborted("the gateway has sent nothing for too long")),
+            Ok(Err(_)) => Err(Closed::Aborted("can't read a message from the gateway")),
+            Err(_) => Err(Closed::Aborted("timed out waiting for a message from the gateway")),
         }
     }
 }
@@ -63,7 +63,7 @@ impl Outgoing {
     pub(super) async fn send(&self, answer: ProcessingResponse) -> Result<(), Closed> {
         self.answers.send_timeout(answer, self.timeout).await.map_err(|error| match error {
             SendTimeoutError::Closed(_) => Closed::Cleanly,
-            SendTimeoutError::Timeout(_) => Closed::Aborted("the gateway has read nothing for too long"),
+            SendTimeoutError::Timeout(_) => Closed::Aborted("timed out waiting for the gateway to read a response"),
         })
     }
 

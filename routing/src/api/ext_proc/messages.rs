@@ -19,7 +19,8 @@ use std::net::SocketAddr;
 /// Namespace of the metadata with the choice.
 const LOAD_BALANCING: &str = "envoy.lb";
 
-/// Namespace of the metadata with the reason, for access logs. A header would tell clients what others have sent.
+/// Namespace of the metadata with the reason, for access logs. A header would leak information about other clients'
+/// prompts.
 const OWN_NAMESPACE: &str = "prefixd";
 
 /// Value of a header.
@@ -56,7 +57,7 @@ pub(super) fn subset(metadata: &Metadata) -> Option<Subset> {
     }
 }
 
-/// Endpoint from which the response came, if the gateway tells.
+/// The endpoint that served the response, if the gateway reports it.
 pub(super) fn served_by(metadata: &Metadata) -> Option<SocketAddr> {
     text(metadata.filter_metadata.get(LOAD_BALANCING)?.fields.get("x-gateway-destination-endpoint-served")?)?
         .parse()

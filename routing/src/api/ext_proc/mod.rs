@@ -1,25 +1,26 @@
-//! Endpoint picker: Envoy and the gateways of the Kubernetes Gateway API ask it which engine gets a request (ext_proc).
-//! There is one stream for each HTTP request.
+//! The endpoint picker, which chooses engines for Envoy and for Kubernetes Gateway API implementations over ext_proc.
+//! Each HTTP request has its own stream.
 //!
-//! The prompt is in the body, so the choice waits for it. Depending on the gateway's settings, the answer to the headers does too, and the
-//! body is sent back in pieces (full duplex); or the gateway waits for an answer to the headers before it sends the body in one message.
+//! Routing needs the prompt, so it waits for the request body. In full-duplex mode, the picker delays its reply to the
+//! headers as well, and echoes the body in chunks. In buffered mode, the gateway waits for the reply to the headers and
+//! then sends the body in one message.
 //!
-//! The picker then observes the response, as far as the gateway shows it. If the response comes in full duplex, the picker must
-//! echo it to its end: the gateway keeps no copy, and loses the bytes in transit when a stream closes.
+//! The picker then observes the parts of the response that the gateway forwards. If the response comes in full duplex,
+//! the picker must echo it to its end: the gateway keeps no copy, and loses the bytes in transit when a stream closes.
 
 mod channel;
 mod messages;
+mod picker_stream;
 mod response;
-mod session;
 
 use crate::api::authorize::Authorize;
 use crate::router::Router;
 use channel::{Closed, Incoming, Outgoing};
 use futures::{StreamExt, stream};
+use picker_stream::PickerStream;
 use prefixd_proto::DRY_RUN_HEADER;
 use prefixd_proto::ext_proc::external_processor_server::ExternalProcessor;
 use prefixd_proto::ext_proc::{ProcessingRequest, ProcessingResponse};
-use session::Session;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -27,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
-/// Most answers of a stream that wait to be written.
+/// Maximum number of answers of a stream that wait to be written.
 const MAX_QUEUED_ANSWERS: usize = 4;
 
 /// Service that chooses engines for the requests of one tenant.
@@ -67,8 +68,13 @@ impl ExternalProcessor for EndpointPicker {
         let pool = request.metadata().get("x-prefixd-pool").and_then(|name| name.to_str().ok());
         let pool = pool.or(self.pool.as_deref()).map(str::to_owned);
         let is_dry_run = request.metadata().contains_key(DRY_RUN_HEADER);
-        let session =
-            Session::new(Arc::clone(&self.router), Arc::clone(&self.tenant), pool, is_dry_run, Outgoing::new(sender));
+        let session = PickerStream::new(
+            Arc::clone(&self.router),
+            Arc::clone(&self.tenant),
+            pool,
+            is_dry_run,
+            Outgoing::new(sender),
+        );
         let task = tokio::spawn(session.run(Incoming::new(request.into_inner()), self.draining.clone()));
         let error = async move {
             let reason = match task.await {

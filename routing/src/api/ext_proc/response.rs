@@ -1,4 +1,4 @@
-//! What the endpoint picker learns from the response to a request.
+//! Tracks a response that the gateway forwards to the endpoint picker.
 
 use crate::Reason;
 use crate::api::ext_proc::messages;
@@ -22,7 +22,7 @@ pub(super) struct Observation {
 }
 
 impl Observation {
-    /// Has the request with these headers recorded in the journal.
+    /// Starts a journal record for the request with these headers.
     pub(super) fn record(&mut self, headers: &HttpHeaders, tenant: &Arc<str>, journal: &Arc<Journal>) {
         let mut head = messages::request_head(headers);
         let id = recorder::request_id(&mut head.headers);

@@ -1,4 +1,4 @@
-//! Checks the key of a request, and finds the tenant whose engines it gets. docs/SECURITY.md has the rules.
+//! Authenticates a request and determines its tenant. See docs/secure-a-cluster.md.
 
 use crate::Reason;
 use crate::api::proxy::Proxy;

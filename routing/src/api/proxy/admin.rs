@@ -1,5 +1,5 @@
-//! Calls with the right to administer. Those below [`OPERATIONS`] are for the node; any other goes to the engine that it
-//! names, unchanged and once.
+//! Requests that require the admin right. The node handles the paths below [`OPERATIONS`]. Other requests are forwarded
+//! to the named engine, unchanged and without retries.
 
 use crate::admin::Caller;
 use crate::admin::messages::AdminError;
@@ -43,7 +43,7 @@ impl Exchange {
         }
         let engine = self.call.tenant.inventory.get(id).ok_or(ProxyError::UnknownEngine)?;
         let key = self.call.key.as_ref().map(|key| &*key.name);
-        tracing::info!(key, engine = id, method = %self.call.method, path = self.call.uri.path(), "a client administers an engine");
+        tracing::info!(key, engine = id, method = %self.call.method, path = self.call.uri.path(), "forwarding an admin request to an engine");
         let sent = self.worker.client.send(&engine.url, request_to(&engine, &self.call, body));
         let Ok(outcome) = tokio::time::timeout(self.worker.proxy.config.response_timeout, sent).await else {
             return Err(ProxyError::EngineTimeout);

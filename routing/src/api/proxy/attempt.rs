@@ -21,21 +21,21 @@ use tokio::time::Instant;
 /// Why another engine may succeed.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum Failure {
-    /// This one didn't get the request.
+    /// The request did not reach the engine.
     NotConnected,
     /// It closed the connection, or had an internal error.
     Broken,
-    /// It has made no progress for long, and the attempt was cancelled.
+    /// The engine made no progress for too long, and the attempt was cancelled.
     Silent,
     /// Its slots stayed busy while another engine had a free one, and the attempt was cancelled.
     NoSlot,
     /// It has no room, refuses the key, or calls one request after the other invalid.
     Refused,
-    /// It answered 404 for a model or adapter that it was thought to serve.
+    /// The engine returned 404 for a model or adapter that it was expected to serve.
     ModelGone,
     /// It answered 404 to a request whose model is unknown.
     WrongModel,
-    /// It answered 400, and another engine has a longer context.
+    /// The engine returned 400, and another engine has a longer context.
     MayBeTooLong,
     /// It answered 400, and isn't known yet to accept the number of the rank.
     MayHaveWrongRank,
@@ -47,7 +47,7 @@ pub(super) enum Failure {
 pub(super) struct Attempt {
     pub(super) route: Route,
     pub(super) ticket: Ticket,
-    /// What the client gets unless the request is retried.
+    /// The result for the client, unless the request is retried.
     pub(super) outcome: Result<Begun, ProxyError>,
     /// Set if a retry may help.
     pub(super) failure: Option<Failure>,
@@ -58,7 +58,7 @@ enum Wait {
     Answered(Result<Begun, HttpError>),
     /// The engine is silent, and a retry is reserved.
     Cancelled,
-    /// The request still has no slot, and another engine has one.
+    /// The request still has no slot, and another engine has a free slot.
     Moved,
     TransferFailed,
     TimedOut,
@@ -208,7 +208,7 @@ impl Exchange {
 
     fn failure_of_connection(&mut self, error: &HttpError, route: &Route, sent_ahead: &SentAhead) -> Failure {
         let engine = &route.replica.engine;
-        tracing::debug!(engine = %engine.id, %error, "an engine failed a request of the proxy");
+        tracing::debug!(engine = %engine.id, %error, "an engine failed a proxied request");
         if matches!(error, HttpError::Refused) {
             engine.record_unreachable();
         }

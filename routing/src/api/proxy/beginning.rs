@@ -13,19 +13,19 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Longest time for which the head of a response waits for its first bytes. Engines send it before they compute the
-/// prompt, and until it is passed on, the request can still go to another engine.
+/// Maximum time to hold back the response headers while waiting for the first body bytes. Engines send the headers
+/// before the prefill, and the request can be retried until the headers are forwarded.
 const HEAD_DELAY: Duration = Duration::from_secs(90);
-/// Longest time for which the events before the prefill wait for an error that may follow them, and their most bytes.
+/// Maximum time for which the events before the prefill wait for an error that may follow them, and their most bytes.
 const PREAMBLE_DELAY: Duration = Duration::from_millis(100);
 const MAX_PREAMBLE_BYTES: usize = 256 << 10;
 /// The same size for [`Preamble::Held`]. The Responses API repeats the instructions and the tools in two events.
 const MAX_HELD_PREAMBLE_BYTES: usize = 4 << 20;
 
-/// What happens to the events that precede the first token.
+/// How to handle the events that precede the first token.
 #[derive(Copy, Clone, PartialEq, Eq)]
 pub(super) enum Preamble {
-    /// The client gets them after [`PREAMBLE_DELAY`].
+    /// The events are forwarded after [`PREAMBLE_DELAY`].
     Passed,
     /// They wait for the first token, because a transfer of blocks may still fail.
     Held,

@@ -1,4 +1,4 @@
-//! A client's request without its body: its tenant, its pool, and the headers that engines get.
+//! A client's request without its body: its tenant, its pool, and the headers to forward.
 
 use crate::api::proxy::access::API_KEY;
 use crate::api::proxy::error::{ErrorForm, ProxyError};
@@ -13,7 +13,7 @@ use crate::keys::{ClientId, Key, Right};
 use crate::request::parse::api_of_path;
 use crate::request::prompt::Api;
 use crate::request::sanitize::{Rules, Violation};
-use crate::router::request::{EngineIds, Front, RouteRequest, is_inference_path};
+use crate::router::request::{EngineIds, Frontend, RouteRequest, is_inference_path};
 use crate::router::waiting::{Client, Holder, Notes};
 use axum::http::header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING, VIA};
 use axum::http::request::Parts;
@@ -104,7 +104,8 @@ impl Call {
         Ok(call)
     }
 
-    /// Checks that a stored response in the path is the client's. A key of the token file gets none of an unknown client.
+    /// Checks that a stored response in the path is the client's. A key of the token file gets none of an unknown
+    /// client.
     fn check_stored_response(&self) -> Result<(), Violation> {
         let Some(id) = id_in_path(self.uri.path()).filter(|_| self.method != Method::OPTIONS) else { return Ok(()) };
         let is_author = self.tenant.responses.is_made_by(id, self.client.id);
@@ -139,7 +140,7 @@ impl Call {
         }
     }
 
-    /// What is done to the body.
+    /// The rules for sanitizing the body.
     pub(super) fn body_rules(&self, trusts_clients: bool) -> Rules {
         let api = api_of_path(self.uri.path());
         let mut rules = Rules {
@@ -165,7 +166,7 @@ impl Call {
         api_of_path(self.uri.path()) != Api::Unknown || kind.contains("json")
     }
 
-    /// True if a second engine may get the request. One for a path that the operator has added may have any effect.
+    /// True if a second engine may receive the request. One for a path that the operator has added may have any effect.
     pub(super) fn is_repeatable(&self) -> bool {
         let path = self.uri.path();
         self.method.is_safe() || api_of_path(path) != Api::Unknown || is_inference_path(path)
@@ -180,7 +181,7 @@ impl Call {
     ) -> RouteRequest<'a> {
         let length = self.content_length();
         RouteRequest {
-            front: Front::Proxy,
+            frontend: Frontend::Proxy,
             tenant: &self.tenant.name,
             pool: self.pool.as_deref(),
             subset: None,
@@ -200,7 +201,7 @@ impl Call {
     }
 }
 
-/// The proxies that a request has passed, followed by this one.
+/// Appends this proxy to the request's `Via` header.
 fn extend_via(headers: &HeaderMap, own: &HeaderValue) -> Result<HeaderValue, ProxyError> {
     let mut all = Vec::new();
     for earlier in headers.get_all(VIA) {

@@ -1,4 +1,4 @@
-//! Sends a long prompt in its turn: first its slices, if it has any, and then the request.
+//! Sends a long prompt when the schedule allows: first any slices, and then the request itself.
 
 use crate::api::proxy::exchange::Exchange;
 use crate::api::proxy::prepare::{Upstream, set_priority};
@@ -20,7 +20,7 @@ use std::time::Duration;
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What the proxy has sent ahead of a request.
+/// The work that the proxy has sent ahead of a request.
 #[derive(Default)]
 pub(super) struct SentAhead {
     pub(super) slices: u32,
@@ -138,7 +138,7 @@ impl<'a> DeferredPrompt<'a> {
         let tokens = self.prompt_tokens - self.start;
         let waiting =
             Deferral { deadline_us: u64::MAX, remaining_tokens: tokens, unsent_tokens: tokens, repeated_tokens: 0 };
-        self.route.booked.update(&Progress::Deferred(waiting));
+        self.route.assigned.update(&Progress::Deferred(waiting));
         let router = &self.exchange.worker.proxy.router;
         let ledger = &self.route.tenant().ledger;
         while ledger.lock().is_prefix_pending(router.index().now_us, &self.route.replica.key, prefix) {
@@ -152,7 +152,7 @@ impl<'a> DeferredPrompt<'a> {
             let pause = if self.in_flight.len() >= MAX_PARTS_IN_FLIGHT {
                 Duration::MAX
             } else if self.slicer.is_some() || is_held(self.schedule) {
-                let hold_time = self.route.booked.hold_time();
+                let hold_time = self.route.assigned.hold_time();
                 if hold_time.is_zero() {
                     return;
                 }
@@ -185,7 +185,7 @@ impl<'a> DeferredPrompt<'a> {
         while let Some(slice) = self.in_flight.next().await {
             self.record(&slice);
         }
-        self.route.booked.update(&Progress::Released);
+        self.route.assigned.update(&Progress::Released);
     }
 
     fn record(&mut self, slice: &Slice) {
@@ -227,7 +227,7 @@ impl<'a> DeferredPrompt<'a> {
 
     fn publish(&self) {
         let remaining_tokens = self.prompt_tokens - self.computed;
-        self.route.booked.update(&Progress::Deferred(Deferral {
+        self.route.assigned.update(&Progress::Deferred(Deferral {
             deadline_us: self.schedule.deadline_us(remaining_tokens),
             remaining_tokens,
             unsent_tokens: self.prompt_tokens - self.sent,

@@ -20,29 +20,30 @@ pub(super) enum ProxyError {
     Forbidden(&'static str),
     #[error("the key has a cache salt, which this API would ignore")]
     SaltUnsupported,
-    #[error("this is no inference path: it needs a key with the right admin:, or an entry in --proxy-paths")]
+    #[error("this is not an inference path: it needs a key with the right admin:, or an entry in --proxy-paths")]
     PathNotAllowed,
     #[error(
-        "this is no inference path: name an engine of the tenant in the header x-prefixd-engine, as IP:PORT, or use `prefixd ctl engine`"
+        "this is not an inference path: name an engine of the tenant in the header x-prefixd-engine, as IP:PORT, or \
+         use `prefixd ctl engine`"
     )]
     UnknownEngine,
     #[error(transparent)]
     Admin(#[from] AdminError),
-    #[error("the requests of this key take nearly all connections of the node")]
+    #[error("too many concurrent requests with this key: the node is near its connection limit")]
     TooManyRequests,
     #[error(transparent)]
     Violation(#[from] Violation),
     #[error("the only supported content coding is gzip")]
     UnsupportedCoding,
-    #[error("the body is no valid gzip, or is longer than 64 MiB when decompressed")]
+    #[error("the body is not valid gzip, or is longer than 64 MiB when decompressed")]
     InvalidGzip,
-    #[error("the proxy supports neither CONNECT nor other transfer codings than chunked")]
+    #[error("the proxy supports neither CONNECT nor transfer codings other than chunked")]
     Unsupported,
-    #[error("the path must not have the segment \"..\"")]
+    #[error("the path must not contain the segment \"..\"")]
     InvalidPath,
-    #[error("the request has come back to this proxy: remove its address from --engines")]
+    #[error("request loop detected: remove this proxy's address from --engines")]
     Loop,
-    #[error("the request's body didn't arrive in time")]
+    #[error("timed out reading the request body")]
     BodyTimeout,
     #[error("the request's body is incomplete")]
     BrokenBody,
@@ -50,9 +51,9 @@ pub(super) enum ProxyError {
     NoEngine(Reason),
     #[error("the engine failed: {0}")]
     Engine(String),
-    #[error("the engine didn't answer in time")]
+    #[error("timed out waiting for the engine's response")]
     EngineTimeout,
-    #[error("two engines went down while they had this request, so it is refused for five minutes")]
+    #[error("two engines went down while processing this request, so it is refused for five minutes")]
     CrashesEngines,
     #[error("no WebSocket is available, because {0}")]
     NoWebSocket(String),
@@ -85,10 +86,10 @@ impl From<Reason> for ProxyError {
 
 fn no_engine_text(reason: Reason) -> &'static str {
     match reason {
-        Reason::UnknownModel => "no engine serves this model; /v1/models lists those that exist",
+        Reason::UnknownModel => "no engine serves this model; /v1/models lists the available models",
         Reason::UnknownPool => "the pool in the header x-prefixd-pool doesn't exist",
         Reason::Busy => "all engines have too many waiting requests",
-        Reason::Overloaded => "the engines have no room for another conversation",
+        Reason::Overloaded => "the engines have no cache capacity for another conversation",
         Reason::NoHealthyEngine => "no engine answers",
         _ => "the tenant or its pool has no engine",
     }

@@ -21,7 +21,7 @@ pub(super) struct Exchange {
     pub(super) call: Call,
     /// The retries that the client may cause.
     pub(super) budget: Arc<TpsBudget>,
-    /// Engines that were tried, and those of them that got the request.
+    /// Number of engines that were tried, and number of engines that received the request.
     pub(super) attempts: usize,
     pub(super) deliveries: usize,
     /// Engines that no further attempt may go to.
@@ -33,8 +33,11 @@ pub(super) struct Exchange {
     pub(super) failed_puller: Option<Arc<str>>,
     /// The prefill engine and the decode engine of a second step that has failed.
     pub(super) failed_transfer: Option<[Arc<Engine>; 2]>,
-    /// The latest delivery, until its engine answers. If the client gives up first, the request may have stopped the engine.
+    /// The latest delivery, until its engine answers. If the client gives up first, the request may have stopped the
+    /// engine.
     pub(super) unanswered: Option<Delivery>,
+    /// The source of a pull during which the engine had an internal error.
+    pub(super) suspected_source: Option<Arc<Engine>>,
     pub(super) recorder: Box<Recorder>,
     pub(super) protection: Arc<Protection>,
     _in_flight: InFlight,
@@ -63,7 +66,7 @@ impl Delivery {
 
     /// `None` if the request of this route can't be blamed for the end of its engine.
     pub(super) fn of(route: &Route) -> Option<Self> {
-        let may_be_blamed = route.subject.is_inference && route.was_engine_well;
+        let may_be_blamed = route.subject.is_inference && route.was_engine_healthy;
         may_be_blamed
             .then(|| Self { fingerprint: route.subject.fingerprint, engine: Arc::clone(&route.replica.engine) })
     }
@@ -90,13 +93,14 @@ impl Exchange {
             is_single_step: false,
             failed_puller: None,
             failed_transfer: None,
+            suspected_source: None,
             unanswered: None,
             recorder,
             protection: Arc::new(Protection::new(connection)),
         }
     }
 
-    /// Tells all nodes that the request may have crashed the engine of a route.
+    /// Notifies all nodes that the request may have crashed the engine of a route.
     pub(super) fn record_failed_delivery(&self, route: &Route) {
         if let Some(delivery) = Delivery::of(route) {
             self.publish_failure(&delivery);
@@ -118,7 +122,7 @@ impl Exchange {
         self.suspects.push(Suspect { engine: Arc::clone(engine), blamed_at: is_likely.then(Instant::now) });
     }
 
-    /// Tells all nodes that a delivery may have crashed its engine.
+    /// Notifies all nodes that a delivery may have crashed its engine.
     pub(super) fn publish_failure(&self, delivery: &Delivery) {
         let live = self.worker.proxy.router.live();
         live.record_failed_delivery(&self.call.tenant, delivery.fingerprint, &delivery.engine);

@@ -46,7 +46,7 @@ pub(super) fn remove_reserved(headers: &mut HeaderMap, trusts_clients: bool) {
     }
 }
 
-/// Tells the client whose outcome it gets, why that engine was chosen, and how many were tried.
+/// Adds response headers with the engine, the routing reason and the number of attempts.
 pub(super) fn describe_attempt(headers: &mut HeaderMap, route: &Route, attempts: usize) {
     if let Ok(id) = HeaderValue::from_str(&route.replica.engine.id) {
         headers.insert(ENGINE, id);

@@ -1,17 +1,17 @@
-//! The proxy: takes the requests of clients themselves, and passes each to its engine.
+//! The proxy: accepts requests directly from clients, and forwards each request to the chosen engine.
 //!
-//! One value, the `exchange`, follows a request through these `phases`:
+//! An `exchange` carries a request through these `phases`:
 //!
 //! | phase | module | result |
 //! |---|---|---|
 //! | accept | `call`, `access`, `paths` | the right, the tenant, the client, and the headers for engines |
-//! | read | `incoming`, `upload` | as much of the sanitized body as the choice needs |
+//! | read | `incoming`, `upload` | as much of the sanitized body as routing needs |
 //! | route | [`crate::router`] | the engine |
-//! | prepare | `prepare` | the request that this engine gets |
-//! | send | `attempt` | the response up to its first token. After a failure, `retry` may go back to the phase route |
+//! | prepare | `prepare` | the request for this engine |
+//! | send | `attempt` | the response up to its first token. After a failure, `retry` may return to the route phase |
 //! | observe | `relay` | the rest of the response, on its way to the client |
 //!
-//! A request for a `websocket` leaves these phases after the first one.
+//! A `websocket` request takes a separate path after the first phase.
 //!
 //! Steps that few requests take are boxed. Their state would otherwise be part of every request's future.
 
@@ -79,11 +79,11 @@ pub struct ProxyConfig {
     pub pages: axum::Router,
     /// Connection limit of the port.
     pub max_connections: usize,
-    /// Longest wait for the next bytes of a request's body.
+    /// Maximum wait for the next bytes of a request's body.
     pub read_timeout: Duration,
-    /// Longest wait for the next bytes of an engine's response.
+    /// Maximum wait for the next bytes of an engine's response.
     pub response_timeout: Duration,
-    /// Longest time for which a WebSocket may have no message.
+    /// Maximum time for which a WebSocket may have no message.
     pub idle_timeout: Duration,
     /// Cancelled when the node is about to stop. Responses then ask their clients to use another connection.
     pub stopping: CancellationToken,
@@ -94,7 +94,8 @@ pub struct ProxyConfig {
 pub struct Proxy {
     router: Arc<Router>,
     config: ProxyConfig,
-    /// Memory for the copies of bodies that were sent. It is separate, so that long responses don't take that of the choice.
+    /// Memory budget for the body copies kept for retries. It is separate, so that long responses don't exhaust the
+    /// budget for routing.
     copies: BodyMemory,
     /// Memory for the buffers of WebSockets.
     socket_buffers: BodyMemory,

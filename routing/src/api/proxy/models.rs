@@ -1,4 +1,4 @@
-//! Lists the models of all pools. The engines are asked with the client's key, so they decide who sees them.
+//! Lists the models of all pools. The proxy queries the engines with the client's key, so the engines enforce access.
 
 use crate::Reason;
 use crate::api::proxy::call::Call;
@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 const STANDARD_PATH: &str = "/v1/models";
-/// Most engines that are asked for one request.
+/// Maximum number of engines that are asked for one request.
 const MAX_ENGINES: usize = 64;
 /// Engines with the same models of which one must answer.
 const ATTEMPTS: usize = 2;
@@ -95,8 +95,8 @@ pub(super) async fn list(call: &Call) -> Result<Response, ProxyError> {
     Ok(Json(List { object: "list", data: models }).into_response())
 }
 
-/// The engines that work, or else all, grouped by their models. One whose models are unknown is a group by itself.
-/// Prefill engines come last, since the limits of a model are those of the engines that generate its answers.
+/// The healthy engines, or all engines if none is healthy, grouped by their models. An engine whose models are unknown
+/// is a group by itself. Prefill engines come last, since the decode engines determine a model's limits.
 fn groups(call: &Call, asks_each: bool) -> Result<Vec<Vec<Arc<Engine>>>, Reason> {
     let pools = call.tenant.pools();
     let named = call.pool.as_ref().map(|name| pools.defined.get(name).ok_or(Reason::UnknownPool)).transpose()?;

@@ -1,4 +1,4 @@
-//! The paths that the proxy forwards for inference. docs/PROXY.md lists them.
+//! The paths that the proxy forwards for inference. See docs/proxy-reference.md.
 
 use crate::engines::responses::is_plain_segment;
 use axum::http::Method;
@@ -48,7 +48,7 @@ const GET: [&str; 6] = [
 const WEBSOCKET: [&str; 2] = ["/v1/responses", "/v1/realtime"];
 const DELETE: [&str; 1] = ["/v1/responses/*"];
 
-/// The inference paths, with those that the operator has added for all methods.
+/// The inference paths, including the paths that the operator has added for all methods.
 #[derive(Clone, Debug, Default)]
 pub struct InferencePaths(Vec<String>);
 
@@ -62,7 +62,7 @@ impl FromStr for InferencePaths {
             let fixed = path.strip_suffix("/**").unwrap_or(path);
             let is_valid = |segment: &str| segment == "*" || is_plain_segment(segment);
             if !path.starts_with('/') || !fixed.split('/').skip(1).all(is_valid) {
-                return Err(format!("{path:?} is no path"));
+                return Err(format!("{path:?} is not a path"));
             }
             paths.push(path.to_owned());
         }
@@ -71,13 +71,14 @@ impl FromStr for InferencePaths {
 }
 
 impl InferencePaths {
-    /// True if any client may call a path, which has no query. Browsers ask with `OPTIONS` before they call it.
+    /// True if any client may call `path`, given without a query. This includes the `OPTIONS` preflight requests of
+    /// browsers.
     pub(super) fn contain(&self, method: &Method, path: &str) -> bool {
         is_built_in(method, path) || self.is_added(path.strip_suffix('/').unwrap_or(path))
     }
 
-    /// True if a GET is an attempt at a WebSocket. The built-in paths for WebSockets have no other use, so a request for
-    /// them is an attempt even if a load balancer has removed its header `Upgrade`.
+    /// True if a GET is an attempt at a WebSocket. The built-in paths for WebSockets have no other use, so a request
+    /// for them is an attempt even if a load balancer has removed its header `Upgrade`.
     pub(super) fn is_websocket(&self, path: &str, asks_for_upgrade: bool) -> bool {
         let path = path.strip_suffix('/').unwrap_or(path);
         if self.is_added(path) { asks_for_upgrade } else { WEBSOCKET.contains(&path) }
@@ -160,6 +161,23 @@ mod tests {
         }
         for wrong in ["jobs", "/a/**/b", "/a*", "/a?b"] {
             assert!(wrong.parse::<InferencePaths>().is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_path_passes_only_with_its_methods() {
+        let paths = InferencePaths::default();
+        for (path, expected) in [
+            ("/v1/completions", "POST OPTIONS"),
+            ("/v1/models", "GET HEAD OPTIONS"),
+            ("/v1/responses/resp_1", "GET HEAD DELETE OPTIONS"),
+            ("/api/chat", "POST OPTIONS"),
+            ("/", "HEAD"),
+            ("/sleep", ""),
+        ] {
+            let mut methods = vec!["GET", "HEAD", "POST", "PUT", "DELETE", "OPTIONS"];
+            methods.retain(|method| paths.contain(&method.parse().unwrap(), path));
+            assert_eq!(methods.join(" "), expected, "{path}");
         }
     }
 }

@@ -212,8 +212,8 @@ impl Exchange {
         }
     }
 
-    /// Counts the failures against their engines, after an attempt that isn't retried. Errors that follow a request to
-    /// every engine count against none.
+    /// Attributes failures to their engines after the final attempt. An error that occurred on every engine is
+    /// attributed to the request instead.
     fn assign_blame(&self, last: &Attempt) {
         if !last.route.subject.is_inference {
             return;
@@ -223,6 +223,7 @@ impl Exchange {
                 for suspect in self.suspects.iter().filter(|suspect| suspect.blamed_at.is_none()) {
                     suspect.engine.blame(Blame::Certain);
                 }
+                self.blame_pull_source();
                 if let Some([source, decoder]) = &self.failed_transfer {
                     source.record_failed_transfer_to(decoder);
                 }

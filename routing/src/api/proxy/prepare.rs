@@ -1,5 +1,5 @@
-//! Makes the upstream request of an attempt from the client's: its server, its headers and its body. An edit of the body
-//! for one engine, or a request that must precede this one, belongs here.
+//! Builds the upstream request of an attempt: its destination, headers and body. Engine-specific edits of the body and
+//! preparatory requests belong here.
 
 use crate::api::proxy::call::Call;
 use crate::api::recorder::REQUEST_ID;
@@ -48,7 +48,8 @@ pub(super) enum Transfer<'t> {
     AfterFailedPull,
 }
 
-/// The field `kv_transfer_params`. With any key but the ids, a vLLM without a connector logs a warning for each request.
+/// The field `kv_transfer_params`. With any key but the ids, a vLLM without a connector logs a warning for each
+/// request.
 #[derive(Default, Serialize)]
 struct TransferParams<'r> {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -70,7 +71,7 @@ struct RemoteSource<'r> {
     remote_port: u16,
 }
 
-/// A completion that vLLM refuses for its model. It then tells the prefill engine to free the blocks.
+/// A completion that vLLM rejects because of its model name. The rejection makes the prefill engine free the blocks.
 #[derive(Serialize)]
 struct Release<'r> {
     model: &'static str,
@@ -216,7 +217,7 @@ fn routed_request(call: &Call, route: &Route, replica: &Replica, body: Body) -> 
     request
 }
 
-/// Sets fields in the JSON body of a request while it is sent. `length` is that of the body without them.
+/// Sets fields in the JSON body of a request while it is sent. `length` is the original length of the body.
 fn with_fields(mut request: Request, fields: Vec<Field>, length: Option<usize>) -> Request {
     match length {
         Some(length) => request.headers_mut().insert(CONTENT_LENGTH, (length + added_bytes(&fields)).into()),

@@ -15,7 +15,7 @@ impl Protection {
         Self { connection, guard: OnceLock::new() }
     }
 
-    /// Resolves when the connection must be closed for a new one.
+    /// Resolves when the connection must be closed to admit a new connection.
     pub(super) async fn evicted(&self) {
         self.connection.evicted().await;
     }

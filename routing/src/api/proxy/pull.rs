@@ -1,7 +1,7 @@
-//! Sends a request whose engine is to pull blocks from a peer. docs/OFFLOADING.md explains it to operators.
+//! Sends a request whose engine should pull blocks from a peer. See docs/offload-caches.md.
 //!
-//! A response doesn't show whether its request waits in a queue, waits for blocks, or is being answered without a stream.
-//! The deadline of a pull therefore runs only while the engine's metrics show a blocked request.
+//! A response doesn't show whether its request waits in a queue, waits for blocks, or is being answered without a
+//! stream. The deadline of a pull therefore runs only while the engine's metrics show a blocked request.
 
 use crate::api::proxy::beginning::{Begun, Preamble};
 use crate::api::proxy::exchange::Exchange;
@@ -20,13 +20,13 @@ use std::time::Duration;
 /// A pull may be seen blocked for this time, plus a multiple of its estimated time.
 const MIN_DEADLINE_US: u64 = 1_800_000;
 const DEADLINE_FACTOR: u64 = 3;
-/// Factor by which the deadline runs more slowly while the engine is saturated and the source is well.
+/// Factor by which the deadline runs more slowly while the engine is saturated and the source is healthy.
 const SATURATED_SLOWDOWN: u64 = 10;
 /// Time within which a request reaches the engine's scheduler.
 const DELIVERY_US: u64 = 3_000_000;
 /// Interval at which the latest metrics are looked at. The health checks read them.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// Longest wait for the metrics that show the outcome of a pull.
+/// Maximum wait for the metrics that show the outcome of a pull.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How a pull has ended.
@@ -41,7 +41,7 @@ pub(super) enum PullOutcome {
 }
 
 impl PullOutcome {
-    /// Counts the outcome, and tells the health of the source.
+    /// Records the outcome in the metrics and in the health of the source.
     fn record(self, router: &Router, source: &Engine) {
         let mut features = source.features();
         let health = &mut features.pull_source;
@@ -52,12 +52,12 @@ impl PullOutcome {
             }
             Self::Missed => ("missed", health.record_miss()),
             Self::TimedOut => ("timed_out", health.record_failure()),
-            Self::Failed => ("failed", None),
+            Self::Failed => ("failed", health.record_miss()),
         };
         drop(features);
         router.metrics().pulls(outcome).inc();
         if let Some(backoff) = backoff {
-            tracing::warn!(engine = %source.id, outcome, ?backoff, "pulls from an engine fail, and are paused");
+            tracing::warn!(engine = %source.id, outcome, ?backoff, "pausing pulls from an engine after failures");
         }
     }
 }
@@ -117,7 +117,17 @@ impl Exchange {
         self.is_single_step = true;
         self.failed_puller = Some(Arc::clone(&route.replica.key));
         self.recorder.record.failed_pull_source = Some(Arc::clone(&source.id));
-        outcome.record(&self.worker.proxy.router, source);
+        match outcome {
+            PullOutcome::Failed => self.suspected_source = Some(Arc::clone(source)),
+            _ => outcome.record(&self.worker.proxy.router, source),
+        }
+    }
+
+    /// Attributes an internal error to the pull, after the request has succeeded without the pull.
+    pub(super) fn blame_pull_source(&self) {
+        if let Some(source) = &self.suspected_source {
+            PullOutcome::Failed.record(&self.worker.proxy.router, source);
+        }
     }
 
     /// True if a pull of this request has failed on the replica of a route.
@@ -203,7 +213,7 @@ impl<'a> Watch<'a> {
         if reading.is_saturated && self.pull.source.replica.engine.serves_pulls() {
             elapsed_us /= SATURATED_SLOWDOWN;
         }
-        // The blocks may have been those of another node's pull, so only an engine that shows work is believed.
+        // The blocks may belong to another node's pull, so the engine must also report running work.
         let may_be_served = if self.has_head { reading.is_saturated } else { reading.has_running };
         let is_blocked = reading.has_blocked && !(self.seems_started && may_be_served);
         self.blocked_us = is_blocked.then(|| self.blocked_us.map_or(0, |blocked_us| blocked_us + elapsed_us));

@@ -89,7 +89,7 @@ impl Stream for Relay {
         self.ticket.fail(NO_RESPONSE);
         self.fail("incomplete_response", None);
         self.exchange.worker.proxy.router.metrics().proxy_errors("incomplete_response").inc();
-        // The server drops what it hasn't written when a body fails, so it gets a turn first.
+        // The server discards unwritten data when a body fails, so yield first to let it flush.
         self.error = Some(error);
         context.waker().wake_by_ref();
         Poll::Pending
@@ -116,10 +116,10 @@ impl Relay {
             };
             if self.route.replica.engine.health().silence(now.into_std()) >= Silence::Long {
                 self.exchange.record_failed_delivery(&self.route);
-                return Poll::Ready(axum::Error::new("the engine makes no progress"));
+                return Poll::Ready(axum::Error::new("the engine is making no progress"));
             }
             if now >= since + self.exchange.worker.proxy.config.response_timeout {
-                return Poll::Ready(axum::Error::new("the engine was silent for --proxy-timeout"));
+                return Poll::Ready(axum::Error::new("the engine sent no data within --proxy-timeout"));
             }
         }
     }

@@ -11,13 +11,13 @@ use futures::future::join_all;
 use std::time::Duration;
 use tower::retry::budget::Budget;
 
-/// Most engines that get one request.
+/// Maximum number of engines that receive the same request.
 const MAX_DELIVERIES: usize = 3;
-/// Most attempts, including those that got no connection.
+/// Maximum number of attempts, including failed connections.
 const MAX_ATTEMPTS: usize = 8;
 /// Time that an engine may take to die after it has sent its error.
 const CRASH_DELAY: Duration = Duration::from_millis(100);
-/// Shortest wait for a slot after which a request moves to another engine.
+/// Minimum wait for a slot after which a request moves to another engine.
 const MIN_SLOT_WAIT: Duration = Duration::from_secs(2);
 
 /// Why a failed attempt isn't retried.
@@ -66,7 +66,7 @@ impl Exchange {
 
     /// Returns true if a running attempt may be cancelled, because its retry is certain.
     pub(super) fn reserve_retry_of_silent(&self, route: &Route, upload: &Upload) -> bool {
-        // The request may be what has stopped this engine.
+        // The request may have caused this engine to stall.
         let crashes = self.call.tenant.failed_deliveries.suspects(route.subject.fingerprint).crashes + 1;
         crashes < MAX_CRASHES && self.check_retry(route, upload, Failure::Silent).is_ok() && self.budget.withdraw()
     }
@@ -84,7 +84,8 @@ impl Exchange {
             && self.check_retry(route, upload, Failure::NoSlot).is_ok()
     }
 
-    /// True if the request has crashed as many engines as any may. Those that have just failed it are examined first.
+    /// True if the request has reached the limit of crashed engines. Engines that have just failed the request are
+    /// checked first.
     pub(super) async fn has_crashed_engines(&self, route: &Route) -> bool {
         let tenant = &self.call.tenant;
         let suspects = tenant.failed_deliveries.suspects(route.subject.fingerprint);
@@ -98,7 +99,7 @@ impl Exchange {
 
     async fn reserve_retry(&self, route: &Route, upload: &Upload, failure: Failure) -> Result<(), Obstacle> {
         self.check_retry(route, upload, failure)?;
-        // An engine that got no connection has done no work, and has come to no harm.
+        // A failed connection costs the engine no work and can't have crashed it.
         if failure == Failure::NotConnected {
             return Ok(());
         }

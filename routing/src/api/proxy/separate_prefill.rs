@@ -1,8 +1,8 @@
-//! Runs a request in two steps on separate engines. docs/DISAGGREGATION.md explains it to operators.
+//! Runs a request in two steps on separate engines. See docs/separate-prefill.md.
 //!
-//! vLLM's prefill engine gets the request with a limit of one token, and returns the location of the computed blocks. The
-//! decode engine gets the request with that location, and reads the blocks. The prefill engine frees them after the
-//! read, or when their lease expires. [`concurrent`] has SGLang's protocol.
+//! vLLM's prefill engine receives the request with a limit of one token, and returns the location of the computed
+//! blocks. The decode engine receives the request with that location, and reads the blocks. The prefill engine frees
+//! the blocks after the read, or when their lease expires. [`concurrent`] implements SGLang's protocol.
 
 mod concurrent;
 
@@ -32,7 +32,7 @@ use serde_json::value::RawValue;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Most prefill engines that get one request.
+/// Maximum number of prefill engines that receive one request.
 const MAX_PREFILL_ATTEMPTS: usize = 2;
 /// Limits of the prefill engine's response, which may repeat the prompt, and of its fields.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
@@ -53,9 +53,9 @@ const WITHHELD_ERROR: &str = r#"{"type":"error","error":{"type":"engine_error","
 
 /// The result of the first step.
 pub(super) enum Prefilled {
-    /// The decode engine has yet to get the request.
+    /// The request has not been sent to the decode engine yet.
     Blocks { body: Repeatable, blocks: RemoteBlocks, usage: Value },
-    /// It has had the request from the start.
+    /// The request was sent to the decode engine concurrently with the prefill.
     Sent(BoxFuture<'static, Result<Response, HttpError>>),
     /// The request has ended before its prefill.
     Ended(Result<Response, HttpError>),
@@ -259,8 +259,8 @@ impl Exchange {
         self.count_separate_prefill("decode_failed");
     }
 
-    /// Waits until the decode engine seems to wait for blocks that won't come. Only its metrics can show that for a
-    /// response that is no stream: a request counts as waiting until its blocks have arrived.
+    /// Waits until the decode engine seems to wait for blocks that won't come. For a non-streaming response, only the
+    /// metrics reveal this: the engine reports a request as waiting until its blocks have arrived.
     async fn until_transfer_hangs(&self, route: &Route) {
         let mut checks_without_source = 0;
         let mut idle_checks = 0;

@@ -2,7 +2,7 @@
 
 use crate::keys::ClientId;
 use parking_lot::Mutex;
-use prefixd_net::ledger::Ledger;
+use prefixd_net::caller_usage::CallerUsage;
 use std::sync::Arc;
 
 /// Requests that a key may have for each connection that no request uses.
@@ -10,16 +10,16 @@ const REQUESTS_PER_FREE_CONNECTION: usize = 8;
 
 /// The requests in flight of each key. Clones share them.
 #[derive(Clone, Default)]
-pub(super) struct Shares(Arc<Mutex<Ledger<ClientId>>>);
+pub(super) struct Shares(Arc<Mutex<CallerUsage<ClientId>>>);
 
-/// A request that counts until it is dropped.
+/// A guard that counts one request against its client's share.
 pub(super) struct Share {
     shares: Shares,
     client: ClientId,
 }
 
 impl Shares {
-    /// Counts a request; `None` if its client has its share of so many connections.
+    /// Counts a request. Returns `None` if the client has used up its share of `max_connections`.
     pub(super) fn take(&self, client: ClientId, max_connections: usize) -> Option<Share> {
         let mut requests = self.0.lock();
         let free = max_connections.saturating_sub(requests.total());

@@ -1,7 +1,7 @@
 //! Sends a long prompt as growing prefixes, so that the engine can compute other prompts in between.
 //!
-//! A *slice* is a completion of one token. It finds the previous slice in the engine's prefix cache, and the client's
-//! request finds the last one. Dropping a slice closes its connection, which cancels it.
+//! A *slice* is a one-token completion. Each slice reuses the previous slice from the engine's prefix cache, and the
+//! client's request reuses the last slice. Dropping a slice closes its connection, which cancels the computation.
 
 use crate::api::proxy::exchange::Exchange;
 use crate::api::proxy::prepare::{completion_request, set_priority};
@@ -13,9 +13,9 @@ use prefixd_net::http_client::HttpError;
 use serde::Serialize;
 use std::time::Duration;
 
-/// A slice has at least this part of the tokens before it as new tokens, since the engine parses all of them again.
+/// A slice adds at least the preceding tokens divided by this value, since the engine parses the whole prefix again.
 const MIN_GROWTH_DIVISOR: u32 = 24;
-/// Longest wait for a slice. The rest of the prompt is then sent with the request.
+/// Maximum wait for a slice. The rest of the prompt is then sent with the request.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
@@ -76,14 +76,14 @@ impl<'a> Slicer<'a> {
         self.ids.len() as u32
     }
 
-    /// End of the slice that follows so many tokens; `None` if the request itself is to compute the rest.
+    /// End of the slice that begins at `start`; `None` if the request itself should compute the rest.
     pub(super) fn next_end(self, start: u32) -> Option<u32> {
         let length = SLICE_TOKENS.max(start / MIN_GROWTH_DIVISOR);
         let end = start.checked_add(length)?.checked_next_multiple_of(self.block_tokens)?;
         (end.checked_add(length / 2)? <= self.prompt_tokens()).then_some(end)
     }
 
-    /// Has the engine compute the blocks up to `end`. Returns the cached tokens, if the response has them.
+    /// Sends a slice that computes the blocks up to `end`. Returns the cached tokens, if the response reports them.
     pub(super) async fn send(self, end: u32, priority: u64) -> Result<Option<u32>, SliceError> {
         let result = tokio::time::timeout(TIMEOUT, self.call(end, priority)).await;
         let cached_tokens = result.unwrap_or(Err(SliceError::Unanswered))?;

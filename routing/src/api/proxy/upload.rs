@@ -1,5 +1,5 @@
-//! The body of a request on its way from the client to an engine. Its beginning is read for the choice, and the rest is
-//! streamed. A copy of what was sent allows a retry, as far as there is memory for it.
+//! Forwards a request body from the client to an engine. The start of the body is buffered for routing, and the rest is
+//! streamed. If memory permits, a copy is kept for retries.
 
 use crate::api::proxy::error::ProxyError;
 use crate::api::proxy::incoming::Pieces;
@@ -14,12 +14,12 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-/// Memory that a piece of a copy counts as at least.
+/// Minimum memory charged for each chunk of a copy.
 const MIN_PIECE_BYTES: usize = 256;
 
 /// A body that no engine is getting.
 pub(super) struct Received {
-    /// What has been read.
+    /// The part of the body that has been read.
     pub(super) head: RequestBody,
     /// `None` if that is all.
     rest: Option<Pieces>,
@@ -35,7 +35,7 @@ impl Received {
         self.rest.is_none()
     }
 
-    /// Reads the body as long as it can be parsed. `announced_bytes` is 0 if the client hasn't told its size.
+    /// Reads the body as long as it can be parsed. `announced_bytes` is 0 if the client hasn't declared a length.
     pub(super) async fn read_prompt(&mut self, announced_bytes: usize) -> Result<(), ProxyError> {
         self.head.wait_for_turn(announced_bytes).await;
         while self.head.is_readable()
@@ -114,8 +114,8 @@ impl Upload {
         may_wait
     }
 
-    /// Moves the body into the copy, so the body from [`Upload::start`] must no longer be used. `None`, and no change, if
-    /// the body is incomplete or there is no memory for the copy.
+    /// Moves the body into the copy, so the body from [`Upload::start`] must no longer be used. `None`, and no change,
+    /// if the body is incomplete or there is no memory for the copy.
     pub(super) fn repeatable(&self) -> Option<Repeatable> {
         let state = &mut *self.0.lock();
         let (pieces, memory) = state.copy.as_mut()?;

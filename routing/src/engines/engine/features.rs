@@ -1,4 +1,4 @@
-//! The optional features of one process of an engine: what its settings say, and how it has handled slices and transfers.
+//! The optional features of an engine process, derived from its settings and from the outcomes of slices and transfers.
 
 use crate::engines::engine::Engine;
 use crate::engines::health::Condition;
@@ -18,7 +18,7 @@ const SLICE_BACKOFF: Duration = Duration::from_secs(30);
 const MAX_FAILED_TRANSFERS: u32 = 3;
 const TRANSFER_BACKOFF: Duration = Duration::from_secs(30);
 
-/// What a node knows of an engine's features.
+/// The detected features of an engine.
 #[derive(Debug, Default)]
 pub(crate) struct Features {
     pub(crate) settings: Settings,

@@ -17,7 +17,7 @@ impl Engine {
         self.has_peer_tier.load(Ordering::Relaxed)
     }
 
-    /// The pulls of a rank, or of the only one; `None` without metrics.
+    /// The pull state of a rank, or of the engine's only rank; `None` without metrics.
     pub(crate) fn puller(&self, rank: Option<u32>) -> Option<MappedMutexGuard<'_, Puller>> {
         MutexGuard::try_map(self.state.lock(), |state| state.load.puller(rank)).ok()
     }
@@ -30,8 +30,8 @@ impl Engine {
             && !state.features.pull_source.is_avoided()
     }
 
-    /// Host and port of the tier of a rank; `None` if they are unknown, or could be those of another server.
-    /// `shares_ip` tells whether another engine has the same IP address.
+    /// Host and port of the tier of a rank; `None` if they are unknown, or could belong to another server. `shares_ip`
+    /// returns whether another engine has the same IP address.
     pub(crate) fn peer_address(&self, rank: Option<u32>, shares_ip: impl FnOnce() -> bool) -> Option<(String, u16)> {
         let address = self.features().settings.peer_address.clone()?;
         let rank = rank.or_else(|| self.ranks().first().copied())?;
@@ -39,15 +39,15 @@ impl Engine {
         let problem = match address.host {
             // Peers know each other by the exact text.
             Some(host) if self.is_own_host(&host) => return Some((host, port)),
-            Some(_) => "set the host of its tier p2p to the engine's IP address",
+            Some(_) => "set the host of its p2p tier to the engine's IP address",
             None if self.is_behind_ingress() || shares_ip() => {
-                "it shares its IP address, and only tells the port of its tier p2p with VLLM_SERVER_DEV_MODE=1"
+                "it shares its IP address, and only reports the port of its p2p tier with VLLM_SERVER_DEV_MODE=1"
             }
             None => return Some((self.address.ip().to_string(), port)),
         };
         let was_reported = std::mem::replace(&mut self.features().pull_source.is_address_reported, true);
         if !was_reported {
-            tracing::warn!(engine = %self.id, "no blocks are pulled from an engine: {problem}");
+            tracing::warn!(engine = %self.id, "can't pull blocks from an engine: {problem}");
         }
         None
     }

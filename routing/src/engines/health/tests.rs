@@ -168,3 +168,127 @@ fn a_stalled_engine_loses_new_requests_soon_and_running_ones_late() {
     without_metrics.pass(200, 1_000, None, None);
     assert_eq!(without_metrics.verdict(), (NoProgress, Silence::Short), "it may only be full");
 }
+
+fn caller(key: &str) -> Caller {
+    Caller { authorization: Some(key.into()), model: None }
+}
+
+#[test]
+fn only_a_dead_or_stuck_engine_is_down() {
+    for (found, is_down) in [(Healthy, false), (Asleep, false), (Unreachable, true), (Unhealthy, true), (Hanging, true)]
+    {
+        let Watched { mut health, now, .. } = Watched::new();
+        health.record_probe(found, now);
+        health.record_probe(found, now);
+        assert_eq!(health.was_down_since(now), is_down, "{found:?}");
+        assert!(!health.was_down_since(now + Duration::from_secs(1)), "{found:?}");
+        assert_eq!(health.has_timed_out(), found == Hanging);
+        assert_eq!(health.condition().problem().is_none(), found == Healthy);
+    }
+    let mut stalled = Watched::with_request();
+    let start = stalled.now;
+    for (seconds, is_down) in [(224, false), (1, true)] {
+        stalled.pass(seconds, 0, Some(STUCK), None);
+        assert_eq!(stalled.health.was_down_since(start), is_down);
+    }
+}
+
+#[test]
+fn running_requests_leave_every_kind_of_silent_engine() {
+    let without_work = Some(Activity::default());
+    let without_counter = Some(Activity { counts_tokens: false, ..STUCK });
+    for (found, metrics, seconds) in
+        [(Asleep, None, 45), (Unhealthy, None, 45), (Healthy, without_work, 45), (Healthy, without_counter, 240)]
+    {
+        let mut engine = Watched::with_request();
+        engine.health.record_probe(found, engine.now);
+        for (seconds, expected) in [(seconds - 1, Silence::Short), (1, Silence::Long)] {
+            engine.pass(seconds, 0, metrics, None);
+            assert_eq!(engine.health.silence(engine.now), expected, "{found:?}, {metrics:?}");
+        }
+    }
+}
+
+#[test]
+fn a_restarted_engine_owes_progress_only_for_open_requests() {
+    for (mut engine, expected) in [(Watched::new(), Healthy), (Watched::with_request(), NoProgress)] {
+        engine.pass(10, 0, Some(STUCK), None);
+        engine.health.record_probe(Unreachable, engine.now);
+        engine.health.record_probe(Healthy, engine.now);
+        assert_eq!(engine.health.condition(), Healthy);
+        engine.pass(10, 0, None, None);
+        assert_eq!(engine.health.condition(), expected);
+    }
+}
+
+#[test]
+fn an_unanswered_request_causes_a_canary_unless_the_engine_has_no_work() {
+    let without_work = Some(Activity { has_work: false, ..STUCK });
+    let without_counter = Some(Activity { counts_tokens: false, ..STUCK });
+    for (was_unanswered, metrics, canaries) in
+        [(false, None, 0), (true, None, 1), (true, without_counter, 1), (true, without_work, 0)]
+    {
+        let mut engine = Watched::with_request();
+        engine.health.close_request(was_unanswered);
+        engine.pass(10, 0, metrics, None);
+        assert_eq!(engine.canaries, canaries, "{was_unanswered}, {metrics:?}");
+    }
+}
+
+#[test]
+fn a_refused_canary_confirms_a_stall_only_if_it_is_recent_and_the_metrics_agree() {
+    let mut full = Watched::with_request();
+    for _ in 0..20 {
+        full.pass(1, 0, None, Some(Canary::Refused));
+        assert_eq!(full.health.condition(), Healthy);
+    }
+    assert_eq!(full.canaries, 4, "one canary in five seconds");
+    let mut refused_earlier = Watched::with_request();
+    refused_earlier.health.record_canary(Canary::Refused, refused_earlier.now);
+    refused_earlier.pass(4, 0, Some(STUCK), None);
+    assert_eq!(refused_earlier.health.condition(), Healthy);
+}
+
+#[test]
+fn a_stall_outlasts_a_canary_that_does_not_pass() {
+    for (mut engine, result) in [(Watched::new(), Canary::Unanswered), (Watched::with_request(), Canary::Refused)] {
+        engine.pass(10, 0, Some(STUCK), None);
+        engine.health.record_canary(result, engine.now);
+        assert_eq!(engine.health.condition(), NoProgress, "{result:?}");
+    }
+}
+
+#[test]
+fn a_canary_uses_the_key_of_the_oldest_silent_request() {
+    let mut engine = Watched::new();
+    engine.pass(1, 0, Some(STUCK), None);
+    assert!(engine.health.open_request(&caller("first"), engine.now));
+    assert!(!engine.health.open_request(&caller("second"), engine.now));
+    assert_eq!(engine.health.caller(), &caller("first"));
+}
+
+#[test]
+fn other_clients_do_not_replace_the_key_that_made_an_engine_suspect() {
+    let eject = |health: &mut Health, caller: &Caller| {
+        health.record_failure(caller);
+        health.record_canary(Canary::Failed, Instant::now());
+    };
+    let causes: [fn(&mut Health, &Caller); 3] = [Health::record_failure, Health::record_lost_request, eject];
+    for cause in causes {
+        let Watched { mut health, now, .. } = Watched::new();
+        cause(&mut health, &caller("first"));
+        health.open_request(&caller("second"), now);
+        health.close_request(false);
+        health.record_lost_request(&caller("third"));
+        assert_eq!(health.caller(), &caller("first"));
+    }
+}
+
+#[test]
+fn the_prefill_time_rises_at_once_and_falls_slowly() {
+    let mut health = Health::default();
+    for (measured, expected) in [(2, 2), (9, 9), (1, 8)] {
+        health.record_prefill(1_000, Duration::from_secs(measured));
+        assert_eq!(health.time_to_compute(1_000), Duration::from_secs(expected));
+    }
+}

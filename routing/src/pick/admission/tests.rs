@@ -1,11 +1,12 @@
-use crate::pick::{Candidate, Claim, Ledger, Mark, Progress, Request, RequestId, Role, capacity_tokens};
+use super::{EngineState, MAX_WAITING, Queue, Reservations, Room, Wait, Waiting, rooms};
+use crate::pick::{Candidate, Claim, HashedPrefix, Ledger, Progress, Request, RequestId, Role, capacity_tokens};
 
 const SECOND: u64 = 1_000_000;
 /// Tokens of the system prompt of all conversations, and of the cache.
 const SYSTEM: u32 = 10_000;
 const CAPACITY: u32 = 100_000;
 
-/// One engine, an owner, and another node that hears the bookings.
+/// One engine, an owner, and another node that hears the assignments.
 #[derive(Default)]
 struct Site {
     owner: Ledger,
@@ -19,9 +20,24 @@ struct Site {
 /// A turn of a conversation that has so many thousand tokens after the system prompt.
 fn turn(conversation: u64, thousands: u32) -> Claim {
     let tokens = SYSTEM + 1_000 * thousands;
-    let mark = |at: u32| Mark { tokens: at, hash: u64::from(at) + if at > SYSTEM { conversation << 32 } else { 0 } };
-    let outline = (500..tokens).step_by(500).map(mark).collect();
+    let prefix =
+        |at: u32| HashedPrefix { tokens: at, hash: u64::from(at) + if at > SYSTEM { conversation << 32 } else { 0 } };
+    let outline = (500..tokens).step_by(500).map(prefix).collect();
     Claim { outline, tokens, digest: conversation, may_wait: true, ..Claim::default() }
+}
+
+fn candidate(capacity_tokens: u32) -> Candidate {
+    Candidate {
+        engine: "e".into(),
+        role: Role::Both,
+        reports_cache: false,
+        cached_tokens: 0,
+        load_tokens: 0,
+        pull: Default::default(),
+        slots: Default::default(),
+        order: Default::default(),
+        capacity_tokens,
+    }
 }
 
 impl Site {
@@ -43,22 +59,10 @@ impl Site {
         self.now_us += 1_000;
         let id = RequestId { origin: 0, number: self.requests };
         let request = Request { id, tokens: claim.tokens, claim, ..Request::default() };
-        let engine = "e".into();
-        let role = Role::Both;
-        let candidates = [Candidate {
-            engine,
-            role,
-            reports_cache: self.reports_cache,
-            cached_tokens: 0,
-            load_tokens: 0,
-            pull: Default::default(),
-            slots: Default::default(),
-            order: Default::default(),
-            capacity_tokens,
-        }];
+        let candidates = [Candidate { reports_cache: self.reports_cache, ..candidate(capacity_tokens) }];
         let Ok(choice) = self.owner.admit(self.now_us, &request, &candidates, |_, _, _| false) else { return false };
         for ledger in [&mut self.owner, &mut self.other] {
-            ledger.book(self.now_us, choice.unwrap().booking(&request, &candidates).unwrap());
+            ledger.assign(self.now_us, choice.unwrap().assignment(&request, &candidates).unwrap());
             ledger.update(self.now_us, id, &Progress::Ended);
         }
         true
@@ -145,7 +149,7 @@ fn a_request_that_is_no_longer_asked_for_leaves_the_queue() {
 }
 
 #[test]
-fn a_long_running_conversation_gives_up_its_place_on_all_nodes() {
+fn a_long_running_conversation_gives_up_its_reservation_on_all_nodes() {
     let mut site = Site::full();
     let overdue = Claim { waited_us: 200 * SECOND, ..turn(4, 20) };
     assert!(!site.admits(overdue.clone()), "nobody has run for long");
@@ -170,10 +174,10 @@ fn a_conversation_that_was_evicted_queues_again() {
 }
 
 #[test]
-fn a_new_node_continues_with_the_same_places() {
+fn a_new_node_continues_with_the_same_reservations() {
     let mut site = Site::full();
     let mut new = Ledger::default();
-    site.owner.places().cloned().for_each(|place| new.restore_place(site.now_us, place));
+    site.owner.reservations().cloned().for_each(|reservation| new.restore_reservation(site.now_us, reservation));
     site.owner = new;
     assert_eq!([4, 1].map(|conversation| site.admits(turn(conversation, 21))), [false, true]);
 }
@@ -197,4 +201,102 @@ fn a_small_first_turn_gives_no_right_to_a_large_second_one() {
     assert!(!site.admits(turn(4, 20)));
     assert!(site.admits(turn(5, 1)));
     assert!(!site.admits(turn(5, 20)));
+}
+
+/// The state of an engine that has work.
+fn busy(candidate: &Candidate) -> EngineState {
+    EngineState { cached_tokens: candidate.cached_tokens, is_idle: false }
+}
+
+/// A queue of requests of client 0, each of which needs the whole cache. Their digests are their times of arrival.
+fn queue_of(requests: u64) -> Queue {
+    let mut queue = Queue::default();
+    for since_us in 0..requests {
+        let need = CAPACITY.into();
+        let waiting =
+            Waiting { pool: 0, client: 0, priority: 0, engine: "e".into(), need, since_us, expires_us: u64::MAX };
+        queue.0.insert(since_us, waiting);
+    }
+    queue
+}
+
+fn ask(queue: &mut Queue, claim: &Claim) -> Result<Option<Vec<usize>>, Wait> {
+    queue.admit(SECOND, &Reservations::default(), claim, &[candidate(CAPACITY)], busy)
+}
+
+#[test]
+fn a_request_asks_less_often_the_more_requests_are_ahead() {
+    for (ahead, retry_us) in [(1, SECOND / 5), (9, SECOND), (50, 2 * SECOND)] {
+        assert_eq!(ask(&mut queue_of(ahead), &turn(100, 20)), Err(Wait { retry_us, waited_us: 0 }));
+    }
+}
+
+#[test]
+fn a_full_queue_drops_the_newest_request_of_the_largest_client() {
+    let last = MAX_WAITING as u64 - 2;
+    let mut queue = queue_of(last + 1);
+    let claims = [1, 2].map(|client| Claim { client, ..turn(last + client, 20) });
+    for claim in &claims {
+        assert!(ask(&mut queue, claim).is_err());
+        assert_eq!(queue.0.len(), MAX_WAITING);
+    }
+    assert!(!queue.0.contains_key(&last));
+    queue.remove(&claims[1]);
+    assert_eq!(queue.0.len(), MAX_WAITING - 1);
+}
+
+#[test]
+fn an_overdue_request_yields_to_a_newer_request_with_a_higher_priority() {
+    let mut queue = queue_of(2);
+    queue.0.remove(&0);
+    let overdue = Claim { waited_us: 200 * SECOND, ..turn(100, 20) };
+    assert!(ask(&mut queue, &overdue).is_ok());
+    queue.0.get_mut(&1).unwrap().priority = 1;
+    assert!(ask(&mut queue, &overdue).is_err());
+}
+
+#[test]
+fn only_moderate_growth_and_cached_prompts_pass_the_queue() {
+    for (case, has_reservation, live, cached_tokens, used, expected) in [
+        ("grows by half", true, 20_000.0, 0, 80_000.0, true),
+        ("grows by more", true, 19_000.0, 0, 80_000.0, false),
+        ("is mostly cached", false, 0.0, 24_000, 80_000.0, true),
+        ("is partly cached", false, 0.0, 23_000, 80_000.0, false),
+        ("exceeds the high watermark", false, 0.0, 24_000, 81_000.0, false),
+    ] {
+        let state = EngineState { cached_tokens, is_idle: false };
+        let capacity = CAPACITY.into();
+        let room = Room { at: 0, capacity, used, reserved: 0.0, need: 10_000.0, live, was_evicted: false, state };
+        assert_eq!(room.admits(&turn(1, 20), has_reservation, 1, 0.0).is_some(), expected, "{case}");
+    }
+}
+
+#[test]
+fn a_conversation_that_is_mostly_cached_keeps_its_reservation() {
+    let mut site = Site::full();
+    let claim = turn(1, 21);
+    let request = Request { tokens: claim.tokens, claim, ..Request::default() };
+    for (cached_tokens, expected) in [(24_500, true), (22_000, false)] {
+        let candidates = [Candidate { reports_cache: true, cached_tokens, ..candidate(CAPACITY) }];
+        assert_eq!(site.owner.admit(site.now_us, &request, &candidates, |_, _, _| false).is_ok(), expected);
+    }
+}
+
+#[test]
+fn a_request_may_use_engines_with_room_and_all_prefill_engines() {
+    let mut queue = queue_of(1);
+    queue.0.get_mut(&0).unwrap().need = 1_000.0;
+    let prefill = Candidate { role: Role::Prefill, ..candidate(1_000) };
+    let unknown_capacity = candidate(0);
+    let candidates = [candidate(1_000), candidate(CAPACITY), unknown_capacity, prefill];
+    let allowed = queue.admit(SECOND, &Reservations::default(), &turn(1, 20), &candidates, busy);
+    assert_eq!(allowed, Ok(Some(vec![1, 2, 3])));
+}
+
+#[test]
+fn a_request_that_seems_larger_than_the_cache_needs_a_quarter_of_it() {
+    for (thousands, need) in [(90, 100_000.0), (91, 25_000.0)] {
+        let rooms = rooms(&Reservations::default(), &turn(1, thousands), &[candidate(CAPACITY)], busy).unwrap();
+        assert_eq!(rooms[0].need, need);
+    }
 }

@@ -7,7 +7,7 @@ use hashbrown::HashSet;
 
 impl EngineWork {
     /// Takes a prompt out of the queue, or records the progress of a prompt that is deferred already.
-    pub(in crate::pick) fn defer(&mut self, now_us: u64, id: RequestId, deferral: Deferral, typical_pace: f64) {
+    pub(in crate::pick) fn defer(&mut self, now_us: u64, id: RequestId, deferral: Deferral, typical_token_time: f64) {
         if !self.deferred.has_room_for(id) {
             return;
         }
@@ -18,8 +18,8 @@ impl EngineWork {
             self.parked.push(queued);
         }
         if let Some(timed) = self.deferred.set(now_us, id, deferral) {
-            let expected = self.pace.us_per_token(now_us, typical_pace);
-            self.pace.add(now_us, timed.tokens, timed.took_us, expected);
+            let expected = self.token_time.us_per_token(now_us, typical_token_time);
+            self.token_time.add(now_us, timed.tokens, timed.took_us, expected);
             self.has_computed = true;
         }
     }
@@ -36,13 +36,13 @@ impl EngineWork {
     }
 
     /// Estimated microseconds until the next part of a held prompt is due; 0 if it is due now.
-    pub(in crate::pick) fn hold_us(&self, now_us: u64, id: RequestId, typical_pace: f64) -> u64 {
+    pub(in crate::pick) fn hold_us(&self, now_us: u64, id: RequestId, typical_token_time: f64) -> u64 {
         let Some(unsent) = self.deferred.unsent_before(now_us, id) else { return 0 };
-        // With a guessed pace, the engine could be idle while prompts are held.
-        if !self.pace.is_measured(now_us) {
+        // With a guessed time per token, the engine could be idle while prompts are held.
+        if !self.token_time.is_measured(now_us) {
             return 0;
         }
-        let us_per_token = self.pace.us_per_token(now_us, typical_pace);
+        let us_per_token = self.token_time.us_per_token(now_us, typical_token_time);
         if self.deferred.is_overdue(now_us, id) {
             return (unsent * us_per_token) as u64;
         }
@@ -52,14 +52,14 @@ impl EngineWork {
         ((unsent + excess) * us_per_token) as u64
     }
 
-    /// The deferred prompt that has yet to compute a long beginning of a request.
+    /// The deferred prompt that has yet to compute a long prefix of a request.
     pub(in crate::pick) fn shared_prefix(&self, now_us: u64, request: &Request) -> Option<SharedPrefix> {
         if self.parked.is_empty() {
             return None;
         }
-        let hashes: HashSet<u64> = request.marks.iter().map(|mark| mark.hash).collect();
-        for earlier in self.parked.iter().map(|queued| &queued.booking.request) {
-            let shared = earlier.marks.iter().take_while(|mark| hashes.contains(&mark.hash)).last();
+        let hashes: HashSet<u64> = request.prefixes.iter().map(|prefix| prefix.hash).collect();
+        for earlier in self.parked.iter().map(|queued| &queued.assignment.request) {
+            let shared = earlier.prefixes.iter().take_while(|prefix| hashes.contains(&prefix.hash)).last();
             let Some(shared) = shared.filter(|_| earlier.adapter == request.adapter) else { continue };
             let later_tokens = earlier.claim.tokens.max(earlier.tokens).saturating_sub(shared.tokens);
             let prefix = SharedPrefix { id: earlier.id, later_tokens };
@@ -70,13 +70,19 @@ impl EngineWork {
         None
     }
 
-    /// What a new prompt with so many uncached tokens would overtake.
-    pub(in crate::pick) fn overtaken(&self, now_us: u64, tokens: u32, typical_pace: f64, order: Order) -> Overtaken {
+    /// The work that a new prompt with `tokens` uncached tokens would overtake.
+    pub(in crate::pick) fn overtaken(
+        &self,
+        now_us: u64,
+        tokens: u32,
+        typical_token_time: f64,
+        order: Order,
+    ) -> Overtaken {
         if order == Order::Unchanged {
             return Overtaken::default();
         }
-        let deadline_us = deadline_us(now_us, tokens, typical_pace);
-        let mut overtaken = self.deferred.overtaken(now_us, deadline_us, typical_pace);
+        let deadline_us = deadline_us(now_us, tokens, typical_token_time);
+        let mut overtaken = self.deferred.overtaken(now_us, deadline_us, typical_token_time);
         for queued in self.queue.range(self.position_for(deadline_us, order)..) {
             overtaken.prompts += 1.0;
             overtaken.tokens += queued.remaining;
@@ -94,7 +100,7 @@ impl EngineWork {
     }
 
     pub(super) fn unpark(&mut self, id: RequestId) -> Option<Queued> {
-        let position = self.parked.iter().position(|queued| queued.booking.request.id == id)?;
+        let position = self.parked.iter().position(|queued| queued.assignment.request.id == id)?;
         Some(self.parked.swap_remove(position))
     }
 }

@@ -1,4 +1,4 @@
-//! What the proxy asks a ledger in order to hold and slice prompts.
+//! Ledger queries with which the proxy holds and slices prompts.
 
 use crate::pick::input::{Candidate, Order, Request, RequestId};
 use crate::pick::ledger::{Ledger, SHORT_REQUEST_SECONDS};
@@ -10,14 +10,14 @@ const MIN_EXPECTED_REQUESTS: f64 = 0.05;
 
 impl Ledger {
     /// Microseconds for a token on a typical engine in the pool of an engine.
-    pub(crate) fn pace_of_pool(&mut self, now_us: u64, engine: &str) -> f64 {
-        self.typical_pace(now_us, self.pool_of(Some(engine)))
+    pub(crate) fn token_time_of_pool(&mut self, now_us: u64, engine: &str) -> f64 {
+        self.typical_token_time(now_us, self.pool_of(Some(engine)))
     }
 
-    /// True if a short request is likely enough to arrive at an engine while it computes so many tokens.
+    /// True if a short request is likely enough to arrive at an engine while it computes `tokens` tokens.
     pub(crate) fn would_slices_help(&mut self, now_us: u64, engine: &str, tokens: u32) -> bool {
         let pool = self.pool_of(Some(engine));
-        let seconds = f64::from(tokens) * self.typical_pace(now_us, pool) / 1e6;
+        let seconds = f64::from(tokens) * self.typical_token_time(now_us, pool) / 1e6;
         let engines = self.engines.values().filter(|engine| engine.pool == pool).count().max(1);
         let requests_per_second = self.pool(pool).short_requests.at(now_us) / SHORT_REQUEST_SECONDS as f64;
         seconds * requests_per_second / engines as f64 >= MIN_EXPECTED_REQUESTS
@@ -27,13 +27,13 @@ impl Ledger {
     /// [`Ledger::choose`].
     pub(crate) fn hold_us(&mut self, now_us: u64, id: RequestId, is_cached: impl Fn(&str, &str, u64) -> bool) -> u64 {
         let Some(name) = self.requests.get(&id).map(|entry| Arc::clone(&entry.engine)) else { return 0 };
-        let typical_pace = self.pace_of_pool(now_us, &name);
+        let typical_token_time = self.token_time_of_pool(now_us, &name);
         let engine = self.engine(&name);
-        engine.advance(now_us, typical_pace, |adapter, block| is_cached(&name, adapter, block));
-        engine.hold_us(now_us, id, typical_pace)
+        engine.advance(now_us, typical_token_time, |adapter, block| is_cached(&name, adapter, block));
+        engine.hold_us(now_us, id, typical_token_time)
     }
 
-    /// The deferred prompt on an engine that has yet to compute a long beginning of a request.
+    /// The deferred prompt on an engine that has yet to compute a long prefix of a request.
     pub(crate) fn shared_prefix(&self, now_us: u64, engine: &str, request: &Request) -> Option<SharedPrefix> {
         self.engines.get(engine)?.shared_prefix(now_us, request)
     }
@@ -43,8 +43,8 @@ impl Ledger {
         self.engines.get(engine).is_some_and(|engine| engine.deferred.missing_tokens(now_us, prefix) > 0)
     }
 
-    /// Without events, the cost counts only the beginning of a long prompt. The estimate that operators see for the chosen
-    /// engine assumes that half of an unanswered prompt is left.
+    /// Without events, the cost counts only the beginning of a long prompt. The estimate that operators see for the
+    /// chosen engine assumes that half of an unanswered prompt is left.
     pub(super) fn add_unseen_prefill_to_estimate(&mut self, chosen: &Candidate) {
         if !chosen.reports_cache
             && chosen.order == Order::Unchanged
@@ -76,7 +76,7 @@ mod tests {
 
     const NOW_US: u64 = 1_000_000;
 
-    /// Books a prompt of 32,000 tokens on the first engine, of which that engine has some.
+    /// Assigns a prompt of 32,000 tokens on the first engine, of which that engine has some.
     fn defer(ledger: &mut Ledger, origin: u64, deadline_us: u64, sent_tokens: u32) -> RequestId {
         let fleet = Fleet::new(1);
         let prompt = blocks(0, origin, 2_000);
@@ -84,8 +84,8 @@ mod tests {
         let request = Request { id, ..request(&prompt) };
         let candidates = fleet.candidates(&prompt);
         let choice = ledger.choose(NOW_US, &request, &candidates, fleet.is_cached()).unwrap();
-        ledger.book(NOW_US, choice.booking(&request, &candidates).unwrap());
-        ledger.update(NOW_US, id, &Progress::Followed);
+        ledger.assign(NOW_US, choice.assignment(&request, &candidates).unwrap());
+        ledger.update(NOW_US, id, &Progress::Tracked);
         let unsent_tokens = 32_000 - sent_tokens;
         let deferral =
             Deferral { deadline_us, remaining_tokens: 32_000, unsent_tokens, repeated_tokens: sent_tokens.into() };
@@ -96,7 +96,7 @@ mod tests {
     /// A ledger whose first engine takes 100 µs for a token.
     fn measured() -> Ledger {
         let mut ledger = Ledger::default();
-        let history = History { pace_weight: 1e9, pace_product: 1e11, ..History::default() };
+        let history = History { token_time_weight: 1e9, token_time_product: 1e11, ..History::default() };
         ledger.merge_history(NOW_US, &Fleet::new(1).names[0], history);
         ledger
     }

@@ -32,10 +32,10 @@ fn a_conversation_moves_only_if_pulling_is_faster_than_waiting() {
 }
 
 #[test]
-fn neither_a_pull_nor_a_prompt_behind_it_changes_the_pace() {
+fn neither_a_pull_nor_a_prompt_behind_it_changes_the_token_time() {
     let mut pool = Pool::new(1);
     let [pulled, behind, later] = [1, 2, 3].map(|name| blocks(0, name, 1_500));
-    let is_timed = |pool: &Pool| pool.ledger.histories(pool.now_us)[0].1.pace_weight > 0.0;
+    let is_timed = |pool: &Pool| pool.ledger.histories(pool.now_us)[0].1.token_time_weight > 0.0;
     pick(&mut pool, &pulled, 400_000);
     pool.pick(&behind);
     pool.computed(0, &pulled);

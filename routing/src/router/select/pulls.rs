@@ -1,4 +1,4 @@
-//! Finds the peer from which candidates could pull the beginning of a prompt. The ledger decides whether one does.
+//! Finds the peer from which candidates could pull a prefix of a prompt. The ledger decides whether to pull.
 
 use crate::IndexView;
 use crate::engines::filter::Replicas;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 /// Fewest tokens that are worth the risk of a pull.
 const MIN_PULL_TOKENS: u32 = 256;
-/// Most holders whose offloaded blocks are looked up.
+/// Maximum number of holders whose offloaded blocks are looked up.
 const MAX_EXAMINED: usize = 4;
 
 pub(super) fn peers(replicas: &[Arc<Replica>]) -> Replicas {
@@ -48,7 +48,7 @@ impl Candidates {
         Some(source)
     }
 
-    /// The peer that has offloaded most of a sequence; a random one of several.
+    /// The peer that has offloaded most of a sequence. Ties are broken at random.
     fn best_source(&self, index: &IndexView, sequence: &Matches) -> Option<PullSource> {
         let mut holders = self.held_by_peers(index, sequence);
         holders.retain(|held| held.tokens >= MIN_PULL_TOKENS && held.replica.engine.serves_pulls());
@@ -107,7 +107,7 @@ impl Candidates {
     }
 }
 
-/// The beginning of a sequence that a peer has in any tier.
+/// A prefix of a sequence that a peer has in any tier.
 struct Held<'a> {
     replica: &'a Arc<Replica>,
     tokens: u32,

@@ -22,7 +22,7 @@ pub enum RenderError {
     /// The model has no chat template.
     #[error("the model has no chat template")]
     NoTemplate,
-    /// The messages aren't those of the OpenAI API, or have more than text.
+    /// The messages don't conform to the OpenAI API, or contain non-text content.
     #[error("{0}")]
     Messages(String),
     /// The template refuses the messages, needs too many steps, or uses something that isn't supported.

@@ -66,7 +66,7 @@ impl LocalModel {
         self.encode(&self.render(chat)?, false)
     }
 
-    /// Text of a chat, as the model gets it.
+    /// Renders a chat into the model's input text.
     ///
     /// # Errors
     /// The model has no template, or it can't render the chat.

@@ -7,11 +7,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-/// Maximum number of slashes in the name of a model. Also ends the search if a symbolic link points to a folder above it.
+/// Maximum number of slashes in the name of a model. Also ends the search if a symbolic link points to a folder above
+/// it.
 const MAX_SLASHES: usize = 4;
 
-/// Models of a folder, in memory. The name of a model is its path below the folder: `Qwen/Qwen3-8B` is in `FOLDER/Qwen/Qwen3-8B`.
-/// A symbolic link gives a model a second name, without loading it twice.
+/// Models of a folder, in memory. The name of a model is its path below the folder: `Qwen/Qwen3-8B` is in
+/// `FOLDER/Qwen/Qwen3-8B`. A symbolic link gives a model a second name, without loading it twice.
 #[derive(Clone, Debug, Default)]
 pub struct LocalModels {
     models: BTreeMap<String, Arc<LocalModel>>,

@@ -1,5 +1,6 @@
-//! Messages as chat templates get them from engines, which differ from those of the OpenAI API: contents are texts or lists of texts, as the
-//! template expects them, arguments of tool calls are objects, and templates that don't know the role `developer` get `system`.
+//! Converts OpenAI messages to the form that engines pass to chat templates. Content becomes a string or a list,
+//! depending on the template. Tool call arguments become objects. The role `developer` becomes `system` unless the
+//! template supports it.
 
 use crate::tokenize::local::RenderError;
 use serde::Serialize;
@@ -67,7 +68,7 @@ pub(super) fn prepare(messages: &Value, renderable: Renderable) -> Result<Vec<Me
 impl<'a> Message<'a> {
     fn new(message: &'a Value, renderable: Renderable) -> Result<Self, String> {
         let text = |key: &str| message.get(key).and_then(Value::as_str);
-        let role = text("role").ok_or(".role is not a text")?;
+        let role = text("role").ok_or(".role is not a string")?;
         let content = message.get("content").unwrap_or(&Value::Null);
         let has_parts = renderable.parts && (content.is_array() || !renderable.texts);
         let texts = texts(content)?;
@@ -134,7 +135,7 @@ fn texts(content: &Value) -> Result<Vec<&str>, String> {
         Value::Null => Ok(Vec::new()),
         Value::String(text) => Ok(vec![text]),
         Value::Array(parts) => parts.iter().map(part_text).collect(),
-        _ => Err(".content is neither a text nor a list".into()),
+        _ => Err(".content is neither a string nor a list".into()),
     }
 }
 
@@ -172,7 +173,7 @@ fn tool_calls(message: &Value) -> Option<Vec<Value>> {
     Some(calls).filter(|calls| !calls.is_empty())
 }
 
-/// Tools as templates get them from vLLM: with all fields that the API has, in its order.
+/// Converts tools to the form that vLLM passes to templates: with all API fields, in the API's order.
 pub(super) fn prepare_tools(tools: &Value) -> Value {
     let tool = |tool: &Value| {
         let mut tool = ordered(tool, &["type", "function"], &["defer_loading"]);

@@ -1,9 +1,9 @@
-//! Turns chats and prompts into the token ids that an engine computes for them, with the files of its model: `tokenizer.json` and
-//! the chat template, as Hugging Face publishes them.
+//! Turns chats and prompts into the token ids that an engine computes for them, with the files of its model:
+//! `tokenizer.json` and the chat template, as Hugging Face publishes them.
 //!
-//! Messages are prepared as vLLM does it. Where another engine or a later version differs, the ids differ too, from there on. Lookups
-//! then match a shorter prefix, and never a wrong one. Models whose engine has a renderer of its own instead of a template (Mistral,
-//! gpt-oss, DeepSeek V3.2 and later) can only be rendered by the engine.
+//! Messages are prepared as vLLM does it. Where another engine or a later version differs, the ids differ too, from
+//! there on. Lookups then match a shorter prefix, and never a wrong one. Models whose engine has a renderer of its own
+//! instead of a template (Mistral, gpt-oss, DeepSeek V3.2 and later) can only be rendered by the engine.
 
 mod chat;
 mod chat_template;

@@ -1,4 +1,5 @@
-//! Prompt templates of tenants. Their text depends only on the template and the variables: there is no clock and nothing random.
+//! Prompt templates of tenants. Their text depends only on the template and the variables: there is no clock and
+//! nothing random.
 
 use crate::tokenize::local::RenderError;
 use crate::tokenize::local::jinja;

@@ -179,7 +179,8 @@ async fn get_overview(State(state): State<InternalState>, request: Request) -> R
     check_method(&request, &[Method::GET], "GET")?;
     state.node()?;
     let window = if request.uri().query() == Some("window=hour") { Window::Hour } else { Window::Recent };
-    let overview = state.overviews.latest(window).await.ok_or_else(|| internal_error("could not make the overview"))?;
+    let overview =
+        state.overviews.latest(window).await.ok_or_else(|| internal_error("could not build the overview"))?;
     Ok(json_response(overview.json))
 }
 

@@ -133,10 +133,10 @@ function showTraffic({ interval_s, asked, matched, engines_queried: queried, eng
   const next = overview.latest.length ? $("explain") : $("proxy");
   if ($("lookups").nextElementSibling !== next) next.before($("lookups"));
   $("share").textContent = queried ? percent(found / queried) : all ? percent(cached / all) : "–";
-  const counted = queried ? ` The engines themselves found ${percent(found / queried)} of ${compact.format(queried)} prompt tokens in their caches.` : "";
+  const counted = queried ? ` The engines found ${percent(found / queried)} of ${compact.format(queried)} prompt tokens in their caches.` : "";
   $("traffic").textContent = (all
-    ? `In the last hour ${overview.node} was asked about ${compact.format(all)} prompt tokens. It predicted ${percent(cached / all)} of them to be cached.`
-    : `No client or gateway has asked ${overview.node} in the last hour.`) + counted;
+    ? `In the last hour ${overview.node} looked up ${compact.format(all)} prompt tokens. It predicted ${percent(cached / all)} of these tokens to be cached.`
+    : `No client or gateway has sent requests to ${overview.node} in the last hour.`) + counted;
   $("lookup-chart").hidden = !all;
   const times = asked.map((_, i) => Math.floor(Date.now() / 1000) - (asked.length - 1 - i) * interval_s);
   const first = Math.max(0, asked.findIndex((tokens) => tokens > 0) - 1);
@@ -168,7 +168,7 @@ function showNodes({ nodes, verdict }) {
   if (!isWrong && card.nextElementSibling) $("overview").append(card);
 }
 
-function showVerdict({ level, title, summary, next_step: step }) {
+function showSummary({ level, title, summary, next_step: step }) {
   $("verdict").className = `verdict ${SIGNS[level] ?? ""}`;
   // Screen readers announce each change of these texts.
   const texts = { title, summary, "next-step": step };
@@ -194,7 +194,7 @@ function show(received) {
   $("overview").hidden = false;
   $("sign-in").hidden = true;
   $("updated").textContent = `${overview.node}, release ${overview.release}`;
-  showVerdict(overview.verdict);
+  showSummary(overview.verdict);
   showTraffic(overview.traffic);
   showRequests(overview);
   showEvents(overview.events);
@@ -220,13 +220,13 @@ function askForToken(error) {
   $("overview").hidden = true;
   $("request").close();
   $("sign-out").hidden = true;
-  const summary = "The state of the cluster is for holders of a controller token. This browser tab remembers it until you close it.";
-  showVerdict({ level: "", title: "Sign in", summary, next_step: "" });
+  const summary = "Enter a controller token to view the cluster. The token is stored until you close this tab.";
+  showSummary({ level: "", title: "Sign in", summary, next_step: "" });
   if ($("sign-in").hidden) {
     $("sign-in").hidden = false;
     $("token").focus();
   }
-  if (hadToken) $("sign-in-error").textContent = error.status === 403 ? "This token is for another purpose." : "The node doesn't know this token.";
+  if (hadToken) $("sign-in-error").textContent = error.status === 403 ? "This token is not a controller token." : "The node doesn't know this token.";
 }
 
 async function refresh() {
@@ -239,7 +239,7 @@ async function refresh() {
       if (error.status === 401 || error.status === 403) return askForToken(error);
       const [level, title] = error.status ? ["not_ready", "This node is not ready"] : ["writes_down", "No answer from this node"];
       const summary = error.status ? error.message : "Is the node running, and can this browser reach it?";
-      showVerdict({ level, title, summary, next_step: overview ? "The figures below are old." : "" });
+      showSummary({ level, title, summary, next_step: overview ? "The figures below are stale." : "" });
     }
   }
   // Another refresh may have ended meanwhile.
@@ -263,7 +263,7 @@ async function explain() {
   const [kind, prompt] = [$("kind").value, $("prompt").value];
   if (kind === "tokens") {
     request.token_ids = prompt.split(/[\s,[\]]+/).filter(Boolean).map(Number);
-    if (!request.token_ids.every(Number.isInteger)) throw new Error("Token ids are whole numbers, separated by commas or spaces.");
+    if (!request.token_ids.every(Number.isInteger)) throw new Error("Token ids must be integers, separated by commas or spaces.");
   } else {
     request.prompt_text = prompt;
   }

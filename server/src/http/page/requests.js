@@ -59,7 +59,7 @@ function showFigures({ seconds, totals, wait_p50_us, wait_p95_us, engines_found,
   if (totals.unconfirmed_tokens) note += engines_queried ? ", predicted" : ", an unconfirmed prediction";
   if (totals.unconfirmed_tokens && engines_queried) note += `; the engines found ${percent(engines_found / engines_queried)}`;
   showFigure("cached", known(cachedShare(totals), percent), note);
-  if (!totals.prompt_tokens) return showFigure("helping", "–", "No prompt has been answered");
+  if (!totals.prompt_tokens) return showFigure("helping", "–", "No completed requests yet");
   // A prediction counts only as far as the engines' own metrics bear it out.
   const confirmed = totals.unconfirmed_tokens && engines_queried ? engines_found / engines_queried : 1;
   const points = (fraction) => Math.round(100 * Math.min(fraction, confirmed));
@@ -92,7 +92,7 @@ function showCauses({ causes, advice, totals }) {
   update("causes", ...causes.map(item));
   let summary = `${compact.format(computed)} of ${plural(totals.prompt_tokens, "prompt token")}.`;
   if (totals.saved_by_twice_the_cache) summary += ` Twice the cache would have saved about ${compact.format(totals.saved_by_twice_the_cache)}.`;
-  if (totals.unconfirmed_tokens) summary += ` Without KV events, misses among ${compact.format(totals.unconfirmed_tokens)} others can't be seen.`;
+  if (totals.unconfirmed_tokens) summary += ` Without KV events, misses among ${compact.format(totals.unconfirmed_tokens)} other tokens can't be detected.`;
   update("causes-summary", summary);
   $("advice").hidden = !advice;
   if (!advice) return;

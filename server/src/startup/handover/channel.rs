@@ -116,3 +116,35 @@ pub(super) fn read_frames(fd: OwnedFd) -> io::Result<Frames> {
     let reader = LengthDelimitedCodec::builder().new_read(UnixStream::from_std(fd.into())?);
     Ok(reader.scan((), |(), frame| std::future::ready(frame.ok().map(Bytes::from))).boxed())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use prefixd_test_support::fixtures::{live_state_frames, releases};
+    use std::fs;
+    use tokio::io::AsyncWriteExt;
+
+    #[test]
+    fn reads_the_messages_of_released_versions() {
+        for release in releases() {
+            let lines = fs::read_to_string(release.join("handover.jsonl")).unwrap();
+            let messages: Vec<Message> = lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+            let Message::Offer { node_name, ports, is_ready: true } = &messages[0] else { panic!("{messages:?}") };
+            let flags: Vec<&str> = ports.iter().map(|port| port.flag.as_str()).collect();
+            assert_eq!(node_name, "fixture");
+            assert_eq!(flags, ["--grpc-addr", "--http-addr", "--internal-addr", "--node-addr", "--proxy-addr"]);
+            assert_eq!(messages[1..], [Message::Release, Message::Released, Message::Serving]);
+        }
+    }
+
+    #[tokio::test]
+    async fn reads_the_frames_of_released_versions() {
+        for release in releases() {
+            let (mut writer, reader) = UnixStream::pair().unwrap();
+            writer.write_all(&fs::read(release.join("live-state.bin")).unwrap()).await.unwrap();
+            drop(writer);
+            let frames: Vec<Bytes> = read_frames(reader.into_std().unwrap().into()).unwrap().collect().await;
+            assert_eq!(frames, live_state_frames(&release));
+        }
+    }
+}

@@ -1,4 +1,4 @@
-//! Passes a node from a running process, the *predecessor*, to a new one, the *successor* (docs/UPGRADE.md).
+//! Passes a node from a running process, the *predecessor*, to a new one, the *successor* (docs/upgrade.md).
 //!
 //! | sender | message | meaning |
 //! |---|---|---|

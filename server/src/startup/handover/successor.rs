@@ -46,7 +46,9 @@ impl Successors {
                     self.0 = None;
                     return successor;
                 }
-                Err(error) => tracing::warn!(%error, "a new process did not take over; this one continues"),
+                Err(error) => {
+                    tracing::warn!(%error, "a new process did not take over; this process continues to serve")
+                }
             }
             tokio::time::sleep(FAILURE_PAUSE).await;
         }

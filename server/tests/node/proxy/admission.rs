@@ -1,4 +1,4 @@
-//! Admission control at all fronts, before one engine whose cache has room for one large conversation.
+//! Admission control at all frontends, before one engine whose cache has room for one large conversation.
 
 use super::engine::{Pieces, Site, json};
 use super::reload::reload;
@@ -69,7 +69,7 @@ async fn the_proxy_holds_a_conversation_until_there_is_room() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_front_refuses_a_request_that_has_waited_too_long() {
+async fn every_frontend_refuses_a_request_that_has_waited_too_long() {
     let ports =
         [("route_addr", "127.0.0.1:0"), ("endpoint_picker_addr", "127.0.0.1:0"), ("endpoint_picker_tls", "false")];
     let (site, _running) = start_full(&[&ports[..], &[("admission_timeout", "500ms")]].concat()).await;

@@ -19,7 +19,7 @@ async fn head(connection: &mut TcpStream, path: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn strangers_neither_keep_clients_out_nor_end_their_streams() {
-    let mut site = Site::with_tokens(&["m"], TOKENS, &[("max_grpc_connections", "20")]).await;
+    let mut site = Site::with_tokens(&["m"], TOKENS, &[("max_connections", "20")]).await;
     let proxy = site.server.bound.proxy.unwrap();
     let call = site.chat("m", &[("x-api-key", "a")]);
     let events = site.arrival().await.stream().await;
@@ -39,7 +39,7 @@ async fn strangers_neither_keep_clients_out_nor_end_their_streams() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_key_leaves_connections_for_others() {
-    let mut site = Site::with_tokens(&["m"], TOKENS, &[("max_grpc_connections", "18")]).await;
+    let mut site = Site::with_tokens(&["m"], TOKENS, &[("max_connections", "18")]).await;
     let mut running = Vec::new();
     for _ in 0..16 {
         running.push((site.chat("m", &[("x-api-key", "a")]), site.arrival().await));
@@ -63,7 +63,7 @@ async fn an_idle_connection_outlasts_the_timeout_for_headers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn strangers_do_not_end_a_request_whose_body_was_streamed() {
-    let mut site = Site::start(&["m"], &[("max_grpc_connections", "20")]).await;
+    let mut site = Site::start(&["m"], &[("max_connections", "20")]).await;
     let call = site.send("POST", "/v1/audio/transcriptions", &[super::FORM], super::form("m"));
     let mut arrival = site.arrival().await;
     arrival.body().await;

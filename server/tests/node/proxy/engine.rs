@@ -11,7 +11,7 @@ use prefixd_harness::in_process::{Server, TIMEOUT, wait_until};
 use prefixd_net::http_stream::StreamingClient;
 use prefixd_test_support::certs::TestFiles;
 use serde_json::{Value, json};
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,6 +29,8 @@ pub const LONG_MODEL: &str = "long";
 pub const SELF_ORDERING_MODEL: &str = "self-ordering";
 /// Models whose engines have the tier `p2p`: at their own address, at that of a stranger, and without telling where.
 pub const PEER_MODELS: [&str; 3] = ["peer", "foreign-peer", "silent-peer"];
+/// A model whose engine accepts only the key `secret`.
+pub const PRIVATE_MODEL: &str = "private";
 
 /// A request that has reached an engine.
 pub struct Arrival {
@@ -89,12 +91,18 @@ pub struct Site {
     pub server: Server,
     pub engines: Vec<SocketAddr>,
     arrivals: mpsc::UnboundedReceiver<Arrival>,
-    crashed: Crashed,
+    faults: Faults,
     metrics: MoreMetrics,
 }
 
-/// The engines whose `/health` fails.
-type Crashed = Arc<Mutex<HashSet<SocketAddr>>>;
+/// The engines that don't work.
+type Faults = Arc<Mutex<HashMap<SocketAddr, Fault>>>;
+
+#[derive(Copy, Clone, PartialEq)]
+enum Fault {
+    Crash,
+    Hang,
+}
 
 /// Further metrics of each engine, and how often they have been read.
 type MoreMetrics = Arc<Mutex<HashMap<SocketAddr, (String, usize)>>>;
@@ -105,7 +113,7 @@ struct Engine {
     address: SocketAddr,
     model: &'static str,
     arrived: mpsc::UnboundedSender<Arrival>,
-    crashed: Crashed,
+    faults: Faults,
     metrics: MoreMetrics,
 }
 
@@ -113,7 +121,7 @@ impl Site {
     /// Starts an engine for each `POOL=MODEL` or `MODEL`, and waits until the node has probed them.
     pub async fn start(models: &[&'static str], flags: &[(&str, &str)]) -> Self {
         let ((arrived, arrivals), mut engines, mut listed) = (mpsc::unbounded_channel(), Vec::new(), Vec::new());
-        let crashed = Crashed::default();
+        let faults = Faults::default();
         let metrics = MoreMetrics::default();
         for model in models {
             let (pool, model) = model.split_once('=').unwrap_or(("default", model));
@@ -123,7 +131,7 @@ impl Site {
                 address,
                 model,
                 arrived: arrived.clone(),
-                crashed: Arc::clone(&crashed),
+                faults: Arc::clone(&faults),
                 metrics: Arc::clone(&metrics),
             };
             let routes = axum::Router::new().fallback(answer).with_state(engine);
@@ -136,7 +144,7 @@ impl Site {
         let server =
             Server::start_with(&[&[("engines", &*listed.join(",")), ("proxy_addr", "127.0.0.1:0")], flags].concat())
                 .await;
-        let site = Self { server, engines, arrivals, crashed, metrics };
+        let site = Self { server, engines, arrivals, faults, metrics };
         for engine in &site.engines {
             site.wait_for_condition(*engine, "healthy").await;
         }
@@ -167,7 +175,12 @@ impl Site {
 
     /// Lets the `/health` of an engine fail, as after the end of vLLM's core.
     pub fn crash(&self, engine: SocketAddr) {
-        self.crashed.lock().insert(engine);
+        self.faults.lock().insert(engine, Fault::Crash);
+    }
+
+    /// Stops an engine from answering the node's own requests.
+    pub fn hang(&self, engine: SocketAddr) {
+        self.faults.lock().insert(engine, Fault::Hang);
     }
 
     /// Sends a request to the proxy, on a connection of its own.
@@ -208,7 +221,7 @@ impl Site {
 }
 
 async fn answer(
-    State(Engine { address: engine, model, arrived, crashed, metrics }): State<Engine>,
+    State(Engine { address: engine, model, arrived, faults, metrics }): State<Engine>,
     ConnectInfo(from): ConnectInfo<SocketAddr>,
     request: Request,
 ) -> Response {
@@ -218,13 +231,18 @@ async fn answer(
         _ = arrived.send(Arrival { engine, from, request, respond });
         return response.await.unwrap_or_default();
     }
+    let authorization = request.headers().get("authorization");
+    let has_key = |key: &str| authorization.is_some_and(|value| value == key);
+    let fault = faults.lock().get(&engine).copied();
+    if fault == Some(Fault::Hang) || has_key("Bearer slow") {
+        return std::future::pending().await;
+    }
     match request.uri().path() {
-        "/v1/models" if request.headers().get("authorization").is_some_and(|key| key == "Bearer wrong") => {
-            StatusCode::UNAUTHORIZED.into_response()
-        }
+        "/v1/models" if has_key("Bearer wrong") => StatusCode::UNAUTHORIZED.into_response(),
+        "/v1/models" if model == PRIVATE_MODEL && !has_key("Bearer secret") => StatusCode::UNAUTHORIZED.into_response(),
         "/v1/models" if model == LONG_MODEL => json!({"data": [{"id": model}]}).to_string().into_response(),
         "/v1/models" => json!({"data": [{"id": model, "max_model_len": 7}]}).to_string().into_response(),
-        "/health" if crashed.lock().contains(&engine) => StatusCode::SERVICE_UNAVAILABLE.into_response(),
+        "/health" if fault == Some(Fault::Crash) => StatusCode::SERVICE_UNAVAILABLE.into_response(),
         "/server_info" if model == SELF_ORDERING_MODEL && request.uri().query() == Some("config_format=json") => {
             json!({"vllm_config": {"scheduler_config": {"long_prefill_token_threshold": 512}}})
                 .to_string()

@@ -11,6 +11,7 @@ use prefixd_net::http_client::HttpClient;
 use prefixd_net::http_stream::StreamingClient;
 use serde_json::json;
 use std::collections::BTreeSet;
+use std::time::Instant;
 use tokio::task::JoinHandle;
 
 /// Sends a chat with a first question that is long enough to be worth keeping, and so many further turns.
@@ -123,13 +124,15 @@ async fn each_client_has_its_own_budget_of_retries() {
     }
     let other = site.chat("m", &[("authorization", "Bearer other")]);
     let other_arrival = site.arrival().await;
+    let began = Instant::now();
     join_all(arrivals.into_iter().map(|arrival| arrival.answer(StatusCode::TOO_MANY_REQUESTS))).await;
     let mut retried = 0;
     for call in calls {
         retried += usize::from(site.answer_all(call, StatusCode::OK).await.status() == StatusCode::OK);
     }
-    // The budget is 100 retries and a fifth of the recent requests.
-    assert!((100..REQUESTS).contains(&retried), "{retried}");
+    // The budget is a fifth of the recent requests, and 100 retries in each window of 9 to 10 seconds.
+    let windows = 1 + began.elapsed().as_secs() as usize / 9;
+    assert!((100..REQUESTS).contains(&retried) && retried <= REQUESTS / 5 + 100 * windows, "{retried}");
     let denied = site.server.metric("prefixd_proxy_retries_total{result=\"budget_exhausted\"}").await;
     assert_eq!(denied, Some((REQUESTS - retried) as f64));
     other_arrival.answer(StatusCode::TOO_MANY_REQUESTS).await;
@@ -160,4 +163,23 @@ async fn two_paths_behind_one_ingress_are_two_engines() {
     assert_eq!(seen.into_inner(), ["a", "b"].map(|path| format!("{host}/{path}/v1/embeddings")).into());
     let escape = axum::extract::Request::get("/v1/%2e%2E/../other").body(Body::empty()).unwrap();
     assert_eq!(StreamingClient::default().send(&proxy, escape).await.unwrap().status(), StatusCode::BAD_REQUEST);
+}
+
+/// Waits for the 20 seconds of silence after which requests leave a hanging engine.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_leaves_a_hanging_engine_only_if_another_engine_can_answer() {
+    let mut site = Site::start(&["m", "m", "single"], &[]).await;
+    let staying_call = site.chat("single", &[]);
+    let staying = site.arrival().await;
+    site.hang(staying.engine);
+    let moving_call = site.chat("m", &[]);
+    let mut moving = site.arrival().await;
+    site.hang(moving.engine);
+    moving.body().await;
+    tokio::time::timeout(3 * TIMEOUT, moving.respond.closed()).await.expect("the attempt was not cancelled");
+    let moved = site.answer_all(moving_call, StatusCode::OK).await;
+    assert_eq!(moved.status(), StatusCode::OK);
+    assert_eq!(moved.headers()["x-prefixd-attempts"], "2");
+    staying.answer(StatusCode::OK).await;
+    assert_eq!(staying_call.await.unwrap().status(), StatusCode::OK);
 }

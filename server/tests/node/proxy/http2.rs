@@ -99,7 +99,7 @@ async fn a_stream_that_is_cancelled_broken_or_stalled_ends_alone() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn streams_are_limited_and_strangers_give_way() {
-    let mut site = Site::with_tokens(&["m"], "a team-a", &[("max_grpc_connections", "4")]).await;
+    let mut site = Site::with_tokens(&["m"], "a team-a", &[("max_connections", "4")]).await;
     let stranger = Client::connect(&site, 1).await;
     let mut unread = Vec::new();
     for status in [401, 401, 401, 401, 401, 503] {

@@ -1,6 +1,6 @@
 //! What an engine gets of a client's request, and what one client can learn about another.
 
-use super::engine::{Site, bytes};
+use super::engine::{PRIVATE_MODEL, Site, bytes};
 use crate::gateway::{body, process};
 use axum::body::Body;
 use axum::http::StatusCode;
@@ -145,5 +145,32 @@ async fn each_spelling_of_a_passed_key_is_checked_separately() {
     for (key, is_accepted) in [("Bearer wrong", false), ("bearer wrong", true), ("Bearer wrong", false)] {
         let response = site.answer_all(site.chat("m", &[("authorization", key)]), StatusCode::BAD_REQUEST).await;
         assert_eq!(response.headers().contains_key("x-prefixd-reason"), is_accepted, "{key}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_whose_check_times_out_is_not_accepted() {
+    let files = TestFiles::new();
+    let mut site = Site::start(&["m"], &[("engine_key_file", &files.write("key", "secret"))]).await;
+    let response = site.answer_all(site.chat("m", &[("authorization", "Bearer slow")]), StatusCode::BAD_REQUEST).await;
+    assert!(!response.headers().contains_key("x-prefixd-reason"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_key_is_checked_for_an_engine_that_needs_none() {
+    let mut site = Site::start(&["m"], &[]).await;
+    let response = site.answer_all(site.chat("m", &[("authorization", "Bearer wrong")]), StatusCode::BAD_REQUEST).await;
+    assert!(response.headers().contains_key("x-prefixd-reason"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_passed_key_is_checked_for_each_model() {
+    let files = TestFiles::new();
+    let mut site = Site::start(&["m", PRIVATE_MODEL], &[("engine_key_file", &files.write("key", "secret"))]).await;
+    for (model, is_examined) in [("m", true), (PRIVATE_MODEL, false)] {
+        let call = site.chat(model, &[("authorization", "Bearer public")]);
+        let response = site.answer_all(call, StatusCode::BAD_REQUEST).await;
+        let reason = response.headers().get("x-prefixd-reason");
+        assert_eq!(reason.is_some_and(|reason| reason == "no_cache_reports"), is_examined, "{model}: {reason:?}");
     }
 }

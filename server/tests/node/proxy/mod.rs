@@ -218,7 +218,7 @@ async fn a_tenant_token_is_replaced_by_the_key_of_the_engines() {
     let tokens = files.write("tokens", "own-token-0123456789 default\nother-token-0123456789 other engines=own\n");
     let key = files.write("key", "secret");
     let (own, other) = (("authorization", "Bearer own-token-0123456789"), ("x-api-key", "other-token-0123456789"));
-    let flags = [("tenant_token_file", &*tokens), ("engine_key_file", &*key), ("insecure_gateway_ports", "true")];
+    let flags = [("tenant_token_file", &*tokens), ("engine_key_file", &*key), ("insecure_anonymous_clients", "true")];
     let mut site = Site::start(&["m"], &flags[..2]).await;
     for (headers, status) in [(&[][..], 401), (&[("authorization", "Bearer secret")], 401), (&[other], 503)] {
         assert_eq!(site.chat("m", headers).await.unwrap().status(), status, "{headers:?}");

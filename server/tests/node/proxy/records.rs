@@ -208,7 +208,7 @@ async fn without_events_a_cause_is_named_only_if_it_can_be_known() {
     for (letters, cached, cause, tokens, detail) in [
         ("Ab", 0, Cause::New, 2_000, ""),
         ("Abcd", 2_000, Cause::New, 2_000, ""),
-        ("Abcdef", 1_000, Cause::Unknown, 3_000, "only KV events"),
+        ("Abcdef", 1_000, Cause::Unknown, 3_000, "KV events and exact"),
         ("Abxdefgh", 2_000, Cause::ClientChange, 4_000, "message 3 (assistant)"),
         ("Abxdefghij", 0, Cause::OtherEngine, 8_000, "failed the request"),
         ("Kl", 0, Cause::New, 2_000, ""),

@@ -1,4 +1,4 @@
-//! Roles from `--engines` and from operators, at the fronts for gateways, in drains and in admission control.
+//! Roles from `--engines` and from operators, at the frontends for gateways, in drains and in admission control.
 
 use super::engine::{LONG_MODEL, Site};
 use super::engine_admin::run;
@@ -10,11 +10,11 @@ use prefixd_proto::inferencecache::LookupPdRouteRequest;
 use serde_json::{Value, json};
 
 const PREFILL: &str = "x-prefiller-host-port";
-const FRONTS: [(&str, &str); 4] = [
+const FRONTENDS: [(&str, &str); 4] = [
     ("route_addr", "127.0.0.1:0"),
     ("endpoint_picker_addr", "127.0.0.1:0"),
     ("endpoint_picker_tls", "false"),
-    ("insecure_gateway_ports", "true"),
+    ("insecure_anonymous_clients", "true"),
 ];
 
 fn token_ids(conversation: u32, tokens: u32) -> Vec<u32> {
@@ -30,8 +30,8 @@ async fn route(site: &Site, conversation: u32, tokens: u32) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_fronts_choose_the_same_engines_without_events() {
-    let site = Site::start(&["a:decode=long", "a:prefill=long", "a:prefill=long", "b=long"], &FRONTS).await;
+async fn all_frontends_choose_the_same_engines_without_events() {
+    let site = Site::start(&["a:decode=long", "a:prefill=long", "a:prefill=long", "b=long"], &FRONTENDS).await;
     let decode = site.engines[0].to_string();
     let mut client = site.server.client().await;
     let mut look_up = async |pool: &str, tokens| {
@@ -73,7 +73,7 @@ async fn all_fronts_choose_the_same_engines_without_events() {
 async fn a_draining_engine_of_either_role_keeps_only_its_conversations() {
     let engines = ["a:decode=long", "a:decode=long", "a:prefill=long", "a:prefill=long"];
     for header in [PREFILL, "x-gateway-destination-endpoint"] {
-        let site = Site::with_tokens(&engines, "admin admin:default", &FRONTS).await;
+        let site = Site::with_tokens(&engines, "admin admin:default", &FRONTENDS).await;
         let engine_of = async |conversation, tokens| route(&site, conversation, tokens).await["headers"][header].take();
         let home = engine_of(0, 30_000).await;
         run(&site, "drain", json!({"engine": home, "deadline_seconds": 86_400})).await;
@@ -86,7 +86,7 @@ async fn a_draining_engine_of_either_role_keeps_only_its_conversations() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_conversation_waits_for_room_on_a_decode_engine() {
-    let flags = [&FRONTS[..], &[("admission", "*")]].concat();
+    let flags = [&FRONTENDS[..], &[("admission", "*")]].concat();
     let site = Site::start(&["a:prefill=long", "a:decode=long", "a:decode=long"], &flags).await;
     let working_set = r#"prefixd_pool_working_set_ratio{tenant="default",pool="a",model="long"}"#;
     wait_until("the capacity is known", async || site.server.metric(working_set).await == Some(0.0)).await;
@@ -101,7 +101,7 @@ async fn a_conversation_waits_for_room_on_a_decode_engine() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_sample_of_a_large_pool_has_both_roles() {
-    let site = Site::start(&[vec!["a:prefill=long"], vec!["a:decode=long"; 130]].concat(), &FRONTS).await;
+    let site = Site::start(&[vec!["a:prefill=long"], vec!["a:decode=long"; 130]].concat(), &FRONTENDS).await;
     for conversation in 0..10 {
         assert_eq!(route(&site, conversation, 1_000).await["headers"][PREFILL], site.engines[0].to_string());
     }

@@ -132,3 +132,15 @@ async fn either_engine_answers_alone_when_the_other_is_down() {
         expect_single_step(&mut site, 1 - down, call).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_that_crashes_two_prefill_engines_reaches_no_decode_engine() {
+    let mut site = start(2).await;
+    let call = send(&site, 4_000, json!({}));
+    for _ in 0..2 {
+        let prefill = site.arrival().await;
+        site.crash(prefill.engine);
+        prefill.answer(StatusCode::INTERNAL_SERVER_ERROR).await;
+    }
+    assert_eq!(site.answer_all(call, StatusCode::OK).await.status(), StatusCode::BAD_GATEWAY);
+}

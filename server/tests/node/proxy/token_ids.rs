@@ -23,7 +23,7 @@ const USUAL: Vllm = Vllm { version: "0.32.0", token: 1 };
 
 /// Starts a node whose engines answer with their own token, and with the `kv_transfer_params` that they got.
 async fn start(engines: &[Vllm]) -> Server {
-    let flags = [("proxy_addr", "127.0.0.1:0"), ("gateway_tenant", "t"), ("trust_clients", "true")];
+    let flags = [("proxy_addr", "127.0.0.1:0"), ("default_tenant", "t"), ("trust_clients", "true")];
     let server = Server::start_with(&flags).await;
     for &Vllm { version, token } in engines {
         let models = json!({"data": [{"id": "m", "owned_by": "vllm"}]});

@@ -4,13 +4,13 @@
 use super::{Policy, Route, View};
 use crate::replay::knowledge::Knowledge;
 use prefixd_routing::pick::{
-    Candidate, Claim, HOST_LOAD_SHARE, Ledger, LoadReport, Mark, MarkKind, Pull, Request, RequestId, Role, Slots,
-    capacity_tokens,
+    Candidate, Claim, HOST_LOAD_SHARE, HashedPrefix, Ledger, LoadReport, PrefixKind, Pull, Request, RequestId, Role,
+    Slots, capacity_tokens,
 };
 use rand::rngs::StdRng;
 use std::sync::Arc;
 
-/// Tokens between two marks of an outline.
+/// Tokens between two hashed prefixes of an outline.
 const OUTLINE_TOKENS: u64 = 512;
 /// Expected time of a pull besides the transfer, for the steps of both engines.
 const PULL_DELAY_US: u64 = 100_000;
@@ -46,9 +46,9 @@ impl Policy for Prefixd {
         self.requests += 1;
         let (prompt, block_tokens) = (view.request, view.model.block_tokens);
         let stride = OUTLINE_TOKENS.div_ceil(block_tokens) as usize;
-        let mark = |(hash, count): (&u64, u64)| Mark { tokens: (count * block_tokens) as u32, hash: *hash };
+        let prefix = |(hash, count): (&u64, u64)| HashedPrefix { tokens: (count * block_tokens) as u32, hash: *hash };
         let claim = Claim {
-            outline: prompt.blocks.iter().zip(1..).skip(stride - 1).step_by(stride).map(mark).collect(),
+            outline: prompt.blocks.iter().zip(1..).skip(stride - 1).step_by(stride).map(prefix).collect(),
             tokens: prompt.tokens as u32,
             digest: prompt.blocks.last().map_or(0, |last| last << 32) ^ prompt.tokens,
             may_wait: self.has_admission,
@@ -58,11 +58,11 @@ impl Policy for Prefixd {
         let request = Request {
             id: RequestId { origin: 0, number: self.requests },
             tokens: view.request.tokens as u32,
-            marks: Mark::of_blocks(&view.request.blocks, view.model.block_tokens as u32),
-            mark_kind: MarkKind::AllBlocks,
+            prefixes: HashedPrefix::of_blocks(&view.request.blocks, view.model.block_tokens as u32),
+            prefix_kind: PrefixKind::AllBlocks,
             adapter: "".into(),
             conversation: self.requests,
-            preamble_tokens: 0,
+            system_prompt_tokens: 0,
             claim,
         };
         let peer_tokens = if self.has_pulls { view.best_peer().1 } else { 0 };
@@ -81,7 +81,10 @@ impl Policy for Prefixd {
         let candidates: Vec<_> = self.names.iter().enumerate().map(candidate).collect();
         let admitted = self.ledger.admit(view.now_us, &request, &candidates, is_cached(view.knowledge));
         let Some(choice) = admitted.map_err(|wait| wait.retry_us)? else { return Ok(Route::default()) };
-        choice.booking(&request, &candidates).into_iter().for_each(|booking| self.ledger.book(view.now_us, booking));
+        choice
+            .assignment(&request, &candidates)
+            .into_iter()
+            .for_each(|assignment| self.ledger.assign(view.now_us, assignment));
         Ok(Route { engine: choice.engine, prefill: choice.prefill, pulls: choice.pulls })
     }
 

@@ -71,12 +71,12 @@ async fn each_wrong_setting_of_an_engine_is_named_with_its_cure() {
             &["instead of listening", "must have a *", vllm],
         ),
         // Nothing listens on the port, or it is that of another program.
-        (&[models("vllm"), metrics.clone()], &["--events", &closed], &["Connection refused", "another port", vllm]),
+        (&[models("vllm"), metrics.clone()], &["--events", &closed], &["Connection refused", "a different port", vllm]),
         (&[models("vllm"), metrics.clone()], &["--events", &open], &["no KV cache events", vllm]),
         // The URL has the path of a page, or the engine wants a key.
         (&[("/other", json!({}))], &[], &["404", "without /v1"]),
         (&[("/v1/models", json!("401"))], &[], &["--engine-key-file"]),
-        (&[("/v1/models", json!({"hello": 1}))], &[], &["is the URL right"]),
+        (&[("/v1/models", json!({"hello": 1}))], &[], &["is the URL correct"]),
     ];
     for (pages, flags, expected) in cases {
         let missing = missing(pages, flags).await;

@@ -1,5 +1,6 @@
-//! SGLang's protocol. Both engines get the request at once, with the same *room*: a number under which they meet at the
-//! prefill engine's bootstrap port. Neither engine can answer alone, and closing their connections frees the blocks.
+//! SGLang's protocol. Both engines receive the request concurrently, with the same *room*: a number that pairs the two
+//! requests at the prefill engine's bootstrap port. Neither engine can answer alone, and closing their connections
+//! frees the blocks.
 
 use crate::api::proxy::beginning::{Begun, Preamble};
 use crate::api::proxy::exchange::Exchange;
@@ -49,7 +50,8 @@ impl Exchange {
         }
     }
 
-    /// Reads the response up to its first token. `None` for the first internal error, which either engine may have caused.
+    /// Reads the response up to its first token. `None` for the first internal error, which either engine may have
+    /// caused.
     pub(super) async fn read_concurrent(
         &self,
         mut response: Response,

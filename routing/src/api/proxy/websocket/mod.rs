@@ -1,7 +1,8 @@
-//! Passes WebSockets to engines. This file has the opening handshake.
+//! Proxies WebSockets to engines. This file implements the opening handshake.
 //!
-//! The proxy doesn't tunnel bytes, because a message can contain all that the body of a request can. A `session` reads
-//! whole messages from each `socket`, and sanitizes those of the client. Each request of the Responses API is a `turn`.
+//! The proxy doesn't tunnel bytes, because a message can contain the same fields as a request body. A `session` reads
+//! whole messages from each `socket`, and sanitizes the client's messages. Each request of the Responses API is a
+//! `turn`.
 
 mod session;
 mod socket;
@@ -32,9 +33,9 @@ use session::Session;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Longest wait for an engine's answer to a handshake.
+/// Maximum wait for an engine's answer to a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Most engines that are tried if they can't be reached.
+/// Maximum number of engines that are tried if they can't be reached.
 const MAX_ATTEMPTS: usize = 3;
 
 /// A client's request for a WebSocket.
@@ -71,7 +72,7 @@ impl Handshake {
     /// Passes the handshake to an engine, and starts the session if the engine accepts.
     pub(super) async fn answer(self: Box<Self>, mut exchange: Box<Exchange>) -> Response {
         let Some(client) = self.upgrade else {
-            return exchange.answer(Err(unavailable("the request is no WebSocket handshake of HTTP/1.1")));
+            return exchange.answer(Err(unavailable("the request is not an HTTP/1.1 WebSocket handshake")));
         };
         let Accepted { route, ticket, mut response } = match connect(&mut exchange).await {
             Ok(accepted) => accepted,
@@ -90,7 +91,7 @@ impl Handshake {
     }
 }
 
-/// Chooses an engine, and asks it for a WebSocket. No ticket is told of a refusal, so none counts against an engine.
+/// Chooses an engine and opens a WebSocket to it. A refused handshake doesn't affect the engine's health.
 async fn connect(exchange: &mut Exchange) -> Result<Accepted, ProxyError> {
     exchange.check_passed_key().await;
     let call = &mut exchange.call;

@@ -31,11 +31,11 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
-/// Most requests of a WebSocket that wait for the end of their responses. Engines answer them in order.
+/// Maximum number of requests of a WebSocket that wait for the end of their responses. Engines answer them in order.
 const MAX_TURNS: usize = 8;
 /// Pause in the messages in which a WebSocket is closed if its client should connect anew.
 const RECONNECT_PAUSE: Duration = Duration::from_secs(2);
-/// Longest wait for the closing handshake.
+/// Maximum wait for the closing handshake.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A WebSocket between a client and an engine.

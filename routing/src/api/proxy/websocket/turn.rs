@@ -15,7 +15,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use std::sync::Arc;
 
-/// The fields of a message that decide what it is.
+/// The fields that determine the type of a message.
 #[derive(Default, Deserialize)]
 struct Envelope {
     #[serde(rename = "type")]
@@ -39,7 +39,7 @@ pub(super) struct Turn {
 }
 
 impl Turn {
-    /// Books a request on the engine of `socket`, the route of the handshake. Waits for admission.
+    /// Assigns a request on the engine of `socket`, the route of the handshake. Waits for admission.
     pub(super) async fn begin(
         exchange: &Exchange,
         socket: &Route,
@@ -84,7 +84,8 @@ impl Turn {
     pub(super) fn observe(&mut self, message: &str) -> bool {
         let envelope: Envelope = serde_json::from_str(message).unwrap_or_default();
         match envelope.kind.as_str() {
-            // The ticket isn't told: a client can provoke errors, and no retry shows whether the engine is at fault.
+            // The error doesn't affect the engine's health: a client can provoke errors, and no retry shows whether the
+            // engine is at fault.
             "error" | "response.failed" => self.recorder.error("error_event"),
             "response.completed" | "response.incomplete" | "response.cancelled" | "response.done" => {
                 self.ticket.complete();

@@ -1,4 +1,4 @@
-//! Function `strftime_now`, with which templates tell the model the date.
+//! The `strftime_now` function, which templates use to insert the date.
 
 use chrono::format::{Fixed, Item, Numeric, StrftimeItems};
 use chrono::{NaiveDateTime, Timelike};

@@ -1,4 +1,4 @@
-//! Filter `tojson`, which writes what Python's `json.dumps` does.
+//! The `tojson` filter, compatible with Python's `json.dumps`.
 
 use crate::tokenize::local::jinja::python_text::{count_text, number, start_nested};
 use minijinja::value::{Kwargs, Value, ValueKind};

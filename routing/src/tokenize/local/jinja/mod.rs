@@ -1,7 +1,7 @@
 //! Jinja as chat templates expect it: Jinja2 in Python, with the additions of Hugging Face's `transformers`.
 //!
-//! Templates of known models use little else. Not supported are texts with `%`, `varargs` and `kwargs` in macros, the test `callable`, and some
-//! methods of texts, such as `partition`.
+//! Templates of known models use little else. Not supported are texts with `%`, `varargs` and `kwargs` in macros, the
+//! test `callable`, and some methods of texts, such as `partition`.
 
 mod clock;
 mod json;

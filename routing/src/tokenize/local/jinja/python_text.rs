@@ -1,4 +1,4 @@
-//! Texts of values as Python prints them.
+//! Formats values as Python does.
 
 use minijinja::value::{Value, ValueKind};
 use minijinja::{Error, ErrorKind, Output, State};

@@ -1,0 +1,34 @@
+//! Exponentially decaying sums.
+
+/// Sum whose amounts decay exponentially, with a time constant of `SECONDS`.
+#[derive(Copy, Clone, Debug, Default)]
+pub(crate) struct DecayingSum<const SECONDS: u64> {
+    sum: f64,
+    at_us: u64,
+}
+
+impl<const SECONDS: u64> DecayingSum<SECONDS> {
+    pub(crate) fn at(&self, now_us: u64) -> f64 {
+        if self.sum == 0.0 {
+            return 0.0;
+        }
+        self.sum * (-(now_us.saturating_sub(self.at_us) as f64) / (SECONDS as f64 * 1e6)).exp()
+    }
+
+    pub(crate) fn add(&mut self, now_us: u64, amount: f64) {
+        *self = Self { sum: self.at(now_us) + amount, at_us: now_us };
+    }
+
+    /// Takes back what is left of an amount that was added earlier.
+    pub(crate) fn remove(&mut self, now_us: u64, added_us: u64, amount: f64) {
+        let remaining = Self { sum: amount, at_us: added_us }.at(now_us);
+        *self = Self { sum: (self.at(now_us) - remaining).max(0.0), at_us: now_us };
+    }
+
+    /// Raises the sum to a peer's value, if that value is larger.
+    pub(super) fn raise(&mut self, now_us: u64, sum: f64) {
+        if sum.is_finite() {
+            *self = Self { sum: self.at(now_us).max(sum), at_us: now_us };
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! The time that an engine takes for a prompt token, learned from how long its prefills took.
+
+use crate::pick::decaying::DecayingSum;
+
+/// Microseconds for a token before anything is known.
+const USUAL_US_PER_TOKEN: f64 = 100.0;
+/// The prior has the weight of one sample of this many tokens.
+const PRIOR_TOKENS: f64 = 8_000.0;
+/// Minimum sample size at which the time per token is considered measured.
+const MEASURED_TOKENS: f64 = 1_000.0;
+/// Cap on the weight of a sample, in tokens, so that no single request dominates.
+const MAX_SAMPLE_TOKENS: f64 = 16_000.0;
+/// Largest factor between a sample and the estimate before it.
+const MAX_SURPRISE: f64 = 4.0;
+/// Speed ratio between an engine and its pool that is treated as noise, and the cap on the ratio.
+const NOISE: f64 = 1.2;
+const MAX_RATIO: f64 = 8.0;
+
+/// Least-squares fit of `time = token_time × tokens`. Long prefills count most, in which the delays of the network and
+/// of the index hardly matter. Old samples decay, so an engine that has become faster is tried again.
+#[derive(Copy, Clone, Debug, Default)]
+pub(super) struct TokenTime {
+    /// Sum of the squared tokens.
+    pub(super) weight: DecayingSum<60>,
+    /// Sum of tokens × microseconds.
+    pub(super) product: DecayingSum<60>,
+}
+
+impl TokenTime {
+    /// Records that a number of tokens took a time.
+    pub(super) fn add(&mut self, now_us: u64, tokens: f64, took_us: u64, expected: f64) {
+        let token_time = (took_us as f64 / tokens.max(1.0)).clamp(expected / MAX_SURPRISE, expected * MAX_SURPRISE);
+        let weight = tokens.min(MAX_SAMPLE_TOKENS).powi(2);
+        self.weight.add(now_us, weight);
+        self.product.add(now_us, weight * token_time);
+    }
+
+    /// True if enough recent prefills have been timed.
+    pub(super) fn is_measured(&self, now_us: u64) -> bool {
+        self.weight.at(now_us) >= MEASURED_TOKENS.powi(2)
+    }
+
+    /// Microseconds for a token, given those of a typical engine of the pool.
+    pub(super) fn us_per_token(&self, now_us: u64, typical: f64) -> f64 {
+        fit(self.weight.at(now_us), self.product.at(now_us), typical)
+    }
+
+    /// Time per token, relative to a typical engine.
+    pub(super) fn relative(&self, now_us: u64, typical: f64) -> f64 {
+        let ratio = (self.us_per_token(now_us, typical) / typical).clamp(1.0 / MAX_RATIO, MAX_RATIO);
+        ratio / ratio.clamp(1.0 / NOISE, NOISE)
+    }
+
+    /// Typical time per token of the given engines, in microseconds.
+    pub(super) fn typical<'p>(now_us: u64, all: impl Iterator<Item = &'p Self>) -> f64 {
+        let add = |(weight, product), one: &Self| (weight + one.weight.at(now_us), product + one.product.at(now_us));
+        let (weight, product) = all.fold((0.0, 0.0), add);
+        fit(weight, product, USUAL_US_PER_TOKEN)
+    }
+}
+
+fn fit(weight: f64, product: f64, assumed: f64) -> f64 {
+    let prior = PRIOR_TOKENS.powi(2);
+    (product + prior * assumed) / (weight + prior)
+}

@@ -1,0 +1,133 @@
+//! Calls from a subscriber to its peers, for saved blocks and for the ancestors of orphans. `subscribe.proto` defines
+//! the messages.
+
+use bytes::Bytes;
+use futures::future::join_all;
+use futures::{FutureExt, StreamExt, stream};
+use prefixd_proto::engine::{FindAncestorsRequest, FindAncestorsResponse};
+use prefixd_proto::subscribe::call::Kind;
+use prefixd_proto::subscribe::{Call, FetchBlocks, FileChunk};
+use prefixd_raft::Node;
+use prefixd_routing::live::Frames;
+use prefixd_routing::router::Router;
+use prefixd_sidecar::state_file::{saved_files, store_copy, trim_folder};
+use prost::Message;
+use sha2::{Digest, Sha256};
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+/// Maximum wait for the next frame of an answer.
+const TIMEOUT: Duration = Duration::from_secs(2);
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// Makes and answers the calls.
+pub(super) struct PeerCalls {
+    node: Node,
+    router: Arc<Router>,
+    dir: PathBuf,
+    /// Largest size of an engine's files.
+    max_bytes: usize,
+}
+
+impl PeerCalls {
+    /// Answers the calls of other nodes from now on, until it is dropped.
+    pub(super) fn start(node: Node, router: Arc<Router>, dir: PathBuf, max_bytes: usize) -> Arc<Self> {
+        // A failure is reported when the first subscription starts.
+        let created = dir.clone();
+        spawn_blocking(move || std::fs::create_dir(created));
+        let calls = Arc::new(Self { node, router, dir, max_bytes });
+        let weak = Arc::downgrade(&calls);
+        calls.node.set_responder(move |message| Some(weak.upgrade()?.answer(Call::decode(message).ok()?.kind?)));
+        calls
+    }
+
+    /// Folder with the saved blocks of all engines.
+    pub(super) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Folder with the saved blocks of the engine at a URL.
+    pub(super) fn dir_of(&self, engine: &str) -> PathBuf {
+        let hash = Sha256::digest(engine).first_chunk().map_or(0, |first| u64::from_be_bytes(*first));
+        self.dir.join(format!("{hash:016x}"))
+    }
+
+    /// The answers of this node and of all others that give one in time.
+    pub(super) async fn find_ancestors(&self, request: FindAncestorsRequest) -> Vec<FindAncestorsResponse> {
+        let ask = async |peer| {
+            let mut frames = self.call(peer, Kind::FindAncestors(request.clone())).await?;
+            FindAncestorsResponse::decode(timeout(TIMEOUT, frames.next()).await.ok()??).ok()
+        };
+        let others = join_all(self.router.live().peers().into_iter().map(ask));
+        let (own, others) = tokio::join!(self.router.find_ancestors(request.clone()), others);
+        others.into_iter().flatten().chain([own]).collect()
+    }
+
+    /// Copies the blocks of an engine from the nodes that have saved them later than this one.
+    pub(super) async fn fetch_blocks(&self, engine: &str) {
+        for peer in self.router.live().peers() {
+            self.fetch_from(peer, engine).await;
+        }
+    }
+
+    async fn fetch_from(&self, peer: u64, engine: &str) -> Option<()> {
+        let dir = self.dir_of(engine);
+        let listed = dir.clone();
+        let saved_us = spawn_blocking(move || saved_files(&listed)).await.ok()?;
+        let mut frames =
+            self.call(peer, Kind::FetchBlocks(FetchBlocks { engine: engine.to_owned(), saved_us })).await?;
+        let mut content = Vec::new();
+        while content.len() <= self.max_bytes {
+            let FileChunk { name, saved_us, data, last } =
+                FileChunk::decode(timeout(TIMEOUT, frames.next()).await.ok()??).ok()?;
+            content.extend_from_slice(&data);
+            if last {
+                let (dir, content) = (dir.clone(), std::mem::take(&mut content));
+                let max_bytes = self.max_bytes;
+                let store = move || store_copy(&dir, &name, saved_us, &content).map(|()| trim_folder(&dir, max_bytes));
+                let stored = spawn_blocking(store).await.ok()?;
+                stored
+                    .inspect_err(|error| tracing::debug!(engine, %error, "can't store the blocks of an engine"))
+                    .ok()?;
+            }
+        }
+        None
+    }
+
+    async fn call(&self, peer: u64, kind: Kind) -> Option<Frames> {
+        let answer =
+            timeout(TIMEOUT, self.node.call(peer, Call { kind: Some(kind) }.encode_to_vec().into())).await.ok()?;
+        answer.inspect_err(|why| tracing::debug!(peer, why, "a call to a peer for an engine's blocks failed")).ok()
+    }
+
+    fn answer(&self, call: Kind) -> Frames {
+        match call {
+            Kind::FindAncestors(request) => {
+                let router = Arc::clone(&self.router);
+                async move { router.find_ancestors(request).await.encode_to_vec().into() }.into_stream().boxed()
+            }
+            Kind::FetchBlocks(FetchBlocks { engine, saved_us }) => {
+                let dir = self.dir_of(&engine);
+                let chunks = spawn_blocking(move || newer_files(&dir, &saved_us)).map(Result::unwrap_or_default);
+                chunks.into_stream().flat_map(stream::iter).map(|chunk| chunk.encode_to_vec().into()).boxed()
+            }
+        }
+    }
+}
+
+/// The files of a folder that were saved later than those of the caller. It blocks.
+fn newer_files(dir: &Path, known: &HashMap<String, u64>) -> Vec<FileChunk> {
+    let mut chunks = Vec::new();
+    for (name, saved_us) in saved_files(dir).into_iter().filter(|(name, at)| known.get(name) < Some(at)) {
+        let mut rest = Bytes::from(std::fs::read(dir.join(&name)).unwrap_or_default());
+        while !rest.is_empty() {
+            let data = rest.split_to(rest.len().min(CHUNK_BYTES));
+            chunks.push(FileChunk { name: name.clone(), saved_us, data, last: rest.is_empty() });
+        }
+    }
+    chunks
+}

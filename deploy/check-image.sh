@@ -9,7 +9,9 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 binary=$(realpath "${1:-target/debug/prefixd}")
 work=$(mktemp -d)
-image=localhost/prefixd-check:$$
+version=$("$binary" --version | cut -d' ' -f2)
+# The full form of the name prefixd:VERSION. An archive contains this name too.
+image=docker.io/library/prefixd:$version
 base=localhost/prefixd-check-base:$$
 store=(--root "$work/storage" --runroot "$work/run" --storage-driver vfs)
 trap 'buildah "${store[@]}" rm --all >/dev/null 2>&1 || true; rm -rf "$work"' EXIT
@@ -48,6 +50,5 @@ container=$(buildah "${store[@]}" from --pull-never "$image")
 buildah "${store[@]}" run --isolation chroot "$container" -- /usr/local/bin/prefixd serve --check >/dev/null
 buildah "${store[@]}" inspect --type image --format '{{.OCIv1.Config.User}} {{.OCIv1.Config.Entrypoint}} {{println .OCIv1.Config.Cmd}}' "$image"
 if [ -n "${2-}" ]; then
-    version=$("$binary" --version | cut -d' ' -f2)
-    buildah "${store[@]}" push --quiet "$image" "docker-archive:$2:prefixd:$version"
+    buildah "${store[@]}" push --quiet "$image" "docker-archive:$2"
 fi

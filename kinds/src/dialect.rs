@@ -39,6 +39,11 @@ pub trait Dialect: Sync {
         true
     }
 
+    /// True if the engine often runs on CPUs, where a healthy engine can be silent for minutes during a prefill.
+    fn often_runs_on_cpus(&self) -> bool {
+        false
+    }
+
     /// A page that checks the API key, if `/v1/models` doesn't.
     fn key_page(&self) -> Option<&'static str> {
         None

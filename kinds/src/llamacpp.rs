@@ -65,6 +65,10 @@ impl Dialect for LlamaCpp {
         false
     }
 
+    fn often_runs_on_cpus(&self) -> bool {
+        true
+    }
+
     fn key_page(&self) -> Option<&'static str> {
         Some(PROPS)
     }
@@ -92,15 +96,17 @@ impl Dialect for LlamaCpp {
     fn describe(&self, engine: &mut Description, pages: &Pages, _host: &str) -> Result<(), String> {
         engine.version = pages.json(PROPS).map(|props: Props| shortened(&props.build_info)).unwrap_or_default();
         if pages.get(SLOTS).is_none() {
-            let remedy = match pages.get(PROPS) {
-                Some(_) => "Run one server for each model, without --no-slots.",
-                None => "Put the engine's current API key into --engine-key-file.",
+            let (problem, remedy) = match pages.get(PROPS) {
+                Some(_) => (
+                    "the engine's slots can't be read, so four slots are assumed",
+                    "Run one server for each model, without --no-slots.",
+                ),
+                None => (
+                    "the engine seems to require an API key, so requests without that key fail, and its load is unknown",
+                    "Put the engine's current API key into --engine-key-file.",
+                ),
             };
-            engine.advice.push(Advice {
-                problem: "the engine's slots can't be read, so four slots are assumed",
-                remedy,
-                prevents_hits: false,
-            });
+            engine.advice.push(Advice { problem, remedy, prevents_hits: false });
         }
         Ok(())
     }

@@ -37,6 +37,10 @@ impl Dialect for Ollama {
         "ollama"
     }
 
+    fn often_runs_on_cpus(&self) -> bool {
+        true
+    }
+
     /// The owner is the namespace of the model.
     fn is_owner(&self, owner: &str) -> bool {
         owner == "library"

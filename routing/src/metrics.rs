@@ -224,7 +224,7 @@ impl RouterMetrics {
             ),
             (
                 "prefixd_route_prompt_tokens",
-                "Prompt tokens of these requests: all, those expected to be cached on the chosen engine, the most on any engine, and those routed by an estimate",
+                "Prompt tokens of routed requests: all, those expected to be cached on the chosen engine, the most on any engine, and those routed by an estimate",
                 &self.prompt_tokens,
             ),
             (
@@ -235,12 +235,12 @@ impl RouterMetrics {
             ("prefixd_route_tokenizations", "Prompts whose tokens a request waited for", &self.tokenizations),
             (
                 "prefixd_route_tokenizations_failed",
-                "Those of them that got no tokens in time",
+                "Tokenizations that failed or timed out",
                 &self.failed_tokenizations,
             ),
             (
                 "prefixd_route_tokenizations_reused",
-                "Those of them whose token ids the proxy passed on to the engine",
+                "Tokenizations whose token ids the proxy passed on to the engine",
                 &self.reused_tokenizations,
             ),
             (
@@ -248,10 +248,10 @@ impl RouterMetrics {
                 "Time that requests waited for tokens since the start",
                 &self.tokenization_seconds,
             ),
-            ("prefixd_route_responses", "Responses that gateways have shown, by outcome", &self.responses),
+            ("prefixd_route_responses", "Responses that gateways reported, by outcome", &self.responses),
             (
                 "prefixd_route_usage_tokens",
-                "Tokens that these responses state in their usage, by kind",
+                "Token usage of the responses that gateways reported, by kind",
                 &self.usage_tokens,
             ),
             ("prefixd_route_choices", "Requests of this node by the node that chose their engine", &self.choices),
@@ -266,13 +266,13 @@ impl RouterMetrics {
                 "Requests that the proxy itself has failed, by the error's code",
                 &self.proxy_errors,
             ),
-            ("prefixd_admission_waiting_requests", "Requests that this node holds until there is room", &self.waiting),
-            ("prefixd_admission_waits", "Requests that this node has begun to hold", &self.waits),
-            ("prefixd_admission_wait_seconds", "Time that it has held those that got an engine", &self.wait_seconds),
+            ("prefixd_admission_waiting_requests", "Requests in the admission queue of this node", &self.waiting),
+            ("prefixd_admission_waits", "Requests that entered the admission queue", &self.waits),
+            ("prefixd_admission_wait_seconds", "Time that admitted requests spent in the queue", &self.wait_seconds),
             ("prefixd_proxy_retries", "Failed attempts of the proxy: retried, or why not", &self.proxy_retries),
             ("prefixd_proxy_separate_prefills", "Attempts with a prefill engine, by outcome", &self.separate_prefills),
             ("prefixd_proxy_pulls", "Attempts whose engine was to pull from a peer, by outcome", &self.pulls),
-            ("prefixd_proxy_pulled_tokens", "Prompt tokens that these attempts have pulled", &self.pulled_tokens),
+            ("prefixd_proxy_pulled_tokens", "Prompt tokens that engines pulled from peers", &self.pulled_tokens),
             ("prefixd_proxy_slices", "Slices of long prompts, by outcome", &self.slices),
             (
                 "prefixd_proxy_unsliced_prompts",

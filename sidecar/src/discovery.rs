@@ -42,6 +42,9 @@ async fn models_page(api: &EngineApi) -> Result<Vec<ServedModel>, DiscoveryError
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
             return Err(explained("the engine requires an API key: pass it with --engine-key-file".to_owned()));
         }
+        StatusCode::SERVICE_UNAVAILABLE => {
+            return Err(explained("/v1/models returned 503: the engine may still be loading its model".to_owned()));
+        }
         status => {
             let reason =
                 format!("/v1/models returned {status}: is this the URL of the engine's OpenAI API, without /v1?");

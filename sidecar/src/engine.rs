@@ -195,7 +195,7 @@ impl Connection {
                     EVENTS_ADVICE.call_once(|| tracing::warn!(%engine, "cache hits are estimated, because {problem}"));
                 }
             }
-            Some(_) => tracing::warn!(%engine, "can't subscribe to an engine's events yet: {problem}"),
+            Some(_) => tracing::warn!(%engine, "can't determine yet whether an engine publishes events: {problem}"),
         }
     }
 

@@ -304,6 +304,16 @@ class Story:
         on_node(0, f"report {entry} --replica a")
         with self.step("back up"):
             self.runbook("Back up")
+        with self.step("a restore with a mistyped file name changes nothing"):
+            backup = self.backup
+            self.backup = "mistyped.pfbk"
+            try:
+                output = self.runbook("Restore a backup")
+            except AssertionError as failure:
+                output = str(failure)
+            self.backup = backup
+            assert "mistyped.pfbk: No such file" in output, output
+            assert self.is_healthy() and is_kept()
         for section in ("Restore a backup", "Recover from a lost quorum", "Rotate certificates"):
             with self.step(section.lower(), lambda one: True):
                 self.runbook(section)

@@ -267,7 +267,8 @@ impl Engine {
         let needs_review = self.health().needs_review(now);
         if needs_review {
             let tokens = prefill_tokens();
-            self.update(|state| state.health.review(tokens, now));
+            let may_run_on_cpus = self.kind().often_runs_on_cpus();
+            self.update(|state| state.health.review(tokens, may_run_on_cpus, now));
         }
     }
 

@@ -33,6 +33,8 @@ const MAX_EJECTION: Duration = Duration::from_secs(30);
 /// Time that a prompt token may take before a prefill has been timed, and at least.
 const UNKNOWN_TIME_PER_TOKEN: Duration = Duration::from_millis(1);
 const MIN_TIME_PER_TOKEN: Duration = Duration::from_micros(200);
+/// Replaces [`UNKNOWN_TIME_PER_TOKEN`] for an engine that may run on CPUs, while the engine passes its probes.
+const UNKNOWN_TIME_PER_TOKEN_ON_CPUS: Duration = Duration::from_millis(50);
 /// Factor by which a prefill may be slower than the measured prefills, and the minimum tokens of a measured prefill.
 const TOKEN_TIME_MARGIN: u32 = 4;
 const MIN_TIMED_TOKENS: u32 = 256;
@@ -311,9 +313,11 @@ impl Health {
 
     /// Decides whether the engine has stalled, given the uncached tokens of the longest prompt that it may be
     /// computing.
-    pub(crate) fn review(&mut self, prefill_tokens: u32, now: Instant) {
+    pub(crate) fn review(&mut self, prefill_tokens: u32, may_run_on_cpus: bool, now: Instant) {
+        let may_be_slow = may_run_on_cpus && self.probed == Condition::Healthy;
+        let assumed = if may_be_slow { UNKNOWN_TIME_PER_TOKEN_ON_CPUS } else { UNKNOWN_TIME_PER_TOKEN };
         let timed = self.time_per_token.map(|time| (time * TOKEN_TIME_MARGIN).max(MIN_TIME_PER_TOKEN));
-        self.prefill = timed.unwrap_or(UNKNOWN_TIME_PER_TOKEN).saturating_mul(prefill_tokens).min(MAX_PREFILL);
+        self.prefill = timed.unwrap_or(assumed).saturating_mul(prefill_tokens).min(MAX_PREFILL);
         let canary_waits = self.canary_sent_at.is_some_and(|at| now >= at + CANARY_PATIENCE);
         let canary_was_refused = self.last_canary.is_some_and(|(at, result)| {
             result == Canary::Refused && self.silent_since.is_some_and(|since| at > since + MAX_SILENCE)

@@ -76,7 +76,7 @@ fn remedy(cause: Cause, pattern: Option<Pattern>) -> &'static str {
              text as a user message"
         }
         (_, Some(Pattern::DroppedReasoning)) => "use a chat template that keeps the reasoning of earlier answers",
-        (_, Some(Pattern::Unavailable)) => "check the health of the engines",
+        (_, Some(Pattern::Unavailable)) => "check the health of the engines, unless one was drained or removed",
         (_, Some(Pattern::FailedPull)) => {
             "check the size of the host tiers, and that the engines can reach each other's p2p tier"
         }

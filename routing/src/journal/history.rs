@@ -359,7 +359,10 @@ fn detour(record: &RequestRecord, evidence: &Evidence) -> (Pattern, String) {
     }
     let best = evidence.best_candidate_tokens;
     if best <= evidence.chosen_tokens || best < evidence.best_tokens {
-        return (Pattern::Unavailable, "that engine was unhealthy, at its queue limit, or outside the pool".to_owned());
+        return (
+            Pattern::Unavailable,
+            "the engine with the prefix was drained, unhealthy, full, or outside the pool".to_owned(),
+        );
     }
     match record.candidates.iter().find(|candidate| candidate.cached_tokens == best) {
         Some(holder) => {

@@ -71,7 +71,7 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, router: &Router) -> fm
     gauges(
         encoder,
         "prefixd_engine_condition",
-        "1 for what this node thinks of each engine in a pool",
+        "1 for the current health condition of each engine in a pool",
         engines.iter().take(MAX_LABEL_VALUES).map(|(tenant, id, condition)| {
             ([("tenant", &**tenant), ("endpoint", &**id), ("condition", condition.as_str())], 1.0)
         }),

@@ -29,12 +29,7 @@ pub(super) async fn start(flags: &[(&str, &str)]) -> (Server, [String; 2]) {
     all.extend([("default_tenant", "t"), ("endpoint_picker_tls", "false")]);
     all.extend(flags);
     let server = Server::start_with(&all).await;
-    // Answers calls of /tokenize, and nothing else.
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let tokenizer = listener.local_addr().unwrap();
-    let tokenize = async || json!({"tokens": TOKENS.collect::<Vec<_>>()}).to_string();
-    tokio::spawn(axum::serve(listener, axum::Router::new().route("/tokenize", post(tokenize))).into_future());
-    let addresses = [tokenizer.to_string(), "127.0.0.1:9".to_owned()];
+    let addresses = [start_tokenizer().await, "127.0.0.1:9".to_owned()];
     for (name, address) in ["a", "b"].iter().zip(&addresses) {
         let tokens = if *name == "a" { TOKENS.collect() } else { Vec::new() };
         register(&server, engine(name, address), &tokens).await;
@@ -42,6 +37,15 @@ pub(super) async fn start(flags: &[(&str, &str)]) -> (Server, [String; 2]) {
     let known = async || route(&server, &json!({"model": "m", "prompt": TOKENS.collect::<Vec<_>>()})).await;
     wait_until("the engines are known", async || known().await["matched_tokens"] == 80).await;
     (server, addresses)
+}
+
+/// Starts an engine that serves only /tokenize, and returns its address.
+async fn start_tokenizer() -> String {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let tokenize = async || json!({"tokens": TOKENS.collect::<Vec<_>>()}).to_string();
+    tokio::spawn(axum::serve(listener, axum::Router::new().route("/tokenize", post(tokenize))).into_future());
+    address.to_string()
 }
 
 pub(super) fn engine(name: &str, address: &str) -> RegisteredReplica {
@@ -148,8 +152,9 @@ async fn a_tier_counts_for_what_it_saves() {
     let on_gpu: Vec<_> = prompts.iter().map(|prompt| (&prompt[..2_400], T1)).collect();
     let offloaded =
         cases.iter().zip(&prompts).flat_map(|((tier, gpu, _), prompt)| [(&prompt[..], *tier), (&prompt[..*gpu], T1)]);
-    register_in_tiers(&server, engine("gpu", "127.0.0.1:10"), &on_gpu).await;
-    register_in_tiers(&server, engine("offloaded", "127.0.0.1:11"), &offloaded.collect::<Vec<_>>()).await;
+    let addresses = [start_tokenizer().await, start_tokenizer().await];
+    register_in_tiers(&server, engine("gpu", &addresses[0]), &on_gpu).await;
+    register_in_tiers(&server, engine("offloaded", &addresses[1]), &offloaded.collect::<Vec<_>>()).await;
     let url = format!("http://{}/v1/route", server.bound.route.unwrap());
     let ask = |endpoints: &str, prompt: &[u32]| {
         let request = ureq::post(&url).header("x-prefixd-endpoints", endpoints);
@@ -157,9 +162,9 @@ async fn a_tier_counts_for_what_it_saves() {
         let send = move || request.send(body).unwrap().body_mut().read_to_string().unwrap();
         async { serde_json::from_str::<serde_json::Value>(&tokio::task::spawn_blocking(send).await.unwrap()).unwrap() }
     };
-    wait_until("the engines are known", async || ask("127.0.0.1:11", &[0]).await["replica"] == "offloaded").await;
+    wait_until("the engines are known", async || ask(&addresses[1], &[0]).await["replica"] == "offloaded").await;
     for ((tier, gpu, expected), prompt) in cases.iter().zip(&prompts) {
-        assert_eq!(ask("127.0.0.1:10,127.0.0.1:11", prompt).await["replica"], *expected, "{tier:?} after {gpu} tokens");
+        assert_eq!(ask(&addresses.join(","), prompt).await["replica"], *expected, "{tier:?} after {gpu} tokens");
     }
     server.stop().await;
 }

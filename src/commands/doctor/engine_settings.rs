@@ -43,7 +43,7 @@ pub(super) async fn inspect(settings: &EngineSettings) -> Result<Inspection, Pro
         Problem::new(
             error.to_string(),
             "Start the engine, or correct its address in this command's --engine, the nodes' --engines, or the \
-             sidecar's --address.",
+             sidecar's --address. If the engine is only busy, run the command again later.",
         )
     })?;
     let sockets = settings.sockets(&found);

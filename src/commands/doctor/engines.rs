@@ -15,6 +15,9 @@ use std::collections::BTreeSet;
 const SHOWN_NAMES: usize = 5;
 /// Reason to skip the checks of engines.
 const NOT_REGISTERED: &str = "no node or sidecar subscribes to an engine's events";
+/// Advice for a tenant without engines, whose requests to the proxy may nevertheless succeed.
+const SHARED_ENGINES_HINT: &str = "On the proxy, a tenant without engines shares the engines in --engines. To check \
+    those engines, set --tenant to the --default-tenant of the nodes. ";
 
 /// Asks each engine what it is, and whether it sends events.
 pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem> {
@@ -87,7 +90,7 @@ async fn engine_urls(setup: &mut Setup) -> Result<Vec<String>, Problem> {
             known.iter().filter(|known| known.tenant == setup.args.tenant).map(|known| known.model.as_str());
         let first = models.next().unwrap_or_default().to_owned();
         // A proxy serves all models, so any of them is worth checking.
-        if let Some(second) = models.next().filter(|_| setup.ports.iter().all(|ports| ports.proxy.is_none())) {
+        if let Some(second) = models.next().filter(|_| !setup.has_proxy()) {
             return Err(Problem::new(
                 format!("the tenant has engines of several models, such as {first:?} and {second:?}"),
                 "Pass the model that the gateway requests with --model.",
@@ -113,7 +116,11 @@ async fn engine_urls(setup: &mut Setup) -> Result<Vec<String>, Problem> {
         if known.is_empty() && !setup.pool_engines().is_empty() {
             return Ok(setup.pool_engines().into_iter().collect());
         }
-        return Err(not_registered(setup, "an engine", "http://ENGINE:PORT", &known));
+        let mut problem = not_registered(setup, "an engine", "http://ENGINE:PORT", &known);
+        if setup.has_proxy() && setup.pool_engines().is_empty() {
+            problem.cure.insert_str(0, SHARED_ENGINES_HINT);
+        }
+        return Err(problem);
     }
     let addresses = current(state.registered_replicas).into_iter().map(|replica| replica.address);
     Ok(addresses.collect::<BTreeSet<_>>().into_iter().collect())

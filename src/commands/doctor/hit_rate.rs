@@ -93,8 +93,9 @@ fn check_metrics(pages: &[MetricsPage], model: &str) -> Outcome {
     };
     if asked < FEW_TOKENS {
         return Outcome::Warning(Problem::new(
-            format!("gateways have looked up only {asked:.0} tokens since these nodes started"),
-            "Check that the gateway is configured to use prefixd: see docs/use-a-gateway.md.",
+            format!("the nodes have routed only {asked:.0} tokens since they started, which is too few to judge"),
+            "Send requests, and run the command again. If there is traffic already, check that the clients call the \
+             proxy, or that their gateway queries prefixd.",
         ));
     }
     let percent = |tokens: f64| format!("{:.0}%", tokens / asked * 100.0);

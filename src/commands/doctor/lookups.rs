@@ -27,7 +27,8 @@ pub(super) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
         Some(engine) if !engine.prompt.is_empty() => Ok(Outcome::Skipped(format!(
             "no cached prompt has {MIN_PROMPT_TOKENS} tokens: send a longer request, or add --send-request"
         ))),
-        _ => Ok(Outcome::Skipped(
+        None => Ok(Outcome::Skipped("no engine with events is known".to_owned())),
+        Some(_) => Ok(Outcome::Skipped(
             "no cached prompt is known: send requests to the engines, or add --send-request".to_owned(),
         )),
     }

@@ -184,7 +184,7 @@ fn quorum_by_metrics(pages: &[MetricsPage], error: &str) -> Result<Outcome, Prob
             "no node has a leader",
             "Start the other nodes: without a quorum they accept no reports, so the index is not updated.",
         )),
-        count => Ok(Outcome::Ok(format!("{count} of {} nodes have a leader", pages.len()))),
+        count => Ok(Outcome::Ok(format!("{count} of {} checked nodes have a leader", pages.len()))),
     }
 }
 
@@ -239,6 +239,9 @@ mod tests {
         let (with, without) = (page("prefixd_raft_leader_known 1\n"), page("prefixd_raft_leader_known 0\n"));
         assert!(matches!(quorum_by_metrics(&[], "refused"), Ok(Outcome::Skipped(_))));
         assert!(quorum_by_metrics(std::slice::from_ref(&without), "refused").is_err());
-        assert_eq!(quorum_by_metrics(&[with, without], ""), Ok(Outcome::Ok("1 of 2 nodes have a leader".into())));
+        assert_eq!(
+            quorum_by_metrics(&[with, without], ""),
+            Ok(Outcome::Ok("1 of 2 checked nodes have a leader".into()))
+        );
     }
 }

@@ -74,7 +74,11 @@ impl Report {
                 &json!({"hits_possible": result.is_ok(), "verdict": verdict, "checks": self.checks}),
             ));
         } else if let Some(verdict) = verdict {
-            print::line(&format!("{:9}  {}", "verdict", table::escape(verdict)));
+            // The verdict describes the nodes, which can be healthy although a check has failed.
+            let contradicts_checks = result.is_err() && verdict.starts_with("OK");
+            if !contradicts_checks {
+                print::line(&format!("{:9}  {}", "verdict", table::escape(verdict)));
+            }
         }
         if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
     }

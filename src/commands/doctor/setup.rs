@@ -141,6 +141,11 @@ impl Setup {
         of_tenant.filter_map(|sample| Some(sample.label("endpoint")?.to_string())).collect()
     }
 
+    /// True if a node has a proxy port.
+    pub(super) fn has_proxy(&self) -> bool {
+        self.ports.iter().any(|ports| ports.proxy.is_some())
+    }
+
     /// The recent requests to the proxies of all nodes, if a node port answers and they had prompts.
     pub(super) async fn recent_requests(&self) -> Option<Summary> {
         let response = self.admin.clone()?.read_journal(ReadJournalRequest::default()).await.ok()?;

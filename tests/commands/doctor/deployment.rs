@@ -144,4 +144,5 @@ pub fn assert_names(output: &Output, check: &str, parts: &[&str]) {
     );
     let diagnosis = &output.stdout[output.stdout.find(failed[0]).unwrap()..];
     assert!(parts.iter().all(|part| diagnosis.contains(part)), "{parts:?} are not all in:\n{text}");
+    assert!(!diagnosis.contains("verdict    OK"), "the verdict contradicts the failed check:\n{text}");
 }

@@ -1,6 +1,6 @@
 //! The doctor, `prefixd ctl` and `prefixd top` on the same requests to a proxy.
 
-use super::deployment::{MODEL, TENANT, doctor, post, start_engine};
+use super::deployment::{MODEL, TENANT, assert_names, doctor, doctor_for, post, start_engine};
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::command_line::{ctl, ctl_ok, prefixd};
 use serde_json::json;
@@ -35,6 +35,8 @@ async fn all_commands_name_the_client_that_defeats_the_cache_at_another_node() {
     let is_served = || post(format!("http://{proxy}/tokenize"), json!({"model": MODEL, "prompt": "Hello"}));
     cluster.wait("the engine behind the proxy", is_served).await;
     defeat_the_cache(&proxy).await;
+    let of_guest = doctor_for(&cluster, "guest", &[]).await;
+    assert_names(&of_guest, "engines", &["shares the engines in --engines"]);
 
     let internal = format!("{}:8081", cluster.nodes[0].host);
     let agree = async || {

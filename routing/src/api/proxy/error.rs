@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 /// Why a client gets no response of an engine.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(super) enum ProxyError {
-    #[error("a tenant token is required as the API key")]
+    #[error("the API key is missing or invalid: it must be a tenant token")]
     Unauthenticated,
     #[error("the key lacks the right {0}: for this tenant")]
     Forbidden(&'static str),

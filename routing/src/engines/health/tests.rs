@@ -9,11 +9,12 @@ struct Watched {
     health: Health,
     now: Instant,
     canaries: u32,
+    may_run_on_cpus: bool,
 }
 
 impl Watched {
     fn new() -> Self {
-        let mut watched = Self { health: Health::default(), now: Instant::now(), canaries: 0 };
+        let mut watched = Self { health: Health::default(), now: Instant::now(), canaries: 0, may_run_on_cpus: false };
         watched.health.record_probe(Healthy, watched.now);
         watched
     }
@@ -32,7 +33,7 @@ impl Watched {
                 self.health.record_activity(metrics, self.now);
             }
             if self.health.needs_review(self.now) {
-                self.health.review(prefill_tokens, self.now);
+                self.health.review(prefill_tokens, self.may_run_on_cpus, self.now);
             }
             if self.health.start_canary(self.now).is_some() {
                 self.canaries += 1;
@@ -291,4 +292,19 @@ fn the_prefill_time_rises_at_once_and_falls_slowly() {
         health.record_prefill(1_000, Duration::from_secs(measured));
         assert_eq!(health.time_to_compute(1_000), Duration::from_secs(expected));
     }
+}
+
+#[test]
+fn an_untimed_prefill_on_cpus_may_take_minutes_unless_the_engine_hangs() {
+    let mut slow = Watched { may_run_on_cpus: true, ..Watched::with_request() };
+    slow.pass(100, 2_000, None, None);
+    assert_eq!(slow.verdict(), (Healthy, Silence::Short));
+    slow.pass(10, 2_000, None, None);
+    assert_eq!(slow.verdict(), (NoProgress, Silence::Short));
+
+    let mut frozen = Watched { may_run_on_cpus: true, ..Watched::with_request() };
+    frozen.health.record_probe(Hanging, frozen.now);
+    frozen.health.record_probe(Hanging, frozen.now);
+    frozen.pass(30, 2_000, None, None);
+    assert_eq!(frozen.verdict(), (Hanging, Silence::Long));
 }

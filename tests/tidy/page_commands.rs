@@ -32,7 +32,8 @@ fn arguments(line: &str) -> Option<Vec<String>> {
     let rest = in_pod.or_else(|| line.strip_prefix("prefixd ")).or_else(|| line.strip_prefix("cargo run -- "))?;
     let end = [" | ", " < ", " > ", " &", "; "].iter().filter_map(|end| rest.find(end)).min();
     let words = format!("printf '%s\\n' {}", &rest[..end.unwrap_or(rest.len())]);
-    let output = Command::new("bash").args(["-c", &words]).output().expect("bash runs");
+    // The reader of the runbook sets this variable.
+    let output = Command::new("bash").args(["-c", &words]).env("backup", "nightly.pfbk").output().expect("bash runs");
     Some(String::from_utf8(output.stdout).expect("UTF-8").lines().map(str::to_owned).collect())
 }
 

@@ -86,7 +86,7 @@ fn names_the_cause_of_a_later_turn() {
         (chat(2, 3), 0, unchanged, "6000 new"),
         (chat(1, 3), 1_000, unchanged, "3000 evicted last used 1.0 s before"),
         (chat(1, 3), 1_000, |one| one.is_exact = false, "3000 unknown KV events and exact"),
-        (chat(1, 3), 1_000, |one| one.best_tokens = 4_000, "3000 other_engine that engine was unhealthy"),
+        (chat(1, 3), 1_000, |one| one.best_tokens = 4_000, "3000 other_engine the engine with the prefix was"),
         (replaced(0, "system"), 0, unchanged, "3000 client_change message 1 (system) differed first"),
         (replaced(2, "assistant"), 2_000, unchanged, "2000 client_change message 3 (assistant) differed first"),
         (reminded.clone(), 1_000, |one| one.is_exact = false, "3000 template_change probably message 7 (system)"),

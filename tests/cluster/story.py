@@ -363,6 +363,7 @@ def main():
             story.uninstall()
         except BaseException:
             print(kubectl("get pods -o wide", check=False), kubectl(f"logs -l {NODES} --prefix --tail=40", check=False))
+            print(kubectl("events --types=Warning", check=False))
             raise
         finally:
             story.watch.kill()

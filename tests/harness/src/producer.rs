@@ -4,6 +4,7 @@
 use crate::cluster::{Cluster, WAIT_LIMIT};
 use crate::durations::Durations;
 use crate::options::sized;
+use prefixd_proto::call_failure::CallFailure;
 use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
 use prefixd_proto::inferencecache::{CacheEvent, CacheStateUpdate, LookupRouteRequest, PrefixEntry, cache_event};
 use rand::RngExt;
@@ -97,6 +98,10 @@ pub struct Producer {
     pub errors: Arc<Mutex<Vec<Status>>>,
 }
 
+fn is_broken_connection(status: &Status) -> bool {
+    matches!(CallFailure::from_status(status), CallFailure::Broken(_))
+}
+
 /// Hash of a block of a chain that a producer reports.
 pub fn block_hash(producer: usize, chain: u64, block: u64) -> Vec<u8> {
     let mut bytes = (producer as u64).to_be_bytes().to_vec();
@@ -166,6 +171,7 @@ impl Producer {
     ) {
         let mut chains: Vec<u64> = (0..chain_count() as u64).collect();
         let mut next = chains.len() as u64;
+        let mut previous_run = available.run(node);
         for at in (0..chains.len()).cycle() {
             if stop.load(Ordering::SeqCst) {
                 return;
@@ -183,7 +189,11 @@ impl Producer {
             let began = Instant::now();
             let report = with_timeout(client.report_cache_state(tokio_stream::once(self.update(chain)))).await;
             let accepted = report.map(|ack| ack.into_inner().accepted);
-            if self.record(accepted, chain, ChainState::Present, began, available.run(node) == Some(run)) {
+            // Directly after a restart, the client may not have noticed that its connection is closed.
+            let is_first_call = previous_run.replace(run) != Some(run);
+            let used_old_connection = is_first_call && accepted.as_ref().is_err_and(is_broken_connection);
+            let was_available = available.run(node) == Some(run) && !used_old_connection;
+            if self.record(accepted, chain, ChainState::Present, began, was_available) {
                 if at % 4 == 3 {
                     self.begin_call(chain, ChainState::Evicted, run);
                     let began = Instant::now();

@@ -2,7 +2,7 @@
 
 use crate::request::prompt::Api;
 use crate::response::first_text;
-use memchr::memmem::Finder;
+use memchr::memmem::{self, Finder};
 use serde_json::Value;
 use std::sync::LazyLock;
 
@@ -61,6 +61,12 @@ pub(super) fn last_error(tail: &[u8], prefix: &[u8]) -> Option<u16> {
 pub(super) fn is_complete(tail: &[u8]) -> bool {
     let tail = tail.trim_ascii_end();
     tail.ends_with(b"[DONE]") || LAST_EVENTS.iter().any(|kind| kind.find(tail).is_some())
+}
+
+/// True if a stream of the Messages API has the event with the number of output tokens. The number in `message_start`
+/// is only an initial value.
+pub(super) fn has_message_delta(tail: &[u8]) -> bool {
+    memmem::find(tail, b"\"message_delta\"").is_some()
 }
 
 /// True for the chunk that opens a chat: it has the role, and no text yet.

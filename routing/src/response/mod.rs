@@ -161,7 +161,10 @@ impl Reader {
 
     /// Examines the end of the body.
     pub(crate) fn finish(&self) -> Ending {
-        let usage = usage::last_in(&self.tail, self.api).or(self.early_usage);
+        let mut usage = usage::last_in(&self.tail, self.api).or(self.early_usage);
+        if self.api == Api::Messages && self.form == Form::Events && !events::has_message_delta(&self.tail) {
+            usage.output_tokens = None;
+        }
         let prefix = self.form.data_prefix();
         let error = prefix.and_then(|prefix| events::last_error(&self.tail, prefix));
         let is_complete = prefix.is_some() && events::is_complete(&self.tail);

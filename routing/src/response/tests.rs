@@ -84,6 +84,17 @@ fn reads_the_usage_of_each_api() {
 }
 
 #[test]
+fn an_interrupted_message_has_an_unknown_number_of_output_tokens() {
+    let start = r#"{"type":"message_start","message":{"usage":{"input_tokens":5,"output_tokens":0}}}"#;
+    for tokens in [1, 1_000] {
+        let mut reader = Reader::new(Api::Messages, Form::Events);
+        reader.read(stream(&[start]).as_bytes());
+        reader.read(stream(&[r#"{"type":"content_block_delta"}"#]).repeat(tokens).as_bytes());
+        assert_eq!(reader.finish().usage, Usage { prompt_tokens: Some(5), ..Usage::default() }, "{tokens} tokens");
+    }
+}
+
+#[test]
 fn finds_the_id_of_a_stored_response() {
     for (body, id) in [
         (r#"{"id":"resp_1","object":"response"}"#, Some("resp_1")),

@@ -31,7 +31,7 @@ boot() {
         mount -t tmpfs -o mode=755 tmpfs "$path"
     done
     cp -a /dev/{null,zero,full,random,urandom,tty,ptmx} dev
-    printf '[Unit]\nDescription=Empty\n' | tee etc/systemd/system/{default,sysinit,basic}.target >/dev/null
+    printf '[Unit]\nDescription=Empty\n' | tee etc/systemd/system/{default,sysinit,basic,multi-user}.target >/dev/null
     mkdir etc/systemd/system/prefixd.service.d
     printf '[Service]\nStandardOutput=append:/run/prefixd.log\n' >etc/systemd/system/prefixd.service.d/log.conf
     mkdir old
@@ -68,7 +68,8 @@ check() {
     trap 'systemctl status --no-pager prefixd; tail -n 60 /run/prefixd.log' EXIT
     dpkg --install /prefixd.deb
     prefixd simulated-engine --no-sidecar --addr 127.0.0.1:8100 --model m --decode-rate 20 >/dev/null 2>&1 &
-    systemctl start prefixd
+    systemctl enable --now prefixd
+    systemctl is-enabled --quiet prefixd
     curl --silent --fail --noproxy '*' http://127.0.0.1:8000/readyz
     echo "ok: the node is ready when the start returns"
 

@@ -50,7 +50,7 @@ pub struct Args {
     /// URL of the port for POST /v1/route (--route-addr) [default: discovered from the first node]
     #[arg(long, value_name = "URL")]
     pub(super) route: Option<BaseUrl>,
-    /// Send a short chat request to an engine twice, and check that a lookup finds the prompt
+    /// Send a short chat request to an engine twice, and check that a lookup finds the prompt (needs KV cache events)
     #[arg(long)]
     pub(super) send_request: bool,
     /// Addresses of the nodes' HTTP ports (--http-addr) [default: discovered from each node]

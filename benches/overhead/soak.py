@@ -2,6 +2,8 @@
 
 import json
 import os
+import pathlib
+import re
 import subprocess
 import sys
 import tempfile
@@ -61,12 +63,18 @@ def play_round(load, requests):
     return sum(ask(chat + next_turn) == "conversation" for chat in chats), failed
 
 
+def peak_mib(node):
+    """Returns the highest resident memory of a process since its start."""
+    status = pathlib.Path(f"/proc/{node.pid}/status").read_text()
+    return int(re.search(r"VmHWM:\s*(\d+)", status)[1]) / 2**10
+
+
 def soak(load, node, requests):
     """Prints a row for each round, and returns the problems."""
     per_round = requests // ROUNDS
     at_first, _ = play_round(load, min(per_round, MAX_BETWEEN_TURNS))
     print(f"At first, {at_first} of {CONVERSATIONS} conversations are recognized.\n")
-    print("| requests | recognized | failed | MiB |\n|---|---|---|---|")
+    print("| requests | recognized | failed | MiB | peak MiB |\n|---|---|---|---|---|")
     problems = []
     if at_first < 0.9 * CONVERSATIONS:
         problems.append("conversations aren't recognized at first")
@@ -74,15 +82,16 @@ def soak(load, node, requests):
     for sent in range(per_round, ROUNDS * per_round + 1, per_round):
         recognized, failed = play_round(load, per_round)
         memory = node.memory_info().rss / 2**20
-        print(f"| {sent:,} | {recognized} | {failed} | {memory:.0f} |", flush=True)
+        peak = peak_mib(node)
+        print(f"| {sent:,} | {recognized} | {failed} | {memory:.0f} | {peak:.0f} |", flush=True)
         if recognized < at_first - 2:
             problems.append(f"after {sent:,} requests, {recognized} conversations are recognized")
         if failed:
             problems.append(f"{failed} requests failed")
         if when_full is None and sent >= FULL_AFTER:
             when_full = memory
-        if when_full is not None and memory > when_full * (1 + MAX_GROWTH):
-            problems.append(f"after {sent:,} requests, the memory has grown from {when_full:.0f} to {memory:.0f} MiB")
+        if when_full is not None and peak > when_full * (1 + MAX_GROWTH):
+            problems.append(f"after {sent:,} requests, the memory has grown from {when_full:.0f} to {peak:.0f} MiB")
     if when_full is None:
         print(f"\nThe memory wasn't checked: the tables are full only after {FULL_AFTER:,} requests.")
     return problems

@@ -74,14 +74,15 @@ impl<K: Eq + Hash, V: Clone> Recent<K, V> {
         self.shard(key).lock().remove(key)
     }
 
-    /// Copies of all entries, which aren't marked as used. No lock is held between two calls of `next`.
+    /// Returns copies of all entries, without marking them as used. Copies one shard at a time, starting with its least
+    /// recently used entry. No lock is held between two calls of `next`.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (K, V)>
     where
         K: Clone,
     {
         self.shards.iter().flat_map(|shard| {
             let shard = shard.lock();
-            shard.entries.iter().map(|(key, value)| (key.clone(), value.clone())).collect::<Vec<_>>()
+            shard.entries.iter().rev().map(|(key, value)| (key.clone(), value.clone())).collect::<Vec<_>>()
         })
     }
 
@@ -144,14 +145,14 @@ mod tests {
         }
         table.get(&'a');
         table.insert('d', 4);
-        assert_eq!(keys(), "dac");
+        assert_eq!(keys(), "cad");
 
         table.update('d', |weight| weight.unwrap() - 3);
         assert_eq!(table.remove(&'c'), Some(3));
         table.insert('e', 6);
-        assert_eq!(keys(), "eda", "replaced and removed values weigh nothing");
+        assert_eq!(keys(), "ade", "replaced and removed values weigh nothing");
 
         table.insert('e', 11);
-        assert_eq!(keys(), "da", "a value that can't fit evicts no other");
+        assert_eq!(keys(), "ad", "a value that can't fit evicts no other");
     }
 }

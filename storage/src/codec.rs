@@ -114,6 +114,12 @@ pub fn encode<T: Serialize + ?Sized>(magic: Magic, version: u16, value: &T) -> R
     encode_within(magic, version, value, SMALL_BODY_LIMIT_BYTES)
 }
 
+/// Returns the size of an envelope according to its header, which this function doesn't validate.
+pub fn envelope_bytes(header: &[u8; HEADER_BYTES]) -> usize {
+    let body_bytes = u32::from_le_bytes([header[6], header[7], header[8], header[9]]) as usize;
+    body_bytes.saturating_add(OVERHEAD_BYTES)
+}
+
 /// Checks an envelope and returns its version and body. For formats whose readable versions have different bodies; call
 /// [`decode_body`] next.
 ///
@@ -127,13 +133,12 @@ pub fn open_envelope(magic: Magic, versions: RangeInclusive<u16>, bytes: &[u8]) 
     }
     let header = bytes.first_chunk::<HEADER_BYTES>().ok_or_else(|| torn(OVERHEAD_BYTES))?;
     let version = u16::from_le_bytes([header[4], header[5]]);
-    let body_bytes = u32::from_le_bytes([header[6], header[7], header[8], header[9]]) as usize;
     // The version comes before length and checksum, because a later version may have another layout.
     if !versions.contains(&version) {
         let (oldest, newest) = versions.into_inner();
         return Err(CodecError::UnsupportedVersion { found: version, oldest, newest });
     }
-    let expected = body_bytes.saturating_add(OVERHEAD_BYTES);
+    let expected = envelope_bytes(header);
     if bytes.len() != expected {
         return Err(torn(expected));
     }

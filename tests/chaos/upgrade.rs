@@ -287,7 +287,26 @@ async fn conversations_outlast_a_restart_of_all_nodes() {
     start_and_link(&mut cluster).await;
     first.assert_stays(&hosts[1]).await;
     second.assert_stays(&hosts[2]).await;
-    cluster.wait_log("ignoring the saved session affinity", 1).await;
+    cluster.wait_log("ignoring unreadable session affinity", 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn conversations_are_restored_from_all_chunks_of_the_saved_affinity() {
+    let mut cluster = start(1, Body::empty).await;
+    let host = cluster.nodes[0].host.clone();
+    let mut conversations = Vec::new();
+    for topic in 0..1_000 {
+        conversations.push(Conversation::begin(&host, &topic.to_string()).await);
+    }
+    cluster.nodes[0].stop_cleanly().await;
+    let saved = fs::read(cluster.nodes[0].data_dir.join("affinity")).unwrap();
+    let chunks = saved.windows(4).filter(|bytes| bytes == b"PFAF").count();
+    assert!(chunks > 1, "{} bytes in one chunk", saved.len());
+
+    start_and_link(&mut cluster).await;
+    for conversation in &mut conversations {
+        conversation.assert_stays(&host).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

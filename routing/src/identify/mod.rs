@@ -35,8 +35,6 @@ const BYTES_PER_TOKEN: usize = 4;
 /// Upper bound of the estimate. Longer prompts don't fit into the context of most models, and a request can declare any
 /// size.
 const MAX_ESTIMATE: usize = 128 << 10;
-/// Maximum number of placements in one message.
-const PLACEMENTS_PER_MESSAGE: usize = 256;
 
 /// Hash of a [`BlockScheme`], and the digest of a prefix.
 type Key = (u64, Digest);
@@ -248,12 +246,9 @@ impl Identifier {
         self.outbox.publish("", || Kind::Placements(message));
     }
 
-    /// All placements, in messages of limited size.
-    pub(crate) fn all_placements(&self, now_us: u64) -> Vec<live::Placements> {
-        let mut all = self.placements.all(now_us);
-        let next =
-            || Some(all.split_off(all.len().saturating_sub(PLACEMENTS_PER_MESSAGE))).filter(|some| !some.is_empty());
-        std::iter::from_fn(next).map(|placements| live::Placements { placements, withdrawn: false }).collect()
+    /// Visits all placements, in messages of limited size.
+    pub(crate) fn visit_placements(&self, now_us: u64, visit: impl FnMut(live::Placements)) {
+        self.placements.for_each_message(now_us, visit);
     }
 
     /// Records where another node has sent prompts.

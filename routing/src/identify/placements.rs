@@ -19,6 +19,8 @@ const EXPIRE_US: u64 = 15 * 60 * 1_000_000;
 const SEARCHED_AT_END: usize = 512;
 /// Shortest beginning of a longer text that is recorded for other prompts.
 const MIN_SHARED_BYTES: usize = 1 << 10;
+/// Maximum number of placements in one update of the live state.
+const PLACEMENTS_PER_MESSAGE: usize = 256;
 
 /// Key of a replica, and when it received the prompt.
 type Holder = (Arc<str>, u64);
@@ -97,14 +99,23 @@ impl Placements {
         });
     }
 
-    /// All that haven't expired, for another node.
-    pub(super) fn all(&self, now_us: u64) -> Vec<Placement> {
-        let mut all = Vec::new();
+    /// Visits the placements that haven't expired, in messages of limited size.
+    pub(super) fn for_each_message(&self, now_us: u64, mut visit: impl FnMut(live::Placements)) {
+        let mut next = live::Placements::default();
         for (key, holders) in self.0.iter() {
-            let current = holders.iter().filter(|(_, sent_us)| now_us <= sent_us + EXPIRE_US);
-            all.extend(current.map(|(replica, sent_us)| message(key, replica, now_us.saturating_sub(*sent_us))));
+            for (replica, sent_us) in holders.iter() {
+                let age_us = now_us.saturating_sub(*sent_us);
+                if age_us <= EXPIRE_US {
+                    next.placements.push(message(key, replica, age_us));
+                }
+                if next.placements.len() == PLACEMENTS_PER_MESSAGE {
+                    visit(std::mem::take(&mut next));
+                }
+            }
         }
-        all
+        if !next.placements.is_empty() {
+            visit(next);
+        }
     }
 
     fn insert(&self, key: Key, holder: Holder) {

@@ -15,7 +15,7 @@ mod state;
 mod wire;
 
 pub use link::{Frames, Transport};
-pub use restart::Affinity;
+pub use restart::AffinityRevision;
 pub(crate) use state::LiveState;
 
 use crate::engines::engine::Engine;

@@ -6,6 +6,7 @@ use futures::StreamExt;
 use prefixd_proto::live::Update;
 use prefixd_proto::live::update::Kind;
 use prost::Message;
+use std::io;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -13,29 +14,51 @@ use tokio_util::sync::CancellationToken;
 /// How often a node announces that its predecessor still runs, and for how long an announcement holds.
 const PREDECESSOR_INTERVAL: Duration = Duration::from_millis(500);
 const PREDECESSOR_LIMIT: Duration = Duration::from_secs(5);
+/// Size at which a chunk of exported session affinity is complete.
+const CHUNK_BYTES: usize = 64 << 10;
 
-/// The engines of conversations and the clients of stored responses. It has hashes and ids, and no text of a prompt.
-pub struct Affinity {
-    /// Length-delimited `Update` messages.
-    pub updates: Vec<u8>,
-    /// Grows when this node routes a request, and changes with the number of entries. Ages don't affect it.
-    pub revision: (u64, usize),
+/// A value that changes when this node routes a request, or when the number of session affinity entries changes.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub struct AffinityRevision {
+    requests: u64,
+    entries: usize,
 }
 
 impl Live {
-    /// Returns the session affinity. Blocks while it copies the tables.
-    pub fn affinity(&self) -> Affinity {
+    /// Returns the revision of the session affinity. Blocks while it counts the entries.
+    pub fn affinity_revision(&self) -> AffinityRevision {
         let requests = self.requests.load(Ordering::Relaxed);
-        let mut updates = Vec::new();
         let mut entries = 0;
-        self.state.for_each_affinity(|tenant, kind| {
+        self.state.for_each_affinity(|_, kind| {
             entries += if let Kind::Placements(message) = &kind { message.placements.len() } else { 1 };
-            updates.extend(Update { tenant: tenant.to_owned(), kind: Some(kind) }.encode_length_delimited_to_vec());
         });
-        Affinity { updates, revision: (requests, entries) }
+        AffinityRevision { requests, entries }
     }
 
-    /// Adds the [`Affinity::updates`] that were taken `age` ago. Blocks while it fills the tables.
+    /// Passes the engines of conversations and the clients of stored responses to `write`, in chunks of about 64 KiB.
+    /// A chunk consists of length-delimited `Update` messages, and contains no prompt text. Blocks until the last chunk
+    /// is written, but holds no lock while `write` runs.
+    ///
+    /// # Errors
+    /// The first error of `write`.
+    pub fn export_affinity(&self, mut write: impl FnMut(Vec<u8>) -> io::Result<()>) -> io::Result<()> {
+        let mut chunk = Vec::new();
+        let mut written = Ok(());
+        self.state.for_each_affinity(|tenant, kind| {
+            if written.is_err() {
+                return;
+            }
+            let update = Update { tenant: tenant.to_owned(), kind: Some(kind) };
+            chunk.extend(update.encode_length_delimited_to_vec());
+            if chunk.len() >= CHUNK_BYTES {
+                written = write(std::mem::take(&mut chunk));
+            }
+        });
+        written?;
+        write(chunk)
+    }
+
+    /// Adds a chunk that [`Live::export_affinity`] produced `age` ago. Blocks while it fills the tables.
     pub fn restore_affinity(&self, mut updates: &[u8], age: Duration) {
         let age_us = u64::try_from(age.as_micros()).unwrap_or(u64::MAX);
         while let Ok(Update { tenant, kind }) = Update::decode_length_delimited(&mut updates) {

@@ -72,9 +72,7 @@ impl LiveState {
                 visit(&tenant.name, Kind::StoredResponse(live::StoredResponse { id: id.into(), client: client.0 }));
             }
         }
-        for placements in self.identifier.all_placements(now_us) {
-            visit("", Kind::Placements(placements));
-        }
+        self.identifier.visit_placements(now_us, |placements| visit("", Kind::Placements(placements)));
     }
 
     /// Applies an update of another node. `None` if it is invalid, or about something that this node doesn't know.

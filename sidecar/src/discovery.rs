@@ -8,11 +8,24 @@ use std::fmt;
 
 /// Reason why an engine can't be used, with the next step for the operator.
 #[derive(Debug)]
-pub struct DiscoveryError(String);
+pub enum DiscoveryError {
+    /// The engine didn't respond in time.
+    Timeout(String),
+    /// The engine can't be reached, or its response is unusable.
+    Failed(String),
+}
+
+impl DiscoveryError {
+    fn of_request(api: &EngineApi, error: &HttpError, hint: &str) -> Self {
+        let message = format!("{api}: {error}: {hint}");
+        if matches!(error, HttpError::Timeout(_)) { Self::Timeout(message) } else { Self::Failed(message) }
+    }
+}
 
 impl fmt::Display for DiscoveryError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        let (Self::Timeout(message) | Self::Failed(message)) = self;
+        f.write_str(message)
     }
 }
 
@@ -22,20 +35,21 @@ impl fmt::Display for DiscoveryError {
 /// It can't be reached, or the URL isn't that of an engine.
 pub async fn discover(api: &EngineApi) -> Result<Description, DiscoveryError> {
     let models = models_page(api).await?;
-    let no_answer = |error| DiscoveryError(format!("{api}: {error}: the engine may be busy or starting"));
+    let no_answer = |error: HttpError| DiscoveryError::of_request(api, &error, "the engine may be busy or starting");
     let kind = api.reader().recognize(&models).await.map_err(no_answer)?;
     let paths = [kind.load_pages(), kind.description_pages()].concat();
     let pages = api.reader().pages(kind, &paths).await.map_err(no_answer)?;
-    kind.description(models, &pages, api.url.host()).map_err(DiscoveryError)
+    kind.description(models, &pages, api.url.host()).map_err(DiscoveryError::Failed)
 }
 
 async fn models_page(api: &EngineApi) -> Result<Vec<ServedModel>, DiscoveryError> {
-    let explained = |reason: String| DiscoveryError(format!("{api}: {reason}"));
-    let response = api.get("/v1/models").await.map_err(|error| match error {
-        HttpError::Refused | HttpError::Connect(_) => {
-            explained(format!("{error}: is the engine running, and is this its HTTP port?"))
-        }
-        HttpError::Timeout(_) | HttpError::Invalid(_) => explained(format!("{error}: is this the engine's HTTP port?")),
+    let explained = |reason: String| DiscoveryError::Failed(format!("{api}: {reason}"));
+    let response = api.get("/v1/models").await.map_err(|error| {
+        let hint = match error {
+            HttpError::Refused | HttpError::Connect(_) => "is the engine running, and is this its HTTP port?",
+            HttpError::Timeout(_) | HttpError::Invalid(_) => "is this the engine's HTTP port?",
+        };
+        DiscoveryError::of_request(api, &error, hint)
     })?;
     let page = match response.status {
         StatusCode::OK => response.body,

@@ -5,7 +5,7 @@ use crate::budget::Share;
 use crate::cluster::Cluster;
 use crate::counters::{Counters, Replicas};
 use crate::delivery::{self, Inputs};
-use crate::discovery::discover;
+use crate::discovery::{DiscoveryError, discover};
 use crate::reporter::{Identity, Reporter};
 use crate::settings::{EngineSettings, InPool};
 use crate::state_file::{Saved, StateFile, trim_folder};
@@ -147,12 +147,16 @@ impl Connection {
     /// Asks the engine what it is, and starts and ends the tasks of its ranks accordingly.
     async fn discover(&mut self) {
         let found = self.describe().await;
+        // Some engines don't respond during a prefill, so a timeout doesn't indicate that an engine has changed.
+        if self.lacks_events && matches!(found, Err(DiscoveryError::Timeout(_))) {
+            return;
+        }
         if let Ok(engine) = &found {
             self.kind = engine.kind;
         }
         self.lacks_events = found.as_ref().is_ok_and(|engine| self.settings.sockets(engine).is_empty());
         let problem = match found {
-            Err(error) => error,
+            Err(error) => error.to_string(),
             Ok(engine) => match self.settings.problem(&engine) {
                 Some(problem) => problem,
                 None => {
@@ -172,8 +176,8 @@ impl Connection {
     }
 
     /// What the engine says of itself. For an engine of a pool, the usual ports only count if something publishes there.
-    async fn describe(&self) -> Result<Description, String> {
-        let mut engine = discover(&self.settings.api).await.map_err(|error| error.to_string())?;
+    async fn describe(&self) -> Result<Description, DiscoveryError> {
+        let mut engine = discover(&self.settings.api).await?;
         if let Some(InPool { shares_host }) = self.settings.in_pool
             && !engine.has_told_sockets
             && let Some(sockets) = self.settings.sockets(&engine).values().next()

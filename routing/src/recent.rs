@@ -3,10 +3,10 @@
 //! The table always admits a new entry. Scan-resistant caches prefer entries that were read twice, but most entries
 //! here are read only once: by the next turn of their conversation.
 
-use lru::{DefaultHasher, LruCache};
+use lru::LruCache;
 use parking_lot::Mutex;
 use std::borrow::Borrow;
-use std::hash::{BuildHasher, Hash};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 
 /// Maximum number of shards of a table.
 const MAX_SHARDS: usize = 16;
@@ -16,8 +16,9 @@ const MIN_SHARD_ENTRIES: usize = 4_096;
 /// A thread-safe map of limited size that evicts the least recently used entry. Memory is allocated as it fills.
 pub(crate) struct Recent<K, V> {
     shards: Box<[Mutex<Shard<K, V>>]>,
-    /// Chooses the shard of a key.
-    hasher: DefaultHasher,
+    /// Chooses the shard of a key. The hasher has no random seed, so a table that is filled from [`Recent::iter`] of
+    /// another process has the same eviction order.
+    hasher: BuildHasherDefault<DefaultHasher>,
 }
 
 /// The entries behind one lock.
@@ -43,7 +44,7 @@ impl<K: Eq + Hash, V: Clone> Recent<K, V> {
 
     fn with_shards(count: usize, max_weight: usize, weigh: fn(&V) -> usize) -> Self {
         let shard = || Shard { entries: LruCache::unbounded(), weight: 0, max_weight: max_weight / count, weigh };
-        Self { shards: (0..count).map(|_| Mutex::new(shard())).collect(), hasher: DefaultHasher::default() }
+        Self { shards: (0..count).map(|_| Mutex::new(shard())).collect(), hasher: BuildHasherDefault::new() }
     }
 
     /// Returns the value of a key, and marks it as used.
@@ -134,6 +135,26 @@ mod tests {
             }
         }
         assert_eq!(table.iter().count(), capacity);
+    }
+
+    #[test]
+    fn a_copy_evicts_the_same_entries_as_the_original() {
+        let capacity = 4 * MIN_SHARD_ENTRIES;
+        let original = Recent::new(capacity);
+        for key in 0..capacity {
+            original.insert(key, ());
+        }
+        let copy = Recent::new(capacity);
+        for (key, value) in original.iter() {
+            copy.insert(key, value);
+        }
+        for key in capacity..capacity * 3 / 2 {
+            original.insert(key, ());
+            copy.insert(key, ());
+        }
+        for key in 0..capacity {
+            assert_eq!(copy.get(&key), original.get(&key), "key {key}");
+        }
     }
 
     #[test]

@@ -265,7 +265,7 @@ impl Filters {
             Condition::Unreachable => Confidence::Unreachable,
             Condition::NoProgress => Confidence::NoProgress,
             Condition::Ejected => Confidence::Ejected,
-            Condition::Healthy if replica.reports == Reports::Draining && !self.are_ready => Confidence::Possible,
+            Condition::Healthy if !self.are_ready && replica.is_shutting_down(self.now_us) => Confidence::Possible,
             Condition::Healthy => Confidence::Works,
             Condition::Unknown if is_vouched_for => Confidence::Works,
             Condition::Unknown if replica.model.is_none() => Confidence::Possible,

@@ -12,11 +12,13 @@ use prefixd_net::BaseUrl;
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Time for which an engine is avoided after its sidecar announced a shutdown. If the engine is healthy after that,
 /// only the sidecar has stopped.
 const DRAIN_US: u64 = 30_000_000;
+/// Time by which the last failed probe of a restarting engine may precede that announcement.
+const ANNOUNCEMENT_DELAY: Duration = Duration::from_secs(2);
 
 /// Latest load and size of the KV cache in tokens, by replica id.
 pub(super) type Loads = HashMap<Arc<str>, (LoadReport, Option<u64>)>;
@@ -253,6 +255,17 @@ impl Replica {
     /// Like [`Replica::serves`], but for an engine that is down, what it served before.
     pub(crate) fn has_served(&self, name: &str) -> Option<bool> {
         self.serves(name).map(|serves| serves != Serves::No).or_else(|| self.engine.served_before(name))
+    }
+
+    /// True if the sidecar has announced a shutdown, and the engine hasn't been down since. The announcement doesn't
+    /// apply to a restarted engine, whose sidecar may never report again.
+    pub(crate) fn is_shutting_down(&self, now_us: u64) -> bool {
+        if self.reports != Reports::Draining {
+            return false;
+        }
+        let age = Duration::from_micros(now_us.saturating_sub(self.last_report_us));
+        let since = Instant::now().checked_sub(age + ANNOUNCEMENT_DELAY);
+        since.is_none_or(|since| !self.engine.health().was_down_since(since))
     }
 
     /// False if both the sidecar and the engine have gone, as after scaling down.

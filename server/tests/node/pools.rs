@@ -209,6 +209,37 @@ async fn an_engine_that_fails_gets_no_requests_until_it_works_again() {
 }
 
 #[tokio::test]
+async fn an_announced_shutdown_ends_when_the_engine_has_restarted() {
+    let restarting = FakeEngine::start("m").await;
+    let other = FakeEngine::start("m").await;
+    let server = start(&[("default", &restarting), ("default", &other)], &[]).await;
+    let mut sidecar = EngineReportsClient::new(server.channel().await);
+    let registration = RegisterRequest {
+        tenant_id: "t".into(),
+        model_id: "m".into(),
+        replica: Some(engine("r1", &restarting.address)),
+        new_cache: true,
+        registration_id: 1,
+    };
+    let epoch = sidecar.register(registration).await.unwrap().into_inner().epoch;
+    let update = Some(wire::CacheStateUpdate { prefixes: Vec::new(), ..update("", 0) });
+    sidecar.report(ReportRequest { epoch, sequence: 1, update, leaving: true, ..Default::default() }).await.unwrap();
+    wait_until("the engine is avoided", async || chosen(&server, "/v1/route", "m").await == addresses(&[&other])).await;
+
+    for (fault, condition) in [(Fault::FailsHealth, "unhealthy"), (Fault::None, "healthy")] {
+        restarting.behavior.lock().fault = fault;
+        restarting.wait_condition(&server, condition).await;
+    }
+    for seed in 1_000.. {
+        if route(&server, &prompt("m", seed)).await["endpoint"] == restarting.address {
+            break;
+        }
+        assert!(seed < 1_100, "the restarted engine receives no requests");
+    }
+    server.stop().await;
+}
+
+#[tokio::test]
 async fn failed_requests_eject_no_engine_that_works_and_at_most_half() {
     let (a, b) = (FakeEngine::start("m").await, FakeEngine::start("m").await);
     let server = start(&[("default", &a), ("default", &b)], &[]).await;

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 /// Time for which an engine is avoided after its sidecar announced a shutdown. If the engine is healthy after that,
 /// only the sidecar has stopped.
 const DRAIN_US: u64 = 30_000_000;
-/// Time by which the last failed probe of a restarting engine may precede that announcement.
+/// Time by which the last failed probe of a restarting engine may precede its sidecar's shutdown announcement.
 const ANNOUNCEMENT_DELAY: Duration = Duration::from_secs(2);
 
 /// Latest load and size of the KV cache in tokens, by replica id.

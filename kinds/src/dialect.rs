@@ -112,12 +112,6 @@ pub trait Dialect: Sync {
         None
     }
 
-    /// True if a version is known to use `kv_transfer_params.prompt_token_ids` at a path, instead of tokenizing the
-    /// prompt.
-    fn takes_token_ids(&self, _version: &str, _path: &str) -> bool {
-        false
-    }
-
     /// The field of the body that selects a data-parallel rank, if a path ignores the usual header.
     fn rank_field(&self, _path: &str) -> Option<&'static str> {
         None

@@ -1,6 +1,5 @@
 //! Requests the pages that a dialect names.
 
-use crate::description::Description;
 use crate::kind::Kind;
 use crate::metrics::Metrics;
 use crate::models::ServedModel;
@@ -50,13 +49,6 @@ impl PageReader<'_> {
     pub async fn load(self, kind: Kind) -> Result<Metrics, HttpError> {
         let pages = self.pages(kind, kind.load_pages()).await?;
         Ok(kind.load(&pages).unwrap_or_default())
-    }
-
-    /// Reads the version, which is empty if the engine doesn't report it.
-    pub async fn version(self, kind: Kind) -> String {
-        let pages = self.pages(kind, kind.description_pages()).await.unwrap_or_default();
-        let mut description = Description::default();
-        kind.describe(&mut description, &pages, "").map(|()| description.version).unwrap_or_default()
     }
 
     /// Requests pages concurrently.

@@ -48,12 +48,6 @@ impl Dialect for Vllm {
         Some(&tokenizer::VllmTokenizer)
     }
 
-    fn takes_token_ids(&self, version: &str, path: &str) -> bool {
-        // The field is experimental. Run benches/vllm/token_ids.py with a version before adding it.
-        let is_known = version.starts_with("0.32.") && !version.contains("dev") && !version.contains("rc");
-        is_known && matches!(path.split('?').next(), Some("/v1/chat/completions" | "/v1/messages" | "/v1/responses"))
-    }
-
     fn signature_pages(&self) -> &'static [&'static str] {
         &[METRICS, EVENT_SOURCES]
     }

@@ -21,7 +21,6 @@ pub struct RouterMetrics {
     engine_tokens: Counters,
     pub(crate) tokenizations: Counter,
     pub(crate) failed_tokenizations: Counter,
-    pub(crate) reused_tokenizations: Counter,
     pub(crate) tokenization_seconds: Gauge<f64, AtomicU64>,
     responses: Counters,
     usage_tokens: Counters,
@@ -97,7 +96,6 @@ impl Default for RouterMetrics {
             engine_tokens: Family::default(),
             tokenizations: Counter::default(),
             failed_tokenizations: Counter::default(),
-            reused_tokenizations: Counter::default(),
             tokenization_seconds: Gauge::default(),
             responses: Family::default(),
             usage_tokens: Family::default(),
@@ -237,11 +235,6 @@ impl RouterMetrics {
                 "prefixd_route_tokenizations_failed",
                 "Tokenizations that failed or timed out",
                 &self.failed_tokenizations,
-            ),
-            (
-                "prefixd_route_tokenizations_reused",
-                "Tokenizations whose token ids the proxy passed on to the engine",
-                &self.reused_tokenizations,
             ),
             (
                 "prefixd_route_tokenization_seconds_sum",

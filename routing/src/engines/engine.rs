@@ -9,7 +9,6 @@ use crate::engines::failures::{Blame, Failures, Outcomes};
 use crate::engines::health::{Caller, Canary, Condition, Health};
 use crate::engines::load::{Load, RankLoad};
 use crate::engines::probe::{NoModels, Probe, TIMEOUT};
-use crate::engines::rendering::Rendering;
 use crate::engines::service::Service;
 use crate::engines::slot_queue::SlotQueue;
 use crate::pick::LoadReport;
@@ -95,7 +94,6 @@ struct State {
     is_probing: bool,
     /// Whether the engine has an optional path, and when that was found out.
     paths: BTreeMap<&'static str, (bool, Instant)>,
-    rendering: Rendering,
     features: Features,
     tokenizations_in_flight: usize,
     tokenization_failed_at: Option<Instant>,
@@ -497,11 +495,6 @@ impl Engine {
         self.state.lock().load.discount_hits(rank, tokens);
     }
 
-    /// How the engine renders chats.
-    pub(crate) fn rendering(&self) -> MappedMutexGuard<'_, Rendering> {
-        MutexGuard::map(self.state.lock(), |state| &mut state.rendering)
-    }
-
     /// Whether the engine has recently failed to tokenize, and its calls in flight. The lowest is the best.
     pub(crate) fn tokenizer_load(&self) -> (bool, usize) {
         let state = self.state.lock();
@@ -593,10 +586,6 @@ impl Engine {
                 state.recognized_at = None;
                 state.paths.clear();
                 state.features = Features::default();
-            }
-            // Behind an ingress, a restart shows as an error instead of a refused connection.
-            if found != Condition::Healthy {
-                state.rendering = Rendering::default();
             }
             if found == Condition::Healthy && state.load.is_asleep {
                 found = Condition::Asleep;

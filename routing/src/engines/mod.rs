@@ -25,7 +25,6 @@ pub mod pool;
 pub mod probe;
 pub(crate) mod pulls;
 pub mod registry;
-mod rendering;
 pub(crate) mod responses;
 pub(crate) mod retries;
 pub mod role_warnings;

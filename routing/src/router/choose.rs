@@ -10,7 +10,7 @@ use crate::pick::{Claim, Order, Progress, Request};
 use crate::request::parse::api_of_path;
 use crate::request::prompt::{Digests, MAX_PROMPTS, Prompt};
 use crate::router::Router;
-use crate::router::exact_tokens::assign_when_tokenized;
+use crate::router::exact_tokens::{assign_when_tokenized, keep_for_slices};
 use crate::router::held::Held;
 use crate::router::members::members;
 use crate::router::request::{EngineIds, Frontend, RouteRequest, is_inference_path};
@@ -68,7 +68,7 @@ impl Router {
         if request.is_dry_run {
             route.assigned.update(&Progress::Rejected);
         }
-        route.subject = Subject { exact_tokens: route.subject.exact_tokens.take(), ..subject(resolved) };
+        route.subject = Subject { slice_tokens: route.subject.slice_tokens.take(), ..subject(resolved) };
         Ok(route)
     }
 
@@ -321,11 +321,12 @@ impl Router {
             }));
         }
         let rest = rest.map(|rest| assign_when_tokenized(&route, rest, scheme.block_tokens));
-        let wants_exact_tokens = route.schedule.as_ref().is_some_and(|schedule| schedule.slicing.is_some());
-        if wants_exact_tokens && tokens.is_none() {
-            tokens = Box::pin(self.tokens_of_long_prefill(resolved, candidates, &route, rest)).await;
+        if route.schedule.as_ref().is_some_and(|schedule| schedule.slicing.is_some()) {
+            if tokens.is_none() {
+                tokens = Box::pin(self.tokens_of_long_prefill(resolved, candidates, &route, rest)).await;
+            }
+            route.subject.slice_tokens = tokens.and_then(|tokens| keep_for_slices(resolved, tokens));
         }
-        route.subject.exact_tokens = tokens.and_then(|tokens| self.exact_tokens(resolved, candidates, &route, tokens));
         Ok(route)
     }
 
@@ -451,7 +452,7 @@ fn subject(resolved: Resolved<'_>) -> Subject {
         has_body: request.size() > 0,
         has_prompt: has_sequences,
         cache_salt: prompt.filter(|prompt| prompt.has_extra_key).map(|prompt| prompt.cache_salt.clone()),
-        exact_tokens: None,
+        slice_tokens: None,
         has_transfer_params: prompt.is_some_and(|prompt| prompt.has_transfer_params),
         is_inference: has_sequences || request.size() > 0 && is_inference_path(request.path),
         refers_to_stored_response: resolved.stored_response_id().is_some(),

@@ -10,7 +10,7 @@ use crate::live::Assigned;
 use crate::pick::order::{SharedPrefix, deadline_us, slice_deadline_us};
 use crate::pick::{Estimate, Order};
 use crate::request::prompt::Api;
-use crate::tokenize::tokens::ExactTokens;
+use crate::tokenize::tokens::SliceTokens;
 use std::sync::Arc;
 
 /// Header with the address of the chosen engine.
@@ -107,8 +107,8 @@ pub(crate) struct Subject {
     pub(crate) api: Api,
     /// Salt that the proxy sets in the body, see [`crate::request::prompt::Prompt::has_extra_key`].
     pub(crate) cache_salt: Option<String>,
-    /// Set at the proxy until the response begins, unless the prompt is short or memory is scarce.
-    pub(crate) exact_tokens: Option<ExactTokens>,
+    /// Set for a prompt that is to be sliced until its response begins, unless memory is scarce.
+    pub(crate) slice_tokens: Option<SliceTokens>,
     /// True if the body has the `kv_transfer_params` of a trusted client.
     pub(crate) has_transfer_params: bool,
     pub(crate) has_body: bool,
@@ -128,7 +128,7 @@ impl Default for Subject {
             model: Arc::default(),
             api: Api::Unknown,
             cache_salt: None,
-            exact_tokens: None,
+            slice_tokens: None,
             has_transfer_params: false,
             has_body: false,
             has_prompt: false,

@@ -1,18 +1,14 @@
 //! Compares this node's tokenizers with the engines' tokenizers. Both tokenize a fixed request of each form, and the
-//! local tokenizer is used for the forms on which they agree. The same requests are used to compare engines with each
-//! other.
+//! local tokenizer is used for the forms on which they agree.
 
-use crate::engines::engine::Engine;
 use crate::request::parse::parse;
 use crate::request::prompt::{Api, Prompt};
 use crate::tokenize::cache::PieceCache;
 use crate::tokenize::local::LocalModel;
 use crate::tokenize::{Target, local_tokens, remote};
 use parking_lot::Mutex;
-use prefixd_kinds::tokenizer::PromptApi;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -273,23 +269,4 @@ async fn compare(target: Target, local: Arc<LocalModel>, cache: PieceCache, resu
              engine's tokenizer instead"
         );
     }
-}
-
-/// A hash of an engine's version, and of its token ids for two fixed chats; `None` if the engine renders no chat.
-pub(crate) async fn sample_rendering(target: &Target, engine: &Arc<Engine>, version: &str) -> Option<u64> {
-    let path = engine.kind().tokenizer()?.render_path(PromptApi::Chat);
-    let mut samples = Vec::new();
-    for form in [Form::PlainChat, Form::Chat] {
-        let mut body = form.example();
-        body["model"] = json!(&*target.model);
-        body["max_tokens"] = json!(1);
-        // An engine without a tool parser refuses any other choice.
-        body["tool_choice"] = json!("none");
-        let prompt = parse(body.to_string().into(), Api::Chat, None)?;
-        let rendered = remote::render(target, engine, path, &prompt).await;
-        samples.extend(rendered.into_iter().flatten().map(|tokens| tokens.ids));
-    }
-    let mut hasher = DefaultHasher::new();
-    (version, &samples).hash(&mut hasher);
-    (!samples.is_empty()).then(|| hasher.finish())
 }

@@ -13,7 +13,6 @@ use prefixd_net::http_client::{HttpError, StatusCode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use std::sync::Arc;
 use std::time::Duration;
 
 /// Timeout of a call. Callers usually give up earlier.
@@ -75,12 +74,7 @@ fn prompt_api(prompt: &Prompt) -> Option<PromptApi> {
 }
 
 /// Sends the unchanged body to the path that renders its API, if the engine has that.
-pub(super) async fn render(
-    to: &Target,
-    engine: &Arc<Engine>,
-    path: Option<&'static str>,
-    prompt: &Prompt,
-) -> Option<Vec<Tokens>> {
+async fn render(to: &Target, engine: &Engine, path: Option<&'static str>, prompt: &Prompt) -> Option<Vec<Tokens>> {
     let path = path.filter(|_| !engine.needs_key())?;
     let question = json!([{"role": "user", "content": ""}]);
     let (field, empty) = match prompt_api(prompt)? {
@@ -117,7 +111,7 @@ pub(super) async fn render(
     });
     let mut sequences = Vec::new();
     for sequence in rendered.ok()? {
-        sequences.push(Tokens { renderer: Some(Arc::clone(engine)), ..sequence.into_tokens()? });
+        sequences.push(sequence.into_tokens()?);
     }
     (!sequences.is_empty()).then_some(sequences)
 }
@@ -219,6 +213,7 @@ mod tests {
     use prefixd_test_support::ports::reserve_addr;
     use serde_json::Value;
     use std::net::SocketAddr;
+    use std::sync::Arc;
 
     const TOKENIZE: &str = "/tokenize";
 

@@ -1,6 +1,5 @@
 //! The tokens of one sequence.
 
-use crate::engines::engine::Engine;
 use crate::request::memory::HeldBytes;
 use crate::request::prompt::Truncation;
 use std::sync::Arc;
@@ -19,8 +18,6 @@ pub(crate) struct Tokens {
     pub(crate) is_complete: bool,
     /// True if these are the ids that the engine computes.
     pub(crate) is_exact: bool,
-    /// The engine that made the ids from the unchanged body, with the code that serves the request itself.
-    pub(crate) renderer: Option<Arc<Engine>>,
 }
 
 /// Placeholder tokens of an image.
@@ -36,18 +33,13 @@ pub(crate) struct Media {
 impl Tokens {
     /// The exact ids of a whole text.
     pub(crate) fn exact(ids: Arc<[u32]>) -> Self {
-        Self { ids, media: Vec::new(), is_complete: true, is_exact: true, renderer: None }
+        Self { ids, media: Vec::new(), is_complete: true, is_exact: true }
     }
 
     /// Ids that a chat template gave, which may not be how the engine renders this chat.
     pub(super) fn of_template(ids: Arc<[u32]>, is_complete: bool, is_faithful: bool) -> Self {
         let is_exact = is_complete && is_faithful && !ids.starts_with(&HARMONY_START);
-        Self { ids, media: Vec::new(), is_complete, is_exact, renderer: None }
-    }
-
-    /// True if this is a prompt of gpt-oss.
-    pub(crate) fn is_harmony(&self) -> bool {
-        self.ids.starts_with(&HARMONY_START)
+        Self { ids, media: Vec::new(), is_complete, is_exact }
     }
 
     /// Cuts the ids as the engine does. They are no longer exact if that depends on its settings.
@@ -63,26 +55,8 @@ impl Tokens {
     }
 }
 
-/// The engine's token ids of a whole prompt that has one sequence, and only text. Clones share them.
-#[derive(Clone)]
-pub(crate) struct ExactTokens {
-    ids: Arc<[u32]>,
-    are_for_engine: bool,
-    _memory: Arc<HeldBytes>,
-}
-
-impl ExactTokens {
-    /// Stores token ids, and holds `memory` until the last clone is dropped.
-    pub(crate) fn new(ids: Arc<[u32]>, are_for_engine: bool, memory: HeldBytes) -> Self {
-        Self { ids, are_for_engine, _memory: Arc::new(memory) }
-    }
-
-    pub(crate) fn ids(&self) -> &[u32] {
-        &self.ids
-    }
-
-    /// The ids, if the engine of the route may use them in place of the messages.
-    pub(crate) fn ids_for_engine(&self) -> Option<&[u32]> {
-        self.are_for_engine.then(|| self.ids())
-    }
+/// The token ids from which the slices of a prompt are cut.
+pub(crate) struct SliceTokens {
+    pub(crate) ids: Arc<[u32]>,
+    pub(crate) _memory: HeldBytes,
 }

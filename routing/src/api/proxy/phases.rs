@@ -254,7 +254,7 @@ impl Exchange {
         }
         let is_not_found = attempt.status() == Some(StatusCode::NOT_FOUND.as_u16());
         let Attempt { mut route, ticket, outcome, .. } = attempt;
-        route.subject.exact_tokens = None;
+        route.subject.slice_tokens = None;
         self.recorder.record.engine = Some(Arc::clone(&route.replica.engine.id));
         let attempts = self.attempts;
         let error = match outcome {

@@ -9,7 +9,6 @@ use crate::engines::probe::RANK_HEADER;
 use crate::request::prompt::Api;
 use crate::request::sanitize::{Field, Rules, Sanitizer, added_bytes, field};
 use crate::router::route::{PullSource, Route};
-use crate::tokenize::tokens::ExactTokens;
 use axum::body::{Body, HttpBody};
 use axum::extract::Request;
 use axum::http::header::{ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING};
@@ -48,12 +47,9 @@ pub(super) enum Transfer<'t> {
     AfterFailedPull,
 }
 
-/// The field `kv_transfer_params`. With any key but the ids, a vLLM without a connector logs a warning for each
-/// request.
+/// The field `kv_transfer_params`.
 #[derive(Default, Serialize)]
 struct TransferParams<'r> {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    prompt_token_ids: Option<&'r [u32]>,
     #[serde(skip_serializing_if = "Option::is_none")]
     do_remote_decode: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -100,9 +96,7 @@ pub(super) fn prepare<'r>(call: &Call, route: &'r Route, body: Body, transfer: T
     {
         fields.push(field(name, &rank));
     }
-    let exact_tokens = route.subject.exact_tokens.as_ref();
-    let prompt_token_ids = exact_tokens.and_then(ExactTokens::ids_for_engine);
-    let mut transfer_params = TransferParams { prompt_token_ids, ..TransferParams::default() };
+    let mut transfer_params = TransferParams::default();
     match transfer {
         Transfer::None => {}
         Transfer::Prefill => {
@@ -132,13 +126,12 @@ pub(super) fn prepare<'r>(call: &Call, route: &'r Route, body: Body, transfer: T
         request.headers_mut().remove(ACCEPT_ENCODING);
     }
     let is_concurrent = matches!(transfer, Transfer::ConcurrentPrefill(_) | Transfer::ConcurrentDecode(_));
-    if (has_transfer && !is_concurrent || prompt_token_ids.is_some()) && !route.subject.has_transfer_params {
+    if has_transfer && !is_concurrent && !route.subject.has_transfer_params {
         fields.push(field("kv_transfer_params", &transfer_params));
     }
     if !fields.is_empty() {
         // Only a body that was parsed is certain to get the fields.
-        let length =
-            call.content_length().filter(|_| exact_tokens.is_some() || has_transfer && route.subject.has_prompt);
+        let length = call.content_length().filter(|_| route.subject.has_prompt);
         request = with_fields(request, fields, length);
     }
     Upstream { server: &engine.url, request }

@@ -55,11 +55,11 @@ impl<'a> Slicer<'a> {
     /// `None` if the prompt of the route isn't to be sliced.
     pub(super) async fn new(exchange: &'a Exchange, route: &'a Route) -> Option<Self> {
         let slicing = route.schedule.as_ref()?.slicing.as_ref()?;
-        let Some(tokens) = &route.subject.exact_tokens else {
+        let Some(tokens) = &route.subject.slice_tokens else {
             exchange.worker.proxy.router.metrics().unsliced_prompts("unknown_tokens").inc();
             return None;
         };
-        let ids = tokens.ids();
+        let ids = &*tokens.ids;
         if route.replica.engine.context_tokens().is_some_and(|context| ids.len() as u64 >= context) {
             return None;
         }

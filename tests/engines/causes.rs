@@ -73,12 +73,12 @@ impl Site {
         record
     }
 
-    /// Waits until the index has all events of an engine so far. They keep their order, so a new prompt that bypasses
-    /// the proxy marks their end.
+    /// Waits until the index has all events of an engine so far. They keep their order, so a new prompt marks their end.
+    /// A pool with one engine doesn't wait for tokens, so only the repeated prompt is looked up in the index.
     async fn wait_for_events(&mut self, engine: usize) {
         for _ in 0..100 {
             let marker = [self.message("user", 170)];
-            tokio::task::block_in_place(|| stream(&self.engine_urls[engine], &[], &json!(marker), 1)).unwrap();
+            self.send(POOLS[engine], &marker).await;
             tokio::time::sleep(Duration::from_millis(300)).await;
             if self.send(POOLS[engine], &marker).await.reason.as_deref() == Some("cached_prefix") {
                 return;

@@ -122,9 +122,11 @@ impl Recorder {
         record.candidates = std::mem::take(&mut route.estimates);
         self.evidence = route.evidence.take();
         self.is_inference |= route.subject.is_inference;
-        if self.evidence.is_some() {
+        if let Some(evidence) = &self.evidence {
             record.prompt_tokens = Some(route.prompt_tokens);
             record.predicted_tokens = Some(route.cached_tokens);
+            record.is_prompt_estimated = !route.has_exact_length;
+            record.is_prediction_estimated = route.is_estimate || evidence.unhashed_part(route.cached_tokens) > 0;
         }
     }
 
@@ -175,6 +177,7 @@ impl Recorder {
             record.pulled_tokens = cached.saturating_sub(local);
         }
         record.prompt_tokens = Some(tokens);
+        record.is_prompt_estimated = false;
         self.has_usage = true;
     }
 

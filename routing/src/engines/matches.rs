@@ -46,6 +46,12 @@ impl<'a> Scope<'a> {
         self.find(index, request, |holders| Some(holders.get(replica)?.tier))
     }
 
+    /// True if any replica holds a block.
+    pub(crate) fn is_held(self, index: &IndexView, hash: [u8; 8]) -> bool {
+        let request = LookupRequest { prefix_hash: &hash, ..LookupRequest::default() };
+        self.find(index, request, |holders| holders.iter().next().is_some())
+    }
+
     /// Time to load the blocks of a run that aren't on the GPU, as the blocks that could be computed in it. Engines
     /// evict the end of a prompt first, so the tiers of a run get colder towards its end.
     pub(crate) fn load_blocks(self, index: &IndexView, replica: &str, hashes: &[[u8; 8]], run: HeldBlocks) -> f64 {

@@ -1,7 +1,7 @@
 //! Identifies a prompt as precisely as the time limit allows, using the best available source:
 //!
 //! 1. Token ids in the request.
-//! 2. The blocks of the conversation's previous turn (`turns`), found by the digests of its messages.
+//! 2. The blocks of an earlier turn of the conversation (`turns`), found by the digests of its messages.
 //! 3. The tokens from a tokenizer, which a request waits for only briefly.
 //! 4. The replicas that got the same beginning before (`placements`).
 //!
@@ -28,13 +28,15 @@ use prefixd_proto::live::{self, update::Kind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
-use turns::Turns;
+use turns::{Recognized, Turns};
 
 /// Bytes of text for each token, for prompts that couldn't be tokenized.
 const BYTES_PER_TOKEN: usize = 4;
 /// Upper bound of the estimate. Longer prompts don't fit into the context of most models, and a request can declare any
 /// size.
 const MAX_ESTIMATE: usize = 128 << 10;
+/// See [`Need::Prediction`]. An engine tokenizes a prompt of this length in a few milliseconds.
+const SHORT_PROMPT_TOKENS: u32 = 4_096;
 
 /// Hash of a [`BlockScheme`], and the digest of a prefix.
 type Key = (u64, Digest);
@@ -50,6 +52,8 @@ pub(crate) struct Known {
     pub(crate) is_complete: bool,
     /// True if `blocks` match the engine's blocks, so that the index can locate the sequence.
     pub(crate) is_exact: bool,
+    /// True if turns that weren't tokenized follow `blocks`. Only session affinity can locate those turns.
+    pub(crate) has_skipped_turns: bool,
 }
 
 impl Known {
@@ -70,6 +74,11 @@ impl Known {
         self
     }
 
+    /// True if the index shows all that an engine with events has cached of the sequence.
+    pub(crate) fn is_covered_by_index(&self) -> bool {
+        self.is_exact && !self.has_skipped_turns
+    }
+
     /// Describes a tokenized sequence whose text is `bytes` long.
     pub(crate) fn of_tokens(tokens: &Tokens, scheme: &BlockScheme, salt: &str, bytes: usize) -> Self {
         let count = u32::try_from(tokens.ids.len()).unwrap_or(u32::MAX);
@@ -78,6 +87,7 @@ impl Known {
             tokens: if tokens.is_complete { count } else { count.max(Self::of_size(bytes).tokens) },
             is_complete: tokens.is_complete,
             is_exact: tokens.is_exact,
+            has_skipped_turns: false,
         }
     }
 }
@@ -108,8 +118,12 @@ pub(crate) struct Identified {
 pub(crate) enum Need {
     /// Not at all, since no candidate reports its cache.
     None,
-    /// They are matched in the index.
-    Blocks,
+    /// They can't change the choice, so the request doesn't wait for an engine. They serve later turns and the journal.
+    Later,
+    /// They are matched in the index to choose the engine.
+    Choice,
+    /// The caller also gets the length of the match, so no turn of a short conversation is skipped.
+    Prediction,
     /// The caller waits for them.
     TokenIds,
 }
@@ -142,13 +156,16 @@ impl Identifier {
         }
     }
 
-    /// Identifies a prompt that has sequences. Never fails: at worst only their sizes are known.
+    /// Identifies a prompt that has sequences. Never fails: at worst only their sizes are known. `is_cached`
+    /// returns whether any replica may have a block.
     pub(crate) async fn identify(
         &self,
         target: impl FnOnce() -> Target,
         scheme: &BlockScheme,
         prompt: &Arc<Prompt>,
         need: Need,
+        now_us: u64,
+        is_cached: impl Fn(u64) -> bool,
     ) -> Identified {
         let scope = scheme.scope;
         let turns = Arc::clone(&self.turns);
@@ -159,12 +176,16 @@ impl Identifier {
         if let Some(tokens) = prompt.sequences.iter().map(given).collect() {
             return remember(&turns, scope, scheme, prompt, tokens);
         }
-        let find = |sequence: &Sequence| {
-            let found = prompt.truncation.is_none().then(|| turns.find(scope, sequence, scheme.block_tokens));
-            found.flatten().unwrap_or_else(|| (Known::of_size(sequence.digests.end.bytes), false))
-        };
-        let (sequences, are_enough): (Vec<Known>, Vec<bool>) = prompt.sequences.iter().map(find).unzip();
-        let is_enough = need != Need::TokenIds && !are_enough.contains(&false);
+        let mut sequences = Vec::with_capacity(prompt.sequences.len());
+        let mut is_enough = need != Need::TokenIds;
+        let mut is_refresh_due = false;
+        for sequence in &prompt.sequences {
+            let recognized = self.recognize(scheme, prompt, sequence, now_us);
+            is_enough &= recognized.is_enough;
+            is_refresh_due |= recognized.is_refresh_due;
+            is_refresh_due |= need == Need::Prediction && recognized.known.tokens < SHORT_PROMPT_TOKENS;
+            sequences.push(recognized.known);
+        }
         // An engine has a prefix of a prompt that continues a stored response, and can't render it for others.
         let is_useless = need == Need::None || prompt.previous_response_id.is_some();
         if is_useless || is_enough && sequences.iter().all(|known| known.is_complete) {
@@ -176,12 +197,16 @@ impl Identifier {
         let has_turn_options = prompt.conversation().is_some_and(|chat| !chat.turn_options.is_empty());
         let is_enough = is_enough && (!has_turn_options || target.prepares_chats_like_node());
         let (tokens, is_local) = self.tokenizer.tokenize(target, Arc::clone(prompt), need == Need::TokenIds);
+        if is_enough && !is_local && !is_refresh_due && !sequences.iter().any(|known| is_mostly_lost(known, &is_cached))
+        {
+            return Identified { sequences, ..Identified::default() };
+        }
         let wait = if need == Need::TokenIds { Duration::MAX } else { self.tokenizer.max_wait(prompt.body.len()) };
         let scheme = scheme.clone();
         let prompt = Arc::clone(prompt);
         // Tokenization continues after the request is routed, so that the next turn finds its prefix.
         let mut work = tokio::spawn(async move { Some(remember(&turns, scope, &scheme, &prompt, tokens.await?)) });
-        if is_enough && !is_local {
+        if (is_enough || need == Need::Later) && !is_local {
             return Identified { sequences, tokens: None, tokenized: None, rest: Some(work) };
         }
         let started = Instant::now();
@@ -195,6 +220,22 @@ impl Identifier {
         };
         self.metrics.failed_tokenizations.inc();
         Identified { sequences, tokens: None, tokenized: None, rest }
+    }
+
+    /// Describes a sequence without tokenizing it.
+    fn recognize(&self, scheme: &BlockScheme, prompt: &Prompt, sequence: &Sequence, now_us: u64) -> Recognized {
+        let found = self.turns.find(scheme.scope, sequence, scheme.block_tokens);
+        let Some(mut recognized) = found.filter(|_| prompt.truncation.is_none()) else {
+            return Recognized::unknown(sequence);
+        };
+        // Only tokens can locate a turn that has bypassed prefixd, or whose placement has expired.
+        if let Some(bytes) = recognized.skipped_turn_bytes
+            && self.placements.longest(scheme.scope, &sequence.digests, bytes, now_us).is_none()
+        {
+            recognized.is_enough = false;
+            recognized.known.is_exact = false;
+        }
+        recognized
     }
 
     /// The replicas that received a prefix of a sequence, each with the prefix's share of the text.
@@ -274,6 +315,12 @@ impl Identifier {
             .filter_map(|(adapter, key)| Some((adapter, self.turns.get(&key).filter(|known| known.is_exact)?.blocks)))
             .collect()
     }
+}
+
+/// True if the index lacks at least half of a sequence's blocks. Tokenizing then costs little beside the prefill. It
+/// lets the ledger follow that prefill, and lets a subscriber that has missed events find the [`ancestors`] of blocks.
+fn is_mostly_lost(known: &Known, is_cached: impl Fn(u64) -> bool) -> bool {
+    known.is_exact && known.blocks.get(known.blocks.len() / 2).is_some_and(|block| !is_cached(*block))
 }
 
 fn read_digest(bytes: &[u8]) -> Option<Digest> {

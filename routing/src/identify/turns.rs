@@ -1,5 +1,5 @@
-//! Caches the blocks of each conversation's latest turn. These blocks are a prefix of the next turn, which can
-//! therefore be routed without waiting for tokenization.
+//! Caches the blocks of each conversation's latest tokenized turn. These blocks are a prefix of the following turns,
+//! which can therefore be routed without being tokenized.
 //!
 //! A template may render the end of a prompt differently once an answer follows. The number of affected tokens is
 //! learned from tokenized turns. Nodes share the blocks and this number, since the next turn may arrive at any node.
@@ -10,6 +10,7 @@ use crate::recent::Recent;
 use crate::request::prompt::{Content, Conversation, Digest, Digests, Prompt, Sequence, has_reasoning};
 use crate::tokenize::tokens::Tokens;
 use prefixd_proto::live::{self, update::Kind};
+use serde_json::Value;
 use std::sync::Arc;
 
 /// Memory of a turn besides its blocks.
@@ -18,11 +19,34 @@ const TURN_BYTES: usize = 512;
 const TAIL_TOKENS: usize = 64;
 /// Maximum number of combinations of model and options whose tails are remembered.
 const MAX_TAILS: usize = 10_000;
-/// Maximum number of messages after the previous turn.
+/// Maximum number of messages after the tokenized turn.
 const MAX_NEW_MESSAGES: usize = 256;
+/// Turns after which a conversation is tokenized again. This adds about an eighth to the engines' own tokenization.
+const REFRESH_TURNS: usize = 8;
+/// Growth of a conversation's text at which it is tokenized earlier, since its length is extrapolated from too little.
+const REFRESH_GROWTH: usize = 4;
 
 /// The options of a prompt, and whether a user has written the next turn.
 type TailKey = (Key, bool);
+
+/// What the tokenized turns reveal about a sequence.
+pub(super) struct Recognized {
+    pub(super) known: Known,
+    /// True if `known` is as good for the choice as exact tokens.
+    pub(super) is_enough: bool,
+    /// True if the sequence should be tokenized for the sake of later turns.
+    pub(super) is_refresh_due: bool,
+    /// Size of the previous turn's text, if that turn wasn't tokenized.
+    pub(super) skipped_turn_bytes: Option<usize>,
+}
+
+impl Recognized {
+    /// A sequence that continues no tokenized turn.
+    pub(super) fn unknown(sequence: &Sequence) -> Self {
+        let known = Known::of_size(sequence.digests.end.bytes);
+        Self { known, is_enough: false, is_refresh_due: true, skipped_turn_bytes: None }
+    }
+}
 
 /// A tokenized sequence.
 struct Turn {
@@ -34,13 +58,15 @@ struct Turn {
     is_continuable: bool,
 }
 
-/// The turn that a sequence continues.
+/// The tokenized turn that a sequence continues.
 struct Previous {
     key: Key,
     turn: Arc<Turn>,
     bytes: usize,
-    /// Key in `tails`; `None` if more than the end of the turn may differ, or other turns lie in between.
+    /// Key in `tails`; `None` if more than the end of this turn or of a skipped turn may differ.
     tail_key: Option<TailKey>,
+    /// Number of messages of each turn in between.
+    skipped: Vec<usize>,
 }
 
 /// Turns by the digest of their last message, combined with the digest of their deferred tools. A turn that has loaded
@@ -63,16 +89,20 @@ impl Turns {
         self.turns.get(key).map(|turn| turn.known.clone())
     }
 
-    /// Looks up a sequence without tokenizing it. The flag is true if the result is as good for routing as exact
-    /// tokens.
-    pub(super) fn find(&self, scope: u64, sequence: &Sequence, block_tokens: u32) -> Option<(Known, bool)> {
+    /// Looks up a sequence without tokenizing it.
+    pub(super) fn find(&self, scope: u64, sequence: &Sequence, block_tokens: u32) -> Option<Recognized> {
         let end = sequence.digests.end;
         if let Some(turn) =
             self.turns.get(&last_key(scope, &sequence.digests)).filter(|turn| turn.whole == sequence.digests.whole)
         {
-            return Some((turn.known.clone(), turn.known.is_exact));
+            return Some(Recognized {
+                known: turn.known.clone(),
+                is_enough: turn.known.is_exact,
+                is_refresh_due: false,
+                skipped_turn_bytes: None,
+            });
         }
-        let Previous { turn, bytes, tail_key, .. } = self.previous(scope, sequence)?;
+        let Previous { turn, bytes, tail_key, skipped, .. } = self.previous(scope, sequence)?;
         let before = &turn.known;
         let tail = tail_key.and_then(|key| self.tails.get(&key)?);
         let stable = before.tokens.saturating_sub(tail.unwrap_or(0)).checked_div(block_tokens).unwrap_or(0);
@@ -82,8 +112,15 @@ impl Turns {
             tokens: before.tokens.saturating_add(new_tokens.min((end.bytes - bytes) as u64) as u32),
             is_complete: false,
             is_exact: before.is_exact && tail.is_some(),
+            has_skipped_turns: !skipped.is_empty(),
         };
-        Some((known, tail.is_some()))
+        let end_of_turn = |messages: &usize| sequence.digests.chain.iter().rfind(|at| at.messages == Some(*messages));
+        Some(Recognized {
+            known,
+            is_enough: tail.is_some(),
+            is_refresh_due: skipped.len() + 1 >= REFRESH_TURNS || end.bytes >= REFRESH_GROWTH * bytes,
+            skipped_turn_bytes: skipped.last().and_then(end_of_turn).map(|at| at.bytes),
+        })
     }
 
     /// Remembers a sequence instead of the turn before it. Returns [`crate::identify::Tokenized::unchanged_tokens`].
@@ -139,7 +176,13 @@ impl Turns {
             return None;
         }
         let blocks = omitted.iter().chain(&message.blocks).copied().collect();
-        let known = Known { blocks, tokens: message.tokens, is_complete: message.complete, is_exact: message.exact };
+        let known = Known {
+            blocks,
+            tokens: message.tokens,
+            is_complete: message.complete,
+            is_exact: message.exact,
+            has_skipped_turns: false,
+        };
         let turn = Turn { whole: read_digest(&message.whole)?, known, last_ids: None, is_continuable: true };
         self.turns.insert(key(&message.digest)?, Arc::new(turn));
         Some(())
@@ -151,10 +194,20 @@ impl Turns {
         ends.skip(1).take(MAX_NEW_MESSAGES).find_map(|(at, messages)| {
             let key = (scope, at.digest ^ sequence.digests.deferred_tools);
             let turn = self.turns.get(&key).filter(|turn| turn.is_continuable)?;
-            let tail_key =
-                next_turn_is_by_user(chat, messages).map(|by_user| ((scope, sequence.digests.options), by_user));
-            Some(Previous { key, turn, bytes: at.bytes, tail_key })
+            let skipped = skipped_turns(chat, messages);
+            let options = (scope, sequence.digests.options);
+            let tail_key = self.first_tail_key(options, chat.messages(), messages, &skipped);
+            Some(Previous { key, turn, bytes: at.bytes, tail_key, skipped })
         })
+    }
+
+    /// The key for the tail of the turn with `old` messages, if each skipped turn is known to be a prefix of the next.
+    fn first_tail_key(&self, options: Key, mut messages: &[Value], old: usize, skipped: &[usize]) -> Option<TailKey> {
+        for &length in skipped.iter().rev() {
+            self.tails.get(&tail_key(options, messages, length)?).flatten()?;
+            messages = &messages[..length];
+        }
+        tail_key(options, messages, old)
     }
 }
 
@@ -196,15 +249,26 @@ pub(super) fn last_key(scope: u64, digests: &Digests) -> Key {
     (scope, digests.end.digest ^ digests.deferred_tools)
 }
 
-/// Whether a user has written any of the messages after the first `old` messages. `None` unless the new messages form
-/// exactly one turn and don't change how the old messages are rendered: templates drop the reasoning before a new
-/// question.
-fn next_turn_is_by_user(chat: &Conversation, old: usize) -> Option<bool> {
-    let (old, new) = chat.messages().split_at_checked(old)?;
+/// The number of messages of each turn between the turn with `old` messages and the whole chat. A turn ends where an
+/// answer begins.
+fn skipped_turns(chat: &Conversation, old: usize) -> Vec<usize> {
+    let messages = chat.messages();
+    let is_answer = |position: usize| messages[position]["role"] == "assistant";
+    (old + 1..messages.len()).filter(|position| is_answer(*position) && !is_answer(position - 1)).collect()
+}
+
+/// The key for the tail of a turn with `old` messages, whose next turn has `messages`. `None` if the new messages may
+/// change how the old messages are rendered: templates drop the reasoning before a new question.
+fn tail_key((scope, options): Key, messages: &[Value], old: usize) -> Option<TailKey> {
+    let (old, new) = messages.split_at_checked(old)?;
     let is_by_user = new.iter().any(|message| message["role"] == "user");
     let mut since_question = old.iter().rev().take_while(|message| message["role"] != "user");
-    let is_one_turn = new.iter().filter(|message| message["role"] == "assistant").count() <= 1;
-    (is_one_turn && !(is_by_user && since_question.any(has_reasoning))).then_some(is_by_user)
+    if is_by_user && since_question.any(has_reasoning) {
+        return None;
+    }
+    // Some templates move a system message to the front, so the tails before such turns are learned separately.
+    let has_system_message = new.iter().any(|message| message["role"] == "system" || message["role"] == "developer");
+    Some(((scope, options ^ Digest::from(has_system_message)), is_by_user))
 }
 
 #[cfg(test)]
@@ -212,7 +276,6 @@ mod tests {
     use super::*;
     use crate::request::parse::parse;
     use crate::request::prompt::Api;
-    use serde_json::Value;
     use serde_json::json;
 
     /// A chat with a question and some further turns, each with this answer.
@@ -228,12 +291,18 @@ mod tests {
     /// Remembers a prompt as if each of its messages were one token and one block.
     fn remember(turns: &Turns, prompt: &Prompt) {
         let count = prompt.conversation().unwrap().messages().len() as u32;
-        let known = Known { blocks: (0..count.into()).collect(), tokens: count, is_complete: true, is_exact: true };
+        let known = Known {
+            blocks: (0..count.into()).collect(),
+            tokens: count,
+            is_complete: true,
+            is_exact: true,
+            has_skipped_turns: false,
+        };
         turns.insert(0, prompt, &prompt.sequences[0], &Tokens::exact((0..count).collect()), known, 1);
     }
 
     fn is_exact(turns: &Turns, prompt: &Prompt) -> bool {
-        turns.find(0, &prompt.sequences[0], 1).is_some_and(|(known, _)| known.is_exact)
+        turns.find(0, &prompt.sequences[0], 1).is_some_and(|found| found.known.is_exact)
     }
 
     #[test]
@@ -253,6 +322,43 @@ mod tests {
     }
 
     #[test]
+    fn turns_are_skipped_only_while_their_forms_are_known_to_extend_the_prompt() {
+        let turns = Turns::new(1 << 20, Outbox::new(0));
+        let with_roles = |roles: &[&str]| {
+            let mut messages = vec![json!({"role": "user", "content": "Why?"})];
+            for role in roles {
+                messages.push(json!({"role": "assistant", "content": "Yes."}));
+                messages.push(json!({"role": role, "content": "More"}));
+            }
+            parse(json!({"messages": messages}).to_string().into(), Api::Chat, None).unwrap()
+        };
+        remember(&turns, &with_roles(&[]));
+        remember(&turns, &with_roles(&["tool"]));
+        assert!(is_exact(&turns, &with_roles(&["tool"; 4])));
+        for unknown in ["system", "user"] {
+            assert!(!is_exact(&turns, &with_roles(&["tool", "tool", "tool", unknown])), "{unknown}");
+            assert!(!is_exact(&turns, &with_roles(&["tool", "tool", unknown, "tool"])), "{unknown}");
+        }
+    }
+
+    #[test]
+    fn refreshes_add_at_most_a_fifth_to_the_tokenization_of_a_conversation() {
+        let turns = Turns::new(1 << 20, Outbox::new(0));
+        let mut all_bytes = 0;
+        let mut tokenized_bytes = 0;
+        for number in 0..40 {
+            let prompt = chat(&Value::Null, &json!("Yes."), "user", number);
+            let sequence = &prompt.sequences[0];
+            all_bytes += sequence.digests.end.bytes;
+            if turns.find(0, sequence, 1).is_none_or(|found| !found.is_enough || found.is_refresh_due) {
+                remember(&turns, &prompt);
+                tokenized_bytes += sequence.digests.end.bytes;
+            }
+        }
+        assert!((all_bytes / 10..all_bytes / 5).contains(&tokenized_bytes), "{tokenized_bytes} of {all_bytes}");
+    }
+
+    #[test]
     fn a_question_may_remove_reasoning_of_any_form() {
         let text = json!({"type": "text", "text": "Yes."});
         for (first_part, expected) in [
@@ -268,8 +374,8 @@ mod tests {
                 {"role": "assistant", "content": "42."},
                 {"role": "user", "content": "Really?"},
             ]);
-            let chat = Conversation { messages, ..Conversation::default() };
-            assert_eq!(next_turn_is_by_user(&chat, 3), expected, "{first_part}");
+            let key = tail_key((0, 0), messages.as_array().unwrap(), 3);
+            assert_eq!(key.map(|(_, is_by_user)| is_by_user), expected, "{first_part}");
         }
     }
 }

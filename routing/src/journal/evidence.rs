@@ -25,6 +25,8 @@ pub(crate) struct Evidence {
     pub(crate) is_irregular: bool,
     /// True if the prediction came from exact tokens and KV events.
     pub(crate) is_exact: bool,
+    /// Leading tokens whose blocks were known, unless all were. Later positions are estimated from the size of the text.
+    pub(crate) hashed_tokens: Option<u32>,
     /// The match on the chosen replica, the longest on any replica, and the longest on any candidate.
     pub(crate) chosen_tokens: u32,
     pub(crate) best_tokens: u32,
@@ -32,6 +34,16 @@ pub(crate) struct Evidence {
     /// Set when the tokens have arrived, which may be after the choice.
     #[serde(skip)]
     pub(crate) tokenized: Arc<OnceLock<Tokenized>>,
+}
+
+impl Evidence {
+    /// The part of a prefix whose length is estimated, although the prediction is otherwise exact.
+    pub(crate) fn unhashed_part(&self, tokens: u32) -> u32 {
+        match self.hashed_tokens {
+            Some(hashed) if self.is_exact => tokens.saturating_sub(hashed),
+            _ => 0,
+        }
+    }
 }
 
 /// The structure of a prompt.

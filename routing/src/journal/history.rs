@@ -17,7 +17,7 @@ use std::hash::Hash;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Memory of a prefix in its table.
-const PREFIX_BYTES: usize = 96;
+const PREFIX_BYTES: usize = 104;
 /// Maximum number of replicas with a model of their cache, and of pools with a round-robin counter.
 const MAX_REPLICAS: usize = 4_096;
 /// Tokens at the end of a prompt that open the answer, and that its next turn may lack.
@@ -52,6 +52,8 @@ struct Prefix {
     replica: u32,
     /// Its tokens if a prompt has ended here, and else 0.
     tokens: u32,
+    /// The part of `tokens` that is estimated, because the turn was neither tokenized nor counted by its engine.
+    estimated_tokens: u32,
     /// A bit for each replica that would have it under round-robin.
     round_robin: u64,
 }
@@ -80,6 +82,14 @@ struct Known {
 }
 
 impl Known {
+    /// The largest likely error of `tokens`.
+    fn uncertain_tokens(&self) -> u32 {
+        match self.prefixes.last() {
+            Some(last) if self.is_whole_prompt => last.estimated_tokens,
+            _ => self.tokens / ESTIMATE_ERROR,
+        }
+    }
+
     /// Converts a position in the prompt's text to one in its tokens.
     fn tokens_at(&self, bytes: u32) -> u32 {
         if bytes <= self.bytes {
@@ -124,14 +134,14 @@ impl History {
         let known = self.known(record, evidence);
         let sections = &evidence.outline.sections;
         let unchanged = evidence.tokenized.get().and_then(|tokenized| tokenized.unchanged_tokens).unwrap_or(u32::MAX);
-        let predicted = record.predicted_tokens.unwrap_or(0).max(unreported_tokens(record, evidence, &known));
+        let predicted = predicted_tokens(record, evidence, &known);
         let cached = record.cached_tokens.unwrap_or(predicted.min(unchanged)).min(known.prompt_tokens);
         let block_tokens = if evidence.block_tokens == 0 { UNKNOWN_BLOCK_TOKENS } else { evidence.block_tokens };
         let rounding = block_tokens.saturating_add(VOLATILE_TOKENS);
-        let tolerance = rounding.saturating_add(if known.is_whole_prompt { 0 } else { known.tokens / ESTIMATE_ERROR });
+        let tolerance = rounding.saturating_add(known.uncertain_tokens());
         let mut ranges = Ranges { position: cached, computed: Vec::new() };
         let mut estimates = Estimates {
-            unconfirmed: if record.cached_tokens.is_none() && !evidence.is_exact { cached } else { 0 },
+            unconfirmed: unconfirmed_tokens(record, evidence, cached),
             has_late_system_message: changes::late_system_message(sections, known.bytes).is_some(),
             ..Estimates::default()
         };
@@ -145,11 +155,18 @@ impl History {
         let lost = known.tokens.min(unchanged);
         // The tokens of a shared prefix are far fewer than estimated if denser text follows, such as numbers.
         let is_loss_certain = known.is_whole_prompt || ranges.position < known.tokens / MAX_DENSITY_RATIO;
-        if is_loss_certain && ranges.is_before(lost, tolerance) {
-            if evidence.is_exact {
+        let lacks_hashed_blocks = evidence.is_exact
+            && evidence.hashed_tokens.is_some_and(|hashed| ranges.is_before(hashed.min(lost), rounding));
+        if lacks_hashed_blocks || is_loss_certain && ranges.is_before(lost, tolerance) {
+            // Tokens that arrive after the choice still rule out a change by the template.
+            if evidence.is_exact || evidence.tokenized.get().is_some() && record.cached_tokens.is_some() {
                 estimates.saved_by_twice_the_cache =
                     self.saved_by_twice_the_cache(&evidence.outline, &known, ranges.position, lost);
-                ranges.extend_to(lost, Cause::Evicted, None, self.eviction_time(record, &known));
+                let mut detail = self.eviction_time(record, &known);
+                if record.is_prediction_estimated {
+                    detail.push_str("; inferred from the usage, not from KV events");
+                }
+                ranges.extend_to(lost, Cause::Evicted, None, detail);
             } else if estimates.has_late_system_message && record.cached_tokens.is_some() {
                 let (pattern, detail) = changes::template_change(sections, 0, known.bytes);
                 ranges.extend_to(lost, Cause::TemplateChange, pattern, format!("probably {detail}"));
@@ -245,6 +262,7 @@ impl History {
                 used_us: 0,
                 replica,
                 tokens: 0,
+                estimated_tokens: 0,
                 round_robin: holders,
             });
             prefix.round_robin |= earlier_holders.holders;
@@ -266,6 +284,8 @@ impl History {
             prefix.replica = replica;
             if at + 1 == outline.prefixes.len() {
                 prefix.tokens = known.prompt_tokens;
+                prefix.estimated_tokens =
+                    if record.is_prompt_estimated { evidence.unhashed_part(prefix.tokens) } else { 0 };
             }
         }
         cache.add(used_us, used_tokens, evidence.capacity_tokens);
@@ -325,6 +345,32 @@ impl EarlierHolders<'_> {
     }
 }
 
+/// Leading tokens of a prompt that count as cached if the response doesn't state them.
+fn predicted_tokens(record: &RequestRecord, evidence: &Evidence, known: &Known) -> u32 {
+    let predicted = record.predicted_tokens.unwrap_or(0);
+    // The router has only estimated the length of a previous turn that wasn't tokenized.
+    let has_previous_turn =
+        evidence.unhashed_part(predicted) > 0 && predicted >= evidence.best_tokens && !has_moved(evidence, known);
+    if has_previous_turn && known.is_whole_prompt {
+        return known.tokens;
+    }
+    predicted.max(unreported_tokens(record, evidence, known))
+}
+
+/// The part of the `cached` tokens that neither the response nor KV events confirm.
+fn unconfirmed_tokens(record: &RequestRecord, evidence: &Evidence, cached: u32) -> u32 {
+    match record.cached_tokens {
+        Some(_) => 0,
+        None if evidence.is_exact => evidence.unhashed_part(cached.min(evidence.chosen_tokens)),
+        None => cached,
+    }
+}
+
+/// True if the previous turn went to another replica.
+fn has_moved(evidence: &Evidence, known: &Known) -> bool {
+    known.is_whole_prompt && known.prefixes.last().is_some_and(|last| last.replica != replica_hash(evidence))
+}
+
 /// Leading tokens of a prompt that its replica has computed so recently that their events may be on the way.
 fn unreported_tokens(record: &RequestRecord, evidence: &Evidence, known: &Known) -> u32 {
     let Some(last) = known.prefixes.last() else { return 0 };
@@ -334,13 +380,15 @@ fn unreported_tokens(record: &RequestRecord, evidence: &Evidence, known: &Known)
 
 /// Leading tokens of a prompt that another replica had, if the chosen one was expected to have fewer.
 fn tokens_elsewhere(evidence: &Evidence, known: &Known) -> u32 {
-    let has_moved =
-        known.is_whole_prompt && known.prefixes.last().is_some_and(|last| last.replica != replica_hash(evidence));
-    if evidence.is_exact {
+    if evidence.is_exact && evidence.unhashed_part(evidence.best_tokens) == 0 {
         return if evidence.best_tokens > evidence.chosen_tokens { evidence.best_tokens } else { 0 };
     }
     // Without exact tokens, the router's figures are estimates from the size of the text.
-    if has_moved || evidence.best_tokens > evidence.chosen_tokens { known.tokens } else { 0 }
+    if evidence.best_tokens > evidence.chosen_tokens {
+        let in_blocks = evidence.best_tokens.min(evidence.hashed_tokens.unwrap_or(0));
+        return known.tokens.max(in_blocks);
+    }
+    if has_moved(evidence, known) { known.tokens } else { 0 }
 }
 
 /// Why a request didn't go to the replica with its longest match.

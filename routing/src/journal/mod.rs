@@ -278,6 +278,7 @@ impl State {
         if let Some(evidence) = &ended.evidence {
             if let Some(tokenized) = evidence.tokenized.get().filter(|_| !ended.has_usage) {
                 record.prompt_tokens = Some(tokenized.tokens);
+                record.is_prompt_estimated = false;
             }
             estimates = self.history.explain(record, evidence);
         } else if ended.has_usage {

@@ -76,6 +76,10 @@ pub struct RequestRecord {
     pub cached_tokens: Option<u32>,
     /// Generated tokens according to the response.
     pub output_tokens: Option<u32>,
+    /// True if `prompt_tokens` is estimated from the size of the text.
+    pub is_prompt_estimated: bool,
+    /// True if KV events confirm only a part of `predicted_tokens`, or none.
+    pub is_prediction_estimated: bool,
     /// Time until the body was read. This and the next five phases add up to `duration_us`.
     pub read_us: u64,
     /// Wait for admission.

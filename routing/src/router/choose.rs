@@ -240,17 +240,16 @@ impl Router {
         let request = resolved.request;
         let scheme = &candidates.scheme_for(prompt);
         let has_reports = candidates.all().any(|replica| replica.is_cache_known);
-        let need = match request.wants_token_ids {
-            true => Need::TokenIds,
-            false if has_reports && !round.is_repeated => Need::Blocks,
-            false => Need::None,
-        };
+        let need = self.need_for_tokens(resolved, prompt, candidates, round);
+        let now_us = self.index().now_us;
+        let is_cached = |block| candidates.may_be_cached(&self.index(), block);
         let target = || candidates.tokenizers(prompt, resolved.pool.as_deref(), request.authorization);
         let Identified { sequences, mut tokens, tokenized, rest } =
-            self.identifier.identify(target, scheme, prompt, need).await;
+            self.identifier.identify(target, scheme, prompt, need, now_us, is_cached).await;
         let known = sequences.first().ok_or(Reason::NoPrompt)?;
         let sequence = prompt.sequences.first().ok_or(Reason::NoPrompt)?;
-        let has_tokens = known.is_complete || !known.blocks.is_empty();
+        let lacks_tokens = need != Need::Later && !known.is_complete && !known.is_exact && known.blocks.is_empty();
+        let hashed_tokens = (!known.is_complete).then(|| scheme.block_tokens.saturating_mul(known.blocks.len() as u32));
         let index = self.index();
         candidates.add_holders(&index, known, || self.identifier.placements(scheme, sequence, index.now_us));
         candidates
@@ -295,7 +294,7 @@ impl Router {
         route.reason = match route.reason {
             Reason::Load if !has_reports && kind.events_flag().is_none() => Reason::Load,
             Reason::Load if !has_reports => Reason::NoCacheReports,
-            Reason::Load if !has_tokens => Reason::UnknownTokens,
+            Reason::Load if lacks_tokens => Reason::UnknownTokens,
             reason => reason,
         };
         route.token_ids = tokens.as_ref().filter(|_| request.wants_token_ids).map(|tokens| Arc::clone(&tokens.ids));
@@ -314,6 +313,7 @@ impl Router {
                     || prompt.previous_response_id.is_some()
                     || !prompt.reads_cache,
                 is_exact: !route.is_estimate,
+                hashed_tokens,
                 chosen_tokens: route.cached_tokens,
                 best_tokens: route.best_cached_tokens.max(route.best_candidate_tokens),
                 best_candidate_tokens: route.best_candidate_tokens,
@@ -328,6 +328,24 @@ impl Router {
             route.subject.slice_tokens = tokens.and_then(|tokens| keep_for_slices(resolved, tokens));
         }
         Ok(route)
+    }
+
+    /// How much the tokens of a request matter.
+    fn need_for_tokens(&self, resolved: &Resolved<'_>, prompt: &Prompt, candidates: &Candidates, round: Round) -> Need {
+        let request = resolved.request;
+        if request.wants_token_ids {
+            return Need::TokenIds;
+        }
+        if round.is_repeated || !candidates.all().any(|replica| replica.is_cache_known) {
+            return Need::None;
+        }
+        if request.frontend == Frontend::RouteApi || request.is_dry_run {
+            return Need::Prediction;
+        }
+        let admission = self.admission();
+        let may_be_queued = admission.applies_to(resolved.pool_name()) || admission.orders(resolved.pool_name());
+        let depends_on_caches = prompt.reads_cache && !candidates.is_choice_fixed();
+        if depends_on_caches || may_be_queued { Need::Choice } else { Need::Later }
     }
 
     /// Chooses among the candidates for a request of which only the size counts.

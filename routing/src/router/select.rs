@@ -13,7 +13,7 @@ use crate::engines::tenant::Tenant;
 use crate::identify::blocks::BlockScheme;
 use crate::identify::{Known, PreviousTurn};
 use crate::live::Chosen;
-use crate::pick::{Candidate, HashedPrefix, Order, PrefixKind, Request, Role, Slots};
+use crate::pick::{Candidate, HOST_LOAD_SHARE, HashedPrefix, Order, PrefixKind, Request, Role, Slots};
 use crate::request::prompt::{Checkpoint, Digests, MAX_PROMPTS, Prompt};
 use crate::router::members::engines_of;
 use crate::router::route::{Route, Subject};
@@ -314,6 +314,22 @@ impl Candidates {
         self.decode.iter().chain(&self.prefill)
     }
 
+    /// True if all requests go to the same replica, whatever their prompts.
+    pub(super) fn is_choice_fixed(&self) -> bool {
+        self.all().count() == 1 && self.draining.is_empty() && self.large.is_none() && !self.has_peers()
+    }
+
+    /// False if the index shows that no replica has a block.
+    pub(super) fn may_be_cached(&self, index: &IndexView, block: u64) -> bool {
+        self.scope().is_some_and(|scope| scope.is_held(index, fingerprint::to_bytes(block)))
+            || self.all().any(|replica| !self.is_reported(replica))
+    }
+
+    /// True if the index shows a block for a replica, whether or not the replica could resume a prompt there.
+    fn holds(&self, index: &IndexView, replica: &Replica, block: u64) -> bool {
+        self.scope().is_some_and(|scope| scope.tier(index, &replica.id, fingerprint::to_bytes(block)).is_some())
+    }
+
     /// Matches a sequence against the candidates. `placements` is only called if the index doesn't cover every
     /// candidate.
     pub(super) fn matches(
@@ -327,8 +343,18 @@ impl Candidates {
         let hashes: Vec<[u8; 8]> =
             known.blocks.iter().take(usable as usize).copied().map(fingerprint::to_bytes).collect();
         let needs_placements =
-            !known.is_exact || self.all().chain(&self.peers).any(|replica| !self.is_reported(replica));
-        let placements = if needs_placements { placements() } else { Vec::new() };
+            !known.is_covered_by_index() || self.all().chain(&self.peers).any(|replica| !self.is_reported(replica));
+        let mut placements = if needs_placements { placements() } else { Vec::new() };
+        if known.is_exact
+            && known.has_skipped_turns
+            && let Some(last) = known.blocks.last()
+        {
+            // The skipped turns are of no use to a replica that has evicted the blocks before them.
+            placements.retain(|(key, _)| {
+                let replica = self.all().chain(&self.peers).find(|replica| replica.key == *key);
+                replica.is_some_and(|replica| !self.is_reported(replica) || self.holds(index, replica, *last))
+            });
+        }
         let (runs, best_blocks) = self.runs_in_index(index, &hashes);
         Matches::new(known, runs, best_blocks, placements)
     }
@@ -336,7 +362,8 @@ impl Candidates {
     /// Finds who has a prefix of which only the hash and the number of tokens are known.
     pub(super) fn matches_of_hash(&mut self, index: &IndexView, hash: u64, tokens: u32) -> Matches {
         self.scheme.block_tokens = tokens;
-        let known = Known { blocks: [hash].into(), tokens, is_complete: true, is_exact: true };
+        let known =
+            Known { blocks: [hash].into(), tokens, is_complete: true, is_exact: true, has_skipped_turns: false };
         self.add_holders(index, &known, Vec::new);
         let (runs, best_blocks) = self.runs_in_index(index, &[fingerprint::to_bytes(hash)]);
         Matches::new(known, runs, best_blocks, Vec::new())
@@ -453,8 +480,17 @@ impl Candidates {
         let run = sequence.runs.get(at).copied().unwrap_or_default();
         let in_index = run.blocks.saturating_mul(size);
         let load_tokens = (run.load_blocks * f64::from(size)) as u32;
-        let can_index_tell = sequence.known.is_exact && self.is_reported(replica);
-        let sent = if can_index_tell { 0 } else { sequence.sent_tokens(replica, size) };
+        let sent = sequence.sent_tokens(replica, size);
+        if sequence.known.is_exact && self.is_reported(replica) {
+            let skipped = if sequence.known.has_skipped_turns { sent.saturating_sub(in_index) } else { 0 };
+            // The end of a prompt is in no warmer tier than its beginning.
+            let skipped_load = if load_tokens > 0 { (HOST_LOAD_SHARE * f64::from(skipped)) as u32 } else { 0 };
+            return Cached {
+                tokens: in_index + skipped,
+                load_tokens: load_tokens.saturating_add(skipped_load),
+                is_in_index: in_index > 0 || skipped == 0,
+            };
+        }
         let is_in_index = f64::from(in_index) >= CONFIRMED_SHARE * f64::from(sent);
         Cached { tokens: if is_in_index { in_index } else { sent }, load_tokens, is_in_index }
     }

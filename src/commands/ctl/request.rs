@@ -40,10 +40,14 @@ fn fields(record: &RequestRecord) -> String {
     for failure in &record.failures {
         line("failed on", format!("{}, status {}", failure.engine, known(failure.status)));
     }
+    let count = |tokens: Option<u32>, is_estimated: bool| match tokens {
+        Some(tokens @ 1..) if is_estimated => format!("about {tokens}"),
+        _ => known(tokens),
+    };
     let tokens = format!(
         "prompt {}, predicted {}, cached {}, output {}",
-        known(record.prompt_tokens),
-        known(record.predicted_tokens),
+        count(record.prompt_tokens, record.is_prompt_estimated),
+        count(record.predicted_tokens, record.is_prediction_estimated),
         known(record.cached_tokens),
         known(record.output_tokens)
     );

@@ -50,6 +50,7 @@ impl Site {
             block_tokens: 16,
             is_irregular: false,
             is_exact: true,
+            hashed_tokens: None,
             chosen_tokens: cached,
             best_tokens: cached,
             best_candidate_tokens: cached,
@@ -101,6 +102,18 @@ fn names_the_cause_of_a_later_turn() {
         site.send(&chat(1, 2), 0);
         let (found, _) = site.send_with(&messages, cached, change);
         assert!(found.starts_with(expected), "{found}, not {expected}");
+    }
+}
+
+#[test]
+fn the_hits_of_skipped_turns_are_unconfirmed_and_their_estimated_length_is_no_loss() {
+    for (predicted, expected, unconfirmed) in [(3_000, "2000 new", 1_000), (1_000, "3000 evicted", 0)] {
+        let mut site = Site { has_usage: false, ..Site::new() };
+        site.send(&chat(1, 2), 0);
+        site.now_us += EVENT_DELAY_US;
+        let (found, estimates) = site.send_with(&chat(1, 3), predicted, |one| one.hashed_tokens = Some(2_000));
+        assert!(found.starts_with(expected), "{found}, not {expected}");
+        assert_eq!(estimates.unconfirmed, unconfirmed);
     }
 }
 

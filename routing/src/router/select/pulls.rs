@@ -77,7 +77,7 @@ impl Candidates {
         let block_tokens = self.scheme.block_tokens;
         let mut all = Vec::with_capacity(self.peers.len());
         for replica in &self.peers {
-            let can_index_tell = known.is_exact && self.is_reported(replica);
+            let can_index_tell = known.is_covered_by_index() && self.is_reported(replica);
             let tokens = if can_index_tell { 0 } else { sequence.sent_tokens(replica, block_tokens) };
             all.push(Held { replica, tokens, blocks: &[] });
         }

@@ -92,7 +92,7 @@ function showCauses({ causes, advice, totals }) {
   update("causes", ...causes.map(item));
   let summary = `${compact.format(computed)} of ${plural(totals.prompt_tokens, "prompt token")}.`;
   if (totals.saved_by_twice_the_cache) summary += ` Twice the cache would have saved about ${compact.format(totals.saved_by_twice_the_cache)}.`;
-  if (totals.unconfirmed_tokens) summary += ` Without KV events, misses among ${compact.format(totals.unconfirmed_tokens)} other tokens can't be detected.`;
+  if (totals.unconfirmed_tokens) summary += ` Neither KV events nor responses confirm the hits of ${compact.format(totals.unconfirmed_tokens)} other tokens.`;
   update("causes-summary", summary);
   $("advice").hidden = !advice;
   if (!advice) return;

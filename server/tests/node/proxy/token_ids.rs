@@ -97,3 +97,33 @@ async fn a_tokenized_request_reaches_its_engine_unchanged() {
         assert_eq!(fleet.ask_and_tokenize(path, &turn(0)).await["body"], turn(0));
     }
 }
+
+#[tokio::test]
+async fn most_turns_of_a_cached_conversation_are_not_tokenized() {
+    const TURNS: usize = 40;
+    let whole = tokens_of(&turn(TURNS));
+    let fleet = Fleet::start(&[&whole, &whole]).await;
+    let mut prompt_tokens = 0;
+    for number in 0..TURNS {
+        fleet.ask(CHAT, &turn(number)).await;
+        prompt_tokens += tokens_of(&turn(number)).len();
+    }
+    // Background tokenizations may be late and overlap on a busy machine, so `identify::turns` tests the exact share.
+    assert!(fleet.rendered_tokens() < prompt_tokens / 2, "{} of {prompt_tokens}", fleet.rendered_tokens());
+}
+
+#[tokio::test]
+async fn each_turn_of_an_evicted_conversation_is_tokenized() {
+    let fleet = Fleet::start(&[&[], &[]]).await;
+    for number in 0..5 {
+        fleet.ask_and_tokenize(CHAT, &turn(number)).await;
+    }
+}
+
+#[tokio::test]
+async fn a_request_for_the_only_engine_does_not_wait_for_its_tokens() {
+    let fleet = Fleet::start(&[&[]]).await;
+    fleet.ask_and_tokenize(CHAT, &turn(0)).await;
+    assert_eq!(fleet.server.metric("prefixd_route_tokenizations_total").await, Some(0.0));
+    assert_eq!(fleet.server.metric(r#"prefixd_route_requests_total{reason="load"}"#).await, Some(1.0));
+}

@@ -59,7 +59,8 @@ impl Target {
 pub struct TokenLimits {
     /// Longest text of a lookup.
     pub max_bytes: usize,
-    /// Maximum number of prompts that are being tokenized or wait for it.
+    /// Maximum number of prompts that are being tokenized or wait for it. Engines with few such calls take further
+    /// prompts, so that the limit grows with the fleet.
     pub max_concurrent: usize,
     /// Timeout of one tokenization.
     pub timeout: Duration,
@@ -182,6 +183,9 @@ impl PromptTokenizer {
         let slot = self.workers.admit(&target.tenant);
         let workers = (slot.is_none() && self.has_just_restarted()).then(|| self.workers.clone());
         let work = async move {
+            if slot.is_none() && source == Source::Engine && remote::has_spare_engine(&target) {
+                return remote::tokenize(&target, &prompt).await;
+            }
             let slot = match slot {
                 Some(slot) => slot,
                 None => tokio::time::timeout(MAX_TOKENS_WAIT, workers?.wait_for_slot(&target.tenant)).await.ok()?,

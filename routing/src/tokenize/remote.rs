@@ -23,6 +23,8 @@ const MIN_RESPONSE_BYTES: usize = 1 << 20;
 const MAX_RESPONSE_BYTES: usize = 32 << 20;
 /// Longest response that is parsed on a thread that serves connections.
 const MAX_INLINE_BYTES: usize = 64 << 10;
+/// Concurrent calls that each engine may get, whatever the node's limit is.
+const CALLS_PER_ENGINE: usize = 2;
 
 /// Reason why an engine gave no ids.
 enum Failure {
@@ -37,6 +39,14 @@ enum Failure {
 #[derive(Deserialize)]
 struct Tokenized {
     tokens: Vec<u32>,
+}
+
+/// True if an engine that can tokenize has fewer than [`CALLS_PER_ENGINE`] calls in flight.
+pub(super) fn has_spare_engine(to: &Target) -> bool {
+    to.engines.iter().any(|engine| {
+        let (has_failed, calls) = engine.tokenizer_load();
+        !has_failed && calls < CALLS_PER_ENGINE && engine.kind().tokenizer().is_some()
+    })
 }
 
 /// Token ids of the first sequences of a prompt, from the engine that has the fewest such calls in flight. Another
@@ -207,6 +217,7 @@ async fn post<T: DeserializeOwned + Send + 'static>(
 mod tests {
     use super::*;
     use crate::request::parse::parse;
+    use crate::tokenize::{PromptTokenizer, TokenLimits};
     use axum::extract::Request;
     use parking_lot::Mutex;
     use prefixd_net::http_client::HttpClient;
@@ -242,13 +253,21 @@ mod tests {
         Arc::new(Engine::new(address, &address.into()))
     }
 
+    fn target(engines: &[Arc<Engine>]) -> Target {
+        Target {
+            tenant: "t".into(),
+            pool: String::new(),
+            model: "m".into(),
+            version: String::new(),
+            engines: engines.into(),
+            client: HttpClient::default(),
+            authorization: None,
+        }
+    }
+
     /// The first id of a body, and whether it is exact.
     async fn ask(engines: &[Arc<Engine>], body: &Value) -> Option<(u32, bool)> {
-        let tenant = "t".into();
-        let model = "m".into();
-        let client = HttpClient::default();
-        let (pool, version) = Default::default();
-        let to = Target { tenant, pool, model, version, engines: engines.into(), client, authorization: None };
+        let to = target(engines);
         let tokens = tokenize(&to, &parse(body.to_string().into(), Api::Unknown, None).unwrap()).await?.remove(0);
         Some((tokens.ids[0], tokens.is_exact))
     }
@@ -305,6 +324,19 @@ mod tests {
         ] {
             assert!(!call(estimated).1);
         }
+    }
+
+    #[tokio::test]
+    async fn each_engine_takes_some_calls_beyond_the_limit_of_the_node() {
+        let engines = [engine(StatusCode::NOT_FOUND, &Calls::default()).await];
+        let limits = TokenLimits { max_bytes: 0, max_concurrent: 0, timeout: TIMEOUT };
+        let tokenizer = PromptTokenizer::new(Default::default(), limits, 0);
+        let prompt = Arc::new(parse(r#"{"prompt": "hi"}"#.into(), Api::Completions, None).unwrap());
+        let tokens = || tokenizer.tokenize(target(&engines), Arc::clone(&prompt), false).0;
+        let _first = engines[0].start_tokenizing();
+        assert!(tokens().await.is_some());
+        let _second = engines[0].start_tokenizing();
+        assert!(tokens().await.is_none());
     }
 
     #[tokio::test]

@@ -395,7 +395,7 @@ settings! {
         /// NO_HINT.
         max_prompt_bytes: usize = "1MiB", parse::bytes(0..=1 << 30);
         /// Maximum number of running and queued tokenizations, of which one tenant can use half. Above the limit,
-        /// lookups return NO_HINT and requests are routed by load.
+        /// lookups return NO_HINT, and each engine tokenizes at most two requests at a time.
         max_tokenizations: u64 = "64", parse::whole(1..=65_536);
         /// Maximum tokenization time for a lookup without a deadline. The lookup then returns TIMEOUT.
         tokenization_timeout: Duration = "5s", parse::duration(ms(1)..=days(1));

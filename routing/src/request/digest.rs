@@ -159,6 +159,7 @@ impl Hasher {
             continue_final_message: _,
             turn_options: _,
             is_lossy: _,
+            disables_thinking: _,
             billing_hash: _,
         } = chat;
         self.state.update([END, END]);

@@ -51,6 +51,7 @@ pub(super) fn parse(fields: &mut Fields<'_>, messages: Vec<Value>, tools: Vec<Va
     conversation.set_reasoning_effort(if is_disabled { Some("none") } else { output["effort"].as_str() });
     conversation.turn_options.extend(Some(take(&mut output, "format")).filter(|format| !format.is_null()));
     conversation.is_lossy = chat.is_lossy || is_disabled;
+    conversation.disables_thinking = is_disabled;
     conversation.billing_hash = billing_hash;
     Ok(conversation)
 }

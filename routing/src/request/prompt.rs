@@ -199,6 +199,9 @@ pub(crate) struct Conversation {
     pub(crate) turn_options: Vec<Value>,
     /// True if the messages lack something that the engine would render.
     pub(crate) is_lossy: bool,
+    /// True if a Messages request disables thinking. vLLM then chooses the reasoning effort by the model, while its
+    /// `/render` path always takes `none`.
+    pub(crate) disables_thinking: bool,
     /// Hash of the billing header that was removed from the system prompt of a Messages request; 0 if it had none.
     pub(crate) billing_hash: u64,
 }

@@ -119,9 +119,10 @@ async fn render(to: &Target, engine: &Engine, path: Option<&'static str>, prompt
             engine.forget_path(path);
         }
     });
+    let is_exact = prompt.conversation().is_none_or(|chat| !chat.disables_thinking);
     let mut sequences = Vec::new();
     for sequence in rendered.ok()? {
-        sequences.push(sequence.into_tokens()?);
+        sequences.push(Tokens { is_exact, ..sequence.into_tokens()? });
     }
     (!sequences.is_empty()).then_some(sequences)
 }
@@ -281,6 +282,8 @@ mod tests {
         let with_render = [engine(StatusCode::OK, &calls).await];
         assert_eq!(ask(&with_render, &anthropic).await, Some((2, true)));
         assert_eq!(calls.lock().pop().unwrap(), ("/v1/messages/render".to_owned(), anthropic.clone()));
+        let no_thinking = json!({"system": "s", "messages": [], "thinking": {"type": "disabled"}});
+        assert_eq!(ask(&with_render, &no_thinking).await, Some((2, false)));
 
         let without = [engine(StatusCode::FORBIDDEN, &calls).await];
         assert_eq!(ask(&without, &anthropic).await, Some((1, false)));

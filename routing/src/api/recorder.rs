@@ -3,7 +3,7 @@
 use crate::journal::{
     self, CLIENT_CLOSED, Ended, Evidence, FailedAttempt, Journal, MAX_TEXT_BYTES, RequestRecord, bounded,
 };
-use crate::response::Usage;
+use crate::response::Ending;
 use crate::router::request::is_inference_path;
 use crate::router::route::Route;
 use crate::router::waiting::Notes;
@@ -33,8 +33,6 @@ pub(super) enum Phase {
 pub(super) struct Recorder {
     pub(super) record: RequestRecord,
     pub(super) notes: Notes,
-    /// Pieces of the stream after its first token.
-    pub(super) pieces: u32,
     /// True once the whole response has been passed on.
     pub(super) is_complete: bool,
     evidence: Option<Box<Evidence>>,
@@ -74,7 +72,6 @@ impl Recorder {
         Self {
             record,
             notes: Notes::default(),
-            pieces: 0,
             is_complete: false,
             evidence: None,
             is_inference: head.method == Method::POST && is_inference_path(head.uri.path()),
@@ -157,14 +154,20 @@ impl Recorder {
     }
 
     /// Records an engine's counts, unless one is beyond any context length. It would outweigh all other requests.
-    pub(super) fn usage(&mut self, usage: Usage) {
+    pub(super) fn usage(&mut self, ending: Ending) {
         const MAX_TOKENS: u32 = 1 << 24;
+        let Ending { usage, estimated_output_tokens, .. } = ending;
         if usage.prompt_tokens.max(usage.cached_tokens).max(usage.output_tokens) > Some(MAX_TOKENS) {
             return;
         }
         let record = &mut self.record;
         record.cached_tokens = usage.cached_tokens;
         record.output_tokens = usage.output_tokens;
+        // An interrupted stream may have stated only the usage before its first token.
+        if usage.output_tokens.unwrap_or(0) == 0 && estimated_output_tokens > 0 {
+            record.output_tokens = Some(estimated_output_tokens.min(MAX_TOKENS));
+            record.is_output_estimated = true;
+        }
         let Some(tokens) = usage.prompt_tokens else { return };
         // A prediction without exact tokens is a share of an estimated length.
         if self.evidence.as_ref().is_some_and(|evidence| !evidence.is_exact) {
@@ -204,7 +207,10 @@ impl Recorder {
         span.record("gen_ai.response.time_to_first_chunk", record.first_token_us.map(seconds));
         span.record("gen_ai.usage.input_tokens", record.prompt_tokens.filter(|_| self.has_usage).map(i64::from));
         span.record("gen_ai.usage.cache_read.input_tokens", record.cached_tokens.map(i64::from));
-        span.record("gen_ai.usage.output_tokens", record.output_tokens.map(i64::from));
+        span.record(
+            "gen_ai.usage.output_tokens",
+            record.output_tokens.filter(|_| !record.is_output_estimated).map(i64::from),
+        );
         span.record("prefixd.attempts", i64::from(record.attempts));
         span.record("prefixd.queue_seconds", seconds(record.queue_us));
         span.record("prefixd.choice_seconds", seconds(record.choice_us));
@@ -228,7 +234,6 @@ impl Drop for Recorder {
             evidence: self.evidence.take().filter(|_| was_computed),
             is_inference: self.is_inference,
             has_usage: self.has_usage,
-            pieces: self.pieces,
         });
     }
 }

@@ -89,8 +89,8 @@ pub(super) struct RequestMetrics {
 }
 
 impl RequestMetrics {
-    /// Counts a request. `pieces` is the number of the pieces of its stream after the first token.
-    pub(super) fn add(&mut self, now_s: u64, record: &RequestRecord, totals: Totals, pieces: u32) {
+    /// Counts a request.
+    pub(super) fn add(&mut self, now_s: u64, record: &RequestRecord, totals: Totals) {
         let seconds = |us: u64| us as f64 / 1e6;
         let is_answered = record.is_answered();
         // Some engines answer for any name.
@@ -122,7 +122,7 @@ impl RequestMetrics {
             }
             if let Some(first_token_us) = record.first_token_us {
                 times.first_token.observe(seconds(first_token_us));
-                let later_tokens = record.output_tokens.map_or(pieces, |tokens| tokens.saturating_sub(1));
+                let later_tokens = record.output_tokens.unwrap_or(0).saturating_sub(1);
                 if later_tokens > 0 && !record.has_failed() {
                     times.per_token.observe(seconds(record.output_us) / f64::from(later_tokens));
                 }
@@ -212,15 +212,21 @@ impl RequestMetrics {
             "Attempts that an engine failed or refused",
             engines(|totals| totals.errors),
         )?;
-        let mut tokens = Vec::new();
-        for (key, (totals, _)) in &self.keys.0 {
-            for (kind, count) in
-                [("input", totals.prompt_tokens), ("cached", totals.cached_tokens), ("output", totals.output_tokens)]
-            {
-                tokens.push(([("key", &**key), ("gen_ai_token_type", kind)], count));
+        let by_key = |counts: fn(&Totals) -> [u64; 3]| {
+            let mut samples = Vec::new();
+            for (key, (totals, _)) in &self.keys.0 {
+                for (kind, count) in ["input", "cached", "output"].into_iter().zip(counts(totals)) {
+                    samples.push(([("key", &**key), ("gen_ai_token_type", kind)], count));
+                }
             }
-        }
+            samples
+        };
+        let tokens = by_key(|totals| [totals.prompt_tokens, totals.cached_tokens, totals.output_tokens]);
         counters(encoder, "prefixd_key_tokens", "Tokens of the answered requests, by the name of their key", tokens)?;
+        let estimated = by_key(|totals| {
+            [totals.estimated_prompt_tokens, totals.unconfirmed_tokens, totals.estimated_output_tokens]
+        });
+        counters(encoder, "prefixd_key_estimated_tokens", "The part of a key's tokens that is estimated", estimated)?;
         let causes = Cause::ALL.map(|cause| ([("cause", cause.as_str())], self.causes[cause as usize]));
         counters(encoder, "prefixd_computed_tokens", "Prompt tokens that the engines computed, by cause", causes)?;
         let Totals { cached_tokens, round_robin_tokens, saved_by_twice_the_cache, .. } = self.totals;

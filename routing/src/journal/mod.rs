@@ -66,8 +66,6 @@ pub(crate) struct Ended {
     pub(crate) is_inference: bool,
     /// True if `prompt_tokens` comes from the response.
     pub(crate) has_usage: bool,
-    /// Pieces of the stream after its first token.
-    pub(crate) pieces: u32,
 }
 
 /// A request record as it is published to peers.
@@ -291,7 +289,7 @@ impl State {
                 detail: "the prompt wasn't examined".to_owned(),
             });
         }
-        self.metrics.add(now_s, record, statistics::totals(record, estimates), ended.pieces);
+        self.metrics.add(now_s, record, statistics::totals(record, estimates));
         estimates
     }
 

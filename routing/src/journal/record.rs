@@ -74,12 +74,14 @@ pub struct RequestRecord {
     pub predicted_tokens: Option<u32>,
     /// Prompt tokens that were cached according to the response.
     pub cached_tokens: Option<u32>,
-    /// Generated tokens according to the response.
+    /// Generated tokens according to the response, or else estimated from its stream.
     pub output_tokens: Option<u32>,
     /// True if `prompt_tokens` is estimated from the size of the text.
     pub is_prompt_estimated: bool,
     /// True if KV events confirm only a part of `predicted_tokens`, or none.
     pub is_prediction_estimated: bool,
+    /// True if `output_tokens` is estimated.
+    pub is_output_estimated: bool,
     /// Time until the body was read. This and the next five phases add up to `duration_us`.
     pub read_us: u64,
     /// Wait for admission.

@@ -250,6 +250,8 @@ pub(super) fn totals(record: &RequestRecord, estimates: Estimates) -> Totals {
         round_robin_tokens: estimates.round_robin.into(),
         saved_by_twice_the_cache: estimates.saved_by_twice_the_cache.into(),
         output_tokens: record.output_tokens.unwrap_or(0).into(),
+        estimated_prompt_tokens: if record.is_prompt_estimated { prompt_tokens.into() } else { 0 },
+        estimated_output_tokens: record.output_tokens.filter(|_| record.is_output_estimated).unwrap_or(0).into(),
         first_token_us: record.first_token_us.unwrap_or(0),
         behind_us: record.behind_us(),
         avoidable_us: avoidable_us(record),

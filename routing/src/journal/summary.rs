@@ -52,8 +52,14 @@ pub struct Totals {
     pub round_robin_tokens: u64,
     /// Estimate of the further prompt tokens that would have been cached with twice the cache.
     pub saved_by_twice_the_cache: u64,
-    /// Generated tokens, as far as the responses state them.
+    /// Generated tokens.
     pub output_tokens: u64,
+    /// The part of `prompt_tokens` that is estimated.
+    #[serde(default)]
+    pub estimated_prompt_tokens: u64,
+    /// The part of `output_tokens` that is estimated.
+    #[serde(default)]
+    pub estimated_output_tokens: u64,
     /// Time that streams waited for their first token, in microseconds.
     pub first_token_us: u64,
     /// Estimate of the part of that time that they spent behind other prompts.
@@ -133,6 +139,8 @@ impl AddAssign for Totals {
         self.round_robin_tokens += more.round_robin_tokens;
         self.saved_by_twice_the_cache += more.saved_by_twice_the_cache;
         self.output_tokens += more.output_tokens;
+        self.estimated_prompt_tokens += more.estimated_prompt_tokens;
+        self.estimated_output_tokens += more.estimated_output_tokens;
         self.first_token_us += more.first_token_us;
         self.behind_us += more.behind_us;
         self.avoidable_us += more.avoidable_us;

@@ -2,6 +2,7 @@
 //!
 //! The editor scans the streaming body, and buffers only the object that it replaces.
 
+use crate::response::scanner::Scanner;
 use axum::body::Body;
 use axum::http::header::CONTENT_LENGTH;
 use axum::response::Response;
@@ -11,8 +12,6 @@ use serde_json::Value;
 
 /// The fields in which events of the Responses API and of the Messages API have the response.
 const WRAPPERS: [&[u8]; 2] = [b"response", b"message"];
-/// Bytes of a string that are compared with names.
-const MAX_NAME_BYTES: usize = 32;
 /// Size of the largest object that is edited. A larger one becomes `null`.
 const MAX_OBJECT_BYTES: usize = 16 << 10;
 
@@ -52,44 +51,6 @@ struct Object {
     name: &'static str,
     depth: usize,
     bytes: Vec<u8>,
-}
-
-/// The position within JSON.
-#[derive(Default)]
-struct Scanner {
-    /// Open objects and arrays.
-    depth: usize,
-    is_in_string: bool,
-    is_escaped: bool,
-    /// The beginning of the latest string.
-    text: Vec<u8>,
-}
-
-impl Scanner {
-    /// Reads a byte, and returns true if it opens an object or an array.
-    fn read(&mut self, byte: u8) -> bool {
-        if self.is_in_string {
-            self.is_in_string = byte != b'"' || self.is_escaped;
-            self.is_escaped = byte == b'\\' && !self.is_escaped;
-            if self.is_in_string && self.text.len() < MAX_NAME_BYTES {
-                self.text.push(byte);
-            }
-            return false;
-        }
-        match byte {
-            b'{' | b'[' => {
-                self.depth += 1;
-                return true;
-            }
-            b'}' | b']' => self.depth = self.depth.saturating_sub(1),
-            b'"' if self.depth > 0 => {
-                self.is_in_string = true;
-                self.text.clear();
-            }
-            _ => {}
-        }
-        false
-    }
 }
 
 impl<F: Fn(&str, &mut Value)> Editor<F> {

@@ -3,12 +3,15 @@
 //!
 //! A [`Reader`] never delays or changes a byte, and its memory is bounded. It parses the events of a stream only up to
 //! the first token (`events`), and then keeps the end of the body, where all APIs have the usage and a late error.
+//! `output` counts the tokens of a stream that ends without a usage.
 //!
 //! Only `correction` changes a response, after the proxy has sent slices or a separate prefill.
 
 pub(crate) mod correction;
 mod editor;
 mod events;
+mod output;
+mod scanner;
 #[cfg(test)]
 mod tests;
 pub(crate) mod usage;
@@ -18,6 +21,7 @@ pub(crate) use prefixd_kinds::Usage;
 use crate::request::prompt::Api;
 use events::Event;
 use memchr::{memchr, memmem};
+use output::OutputCounter;
 
 /// Bytes at the beginning of a body in which its id is looked for.
 const HEAD_BYTES: usize = 512;
@@ -82,6 +86,8 @@ pub(crate) enum Signal {
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Ending {
     pub(crate) usage: Usage,
+    /// Estimate of the output tokens that have passed; 0 unless the body is a stream.
+    pub(crate) estimated_output_tokens: u32,
     /// HTTP status of an error that ended the stream.
     pub(crate) error: Option<u16>,
     /// True if a stream has had the last event of its API.
@@ -102,6 +108,9 @@ pub(crate) struct Reader {
     tail: Vec<u8>,
     /// Usage in the first events, where the Messages API reports the prompt tokens.
     early_usage: Usage,
+    output: OutputCounter,
+    /// Pieces of a [`Form::OpaqueStream`], each of which counts as a token.
+    opaque_pieces: u32,
 }
 
 impl Reader {
@@ -115,6 +124,8 @@ impl Reader {
             head: may_be_stored.then(Vec::new),
             tail: Vec::new(),
             early_usage: Usage::default(),
+            output: OutputCounter::new(api),
+            opaque_pieces: 0,
         }
     }
 
@@ -126,6 +137,11 @@ impl Reader {
         self.keep_tail(piece);
         if self.form == Form::Whole || piece.is_empty() {
             return Signal::None;
+        }
+        if self.form == Form::OpaqueStream {
+            self.opaque_pieces = self.opaque_pieces.saturating_add(1);
+        } else {
+            self.output.read(piece);
         }
         if !self.is_waiting {
             let is_keepalive = KEEPALIVES.iter().any(|beginning| piece.starts_with(beginning));
@@ -168,7 +184,7 @@ impl Reader {
         let prefix = self.form.data_prefix();
         let error = prefix.and_then(|prefix| events::last_error(&self.tail, prefix));
         let is_complete = prefix.is_some() && events::is_complete(&self.tail);
-        Ending { usage, error, is_complete }
+        Ending { usage, estimated_output_tokens: self.output.tokens().max(self.opaque_pieces), error, is_complete }
     }
 
     fn read_first_events(&mut self, mut piece: &[u8], prefix: &[u8]) -> Signal {

@@ -121,7 +121,8 @@ fn reads_lines_of_json() {
     for (end, error, is_complete) in [(error, Some(500), false), ("{\"done\":true}\n", None, true)] {
         let mut reader = reader();
         assert_eq!(first_signal(&mut reader, &[token, end].concat(), 5), Signal::FirstToken);
-        assert_eq!(reader.finish(), Ending { error, is_complete, usage: Usage::default() });
+        let ending = reader.finish();
+        assert_eq!(ending, Ending { error, is_complete, usage: Usage::default(), ..ending });
     }
 }
 

@@ -49,7 +49,7 @@ fn fields(record: &RequestRecord) -> String {
         count(record.prompt_tokens, record.is_prompt_estimated),
         count(record.predicted_tokens, record.is_prediction_estimated),
         known(record.cached_tokens),
-        known(record.output_tokens)
+        count(record.output_tokens, record.is_output_estimated)
     );
     line("tokens", tokens);
     for computed in &record.computed {

@@ -87,10 +87,8 @@ impl Observation {
         let Some(ticket) = &mut self.ticket else { return };
         let signal = ticket.read(piece);
         let Some(recorder) = &mut self.recorder else { return };
-        match signal {
-            Signal::FirstToken => recorder.first_token(),
-            Signal::Progress => recorder.pieces = recorder.pieces.saturating_add(1),
-            Signal::None | Signal::Error(_) => {}
+        if signal == Signal::FirstToken {
+            recorder.first_token();
         }
     }
 
@@ -113,6 +111,6 @@ impl Drop for Observation {
         }
         // Clients close the connection after the last event.
         recorder.is_complete |= ending.is_complete;
-        recorder.usage(ending.usage);
+        recorder.usage(ending);
     }
 }

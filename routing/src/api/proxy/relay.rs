@@ -73,10 +73,8 @@ impl Stream for Relay {
             }
             Poll::Ready(Some(Ok(piece))) => {
                 self.silent_since = None;
-                match self.ticket.read(&piece) {
-                    Signal::FirstToken => self.exchange.first_token(),
-                    Signal::Progress => self.exchange.recorder.pieces = self.exchange.recorder.pieces.saturating_add(1),
-                    Signal::None | Signal::Error(_) => {}
+                if self.ticket.read(&piece) == Signal::FirstToken {
+                    self.exchange.first_token();
                 }
                 return Poll::Ready(Some(Ok(piece)));
             }
@@ -136,6 +134,6 @@ impl Drop for Relay {
         }
         // The server doesn't ask for the end of a body whose length it knows, and clients close after the last event.
         self.exchange.recorder.is_complete |= ending.is_complete || self.first.is_empty() && self.rest.is_end_stream();
-        self.exchange.recorder.usage(ending.usage);
+        self.exchange.recorder.usage(ending);
     }
 }

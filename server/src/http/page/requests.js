@@ -100,6 +100,10 @@ function showCauses({ causes, advice, totals }) {
   update("advice", `${capitalized(advice.finding)}. `, element("b", {}, `${capitalized(advice.remedy)}.`));
 }
 
+function tokenCount(tokens, estimated) {
+  return (estimated ? "≈ " : "") + compact.format(tokens);
+}
+
 const KEY_COLUMNS = [
   { name: "Key", cell: ({ name }) => name || "(no key)" },
   { name: "Requests", isNumber: true, cell: ({ totals }) => compact.format(totals.requests) },
@@ -107,10 +111,10 @@ const KEY_COLUMNS = [
   {
     name: "Prompt",
     isNumber: true,
-    cell: ({ totals }) => ({ text: compact.format(totals.prompt_tokens), bar: share(totals.prompt_tokens, overview.requests.totals.prompt_tokens) }),
+    cell: ({ totals }) => ({ text: tokenCount(totals.prompt_tokens, totals.estimated_prompt_tokens), bar: share(totals.prompt_tokens, overview.requests.totals.prompt_tokens) }),
   },
   { name: "Cached", isNumber: true, cell: ({ totals }) => known(cachedShare(totals), percent) },
-  { name: "Output", isNumber: true, cell: ({ totals }) => compact.format(totals.output_tokens) },
+  { name: "Output", isNumber: true, cell: ({ totals }) => tokenCount(totals.output_tokens, totals.estimated_output_tokens) },
 ];
 
 function statusCell({ status, error }) {

@@ -232,3 +232,19 @@ async fn without_events_a_cause_is_named_only_if_it_can_be_known() {
         assert_eq!(Some(cached + record.computed_tokens()), record.prompt_tokens);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_without_usage_is_charged_an_estimate_when_its_client_leaves() {
+    let log = Log::new();
+    let mut site = Site::with_tokens(&["m"], "a default name=team", &[log.flag()]).await;
+    let call = site.chat("m", &[(ID, "left"), ("x-api-key", "a")]);
+    let events = site.arrival().await.stream().await;
+    events.send(Ok(TOKEN.repeat(20).into())).await.unwrap();
+    expect_text(call.await.unwrap().body_mut(), &TOKEN.repeat(20)).await;
+    let fields = json!({"error": "client_closed", "output_tokens": 20, "is_output_estimated": true});
+    assert!(log.expect("left", fields).await.is_prompt_estimated);
+    for name in ["prefixd_key_tokens_total", "prefixd_key_estimated_tokens_total"] {
+        let series = format!(r#"{name}{{key="team",gen_ai_token_type="output"}}"#);
+        assert_eq!(site.server.metric(&series).await, Some(20.0), "{name}");
+    }
+}

@@ -175,3 +175,23 @@ async fn a_draining_engine_is_left_between_responses() {
     assert_eq!(close_code(pair.client).await, 1012);
     assert_ne!(Pair::open(&mut site, "/v1/responses", "b").await.address, pair.address);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_error_for_another_message_does_not_end_a_response() {
+    let log = Log::new();
+    let mut site = Site::with_tokens(&["m"], TOKENS, &[log.flag()]).await;
+    let mut pair = Pair::open(&mut site, "/v1/responses", "a").await;
+    for has_failed in [false, true] {
+        pair.request(create("store", json!(false))).await;
+        pair.request(json!({"type": "keepalive"})).await;
+        pair.engine.send(json!({"type": "error"}).to_string().into()).await.unwrap();
+        next(&mut pair.client).await;
+        if has_failed {
+            pair.request(create("store", json!(false))).await;
+        }
+        pair.respond().await;
+    }
+    log.expect("a.1", json!({"output_tokens": 2, "error": null})).await;
+    log.expect("a.2", json!({"output_tokens": null, "error": "error_event"})).await;
+    log.expect("a.3", json!({"output_tokens": 2, "error": null})).await;
+}

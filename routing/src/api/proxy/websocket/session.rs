@@ -57,6 +57,8 @@ pub(super) struct Session {
 struct State {
     turns: VecDeque<Turn>,
     begun_turns: u64,
+    /// The client's messages other than requests, each of which the engine may still answer with an error.
+    other_messages: usize,
     /// True while a request waits for admission.
     is_routing: bool,
     last_message_at: Instant,
@@ -129,8 +131,13 @@ impl Session {
         } else {
             ticket.first_token();
         }
-        let state =
-            State { turns: VecDeque::new(), begun_turns: 0, is_routing: false, last_message_at: Instant::now() };
+        let state = State {
+            turns: VecDeque::new(),
+            begun_turns: 0,
+            other_messages: 0,
+            is_routing: false,
+            last_message_at: Instant::now(),
+        };
         Self {
             was_listed: route.replica.engine.is_listed(),
             drain_draw: rand::random(),
@@ -189,6 +196,8 @@ impl Session {
                     begun = self.begin_turn(data.clone()) => begun?,
                     () = closed(client) => return Err(CLIENT_GONE),
                 }
+            } else {
+                self.state.lock().other_messages += 1;
             }
             let message = match is_text {
                 true => Message::Text(data.try_into().map_err(|_| ProxyError::InvalidMessage)?),
@@ -221,8 +230,21 @@ impl Session {
     fn observe(&self, message: &Message) -> bool {
         let mut state = self.state.lock();
         state.last_message_at = Instant::now();
-        let Some(turn) = state.turns.front_mut() else { return false };
-        message.to_text().is_ok_and(|text| turn.observe(text))
+        let Some(text) = message.to_text().ok().filter(|_| self.has_turns) else { return false };
+        let kind = turn::kind_of(text);
+        // An error doesn't name the message that it answers.
+        if kind == "error" && state.other_messages > 0 {
+            state.other_messages -= 1;
+            if let Some(turn) = state.turns.front_mut() {
+                turn.may_have_failed = true;
+            }
+            return false;
+        }
+        let may_begin_next_turn = kind == "response.created" && state.turns.len() > 1;
+        if may_begin_next_turn && let Some(mut failed) = state.turns.pop_front_if(|turn| turn.may_have_failed) {
+            failed.recorder.error("error_event");
+        }
+        state.turns.front_mut().is_some_and(|turn| turn.observe(&kind, text))
     }
 
     /// Resolves when the session has had no message for too long.

@@ -32,10 +32,17 @@ pub(super) fn is_request(message: &[u8]) -> Result<bool, ProxyError> {
     Ok(envelope.kind == "response.create")
 }
 
+/// The type of an engine's message; empty if it has none.
+pub(super) fn kind_of(message: &str) -> String {
+    serde_json::from_str::<Envelope>(message).unwrap_or_default().kind
+}
+
 /// A response in progress. Its drop reports it.
 pub(super) struct Turn {
     ticket: Ticket,
     pub(super) recorder: Recorder,
+    /// True if the latest message was an error that may have answered another message of the client.
+    pub(super) may_have_failed: bool,
 }
 
 impl Turn {
@@ -77,20 +84,19 @@ impl Turn {
         recorder.attempt(&mut route);
         recorder.status(StatusCode::OK);
         ticket.head(StatusCode::OK.as_u16(), Form::Events);
-        Ok(Self { ticket, recorder })
+        Ok(Self { ticket, recorder, may_have_failed: false })
     }
 
-    /// Reads a message of the engine. Returns true if the message ends the response.
-    pub(super) fn observe(&mut self, message: &str) -> bool {
-        let envelope: Envelope = serde_json::from_str(message).unwrap_or_default();
-        match envelope.kind.as_str() {
+    /// Reads a message of the engine, whose type is `kind`. Returns true if the message ends the response.
+    pub(super) fn observe(&mut self, kind: &str, message: &str) -> bool {
+        self.may_have_failed = false;
+        match kind {
             // The error doesn't affect the engine's health: a client can provoke errors, and no retry shows whether the
             // engine is at fault.
             "error" | "response.failed" => self.recorder.error("error_event"),
             "response.completed" | "response.incomplete" | "response.cancelled" | "response.done" => {
                 self.ticket.complete();
                 self.read(message);
-                self.recorder.usage(self.ticket.finish().usage);
             }
             _ => {
                 self.read(message);
@@ -103,10 +109,14 @@ impl Turn {
 
     /// Shows a message to the ticket, as the server-sent event that a POST would get.
     fn read(&mut self, message: &str) {
-        match self.ticket.read(format!("data:{message}\n").as_bytes()) {
-            Signal::FirstToken => self.recorder.first_token(),
-            Signal::Progress => self.recorder.pieces = self.recorder.pieces.saturating_add(1),
-            Signal::None | Signal::Error(_) => {}
+        if self.ticket.read(format!("data:{message}\n").as_bytes()) == Signal::FirstToken {
+            self.recorder.first_token();
         }
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        self.recorder.usage(self.ticket.finish());
     }
 }

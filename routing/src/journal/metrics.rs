@@ -13,8 +13,10 @@ use std::fmt;
 use std::hash::Hash;
 use std::sync::Arc;
 
-/// Maximum number of label sets of a metric. Further label sets are aggregated under the label value [`OTHER`].
+/// Maximum number of label sets of a histogram. Further label sets are aggregated under the label value [`OTHER`].
 const MAX_SERIES: usize = 256;
+/// The same for the counters of engines and keys. Clients can't choose these labels, so the limit is only a safeguard.
+const MAX_COUNTERS: usize = 1 << 16;
 const OTHER: &str = "other";
 /// Seconds without a request after which a label set is dropped.
 const IDLE_SECONDS: u64 = 3_600;
@@ -25,17 +27,17 @@ const FIRST_TOKEN_BUCKETS: [f64; 20] = [
 const PER_TOKEN_BUCKETS: [f64; 13] = [0.01, 0.025, 0.05, 0.075, 0.1, 0.15, 0.2, 0.3, 0.4, 0.5, 0.75, 1.0, 2.5];
 
 /// Values by their labels, each with the time of its last change.
-struct Series<L, V>(HashMap<L, (V, u64)>);
+struct Series<L, V, const LIMIT: usize = MAX_SERIES>(HashMap<L, (V, u64)>);
 
-impl<L, V> Default for Series<L, V> {
+impl<L, V, const LIMIT: usize> Default for Series<L, V, LIMIT> {
     fn default() -> Self {
         Self(HashMap::new())
     }
 }
 
-impl<L: Eq + Hash, V: Default> Series<L, V> {
+impl<L: Eq + Hash, V: Default, const LIMIT: usize> Series<L, V, LIMIT> {
     fn get(&mut self, now_s: u64, labels: L, overflow: impl FnOnce() -> L) -> &mut V {
-        let fits = self.0.len() < MAX_SERIES || self.0.contains_key(&labels);
+        let fits = self.0.len() < LIMIT || self.0.contains_key(&labels);
         let (value, used_s) = self.0.entry(if fits { labels } else { overflow() }).or_default();
         *used_s = now_s;
         value
@@ -82,8 +84,8 @@ pub(super) struct RequestMetrics {
     answered: Series<Labels, Times>,
     /// The requests with an error, which are kept apart so that they can't take all label sets.
     failed: Series<Labels, Times>,
-    engines: Series<Arc<str>, Totals>,
-    keys: Series<Arc<str>, Totals>,
+    engines: Series<Arc<str>, Totals, MAX_COUNTERS>,
+    keys: Series<Arc<str>, Totals, MAX_COUNTERS>,
     causes: [u64; Cause::ALL.len()],
     totals: Totals,
 }
@@ -240,5 +242,22 @@ impl RequestMetrics {
             "Prompt tokens that another setup would have found cached",
             setups,
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_engine_and_key_of_a_large_fleet_has_its_own_counters() {
+        let mut metrics = RequestMetrics::default();
+        for number in 0..5_000 {
+            let name: Option<Arc<str>> = Some(number.to_string().into());
+            let record = RequestRecord { key: name.clone(), engine: name, attempts: 1, ..RequestRecord::default() };
+            metrics.add(0, &record, Totals::default());
+        }
+        assert_eq!(metrics.engines.0.len(), 5_000);
+        assert_eq!(metrics.keys.0.len(), 5_000);
     }
 }

@@ -17,7 +17,7 @@ const SLOT_SECONDS: u64 = 2;
 const TABLE_SECONDS: u64 = 30;
 const MAX_POINTS: u64 = 120;
 /// Maximum number of engines, and of keys, in the tables of one interval. Further rows are only included in the totals.
-const MAX_ROWS: usize = 512;
+const MAX_ROWS: usize = 2_048;
 /// Maximum number of clients with avoidable tokens in one interval, and the most that a summary names for each cause.
 const MAX_SOURCES: usize = 64;
 const SHOWN_SOURCES: usize = 5;

@@ -177,7 +177,7 @@ async fn a_full_disk_fails_no_request_and_each_lost_line_is_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn invented_models_and_many_keys_create_a_limited_number_of_series() {
+async fn each_key_has_its_own_series_and_invented_models_have_none() {
     let log = Log::new();
     let tokens: String = (0..270).map(|number| format!("{number} default name=key-{number}\n")).collect();
     let mut site = Site::with_tokens(&["m"], &tokens, &[log.flag()]).await;
@@ -195,8 +195,8 @@ async fn invented_models_and_many_keys_create_a_limited_number_of_series() {
     let series = page.lines().filter(|line| line.starts_with("gen_ai_server_time_to_first_token_seconds_count"));
     assert_eq!(series.count(), 1);
     let keys = (0..270).filter(|number| page.contains(&format!(r#"key="key-{number}""#)));
-    assert_eq!(keys.count(), 256);
-    assert!(page.contains(r#"key="other""#));
+    assert_eq!(keys.count(), 270);
+    assert!(!page.contains(r#"key="other""#));
     assert!(!page.contains("unserved"));
 }
 

@@ -25,6 +25,8 @@ static_resources:
               - remove: x-encoder-hosts-ports
               - remove: x-kv-cache-source-host-port
               - remove: x-vllm-priority
+              - remove: x-sgl-supernode-peer
+              - remove: x-body-compressed
               - remove_on_match: { key_matcher: { prefix: x-override- } }
               - remove_on_match: { key_matcher: { prefix: x-prefixd- } }
           route_config:

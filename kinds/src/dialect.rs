@@ -112,6 +112,12 @@ pub trait Dialect: Sync {
         None
     }
 
+    /// True if cancelling a request for a path also aborts other requests whose ids equal its id, or begin with it.
+    /// The id is the `request_id` in the Responses API, and otherwise the header `x-request-id`.
+    fn aborts_by_id(&self, _path: &str) -> bool {
+        false
+    }
+
     /// The field of the body that selects a data-parallel rank, if a path ignores the usual header.
     fn rank_field(&self, _path: &str) -> Option<&'static str> {
         None

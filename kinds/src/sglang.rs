@@ -165,6 +165,10 @@ impl Dialect for Sglang {
         Some(&tokenizer::SglangTokenizer)
     }
 
+    fn aborts_by_id(&self, path: &str) -> bool {
+        path.starts_with("/v1/responses")
+    }
+
     fn rank_field(&self, path: &str) -> Option<&'static str> {
         (path == GENERATE).then_some("routed_dp_rank")
     }

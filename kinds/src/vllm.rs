@@ -105,6 +105,10 @@ impl Dialect for Vllm {
         Some("x-vllm-priority")
     }
 
+    fn aborts_by_id(&self, path: &str) -> bool {
+        path.starts_with("/v1/audio/")
+    }
+
     fn supports_slices(&self) -> bool {
         true
     }

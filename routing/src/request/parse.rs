@@ -49,6 +49,7 @@ pub(crate) fn parse(body: Bytes, api: Api, memory: Option<HeldBytes>) -> Option<
         truncation: None,
         returns_text: ECHO_FIELDS.iter().any(|name| may_be_true(&mut fields, name)),
         has_transfer_params: fields.has("kv_transfer_params"),
+        has_request_id: fields.has("request_id"),
         has_priority: fields.has("priority"),
         is_background: may_be_true(&mut fields, "background"),
         has_several_answers: !matches!(fields.get::<u32>("n"), Ok(None | Some(1)))

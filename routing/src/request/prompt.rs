@@ -74,6 +74,8 @@ pub(crate) struct Prompt {
     pub(crate) returns_text: bool,
     /// True if the body has the `kv_transfer_params` of a trusted client.
     pub(crate) has_transfer_params: bool,
+    /// True if the body names its request.
+    pub(crate) has_request_id: bool,
     /// True if a trusted client has set a priority.
     pub(crate) has_priority: bool,
     /// True if the engine is to answer in the background.

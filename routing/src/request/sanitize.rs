@@ -1,6 +1,6 @@
 //! Removes router-only fields from a JSON body, and adds the fields that the client's key requires.
 //!
-//! The sanitizer scans the top-level fields of the streaming body without parsing it. It therefore also handles bodies
+//! The sanitizer scans the fields of the streaming body without parsing it. It therefore also handles bodies
 //! that are too large for the parser, and invalid JSON that engines accept, such as `NaN`. A removed field is replaced
 //! by spaces, so the length of a body changes only if a field is added.
 
@@ -10,14 +10,12 @@ mod tests;
 use crate::keys;
 use bytes::Bytes;
 use memchr::{memchr2, memmem};
-use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Fields with which a router tells vLLM or SGLang where to transfer a cache, which rank computes, and which priority
-/// applies.
-const INSTRUCTIONS: [&str; 11] = [
+/// Fields with which a router instructs an engine, and with which a client could affect the requests of other clients.
+const INSTRUCTIONS: [&str; 21] = [
+    // Transfers of caches, priorities and ranks.
     "kv_transfer_params",
     "ec_transfer_params",
     "priority",
@@ -29,7 +27,23 @@ const INSTRUCTIONS: [&str; 11] = [
     "bootstrap_room",
     "bootstrap_pair_key",
     "decode_tp_size",
+    "kv_hints",
+    // When a request is cancelled, SGLang aborts all requests whose ids begin with its id.
+    "rid",
+    // SGLang's internal state, which its native API accepts too: addresses, the adapter's cache key, and a time.
+    "http_worker_ipc",
+    "encoder_urls",
+    "encoder_handoff",
+    "need_wait_for_mm_inputs",
+    "num_items_assigned",
+    "lora_id",
+    "received_time",
+    // The slot of llama.cpp whose cache the request replaces.
+    "id_slot",
 ];
+/// The instructions that vLLM and SGLang read from [`Scope::Extensions`].
+const EXTENSION_INSTRUCTIONS: [&str; 4] =
+    ["kv_transfer_params", "ec_transfer_params", "kv_cache_report_mode", "supernode_peer"];
 /// Beginning of the cache salts that prefixd sets.
 const SALT_PREFIX: &str = "prefixd-";
 /// Maximum number of bytes of a name that matters, with all its characters escaped.
@@ -61,6 +75,8 @@ pub(crate) struct Rules {
     pub(crate) salt: Option<Arc<str>>,
     /// Id under which the engine is to store its response.
     pub(crate) response_id: Option<String>,
+    /// True if the engine is to choose that id.
+    pub(crate) removes_response_id: bool,
     /// Set if the request can refer to a stored response.
     pub(crate) is_author: Option<IsAuthor>,
     /// True if a stored response of an unknown client is refused.
@@ -74,18 +90,22 @@ pub(crate) struct Rules {
 pub(crate) enum Violation {
     #[error("a JSON body must be encoded in UTF-8")]
     NotUtf8,
-    #[error("an id, the cache salt or vllm_xargs is longer than 16 KiB")]
+    #[error("an id, the cache salt or session_params is longer than 16 KiB")]
     LongField,
     #[error("cache_salt must not begin with {SALT_PREFIX:?}")]
     ReservedSalt,
     #[error("no response with this id was created with this key")]
     ForeignResponse,
+    #[error("session_params can change the sessions of other clients, and requires --trust-clients")]
+    Session,
 }
 
 /// Applies [`Rules`] to one body.
 pub(crate) struct Sanitizer {
     rules: Rules,
     position: Position,
+    /// The open containers within the body whose content is examined, the outermost first.
+    scopes: Vec<Scope>,
     /// Open arrays and objects within the current value.
     depth: usize,
     is_in_string: bool,
@@ -107,9 +127,46 @@ enum Position {
     BeforeObject,
     BeforeName,
     InName,
+    /// Before a value that may be an object with instructions, or a list of such objects.
+    BeforeScope(Scope),
     InValue(Action),
     /// After the object, or in a body that is none.
     Outside,
+}
+
+/// A container from which engines read instructions.
+#[derive(Copy, Clone, PartialEq, Eq)]
+enum Scope {
+    Body,
+    /// The field `parameters`, in which SGLang's `/vertex_generate` takes the fields of a body.
+    Parameters,
+    Sampling,
+    /// The sampling parameters of each prompt of a batch.
+    SamplingList,
+    /// Arguments for the plugins of an engine.
+    Extensions,
+}
+
+impl Scope {
+    /// The scope that a field of this scope opens.
+    fn inner(self, name: &str) -> Option<Self> {
+        match (self, name) {
+            (Self::Body, "parameters") => Some(Self::Parameters),
+            (Self::Body | Self::Parameters, "sampling_params") => Some(Self::Sampling),
+            (Self::Body, "vllm_xargs" | "custom_params") | (Self::Sampling, "extra_args" | "custom_params") => {
+                Some(Self::Extensions)
+            }
+            _ => None,
+        }
+    }
+
+    fn instructions(self) -> &'static [&'static str] {
+        match self {
+            Self::Body | Self::Parameters => &INSTRUCTIONS,
+            Self::Sampling | Self::SamplingList => &[],
+            Self::Extensions => &EXTENSION_INSTRUCTIONS,
+        }
+    }
 }
 
 #[derive(Copy, Clone, PartialEq, Eq)]
@@ -123,8 +180,8 @@ enum Action {
 #[derive(Copy, Clone, PartialEq, Eq)]
 enum Examined {
     Salt,
-    /// vLLM reads instructions from its extra arguments too.
-    ExtraArguments,
+    /// A session of SGLang is part of the prompt, so the field is refused instead of removed.
+    Session,
     PreviousResponse,
     /// An engine would overwrite the stored response with this id.
     NewResponse,
@@ -136,15 +193,16 @@ impl Rules {
         self.salt.is_some() || self.response_id.is_some() || !self.fields.is_empty()
     }
 
-    fn action(&self, name: &str) -> Action {
+    fn action(&self, scope: Scope, name: &str) -> Action {
         match name {
+            _ if self.removes_instructions && scope.instructions().contains(&name) => Action::Remove,
+            _ if !matches!(scope, Scope::Body | Scope::Parameters) => Action::Keep,
             _ if self.fields.iter().any(|(field, _)| *field == name) => Action::Remove,
             "cache_salt" => Action::Examine(Examined::Salt),
-            "vllm_xargs" if self.removes_instructions => Action::Examine(Examined::ExtraArguments),
+            "session_params" if self.removes_instructions => Action::Examine(Examined::Session),
             "previous_response_id" if self.is_author.is_some() => Action::Examine(Examined::PreviousResponse),
-            "request_id" if self.response_id.is_some() => Action::Remove,
+            "request_id" if self.response_id.is_some() || self.removes_response_id => Action::Remove,
             "request_id" if self.is_author.is_some() => Action::Examine(Examined::NewResponse),
-            _ if self.removes_instructions && INSTRUCTIONS.contains(&name) => Action::Remove,
             _ => Action::Keep,
         }
     }
@@ -155,6 +213,7 @@ impl Sanitizer {
         Self {
             rules,
             position: Position::BeforeObject,
+            scopes: Vec::new(),
             depth: 0,
             is_in_string: false,
             is_escaped: false,
@@ -174,6 +233,7 @@ impl Sanitizer {
                 Position::BeforeObject => self.before_object(byte, &mut output),
                 Position::BeforeName => self.before_name(byte, &mut output)?,
                 Position::InName => self.in_name(piece, &mut output),
+                Position::BeforeScope(scope) => self.before_scope(scope, byte, &mut output),
                 Position::InValue(action) => self.in_value(action, piece, &mut output)?,
                 Position::Outside => {
                     output.extend_from_slice(piece);
@@ -189,7 +249,7 @@ impl Sanitizer {
         Ok(output.into())
     }
 
-    /// This and the next three functions return the number of bytes that they have taken.
+    /// This and the next four functions return the number of bytes that they have taken.
     fn before_object(&mut self, byte: u8, output: &mut Vec<u8>) -> usize {
         match byte {
             b'{' => self.position = Position::BeforeName,
@@ -217,7 +277,7 @@ impl Sanitizer {
                 self.is_in_string = true;
                 self.position = Position::InName;
             }
-            b'}' => self.close_object(output),
+            b'}' => self.close_scope(byte, output),
             _ if !byte.is_ascii_whitespace() => {
                 output.append(&mut self.pending);
                 output.push(byte);
@@ -236,17 +296,38 @@ impl Sanitizer {
         if self.is_in_string && quoted.len() <= MAX_NAME_BYTES {
             return taken;
         }
-        let action = match serde_json::from_slice::<String>(quoted) {
-            Ok(name) => self.rules.action(&name),
-            Err(_) => Action::Keep,
-        };
+        let name: String = serde_json::from_slice(quoted).unwrap_or_default();
+        let action = self.rules.action(self.scope(), &name);
         match action {
             Action::Keep => self.keep_pending(output),
             Action::Remove => self.remove_pending(output),
             Action::Examine(_) => self.mark = self.pending.len(),
         }
-        self.position = Position::InValue(action);
+        self.position = match self.scope().inner(&name) {
+            Some(inner) if self.rules.removes_instructions => Position::BeforeScope(inner),
+            _ => Position::InValue(action),
+        };
         taken
+    }
+
+    fn before_scope(&mut self, scope: Scope, byte: u8, output: &mut Vec<u8>) -> usize {
+        match byte {
+            b'{' => {
+                self.scopes.push(scope);
+                self.has_field = false;
+                self.position = Position::BeforeName;
+            }
+            b'[' if scope == Scope::Sampling && self.scope() != Scope::SamplingList => {
+                self.scopes.push(Scope::SamplingList)
+            }
+            _ if byte == b':' || byte.is_ascii_whitespace() => {}
+            _ => {
+                self.position = Position::InValue(Action::Keep);
+                return 0;
+            }
+        }
+        output.push(byte);
+        1
     }
 
     fn in_value(&mut self, action: Action, piece: &[u8], output: &mut Vec<u8>) -> Result<usize, Violation> {
@@ -265,16 +346,23 @@ impl Sanitizer {
                 self.remove_pending(output);
             }
         }
-        if separator == b',' {
+        if separator != b',' {
+            self.close_scope(separator, output);
+        } else if self.scope() == Scope::SamplingList {
+            output.push(separator);
+            self.position = Position::BeforeScope(Scope::Sampling);
+        } else {
             self.pending.push(separator);
             self.position = Position::BeforeName;
-        } else {
-            self.close_object(output);
         }
         Ok(length + 1)
     }
 
-    /// Length of a piece up to the comma or brace that ends the current field.
+    fn scope(&self) -> Scope {
+        self.scopes.last().copied().unwrap_or(Scope::Body)
+    }
+
+    /// Length of a piece up to the comma or bracket that ends the current value.
     fn skip_value(&mut self, piece: &[u8]) -> usize {
         let mut at = 0;
         while at < piece.len() {
@@ -284,6 +372,7 @@ impl Sanitizer {
             }
             match piece[at] {
                 b',' | b'}' if self.depth == 0 => break,
+                b']' if self.depth == 0 && self.scope() == Scope::SamplingList => break,
                 b'"' => self.is_in_string = true,
                 b'{' | b'[' => self.depth += 1,
                 b'}' | b']' => self.depth = self.depth.saturating_sub(1),
@@ -326,12 +415,8 @@ impl Sanitizer {
                 Err(Violation::ReservedSalt)
             }
             Examined::Salt => Ok(true),
-            Examined::ExtraArguments => {
-                let Ok(arguments) = serde_json::from_slice::<BTreeMap<String, IgnoredAny>>(value) else {
-                    return Ok(false);
-                };
-                Ok(!INSTRUCTIONS.iter().any(|name| arguments.contains_key(*name)))
-            }
+            Examined::Session if value.trim_ascii() == b"null" => Ok(true),
+            Examined::Session => Err(Violation::Session),
             Examined::PreviousResponse | Examined::NewResponse => {
                 let is_author = self.rules.is_author.as_ref().and_then(|is_author| is_author(&text));
                 let may_be_unknown = text.is_empty() || field == Examined::NewResponse || !self.rules.requires_author;
@@ -353,8 +438,14 @@ impl Sanitizer {
         output.append(&mut self.pending);
     }
 
-    fn close_object(&mut self, output: &mut Vec<u8>) {
+    fn close_scope(&mut self, bracket: u8, output: &mut Vec<u8>) {
         output.append(&mut self.pending);
+        if self.scopes.pop().is_some() {
+            output.push(bracket);
+            self.has_field = true;
+            self.position = Position::InValue(Action::Keep);
+            return;
+        }
         if let Some(salt) = &self.rules.salt {
             let salt = derived_salt(&[salt.as_bytes(), self.client_salt.as_bytes()]);
             self.pending = format!(r#","cache_salt":"{salt}""#).into_bytes();

@@ -17,7 +17,7 @@ use std::sync::Arc;
 pub(crate) const DESTINATION: &str = "x-gateway-destination-endpoint";
 const PREFILL: &str = "x-prefiller-host-port";
 /// Headers with which a router instructs an engine, or the proxy for prefill and decode beside it.
-const INSTRUCTIONS: [&str; 12] = [
+const INSTRUCTIONS: [&str; 17] = [
     RANK_HEADER,
     PREFILL,
     "x-vllm-priority",
@@ -30,6 +30,12 @@ const INSTRUCTIONS: [&str; 12] = [
     "x-override-bootstrap-host",
     "x-override-bootstrap-port",
     "x-override-bootstrap-room",
+    "x-override-rid",
+    "x-override-conversation-id",
+    "x-override-pd-prefill-received-ts",
+    "x-sgl-supernode-peer",
+    // SGLang would decompress a body whose fields weren't examined.
+    "x-body-compressed",
 ];
 
 /// The headers that a client may not send, besides those that begin with `x-prefixd-`.
@@ -111,6 +117,8 @@ pub(crate) struct Subject {
     pub(crate) slice_tokens: Option<SliceTokens>,
     /// True if the body has the `kv_transfer_params` of a trusted client.
     pub(crate) has_transfer_params: bool,
+    /// True if the body has a `request_id`, or wasn't parsed.
+    pub(crate) may_have_request_id: bool,
     pub(crate) has_body: bool,
     /// True if the body has a prompt for a generation, whose length is known or estimated.
     pub(crate) has_prompt: bool,
@@ -130,6 +138,7 @@ impl Default for Subject {
             cache_salt: None,
             slice_tokens: None,
             has_transfer_params: false,
+            may_have_request_id: false,
             has_body: false,
             has_prompt: false,
             is_inference: false,

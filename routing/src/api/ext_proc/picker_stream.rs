@@ -7,6 +7,8 @@ use crate::api::ext_proc::response::Observation;
 use crate::engines::filter::Subset;
 use crate::keys::ClientId;
 use crate::request::body::RequestBody;
+use crate::request::parse::api_of_path;
+use crate::request::prompt::Api;
 use crate::request::sanitize::{Rules, Sanitizer};
 use crate::router::Router;
 use crate::router::request::{Frontend, NO_ENGINES, RouteRequest};
@@ -165,6 +167,11 @@ impl PickerStream {
         self.path = messages::header(headers, ":path").unwrap_or_default().to_owned();
         let trusts_clients = self.router.pools().config().trusts_clients;
         self.reserved_headers = messages::reserved_headers(Some(headers), trusts_clients);
+        // The picker doesn't know who owns an id. An engine would replace or abort another client's response.
+        if !trusts_clients && api_of_path(&self.path) == Api::Responses {
+            self.sanitizer =
+                Sanitizer::new(Rules { removes_instructions: true, removes_response_id: true, ..Rules::default() });
+        }
         if self.modes.are_announced && self.modes.echoes_response() && !self.is_dry_run {
             self.observation.record(headers, &self.tenant, self.router.journal());
         }

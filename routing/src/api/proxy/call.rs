@@ -41,6 +41,10 @@ pub(super) struct Call {
     pub(super) client: Client,
     /// The headers that engines get.
     pub(super) headers: HeaderMap,
+    /// False if the header `x-request-id` comes from the proxy.
+    pub(super) has_own_id: bool,
+    /// True with `--trust-clients`.
+    pub(super) is_trusted: bool,
     pub(super) error_form: ErrorForm,
     _share: Option<Share>,
 }
@@ -50,6 +54,7 @@ impl Call {
     pub(super) fn accept(
         head: Parts,
         key: Option<Arc<Key>>,
+        has_own_id: bool,
         error_form: ErrorForm,
         proxy: &Proxy,
     ) -> Result<Self, ProxyError> {
@@ -84,7 +89,8 @@ impl Call {
             client.id = key.client;
             share = Some(proxy.shares.take(key.client, config.max_connections).ok_or(ProxyError::TooManyRequests)?);
         }
-        headers::remove_reserved(&mut headers, router.pools().config().trusts_clients);
+        let is_trusted = router.pools().config().trusts_clients;
+        headers::remove_reserved(&mut headers, is_trusted);
         headers.insert(VIA, via);
         let authorization = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()).map(Arc::from);
         let call = Self {
@@ -97,6 +103,8 @@ impl Call {
             authorization,
             client,
             headers,
+            has_own_id,
+            is_trusted,
             error_form,
             _share: share,
         };
@@ -141,10 +149,10 @@ impl Call {
     }
 
     /// The rules for sanitizing the body.
-    pub(super) fn body_rules(&self, trusts_clients: bool) -> Rules {
+    pub(super) fn body_rules(&self) -> Rules {
         let api = api_of_path(self.uri.path());
         let mut rules = Rules {
-            removes_instructions: !trusts_clients,
+            removes_instructions: !self.is_trusted,
             salt: self.key.as_ref().and_then(|key| key.salt.clone()),
             requires_author: self.key.is_some(),
             ..Rules::default()

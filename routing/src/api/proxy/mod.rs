@@ -151,13 +151,14 @@ impl Handler for WorkerHandler {
 
 async fn handle(worker: Arc<Worker>, request: Request, connection: ConnectionSlot) -> Response {
     let (mut head, body) = request.into_parts();
+    let has_own_id = head.headers.contains_key(REQUEST_ID);
     let id = recorder::request_id(&mut head.headers);
     let mut recorder = Box::new(Recorder::new(&head, &id, Arc::clone(worker.proxy.router.journal())));
     let key = worker.proxy.key(&head.headers);
     recorder.record.key = key.as_ref().map(|key| Arc::clone(&key.name));
     let error_form = ErrorForm::of(split_tenant(&head.uri).1, &head.headers);
     let handshake = websocket::Handshake::of(&mut head, &worker.proxy.config.paths);
-    let mut response = match Call::accept(head, key, error_form, &worker.proxy) {
+    let mut response = match Call::accept(head, key, has_own_id, error_form, &worker.proxy) {
         Ok(call) => {
             let exchange = Box::new(Exchange::new(Arc::clone(&worker), call, recorder, connection));
             match handshake {

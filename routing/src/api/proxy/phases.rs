@@ -95,7 +95,7 @@ impl Exchange {
             return Ok(Received::new(head, None));
         }
         let is_gzip = self.call.take_gzip_coding()?;
-        let rules = self.call.body_rules(proxy.router.pools().config().trusts_clients);
+        let rules = self.call.body_rules();
         let may_change_length = is_gzip || rules.add_fields();
         let protection = if self.call.client.is_doubtful() { Weak::new() } else { Arc::downgrade(&self.protection) };
         let pieces = incoming::pieces(body, is_gzip, rules, proxy.config.read_timeout, protection);

@@ -6,6 +6,7 @@ use crate::api::recorder::REQUEST_ID;
 use crate::engines::engine::Engine;
 use crate::engines::pool::Replica;
 use crate::engines::probe::RANK_HEADER;
+use crate::engines::responses::tagged_id;
 use crate::request::prompt::Api;
 use crate::request::sanitize::{Field, Rules, Sanitizer, added_bytes, field};
 use crate::router::route::{PullSource, Route};
@@ -86,6 +87,17 @@ pub(super) fn prepare<'r>(call: &Call, route: &'r Route, body: Body, transfer: T
     let engine = &replica.engine;
     let mut request = routed_request(call, route, replica, body);
     let mut fields = Vec::new();
+    if route.subject.may_have_request_id {
+        let may_abort_others = !call.is_trusted && engine.kind().aborts_by_id(call.uri.path());
+        // vLLM prefers the header to the id in the body.
+        if !call.has_own_id || may_abort_others {
+            request.headers_mut().remove(REQUEST_ID);
+        }
+        // With a tenant token, the sanitizer has already replaced the id.
+        if may_abort_others && route.subject.api == Api::Responses && call.key.is_none() {
+            fields.push(field("request_id", &tagged_id(call.client.id)));
+        }
+    }
     if let Some(salt) = &route.subject.cache_salt
         && engine.kind().supports_salts()
     {

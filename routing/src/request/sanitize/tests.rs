@@ -30,7 +30,10 @@ fn removes_instructions_from_bodies_that_only_an_engine_can_parse() {
         (r#"{"a":NaN,"priority":-1}"#, r#"{"a":NaN}"#),
         (r#"{"\ud83d":1,"priority":1,"b":2}"#, r#"{"\ud83d":1,"b":2}"#),
         ("\u{feff}{\"priority\":1}", "\u{feff}{}"),
-        (r#"{"vllm_xargs":{"kv_transfer_params":"x"},"vllm_xargs":{"a":1}}"#, r#"{"vllm_xargs":{"a":1}}"#),
+        (
+            r#"{"vllm_xargs":{"kv_transfer_params":"x"},"vllm_xargs":{"a":1}}"#,
+            r#"{"vllm_xargs":{},"vllm_xargs":{"a":1}}"#,
+        ),
         (&padded, r#"{"a":1}"#),
         (r#"{"a":1,"prio"#, r#"{"a":1,"prio"#),
         (r#"--b{"priority":1}"#, r#"--b{"priority":1}"#),
@@ -48,12 +51,40 @@ fn removes_instructions_from_bodies_that_only_an_engine_can_parse() {
 }
 
 #[test]
+fn removes_only_the_instructions_from_nested_objects() {
+    let long = format!(r#"{{"vllm_xargs":{{X,"priority":"{}"}}}}"#, "a".repeat(100_000));
+    for (body, instruction) in [
+        (&*long, "kv_transfer_params"),
+        (r#"{"sampling_params":{"n":1,"extra_args":{X,"a":[{}]}},X,"b":2}"#, "kv_transfer_params"),
+        (r#"{"parameters":{"sampling_params":[],X,"stream":false},X,"session_params":null}"#, "rid"),
+        (r#"{"sampling_params":[null,[1],{},{"custom_params":{X,"a":1}}],"b":2}"#, "supernode_peer"),
+    ] {
+        let hostile = body.replace('X', &format!(r#""{instruction}": {{"a": 1}}"#));
+        let output = sanitized(usual, &hostile).unwrap();
+        assert_eq!(output.replace(' ', ""), body.replace("X,", ""));
+        assert_eq!(output.len(), hostile.len());
+    }
+    assert_eq!(sanitized(usual, r#"{"parameters": {"session_params": {"id": "a"}}}"#), Err(Violation::Session));
+    assert_eq!(sanitized(usual, r#"{"parameters": {"cache_salt": "prefixd-1"}}"#), Err(Violation::ReservedSalt));
+}
+
+#[test]
 fn agrees_with_a_parser_on_random_objects() {
     let seed = rand::random();
     println!("seed {seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let long = "n".repeat(600);
-    let names = ["model", "priority", r"prio\u0072ity", "kv_transfer_params", r#"a\",\"priority"#, "cache_salt", &long];
+    let names = [
+        "model",
+        "priority",
+        r"prio\u0072ity",
+        "kv_transfer_params",
+        r#"a\",\"priority"#,
+        "cache_salt",
+        "sampling_params",
+        "vllm_xargs",
+        &long,
+    ];
     let values = ["1", r#""\\""#, r#""\"},""#, r#"{"priority": [1, {"a": "]"}]}"#, "[[], {}]", " null\n"];
     for _ in 0..500 {
         let mut fields = Vec::new();

@@ -31,6 +31,8 @@ pub const SELF_ORDERING_MODEL: &str = "self-ordering";
 pub const PEER_MODELS: [&str; 3] = ["peer", "foreign-peer", "silent-peer"];
 /// A model whose engine accepts only the key `secret`.
 pub const PRIVATE_MODEL: &str = "private";
+/// A model whose engine is SGLang.
+pub const SGLANG_MODEL: &str = "sglang";
 
 /// A request that has reached an engine.
 pub struct Arrival {
@@ -240,6 +242,9 @@ async fn answer(
     match request.uri().path() {
         "/v1/models" if has_key("Bearer wrong") => StatusCode::UNAUTHORIZED.into_response(),
         "/v1/models" if model == PRIVATE_MODEL && !has_key("Bearer secret") => StatusCode::UNAUTHORIZED.into_response(),
+        "/v1/models" if model == SGLANG_MODEL => {
+            json!({"data": [{"id": model, "owned_by": model}]}).to_string().into_response()
+        }
         "/v1/models" if model == LONG_MODEL => json!({"data": [{"id": model}]}).to_string().into_response(),
         "/v1/models" => json!({"data": [{"id": model, "max_model_len": 7}]}).to_string().into_response(),
         "/health" if fault == Some(Fault::Crash) => StatusCode::SERVICE_UNAVAILABLE.into_response(),

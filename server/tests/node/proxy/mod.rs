@@ -16,6 +16,7 @@ mod roles;
 mod separate_prefill;
 mod slices;
 mod token_ids;
+mod transparency;
 mod websockets;
 
 use axum::body::Body;

@@ -305,8 +305,7 @@ impl Session {
         if !self.has_turns && std::str::from_utf8(&data).is_err() {
             return Ok(data);
         }
-        let trusts_clients = self.exchange.worker.proxy.router.pools().config().trusts_clients;
-        Ok(Sanitizer::new(self.exchange.call.body_rules(trusts_clients)).push(&data, true)?)
+        Ok(Sanitizer::new(self.exchange.call.body_rules()).push(&data, true)?)
     }
 
     async fn begin_turn(&self, message: Bytes) -> Result<(), ProxyError> {

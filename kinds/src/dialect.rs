@@ -133,6 +133,16 @@ pub trait Dialect: Sync {
         false
     }
 
+    /// True if a native path has no `cache_salt`, although the engine supports salts.
+    fn ignores_salt(&self, _path: &str) -> bool {
+        false
+    }
+
+    /// True if a native path generates without checking the engine's API key.
+    fn ignores_key(&self, _path: &str) -> bool {
+        false
+    }
+
     /// True if only the latest prompt is certain to be cached.
     fn keeps_only_latest_prompt(&self) -> bool {
         false
@@ -155,6 +165,12 @@ pub trait Dialect: Sync {
 
     /// The paths that any client may call besides the common APIs.
     fn native_paths(&self) -> &'static [NativePath] {
+        &[]
+    }
+
+    /// The routes that administer the engine or reveal its internals. `*` stands for one segment, and `**` for the
+    /// rest. A path that is listed nowhere is closed too, but gets the error for a mistyped path.
+    fn admin_paths(&self) -> &'static [&'static str] {
         &[]
     }
 
@@ -184,16 +200,16 @@ pub enum Purpose {
     Chat,
     /// POST with a text or token ids to continue.
     Completion,
+    /// POST with the body of any common API.
+    AnyInference,
     /// POST that runs the model, and gains little from a cache.
     OtherInference,
     /// POST that computes nothing.
     Query,
     /// GET of a page that any engine can answer.
     Page,
-    /// GET of `{"models": [{"name": …}]}`. The lists of all engines are merged.
+    /// GET of a list of models. The lists of all engines are merged.
     ModelList,
-    /// HEAD, with which a client tests its connection.
-    Ping,
 }
 
 /// An administrative command.

@@ -1,7 +1,9 @@
 //! The server of llama.cpp, as of build 9222. It runs one request in each of a few slots, and has no events.
 
+mod paths;
+
 use crate::description::{Advice, Description, shortened};
-use crate::dialect::{Dialect, NativePath, Purpose};
+use crate::dialect::{Dialect, NativePath};
 use crate::metrics::{Exposition, Metrics, RankMetrics, requests};
 use crate::pages::Pages;
 use crate::usage::{Usage, last_number};
@@ -116,14 +118,11 @@ impl Dialect for LlamaCpp {
     }
 
     fn native_paths(&self) -> &'static [NativePath] {
-        &[
-            ("/completion", Purpose::Completion),
-            ("/completions", Purpose::Completion),
-            ("/chat/completions", Purpose::Chat),
-            ("/infill", Purpose::OtherInference),
-            ("/embedding", Purpose::OtherInference),
-            ("/apply-template", Purpose::Query),
-        ]
+        paths::NATIVE
+    }
+
+    fn admin_paths(&self) -> &'static [&'static str] {
+        paths::ADMIN
     }
 
     /// `timings` is also in `/completion`, and in streams without usage. Its `prompt_n` counts only computed tokens.

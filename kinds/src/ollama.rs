@@ -1,7 +1,9 @@
 //! Ollama, as of version 0.24. It loads models on demand, and reports neither its load nor its cache hits.
 
+mod paths;
+
 use crate::description::{Advice, Description, shortened};
-use crate::dialect::{Dialect, NativePath, Purpose};
+use crate::dialect::{Dialect, NativePath};
 use crate::metrics::{Metrics, RankMetrics};
 use crate::models::{MAX_NAME_BYTES, ServedModel};
 use crate::pages::Pages;
@@ -111,17 +113,11 @@ impl Dialect for Ollama {
     }
 
     fn native_paths(&self) -> &'static [NativePath] {
-        &[
-            ("/api/chat", Purpose::Chat),
-            ("/api/generate", Purpose::Completion),
-            ("/api/embed", Purpose::OtherInference),
-            ("/api/embeddings", Purpose::OtherInference),
-            ("/api/show", Purpose::Query),
-            ("/api/tags", Purpose::ModelList),
-            (LOADED, Purpose::ModelList),
-            (VERSION, Purpose::Page),
-            ("", Purpose::Ping),
-        ]
+        paths::NATIVE
+    }
+
+    fn admin_paths(&self) -> &'static [&'static str] {
+        paths::ADMIN
     }
 
     /// The Responses API states 0 cached tokens, whatever was cached.

@@ -41,22 +41,32 @@ impl Kind {
         Self::KNOWN.into_iter().find(|kind| kind.is_owner(owner))
     }
 
+    /// The native paths of all kinds. A path may appear several times.
+    pub fn all_native_paths() -> impl Iterator<Item = NativePath> {
+        Self::KNOWN.into_iter().flat_map(|kind| kind.native_paths()).copied()
+    }
+
+    /// True if the engine has a path of [`Kind::all_native_paths`].
+    pub fn has_native_path(self, path: &str) -> bool {
+        self.native_paths().iter().any(|(native, _)| *native == path)
+    }
+
     /// Finds a path, which may have a query, among the native paths of all kinds.
     pub fn find_native_path(path: &str) -> Option<NativePath> {
-        if !path.starts_with('/') || path.starts_with("/v1/") {
+        if !path.starts_with('/') {
             return None;
         }
         let path = path.split('?').next().unwrap_or_default();
         let path = path.strip_suffix('/').unwrap_or(path);
-        Self::KNOWN.into_iter().flat_map(|kind| kind.native_paths()).find(|(native, _)| *native == path).copied()
+        Self::all_native_paths().find(|(native, _)| *native == path)
     }
 
     /// True if a path takes prompts, and belongs to an API without cache salts.
     pub fn is_path_without_salts(path: &str) -> bool {
-        let Some(native @ (_, Purpose::Chat | Purpose::Completion)) = Self::find_native_path(path) else {
-            return false;
-        };
-        !Self::KNOWN.into_iter().any(|kind| kind.supports_salts() && kind.native_paths().contains(&native))
+        let Some((path, purpose)) = Self::find_native_path(path) else { return false };
+        let has_prompt = matches!(purpose, Purpose::Chat | Purpose::Completion);
+        let mut kinds = Self::KNOWN.into_iter().filter(|kind| kind.has_native_path(path));
+        kinds.any(|kind| kind.ignores_salt(path) || has_prompt && !kind.supports_salts())
     }
 
     /// Describes the engine at `host`, from its load pages and description pages.

@@ -1,9 +1,10 @@
 //! SGLang, as of version 1.0.
 
+mod paths;
 mod tokenizer;
 
 use crate::description::{Advice, Description, Events, Phase, Sockets, shortened, too_many_ranks};
-use crate::dialect::{Command, Dialect, NativePath, Purpose};
+use crate::dialect::{Command, Dialect, NativePath};
 use crate::metrics::{Exposition, MAX_RANKS, Metrics, RankMetrics, requests};
 use crate::models::ServedModel;
 use crate::pages::Pages;
@@ -192,12 +193,20 @@ impl Dialect for Sglang {
         true
     }
 
+    fn ignores_salt(&self, path: &str) -> bool {
+        matches!(path, "/vertex_generate" | "/v1/decisions")
+    }
+
     fn accepts_unlisted(&self, name: &str) -> Option<bool> {
         Some(!name.contains(':'))
     }
 
     fn native_paths(&self) -> &'static [NativePath] {
-        &[(GENERATE, Purpose::Completion)]
+        paths::NATIVE
+    }
+
+    fn admin_paths(&self) -> &'static [&'static str] {
+        paths::ADMIN
     }
 
     /// `/generate` has the numbers in `meta_info`.

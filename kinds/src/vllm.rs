@@ -1,11 +1,12 @@
 //! vLLM, as of version 0.32.
 
+mod paths;
 mod peer_tier;
 mod settings;
 pub(crate) mod tokenizer;
 
 use crate::description::{Advice, Description, EVENTS_PORT, Events, REPLAY_PORT, Sockets, shortened, too_many_ranks};
-use crate::dialect::{Command, Dialect, NativePath, Purpose};
+use crate::dialect::{Command, Dialect, NativePath};
 use crate::metrics::{Exposition, MAX_RANKS, Metrics, RankMetrics, requests};
 use crate::pages::Pages;
 use crate::settings::Settings;
@@ -127,12 +128,24 @@ impl Dialect for Vllm {
         true
     }
 
+    fn ignores_salt(&self, path: &str) -> bool {
+        path == "/cohere/v2/chat"
+    }
+
+    fn ignores_key(&self, path: &str) -> bool {
+        matches!(path, "/invocations" | "/generative_scoring")
+    }
+
     fn accepts_unlisted(&self, _name: &str) -> Option<bool> {
         Some(false)
     }
 
     fn native_paths(&self) -> &'static [NativePath] {
-        &[(VERSION, Purpose::Page)]
+        paths::NATIVE
+    }
+
+    fn admin_paths(&self) -> &'static [&'static str] {
+        paths::ADMIN
     }
 
     fn command(&self, command: Command<'_>) -> Option<(&'static str, Value)> {

@@ -160,11 +160,6 @@ impl<'a> HttpRequest<'a> {
         Self { authorization, ..self }
     }
 
-    /// Sets the value of the Via header, for a request that is made on behalf of another.
-    pub fn via(self, via: &'a str) -> Self {
-        self.header("via", via)
-    }
-
     /// Adds a header.
     pub fn header(mut self, name: &'static str, value: &'a str) -> Self {
         self.headers.push((name, value));

@@ -1,4 +1,4 @@
-//! Parser for the completions of the OpenAI API, and for SGLang's native requests.
+//! Parser for the completions of the OpenAI API, and for the engines' native requests.
 
 use crate::request::fields::{Fields, Invalid};
 use crate::request::prompt::{Content, MAX_PROMPTS};
@@ -8,10 +8,18 @@ use serde::de::{self, Deserializer, IgnoredAny, SeqAccess, Visitor};
 use std::fmt;
 
 /// Fields that can hold the prompts.
-const PROMPT_FIELDS: [&str; 3] = ["prompt", "input_ids", "text"];
+const PROMPT_FIELDS: [&str; 4] = ["prompt", "input_ids", "token_ids", "text"];
 /// Fields that add tokens to a prompt which only the engine knows.
-const OPAQUE_FIELDS: [&str; 6] =
-    ["prompt_embeds", "input_embeds", "image_data", "video_data", "audio_data", "session_params"];
+const OPAQUE_FIELDS: [&str; 8] = [
+    "prompt_embeds",
+    "input_embeds",
+    "image_data",
+    "video_data",
+    "audio_data",
+    "session_params",
+    "features",
+    "content_parts",
+];
 
 /// Parses the prompts of a request.
 pub(super) fn parse(fields: &mut Fields<'_>) -> Result<Vec<Content>, Invalid> {

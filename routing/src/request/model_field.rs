@@ -1,6 +1,6 @@
-//! Finds the model in a body that isn't parsed: JSON that is too long or incomplete, or a multipart form.
+//! Finds the model in a query, or in a body that isn't parsed: JSON that is too long or incomplete, or a multipart form.
 
-use memchr::{memchr2, memmem};
+use memchr::{memchr, memmem};
 
 /// Maximum number of places that are examined.
 const MAX_PLACES: usize = 64;
@@ -9,17 +9,37 @@ const WINDOW_BYTES: usize = 1 << 10;
 
 /// The first value of a field `model` that `is_served` accepts. In JSON, the field may be a nested one.
 pub(crate) fn find_model(body: &[u8], is_served: impl Fn(&str) -> bool) -> Option<String> {
-    const NAME: &[u8] = b"\"model\"";
-    let value = |at: usize| {
-        let rest = &body[at + NAME.len()..];
-        let rest = &rest[..rest.len().min(WINDOW_BYTES)];
-        let value = match body[..at].ends_with(b"name=") {
-            true => &rest[memmem::find(rest, b"\r\n\r\n")? + 4..],
-            false => rest.trim_ascii_start().strip_prefix(b":")?.trim_ascii_start().strip_prefix(b"\"")?,
-        };
-        Some(str::from_utf8(&value[..memchr2(b'"', b'\r', value)?]).ok()?.replace("\\/", "/"))
-    };
-    memmem::find_iter(body, NAME).take(MAX_PLACES).filter_map(value).find(|name| is_served(name))
+    let in_json = after_each(body, b"\"model\"").filter_map(json_value);
+    // .NET writes the names in a form without quotes.
+    let in_form = after_each(body, b"name=\"model\"").chain(after_each(body, b"name=model")).filter_map(form_value);
+    in_form.chain(in_json).find(|name| is_served(name))
+}
+
+/// The parameter `model` of a query; empty if there is none.
+pub(crate) fn model_in_query(query: &str) -> String {
+    let mut parameters = form_urlencoded::parse(query.as_bytes());
+    parameters.find(|(name, _)| name == "model").map(|(_, model)| model.into_owned()).unwrap_or_default()
+}
+
+/// The bytes that follow each occurrence of a text.
+fn after_each<'b>(body: &'b [u8], text: &'static [u8]) -> impl Iterator<Item = &'b [u8]> {
+    memmem::find_iter(body, text).take(MAX_PLACES).map(move |at| {
+        let rest = &body[at + text.len()..];
+        &rest[..rest.len().min(WINDOW_BYTES)]
+    })
+}
+
+fn json_value(after_name: &[u8]) -> Option<String> {
+    let value = after_name.trim_ascii_start().strip_prefix(b":")?;
+    serde_json::Deserializer::from_slice(value).into_iter().next()?.ok()
+}
+
+fn form_value(after_name: &[u8]) -> Option<String> {
+    if !matches!(after_name.first(), Some(b'\r' | b';' | b' ')) {
+        return None;
+    }
+    let value = &after_name[memmem::find(after_name, b"\r\n\r\n")? + 4..];
+    str::from_utf8(&value[..memchr(b'\r', value)?]).ok().map(str::to_owned)
 }
 
 #[cfg(test)]
@@ -35,6 +55,8 @@ mod tests {
                 "--x\r\nContent-Disposition: form-data; name=\"model\"\r\nContent-Type: text/plain\r\n\r\na/b\r\n--x",
                 true,
             ),
+            ("Content-Type: text/plain\r\nContent-Disposition: form-data; name=model\r\n\r\na/b\r\n--x", true),
+            ("Content-Disposition: form-data; name=model_hint\r\n\r\na/b\r\n--x", false),
             (r#"{"content": "{\"model\": \"a/b\"}"}"#, false),
             (r#"{"model": "a/b"#, false),
             (r#""model""#, false),

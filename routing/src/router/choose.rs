@@ -248,7 +248,8 @@ impl Router {
             self.identifier.identify(target, scheme, prompt, need, now_us, is_cached).await;
         let known = sequences.first().ok_or(Reason::NoPrompt)?;
         let sequence = prompt.sequences.first().ok_or(Reason::NoPrompt)?;
-        let lacks_tokens = need != Need::Later && !known.is_complete && !known.is_exact && known.blocks.is_empty();
+        let wants_tokens = need != Need::Later && request.can_be_tokenized();
+        let lacks_tokens = wants_tokens && !known.is_complete && !known.is_exact && known.blocks.is_empty();
         let hashed_tokens = (!known.is_complete).then(|| scheme.block_tokens.saturating_mul(known.blocks.len() as u32));
         let index = self.index();
         candidates.add_holders(&index, known, || self.identifier.placements(scheme, sequence, index.now_us));
@@ -336,7 +337,7 @@ impl Router {
         if request.wants_token_ids {
             return Need::TokenIds;
         }
-        if round.is_repeated || !candidates.all().any(|replica| replica.is_cache_known) {
+        if round.is_repeated || !request.can_be_tokenized() || !candidates.all().any(|replica| replica.is_cache_known) {
             return Need::None;
         }
         if request.frontend == Frontend::RouteApi || request.is_dry_run {
@@ -469,6 +470,7 @@ fn subject(resolved: Resolved<'_>) -> Subject {
         api: prompt.map(|prompt| prompt.api).filter(|_| has_sequences).unwrap_or_else(|| api_of_path(request.path)),
         has_body: request.size() > 0,
         may_have_request_id: request.size() > 0 && prompt.is_none_or(|prompt| prompt.has_request_id),
+        is_key_doubtful: resolved.is_key_doubtful,
         has_prompt: has_sequences,
         cache_salt: prompt.filter(|prompt| prompt.has_extra_key).map(|prompt| prompt.cache_salt.clone()),
         slice_tokens: None,

@@ -84,7 +84,7 @@ pub(super) fn keep_for_slices(resolved: &Resolved<'_>, tokens: Tokens) -> Option
 /// The prompt of a request that the proxy will send, if it is one text that is entirely in the body.
 fn proxied_text<'r>(resolved: &'r Resolved<'_>) -> Option<&'r Arc<Prompt>> {
     let is_proxied = resolved.request.frontend == Frontend::Proxy && !resolved.request.is_dry_run;
-    let prompt = resolved.prompt.as_ref().filter(|_| is_proxied)?;
+    let prompt = resolved.prompt.as_ref().filter(|_| is_proxied && resolved.request.can_be_tokenized())?;
     let has_media = prompt.conversation().is_some_and(|chat| chat.first_media().is_some());
     (prompt.sequences.len() == 1 && !has_media && prompt.previous_response_id.is_none()).then_some(prompt)
 }

@@ -77,6 +77,12 @@ impl RouteRequest<'_> {
         self.body.len().max(self.body_bytes)
     }
 
+    /// False for the native chat APIs, whose messages an engine converts by rules of its own.
+    pub(super) fn can_be_tokenized(&self) -> bool {
+        // Gateways also offer the common APIs without `/v1`.
+        self.frontend != Frontend::Proxy || !matches!(Kind::find_native_path(self.path), Some((_, Purpose::Chat)))
+    }
+
     /// A hash that is the same when a client repeats the request. A body that the proxy streams is like no other.
     pub(super) fn fingerprint(&self, prompt: Option<&Prompt>) -> u64 {
         let is_complete = self.is_size_known && self.body.len() >= self.body_bytes;

@@ -11,7 +11,7 @@ use crate::engines::responses;
 use crate::engines::service::Service;
 use crate::engines::tenant::Tenant;
 use crate::request::memory::HeldBytes;
-use crate::request::model_field::find_model;
+use crate::request::model_field::{find_model, model_in_query};
 use crate::request::parse::api_of_path;
 use crate::request::prompt::{Api, Prompt};
 use crate::router::members::{engines_of, members};
@@ -180,6 +180,9 @@ fn is_down(replica: &Replica) -> bool {
 async fn model_of_other_request(tenant: &Tenant, request: &RouteRequest<'_>) -> String {
     if let Some(name) = request.path.strip_prefix("/v1/models/") {
         return name.replace("%2F", "/");
+    }
+    if let Some((_, query)) = request.path.split_once('?') {
+        return model_in_query(query);
     }
     if request.body.pieces().is_empty() || !has_several_models(tenant) {
         return String::new();

@@ -53,8 +53,8 @@ pub(super) fn may_serve(tenant: &Tenant, pool: Option<&str>, model: &str) -> Res
 
 /// For a native path, keeps the replicas whose kind has the path, unless there are none.
 fn keep_with_path(replicas: &mut Replicas, path: &str) {
-    let Some(native) = Kind::find_native_path(path) else { return };
-    let has_path = |replica: &Arc<Replica>| replica.engine.kind().native_paths().contains(&native);
+    let Some((native, _)) = Kind::find_native_path(path) else { return };
+    let has_path = |replica: &Arc<Replica>| replica.engine.kind().has_native_path(native);
     if replicas.iter().any(has_path) {
         replicas.retain(has_path);
     }

@@ -8,6 +8,7 @@ use crate::router::request::Frontend;
 use crate::router::resolve::Resolved;
 use crate::router::route::Route;
 use crate::router::select::Candidates;
+use prefixd_kinds::Kind;
 
 /// Removes the prefill engines that can't transfer their blocks.
 pub(super) fn limit_prefill_engines(resolved: &Resolved<'_>, candidates: &mut Candidates) {
@@ -72,5 +73,7 @@ fn allows_two_steps(resolved: &Resolved<'_>) -> bool {
     // The prefill engine frees the blocks after the first read.
     let is_read_once = prompt.sequences.len() == 1 && !prompt.has_several_answers;
     let is_left_to_proxy = !prompt.has_transfer_params && !prompt.is_background;
-    is_same_prompt && needs_only_blocks && is_read_once && is_left_to_proxy && api_of_path(request.path) == prompt.api
+    // The native APIs have other fields for the limit of the answer.
+    let is_common_api = api_of_path(request.path) == prompt.api && Kind::find_native_path(request.path).is_none();
+    is_same_prompt && needs_only_blocks && is_read_once && is_left_to_proxy && is_common_api
 }

@@ -6,14 +6,13 @@ use crate::admin::messages::AdminError;
 use crate::api::proxy::error::ProxyError;
 use crate::api::proxy::exchange::Exchange;
 use crate::api::proxy::headers;
+use crate::api::proxy::paths::OPERATIONS;
 use crate::api::proxy::prepare::request_to;
 use axum::Json;
 use axum::body::Body;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 
-/// Path of the list of engines. The other operations of [`crate::admin`] are below it.
-const OPERATIONS: &str = "/prefixd/engines";
 const MAX_ARGUMENT_BYTES: usize = 1 << 20;
 
 impl Exchange {

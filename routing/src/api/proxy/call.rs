@@ -4,7 +4,7 @@ use crate::api::proxy::access::API_KEY;
 use crate::api::proxy::error::{ErrorForm, ProxyError};
 use crate::api::proxy::shares::Share;
 use crate::api::proxy::upload::Received;
-use crate::api::proxy::{Proxy, headers};
+use crate::api::proxy::{Proxy, headers, paths};
 use crate::engines::client_keys::Validity;
 use crate::engines::engine::Engine;
 use crate::engines::responses::{id_in_path, tagged_id};
@@ -71,7 +71,16 @@ impl Call {
             return Err(ProxyError::InvalidPath);
         }
         let right = if config.paths.contain(&method, uri.path()) { Right::Infer } else { Right::Admin };
-        let tenant = proxy.authorize(key.as_deref(), right, named)?;
+        let tenant = proxy.authorize(key.as_deref(), right, named);
+        // An administrator who names an engine may call any of its paths.
+        let may_be_mistake = match &tenant {
+            Ok(_) => right == Right::Admin && !headers.contains_key(headers::ENGINE),
+            Err(error) => matches!(error, ProxyError::PathNotAllowed),
+        };
+        if may_be_mistake && let Some(error) = paths::mistake(uri.path()) {
+            return Err(error);
+        }
+        let tenant = tenant?;
         let text = |name| headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
         let pool = text(POOL);
         let administered = (right == Right::Admin).then(|| text(headers::ENGINE).unwrap_or_default());
@@ -180,6 +189,20 @@ impl Call {
         self.method.is_safe() || api_of_path(path) != Api::Unknown || is_inference_path(path)
     }
 
+    /// The part of the URI that determines the engine.
+    fn routed_path(&self) -> &str {
+        let path = self.uri.path();
+        match self.method {
+            // Any engine can answer, so no stored response is looked up.
+            Method::OPTIONS => "",
+            // The pages of llama.cpp have the model in the query.
+            Method::GET if Kind::find_native_path(path).is_some() => {
+                self.uri.path_and_query().map_or(path, |whole| whole.as_str())
+            }
+            _ => path,
+        }
+    }
+
     /// The request as the router takes it.
     pub(super) fn route_request<'a>(
         &'a self,
@@ -194,8 +217,7 @@ impl Call {
             pool: self.pool.as_deref(),
             subset: None,
             excluded,
-            // Any engine can answer a browser's preflight, so no stored response is looked up for it.
-            path: if self.method == Method::OPTIONS { "" } else { self.uri.path() },
+            path: self.routed_path(),
             body: &received.head,
             body_bytes: length.unwrap_or(usize::from(!received.is_complete())),
             is_size_known: length.is_some() || received.is_complete(),

@@ -6,22 +6,29 @@ use crate::api::proxy::headers::REASON;
 use crate::api::recorder::Recorder;
 use crate::request::sanitize::Violation;
 use axum::Json;
-use axum::http::header::{RETRY_AFTER, WWW_AUTHENTICATE};
+use axum::http::header::{ALLOW, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
+use std::sync::Arc;
 
 /// Why a client gets no response of an engine.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(super) enum ProxyError {
     #[error("the API key is missing or invalid: it must be a tenant token")]
     Unauthenticated,
+    #[error("the API key is missing, or the engines haven't accepted it")]
+    UnconfirmedKey,
     #[error("the key lacks the right {0}: for this tenant")]
     Forbidden(&'static str),
     #[error("the key has a cache salt, which this API would ignore")]
     SaltUnsupported,
     #[error("this is not an inference path: it needs a key with the right admin:, or an entry in --proxy-paths")]
     PathNotAllowed,
+    #[error("unknown path {path}: {}", unknown_path_advice(*similar))]
+    UnknownPath { path: Arc<str>, similar: Option<&'static str> },
+    #[error("this path takes only {0}")]
+    MethodNotAllowed(String),
     #[error(
         "this is not an inference path: name an engine of the tenant in the header x-prefixd-engine, as IP:PORT, or \
          use `prefixd ctl engine`"
@@ -84,6 +91,14 @@ impl From<Reason> for ProxyError {
     }
 }
 
+fn unknown_path_advice(similar: Option<&str>) -> String {
+    let base_url = "The base URL ends with /v1 for OpenAI's clients, and has no /v1 for Anthropic's and Ollama's";
+    match similar {
+        Some(similar) => format!("did you mean {similar}? {base_url}"),
+        None => format!("if the engines serve it, add it to --proxy-paths. {base_url}"),
+    }
+}
+
 fn no_engine_text(reason: Reason) -> &'static str {
     match reason {
         Reason::UnknownModel => "no engine serves this model; /v1/models lists the available models",
@@ -111,9 +126,11 @@ impl ProxyError {
 
     fn status_and_code(&self) -> (StatusCode, &'static str) {
         match self {
-            Self::Unauthenticated => (StatusCode::UNAUTHORIZED, "invalid_api_key"),
+            Self::Unauthenticated | Self::UnconfirmedKey => (StatusCode::UNAUTHORIZED, "invalid_api_key"),
             Self::Forbidden(_) | Self::SaltUnsupported => (StatusCode::FORBIDDEN, "forbidden"),
             Self::PathNotAllowed => (StatusCode::FORBIDDEN, "path_not_allowed"),
+            Self::UnknownPath { .. } => (StatusCode::NOT_FOUND, "unknown_path"),
+            Self::MethodNotAllowed(_) => (StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed"),
             Self::UnknownEngine => (StatusCode::NOT_FOUND, "engine_not_found"),
             Self::Admin(AdminError::Invalid(_)) => (StatusCode::BAD_REQUEST, "invalid_operation"),
             Self::Admin(AdminError::NotFound(_)) => (StatusCode::NOT_FOUND, "engine_not_found"),
@@ -174,7 +191,12 @@ impl ProxyError {
         let mut response = (status, Json(self.to_json(form))).into_response();
         let headers = response.headers_mut();
         match self {
-            Self::Unauthenticated => _ = headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer")),
+            Self::Unauthenticated | Self::UnconfirmedKey => {
+                _ = headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))
+            }
+            Self::MethodNotAllowed(ref methods) => {
+                headers.extend(methods.parse().map(|methods: HeaderValue| (ALLOW, methods)))
+            }
             Self::NoEngine(reason) => _ = headers.insert(REASON, HeaderValue::from_static(reason.as_str())),
             _ => {}
         }

@@ -1,18 +1,24 @@
 //! Lists the models of all pools. The proxy queries the engines with the client's key, so the engines enforce access.
 
 use crate::Reason;
-use crate::api::proxy::call::Call;
 use crate::api::proxy::error::ProxyError;
+use crate::api::proxy::exchange::Exchange;
+use crate::api::proxy::headers;
+use crate::api::proxy::prepare::request_to;
 use crate::engines::engine::Engine;
 use crate::engines::probe::{MAX_MODELS_BYTES, TIMEOUT};
+use crate::engines::tenant::Tenant;
 use crate::pick::Role;
-use axum::Json;
-use axum::http::header::{CONTENT_TYPE, VIA};
-use axum::response::{IntoResponse, Response};
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::header::{ACCEPT_ENCODING, CONTENT_LENGTH, ETAG};
+use axum::http::{StatusCode, Version};
+use axum::response::Response;
+use bytes::Bytes;
 use futures::future::join_all;
 use prefixd_kinds::Kind;
 use prefixd_kinds::dialect::Purpose;
-use prefixd_net::http_client::{HttpResponse, StatusCode};
+use prefixd_net::http_stream::StreamingClient;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use std::collections::{BTreeMap, HashSet};
@@ -24,20 +30,16 @@ const MAX_ENGINES: usize = 64;
 /// Engines with the same models of which one must answer.
 const ATTEMPTS: usize = 2;
 
-/// A list whose models stay text, since parsed JSON can take a hundred times the memory.
-#[derive(Deserialize, Serialize)]
+/// A list in OpenAI's form, in Ollama's form, or in both. The models stay text, since parsed JSON can take a hundred
+/// times the memory.
+#[derive(Default, Deserialize, Serialize)]
 struct List<'a> {
-    #[serde(skip_deserializing)]
-    object: &'a str,
-    #[serde(borrow)]
-    data: Vec<&'a RawValue>,
-}
-
-/// The form of [`Purpose::ModelList`].
-#[derive(Deserialize, Serialize)]
-struct NativeList<'a> {
-    #[serde(borrow)]
-    models: Vec<&'a RawValue>,
+    #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
+    object: Option<&'static str>,
+    #[serde(borrow, skip_serializing_if = "Option::is_none")]
+    data: Option<Vec<&'a RawValue>>,
+    #[serde(borrow, skip_serializing_if = "Option::is_none")]
+    models: Option<Vec<&'a RawValue>>,
 }
 
 #[derive(Deserialize)]
@@ -51,55 +53,79 @@ pub(super) fn is_list(path: &str) -> bool {
     path == STANDARD_PATH || matches!(Kind::find_native_path(path), Some((_, Purpose::ModelList)))
 }
 
-fn entries(body: &[u8], is_native: bool) -> serde_json::Result<Vec<&RawValue>> {
-    if is_native {
-        return serde_json::from_slice(body).map(|list: NativeList<'_>| list.models);
+/// Merges the lists of the engines, under the headers of the first list. If no engine gives a list, the client gets the
+/// first refusal.
+pub(super) async fn list(exchange: &Exchange) -> Result<Response, ProxyError> {
+    let Exchange { call, worker, .. } = exchange;
+    let groups = groups(&call.tenant, call.pool.as_deref(), call.uri.path() != STANDARD_PATH)?;
+    let request = |engine: &Engine| request_to(engine, call, Body::empty());
+    let answers = join_all(groups.iter().map(|group| ask_any(&worker.client, group, request))).await;
+    let (mut lists, refusals): (Vec<_>, Vec<_>) =
+        answers.into_iter().flatten().partition(|answer| answer.status() == StatusCode::OK);
+    if lists.len() < 2 {
+        let only = lists.into_iter().chain(refusals).next().ok_or(Reason::NoHealthyEngine)?;
+        return Ok(only.map(Body::from));
     }
-    serde_json::from_slice(body).map(|list: List<'_>| list.data)
+    let merged = merge(&lists);
+    let (mut head, _) = lists.swap_remove(0).into_parts();
+    head.headers.remove(CONTENT_LENGTH);
+    head.headers.remove(ETAG);
+    Ok(Response::from_parts(head, merged.into()))
 }
 
-/// Merges the lists of the engines. If none gives one, the client gets the first refusal.
-pub(super) async fn list(call: &Call) -> Result<Response, ProxyError> {
-    let is_native = call.uri.path() != STANDARD_PATH;
-    let via = call.headers.get(VIA).and_then(|via| via.to_str().ok()).unwrap_or_default();
-    let ask = async |engines: Vec<Arc<Engine>>| {
-        for engine in engines.iter().take(ATTEMPTS) {
-            let authorization = call.authorization_for(engine);
-            let request = call.tenant.client.get(&engine.url, call.uri.path()).authorization(authorization.as_deref());
-            match request.via(via).max_bytes(MAX_MODELS_BYTES).send(TIMEOUT).await {
-                Ok(response) if !response.status.is_server_error() => return Some(response),
-                _ => {}
-            }
+fn merge(lists: &[Response<Bytes>]) -> Vec<u8> {
+    let mut merged = List::default();
+    for list in lists {
+        let List { data, models, .. } = serde_json::from_slice(list.body()).unwrap_or_default();
+        if let Some(data) = data {
+            merged.object = Some("list");
+            merged.data.get_or_insert_default().extend(data);
         }
-        None
-    };
-    let answers = join_all(groups(call, is_native)?.into_iter().map(ask)).await.into_iter().flatten();
-    let (lists, refusals): (Vec<_>, Vec<_>) = answers.partition(|answer| answer.status == StatusCode::OK);
-    if lists.is_empty() {
-        let HttpResponse { status, body } = refusals.into_iter().next().ok_or(Reason::NoHealthyEngine)?;
-        return Ok((status, [(CONTENT_TYPE, "application/json")], body).into_response());
+        if let Some(models) = models {
+            merged.models.get_or_insert_default().extend(models);
+        }
     }
-    let mut models = Vec::new();
-    let mut ids = HashSet::new();
-    for list in &lists {
-        for model in entries(&list.body, is_native).unwrap_or_default() {
+    for models in merged.data.iter_mut().chain(&mut merged.models) {
+        let mut ids = HashSet::new();
+        models.retain(|model| {
             let id = serde_json::from_str(model.get()).ok().and_then(|Model { id, name }| id.or(name));
-            if id.is_some_and(|id| ids.insert(id)) {
-                models.push(model);
-            }
+            id.is_some_and(|id| ids.insert(id))
+        });
+    }
+    serde_json::to_vec(&merged).unwrap_or_default()
+}
+
+/// Sends a request without a body to some equivalent engines. Returns the first response that is no server error.
+pub(super) async fn ask_any(
+    client: &StreamingClient,
+    engines: &[Arc<Engine>],
+    request: impl Fn(&Engine) -> Request,
+) -> Option<Response<Bytes>> {
+    for engine in engines.iter().take(ATTEMPTS) {
+        if let Ok(Some(response)) = tokio::time::timeout(TIMEOUT, ask(client, engine, request(engine))).await
+            && !response.status().is_server_error()
+        {
+            return Some(response);
         }
     }
-    if is_native {
-        return Ok(Json(NativeList { models }).into_response());
-    }
-    Ok(Json(List { object: "list", data: models }).into_response())
+    None
+}
+
+async fn ask(client: &StreamingClient, engine: &Engine, mut request: Request) -> Option<Response<Bytes>> {
+    request.headers_mut().remove(ACCEPT_ENCODING);
+    request.headers_mut().remove(CONTENT_LENGTH);
+    let (mut head, body) = client.send(&engine.url, request).await.ok()?.into_parts();
+    headers::remove_hop_by_hop(&mut head.headers);
+    head.version = Version::HTTP_11;
+    let body = axum::body::to_bytes(body, MAX_MODELS_BYTES).await.ok()?;
+    Some(Response::from_parts(head, body))
 }
 
 /// The healthy engines, or all engines if none is healthy, grouped by their models. An engine whose models are unknown
 /// is a group by itself. Prefill engines come last, since the decode engines determine a model's limits.
-fn groups(call: &Call, asks_each: bool) -> Result<Vec<Vec<Arc<Engine>>>, Reason> {
-    let pools = call.tenant.pools();
-    let named = call.pool.as_ref().map(|name| pools.defined.get(name).ok_or(Reason::UnknownPool)).transpose()?;
+pub(super) fn groups(tenant: &Tenant, pool: Option<&str>, asks_each: bool) -> Result<Vec<Vec<Arc<Engine>>>, Reason> {
+    let pools = tenant.pools();
+    let named = pool.map(|name| pools.defined.get(name).ok_or(Reason::UnknownPool)).transpose()?;
     let replicas: Vec<_> = match named {
         Some(replicas) => replicas.iter().collect(),
         // With such a pool, no request goes to an engine that is only registered.

@@ -1,6 +1,8 @@
 //! The paths that the proxy forwards for inference. See docs/proxy-reference.md.
 
+use crate::api::proxy::error::ProxyError;
 use crate::engines::responses::is_plain_segment;
+use crate::journal::bounded;
 use axum::http::Method;
 use prefixd_kinds::Kind;
 use prefixd_kinds::dialect::Purpose;
@@ -47,6 +49,11 @@ const GET: [&str; 6] = [
 ];
 const WEBSOCKET: [&str; 2] = ["/v1/responses", "/v1/realtime"];
 const DELETE: [&str; 1] = ["/v1/responses/*"];
+/// SGLang takes PUT like POST on these paths.
+const PUT: [&str; 4] = ["/generate", "/encode", "/classify", "/v1/rerank"];
+const METHODS: [Method; 5] = [Method::GET, Method::HEAD, Method::POST, Method::PUT, Method::DELETE];
+/// Path of the list of engines. The other operations of [`crate::admin`] are below it.
+pub(super) const OPERATIONS: &str = "/prefixd/engines";
 
 /// The inference paths, including the paths that the operator has added for all methods.
 #[derive(Clone, Debug, Default)]
@@ -91,27 +98,43 @@ impl InferencePaths {
 
 /// True if engines ignore the body of a request. Such a body must not count as a prompt.
 pub(super) fn ignores_body(method: &Method, path: &str) -> bool {
-    method != Method::POST && is_built_in(method, path)
+    !matches!(*method, Method::POST | Method::PUT) && is_built_in(method, path)
+}
+
+/// The error for a request that is neither inference nor known administration; `None` for administration.
+pub(super) fn mistake(path: &str) -> Option<ProxyError> {
+    let path = path.strip_suffix('/').filter(|path| !path.is_empty()).unwrap_or(path);
+    let mut admin_paths = Kind::KNOWN.into_iter().flat_map(|kind| kind.admin_paths());
+    if path.starts_with(OPERATIONS) || admin_paths.any(|pattern| matches(pattern, path)) {
+        return None;
+    }
+    let methods = METHODS.into_iter().filter(|method| is_built_in(method, path));
+    let allowed: Vec<String> = methods.map(|method| method.to_string()).collect();
+    if !allowed.is_empty() {
+        return Some(ProxyError::MethodNotAllowed(allowed.join(", ")));
+    }
+    Some(ProxyError::UnknownPath { path: bounded(path), similar: similar_path(path) })
+}
+
+/// The inference path that a client with a wrong base URL has probably meant.
+fn similar_path(path: &str) -> Option<&'static str> {
+    let native = Kind::all_native_paths().map(|(native, _)| native).filter(|native| !native.is_empty());
+    let known = POST.into_iter().chain(GET).chain(native);
+    known.filter(|known| path.ends_with(known.trim_start_matches("/v1"))).max_by_key(|known| known.len())
 }
 
 fn is_built_in(method: &Method, path: &str) -> bool {
-    if let Some((_, purpose)) = Kind::find_native_path(path) {
-        return match purpose {
-            Purpose::Ping => method == Method::HEAD,
-            Purpose::Page | Purpose::ModelList => matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS),
-            Purpose::Chat | Purpose::Completion | Purpose::OtherInference | Purpose::Query => {
-                matches!(*method, Method::POST | Method::OPTIONS)
-            }
-        };
-    }
-    let path = path.strip_suffix('/').unwrap_or(path);
-    let is_in = |patterns: &[&str]| patterns.iter().any(|pattern| matches(pattern, path));
+    let trimmed = path.strip_suffix('/').unwrap_or(path);
+    let is_in = |patterns: &[&str]| patterns.iter().any(|pattern| matches(pattern, trimmed));
+    let mut purposes = Kind::all_native_paths().filter(|(native, _)| *native == trimmed).map(|(_, purpose)| purpose);
+    let is_page = |purpose| matches!(purpose, Purpose::Page | Purpose::ModelList);
     match *method {
-        Method::POST => is_in(&POST),
-        Method::GET => is_in(&GET) || is_in(&WEBSOCKET),
-        Method::HEAD => is_in(&GET),
+        Method::POST => is_in(&POST) || !purposes.all(is_page),
+        Method::GET => is_in(&GET) || is_in(&WEBSOCKET) || purposes.any(is_page),
+        Method::HEAD => is_in(&GET) || purposes.any(is_page),
+        Method::PUT => is_in(&PUT),
         Method::DELETE => is_in(&DELETE),
-        Method::OPTIONS => is_in(&POST) || is_in(&GET),
+        Method::OPTIONS => METHODS.iter().any(|method| is_built_in(method, path)),
         _ => false,
     }
 }
@@ -172,7 +195,10 @@ mod tests {
             ("/v1/models", "GET HEAD OPTIONS"),
             ("/v1/responses/resp_1", "GET HEAD DELETE OPTIONS"),
             ("/api/chat", "POST OPTIONS"),
-            ("/", "HEAD"),
+            ("/props", "GET HEAD OPTIONS"),
+            ("/ping", "GET HEAD POST OPTIONS"),
+            ("/generate", "POST PUT OPTIONS"),
+            ("/", "GET HEAD OPTIONS"),
             ("/sleep", ""),
         ] {
             let mut methods = vec!["GET", "HEAD", "POST", "PUT", "DELETE", "OPTIONS"];

@@ -36,7 +36,7 @@ impl Exchange {
             return self.answer(answered);
         }
         if self.call.method == Method::GET && models::is_list(self.call.uri.path()) {
-            let listed = Box::pin(models::list(&self.call)).await;
+            let listed = Box::pin(models::list(&self)).await;
             return self.answer(listed);
         }
         self.check_passed_key().await;
@@ -125,6 +125,10 @@ impl Exchange {
         let request = RouteRequest { is_single_step: self.is_single_step || request.is_single_step, ..request };
         let mut route = router.route(&request).await.map_err(NoRoute::reason)?;
         let mut ticket = router.ticket(&mut route, self.call.authorization.clone(), Observer::Proxy);
+        if route.subject.is_key_doubtful && route.replica.engine.kind().ignores_key(request.path.trim_end_matches('/'))
+        {
+            return Err(ProxyError::UnconfirmedKey);
+        }
         ticket.author = Some(self.call.client.id);
         Ok((route, ticket))
     }

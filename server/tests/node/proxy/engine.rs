@@ -228,7 +228,8 @@ async fn answer(
     request: Request,
 ) -> Response {
     let is_command = ["/wake_up", "/reset_prefix_cache"].contains(&request.uri().path());
-    if request.headers().contains_key("x-test") || is_command {
+    let lists_models = request.method() == "GET" && request.uri().path() == "/v1/models";
+    if request.headers().contains_key("x-test") && !lists_models || is_command {
         let (respond, response) = oneshot::channel();
         _ = arrived.send(Arrival { engine, from, request, respond });
         return response.await.unwrap_or_default();

@@ -127,3 +127,13 @@ async fn a_request_for_the_only_engine_does_not_wait_for_its_tokens() {
     assert_eq!(fleet.server.metric("prefixd_route_tokenizations_total").await, Some(0.0));
     assert_eq!(fleet.server.metric(r#"prefixd_route_requests_total{reason="load"}"#).await, Some(1.0));
 }
+
+#[tokio::test]
+async fn token_ids_for_the_native_api_of_vllm_are_routed_by_the_cache() {
+    let caches: [&[u32]; 3] = [&[0; 900], &[1; 900], &[2; 900]];
+    let fleet = Fleet::start(&caches).await;
+    for (number, cache) in caches.iter().enumerate() {
+        let body = json!({"token_ids": cache, "features": null, "sampling_params": {}});
+        assert_eq!(fleet.ask("/inference/v1/generate", &body).await, json!({"engine": number, "body": body}));
+    }
+}

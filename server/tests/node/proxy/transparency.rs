@@ -1,7 +1,7 @@
 //! A request through the proxy equals a direct request, unless it could affect other clients.
 //! `tests/engines/differential/` checks this with real engines.
 
-use super::engine::{SGLANG_MODEL, Site};
+use super::engine::{PRIVATE_MODEL, SGLANG_MODEL, Site, json};
 use super::{FORM, JSON, form};
 use axum::http::StatusCode;
 use serde_json::{Value, json};
@@ -28,4 +28,39 @@ async fn a_client_names_its_request_unless_the_engine_would_abort_others_by_that
     }
     let _call = site.send("POST", "/v1/audio/transcriptions", &[FORM, (ID, "1")], form("m"));
     assert!(!site.arrival().await.request.headers().contains_key(ID));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_closed_path_gets_an_error_that_names_the_mistake() {
+    let site = Site::start(&["m"], &[]).await;
+    for (method, path, status, advice) in [
+        ("POST", "/v1/v1/chat/completions", 404, "did you mean /v1/chat/completions?"),
+        ("POST", "/messages", 404, "did you mean /v1/messages?"),
+        ("POST", "/v1/api/chat", 404, "did you mean /api/chat?"),
+        ("POST", "/jobs", 404, "--proxy-paths"),
+        ("GET", CHAT, 405, "only POST"),
+        ("POST", "/props", 403, "admin:"),
+        ("POST", "/inference/v1/abort_requests", 403, "admin:"),
+    ] {
+        let response = site.send(method, path, &[], "").await.unwrap();
+        assert_eq!(response.status(), status, "{path}");
+        let error = json(response).await.to_string();
+        assert!(error.contains(advice), "{error}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_path_on_which_vllm_checks_no_key_needs_a_key_that_it_accepts() {
+    let mut site = Site::start(&[PRIVATE_MODEL], &[]).await;
+    for (key, status) in [("Bearer wrong", 401), ("Bearer secret", 200)] {
+        let call = site.send("POST", "/invocations", &[JSON, ("authorization", key)], r#"{"prompt": "a"}"#);
+        assert_eq!(site.answer_all(call, StatusCode::OK).await.status(), status);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_page_comes_from_the_engine_of_the_model_in_its_query() {
+    let mut site = Site::start(&["a=a", "b=org/b"], &[]).await;
+    let _call = site.send("GET", "/props?model=org%2Fb", &[], "");
+    assert_eq!(site.arrival().await.engine, site.engines[1]);
 }

@@ -16,6 +16,7 @@ use crate::api::proxy::paths::InferencePaths;
 use crate::api::proxy::prepare::{Transfer, prepare};
 use crate::api::proxy::upload::Received;
 use crate::api::recorder::Phase;
+use crate::request::model_field::model_in_query;
 use crate::request::parse::api_of_path;
 use crate::request::prompt::Api;
 use crate::router::request::RouteRequest;
@@ -102,8 +103,7 @@ async fn connect(exchange: &mut Exchange) -> Result<Accepted, ProxyError> {
     if has_salt && api_of_path(call.uri.path()) != Api::Responses {
         return Err(unavailable("the key has a cache salt, for which this API has no field"));
     }
-    let mut query = form_urlencoded::parse(call.uri.query().unwrap_or_default().as_bytes());
-    let model = query.find(|(name, _)| name == "model").map(|(_, model)| model).unwrap_or_default();
+    let model = model_in_query(call.uri.query().unwrap_or_default());
     if model.is_empty() && call.pool.is_none() && has_several_models(&call.tenant) {
         return Err(unavailable("the engines have several models, and the URL has no ?model="));
     }

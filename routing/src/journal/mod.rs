@@ -240,8 +240,8 @@ impl Journal {
             }
             let entry = Entry { record: ended.record.into(), evidence: ended.evidence, estimates };
             // Requests without a valid key would displace those that operators look for.
-            let is_of_stranger = entry.record.status == Some(401) && entry.record.attempts == 0;
-            if !is_of_stranger {
+            let lacks_key = entry.record.status == Some(401) || &*entry.record.method == "OPTIONS";
+            if !lacks_key || entry.record.attempts > 0 {
                 if has_peers {
                     append_line(&mut for_peers, &entry);
                 }

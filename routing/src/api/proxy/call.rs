@@ -232,7 +232,7 @@ impl Call {
 }
 
 /// Appends this proxy to the request's `Via` header.
-fn extend_via(headers: &HeaderMap, own: &HeaderValue) -> Result<HeaderValue, ProxyError> {
+pub(super) fn extend_via(headers: &HeaderMap, own: &HeaderValue) -> Result<HeaderValue, ProxyError> {
     let mut all = Vec::new();
     for earlier in headers.get_all(VIA) {
         all.extend_from_slice(earlier.as_bytes());

@@ -11,7 +11,7 @@
 //! | send | `attempt` | the response up to its first token. After a failure, `retry` may return to the route phase |
 //! | observe | `relay` | the rest of the response, on its way to the client |
 //!
-//! A `websocket` request takes a separate path after the first phase.
+//! A `websocket` request takes a separate path after the first phase, and a browser's preflight (`cors`) before it.
 //!
 //! Steps that few requests take are boxed. Their state would otherwise be part of every request's future.
 
@@ -20,6 +20,7 @@ mod admin;
 mod attempt;
 mod beginning;
 mod call;
+mod cors;
 mod deferred;
 mod error;
 mod exchange;
@@ -48,11 +49,12 @@ use crate::request::memory::BodyMemory;
 use crate::router::Router;
 use axum::extract::Request;
 use axum::http::HeaderValue;
-use axum::http::header::CONNECTION;
+use axum::http::header::{CONNECTION, ORIGIN};
 use axum::response::Response;
 use call::{Call, split_tenant};
 use error::{ErrorForm, ProxyError};
 use exchange::Exchange;
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use prefixd_net::http_server::{Handler, Protocols};
 use prefixd_net::http_stream::StreamingClient;
@@ -60,6 +62,7 @@ use prefixd_net::tls::ConnectionSlot;
 use shares::Shares;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 /// Settings of the proxy.
@@ -100,6 +103,7 @@ pub struct Proxy {
     /// Memory for the buffers of WebSockets.
     socket_buffers: BodyMemory,
     shares: Shares,
+    preflights: Arc<Semaphore>,
     /// Entry of this process in the header `Via`, by which it recognizes its own requests.
     via: HeaderValue,
 }
@@ -119,6 +123,7 @@ impl Proxy {
             router,
             config,
             shares: Shares::default(),
+            preflights: Arc::new(Semaphore::new(cors::MAX_PREFLIGHTS)),
             via: format!("1.1 prefixd-{:016x}", rand::random::<u64>()).parse().expect("the text is ASCII"),
         }
     }
@@ -137,14 +142,20 @@ impl Handler for WorkerHandler {
 
     fn handle(&self, request: Request, connection: &ConnectionSlot) -> BoxFuture<'static, Response> {
         let worker = &self.0;
-        let access = match request.uri().path() {
-            "/health" | "/healthz" | "/readyz" => Ok(()),
-            "/metrics" => worker.proxy.authorize_metrics(request.headers()),
-            _ => return Box::pin(handle(Arc::clone(worker), request, connection.clone())),
-        };
-        match access {
-            Ok(()) => worker.proxy.config.pages.handle(request, connection),
-            Err(error) => Box::pin(std::future::ready(worker.error_response(error, ErrorForm::OpenAi))),
+        let pages = &worker.proxy.config.pages;
+        match request.uri().path() {
+            "/health" | "/healthz" | "/readyz" => {
+                if cors::is_preflight(request.method(), request.headers()) {
+                    return std::future::ready(cors::accept_preflight(request.headers())).boxed();
+                }
+                let origin = request.headers().get(ORIGIN).cloned();
+                pages.handle(request, connection).map(|response| cors::allow_origin(response, origin)).boxed()
+            }
+            "/metrics" => match worker.proxy.authorize_metrics(request.headers()) {
+                Ok(()) => pages.handle(request, connection),
+                Err(error) => std::future::ready(worker.error_response(error, ErrorForm::OpenAi)).boxed(),
+            },
+            _ => handle(Arc::clone(worker), request, connection.clone()).boxed(),
         }
     }
 }
@@ -158,16 +169,25 @@ async fn handle(worker: Arc<Worker>, request: Request, connection: ConnectionSlo
     recorder.record.key = key.as_ref().map(|key| Arc::clone(&key.name));
     let error_form = ErrorForm::of(split_tenant(&head.uri).1, &head.headers);
     let handshake = websocket::Handshake::of(&mut head, &worker.proxy.config.paths);
-    let mut response = match Call::accept(head, key, has_own_id, error_form, &worker.proxy) {
-        Ok(call) => {
-            let exchange = Box::new(Exchange::new(Arc::clone(&worker), call, recorder, connection));
-            match handshake {
-                Some(handshake) => Box::pin(handshake.answer(exchange)).await,
-                None => exchange.run(body).await,
+    let origin = head.headers.get(ORIGIN).cloned();
+    let mut response = if let Some(uri) = cors::preflight_uri(&worker, &head) {
+        let answered = Box::pin(cors::forward_preflight(&worker, &head, uri)).await;
+        worker.answer(answered, error_form, &mut recorder)
+    } else {
+        match Call::accept(head, key, has_own_id, error_form, &worker.proxy) {
+            Ok(call) => {
+                let exchange = Box::new(Exchange::new(Arc::clone(&worker), call, recorder, connection));
+                match handshake {
+                    Some(handshake) => Box::pin(handshake.answer(exchange)).await,
+                    None => exchange.run(body).await,
+                }
             }
+            Err(error) => worker.answer(Err(error), error_form, &mut recorder),
         }
-        Err(error) => worker.answer(Err(error), error_form, &mut recorder),
     };
+    if response.extensions().get::<cors::OwnResponse>().is_some() {
+        response = cors::allow_origin(response, origin);
+    }
     response.headers_mut().insert(REQUEST_ID, id);
     if worker.proxy.config.stopping.is_cancelled() && !response.status().is_informational() {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
@@ -190,6 +210,8 @@ impl Worker {
     /// Counts an error of the proxy, and returns its response.
     fn error_response(&self, error: ProxyError, form: ErrorForm) -> Response {
         self.proxy.router.metrics().proxy_errors(error.code()).inc();
-        error.into_response(form)
+        let mut response = error.into_response(form);
+        response.extensions_mut().insert(cors::OwnResponse);
+        response
     }
 }

@@ -13,7 +13,7 @@ use crate::router::route::{PullSource, Route};
 use axum::body::{Body, HttpBody};
 use axum::extract::Request;
 use axum::http::header::{ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING};
-use axum::http::{HeaderValue, Uri};
+use axum::http::{HeaderMap, HeaderValue, Uri};
 use futures::StreamExt;
 use prefixd_net::BaseUrl;
 use prefixd_net::http_server::FOR_ENGINES_ONLY;
@@ -245,15 +245,20 @@ pub(super) fn request_to(engine: &Engine, call: &Call, body: Body) -> Request {
     if let Some(value) = call.authorization_for(engine).and_then(|key| key.parse().ok()) {
         headers.insert(AUTHORIZATION, value);
     }
+    set_connection_headers(&mut headers, engine);
+    let mut request = Request::new(body);
+    *request.method_mut() = call.method.clone();
+    *request.uri_mut() = call.uri.clone();
+    *request.headers_mut() = headers;
+    request
+}
+
+/// Adds the headers that every request to an engine needs.
+pub(super) fn set_connection_headers(headers: &mut HeaderMap, engine: &Engine) {
     if !engine.kind().allows_keep_alive() {
         headers.entry(CONNECTION).or_insert(HeaderValue::from_static("close"));
     }
     if !engine.is_listed() {
         headers.insert(FOR_ENGINES_ONLY, HeaderValue::from_static("true"));
     }
-    let mut request = Request::new(body);
-    *request.method_mut() = call.method.clone();
-    *request.uri_mut() = call.uri.clone();
-    *request.headers_mut() = headers;
-    request
 }

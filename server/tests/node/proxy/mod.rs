@@ -1,6 +1,7 @@
 //! The proxy port, between a client and engines that the test plays itself.
 
 mod admission;
+mod browsers;
 mod connections;
 mod engine;
 mod engine_admin;

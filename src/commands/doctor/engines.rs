@@ -63,6 +63,7 @@ pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem>
             }
         }
         names.push(format!("{api} ({})", [found.kind.name(), &found.version].join(" ").trim_end()));
+        setup.inspected.push((api.clone(), found.clone()));
         let needs_no_events = is_listed || found.kind.events_flag().is_none();
         if !(needs_no_events && lacks_events) {
             setup.engines.push(Engine { api, found, replicas: Vec::new(), prompt });

@@ -5,6 +5,7 @@
 
 mod engine_settings;
 mod engines;
+mod features;
 mod gateway;
 mod hit_rate;
 mod lookups;
@@ -65,6 +66,7 @@ async fn check(setup: &mut Setup, report: &mut Report) -> Result<(), Failed> {
         report.add("roles", Ok(outcome))?;
     }
     report.add("engines", engines::check_engines(setup).await)?;
+    report.add("features", Ok(features::check(&setup.inspected).await))?;
     report.add("sidecars", engines::check_sidecars(setup).await)?;
     report.add("tokenizer", tokenizer::check(setup).await)?;
     report.add("lookups", lookups::check(setup).await)?;

@@ -84,6 +84,8 @@ pub(super) struct Setup {
     pub(super) warnings: Vec<String>,
     pub(super) pages: Vec<MetricsPage>,
     pub(super) model: String,
+    /// All engines that have answered, and those of them that should have events.
+    pub(super) inspected: Vec<(EngineApi, Description)>,
     pub(super) engines: Vec<Engine>,
     /// All registered engines of the tenant and model.
     pub(super) registered: Vec<RegisteredReplica>,
@@ -129,6 +131,7 @@ impl Setup {
             warnings: Vec::new(),
             pages: Vec::new(),
             model: String::new(),
+            inspected: Vec::new(),
             engines: Vec::new(),
             registered: Vec::new(),
         })

@@ -148,3 +148,14 @@ async fn accepts_producers_that_register_no_engines() {
     let output = doctor(&cluster, &[]).await;
     assert!(output.succeeded && output.stdout.contains("no node or sidecar subscribes"), "{}", output.text());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn names_the_features_for_which_an_engine_lacks_a_path() {
+    let mut cluster = Cluster::new(1, &[]);
+    cluster.start().await;
+    let _engine = start_engine(&cluster, 0, TENANT, MODEL).await;
+    let text = doctor(&cluster, &[]).await.text();
+    for part in ["Messages", "--enable-scale-out", "/server_info"] {
+        assert!(text.contains(part), "{text}");
+    }
+}

@@ -76,6 +76,7 @@ async fn finds_nothing_wrong_with_a_sound_set_up() {
         "quorum",
         "clocks",
         "engines",
+        "features",
         "sidecars",
         "tokenizer",
         "lookups",

@@ -60,17 +60,25 @@ def new_folder():
     return folder
 
 
-def call(url, body=None):
+def call(url, body=None, headers=None):
     """The status and the text of a response. The status is 0 if there is none."""
     data = None if body is None else json.dumps(body).encode()
+    headers = {"content-type": "application/json"} | (headers or {})
     try:
-        response = OPENER.open(urllib.request.Request(url, data, {"content-type": "application/json"}), timeout=120)
+        response = OPENER.open(urllib.request.Request(url, data, headers), timeout=120)
     except urllib.error.HTTPError as error:
         response = error
     except OSError as error:
         return 0, str(error)
     with response:
         return response.status, response.read().decode()
+
+
+def lists_a_model(url, key=None):
+    """True if an engine or a proxy lists at least one model."""
+    headers = {"authorization": f"Bearer {key}"} if key else {}
+    status, text = call(url + "/v1/models", headers=headers)
+    return status == 200 and bool(json.loads(text)["data"])
 
 
 def wait_until(what, condition, child=None, seconds=300):
@@ -158,7 +166,7 @@ def engines(folder, all_settings):
 
 
 @contextlib.contextmanager
-def prefixd(log, binary, pool, flags=()):
+def prefixd(log, binary, pool, flags=(), key=None):
     """Starts a new node in front of some engines. Gives its URLs by the names of their flags, such as `proxy`."""
     addresses = {name: f"127.0.0.1:{free_port()}" for name in ("proxy", "grpc", "http", "internal", "node")}
     urls = {name: f"http://{address}" for name, address in addresses.items()}
@@ -166,6 +174,6 @@ def prefixd(log, binary, pool, flags=()):
     command += [f"--{name}-addr={address}" for name, address in addresses.items()]
     with tempfile.TemporaryDirectory() as data, process(log, [*command, "--data-dir", data]) as child:
         wait_until("prefixd", lambda: call(urls["http"] + "/readyz")[0] == 200, child)
-        wait_until("the model", lambda: MODEL in call(urls["proxy"] + "/v1/models")[1], child)
+        wait_until("the model", lambda: lists_a_model(urls["proxy"], key), child)
         yield urls
         log.with_suffix(".metrics").write_text(call(urls["http"] + "/metrics")[1])

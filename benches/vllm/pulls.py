@@ -10,8 +10,8 @@ import signal
 
 import fleet
 import model
+from apis import CHAT, MESSAGES, RESPONSES
 from offloading import COMPLETIONS, engine_command, parse_options, rng, tier_settings
-from token_ids import CHAT, MESSAGES, RESPONSES
 
 TOKENS = 6000
 # See docs/offload-caches.md.

@@ -15,7 +15,7 @@ import time
 
 import fleet
 import model
-from token_ids import CHAT, MESSAGES, RESPONSES, response
+from apis import CHAT, MESSAGES, RESPONSES, response
 
 COMPLETIONS = "/v1/completions"
 CONNECTOR = dict(kv_connector="NixlConnector", kv_role="kv_both", kv_buffer_device="cpu")

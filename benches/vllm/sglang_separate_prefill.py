@@ -7,8 +7,8 @@ import signal
 
 import fleet
 import separate_prefill
+from apis import CHAT, MESSAGES, RESPONSES, response
 from separate_prefill import COMPLETIONS, new_request, no_request_fails_with_a_prefill_engine
-from token_ids import CHAT, MESSAGES, RESPONSES, response
 
 FLAGS = ["--served-model-name", fleet.MODEL, "--skip-server-warmup", "--enable-metrics"]
 ENVIRONMENT = dict(MOONCAKE_PROTOCOL="tcp", MC_FORCE_TCP="1")

@@ -9,7 +9,7 @@ import re
 
 import fleet
 import model
-from token_ids import CHAT, MESSAGES, RESPONSES, new_request, response, rng
+from apis import CHAT, MESSAGES, RESPONSES, new_request, response, rng
 
 COMPLETIONS = "/v1/completions"
 ADAPTER = "adapter"

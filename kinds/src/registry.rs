@@ -63,10 +63,8 @@ impl Kind {
 
     /// True if a path takes prompts, and belongs to an API without cache salts.
     pub fn is_path_without_salts(path: &str) -> bool {
-        let Some((path, purpose)) = Self::find_native_path(path) else { return false };
-        let has_prompt = matches!(purpose, Purpose::Chat | Purpose::Completion);
-        let mut kinds = Self::KNOWN.into_iter().filter(|kind| kind.has_native_path(path));
-        kinds.any(|kind| kind.ignores_salt(path) || has_prompt && !kind.supports_salts())
+        let Some((path, Purpose::Chat | Purpose::Completion)) = Self::find_native_path(path) else { return false };
+        !Self::KNOWN.into_iter().any(|kind| kind.supports_salts() && kind.has_native_path(path))
     }
 
     /// Describes the engine at `host`, from its load pages and description pages.

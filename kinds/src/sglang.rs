@@ -194,7 +194,7 @@ impl Dialect for Sglang {
     }
 
     fn ignores_salt(&self, path: &str) -> bool {
-        matches!(path, "/vertex_generate" | "/v1/decisions")
+        matches!(path, "/vertex_generate" | "/v1/decisions" | "/v1/systemone")
     }
 
     fn accepts_unlisted(&self, name: &str) -> Option<bool> {

@@ -470,7 +470,6 @@ fn subject(resolved: Resolved<'_>) -> Subject {
         api: prompt.map(|prompt| prompt.api).filter(|_| has_sequences).unwrap_or_else(|| api_of_path(request.path)),
         has_body: request.size() > 0,
         may_have_request_id: request.size() > 0 && prompt.is_none_or(|prompt| prompt.has_request_id),
-        is_key_doubtful: resolved.is_key_doubtful,
         has_prompt: has_sequences,
         cache_salt: prompt.filter(|prompt| prompt.has_extra_key).map(|prompt| prompt.cache_salt.clone()),
         slice_tokens: None,

@@ -119,8 +119,6 @@ pub(crate) struct Subject {
     pub(crate) has_transfer_params: bool,
     /// True if the body has a `request_id`, or wasn't parsed.
     pub(crate) may_have_request_id: bool,
-    /// True if the engines of the model probably refuse the client's key.
-    pub(crate) is_key_doubtful: bool,
     pub(crate) has_body: bool,
     /// True if the body has a prompt for a generation, whose length is known or estimated.
     pub(crate) has_prompt: bool,
@@ -141,7 +139,6 @@ impl Default for Subject {
             slice_tokens: None,
             has_transfer_params: false,
             may_have_request_id: false,
-            is_key_doubtful: false,
             has_body: false,
             has_prompt: false,
             is_inference: false,

@@ -5,8 +5,9 @@ use crate::api::proxy::error::{ErrorForm, ProxyError};
 use crate::api::proxy::shares::Share;
 use crate::api::proxy::upload::Received;
 use crate::api::proxy::{Proxy, headers, paths};
-use crate::engines::client_keys::Validity;
+use crate::engines::client_keys::{Validity, checks_keys};
 use crate::engines::engine::Engine;
+use crate::engines::probe::Probe;
 use crate::engines::responses::{id_in_path, tagged_id};
 use crate::engines::tenant::Tenant;
 use crate::keys::{ClientId, Key, Right};
@@ -66,7 +67,7 @@ impl Call {
         }
         let via = extend_via(&headers, &proxy.via)?;
         let (named, path) = split_tenant(&given);
-        let uri = if named.is_some() { path.parse().unwrap_or_default() } else { given.clone() };
+        let mut uri: Uri = if named.is_some() { path.parse().unwrap_or_default() } else { given.clone() };
         if has_parent_segment(uri.path()) {
             return Err(ProxyError::InvalidPath);
         }
@@ -81,6 +82,10 @@ impl Call {
             return Err(error);
         }
         let tenant = tenant?;
+        // With `?reload`, llama.cpp would change its models.
+        if right == Right::Infer && paths::lists_models(uri.path().trim_end_matches('/')) {
+            uri = uri.path().parse().unwrap_or_default();
+        }
         let text = |name| headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
         let pool = text(POOL);
         let administered = (right == Right::Admin).then(|| text(headers::ENGINE).unwrap_or_default());
@@ -127,6 +132,22 @@ impl Call {
         let Some(id) = id_in_path(self.uri.path()).filter(|_| self.method != Method::OPTIONS) else { return Ok(()) };
         let is_author = self.tenant.responses.is_made_by(id, self.client.id);
         if is_author.unwrap_or(self.key.is_none()) { Ok(()) } else { Err(Violation::ForeignResponse) }
+    }
+
+    /// Checks the key and the salt for an engine that would ignore them on a native path.
+    pub(super) async fn check_native_path(&self, path: &str, engine: &Engine) -> Result<(), ProxyError> {
+        if let Some(key) = &self.key {
+            let loses_salt = key.salt.is_some() && engine.kind().ignores_salt(path);
+            return if loses_salt { Err(ProxyError::SaltUnsupported) } else { Ok(()) };
+        }
+        // The kind of an engine that requires a key may be unknown.
+        let may_ignore_key = Kind::KNOWN.iter().any(|kind| kind.ignores_key(path));
+        if !may_ignore_key || !checks_keys(engine) && engine.model_names().is_some() {
+            return Ok(());
+        }
+        let probe =
+            Probe { client: &self.tenant.client, url: &engine.url, authorization: self.authorization.as_deref() };
+        probe.models().await.map(drop).map_err(|_| ProxyError::UnconfirmedKey)
     }
 
     /// The Authorization header that an engine gets: the operator's key instead of one of the token file.

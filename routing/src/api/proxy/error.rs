@@ -17,7 +17,7 @@ use std::sync::Arc;
 pub(super) enum ProxyError {
     #[error("the API key is missing or invalid: it must be a tenant token")]
     Unauthenticated,
-    #[error("the API key is missing, or the engines haven't accepted it")]
+    #[error("the API key is missing, or the engine hasn't accepted it")]
     UnconfirmedKey,
     #[error("the key lacks the right {0}: for this tenant")]
     Forbidden(&'static str),

@@ -4,6 +4,7 @@ use crate::Reason;
 use crate::api::proxy::error::ProxyError;
 use crate::api::proxy::exchange::Exchange;
 use crate::api::proxy::headers;
+use crate::api::proxy::paths::MODEL_LIST;
 use crate::api::proxy::prepare::request_to;
 use crate::engines::engine::Engine;
 use crate::engines::probe::{MAX_MODELS_BYTES, TIMEOUT};
@@ -16,15 +17,12 @@ use axum::http::{StatusCode, Version};
 use axum::response::Response;
 use bytes::Bytes;
 use futures::future::join_all;
-use prefixd_kinds::Kind;
-use prefixd_kinds::dialect::Purpose;
 use prefixd_net::http_stream::StreamingClient;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
-const STANDARD_PATH: &str = "/v1/models";
 /// Maximum number of engines that are asked for one request.
 const MAX_ENGINES: usize = 64;
 /// Engines with the same models of which one must answer.
@@ -48,16 +46,11 @@ struct Model {
     name: Option<String>,
 }
 
-/// True if a path lists models.
-pub(super) fn is_list(path: &str) -> bool {
-    path == STANDARD_PATH || matches!(Kind::find_native_path(path), Some((_, Purpose::ModelList)))
-}
-
 /// Merges the lists of the engines, under the headers of the first list. If no engine gives a list, the client gets the
 /// first refusal.
 pub(super) async fn list(exchange: &Exchange) -> Result<Response, ProxyError> {
     let Exchange { call, worker, .. } = exchange;
-    let groups = groups(&call.tenant, call.pool.as_deref(), call.uri.path() != STANDARD_PATH)?;
+    let groups = groups(&call.tenant, call.pool.as_deref(), call.uri.path() != MODEL_LIST)?;
     let request = |engine: &Engine| request_to(engine, call, Body::empty());
     let answers = join_all(groups.iter().map(|group| ask_any(&worker.client, group, request))).await;
     let (mut lists, refusals): (Vec<_>, Vec<_>) =

@@ -8,6 +8,8 @@ use prefixd_kinds::Kind;
 use prefixd_kinds::dialect::Purpose;
 use std::str::FromStr;
 
+/// The path at which every kind of engine lists its models.
+pub(super) const MODEL_LIST: &str = "/v1/models";
 /// Paths of the common APIs, by method. `*` stands for one segment, and `**` at the end for one or more.
 const POST: [&str; 28] = [
     "/v1/chat/completions",
@@ -157,6 +159,11 @@ fn matches(pattern: &str, path: &str) -> bool {
 fn is_plain_name(segment: &str) -> bool {
     let decoded = segment.to_ascii_lowercase().replace("%3a", ":");
     decoded.split("%2f").all(|part| part.is_empty() || is_plain_segment(part))
+}
+
+/// True if a path lists models.
+pub(super) fn lists_models(path: &str) -> bool {
+    path == MODEL_LIST || matches!(Kind::find_native_path(path), Some((_, Purpose::ModelList)))
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ use axum::body::{Body, HttpBody};
 use axum::http::header::CONTENT_LENGTH;
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
+use prefixd_kinds::Kind;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 use tower::retry::budget::Budget;
@@ -35,7 +36,7 @@ impl Exchange {
             let answered = Box::pin(self.administer(engine, body)).await;
             return self.answer(answered);
         }
-        if self.call.method == Method::GET && models::is_list(self.call.uri.path()) {
+        if self.call.method == Method::GET && paths::lists_models(self.call.uri.path()) {
             let listed = Box::pin(models::list(&self)).await;
             return self.answer(listed);
         }
@@ -125,9 +126,11 @@ impl Exchange {
         let request = RouteRequest { is_single_step: self.is_single_step || request.is_single_step, ..request };
         let mut route = router.route(&request).await.map_err(NoRoute::reason)?;
         let mut ticket = router.ticket(&mut route, self.call.authorization.clone(), Observer::Proxy);
-        if route.subject.is_key_doubtful && route.replica.engine.kind().ignores_key(request.path.trim_end_matches('/'))
+        if let Some((path, _)) = Kind::find_native_path(request.path)
+            && let Err(error) = Box::pin(self.call.check_native_path(path, &route.replica.engine)).await
         {
-            return Err(ProxyError::UnconfirmedKey);
+            ticket.withdraw();
+            return Err(error);
         }
         ticket.author = Some(self.call.client.id);
         Ok((route, ticket))

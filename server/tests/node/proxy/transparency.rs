@@ -56,6 +56,28 @@ async fn a_path_on_which_vllm_checks_no_key_needs_a_key_that_it_accepts() {
         let call = site.send("POST", "/invocations", &[JSON, ("authorization", key)], r#"{"prompt": "a"}"#);
         assert_eq!(site.answer_all(call, StatusCode::OK).await.status(), status);
     }
+    site.crash(site.engines[0]);
+    site.wait_for_condition(site.engines[0], "unhealthy").await;
+    let call = site.send("POST", "/invocations", &[JSON], r#"{"prompt": "a"}"#);
+    assert_eq!(site.answer_all(call, StatusCode::OK).await.status(), 401);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_with_a_salt_is_refused_by_the_kind_that_would_ignore_it() {
+    let mut site = Site::with_tokens(&["m", SGLANG_MODEL], "a infer:default salt=a", &[]).await;
+    for (model, status) in [("m", 200), (SGLANG_MODEL, 403)] {
+        let call = site.send("POST", "/v1/systemone", &[JSON, ("x-api-key", "a")], json!({"model": model}).to_string());
+        assert_eq!(site.answer_all(call, StatusCode::OK).await.status(), status);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_model_list_takes_no_query() {
+    let mut site = Site::start(&["m"], &[]).await;
+    for (method, path) in [("GET", "/models?reload=1"), ("HEAD", "/v1/models/?reload=1")] {
+        let _call = site.send(method, path, &[], "");
+        assert_eq!(site.arrival().await.request.uri().query(), None);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -169,18 +169,14 @@ impl Recorder {
             record.is_output_estimated = true;
         }
         let Some(tokens) = usage.prompt_tokens else { return };
-        // A prediction without exact tokens is a share of an estimated length.
-        if self.evidence.as_ref().is_some_and(|evidence| !evidence.is_exact) {
-            let factor = f64::from(tokens) / f64::from(record.prompt_tokens.unwrap_or(0).max(1));
-            record.predicted_tokens = record.predicted_tokens.map(|estimate| (f64::from(estimate) * factor) as u32);
-            record.pulled_tokens = (f64::from(record.pulled_tokens) * factor) as u32;
+        if let Some(evidence) = &self.evidence {
+            evidence.correct_length(record, tokens);
         }
         if let Some(cached) = usage.cached_tokens.filter(|_| record.pull_source.is_some()) {
             let local = record.predicted_tokens.unwrap_or(0).saturating_sub(record.pulled_tokens);
             record.pulled_tokens = cached.saturating_sub(local);
         }
         record.prompt_tokens = Some(tokens);
-        record.is_prompt_estimated = false;
         self.has_usage = true;
     }
 

@@ -228,10 +228,11 @@ impl Identifier {
         let Some(mut recognized) = found.filter(|_| prompt.truncation.is_none()) else {
             return Recognized::unknown(sequence);
         };
+        let is_placed = |bytes| self.placements.longest(scheme.scope, &sequence.digests, bytes, now_us).is_some();
+        // A skipped turn may also be repeated, or be continued without its answer.
+        recognized.known.has_skipped_turns |= recognized.tokenized_bytes.is_some_and(|bytes| is_placed(bytes + 1));
         // Only tokens can locate a turn that has bypassed prefixd, or whose placement has expired.
-        if let Some(bytes) = recognized.skipped_turn_bytes
-            && self.placements.longest(scheme.scope, &sequence.digests, bytes, now_us).is_none()
-        {
+        if recognized.skipped_turn_bytes.is_some_and(|bytes| !is_placed(bytes)) {
             recognized.is_enough = false;
             recognized.known.is_exact = false;
         }

@@ -25,6 +25,10 @@ const MAX_NEW_MESSAGES: usize = 256;
 const REFRESH_TURNS: usize = 8;
 /// Growth of a conversation's text at which it is tokenized earlier, since its length is extrapolated from too little.
 const REFRESH_GROWTH: usize = 4;
+/// Size of a text below which the error of that extrapolation doesn't matter.
+const MIN_REFRESH_BYTES: usize = 16 << 10;
+/// Typical text that is added to the sample for the extrapolation. Most tokens of a short turn are the template's.
+const PRIOR_BYTES: usize = 1 << 10;
 
 /// The options of a prompt, and whether a user has written the next turn.
 type TailKey = (Key, bool);
@@ -36,6 +40,8 @@ pub(super) struct Recognized {
     pub(super) is_enough: bool,
     /// True if the sequence should be tokenized for the sake of later turns.
     pub(super) is_refresh_due: bool,
+    /// Size of the text of the tokenized turn, if that is an earlier turn.
+    pub(super) tokenized_bytes: Option<usize>,
     /// Size of the previous turn's text, if that turn wasn't tokenized.
     pub(super) skipped_turn_bytes: Option<usize>,
 }
@@ -44,7 +50,7 @@ impl Recognized {
     /// A sequence that continues no tokenized turn.
     pub(super) fn unknown(sequence: &Sequence) -> Self {
         let known = Known::of_size(sequence.digests.end.bytes);
-        Self { known, is_enough: false, is_refresh_due: true, skipped_turn_bytes: None }
+        Self { known, is_enough: false, is_refresh_due: true, tokenized_bytes: None, skipped_turn_bytes: None }
     }
 }
 
@@ -99,6 +105,7 @@ impl Turns {
                 known: turn.known.clone(),
                 is_enough: turn.known.is_exact,
                 is_refresh_due: false,
+                tokenized_bytes: None,
                 skipped_turn_bytes: None,
             });
         }
@@ -106,7 +113,8 @@ impl Turns {
         let before = &turn.known;
         let tail = tail_key.and_then(|key| self.tails.get(&key)?);
         let stable = before.tokens.saturating_sub(tail.unwrap_or(0)).checked_div(block_tokens).unwrap_or(0);
-        let new_tokens = u64::from(before.tokens) * (end.bytes - bytes) as u64 / bytes.max(1) as u64;
+        let sample_tokens = u64::from(before.tokens) + u64::from(Known::of_size(PRIOR_BYTES).tokens);
+        let new_tokens = sample_tokens * (end.bytes - bytes) as u64 / (bytes + PRIOR_BYTES) as u64;
         let known = Known {
             blocks: before.blocks.get(..stable as usize).unwrap_or(&before.blocks).into(),
             tokens: before.tokens.saturating_add(new_tokens.min((end.bytes - bytes) as u64) as u32),
@@ -118,7 +126,9 @@ impl Turns {
         Some(Recognized {
             known,
             is_enough: tail.is_some(),
-            is_refresh_due: skipped.len() + 1 >= REFRESH_TURNS || end.bytes >= REFRESH_GROWTH * bytes,
+            is_refresh_due: skipped.len() + 1 >= REFRESH_TURNS
+                || end.bytes >= MIN_REFRESH_BYTES.max(REFRESH_GROWTH * bytes),
+            tokenized_bytes: Some(bytes),
             skipped_turn_bytes: skipped.last().and_then(end_of_turn).map(|at| at.bytes),
         })
     }
@@ -138,7 +148,15 @@ impl Turns {
         let unchanged_blocks =
             before.and_then(|before| before.blocks.iter().zip(&*known.blocks).position(|(a, b)| a != b));
         let tail = previous.as_ref().and_then(|Previous { turn, tail_key, .. }| {
-            Some(((*tail_key)?, turn.tail(turn.last_ids.as_deref()?, tokens, &known, block_tokens)))
+            let key = (*tail_key)?;
+            let tail = match &turn.last_ids {
+                Some(last_ids) => turn.tail(last_ids, tokens, &known, block_tokens),
+                None => {
+                    let learned = self.tails.get(&key).flatten().unwrap_or(u32::MAX);
+                    turn.longest_tail(&known, block_tokens).map(|longest| longest.min(learned))
+                }
+            };
+            Some((key, tail))
         });
         if let Some((key, tokens)) = tail {
             self.tails.insert(key, tokens);
@@ -232,10 +250,20 @@ impl Turn {
         }
     }
 
+    /// An upper bound of [`Turn::tail`] from the blocks alone, for a turn that another node has tokenized.
+    fn longest_tail(&self, next: &Known, block_tokens: u32) -> Option<u32> {
+        if !self.known.is_complete {
+            return next.blocks.starts_with(&self.known.blocks).then_some(0);
+        }
+        let common = self.known.blocks.iter().zip(&*next.blocks).take_while(|(a, b)| a == b).count();
+        let tail = self.known.tokens.saturating_sub(block_tokens.saturating_mul(common as u32));
+        (tail < block_tokens.saturating_add(TAIL_TOKENS as u32)).then_some(tail.min(TAIL_TOKENS as u32))
+    }
+
     /// Number of tokens at the end that the next turn doesn't have.
     fn tail(&self, last_ids: &[u32], next: &Tokens, known: &Known, block_tokens: u32) -> Option<u32> {
         if !self.known.is_complete {
-            return known.blocks.starts_with(&self.known.blocks).then_some(0);
+            return self.longest_tail(known, block_tokens);
         }
         let compared = next.ids.get((self.known.tokens as usize).checked_sub(last_ids.len())?..)?;
         let tail = (last_ids.len() - last_ids.iter().zip(compared).take_while(|(a, b)| a == b).count()) as u32;
@@ -356,6 +384,18 @@ mod tests {
             }
         }
         assert!((all_bytes / 10..all_bytes / 5).contains(&tokenized_bytes), "{tokenized_bytes} of {all_bytes}");
+    }
+
+    #[test]
+    fn the_tail_is_learned_although_each_turn_arrives_at_another_node() {
+        let turn = |number| chat(&Value::Null, &json!("Yes."), "user", number);
+        let first_node = Turns::new(1 << 20, Outbox::new(0));
+        let second_node = Turns::new(1 << 20, Outbox::new(0));
+        remember(&first_node, &turn(0));
+        let key = last_key(0, &turn(0).sequences[0].digests);
+        second_node.hear(&first_node.turns.get(&key).unwrap().message(key, None, None)).unwrap();
+        remember(&second_node, &turn(1));
+        assert!(is_exact(&second_node, &turn(2)));
     }
 
     #[test]

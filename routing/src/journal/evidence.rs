@@ -1,6 +1,7 @@
 //! A snapshot of the router's information about a prompt at routing time. It contains hashes and sizes, but no text.
 
 use crate::identify::Tokenized;
+use crate::journal::record::RequestRecord;
 use crate::request::prompt::{Digests, Landmark, Section};
 use serde::{Deserialize, Serialize};
 use std::sync::{Arc, OnceLock};
@@ -37,6 +38,20 @@ pub(crate) struct Evidence {
 }
 
 impl Evidence {
+    /// Sets the true length of the prompt in its record. An estimated prediction is a share of the estimated length,
+    /// and is scaled with it.
+    pub(crate) fn correct_length(&self, record: &mut RequestRecord, tokens: u32) {
+        let estimate = record.prompt_tokens.replace(tokens).unwrap_or(0);
+        record.is_prompt_estimated = false;
+        let certain = if self.is_exact { self.hashed_tokens.unwrap_or(u32::MAX) } else { 0 };
+        let factor = f64::from(tokens.saturating_sub(certain)) / f64::from(estimate.saturating_sub(certain).max(1));
+        let corrected =
+            |position: u32| position.min(certain) + (f64::from(position.saturating_sub(certain)) * factor) as u32;
+        let Some(predicted) = record.predicted_tokens.map(|predicted| predicted.min(estimate)) else { return };
+        record.predicted_tokens = Some(corrected(predicted));
+        record.pulled_tokens = corrected(predicted) - corrected(predicted.saturating_sub(record.pulled_tokens));
+    }
+
     /// The part of a prefix whose length is estimated, although the prediction is otherwise exact.
     pub(crate) fn unhashed_part(&self, tokens: u32) -> u32 {
         match self.hashed_tokens {

@@ -349,9 +349,12 @@ impl EarlierHolders<'_> {
 fn predicted_tokens(record: &RequestRecord, evidence: &Evidence, known: &Known) -> u32 {
     let predicted = record.predicted_tokens.unwrap_or(0);
     // The router has only estimated the length of a previous turn that wasn't tokenized.
-    let has_previous_turn =
-        evidence.unhashed_part(predicted) > 0 && predicted >= evidence.best_tokens && !has_moved(evidence, known);
-    if has_previous_turn && known.is_whole_prompt {
+    let has_previous_turn = evidence.unhashed_part(predicted) > 0
+        && evidence.chosen_tokens >= evidence.best_tokens
+        && !has_moved(evidence, known);
+    // An estimated length of that turn doesn't fit a counted length of this turn.
+    let is_comparable = record.is_prompt_estimated || known.uncertain_tokens() == 0;
+    if has_previous_turn && known.is_whole_prompt && is_comparable {
         return known.tokens;
     }
     predicted.max(unreported_tokens(record, evidence, known))

@@ -275,8 +275,7 @@ impl State {
         let mut estimates = Estimates::default();
         if let Some(evidence) = &ended.evidence {
             if let Some(tokenized) = evidence.tokenized.get().filter(|_| !ended.has_usage) {
-                record.prompt_tokens = Some(tokenized.tokens);
-                record.is_prompt_estimated = false;
+                evidence.correct_length(record, tokenized.tokens);
             }
             estimates = self.history.explain(record, evidence);
         } else if ended.has_usage {

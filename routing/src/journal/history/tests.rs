@@ -118,6 +118,17 @@ fn the_hits_of_skipped_turns_are_unconfirmed_and_their_estimated_length_is_no_lo
 }
 
 #[test]
+fn the_true_length_scales_only_the_estimated_part_of_a_prediction() {
+    Site::new().send_with(&chat(1, 1), 0, |evidence| {
+        evidence.hashed_tokens = Some(2_000);
+        let mut record =
+            RequestRecord { prompt_tokens: Some(8_000), predicted_tokens: Some(6_000), ..RequestRecord::default() };
+        evidence.correct_length(&mut record, 5_000);
+        assert_eq!(record.predicted_tokens, Some(4_000));
+    });
+}
+
+#[test]
 fn a_timestamp_before_a_long_system_prompt_is_a_change_of_the_client() {
     let mut site = Site::new();
     let request = |time: u32| {

@@ -137,3 +137,18 @@ async fn token_ids_for_the_native_api_of_vllm_are_routed_by_the_cache() {
         assert_eq!(fleet.ask("/inference/v1/generate", &body).await, json!({"engine": number, "body": body}));
     }
 }
+
+#[tokio::test]
+async fn a_repeated_turn_that_was_not_tokenized_stays_on_its_engine() {
+    let cached = tokens_of(&turn(1));
+    let fleet = Fleet::start(&[&cached, &cached, &cached]).await;
+    for number in 0..2 {
+        fleet.ask_and_tokenize(CHAT, &turn(number)).await;
+    }
+    let mut long = turn(2);
+    long["messages"][4]["content"] = "a".repeat(10_000).into();
+    let first = fleet.ask(CHAT, &long).await;
+    for _ in 0..3 {
+        assert_eq!(fleet.ask(CHAT, &long).await["engine"], first["engine"]);
+    }
+}

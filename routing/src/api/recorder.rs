@@ -36,7 +36,7 @@ pub(super) struct Recorder {
     /// True once the whole response has been passed on.
     pub(super) is_complete: bool,
     evidence: Option<Box<Evidence>>,
-    is_inference: bool,
+    pub(super) is_inference: bool,
     has_usage: bool,
     phase: Phase,
     phase_started: Instant,

@@ -21,6 +21,8 @@ const TEXT_FIELDS: [&[u8]; 9] = [
 /// Characters of a typical token, and the mean number for each event above which the events have several tokens.
 const TOKEN_CHARACTERS: u64 = 4;
 const MAX_TOKEN_CHARACTERS: u64 = 7;
+/// Characters of the first event that count as output.
+const MAX_FIRST_CHARACTERS: u64 = 16;
 
 /// Counts the output of one stream, whose pieces may end anywhere.
 #[derive(Debug)]
@@ -127,6 +129,10 @@ impl OutputCounter {
     }
 
     fn end_event(&mut self) {
+        // The first event may echo the prompt.
+        if self.events_with_text == 0 {
+            self.event_characters = self.event_characters.min(MAX_FIRST_CHARACTERS);
+        }
         self.events_with_text += u64::from(self.event_characters > 0);
         self.total_characters += std::mem::take(&mut self.event_characters);
         self.value = Value::Other;
@@ -139,6 +145,15 @@ impl OutputCounter {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_echoed_prompt_is_no_output() {
+        let mut counter = OutputCounter::new(Api::Completions);
+        for text in [&*"prompt ".repeat(1_000), "a", "b", "c"] {
+            counter.read(format!("data: {{\"text\": \"{text}\"}}\n\n").as_bytes());
+        }
+        assert_eq!(counter.tokens(), 4);
+    }
 
     #[test]
     fn counts_the_tokens_of_each_api_wherever_pieces_end() {

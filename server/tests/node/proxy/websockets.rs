@@ -194,4 +194,14 @@ async fn the_error_for_another_message_does_not_end_a_response() {
     log.expect("a.1", json!({"output_tokens": 2, "error": null})).await;
     log.expect("a.2", json!({"output_tokens": null, "error": "error_event"})).await;
     log.expect("a.3", json!({"output_tokens": 2, "error": null})).await;
+
+    // The error for an earlier message ends the turn, but the usage still counts.
+    pair.request(json!({"type": "keepalive"})).await;
+    pair.request(create("store", json!(false))).await;
+    pair.engine.send(json!({"type": "error"}).to_string().into()).await.unwrap();
+    next(&mut pair.client).await;
+    log.expect("a.4", json!({"error": "error_event"})).await;
+    pair.respond().await;
+    let series = r#"prefixd_key_tokens_total{key="a",gen_ai_token_type="output"}"#;
+    wait_until(series, async || site.server.metric(series).await == Some(6.0)).await;
 }

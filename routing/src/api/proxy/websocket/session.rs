@@ -35,6 +35,8 @@ use tokio_tungstenite::tungstenite::{Error, Message};
 const MAX_TURNS: usize = 8;
 /// Pause in the messages in which a WebSocket is closed if its client should connect anew.
 const RECONNECT_PAUSE: Duration = Duration::from_secs(2);
+/// Pause after an ambiguous error from which the error is attributed to the oldest turn.
+const FAILURE_PAUSE: Duration = Duration::from_secs(10);
 /// Maximum wait for the closing handshake.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -57,8 +59,6 @@ pub(super) struct Session {
 struct State {
     turns: VecDeque<Turn>,
     begun_turns: u64,
-    /// The client's messages other than requests, each of which the engine may still answer with an error.
-    other_messages: usize,
     /// True while a request waits for admission.
     is_routing: bool,
     last_message_at: Instant,
@@ -131,13 +131,8 @@ impl Session {
         } else {
             ticket.first_token();
         }
-        let state = State {
-            turns: VecDeque::new(),
-            begun_turns: 0,
-            other_messages: 0,
-            is_routing: false,
-            last_message_at: Instant::now(),
-        };
+        let state =
+            State { turns: VecDeque::new(), begun_turns: 0, is_routing: false, last_message_at: Instant::now() };
         Self {
             was_listed: route.replica.engine.is_listed(),
             drain_draw: rand::random(),
@@ -196,8 +191,8 @@ impl Session {
                     begun = self.begin_turn(data.clone()) => begun?,
                     () = closed(client) => return Err(CLIENT_GONE),
                 }
-            } else {
-                self.state.lock().other_messages += 1;
+            } else if let Some(turn) = self.state.lock().turns.front_mut() {
+                turn.other_messages += 1;
             }
             let message = match is_text {
                 true => Message::Text(data.try_into().map_err(|_| ProxyError::InvalidMessage)?),
@@ -232,19 +227,17 @@ impl Session {
         state.last_message_at = Instant::now();
         let Some(text) = message.to_text().ok().filter(|_| self.has_turns) else { return false };
         let kind = turn::kind_of(text);
-        // An error doesn't name the message that it answers.
-        if kind == "error" && state.other_messages > 0 {
-            state.other_messages -= 1;
-            if let Some(turn) = state.turns.front_mut() {
-                turn.may_have_failed = true;
-            }
-            return false;
+        let may_be_of_next_turn = matches!(kind.as_str(), "response.created" | "error") && state.turns.len() > 1;
+        if may_be_of_next_turn {
+            state.turns.pop_front_if(|turn| turn.may_have_failed);
         }
-        let may_begin_next_turn = kind == "response.created" && state.turns.len() > 1;
-        if may_begin_next_turn && let Some(mut failed) = state.turns.pop_front_if(|turn| turn.may_have_failed) {
-            failed.recorder.error("error_event");
+        if let Some(turn) = state.turns.front_mut() {
+            return turn.observe(&kind, text);
         }
-        state.turns.front_mut().is_some_and(|turn| turn.observe(&kind, text))
+        if turn::LAST_EVENTS.contains(&kind.as_str()) {
+            turn::record_without_turn(self.recorder_of_turn(state.begun_turns), text);
+        }
+        false
     }
 
     /// Resolves when the session has had no message for too long.
@@ -252,8 +245,11 @@ impl Session {
         let config = &self.exchange.worker.proxy.config;
         loop {
             tokio::time::sleep(HEALTH_INTERVAL).await;
-            let state = self.state.lock();
+            let mut state = self.state.lock();
             let pause = state.last_message_at.elapsed();
+            if pause >= FAILURE_PAUSE {
+                state.turns.pop_front_if(|turn| turn.may_have_failed);
+            }
             if state.is_routing {
                 continue;
             }

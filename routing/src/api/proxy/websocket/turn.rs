@@ -5,7 +5,8 @@ use crate::api::proxy::exchange::Exchange;
 use crate::api::proxy::upload::Received;
 use crate::api::recorder::{Phase, Recorder};
 use crate::engines::filter::Subset;
-use crate::response::{Form, Signal};
+use crate::request::prompt::Api;
+use crate::response::{Ending, Form, Signal, usage};
 use crate::router::request::{EngineIds, RouteRequest};
 use crate::router::route::Route;
 use crate::router::ticket::Ticket;
@@ -14,6 +15,10 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use std::sync::Arc;
+
+/// Types of the events that end a response, and have its usage.
+pub(super) const LAST_EVENTS: [&str; 4] =
+    ["response.completed", "response.incomplete", "response.cancelled", "response.done"];
 
 /// The fields that determine the type of a message.
 #[derive(Default, Deserialize)]
@@ -37,10 +42,20 @@ pub(super) fn kind_of(message: &str) -> String {
     serde_json::from_str::<Envelope>(message).unwrap_or_default().kind
 }
 
+/// Records the usage in the last event of a response whose turn was taken for failed.
+pub(super) fn record_without_turn(mut recorder: Recorder, last_event: &str) {
+    recorder.is_inference = true;
+    recorder.is_complete = true;
+    recorder.status(StatusCode::OK);
+    recorder.usage(Ending { usage: usage::last_in(last_event.as_bytes(), Api::Responses), ..Ending::default() });
+}
+
 /// A response in progress. Its drop reports it.
 pub(super) struct Turn {
     ticket: Ticket,
     pub(super) recorder: Recorder,
+    /// The client's other messages during this turn, each of which the engine may still answer with an error.
+    pub(super) other_messages: usize,
     /// True if the latest message was an error that may have answered another message of the client.
     pub(super) may_have_failed: bool,
 }
@@ -84,17 +99,23 @@ impl Turn {
         recorder.attempt(&mut route);
         recorder.status(StatusCode::OK);
         ticket.head(StatusCode::OK.as_u16(), Form::Events);
-        Ok(Self { ticket, recorder, may_have_failed: false })
+        Ok(Self { ticket, recorder, other_messages: 0, may_have_failed: false })
     }
 
     /// Reads a message of the engine, whose type is `kind`. Returns true if the message ends the response.
     pub(super) fn observe(&mut self, kind: &str, message: &str) -> bool {
         self.may_have_failed = false;
         match kind {
+            // An error doesn't name the message that it answers.
+            "error" if self.other_messages > 0 => {
+                self.other_messages -= 1;
+                self.may_have_failed = true;
+                return false;
+            }
             // The error doesn't affect the engine's health: a client can provoke errors, and no retry shows whether the
             // engine is at fault.
             "error" | "response.failed" => self.recorder.error("error_event"),
-            "response.completed" | "response.incomplete" | "response.cancelled" | "response.done" => {
+            _ if LAST_EVENTS.contains(&kind) => {
                 self.ticket.complete();
                 self.read(message);
             }
@@ -117,6 +138,9 @@ impl Turn {
 
 impl Drop for Turn {
     fn drop(&mut self) {
+        if self.may_have_failed {
+            self.recorder.error("error_event");
+        }
         self.recorder.usage(self.ticket.finish());
     }
 }

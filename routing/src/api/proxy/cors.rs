@@ -16,11 +16,15 @@ use axum::http::header::{
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
+use futures::StreamExt;
+use std::time::Duration;
 
 /// Maximum number of preflights that a node forwards at a time. They need no key.
 pub(super) const MAX_PREFLIGHTS: usize = 16;
-/// Maximum number of models whose engines are asked for one preflight.
-const MAX_MODELS: usize = 4;
+/// Models whose engines are asked at a time for one preflight.
+const CONCURRENT_MODELS: usize = 4;
+/// Maximum time for a preflight, including its wait for others.
+const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Marks a response that the proxy has made, and that therefore has no CORS headers of an engine.
 #[derive(Clone)]
@@ -59,16 +63,23 @@ pub(super) async fn forward_preflight(worker: &Worker, head: &Parts, uri: Uri) -
     };
     let tenant = proxy.router.pools().tenant(split_tenant(&head.uri).0.unwrap_or(&proxy.config.tenant));
     let groups = tenant.and_then(|tenant| models::groups(&tenant, None, false).ok()).unwrap_or_default();
-    let _permit = proxy.preflights.acquire().await;
-    let mut refusal = None;
-    for engines in groups.iter().take(MAX_MODELS) {
-        let Some(response) = models::ask_any(&worker.client, engines, request).await else { continue };
-        if response.status().is_success() && response.headers().contains_key(ACCESS_CONTROL_ALLOW_ORIGIN) {
-            return Ok(response.map(Body::from));
+    let questions: Vec<_> = groups.iter().map(|engines| models::ask_any(&worker.client, engines, request)).collect();
+    let mut answer = None;
+    let find_consent = async {
+        let _permit = proxy.preflights.acquire().await;
+        let mut responses = futures::stream::iter(questions).buffer_unordered(CONCURRENT_MODELS);
+        while let Some(response) = responses.next().await {
+            let Some(response) = response else { continue };
+            let consents =
+                response.status().is_success() && response.headers().contains_key(ACCESS_CONTROL_ALLOW_ORIGIN);
+            answer = Some(response);
+            if consents {
+                break;
+            }
         }
-        refusal = Some(response);
-    }
-    match refusal {
+    };
+    _ = tokio::time::timeout(TIMEOUT, find_consent).await;
+    match answer {
         Some(response) => Ok(response.map(Body::from)),
         // The key of the actual request may belong to another tenant. That request is checked, and the page can read
         // its response only if the engine allows that.

@@ -1,5 +1,6 @@
 //! Pages of other origins that call the proxy.
 
+use super::engine::Site;
 use crate::browser::Browser;
 use axum::extract::Request;
 use axum::http::StatusCode;
@@ -66,6 +67,18 @@ async fn the_engines_decide_on_a_preflight_which_needs_no_key() {
         assert_eq!(response.status(), status, "{origin} {path}");
         assert_eq!(response.headers().contains_key(ALLOW_ORIGIN), status != 403, "{origin} {path}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_consent_of_one_model_among_many_is_enough() {
+    let mut site = Site::start(&["a", "b", "c", "d", "e", "f"], &[]).await;
+    let call = site.send("OPTIONS", CHAT, &[("origin", "http://a"), ("access-control-request-method", "POST")], "");
+    let _unanswered = site.arrival().await;
+    for _ in 0..4 {
+        site.arrival().await.answer(StatusCode::BAD_REQUEST).await;
+    }
+    site.arrival().await.answer([(ALLOW_ORIGIN, "*")]).await;
+    assert_eq!(call.await.unwrap().status(), 200);
 }
 
 #[tokio::test(flavor = "multi_thread")]

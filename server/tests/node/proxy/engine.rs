@@ -229,7 +229,7 @@ async fn answer(
 ) -> Response {
     let is_command = ["/wake_up", "/reset_prefix_cache"].contains(&request.uri().path());
     let lists_models = request.method() == "GET" && request.uri().path() == "/v1/models";
-    if request.headers().contains_key("x-test") && !lists_models || is_command {
+    if request.headers().contains_key("x-test") && !lists_models || is_command || request.method() == "OPTIONS" {
         let (respond, response) = oneshot::channel();
         _ = arrived.send(Arrival { engine, from, request, respond });
         return response.await.unwrap_or_default();

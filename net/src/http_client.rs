@@ -2,7 +2,9 @@
 //! redirect and uses no proxy, so a request only reaches the server that it names.
 
 use crate::BaseUrl;
+pub use crate::http_error::HttpError;
 use crate::http_server::FOR_ENGINES_ONLY;
+use crate::simulation::{self, World};
 use crate::tls_config::client_config;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -10,8 +12,6 @@ use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
 use reqwest::{Client, Method, redirect};
 use rustls::{ClientConfig, RootCertStore};
 use std::collections::HashMap;
-use std::error::Error;
-use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -58,23 +58,6 @@ pub struct HttpResponse {
     pub status: StatusCode,
     /// Body.
     pub body: Bytes,
-}
-
-/// Reason why there was no response.
-#[derive(Debug, thiserror::Error)]
-pub enum HttpError {
-    /// Nothing listens at the address.
-    #[error("can't connect: Connection refused")]
-    Refused,
-    /// The address can't be reached, or the server isn't trusted.
-    #[error("can't connect: {0}")]
-    Connect(String),
-    /// There was no complete response in time.
-    #[error("no response within {0:?}")]
-    Timeout(Duration),
-    /// The request can't be sent, the port doesn't speak HTTP, or the response is too large.
-    #[error("no valid HTTP response: {0}")]
-    Invalid(String),
 }
 
 impl HttpClient {
@@ -218,7 +201,10 @@ impl<'a> HttpRequest<'a> {
             value.set_sensitive(true);
             request = request.header(AUTHORIZATION, value);
         }
-        request.send().await.map_err(classify)
+        match simulation::current() {
+            Some(world) => Box::pin(send_in_simulation(&world, self.server, request)).await,
+            None => request.send().await.map_err(classify),
+        }
     }
 
     async fn exchange(self) -> Result<HttpResponse, HttpError> {
@@ -239,22 +225,19 @@ impl<'a> HttpRequest<'a> {
     }
 }
 
-fn classify(error: reqwest::Error) -> HttpError {
-    HttpError::new(&error, error.is_connect())
+async fn send_in_simulation(
+    world: &World,
+    server: &BaseUrl,
+    request: reqwest::RequestBuilder,
+) -> Result<reqwest::Response, HttpError> {
+    let request: hyper::Request<reqwest::Body> = request.build().and_then(TryInto::try_into).map_err(classify)?;
+    let (head, body) = world.send(server, request.map(axum::body::Body::new)).await?.into_parts();
+    let body = axum::body::to_bytes(body, MAX_RESPONSE_BYTES).await.map_err(|error| HttpError::new(&error, false))?;
+    Ok(hyper::Response::from_parts(head, body).into())
 }
 
-impl HttpError {
-    /// Converts the error of a library. Only its innermost cause says what happened.
-    pub(crate) fn new(mut cause: &(dyn Error + 'static), is_connect: bool) -> Self {
-        while let Some(source) = cause.source() {
-            cause = source;
-        }
-        match cause.downcast_ref::<io::Error>().map(io::Error::kind) {
-            Some(io::ErrorKind::ConnectionRefused) => Self::Refused,
-            _ if is_connect => Self::Connect(cause.to_string()),
-            _ => Self::Invalid(cause.to_string()),
-        }
-    }
+fn classify(error: reqwest::Error) -> HttpError {
+    HttpError::new(&error, error.is_connect())
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
 //! The HTTP client for bodies that are streamed. It sends the path and the headers as they are given, and has no limits
 //! of its own except for connecting: callers set them. Dropping a request or its response closes the connection.
 
-use crate::BaseUrl;
 use crate::http_client::{CONNECT_TIMEOUT, HttpError, IDLE_TIMEOUT, MAX_TLS_SERVERS, default_tls};
 use crate::http_server::MAX_BUFFER_BYTES;
+use crate::{BaseUrl, simulation};
 use axum::body::Body;
 use hyper::header::{HOST, HeaderValue};
 use hyper::{Request, Response, Uri};
@@ -41,6 +41,9 @@ impl StreamingClient {
     /// # Errors
     /// The server can't be reached, or closes the connection without a response. The request's body fails.
     pub async fn send(&self, server: &BaseUrl, mut request: Request<Body>) -> Result<Response<Body>, HttpError> {
+        if let Some(world) = simulation::current() {
+            return Box::pin(world.send(server, request)).await;
+        }
         let pool = self.pool(server).map_err(HttpError::Connect)?;
         let path = request.uri().path_and_query().map(|path| path.as_str()).filter(|path| path.starts_with('/'));
         let path = path.unwrap_or("/");

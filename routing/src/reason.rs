@@ -1,6 +1,7 @@
 //! Reasons for routing decisions, including the reasons why no engine was chosen.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Length of one period of [`RecentReasons`].
 const PERIOD: Duration = Duration::from_secs(60);

@@ -27,8 +27,9 @@ use prefixd_index::limits::MAX_ID_BYTES;
 use prefixd_index::overrides::{EngineOverrides, MAX_OVERRIDE_BYTES};
 use prefixd_net::BaseUrl;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 
 /// Duration of a drain by default, and at most.
 const DEFAULT_DRAIN_SECONDS: u64 = 300;

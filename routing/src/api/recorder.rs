@@ -10,8 +10,9 @@ use crate::router::waiting::Notes;
 use axum::http::header::USER_AGENT;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use prefixd_net::environment;
 use std::sync::Arc;
-use std::time::Instant;
+use tokio::time::Instant;
 use tracing::Span;
 
 /// Header with the id of a request.
@@ -50,7 +51,7 @@ pub(super) fn request_id(headers: &mut HeaderMap) -> HeaderValue {
         |id: &&HeaderValue| (1..=MAX_TEXT_BYTES).contains(&id.len()) && id.as_bytes().iter().all(u8::is_ascii_graphic);
     let id = match headers.get(REQUEST_ID).filter(is_usable) {
         Some(id) => id.clone(),
-        None => HeaderValue::try_from(format!("{:016x}", rand::random::<u64>())).expect("the text is ASCII"),
+        None => HeaderValue::try_from(format!("{:016x}", environment::random::<u64>())).expect("the text is ASCII"),
     };
     headers.insert(REQUEST_ID, id.clone());
     id

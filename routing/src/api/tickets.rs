@@ -3,10 +3,12 @@
 use crate::router::ticket::Ticket;
 use parking_lot::Mutex;
 use prefixd_net::caller_usage::CallerUsage;
+use prefixd_net::environment;
 use serde::Deserialize;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Maximum number of open tickets. One tenant gets at most half.
 const MAX_TICKETS: usize = 100_000;
@@ -44,7 +46,7 @@ struct Entry {
 impl Tickets {
     /// Keeps a ticket, and returns its id; `None` if the tenant has too many.
     pub(super) fn open(&self, tenant: &str, ticket: Ticket) -> Option<String> {
-        let id = rand::random();
+        let id = environment::random();
         let tenant = Arc::from(tenant);
         let mut open = self.0.lock();
         open.by_tenant.add_within_share(&tenant, 1, MAX_TICKETS).then(|| {

@@ -12,7 +12,8 @@ use prefixd_index::engine::EngineStatus;
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Minimum interval between two readings of all registrations. It grows with their number, to limit the CPU time.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(200);

@@ -10,10 +10,12 @@ use crate::engines::probe::Probe;
 use crate::recent::Recent;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use prefixd_net::environment;
 use prefixd_net::http_client::HttpClient;
 use rand::seq::IteratorRandom;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 /// Maximum number of cached accepted keys, and of cached rejected keys.
@@ -114,7 +116,7 @@ impl ClientKeys {
             return known;
         }
         let mut answers = FuturesUnordered::new();
-        for engine in healthy_engines(pools, key.model).sample(&mut rand::rng(), ASKED_ENGINES) {
+        for engine in environment::with_rng(|rng| healthy_engines(pools, key.model).sample(rng, ASKED_ENGINES)) {
             answers.push(Probe { client, url: &engine.url, authorization: key.authorization }.models());
         }
         while let Some(models) = answers.next().await {

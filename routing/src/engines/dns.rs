@@ -5,7 +5,8 @@ use parking_lot::Mutex;
 use prefixd_net::BaseUrl;
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// How often a name is resolved again.
 const INTERVAL: Duration = Duration::from_secs(2);

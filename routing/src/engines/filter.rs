@@ -10,7 +10,7 @@ use crate::pick::Role;
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 /// Replicas that are left.

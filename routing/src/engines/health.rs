@@ -12,7 +12,8 @@
 mod tests;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Consecutive probe timeouts after which an engine is considered hung.
 const MAX_TIMEOUTS: u32 = 2;
@@ -158,7 +159,7 @@ pub(crate) struct Health {
     down_at: Option<Instant>,
     progress_at: Option<Instant>,
     /// Requests whose responses this node sees.
-    open_requests: u32,
+    pub(crate) open_requests: u32,
     /// Time since which the engine has had work and made no progress.
     silent_since: Option<Instant>,
     /// Part of that time that a prefill may take.

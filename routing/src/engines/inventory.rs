@@ -23,7 +23,8 @@ use prefixd_net::BaseUrl;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Maximum number of endpoints that are only known from the subsets of gateways, and the time for which they are
 /// remembered.
@@ -45,7 +46,7 @@ pub(crate) struct Inventory {
     started: Instant,
     hosts: Hosts,
     /// By [`Engine::id`].
-    engines: Mutex<HashMap<Arc<str>, Arc<Engine>>>,
+    engines: Mutex<BTreeMap<Arc<str>, Arc<Engine>>>,
     named: Mutex<HashMap<SocketAddr, NamedEndpoint>>,
 }
 

@@ -10,6 +10,7 @@ use crate::engines::pool::{RegisteredModel, Replica};
 use crate::pick::Role;
 use parking_lot::Mutex;
 use prefixd_index::Holders;
+use prefixd_net::environment;
 use rand::seq::IndexedRandom;
 use std::collections::{BinaryHeap, HashMap};
 use std::hash::Hash;
@@ -85,7 +86,7 @@ impl LargePool {
         for replicas in self.by_role.iter().filter(|replicas| !replicas.is_empty()) {
             let first = (conversation % replicas.len() as u64) as usize;
             sample.extend(replicas[first..].iter().take(BY_CONVERSATION).cloned());
-            sample.extend(replicas.sample(&mut rand::rng(), RANDOM).cloned());
+            environment::with_rng(|rng| sample.extend(replicas.sample(rng, RANDOM).cloned()));
         }
         self.serving(sample)
     }
@@ -93,7 +94,7 @@ impl LargePool {
     /// The replicas of this pool with the longest matches. Ties are broken at random.
     pub(crate) fn best(&self, holders: Holders<'_>) -> Replicas {
         let all = holders.iter().collect::<Vec<_>>();
-        let seed = rand::random::<u32>();
+        let seed = environment::random::<u32>();
         let rank = |at: usize| (all[at].1.blocks, (at as u32 ^ seed).wrapping_mul(0x9e37_79b9), at as u32);
         let mut ranks: BinaryHeap<_> = (0..all.len()).map(rank).collect();
         let best = std::iter::from_fn(|| ranks.pop()).filter_map(|(.., at)| self.by_id.get(all[at as usize].0));

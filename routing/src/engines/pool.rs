@@ -12,7 +12,8 @@ use prefixd_net::BaseUrl;
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Time for which an engine is avoided after its sidecar announced a shutdown. If the engine is healthy after that,
 /// only the sidecar has stopped.

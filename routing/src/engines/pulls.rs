@@ -2,7 +2,8 @@
 
 use crate::pick::decaying::DecayingSum;
 use prefixd_kinds::metrics::RankMetrics;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The prior for the pull time per token in microseconds (128 KiB at 100 Gb/s), and the prior's weight in tokens.
 const USUAL_US_PER_TOKEN: f64 = 10.0;

@@ -14,8 +14,9 @@ use prefixd_net::BaseUrl;
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::runtime::Handle;
+use tokio::time::Instant;
 
 /// Time without a request after which a tenant is no longer watched, unless it is the default tenant.
 const IDLE_LIMIT: Duration = Duration::from_secs(600);

@@ -13,6 +13,7 @@ use crate::engines::probe::Probe;
 use crate::keys::{self, ClientId};
 use crate::recent::Recent;
 use futures::StreamExt;
+use prefixd_net::environment;
 use prefixd_net::http_client::HttpClient;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +41,7 @@ pub(crate) struct StoredResponses {
 
 /// Generates a response id that identifies its client.
 pub(crate) fn tagged_id(client: ClientId) -> String {
-    let random = format!("{:032x}", rand::random::<u128>());
+    let random = format!("{:032x}", environment::random::<u128>());
     tag(&random[..NONCE_DIGITS], client)
 }
 

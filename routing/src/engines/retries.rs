@@ -7,7 +7,8 @@ use crate::recent::Recent;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 use tower::retry::budget::TpsBudget;
 
 /// The retry budget: a share of the requests within the window, and a fixed rate in addition.

@@ -18,7 +18,8 @@ use hashbrown::{HashMap, HashSet};
 use parking_lot::Mutex;
 use prefixd_net::http_client::HttpClient;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Minimum interval between refreshes of the pools. It grows with the number of replicas, to limit the CPU time.

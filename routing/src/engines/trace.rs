@@ -2,6 +2,7 @@
 //! tokens.
 
 use crate::pick::Claim;
+use prefixd_net::environment;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
@@ -45,7 +46,7 @@ impl TraceRecorder {
 
 fn write(mut file: File, requests: &Receiver<(u64, Claim)>) -> io::Result<()> {
     // The key is never stored, so nobody can test whether the trace has a given text.
-    let key = rand::random();
+    let key = environment::random();
     let mut bytes = file.metadata()?.len();
     for (arrived_us, claim) in requests {
         // JSON has integers of 53 bits.

@@ -9,8 +9,9 @@ use crate::outbox::Outbox;
 use prefixd_net::http_client::HttpClient;
 use prefixd_proto::live::update::Kind;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 /// How often due work is looked for.
 pub(super) const TICK: Duration = Duration::from_millis(200);
@@ -75,6 +76,7 @@ pub(super) async fn watch(
         }
     };
     tokio::select! {
+        biased;
         () = examine_roles => {}
         () = resolve => {}
         () = probe => {}

@@ -26,8 +26,9 @@ use blocks::BlockScheme;
 use placements::Placements;
 use prefixd_proto::live::{self, update::Kind};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use turns::{Recognized, Turns};
 
 /// Bytes of text for each token, for prompts that couldn't be tokenized.

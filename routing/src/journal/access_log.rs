@@ -5,7 +5,8 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// How often the file is opened again, so that it can be rotated by renaming it.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(1);

@@ -29,6 +29,7 @@ use bytes::Bytes;
 use history::{Estimates, History};
 use metrics::RequestMetrics;
 use parking_lot::Mutex;
+use prefixd_net::environment;
 use prefixd_proto::live::update::Kind;
 use prometheus_client::encoding::DescriptorEncoder;
 use serde::{Deserialize, Serialize};
@@ -36,7 +37,8 @@ use statistics::Statistics;
 use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The window of the status summary.
 pub const RECENT: Duration = Duration::from_secs(300);
@@ -132,11 +134,10 @@ impl Journal {
             outbox,
         });
         let weak = Arc::downgrade(&journal);
-        let started = std::thread::Builder::new().name("journal".into()).spawn(move || {
-            while let Some(journal) = weak.upgrade() {
-                journal.read_queue();
-                std::thread::sleep(INTERVAL);
-            }
+        let started = environment::repeat_blocking("journal", INTERVAL, move || {
+            let Some(journal) = weak.upgrade() else { return false };
+            journal.read_queue();
+            true
         });
         if let Err(error) = started {
             tracing::error!(%error, "can't start the thread that records requests");
@@ -191,7 +192,7 @@ impl Journal {
     pub fn flush(&self) {
         self.read_queue();
         if let Some(log) = &self.config.access_log {
-            log.writer().flush_until(Instant::now() + FLUSH_TIMEOUT);
+            log.writer().flush_until((Instant::now() + FLUSH_TIMEOUT).into_std());
         }
     }
 
@@ -317,7 +318,7 @@ fn append_line(lines: &mut Vec<u8>, value: &impl Serialize) {
 
 /// Microseconds since the Unix epoch.
 pub(crate) fn now_us() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64
+    environment::unix_time().as_micros() as u64
 }
 
 fn now_s() -> u64 {

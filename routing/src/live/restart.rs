@@ -87,6 +87,7 @@ impl Live {
             }
         };
         tokio::select! {
+            biased;
             () = announce => {}
             () = self.apply_inherited(frames, synced) => {}
         }

@@ -9,12 +9,13 @@ use crate::live::wire;
 use crate::outbox::{Outbox, encode};
 use bytes::Bytes;
 use parking_lot::Mutex;
+use prefixd_net::environment;
 use prefixd_proto::engines;
 use prefixd_proto::live::update::Kind;
 use prefixd_proto::live::{self, Choose, Heartbeat, Synced};
 use prost::Message;
 use std::sync::Arc;
-use std::time::Instant;
+use tokio::time::Instant;
 
 /// The parts of a router that have live state.
 pub(crate) struct LiveState {
@@ -33,7 +34,7 @@ impl LiveState {
     /// Encodes this node's live state as updates. The blocks of conversations are omitted, because they are large and a
     /// node can recover them by tokenizing one turn.
     pub(super) async fn snapshot(self: Arc<Self>) -> Vec<Bytes> {
-        tokio::task::spawn_blocking(move || {
+        environment::run_blocking(move || {
             let index = (self.index)();
             let mut updates = Vec::new();
             for (id, heartbeat) in index.view.heartbeats() {

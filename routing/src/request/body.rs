@@ -7,6 +7,7 @@ use crate::request::prompt::Prompt;
 use axum::body::Body;
 use bytes::Bytes;
 use http_body_util::BodyExt;
+use prefixd_net::environment;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -160,7 +161,7 @@ impl RequestBody {
         let parse = move || parse(content, api, Some(held)).map(Arc::new);
         match self.bytes <= MAX_INLINE_BYTES {
             true => parse(),
-            false => tokio::task::spawn_blocking(parse).await.ok()?,
+            false => environment::run_blocking(parse).await?,
         }
     }
 }

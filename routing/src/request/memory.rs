@@ -40,7 +40,6 @@ impl BodyMemory {
     }
 
     /// Bytes that all accounts hold.
-    #[cfg(test)]
     pub(crate) fn used(&self) -> usize {
         self.0.used.lock().total()
     }

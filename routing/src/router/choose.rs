@@ -24,8 +24,10 @@ use crate::router::waiting::{Demand, Holder, NoRoute};
 use crate::{Freshness, Reason};
 use prefixd_index::limits::MAX_ID_BYTES;
 use prefixd_kinds::Kind;
+use prefixd_net::environment;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Factor by which a prompt may have more tokens than estimated, for the comparison with an engine's context length.
@@ -128,6 +130,7 @@ impl Router {
                 (self.waiting.hold(request.client.id, resolved.held_bytes()), InFlight::new(&self.metrics.waiting))
             });
             tokio::select! {
+                biased;
                 () = held.refusal.cancelled() => return Err(Reason::Overloaded.into()),
                 () = admission.stopping.cancelled() => {}
                 () = tokio::time::sleep(Duration::from_micros(wait.retry_us).min(left)) => {}
@@ -158,7 +161,7 @@ impl Router {
         let first_sequence = resolved.prompt.as_ref().and_then(|prompt| prompt.sequences.first());
         let conversation = match first_sequence {
             Some(first) => first.digests.conversation as u64,
-            None => rand::random(),
+            None => environment::random(),
         };
         let mut candidates = self.candidates(resolved, conversation, round).await?;
         let mut route = match resolved.prompt.as_ref().filter(|prompt| !prompt.sequences.is_empty()) {
@@ -359,7 +362,7 @@ impl Router {
     ) -> Result<Route, NoRoute> {
         let request = resolved.request;
         let unknown = [Matches::none(Known::of_size(request.size()))];
-        let mut wanted = Request { conversation: rand::random(), ..Request::default() };
+        let mut wanted = Request { conversation: environment::random(), ..Request::default() };
         let has_admission = self.admission().applies_to(resolved.pool_name());
         if has_admission && resolved.may_generate() && reason != Reason::NoHealthyEngine && !resolved.is_key_doubtful {
             let bytes = if request.is_size_known { request.size() } else { usize::MAX };

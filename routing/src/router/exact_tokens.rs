@@ -10,8 +10,9 @@ use crate::router::route::Route;
 use crate::router::select::Candidates;
 use crate::tokenize::tokens::{SliceTokens, Tokens};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 /// Maximum wait for the ids of a prompt that is to be sliced.
 const LONG_PREFILL_WAIT: Duration = Duration::from_secs(1);

@@ -6,7 +6,8 @@ use crate::recent::Recent;
 use parking_lot::Mutex;
 use prefixd_net::caller_usage::CallerUsage;
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// Memory of a waiting request besides its body and its prompt.

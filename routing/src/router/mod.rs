@@ -59,6 +59,7 @@ use arc_swap::{ArcSwap, Guard};
 use held::WaitingRequests;
 use members::members;
 use parking_lot::Mutex;
+use prefixd_net::environment;
 use prefixd_proto::engine::{Ancestors, FindAncestorsRequest, FindAncestorsResponse, Orphan};
 use route::Route;
 use select::Candidates;
@@ -87,7 +88,7 @@ pub struct Router {
     journal: Arc<Journal>,
     live: Live,
     admission: ArcSwap<AdmissionConfig>,
-    body_memory: BodyMemory,
+    pub(crate) body_memory: BodyMemory,
     waiting: WaitingRequests,
     metrics: Arc<RouterMetrics>,
     recent: Mutex<RecentReasons>,
@@ -114,7 +115,7 @@ impl Router {
         let journal = Journal::start(config.journal, memory, Arc::clone(&metrics), outbox.clone());
         let state = LiveState {
             journal: Arc::clone(&journal),
-            origin: rand::random(),
+            origin: environment::random(),
             predecessor_at: Mutex::default(),
             index: Arc::clone(&index),
             pools: Arc::clone(&pools),
@@ -236,12 +237,12 @@ impl Router {
         };
         let index = self.index();
         let filters = self.filters(None);
-        let mut candidates = match Candidates::sample(&tenant, &pools, &key, rand::random(), filters) {
+        let mut candidates = match Candidates::sample(&tenant, &pools, &key, environment::random(), filters) {
             Some(sample) => sample,
             None => prompt_candidates(tenant, key.pool.as_deref(), request, index.freshness, filters)?.or_sample(
                 &pools,
                 &key,
-                rand::random(),
+                environment::random(),
             ),
         };
         let needs_placements = !request.token_ids.is_empty() && candidates.all().any(|one| !one.is_cache_known);
@@ -260,7 +261,7 @@ impl Router {
             }
         };
         let sequences = [matches];
-        let wanted = Request { id: self.live.next_id(), conversation: rand::random(), ..Request::default() };
+        let wanted = Request { id: self.live.next_id(), conversation: environment::random(), ..Request::default() };
         let (request, described) = candidates.describe(request.model, &sequences, wanted);
         let chosen = self.live.choose_here(&candidates.tenant, &request, &described);
         candidates.report_lost_requests(None);

@@ -7,6 +7,7 @@ use crate::request::prompt::{Api, Prompt};
 use crate::router::waiting::{Client, Holder};
 use prefixd_kinds::Kind;
 use prefixd_kinds::dialect::Purpose;
+use prefixd_net::environment;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use xxhash_rust::xxh3::Xxh3;
@@ -87,7 +88,7 @@ impl RouteRequest<'_> {
     pub(super) fn fingerprint(&self, prompt: Option<&Prompt>) -> u64 {
         let is_complete = self.is_size_known && self.body.len() >= self.body_bytes;
         if self.frontend == Frontend::Proxy && !is_complete {
-            return rand::random();
+            return environment::random();
         }
         let mut hasher = Xxh3::new();
         hasher.update(self.path.as_bytes());

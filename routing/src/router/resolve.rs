@@ -18,6 +18,7 @@ use crate::router::members::{engines_of, members};
 use crate::router::request::{Frontend, RouteRequest};
 use crate::{Freshness, Reason};
 use prefixd_index::limits::MAX_ID_BYTES;
+use prefixd_net::environment;
 use std::sync::{Arc, OnceLock};
 
 /// A request with all that its choice depends on.
@@ -190,8 +191,8 @@ async fn model_of_other_request(tenant: &Tenant, request: &RouteRequest<'_>) -> 
     let pools = tenant.pools();
     let pieces = request.body.pieces().to_vec();
     let is_served = move |name: &str| pools.all().any(|replica| replica.has_served(name) == Some(true));
-    let found = tokio::task::spawn_blocking(move || find_model(&pieces.concat(), is_served)).await;
-    found.ok().flatten().unwrap_or_default()
+    let found = environment::run_blocking(move || find_model(&pieces.concat(), is_served)).await;
+    found.flatten().unwrap_or_default()
 }
 
 /// Names of all pools. The default pool comes first, and is `None`.

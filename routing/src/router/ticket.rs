@@ -14,7 +14,8 @@ use crate::response::{Ending, Form, Reader, Signal, Usage};
 use crate::router::Router;
 use crate::router::route::Route;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// A ticket that ends sooner without a response says nothing about the engine: its gateway doesn't show responses.
 const MIN_WAIT: Duration = Duration::from_millis(500);

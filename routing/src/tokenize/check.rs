@@ -7,11 +7,13 @@ use crate::tokenize::cache::PieceCache;
 use crate::tokenize::local::LocalModel;
 use crate::tokenize::{Target, local_tokens, remote};
 use parking_lot::Mutex;
+use prefixd_net::environment;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// Result of the comparison for one model.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -247,8 +249,8 @@ async fn compare(target: Target, local: Arc<LocalModel>, cache: PieceCache, resu
         let target = target.clone();
         let local = Arc::clone(&local);
         let cache = cache.clone();
-        let ours = tokio::task::spawn_blocking(move || local_tokens(&local, &cache, &target, &prompt, true)).await;
-        verdict.states[form as usize] = match ours.ok().flatten().as_deref() {
+        let ours = environment::run_blocking(move || local_tokens(&local, &cache, &target, &prompt, true)).await;
+        verdict.states[form as usize] = match ours.flatten().as_deref() {
             Some([ours]) if ours.ids == theirs.ids => TokenizerState::Equal,
             _ => TokenizerState::Different,
         };

@@ -21,7 +21,8 @@ use prefixd_net::http_client::HttpClient;
 use serde_json::{Value, json};
 use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Maximum time that a request waits for its tokens, besides a microsecond for each byte of its body.
 const TOKENS_WAIT: Duration = Duration::from_millis(250);
@@ -158,7 +159,7 @@ impl PromptTokenizer {
         let slot = self.workers.admit(tenant).ok_or(TokenizeError::TooMany)?;
         let messages = json!([{ "role": "user", "content": text }]);
         let tokens = slot.run(move || model.chat_tokens(&Chat::of_messages(&messages)).ok());
-        let tokens = tokio::time::timeout_at(deadline.into(), tokens).await.map_err(|_| TokenizeError::Late)?;
+        let tokens = tokio::time::timeout_at(deadline, tokens).await.map_err(|_| TokenizeError::Late)?;
         tokens.flatten().ok_or(TokenizeError::Failed)
     }
 

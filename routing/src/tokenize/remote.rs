@@ -9,6 +9,7 @@ use crate::tokenize::{Target, text_messages};
 use bytes::Bytes;
 use prefixd_kinds::tokenizer::{Chat, PromptApi, TokenizeCall, Tokenizer};
 use prefixd_net::bounded_json::FirstElements;
+use prefixd_net::environment;
 use prefixd_net::http_client::{HttpError, StatusCode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -53,7 +54,7 @@ pub(super) fn has_spare_engine(to: &Target) -> bool {
 /// engine is tried only after a failure.
 pub(super) async fn tokenize(to: &Target, prompt: &Prompt) -> Option<Vec<Tokens>> {
     let mut engines: Vec<_> =
-        to.engines.iter().map(|engine| (engine.tokenizer_load(), rand::random::<u32>(), engine)).collect();
+        to.engines.iter().map(|engine| (engine.tokenizer_load(), environment::random::<u32>(), engine)).collect();
     engines.sort_unstable_by_key(|(load, random, _)| (*load, *random));
     let able = engines.into_iter().filter_map(|(.., engine)| Some((engine, engine.kind().tokenizer()?)));
     let able: Vec<_> = able.take(2).collect();
@@ -210,7 +211,7 @@ async fn post<T: DeserializeOwned + Send + 'static>(
     }
     let is_short = response.body.len() <= MAX_INLINE_BYTES;
     let parse = move || serde_json::from_slice(&response.body).ok();
-    let parsed = if is_short { parse() } else { tokio::task::spawn_blocking(parse).await.ok().flatten() };
+    let parsed = if is_short { parse() } else { environment::run_blocking(parse).await.flatten() };
     parsed.ok_or(Failure::Broken)
 }
 

@@ -3,6 +3,7 @@
 
 use parking_lot::Mutex;
 use prefixd_net::caller_usage::CallerUsage;
+use prefixd_net::environment;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::thread::available_parallelism;
@@ -90,7 +91,7 @@ impl Slot {
             let _held = (thread, turn, self);
             work()
         };
-        tokio::task::spawn_blocking(work).await.ok()
+        environment::run_blocking(work).await
     }
 }
 

@@ -26,7 +26,7 @@ impl GrpcContext {
         }
         let tokenizer = self.router.tokenizer();
         let deadline = deadline.unwrap_or_else(|| started + tokenizer.limits().timeout);
-        let tokens = tokenizer.message_tokens(request.tenant, request.model, prompt, deadline).await;
+        let tokens = tokenizer.message_tokens(request.tenant, request.model, prompt, deadline.into()).await;
         self.metrics.texts.record_tokenization(tokens.as_ref().err().copied());
         match tokens {
             Ok(tokens) => (Some(tokens), caller_deadline),

@@ -192,7 +192,7 @@ impl Exchange {
         let deadline = sent_at + self.worker.proxy.config.response_timeout;
         loop {
             tokio::time::sleep_until(deadline.min(Instant::now() + HEALTH_INTERVAL)).await;
-            let silence = route.replica.engine.health().silence(Instant::now().into_std());
+            let silence = route.replica.engine.health().silence(Instant::now());
             if silence >= Silence::Long && self.reserve_retry_of_silent(route, upload) {
                 return Wait::Cancelled;
             }

@@ -161,6 +161,7 @@ impl<'a> DeferredPrompt<'a> {
                 return;
             };
             tokio::select! {
+                biased;
                 Some(slice) = self.in_flight.next() => self.record(&slice),
                 () = tokio::time::sleep(pause) => {}
             }

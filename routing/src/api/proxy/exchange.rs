@@ -11,7 +11,7 @@ use crate::router::request::EngineIds;
 use crate::router::route::Route;
 use prefixd_net::tls::ConnectionSlot;
 use std::sync::Arc;
-use std::time::Instant;
+use tokio::time::Instant;
 use tower::retry::budget::TpsBudget;
 
 /// All that is known of a request. The body of the response owns it in the end, and its drop reports the request, also

@@ -56,6 +56,7 @@ use error::{ErrorForm, ProxyError};
 use exchange::Exchange;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use prefixd_net::environment;
 use prefixd_net::http_server::{Handler, Protocols};
 use prefixd_net::http_stream::StreamingClient;
 use prefixd_net::tls::ConnectionSlot;
@@ -124,8 +125,26 @@ impl Proxy {
             config,
             shares: Shares::default(),
             preflights: Arc::new(Semaphore::new(cors::MAX_PREFLIGHTS)),
-            via: format!("1.1 prefixd-{:016x}", rand::random::<u64>()).parse().expect("the text is ASCII"),
+            via: format!("1.1 prefixd-{:016x}", environment::random::<u64>()).parse().expect("the text is ASCII"),
         }
+    }
+
+    /// The resources that requests hold on this node, by name. All are 0 some time after the last request.
+    pub fn allocations(&self) -> [(&'static str, f64); 7] {
+        let router = &self.router;
+        let work = router.work();
+        let tenants = router.pools().tenants();
+        let prompts = tenants.iter().map(|tenant| tenant.ledger.lock().open_requests(router.index().now_us, 0).len());
+        let engines = tenants.iter().flat_map(|tenant| tenant.inventory.engines());
+        [
+            ("requests in flight", router.metrics().proxy_in_flight.get() as f64),
+            ("waiting requests", router.metrics().waiting.get() as f64),
+            ("open requests of engines", engines.map(|engine| f64::from(engine.health().open_requests)).sum()),
+            ("bytes of bodies", router.body_memory.used() as f64),
+            ("bytes of copies", self.copies.used() as f64),
+            ("queued prompts", prompts.sum::<usize>() as f64),
+            ("tracked tokens", work.values().map(|work| work.tracked_tokens).sum()),
+        ]
     }
 
     /// A handler for all paths and methods, with connections of its own to the engines. Each thread should have one.

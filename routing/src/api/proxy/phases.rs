@@ -23,7 +23,7 @@ use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use prefixd_kinds::Kind;
 use std::sync::{Arc, Weak};
-use std::time::Instant;
+use tokio::time::Instant;
 use tower::retry::budget::Budget;
 
 impl Exchange {

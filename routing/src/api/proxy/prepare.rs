@@ -16,6 +16,7 @@ use axum::http::header::{ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, CONTENT_LEN
 use axum::http::{HeaderMap, HeaderValue, Uri};
 use futures::StreamExt;
 use prefixd_net::BaseUrl;
+use prefixd_net::environment;
 use prefixd_net::http_server::FOR_ENGINES_ONLY;
 use serde::Serialize;
 use serde_json::value::RawValue;
@@ -126,7 +127,7 @@ pub(super) fn prepare<'r>(call: &Call, route: &'r Route, body: Body, transfer: T
         Transfer::ConcurrentDecode(room) => fields.extend(bootstrap_fields(route.computing(), room)),
         Transfer::Pull(source) => {
             transfer_params.remote_kv_source = Some(RemoteSource {
-                kv_request_id: format!("{:032x}", rand::random::<u128>()),
+                kv_request_id: format!("{:032x}", environment::random::<u128>()),
                 remote_host: &source.host,
                 remote_port: source.port,
             });

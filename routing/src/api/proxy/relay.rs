@@ -112,7 +112,7 @@ impl Relay {
                 self.silent_since = Some(now);
                 continue;
             };
-            if self.route.replica.engine.health().silence(now.into_std()) >= Silence::Long {
+            if self.route.replica.engine.health().silence(now) >= Silence::Long {
                 self.exchange.record_failed_delivery(&self.route);
                 return Poll::Ready(axum::Error::new("the engine is making no progress"));
             }

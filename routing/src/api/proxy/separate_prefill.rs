@@ -30,7 +30,8 @@ use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Maximum number of prefill engines that receive one request.
 const MAX_PREFILL_ATTEMPTS: usize = 2;

@@ -7,7 +7,8 @@ use crate::engines::pulls::SourceHealth;
 use prefixd_kinds::settings::{Connector, Settings};
 use prefixd_net::http_client::HttpClient;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// How often the settings are read, and how soon again if the engine didn't answer.
 const READ_INTERVAL: Duration = Duration::from_secs(300);

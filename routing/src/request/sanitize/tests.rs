@@ -1,4 +1,5 @@
 use super::*;
+use prefixd_net::environment;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -70,7 +71,7 @@ fn removes_only_the_instructions_from_nested_objects() {
 
 #[test]
 fn agrees_with_a_parser_on_random_objects() {
-    let seed = rand::random();
+    let seed = environment::random();
     println!("seed {seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let long = "n".repeat(600);

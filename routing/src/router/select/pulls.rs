@@ -7,6 +7,7 @@ use crate::pick::{Candidate, Pull, Role};
 use crate::router::route::PullSource;
 use crate::router::select::{Candidates, Matches};
 use prefixd_index::fingerprint;
+use prefixd_net::environment;
 use rand::seq::SliceRandom;
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -52,7 +53,7 @@ impl Candidates {
     fn best_source(&self, index: &IndexView, sequence: &Matches) -> Option<PullSource> {
         let mut holders = self.held_by_peers(index, sequence);
         holders.retain(|held| held.tokens >= MIN_PULL_TOKENS && held.replica.engine.serves_pulls());
-        holders.shuffle(&mut rand::rng());
+        environment::with_rng(|rng| holders.shuffle(rng));
         holders.sort_by_key(|held| Reverse(held.tokens));
         let mut best = None;
         let mut best_tokens = 0;

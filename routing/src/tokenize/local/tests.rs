@@ -7,7 +7,7 @@ use flate2::read::GzDecoder;
 use minijinja::value::{Serde, Value as Jinja};
 use serde_json::{Map, Value, json};
 use std::path::Path;
-use std::time::Instant;
+use tokio::time::Instant;
 
 /// Time at which the expected texts were made.
 const CLOCK: Clock = || NaiveDate::from_ymd_opt(2026, 12, 17).and_then(|date| date.and_hms_opt(9, 5, 3)).unwrap();

@@ -12,7 +12,9 @@ use crate::router::route::Route;
 use crate::router::ticket::Ticket;
 use axum::response::Response;
 use futures::{FutureExt, future};
+use prefixd_net::environment;
 use prefixd_net::http_client::HttpError;
+use rand::RngExt;
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -22,7 +24,7 @@ const MAX_ROOM: u64 = 1 << 62;
 impl Exchange {
     /// Sends the request to both engines, and waits for the end of the prefill or the first error.
     pub(super) async fn send_to_both(&self, route: &Route, body: &Repeatable) -> Result<Prefilled, PrefillError> {
-        let room = rand::random_range(1..MAX_ROOM);
+        let room = environment::with_rng(|rng| rng.random_range(1..MAX_ROOM));
         let Upstream { server, request } = prepare(&self.call, route, body.body(), Transfer::ConcurrentDecode(room));
         let server = server.clone();
         let worker = Arc::clone(&self.worker);

@@ -21,12 +21,14 @@ use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
 use hyper::upgrade::OnUpgrade;
 use parking_lot::Mutex;
+use prefixd_net::environment;
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role};
 use tokio_tungstenite::tungstenite::{Error, Message};
@@ -135,7 +137,7 @@ impl Session {
             State { turns: VecDeque::new(), begun_turns: 0, is_routing: false, last_message_at: Instant::now() };
         Self {
             was_listed: route.replica.engine.is_listed(),
-            drain_draw: rand::random(),
+            drain_draw: environment::random(),
             exchange,
             head,
             route,

@@ -18,7 +18,7 @@ const WORKSPACE: [(&str, &[&str]); 14] = [
     ("routing", &["kinds", "index", "proto", "net"]),
     ("sidecar", &["kinds", "client", "index", "storage", "proto", "net"]),
     ("server", &["kinds", "raft", "routing", "sidecar", "index", "storage", "proto", "net"]),
-    ("simulator", &["client", "routing", "index", "proto"]),
+    ("simulator", &["client", "routing", "index", "proto", "net"]),
     (
         "prefixd",
         &["kinds", "server", "simulator", "sidecar", "routing", "client", "raft", "proto", "net", "storage", "index"],

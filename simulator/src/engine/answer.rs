@@ -1,6 +1,7 @@
 //! Bodies and stream events of vLLM's four APIs.
 
 use axum::http::StatusCode;
+use prefixd_net::environment;
 use serde_json::{Value, json};
 
 /// Last event of a stream of chats or completions.
@@ -62,7 +63,7 @@ impl Answer {
             Api::Messages => "msg_",
         };
         // The random part keeps the ids of different engines apart.
-        let id = format!("{prefix}{:08x}{number:08x}", rand::random::<u32>());
+        let id = format!("{prefix}{:08x}{number:08x}", environment::random::<u32>());
         Self { api, id, model, prompt_tokens, cached_tokens: 0, answer_tokens, sequence_number: 0 }
     }
 

@@ -2,7 +2,7 @@
 
 use axum::http::StatusCode;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::watch;
+use tokio::sync::Notify;
 
 /// Properties that an engine has from its start. The default engine publishes events and has no limits.
 #[derive(Clone, Debug)]
@@ -92,19 +92,22 @@ pub struct Counters {
 /// Sets the fault of an engine and reads its counters. It can be passed on to the engine's next start.
 #[derive(Debug, Default)]
 pub struct Control {
-    fault: watch::Sender<Option<Fault>>,
+    fault: Mutex<Option<Fault>>,
+    /// Unlike a watch channel, it wakes its waiters in a reproducible order.
+    changed: Notify,
     counters: Mutex<Counters>,
 }
 
 impl Control {
     /// Replaces the current fault. With `None` the engine works again.
     pub fn set_fault(&self, fault: Option<Fault>) {
-        self.fault.send_replace(fault);
+        *self.fault.lock() = fault;
+        self.changed.notify_waiters();
     }
 
     /// Returns the current fault.
     pub fn fault(&self) -> Option<Fault> {
-        *self.fault.borrow()
+        *self.fault.lock()
     }
 
     /// Returns the current counters.
@@ -119,7 +122,12 @@ impl Control {
 
     /// Waits until the engine doesn't have a fault.
     pub(super) async fn wait_for_end_of(&self, fault: Fault) {
-        // This fails only without a sender, and `self` is the sender.
-        _ = self.fault.subscribe().wait_for(|current| *current != Some(fault)).await;
+        loop {
+            let changed = self.changed.notified();
+            if self.fault() != Some(fault) {
+                return;
+            }
+            changed.await;
+        }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::behavior::{Connector, Fault};
 use super::transfer::{Transfer, TransferError};
-use super::{BLOCK, Engine, MAX_ANSWER_TOKENS, text};
+use super::{BLOCK, CacheChange, Engine, MAX_ANSWER_TOKENS, text};
 use prefixd_index::fingerprint;
 use std::pin::pin;
 use std::sync::Arc;
@@ -203,6 +203,10 @@ async fn store(engine: &Engine, tokens: &[u32], chain: &[u64]) {
     let has_host_tier = engine.behavior.connector == Some(Connector::PeerTier);
     let mut blocks = engine.blocks.lock().await;
     let served = blocks.cache.serve(chain);
+    if let Some(changes) = &engine.changes {
+        let stored = chain[served.hit_blocks..served.cached_blocks].to_vec();
+        _ = changes.send(CacheChange { evicted: served.evicted.clone(), stored });
+    }
     let Some(publisher) = &mut blocks.publisher else { return };
     if !served.evicted.is_empty() {
         publisher.remove(&served.evicted).await;

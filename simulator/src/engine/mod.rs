@@ -1,6 +1,7 @@
 //! An engine that computes nothing, with the HTTP API and the events of vLLM. For examples and tests without a model.
 //!
 //! [`bind`] starts an engine that always works. Tests use [`bind_with`] to give it limits and faults.
+//! Within a simulation, `simulate` starts the same engine on the in-memory network.
 
 mod answer;
 mod behavior;
@@ -16,18 +17,18 @@ pub use behavior::{Behavior, Connector, Control, Counters, Fault};
 
 use cache::PrefixCache;
 use events::EventPublisher;
+use prefixd_net::{environment, simulation};
 use side_channel::SideChannel;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::net::TcpListener;
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::{Mutex, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
 /// Tokens of a block.
-const BLOCK: usize = 16;
+pub(crate) const BLOCK: usize = 16;
 /// Tokens of the longest answer.
 const MAX_ANSWER_TOKENS: usize = 4_096;
 
@@ -64,11 +65,19 @@ struct Engine {
     /// Held while a prefill computes, if that blocks the pages.
     page_lock: Mutex<()>,
     blocks: Mutex<Blocks>,
+    /// Takes the place of the publisher in a simulation.
+    changes: Option<mpsc::UnboundedSender<CacheChange>>,
     /// Cancelled when a request crashes the engine.
     crash: CancellationToken,
     metrics: Metrics,
     /// Number of the next answer.
     answers: AtomicU64,
+}
+
+/// The blocks that one request has evicted and stored, by their hashes in the index.
+pub(crate) struct CacheChange {
+    pub(crate) evicted: Vec<u64>,
+    pub(crate) stored: Vec<u64>,
 }
 
 /// The KV cache, and the publisher of its changes.
@@ -122,28 +131,61 @@ pub async fn bind_with(
         side_listener = Some(TcpListener::bind((config.addr.ip(), behavior.side_channel_port)).await?);
     }
     let side_addr = side_listener.as_ref().map(TcpListener::local_addr).transpose()?;
-    let crash = CancellationToken::new();
-    let engine = Arc::new(Engine {
-        config: config.clone(),
-        control,
-        started_at: SystemTime::now().duration_since(UNIX_EPOCH).map_or(0.0, |time| time.as_secs_f64()),
-        event_ports: publisher.as_ref().map(EventPublisher::ports),
-        side_channel: side_addr.map(SideChannel::new),
-        slots: Arc::new(Semaphore::new(behavior.slots.unwrap_or(Semaphore::MAX_PERMITS))),
-        prefill_turn: Mutex::default(),
-        page_lock: Mutex::default(),
-        blocks: Mutex::new(Blocks { cache: PrefixCache::new(config.cache_tokens / BLOCK), publisher }),
-        crash: crash.clone(),
-        metrics: Metrics::default(),
-        answers: AtomicU64::default(),
-        behavior,
-    });
+    let engine = Arc::new(Engine::new(config, behavior, control, publisher, side_addr));
     let server = axum::serve(listener, http::routes(Arc::clone(&engine))).into_future();
+    let side_routes = side_channel::routes(Arc::clone(&engine));
+    let side_server = async move { Some(axum::serve(side_listener?, side_routes).await) };
     Ok(async move {
         tokio::select! {
             result = server => result,
-            result = side_channel::serve(side_listener, engine) => result,
-            () = crash.cancelled() => Err(io::Error::other("a request has crashed the engine")),
+            Some(result) = side_server => result,
+            () = engine.crash.cancelled() => Err(io::Error::other("a request has crashed the engine")),
         }
     })
+}
+
+/// Serves an engine within a simulation, until a request crashes it. Its events go to `changes`.
+pub(crate) async fn simulate(
+    config: &Config,
+    behavior: Behavior,
+    control: Arc<Control>,
+    changes: mpsc::UnboundedSender<CacheChange>,
+) {
+    let side_addr = SocketAddr::new(config.addr.ip(), behavior.side_channel_port);
+    let connector_addr = behavior.connector.map(|_| side_addr);
+    let changes = behavior.has_events.then_some(changes);
+    let engine = Arc::new(Engine { changes, ..Engine::new(config, behavior, control, None, connector_addr) });
+    tokio::select! {
+        biased;
+        () = engine.crash.cancelled() => {}
+        () = simulation::serve(config.addr, http::routes(Arc::clone(&engine))) => {}
+        () = simulation::serve(side_addr, side_channel::routes(Arc::clone(&engine))) => {}
+    }
+}
+
+impl Engine {
+    fn new(
+        config: &Config,
+        behavior: Behavior,
+        control: Arc<Control>,
+        publisher: Option<EventPublisher>,
+        side_addr: Option<SocketAddr>,
+    ) -> Self {
+        Self {
+            config: config.clone(),
+            control,
+            started_at: environment::unix_time().as_secs_f64(),
+            event_ports: publisher.as_ref().map(EventPublisher::ports),
+            side_channel: side_addr.map(SideChannel::new),
+            slots: Arc::new(Semaphore::new(behavior.slots.unwrap_or(Semaphore::MAX_PERMITS))),
+            prefill_turn: Mutex::default(),
+            page_lock: Mutex::default(),
+            blocks: Mutex::new(Blocks { cache: PrefixCache::new(config.cache_tokens / BLOCK), publisher }),
+            changes: None,
+            crash: CancellationToken::new(),
+            metrics: Metrics::default(),
+            answers: AtomicU64::default(),
+            behavior,
+        }
+    }
 }

@@ -1,22 +1,23 @@
-//! The port on which engines get blocks from each other. It stands in for NIXL and its control messages: a connection
-//! carries one query and its reply, and no blocks.
+//! The port on which engines get blocks from each other. It stands in for NIXL and its control messages: an HTTP
+//! request carries one query and its reply, and no blocks.
 
 use super::Engine;
 use super::behavior::{Connector, Fault};
+use axum::Json;
+use axum::extract::State;
+use axum::routing::post;
 use parking_lot::Mutex;
+use prefixd_net::environment;
+use prefixd_net::http_client::HttpClient;
 use serde::{Deserialize, Serialize};
 use std::collections::{HashMap, HashSet};
-use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 
 /// Time for which a prefill engine keeps blocks that nobody reads. Unlike vLLM, a decode engine never extends it.
 const LEASE_DURATION: Duration = Duration::from_secs(30);
-const MAX_QUERY_BYTES: u64 = 1 << 20;
 
 /// A message to a peer. The reply is a number of blocks.
 #[derive(Serialize, Deserialize)]
@@ -48,7 +49,7 @@ impl SideChannel {
 
     /// Keeps blocks for a decode engine, and returns the id of the lease.
     pub(super) fn lease(&self, blocks: usize) -> String {
-        let id = format!("lease-{:016x}", rand::random::<u64>());
+        let id = format!("lease-{:016x}", environment::random::<u64>());
         let mut leases = self.leases.lock();
         leases.retain(|_, lease| lease.start.elapsed() < LEASE_DURATION);
         leases.insert(id.clone(), Lease { blocks, start: Instant::now() });
@@ -59,39 +60,34 @@ impl SideChannel {
     pub(super) async fn ask(&self, peer: SocketAddr, query: &Query, handshake_timeout: Duration) -> usize {
         let has_session = self.sessions.lock().contains(&peer);
         let timeout = if has_session { Duration::MAX } else { handshake_timeout };
-        let Ok(Ok(blocks)) = tokio::time::timeout(timeout, send(peer, query)).await else { return 0 };
+        let Ok(Some(blocks)) = tokio::time::timeout(timeout, send(peer, query)).await else { return 0 };
         self.sessions.lock().insert(peer);
         blocks
     }
 }
 
-/// Sends a query, and waits for the reply.
-pub(super) async fn send(peer: SocketAddr, query: &Query) -> io::Result<usize> {
-    let mut stream = TcpStream::connect(peer).await?;
-    stream.write_all(&serde_json::to_vec(query)?).await?;
-    stream.shutdown().await?;
-    Ok(stream.read_u64().await? as usize)
+/// Sends a query, and waits for the reply; `None` if the connection fails.
+pub(super) async fn send(peer: SocketAddr, query: &Query) -> Option<usize> {
+    let body = serde_json::to_vec(query).ok()?;
+    let response = HttpClient::default().post(&peer.into(), "/", body).send(Duration::MAX).await.ok()?;
+    serde_json::from_slice(&response.body).ok()
 }
 
-/// Replies to the queries of peers. Without a listener, the future never ends.
-pub(super) async fn serve(listener: Option<TcpListener>, engine: Arc<Engine>) -> io::Result<()> {
-    let Some(listener) = listener else { return std::future::pending().await };
-    loop {
-        let (stream, _) = listener.accept().await?;
-        tokio::spawn(reply(stream, Arc::clone(&engine)));
-    }
+/// Returns the route that replies to the queries of peers.
+pub(super) fn routes(engine: Arc<Engine>) -> axum::Router {
+    // A query takes effect even if its sender no longer waits.
+    let detached = async |State(engine), Json(query)| Json(tokio::spawn(reply(engine, query)).await.unwrap_or(0));
+    axum::Router::new().route("/", post(detached)).with_state(engine)
 }
 
-async fn reply(mut stream: TcpStream, engine: Arc<Engine>) -> io::Result<()> {
-    let mut query = Vec::new();
-    (&mut stream).take(MAX_QUERY_BYTES).read_to_end(&mut query).await?;
+async fn reply(engine: Arc<Engine>, query: Query) -> usize {
     if engine.control.fault() == Some(Fault::CrashInTransfer) {
         engine.control.set_fault(None);
         engine.crash.cancel();
-        return Ok(());
+        return std::future::pending().await;
     }
     engine.control.wait_for_end_of(Fault::SilentSideChannel).await;
-    let blocks = match serde_json::from_slice(&query)? {
+    match query {
         Query::EndLease(id) => end_lease(&engine, &id).unwrap_or(0),
         Query::Pull(chain) if engine.behavior.connector == Some(Connector::PeerTier) => {
             // The scheduler replies between its steps.
@@ -99,8 +95,7 @@ async fn reply(mut stream: TcpStream, engine: Arc<Engine>) -> io::Result<()> {
             engine.blocks.lock().await.cache.cached_prefix(&chain)
         }
         Query::Pull(_) => 0,
-    };
-    stream.write_u64(blocks as u64).await
+    }
 }
 
 /// Frees the blocks of a lease, and returns their number unless the lease has expired.

@@ -6,7 +6,8 @@ use super::{BLOCK, Engine};
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Longest waits for the first reply of a peer.
 const NIXL_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,0 +1,50 @@
+//! The connections on which the nodes exchange their live state.
+
+use futures::StreamExt;
+use futures::channel::mpsc;
+use prefixd_net::simulation;
+use prefixd_routing::live::{Frames, Transport};
+use prefixd_routing::router::Router;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+/// A node, whose id is its position among the members.
+pub(super) struct Member {
+    pub(super) router: Arc<Router>,
+    pub(super) stop: CancellationToken,
+}
+
+/// The connections of one node.
+pub(super) struct Links {
+    pub(super) own: usize,
+    pub(super) members: Arc<[Member]>,
+}
+
+impl Transport for Links {
+    fn members(&self) -> Option<(u64, BTreeMap<u64, String>)> {
+        let others = (0..self.members.len()).filter(|id| *id != self.own);
+        Some((self.own as u64, others.map(|id| (id as u64, format!("n{id}"))).collect()))
+    }
+
+    async fn subscribe(&self, member: u64, requests: Frames) -> Result<Frames, String> {
+        let Member { router, stop } = &self.members[member as usize];
+        if stop.is_cancelled() {
+            return Err("has stopped".to_owned());
+        }
+        let updates = router.live().serve(delayed(requests));
+        Ok(delayed(updates.take_until(stop.clone().cancelled_owned()).boxed()))
+    }
+}
+
+/// Delays each frame, and keeps their order.
+fn delayed(frames: Frames) -> Frames {
+    let (sender, receiver) = mpsc::unbounded();
+    tokio::spawn(frames.map(|frame| Ok((Instant::now() + simulation::delay(), frame))).forward(sender));
+    let deliver = async |(due, frame)| {
+        tokio::time::sleep_until(due).await;
+        frame
+    };
+    receiver.then(deliver).boxed()
+}

@@ -1,0 +1,131 @@
+//! The production code of the proxy and the router, in front of simulated engines. It runs within
+//! [`prefixd_net::simulation::run`]; see docs/SIMULATION.md.
+//!
+//! The nodes exchange their live state as they do in production (`links`). They read one index (`index`), since Raft
+//! has a simulation of its own.
+
+mod index;
+mod links;
+
+use crate::engine::{self, Behavior, Config, Control};
+use index::SharedIndex;
+use links::{Links, Member};
+use prefixd_net::simulation;
+use prefixd_routing::admin::EngineAdmin;
+use prefixd_routing::api::proxy::{InferencePaths, Proxy, ProxyConfig};
+use prefixd_routing::engines::config::{DefinedPools, EngineConfig};
+use prefixd_routing::journal::JournalConfig;
+use prefixd_routing::router::{AdmissionConfig, Router, RouterConfig};
+use prefixd_routing::tokenize::TokenLimits;
+use prefixd_routing::tokenize::local::LocalModels;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+/// Time from the crash of an engine to its next start.
+pub const RESTART_DELAY: Duration = Duration::from_secs(6);
+/// The defaults of `prefixd serve`.
+const TOKEN_LIMITS: TokenLimits =
+    TokenLimits { max_bytes: 1 << 20, max_concurrent: 64, timeout: Duration::from_secs(5) };
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_mins(30);
+const MAX_CONNECTIONS: usize = 8_192;
+
+/// Starts engines and nodes, which run until the simulation ends.
+#[derive(Default)]
+pub struct Cluster {
+    index: Arc<SharedIndex>,
+}
+
+/// A node with a proxy.
+pub struct Node {
+    /// Address of the proxy.
+    pub addr: SocketAddr,
+    /// The proxy.
+    pub proxy: Proxy,
+    /// Its router.
+    pub router: Arc<Router>,
+    /// Adds, drains and removes engines on all nodes.
+    pub admin: Arc<EngineAdmin>,
+    /// Cancel it to break the node's connections to its clients and peers for good.
+    pub stop: CancellationToken,
+}
+
+impl Cluster {
+    /// Starts an engine that restarts after each crash, and whose events reach the index. Its ports must not be 0.
+    pub fn start_engine(&self, config: Config, behavior: Behavior) -> Arc<Control> {
+        let control = Arc::<Control>::default();
+        tokio::spawn(supervise(config, behavior, Arc::clone(&control), Arc::clone(&self.index)));
+        control
+    }
+
+    /// Starts all nodes, and waits until they have each other's live state. `pools` is the value of `--engines`.
+    pub async fn start_nodes(&self, count: u8, pools: &DefinedPools, admission: &AdmissionConfig) -> Vec<Node> {
+        let nodes: Vec<Node> = (0..count).map(|number| self.node(number, pools, admission)).collect();
+        let members: Arc<[Member]> =
+            nodes.iter().map(|node| Member { router: Arc::clone(&node.router), stop: node.stop.clone() }).collect();
+        for (own, node) in nodes.iter().enumerate() {
+            let router = Arc::clone(&node.router);
+            let links = Links { own, members: Arc::clone(&members) };
+            let server = simulation::serve(node.addr, node.proxy.handler());
+            let run = async move { tokio::join!(server, router.live().run(links)) };
+            tokio::spawn(node.stop.clone().run_until_cancelled_owned(run));
+        }
+        for node in &nodes {
+            node.router.live().synced().cancelled().await;
+        }
+        nodes
+    }
+
+    fn node(&self, number: u8, pools: &DefinedPools, admission: &AdmissionConfig) -> Node {
+        let config = RouterConfig {
+            engines: EngineConfig {
+                default_tenant: index::TENANT.into(),
+                pools: pools.clone(),
+                has_proxy: true,
+                ..EngineConfig::default()
+            },
+            tokens: TOKEN_LIMITS,
+            admission: admission.clone(),
+            journal: JournalConfig { node: format!("n{number}").into(), access_log: None },
+        };
+        let router = Router::new(self.index.reader(), LocalModels::default(), config, Handle::current());
+        router.pools().watch_default_tenant();
+        let admin = Arc::new(EngineAdmin::new(Arc::clone(&router), Arc::clone(&self.index).proposer()));
+        let config = ProxyConfig {
+            tenant: index::TENANT.into(),
+            find_key: None,
+            requires_key: false,
+            paths: InferencePaths::default(),
+            admin: Arc::clone(&admin),
+            pages: axum::Router::new(),
+            max_connections: MAX_CONNECTIONS,
+            read_timeout: READ_TIMEOUT,
+            response_timeout: RESPONSE_TIMEOUT,
+            idle_timeout: RESPONSE_TIMEOUT,
+            stopping: CancellationToken::new(),
+        };
+        let proxy = Proxy::new(Arc::clone(&router), config);
+        Node {
+            addr: SocketAddr::from(([10, 255, 0, number], 8000)),
+            proxy,
+            router,
+            admin,
+            stop: CancellationToken::new(),
+        }
+    }
+}
+
+async fn supervise(config: Config, behavior: Behavior, control: Arc<Control>, index: Arc<SharedIndex>) {
+    loop {
+        let (changes, received) = mpsc::unbounded_channel();
+        if behavior.has_events {
+            tokio::spawn(Arc::clone(&index).subscribe(config.clone(), behavior.adapter.clone(), received));
+        }
+        engine::simulate(&config, behavior.clone(), Arc::clone(&control), changes).await;
+        tokio::time::sleep(RESTART_DELAY).await;
+    }
+}

@@ -5,8 +5,8 @@
 //! - [`ConnectionLimiter::new`]: the new connection is closed. Right for gRPC, whose clients try another node.
 //! - [`ConnectionLimiter::evicting_oldest`]: an old connection is closed, preferably one without a request. Right for
 //!   probes and scrapers, which need this node and no other.
-//! - [`ConnectionLimiter::evicting_strangers`]: a connection without an authorized request is closed, or an idle one. Right
-//!   for the proxy, whose responses must not be cut off.
+//! - [`ConnectionLimiter::evicting_unauthorized`]: a connection without an authorized request is closed, or an idle
+//!   one. Right for the proxy, whose responses must not be cut off.
 //!
 //! This module doesn't close connections. The task that serves one must watch [`ConnectionSlot::evicted`].
 
@@ -37,13 +37,13 @@ pub struct ConnectionLimiter {
 enum Rule {
     Reject,
     EvictOldest,
-    EvictStrangers,
+    EvictUnauthorized,
 }
 
 /// The connections that weren't evicted, by number, the oldest first.
 #[derive(Debug, Default)]
 struct Connections {
-    strangers: BTreeMap<u64, Arc<State>>,
+    unauthorized: BTreeMap<u64, Arc<State>>,
     authorized: BTreeMap<u64, Arc<State>>,
     next_number: u64,
     /// Open HTTP/2 streams, not counting one of each connection.
@@ -71,26 +71,26 @@ impl State {
 
 impl Connections {
     fn len(&self) -> usize {
-        self.strangers.len() + self.authorized.len()
+        self.unauthorized.len() + self.authorized.len()
     }
 
     fn remove(&mut self, number: u64) -> Option<Arc<State>> {
-        self.strangers.remove(&number).or_else(|| self.authorized.remove(&number))
+        self.unauthorized.remove(&number).or_else(|| self.authorized.remove(&number))
     }
 
     /// The number of the connection that makes room for a new one.
     fn victim(&self, rule: Rule) -> Option<u64> {
-        let oldest_stranger = self.strangers.values().next();
+        let oldest_unauthorized = self.unauthorized.values().next();
         let victim = match rule {
             Rule::Reject => None,
             Rule::EvictOldest => {
-                let mut older_half = self.strangers.values().take(self.len().div_ceil(2));
-                older_half.find(|state| state.is_idle()).or(oldest_stranger)
+                let mut older_half = self.unauthorized.values().take(self.len().div_ceil(2));
+                older_half.find(|state| state.is_idle()).or(oldest_unauthorized)
             }
-            Rule::EvictStrangers if self.strangers.len() > self.len() / NEWCOMER_SHARE => oldest_stranger,
-            Rule::EvictStrangers => {
+            Rule::EvictUnauthorized if self.unauthorized.len() > self.len() / NEWCOMER_SHARE => oldest_unauthorized,
+            Rule::EvictUnauthorized => {
                 let idle = self.authorized.values().filter(|state| state.is_idle());
-                idle.min_by_key(|state| *state.used_at.lock()).or(oldest_stranger)
+                idle.min_by_key(|state| *state.used_at.lock()).or(oldest_unauthorized)
             }
         };
         victim.map(|state| state.number)
@@ -114,8 +114,8 @@ impl ConnectionLimiter {
     /// Accepts up to `limit` connections. For each further one it evicts the oldest that has had no
     /// [authorized](ConnectionSlot::authorize) request, or, if these are few, the one that has been idle longest. It never
     /// evicts an authorized connection during a request.
-    pub fn evicting_strangers(limit: usize) -> Self {
-        Self { rule: Rule::EvictStrangers, ..Self::new(limit) }
+    pub fn evicting_unauthorized(limit: usize) -> Self {
+        Self { rule: Rule::EvictUnauthorized, ..Self::new(limit) }
     }
 
     /// Number of open connections.
@@ -149,7 +149,7 @@ impl ConnectionLimiter {
             is_authorized: AtomicBool::new(false),
             used_at: Mutex::new(Instant::now()),
         });
-        connections.strangers.insert(state.number, Arc::clone(&state));
+        connections.unauthorized.insert(state.number, Arc::clone(&state));
         let slot = ConnectionSlot { state, limit: self.limit, connections: Arc::clone(&self.connections) };
         Some(ConnectionPermit { slot, _free: free })
     }
@@ -188,12 +188,13 @@ impl ConnectionSlot {
     }
 
     /// Admits an HTTP/2 stream, or returns `None` if it must be refused. Each connection may have one stream, and the
-    /// port as many further streams as connections. At that limit, a stranger with several streams is evicted.
+    /// port as many further streams as connections. At that limit, an unauthorized connection with several streams is
+    /// evicted.
     pub(crate) fn admit_stream(&self) -> Option<StreamPermit> {
         let mut connections = self.connections.lock();
         if self.state.streams.load(Ordering::Relaxed) > 0 {
             if connections.extra_streams >= self.limit {
-                let mut others = connections.strangers.values().filter(|state| state.number != self.state.number);
+                let mut others = connections.unauthorized.values().filter(|state| state.number != self.state.number);
                 let victim = others.find(|state| state.streams.load(Ordering::Relaxed) > 1)?.number;
                 let victim = connections.remove(victim)?;
                 victim.eviction.cancel();
@@ -223,7 +224,7 @@ impl ConnectionSlot {
             return;
         }
         let mut connections = self.connections.lock();
-        if let Some(state) = connections.strangers.remove(&self.state.number) {
+        if let Some(state) = connections.unauthorized.remove(&self.state.number) {
             connections.authorized.insert(state.number, state);
         }
     }
@@ -318,13 +319,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn evicts_strangers_then_idle_clients_but_no_request() {
-        let limiter = ConnectionLimiter::evicting_strangers(2);
+    async fn evicts_unauthorized_then_idle_clients_but_no_request() {
+        let limiter = ConnectionLimiter::evicting_unauthorized(2);
         let idle = admitted(&limiter).await;
         idle.slot().authorize();
-        let stranger = admitted(&limiter).await;
+        let unauthorized = admitted(&limiter).await;
         let mut busy = Vec::new();
-        for victim in [stranger, idle] {
+        for victim in [unauthorized, idle] {
             let mut next = Box::pin(limiter.admit());
             assert!(next.as_mut().now_or_never().is_none() && is_evicted(&victim));
             drop(victim);

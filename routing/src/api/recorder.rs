@@ -119,7 +119,7 @@ impl Recorder {
         record.reason = Some(route.reason.as_str().into());
         record.candidates = std::mem::take(&mut route.estimates);
         self.evidence = route.evidence.take();
-        self.is_inference |= route.subject.is_inference;
+        self.is_inference |= route.summary.is_inference;
         if let Some(evidence) = &self.evidence {
             record.prompt_tokens = Some(route.prompt_tokens);
             record.predicted_tokens = Some(route.cached_tokens);

@@ -39,11 +39,11 @@ pub(crate) struct Addresses {
     config: Arc<EngineConfig>,
     index: ReadIndex,
     hosts: Hosts,
-    known: Mutex<Known>,
+    known: Mutex<Entries>,
 }
 
 #[derive(Default)]
-struct Known {
+struct Entries {
     /// Addresses in the operator's pools, and their [`identity`].
     listed: HashSet<SocketAddr>,
     listed_identities: HashSet<SocketAddr>,

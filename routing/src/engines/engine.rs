@@ -117,7 +117,7 @@ enum RankNumbers {
 
 /// The summary of an engine's health that routing uses.
 #[derive(Copy, Clone, Debug)]
-pub(crate) struct Standing {
+pub(crate) struct EngineView {
     pub(crate) condition: Condition,
     pub(crate) failures: Failures,
     pub(crate) service: Service,
@@ -211,13 +211,13 @@ impl Engine {
     }
 
     /// The condition of the engine or of one of its ranks, and the engine's recent failures.
-    pub(crate) fn standing(&self, rank: Option<u32>, now: Instant) -> Standing {
+    pub(crate) fn view(&self, rank: Option<u32>, now: Instant) -> EngineView {
         let state = self.state.lock();
         let condition = match state.health.condition() {
             Condition::Healthy if rank.is_some_and(|rank| state.load.is_stalled(rank)) => Condition::NoProgress,
             condition => condition,
         };
-        Standing { condition, failures: state.outcomes.failures(self.age_us(now)), service: state.service }
+        EngineView { condition, failures: state.outcomes.failures(self.age_us(now)), service: state.service }
     }
 
     /// Records that the engine has computed the prompt of a request.
@@ -357,11 +357,11 @@ impl Engine {
     }
 
     /// Records a fault that another node has found, and has the engine probed at once.
-    pub(crate) fn hear_fault(&self, fault: &live::Health) {
+    pub(crate) fn record_peer_fault(&self, fault: &live::Health) {
         let Some(condition) = Condition::SHARED.into_iter().find(|one| one.as_str() == fault.condition) else { return };
         self.update(|state| {
             if state.health.condition() != condition {
-                state.health.record_hearsay(condition, Instant::now());
+                state.health.record_peer_fault(condition, Instant::now());
                 state.shared_condition = state.health.condition();
                 state.probed_at = None;
             }

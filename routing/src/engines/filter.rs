@@ -238,15 +238,15 @@ impl Filters {
         let now = Instant::now();
         let mut all = Vec::with_capacity(replicas.len());
         for replica in replicas.iter().filter(|replica| has_role(replica, phase)) {
-            let standing = replica.engine.standing(replica.rank, now);
-            if !standing.service.allows_requests(self.now_us) {
+            let view = replica.engine.view(replica.rank, now);
+            if !view.service.allows_requests(self.now_us) {
                 continue;
             }
-            let mut confidence = self.confidence(replica, standing.condition);
-            if standing.service != Service::Active && !self.ignores_drains {
+            let mut confidence = self.confidence(replica, view.condition);
+            if view.service != Service::Active && !self.ignores_drains {
                 confidence = confidence.max(Confidence::Possible);
             }
-            all.push((confidence, standing.failures, replica));
+            all.push((confidence, view.failures, replica));
         }
         let working = all.iter().filter(|(confidence, ..)| *confidence == Confidence::Works);
         let limit = Failures::limit(working.map(|(_, failures, _)| *failures));

@@ -226,7 +226,7 @@ impl Health {
 
     /// Records a fault that a peer has detected. An ejection is adopted, since only the peer may have seen requests
     /// fail. A fault that probes can detect applies only until this node has its own probe result.
-    pub(crate) fn record_hearsay(&mut self, fault: Condition, now: Instant) {
+    pub(crate) fn record_peer_fault(&mut self, fault: Condition, now: Instant) {
         if fault == Condition::Ejected {
             self.missing_passes = PASSES_TO_RETURN;
             self.ejected_at = Some(now);

@@ -47,7 +47,7 @@ impl<'a> Scope<'a> {
     }
 
     /// True if any replica holds a block.
-    pub(crate) fn is_held(self, index: &IndexView, hash: [u8; 8]) -> bool {
+    pub(crate) fn is_cached(self, index: &IndexView, hash: [u8; 8]) -> bool {
         let request = LookupRequest { prefix_hash: &hash, ..LookupRequest::default() };
         self.find(index, request, |holders| holders.iter().next().is_some())
     }
@@ -66,11 +66,11 @@ impl<'a> Scope<'a> {
 
     /// How many of the leading blocks that a replica holds are offloaded, to within [`GPU_ONLY_STRIDE`] blocks. Tiers
     /// evict the end of a prompt first, so the last block without a mark decides.
-    pub(crate) fn offloaded_blocks(self, index: &IndexView, replica: &str, held: &[u64]) -> usize {
+    pub(crate) fn offloaded_blocks(self, index: &IndexView, replica: &str, cached: &[u64]) -> usize {
         let stride = GPU_ONLY_STRIDE as usize;
-        let mut blocks = held.len();
-        for end in (1..=held.len() / stride).rev().map(|number| number * stride) {
-            if self.tier(index, replica, fingerprint::to_bytes(gpu_only_mark(held[end - 1]))).is_none() {
+        let mut blocks = cached.len();
+        for end in (1..=cached.len() / stride).rev().map(|number| number * stride) {
+            if self.tier(index, replica, fingerprint::to_bytes(gpu_only_mark(cached[end - 1]))).is_none() {
                 break;
             }
             blocks = end - stride;

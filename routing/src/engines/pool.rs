@@ -84,7 +84,7 @@ pub struct Replica {
     load: Option<LoadReport>,
     /// Tokens of its KV cache according to its reports, and the tokens that the index has for it in all tiers.
     gpu_tokens: Option<u64>,
-    held_tokens: u64,
+    indexed_tokens: u64,
 }
 
 /// A registration with the engine at its address.
@@ -168,7 +168,7 @@ impl Replica {
             last_report_us: 0,
             load: None,
             gpu_tokens: None,
-            held_tokens: 0,
+            indexed_tokens: 0,
         }
     }
 
@@ -202,7 +202,7 @@ impl Replica {
             Arc::new(Self {
                 load: loads.get(id.as_str()).map(|(load, _)| *load),
                 gpu_tokens: loads.get(id.as_str()).and_then(|(_, tokens)| *tokens),
-                held_tokens: entries.saturating_mul(info.block_tokens.into()),
+                indexed_tokens: entries.saturating_mul(info.block_tokens.into()),
                 id: id.into(),
                 key: key(&engine, info.rank),
                 slots: 0,
@@ -278,7 +278,7 @@ impl Replica {
     /// See [`capacity_tokens`]; 0 if the engine hasn't told the size of its cache.
     pub(crate) fn capacity_tokens(&self) -> u32 {
         let gpu_tokens = self.gpu_tokens.or_else(|| self.scraped_load()?.capacity_tokens);
-        gpu_tokens.map_or(0, |gpu| capacity_tokens(gpu, self.held_tokens))
+        gpu_tokens.map_or(0, |gpu| capacity_tokens(gpu, self.indexed_tokens))
     }
 
     /// The replica's load according to the metrics that this node has read.

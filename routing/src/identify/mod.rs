@@ -44,7 +44,7 @@ type Key = (u64, Digest);
 
 /// The known length and blocks of one sequence.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Known {
+pub(crate) struct PromptBlocks {
     /// Hashes of its first blocks.
     pub(crate) blocks: Arc<[u64]>,
     /// Number of its tokens; estimated unless `is_complete`.
@@ -57,7 +57,7 @@ pub(crate) struct Known {
     pub(crate) has_skipped_turns: bool,
 }
 
-impl Known {
+impl PromptBlocks {
     /// A sequence of which only the size of its text is known.
     pub(crate) fn of_size(bytes: usize) -> Self {
         Self { tokens: (bytes / BYTES_PER_TOKEN).min(MAX_ESTIMATE) as u32, ..Self::default() }
@@ -105,7 +105,7 @@ pub(crate) struct Tokenized {
 #[derive(Debug, Default)]
 pub(crate) struct Identified {
     /// One for each sequence.
-    pub(crate) sequences: Vec<Known>,
+    pub(crate) sequences: Vec<PromptBlocks>,
     /// The exact tokens of the first sequence, if they were found for this request.
     pub(crate) tokens: Option<Tokens>,
     /// Set if the prompt has one sequence, which was tokenized exactly.
@@ -321,7 +321,7 @@ impl Identifier {
 
 /// True if the index lacks at least half of a sequence's blocks. Tokenizing then costs little beside the prefill. It
 /// lets the ledger follow that prefill, and lets a subscriber that has missed events find the [`ancestors`] of blocks.
-fn is_mostly_lost(known: &Known, is_cached: impl Fn(u64) -> bool) -> bool {
+fn is_mostly_lost(known: &PromptBlocks, is_cached: impl Fn(u64) -> bool) -> bool {
     known.is_exact && known.blocks.get(known.blocks.len() / 2).is_some_and(|block| !is_cached(*block))
 }
 
@@ -336,7 +336,7 @@ fn remember(turns: &Turns, scope: u64, scheme: &BlockScheme, prompt: &Prompt, to
     let mut count = 0;
     let mut tokenized = None;
     for (sequence, tokens) in prompt.sequences.iter().zip(&tokens) {
-        let known = Known::of_tokens(tokens, scheme, &prompt.cache_salt, sequence.digests.end.bytes);
+        let known = PromptBlocks::of_tokens(tokens, scheme, &prompt.cache_salt, sequence.digests.end.bytes);
         bytes += sequence.digests.end.bytes;
         count += known.tokens as usize;
         let unchanged_tokens = turns.insert(scope, prompt, sequence, tokens, known.clone(), scheme.block_tokens);
@@ -346,7 +346,7 @@ fn remember(turns: &Turns, scope: u64, scheme: &BlockScheme, prompt: &Prompt, to
         sequences.push(known);
     }
     let others = prompt.sequences.iter().skip(tokens.len()).map(|sequence| sequence.digests.end.bytes);
-    sequences.extend(others.map(|size| Known::of_size(size * count * BYTES_PER_TOKEN / bytes.max(1))));
+    sequences.extend(others.map(|size| PromptBlocks::of_size(size * count * BYTES_PER_TOKEN / bytes.max(1))));
     let tokens = tokens.into_iter().next().filter(|first| first.is_exact);
     Identified { sequences, tokens, tokenized, rest: None }
 }

@@ -4,7 +4,7 @@
 //! A template may render the end of a prompt differently once an answer follows. The number of affected tokens is
 //! learned from tokenized turns. Nodes share the blocks and this number, since the next turn may arrive at any node.
 
-use crate::identify::{Key, Known, read_digest};
+use crate::identify::{Key, PromptBlocks, read_digest};
 use crate::outbox::Outbox;
 use crate::recent::Recent;
 use crate::request::prompt::{Content, Conversation, Digest, Digests, Prompt, Sequence, has_reasoning};
@@ -35,7 +35,7 @@ type TailKey = (Key, bool);
 
 /// What the tokenized turns reveal about a sequence.
 pub(super) struct Recognized {
-    pub(super) known: Known,
+    pub(super) known: PromptBlocks,
     /// True if `known` is as good for the choice as exact tokens.
     pub(super) is_enough: bool,
     /// True if the sequence should be tokenized for the sake of later turns.
@@ -49,7 +49,7 @@ pub(super) struct Recognized {
 impl Recognized {
     /// A sequence that continues no tokenized turn.
     pub(super) fn unknown(sequence: &Sequence) -> Self {
-        let known = Known::of_size(sequence.digests.end.bytes);
+        let known = PromptBlocks::of_size(sequence.digests.end.bytes);
         Self { known, is_enough: false, is_refresh_due: true, tokenized_bytes: None, skipped_turn_bytes: None }
     }
 }
@@ -57,7 +57,7 @@ impl Recognized {
 /// A tokenized sequence.
 struct Turn {
     whole: Digest,
-    known: Known,
+    known: PromptBlocks,
     /// Its last token ids; `None` if another node has tokenized it.
     last_ids: Option<Box<[u32]>>,
     /// True if the prompt ends where the answer begins, and is not truncated.
@@ -91,7 +91,7 @@ impl Turns {
     }
 
     /// Looks up the sequence with this [`last_key`].
-    pub(super) fn get(&self, key: &Key) -> Option<Known> {
+    pub(super) fn get(&self, key: &Key) -> Option<PromptBlocks> {
         self.turns.get(key).map(|turn| turn.known.clone())
     }
 
@@ -113,9 +113,9 @@ impl Turns {
         let before = &turn.known;
         let tail = tail_key.and_then(|key| self.tails.get(&key)?);
         let stable = before.tokens.saturating_sub(tail.unwrap_or(0)).checked_div(block_tokens).unwrap_or(0);
-        let sample_tokens = u64::from(before.tokens) + u64::from(Known::of_size(PRIOR_BYTES).tokens);
+        let sample_tokens = u64::from(before.tokens) + u64::from(PromptBlocks::of_size(PRIOR_BYTES).tokens);
         let new_tokens = sample_tokens * (end.bytes - bytes) as u64 / (bytes + PRIOR_BYTES) as u64;
-        let known = Known {
+        let known = PromptBlocks {
             blocks: before.blocks.get(..stable as usize).unwrap_or(&before.blocks).into(),
             tokens: before.tokens.saturating_add(new_tokens.min((end.bytes - bytes) as u64) as u32),
             is_complete: false,
@@ -140,7 +140,7 @@ impl Turns {
         prompt: &Prompt,
         sequence: &Sequence,
         tokens: &Tokens,
-        known: Known,
+        known: PromptBlocks,
         block_tokens: u32,
     ) -> Option<u32> {
         let previous = self.previous(scope, sequence);
@@ -194,7 +194,7 @@ impl Turns {
             return None;
         }
         let blocks = omitted.iter().chain(&message.blocks).copied().collect();
-        let known = Known {
+        let known = PromptBlocks {
             blocks,
             tokens: message.tokens,
             is_complete: message.complete,
@@ -251,7 +251,7 @@ impl Turn {
     }
 
     /// An upper bound of [`Turn::tail`] from the blocks alone, for a turn that another node has tokenized.
-    fn longest_tail(&self, next: &Known, block_tokens: u32) -> Option<u32> {
+    fn longest_tail(&self, next: &PromptBlocks, block_tokens: u32) -> Option<u32> {
         if !self.known.is_complete {
             return next.blocks.starts_with(&self.known.blocks).then_some(0);
         }
@@ -261,7 +261,7 @@ impl Turn {
     }
 
     /// Number of tokens at the end that the next turn doesn't have.
-    fn tail(&self, last_ids: &[u32], next: &Tokens, known: &Known, block_tokens: u32) -> Option<u32> {
+    fn tail(&self, last_ids: &[u32], next: &Tokens, known: &PromptBlocks, block_tokens: u32) -> Option<u32> {
         if !self.known.is_complete {
             return self.longest_tail(known, block_tokens);
         }
@@ -319,7 +319,7 @@ mod tests {
     /// Remembers a prompt as if each of its messages were one token and one block.
     fn remember(turns: &Turns, prompt: &Prompt) {
         let count = prompt.conversation().unwrap().messages().len() as u32;
-        let known = Known {
+        let known = PromptBlocks {
             blocks: (0..count.into()).collect(),
             tokens: count,
             is_complete: true,

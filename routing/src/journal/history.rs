@@ -71,7 +71,7 @@ pub(super) struct Estimates {
 }
 
 /// The longest prefix that a prompt shares with an earlier prompt.
-struct Known {
+struct SharedPrefix {
     prefixes: Vec<Prefix>,
     bytes: u32,
     tokens: u32,
@@ -81,7 +81,7 @@ struct Known {
     prompt_tokens: u32,
 }
 
-impl Known {
+impl SharedPrefix {
     /// The largest likely error of `tokens`.
     fn uncertain_tokens(&self) -> u32 {
         match self.prefixes.last() {
@@ -202,7 +202,7 @@ impl History {
         self.remember(record, evidence, &known);
     }
 
-    fn known(&self, record: &RequestRecord, evidence: &Evidence) -> Known {
+    fn known(&self, record: &RequestRecord, evidence: &Evidence) -> SharedPrefix {
         let outline = &evidence.outline;
         let sent_us = (record.start_us + record.wait_us()).saturating_sub(record.engine_us);
         let mut prefixes = Vec::new();
@@ -216,14 +216,14 @@ impl History {
         let prompt_tokens = record.prompt_tokens.unwrap_or(0);
         let counted = prefixes.last().map(|last| last.tokens).filter(|tokens| (1..=prompt_tokens).contains(tokens));
         let tokens = counted.unwrap_or_else(|| scale(prompt_tokens, bytes, prompt_bytes));
-        Known { prefixes, bytes, tokens, is_whole_prompt: counted.is_some(), prompt_bytes, prompt_tokens }
+        SharedPrefix { prefixes, bytes, tokens, is_whole_prompt: counted.is_some(), prompt_bytes, prompt_tokens }
     }
 
     /// Records a prompt, and returns the tokens of it that round-robin would have found cached.
     ///
     /// The estimate favors round-robin: simulated replicas evict only tokens that all real replicas have evicted, a
     /// pool has at most 64 replicas, and a replica with all known text is credited with the best real cache hit.
-    fn remember(&mut self, record: &RequestRecord, evidence: &Evidence, known: &Known) -> u32 {
+    fn remember(&mut self, record: &RequestRecord, evidence: &Evidence, known: &SharedPrefix) -> u32 {
         let outline = &evidence.outline;
         let cached = known.prompt_tokens.saturating_sub(record.computed_tokens());
         let tokens_of = |cause| record.computed.iter().find(|one| one.cause == cause).map_or(0, |one| one.tokens);
@@ -297,7 +297,7 @@ impl History {
     }
 
     /// The tokens from `start` to `end` that their replica would still have with twice its cache.
-    fn saved_by_twice_the_cache(&self, outline: &Outline, known: &Known, start: u32, end: u32) -> u32 {
+    fn saved_by_twice_the_cache(&self, outline: &Outline, known: &SharedPrefix, start: u32, end: u32) -> u32 {
         let mut kept = start;
         for (prefix, (_, bytes)) in known.prefixes.iter().zip(&outline.prefixes) {
             let position = known.tokens_at(*bytes).min(end);
@@ -310,7 +310,7 @@ impl History {
         kept - start
     }
 
-    fn eviction_time(&self, record: &RequestRecord, known: &Known) -> String {
+    fn eviction_time(&self, record: &RequestRecord, known: &SharedPrefix) -> String {
         let Some(last) = known.prefixes.last() else { return String::new() };
         let before = |time_us| format_us(record.start_us.saturating_sub(time_us));
         match self.caches.peek(&last.replica).and_then(|cache| cache.evicted_us(last.used_us)) {
@@ -346,7 +346,7 @@ impl EarlierHolders<'_> {
 }
 
 /// Leading tokens of a prompt that count as cached if the response doesn't state them.
-fn predicted_tokens(record: &RequestRecord, evidence: &Evidence, known: &Known) -> u32 {
+fn predicted_tokens(record: &RequestRecord, evidence: &Evidence, known: &SharedPrefix) -> u32 {
     let predicted = record.predicted_tokens.unwrap_or(0);
     // The router has only estimated the length of a previous turn that wasn't tokenized.
     let has_previous_turn = evidence.unhashed_part(predicted) > 0
@@ -370,19 +370,19 @@ fn unconfirmed_tokens(record: &RequestRecord, evidence: &Evidence, cached: u32) 
 }
 
 /// True if the previous turn went to another replica.
-fn has_moved(evidence: &Evidence, known: &Known) -> bool {
+fn has_moved(evidence: &Evidence, known: &SharedPrefix) -> bool {
     known.is_whole_prompt && known.prefixes.last().is_some_and(|last| last.replica != replica_hash(evidence))
 }
 
 /// Leading tokens of a prompt that its replica has computed so recently that their events may be on the way.
-fn unreported_tokens(record: &RequestRecord, evidence: &Evidence, known: &Known) -> u32 {
+fn unreported_tokens(record: &RequestRecord, evidence: &Evidence, known: &SharedPrefix) -> u32 {
     let Some(last) = known.prefixes.last() else { return 0 };
     let is_recent = record.start_us + record.queue_us < last.first_us + EVENT_DELAY_US;
     if evidence.is_exact && is_recent && last.replica == replica_hash(evidence) { known.tokens } else { 0 }
 }
 
 /// Leading tokens of a prompt that another replica had, if the chosen one was expected to have fewer.
-fn tokens_elsewhere(evidence: &Evidence, known: &Known) -> u32 {
+fn tokens_elsewhere(evidence: &Evidence, known: &SharedPrefix) -> u32 {
     if evidence.is_exact && evidence.unhashed_part(evidence.best_tokens) == 0 {
         return if evidence.best_tokens > evidence.chosen_tokens { evidence.best_tokens } else { 0 };
     }

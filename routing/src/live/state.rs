@@ -95,7 +95,7 @@ impl LiveState {
                 tenant()?.ledger.lock().merge_history(now_us(), &engine, history);
             }
             Kind::Heartbeat(heartbeat) => self.record_heartbeat(&heartbeat).then_some(())?,
-            Kind::Health(fault) => tenant()?.inventory.get(&fault.engine)?.hear_fault(&fault),
+            Kind::Health(fault) => tenant()?.inventory.get(&fault.engine)?.record_peer_fault(&fault),
             Kind::FailedDelivery(delivery) => {
                 let tenant = tenant()?;
                 tenant.failed_deliveries.record(delivery.fingerprint, &tenant.inventory.get(&delivery.engine)?);

@@ -252,9 +252,9 @@ fn rooms(
 
 /// Tokens that an engine can keep for conversations. Offloaded tokens are weighted by the time that loading saves over
 /// recomputing.
-pub fn capacity_tokens(gpu_tokens: u64, held_tokens: u64) -> u32 {
+pub fn capacity_tokens(gpu_tokens: u64, indexed_tokens: u64) -> u32 {
     const OFFLOADED_WORTH: f64 = 0.8;
-    (gpu_tokens as f64 + OFFLOADED_WORTH * held_tokens.saturating_sub(gpu_tokens) as f64) as u32
+    (gpu_tokens as f64 + OFFLOADED_WORTH * indexed_tokens.saturating_sub(gpu_tokens) as f64) as u32
 }
 
 #[cfg(test)]

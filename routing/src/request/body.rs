@@ -1,7 +1,7 @@
 //! Bodies of requests.
 
 use crate::keys::ClientId;
-use crate::request::memory::{BodyMemory, HeldBytes};
+use crate::request::memory::{BodyMemory, ReservedBytes};
 use crate::request::parse::{api_of_path, parse};
 use crate::request::prompt::Prompt;
 use axum::body::Body;
@@ -25,15 +25,15 @@ const STALL_LIMIT: Duration = Duration::from_secs(1);
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Longest body that is parsed on a thread that serves connections.
 const MAX_INLINE_BYTES: usize = 64 << 10;
-/// Size from which a body waits for its turn to be read, and its longest wait.
+/// Size from which a body waits for a permit to be read, and its longest wait.
 pub(crate) const LARGE_BYTES: usize = 1 << 20;
-const MAX_TURN_WAIT: Duration = Duration::from_secs(3);
+const MAX_PERMIT_WAIT: Duration = Duration::from_secs(3);
 
 /// Body of a request, as far as it was received. The pieces of a body that is too long, or for which there is no
 /// memory, are only kept to be sent on.
 #[derive(Debug)]
 pub struct RequestBody {
-    held: HeldBytes,
+    reserved: ReservedBytes,
     pieces: Vec<Bytes>,
     bytes: usize,
     is_readable: bool,
@@ -43,8 +43,8 @@ pub struct RequestBody {
 impl RequestBody {
     /// Creates an empty body that counts towards an account.
     pub(crate) fn new(memory: &BodyMemory, account: ClientId) -> Self {
-        let held = HeldBytes::new(memory.clone(), account);
-        Self { held, pieces: Vec::new(), bytes: 0, is_readable: true, started: Instant::now() }
+        let reserved = ReservedBytes::new(memory.clone(), account);
+        Self { reserved, pieces: Vec::new(), bytes: 0, is_readable: true, started: Instant::now() }
     }
 
     /// Receives a whole body, even if it is too long to be read, since some clients take an early answer for a failure.
@@ -68,25 +68,25 @@ impl RequestBody {
 
     /// Prepares to read a body of `bytes` bytes. A large body waits while its account has many other large bodies in
     /// flight. If the wait times out while those bodies hold memory, the request is routed without reading its body.
-    pub(crate) async fn wait_for_turn(&mut self, bytes: usize) {
+    pub(crate) async fn acquire_permit(&mut self, bytes: usize) {
         if bytes > MAX_BYTES {
             self.is_readable = false;
         } else if bytes >= LARGE_BYTES {
-            let turn = Box::pin(tokio::time::timeout(MAX_TURN_WAIT, self.held.wait_for_turn(bytes))).await;
-            self.is_readable = turn.is_ok() || !self.held.takes_most_turns();
+            let permit = Box::pin(tokio::time::timeout(MAX_PERMIT_WAIT, self.reserved.acquire_permit(bytes))).await;
+            self.is_readable = permit.is_ok() || !self.reserved.has_most_permits();
             self.started = Instant::now();
         }
     }
 
-    /// See [`HeldBytes::end_turn`].
-    pub(crate) fn end_turn(&self) {
-        self.held.end_turn();
+    /// See [`ReservedBytes::release_permit`].
+    pub(crate) fn release_permit(&self) {
+        self.reserved.release_permit();
     }
 
     /// Adds a piece. Returns false if the body can't be read for the choice.
     pub(crate) fn push(&mut self, piece: Bytes) -> bool {
         self.bytes += piece.len();
-        self.is_readable &= self.held.grow(piece.len().max(PIECE_BYTES)) && self.bytes <= MAX_BYTES;
+        self.is_readable &= self.reserved.grow(piece.len().max(PIECE_BYTES)) && self.bytes <= MAX_BYTES;
         self.pieces.push(if piece.len() < MIN_SHARED_BYTES { Bytes::copy_from_slice(&piece) } else { piece });
         self.is_readable
     }
@@ -96,7 +96,7 @@ impl RequestBody {
     pub(crate) async fn unless_stalled<T>(&mut self, next: impl Future<Output = T>) -> Option<T> {
         let stalled = async {
             tokio::time::sleep_until(self.started + STALL_LIMIT).await;
-            while !self.held.is_scarce() {
+            while !self.reserved.is_scarce() {
                 tokio::time::sleep(STALL_CHECK_INTERVAL).await;
             }
         };
@@ -114,24 +114,24 @@ impl RequestBody {
         self.is_readable
     }
 
-    /// The pieces that are held.
+    /// The pieces in memory.
     pub(crate) fn pieces(&self) -> &[Bytes] {
         &self.pieces
     }
 
     /// True if the memory for the bodies of the account is scarce.
     pub(crate) fn is_memory_scarce(&self) -> bool {
-        self.held.is_scarce()
+        self.reserved.is_scarce()
     }
 
     /// Returns the chunks and the memory charged for them.
-    pub(crate) fn into_pieces(self) -> (Vec<Bytes>, HeldBytes) {
-        (self.pieces, self.held)
+    pub(crate) fn into_pieces(self) -> (Vec<Bytes>, ReservedBytes) {
+        (self.pieces, self.reserved)
     }
 
     /// Removes all pieces, and gives their memory back.
     pub(crate) fn clear(&mut self) {
-        self.held.release();
+        self.reserved.release();
         self.pieces = Vec::new();
     }
 
@@ -151,14 +151,14 @@ impl RequestBody {
     /// Parses the body of a request to a path, which is empty if it is unknown. Returns `None` if the body is no JSON
     /// object, or can't be read.
     pub(crate) async fn parse(&self, path: &str) -> Option<Arc<Prompt>> {
-        let mut held = self.held.for_same_account();
+        let mut reserved = self.reserved.for_same_account();
         let needs_copy = self.pieces.len() > 1;
-        if needs_copy && !held.grow(self.bytes) {
+        if needs_copy && !reserved.grow(self.bytes) {
             return None;
         }
         let content = self.content()?;
         let api = api_of_path(path);
-        let parse = move || parse(content, api, Some(held)).map(Arc::new);
+        let parse = move || parse(content, api, Some(reserved)).map(Arc::new);
         match self.bytes <= MAX_INLINE_BYTES {
             true => parse(),
             false => environment::run_blocking(parse).await?,
@@ -201,11 +201,11 @@ mod tests {
     #[tokio::test]
     async fn bodies_of_one_tenant_leave_memory_for_others() {
         let memory = BodyMemory::new(256 << 20);
-        let held: Vec<_> = (0..32).map(|_| body(&memory, &[&vec![b' '; MAX_BYTES]])).collect();
+        let reserved: Vec<_> = (0..32).map(|_| body(&memory, &[&vec![b' '; MAX_BYTES]])).collect();
         let long: [&[u8]; 2] = [b"{\"model\": \"m\"}", &vec![b' '; MAX_BYTES * 3 / 4]];
         assert!(body(&memory, &long).parse("").await.is_none());
         assert!(body_of("b", &memory, &long).parse("").await.is_some());
-        drop(held);
+        drop(reserved);
         assert!(body(&memory, &long).parse("").await.is_some());
         assert_eq!(memory.used(), 0);
     }
@@ -226,12 +226,12 @@ mod tests {
         let memory = BodyMemory::new(MemoryLimits::new(256 << 20).body_bytes());
         let mut first = body(&memory, &[]);
         let mut second = body(&memory, &[]);
-        assert!(first.wait_for_turn(4 << 20).now_or_never().is_some());
-        assert!(second.wait_for_turn(4 << 10).now_or_never().is_some());
-        assert!(second.wait_for_turn(4 << 20).now_or_never().is_none());
-        assert!(body_of("b", &memory, &[]).wait_for_turn(4 << 20).now_or_never().is_some());
+        assert!(first.acquire_permit(4 << 20).now_or_never().is_some());
+        assert!(second.acquire_permit(4 << 10).now_or_never().is_some());
+        assert!(second.acquire_permit(4 << 20).now_or_never().is_none());
+        assert!(body_of("b", &memory, &[]).acquire_permit(4 << 20).now_or_never().is_some());
         drop(first);
-        assert!(second.wait_for_turn(4 << 20).now_or_never().is_some());
+        assert!(second.acquire_permit(4 << 20).now_or_never().is_some());
     }
 
     #[tokio::test(start_paused = true)]

@@ -47,18 +47,18 @@ impl BodyMemory {
 
 /// Bytes of an account that count until dropped.
 #[derive(Debug)]
-pub(crate) struct HeldBytes {
+pub(crate) struct ReservedBytes {
     memory: BodyMemory,
     account: ClientId,
     bytes: usize,
-    /// See [`HeldBytes::wait_for_turn`].
-    turn: Mutex<Option<OwnedSemaphorePermit>>,
+    /// See [`ReservedBytes::acquire_permit`].
+    permit: Mutex<Option<OwnedSemaphorePermit>>,
 }
 
-impl HeldBytes {
+impl ReservedBytes {
     /// Starts to count bytes of an account.
     pub(crate) fn new(memory: BodyMemory, account: ClientId) -> Self {
-        Self { memory, account, bytes: 0, turn: Mutex::default() }
+        Self { memory, account, bytes: 0, permit: Mutex::default() }
     }
 
     /// Starts to count other bytes of the same account.
@@ -75,20 +75,20 @@ impl HeldBytes {
     }
 
     /// Waits until few enough large bodies of the account are in memory. If all were read at once, none would fit.
-    pub(crate) async fn wait_for_turn(&mut self, bytes: usize) {
+    pub(crate) async fn acquire_permit(&mut self, bytes: usize) {
         let max_bytes = self.memory.0.max_bytes;
         let permits = u32::try_from(bytes.min(max_bytes / LARGE_SHARE)).unwrap_or(u32::MAX);
-        *self.turn.get_mut() = self.memory.large_bytes_of(self.account).acquire_many_owned(permits).await.ok();
+        *self.permit.get_mut() = self.memory.large_bytes_of(self.account).acquire_many_owned(permits).await.ok();
     }
 
     /// True if the account holds half of what its large bodies may.
-    pub(crate) fn takes_most_turns(&self) -> bool {
+    pub(crate) fn has_most_permits(&self) -> bool {
         self.memory.0.used.lock().held_by(&self.account) >= self.memory.0.max_bytes / LARGE_SHARE / 2
     }
 
     /// Lets the next large body be read.
-    pub(crate) fn end_turn(&self) {
-        self.turn.lock().take();
+    pub(crate) fn release_permit(&self) {
+        self.permit.lock().take();
     }
 
     /// Adds bytes. Returns false if the account may not hold that much.
@@ -110,11 +110,11 @@ impl HeldBytes {
         if self.bytes > 0 {
             self.memory.0.used.lock().remove(&self.account, std::mem::take(&mut self.bytes));
         }
-        self.turn.get_mut().take();
+        self.permit.get_mut().take();
     }
 }
 
-impl Drop for HeldBytes {
+impl Drop for ReservedBytes {
     fn drop(&mut self) {
         self.release();
     }

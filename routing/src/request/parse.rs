@@ -1,7 +1,7 @@
 //! Chooses the parser for a body, by the request's path or else by the body's shape.
 
 use crate::request::fields::{Fields, Invalid};
-use crate::request::memory::HeldBytes;
+use crate::request::memory::ReservedBytes;
 use crate::request::prompt::{Api, Content, Digests, Prompt, Sequence, Truncation};
 use crate::request::{cache_options, chat, completions, messages, responses};
 use bytes::Bytes;
@@ -34,7 +34,7 @@ pub(crate) fn api_of_path(path: &str) -> Api {
 }
 
 /// Parses a body. Returns `None` if the body is not a JSON object. An unrecognized object yields [`Api::Unknown`].
-pub(crate) fn parse(body: Bytes, api: Api, memory: Option<HeldBytes>) -> Option<Prompt> {
+pub(crate) fn parse(body: Bytes, api: Api, memory: Option<ReservedBytes>) -> Option<Prompt> {
     let mut fields = Fields::new(&body, memory)?;
     let mut prompt = Prompt {
         api,

@@ -1,6 +1,6 @@
 //! The API-independent representation of a request's prompt.
 
-use crate::request::memory::HeldBytes;
+use crate::request::memory::ReservedBytes;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -85,7 +85,7 @@ pub(crate) struct Prompt {
     /// The unchanged body.
     pub(crate) body: Bytes,
     /// Memory that is reserved for this prompt.
-    pub(crate) memory: Option<HeldBytes>,
+    pub(crate) memory: Option<ReservedBytes>,
 }
 
 /// One sequence of tokens.

@@ -3,7 +3,7 @@
 use crate::accuracy::Comparison;
 use crate::engines::filter::{Confidence, Filters, Replicas, Subset};
 use crate::engines::large_pool::PoolKey;
-use crate::identify::{Identified, Known, Need};
+use crate::identify::{Identified, Need, PromptBlocks};
 use crate::journal::{Evidence, Outline, bounded};
 use crate::metrics::{InFlight, TokenKind};
 use crate::pick::{Claim, Order, Progress, Request};
@@ -11,11 +11,11 @@ use crate::request::parse::api_of_path;
 use crate::request::prompt::{Digests, MAX_PROMPTS, Prompt};
 use crate::router::Router;
 use crate::router::exact_tokens::{assign_when_tokenized, keep_for_slices};
-use crate::router::held::Held;
 use crate::router::members::members;
+use crate::router::queued::Queued;
 use crate::router::request::{EngineIds, Frontend, RouteRequest, is_inference_path};
 use crate::router::resolve::Resolved;
-use crate::router::route::{Route, Subject};
+use crate::router::route::{RequestSummary, Route};
 use crate::router::schedule::order_of;
 use crate::router::select::{Candidates, Matches};
 use crate::router::serving::{may_serve, serving};
@@ -36,7 +36,7 @@ const ESTIMATE_MARGIN: f64 = 1.25;
 /// One attempt to choose an engine for a request.
 #[derive(Copy, Clone)]
 struct Round {
-    /// Time for which this node has held the request.
+    /// Time for which this node has queued the request.
     waited: Duration,
     /// True if admission control has already queued the request. Engines are not queried for it again.
     is_repeated: bool,
@@ -70,13 +70,13 @@ impl Router {
         if request.is_dry_run {
             route.assigned.update(&Progress::Rejected);
         }
-        route.subject = Subject { slice_tokens: route.subject.slice_tokens.take(), ..subject(resolved) };
+        route.summary = RequestSummary { slice_tokens: route.summary.slice_tokens.take(), ..summary(resolved) };
         Ok(route)
     }
 
     /// The other replicas that aren't excluded and may serve the request of a route, with at least this confidence.
     pub(crate) fn alternatives(&self, route: &Route, excluded: &EngineIds, worst: Confidence) -> Replicas {
-        let Subject { pool, model, .. } = &route.subject;
+        let RequestSummary { pool, model, .. } = &route.summary;
         let Ok(mut replicas) = may_serve(route.tenant(), pool.as_deref(), model) else { return Replicas::new() };
         replicas
             .retain(|replica| replica.engine.id != route.replica.engine.id && !excluded.contains(&replica.engine.id));
@@ -92,15 +92,15 @@ impl Router {
     /// Asks for an engine until one has room, if this node holds the request.
     async fn wait_for_room(&self, resolved: &Resolved<'_>) -> Result<Route, NoRoute> {
         let request = resolved.request;
-        let mut held: Option<(Held<'_>, InFlight)> = None;
+        let mut queued: Option<(Queued<'_>, InFlight)> = None;
         // A gateway is told the timeout once, so a reload must not extend the wait.
         let mut first_settings = None;
-        let is_deferred = matches!(request.holder, Holder::Caller)
+        let is_polling = matches!(request.holder, Holder::Caller)
             && !self.admission().pools.is_empty()
-            && self.waiting.is_deferred(resolved.fingerprint());
+            && self.waiting.is_polling(resolved.fingerprint());
         loop {
-            let waited = held.as_ref().map(|(held, _)| held.since.elapsed()).unwrap_or_default();
-            let round = Round { waited, is_repeated: is_deferred || held.is_some() };
+            let waited = queued.as_ref().map(|(queued, _)| queued.since.elapsed()).unwrap_or_default();
+            let round = Round { waited, is_repeated: is_polling || queued.is_some() };
             let wait = match self.choose_or_guess(resolved, round).await {
                 Err(NoRoute::Wait(wait)) if !request.is_dry_run => wait,
                 route => {
@@ -120,18 +120,18 @@ impl Router {
                 Holder::Proxy(_) => {}
                 Holder::Picker(began, _) => began.notify_one(),
                 Holder::Caller => {
-                    self.waiting.defer(resolved.fingerprint());
+                    self.waiting.expect_poll(resolved.fingerprint());
                     return Err(NoRoute::Wait(wait));
                 }
             }
-            let (held, _) = held.get_or_insert_with(|| {
-                request.body.end_turn();
+            let (queued, _) = queued.get_or_insert_with(|| {
+                request.body.release_permit();
                 self.metrics.waits.inc();
-                (self.waiting.hold(request.client.id, resolved.held_bytes()), InFlight::new(&self.metrics.waiting))
+                (self.waiting.enqueue(request.client.id, resolved.memory_bytes()), InFlight::new(&self.metrics.waiting))
             });
             tokio::select! {
                 biased;
-                () = held.refusal.cancelled() => return Err(Reason::Overloaded.into()),
+                () = queued.refusal.cancelled() => return Err(Reason::Overloaded.into()),
                 () = admission.stopping.cancelled() => {}
                 () = tokio::time::sleep(Duration::from_micros(wait.retry_us).min(left)) => {}
             }
@@ -329,7 +329,7 @@ impl Router {
             if tokens.is_none() {
                 tokens = Box::pin(self.tokens_of_long_prefill(resolved, candidates, &route, rest)).await;
             }
-            route.subject.slice_tokens = tokens.and_then(|tokens| keep_for_slices(resolved, tokens));
+            route.summary.slice_tokens = tokens.and_then(|tokens| keep_for_slices(resolved, tokens));
         }
         Ok(route)
     }
@@ -361,12 +361,12 @@ impl Router {
         round: Round,
     ) -> Result<Route, NoRoute> {
         let request = resolved.request;
-        let unknown = [Matches::none(Known::of_size(request.size()))];
+        let unknown = [Matches::none(PromptBlocks::of_size(request.size()))];
         let mut wanted = Request { conversation: environment::random(), ..Request::default() };
         let has_admission = self.admission().applies_to(resolved.pool_name());
         if has_admission && resolved.may_generate() && reason != Reason::NoHealthyEngine && !resolved.is_key_doubtful {
             let bytes = if request.is_size_known { request.size() } else { usize::MAX };
-            let demand = Demand::of_size(Known::of_size(bytes).tokens, resolved.fingerprint());
+            let demand = Demand::of_size(PromptBlocks::of_size(bytes).tokens, resolved.fingerprint());
             wanted.claim = self.claim(resolved, candidates, demand, round);
         }
         let route = self.select(resolved, candidates, &unknown, wanted).await?;
@@ -465,11 +465,11 @@ impl Router {
 }
 
 /// Extracts the request data that outlives the parsed prompt.
-fn subject(resolved: Resolved<'_>) -> Subject {
+fn summary(resolved: Resolved<'_>) -> RequestSummary {
     let request = resolved.request;
     let prompt = resolved.prompt.as_deref();
     let has_sequences = prompt.is_some_and(|prompt| !prompt.sequences.is_empty());
-    Subject {
+    RequestSummary {
         api: prompt.map(|prompt| prompt.api).filter(|_| has_sequences).unwrap_or_else(|| api_of_path(request.path)),
         has_body: request.size() > 0,
         may_have_request_id: request.size() > 0 && prompt.is_none_or(|prompt| prompt.has_request_id),
@@ -486,26 +486,26 @@ fn subject(resolved: Resolved<'_>) -> Subject {
 }
 
 /// The room that a prompt needs. `digests` are those of its first sequence.
-fn demand(resolved: &Resolved<'_>, digests: &Digests, sequences: &[Known]) -> Demand {
+fn demand(resolved: &Resolved<'_>, digests: &Digests, sequences: &[PromptBlocks]) -> Demand {
     let [known] = sequences else {
         return Demand::of_size(total_tokens(sequences, resolved.request.size()), resolved.fingerprint());
     };
     let mut tokens = known.tokens;
     if !known.is_complete && digests.option_bytes > 0 {
-        tokens = tokens.max(Known::of_size(digests.end.bytes + digests.option_bytes).tokens);
+        tokens = tokens.max(PromptBlocks::of_size(digests.end.bytes + digests.option_bytes).tokens);
     }
     Demand::of_prompt(digests, tokens)
 }
 
 /// Tokens of all sequences of a prompt whose body has this size.
-fn total_tokens(sequences: &[Known], body_bytes: usize) -> u32 {
+fn total_tokens(sequences: &[PromptBlocks], body_bytes: usize) -> u32 {
     let sum = sequences.iter().fold(0, |sum: u32, known| sum.saturating_add(known.tokens));
     let may_have_more = sequences.len() == MAX_PROMPTS;
-    if may_have_more { sum.max(Known::of_size(body_bytes).tokens) } else { sum }
+    if may_have_more { sum.max(PromptBlocks::of_size(body_bytes).tokens) } else { sum }
 }
 
 /// Context length that the longest sequence of a prompt needs, with one token of its answer.
-fn needed_context(sequences: &[Known]) -> u64 {
+fn needed_context(sequences: &[PromptBlocks]) -> u64 {
     let mut longest = 0;
     for known in sequences {
         let margin = if known.is_complete { 1.0 } else { ESTIMATE_MARGIN };
@@ -517,7 +517,7 @@ fn needed_context(sequences: &[Known]) -> u64 {
 /// Tokens of the tools and the system prompt if a prompt is the first turn of an agent, and else 0. A request with
 /// tools is all but certain to have further turns, whereas a system prompt alone may be a document that is asked about
 /// once.
-fn system_prompt_tokens(prompt: &Prompt, known: &Known) -> u32 {
+fn system_prompt_tokens(prompt: &Prompt, known: &PromptBlocks) -> u32 {
     let Some(chat) = prompt.conversation() else { return 0 };
     let Some(sequence) = prompt.sequences.first() else { return 0 };
     let Some(tools) = &chat.tools else { return 0 };

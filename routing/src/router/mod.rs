@@ -14,8 +14,8 @@
 
 mod choose;
 mod exact_tokens;
-mod held;
 mod members;
+mod queued;
 pub(crate) mod report;
 pub(crate) mod request;
 pub(crate) mod resolve;
@@ -38,7 +38,7 @@ use crate::engines::pool::Replica;
 use crate::engines::registry::PoolRegistry;
 use crate::engines::tenant::Tenant;
 use crate::identify::ancestors::ancestors;
-use crate::identify::{Identifier, Known};
+use crate::identify::{Identifier, PromptBlocks};
 use crate::journal::{Journal, JournalConfig};
 use crate::keys::ClientId;
 use crate::live::{Live, LiveState};
@@ -56,11 +56,11 @@ use crate::tokenize::tokens::Tokens;
 use crate::tokenize::{PromptTokenizer, TokenLimits};
 use crate::{Freshness, IndexView, ReadIndex, Reason};
 use arc_swap::{ArcSwap, Guard};
-use held::WaitingRequests;
 use members::members;
 use parking_lot::Mutex;
 use prefixd_net::environment;
 use prefixd_proto::engine::{Ancestors, FindAncestorsRequest, FindAncestorsResponse, Orphan};
+use queued::WaitingRequests;
 use route::Route;
 use select::Candidates;
 use std::fmt;
@@ -255,7 +255,8 @@ impl Router {
         let matches = match (request.token_ids, request.prefix_hash) {
             ([], Some((hash, tokens))) => candidates.matches_of_hash(&index, hash, tokens),
             (ids, _) => {
-                let known = Known::of_tokens(&Tokens::exact(ids.into()), &candidates.scheme, request.cache_salt, 0);
+                let known =
+                    PromptBlocks::of_tokens(&Tokens::exact(ids.into()), &candidates.scheme, request.cache_salt, 0);
                 candidates.add_holders(&index, &known, placements);
                 candidates.matches(&index, known, placements)
             }

@@ -64,7 +64,7 @@ pub(crate) struct RouteRequest<'a> {
     pub(crate) authorization: Option<&'a Arc<str>>,
     /// True if the caller wants the token ids of the whole prompt, and waits for them.
     pub(crate) wants_token_ids: bool,
-    /// True if no engine will get the request. It is then neither counted, remembered nor held.
+    /// True if no engine will get the request. It is then neither counted, remembered nor queued.
     pub(crate) is_dry_run: bool,
     /// True if the engine that generates the answer must also compute the prompt.
     pub(crate) is_single_step: bool,

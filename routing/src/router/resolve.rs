@@ -10,7 +10,7 @@ use crate::engines::pool::Replica;
 use crate::engines::responses;
 use crate::engines::service::Service;
 use crate::engines::tenant::Tenant;
-use crate::request::memory::HeldBytes;
+use crate::request::memory::ReservedBytes;
 use crate::request::model_field::{find_model, model_in_query};
 use crate::request::parse::api_of_path;
 use crate::request::prompt::{Api, Prompt};
@@ -101,9 +101,9 @@ impl<'a> Resolved<'a> {
     }
 
     /// Memory of the body and the prompt.
-    pub(super) fn held_bytes(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         let parsed = self.prompt.as_ref().and_then(|prompt| prompt.memory.as_ref());
-        self.request.body.len() + parsed.map_or(0, HeldBytes::bytes)
+        self.request.body.len() + parsed.map_or(0, ReservedBytes::bytes)
     }
 
     /// True if the request may make an engine generate text, whether or not its prompt was understood.

@@ -64,7 +64,7 @@ pub struct Route {
     pub has_exact_length: bool,
     /// The engine's token ids of the whole prompt, if the caller wants them and they are known.
     pub token_ids: Option<Arc<[u32]>>,
-    pub(crate) subject: Subject,
+    pub(crate) summary: RequestSummary,
     /// Set if the shortest prefill goes first.
     pub(crate) schedule: Option<Schedule>,
     /// Set if the replica is to pull a part of `cached_tokens` from a peer.
@@ -105,7 +105,7 @@ pub(crate) struct PlannedPull {
 }
 
 /// The request that a route belongs to. This data outlives the parsed prompt, whose memory other requests need.
-pub(crate) struct Subject {
+pub(crate) struct RequestSummary {
     /// `None` for the default pool.
     pub(crate) pool: Option<String>,
     /// Model or adapter; empty if the request is not known to name one.
@@ -129,7 +129,7 @@ pub(crate) struct Subject {
     pub(crate) fingerprint: u64,
 }
 
-impl Default for Subject {
+impl Default for RequestSummary {
     fn default() -> Self {
         Self {
             pool: None,

@@ -11,12 +11,12 @@ use crate::engines::pool::{RegisteredModel, Replica};
 use crate::engines::service::Service;
 use crate::engines::tenant::Tenant;
 use crate::identify::blocks::BlockScheme;
-use crate::identify::{Known, PreviousTurn};
+use crate::identify::{PreviousTurn, PromptBlocks};
 use crate::live::Chosen;
 use crate::pick::{Candidate, HOST_LOAD_SHARE, HashedPrefix, Order, PrefixKind, Request, Role, Slots};
 use crate::request::prompt::{Checkpoint, Digests, MAX_PROMPTS, Prompt};
 use crate::router::members::engines_of;
-use crate::router::route::{Route, Subject};
+use crate::router::route::{RequestSummary, Route};
 use crate::tokenize::Target;
 use crate::{IndexView, Reason};
 use prefixd_index::fingerprint;
@@ -55,7 +55,7 @@ pub(super) struct Candidates {
 
 /// Who has one sequence of a prompt.
 pub(super) struct Matches {
-    known: Known,
+    known: PromptBlocks,
     /// Each candidate's match in the index.
     runs: Vec<InIndex>,
     /// The most blocks that any replica of the model has.
@@ -69,11 +69,11 @@ pub(super) struct Matches {
 
 impl Matches {
     /// A sequence that no engine finds in its cache.
-    pub(super) fn none(known: Known) -> Self {
-        Self::new(Known { blocks: Arc::default(), ..known }, Vec::new(), 0, Vec::new())
+    pub(super) fn none(known: PromptBlocks) -> Self {
+        Self::new(PromptBlocks { blocks: Arc::default(), ..known }, Vec::new(), 0, Vec::new())
     }
 
-    fn new(known: Known, runs: Vec<InIndex>, best_blocks: u32, placements: Vec<(Arc<str>, f64)>) -> Self {
+    fn new(known: PromptBlocks, runs: Vec<InIndex>, best_blocks: u32, placements: Vec<(Arc<str>, f64)>) -> Self {
         Self { known, runs, best_blocks, digest_prefixes: Arc::default(), placements }
     }
 
@@ -208,7 +208,7 @@ impl Candidates {
     pub(super) fn add_holders(
         &mut self,
         index: &IndexView,
-        known: &Known,
+        known: &PromptBlocks,
         placements: impl FnOnce() -> Vec<(Arc<str>, f64)>,
     ) {
         let Some(large) = &self.large else { return };
@@ -321,7 +321,7 @@ impl Candidates {
 
     /// False if the index shows that no replica has a block.
     pub(super) fn may_be_cached(&self, index: &IndexView, block: u64) -> bool {
-        self.scope().is_some_and(|scope| scope.is_held(index, fingerprint::to_bytes(block)))
+        self.scope().is_some_and(|scope| scope.is_cached(index, fingerprint::to_bytes(block)))
             || self.all().any(|replica| !self.is_reported(replica))
     }
 
@@ -335,7 +335,7 @@ impl Candidates {
     pub(super) fn matches(
         &self,
         index: &IndexView,
-        known: Known,
+        known: PromptBlocks,
         placements: impl FnOnce() -> Vec<(Arc<str>, f64)>,
     ) -> Matches {
         // An engine always computes the last token.
@@ -363,7 +363,7 @@ impl Candidates {
     pub(super) fn matches_of_hash(&mut self, index: &IndexView, hash: u64, tokens: u32) -> Matches {
         self.scheme.block_tokens = tokens;
         let known =
-            Known { blocks: [hash].into(), tokens, is_complete: true, is_exact: true, has_skipped_turns: false };
+            PromptBlocks { blocks: [hash].into(), tokens, is_complete: true, is_exact: true, has_skipped_turns: false };
         self.add_holders(index, &known, Vec::new);
         let (runs, best_blocks) = self.runs_in_index(index, &[fingerprint::to_bytes(hash)]);
         Matches::new(known, runs, best_blocks, Vec::new())
@@ -444,7 +444,7 @@ impl Candidates {
             has_exact_length: sequences.len() < MAX_PROMPTS
                 && sequences.iter().all(|one| one.known.is_exact && one.known.is_complete),
             token_ids: None,
-            subject: Subject::default(),
+            summary: RequestSummary::default(),
             assigned,
             estimates,
             best_candidate_tokens: 0,
@@ -512,15 +512,15 @@ impl Candidates {
     /// Each candidate's match for a chain, and the longest match of any replica in blocks.
     fn runs_in_index(&self, index: &IndexView, hashes: &[[u8; 8]]) -> (Vec<InIndex>, u32) {
         let Some(scope) = self.scope() else { return (Vec::new(), 0) };
-        let mut held = Vec::new();
+        let mut cached = Vec::new();
         let best_blocks = scope.holders(index, hashes, |holders| {
             for replica in self.all() {
-                held.push(holders.get(&replica.id).filter(|_| self.is_of_model(replica)).unwrap_or_default());
+                cached.push(holders.get(&replica.id).filter(|_| self.is_of_model(replica)).unwrap_or_default());
             }
             holders.iter().map(|(_, run)| run.blocks).max().unwrap_or(0)
         });
-        let mut runs = Vec::with_capacity(held.len());
-        for (replica, run) in self.all().zip(held) {
+        let mut runs = Vec::with_capacity(cached.len());
+        for (replica, run) in self.all().zip(cached) {
             runs.push(InIndex { blocks: run.blocks, load_blocks: scope.load_blocks(index, &replica.id, hashes, run) });
         }
         (runs, best_blocks)

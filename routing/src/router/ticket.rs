@@ -77,15 +77,15 @@ enum State {
 impl Router {
     /// Starts to observe the delivery of a request. `authorization` is the client's header.
     pub(crate) fn ticket(&self, route: &mut Route, authorization: Option<Arc<str>>, observer: Observer) -> Ticket {
-        let subject = &route.subject;
+        let summary = &route.summary;
         let first = if observer == Observer::Proxy { route.computing() } else { &route.replica };
         let engine = Arc::clone(&first.engine);
-        let model = Some(Arc::clone(&subject.model)).filter(|model| !model.is_empty());
+        let model = Some(Arc::clone(&summary.model)).filter(|model| !model.is_empty());
         let caller = Caller { authorization, model };
         let sent_at = Instant::now();
-        let is_alone = subject.is_inference && engine.health().open_request(&caller, sent_at);
+        let is_alone = summary.is_inference && engine.health().open_request(&caller, sent_at);
         let is_timed = is_alone && route.pull.is_none();
-        let needs_slot = subject.is_inference && route.replica.slots > 0;
+        let needs_slot = summary.is_inference && route.replica.slots > 0;
         let queue_number = needs_slot.then(|| engine.slot_queue.lock().push());
         route.assigned.update(&Progress::Tracked);
         Ticket {
@@ -95,9 +95,9 @@ impl Router {
             author: None,
             observer,
             is_relayed: false,
-            api: subject.api,
-            is_inference: subject.is_inference,
-            is_open: subject.is_inference,
+            api: summary.api,
+            is_inference: summary.is_inference,
+            is_open: summary.is_inference,
             queue_number,
             timed_tokens: is_timed.then(|| route.prompt_tokens.saturating_sub(route.cached_tokens)),
             placements: route.placements.take(),

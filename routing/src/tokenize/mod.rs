@@ -119,7 +119,7 @@ impl PromptTokenizer {
     /// Records that the node has started in front of engines that were already in use.
     ///
     /// Their clients return all at once, and only the tokens tell which engine has each conversation. So for a while,
-    /// prompts above [`TokenLimits::max_concurrent`] wait for their turn instead of being routed by load.
+    /// prompts above [`TokenLimits::max_concurrent`] are queued instead of being routed by load.
     pub fn record_restart(&self) {
         self.restarted_at.get_or_init(Instant::now);
     }

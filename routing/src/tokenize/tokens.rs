@@ -1,6 +1,6 @@
 //! The tokens of one sequence.
 
-use crate::request::memory::HeldBytes;
+use crate::request::memory::ReservedBytes;
 use crate::request::prompt::Truncation;
 use std::sync::Arc;
 
@@ -58,5 +58,5 @@ impl Tokens {
 /// The token ids from which the slices of a prompt are cut.
 pub(crate) struct SliceTokens {
     pub(crate) ids: Arc<[u32]>,
-    pub(crate) _memory: HeldBytes,
+    pub(crate) _memory: ReservedBytes,
 }

@@ -29,8 +29,8 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Admitted {
     texts: CallerUsage<Arc<str>>,
-    /// Lets each tenant wait for a thread with as many texts as there are threads, so that others soon get their turn.
-    turns: HashMap<Arc<str>, Arc<Semaphore>>,
+    /// Lets each tenant wait for a thread with as many texts as there are threads, so that no tenant starves others.
+    permits: HashMap<Arc<str>, Arc<Semaphore>>,
 }
 
 /// A permit to process one text. It is released when it is dropped or its work ends.
@@ -38,7 +38,7 @@ struct Admitted {
 pub struct Slot {
     shared: Arc<Shared>,
     tenant: Arc<str>,
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 impl TextWorkers {
@@ -65,9 +65,11 @@ impl TextWorkers {
         if !admitted.texts.add_within_share(&tenant, 1, self.0.max_texts) {
             return None;
         }
-        let turns =
-            admitted.turns.entry(Arc::clone(&tenant)).or_insert_with(|| Arc::new(Semaphore::new(self.0.thread_count)));
-        Some(Slot { shared: Arc::clone(&self.0), tenant, turns: Arc::clone(turns) })
+        let permits = admitted
+            .permits
+            .entry(Arc::clone(&tenant))
+            .or_insert_with(|| Arc::new(Semaphore::new(self.0.thread_count)));
+        Some(Slot { shared: Arc::clone(&self.0), tenant, permits: Arc::clone(permits) })
     }
 
     /// Waits until a text is admitted. The caller must limit the wait.
@@ -85,10 +87,10 @@ impl TextWorkers {
 impl Slot {
     /// Waits for a thread and runs `work` there, to its end even if the caller goes away. Returns `None` if it panics.
     pub async fn run<R: Send + 'static>(self, work: impl FnOnce() -> R + Send + 'static) -> Option<R> {
-        let turn = Arc::clone(&self.turns).acquire_owned().await.ok()?;
+        let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
         let thread = Arc::clone(&self.shared.threads).acquire_owned().await.ok()?;
         let work = move || {
-            let _held = (thread, turn, self);
+            let _guards = (thread, permit, self);
             work()
         };
         environment::run_blocking(work).await
@@ -100,7 +102,7 @@ impl Drop for Slot {
         let mut admitted = self.shared.admitted.lock();
         admitted.texts.remove(&self.tenant, 1);
         if admitted.texts.held_by(&self.tenant) == 0 {
-            admitted.turns.remove(&self.tenant);
+            admitted.permits.remove(&self.tenant);
         }
         drop(admitted);
         self.shared.released.notify_waiters();

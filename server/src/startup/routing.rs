@@ -380,7 +380,7 @@ pub(crate) async fn start(
         let incoming = tls::incoming_balanced(
             accepting.listener(listener),
             credentials.grpc.as_ref().map(PortCertificates::http2_tls),
-            ConnectionLimiter::evicting_strangers(max_connections),
+            ConnectionLimiter::evicting_unauthorized(max_connections),
             &handles,
         )?;
         for (incoming, runtime) in incoming.into_iter().zip(&handles) {
@@ -403,7 +403,7 @@ pub(crate) async fn start(
         let incoming = tls::incoming_balanced(
             accepting.listener(listener),
             tls,
-            ConnectionLimiter::evicting_strangers(max_connections),
+            ConnectionLimiter::evicting_unauthorized(max_connections),
             &handles,
         )?;
         for (incoming, runtime) in incoming.into_iter().zip(&handles) {

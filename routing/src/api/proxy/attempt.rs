@@ -1,12 +1,12 @@
 //! Sends a request to one engine, and observes the response until it is known to succeed or fail.
 
-use crate::api::proxy::beginning::{Begun, Preamble};
 use crate::api::proxy::deferred::{DeferredPrompt, SentAhead, deferring_schedule};
 use crate::api::proxy::error::ProxyError;
 use crate::api::proxy::exchange::{Delivery, Exchange};
 use crate::api::proxy::prepare::{Transfer, Upstream, prepare};
 use crate::api::proxy::pull::PullOutcome;
 use crate::api::proxy::relay::HEALTH_INTERVAL;
+use crate::api::proxy::response_start::{Preamble, ResponseStart};
 use crate::api::proxy::upload::Upload;
 use crate::engines::health::Silence;
 use crate::response::Signal;
@@ -23,21 +23,21 @@ use tokio::time::Instant;
 pub(super) enum Failure {
     /// The request did not reach the engine.
     NotConnected,
-    /// It closed the connection, or had an internal error.
+    /// The engine closed the connection, or had an internal error.
     Broken,
     /// The engine made no progress for too long, and the attempt was cancelled.
     Silent,
-    /// Its slots stayed busy while another engine had a free one, and the attempt was cancelled.
+    /// The engine's slots stayed busy while another engine had a free one, and the attempt was cancelled.
     NoSlot,
-    /// It has no room, refuses the key, or calls one request after the other invalid.
+    /// The engine is overloaded, rejects the API key, or keeps returning 4xx.
     Refused,
     /// The engine returned 404 for a model or adapter that it was expected to serve.
     ModelGone,
-    /// It answered 404 to a request whose model is unknown.
+    /// The engine returned 404 to a request whose model is unknown.
     WrongModel,
     /// The engine returned 400, and another engine has a longer context.
     MayBeTooLong,
-    /// It answered 400, and isn't known yet to accept the number of the rank.
+    /// The engine returned 400, and isn't known yet to accept the number of the rank.
     MayHaveWrongRank,
     /// A separate prefill, the transfer of its blocks, or a pull has failed. The same engine may succeed without them.
     Transfer,
@@ -48,14 +48,14 @@ pub(super) struct Attempt {
     pub(super) route: Route,
     pub(super) ticket: Ticket,
     /// The result for the client, unless the request is retried.
-    pub(super) outcome: Result<Begun, ProxyError>,
+    pub(super) outcome: Result<ResponseStart, ProxyError>,
     /// Set if a retry may help.
     pub(super) failure: Option<Failure>,
 }
 
 /// How the wait for a response has ended.
 enum Wait {
-    Answered(Result<Begun, HttpError>),
+    Answered(Result<ResponseStart, HttpError>),
     /// The engine is silent, and a retry is reserved.
     Cancelled,
     /// The request still has no slot, and another engine has a free slot.
@@ -70,9 +70,9 @@ impl Attempt {
         Box::new(Self { route, ticket, outcome, failure: Some(Failure::Transfer) })
     }
 
-    /// See [`Begun::status`]; `None` without a response.
+    /// See [`ResponseStart::status`]; `None` without a response.
     pub(super) fn status(&self) -> Option<u16> {
-        self.outcome.as_ref().ok().map(Begun::status)
+        self.outcome.as_ref().ok().map(ResponseStart::status)
     }
 }
 
@@ -111,11 +111,11 @@ impl Exchange {
             let transfer = if self.follows_failed_pull(&route) { Transfer::AfterFailedPull } else { Transfer::None };
             let upstream = prepare(&self.call, &route, body, transfer);
             let response = self.send(upstream, &route, upload, &mut sent_ahead).await?;
-            Begun::read(response, &mut ticket, Preamble::Passed).await.map(Some)
+            ResponseStart::read(response, &mut ticket, Preamble::Passed).await.map(Some)
         };
         let wait = tokio::select! {
             biased;
-            begun = exchange => begun.transpose().map_or(Wait::TransferFailed, Wait::Answered),
+            start = exchange => start.transpose().map_or(Wait::TransferFailed, Wait::Answered),
             wait = self.give_up(&route, upload, queue_number) => wait,
         };
         self.recorder.record.slices += sent_ahead.slices;
@@ -127,12 +127,12 @@ impl Exchange {
             return Box::new(Attempt { route, ticket, outcome: Err(error), failure: None });
         }
         let (outcome, failure) = match wait {
-            Wait::Answered(Ok(begun)) => {
-                if begun.signal == Signal::FirstToken {
+            Wait::Answered(Ok(start)) => {
+                if start.signal == Signal::FirstToken {
                     self.first_token();
                 }
-                let failure = failure_of_status(begun.status(), &route, self.deliveries == 1);
-                (Ok(begun), failure)
+                let failure = failure_of_status(start.status(), &route, self.deliveries == 1);
+                (Ok(start), failure)
             }
             Wait::Answered(Err(error)) => {
                 let failure = self.failure_of_connection(&error, &route, &sent_ahead);
@@ -159,7 +159,7 @@ impl Exchange {
             }
         };
         if failure.is_some() || outcome.is_err() {
-            self.recorder.fail_attempt(outcome.as_ref().ok().map(Begun::status));
+            self.recorder.fail_attempt(outcome.as_ref().ok().map(ResponseStart::status));
         }
         if outcome.is_err() {
             ticket.fail(NO_RESPONSE);
@@ -167,7 +167,7 @@ impl Exchange {
         Box::new(Attempt { route, ticket, outcome, failure })
     }
 
-    /// Sends a request, at once or in its turn.
+    /// Sends a request, at once or when it is due.
     async fn send(
         &self,
         upstream: Upstream<'_>,
@@ -222,16 +222,16 @@ impl Exchange {
 
 /// The failure that a status shows; `None` for a success, and for an error that any engine would give.
 fn failure_of_status(status: u16, route: &Route, is_first_delivery: bool) -> Option<Failure> {
-    let subject = &route.subject;
+    let summary = &route.summary;
     match status {
         501 => None,
         503 => Some(Failure::Refused),
         500.. => Some(Failure::Broken),
-        404 if subject.refers_to_stored_response => None,
-        404 if subject.model.is_empty() => is_guess(route).then_some(Failure::WrongModel),
-        _ if !subject.is_inference => None,
+        404 if summary.refers_to_stored_response => None,
+        404 if summary.model.is_empty() => is_guess(route).then_some(Failure::WrongModel),
+        _ if !summary.is_inference => None,
         401 | 403 | 408 | 429 => Some(Failure::Refused),
-        404 if route.replica.has_served(&subject.model) != Some(false) => Some(Failure::ModelGone),
+        404 if route.replica.has_served(&summary.model) != Some(false) => Some(Failure::ModelGone),
         400 if route.replica.engine.has_unconfirmed_rank_numbers() => Some(Failure::MayHaveWrongRank),
         400 | 413 if has_longer_context_elsewhere(route) => Some(Failure::MayBeTooLong),
         404 => None,
@@ -243,11 +243,11 @@ fn failure_of_status(status: u16, route: &Route, is_first_delivery: bool) -> Opt
 fn has_longer_context_elsewhere(route: &Route) -> bool {
     let Some(own) = route.replica.engine.context_tokens() else { return false };
     let pools = route.tenant().pools();
-    let mut serving = pools.all().filter(|replica| replica.has_served(&route.subject.model) == Some(true));
+    let mut serving = pools.all().filter(|replica| replica.has_served(&route.summary.model) == Some(true));
     serving.any(|replica| replica.engine.context_tokens() > Some(own))
 }
 
 /// True if a request whose model is unknown has a body, and the engines have several models.
 fn is_guess(route: &Route) -> bool {
-    route.subject.has_body && has_several_models(route.tenant())
+    route.summary.has_body && has_several_models(route.tenant())
 }

@@ -59,7 +59,7 @@ struct Slice {
 
 /// The schedule of a route whose request may have to wait in the proxy.
 pub(super) fn deferring_schedule(route: &Route) -> Option<&Schedule> {
-    let schedule = route.schedule.as_ref().filter(|_| route.subject.has_prompt)?;
+    let schedule = route.schedule.as_ref().filter(|_| route.summary.has_prompt)?;
     (is_held(schedule) || schedule.slicing.is_some() || schedule.shared_prefix.is_some()).then_some(schedule)
 }
 
@@ -105,7 +105,7 @@ impl<'a> DeferredPrompt<'a> {
         self.wait_for_shared_prefix().await;
         self.publish();
         loop {
-            self.wait_for_turn().await;
+            self.wait_until_due().await;
             let Some(slicer) = self.slicer else { break };
             let Some(end) = slicer.next_end(self.sent) else { break };
             self.start_slice(slicer, end);
@@ -147,7 +147,7 @@ impl<'a> DeferredPrompt<'a> {
     }
 
     /// Waits until the engine is to get the next part.
-    async fn wait_for_turn(&mut self) {
+    async fn wait_until_due(&mut self) {
         loop {
             let pause = if self.in_flight.len() >= MAX_PARTS_IN_FLIGHT {
                 Duration::MAX

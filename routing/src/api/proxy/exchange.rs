@@ -61,14 +61,14 @@ impl Delivery {
     /// The delivery to the prefill engine of a route.
     pub(super) fn of_prefill(route: &Route) -> Option<Self> {
         let engine = Arc::clone(&route.prefill.as_ref()?.engine);
-        Some(Self { fingerprint: route.subject.fingerprint, engine })
+        Some(Self { fingerprint: route.summary.fingerprint, engine })
     }
 
     /// `None` if the request of this route can't be blamed for the end of its engine.
     pub(super) fn of(route: &Route) -> Option<Self> {
-        let may_be_blamed = route.subject.is_inference && route.was_engine_healthy;
+        let may_be_blamed = route.summary.is_inference && route.was_engine_healthy;
         may_be_blamed
-            .then(|| Self { fingerprint: route.subject.fingerprint, engine: Arc::clone(&route.replica.engine) })
+            .then(|| Self { fingerprint: route.summary.fingerprint, engine: Arc::clone(&route.replica.engine) })
     }
 }
 

@@ -18,7 +18,6 @@
 mod access;
 mod admin;
 mod attempt;
-mod beginning;
 mod call;
 mod cors;
 mod deferred;
@@ -33,6 +32,7 @@ mod prepare;
 mod protection;
 mod pull;
 mod relay;
+mod response_start;
 mod retry;
 mod separate_prefill;
 mod shares;

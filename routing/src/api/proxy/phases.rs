@@ -68,7 +68,7 @@ impl Exchange {
     /// Learns from the engines' last status whether they accept a key that is only passed on.
     fn record_key(&mut self, attempt: &Attempt) {
         let Call { tenant, client, authorization, method, uri, .. } = &mut self.call;
-        let key = PassedKey { authorization: authorization.as_deref(), model: &attempt.route.subject.model };
+        let key = PassedKey { authorization: authorization.as_deref(), model: &attempt.route.summary.model };
         // vLLM checks no key elsewhere.
         let is_guarded = *method == Method::POST && uri.path().starts_with("/v1/");
         match attempt.status() {
@@ -138,7 +138,7 @@ impl Exchange {
 
     /// Tries engines until one answers. If none does, returns the last attempt that reached an engine.
     async fn forward(&mut self, mut received: Received) -> Result<Box<Attempt>, ProxyError> {
-        // Without a checked key, a client that never completes its request is a stranger.
+        // An unauthenticated connection can be evicted until its body is complete.
         if received.is_complete() && !self.call.client.is_doubtful() {
             self.protection.begin();
         }
@@ -208,7 +208,7 @@ impl Exchange {
     }
 
     fn suspect(&mut self, attempt: &Attempt) {
-        if attempt.route.subject.is_inference {
+        if attempt.route.summary.is_inference {
             self.suspect_engine(&attempt.route.replica.engine, attempt.status());
         }
     }
@@ -222,7 +222,7 @@ impl Exchange {
     /// Attributes failures to their engines after the final attempt. An error that occurred on every engine is
     /// attributed to the request instead.
     fn assign_blame(&self, last: &Attempt) {
-        if !last.route.subject.is_inference {
+        if !last.route.summary.is_inference {
             return;
         }
         match last.status() {
@@ -261,22 +261,22 @@ impl Exchange {
         }
         let is_not_found = attempt.status() == Some(StatusCode::NOT_FOUND.as_u16());
         let Attempt { mut route, ticket, outcome, .. } = attempt;
-        route.subject.slice_tokens = None;
+        route.summary.slice_tokens = None;
         self.recorder.record.engine = Some(Arc::clone(&route.replica.engine.id));
         let attempts = self.attempts;
         let error = match outcome {
-            Ok(_) if is_not_found && is_model_away(&self.call.tenant, &route.subject.model) => {
+            Ok(_) if is_not_found && is_model_away(&self.call.tenant, &route.summary.model) => {
                 Reason::NoHealthyEngine.into()
             }
-            Ok(mut begun) => {
-                self.recorder.status(begun.head.status);
+            Ok(mut start) => {
+                self.recorder.status(start.head.status);
                 if !ticket.is_waiting() {
                     self.recorder.enter(Phase::Output);
                 }
                 if is_authorized {
-                    headers::describe_attempt(&mut begun.head.headers, &route, attempts);
+                    headers::describe_attempt(&mut start.head.headers, &route, attempts);
                 }
-                return relay::response(self, route, ticket, begun);
+                return relay::response(self, route, ticket, start);
             }
             Err(error) => error,
         };

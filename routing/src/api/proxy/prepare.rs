@@ -88,18 +88,18 @@ pub(super) fn prepare<'r>(call: &Call, route: &'r Route, body: Body, transfer: T
     let engine = &replica.engine;
     let mut request = routed_request(call, route, replica, body);
     let mut fields = Vec::new();
-    if route.subject.may_have_request_id {
+    if route.summary.may_have_request_id {
         let may_abort_others = !call.is_trusted && engine.kind().aborts_by_id(call.uri.path());
         // vLLM prefers the header to the id in the body.
         if !call.has_own_id || may_abort_others {
             request.headers_mut().remove(REQUEST_ID);
         }
         // With a tenant token, the sanitizer has already replaced the id.
-        if may_abort_others && route.subject.api == Api::Responses && call.key.is_none() {
+        if may_abort_others && route.summary.api == Api::Responses && call.key.is_none() {
             fields.push(field("request_id", &tagged_id(call.client.id)));
         }
     }
-    if let Some(salt) = &route.subject.cache_salt
+    if let Some(salt) = &route.summary.cache_salt
         && engine.kind().supports_salts()
     {
         fields.push(field("cache_salt", salt));
@@ -114,13 +114,13 @@ pub(super) fn prepare<'r>(call: &Call, route: &'r Route, body: Body, transfer: T
         Transfer::None => {}
         Transfer::Prefill => {
             transfer_params.do_remote_decode = Some(true);
-            fields.extend(one_token_fields(route.subject.api));
+            fields.extend(one_token_fields(route.summary.api));
         }
         Transfer::Decode(blocks) => transfer_params.remote_blocks = Some(blocks),
         Transfer::ConcurrentPrefill(room) => {
             fields.extend(bootstrap_fields(route.computing(), room));
             fields.extend([field("stream", &false), field("stream_options", &())]);
-            if route.subject.api == Api::Responses {
+            if route.summary.api == Api::Responses {
                 fields.push(field("store", &false));
             }
         }
@@ -139,12 +139,12 @@ pub(super) fn prepare<'r>(call: &Call, route: &'r Route, body: Body, transfer: T
         request.headers_mut().remove(ACCEPT_ENCODING);
     }
     let is_concurrent = matches!(transfer, Transfer::ConcurrentPrefill(_) | Transfer::ConcurrentDecode(_));
-    if has_transfer && !is_concurrent && !route.subject.has_transfer_params {
+    if has_transfer && !is_concurrent && !route.summary.has_transfer_params {
         fields.push(field("kv_transfer_params", &transfer_params));
     }
     if !fields.is_empty() {
         // Only a body that was parsed is certain to get the fields.
-        let length = call.content_length().filter(|_| route.subject.has_prompt);
+        let length = call.content_length().filter(|_| route.summary.has_prompt);
         request = with_fields(request, fields, length);
     }
     Upstream { server: &engine.url, request }

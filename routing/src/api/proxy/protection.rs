@@ -20,7 +20,7 @@ impl Protection {
         self.connection.evicted().await;
     }
 
-    /// Records that the client is no stranger, and keeps its connection from being closed for a new one.
+    /// Records that the client is authorized, and keeps its connection from being closed for a new one.
     pub(super) fn begin(&self) {
         self.guard.get_or_init(|| self.connection.begin_request());
         self.connection.authorize();

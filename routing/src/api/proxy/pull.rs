@@ -3,9 +3,9 @@
 //! A response doesn't show whether its request waits in a queue, waits for blocks, or is being answered without a
 //! stream. The deadline of a pull therefore runs only while the engine's metrics show a blocked request.
 
-use crate::api::proxy::beginning::{Begun, Preamble};
 use crate::api::proxy::exchange::Exchange;
 use crate::api::proxy::prepare::{Transfer, prepare};
+use crate::api::proxy::response_start::{Preamble, ResponseStart};
 use crate::api::proxy::upload::{Repeatable, Upload};
 use crate::engines::engine::Engine;
 use crate::engines::pool::Replica;
@@ -82,7 +82,7 @@ impl Exchange {
         pull: &PlannedPull,
         ticket: &mut Ticket,
         body: Repeatable,
-    ) -> Result<Result<Begun, PullOutcome>, HttpError> {
+    ) -> Result<Result<ResponseStart, PullOutcome>, HttpError> {
         let upstream = prepare(&self.call, route, body.body(), Transfer::Pull(&pull.source));
         let mut watch = Watch::new(&route.replica, pull, self.worker.proxy.router.index().now_us);
         let response = tokio::select! {
@@ -91,16 +91,16 @@ impl Exchange {
             () = watch.until_deadline() => return Ok(Err(PullOutcome::TimedOut)),
         };
         watch.has_head = true;
-        let begun = tokio::select! {
+        let start = tokio::select! {
             biased;
-            begun = Begun::read(response, ticket, Preamble::Held) => begun,
+            start = ResponseStart::read(response, ticket, Preamble::Buffered) => start,
             () = watch.until_deadline() => return Ok(Err(PullOutcome::TimedOut)),
         };
-        let Some(begun) = begun.ok().filter(|begun| begun.status() != 500) else { return Ok(Err(PullOutcome::Failed)) };
-        if begun.status() < 300 {
+        let Some(start) = start.ok().filter(|start| start.status() != 500) else { return Ok(Err(PullOutcome::Failed)) };
+        if start.status() < 300 {
             self.judge_in_background(route, pull, watch.start.reading.pulled_tokens);
         }
-        Ok(Ok(begun))
+        Ok(Ok(start))
     }
 
     /// Records the inner error of [`Exchange::pull`].
@@ -132,7 +132,7 @@ impl Exchange {
 
     /// True if a pull of this request has failed on the replica of a route.
     pub(super) fn follows_failed_pull(&self, route: &Route) -> bool {
-        self.failed_puller.as_ref() == Some(&route.replica.key) && route.subject.has_prompt
+        self.failed_puller.as_ref() == Some(&route.replica.key) && route.summary.has_prompt
     }
 
     /// Records the outcome of an answered request after the next metrics, since few responses have the cached tokens.

@@ -1,8 +1,8 @@
 //! Passes the body of a response to the client, and observes it on the way.
 
-use crate::api::proxy::beginning::Begun;
 use crate::api::proxy::exchange::Exchange;
 use crate::api::proxy::headers;
+use crate::api::proxy::response_start::ResponseStart;
 use crate::engines::health::Silence;
 use crate::response::Signal;
 use crate::router::route::Route;
@@ -38,8 +38,13 @@ struct Relay {
 }
 
 /// The response for the client. If its body fails, so does the client's connection, which can't take it for complete.
-pub(super) fn response(mut exchange: Box<Exchange>, route: Route, mut ticket: Ticket, begun: Begun) -> Response {
-    let Begun { mut head, first, rest, .. } = begun;
+pub(super) fn response(
+    mut exchange: Box<Exchange>,
+    route: Route,
+    mut ticket: Ticket,
+    start: ResponseStart,
+) -> Response {
+    let ResponseStart { mut head, first, rest, .. } = start;
     ticket.end_retries();
     headers::remove_hop_by_hop(&mut head.headers);
     head.version = Version::HTTP_11;

@@ -67,7 +67,7 @@ impl Exchange {
     /// Returns true if a running attempt may be cancelled, because its retry is certain.
     pub(super) fn reserve_retry_of_silent(&self, route: &Route, upload: &Upload) -> bool {
         // The request may have caused this engine to stall.
-        let crashes = self.call.tenant.failed_deliveries.suspects(route.subject.fingerprint).crashes + 1;
+        let crashes = self.call.tenant.failed_deliveries.suspects(route.summary.fingerprint).crashes + 1;
         crashes < MAX_CRASHES && self.check_retry(route, upload, Failure::Silent).is_ok() && self.budget.withdraw()
     }
 
@@ -88,13 +88,13 @@ impl Exchange {
     /// checked first.
     pub(super) async fn has_crashed_engines(&self, route: &Route) -> bool {
         let tenant = &self.call.tenant;
-        let suspects = tenant.failed_deliveries.suspects(route.subject.fingerprint);
+        let suspects = tenant.failed_deliveries.suspects(route.summary.fingerprint);
         if suspects.crashes >= MAX_CRASHES || suspects.crashes + suspects.unconfirmed.len() < MAX_CRASHES {
             return suspects.crashes >= MAX_CRASHES;
         }
         tokio::time::sleep(CRASH_DELAY).await;
         join_all(suspects.unconfirmed.iter().map(|engine| engine.check_survival(&tenant.client))).await;
-        tenant.failed_deliveries.suspects(route.subject.fingerprint).crashes >= MAX_CRASHES
+        tenant.failed_deliveries.suspects(route.summary.fingerprint).crashes >= MAX_CRASHES
     }
 
     async fn reserve_retry(&self, route: &Route, upload: &Upload, failure: Failure) -> Result<(), Obstacle> {

@@ -7,10 +7,10 @@
 mod concurrent;
 
 use crate::api::proxy::Worker;
-use crate::api::proxy::beginning::{Begun, Preamble};
 use crate::api::proxy::exchange::{Delivery, Exchange};
 use crate::api::proxy::prepare::{RemoteBlocks, Transfer, Upstream, prepare, release_request};
 use crate::api::proxy::relay::HEALTH_INTERVAL;
+use crate::api::proxy::response_start::{Preamble, ResponseStart};
 use crate::api::proxy::upload::{Repeatable, Upload};
 use crate::engines::engine::Engine;
 use crate::engines::failures::Blame;
@@ -203,7 +203,7 @@ impl Exchange {
         route: &Route,
         ticket: &mut Ticket,
         prefilled: Prefilled,
-    ) -> Result<Option<Begun>, HttpError> {
+    ) -> Result<Option<ResponseStart>, HttpError> {
         let (body, blocks, usage) = match prefilled {
             Prefilled::Blocks { body, blocks, usage } => (body, blocks, usage),
             Prefilled::Sent(response) => return self.read_concurrent(response.await?, ticket).await,
@@ -227,20 +227,20 @@ impl Exchange {
                     return Ok(None);
                 }
                 self.count_separate_prefill("refused");
-                return Begun::read(withhold_if_quoting(response, "remote_").await, ticket, Preamble::Passed)
+                return ResponseStart::read(withhold_if_quoting(response, "remote_").await, ticket, Preamble::Passed)
                     .await
                     .map(Some);
             }
-            let reading = Begun::read(use_prefill_usage(response, usage), ticket, Preamble::Held);
+            let reading = ResponseStart::read(use_prefill_usage(response, usage), ticket, Preamble::Buffered);
             // vLLM breaks some streams off when their transfer fails.
-            let Ok(begun) = reading.await else { return Ok(None) };
-            if begun.status() >= 300 {
+            let Ok(start) = reading.await else { return Ok(None) };
+            if start.status() >= 300 {
                 return Ok(None);
             }
             lease.release = None;
             route.computing().engine.record_transfer_to(&route.replica.engine);
             self.count_separate_prefill("ok");
-            Ok(Some(begun))
+            Ok(Some(start))
         };
         tokio::select! {
             biased;

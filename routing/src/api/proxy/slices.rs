@@ -55,7 +55,7 @@ impl<'a> Slicer<'a> {
     /// `None` if the prompt of the route isn't to be sliced.
     pub(super) async fn new(exchange: &'a Exchange, route: &'a Route) -> Option<Self> {
         let slicing = route.schedule.as_ref()?.slicing.as_ref()?;
-        let Some(tokens) = &route.subject.slice_tokens else {
+        let Some(tokens) = &route.summary.slice_tokens else {
             exchange.worker.proxy.router.metrics().unsliced_prompts("unknown_tokens").inc();
             return None;
         };
@@ -95,7 +95,7 @@ impl<'a> Slicer<'a> {
         let Self { exchange, route, cache_salt, .. } = self;
         // A hybrid model keeps its state at the end of a block only if another token follows.
         let prompt = &self.ids[..=end as usize];
-        let completion = Completion { model: &route.subject.model, prompt, max_tokens: 1, temperature: 0, cache_salt };
+        let completion = Completion { model: &route.summary.model, prompt, max_tokens: 1, temperature: 0, cache_salt };
         let body = serde_json::to_vec(&completion).map_err(|_| SliceError::Unanswered)?;
         let mut request = completion_request(&exchange.call, route, &format!("slice-{end}"), body);
         set_priority(&mut request, &exchange.call, route, priority);
@@ -117,7 +117,7 @@ impl<'a> Slicer<'a> {
     /// False if the client would see cached tokens, and the slices wouldn't. vLLM has them in the Responses API even
     /// without `--enable-prompt-tokens-details`. A slice of one token finds that out.
     async fn can_correct_usage(self) -> bool {
-        if self.route.subject.api != Api::Responses {
+        if self.route.summary.api != Api::Responses {
             return true;
         }
         let known = self.route.replica.engine.features().slices_have_usage;

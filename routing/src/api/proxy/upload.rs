@@ -4,7 +4,7 @@
 use crate::api::proxy::error::ProxyError;
 use crate::api::proxy::incoming::Pieces;
 use crate::request::body::{LARGE_BYTES, MAX_RECEIVED_BYTES, RequestBody};
-use crate::request::memory::{BodyMemory, HeldBytes};
+use crate::request::memory::{BodyMemory, ReservedBytes};
 use crate::router::Router;
 use axum::body::Body;
 use bytes::Bytes;
@@ -37,7 +37,7 @@ impl Received {
 
     /// Reads the body as long as it can be parsed. `announced_bytes` is 0 if the client hasn't declared a length.
     pub(super) async fn read_prompt(&mut self, announced_bytes: usize) -> Result<(), ProxyError> {
-        self.head.wait_for_turn(announced_bytes).await;
+        self.head.acquire_permit(announced_bytes).await;
         while self.head.is_readable()
             && let Some(rest) = &mut self.rest
             && let Some(piece) = self.head.unless_stalled(rest.next()).await
@@ -83,10 +83,10 @@ impl Repeatable {
 struct State {
     /// Pieces that were read but not sent, and their memory.
     unsent: VecDeque<Bytes>,
-    unsent_memory: HeldBytes,
+    unsent_memory: ReservedBytes,
     rest: Option<Pieces>,
     /// All pieces that were sent, and their memory; `None` if they aren't kept.
-    copy: Option<(Vec<Bytes>, HeldBytes)>,
+    copy: Option<(Vec<Bytes>, ReservedBytes)>,
     /// Why the client's body has failed.
     error: Option<ProxyError>,
 }
@@ -96,7 +96,7 @@ impl Upload {
     pub(super) fn start(received: Received, copies: &BodyMemory) -> (Self, Body) {
         let is_empty = received.is_complete() && received.head.len() == 0;
         let (unsent, unsent_memory) = received.head.into_pieces();
-        let copy = Some((Vec::new(), HeldBytes::new(copies.clone(), unsent_memory.account())));
+        let copy = Some((Vec::new(), ReservedBytes::new(copies.clone(), unsent_memory.account())));
         let state = State { unsent: unsent.into(), unsent_memory, rest: received.rest, copy, error: None };
         let state = Arc::new(Mutex::new(state));
         let upload = Self(Arc::clone(&state));
@@ -109,7 +109,7 @@ impl Upload {
         let state = self.0.lock();
         let may_wait = state.rest.is_none() && !state.unsent_memory.is_scarce();
         if may_wait {
-            state.unsent_memory.end_turn();
+            state.unsent_memory.release_permit();
         }
         may_wait
     }

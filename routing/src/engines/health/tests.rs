@@ -72,13 +72,13 @@ fn probes_take_an_engine_out_and_back() {
 #[test]
 fn takes_over_an_ejection_but_trusts_its_own_probes() {
     let mut engine = Watched::new();
-    engine.health.record_hearsay(Unreachable, engine.now);
+    engine.health.record_peer_fault(Unreachable, engine.now);
     assert_eq!(engine.health.condition(), Healthy);
-    engine.health.record_hearsay(Ejected, engine.now);
+    engine.health.record_peer_fault(Ejected, engine.now);
     engine.pass(1, 0, None, None);
     assert_eq!((engine.health.condition(), engine.canaries), (Ejected, 1));
     let mut starting = Health::default();
-    starting.record_hearsay(Asleep, engine.now);
+    starting.record_peer_fault(Asleep, engine.now);
     assert_eq!(starting.condition(), Asleep);
 }
 

@@ -51,18 +51,18 @@ impl Candidates {
 
     /// The peer that has offloaded most of a sequence. Ties are broken at random.
     fn best_source(&self, index: &IndexView, sequence: &Matches) -> Option<PullSource> {
-        let mut holders = self.held_by_peers(index, sequence);
-        holders.retain(|held| held.tokens >= MIN_PULL_TOKENS && held.replica.engine.serves_pulls());
+        let mut holders = self.peer_matches(index, sequence);
+        holders.retain(|found| found.tokens >= MIN_PULL_TOKENS && found.replica.engine.serves_pulls());
         environment::with_rng(|rng| holders.shuffle(rng));
-        holders.sort_by_key(|held| Reverse(held.tokens));
+        holders.sort_by_key(|found| Reverse(found.tokens));
         let mut best = None;
         let mut best_tokens = 0;
-        for held in holders.iter().take(MAX_EXAMINED) {
-            if held.tokens <= best_tokens {
+        for found in holders.iter().take(MAX_EXAMINED) {
+            if found.tokens <= best_tokens {
                 break;
             }
-            let replica = held.replica;
-            let tokens = self.offloaded_tokens(index, held);
+            let replica = found.replica;
+            let tokens = self.offloaded_tokens(index, found);
             if tokens > best_tokens
                 && let Some((host, port)) = replica.engine.peer_address(replica.rank, || self.shares_ip(replica))
             {
@@ -73,32 +73,36 @@ impl Candidates {
         best
     }
 
-    fn held_by_peers<'a>(&'a self, index: &IndexView, sequence: &'a Matches) -> Vec<Held<'a>> {
+    fn peer_matches<'a>(&'a self, index: &IndexView, sequence: &'a Matches) -> Vec<PeerMatch<'a>> {
         let Matches { known, .. } = sequence;
         let block_tokens = self.scheme.block_tokens;
         let mut all = Vec::with_capacity(self.peers.len());
         for replica in &self.peers {
             let can_index_tell = known.is_covered_by_index() && self.is_reported(replica);
             let tokens = if can_index_tell { 0 } else { sequence.sent_tokens(replica, block_tokens) };
-            all.push(Held { replica, tokens, blocks: &[] });
+            all.push(PeerMatch { replica, tokens, blocks: &[] });
         }
         let Some(scope) = self.scope() else { return all };
         let usable = known.tokens.saturating_sub(1).checked_div(block_tokens).unwrap_or(0);
         let hashes: Vec<_> = known.blocks.iter().take(usable as usize).copied().map(fingerprint::to_bytes).collect();
         scope.holders(index, &hashes, |holders| {
-            for held in all.iter_mut().filter(|held| self.is_reported(held.replica)) {
-                let blocks = holders.get(&held.replica.id).map_or(0, |run| run.blocks);
-                held.tokens = held.tokens.max(blocks.saturating_mul(block_tokens));
-                held.blocks = known.blocks.get(..blocks as usize).unwrap_or_default();
+            for found in all.iter_mut().filter(|found| self.is_reported(found.replica)) {
+                let blocks = holders.get(&found.replica.id).map_or(0, |run| run.blocks);
+                found.tokens = found.tokens.max(blocks.saturating_mul(block_tokens));
+                found.blocks = known.blocks.get(..blocks as usize).unwrap_or_default();
             }
         });
         all
     }
 
-    fn offloaded_tokens(&self, index: &IndexView, held: &Held<'_>) -> u32 {
-        let Some(scope) = self.scope() else { return held.tokens };
-        let blocks = scope.offloaded_blocks(index, &held.replica.id, held.blocks);
-        if blocks == held.blocks.len() { held.tokens } else { (blocks as u32).saturating_mul(self.scheme.block_tokens) }
+    fn offloaded_tokens(&self, index: &IndexView, found: &PeerMatch<'_>) -> u32 {
+        let Some(scope) = self.scope() else { return found.tokens };
+        let blocks = scope.offloaded_blocks(index, &found.replica.id, found.blocks);
+        if blocks == found.blocks.len() {
+            found.tokens
+        } else {
+            (blocks as u32).saturating_mul(self.scheme.block_tokens)
+        }
     }
 
     fn shares_ip(&self, replica: &Replica) -> bool {
@@ -109,7 +113,7 @@ impl Candidates {
 }
 
 /// A prefix of a sequence that a peer has in any tier.
-struct Held<'a> {
+struct PeerMatch<'a> {
     replica: &'a Arc<Replica>,
     tokens: u32,
     /// The part that the index shows.

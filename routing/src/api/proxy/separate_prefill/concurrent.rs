@@ -2,9 +2,9 @@
 //! requests at the prefill engine's bootstrap port. Neither engine can answer alone, and closing their connections
 //! frees the blocks.
 
-use crate::api::proxy::beginning::{Begun, Preamble};
 use crate::api::proxy::exchange::Exchange;
 use crate::api::proxy::prepare::{Transfer, Upstream, prepare};
+use crate::api::proxy::response_start::{Preamble, ResponseStart};
 use crate::api::proxy::separate_prefill::{MAX_RESPONSE_BYTES, PrefillError, Prefilled, withhold_if_quoting};
 use crate::api::proxy::upload::Repeatable;
 use crate::engines::failures::Blame;
@@ -58,17 +58,17 @@ impl Exchange {
         &self,
         mut response: Response,
         ticket: &mut Ticket,
-    ) -> Result<Option<Begun>, HttpError> {
+    ) -> Result<Option<ResponseStart>, HttpError> {
         if !response.status().is_success() {
             response = withhold_if_quoting(response, "bootstrap_").await;
         }
-        let begun = Begun::read(response, ticket, Preamble::Held).await?;
-        match begun.status() {
+        let start = ResponseStart::read(response, ticket, Preamble::Buffered).await?;
+        match start.status() {
             ..300 => self.count_separate_prefill("ok"),
             300..500 => self.count_separate_prefill("refused"),
             500.. if self.failed_transfer.is_none() => return Ok(None),
             500.. => self.count_separate_prefill("decode_failed"),
         }
-        Ok(Some(begun))
+        Ok(Some(start))
     }
 }

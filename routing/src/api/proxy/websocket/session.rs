@@ -10,7 +10,7 @@ use crate::api::recorder::{REQUEST_ID, Recorder};
 use crate::engines::health::Silence;
 use crate::engines::service::Service;
 use crate::keys::Right;
-use crate::request::memory::HeldBytes;
+use crate::request::memory::ReservedBytes;
 use crate::request::parse::api_of_path;
 use crate::request::prompt::Api;
 use crate::request::sanitize::Sanitizer;
@@ -150,7 +150,8 @@ impl Session {
     /// Takes both connections over after their handshakes, and serves them to their end.
     pub(super) async fn run(mut self, client: OnUpgrade, engine: OnUpgrade) {
         let Ok((client, engine)) = tokio::try_join!(client, engine) else { return };
-        let memory = HeldBytes::new(self.exchange.worker.proxy.socket_buffers.clone(), self.exchange.call.account());
+        let memory =
+            ReservedBytes::new(self.exchange.worker.proxy.socket_buffers.clone(), self.exchange.call.account());
         let (mut to_client, mut from_client) = socket::open(client, Role::Server, memory.for_same_account()).await;
         let (mut to_engine, mut from_engine) = socket::open(engine, Role::Client, memory).await;
         let end = tokio::select! {
@@ -190,7 +191,7 @@ impl Session {
             if is_request {
                 tokio::select! {
                     biased;
-                    begun = self.begin_turn(data.clone()) => begun?,
+                    start = self.begin_turn(data.clone()) => start?,
                     () = closed(client) => return Err(CLIENT_GONE),
                 }
             } else if let Some(turn) = self.state.lock().turns.front_mut() {

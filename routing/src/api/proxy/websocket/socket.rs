@@ -1,6 +1,6 @@
 //! One side of a session: a WebSocket whose buffers count towards the memory of the client's account.
 
-use crate::request::memory::HeldBytes;
+use crate::request::memory::ReservedBytes;
 use futures::stream::BoxStream;
 use futures::{Sink, StreamExt, future, stream};
 use hyper::upgrade::Upgraded;
@@ -27,7 +27,7 @@ pub(super) type Sender = Pin<Box<dyn Sink<Message, Error = Error> + Send>>;
 pub(super) type Receiver = stream::Peekable<BoxStream<'static, Result<Message, Error>>>;
 
 /// Starts the protocol on a connection that has had its handshake.
-pub(super) async fn open(connection: Upgraded, role: Role, memory: HeldBytes) -> (Sender, Receiver) {
+pub(super) async fn open(connection: Upgraded, role: Role, memory: ReservedBytes) -> (Sender, Receiver) {
     let config = WebSocketConfig::default()
         .read_buffer_size(BUFFER_BYTES)
         .max_write_buffer_size(2 * MAX_MESSAGE_BYTES)
@@ -50,7 +50,7 @@ struct MeteredReader {
     reader: ReadHalf<TokioIo<Upgraded>>,
     /// Bytes read since the last complete message.
     pending_bytes: Arc<AtomicUsize>,
-    memory: HeldBytes,
+    memory: ReservedBytes,
 }
 
 impl AsyncRead for MeteredReader {

@@ -83,7 +83,7 @@ impl Turn {
         recorder.enter(Phase::Route);
         let pools = call.tenant.pools();
         let request = RouteRequest {
-            pool: Some(pools.configured.name(socket.subject.pool.as_deref())),
+            pool: Some(pools.configured.name(socket.summary.pool.as_deref())),
             subset: Some(&subset),
             is_single_step: true,
             ..call.route_request(&received, &excluded, &recorder.notes)

@@ -14,15 +14,15 @@ use tokio_util::sync::CancellationToken;
 const REQUEST_BYTES: usize = 32 << 10;
 /// Maximum number of requests that are known to wait at their callers, and the time within which the callers must
 /// retry.
-const MAX_DEFERRED: usize = 10_000;
-const DEFERRED_LIMIT: Duration = Duration::from_secs(5);
+const MAX_POLLING: usize = 10_000;
+const POLL_LIMIT: Duration = Duration::from_secs(5);
 
 /// The waiting requests of all tenants.
 pub(super) struct WaitingRequests {
     max_bytes: usize,
     state: Mutex<State>,
     /// When a caller was last told to ask again, by the fingerprint of its request.
-    deferred_at: Recent<u64, Instant>,
+    polled_at: Recent<u64, Instant>,
 }
 
 #[derive(Default)]
@@ -40,7 +40,7 @@ struct Entry {
 }
 
 /// A guard for a request that this node holds.
-pub(super) struct Held<'a> {
+pub(super) struct Queued<'a> {
     all: &'a WaitingRequests,
     number: u64,
     pub(super) since: Instant,
@@ -50,11 +50,11 @@ pub(super) struct Held<'a> {
 
 impl WaitingRequests {
     pub(super) fn new(max_bytes: usize) -> Self {
-        Self { max_bytes, state: Mutex::default(), deferred_at: Recent::new(MAX_DEFERRED) }
+        Self { max_bytes, state: Mutex::default(), polled_at: Recent::new(MAX_POLLING) }
     }
 
     /// Adds a request whose body and prompt take `bytes` of memory. This request or others may be refused to make room.
-    pub(super) fn hold(&self, client: ClientId, bytes: usize) -> Held<'_> {
+    pub(super) fn enqueue(&self, client: ClientId, bytes: usize) -> Queued<'_> {
         let bytes = bytes + REQUEST_BYTES;
         let refusal = CancellationToken::new();
         let mut state = self.state.lock();
@@ -68,17 +68,17 @@ impl WaitingRequests {
         {
             entry.refusal.cancel();
         }
-        Held { all: self, number, since: Instant::now(), refusal }
+        Queued { all: self, number, since: Instant::now(), refusal }
     }
 
     /// Records that the caller keeps a request, and will ask again.
-    pub(super) fn defer(&self, fingerprint: u64) {
-        self.deferred_at.insert(fingerprint, Instant::now());
+    pub(super) fn expect_poll(&self, fingerprint: u64) {
+        self.polled_at.insert(fingerprint, Instant::now());
     }
 
     /// True if a caller asks again for a request that it keeps.
-    pub(super) fn is_deferred(&self, fingerprint: u64) -> bool {
-        self.deferred_at.get(&fingerprint).is_some_and(|at| at.elapsed() < DEFERRED_LIMIT)
+    pub(super) fn is_polling(&self, fingerprint: u64) -> bool {
+        self.polled_at.get(&fingerprint).is_some_and(|at| at.elapsed() < POLL_LIMIT)
     }
 }
 
@@ -96,7 +96,7 @@ impl State {
     }
 }
 
-impl Drop for Held<'_> {
+impl Drop for Queued<'_> {
     fn drop(&mut self) {
         self.all.state.lock().remove(self.number);
     }
@@ -109,9 +109,9 @@ mod tests {
     #[test]
     fn the_client_that_holds_most_loses_its_newest_request() {
         let waiting = WaitingRequests::new(3 * REQUEST_BYTES);
-        let held = [1, 1, 1, 1, 2, 2].map(|client| waiting.hold(ClientId(client), 0));
-        assert_eq!(held.each_ref().map(|one| one.refusal.is_cancelled()), [false, false, true, true, false, true]);
-        drop(held);
+        let queued = [1, 1, 1, 1, 2, 2].map(|client| waiting.enqueue(ClientId(client), 0));
+        assert_eq!(queued.each_ref().map(|one| one.refusal.is_cancelled()), [false, false, true, true, false, true]);
+        drop(queued);
         assert_eq!(waiting.state.lock().bytes.total(), 0);
     }
 }

@@ -19,8 +19,8 @@ const HEAD_DELAY: Duration = Duration::from_secs(90);
 /// Maximum time for which the events before the prefill wait for an error that may follow them, and their most bytes.
 const PREAMBLE_DELAY: Duration = Duration::from_millis(100);
 const MAX_PREAMBLE_BYTES: usize = 256 << 10;
-/// The same size for [`Preamble::Held`]. The Responses API repeats the instructions and the tools in two events.
-const MAX_HELD_PREAMBLE_BYTES: usize = 4 << 20;
+/// The same size for [`Preamble::Buffered`]. The Responses API repeats the instructions and the tools in two events.
+const MAX_BUFFERED_PREAMBLE_BYTES: usize = 4 << 20;
 
 /// How to handle the events that precede the first token.
 #[derive(Copy, Clone, PartialEq, Eq)]
@@ -28,11 +28,11 @@ pub(super) enum Preamble {
     /// The events are forwarded after [`PREAMBLE_DELAY`].
     Passed,
     /// They wait for the first token, because a transfer of blocks may still fail.
-    Held,
+    Buffered,
 }
 
 /// A response of which nothing has been passed on.
-pub(super) struct Begun {
+pub(super) struct ResponseStart {
     pub(super) head: Parts,
     /// The pieces of the body that have been read, and the rest.
     pub(super) first: VecDeque<Bytes>,
@@ -41,7 +41,7 @@ pub(super) struct Begun {
     pub(super) signal: Signal,
 }
 
-impl Begun {
+impl ResponseStart {
     /// Reads a response up to its first token or error.
     pub(super) async fn read(response: Response, ticket: &mut Ticket, preamble: Preamble) -> Result<Self, HttpError> {
         let (head, rest) = response.into_parts();
@@ -49,11 +49,11 @@ impl Begun {
         let form = Form::of(header(CONTENT_TYPE), header(CONTENT_ENCODING));
         ticket.head(head.status.as_u16(), form);
         let is_stream = form != Form::Whole && head.status.is_success();
-        let mut begun = Self { head, first: VecDeque::new(), rest, signal: Signal::None };
-        let mut deadline = Instant::now() + if begun.head.status.is_success() { HEAD_DELAY } else { PREAMBLE_DELAY };
-        let max_bytes = if preamble == Preamble::Held { MAX_HELD_PREAMBLE_BYTES } else { MAX_PREAMBLE_BYTES };
+        let mut start = Self { head, first: VecDeque::new(), rest, signal: Signal::None };
+        let mut deadline = Instant::now() + if start.head.status.is_success() { HEAD_DELAY } else { PREAMBLE_DELAY };
+        let max_bytes = if preamble == Preamble::Buffered { MAX_BUFFERED_PREAMBLE_BYTES } else { MAX_PREAMBLE_BYTES };
         let mut bytes = 0;
-        while let Ok(frame) = tokio::time::timeout_at(deadline, begun.rest.frame()).await {
+        while let Ok(frame) = tokio::time::timeout_at(deadline, start.rest.frame()).await {
             let Some(frame) = frame else {
                 if is_stream && bytes == 0 && ticket.is_inference() {
                     return Err(HttpError::Invalid("its stream is empty".into()));
@@ -62,17 +62,17 @@ impl Begun {
             };
             let frame = frame.map_err(|error| HttpError::Invalid(error.to_string()))?;
             let Ok(piece) = frame.into_data() else { break };
-            begun.signal = ticket.read(&piece);
+            start.signal = ticket.read(&piece);
             bytes += piece.len();
-            begun.first.push_back(piece);
-            if !is_stream || begun.signal != Signal::None || bytes > max_bytes {
+            start.first.push_back(piece);
+            if !is_stream || start.signal != Signal::None || bytes > max_bytes {
                 break;
             }
             if preamble == Preamble::Passed {
                 deadline = deadline.min(Instant::now() + PREAMBLE_DELAY);
             }
         }
-        Ok(begun)
+        Ok(start)
     }
 
     /// Status of the response, or that of the error with which its stream begins.

@@ -112,8 +112,8 @@ impl Recorder {
         record.attempts += 1;
         record.prefill_engine = None;
         record.prefill_us = 0;
-        record.pull_source = route.pull.as_ref().map(|pull| Arc::clone(&pull.source.replica.engine.id));
-        record.pulled_tokens = route.pull.as_ref().map_or(0, |pull| pull.tokens);
+        record.pull_source = route.pull().map(|pull| Arc::clone(&pull.source.replica.engine.id));
+        record.pulled_tokens = route.pull().map_or(0, |pull| pull.tokens);
         record.is_unordered = route.could_be_ordered;
         record.engine = Some(Arc::clone(&route.replica.engine.id));
         record.reason = Some(route.reason.as_str().into());

@@ -15,7 +15,7 @@ use crate::router::members::members;
 use crate::router::queued::Queued;
 use crate::router::request::{EngineIds, Frontend, RouteRequest, is_inference_path};
 use crate::router::resolve::Resolved;
-use crate::router::route::{RequestSummary, Route};
+use crate::router::route::{Plan, RequestSummary, Route};
 use crate::router::schedule::order_of;
 use crate::router::select::{Candidates, Matches};
 use crate::router::serving::{may_serve, serving};
@@ -290,7 +290,7 @@ impl Router {
             route.limit_prediction(share);
         }
         if !request.is_dry_run {
-            if route.prefill.is_some() {
+            if route.prefill().is_some() {
                 route.decoder_placements = Some(self.identifier.record(scheme, prompt, &route.replica, index.now_us));
             }
             route.placements = Some(self.identifier.record(scheme, prompt, route.computing(), index.now_us));
@@ -325,7 +325,7 @@ impl Router {
             }));
         }
         let rest = rest.map(|rest| assign_when_tokenized(&route, rest, scheme.block_tokens));
-        if route.schedule.as_ref().is_some_and(|schedule| schedule.slicing.is_some()) {
+        if matches!(route.plan, Plan::Sliced(_)) {
             if tokens.is_none() {
                 tokens = Box::pin(self.tokens_of_long_prefill(resolved, candidates, &route, rest)).await;
             }
@@ -418,11 +418,11 @@ impl Router {
         let puller = pulling.and_then(|chosen| described.get(chosen.choice.engine));
         let mut route = candidates.route(sequences, &request, chosen)?;
         check_second_engine(resolved, &mut route)?;
-        if let Some((source, puller)) = source.zip(puller).filter(|_| route.prefill.is_none()) {
+        if let Some((source, puller)) = source.zip(puller).filter(|_| route.prefill().is_none()) {
             route.add_pull(source, puller.pull.time_us);
         }
         if is_ordered {
-            route.schedule = self.schedule(resolved, &route, &request, uncached_tokens);
+            route.schedule = self.schedule(resolved, &mut route, &request, uncached_tokens);
         } else {
             route.could_be_ordered = order_of(route.computing()) != Order::Unchanged;
         }

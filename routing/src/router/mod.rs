@@ -268,7 +268,7 @@ impl Router {
         candidates.report_lost_requests(None);
         let route = candidates.route(&sequences, &request, chosen)?;
         if let Some(prompt) = &prompt {
-            for replica in [&route.replica].into_iter().chain(&route.prefill) {
+            for replica in [&route.replica].into_iter().chain(route.prefill()) {
                 self.identifier.record(&scheme, prompt, replica, index.now_us);
             }
         }

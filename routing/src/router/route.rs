@@ -48,8 +48,7 @@ pub(crate) fn reserved_headers(trusts_clients: bool) -> impl Iterator<Item = &'s
 pub struct Route {
     /// Replica that gets the request.
     pub replica: Arc<Replica>,
-    /// The prefill replica, if the pool has separate roles and a transfer pays off.
-    pub prefill: Option<Arc<Replica>>,
+    pub(crate) plan: Plan,
     /// Reason for the choice.
     pub reason: Reason,
     /// Tokens of the prompt, estimated if they aren't all known.
@@ -67,8 +66,6 @@ pub struct Route {
     pub(crate) summary: RequestSummary,
     /// Set if the shortest prefill goes first.
     pub(crate) schedule: Option<Schedule>,
-    /// Set if the replica is to pull a part of `cached_tokens` from a peer.
-    pub(crate) pull: Option<Box<PlannedPull>>,
     /// True if that setting is off, and would apply to the engine.
     pub(crate) could_be_ordered: bool,
     /// False if the engine was known to have a problem before it received the request.
@@ -84,6 +81,20 @@ pub struct Route {
     pub(super) placements: Option<Placed>,
     /// The same for the decode engine, if the prefill is separate.
     pub(super) decoder_placements: Option<Placed>,
+}
+
+/// How the prompt of a request reaches the cache of the route's replica.
+pub(crate) enum Plan {
+    /// The replica computes the prompt in one request.
+    Direct,
+    /// The replica computes the prompt in slices, provided that the tokens are known.
+    Sliced(Slicing),
+    /// The replica pulls a part of the route's cached tokens from a peer.
+    Pull(Box<PlannedPull>),
+    /// This prefill replica computes the prompt, and the route's replica then reads the blocks, as in vLLM.
+    PrefillThenDecode(Arc<Replica>),
+    /// This prefill replica and the route's replica receive the request concurrently, as in SGLang.
+    PrefillWithDecode(Arc<Replica>),
 }
 
 /// A replica that has offloaded a prefix of a prompt.
@@ -154,8 +165,6 @@ pub(crate) struct Schedule {
     pub(crate) order: Order,
     /// Tokens to compute, without those that earlier requests in flight will have computed.
     pub(crate) uncached_tokens: u32,
-    /// Set if the prompt is to be sliced, provided that its tokens are known.
-    pub(crate) slicing: Option<Slicing>,
     /// Set if the request is to wait until another prompt has computed its beginning.
     pub(crate) shared_prefix: Option<SharedPrefix>,
     pub(super) arrived_us: u64,
@@ -196,9 +205,22 @@ pub(crate) fn reason_of(route: &Result<Route, Reason>) -> Reason {
 }
 
 impl Route {
+    /// The prefill replica, if the pool has separate roles and a transfer pays off.
+    pub fn prefill(&self) -> Option<&Arc<Replica>> {
+        match &self.plan {
+            Plan::PrefillThenDecode(replica) | Plan::PrefillWithDecode(replica) => Some(replica),
+            Plan::Direct | Plan::Sliced(_) | Plan::Pull(_) => None,
+        }
+    }
+
+    /// The pull of the plan, if any.
+    pub(crate) fn pull(&self) -> Option<&PlannedPull> {
+        if let Plan::Pull(pull) = &self.plan { Some(pull) } else { None }
+    }
+
     /// The replica that computes the prompt.
     pub(crate) fn computing(&self) -> &Replica {
-        self.prefill.as_ref().unwrap_or(&self.replica)
+        self.prefill().unwrap_or(&self.replica)
     }
 
     /// Adds a pull, whose tokens then count as cached.
@@ -207,7 +229,7 @@ impl Route {
         self.cached_tokens += tokens;
         self.best_cached_tokens = self.best_cached_tokens.max(self.cached_tokens);
         self.is_estimate |= !source.replica.is_cache_known;
-        self.pull = Some(Box::new(PlannedPull { source, tokens, time_us }));
+        self.plan = Plan::Pull(Box::new(PlannedPull { source, tokens, time_us }));
     }
 
     /// Lowers the predicted cached tokens to at most a share of the prompt.
@@ -226,7 +248,7 @@ impl Route {
     pub fn headers(&self) -> Vec<(&'static str, String)> {
         let mut headers = vec![(DESTINATION, self.replica.engine.address.to_string())];
         headers.extend(self.engine_headers(&self.replica));
-        if let Some(prefill) = &self.prefill {
+        if let Some(prefill) = self.prefill() {
             headers.push((PREFILL, prefill.engine.address.to_string()));
         }
         headers

@@ -16,7 +16,7 @@ use crate::live::Chosen;
 use crate::pick::{Candidate, HOST_LOAD_SHARE, HashedPrefix, Order, PrefixKind, Request, Role, Slots};
 use crate::request::prompt::{Checkpoint, Digests, MAX_PROMPTS, Prompt};
 use crate::router::members::engines_of;
-use crate::router::route::{RequestSummary, Route};
+use crate::router::route::{Plan, RequestSummary, Route};
 use crate::tokenize::Target;
 use crate::{IndexView, Reason};
 use prefixd_index::fingerprint;
@@ -428,16 +428,22 @@ impl Candidates {
         let computing = prefill.as_ref().unwrap_or(&replica);
         let cached = self.cached_in_all(sequences, choice.prefill.unwrap_or(choice.engine), computing);
         let in_index = first.best_blocks.saturating_mul(self.scheme.block_tokens);
+        let is_estimate = !self.is_reported(computing) || !sequences.iter().all(|one| one.known.is_exact);
+        let plan = match prefill {
+            Some(prefill) if replica.requires_two_steps() => Plan::PrefillWithDecode(prefill),
+            Some(prefill) => Plan::PrefillThenDecode(prefill),
+            None => Plan::Direct,
+        };
         Ok(Route {
             reason: match cached.tokens {
                 0 => Reason::Load,
                 _ if cached.is_in_index => Reason::CachedPrefix,
                 _ => Reason::Conversation,
             },
-            is_estimate: !self.is_reported(computing) || !sequences.iter().all(|one| one.known.is_exact),
+            is_estimate,
             was_engine_healthy: replica.engine.condition().problem().is_none(),
             replica,
-            prefill,
+            plan,
             prompt_tokens: request.tokens,
             cached_tokens: cached.tokens,
             best_cached_tokens: in_index.max(cached.tokens),
@@ -452,7 +458,6 @@ impl Candidates {
             placements: None,
             decoder_placements: None,
             schedule: None,
-            pull: None,
             could_be_ordered: false,
         })
     }

@@ -6,7 +6,7 @@ use crate::pick::{Candidate, Progress, Role};
 use crate::request::parse::api_of_path;
 use crate::router::request::Frontend;
 use crate::router::resolve::Resolved;
-use crate::router::route::Route;
+use crate::router::route::{Plan, Route};
 use crate::router::select::Candidates;
 use prefixd_kinds::Kind;
 
@@ -50,8 +50,8 @@ pub(super) fn check_second_engine(resolved: &Resolved<'_>, route: &mut Route) ->
         return Ok(());
     }
     if !resolved.may_generate() || resolved.owner.is_some() {
-        route.prefill = None;
-    } else if route.prefill.is_none() {
+        route.plan = Plan::Direct;
+    } else if route.prefill().is_none() {
         route.assigned.update(&Progress::Rejected);
         return Err(Reason::NoHealthyEngine);
     }

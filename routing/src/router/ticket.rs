@@ -84,7 +84,7 @@ impl Router {
         let caller = Caller { authorization, model };
         let sent_at = Instant::now();
         let is_alone = summary.is_inference && engine.health().open_request(&caller, sent_at);
-        let is_timed = is_alone && route.pull.is_none();
+        let is_timed = is_alone && route.pull().is_none();
         let needs_slot = summary.is_inference && route.replica.slots > 0;
         let queue_number = needs_slot.then(|| engine.slot_queue.lock().push());
         route.assigned.update(&Progress::Tracked);
@@ -102,7 +102,7 @@ impl Router {
             timed_tokens: is_timed.then(|| route.prompt_tokens.saturating_sub(route.cached_tokens)),
             placements: route.placements.take(),
             decoder_placements: route.decoder_placements.take(),
-            may_be_deferred: observer == Observer::Proxy && (route.schedule.is_some() || route.prefill.is_some()),
+            may_be_deferred: observer == Observer::Proxy && (route.schedule.is_some() || route.prefill().is_some()),
             identifier: Arc::clone(&self.identifier),
             metrics: Arc::clone(&self.metrics),
             reader: None,

@@ -26,7 +26,7 @@ impl GrpcContext {
         };
         let headers = route.headers().into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
         let reason_code = if route.reason == Reason::Load { "LOAD" } else { "PREFIX_MATCH" };
-        let (decode, prefill) = (&route.replica, route.prefill.as_ref().unwrap_or(&route.replica));
+        let (decode, prefill) = (&route.replica, route.prefill().unwrap_or(&route.replica));
         LookupPdRouteResponse {
             prefill_replica_id: prefill.id.as_ref().into(),
             decode_replica_id: decode.id.as_ref().into(),

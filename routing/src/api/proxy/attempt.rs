@@ -89,7 +89,7 @@ impl Exchange {
         self.recorder.attempt(&mut route);
         self.attempts += 1;
         let mut prefilled = None;
-        if route.prefill.is_some() {
+        if route.prefill().is_some() {
             prefilled = Box::pin(self.prefill(&route, &mut ticket, upload)).await;
             if prefilled.is_none() {
                 return Attempt::without_transfer(route, ticket);
@@ -104,7 +104,7 @@ impl Exchange {
             if let Some(prefilled) = prefilled {
                 return Box::pin(self.decode(&route, &mut ticket, prefilled)).await;
             }
-            if let Some((pull, body)) = route.pull.as_ref().zip(pull_body) {
+            if let Some((pull, body)) = route.pull().zip(pull_body) {
                 let result = Box::pin(self.pull(&route, pull, &mut ticket, body)).await?;
                 return Ok(result.map_err(|outcome| failed_pull = Some(outcome)).ok());
             }

@@ -6,7 +6,7 @@ use crate::api::proxy::slices::{SliceError, Slicer};
 use crate::pick::order::{LOOKAHEAD_TOKENS, MAX_PARTS_IN_FLIGHT};
 use crate::pick::{Deferral, Order, Progress};
 use crate::response::correction::Precomputed;
-use crate::router::route::{Route, Schedule};
+use crate::router::route::{Plan, Route, Schedule};
 use axum::http::header::ACCEPT_ENCODING;
 use axum::response::Response;
 use futures::future::BoxFuture;
@@ -60,7 +60,8 @@ struct Slice {
 /// The schedule of a route whose request may have to wait in the proxy.
 pub(super) fn deferring_schedule(route: &Route) -> Option<&Schedule> {
     let schedule = route.schedule.as_ref().filter(|_| route.summary.has_prompt)?;
-    (is_held(schedule) || schedule.slicing.is_some() || schedule.shared_prefix.is_some()).then_some(schedule)
+    let is_sliced = matches!(route.plan, Plan::Sliced(_));
+    (is_held(schedule) || is_sliced || schedule.shared_prefix.is_some()).then_some(schedule)
 }
 
 /// True if a prompt waits in the proxy even without slices.

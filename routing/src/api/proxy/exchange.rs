@@ -60,7 +60,7 @@ pub(super) struct Delivery {
 impl Delivery {
     /// The delivery to the prefill engine of a route.
     pub(super) fn of_prefill(route: &Route) -> Option<Self> {
-        let engine = Arc::clone(&route.prefill.as_ref()?.engine);
+        let engine = Arc::clone(&route.prefill()?.engine);
         Some(Self { fingerprint: route.summary.fingerprint, engine })
     }
 

@@ -51,7 +51,7 @@ pub(super) fn describe_attempt(headers: &mut HeaderMap, route: &Route, attempts:
     if let Ok(id) = HeaderValue::from_str(&route.replica.engine.id) {
         headers.insert(ENGINE, id);
     }
-    if let Some(prefill) = &route.prefill
+    if let Some(prefill) = route.prefill()
         && let Ok(id) = HeaderValue::from_str(&prefill.engine.id)
     {
         headers.insert(PREFILL_ENGINE, id);

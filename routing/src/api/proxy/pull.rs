@@ -11,7 +11,7 @@ use crate::engines::engine::Engine;
 use crate::engines::pool::Replica;
 use crate::engines::pulls::Puller;
 use crate::router::Router;
-use crate::router::route::{PlannedPull, Route};
+use crate::router::route::{Plan, PlannedPull, Route};
 use crate::router::ticket::Ticket;
 use prefixd_net::http_client::HttpError;
 use std::sync::Arc;
@@ -65,10 +65,10 @@ impl PullOutcome {
 impl Exchange {
     /// The body for the pull of a route. Removes the pull if the request couldn't be repeated.
     pub(super) fn keep_body_for_pull(&self, route: &mut Route, upload: &Upload) -> Option<Repeatable> {
-        let tokens = route.pull.as_ref()?.tokens;
+        let tokens = route.pull()?.tokens;
         let body = upload.repeatable();
         if body.is_none() {
-            route.pull = None;
+            route.plan = Plan::Direct;
             route.cached_tokens = route.cached_tokens.saturating_sub(tokens);
             self.worker.proxy.router.metrics().pulls("body_not_kept").inc();
         }
@@ -105,7 +105,7 @@ impl Exchange {
 
     /// Records the inner error of [`Exchange::pull`].
     pub(super) fn record_failed_pull(&mut self, route: &Route, ticket: &mut Ticket, outcome: PullOutcome) {
-        let Some(pull) = &route.pull else { return };
+        let Some(pull) = route.pull() else { return };
         let source = &pull.source.replica.engine;
         if ticket.is_waiting() {
             ticket.withdraw();

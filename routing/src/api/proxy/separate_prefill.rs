@@ -17,7 +17,7 @@ use crate::engines::failures::Blame;
 use crate::engines::health::Condition;
 use crate::journal::FailedAttempt;
 use crate::response::correction::use_prefill_usage;
-use crate::router::route::Route;
+use crate::router::route::{Plan, Route};
 use crate::router::ticket::{NO_RESPONSE, Ticket};
 use axum::body::Body;
 use axum::extract::Request;
@@ -134,7 +134,7 @@ impl Exchange {
 
     async fn send_prefill(&self, route: &Route, upload: &Upload) -> Result<Prefilled, PrefillError> {
         let body = upload.repeatable().ok_or(PrefillError::BodyNotKept)?;
-        if route.replica.requires_two_steps() {
+        if matches!(route.plan, Plan::PrefillWithDecode(_)) {
             return self.send_to_both(route, &body).await;
         }
         let upstream = prepare(&self.call, route, body.body(), Transfer::Prefill);

@@ -8,7 +8,7 @@ use crate::api::proxy::prepare::{completion_request, set_priority};
 use crate::pick::order::SLICE_TOKENS;
 use crate::request::prompt::Api;
 use crate::response::usage;
-use crate::router::route::Route;
+use crate::router::route::{Plan, Route};
 use prefixd_net::http_client::HttpError;
 use serde::Serialize;
 use std::time::Duration;
@@ -54,7 +54,7 @@ struct Completion<'a> {
 impl<'a> Slicer<'a> {
     /// `None` if the prompt of the route isn't to be sliced.
     pub(super) async fn new(exchange: &'a Exchange, route: &'a Route) -> Option<Self> {
-        let slicing = route.schedule.as_ref()?.slicing.as_ref()?;
+        let Plan::Sliced(slicing) = &route.plan else { return None };
         let Some(tokens) = &route.summary.slice_tokens else {
             exchange.worker.proxy.router.metrics().unsliced_prompts("unknown_tokens").inc();
             return None;

@@ -4,6 +4,7 @@ mod features;
 mod tiers;
 
 use crate::accuracy::Comparison;
+use crate::engines::backoff::Backoff;
 use crate::engines::discovery::Discovered;
 use crate::engines::failures::{Blame, Failures, Outcomes};
 use crate::engines::health::{Caller, Canary, Condition, Health};
@@ -43,7 +44,7 @@ const RANK_TEST_INTERVAL: Duration = Duration::from_secs(2);
 /// Time after which a path is tried again that the engine didn't have.
 const ABSENT_PATH_LIMIT: Duration = Duration::from_secs(60);
 /// Time for which an engine that failed to tokenize is only asked if there is no other.
-const TOKENIZER_BACKOFF: Duration = Duration::from_secs(10);
+type TokenizerBackoff = Backoff<10>;
 
 /// An engine, as one tenant sees it: a name that the operator or a sidecar gave, and one address of that name.
 #[derive(Debug)]
@@ -97,7 +98,7 @@ struct State {
     paths: BTreeMap<&'static str, (bool, Instant)>,
     features: Features,
     tokenizations_in_flight: usize,
-    tokenization_failed_at: Option<Instant>,
+    tokenizer_backoff: TokenizerBackoff,
     comparison: Comparison,
 }
 
@@ -499,7 +500,7 @@ impl Engine {
     /// Whether the engine has recently failed to tokenize, and its calls in flight. The lowest is the best.
     pub(crate) fn tokenizer_load(&self) -> (bool, usize) {
         let state = self.state.lock();
-        (state.tokenization_failed_at.is_some_and(|at| at.elapsed() < TOKENIZER_BACKOFF), state.tokenizations_in_flight)
+        (state.tokenizer_backoff.is_active(), state.tokenizations_in_flight)
     }
 
     pub(crate) fn start_tokenizing(&self) -> Tokenizing<'_> {
@@ -508,7 +509,7 @@ impl Engine {
     }
 
     pub(crate) fn record_failed_tokenization(&self) {
-        self.state.lock().tokenization_failed_at = Some(Instant::now());
+        self.state.lock().tokenizer_backoff.start();
     }
 
     /// Adds predicted or reported cache hits.

@@ -5,6 +5,7 @@
 //! probes the engines, off the request path.
 
 pub(crate) mod addresses;
+mod backoff;
 pub(crate) mod client_keys;
 pub mod config;
 mod discovery;

@@ -1,9 +1,9 @@
 //! Pull statistics: the transfer rate of each rank, and the health of each engine as a source.
 
+use crate::engines::backoff::Backoff;
 use crate::pick::decaying::DecayingSum;
 use prefixd_kinds::metrics::RankMetrics;
 use std::time::Duration;
-use tokio::time::Instant;
 
 /// The prior for the pull time per token in microseconds (128 KiB at 100 Gb/s), and the prior's weight in tokens.
 const USUAL_US_PER_TOKEN: f64 = 10.0;
@@ -17,8 +17,7 @@ const PREFILL_TOKENS: f64 = 512.0;
 /// Consecutive empty pulls after which the source is considered failed.
 const MAX_MISSES: u32 = 3;
 /// Time for which a source is avoided. It doubles with each further failure.
-const MIN_BACKOFF: Duration = Duration::from_secs(30);
-const MAX_BACKOFF: Duration = Duration::from_secs(600);
+type SourceBackoff = Backoff<30, 600>;
 
 /// The pulls that one rank makes.
 #[derive(Copy, Clone, Debug, Default)]
@@ -89,21 +88,20 @@ fn prefill_level(metrics: &RankMetrics) -> f64 {
 #[derive(Debug, Default)]
 pub(crate) struct SourceHealth {
     misses_in_a_row: u32,
-    backoff: Duration,
-    avoided_until: Option<Instant>,
+    backoff: SourceBackoff,
     /// True once the log has said why the engine's address is unusable.
     pub(crate) is_address_reported: bool,
 }
 
 impl SourceHealth {
     pub(crate) fn is_avoided(&self) -> bool {
-        self.avoided_until.is_some_and(|until| Instant::now() < until)
+        self.backoff.is_active()
     }
 
     pub(crate) fn record_success(&mut self) {
         self.misses_in_a_row = 0;
         if !self.is_avoided() {
-            self.backoff = Duration::ZERO;
+            self.backoff = SourceBackoff::default();
         }
     }
 
@@ -118,8 +116,6 @@ impl SourceHealth {
         if self.is_avoided() {
             return None;
         }
-        self.backoff = (2 * self.backoff).clamp(MIN_BACKOFF, MAX_BACKOFF);
-        self.avoided_until = Some(Instant::now() + self.backoff);
-        Some(self.backoff)
+        Some(self.backoff.start())
     }
 }

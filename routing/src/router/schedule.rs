@@ -69,7 +69,7 @@ fn slicing(replica: &Replica, prompt: &Prompt) -> Option<Slicing> {
         Some(rank) => engine.rank_in_request(rank).is_some(),
         None => engine.ranks().len() <= 1,
     };
-    let accepts_slices = engine.kind().supports_slices() && engine.features().accepts_slices();
+    let accepts_slices = engine.kind().supports_slices() && !engine.features().slice_backoff.is_active();
     if !reads_whole_cache || !reaches_one_cache || !accepts_slices {
         return None;
     }

@@ -197,7 +197,7 @@ impl<'a> DeferredPrompt<'a> {
             Err(SliceError::Refused) => return self.stop_slicing("refused"),
             Err(error) => {
                 self.precomputed.add(slice.start, slice.end);
-                self.route.replica.engine.features().record_useless_slice();
+                self.route.replica.engine.features().slice_backoff.start();
                 self.sent_ahead.has_broken_slice |= error == SliceError::Broken;
                 return self.stop_slicing("failed");
             }
@@ -208,7 +208,7 @@ impl<'a> DeferredPrompt<'a> {
             self.precomputed.add(cached_tokens, slice.end);
             let has_lost_earlier_slice = slice.computed_before > self.start && cached_tokens <= self.start;
             if has_lost_earlier_slice {
-                self.route.replica.engine.features().record_useless_slice();
+                self.route.replica.engine.features().slice_backoff.start();
                 return self.stop_slicing("not_reused");
             }
         }

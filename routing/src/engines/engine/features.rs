@@ -1,5 +1,6 @@
 //! The optional features of an engine process, derived from its settings and from the outcomes of slices and transfers.
 
+use crate::engines::backoff::Backoff;
 use crate::engines::engine::Engine;
 use crate::engines::health::Condition;
 use crate::engines::probe::Probe;
@@ -14,10 +15,12 @@ use tokio::time::Instant;
 const READ_INTERVAL: Duration = Duration::from_secs(300);
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Time for which an engine gets no slices after one was useless.
-const SLICE_BACKOFF: Duration = Duration::from_secs(30);
+type SliceBackoff = Backoff<30>;
 /// Failed transfers in a row after which an engine takes part in none, and for how long.
 const MAX_FAILED_TRANSFERS: u32 = 3;
-const TRANSFER_BACKOFF: Duration = Duration::from_secs(30);
+type TransferBackoff = Backoff<30>;
+/// Time for which a transfer shows that its prefill engine works.
+const RECENT_TRANSFER: Duration = Duration::from_secs(30);
 
 /// The detected features of an engine.
 #[derive(Debug, Default)]
@@ -26,7 +29,7 @@ pub(crate) struct Features {
     next_read_at: Option<Instant>,
     /// Whether the response to a slice has the cached tokens; `None` before the first response.
     pub(crate) slices_have_usage: Option<bool>,
-    slice_failed_at: Option<Instant>,
+    pub(crate) slice_backoff: SliceBackoff,
     pub(crate) transfers: Transfers,
     pub(crate) pull_source: SourceHealth,
 }
@@ -35,7 +38,7 @@ pub(crate) struct Features {
 #[derive(Debug, Default)]
 pub(crate) struct Transfers {
     failures_in_a_row: u32,
-    failed_at: Option<Instant>,
+    backoff: TransferBackoff,
     problem: &'static str,
     /// The decode engine that has last read blocks from this engine, and when.
     last_reader: Option<(Arc<str>, Instant)>,
@@ -49,7 +52,7 @@ impl Transfers {
 
     fn add_failure(&mut self, problem: &'static str) {
         self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
-        self.failed_at = Some(Instant::now());
+        self.backoff.start();
         self.problem = problem;
     }
 
@@ -66,16 +69,6 @@ impl Features {
         }
         self.transfers.keep_failing().then_some(self.transfers.problem)
     }
-
-    /// Records a slice that failed, or whose result the engine didn't keep.
-    pub(crate) fn record_useless_slice(&mut self) {
-        self.slice_failed_at = Some(Instant::now());
-    }
-
-    /// False for some time after a useless slice.
-    pub(crate) fn accepts_slices(&self) -> bool {
-        self.slice_failed_at.is_none_or(|at| at.elapsed() >= SLICE_BACKOFF)
-    }
 }
 
 impl Engine {
@@ -89,7 +82,7 @@ impl Engine {
     /// Records that a decode engine couldn't read blocks. It is at fault if another decode engine recently could.
     pub(crate) fn record_failed_transfer_to(&self, decoder: &Self) {
         let last_reader = self.features().transfers.last_reader.clone();
-        let serves_others = last_reader.is_some_and(|(id, at)| id != decoder.id && at.elapsed() < TRANSFER_BACKOFF);
+        let serves_others = last_reader.is_some_and(|(id, at)| id != decoder.id && at.elapsed() < RECENT_TRANSFER);
         if serves_others && self.condition() == Condition::Healthy {
             decoder.features().transfers.add_failure("can't read blocks that other decode engines can: check its log");
         } else {
@@ -102,8 +95,9 @@ impl Engine {
     pub(crate) fn can_transfer(&self) -> bool {
         let is_supported = self.kind().supports_separate_prefill();
         let Features { settings, transfers, .. } = &*self.features();
-        let has_just_failed = transfers.failed_at.is_some_and(|at| at.elapsed() < TRANSFER_BACKOFF);
-        is_supported && settings.connector != Connector::Other && !(transfers.keep_failing() && has_just_failed)
+        is_supported
+            && settings.connector != Connector::Other
+            && !(transfers.keep_failing() && transfers.backoff.is_active())
     }
 
     /// Reads the engine's settings, if that is due.

@@ -7,7 +7,7 @@ use crate::accuracy::Comparison;
 use crate::engines::backoff::Backoff;
 use crate::engines::discovery::Discovered;
 use crate::engines::failures::{Blame, Failures, Outcomes};
-use crate::engines::health::{Caller, Canary, Condition, Health};
+use crate::engines::health::{Caller, Canary, Condition, Health, Silence};
 use crate::engines::load::{Load, RankLoad};
 use crate::engines::probe::{NoModels, Probe, TIMEOUT};
 use crate::engines::service::Service;
@@ -116,11 +116,12 @@ enum RankNumbers {
     Global,
 }
 
-/// The summary of an engine's health that routing uses.
+/// The summary of an engine's health that the filters and the proxy's watchdog read.
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct EngineView {
     pub(crate) condition: Condition,
     pub(crate) failures: Failures,
+    pub(crate) silence: Silence,
     pub(crate) service: Service,
 }
 
@@ -218,7 +219,12 @@ impl Engine {
             Condition::Healthy if rank.is_some_and(|rank| state.load.is_stalled(rank)) => Condition::NoProgress,
             condition => condition,
         };
-        EngineView { condition, failures: state.outcomes.failures(self.age_us(now)), service: state.service }
+        EngineView {
+            condition,
+            silence: state.health.silence(now),
+            failures: state.outcomes.failures(self.age_us(now)),
+            service: state.service,
+        }
     }
 
     /// Records that the engine has computed the prompt of a request.

@@ -3,11 +3,11 @@
 use crate::api::proxy::deferred::{DeferredPrompt, SentAhead, deferring_schedule};
 use crate::api::proxy::error::ProxyError;
 use crate::api::proxy::exchange::{Delivery, Exchange};
-use crate::api::proxy::prepare::{Transfer, Upstream, prepare};
-use crate::api::proxy::pull::PullOutcome;
-use crate::api::proxy::relay::HEALTH_INTERVAL;
+use crate::api::proxy::prepare::{Transfer, prepare};
 use crate::api::proxy::response_start::{Preamble, ResponseStart};
+use crate::api::proxy::step::{Step, StepError};
 use crate::api::proxy::upload::Upload;
+use crate::engines::engine::EngineView;
 use crate::engines::health::Silence;
 use crate::response::Signal;
 use crate::router::resolve::has_several_models;
@@ -15,7 +15,6 @@ use crate::router::route::Route;
 use crate::router::ticket::{NO_RESPONSE, Ticket};
 use axum::body::Body;
 use axum::response::Response;
-use prefixd_net::http_client::HttpError;
 use tokio::time::Instant;
 
 /// Why another engine may succeed.
@@ -27,8 +26,8 @@ pub(super) enum Failure {
     Broken,
     /// The engine made no progress for too long, and the attempt was cancelled.
     Silent,
-    /// The engine's slots stayed busy while another engine had a free one, and the attempt was cancelled.
-    NoSlot,
+    /// See [`StepError::Withdrawn`].
+    Withdrawn,
     /// The engine is overloaded, rejects the API key, or keeps returning 4xx.
     Refused,
     /// The engine returned 404 for a model or adapter that it was expected to serve.
@@ -53,23 +52,7 @@ pub(super) struct Attempt {
     pub(super) failure: Option<Failure>,
 }
 
-/// How the wait for a response has ended.
-enum Wait {
-    Answered(Result<ResponseStart, HttpError>),
-    /// The engine is silent, and a retry is reserved.
-    Cancelled,
-    /// The request still has no slot, and another engine has a free slot.
-    Moved,
-    TransferFailed,
-    TimedOut,
-}
-
 impl Attempt {
-    fn without_transfer(route: Route, ticket: Ticket) -> Box<Self> {
-        let outcome = Err(ProxyError::Engine("a transfer between engines has failed".into()));
-        Box::new(Self { route, ticket, outcome, failure: Some(Failure::Transfer) })
-    }
-
     /// See [`ResponseStart::status`]; `None` without a response.
     pub(super) fn status(&self) -> Option<u16> {
         self.outcome.as_ref().ok().map(ResponseStart::status)
@@ -90,133 +73,142 @@ impl Exchange {
         self.attempts += 1;
         let mut prefilled = None;
         if route.prefill().is_some() {
-            prefilled = Box::pin(self.prefill(&route, &mut ticket, upload)).await;
-            if prefilled.is_none() {
-                return Attempt::without_transfer(route, ticket);
-            }
+            let Ok(first_step) = Box::pin(self.prefill(&route, &mut ticket, upload)).await else {
+                let outcome = Err(ProxyError::Engine(StepError::TransferFailed.to_string()));
+                return Box::new(Attempt { route, ticket, outcome, failure: Some(Failure::Transfer) });
+            };
+            prefilled = Some(first_step);
         }
         self.deliveries += 1;
         self.unanswered = Delivery::of(&route);
         let queue_number = ticket.queue_number;
         let mut sent_ahead = SentAhead::default();
-        let mut failed_pull: Option<PullOutcome> = None;
-        let exchange = async {
+        let last_step = async {
             if let Some(prefilled) = prefilled {
                 return Box::pin(self.decode(&route, &mut ticket, prefilled)).await;
             }
             if let Some((pull, body)) = route.pull().zip(pull_body) {
-                let result = Box::pin(self.pull(&route, pull, &mut ticket, body)).await?;
-                return Ok(result.map_err(|outcome| failed_pull = Some(outcome)).ok());
+                return Box::pin(self.pull(&route, pull, &mut ticket, body)).await;
             }
             let transfer = if self.follows_failed_pull(&route) { Transfer::AfterFailedPull } else { Transfer::None };
-            let upstream = prepare(&self.call, &route, body, transfer);
-            let response = self.send(upstream, &route, upload, &mut sent_ahead).await?;
-            ResponseStart::read(response, &mut ticket, Preamble::Passed).await.map(Some)
+            let step = prepare(&self.call, &route, body, transfer);
+            let response = self.send(step, &route, upload, &mut sent_ahead).await?;
+            ResponseStart::read(response, &mut ticket, Preamble::Passed).await
         };
-        let wait = tokio::select! {
+        let result = tokio::select! {
             biased;
-            start = exchange => start.transpose().map_or(Wait::TransferFailed, Wait::Answered),
-            wait = self.give_up(&route, upload, queue_number) => wait,
+            result = last_step => result,
+            error = self.watch_last_step(&route, upload, queue_number) => Err(error),
         };
         self.recorder.record.slices += sent_ahead.slices;
-        let is_in_prefill = matches!(wait, Wait::Answered(Ok(_))) && ticket.is_waiting();
+        let is_in_prefill = result.is_ok() && ticket.is_waiting();
         if !is_in_prefill {
             self.unanswered = None;
         }
         if let Some(error) = upload.error() {
             return Box::new(Attempt { route, ticket, outcome: Err(error), failure: None });
         }
-        let (outcome, failure) = match wait {
-            Wait::Answered(Ok(start)) => {
-                if start.signal == Signal::FirstToken {
-                    self.first_token();
-                }
-                let failure = failure_of_status(start.status(), &route, self.deliveries == 1);
-                (Ok(start), failure)
-            }
-            Wait::Answered(Err(error)) => {
-                let failure = self.failure_of_connection(&error, &route, &sent_ahead);
-                (Err(ProxyError::Engine(error.to_string())), Some(failure))
-            }
-            Wait::Cancelled => (Err(ProxyError::EngineTimeout), Some(Failure::Silent)),
-            Wait::Moved => {
-                ticket.withdraw();
-                let outcome = Err(ProxyError::EngineTimeout);
-                return Box::new(Attempt { route, ticket, outcome, failure: Some(Failure::NoSlot) });
-            }
-            Wait::TransferFailed => {
-                self.deliveries -= 1;
-                self.record_failed_delivery(&route);
-                match failed_pull {
-                    Some(outcome) => self.record_failed_pull(&route, &mut ticket, outcome),
-                    None => self.record_failed_transfer(&route, &mut ticket),
-                }
-                return Attempt::without_transfer(route, ticket);
-            }
-            Wait::TimedOut => {
-                self.record_failed_delivery(&route);
-                (Err(ProxyError::EngineTimeout), None)
-            }
+        let failure = match &result {
+            Ok(start) => self.record_response(&route, start),
+            Err(error) => self.record_error(&route, &mut ticket, error, &sent_ahead),
         };
-        if failure.is_some() || outcome.is_err() {
-            self.recorder.fail_attempt(outcome.as_ref().ok().map(ResponseStart::status));
-        }
-        if outcome.is_err() {
-            ticket.fail(NO_RESPONSE);
-        }
+        let outcome = result.map_err(|error| match error {
+            StepError::Silent | StepError::TimedOut | StepError::Withdrawn => ProxyError::EngineTimeout,
+            error => ProxyError::Engine(error.to_string()),
+        });
         Box::new(Attempt { route, ticket, outcome, failure })
     }
 
     /// Sends a request, at once or when it is due.
     async fn send(
         &self,
-        upstream: Upstream<'_>,
+        step: Step,
         route: &Route,
         upload: &Upload,
         sent_ahead: &mut SentAhead,
-    ) -> Result<Response, HttpError> {
+    ) -> Result<Response, StepError> {
         if let Some(schedule) = deferring_schedule(route)
             && !self.call.client.is_doubtful()
             && !self.follows_failed_pull(route)
             && upload.try_defer()
         {
-            let deferred = async { DeferredPrompt::new(self, route, schedule, sent_ahead).await.send(upstream).await };
+            let deferred = async { DeferredPrompt::new(self, route, schedule, sent_ahead).await.send(step).await };
             return Box::pin(deferred).await;
         }
-        self.worker.client.send(upstream.server, upstream.request).await
+        self.worker.send(step).await
     }
 
-    /// Waits until an attempt without a response is to be given up.
-    async fn give_up(&self, route: &Route, upload: &Upload, queue_number: Option<u64>) -> Wait {
+    /// Waits until the step that answers the client is to be cancelled.
+    async fn watch_last_step(&self, route: &Route, upload: &Upload, queue_number: Option<u64>) -> StepError {
         let sent_at = Instant::now();
-        let deadline = sent_at + self.worker.proxy.config.response_timeout;
-        loop {
-            tokio::time::sleep_until(deadline.min(Instant::now() + HEALTH_INTERVAL)).await;
-            let silence = route.replica.engine.health().silence(Instant::now());
-            if silence >= Silence::Long && self.reserve_retry_of_silent(route, upload) {
-                return Wait::Cancelled;
+        let rule = |view: EngineView| {
+            if view.silence >= Silence::Long && self.reserve_retry_of_silent(route, upload) {
+                return Some(StepError::Silent);
             }
             let has_no_slot = queue_number.is_some_and(|number| route.replica.is_waiting_for_slot(number));
             if has_no_slot && self.should_move_to_free_slot(route, upload, sent_at.elapsed()) {
-                return Wait::Moved;
+                return Some(StepError::Withdrawn);
             }
-            if silence == Silence::Final || Instant::now() >= deadline {
-                return Wait::TimedOut;
-            }
-        }
+            (view.silence == Silence::Final).then_some(StepError::TimedOut)
+        };
+        self.worker.watch(&route.replica.engine, rule).await
     }
 
-    fn failure_of_connection(&mut self, error: &HttpError, route: &Route, sent_ahead: &SentAhead) -> Failure {
-        let engine = &route.replica.engine;
-        tracing::debug!(engine = %engine.id, %error, "an engine failed a proxied request");
-        if matches!(error, HttpError::Refused) {
-            engine.record_unreachable();
+    /// Records the response to the last step. Returns a failure if a retry may help.
+    fn record_response(&mut self, route: &Route, start: &ResponseStart) -> Option<Failure> {
+        if start.signal == Signal::FirstToken {
+            self.first_token();
         }
-        if matches!(error, HttpError::Refused | HttpError::Connect(_)) && !sent_ahead.has_broken_slice {
-            self.deliveries -= 1;
-            return Failure::NotConnected;
+        let failure = failure_of_status(start.status(), route, self.deliveries == 1)?;
+        self.recorder.fail_attempt(Some(start.status()));
+        Some(failure)
+    }
+
+    /// Records the error of the last step. Returns a failure if a retry may help.
+    fn record_error(
+        &mut self,
+        route: &Route,
+        ticket: &mut Ticket,
+        error: &StepError,
+        sent_ahead: &SentAhead,
+    ) -> Option<Failure> {
+        tracing::debug!(engine = %route.replica.engine.id, %error, "an attempt has no response");
+        let failure = match error {
+            StepError::Withdrawn => {
+                ticket.withdraw();
+                return Some(Failure::Withdrawn);
+            }
+            StepError::TransferFailed | StepError::TransferTimedOut => {
+                self.record_failed_transfer(route, ticket, error);
+                return Some(Failure::Transfer);
+            }
+            StepError::NotConnected(_) if !sent_ahead.has_broken_slice => {
+                self.deliveries -= 1;
+                Some(Failure::NotConnected)
+            }
+            StepError::Silent => Some(Failure::Silent),
+            StepError::TimedOut => {
+                self.record_failed_delivery(route);
+                None
+            }
+            _ => Some(Failure::Broken),
+        };
+        self.recorder.fail_attempt(None);
+        ticket.fail(NO_RESPONSE);
+        failure
+    }
+
+    fn record_failed_transfer(&mut self, route: &Route, ticket: &mut Ticket, error: &StepError) {
+        self.deliveries -= 1;
+        self.is_single_step = true;
+        self.record_failed_delivery(route);
+        if ticket.is_waiting() {
+            ticket.withdraw();
         }
-        Failure::Broken
+        match route.pull() {
+            Some(pull) => self.record_failed_pull(route, pull, error),
+            None => self.record_failed_decode(route),
+        }
     }
 }
 

@@ -1,8 +1,9 @@
 //! Sends a long prompt when the schedule allows: first any slices, and then the request itself.
 
 use crate::api::proxy::exchange::Exchange;
-use crate::api::proxy::prepare::{Upstream, set_priority};
-use crate::api::proxy::slices::{SliceError, Slicer};
+use crate::api::proxy::prepare::set_priority;
+use crate::api::proxy::slices::Slicer;
+use crate::api::proxy::step::{Step, StepError};
 use crate::pick::order::{LOOKAHEAD_TOKENS, MAX_PARTS_IN_FLIGHT};
 use crate::pick::{Deferral, Order, Progress};
 use crate::response::correction::Precomputed;
@@ -12,7 +13,6 @@ use axum::response::Response;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use prefixd_net::http_client::HttpError;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ struct Slice {
     end: u32,
     /// Position up to which the prompt was computed when the slice was sent.
     computed_before: u32,
-    cached_tokens: Result<Option<u32>, SliceError>,
+    cached_tokens: Result<Option<u32>, StepError>,
 }
 
 /// The schedule of a route whose request may have to wait in the proxy.
@@ -102,7 +102,7 @@ impl<'a> DeferredPrompt<'a> {
     }
 
     /// Sends all parts, and returns the response with the usage that it would have without slices.
-    pub(super) async fn send(mut self, mut upstream: Upstream<'_>) -> Result<Response, HttpError> {
+    pub(super) async fn send(mut self, mut step: Step) -> Result<Response, StepError> {
         self.wait_for_shared_prefix().await;
         self.publish();
         loop {
@@ -112,12 +112,12 @@ impl<'a> DeferredPrompt<'a> {
             self.start_slice(slicer, end);
         }
         if self.sent_ahead.slices > 0 {
-            set_priority(&mut upstream.request, &self.exchange.call, self.route, self.priority());
-            upstream.request.headers_mut().remove(ACCEPT_ENCODING);
+            set_priority(&mut step.request, &self.exchange.call, self.route, self.priority());
+            step.request.headers_mut().remove(ACCEPT_ENCODING);
         }
         self.sent = self.prompt_tokens;
         self.publish();
-        let mut sending = pin!(self.exchange.worker.client.send(upstream.server, upstream.request));
+        let mut sending = pin!(self.exchange.worker.send(step));
         let response = tokio::select! {
             biased;
             () = self.finish_slices() => sending.await?,
@@ -192,13 +192,14 @@ impl<'a> DeferredPrompt<'a> {
 
     fn record(&mut self, slice: &Slice) {
         self.priorities.retain(|(end, _)| *end != slice.end);
-        let cached_tokens = match slice.cached_tokens {
-            Ok(cached_tokens) => cached_tokens,
-            Err(SliceError::Refused) => return self.stop_slicing("refused"),
+        let cached_tokens = match &slice.cached_tokens {
+            Ok(cached_tokens) => *cached_tokens,
+            // A client can cause a refusal, so the engine still gets the slices of others.
+            Err(StepError::NotConnected(_) | StepError::Status(400..500 | 503)) => return self.stop_slicing("refused"),
             Err(error) => {
                 self.precomputed.add(slice.start, slice.end);
                 self.route.replica.engine.features().slice_backoff.start();
-                self.sent_ahead.has_broken_slice |= error == SliceError::Broken;
+                self.sent_ahead.has_broken_slice |= error.may_be_crash();
                 return self.stop_slicing("failed");
             }
         };

@@ -8,7 +8,7 @@
 //! | read | `incoming`, `upload` | as much of the sanitized body as routing needs |
 //! | route | [`crate::router`] | the engine |
 //! | prepare | `prepare` | the request for this engine |
-//! | send | `attempt` | the response up to its first token. After a failure, `retry` may return to the route phase |
+//! | send | `attempt`, `step` | the response up to its first token. After a failure, `retry` may route again |
 //! | observe | `relay` | the rest of the response, on its way to the client |
 //!
 //! A `websocket` request takes a separate path after the first phase, and a browser's preflight (`cors`) before it.
@@ -37,6 +37,7 @@ mod retry;
 mod separate_prefill;
 mod shares;
 mod slices;
+mod step;
 mod upload;
 mod websocket;
 

@@ -168,7 +168,7 @@ impl Exchange {
             self.recorder.enter(Phase::Route);
             let request = self.call.route_request(&again, &self.excluded, &self.recorder.notes);
             let mut next = self.route(request).await;
-            if failure == Failure::NoSlot {
+            if failure == Failure::Withdrawn {
                 // The engine works, so the request may return to it.
                 self.excluded.clear();
                 if next.is_err() {
@@ -189,7 +189,7 @@ impl Exchange {
             self.excluded.insert(Arc::clone(&engine.id));
         }
         match failure {
-            Failure::Transfer | Failure::NotConnected | Failure::NoSlot | Failure::MayHaveWrongRank => {}
+            Failure::Transfer | Failure::NotConnected | Failure::Withdrawn | Failure::MayHaveWrongRank => {}
             Failure::Refused => self.suspect(attempt),
             Failure::Broken | Failure::Silent => {
                 self.suspect(attempt);

@@ -2,6 +2,7 @@
 //! preparatory requests belong here.
 
 use crate::api::proxy::call::Call;
+use crate::api::proxy::step::Step;
 use crate::api::recorder::REQUEST_ID;
 use crate::engines::engine::Engine;
 use crate::engines::pool::Replica;
@@ -15,19 +16,12 @@ use axum::extract::Request;
 use axum::http::header::{ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING};
 use axum::http::{HeaderMap, HeaderValue, Uri};
 use futures::StreamExt;
-use prefixd_net::BaseUrl;
 use prefixd_net::environment;
 use prefixd_net::http_server::FOR_ENGINES_ONLY;
 use serde::Serialize;
 use serde_json::value::RawValue;
 use std::collections::BTreeMap;
-
-/// A request to an engine.
-pub(super) struct Upstream<'r> {
-    /// Name and address of the engine. The name replaces the client's `Host`.
-    pub(super) server: &'r BaseUrl,
-    pub(super) request: Request,
-}
+use std::sync::Arc;
 
 /// The location of blocks on a prefill engine, as that engine has described it.
 pub(super) type RemoteBlocks = BTreeMap<String, Box<RawValue>>;
@@ -79,7 +73,7 @@ struct Release<'r> {
 }
 
 /// The request that an engine of a route gets.
-pub(super) fn prepare<'r>(call: &Call, route: &'r Route, body: Body, transfer: Transfer<'_>) -> Upstream<'r> {
+pub(super) fn prepare(call: &Call, route: &Route, body: Body, transfer: Transfer<'_>) -> Step {
     let replica = if matches!(transfer, Transfer::Prefill | Transfer::ConcurrentPrefill(_)) {
         route.computing()
     } else {
@@ -147,7 +141,7 @@ pub(super) fn prepare<'r>(call: &Call, route: &'r Route, body: Body, transfer: T
         let length = call.content_length().filter(|_| route.summary.has_prompt);
         request = with_fields(request, fields, length);
     }
-    Upstream { server: &engine.url, request }
+    Step { engine: Arc::clone(engine), request }
 }
 
 /// The fields by which SGLang's engines find each other.
@@ -180,13 +174,13 @@ fn one_token_fields(api: Api) -> Vec<Field> {
 }
 
 /// The request with which the decode engine of a route frees blocks without reading them.
-pub(super) fn release_request(call: &Call, route: &Route, blocks: &RemoteBlocks) -> Request {
+pub(super) fn release_step(call: &Call, route: &Route, blocks: &RemoteBlocks) -> Step {
     let release = Release { model: "prefixd-release-blocks", prompt: [0], max_tokens: 1, kv_transfer_params: blocks };
-    completion_request(call, route, "release", serde_json::to_vec(&release).unwrap_or_default())
+    completion_step(call, route, "release", serde_json::to_vec(&release).unwrap_or_default())
 }
 
 /// A completion that the proxy sends on behalf of a client. It has the client's headers, and a suffix in its id.
-pub(super) fn completion_request(call: &Call, route: &Route, id_suffix: &str, body: Vec<u8>) -> Request {
+pub(super) fn completion_step(call: &Call, route: &Route, id_suffix: &str, body: Vec<u8>) -> Step {
     let length = body.len();
     let mut request = routed_request(call, route, &route.replica, body.into());
     *request.uri_mut() = Uri::from_static("/v1/completions");
@@ -199,7 +193,7 @@ pub(super) fn completion_request(call: &Call, route: &Route, id_suffix: &str, bo
     if let Ok(id) = HeaderValue::try_from(format!("{id}-{id_suffix}")) {
         headers.insert(REQUEST_ID, id);
     }
-    request
+    Step { engine: Arc::clone(&route.replica.engine), request }
 }
 
 /// Replaces the priority of a request, unless a trusted client has sent its own.

@@ -6,6 +6,7 @@
 use crate::api::proxy::exchange::Exchange;
 use crate::api::proxy::prepare::{Transfer, prepare};
 use crate::api::proxy::response_start::{Preamble, ResponseStart};
+use crate::api::proxy::step::StepError;
 use crate::api::proxy::upload::{Repeatable, Upload};
 use crate::engines::engine::Engine;
 use crate::engines::pool::Replica;
@@ -13,7 +14,6 @@ use crate::engines::pulls::Puller;
 use crate::router::Router;
 use crate::router::route::{Plan, PlannedPull, Route};
 use crate::router::ticket::Ticket;
-use prefixd_net::http_client::HttpError;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ const OUTCOME_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How a pull has ended.
 #[derive(Copy, Clone, PartialEq, Eq)]
-pub(super) enum PullOutcome {
+enum PullOutcome {
     Ok,
     /// The engine got no blocks, and computed the prompt.
     Missed,
@@ -75,51 +75,48 @@ impl Exchange {
         body
     }
 
-    /// Runs the request up to its first token. After the inner error, the request must be routed again.
+    /// Runs the request up to its first token.
     pub(super) async fn pull(
         &self,
         route: &Route,
         pull: &PlannedPull,
         ticket: &mut Ticket,
         body: Repeatable,
-    ) -> Result<Result<ResponseStart, PullOutcome>, HttpError> {
-        let upstream = prepare(&self.call, route, body.body(), Transfer::Pull(&pull.source));
+    ) -> Result<ResponseStart, StepError> {
+        let step = prepare(&self.call, route, body.body(), Transfer::Pull(&pull.source));
         let mut watch = Watch::new(&route.replica, pull, self.worker.proxy.router.index().now_us);
         let response = tokio::select! {
             biased;
-            response = self.worker.client.send(upstream.server, upstream.request) => response?,
-            () = watch.until_deadline() => return Ok(Err(PullOutcome::TimedOut)),
+            response = self.worker.send(step) => response?,
+            () = watch.until_deadline() => return Err(StepError::TransferTimedOut),
         };
         watch.has_head = true;
         let start = tokio::select! {
             biased;
             start = ResponseStart::read(response, ticket, Preamble::Buffered) => start,
-            () = watch.until_deadline() => return Ok(Err(PullOutcome::TimedOut)),
+            () = watch.until_deadline() => return Err(StepError::TransferTimedOut),
         };
-        let Some(start) = start.ok().filter(|start| start.status() != 500) else { return Ok(Err(PullOutcome::Failed)) };
+        let start = start.ok().filter(|start| start.status() != 500).ok_or(StepError::TransferFailed)?;
         if start.status() < 300 {
             self.judge_in_background(route, pull, watch.start.reading.pulled_tokens);
         }
-        Ok(Ok(start))
+        Ok(start)
     }
 
-    /// Records the inner error of [`Exchange::pull`].
-    pub(super) fn record_failed_pull(&mut self, route: &Route, ticket: &mut Ticket, outcome: PullOutcome) {
-        let Some(pull) = route.pull() else { return };
+    /// Records a pull that has failed or timed out.
+    pub(super) fn record_failed_pull(&mut self, route: &Route, pull: &PlannedPull, error: &StepError) {
         let source = &pull.source.replica.engine;
-        if ticket.is_waiting() {
-            ticket.withdraw();
-        }
+        let has_timed_out = matches!(error, StepError::TransferTimedOut);
         // The source has the prompt, and would attract the retry before its health check fails.
-        if outcome == PullOutcome::TimedOut && source.id != route.replica.engine.id {
+        if has_timed_out && source.id != route.replica.engine.id {
             self.excluded.insert(Arc::clone(&source.id));
         }
-        self.is_single_step = true;
         self.failed_puller = Some(Arc::clone(&route.replica.key));
         self.recorder.record.failed_pull_source = Some(Arc::clone(&source.id));
-        match outcome {
-            PullOutcome::Failed => self.suspected_source = Some(Arc::clone(source)),
-            _ => outcome.record(&self.worker.proxy.router, source),
+        if has_timed_out {
+            PullOutcome::TimedOut.record(&self.worker.proxy.router, source);
+        } else {
+            self.suspected_source = Some(Arc::clone(source));
         }
     }
 
@@ -189,11 +186,15 @@ impl<'a> Watch<'a> {
     }
 
     async fn until_deadline(&mut self) {
-        let deadline_us = MIN_DEADLINE_US + DEADLINE_FACTOR * u64::from(self.pull.time_us);
-        while self.blocked_us < Some(deadline_us) {
+        while !self.is_overdue() {
             let puller = next_reading(self.replica, self.read_us).await;
             self.observe(&puller);
         }
+    }
+
+    fn is_overdue(&self) -> bool {
+        let deadline_us = MIN_DEADLINE_US + DEADLINE_FACTOR * u64::from(self.pull.time_us);
+        self.blocked_us.is_some_and(|blocked_us| blocked_us >= deadline_us)
     }
 
     fn observe(&mut self, puller: &Puller) {

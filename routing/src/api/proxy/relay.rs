@@ -3,6 +3,7 @@
 use crate::api::proxy::exchange::Exchange;
 use crate::api::proxy::headers;
 use crate::api::proxy::response_start::ResponseStart;
+use crate::api::proxy::step::HEALTH_INTERVAL;
 use crate::engines::health::Silence;
 use crate::response::Signal;
 use crate::router::route::Route;
@@ -15,11 +16,7 @@ use futures::{Stream, StreamExt};
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 use tokio::time::{Instant, Sleep};
-
-/// How often a request that gets no bytes checks the health of its engine.
-pub(super) const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The body of a response on its way to the client. It owns the exchange, which therefore ends with it.
 struct Relay {

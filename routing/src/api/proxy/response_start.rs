@@ -1,5 +1,6 @@
 //! Reads the beginning of a response, while the request can still be retried.
 
+use crate::api::proxy::step::StepError;
 use crate::response::{Form, Signal};
 use crate::router::ticket::Ticket;
 use axum::body::Body;
@@ -8,7 +9,6 @@ use axum::http::response::Parts;
 use axum::response::Response;
 use bytes::Bytes;
 use http_body_util::BodyExt;
-use prefixd_net::http_client::HttpError;
 use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -43,7 +43,7 @@ pub(super) struct ResponseStart {
 
 impl ResponseStart {
     /// Reads a response up to its first token or error.
-    pub(super) async fn read(response: Response, ticket: &mut Ticket, preamble: Preamble) -> Result<Self, HttpError> {
+    pub(super) async fn read(response: Response, ticket: &mut Ticket, preamble: Preamble) -> Result<Self, StepError> {
         let (head, rest) = response.into_parts();
         let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
         let form = Form::of(header(CONTENT_TYPE), header(CONTENT_ENCODING));
@@ -56,11 +56,11 @@ impl ResponseStart {
         while let Ok(frame) = tokio::time::timeout_at(deadline, start.rest.frame()).await {
             let Some(frame) = frame else {
                 if is_stream && bytes == 0 && ticket.is_inference() {
-                    return Err(HttpError::Invalid("its stream is empty".into()));
+                    return Err(StepError::invalid(&"its stream is empty"));
                 }
                 break;
             };
-            let frame = frame.map_err(|error| HttpError::Invalid(error.to_string()))?;
+            let frame = frame.map_err(|error| StepError::invalid(&error))?;
             let Ok(piece) = frame.into_data() else { break };
             start.signal = ticket.read(&piece);
             bytes += piece.len();

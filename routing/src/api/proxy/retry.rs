@@ -52,7 +52,7 @@ impl Exchange {
             // The retry was reserved before the attempt was cancelled.
             Failure::Silent => Ok(()),
             // The engine has done no work, and a request moves only once, so it needs no budget.
-            Failure::NoSlot => return true,
+            Failure::Withdrawn => return true,
             Failure::Transfer if self.attempts >= MAX_ATTEMPTS => Err(Obstacle::TooManyAttempts),
             Failure::Transfer if self.has_crashed_engines(route).await => Err(Obstacle::CrashesEngines),
             // All requests of a prefill engine fail with it, and each has few such attempts.
@@ -81,7 +81,7 @@ impl Exchange {
         let others = self.worker.proxy.router.alternatives(route, &self.excluded, Confidence::Works);
         let context_tokens = route.replica.engine.context_tokens();
         others.iter().any(|other| other.has_free_slot() && other.engine.context_tokens() >= context_tokens)
-            && self.check_retry(route, upload, Failure::NoSlot).is_ok()
+            && self.check_retry(route, upload, Failure::Withdrawn).is_ok()
     }
 
     /// True if the request has reached the limit of crashed engines. Engines that have just failed the request are

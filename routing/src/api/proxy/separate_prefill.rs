@@ -8,11 +8,11 @@ mod concurrent;
 
 use crate::api::proxy::Worker;
 use crate::api::proxy::exchange::{Delivery, Exchange};
-use crate::api::proxy::prepare::{RemoteBlocks, Transfer, Upstream, prepare, release_request};
-use crate::api::proxy::relay::HEALTH_INTERVAL;
+use crate::api::proxy::prepare::{RemoteBlocks, Transfer, prepare, release_step};
 use crate::api::proxy::response_start::{Preamble, ResponseStart};
+use crate::api::proxy::step::{HEALTH_INTERVAL, Step, StepError};
 use crate::api::proxy::upload::{Repeatable, Upload};
-use crate::engines::engine::Engine;
+use crate::engines::engine::EngineView;
 use crate::engines::failures::Blame;
 use crate::engines::health::Condition;
 use crate::journal::FailedAttempt;
@@ -20,12 +20,10 @@ use crate::response::correction::use_prefill_usage;
 use crate::router::route::{Plan, Route};
 use crate::router::ticket::{NO_RESPONSE, Ticket};
 use axum::body::Body;
-use axum::extract::Request;
 use axum::http::header::CONTENT_LENGTH;
 use axum::response::Response;
 use futures::future::BoxFuture;
 use memchr::memmem;
-use prefixd_net::http_client::HttpError;
 use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -57,22 +55,9 @@ pub(super) enum Prefilled {
     /// The request has not been sent to the decode engine yet.
     Blocks { body: Repeatable, blocks: RemoteBlocks, usage: Value },
     /// The request was sent to the decode engine concurrently with the prefill.
-    Sent(BoxFuture<'static, Result<Response, HttpError>>),
+    Sent(BoxFuture<'static, Result<Response, StepError>>),
     /// The request has ended before its prefill.
-    Ended(Result<Response, HttpError>),
-}
-
-/// Why the first step has no result.
-#[derive(Copy, Clone, PartialEq, Eq)]
-enum PrefillError {
-    /// There is no memory to keep the body for the second step.
-    BodyNotKept,
-    NotConnected,
-    /// The engine closed the connection, stopped working or sent an invalid response.
-    Broken,
-    Status(u16),
-    /// The engine computed the prompt, but offers no blocks.
-    NoBlocks,
+    Ended(Result<Response, StepError>),
 }
 
 #[derive(Deserialize)]
@@ -103,76 +88,57 @@ enum BlockIds {
 }
 
 impl Exchange {
-    /// Runs the first step. After `None`, the request must be routed again.
-    pub(super) async fn prefill(&mut self, route: &Route, ticket: &mut Ticket, upload: &Upload) -> Option<Prefilled> {
+    /// Runs the first step. After an error, the request must be routed again.
+    pub(super) async fn prefill(
+        &mut self,
+        route: &Route,
+        ticket: &mut Ticket,
+        upload: &Upload,
+    ) -> Result<Prefilled, StepError> {
         let engine = &route.computing().engine;
         let started = Instant::now();
         self.unanswered = Delivery::of_prefill(route);
         let result = tokio::select! {
             biased;
             result = self.send_prefill(route, upload) => result,
-            () = until_stuck(engine) => Err(PrefillError::Broken),
-            () = tokio::time::sleep(self.worker.proxy.config.response_timeout) => Err(PrefillError::Broken),
+            error = self.worker.watch(engine, |view| is_stuck(view).then_some(StepError::Silent)) => Err(error),
         };
         self.unanswered = None;
-        match result {
-            Ok(prefilled) => {
-                self.recorder.record.prefill_engine = Some(Arc::clone(&engine.id));
-                self.recorder.record.prefill_us = started.elapsed().as_micros() as u64;
-                if !matches!(prefilled, Prefilled::Ended(_)) {
-                    ticket.end_prefill();
-                }
-                ticket.begin_decode(&route.replica.engine);
-                Some(prefilled)
-            }
-            Err(error) => {
-                self.record_failed_prefill(route, ticket, error);
-                None
-            }
+        let prefilled = result.inspect_err(|error| self.record_failed_prefill(route, ticket, error))?;
+        self.recorder.record.prefill_engine = Some(Arc::clone(&engine.id));
+        self.recorder.record.prefill_us = started.elapsed().as_micros() as u64;
+        if !matches!(prefilled, Prefilled::Ended(_)) {
+            ticket.end_prefill();
         }
+        ticket.begin_decode(&route.replica.engine);
+        Ok(prefilled)
     }
 
-    async fn send_prefill(&self, route: &Route, upload: &Upload) -> Result<Prefilled, PrefillError> {
-        let body = upload.repeatable().ok_or(PrefillError::BodyNotKept)?;
+    async fn send_prefill(&self, route: &Route, upload: &Upload) -> Result<Prefilled, StepError> {
+        let body = upload.repeatable().ok_or(StepError::BodyNotKept)?;
         if matches!(route.plan, Plan::PrefillWithDecode(_)) {
             return self.send_to_both(route, &body).await;
         }
-        let upstream = prepare(&self.call, route, body.body(), Transfer::Prefill);
-        let response = self.send_to_prefill_engine(route, upstream).await?;
-        if !response.status().is_success() {
-            return Err(PrefillError::Status(response.status().as_u16()));
-        }
-        let json = axum::body::to_bytes(response.into_body(), MAX_RESPONSE_BYTES).await;
-        let json = json.map_err(|_| PrefillError::Broken)?;
-        let response: PrefillResponse<'_> = serde_json::from_slice(&json).map_err(|_| PrefillError::Broken)?;
-        let blocks = response.kv_transfer_params.and_then(remote_blocks).ok_or(PrefillError::NoBlocks)?;
+        let step = prepare(&self.call, route, body.body(), Transfer::Prefill);
+        let json = self.worker.fetch(step, MAX_RESPONSE_BYTES).await?;
+        let response: PrefillResponse<'_> =
+            serde_json::from_slice(&json).map_err(|error| StepError::invalid(&error))?;
+        let blocks = response.kv_transfer_params.and_then(remote_blocks).ok_or(StepError::NoBlocks)?;
         let usage = response.usage.map(RawValue::get).filter(|usage| usage.len() <= MAX_USAGE_BYTES);
         let usage = usage.and_then(|usage| serde_json::from_str(usage).ok()).unwrap_or_default();
         Ok(Prefilled::Blocks { body, blocks, usage })
     }
 
-    async fn send_to_prefill_engine(&self, route: &Route, upstream: Upstream<'_>) -> Result<Response, PrefillError> {
-        match self.worker.client.send(upstream.server, upstream.request).await {
-            Ok(response) => Ok(response),
-            Err(HttpError::Refused) => {
-                route.computing().engine.record_unreachable();
-                Err(PrefillError::NotConnected)
-            }
-            Err(HttpError::Connect(_)) => Err(PrefillError::NotConnected),
-            Err(_) => Err(PrefillError::Broken),
-        }
-    }
-
-    fn record_failed_prefill(&mut self, route: &Route, ticket: &mut Ticket, error: PrefillError) {
+    fn record_failed_prefill(&mut self, route: &Route, ticket: &mut Ticket, error: &StepError) {
         let engine = &route.computing().engine;
         let status = match error {
-            PrefillError::BodyNotKept => {
+            StepError::BodyNotKept => {
                 ticket.withdraw();
                 self.is_single_step = true;
                 return self.count_separate_prefill("body_not_kept");
             }
-            PrefillError::Status(status) => Some(status),
-            PrefillError::NotConnected | PrefillError::Broken | PrefillError::NoBlocks => None,
+            StepError::Status(status) => Some(*status),
+            _ => None,
         };
         ticket.fail(status.unwrap_or(NO_RESPONSE));
         // The client gets the decode engine's opinion of its unchanged request.
@@ -180,81 +146,75 @@ impl Exchange {
             self.is_single_step = true;
             return self.count_separate_prefill("refused");
         }
-        if matches!(error, PrefillError::Broken | PrefillError::Status(500 | 502))
+        let has_stopped = matches!(error, StepError::Broken(_) | StepError::Silent | StepError::TimedOut);
+        if (has_stopped || error.may_be_crash())
             && let Some(delivery) = Delivery::of_prefill(route)
         {
             self.publish_failure(&delivery);
         }
-        if error == PrefillError::NoBlocks {
+        if matches!(error, StepError::NoBlocks) {
             engine.features().transfers.record_missing_blocks();
         }
         self.suspect_engine(engine, status);
         self.excluded.insert(Arc::clone(&engine.id));
         // Prefill engines often stop together, and a request that has seen two crashes is refused.
-        self.is_single_step = error == PrefillError::Broken || self.attempts >= MAX_PREFILL_ATTEMPTS;
+        self.is_single_step = has_stopped || self.attempts >= MAX_PREFILL_ATTEMPTS;
         self.recorder.record.failures.push(FailedAttempt { engine: Arc::clone(&engine.id), status });
         self.count_separate_prefill("prefill_failed");
     }
 
-    /// Runs the second step up to its first token. After `None`, the request must be routed again: the engine's
-    /// internal error may be that of the transfer.
+    /// Runs the second step up to its first token. An internal error counts as a failed transfer.
     pub(super) async fn decode(
         &self,
         route: &Route,
         ticket: &mut Ticket,
         prefilled: Prefilled,
-    ) -> Result<Option<ResponseStart>, HttpError> {
+    ) -> Result<ResponseStart, StepError> {
         let (body, blocks, usage) = match prefilled {
             Prefilled::Blocks { body, blocks, usage } => (body, blocks, usage),
             Prefilled::Sent(response) => return self.read_concurrent(response.await?, ticket).await,
             Prefilled::Ended(response) => return self.read_concurrent(response?, ticket).await,
         };
-        let upstream = prepare(&self.call, route, body.body(), Transfer::Decode(&blocks));
+        let step = prepare(&self.call, route, body.body(), Transfer::Decode(&blocks));
         let mut lease = Lease {
             worker: Arc::clone(&self.worker),
-            decoder: Arc::clone(&route.replica.engine),
-            release: Some(release_request(&self.call, route, &blocks)),
+            release: Some(release_step(&self.call, route, &blocks)),
             sent_at: Instant::now(),
             was_refused: false,
         };
-        let step = async {
-            let response = self.worker.client.send(upstream.server, upstream.request).await?;
+        let decoding = async {
+            let response = self.worker.send(step).await?;
             if !response.status().is_success() {
                 lease.was_refused = true;
                 let status = response.status().as_u16();
                 if status >= 500 && status != 503 {
                     ticket.fail(status);
-                    return Ok(None);
+                    return Err(StepError::TransferFailed);
                 }
                 self.count_separate_prefill("refused");
-                return ResponseStart::read(withhold_if_quoting(response, "remote_").await, ticket, Preamble::Passed)
-                    .await
-                    .map(Some);
+                let response = withhold_if_quoting(response, "remote_").await;
+                return ResponseStart::read(response, ticket, Preamble::Passed).await;
             }
             let reading = ResponseStart::read(use_prefill_usage(response, usage), ticket, Preamble::Buffered);
             // vLLM breaks some streams off when their transfer fails.
-            let Ok(start) = reading.await else { return Ok(None) };
+            let Ok(start) = reading.await else { return Err(StepError::TransferFailed) };
             if start.status() >= 300 {
-                return Ok(None);
+                return Err(StepError::TransferFailed);
             }
             lease.release = None;
             route.computing().engine.record_transfer_to(&route.replica.engine);
             self.count_separate_prefill("ok");
-            Ok(Some(start))
+            Ok(start)
         };
         tokio::select! {
             biased;
-            result = step => result,
-            () = self.until_transfer_hangs(route) => Ok(None),
+            result = decoding => result,
+            () = self.until_transfer_hangs(route) => Err(StepError::TransferTimedOut),
         }
     }
 
-    /// Records that the second step has returned `None`.
-    pub(super) fn record_failed_transfer(&mut self, route: &Route, ticket: &mut Ticket) {
-        if ticket.is_waiting() {
-            ticket.withdraw();
-        }
-        self.is_single_step = true;
+    /// Records that the decode engine didn't get the blocks.
+    pub(super) fn record_failed_decode(&mut self, route: &Route) {
         self.failed_transfer = Some([&route.computing().engine, &route.replica.engine].map(Arc::clone));
         self.recorder.record.has_failed_transfer = true;
         self.count_separate_prefill("decode_failed");
@@ -276,7 +236,8 @@ impl Exchange {
             let may_wait = load.is_none_or(|load| load.waiting_requests > 0);
             let is_idle = load.is_some_and(|load| load.running_requests == 0);
             let source = &route.computing().engine;
-            let is_source_down = is_stuck(source) || source.condition() == Condition::Unreachable;
+            let view = source.view(None, Instant::now());
+            let is_source_down = is_stuck(view) || view.condition == Condition::Unreachable;
             let has_no_source = is_source_down || source.features().transfer_problem().is_some();
             // A queue for slots is no reason to cancel an answer that may be running.
             let reading = route.replica.engine.puller(route.replica.rank).map(|puller| puller.reading);
@@ -300,9 +261,8 @@ impl Exchange {
 /// Frees the blocks on the prefill engine if the decode engine's scheduler may never have got the request.
 struct Lease {
     worker: Arc<Worker>,
-    decoder: Arc<Engine>,
     /// `None` once the blocks have been read.
-    release: Option<Request>,
+    release: Option<Step>,
     sent_at: Instant,
     was_refused: bool,
 }
@@ -310,14 +270,13 @@ struct Lease {
 impl Drop for Lease {
     fn drop(&mut self) {
         let may_be_unknown = self.was_refused || self.sent_at.elapsed() < DELIVERY_TIME;
-        let Some(request) = self.release.take().filter(|_| may_be_unknown) else { return };
+        let Some(step) = self.release.take().filter(|_| may_be_unknown) else { return };
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let worker = Arc::clone(&self.worker);
-        let decoder = Arc::clone(&self.decoder);
         runtime.spawn(async move {
             // A request that is still running must not read freed blocks.
             tokio::time::sleep(DELIVERY_TIME).await;
-            _ = tokio::time::timeout(RELEASE_TIMEOUT, worker.client.send(&decoder.url, request)).await;
+            _ = tokio::time::timeout(RELEASE_TIMEOUT, worker.send(step)).await;
         });
     }
 }
@@ -352,15 +311,6 @@ fn remote_blocks(field: &RawValue) -> Option<RemoteBlocks> {
     Some(blocks)
 }
 
-fn is_stuck(engine: &Engine) -> bool {
-    matches!(engine.condition(), Condition::Hanging | Condition::Unhealthy | Condition::Asleep | Condition::NoProgress)
-}
-
-async fn until_stuck(engine: &Engine) {
-    loop {
-        tokio::time::sleep(HEALTH_INTERVAL).await;
-        if is_stuck(engine) {
-            return;
-        }
-    }
+fn is_stuck(engine: EngineView) -> bool {
+    matches!(engine.condition, Condition::Hanging | Condition::Unhealthy | Condition::Asleep | Condition::NoProgress)
 }

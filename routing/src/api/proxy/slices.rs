@@ -4,12 +4,12 @@
 //! client's request reuses the last slice. Dropping a slice closes its connection, which cancels the computation.
 
 use crate::api::proxy::exchange::Exchange;
-use crate::api::proxy::prepare::{completion_request, set_priority};
+use crate::api::proxy::prepare::{completion_step, set_priority};
+use crate::api::proxy::step::StepError;
 use crate::pick::order::SLICE_TOKENS;
 use crate::request::prompt::Api;
 use crate::response::usage;
 use crate::router::route::{Plan, Route};
-use prefixd_net::http_client::HttpError;
 use serde::Serialize;
 use std::time::Duration;
 
@@ -27,17 +27,6 @@ pub(super) struct Slicer<'a> {
     ids: &'a [u32],
     cache_salt: &'a str,
     block_tokens: u32,
-}
-
-/// Why a slice has no result.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(super) enum SliceError {
-    /// The engine didn't compute it. A client can cause that.
-    Refused,
-    /// Its response is missing, although the engine may have computed it.
-    Unanswered,
-    /// The engine closed the connection or had an internal error, so the prompt may have crashed it.
-    Broken,
 }
 
 #[derive(Serialize)]
@@ -84,34 +73,19 @@ impl<'a> Slicer<'a> {
     }
 
     /// Sends a slice that computes the blocks up to `end`. Returns the cached tokens, if the response reports them.
-    pub(super) async fn send(self, end: u32, priority: u64) -> Result<Option<u32>, SliceError> {
-        let result = tokio::time::timeout(TIMEOUT, self.call(end, priority)).await;
-        let cached_tokens = result.unwrap_or(Err(SliceError::Unanswered))?;
-        self.route.replica.engine.features().slices_have_usage = Some(cached_tokens.is_some());
-        Ok(cached_tokens)
-    }
-
-    async fn call(self, end: u32, priority: u64) -> Result<Option<u32>, SliceError> {
+    pub(super) async fn send(self, end: u32, priority: u64) -> Result<Option<u32>, StepError> {
         let Self { exchange, route, cache_salt, .. } = self;
         // A hybrid model keeps its state at the end of a block only if another token follows.
         let prompt = &self.ids[..=end as usize];
         let completion = Completion { model: &route.summary.model, prompt, max_tokens: 1, temperature: 0, cache_salt };
-        let body = serde_json::to_vec(&completion).map_err(|_| SliceError::Unanswered)?;
-        let mut request = completion_request(&exchange.call, route, &format!("slice-{end}"), body);
-        set_priority(&mut request, &exchange.call, route, priority);
-        let response = match exchange.worker.client.send(&route.replica.engine.url, request).await {
-            Ok(response) => response,
-            Err(HttpError::Refused | HttpError::Connect(_)) => return Err(SliceError::Refused),
-            Err(_) => return Err(SliceError::Broken),
-        };
-        match response.status().as_u16() {
-            200 => {}
-            400..500 | 503 => return Err(SliceError::Refused),
-            500 | 502 => return Err(SliceError::Broken),
-            _ => return Err(SliceError::Unanswered),
-        }
-        let body = axum::body::to_bytes(response.into_body(), MAX_RESPONSE_BYTES).await;
-        Ok(usage::last_in(&body.map_err(|_| SliceError::Broken)?, Api::Completions).cached_tokens)
+        let body = serde_json::to_vec(&completion).unwrap_or_default();
+        let mut step = completion_step(&exchange.call, route, &format!("slice-{end}"), body);
+        set_priority(&mut step.request, &exchange.call, route, priority);
+        let response = tokio::time::timeout(TIMEOUT, exchange.worker.fetch(step, MAX_RESPONSE_BYTES)).await;
+        let response = response.unwrap_or(Err(StepError::TimedOut))?;
+        let cached_tokens = usage::last_in(&response, Api::Completions).cached_tokens;
+        route.replica.engine.features().slices_have_usage = Some(cached_tokens.is_some());
+        Ok(cached_tokens)
     }
 
     /// False if the client would see cached tokens, and the slices wouldn't. vLLM has them in the Responses API even

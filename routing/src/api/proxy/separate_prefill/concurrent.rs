@@ -3,9 +3,10 @@
 //! frees the blocks.
 
 use crate::api::proxy::exchange::Exchange;
-use crate::api::proxy::prepare::{Transfer, Upstream, prepare};
+use crate::api::proxy::prepare::{Transfer, prepare};
 use crate::api::proxy::response_start::{Preamble, ResponseStart};
-use crate::api::proxy::separate_prefill::{MAX_RESPONSE_BYTES, PrefillError, Prefilled, withhold_if_quoting};
+use crate::api::proxy::separate_prefill::{MAX_RESPONSE_BYTES, Prefilled, withhold_if_quoting};
+use crate::api::proxy::step::StepError;
 use crate::api::proxy::upload::Repeatable;
 use crate::engines::failures::Blame;
 use crate::router::route::Route;
@@ -13,7 +14,6 @@ use crate::router::ticket::Ticket;
 use axum::response::Response;
 use futures::{FutureExt, future};
 use prefixd_net::environment;
-use prefixd_net::http_client::HttpError;
 use rand::RngExt;
 use std::pin::pin;
 use std::sync::Arc;
@@ -23,14 +23,13 @@ const MAX_ROOM: u64 = 1 << 62;
 
 impl Exchange {
     /// Sends the request to both engines, and waits for the end of the prefill or the first error.
-    pub(super) async fn send_to_both(&self, route: &Route, body: &Repeatable) -> Result<Prefilled, PrefillError> {
+    pub(super) async fn send_to_both(&self, route: &Route, body: &Repeatable) -> Result<Prefilled, StepError> {
         let room = environment::with_rng(|rng| rng.random_range(1..MAX_ROOM));
-        let Upstream { server, request } = prepare(&self.call, route, body.body(), Transfer::ConcurrentDecode(room));
-        let server = server.clone();
+        let decode = prepare(&self.call, route, body.body(), Transfer::ConcurrentDecode(room));
         let worker = Arc::clone(&self.worker);
-        let mut decoding = async move { worker.client.send(&server, request).await }.boxed();
-        let upstream = prepare(&self.call, route, body.body(), Transfer::ConcurrentPrefill(room));
-        let mut prefilling = pin!(self.send_to_prefill_engine(route, upstream));
+        let mut decoding = async move { worker.send(decode).await }.boxed();
+        let prefill = prepare(&self.call, route, body.body(), Transfer::ConcurrentPrefill(room));
+        let mut prefilling = pin!(self.worker.send(prefill));
         let response = tokio::select! {
             biased;
             response = &mut prefilling => response?,
@@ -48,17 +47,17 @@ impl Exchange {
                 Ok(Prefilled::Sent(decoding))
             }
             status if Blame::of_status(status) == Blame::Unlikely => Ok(Prefilled::Ended(Ok(response))),
-            status => Err(PrefillError::Status(status)),
+            status => Err(StepError::Status(status)),
         }
     }
 
-    /// Reads the response up to its first token. `None` for the first internal error, which either engine may have
-    /// caused.
+    /// Reads the response up to its first token. The first internal error counts as a failed transfer, since either
+    /// engine may have caused it.
     pub(super) async fn read_concurrent(
         &self,
         mut response: Response,
         ticket: &mut Ticket,
-    ) -> Result<Option<ResponseStart>, HttpError> {
+    ) -> Result<ResponseStart, StepError> {
         if !response.status().is_success() {
             response = withhold_if_quoting(response, "bootstrap_").await;
         }
@@ -66,9 +65,9 @@ impl Exchange {
         match start.status() {
             ..300 => self.count_separate_prefill("ok"),
             300..500 => self.count_separate_prefill("refused"),
-            500.. if self.failed_transfer.is_none() => return Ok(None),
+            500.. if self.failed_transfer.is_none() => return Err(StepError::TransferFailed),
             500.. => self.count_separate_prefill("decode_failed"),
         }
-        Ok(Some(start))
+        Ok(start)
     }
 }

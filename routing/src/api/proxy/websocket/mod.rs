@@ -14,6 +14,7 @@ use crate::api::proxy::exchange::Exchange;
 use crate::api::proxy::headers;
 use crate::api::proxy::paths::InferencePaths;
 use crate::api::proxy::prepare::{Transfer, prepare};
+use crate::api::proxy::step::StepError;
 use crate::api::proxy::upload::Received;
 use crate::api::recorder::Phase;
 use crate::request::model_field::model_in_query;
@@ -29,7 +30,6 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::response::Response;
 use hyper::upgrade::OnUpgrade;
-use prefixd_net::http_client::HttpError;
 use session::Session;
 use std::sync::Arc;
 use std::time::Duration;
@@ -117,12 +117,12 @@ async fn connect(exchange: &mut Exchange) -> Result<Accepted, ProxyError> {
         let (mut route, ticket) = exchange.route(RouteRequest { path: &path, ..request }).await?;
         exchange.recorder.attempt(&mut route);
         exchange.attempts += 1;
-        let upstream = prepare(&exchange.call, &route, Body::empty(), Transfer::None);
-        let sent = exchange.worker.client.send(upstream.server, upstream.request);
+        let step = prepare(&exchange.call, &route, Body::empty(), Transfer::None);
+        let sent = exchange.worker.send(step);
         match tokio::time::timeout(HANDSHAKE_TIMEOUT, sent).await {
             Ok(Ok(response)) if is_acceptance(&response) => return Ok(Accepted { route, ticket, response }),
             Ok(Ok(response)) => return Err(unavailable(format!("the engine answered {}", response.status()))),
-            Ok(Err(HttpError::Refused | HttpError::Connect(_))) => {
+            Ok(Err(StepError::NotConnected(_))) => {
                 exchange.recorder.fail_attempt(None);
                 exchange.excluded.insert(Arc::clone(&route.replica.engine.id));
             }

@@ -3,7 +3,7 @@
 use crate::api::proxy::call::split_tenant;
 use crate::api::proxy::error::ProxyError;
 use crate::api::proxy::exchange::Exchange;
-use crate::api::proxy::relay::HEALTH_INTERVAL;
+use crate::api::proxy::step::HEALTH_INTERVAL;
 use crate::api::proxy::websocket::socket::{self, Receiver, Sender};
 use crate::api::proxy::websocket::turn::{self, Turn};
 use crate::api::recorder::{REQUEST_ID, Recorder};

@@ -173,7 +173,9 @@ impl Tenant {
             }
         }
         for engine in self.inventory.engines() {
-            engine.review(now, || self.ledger.lock().longest_prefill(&format!("{}/", engine.id)));
+            // A prefill that blocks the probes may also delay the events of its blocks.
+            let is_blocked = engine.health().has_timed_out();
+            engine.review(now, || self.ledger.lock().longest_prefill(&format!("{}/", engine.id), is_blocked));
             self.models.record(&engine);
         }
         self.failed_deliveries.expire();

@@ -50,7 +50,7 @@ pub struct History {
 }
 
 /// A prompt that isn't computed yet, as far as the ledger knows.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Queued {
     pub(super) assignment: Assignment,
     pub(super) sent_us: u64,
@@ -62,6 +62,8 @@ pub(super) struct Queued {
     shown: u32,
     /// Tokens that the engine had to compute until this prompt's end when it was sent; `None` if that isn't known.
     work: Option<f64>,
+    /// True once the prompt no longer counts as work, because the index has shown no progress.
+    is_lost: bool,
 }
 
 impl Queued {
@@ -207,7 +209,7 @@ impl EngineWork {
         let deadline_us = deadline_us(sent_us, assignment.uncached, typical_token_time);
         self.enqueue(
             now_us,
-            Queued { assignment, sent_us, deadline_us, remaining: uncached, shown: 0, work: None },
+            Queued { assignment, sent_us, deadline_us, remaining: uncached, shown: 0, work: None, is_lost: false },
             is_new,
         );
     }
@@ -241,8 +243,9 @@ impl EngineWork {
     }
 
     /// Uncached tokens of the longest prompt that the engine may be computing.
-    pub(super) fn longest_prefill(&self) -> u32 {
-        let unanswered = self.overdue.iter().chain(self.queue.front());
+    pub(super) fn longest_prefill(&self, includes_lost: bool) -> u32 {
+        let overdue = self.overdue.iter().filter(|queued| includes_lost || !queued.is_lost);
+        let unanswered = overdue.chain(self.queue.front());
         let uncached = |Queued { assignment, .. }: &Queued| {
             // An assignment counts only the beginning of a very long prompt.
             let uncounted = assignment.request.claim.tokens.saturating_sub(assignment.request.tokens);
@@ -301,6 +304,11 @@ impl EngineWork {
         self.dequeue(position, now_us)
     }
 
+    fn add_overdue(&mut self, queued: Queued) {
+        self.overdue.truncate(MAX_OVERDUE - 1);
+        self.overdue.push_front(queued);
+    }
+
     fn take_overdue(&mut self, id: RequestId) -> Option<Queued> {
         let position = self.overdue.iter().position(|queued| queued.assignment.request.id == id)?;
         self.overdue.remove(position)
@@ -318,7 +326,7 @@ impl EngineWork {
 
     /// Forgets a request. Up to `kept_tokens` of it still count as sent.
     fn take_back(&mut self, now_us: u64, id: RequestId, kept_tokens: u32) {
-        if let Some(Queued { assignment, sent_us, .. }) = self.withdraw(now_us, id) {
+        if let Some(Queued { assignment, sent_us, is_lost: false, .. }) = self.withdraw(now_us, id) {
             self.sent_tokens.remove(now_us, sent_us, assignment.request.tokens.saturating_sub(kept_tokens).into());
             self.sent_uncached.remove(now_us, sent_us, assignment.uncached.saturating_sub(kept_tokens).into());
         }
@@ -354,10 +362,8 @@ impl EngineWork {
                 if now_us < due_us {
                     return;
                 }
-                let overdue = self.dequeue(0, due_us);
-                self.overdue.truncate(MAX_OVERDUE - 1);
-                if let Some(queued) = overdue {
-                    self.overdue.push_front(queued);
+                if let Some(queued) = self.dequeue(0, due_us) {
+                    self.add_overdue(queued);
                 }
                 continue;
             }
@@ -400,6 +406,7 @@ impl EngineWork {
             if !is_lost && now_us <= first.sent_us + EXPIRE_US {
                 return;
             }
+            let lost = Queued { work: None, is_lost: true, ..first.clone() };
             // The next prompt has waited equally long.
             let progress_us = self.progress_us;
             match done {
@@ -410,6 +417,7 @@ impl EngineWork {
                 _ => self.ended(now_us, id),
             }
             self.progress_us = progress_us;
+            self.add_overdue(lost);
         }
     }
 

@@ -201,10 +201,11 @@ impl Ledger {
 
     /// Uncached tokens of the longest prompt that may be in progress, for any node, on the engines whose names have a
     /// prefix.
-    pub fn longest_prefill(&self, prefix: &str) -> u32 {
+    /// With `includes_lost`, prompts count even if their blocks haven't appeared in time.
+    pub fn longest_prefill(&self, prefix: &str, includes_lost: bool) -> u32 {
         let from_prefix = self.engines.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
         let engines = from_prefix.take_while(|(name, _)| name.starts_with(prefix));
-        engines.map(|(_, engine)| engine.longest_prefill()).max().unwrap_or(0)
+        engines.map(|(_, engine)| engine.longest_prefill(includes_lost)).max().unwrap_or(0)
     }
 
     /// Records the newest load of an engine.

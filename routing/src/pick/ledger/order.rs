@@ -51,7 +51,7 @@ impl Ledger {
             && let Some(engine) = self.engines.get(&chosen.engine)
             && let Some(estimate) = self.estimates.first_mut()
         {
-            estimate.queued_tokens = estimate.queued_tokens.max(engine.longest_prefill() / 2);
+            estimate.queued_tokens = estimate.queued_tokens.max(engine.longest_prefill(false) / 2);
         }
     }
 

@@ -94,6 +94,7 @@ async fn route(
         wants_token_ids: header("x-prefixd-token-ids") == Some("true"),
         is_dry_run: parameters().any(|pair| pair == "dry_run=true"),
         is_single_step: false,
+        is_retry: false,
         client: api.router.admission().http_client(&headers),
         holder: Holder::Caller,
     };

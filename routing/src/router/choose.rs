@@ -377,10 +377,9 @@ impl Router {
     fn claim(&self, resolved: &Resolved<'_>, candidates: &Candidates, demand: Demand, round: Round) -> Claim {
         let pool = resolved.pool_name();
         let model = candidates.all().find_map(|replica| replica.base_model()).unwrap_or_default();
-        let is_retry = !resolved.request.excluded.is_empty();
         let admission = self.admission();
         Claim {
-            may_wait: admission.applies_to(pool) && !is_retry && !admission.stopping.is_cancelled(),
+            may_wait: admission.applies_to(pool) && !resolved.request.is_retry && !admission.stopping.is_cancelled(),
             waited_us: u64::try_from(round.waited.as_micros()).unwrap_or(u64::MAX),
             ..demand.claim(resolved.request.client, pool, &model)
         }

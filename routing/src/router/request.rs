@@ -53,6 +53,8 @@ pub(crate) struct RouteRequest<'a> {
     pub(crate) subset: Option<&'a Subset>,
     /// Engines that have failed this request, or would.
     pub(crate) excluded: &'a EngineIds,
+    /// True after a failed attempt. The request has then been admitted already.
+    pub(crate) is_retry: bool,
     /// Path of the request; empty if it is unknown.
     pub(crate) path: &'a str,
     pub(crate) body: &'a RequestBody,

@@ -307,6 +307,7 @@ impl PickerStream {
             wants_token_ids: false,
             is_dry_run: self.is_dry_run,
             is_single_step: false,
+            is_retry: false,
             client: self.client,
             holder: Holder::Picker(&self.waits, self.observation.notes()),
         }

@@ -245,6 +245,7 @@ impl Call {
             authorization: self.authorization.as_ref(),
             is_dry_run: false,
             is_single_step: false,
+            is_retry: false,
             wants_token_ids: false,
             client: self.client,
             holder: Holder::Proxy(notes),

@@ -123,7 +123,8 @@ impl Exchange {
     /// Chooses the engine for the next attempt.
     pub(super) async fn route(&self, request: RouteRequest<'_>) -> Result<(Route, Ticket), ProxyError> {
         let router = &self.worker.proxy.router;
-        let request = RouteRequest { is_single_step: self.is_single_step || request.is_single_step, ..request };
+        let is_single_step = self.is_single_step || request.is_single_step;
+        let request = RouteRequest { is_single_step, is_retry: self.attempts > 0, ..request };
         let mut route = router.route(&request).await.map_err(NoRoute::reason)?;
         let mut ticket = router.ticket(&mut route, self.call.authorization.clone(), Observer::Proxy);
         if let Some((path, _)) = Kind::find_native_path(request.path)

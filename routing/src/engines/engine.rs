@@ -122,6 +122,8 @@ pub(crate) struct EngineView {
     pub(crate) condition: Condition,
     pub(crate) failures: Failures,
     pub(crate) silence: Silence,
+    /// See [`Health::is_overdue`].
+    pub(crate) is_overdue: bool,
     pub(crate) service: Service,
 }
 
@@ -222,6 +224,7 @@ impl Engine {
         EngineView {
             condition,
             silence: state.health.silence(now),
+            is_overdue: state.health.is_overdue(now),
             failures: state.outcomes.failures(self.age_us(now)),
             service: state.service,
         }

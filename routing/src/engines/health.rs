@@ -351,6 +351,11 @@ impl Health {
         }
     }
 
+    /// True if the engine has been silent for longer than its prefill explains, including the time to confirm a stall.
+    pub(crate) fn is_overdue(&self, now: Instant) -> bool {
+        self.silent_for(now) >= MAX_SILENCE + self.prefill + CANARY_PATIENCE
+    }
+
     /// If a canary is due, returns whose request it copies. The caller must then send it, and record its result.
     pub(crate) fn start_canary(&mut self, now: Instant) -> Option<Caller> {
         if self.probed != Condition::Healthy || self.canary_sent_at.is_some() {

@@ -101,7 +101,7 @@ impl Exchange {
         let result = tokio::select! {
             biased;
             result = self.send_prefill(route, upload) => result,
-            error = self.worker.watch(engine, |view| is_stuck(view).then_some(StepError::Silent)) => Err(error),
+            error = self.worker.watch(engine, |view| has_stopped_computing(view).then_some(StepError::Silent)) => Err(error),
         };
         self.unanswered = None;
         let prefilled = result.inspect_err(|error| self.record_failed_prefill(route, ticket, error))?;
@@ -313,4 +313,9 @@ fn remote_blocks(field: &RawValue) -> Option<RemoteBlocks> {
 
 fn is_stuck(engine: EngineView) -> bool {
     matches!(engine.condition, Condition::Hanging | Condition::Unhealthy | Condition::Asleep | Condition::NoProgress)
+}
+
+/// An engine that misses its probes may only be busy with a long prompt.
+fn has_stopped_computing(engine: EngineView) -> bool {
+    if engine.condition == Condition::Hanging { engine.is_overdue } else { is_stuck(engine) }
 }

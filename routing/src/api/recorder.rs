@@ -11,7 +11,7 @@ use axum::http::header::USER_AGENT;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use prefixd_net::environment;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use tokio::time::Instant;
 use tracing::Span;
 
@@ -41,8 +41,16 @@ pub(super) struct Recorder {
     has_usage: bool,
     phase: Phase,
     phase_started: Instant,
+    hold: Hold,
     span: Span,
     journal: Arc<Journal>,
+}
+
+/// The part of [`Phase::Engine`] in which the engine doesn't have the request yet.
+#[derive(Default)]
+struct Hold {
+    start: OnceLock<Instant>,
+    end: OnceLock<Instant>,
 }
 
 /// Returns the request id, or generates an id if the request has no valid one. Other ids are removed from the headers.
@@ -79,6 +87,7 @@ impl Recorder {
             has_usage: false,
             phase: Phase::Read,
             phase_started: Instant::now(),
+            hold: Hold::default(),
             span: Span::current(),
             journal,
         }
@@ -97,7 +106,12 @@ impl Recorder {
                 record.queue_us += queue_us;
                 record.choice_us += elapsed_us.saturating_sub(queue_us);
             }
-            Phase::Engine => record.engine_us += elapsed_us,
+            Phase::Engine => {
+                let end = self.hold.end.take().unwrap_or(now);
+                let hold_us = self.hold.start.take().map_or(0, |start| (end - start).as_micros() as u64);
+                record.hold_us += hold_us;
+                record.engine_us += elapsed_us.saturating_sub(hold_us);
+            }
             Phase::Output => record.output_us += elapsed_us,
         }
         self.phase = next;
@@ -108,7 +122,7 @@ impl Recorder {
     pub(super) fn attempt(&mut self, route: &mut Route) {
         self.enter(Phase::Engine);
         let record = &mut self.record;
-        record.retry_us += std::mem::take(&mut record.engine_us);
+        record.retry_us += std::mem::take(&mut record.hold_us) + std::mem::take(&mut record.engine_us);
         record.attempts += 1;
         record.prefill_engine = None;
         record.prefill_us = 0;
@@ -126,6 +140,21 @@ impl Recorder {
             record.is_prompt_estimated = !route.has_exact_length;
             record.is_prediction_estimated = route.is_estimate || evidence.unhashed_part(route.cached_tokens) > 0;
         }
+    }
+
+    /// Records that the proxy holds the first step of the attempt.
+    pub(super) fn start_hold(&self) {
+        self.hold.start.get_or_init(Instant::now);
+    }
+
+    /// Records that the first step is sent.
+    pub(super) fn end_hold(&self) {
+        self.hold.end.get_or_init(Instant::now);
+    }
+
+    /// True between these two calls.
+    pub(super) fn is_held(&self) -> bool {
+        self.hold.start.get().is_some() && self.hold.end.get().is_none()
     }
 
     /// Records that the engine of the latest attempt has failed or refused it, with a status or without a response.

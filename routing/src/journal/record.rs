@@ -82,7 +82,7 @@ pub struct RequestRecord {
     pub is_prediction_estimated: bool,
     /// True if `output_tokens` is estimated.
     pub is_output_estimated: bool,
-    /// Time until the body was read. This and the next five phases add up to `duration_us`.
+    /// Time until the body was read. This and the next six phases add up to `duration_us`.
     pub read_us: u64,
     /// Wait for admission.
     pub queue_us: u64,
@@ -90,6 +90,8 @@ pub struct RequestRecord {
     pub choice_us: u64,
     /// Time of the attempts before the last one.
     pub retry_us: u64,
+    /// Time for which the proxy held the last attempt before its first step.
+    pub hold_us: u64,
     /// Time from sending the last attempt to its first token, or to the response if that is no stream.
     pub engine_us: u64,
     /// Time for the rest of the response.
@@ -242,13 +244,14 @@ impl RequestRecord {
     pub(super) fn behind_us(&self) -> u64 {
         let queued = f64::from(self.queued_tokens());
         let own = f64::from(self.computed_tokens().max(MIN_WORK_TOKENS));
-        if self.first_token_us.is_some() { (self.engine_us as f64 * queued / (queued + own)) as u64 } else { 0 }
+        let waited_us = (self.hold_us + self.engine_us) as f64;
+        if self.first_token_us.is_some() { (waited_us * queued / (queued + own)) as u64 } else { 0 }
     }
 
     /// One sentence on what took most of [`RequestRecord::wait_us`].
     pub fn explanation(&self) -> String {
-        let longest =
-            [self.read_us, self.queue_us, self.choice_us, self.retry_us].into_iter().fold(self.engine_us, u64::max);
+        let phases = [self.read_us, self.queue_us, self.choice_us, self.retry_us, self.hold_us];
+        let longest = phases.into_iter().fold(self.engine_us, u64::max);
         let time = format_us(longest);
         if longest == self.read_us {
             return format!("Reading the request took {time}.");
@@ -259,6 +262,9 @@ impl RequestRecord {
         if longest == self.choice_us {
             return format!("Tokenizing the prompt and choosing the engine took {time}.");
         }
+        if longest == self.hold_us {
+            return format!("The proxy held the request for {time}, while the engine computed other prompts.");
+        }
         if let Some(source) = self.failed_pull_source.as_ref().filter(|_| longest == self.retry_us) {
             return format!("A failed pull from {source} took {time}.");
         }
@@ -266,7 +272,7 @@ impl RequestRecord {
             return format!("An attempt whose blocks weren't transferred to the decode engine took {time}.");
         }
         if longest == self.retry_us && self.failures.is_empty() {
-            return format!("The request waited {time} for a slot, and then moved to another engine.");
+            return format!("The request waited {time} for one engine, and then moved to another engine.");
         }
         if longest == self.retry_us {
             let engines: Vec<&str> = self.failures.iter().map(|failure| &*failure.engine).collect();

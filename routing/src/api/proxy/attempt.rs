@@ -175,6 +175,7 @@ impl Exchange {
         tracing::debug!(engine = %route.replica.engine.id, %error, "an attempt has no response");
         let failure = match error {
             StepError::Withdrawn => {
+                self.deliveries -= 1;
                 ticket.withdraw();
                 return Some(Failure::Withdrawn);
             }

@@ -4,7 +4,7 @@ use crate::api::proxy::exchange::Exchange;
 use crate::api::proxy::prepare::set_priority;
 use crate::api::proxy::slices::Slicer;
 use crate::api::proxy::step::{Step, StepError};
-use crate::pick::order::{LOOKAHEAD_TOKENS, MAX_PARTS_IN_FLIGHT};
+use crate::pick::order::{LOOKAHEAD_TOKENS, MAX_PARTS_IN_FLIGHT, SharedPrefix};
 use crate::pick::{Deferral, Order, Progress};
 use crate::response::correction::Precomputed;
 use crate::router::route::{Plan, Route, Schedule};
@@ -46,6 +46,15 @@ pub(super) struct DeferredPrompt<'a> {
     repeated_tokens: u64,
     precomputed: Precomputed,
     sent_ahead: &'a mut SentAhead,
+}
+
+/// What the next part of a prompt waits for.
+#[derive(Copy, Clone)]
+enum Wait {
+    /// An earlier prompt has yet to compute this prefix.
+    SharedPrefix(SharedPrefix),
+    /// The engine has more urgent prompts to compute.
+    Engine,
 }
 
 /// A slice that has ended.
@@ -103,10 +112,15 @@ impl<'a> DeferredPrompt<'a> {
 
     /// Sends all parts, and returns the response with the usage that it would have without slices.
     pub(super) async fn send(mut self, mut step: Step) -> Result<Response, StepError> {
-        self.wait_for_shared_prefix().await;
+        self.exchange.recorder.start_hold();
+        if let Some(prefix) = self.schedule.shared_prefix {
+            self.publish_without_deadline();
+            self.wait(Wait::SharedPrefix(prefix)).await?;
+        }
         self.publish();
         loop {
-            self.wait_until_due().await;
+            self.wait(Wait::Engine).await?;
+            self.exchange.recorder.end_hold();
             let Some(slicer) = self.slicer else { break };
             let Some(end) = slicer.next_end(self.sent) else { break };
             self.start_slice(slicer, end);
@@ -133,39 +147,36 @@ impl<'a> DeferredPrompt<'a> {
         Ok(self.precomputed.correct(response))
     }
 
-    async fn wait_for_shared_prefix(&mut self) {
-        let Some(prefix) = self.schedule.shared_prefix else { return };
-        // Without a deadline, the prompt holds no other back, and isn't taken for lost.
-        let tokens = self.prompt_tokens - self.start;
-        let waiting =
-            Deferral { deadline_us: u64::MAX, remaining_tokens: tokens, unsent_tokens: tokens, repeated_tokens: 0 };
-        self.route.assigned.update(&Progress::Deferred(waiting));
-        let router = &self.exchange.worker.proxy.router;
-        let ledger = &self.route.tenant().ledger;
-        while ledger.lock().is_prefix_pending(router.index().now_us, &self.route.replica.key, prefix) {
-            tokio::time::sleep(MAX_CHECK_INTERVAL).await;
-        }
-    }
-
-    /// Waits until the engine is to get the next part.
-    async fn wait_until_due(&mut self) {
+    /// Waits until the next part may be sent. Before the first part, the prompt can still move to another engine.
+    async fn wait(&mut self, reason: Wait) -> Result<(), StepError> {
         loop {
-            let pause = if self.in_flight.len() >= MAX_PARTS_IN_FLIGHT {
-                Duration::MAX
-            } else if self.slicer.is_some() || is_held(self.schedule) {
-                let hold_time = self.route.assigned.hold_time();
-                if hold_time.is_zero() {
-                    return;
-                }
-                hold_time.clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL)
-            } else {
-                return;
-            };
+            if self.sent_ahead.slices == 0 && self.exchange.should_move_held_prompt(self.route) {
+                return Err(StepError::Withdrawn);
+            }
+            let Some(pause) = self.time_to_next_check(reason) else { return Ok(()) };
             tokio::select! {
                 biased;
                 Some(slice) = self.in_flight.next() => self.record(&slice),
                 () = tokio::time::sleep(pause) => {}
             }
+        }
+    }
+
+    /// `None` if the wait is over.
+    fn time_to_next_check(&self, reason: Wait) -> Option<Duration> {
+        match reason {
+            Wait::SharedPrefix(prefix) => {
+                let now_us = self.exchange.worker.proxy.router.index().now_us;
+                let is_pending =
+                    self.route.tenant().ledger.lock().is_prefix_pending(now_us, &self.route.replica.key, prefix);
+                is_pending.then_some(MAX_CHECK_INTERVAL)
+            }
+            Wait::Engine if self.in_flight.len() >= MAX_PARTS_IN_FLIGHT => Some(Duration::MAX),
+            Wait::Engine if self.slicer.is_some() || is_held(self.schedule) => {
+                let hold_time = self.route.assigned.hold_time();
+                (!hold_time.is_zero()).then(|| hold_time.clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL))
+            }
+            Wait::Engine => None,
         }
     }
 
@@ -226,6 +237,14 @@ impl<'a> DeferredPrompt<'a> {
         let now_us = self.exchange.worker.proxy.router.index().now_us;
         let own = self.schedule.slice_priority(now_us, self.prompt_tokens - self.computed);
         self.priorities.iter().map(|(_, priority)| priority + 1).fold(own, u64::max)
+    }
+
+    /// Without a deadline, the prompt delays no other, and isn't taken for lost.
+    fn publish_without_deadline(&self) {
+        let tokens = self.prompt_tokens - self.start;
+        let waiting =
+            Deferral { deadline_us: u64::MAX, remaining_tokens: tokens, unsent_tokens: tokens, repeated_tokens: 0 };
+        self.route.assigned.update(&Progress::Deferred(waiting));
     }
 
     fn publish(&self) {

@@ -131,7 +131,9 @@ impl Exchange {
 
 impl Drop for Exchange {
     fn drop(&mut self) {
-        if let Some(delivery) = &self.unanswered {
+        if let Some(delivery) = &self.unanswered
+            && !self.recorder.is_held()
+        {
             self.publish_failure(delivery);
         }
     }

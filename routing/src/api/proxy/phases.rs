@@ -170,8 +170,8 @@ impl Exchange {
             let request = self.call.route_request(&again, &self.excluded, &self.recorder.notes);
             let mut next = self.route(request).await;
             if failure == Failure::Withdrawn {
-                // The engine works, so the request may return to it.
-                self.excluded.clear();
+                // The engine hasn't failed the request, so the request may return to it.
+                self.excluded.remove(&best.route.replica.engine.id);
                 if next.is_err() {
                     next = self.route(self.call.route_request(&again, &self.excluded, &self.recorder.notes)).await;
                 }

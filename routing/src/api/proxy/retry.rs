@@ -9,6 +9,7 @@ use crate::engines::retries::MAX_CRASHES;
 use crate::router::route::Route;
 use futures::future::join_all;
 use std::time::Duration;
+use tokio::time::Instant;
 use tower::retry::budget::Budget;
 
 /// Maximum number of engines that receive the same request.
@@ -51,7 +52,7 @@ impl Exchange {
         let result = match failure {
             // The retry was reserved before the attempt was cancelled.
             Failure::Silent => Ok(()),
-            // The engine has done no work, and a request moves only once, so it needs no budget.
+            // The engine has done no work, so the move needs no budget.
             Failure::Withdrawn => return true,
             Failure::Transfer if self.attempts >= MAX_ATTEMPTS => Err(Obstacle::TooManyAttempts),
             Failure::Transfer if self.has_crashed_engines(route).await => Err(Obstacle::CrashesEngines),
@@ -82,6 +83,20 @@ impl Exchange {
         let context_tokens = route.replica.engine.context_tokens();
         others.iter().any(|other| other.has_free_slot() && other.engine.context_tokens() >= context_tokens)
             && self.check_retry(route, upload, Failure::Withdrawn).is_ok()
+    }
+
+    /// True if the engine of a held prompt has failed or left the pool since the choice, and another engine works.
+    pub(super) fn should_move_held_prompt(&self, route: &Route) -> bool {
+        let router = &self.worker.proxy.router;
+        let engine = &route.replica.engine;
+        let view = engine.view(None, Instant::now());
+        let has_failed = route.was_engine_healthy && view.condition.problem().is_some();
+        let is_drained = !view.service.allows_requests(router.index().now_us);
+        let has_left = is_drained || self.call.tenant.inventory.get(&engine.id).is_none();
+        let can_move = self.attempts < MAX_ATTEMPTS && route.reason != Reason::StoredResponse;
+        (has_failed || has_left)
+            && can_move
+            && !router.alternatives(route, &self.excluded, Confidence::Works).is_empty()
     }
 
     /// True if the request has reached the limit of crashed engines. Engines that have just failed the request are

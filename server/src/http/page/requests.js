@@ -22,6 +22,7 @@ const PHASES = {
   queue_us: "Waiting for admission",
   choice_us: "Choosing the engine",
   retry_us: "Failed attempts",
+  hold_us: "Held in the proxy",
   prefill_us: "Separate prefill",
   engine_us: "Waiting for the engine",
   output_us: "Rest of the response",

@@ -239,6 +239,11 @@ impl Engine {
         });
     }
 
+    /// Records that the engine has answered a request that another engine failed.
+    pub(crate) fn record_answered_retry(&self) {
+        self.state.lock().outcomes.has_answered_retry = true;
+    }
+
     /// Counts a failed request against the engine.
     pub(crate) fn blame(&self, blame: Blame) {
         self.state.lock().outcomes.record_failure(self.age_us(Instant::now()), blame);

@@ -51,6 +51,8 @@ pub(super) struct Outcomes {
     succeeded: DecayingSum<FADE_SECONDS>,
     /// Requests that the engine has called invalid since its last success.
     pub(super) rejections_in_a_row: u32,
+    /// True if the engine has answered a request that another engine failed, and hasn't failed one since.
+    pub(super) has_answered_retry: bool,
 }
 
 /// Failures of an engine at one time.
@@ -58,6 +60,7 @@ pub(super) struct Outcomes {
 pub(crate) struct Failures {
     count: f64,
     share: f64,
+    has_answered_retry: bool,
 }
 
 impl Outcomes {
@@ -68,6 +71,7 @@ impl Outcomes {
 
     pub(super) fn record_failure(&mut self, now_us: u64, blame: Blame) {
         self.failed.add(now_us, blame.weight());
+        self.has_answered_retry = false;
     }
 
     /// Takes back a failure that was recorded at `failed_us`.
@@ -80,7 +84,8 @@ impl Outcomes {
         if count == 0.0 {
             return Failures::default();
         }
-        Failures { count, share: count / (count + self.succeeded.at(now_us) + 1.0) }
+        let share = count / (count + self.succeeded.at(now_us) + 1.0);
+        Failures { count, share, has_answered_retry: self.has_answered_retry }
     }
 }
 
@@ -96,7 +101,7 @@ impl Failures {
     }
 
     pub(super) fn exceed(self, limit: f64) -> bool {
-        self.count >= MIN_FAILURES && self.share > limit
+        self.count >= MIN_FAILURES && self.share > limit && !self.has_answered_retry
     }
 }
 
@@ -124,6 +129,15 @@ mod tests {
         assert_eq!(avoided(&[6, 5, 4], 0), [false; 3], "the requests are at fault");
         assert_eq!(avoided(&[10], 0), [false]);
         assert_eq!(avoided(&[10, 0], 15), [false; 2], "the failures have faded");
+    }
+
+    #[test]
+    fn an_engine_that_has_answered_a_retry_is_used_until_its_next_failure() {
+        let mut outcomes = Outcomes { has_answered_retry: true, ..Outcomes::default() };
+        outcomes.failed.add(0, 10.0);
+        assert!(!outcomes.failures(0).exceed(TOLERATED_SHARE));
+        outcomes.record_failure(0, Blame::Likely);
+        assert!(outcomes.failures(0).exceed(TOLERATED_SHARE));
     }
 
     #[test]

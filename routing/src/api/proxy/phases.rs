@@ -231,6 +231,9 @@ impl Exchange {
                 for suspect in self.suspects.iter().filter(|suspect| suspect.blamed_at.is_none()) {
                     suspect.engine.blame(Blame::Certain);
                 }
+                if !self.suspects.is_empty() {
+                    last.route.replica.engine.record_answered_retry();
+                }
                 self.blame_pull_source();
                 if let Some([source, decoder]) = &self.failed_transfer {
                     source.record_failed_transfer_to(decoder);

@@ -31,6 +31,8 @@ use tokio::time::Instant;
 /// Time for which an engine keeps the operator's key after it has left the pools, for requests that are being routed to
 /// it.
 const UNLISTED_GRACE: Duration = Duration::from_secs(5);
+/// Replaces the condition in a message about one failed request.
+const FAILED_REQUEST: &str = "failed_request";
 /// Longest prompt in a usage that is believed.
 const MAX_PROMPT_TOKENS: u32 = 2 << 20;
 /// How often the list of models is read.
@@ -249,6 +251,11 @@ impl Engine {
         self.state.lock().outcomes.record_failure(self.age_us(Instant::now()), blame);
     }
 
+    /// See [`Outcomes::confirm_failure`].
+    pub(crate) fn confirm_failure(&self) {
+        self.state.lock().outcomes.confirm_failure(self.age_us(Instant::now()));
+    }
+
     /// Takes back the blame for a request that failed at a time, and that other engines have failed too.
     pub(crate) fn withdraw_blame(&self, blame: Blame, failed_at: Instant) {
         self.state.lock().outcomes.withdraw_failure(self.age_us(Instant::now()), self.age_us(failed_at), blame);
@@ -367,12 +374,18 @@ impl Engine {
         let mut state = self.state.lock();
         let condition = state.health.condition();
         let is_new = std::mem::replace(&mut state.shared_condition, condition) != condition;
+        if !is_new && std::mem::take(&mut state.outcomes.has_unshared_failure) {
+            return Some(live::Health { engine: self.id.to_string(), condition: FAILED_REQUEST.to_owned() });
+        }
         drop(state);
         is_new.then(|| self.fault())?
     }
 
-    /// Records a fault that another node has found, and has the engine probed at once.
+    /// Records a fault that another node has found. A new condition has the engine probed at once.
     pub(crate) fn record_peer_fault(&self, fault: &live::Health) {
+        if fault.condition == FAILED_REQUEST {
+            return self.blame(Blame::Certain);
+        }
         let Some(condition) = Condition::SHARED.into_iter().find(|one| one.as_str() == fault.condition) else { return };
         self.update(|state| {
             if state.health.condition() != condition {

@@ -53,6 +53,8 @@ pub(super) struct Outcomes {
     pub(super) rejections_in_a_row: u32,
     /// True if the engine has answered a request that another engine failed, and hasn't failed one since.
     pub(super) has_answered_retry: bool,
+    /// True if the other nodes have yet to learn of a failure.
+    pub(super) has_unshared_failure: bool,
 }
 
 /// Failures of an engine at one time.
@@ -72,6 +74,12 @@ impl Outcomes {
     pub(super) fn record_failure(&mut self, now_us: u64, blame: Blame) {
         self.failed.add(now_us, blame.weight());
         self.has_answered_retry = false;
+    }
+
+    /// Records that another engine has answered a request which this engine failed. Nodes don't share successes, so a
+    /// rare failure stays local.
+    pub(super) fn confirm_failure(&mut self, now_us: u64) {
+        self.has_unshared_failure |= self.failures(now_us).share > TOLERATED_SHARE;
     }
 
     /// Takes back a failure that was recorded at `failed_us`.

@@ -228,8 +228,11 @@ impl Exchange {
         }
         match last.status() {
             Some(..300) => {
-                for suspect in self.suspects.iter().filter(|suspect| suspect.blamed_at.is_none()) {
-                    suspect.engine.blame(Blame::Certain);
+                for suspect in &self.suspects {
+                    if suspect.blamed_at.is_none() {
+                        suspect.engine.blame(Blame::Certain);
+                    }
+                    suspect.engine.confirm_failure();
                 }
                 if !self.suspects.is_empty() {
                     last.route.replica.engine.record_answered_retry();

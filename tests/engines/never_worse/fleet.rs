@@ -2,22 +2,20 @@
 
 use super::plan::EnginePlan;
 use super::requests::MODEL;
+use super::setup::Setup;
 use crate::ports::reserve_addr;
-use prefixd_simulator::engine::{self, Config, Control};
+use prefixd_simulator::cluster::{Cluster, RESTART_DELAY};
+use prefixd_simulator::engine::{self, Behavior, Config, Control};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// Time from a crash to the next start.
-const RESTART_DELAY: Duration = Duration::from_secs(6);
-
-/// An engine on a thread of its own. It stops when the value is dropped.
+/// An engine. Outside a simulation it has a thread of its own, and stops when the value is dropped.
 pub struct Engine {
     pub addr: SocketAddr,
     pub control: Arc<Control>,
-    _stop: DropGuard,
+    _stop: Option<DropGuard>,
 }
 
 /// Starts engines, and waits until they listen.
@@ -35,9 +33,37 @@ pub async fn start(plans: &[EnginePlan]) -> Vec<Engine> {
         let thread = EngineThread { plan, addr, control: Arc::clone(&control), stop: stop.clone() };
         std::thread::spawn(move || thread.run(listens));
         listening.await.unwrap();
-        fleet.push(Engine { addr, control, _stop: stop.drop_guard() });
+        fleet.push(Engine { addr, control, _stop: Some(stop.drop_guard()) });
     }
     fleet
+}
+
+/// Starts engines within a simulation. Each fleet needs a `subnet` of its own.
+pub fn simulate(plans: &[EnginePlan], cluster: &Cluster, subnet: u8) -> Vec<Engine> {
+    let mut fleet = Vec::new();
+    for (plan, host) in plans.iter().zip(0..) {
+        let addr = SocketAddr::from(([10, subnet, 0, host], 8000));
+        let behavior = Behavior { side_channel_port: 5600, ..plan.behavior.clone() };
+        fleet.push(Engine { addr, control: cluster.start_engine(config(plan, addr), behavior), _stop: None });
+    }
+    fleet
+}
+
+/// Returns the value of `--engines`.
+pub fn engines_flag(fleet: &[Engine], setup: Setup) -> String {
+    let entries: Vec<String> =
+        fleet.iter().enumerate().map(|(number, engine)| setup.entry(number, engine.addr)).collect();
+    entries.join(",")
+}
+
+fn config(plan: &EnginePlan, addr: SocketAddr) -> Config {
+    Config {
+        addr,
+        model: MODEL.to_owned(),
+        cache_tokens: plan.cache_tokens,
+        prefill_rate: plan.prefill_rate,
+        decode_rate: plan.decode_rate,
+    }
 }
 
 /// What the thread of an engine needs for each start.
@@ -51,13 +77,7 @@ struct EngineThread {
 impl EngineThread {
     /// Runs the engine until it is stopped. `listens` is notified of the first start.
     fn run(self, listens: oneshot::Sender<()>) {
-        let config = Config {
-            addr: self.addr,
-            model: MODEL.to_owned(),
-            cache_tokens: 100_000,
-            prefill_rate: self.plan.prefill_rate,
-            decode_rate: self.plan.decode_rate,
-        };
+        let config = config(&self.plan, self.addr);
         let mut listens = Some(listens);
         while !self.stop.is_cancelled() {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

@@ -7,7 +7,7 @@ use super::setup::{DRAIN_REQUEST, ENGINES, SOURCE, Setup};
 use axum::http::StatusCode;
 use prefixd_simulator::engine::{Behavior, Fault};
 use rand::rngs::StdRng;
-use rand::seq::{IndexedRandom, SliceRandom};
+use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 use std::time::Duration;
 
@@ -19,18 +19,19 @@ const EARLY_REQUESTS: usize = 24;
 /// Tokens in a second of an ordinary engine.
 const PREFILL_RATE: u32 = 2_000;
 const DECODE_RATE: u32 = 25;
+const CACHE_TOKENS: usize = 100_000;
 const FEW_SLOTS: usize = 2;
 const ADAPTER: &str = "adapter";
 const FATAL_WORD: &str = "fatal";
 
 /// Something that real engines or their clients do.
-pub struct NamedBehavior {
-    /// The name in the output, and in PREFIXD_CHAOS_BEHAVIORS.
-    pub name: &'static str,
+struct NamedBehavior {
+    /// The name in the output.
+    name: &'static str,
     /// Changes a plan. A behavior of a single engine applies to the one with the given number.
     apply: fn(&mut Plan, usize),
     /// The setup that the behavior needs. Such a behavior applies to the engine [`SOURCE`].
-    pub setup: Option<Setup>,
+    setup: Option<Setup>,
 }
 
 impl NamedBehavior {
@@ -44,7 +45,7 @@ impl NamedBehavior {
 }
 
 /// All behaviors. Engines without events, and early events in the Responses API, are part of every round.
-pub const BEHAVIORS: &[NamedBehavior] = &[
+const BEHAVIORS: &[NamedBehavior] = &[
     NamedBehavior::new("few_slots", few_slots),
     NamedBehavior::new("slow", slow),
     NamedBehavior::new("short_context", short_context),
@@ -70,6 +71,7 @@ pub const BEHAVIORS: &[NamedBehavior] = &[
 #[derive(Clone)]
 pub struct EnginePlan {
     pub behavior: Behavior,
+    pub cache_tokens: usize,
     pub prefill_rate: u32,
     pub decode_rate: u32,
 }
@@ -94,13 +96,23 @@ pub struct Plan {
     pub impaired_engines: usize,
     /// True if the node has `--shortest-first`.
     pub is_shortest_first: bool,
+    /// The engine that is drained before [`DRAIN_REQUEST`], with a deadline of a second.
+    pub drained_engine: Option<usize>,
     rng: StdRng,
 }
 
 impl Plan {
-    /// Draws a round in which each of the behaviors has an engine of its own.
-    pub fn draw(seed: u64, setup: Setup, behaviors: &[&NamedBehavior]) -> Self {
+    /// Draws a round. The behaviors take turns from seed to seed, and half of the rounds have a second behavior on
+    /// another engine.
+    pub fn draw(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
+        let first = &BEHAVIORS[seed as usize % BEHAVIORS.len()];
+        let mut behaviors = vec![first];
+        if rng.random_bool(0.5) {
+            let others = BEHAVIORS.iter().filter(|other| other.name != first.name && other.setup.is_none());
+            behaviors.extend(others.choose(&mut rng));
+        }
+        let setup = first.setup.unwrap_or(*Setup::CHOICES.choose(&mut rng).unwrap());
         let mut clients = Clients::new(rng.random(), setup.document_words());
         let requests = (0..REQUESTS).map(|_| clients.next_request()).collect();
 
@@ -109,7 +121,12 @@ impl Plan {
         for number in 0..setup.engines() {
             let has_events = number % ENGINES < with_events;
             let behavior = Behavior { has_events, connector: setup.connector(), ..Behavior::default() };
-            engines.push(EnginePlan { behavior, prefill_rate: PREFILL_RATE, decode_rate: DECODE_RATE });
+            engines.push(EnginePlan {
+                behavior,
+                cache_tokens: CACHE_TOKENS,
+                prefill_rate: PREFILL_RATE,
+                decode_rate: DECODE_RATE,
+            });
         }
 
         let mut targets: Vec<usize> = (0..setup.engines()).filter(|engine| *engine != SOURCE).collect();
@@ -123,6 +140,7 @@ impl Plan {
             requests,
             impaired_engines: 0,
             is_shortest_first: rng.random(),
+            drained_engine: (setup == Setup::HostTiers).then_some(SOURCE),
             rng,
         };
         for (behavior, engine) in behaviors.iter().zip(targets) {
@@ -134,9 +152,27 @@ impl Plan {
         plan
     }
 
+    /// Returns the engines among which round-robin chooses for a request.
+    pub fn round_robin_engines(&self, request: usize) -> impl Iterator<Item = usize> {
+        let count = if self.setup == Setup::Roles { ENGINES } else { self.setup.engines() };
+        (0..count).filter(move |engine| request < DRAIN_REQUEST || self.drained_engine != Some(*engine))
+    }
+
+    /// True if some clients close their connections early.
+    pub fn has_leaving_clients(&self) -> bool {
+        self.requests.iter().any(|request| request.leaves_after.is_some())
+    }
+
     /// True if an engine has this fault at some time.
     pub fn has_fault(&self, fault: Fault) -> bool {
         self.changes.iter().any(|change| change.fault == Some(fault))
+    }
+
+    /// True if the only impairment is an engine whose refusals the proxy always retries.
+    pub fn has_only_retried_refusals(&self) -> bool {
+        let faults =
+            [Fault::Status(StatusCode::UNAUTHORIZED), Fault::Status(StatusCode::TOO_MANY_REQUESTS), Fault::ErrorEvent];
+        self.impaired_engines == 1 && faults.into_iter().any(|fault| self.has_fault(fault))
     }
 
     /// Returns the number of a request near the start of the round.

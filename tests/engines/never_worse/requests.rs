@@ -5,9 +5,9 @@ use axum::http::header::CONTENT_TYPE;
 use prefixd_net::BaseUrl;
 use prefixd_net::http_stream::StreamingClient;
 use rand::rngs::StdRng;
-use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
+use std::time::Duration;
 
 /// The model of all engines.
 pub const MODEL: &str = "model";
@@ -64,6 +64,8 @@ pub struct Request {
     pub answer_tokens: usize,
     /// How often the client sends the request while it fails.
     pub attempts: usize,
+    /// Time after which the client closes its connection, which is no failure.
+    pub leaves_after: Option<Duration>,
 }
 
 /// Clients whose conversations begin with the same system prompt.
@@ -90,6 +92,7 @@ impl Clients {
                 turns: Vec::new(),
                 answer_tokens: ANSWER_TOKENS,
                 attempts: 1,
+                leaves_after: None,
             });
         }
         Self { rng, document_words, conversations }
@@ -110,10 +113,12 @@ impl Clients {
 
 /// Returns random words. Each is one token, and has the four bytes that are usual for a token.
 pub fn text(rng: &mut StdRng, words: usize) -> String {
-    let letters: Vec<char> = ('a'..='z').collect();
     let mut text = String::new();
     for _ in 0..words {
-        text.extend(letters.sample(rng, 3));
+        let [letters @ .., _] = rng.random::<u32>().to_le_bytes();
+        for letter in letters {
+            text.push(char::from(b'a' + letter % 26));
+        }
         text.push(' ');
     }
     text
@@ -127,9 +132,10 @@ impl Request {
     ///
     /// # Panics
     /// The response reveals a side channel.
-    pub async fn send(&self, server: &BaseUrl) -> Result<(), String> {
+    pub async fn send(&self, server: &BaseUrl, id: &str) -> Result<(), String> {
         let path = self.api.path();
-        let request = axum::http::Request::post(path).header(CONTENT_TYPE, "application/json");
+        let request =
+            axum::http::Request::post(path).header(CONTENT_TYPE, "application/json").header("x-request-id", id);
         let request = request.body(Body::from(self.body().to_string())).unwrap();
         // Each request has a connection of its own, because a server may close an idle one just as it is used again.
         let client = StreamingClient::default();

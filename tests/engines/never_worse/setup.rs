@@ -41,11 +41,6 @@ impl Setup {
         }
     }
 
-    /// Returns the number of leading engines among which round-robin chooses for a request.
-    pub fn round_robin_engines(self, request: usize) -> usize {
-        if self == Self::HostTiers && request < DRAIN_REQUEST { self.engines() } else { ENGINES }
-    }
-
     /// Returns the extra words of a conversation's first turn, which make a transfer worthwhile.
     pub fn document_words(self) -> usize {
         match self {

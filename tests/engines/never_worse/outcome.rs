@@ -1,0 +1,150 @@
+//! What the clients and the engines of a round saw, and the rules by which prefixd is compared with round-robin.
+
+use super::fleet::Engine;
+use super::plan::Plan;
+use super::setup::{ENGINES, SOURCE, Setup};
+use prefixd_simulator::engine::{Counters, Fault};
+use std::fmt;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+/// Engines that one request may crash, with all its repetitions.
+const MAX_CRASHES: usize = 2;
+/// Share of all answers that the busiest engine may have beyond an even share. Conversations stay on their engines, so
+/// the shares are never as even as those of round-robin.
+const SHARE_MARGIN: f64 = 0.25;
+
+/// A request in flight.
+pub type Call = JoinHandle<Result<(), String>>;
+
+/// What the clients and the engines of one fleet saw.
+pub struct Outcome {
+    /// What each failed request got instead of an answer.
+    failures: Vec<String>,
+    /// The counters of each engine.
+    engines: Vec<Counters>,
+}
+
+impl Outcome {
+    /// Waits for the responses until the deadline, and reads the counters of the engines.
+    pub async fn collect(calls: Vec<Call>, fleet: &[Engine], deadline: Instant) -> Self {
+        let mut failures = Vec::new();
+        for (number, mut call) in calls.into_iter().enumerate() {
+            let result = match tokio::time::timeout_at(deadline, &mut call).await {
+                Ok(result) => result.unwrap(),
+                Err(_) => Err("no complete response in time".to_owned()),
+            };
+            call.abort();
+            if let Err(failure) = result {
+                failures.push(format!("request {number}: {failure}"));
+            }
+        }
+        let mut engines = Vec::new();
+        for engine in fleet {
+            let mut counters = engine.control.counters();
+            // The work of an engine that never continues is lost with any router.
+            if engine.control.fault() == Some(Fault::Stall) {
+                counters.cancelled = 0;
+                counters.cancelled_tokens = 0;
+            }
+            engines.push(counters);
+        }
+        Self { failures, engines }
+    }
+
+    /// Counts the leases again, since the proxy frees some blocks only after its response.
+    pub fn count_leases(&mut self, fleet: &[Engine]) {
+        for (counters, engine) in self.engines.iter_mut().zip(fleet) {
+            counters.open_leases = engine.control.counters().open_leases;
+        }
+    }
+
+    /// Returns the sum of a counter over all engines.
+    fn total(&self, counter: fn(&Counters) -> usize) -> usize {
+        self.engines.iter().map(counter).sum()
+    }
+
+    /// Returns the share of all answers that came from the engine with the most.
+    fn busiest_share(&self) -> f64 {
+        let most = self.engines.iter().map(|engine| engine.answered).max().unwrap();
+        most as f64 / self.total(|engine| engine.answered).max(1) as f64
+    }
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let answered: Vec<usize> = self.engines.iter().map(|engine| engine.answered).collect();
+        write!(
+            formatter,
+            "failed={} answered={answered:?} refused={} cancelled={} cancelled_tokens={} crashes={} transfers={}/{}",
+            self.failures.len(),
+            self.total(|engine| engine.refused),
+            self.total(|engine| engine.cancelled),
+            self.total(|engine| engine.cancelled_tokens),
+            self.total(|engine| engine.crashes),
+            self.total(|engine| engine.transfers_completed),
+            self.total(|engine| engine.transfers_begun),
+        )
+    }
+}
+
+/// Returns a description of each way in which the outcome with prefixd is worse than that of round-robin.
+pub fn compare(plan: &Plan, with: &Outcome, without: &Outcome) -> Vec<String> {
+    let mut problems = Vec::new();
+    let allowed_failures = if plan.has_only_retried_refusals() { 0 } else { without.failures.len() };
+    if with.failures.len() > allowed_failures {
+        let examples: Vec<&String> = with.failures.iter().take(5).collect();
+        problems.push(format!("{} failures instead of {allowed_failures}: {examples:?}", with.failures.len()));
+    }
+
+    let mut compare_total = |name: &str, counter: fn(&Counters) -> usize| {
+        if with.total(counter) > without.total(counter) {
+            problems.push(format!("{} {name} instead of {}", with.total(counter), without.total(counter)));
+        }
+    };
+    // Retries hide from the clients that a failing engine attracts requests.
+    compare_total("refusals by engines", |engine| engine.refused);
+    if !plan.has_leaving_clients() {
+        compare_total("cancelled requests", |engine| engine.cancelled);
+        compare_total("tokens of cancelled work", |engine| engine.cancelled_tokens);
+    }
+
+    let crashes = with.total(|engine| engine.crashes);
+    if crashes > MAX_CRASHES {
+        problems.push(format!("one request crashed {crashes} engines"));
+    }
+
+    // Round-robin also loads impaired engines. A router may leave their share to the others.
+    let even_share = 1.0 / ENGINES.saturating_sub(plan.impaired_engines).max(1) as f64;
+    let limit = without.busiest_share().max(even_share) + SHARE_MARGIN;
+    if with.busiest_share() > limit {
+        problems.push(format!(
+            "the busiest engine has a share of {:.2} instead of {:.2}, and the limit is {limit:.2}",
+            with.busiest_share(),
+            without.busiest_share(),
+        ));
+    }
+    problems
+}
+
+/// Returns a description if a round with a connector had no transfers, or has left blocks on a prefill engine.
+///
+/// Only the response of a prefill names its blocks. If a client leaves while that response is on the network, nobody can
+/// free them before their lease expires. Each of the `abandoned_prefills` may therefore leave one lease.
+pub fn check_transfers(plan: &Plan, outcome: &Outcome, abandoned_prefills: usize) -> Option<String> {
+    if plan.setup == Setup::Plain {
+        return None;
+    }
+    let has_faulty_source = plan.changes.iter().any(|change| change.engine == SOURCE);
+    if outcome.total(|engine| engine.transfers_begun) == 0 {
+        return Some("no transfer was tried".to_owned());
+    }
+    if outcome.total(|engine| engine.transfers_completed) == 0 && !has_faulty_source {
+        return Some("no transfer was completed".to_owned());
+    }
+    let may_lose_leases =
+        has_faulty_source || plan.has_fault(Fault::Stall) || outcome.total(|engine| engine.crashes) > 0;
+    let open_leases = outcome.total(|engine| engine.open_leases);
+    (open_leases > abandoned_prefills && !may_lose_leases)
+        .then(|| format!("the blocks of {open_leases} prefills weren't freed"))
+}

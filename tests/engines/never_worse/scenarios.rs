@@ -1,0 +1,146 @@
+//! Fixed sequences in virtual time, for combinations of features that random rounds rarely reach.
+
+use super::fleet::{self, Engine};
+use super::outcome::Call;
+use super::plan::EnginePlan;
+use super::requests::{Clients, text};
+use prefixd_net::simulation;
+use prefixd_routing::admin::Caller;
+use prefixd_routing::journal::RequestRecord;
+use prefixd_routing::router::AdmissionConfig;
+use prefixd_simulator::cluster::{Cluster, Node};
+use prefixd_simulator::engine::{Behavior, Connector, Fault};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use serde_json::json;
+use std::time::Duration;
+use tokio::time::sleep;
+
+const SECOND: Duration = Duration::from_secs(1);
+const PREFILL_RATE: u32 = 2_000;
+
+/// One node and its engines.
+struct Site {
+    node: Node,
+    engines: Vec<Engine>,
+}
+
+impl Site {
+    /// Starts an engine for each prefix of an entry in `--engines`.
+    async fn start(roles: &[&str], behavior: Behavior, admission: AdmissionConfig) -> Self {
+        let cluster = Cluster::default();
+        let plan = EnginePlan { behavior, cache_tokens: 40_000, prefill_rate: PREFILL_RATE, decode_rate: 25 };
+        let engines = fleet::simulate(&vec![plan; roles.len()], &cluster, 0);
+        let entries: Vec<String> =
+            roles.iter().zip(&engines).map(|(role, engine)| format!("{role}{}", engine.addr)).collect();
+        let node = cluster.start_nodes(1, &entries.join(",").parse().unwrap(), &admission).await.remove(0);
+        sleep(3 * SECOND).await;
+        Self { node, engines }
+    }
+
+    /// Starts two engines that are busy for 13 s, and sends the requests 4 and 5, which the proxy holds.
+    async fn with_held_prompts(has_events: bool) -> (Self, [Call; 2]) {
+        let admission = AdmissionConfig {
+            ordered_pools: vec!["*".to_owned()],
+            slices_prefills: false,
+            ..AdmissionConfig::default()
+        };
+        let site = Self::start(&["", ""], Behavior { has_events, ..Behavior::default() }, admission).await;
+        // Prompts are held only when the speed of the engines is known.
+        for id in 10..14 {
+            finish([site.send(id, 2), site.send(id + 10, 2)]).await;
+        }
+        site.send(2, 14);
+        site.send(3, 14);
+        sleep(SECOND).await;
+        let held = [site.send(4, 2), site.send(5, 2)];
+        sleep(SECOND / 2).await;
+        (site, held)
+    }
+
+    /// Sends a new prompt whose prefill takes this many seconds.
+    fn send(&self, id: u64, seconds: u32) -> Call {
+        let mut request = Clients::new(id, 0).next_request();
+        request.turns = vec![text(&mut StdRng::seed_from_u64(id), (seconds * PREFILL_RATE) as usize)];
+        request.is_stream = true;
+        let proxy = self.node.addr.into();
+        tokio::spawn(async move { request.send(&proxy, &id.to_string()).await })
+    }
+
+    fn record(&self, id: u64) -> RequestRecord {
+        let records = self.node.router.journal().latest(usize::MAX);
+        RequestRecord::clone(records.iter().find(|record| record.id == id.to_string()).unwrap())
+    }
+}
+
+/// Runs a scenario without and with KV events.
+fn run(scenario: impl AsyncFn(bool)) {
+    for has_events in [false, true] {
+        println!("has_events={has_events}");
+        simulation::run(0, Duration::from_millis(1), scenario(has_events));
+    }
+}
+
+/// Waits until requests are answered and recorded.
+async fn finish(calls: impl IntoIterator<Item = Call>) {
+    for call in calls {
+        call.await.unwrap().unwrap();
+    }
+    sleep(SECOND).await;
+}
+
+#[test]
+fn a_hold_is_not_recorded_as_the_time_of_the_engine() {
+    run(async |has_events| {
+        let (site, held) = Site::with_held_prompts(has_events).await;
+        finish(held).await;
+        let record = site.record(4);
+        assert!(record.engine_us + 2_000_000 < record.wait_us(), "{record:?}");
+    });
+}
+
+#[test]
+fn a_held_prompt_leaves_a_drained_engine() {
+    run(async |has_events| {
+        let (site, held) = Site::with_held_prompts(has_events).await;
+        let answered = site.engines[0].control.counters().answered;
+        let arguments = json!({"engine": site.engines[0].addr, "deadline_seconds": 1}).to_string();
+        site.node.admin.run(None, "drain", arguments.as_bytes(), Caller::Operator).await.unwrap();
+        finish(held).await;
+        assert_eq!(site.engines[0].control.counters().answered, answered + 1, "only the running request");
+        assert_eq!(site.record(4).attempts + site.record(5).attempts, 3);
+    });
+}
+
+#[test]
+fn a_separate_prefill_that_blocks_health_checks_is_not_cancelled() {
+    run(async |has_events| {
+        let behavior = Behavior {
+            has_events,
+            has_blocking_prefill: true,
+            connector: Some(Connector::Nixl),
+            ..Behavior::default()
+        };
+        let site = Site::start(&["prefill=", "decode="], behavior, AdmissionConfig::default()).await;
+        finish([site.send(0, 18)]).await;
+        let record = site.record(0);
+        assert!(record.attempts == 1 && record.prefill_engine.is_some(), "{record:?}");
+    });
+}
+
+#[test]
+fn a_failed_transfer_is_not_queued_for_admission_again() {
+    run(async |has_events| {
+        let behavior = Behavior { has_events, connector: Some(Connector::Nixl), ..Behavior::default() };
+        let admission =
+            AdmissionConfig { pools: vec!["*".to_owned()], timeout: 300 * SECOND, ..AdmissionConfig::default() };
+        let site = Site::start(&["prefill=", "decode="], behavior, admission).await;
+        site.engines[0].control.set_fault(Some(Fault::SilentSideChannel));
+        let first = site.send(0, 12);
+        sleep(SECOND).await;
+        finish([first, site.send(1, 12)]).await;
+        let record = site.record(0);
+        assert!(site.record(1).queue_us > 0);
+        assert!(record.has_failed_transfer && record.queue_us == 0, "{record:?}");
+    });
+}

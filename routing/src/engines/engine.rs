@@ -384,7 +384,8 @@ impl Engine {
     /// Records a fault that another node has found. A new condition has the engine probed at once.
     pub(crate) fn record_peer_fault(&self, fault: &live::Health) {
         if fault.condition == FAILED_REQUEST {
-            return self.blame(Blame::Certain);
+            self.state.lock().outcomes.failed_at_peers.add(self.age_us(Instant::now()), 1.0);
+            return;
         }
         let Some(condition) = Condition::SHARED.into_iter().find(|one| one.as_str() == fault.condition) else { return };
         self.update(|state| {

@@ -49,6 +49,8 @@ impl Blame {
 pub(super) struct Outcomes {
     failed: DecayingSum<FADE_SECONDS>,
     succeeded: DecayingSum<FADE_SECONDS>,
+    /// Failures that other nodes have shared since this node's last success. Nodes don't share their successes.
+    pub(super) failed_at_peers: DecayingSum<FADE_SECONDS>,
     /// Requests that the engine has called invalid since its last success.
     pub(super) rejections_in_a_row: u32,
     /// True if the engine has answered a request that another engine failed, and hasn't failed one since.
@@ -69,17 +71,19 @@ impl Outcomes {
     pub(super) fn record_success(&mut self, now_us: u64) {
         self.succeeded.add(now_us, 1.0);
         self.rejections_in_a_row = 0;
+        self.failed_at_peers = DecayingSum::default();
     }
 
     pub(super) fn record_failure(&mut self, now_us: u64, blame: Blame) {
         self.failed.add(now_us, blame.weight());
-        self.has_answered_retry = false;
+        if matches!(blame, Blame::Certain | Blame::Likely) {
+            self.has_answered_retry = false;
+        }
     }
 
-    /// Records that another engine has answered a request which this engine failed. Nodes don't share successes, so a
-    /// rare failure stays local.
+    /// Records that another engine has answered a request which this engine failed. A rare failure stays local.
     pub(super) fn confirm_failure(&mut self, now_us: u64) {
-        self.has_unshared_failure |= self.failures(now_us).share > TOLERATED_SHARE;
+        self.has_unshared_failure |= self.share(self.failed.at(now_us), now_us) > TOLERATED_SHARE;
     }
 
     /// Takes back a failure that was recorded at `failed_us`.
@@ -87,12 +91,16 @@ impl Outcomes {
         self.failed.remove(now_us, failed_us, blame.weight());
     }
 
+    fn share(&self, failed: f64, now_us: u64) -> f64 {
+        failed / (failed + self.succeeded.at(now_us) + 1.0)
+    }
+
     pub(super) fn failures(&self, now_us: u64) -> Failures {
-        let count = self.failed.at(now_us);
+        let count = self.failed.at(now_us) + self.failed_at_peers.at(now_us);
         if count == 0.0 {
             return Failures::default();
         }
-        let share = count / (count + self.succeeded.at(now_us) + 1.0);
+        let share = self.share(count, now_us);
         Failures { count, share, has_answered_retry: self.has_answered_retry }
     }
 }
@@ -143,9 +151,20 @@ mod tests {
     fn an_engine_that_has_answered_a_retry_is_used_until_its_next_failure() {
         let mut outcomes = Outcomes { has_answered_retry: true, ..Outcomes::default() };
         outcomes.failed.add(0, 10.0);
+        outcomes.record_failure(0, Blame::Unlikely);
         assert!(!outcomes.failures(0).exceed(TOLERATED_SHARE));
         outcomes.record_failure(0, Blame::Likely);
         assert!(outcomes.failures(0).exceed(TOLERATED_SHARE));
+    }
+
+    #[test]
+    fn the_failures_of_peers_count_until_a_success_and_are_not_shared_again() {
+        let mut outcomes = Outcomes::default();
+        outcomes.failed_at_peers.add(0, 3.0);
+        outcomes.confirm_failure(0);
+        assert!(outcomes.failures(0).exceed(TOLERATED_SHARE) && !outcomes.has_unshared_failure);
+        outcomes.record_success(0);
+        assert!(!outcomes.failures(0).exceed(TOLERATED_SHARE));
     }
 
     #[test]

@@ -125,8 +125,15 @@ pub(crate) struct EngineView {
     pub(crate) failures: Failures,
     pub(crate) silence: Silence,
     /// See [`Health::is_overdue`].
-    pub(crate) is_overdue: bool,
+    is_overdue: bool,
     pub(crate) service: Service,
+}
+
+impl EngineView {
+    /// True if the engine misses its probes, but a long prefill explains that.
+    pub(crate) fn may_be_busy(self) -> bool {
+        self.condition == Condition::Hanging && !self.is_overdue
+    }
 }
 
 /// A guard that counts one tokenization call in flight.

@@ -260,6 +260,9 @@ impl Ticket {
 
     /// Records that the proxy has taken the request back before the engine could begin it. The engine isn't at fault.
     pub(crate) fn withdraw(&mut self) {
+        if !self.is_waiting() {
+            return;
+        }
         self.state = State::Failed;
         self.assigned.update(&Progress::Rejected);
         self.withdraw_placements();

@@ -27,10 +27,11 @@ struct Site {
 
 impl Site {
     /// Starts an engine for each prefix of an entry in `--engines`.
-    async fn start(roles: &[&str], behavior: Behavior, admission: AdmissionConfig) -> Self {
+    async fn start(roles: [&str; 2], behaviors: [Behavior; 2], admission: AdmissionConfig) -> Self {
         let cluster = Cluster::default();
-        let plan = EnginePlan { behavior, cache_tokens: 40_000, prefill_rate: PREFILL_RATE, decode_rate: 25 };
-        let engines = fleet::simulate(&vec![plan; roles.len()], &cluster, 0);
+        let plan =
+            |behavior| EnginePlan { behavior, cache_tokens: 40_000, prefill_rate: PREFILL_RATE, decode_rate: 25 };
+        let engines = fleet::simulate(&behaviors.map(plan), &cluster, 0);
         let entries: Vec<String> =
             roles.iter().zip(&engines).map(|(role, engine)| format!("{role}{}", engine.addr)).collect();
         let node = cluster.start_nodes(1, &entries.join(",").parse().unwrap(), &admission).await.remove(0);
@@ -39,13 +40,15 @@ impl Site {
     }
 
     /// Starts two engines that are busy for 13 s, and sends the requests 4 and 5, which the proxy holds.
-    async fn with_held_prompts(has_events: bool) -> (Self, [Call; 2]) {
+    async fn with_held_prompts(has_events: bool, contexts: [usize; 2]) -> (Self, [Call; 2]) {
         let admission = AdmissionConfig {
             ordered_pools: vec!["*".to_owned()],
             slices_prefills: false,
             ..AdmissionConfig::default()
         };
-        let site = Self::start(&["", ""], Behavior { has_events, ..Behavior::default() }, admission).await;
+        let behaviors =
+            contexts.map(|tokens| Behavior { has_events, context_tokens: Some(tokens), ..Behavior::default() });
+        let site = Self::start(["", ""], behaviors, admission).await;
         // Prompts are held only when the speed of the engines is known.
         for id in 10..14 {
             finish([site.send(id, 2), site.send(id + 10, 2)]).await;
@@ -65,6 +68,11 @@ impl Site {
         request.is_stream = true;
         let proxy = self.node.addr.into();
         tokio::spawn(async move { request.send(&proxy, &id.to_string()).await })
+    }
+
+    async fn drain_first_engine(&self) {
+        let arguments = json!({"engine": self.engines[0].addr, "deadline_seconds": 1}).to_string();
+        self.node.admin.run(None, "drain", arguments.as_bytes(), Caller::Operator).await.unwrap();
     }
 
     fn record(&self, id: u64) -> RequestRecord {
@@ -92,7 +100,7 @@ async fn finish(calls: impl IntoIterator<Item = Call>) {
 #[test]
 fn a_hold_is_not_recorded_as_the_time_of_the_engine() {
     run(async |has_events| {
-        let (site, held) = Site::with_held_prompts(has_events).await;
+        let (site, held) = Site::with_held_prompts(has_events, [100_000; 2]).await;
         finish(held).await;
         let record = site.record(4);
         assert!(record.engine_us + 2_000_000 < record.wait_us(), "{record:?}");
@@ -102,13 +110,22 @@ fn a_hold_is_not_recorded_as_the_time_of_the_engine() {
 #[test]
 fn a_held_prompt_leaves_a_drained_engine() {
     run(async |has_events| {
-        let (site, held) = Site::with_held_prompts(has_events).await;
+        let (site, held) = Site::with_held_prompts(has_events, [100_000; 2]).await;
         let answered = site.engines[0].control.counters().answered;
-        let arguments = json!({"engine": site.engines[0].addr, "deadline_seconds": 1}).to_string();
-        site.node.admin.run(None, "drain", arguments.as_bytes(), Caller::Operator).await.unwrap();
+        site.drain_first_engine().await;
         finish(held).await;
         assert_eq!(site.engines[0].control.counters().answered, answered + 1, "only the running request");
         assert_eq!(site.record(4).attempts + site.record(5).attempts, 3);
+    });
+}
+
+#[test]
+fn a_held_prompt_does_not_move_to_a_shorter_context() {
+    run(async |has_events| {
+        let (site, held) = Site::with_held_prompts(has_events, [100_000, 50_000]).await;
+        site.drain_first_engine().await;
+        finish(held).await;
+        assert_eq!(site.record(4).attempts + site.record(5).attempts, 2);
     });
 }
 
@@ -121,7 +138,7 @@ fn a_separate_prefill_that_blocks_health_checks_is_not_cancelled() {
             connector: Some(Connector::Nixl),
             ..Behavior::default()
         };
-        let site = Site::start(&["prefill=", "decode="], behavior, AdmissionConfig::default()).await;
+        let site = Site::start(["prefill=", "decode="], [behavior.clone(), behavior], AdmissionConfig::default()).await;
         finish([site.send(0, 18)]).await;
         let record = site.record(0);
         assert!(record.attempts == 1 && record.prefill_engine.is_some(), "{record:?}");
@@ -134,7 +151,7 @@ fn a_failed_transfer_is_not_queued_for_admission_again() {
         let behavior = Behavior { has_events, connector: Some(Connector::Nixl), ..Behavior::default() };
         let admission =
             AdmissionConfig { pools: vec!["*".to_owned()], timeout: 300 * SECOND, ..AdmissionConfig::default() };
-        let site = Site::start(&["prefill=", "decode="], behavior, admission).await;
+        let site = Site::start(["prefill=", "decode="], [behavior.clone(), behavior], admission).await;
         site.engines[0].control.set_fault(Some(Fault::SilentSideChannel));
         let first = site.send(0, 12);
         sleep(SECOND).await;

@@ -173,9 +173,12 @@ impl Exchange {
         sent_ahead: &SentAhead,
     ) -> Option<Failure> {
         tracing::debug!(engine = %route.replica.engine.id, %error, "an attempt has no response");
+        if self.recorder.is_held() {
+            self.deliveries -= 1;
+            ticket.withdraw();
+        }
         let failure = match error {
             StepError::Withdrawn => {
-                self.deliveries -= 1;
                 ticket.withdraw();
                 return Some(Failure::Withdrawn);
             }
@@ -203,9 +206,7 @@ impl Exchange {
         self.deliveries -= 1;
         self.is_single_step = true;
         self.record_failed_delivery(route);
-        if ticket.is_waiting() {
-            ticket.withdraw();
-        }
+        ticket.withdraw();
         match route.pull() {
             Some(pull) => self.record_failed_pull(route, pull, error),
             None => self.record_failed_decode(route),

@@ -122,8 +122,11 @@ impl Exchange {
         self.suspects.push(Suspect { engine: Arc::clone(engine), blamed_at: is_likely.then(Instant::now) });
     }
 
-    /// Notifies all nodes that a delivery may have crashed its engine.
+    /// Notifies all nodes that a delivery may have crashed its engine, unless the engine never received it.
     pub(super) fn publish_failure(&self, delivery: &Delivery) {
+        if self.recorder.is_held() {
+            return;
+        }
         let live = self.worker.proxy.router.live();
         live.record_failed_delivery(&self.call.tenant, delivery.fingerprint, &delivery.engine);
     }
@@ -131,9 +134,7 @@ impl Exchange {
 
 impl Drop for Exchange {
     fn drop(&mut self) {
-        if let Some(delivery) = &self.unanswered
-            && !self.recorder.is_held()
-        {
+        if let Some(delivery) = &self.unanswered {
             self.publish_failure(delivery);
         }
     }

@@ -4,7 +4,7 @@ use crate::Reason;
 use crate::api::proxy::attempt::Failure;
 use crate::api::proxy::exchange::Exchange;
 use crate::api::proxy::upload::Upload;
-use crate::engines::filter::Confidence;
+use crate::engines::filter::{Confidence, Replicas};
 use crate::engines::retries::MAX_CRASHES;
 use crate::router::route::Route;
 use futures::future::join_all;
@@ -79,9 +79,7 @@ impl Exchange {
         if self.attempts > 1 || waited < recomputation.max(MIN_SLOT_WAIT) {
             return false;
         }
-        let others = self.worker.proxy.router.alternatives(route, &self.excluded, Confidence::Works);
-        let context_tokens = route.replica.engine.context_tokens();
-        others.iter().any(|other| other.has_free_slot() && other.engine.context_tokens() >= context_tokens)
+        self.substitutes(route).iter().any(|other| other.has_free_slot())
             && self.check_retry(route, upload, Failure::Withdrawn).is_ok()
     }
 
@@ -90,13 +88,19 @@ impl Exchange {
         let router = &self.worker.proxy.router;
         let engine = &route.replica.engine;
         let view = engine.view(None, Instant::now());
-        let has_failed = route.was_engine_healthy && view.condition.problem().is_some();
+        let has_failed = route.was_engine_healthy && view.condition.problem().is_some() && !view.may_be_busy();
         let is_drained = !view.service.allows_requests(router.index().now_us);
         let has_left = is_drained || self.call.tenant.inventory.get(&engine.id).is_none();
         let can_move = self.attempts < MAX_ATTEMPTS && route.reason != Reason::StoredResponse;
-        (has_failed || has_left)
-            && can_move
-            && !router.alternatives(route, &self.excluded, Confidence::Works).is_empty()
+        (has_failed || has_left) && can_move && !self.substitutes(route).is_empty()
+    }
+
+    /// The other working replicas whose context is at least as long as that of the route's replica.
+    fn substitutes(&self, route: &Route) -> Replicas {
+        let context_tokens = route.replica.engine.context_tokens();
+        let mut others = self.worker.proxy.router.alternatives(route, &self.excluded, Confidence::Works);
+        others.retain(|other| other.engine.context_tokens() >= context_tokens);
+        others
     }
 
     /// True if the request has reached the limit of crashed engines. Engines that have just failed the request are

@@ -315,7 +315,6 @@ fn is_stuck(engine: EngineView) -> bool {
     matches!(engine.condition, Condition::Hanging | Condition::Unhealthy | Condition::Asleep | Condition::NoProgress)
 }
 
-/// An engine that misses its probes may only be busy with a long prompt.
 fn has_stopped_computing(engine: EngineView) -> bool {
-    if engine.condition == Condition::Hanging { engine.is_overdue } else { is_stuck(engine) }
+    is_stuck(engine) && !engine.may_be_busy()
 }

@@ -9,14 +9,15 @@ use prefixd_server::startup::telemetry::Telemetry;
 use prefixd_sidecar::engine_http::EngineApi;
 use prefixd_sidecar::{EngineSettings, RemoteCluster};
 use prefixd_simulator::engine::{self, Config};
+use prefixd_simulator::model::Profile;
 use std::net::SocketAddr;
 use std::process::ExitCode;
 
 /// The description in `--help`.
 pub const LONG_ABOUT: &str = "\
 Runs a simulated engine, so that you can try prefixd without a model. The engine provides vLLM's HTTP API and KV \
-events, and has a prefix cache with LRU eviction. It prefills one prompt at a time, and processes uncached tokens at \
---prefill-rate.
+events, and has a prefix cache with LRU eviction. It batches and preempts requests like the engines of \
+`prefixd replay`.
 
 A sidecar runs in the same process unless you pass --no-sidecar. To start several engines together with a cluster, \
 use `prefixd dev --engines N`.";
@@ -42,11 +43,11 @@ pub struct Args {
     model: String,
     /// Size of the KV cache in tokens
     #[arg(long, value_name = "N", default_value_t = 100_000)]
-    cache_tokens: usize,
+    cache_tokens: u64,
     /// Prefill speed in tokens per second
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
     prefill_rate: u32,
-    /// Decode speed of each request in tokens per second
+    /// Decode speed of a single request in tokens per second
     #[arg(long, value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..))]
     decode_rate: u32,
     /// Disable the built-in sidecar, to try `prefixd sidecar` or routing without cache reports
@@ -62,7 +63,7 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
         EngineSettings { tenant, ..EngineSettings::new(EngineApi::new(&addr.to_string(), None).map_err(usage)?) };
     let servers = target.config().map_err(usage)?.endpoints.join(",");
     let (cluster, stopped) = (RemoteCluster::new(target).map_err(usage)?, stop_signal()?);
-    let config = Config { addr, model, cache_tokens, prefill_rate, decode_rate };
+    let config = Config { addr, model, profile: Profile::from_rates(cache_tokens, prefill_rate, decode_rate) };
     let server = tokio::spawn(engine::bind(&config).await.map_err(|error| usage(format!("{addr}: {error}")))?);
     if no_sidecar {
         print::line(&format!("model {:?} at http://{addr}", config.model));

@@ -10,6 +10,7 @@ use prefixd_harness::command_line::ctl_ok;
 use prefixd_net::http_stream::StreamingClient;
 use prefixd_net::port_runtime::PortRuntime;
 use prefixd_simulator::engine::{self, Behavior, Config};
+use prefixd_simulator::model::Profile;
 use prefixd_test_support::ports::reserve_addr;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -38,8 +39,7 @@ impl Engine {
     async fn start() -> Self {
         let addr = reserve_addr();
         let model = "m".into();
-        let config =
-            Config { addr, model, cache_tokens: 1_000_000, prefill_rate: 1_000_000, decode_rate: TOKENS_PER_SECOND };
+        let config = Config { addr, model, profile: Profile::from_rates(1_000_000, 1_000_000, TOKENS_PER_SECOND) };
         let behavior = Behavior { has_events: false, ..Behavior::default() };
         let runtime = PortRuntime::start("engine").unwrap();
         let bind = async move { engine::bind_with(&config, behavior, Default::default()).await.map(tokio::spawn) };

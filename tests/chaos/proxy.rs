@@ -10,6 +10,7 @@ use prefixd_harness::cluster::{Cluster, Node};
 use prefixd_harness::http::metric;
 use prefixd_net::http_stream::StreamingClient;
 use prefixd_simulator::engine::{self, Config};
+use prefixd_simulator::model::Profile;
 use prefixd_test_support::ports::reserve_addr;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
@@ -61,8 +62,7 @@ pub(crate) fn message(role: &str, content: &str) -> Value {
 async fn a_rolling_restart_fails_no_request_and_keeps_the_hits() {
     let addresses = [(); 4].map(|()| reserve_addr());
     for addr in addresses {
-        let config =
-            Config { addr, model: "m".into(), cache_tokens: 1_000_000, prefill_rate: 1_000_000, decode_rate: 200 };
+        let config = Config { addr, model: "m".into(), profile: Profile::from_rates(1_000_000, 1_000_000, 200) };
         tokio::spawn(engine::bind(&config).await.unwrap());
     }
     let mut cluster = start(NODES, &addresses.map(|address| address.to_string())).await;

@@ -10,6 +10,7 @@ use prefixd_harness::http::{metric, policies_for, push_policies};
 use prefixd_harness::shim::{FsyncError, FsyncStall, library};
 use prefixd_harness::small_disks::SmallDisks;
 use prefixd_simulator::engine::{self, Config};
+use prefixd_simulator::model::Profile;
 use prefixd_storage::{DataDir, PeerDisk, PeerDisks, count_damaged_dirs, peer_disks_path};
 use prefixd_test_support::ports::reserve_addr;
 use std::convert::Infallible;
@@ -25,8 +26,7 @@ pub(crate) async fn single_node() -> Cluster {
     let mut engines = Vec::new();
     for _ in 0..2 {
         let addr = reserve_addr();
-        let config =
-            Config { addr, model: "m".into(), cache_tokens: 1_000_000, prefill_rate: 1_000_000, decode_rate: 10_000 };
+        let config = Config { addr, model: "m".into(), profile: Profile::from_rates(1_000_000, 1_000_000, 10_000) };
         tokio::spawn(engine::bind(&config).await.unwrap());
         engines.push(addr.to_string());
     }

@@ -9,6 +9,7 @@ use prefixd_harness::options::seeded_rng;
 use prefixd_net::metrics_text::samples;
 use prefixd_routing::journal::{Cause, RequestRecord};
 use prefixd_simulator::engine::{self, Config};
+use prefixd_simulator::model::Profile;
 use rand::rngs::StdRng;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -174,7 +175,7 @@ async fn simulated_engines() -> [String; 2] {
     let addresses = POOLS.map(|_| reserve_addr());
     for addr in addresses {
         let config =
-            Config { addr, model: MODEL.into(), cache_tokens: CACHE_TOKENS, prefill_rate: 100_000, decode_rate: 1_000 };
+            Config { addr, model: MODEL.into(), profile: Profile::from_rates(CACHE_TOKENS as u64, 100_000, 1_000) };
         tokio::spawn(engine::bind(&config).await.unwrap());
     }
     addresses.map(|address| format!("http://{address}"))

@@ -1,6 +1,6 @@
 //! The index that all nodes of a simulation read. A write takes effect after a delay, in place of its replication.
 
-use crate::engine::{BLOCK, CacheChange, Config};
+use crate::engine::{CacheEvent, Config, block_salt};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prefixd_index::command::{Batch, Command, StampedCommand};
@@ -12,6 +12,7 @@ use prefixd_proto::engines;
 use prefixd_proto::inferencecache::{CacheStateUpdate, PrefixEntry, RegisteredReplica};
 use prefixd_routing::admin::Propose;
 use prefixd_routing::{Freshness, IndexView, ReadIndex};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
@@ -19,6 +20,8 @@ use tokio::sync::mpsc;
 pub(super) const TENANT: &str = "default";
 const HASH_SCHEME: &str = "vllm";
 const CLUSTER_ID: u128 = 1;
+/// Most events in one write.
+const MAX_EVENTS: usize = 256;
 
 pub(super) struct SharedIndex {
     index: Mutex<Index>,
@@ -57,17 +60,17 @@ impl SharedIndex {
     pub(super) async fn subscribe(
         self: Arc<Self>,
         config: Config,
-        adapter: Option<String>,
-        mut changes: mpsc::UnboundedReceiver<CacheChange>,
+        adapters: Vec<String>,
+        mut events: mpsc::UnboundedReceiver<CacheEvent>,
     ) {
         let url = format!("http://{}", config.addr);
         let replica = RegisteredReplica {
             replica_id: url.clone(),
             address: url.clone(),
             engine: "vllm".into(),
-            block_tokens: BLOCK as u32,
+            block_tokens: config.profile.block_tokens as u32,
             hash_scheme: HASH_SCHEME.into(),
-            adapters: adapter.into_iter().collect(),
+            adapters,
             ..RegisteredReplica::default()
         };
         let request = RegisterRequest {
@@ -84,26 +87,28 @@ impl SharedIndex {
         let (epoch, _) = self.view.epoch(&id).expect("the engine is registered");
 
         let session = environment::random();
-        for sequence in 1.. {
-            let Some(CacheChange { evicted, stored }) = changes.recv().await else { return };
-            let entry = PrefixEntry {
-                block_token_counts: vec![BLOCK as i32; stored.len()],
-                block_hashes: encoded(&stored),
-                ..PrefixEntry::default()
-            };
-            let update = CacheStateUpdate {
-                tenant_id: TENANT.into(),
-                model_id: config.model.clone(),
-                replica_id: url.clone(),
-                hash_scheme: HASH_SCHEME.into(),
-                prefixes: vec![entry],
-                ..CacheStateUpdate::default()
-            };
-            let removed = vec![RemovedPrefixes { adapter_id: String::new(), prefix_hashes: encoded(&evicted) }];
-            let request = ReportRequest { epoch, sequence, removed, update: Some(update), ..ReportRequest::default() };
-            let report = engines::report(request, &mut Default::default()).expect("the report is valid");
-            let deltas = vec![Delta::Engine(Box::new(report))];
-            self.commit(Command::Deltas(vec![Batch { session, sequence, deltas }])).await;
+        let mut blocks = CachedBlocks { block_tokens: config.profile.block_tokens as i32, adapters: HashMap::new() };
+        let mut sequence = 0;
+        let mut received = Vec::new();
+        while events.recv_many(&mut received, MAX_EVENTS).await > 0 {
+            let mut batches = Vec::new();
+            for event in received.drain(..) {
+                sequence += 1;
+                let (removed, prefixes) = blocks.apply(event);
+                let update = CacheStateUpdate {
+                    tenant_id: TENANT.into(),
+                    model_id: config.model.clone(),
+                    replica_id: url.clone(),
+                    hash_scheme: HASH_SCHEME.into(),
+                    prefixes,
+                    ..CacheStateUpdate::default()
+                };
+                let request =
+                    ReportRequest { epoch, sequence, removed, update: Some(update), ..ReportRequest::default() };
+                let report = engines::report(request, &mut Default::default()).expect("the report is valid");
+                batches.push(Batch { session, sequence, deltas: vec![Delta::Engine(Box::new(report))] });
+            }
+            self.commit(Command::Deltas(batches)).await;
         }
     }
 
@@ -119,6 +124,48 @@ fn now_us() -> u64 {
     environment::unix_time().as_micros() as u64
 }
 
-fn encoded(hashes: &[u64]) -> Vec<Bytes> {
-    hashes.iter().map(|hash| Bytes::copy_from_slice(&fingerprint::to_bytes(*hash))).collect()
+/// The blocks on an engine's GPUs.
+struct CachedBlocks {
+    block_tokens: i32,
+    /// The adapters of those blocks that have one, by the names of the blocks.
+    adapters: HashMap<u64, Arc<str>>,
+}
+
+impl CachedBlocks {
+    /// Returns what an event removes from the index, and what it adds.
+    fn apply(&mut self, event: CacheEvent) -> (Vec<RemovedPrefixes>, Vec<PrefixEntry>) {
+        match event {
+            CacheEvent::Evicted(names) => {
+                let mut by_adapter: BTreeMap<_, Vec<u64>> = BTreeMap::new();
+                for name in names {
+                    by_adapter.entry(self.adapters.remove(&name)).or_default().push(name);
+                }
+                let removed = by_adapter.iter().map(|(adapter, names)| RemovedPrefixes {
+                    adapter_id: adapter.as_deref().unwrap_or_default().to_owned(),
+                    prefix_hashes: hashes(names, adapter.as_deref()),
+                });
+                (removed.collect(), Vec::new())
+            }
+            CacheEvent::Stored { names, new, adapter, .. } => {
+                let names = &names[new];
+                if let Some(adapter) = &adapter {
+                    self.adapters.extend(names.iter().map(|name| (*name, Arc::clone(adapter))));
+                }
+                let entry = PrefixEntry {
+                    adapter_id: adapter.as_deref().unwrap_or_default().to_owned(),
+                    block_token_counts: vec![self.block_tokens; names.len()],
+                    block_hashes: hashes(names, adapter.as_deref()),
+                    ..PrefixEntry::default()
+                };
+                (Vec::new(), vec![entry])
+            }
+            CacheEvent::EvictedFromHost(_) | CacheEvent::StoredOnHost(_) => Default::default(),
+        }
+    }
+}
+
+/// Returns the hashes that blocks have in the index.
+fn hashes(names: &[u64], adapter: Option<&str>) -> Vec<Bytes> {
+    let salt = block_salt(adapter);
+    names.iter().map(|name| Bytes::copy_from_slice(&fingerprint::to_bytes(name ^ salt))).collect()
 }

@@ -121,11 +121,11 @@ impl Cluster {
 
 async fn supervise(config: Config, behavior: Behavior, control: Arc<Control>, index: Arc<SharedIndex>) {
     loop {
-        let (changes, received) = mpsc::unbounded_channel();
+        let (events, received) = mpsc::unbounded_channel();
         if behavior.has_events {
-            tokio::spawn(Arc::clone(&index).subscribe(config.clone(), behavior.adapter.clone(), received));
+            tokio::spawn(Arc::clone(&index).subscribe(config.clone(), behavior.adapters.clone(), received));
         }
-        engine::simulate(&config, behavior.clone(), Arc::clone(&control), changes).await;
+        engine::simulate(&config, behavior.clone(), Arc::clone(&control), events).await;
         tokio::time::sleep(RESTART_DELAY).await;
     }
 }

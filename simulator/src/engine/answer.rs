@@ -141,9 +141,9 @@ impl Answer {
         named_event("message_start", json!({"message": message}))
     }
 
-    /// Returns the event of a word.
-    pub(super) fn word_event(&mut self, word: &str) -> String {
-        let text = format!("{word} ");
+    /// Returns the event of some words.
+    pub(super) fn text_event(&mut self, words: &str) -> String {
+        let text = format!("{words} ");
         match self.api {
             Api::Completions => self.chunk(&[json!({"index": 0, "text": text, "finish_reason": null})]),
             Api::Chat => self.chunk(&[json!({"index": 0, "delta": {"content": text}, "finish_reason": null})]),

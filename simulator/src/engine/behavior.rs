@@ -11,12 +11,12 @@ pub struct Behavior {
     pub has_events: bool,
     /// Whether `/health` and `/metrics` wait for the current prefill, as in a server that computes on its only thread.
     pub has_blocking_prefill: bool,
-    /// Number of requests that can run at once. The others wait.
-    pub slots: Option<usize>,
+    /// Tokens in each event of a stream after the first event: `--stream-interval`. At least 1.
+    pub stream_interval: u64,
     /// Limit on the tokens of a prompt and its answer. It is listed as `max_model_len`, and longer requests get 400.
     pub context_tokens: Option<usize>,
-    /// Name of a LoRA adapter that the engine serves beside its model.
-    pub adapter: Option<String>,
+    /// Names of the LoRA adapters that the engine serves beside its model.
+    pub adapters: Vec<String>,
     /// A word that crashes the engine when it computes a prompt with it.
     pub fatal_word: Option<String>,
     /// How the engine exchanges blocks with other engines.
@@ -30,7 +30,7 @@ pub struct Behavior {
 pub enum Connector {
     /// `NixlConnector`, for separate prefill and decode.
     Nixl,
-    /// `OffloadingConnector` with the tier `p2p`. The host tier has the same blocks as the KV cache.
+    /// `OffloadingConnector` with the tier `p2p`. The host tier is at least as large as the KV cache.
     PeerTier,
 }
 
@@ -39,9 +39,9 @@ impl Default for Behavior {
         Self {
             has_events: true,
             has_blocking_prefill: false,
-            slots: None,
+            stream_interval: 1,
             context_tokens: None,
-            adapter: None,
+            adapters: Vec::new(),
             fatal_word: None,
             connector: None,
             side_channel_port: 0,
@@ -60,7 +60,7 @@ pub enum Fault {
     Status(StatusCode),
     /// Streams get the status 200 and an error as their first event. Other generations get 503.
     ErrorEvent,
-    /// The adapter is no longer listed, and its requests get 404.
+    /// The adapters are no longer listed, and their requests get 404.
     AdapterUnloaded,
     /// The side channel doesn't reply. The transfers of peers that have used it before hang without a timeout.
     SilentSideChannel,

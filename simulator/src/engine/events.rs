@@ -117,9 +117,23 @@ impl EventPublisher {
 
     /// Announces stored blocks, which follow the block `parent`. `tokens` has those of all blocks.
     pub async fn store(&mut self, parent: Option<u64>, names: &[u64], tokens: &[u32]) {
+        self.store_for(None, parent, names, tokens).await;
+    }
+
+    /// The same for the blocks of an adapter.
+    pub(super) async fn store_for(
+        &mut self,
+        adapter: Option<&str>,
+        parent: Option<u64>,
+        names: &[u64],
+        tokens: &[u32],
+    ) {
         let write = |event: &mut Vec<u8>| {
-            encode::write_map_len(event, 5).ok()?;
+            encode::write_map_len(event, 5 + u32::from(adapter.is_some())).ok()?;
             write_text(event, "type", "BlockStored")?;
+            if let Some(adapter) = adapter {
+                write_text(event, "lora_name", adapter)?;
+            }
             write_names(event, names)?;
             encode::write_str(event, "parent_block_hash").ok()?;
             match parent {

@@ -2,22 +2,24 @@
 
 use super::answer::{Answer, Api, INTERNAL_ERROR};
 use super::behavior::Fault;
-use super::generation::Generation;
+use super::generation::{Generation, Task};
 use super::transfer::{self, Transfer};
-use super::{BLOCK, Engine, MAX_ANSWER_TOKENS, text};
+use super::{Engine, MAX_ANSWER_TOKENS, text};
+use crate::model::Sequence;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{DefaultBodyLimit, State};
-use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use futures::channel::mpsc;
 use futures::{StreamExt, future, stream};
+use prefixd_net::environment;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 /// Tokens of an answer unless the request says otherwise.
 const ANSWER_TOKENS: usize = 16;
@@ -27,7 +29,9 @@ const EVENT_STREAM: &str = "text/event-stream";
 /// Returns the routes of an engine.
 pub(super) fn routes(engine: Arc<Engine>) -> axum::Router {
     let generation = |api: Api| {
-        post(move |State(engine): State<Arc<Engine>>, Json(request): Json<Value>| generate(engine, api, request))
+        post(move |State(engine): State<Arc<Engine>>, headers: HeaderMap, Json(request): Json<Value>| {
+            generate(engine, api, headers, request)
+        })
     };
     axum::Router::new()
         .route("/readyz", get(async || "ready\n"))
@@ -46,12 +50,12 @@ pub(super) fn routes(engine: Arc<Engine>) -> axum::Router {
         .with_state(engine)
 }
 
-/// Returns the name of the adapter that the engine serves now.
-fn loaded_adapter(engine: &Engine) -> Option<&str> {
+/// Returns the names of the adapters that the engine serves now.
+fn loaded_adapters(engine: &Engine) -> &[String] {
     if engine.control.fault() == Some(Fault::AdapterUnloaded) {
-        return None;
+        return &[];
     }
-    engine.behavior.adapter.as_deref()
+    &engine.behavior.adapters
 }
 
 async fn health(State(engine): State<Arc<Engine>>) {
@@ -65,7 +69,7 @@ async fn models(State(engine): State<Arc<Engine>>) -> Response {
     let model = &engine.config.model;
     let context = engine.behavior.context_tokens;
     let mut models = vec![json!({"id": model, "object": "model", "owned_by": "simulated", "max_model_len": context})];
-    if let Some(adapter) = loaded_adapter(&engine) {
+    for adapter in loaded_adapters(&engine) {
         models.push(json!({
             "id": adapter, "object": "model", "owned_by": "simulated", "parent": model, "max_model_len": null,
         }));
@@ -81,31 +85,57 @@ async fn event_sources(State(engine): State<Arc<Engine>>) -> Json<Value> {
     Json(json!({"0": source}))
 }
 
+/// vLLM has this page only in its development mode, which the guides to priorities and connectors ask for.
 async fn server_info(State(engine): State<Arc<Engine>>) -> Result<Json<Value>, StatusCode> {
-    transfer::server_info(&engine).map(Json).ok_or(StatusCode::NOT_FOUND)
+    let has_priorities = engine.config.profile.has_priorities;
+    let connector = transfer::config(&engine);
+    if connector.is_none() && !has_priorities {
+        return Err(StatusCode::NOT_FOUND);
+    }
+    let policy = if has_priorities { "priority" } else { "fcfs" };
+    Ok(Json(json!({"vllm_config": {"scheduler_config": {"policy": policy}, "kv_transfer_config": connector}})))
 }
 
 async fn metrics(State(engine): State<Arc<Engine>>) -> String {
     drop(engine.page_lock.lock().await);
-    let started_at = engine.started_at;
-    let capacity = engine.config.cache_tokens;
-    let running = engine.metrics.running.load(Relaxed);
-    let waiting = engine.metrics.waiting.load(Relaxed);
-    let prompt_tokens = engine.metrics.prompt_tokens.load(Relaxed);
-    let cached_tokens = engine.metrics.cached_tokens.load(Relaxed);
-    let generation_tokens = engine.metrics.generation_tokens.load(Relaxed);
-    let usage = (running as f64 * 1_000.0 / capacity.max(1) as f64).min(1.0);
-    format!(
-        "process_start_time_seconds {started_at}\n\
-         vllm:num_requests_running {running}\n\
-         vllm:num_requests_waiting {waiting}\n\
+    let profile = &engine.config.profile;
+    let scheduler = &engine.batch.lock().scheduler;
+    let totals = scheduler.totals();
+    let usage = (scheduler.running_tokens() as f64 / profile.cache_tokens.max(1) as f64).min(1.0);
+    let mut page = format!(
+        "process_start_time_seconds {}\n\
          vllm:kv_cache_usage_perc {usage}\n\
-         vllm:prompt_tokens_total {prompt_tokens}\n\
-         vllm:generation_tokens_total {generation_tokens}\n\
-         vllm:prefix_cache_queries_total {prompt_tokens}\n\
-         vllm:prefix_cache_hits_total {cached_tokens}\n\
-         vllm:cache_config_info{{block_size=\"{BLOCK}\",kv_cache_size_tokens=\"{capacity}\"}} 1\n"
-    ) + &transfer::metrics(&engine)
+         vllm:cache_config_info{{block_size=\"{}\",kv_cache_size_tokens=\"{}\"}} 1\n",
+        engine.started_at, profile.block_tokens, profile.cache_tokens
+    );
+    for (name, value) in [
+        ("num_requests_running", scheduler.running().count() as u64),
+        ("num_requests_waiting", scheduler.waiting().count() as u64),
+        ("prompt_tokens_total", totals.prompt_tokens),
+        ("generation_tokens_total", totals.generated_tokens),
+        ("prefix_cache_queries_total", totals.queried_tokens),
+        ("prefix_cache_hits_total", totals.hit_tokens),
+        ("num_preemptions_total", totals.preemptions),
+        ("iteration_tokens_total_count", totals.steps),
+    ] {
+        page += &format!("vllm:{name} {value}\n");
+    }
+    if !engine.behavior.adapters.is_empty() {
+        page += &format!(
+            "vllm:lora_requests_info{{max_lora=\"{}\",running_lora_adapters=\"{}\",waiting_lora_adapters=\"{}\"}} {}\n",
+            profile.adapter_places,
+            adapter_list(scheduler.running().map(|(sequence, _)| sequence)),
+            adapter_list(scheduler.waiting()),
+            environment::unix_time().as_secs_f64(),
+        );
+    }
+    page + &transfer::metrics(&engine)
+}
+
+/// Returns the adapters of some sequences, separated by commas.
+fn adapter_list<'s>(sequences: impl Iterator<Item = &'s Sequence>) -> String {
+    let names: BTreeSet<&str> = sequences.filter_map(|sequence| sequence.adapter.as_deref()).collect();
+    Vec::from_iter(names).join(",")
 }
 
 async fn tokenize(Json(request): Json<Value>) -> Json<Value> {
@@ -114,7 +144,7 @@ async fn tokenize(Json(request): Json<Value>) -> Json<Value> {
 }
 
 /// Answers a request of any API.
-async fn generate(engine: Arc<Engine>, api: Api, request: Value) -> Response {
+async fn generate(engine: Arc<Engine>, api: Api, headers: HeaderMap, request: Value) -> Response {
     let model = request["model"].as_str().unwrap_or(&engine.config.model).to_owned();
     let is_stream = request["stream"] == true;
     let prompt = text::prompt(&request);
@@ -133,8 +163,12 @@ async fn generate(engine: Arc<Engine>, api: Api, request: Value) -> Response {
         return (status, Json(api.error(status, &message))).into_response();
     }
 
-    let mut generation = Generation::new(Arc::clone(&engine), prompt, answer_tokens, transfer);
-    let mut answer = Answer::new(api, generation.number, model, prompt_tokens, answer_tokens);
+    let adapter = (model != engine.config.model).then(|| model.as_str().into());
+    let priority = headers.get("x-vllm-priority").and_then(|value| value.to_str().ok()?.parse().ok()).unwrap_or(0);
+    let is_fatal = engine.behavior.fatal_word.as_ref().is_some_and(|word| request.to_string().contains(word));
+    let task = Task { prompt, answer_tokens, adapter, priority, is_fatal, transfer };
+    let mut generation = Generation::new(Arc::clone(&engine), task);
+    let mut answer = Answer::new(api, generation.number as u64, model, prompt_tokens, answer_tokens);
     if is_stream {
         return ([(CONTENT_TYPE, EVENT_STREAM)], stream_body(generation, answer)).into_response();
     }
@@ -143,8 +177,8 @@ async fn generate(engine: Arc<Engine>, api: Api, request: Value) -> Response {
         return (status, Json(api.error(status, INTERNAL_ERROR))).into_response();
     };
     answer.cached_tokens = cached_tokens;
-    while generation.next_word().await.is_some() {}
-    let mut body = answer.body(&generation.finish().await);
+    while generation.next_words().await.is_some() {}
+    let mut body = answer.body(&generation.finish());
     if keeps_blocks {
         body["kv_transfer_params"] = transfer::offer_blocks(&engine, prompt_tokens, cached_tokens);
     }
@@ -155,7 +189,7 @@ async fn generate(engine: Arc<Engine>, api: Api, request: Value) -> Response {
 fn answer_tokens(request: &Value) -> usize {
     for name in ["max_tokens", "max_completion_tokens", "max_output_tokens"] {
         if let Some(limit) = request[name].as_u64() {
-            return limit.min(MAX_ANSWER_TOKENS as u64) as usize;
+            return limit.clamp(1, MAX_ANSWER_TOKENS as u64) as usize;
         }
     }
     ANSWER_TOKENS
@@ -177,7 +211,7 @@ fn refusal(engine: &Engine, model: &str, prompt_tokens: usize, answer_tokens: us
         }
         Some(Fault::Stall | Fault::AdapterUnloaded | Fault::SilentSideChannel | Fault::CrashInTransfer) | None => {}
     }
-    if model != engine.config.model && Some(model) != loaded_adapter(engine) {
+    if model != engine.config.model && !loaded_adapters(engine).iter().any(|adapter| adapter == model) {
         let message = format!("The model `{model}` does not exist.");
         return Some(Refusal { status: StatusCode::NOT_FOUND, message });
     }
@@ -211,10 +245,10 @@ fn stream_body(mut generation: Generation, mut answer: Answer) -> Body {
         };
         answer.cached_tokens = cached_tokens;
         send(answer.opening_events());
-        while let Some(word) = generation.next_word().await {
-            send(answer.word_event(&word));
+        while let Some(words) = generation.next_words().await {
+            send(answer.text_event(&words));
         }
-        let text = generation.finish().await;
+        let text = generation.finish();
         send(answer.closing_events(&text));
     };
     let work = stream::once(work).filter_map(|()| future::ready(None));

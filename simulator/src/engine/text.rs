@@ -2,6 +2,7 @@
 
 use prefixd_index::fingerprint;
 use serde_json::Value;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// First ids, which stand for no word.
 const SPECIAL_TOKENS: u32 = 16;
@@ -10,10 +11,17 @@ const END_OF_MESSAGE: u32 = 1;
 
 /// Tokens of a text.
 pub(super) fn words(text: &str) -> impl Iterator<Item = u32> + '_ {
-    text.split_whitespace().map(|word| {
-        let letters: Vec<u32> = word.chars().map(u32::from).collect();
+    let mut letters = Vec::new();
+    text.split_whitespace().map(move |word| {
+        letters.clear();
+        letters.extend(word.chars().map(u32::from));
         SPECIAL_TOKENS + (fingerprint::content_hash(&letters) % VOCABULARY) as u32
     })
+}
+
+/// The name of a block is its hash in the index, combined with this value by XOR. Adapters then share no blocks.
+pub(crate) fn block_salt(adapter: Option<&str>) -> u64 {
+    adapter.map_or(0, |name| xxh3_64(name.as_bytes()))
 }
 
 /// Tokens of the prompt of a request in any API.

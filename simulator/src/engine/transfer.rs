@@ -1,8 +1,9 @@
 //! What vLLM 0.32 does with a request's `kv_transfer_params`, and how its pages show the connector.
 
+use super::Engine;
 use super::behavior::Connector;
 use super::side_channel::{self, Query};
-use super::{BLOCK, Engine};
+use crate::model;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering::Relaxed;
@@ -67,6 +68,15 @@ impl Transfer {
         }
         transfer
     }
+
+    /// The source, as the scheduler sees it.
+    pub(super) fn kind(&self) -> model::Source {
+        match self.source {
+            Some(Source::Prefill(_)) => model::Source::Prefill,
+            Some(Source::HostTier(_)) => model::Source::Peer,
+            None => model::Source::Host,
+        }
+    }
 }
 
 fn peer(params: &Value) -> Option<SocketAddr> {
@@ -115,7 +125,7 @@ impl Source {
 /// Keeps the blocks of a prompt for a decode engine, and returns the `kv_transfer_params` of the response.
 pub(super) fn offer_blocks(engine: &Engine, prompt_tokens: usize, cached_tokens: usize) -> Value {
     let Some(channel) = &engine.side_channel else { return Value::Null };
-    let blocks: Vec<usize> = (1..=prompt_tokens.div_ceil(BLOCK)).collect();
+    let blocks: Vec<usize> = (1..=prompt_tokens.div_ceil(engine.block_tokens())).collect();
     engine.control.count().open_leases += 1;
     json!({
         "do_remote_prefill": true, "do_remote_decode": false, "remote_block_ids": [blocks],
@@ -126,8 +136,8 @@ pub(super) fn offer_blocks(engine: &Engine, prompt_tokens: usize, cached_tokens:
     })
 }
 
-/// Returns the page `/server_info` of an engine with a connector.
-pub(super) fn server_info(engine: &Engine) -> Option<Value> {
+/// Returns the `kv_transfer_config` of an engine with a connector.
+pub(super) fn config(engine: &Engine) -> Option<Value> {
     let addr = engine.side_channel.as_ref()?.addr;
     let config = match engine.behavior.connector? {
         Connector::Nixl => {
@@ -141,7 +151,7 @@ pub(super) fn server_info(engine: &Engine) -> Option<Value> {
             },
         }),
     };
-    Some(json!({"vllm_config": {"scheduler_config": {"policy": "fcfs"}, "kv_transfer_config": config}}))
+    Some(config)
 }
 
 /// Returns the connector's lines of the page `/metrics`.

@@ -36,7 +36,7 @@ pub fn highest_rate(setup: Setup<'_>) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replay::model::MODEL_8B;
+    use crate::model::{LLAMA_8B, Profile};
     use crate::replay::workload::Request;
 
     #[test]
@@ -52,7 +52,7 @@ mod tests {
         let requests: Vec<Request> = (0..2_000).map(request).collect();
         let rate = highest_rate(Setup {
             requests: &requests,
-            model: MODEL_8B,
+            profile: Profile { block_tokens: 512, ..LLAMA_8B },
             engines: 2,
             prefill_engines: 0,
             gateways: 1,

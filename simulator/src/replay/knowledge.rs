@@ -1,6 +1,6 @@
 //! What gateways know of the engines: an index of their caches, which lags behind, and a report of each engine every second.
 
-use crate::replay::kv_cache::CacheChange;
+use crate::model::CacheChange;
 use rand::{RngExt, rngs::StdRng};
 use std::collections::HashSet;
 
@@ -99,7 +99,7 @@ fn leading_blocks(tier: &[HashSet<u64>], prompt: &[u64]) -> Vec<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replay::kv_cache::StoredBlocks;
+    use crate::model::StoredBlocks;
     use rand::SeedableRng;
 
     #[test]
@@ -118,7 +118,7 @@ mod tests {
     #[test]
     fn index_counts_leading_blocks() {
         let mut knowledge = Knowledge::new(2);
-        let stored = |prompt: &[u64], new| vec![StoredBlocks { prompt: prompt.into(), new }];
+        let stored = |prompt: &[u64], new| vec![StoredBlocks { request: 0, prompt: prompt.into(), new }];
         knowledge.apply(1, &CacheChange { evicted: vec![], stored: stored(&[1, 2, 3], 0..3) });
         knowledge.apply(1, &CacheChange { evicted: vec![2], stored: stored(&[9, 4], 1..2) });
         assert_eq!(knowledge.cached_blocks(&[1, 2, 3]), [0, 1]);

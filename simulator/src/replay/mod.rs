@@ -1,6 +1,6 @@
 //! Simulates how long the requests of a trace wait for their first token, for several ways to choose the engine.
 //!
-//! - [`workload`] makes requests of the trace, [`engine`] serves them with a [`kv_cache`] and the speed of a [`model`].
+//! - [`workload`] makes requests of the trace, and the engines of [`crate::model`] serve them.
 //! - [`policies`] choose engines; [`knowledge`] and [`known_requests`] are all that they know.
 //! - [`nodes`] asks a running cluster instead of a simulated index, and [`sidecar`] reports to it.
 //! - [`simulation`] runs all that with the virtual clock of an [`event_queue`], [`full_load`] finds the rate to compare at, and
@@ -8,13 +8,10 @@
 //! - [`sizing`] searches for the smallest fleets that meet latency targets.
 
 mod agent_trace;
-mod engine;
 mod event_queue;
 mod full_load;
 mod knowledge;
 mod known_requests;
-mod kv_cache;
-mod model;
 mod nodes;
 mod policies;
 mod results;
@@ -24,8 +21,8 @@ mod sizing;
 pub mod trace;
 mod workload;
 
+use crate::model::Profile;
 pub use agent_trace::{is_agent_trace, read_conversations};
-pub use model::{MODEL_8B, MODEL_70B, MODEL_RACE, Model};
 use nodes::Nodes;
 pub use nodes::{Cluster, Lookups};
 use policies::PREFIXD;
@@ -44,7 +41,7 @@ pub struct Options {
     /// Copies of the trace. `None`: one for every four engines, as far as the limit of requests allows.
     pub copies: Option<usize>,
     /// Speed and memory of the engines.
-    pub model: Model,
+    pub profile: Profile,
     /// Loads; 1 is `full_rate`.
     pub loads: Vec<f64>,
     /// Requests per second at load 1. `None`: the highest rate that the engines keep up with if prefixd chooses.
@@ -61,7 +58,7 @@ impl Options {
 
     fn policies(&self) -> Vec<policies::NamedPolicy> {
         let mut all = policies::ALL.to_vec();
-        if self.model.host_tokens > 0 {
+        if self.profile.host_tokens > 0 {
             all.extend(policies::WITH_PULLS);
         }
         all
@@ -70,7 +67,7 @@ impl Options {
     /// Returns the requests for a comparison of fleets, and their rate per second.
     fn fixed_workload(&self, trace: &[trace::Request]) -> (Vec<workload::Request>, f64) {
         let copies = self.copies.unwrap_or(1);
-        let requests = workload::requests(trace, self.model.block_tokens, copies, self.gateways, self.seed);
+        let requests = workload::requests(trace, self.profile.block_tokens, copies, self.gateways, self.seed);
         let duration_ms = trace.first().zip(trace.last()).map_or(0, |(first, last)| last.arrival_ms - first.arrival_ms);
         let rate = self.full_rate.unwrap_or(requests.len() as f64 * 1e3 / duration_ms.max(1) as f64);
         (requests, rate)
@@ -91,11 +88,11 @@ pub fn fleets(
     sizes: &[usize],
     mut on_start: impl FnMut(usize),
 ) -> Vec<FleetResult> {
-    let Options { gateways, model, seed, .. } = *options;
+    let Options { gateways, profile, seed, .. } = *options;
     let (requests, rate) = options.fixed_workload(trace);
     let fleet = |&engines: &usize| {
         on_start(engines);
-        let setup = Setup { requests: &requests, model, engines, prefill_engines: 0, gateways, seed };
+        let setup = Setup { requests: &requests, profile, engines, prefill_engines: 0, gateways, seed };
         let [without_admission, with_admission] = [PREFIXD, policies::ADMISSION]
             .map(|policy| PolicyResult::new(policy.name, setup, &simulate(setup, policy, rate)));
         FleetResult { engines, without_admission, with_admission }
@@ -106,12 +103,12 @@ pub fn fleets(
 /// Searches for the smallest fleets with which prefixd meets the targets, with and without separate prefill engines. The
 /// requests are as for [`fleets`]. `on_start` is called before each simulation.
 pub fn size(options: &Options, trace: &[trace::Request], targets: Targets, mut on_start: impl FnMut(Fleet)) -> Sizing {
-    let Options { gateways, model, seed, .. } = *options;
+    let Options { gateways, profile, seed, .. } = *options;
     let (requests, rate) = options.fixed_workload(trace);
     sizing::search(rate, |fleet| {
         on_start(fleet);
         let Fleet { engines, prefill_engines } = fleet;
-        let setup = Setup { requests: &requests, model, engines, prefill_engines, gateways, seed };
+        let setup = Setup { requests: &requests, profile, engines, prefill_engines, gateways, seed };
         Trial::new(setup, targets, &simulate(setup, PREFIXD, rate))
     })
 }
@@ -127,11 +124,11 @@ pub fn run(
     cluster: Option<&Cluster>,
     mut on_start: impl FnMut(&str, f64),
 ) -> Result<Results, Interrupted> {
-    let Options { engines, gateways, model, seed, .. } = *options;
+    let Options { engines, gateways, profile, seed, .. } = *options;
     let (wanted_copies, copies) =
         options.copies.map_or_else(|| workload::copies(trace.len(), engines), |set| (set, set));
-    let requests = workload::requests(trace, model.block_tokens, copies, gateways, seed);
-    let setup = Setup { requests: &requests, model, engines, prefill_engines: 0, gateways, seed };
+    let requests = workload::requests(trace, profile.block_tokens, copies, gateways, seed);
+    let setup = Setup { requests: &requests, profile, engines, prefill_engines: 0, gateways, seed };
     let full_rate = options.full_rate.unwrap_or_else(|| full_load::highest_rate(setup));
     let mut loads = Vec::new();
     for &load in &options.loads {
@@ -142,7 +139,7 @@ pub fn run(
             let outcomes = match cluster.filter(|_| policy.name == PREFIXD.name) {
                 None => simulate(setup, policy, rate),
                 Some(cluster) => {
-                    let mut nodes = Nodes::new(cluster, engines, model.block_tokens);
+                    let mut nodes = Nodes::new(cluster, engines, profile.block_tokens);
                     let outcomes = simulate_with_nodes(setup, policy, rate, &mut nodes);
                     result.lookups = Some(nodes.finish());
                     if cluster.stop.is_cancelled() {

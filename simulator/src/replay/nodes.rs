@@ -1,7 +1,7 @@
 //! Index of a running cluster, in place of the simulated one. It gets all changes of the engines' caches, in simulated time: a lookup
 //! waits until the cluster has acknowledged the changes that the index has by then.
 
-use crate::replay::kv_cache::CacheChange;
+use crate::model::CacheChange;
 use crate::replay::sidecar::{self, Scope, Sidecars};
 use prefixd_client::Client;
 use serde::Serialize;
@@ -127,7 +127,7 @@ mod fake_index;
 mod tests {
     use super::fake_index::{Fault, Index, serve};
     use super::*;
-    use crate::replay::kv_cache::StoredBlocks;
+    use crate::model::StoredBlocks;
     use crate::replay::policies::PREFIXD;
     use crate::replay::simulation::tests::{conversations, setup};
     use crate::replay::simulation::{Outcome, simulate_with_nodes};
@@ -170,7 +170,8 @@ mod tests {
         let (_, cluster) = start(Fault::IgnoresEvictions).await;
         let lookups = tokio::task::block_in_place(|| {
             let mut nodes = Nodes::new(&cluster, 2, 512);
-            let stored = |prompt: &[u64]| vec![StoredBlocks { prompt: prompt.into(), new: 0..prompt.len() }];
+            let stored =
+                |prompt: &[u64]| vec![StoredBlocks { request: 0, prompt: prompt.into(), new: 0..prompt.len() }];
             nodes.report(0, CacheChange { evicted: vec![], stored: stored(&[1, 2]) });
             nodes.report(1, CacheChange { evicted: vec![], stored: stored(&[7]) });
             nodes.report(0, CacheChange { evicted: vec![2], stored: vec![] });
@@ -185,7 +186,7 @@ mod tests {
         let (index, cluster) = start(Fault::None).await;
         let lookups = tokio::task::block_in_place(|| {
             let mut nodes = Nodes::new(&cluster, 3, 512);
-            let stored = vec![StoredBlocks { prompt: [1].into(), new: 0..1 }];
+            let stored = vec![StoredBlocks { request: 0, prompt: [1].into(), new: 0..1 }];
             nodes.report(0, CacheChange { evicted: vec![], stored });
             cluster.stop.cancel();
             simulate_with_nodes(setup(&conversations(), 3), PREFIXD, 10.0, &mut nodes);

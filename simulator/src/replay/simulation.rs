@@ -2,17 +2,16 @@
 
 mod transfers;
 
-use crate::replay::engine::{Engine, Source, Transfer};
+use crate::model::{CacheChange, Profile, Scheduler, Sequence, Source, Transfer};
 use crate::replay::event_queue::EventQueue;
 use crate::replay::knowledge::{Knowledge, REPORT_INTERVAL_US, Report};
 use crate::replay::known_requests::KnownRequests;
-use crate::replay::kv_cache::CacheChange;
-use crate::replay::model::Model;
 use crate::replay::nodes::Nodes;
 use crate::replay::policies::{NamedPolicy, Policy, Route, Sharing, View};
 use crate::replay::workload::Request;
 use rand::{SeedableRng, rngs::StdRng};
 use std::ops::Range;
+use std::sync::Arc;
 use transfers::Link;
 
 /// Time until a gateway hears what another one has broadcast.
@@ -28,7 +27,7 @@ pub struct Setup<'a> {
     /// Requests in order of arrival.
     pub requests: &'a [Request],
     /// Speed and memory of the engines.
-    pub model: Model,
+    pub profile: Profile,
     /// Number of engines.
     pub engines: usize,
     /// How many of the engines only compute prompts, for the others. 0: all engines do both.
@@ -56,6 +55,8 @@ pub struct Outcome {
     pub cached_tokens: u64,
     /// The part of the cached tokens that was pulled from a peer.
     pub pulled_tokens: u64,
+    /// Engine from which the computing engine pulls, if it does.
+    peer: usize,
     /// Prompt tokens that weren't cached, according to the gateway.
     expected_uncached_tokens: u64,
 }
@@ -64,6 +65,8 @@ enum Event {
     Arrival(usize),
     /// A request that has waited since a time asks again.
     Retry(usize, u64),
+    /// A request has passed the API server of an engine.
+    Received(usize, Sequence),
     EndOfStep(usize),
     Report(usize),
     IndexChange(usize, CacheChange),
@@ -90,7 +93,7 @@ struct Simulation<'a> {
     /// Cluster that is asked for matches, if it isn't the simulated index.
     nodes: Option<&'a mut Nodes>,
     events: EventQueue<Event>,
-    engines: Vec<Engine<'a>>,
+    engines: Vec<Scheduler>,
     /// Time of each engine's current step; `None` while the engine is idle.
     steps_us: Vec<Option<Range<u64>>>,
     links: Vec<Link>,
@@ -149,15 +152,11 @@ impl<'a> Simulation<'a> {
             policy: (policy.create)(setup.engines),
             known: (0..setup.engines).map(|_| KnownRequests::default()).collect(),
         };
-        let mut engines: Vec<_> = (0..setup.engines).map(|_| Engine::new(setup.model, setup.requests)).collect();
-        for engine in &mut engines[..setup.prefill_engines] {
-            engine.is_prefill_only = true;
-        }
         Self {
             setup,
             nodes,
             events: EventQueue::new(),
-            engines,
+            engines: (0..setup.engines).map(|_| Scheduler::new(setup.profile)).collect(),
             steps_us: vec![None; setup.engines],
             links: vec![Link::default(); setup.engines],
             knowledge: Knowledge::new(setup.engines),
@@ -174,6 +173,10 @@ impl<'a> Simulation<'a> {
         match event {
             Event::Arrival(request) => self.arrive(now_us, request),
             Event::Retry(request, arrived_us) => self.route(now_us, request, arrived_us),
+            Event::Received(engine, sequence) => {
+                self.engines[engine].submit(sequence);
+                self.begin_step(now_us, engine);
+            }
             Event::EndOfStep(engine) => self.end_step(now_us, engine),
             Event::IndexChange(engine, change) => {
                 self.knowledge.apply(engine, &change);
@@ -195,9 +198,9 @@ impl<'a> Simulation<'a> {
             Event::Report(engine) => {
                 self.knowledge.reports[engine] = Report {
                     reported_us: now_us,
-                    waiting_requests: self.engines[engine].waiting_requests() as u32,
-                    waiting_tokens: self.engines[engine].waiting_tokens(),
-                    running_requests: self.engines[engine].running_requests() as u32,
+                    waiting_requests: self.engines[engine].waiting().count() as u32,
+                    waiting_tokens: self.engines[engine].waiting().map(|sequence| sequence.prompt_tokens).sum(),
+                    running_requests: self.engines[engine].running().count() as u32,
                     running_tokens: self.engines[engine].running_tokens(),
                 };
                 for gateway in &mut self.gateways {
@@ -244,7 +247,7 @@ impl<'a> Simulation<'a> {
             prefill_engines: self.setup.prefill_engines,
             knowledge: &self.knowledge,
             known: &gateway.known,
-            model: &self.setup.model,
+            profile: &self.setup.profile,
         };
         let Route { engine, prefill, pulls } = match gateway.policy.admit(&view, &mut self.rng) {
             Ok(route) => route,
@@ -252,17 +255,31 @@ impl<'a> Simulation<'a> {
         };
         let prefill_engine = prefill.unwrap_or(engine);
         let mut expected_tokens = view.cached_or_sent_tokens(prefill_engine);
+        let (peer, peer_tokens) = view.best_peer();
         if pulls {
-            let (peer, tokens) = view.best_peer();
-            expected_tokens = expected_tokens.max(tokens);
-            self.engines[prefill_engine].set_source(number, Source::Peer(peer));
+            expected_tokens = expected_tokens.max(peer_tokens);
         }
         let expected_uncached_tokens = request.tokens - expected_tokens;
         self.outcomes[number] =
-            Outcome { engine, prefill_engine, arrived_us, expected_uncached_tokens, ..Outcome::default() };
+            Outcome { engine, prefill_engine, peer, arrived_us, expected_uncached_tokens, ..Outcome::default() };
         self.announce(now_us, number, News::Sent);
-        self.engines[prefill_engine].submit(number);
-        self.begin_step(now_us, prefill_engine);
+        self.send(now_us, number, prefill_engine, if pulls { Source::Peer } else { Source::Host });
+    }
+
+    fn send(&mut self, now_us: u64, number: usize, engine: usize, source: Source) {
+        let request = &self.setup.requests[number];
+        let is_prefill_only = engine < self.setup.prefill_engines;
+        let sequence = Sequence {
+            request: number,
+            prompt_tokens: request.tokens,
+            answer_tokens: if is_prefill_only { 1 } else { request.answer_tokens },
+            blocks: Arc::clone(&request.blocks),
+            source,
+            keeps_memory: is_prefill_only,
+            ..Sequence::default()
+        };
+        let received_us = self.engines[engine].receive(now_us, request.tokens);
+        self.events.add(received_us, Event::Received(engine, sequence));
     }
 
     fn gateway_of(&self, number: usize) -> usize {
@@ -303,17 +320,19 @@ impl<'a> Simulation<'a> {
 
     fn end_step(&mut self, now_us: u64, engine: usize) {
         self.steps_us[engine] = None;
-        let result = self.engines[engine].end_step();
+        let mut result = self.engines[engine].end_step();
         for (number, cached_tokens) in result.admitted {
             if self.outcomes[number].prefill_engine == engine {
                 self.outcomes[number].cached_tokens = cached_tokens;
             }
         }
-        for number in result.answered {
-            if self.engines[engine].is_prefill_only {
-                self.send_to_decoder(now_us, number);
-                continue;
+        if engine < self.setup.prefill_engines {
+            result.answered.clear();
+            for number in result.finished.drain(..) {
+                self.send(now_us, number, self.outcomes[number].engine, Source::Prefill);
             }
+        }
+        for number in result.answered {
             self.outcomes[number].answered_us = now_us;
             self.announce(now_us, number, News::Answered);
         }

@@ -1,10 +1,13 @@
 use super::*;
+use crate::model::LLAMA_70B;
+
+const PROFILE: Profile = Profile { block_tokens: 512, ..LLAMA_70B };
 
 fn example(loads: &[f64], full_rate: Option<f64>) -> Results {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/trace.jsonl.gz");
     let trace = trace::read(std::path::Path::new(path), 512, None).unwrap().requests;
     let options =
-        Options { engines: 4, gateways: 3, copies: None, model: MODEL_70B, loads: loads.to_vec(), full_rate, seed: 1 };
+        Options { engines: 4, gateways: 3, copies: None, profile: PROFILE, loads: loads.to_vec(), full_rate, seed: 1 };
     run(&options, &trace, None, |_, _| {}).unwrap()
 }
 
@@ -29,8 +32,9 @@ fn admission_keeps_an_overloaded_fleet_from_collapsing() {
         let ids = (0..blocks).map(|block| 1_000 * conversation + block).collect();
         trace::Request { arrival_ms: 200 * number, input_tokens: 512 * blocks, output_tokens: 50, blocks: ids }
     };
-    let model = MODEL_70B.with_cache_tokens(500_000);
-    let options = Options { engines: 0, gateways: 3, copies: None, model, loads: Vec::new(), full_rate: None, seed: 1 };
+    let profile = Profile { cache_tokens: 500_000, ..PROFILE };
+    let options =
+        Options { engines: 0, gateways: 3, copies: None, profile, loads: Vec::new(), full_rate: None, seed: 1 };
     let results = fleets(&options, &(0..1_200).map(request).collect::<Vec<_>>(), &[2, 6], |_| {});
     let [small, large] = [0, 1].map(|at| (&results[at].without_admission, &results[at].with_admission));
     assert!(small.0.cached < 0.5 && small.1.cached > 0.85, "{results:#?}");
@@ -56,9 +60,10 @@ fn sizing_finds_enough_engines_for_the_prefills() {
         output_tokens: 20,
         blocks: (16 * number..16 * number + 16).collect(),
     };
-    let mut model = MODEL_70B;
-    model.network_gbps = 400.0;
-    let options = Options { engines: 0, gateways: 1, copies: None, model, loads: Vec::new(), full_rate: None, seed: 1 };
+    let mut profile = PROFILE;
+    profile.network_gbps = 400.0;
+    let options =
+        Options { engines: 0, gateways: 1, copies: None, profile, loads: Vec::new(), full_rate: None, seed: 1 };
     let targets = Targets { ttft_s: 1.0, tpot_s: 0.015, percentile: 90.0 };
     let sizing = size(&options, &(0..100).map(request).collect::<Vec<_>>(), targets, |_| {});
     assert_eq!(sizing.separate, Some(Fleet { engines: 4, prefill_engines: 3 }), "{sizing:#?}");

@@ -9,6 +9,7 @@ use prefixd_net::BaseUrl;
 use prefixd_net::http_client::HttpClient;
 use prefixd_net::metrics_text::{Sample, samples};
 use prefixd_simulator::engine::{self, Config};
+use prefixd_simulator::model::Profile;
 use std::fs::File;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -73,8 +74,7 @@ impl Site {
         let base = base.context("there are no free ports")?;
         let mut engines: Vec<BaseUrl> = Vec::new();
         for addr in (0..2 * ENGINES).map(|number| loopback(base + NODES * PORT_STEP + number)) {
-            let config =
-                Config { addr, model: MODEL.into(), cache_tokens: 100_000, prefill_rate: 5_000, decode_rate: 200 };
+            let config = Config { addr, model: MODEL.into(), profile: Profile::from_rates(100_000, 5_000, 200) };
             tokio::spawn(engine::bind(&config).await.map_err(|error| anyhow!("{addr}: {error}"))?);
             engines.push(addr.into());
         }

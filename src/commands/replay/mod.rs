@@ -11,9 +11,8 @@ use prefixd_client::Client;
 use prefixd_client::flags::{Target, with_next_step_for_own_tenants};
 use prefixd_proto::inferencecache as pb;
 use prefixd_server::startup::telemetry::Telemetry;
-use prefixd_simulator::replay::{
-    self, Cluster, Lookups, MODEL_8B, MODEL_70B, MODEL_RACE, Options, PolicyResult, Results, Scope, trace,
-};
+use prefixd_simulator::model::{LLAMA_8B, LLAMA_70B, Profile, RACE};
+use prefixd_simulator::replay::{self, Cluster, Lookups, Options, PolicyResult, Results, Scope, trace};
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -26,8 +25,9 @@ Replays a request trace against simulated engines, and compares the time to firs
 other routing policies. The simulation runs in virtual time and needs no cluster.
 
 Engines run in steps of up to --step-tokens tokens. Each step decodes one token per running request and spends the \
-remainder on prompts in arrival order. Step times and KV cache sizes are calculated from data sheets for Llama 3.1 on \
-H100 GPUs.
+remainder on prompts in arrival order. When the answers outgrow the KV cache, the newest request is preempted. Step \
+times and KV cache sizes are calculated from data sheets for Llama 3.1 on H100 GPUs; --speed and --cache-tokens adapt \
+them to other hardware.
 
 Each request arrives at a random gateway. With prefixd, llm-d and LMetric, all gateways share one picker. Dynamo's \
 routers exchange their in-flight requests, and the other policies share no state. The index lags by 10 to 100 ms, and \
@@ -103,17 +103,20 @@ pub struct Args {
     #[arg(long, value_name = "N", conflicts_with = "server", value_parser = clap::value_parser!(u64).range(1..=1 << 40))]
     host_tokens: Option<u64>,
     /// Network bandwidth of each engine in Gb/s, for pulls and for transfers from prefill to decode engines
-    #[arg(long, value_name = "N", default_value_t = MODEL_70B.network_gbps, value_parser = parse_positive)]
+    #[arg(long, value_name = "N", default_value_t = LLAMA_70B.network_gbps, value_parser = parse_positive)]
     network_gbps: f64,
     /// Tokens per hash id in a Mooncake trace
     #[arg(long, value_name = "N", default_value_t = trace::MOONCAKE_BLOCK_TOKENS, value_parser = clap::value_parser!(u64).range(1..=65_536))]
     block_tokens: u64,
     /// Maximum tokens per engine step. vLLM's default is 2048 on an A100 and 8192 on an H100
-    #[arg(long, value_name = "N", default_value_t = MODEL_70B.step_tokens, value_parser = clap::value_parser!(u64).range(512..=1 << 20))]
+    #[arg(long, value_name = "N", default_value_t = LLAMA_70B.step_tokens, value_parser = clap::value_parser!(u64).range(512..=1 << 20))]
     step_tokens: u64,
     /// Speed and memory of the engines: Llama 3.1 8B on one H100, 70B on eight, or the engine of benches/race
     #[arg(long, value_enum, default_value_t = EngineModel::Llama70b)]
     engine_model: EngineModel,
+    /// Speed of the GPUs relative to --engine-model, such as 0.5 for half as many GPUs or a model of twice the size
+    #[arg(long, value_name = "FACTOR", default_value_t = 1.0, value_parser = parse_positive)]
+    speed: f64,
     /// Loads to simulate; 1 is the highest request rate that the engines sustain with prefixd's routing
     #[arg(
         long,
@@ -168,20 +171,24 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
         true => Some(connect(args.target.client().map_err(usage)?).await?),
         false => None,
     };
-    let mut model = match args.engine_model {
-        EngineModel::Llama8b => MODEL_8B,
-        EngineModel::Llama70b => MODEL_70B,
-        EngineModel::Race => MODEL_RACE,
+    let preset = match args.engine_model {
+        EngineModel::Llama8b => LLAMA_8B,
+        EngineModel::Llama70b => LLAMA_70B,
+        EngineModel::Race => RACE,
     };
-    model.block_tokens = block_tokens;
-    model.step_tokens = args.step_tokens;
-    model.host_tokens = args.host_tokens.unwrap_or(0);
-    model.network_gbps = args.network_gbps;
+    let profile = Profile {
+        block_tokens,
+        cache_tokens: args.cache_tokens.unwrap_or(preset.cache_tokens),
+        step_tokens: args.step_tokens,
+        host_tokens: args.host_tokens.unwrap_or(0),
+        network_gbps: args.network_gbps,
+        ..preset.with_speed(args.speed)
+    };
     let options = Options {
         engines: args.engines.into(),
         gateways: args.gateways.into(),
         copies: args.copies.map(usize::from),
-        model: args.cache_tokens.map_or(model, |tokens| model.with_cache_tokens(tokens)),
+        profile,
         loads: args.load,
         full_rate: args.rate,
         seed: args.seed,
@@ -342,7 +349,7 @@ mod tests {
             assert!(error.contains("0 is not in 1..="), "{flags}: {error}");
         }
         assert!(parse_flags::<Args>("--trace t --step-tokens 0").unwrap_err().contains("0 is not in 512..="));
-        for flags in ["--load 0", "--rate nan", "--load 0.5,x"] {
+        for flags in ["--load 0", "--speed 0", "--rate nan", "--load 0.5,x"] {
             let error = parse_flags::<Args>(&format!("--trace t {flags}")).unwrap_err();
             assert!(error.contains("expected a number from 0.01"), "{flags}: {error}");
         }

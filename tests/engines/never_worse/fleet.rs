@@ -57,13 +57,7 @@ pub fn engines_flag(fleet: &[Engine], setup: Setup) -> String {
 }
 
 fn config(plan: &EnginePlan, addr: SocketAddr) -> Config {
-    Config {
-        addr,
-        model: MODEL.to_owned(),
-        cache_tokens: plan.cache_tokens,
-        prefill_rate: plan.prefill_rate,
-        decode_rate: plan.decode_rate,
-    }
+    Config { addr, model: MODEL.to_owned(), profile: plan.profile }
 }
 
 /// What the thread of an engine needs for each start.

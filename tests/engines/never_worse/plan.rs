@@ -6,6 +6,7 @@ use super::requests::{Clients, Request, text};
 use super::setup::{DRAIN_REQUEST, ENGINES, SOURCE, Setup};
 use axum::http::StatusCode;
 use prefixd_simulator::engine::{Behavior, Fault};
+use prefixd_simulator::model::Profile;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
@@ -19,7 +20,7 @@ const EARLY_REQUESTS: usize = 24;
 /// Tokens in a second of an ordinary engine.
 const PREFILL_RATE: u32 = 2_000;
 const DECODE_RATE: u32 = 25;
-const CACHE_TOKENS: usize = 100_000;
+const CACHE_TOKENS: u64 = 100_000;
 const FEW_SLOTS: usize = 2;
 const ADAPTER: &str = "adapter";
 const FATAL_WORD: &str = "fatal";
@@ -71,9 +72,7 @@ const BEHAVIORS: &[NamedBehavior] = &[
 #[derive(Clone)]
 pub struct EnginePlan {
     pub behavior: Behavior,
-    pub cache_tokens: usize,
-    pub prefill_rate: u32,
-    pub decode_rate: u32,
+    pub profile: Profile,
 }
 
 /// A fault that begins or ends.
@@ -121,12 +120,8 @@ impl Plan {
         for number in 0..setup.engines() {
             let has_events = number % ENGINES < with_events;
             let behavior = Behavior { has_events, connector: setup.connector(), ..Behavior::default() };
-            engines.push(EnginePlan {
-                behavior,
-                cache_tokens: CACHE_TOKENS,
-                prefill_rate: PREFILL_RATE,
-                decode_rate: DECODE_RATE,
-            });
+            engines
+                .push(EnginePlan { behavior, profile: Profile::from_rates(CACHE_TOKENS, PREFILL_RATE, DECODE_RATE) });
         }
 
         let mut targets: Vec<usize> = (0..setup.engines()).filter(|engine| *engine != SOURCE).collect();
@@ -195,13 +190,13 @@ impl Plan {
 }
 
 fn few_slots(plan: &mut Plan, engine: usize) {
-    plan.engines[engine].behavior.slots = Some(FEW_SLOTS);
+    plan.engines[engine].profile.slots = FEW_SLOTS;
     plan.impaired_engines += 1;
 }
 
 fn slow(plan: &mut Plan, engine: usize) {
-    plan.engines[engine].prefill_rate /= 2;
-    plan.engines[engine].decode_rate /= 2;
+    let profile = &mut plan.engines[engine].profile;
+    *profile = profile.with_speed(0.5);
     plan.impaired_engines += 1;
 }
 
@@ -239,7 +234,7 @@ fn blocking_prefill(plan: &mut Plan, engine: usize) {
 /// All engines have few slots, and there is an answer of ten seconds for each slot. None of these answers is streamed.
 fn full_engines(plan: &mut Plan, _engine: usize) {
     for engine in &mut plan.engines {
-        engine.behavior.slots = Some(FEW_SLOTS);
+        engine.profile.slots = FEW_SLOTS;
     }
     let first = plan.early_request();
     for request in &mut plan.requests[first..first + ENGINES * FEW_SLOTS] {
@@ -274,7 +269,7 @@ fn client_error(plan: &mut Plan, engine: usize) {
 /// All requests are for an adapter, which one engine unloads.
 fn adapter_unloaded(plan: &mut Plan, engine: usize) {
     for engine in &mut plan.engines {
-        engine.behavior.adapter = Some(ADAPTER.to_owned());
+        engine.behavior.adapters = vec![ADAPTER.to_owned()];
     }
     for request in &mut plan.requests {
         request.model = ADAPTER;

@@ -10,6 +10,7 @@ use prefixd_routing::journal::RequestRecord;
 use prefixd_routing::router::AdmissionConfig;
 use prefixd_simulator::cluster::{Cluster, Node};
 use prefixd_simulator::engine::{Behavior, Connector, Fault};
+use prefixd_simulator::model::Profile;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serde_json::json;
@@ -29,8 +30,7 @@ impl Site {
     /// Starts an engine for each prefix of an entry in `--engines`.
     async fn start(roles: [&str; 2], behaviors: [Behavior; 2], admission: AdmissionConfig) -> Self {
         let cluster = Cluster::default();
-        let plan =
-            |behavior| EnginePlan { behavior, cache_tokens: 40_000, prefill_rate: PREFILL_RATE, decode_rate: 25 };
+        let plan = |behavior| EnginePlan { behavior, profile: Profile::from_rates(40_000, PREFILL_RATE, 25) };
         let engines = fleet::simulate(&behaviors.map(plan), &cluster, 0);
         let entries: Vec<String> =
             roles.iter().zip(&engines).map(|(role, engine)| format!("{role}{}", engine.addr)).collect();

@@ -119,7 +119,13 @@ fn draw_conditions(plan: &mut Plan, rng: &mut StdRng) -> Conditions {
     if rng.random_bool(0.3) {
         plan.description += " small_caches";
         for engine in &mut plan.engines {
-            engine.cache_tokens /= 4;
+            engine.profile.cache_tokens /= 4;
+        }
+    }
+    if rng.random_bool(0.3) {
+        plan.description += " priorities";
+        for engine in &mut plan.engines {
+            engine.profile.has_priorities = true;
         }
     }
     let nodes = *[1, 3].choose(rng).unwrap();

@@ -51,7 +51,7 @@ impl Policy for Dynamo {
             let pulled = self.pull_credit.unwrap_or(0.0) * peer_tokens.saturating_sub(cached) as f64;
             let credited = cached as f64 - (1.0 - HOST_CREDIT) * view.offloaded_tokens(engine) as f64 + pulled;
             let prefill = (known.uncached_tokens + view.request.tokens) as f64 - self.overlap_credit * credited;
-            let held = known.blocks_with(view.request) as u64 * view.model.block_tokens;
+            let held = known.blocks_with(view.request) as u64 * view.profile.block_tokens;
             self.prefill_scale * prefill.max(0.0) + held as f64
         })
     }

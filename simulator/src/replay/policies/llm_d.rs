@@ -22,8 +22,8 @@ impl Policy for LlmD {
             let engines = (0..cached.len()).filter(|engine| is_preferred(*engine) == preferred);
             engines.map(in_flight).fold(f64::INFINITY, f64::min)
         };
-        let stays =
-            least(true).is_finite() && least(true) - least(false) <= MAX_PENALTY_S * view.model.prefill_tokens_per_s();
+        let stays = least(true).is_finite()
+            && least(true) - least(false) <= MAX_PENALTY_S * view.profile.prefill_tokens_per_s();
         view.lowest(rng, |engine| match stays && !is_preferred(engine) {
             true => f64::INFINITY,
             false => in_flight(engine) + tokens - cached[engine],

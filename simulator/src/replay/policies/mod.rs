@@ -9,9 +9,9 @@ mod prefixd;
 mod simple;
 mod smg;
 
+use crate::model::Profile;
 use crate::replay::knowledge::Knowledge;
 use crate::replay::known_requests::KnownRequests;
-use crate::replay::model::Model;
 use crate::replay::workload::Request;
 use rand::{RngExt, rngs::StdRng};
 
@@ -36,30 +36,30 @@ pub struct View<'a> {
     /// Requests on each engine that this gateway knows of.
     pub known: &'a [KnownRequests],
     /// Speed and memory of the engines.
-    pub model: &'a Model,
+    pub profile: &'a Profile,
 }
 
 impl View<'_> {
     /// Returns the tokens of the prompt that an engine has cached, according to the index.
     pub fn cached_tokens(&self, engine: usize) -> u64 {
-        self.cached_blocks.get(engine).map_or(0, |blocks| u64::from(*blocks) * self.model.block_tokens)
+        self.cached_blocks.get(engine).map_or(0, |blocks| u64::from(*blocks) * self.profile.block_tokens)
     }
 
     /// Returns the tokens of the prompt that an engine has cached, or got in a recent request.
     pub fn cached_or_sent_tokens(&self, engine: usize) -> u64 {
         let sent = self.known[engine].sent_blocks(self.now_us, &self.request.blocks);
-        self.cached_tokens(engine).max(sent as u64 * self.model.block_tokens)
+        self.cached_tokens(engine).max(sent as u64 * self.profile.block_tokens)
     }
 
     /// Returns the cached tokens that an engine would have to load from its host tier.
     fn offloaded_tokens(&self, engine: usize) -> u64 {
-        u64::from(self.cached_blocks[engine] - self.gpu_blocks[engine]) * self.model.block_tokens
+        u64::from(self.cached_blocks[engine] - self.gpu_blocks[engine]) * self.profile.block_tokens
     }
 
     /// Returns the engine whose host tier has most of the prompt, and these tokens.
     pub fn best_peer(&self) -> (usize, u64) {
         let best = self.host_blocks.iter().enumerate().max_by_key(|(_, blocks)| **blocks);
-        best.map_or((0, 0), |(peer, blocks)| (peer, u64::from(*blocks) * self.model.block_tokens))
+        best.map_or((0, 0), |(peer, blocks)| (peer, u64::from(*blocks) * self.profile.block_tokens))
     }
 
     /// Returns the engine with the lowest cost; of several, a random one.

@@ -44,7 +44,7 @@ impl Policy for Prefixd {
 
     fn admit(&mut self, view: &View<'_>, _: &mut StdRng) -> Result<Route, u64> {
         self.requests += 1;
-        let (prompt, block_tokens) = (view.request, view.model.block_tokens);
+        let (prompt, block_tokens) = (view.request, view.profile.block_tokens);
         let stride = OUTLINE_TOKENS.div_ceil(block_tokens) as usize;
         let prefix = |(hash, count): (&u64, u64)| HashedPrefix { tokens: (count * block_tokens) as u32, hash: *hash };
         let claim = Claim {
@@ -58,7 +58,7 @@ impl Policy for Prefixd {
         let request = Request {
             id: RequestId { origin: 0, number: self.requests },
             tokens: view.request.tokens as u32,
-            prefixes: HashedPrefix::of_blocks(&view.request.blocks, view.model.block_tokens as u32),
+            prefixes: HashedPrefix::of_blocks(&view.request.blocks, view.profile.block_tokens as u32),
             prefix_kind: PrefixKind::AllBlocks,
             adapter: "".into(),
             conversation: self.requests,
@@ -66,7 +66,7 @@ impl Policy for Prefixd {
             claim,
         };
         let peer_tokens = if self.has_pulls { view.best_peer().1 } else { 0 };
-        let held_tokens = view.model.cache_tokens.max(view.model.host_tokens);
+        let held_tokens = view.profile.cache_tokens.max(view.profile.host_tokens);
         let candidate = |(at, engine): (usize, &Arc<str>)| Candidate {
             engine: Arc::clone(engine),
             role: role(view, at),
@@ -76,7 +76,7 @@ impl Policy for Prefixd {
             pull: pull(view, at, peer_tokens),
             slots: Slots::default(),
             order: Default::default(),
-            capacity_tokens: capacity_tokens(view.model.running_tokens, held_tokens),
+            capacity_tokens: capacity_tokens(view.profile.cache_tokens, held_tokens),
         };
         let candidates: Vec<_> = self.names.iter().enumerate().map(candidate).collect();
         let admitted = self.ledger.admit(view.now_us, &request, &candidates, is_cached(view.knowledge));
@@ -113,7 +113,7 @@ fn role(view: &View<'_>, engine: usize) -> Role {
 /// A node learns the time of a pull from earlier pulls. Here it is the time on an idle network.
 fn pull(view: &View<'_>, engine: usize, peer_tokens: u64) -> Pull {
     let lacking = peer_tokens.saturating_sub(view.cached_tokens(engine));
-    let time_us = PULL_DELAY_US + view.model.transfer_us(lacking) + view.model.load_us(lacking);
+    let time_us = PULL_DELAY_US + view.profile.transfer_us(lacking) + view.profile.load_us(lacking);
     Pull { tokens: peer_tokens as u32, time_us: time_us.try_into().unwrap_or(u32::MAX) }
 }
 

@@ -1,4 +1,4 @@
-//! Cache-aware policy of the Shepherd Model Gateway (1.13.0) with cache events and its default settings: the longest
+//! Cache-aware policy of the Shepherd Profile Gateway (1.13.0) with cache events and its default settings: the longest
 //! match, unless that engine has many more requests than the others; then the shortest expected wait.
 
 use super::{Policy, View};
@@ -36,6 +36,6 @@ impl Policy for Smg {
 fn expected_wait_s(view: &View<'_>, engine: usize) -> f64 {
     let report = &view.knowledge.reports[engine];
     let sent_tokens = view.known[engine].tokens_since_report();
-    let used = (report.running_tokens as f64 / view.model.running_tokens as f64).min(0.999);
+    let used = (report.running_tokens as f64 / view.profile.cache_tokens as f64).min(0.999);
     (report.waiting_tokens + sent_tokens) as f64 / TOKENS_PER_S + FULL_CACHE_S * used / (1.0 - used)
 }

@@ -1,6 +1,8 @@
 use super::*;
-use crate::replay::model::MODEL_8B;
+use crate::model::LLAMA_8B;
 use crate::replay::policies;
+
+const PROFILE: Profile = Profile { block_tokens: 512, ..LLAMA_8B };
 
 /// Prompts of 2 to 6 blocks from 20 conversations, one request per second.
 pub fn conversations() -> Vec<Request> {
@@ -21,7 +23,7 @@ pub fn conversations() -> Vec<Request> {
 
 /// Setup with these requests.
 pub fn setup(requests: &[Request], engines: usize) -> Setup<'_> {
-    Setup { requests, model: MODEL_8B, engines, prefill_engines: 0, gateways: 3, seed: 1 }
+    Setup { requests, profile: PROFILE, engines, prefill_engines: 0, gateways: 3, seed: 1 }
 }
 
 #[test]
@@ -48,7 +50,7 @@ fn an_idle_engine_answers_at_once() {
     let requests = &conversations()[..1];
     let outcome = simulate(setup(requests, 1), policies::PREFIXD, 1.0)[0];
     // 1,124 tokens after 562 others on average.
-    assert_eq!(outcome.answered_us, 1_500 + 33_158 + 840);
+    assert_eq!(outcome.answered_us, PROFILE.server_us(1_124) + 1_500 + 33_158 + 840);
     assert_eq!(outcome.finished_us - outcome.answered_us, 49 * 7_900 + 3_354, "49 more tokens");
 }
 
@@ -81,27 +83,27 @@ fn request(arrival_s: f64, first: u64, blocks: u64) -> Request {
 fn an_evicted_prompt_is_loaded_from_the_host_tier() {
     let requests = [request(0.0, 0, 20), request(10.0, 100, 20), request(20.0, 0, 20), request(30.0, 0, 20)];
     let mut setup = setup(&requests, 1);
-    setup.model = MODEL_8B.with_cache_tokens(21 * 512);
+    setup.profile = Profile { cache_tokens: 21 * 512, ..PROFILE };
     assert_eq!(simulate(setup, policies::PREFIXD, 1.0)[2].cached_tokens, 0);
-    setup.model.host_tokens = 30 * 512;
+    setup.profile.host_tokens = 30 * 512;
     assert_eq!(simulate(setup, policies::PREFIXD, 1.0)[2].cached_tokens, 10 * 512);
-    setup.model.host_tokens = 40 * 512;
+    setup.profile.host_tokens = 40 * 512;
     let outcomes = simulate(setup, policies::PREFIXD, 1.0);
     let [loaded_us, cached_us] = [2, 3].map(|at| outcomes[at].answered_us - outcomes[at].arrived_us);
-    assert_eq!(loaded_us, cached_us + MODEL_8B.load_us(20 * 512));
+    assert_eq!(loaded_us, cached_us + PROFILE.load_us(20 * 512));
 }
 
 #[test]
 fn a_prefix_is_pulled_from_a_busy_engine_only_over_a_fast_network() {
     let requests = [request(0.0, 0, 100), request(10.0, 0, 200), request(10.1, 0, 100)];
     let mut setup = setup(&requests, 2);
-    setup.model.host_tokens = 1_000_000;
+    setup.profile.host_tokens = 1_000_000;
     let without = simulate(setup, policies::PREFIXD, 1.0);
     let pulled = simulate(setup, policies::WITH_PULLS[0], 1.0)[2];
     assert_eq!((pulled.pulled_tokens, pulled.cached_tokens), (51_200, 51_200));
-    assert!(pulled.answered_us > pulled.arrived_us + setup.model.transfer_us(51_200));
+    assert!(pulled.answered_us > pulled.arrived_us + setup.profile.transfer_us(51_200));
     assert!(pulled.answered_us < without[2].answered_us);
-    setup.model.network_gbps = 10.0;
+    setup.profile.network_gbps = 10.0;
     assert_eq!(simulate(setup, policies::WITH_PULLS[0], 1.0), without);
 }
 
@@ -113,14 +115,15 @@ fn a_separate_prefill_costs_a_transfer_and_does_not_delay_other_answers() {
     assert_eq!([separate[0].prefill_engine, separate[1].prefill_engine, separate[1].engine], [1, 0, 1]);
     assert_eq!(separate[1].cached_tokens, 0, "transferred tokens aren't cache hits");
     assert!(2 * separate[0].finished_us < combined[0].finished_us);
-    assert!(separate[1].answered_us > combined[1].answered_us + MODEL_8B.transfer_us(18_000));
+    assert!(separate[1].answered_us > combined[1].answered_us + PROFILE.transfer_us(18_000));
 }
 
 #[test]
 fn all_requests_finish_on_prefill_and_decode_engines_with_little_memory() {
     let requests = conversations();
-    let mut model = MODEL_8B.with_cache_tokens(3_000);
-    model.host_tokens = 2_000;
-    let outcomes = simulate(Setup { model, prefill_engines: 2, ..setup(&requests, 3) }, policies::WITH_PULLS[0], 100.0);
+    let mut profile = Profile { cache_tokens: 3_000, ..PROFILE };
+    profile.host_tokens = 2_000;
+    let outcomes =
+        simulate(Setup { profile, prefill_engines: 2, ..setup(&requests, 3) }, policies::WITH_PULLS[0], 100.0);
     assert!(outcomes.iter().all(|outcome| outcome.engine == 2 && outcome.finished_us > outcome.answered_us));
 }

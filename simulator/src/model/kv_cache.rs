@@ -3,7 +3,6 @@
 //! Blocks that no running request uses are evicted, the least recently used first. Whoever uses a block also uses those before it,
 //! so that a block is always evicted before its predecessor.
 
-use crate::replay::model::Model;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -14,13 +13,12 @@ type EvictionKey = (u64, Reverse<usize>);
 
 /// The cache. Prompts are given as their full blocks.
 pub struct KvCache {
-    max_running_tokens: u64,
-    max_blocks: u64,
+    capacity_tokens: u64,
     block_tokens: u64,
     blocks: HashMap<u64, Block>,
     /// Blocks that no running request uses.
     unused: BTreeMap<EvictionKey, u64>,
-    /// Tokens of running requests outside of `blocks`: prompts that aren't computed yet, incomplete blocks and answers.
+    /// Tokens of running requests outside of `blocks`: incomplete blocks, answers without hashes, and transfers.
     private_tokens: u64,
     uses: u64,
 }
@@ -42,6 +40,8 @@ pub struct CacheChange {
 /// Blocks that a request has computed.
 #[derive(Debug, PartialEq)]
 pub struct StoredBlocks {
+    /// The request.
+    pub request: usize,
     /// All blocks of its prompt.
     pub prompt: Arc<[u64]>,
     /// Those that are new. The earlier ones were stored before.
@@ -50,11 +50,10 @@ pub struct StoredBlocks {
 
 impl KvCache {
     /// Creates an empty cache.
-    pub fn new(model: &Model) -> Self {
+    pub fn new(capacity_tokens: u64, block_tokens: u64) -> Self {
         Self {
-            max_running_tokens: model.running_tokens,
-            max_blocks: model.cache_tokens / model.block_tokens,
-            block_tokens: model.block_tokens,
+            capacity_tokens,
+            block_tokens,
             blocks: HashMap::new(),
             unused: BTreeMap::new(),
             private_tokens: 0,
@@ -72,27 +71,29 @@ impl KvCache {
         (self.blocks.len() - self.unused.len()) as u64 * self.block_tokens + self.private_tokens
     }
 
-    /// Reserves memory for a request that uses these cached blocks, and needs `private_tokens` more. Returns the evicted blocks, or
-    /// `None` if there isn't enough memory. A request that is alone always gets it.
-    pub fn admit(&mut self, cached: &[u64], private_tokens: u64) -> Option<Vec<u64>> {
+    /// True if running requests can also hold these cached blocks, and `private_tokens` more.
+    pub fn has_room(&self, cached: &[u64], private_tokens: u64) -> bool {
         let is_unused = |block: &&u64| self.blocks.get(block).is_some_and(|block| block.users == 0);
         let newly_used = cached.iter().filter(is_unused).count() as u64 * self.block_tokens;
-        let running = self.running_tokens();
-        if running > 0 && running + newly_used + private_tokens > self.max_running_tokens {
-            return None;
-        }
+        self.running_tokens() + newly_used + private_tokens <= self.capacity_tokens
+    }
+
+    /// Protects cached blocks from eviction until they are released.
+    pub fn acquire(&mut self, cached: &[u64]) {
         for block in cached {
             self.add_user(*block);
         }
+    }
+
+    /// Takes memory for the tokens of a running request, and appends the evicted blocks to `evicted`.
+    pub fn allocate(&mut self, private_tokens: u64, evicted: &mut Vec<u64>) {
         self.private_tokens += private_tokens;
-        let mut evicted = Vec::new();
-        while self.blocks.len() as u64 + self.private_tokens.div_ceil(self.block_tokens) > self.max_blocks
+        while self.blocks.len() as u64 * self.block_tokens + self.private_tokens > self.capacity_tokens
             && let Some((_, block)) = self.unused.pop_first()
         {
             self.blocks.remove(&block);
             evicted.push(block);
         }
-        Some(evicted)
     }
 
     /// Caches a block that a running request has computed, unless another request did so before.
@@ -101,7 +102,7 @@ impl KvCache {
         self.add_user(block);
     }
 
-    /// Ends a request. All its blocks have been stored; `private_tokens` are left.
+    /// Frees the blocks that a request has acquired or stored, and its other tokens.
     pub fn release(&mut self, prompt: &[u64], private_tokens: u64) {
         self.private_tokens -= private_tokens;
         self.uses += 1;
@@ -117,10 +118,12 @@ impl KvCache {
     }
 
     /// Caches as much of a prompt as fits, as the most recently used. For a host tier, which has no running requests.
-    pub fn insert(&mut self, prompt: &Arc<[u64]>, blocks: usize) -> CacheChange {
-        let blocks = &prompt[..blocks.min(self.max_blocks as usize)];
+    pub fn insert(&mut self, request: usize, prompt: &Arc<[u64]>, blocks: usize) -> CacheChange {
+        let blocks = &prompt[..blocks.min((self.capacity_tokens / self.block_tokens) as usize)];
         let new = self.cached_prefix(blocks)..blocks.len();
-        let evicted = self.admit(&blocks[..new.start], new.len() as u64 * self.block_tokens).unwrap_or_default();
+        let mut evicted = Vec::new();
+        self.acquire(&blocks[..new.start]);
+        self.allocate(new.len() as u64 * self.block_tokens, &mut evicted);
         for block in &blocks[new.clone()] {
             self.store(*block);
         }
@@ -128,7 +131,7 @@ impl KvCache {
         if new.is_empty() {
             return CacheChange::default();
         }
-        CacheChange { evicted, stored: vec![StoredBlocks { prompt: Arc::clone(prompt), new }] }
+        CacheChange { evicted, stored: vec![StoredBlocks { request, prompt: Arc::clone(prompt), new }] }
     }
 
     fn add_user(&mut self, id: u64) {
@@ -143,21 +146,27 @@ impl KvCache {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replay::model::MODEL_8B;
 
-    const BLOCK_TOKENS: u64 = MODEL_8B.block_tokens;
+    const BLOCK_TOKENS: u64 = 16;
 
-    fn cache(running_blocks: u64, cached_blocks: u64) -> KvCache {
-        let mut model = MODEL_8B;
-        (model.running_tokens, model.cache_tokens) = (running_blocks * BLOCK_TOKENS, cached_blocks * BLOCK_TOKENS);
-        KvCache::new(&model)
+    fn cache(blocks: u64) -> KvCache {
+        KvCache::new(blocks * BLOCK_TOKENS, BLOCK_TOKENS)
+    }
+
+    /// Begins a request, and returns the evicted blocks.
+    fn admit(cache: &mut KvCache, cached: &[u64], private_tokens: u64) -> Vec<u64> {
+        let mut evicted = Vec::new();
+        assert!(cache.has_room(cached, private_tokens));
+        cache.acquire(cached);
+        cache.allocate(private_tokens, &mut evicted);
+        evicted
     }
 
     /// Runs a request from begin to end, and returns the evicted blocks.
     fn serve(cache: &mut KvCache, prompt: &[u64]) -> Vec<u64> {
         let cached = cache.cached_prefix(prompt);
         let new = (prompt.len() - cached) as u64;
-        let evicted = cache.admit(&prompt[..cached], new * BLOCK_TOKENS + 10).unwrap();
+        let evicted = admit(cache, &prompt[..cached], new * BLOCK_TOKENS + 10);
         for block in &prompt[cached..] {
             cache.store(*block);
         }
@@ -167,7 +176,7 @@ mod tests {
 
     #[test]
     fn evicts_the_least_recently_used_blocks_from_their_end() {
-        let mut cache = cache(10, 6);
+        let mut cache = cache(6);
         assert!(serve(&mut cache, &[1, 2, 3]).is_empty());
         assert!(serve(&mut cache, &[1, 4]).is_empty());
         assert_eq!(serve(&mut cache, &[5, 6]), [3], "one block more is needed for the answer");
@@ -177,28 +186,21 @@ mod tests {
 
     #[test]
     fn keeps_blocks_of_running_requests() {
-        let mut cache = cache(3, 3);
+        let mut cache = cache(3);
         serve(&mut cache, &[1, 2]);
-        assert_eq!(cache.admit(&[1], 10), Some(vec![]));
-        assert_eq!(cache.admit(&[], 2 * BLOCK_TOKENS - 10), Some(vec![2]));
+        assert!(admit(&mut cache, &[1], 10).is_empty());
+        assert_eq!(admit(&mut cache, &[], 2 * BLOCK_TOKENS - 10), [2]);
         assert_eq!(cache.running_tokens(), 3 * BLOCK_TOKENS);
-        assert_eq!(cache.admit(&[1], 1), None);
+        assert!(!cache.has_room(&[1], 1));
         cache.release(&[1], 10);
         assert_eq!(cache.running_tokens(), 2 * BLOCK_TOKENS - 10);
     }
 
     #[test]
-    fn a_request_that_is_alone_always_fits() {
-        let mut cache = cache(3, 3);
-        assert_eq!(cache.admit(&[], 100 * BLOCK_TOKENS), Some(vec![]));
-        assert_eq!(cache.admit(&[], 1), None);
-    }
-
-    #[test]
     fn blocks_that_two_requests_compute_count_once() {
-        let mut cache = cache(10, 10);
-        cache.admit(&[], BLOCK_TOKENS).unwrap();
-        cache.admit(&[], BLOCK_TOKENS).unwrap();
+        let mut cache = cache(10);
+        admit(&mut cache, &[], BLOCK_TOKENS);
+        admit(&mut cache, &[], BLOCK_TOKENS);
         cache.store(1);
         assert_eq!(cache.running_tokens(), 2 * BLOCK_TOKENS);
         cache.store(1);

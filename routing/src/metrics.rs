@@ -9,12 +9,13 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use std::fmt;
 use std::sync::atomic::AtomicU64;
+use strum::{IntoStaticStr, VariantArray};
 
 /// Counters with one label, whose values are known in advance.
 type Counters = Family<[(&'static str, &'static str); 1], Counter>;
 
 /// Metrics of a node's router.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct RouterMetrics {
     requests: Counters,
     prompt_tokens: Counters,
@@ -56,9 +57,11 @@ impl Drop for InFlight {
 }
 
 /// The node that chose the engine for a request.
-#[derive(Copy, Clone, Debug)]
+#[derive(Copy, Clone, Debug, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
 pub(crate) enum Chooser {
     /// This node, as the owner.
+    #[strum(serialize = "this_node")]
     Own,
     /// Another one, as the owner.
     Peer,
@@ -67,7 +70,8 @@ pub(crate) enum Chooser {
 }
 
 /// Which tokens of a prompt are counted.
-#[derive(Copy, Clone, Debug)]
+#[derive(Copy, Clone, Debug, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
 pub enum TokenKind {
     /// All.
     Asked,
@@ -83,44 +87,22 @@ pub enum TokenKind {
     BestCached,
 }
 
-impl TokenKind {
-    const ALL: [Self; 6] = [Self::Asked, Self::Cached, Self::Estimated, Self::Queried, Self::Found, Self::BestCached];
-}
-
-impl Default for RouterMetrics {
+impl RouterMetrics {
     /// Creates all series whose labels are known, so that their first increase shows in a rate.
-    fn default() -> Self {
-        let metrics = Self {
-            requests: Family::default(),
-            prompt_tokens: Family::default(),
-            engine_tokens: Family::default(),
-            tokenizations: Counter::default(),
-            failed_tokenizations: Counter::default(),
-            tokenization_seconds: Gauge::default(),
-            responses: Family::default(),
-            usage_tokens: Family::default(),
-            choices: Family::default(),
-            live_peers: Gauge::default(),
-            proxy_in_flight: Gauge::default(),
-            waiting: Gauge::default(),
-            waits: Counter::default(),
-            wait_seconds: Counter::default(),
-            proxy_errors: Family::default(),
-            proxy_retries: Family::default(),
-            slices: Family::default(),
-            separate_prefills: Family::default(),
-            pulls: Family::default(),
-            pulled_tokens: Counter::default(),
-            unsliced_prompts: Family::default(),
-        };
-        _ = Reason::ALL.map(|reason| metrics.requests(reason));
-        _ = [Chooser::Own, Chooser::Peer, Chooser::Fallback].map(|chooser| metrics.choices(chooser));
-        _ = TokenKind::ALL.map(|kind| metrics.prompt_tokens(kind));
+    pub(crate) fn with_known_series() -> Self {
+        let metrics = Self::default();
+        for reason in Reason::ALL {
+            metrics.requests(reason);
+        }
+        for chooser in Chooser::VARIANTS {
+            metrics.choices(*chooser);
+        }
+        for kind in TokenKind::VARIANTS {
+            metrics.prompt_tokens(*kind);
+        }
         metrics
     }
-}
 
-impl RouterMetrics {
     /// True while the proxy serves a request.
     pub fn has_proxy_requests(&self) -> bool {
         self.proxy_in_flight.get() > 0
@@ -133,15 +115,9 @@ impl RouterMetrics {
 
     /// Counter of prompt tokens.
     pub fn prompt_tokens(&self, kind: TokenKind) -> Counter {
-        let (family, kind) = match kind {
-            TokenKind::Asked => (&self.prompt_tokens, "asked"),
-            TokenKind::Cached => (&self.prompt_tokens, "cached"),
-            TokenKind::Estimated => (&self.prompt_tokens, "estimated"),
-            TokenKind::BestCached => (&self.prompt_tokens, "best_cached"),
-            TokenKind::Queried => (&self.engine_tokens, "queried"),
-            TokenKind::Found => (&self.engine_tokens, "found"),
-        };
-        family.get_or_create_owned(&[("kind", kind)])
+        let is_of_engines = matches!(kind, TokenKind::Queried | TokenKind::Found);
+        let family = if is_of_engines { &self.engine_tokens } else { &self.prompt_tokens };
+        family.get_or_create_owned(&[("kind", kind.into())])
     }
 
     /// Adds predicted or reported cache hits.
@@ -201,12 +177,7 @@ impl RouterMetrics {
 
     /// Counter of the choices of a node.
     pub(crate) fn choices(&self, chooser: Chooser) -> Counter {
-        let by = match chooser {
-            Chooser::Own => "this_node",
-            Chooser::Peer => "peer",
-            Chooser::Fallback => "fallback",
-        };
-        self.choices.get_or_create_owned(&[("by", by)])
+        self.choices.get_or_create_owned(&[("by", chooser.into())])
     }
 
     /// Encodes all metrics.

@@ -1,13 +1,15 @@
 //! Reasons for routing decisions, including the reasons why no engine was chosen.
 
 use std::time::Duration;
+use strum::{IntoStaticStr, VariantArray};
 use tokio::time::Instant;
 
 /// Length of one period of [`RecentReasons`].
 const PERIOD: Duration = Duration::from_secs(60);
 
 /// Reason for the answer to a request. docs/proxy-reference.md explains each one to operators.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[derive(Copy, Clone, Debug, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
 pub enum Reason {
     /// The engine has a prefix of the prompt.
     CachedPrefix,
@@ -52,51 +54,11 @@ pub enum Reason {
 
 impl Reason {
     /// All reasons.
-    pub const ALL: [Self; 19] = [
-        Self::CachedPrefix,
-        Self::Conversation,
-        Self::Load,
-        Self::StoredResponse,
-        Self::NoPrompt,
-        Self::UnknownTokens,
-        Self::UnknownBody,
-        Self::NoCacheReports,
-        Self::NoEngine,
-        Self::UnknownModel,
-        Self::UnknownPool,
-        Self::NoneAllowed,
-        Self::NoHealthyEngine,
-        Self::StaleIndex,
-        Self::Starting,
-        Self::Busy,
-        Self::EmptyPool,
-        Self::Waiting,
-        Self::Overloaded,
-    ];
+    pub const ALL: [Self; Self::VARIANTS.len()] = *Self::VARIANTS.first_chunk().expect("the lengths are equal");
 
     /// Name in answers and metrics.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::CachedPrefix => "cached_prefix",
-            Self::Conversation => "conversation",
-            Self::Load => "load",
-            Self::StoredResponse => "stored_response",
-            Self::NoPrompt => "no_prompt",
-            Self::UnknownTokens => "unknown_tokens",
-            Self::UnknownBody => "unknown_body",
-            Self::NoCacheReports => "no_cache_reports",
-            Self::NoEngine => "no_engine",
-            Self::UnknownModel => "unknown_model",
-            Self::UnknownPool => "unknown_pool",
-            Self::NoneAllowed => "none_allowed",
-            Self::NoHealthyEngine => "no_healthy_engine",
-            Self::StaleIndex => "stale_index",
-            Self::Starting => "starting",
-            Self::Busy => "busy",
-            Self::EmptyPool => "empty_pool",
-            Self::Waiting => "waiting",
-            Self::Overloaded => "overloaded",
-        }
+        self.into()
     }
 
     /// HTTP status with which the request is refused. With `None`, a request without an engine is left to the gateway.

@@ -13,6 +13,7 @@ mod tests;
 
 use std::sync::Arc;
 use std::time::Duration;
+use strum::IntoStaticStr;
 use tokio::time::Instant;
 
 /// Consecutive probe timeouts after which an engine is considered hung.
@@ -51,7 +52,8 @@ const PREFILL_MARGIN: u32 = 3;
 const FINAL_WAIT: Duration = Duration::from_secs(180);
 
 /// The health of an engine, as seen by one node.
-#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Condition {
     /// It hasn't been probed yet.
     #[default]
@@ -81,17 +83,7 @@ impl Condition {
 
     /// Name in metrics and logs.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Unknown => "unknown",
-            Self::Healthy => "healthy",
-            Self::NeverReached => "never_reached",
-            Self::Unreachable => "unreachable",
-            Self::Hanging => "hanging",
-            Self::Unhealthy => "unhealthy",
-            Self::Asleep => "asleep",
-            Self::NoProgress => "no_progress",
-            Self::Ejected => "ejected",
-        }
+        self.into()
     }
 
     /// Describes the fault as the predicate of a sentence; `None` if no fault is known.

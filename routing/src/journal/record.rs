@@ -6,6 +6,7 @@ use crate::request::prompt::Api;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::sync::Arc;
+use strum::IntoStaticStr;
 
 /// Maximum number of bytes of a text that a client has chosen.
 pub(crate) const MAX_TEXT_BYTES: usize = 128;
@@ -132,8 +133,9 @@ pub struct Computed {
 }
 
 /// Why an engine had to compute prompt tokens.
-#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, IntoStaticStr)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 pub enum Cause {
     /// No earlier prompt had them.
     New,
@@ -175,14 +177,7 @@ impl Cause {
 
     /// Name in JSON and in metrics.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::New => "new",
-            Self::Evicted => "evicted",
-            Self::OtherEngine => "other_engine",
-            Self::ClientChange => "client_change",
-            Self::TemplateChange => "template_change",
-            Self::Unknown => "unknown",
-        }
+        self.into()
     }
 
     /// Words that complete "the tokens were …".

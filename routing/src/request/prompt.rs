@@ -31,7 +31,7 @@ const MEDIA_TYPES: [&str; 17] = [
 ];
 
 /// API of a request.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Api {
     /// Chat completions of OpenAI.
     Chat,
@@ -44,6 +44,7 @@ pub(crate) enum Api {
     /// Embeddings, scores and others whose prompts gain little from a cache.
     Other,
     /// The body fits none.
+    #[default]
     Unknown,
 }
 

@@ -25,7 +25,7 @@ const MAX_TOKEN_CHARACTERS: u64 = 7;
 const MAX_FIRST_CHARACTERS: u64 = 16;
 
 /// Counts the output of one stream, whose pieces may end anywhere.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct OutputCounter {
     api: Api,
     scanner: Scanner,
@@ -41,28 +41,19 @@ pub(super) struct OutputCounter {
 }
 
 /// The value that is being read.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 enum Value {
     Text,
     /// A list of token ids, between two ids or within an id.
     BetweenIds,
     InId,
+    #[default]
     Other,
 }
 
 impl OutputCounter {
     pub(super) fn new(api: Api) -> Self {
-        Self {
-            api,
-            scanner: Scanner::default(),
-            value: Value::Other,
-            characters: 0,
-            pending_digits: 0,
-            event_characters: 0,
-            events_with_text: 0,
-            total_characters: 0,
-            token_ids: 0,
-        }
+        Self { api, ..Self::default() }
     }
 
     pub(super) fn read(&mut self, piece: &[u8]) {

@@ -103,7 +103,7 @@ impl fmt::Debug for Router {
 impl Router {
     /// Creates a router that reads an index. It watches the engines with tasks on `runtime`, until that ends.
     pub fn new(index: ReadIndex, local: LocalModels, config: RouterConfig, runtime: Handle) -> Arc<Self> {
-        let metrics = Arc::default();
+        let metrics = Arc::new(RouterMetrics::with_known_series());
         let memory = config.engines.memory;
         let outbox = Outbox::new(memory.outbox_bytes());
         let pools =

@@ -116,6 +116,7 @@ pub(crate) struct PlannedPull {
 }
 
 /// The request that a route belongs to. This data outlives the parsed prompt, whose memory other requests need.
+#[derive(Default)]
 pub(crate) struct RequestSummary {
     /// `None` for the default pool.
     pub(crate) pool: Option<String>,
@@ -138,25 +139,6 @@ pub(crate) struct RequestSummary {
     pub(crate) refers_to_stored_response: bool,
     /// A hash that is the same when a client repeats the request.
     pub(crate) fingerprint: u64,
-}
-
-impl Default for RequestSummary {
-    fn default() -> Self {
-        Self {
-            pool: None,
-            model: Arc::default(),
-            api: Api::Unknown,
-            cache_salt: None,
-            slice_tokens: None,
-            has_transfer_params: false,
-            may_have_request_id: false,
-            has_body: false,
-            has_prompt: false,
-            is_inference: false,
-            refers_to_stored_response: false,
-            fingerprint: 0,
-        }
-    }
 }
 
 /// The position of a request among the prefills of its engine.

@@ -12,11 +12,13 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use strum::IntoStaticStr;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// Result of the comparison for one model.
-#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum TokenizerState {
     /// The engine hasn't answered, or can't tokenize. The node's tokenizer is used.
     Unchecked,
@@ -29,11 +31,7 @@ pub enum TokenizerState {
 impl TokenizerState {
     /// Name in metrics.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Unchecked => "unchecked",
-            Self::Equal => "equal",
-            Self::Different => "different",
-        }
+        self.into()
     }
 }
 

@@ -9,6 +9,7 @@ use crate::engines::retries::MAX_CRASHES;
 use crate::router::route::Route;
 use futures::future::join_all;
 use std::time::Duration;
+use strum::IntoStaticStr;
 use tokio::time::Instant;
 use tower::retry::budget::Budget;
 
@@ -22,7 +23,8 @@ const CRASH_DELAY: Duration = Duration::from_millis(100);
 const MIN_SLOT_WAIT: Duration = Duration::from_secs(2);
 
 /// Why a failed attempt isn't retried.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[derive(Copy, Clone, Debug, PartialEq, Eq, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 enum Obstacle {
     NoOtherEngine,
     NotRepeatable,
@@ -30,20 +32,6 @@ enum Obstacle {
     BodyNotKept,
     CrashesEngines,
     BudgetExhausted,
-}
-
-impl Obstacle {
-    /// Name in metrics.
-    fn as_str(self) -> &'static str {
-        match self {
-            Self::NoOtherEngine => "no_other_engine",
-            Self::NotRepeatable => "not_repeatable",
-            Self::TooManyAttempts => "too_many_attempts",
-            Self::BodyNotKept => "body_not_kept",
-            Self::CrashesEngines => "crashes_engines",
-            Self::BudgetExhausted => "budget_exhausted",
-        }
-    }
 }
 
 impl Exchange {
@@ -60,7 +48,7 @@ impl Exchange {
             Failure::Transfer => Ok(()),
             _ => self.reserve_retry(route, upload, failure).await,
         };
-        let label = result.err().map_or("retried", Obstacle::as_str);
+        let label = result.err().map_or("retried", Obstacle::into);
         self.worker.proxy.router.metrics().proxy_retries(label).inc();
         result.is_ok()
     }

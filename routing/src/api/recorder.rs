@@ -11,7 +11,7 @@ use axum::http::header::USER_AGENT;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use prefixd_net::environment;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use tokio::time::Instant;
 use tracing::Span;
 
@@ -41,16 +41,8 @@ pub(super) struct Recorder {
     has_usage: bool,
     phase: Phase,
     phase_started: Instant,
-    hold: Hold,
     span: Span,
     journal: Arc<Journal>,
-}
-
-/// The part of [`Phase::Engine`] in which the engine doesn't have the request yet.
-#[derive(Default)]
-struct Hold {
-    start: OnceLock<Instant>,
-    end: OnceLock<Instant>,
 }
 
 /// Returns the request id, or generates an id if the request has no valid one. Other ids are removed from the headers.
@@ -87,7 +79,6 @@ impl Recorder {
             has_usage: false,
             phase: Phase::Read,
             phase_started: Instant::now(),
-            hold: Hold::default(),
             span: Span::current(),
             journal,
         }
@@ -98,19 +89,18 @@ impl Recorder {
         let now = Instant::now();
         let record = &mut self.record;
         let elapsed_us = (now - self.phase_started).as_micros() as u64;
+        let wait_end = self.notes.wait.end.take().unwrap_or(now);
+        let wait_us = self.notes.wait.start.take().map_or(0, |start| (wait_end - start).as_micros() as u64);
         record.duration_us += elapsed_us;
         match self.phase {
             Phase::Read => record.read_us += elapsed_us,
             Phase::Route => {
-                let queue_us = self.notes.waiting_since.take().map_or(0, |since| (now - since).as_micros() as u64);
-                record.queue_us += queue_us;
-                record.choice_us += elapsed_us.saturating_sub(queue_us);
+                record.queue_us += wait_us;
+                record.choice_us += elapsed_us.saturating_sub(wait_us);
             }
             Phase::Engine => {
-                let end = self.hold.end.take().unwrap_or(now);
-                let hold_us = self.hold.start.take().map_or(0, |start| (end - start).as_micros() as u64);
-                record.hold_us += hold_us;
-                record.engine_us += elapsed_us.saturating_sub(hold_us);
+                record.hold_us += wait_us;
+                record.engine_us += elapsed_us.saturating_sub(wait_us);
             }
             Phase::Output => record.output_us += elapsed_us,
         }
@@ -142,19 +132,9 @@ impl Recorder {
         }
     }
 
-    /// Records that the proxy holds the first step of the attempt.
-    pub(super) fn start_hold(&self) {
-        self.hold.start.get_or_init(Instant::now);
-    }
-
-    /// Records that the first step is sent.
-    pub(super) fn end_hold(&self) {
-        self.hold.end.get_or_init(Instant::now);
-    }
-
-    /// True between these two calls.
+    /// True while the proxy holds the first step of the attempt.
     pub(super) fn is_held(&self) -> bool {
-        self.hold.start.get().is_some() && self.hold.end.get().is_none()
+        self.phase == Phase::Engine && self.notes.wait.start.get().is_some() && self.notes.wait.end.get().is_none()
     }
 
     /// Records that the engine of the latest attempt has failed or refused it, with a status or without a response.

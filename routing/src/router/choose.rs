@@ -5,14 +5,13 @@ use crate::engines::filter::{Confidence, Filters, Replicas, Subset};
 use crate::engines::large_pool::PoolKey;
 use crate::identify::{Identified, Need, PromptBlocks};
 use crate::journal::{Evidence, Outline, bounded};
-use crate::metrics::{InFlight, TokenKind};
+use crate::metrics::TokenKind;
 use crate::pick::{Claim, Order, Progress, Request};
 use crate::request::parse::api_of_path;
 use crate::request::prompt::{Digests, MAX_PROMPTS, Prompt};
 use crate::router::Router;
 use crate::router::exact_tokens::{assign_when_tokenized, keep_for_slices};
 use crate::router::members::members;
-use crate::router::queued::Queued;
 use crate::router::request::{EngineIds, Frontend, RouteRequest, is_inference_path};
 use crate::router::resolve::Resolved;
 use crate::router::route::{Plan, RequestSummary, Route};
@@ -20,14 +19,15 @@ use crate::router::schedule::order_of;
 use crate::router::select::{Candidates, Matches};
 use crate::router::serving::{may_serve, serving};
 use crate::router::steps::{allows_pull, check_second_engine, limit_prefill_engines, set_effective_roles};
+use crate::router::waiter::{WaitReason, Waiter, Wakeup};
 use crate::router::waiting::{Demand, Holder, NoRoute};
 use crate::{Freshness, Reason};
+use futures::FutureExt;
 use prefixd_index::limits::MAX_ID_BYTES;
 use prefixd_kinds::Kind;
 use prefixd_net::environment;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::time::Instant;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Factor by which a prompt may have more tokens than estimated, for the comparison with an engine's context length.
@@ -92,49 +92,44 @@ impl Router {
     /// Asks for an engine until one has room, if this node holds the request.
     async fn wait_for_room(&self, resolved: &Resolved<'_>) -> Result<Route, NoRoute> {
         let request = resolved.request;
-        let mut queued: Option<(Queued<'_>, InFlight)> = None;
-        // A gateway is told the timeout once, so a reload must not extend the wait.
-        let mut first_settings = None;
         let is_polling = matches!(request.holder, Holder::Caller)
             && !self.admission().pools.is_empty()
             && self.waiting.is_polling(resolved.fingerprint());
+        let first = Round { waited: Duration::ZERO, is_repeated: is_polling };
+        let mut wait = match self.choose_or_guess(resolved, first).await {
+            Err(NoRoute::Wait(wait)) if !request.is_dry_run => wait,
+            route => return route,
+        };
+        // A gateway is told the timeout once, so a reload must not extend the wait.
+        let admission = self.admission.load_full();
+        let timeout = admission.timeout;
+        if Duration::from_micros(wait.waited_us) >= timeout {
+            return Err(Reason::Overloaded.into());
+        }
+        match request.holder {
+            Holder::Proxy(_) => {}
+            Holder::Picker(began, _) => began.notify_one(),
+            Holder::Caller => {
+                self.waiting.expect_poll(resolved.fingerprint());
+                return Err(NoRoute::Wait(wait));
+            }
+        }
+        request.body.release_permit();
+        let queued = self.waiting.enqueue(request.client.id, resolved.memory_bytes());
+        let mut waiter = Waiter::start(&self.metrics, request.holder.notes().map(|notes| &notes.wait));
         loop {
-            let waited = queued.as_ref().map(|(queued, _)| queued.since.elapsed()).unwrap_or_default();
-            let round = Round { waited, is_repeated: is_polling || queued.is_some() };
-            let wait = match self.choose_or_guess(resolved, round).await {
-                Err(NoRoute::Wait(wait)) if !request.is_dry_run => wait,
-                route => {
-                    self.metrics.wait_seconds.inc_by(waited.as_secs_f64());
-                    return route;
-                }
-            };
-            let admission = first_settings.get_or_insert_with(|| self.admission.load_full());
-            let left = admission.timeout.saturating_sub(waited.max(Duration::from_micros(wait.waited_us)));
-            if left.is_zero() {
+            let refused_or_stopping = queued.refusal.run_until_cancelled(admission.stopping.cancelled());
+            let wakeup = waiter.wait(WaitReason::Room { wait, timeout }, refused_or_stopping.map(Some)).await;
+            if matches!(wakeup, Wakeup::TimedOut) || queued.refusal.is_cancelled() {
                 return Err(Reason::Overloaded.into());
             }
-            if let Some(notes) = request.holder.notes() {
-                notes.waiting_since.get_or_init(Instant::now);
-            }
-            match request.holder {
-                Holder::Proxy(_) => {}
-                Holder::Picker(began, _) => began.notify_one(),
-                Holder::Caller => {
-                    self.waiting.expect_poll(resolved.fingerprint());
-                    return Err(NoRoute::Wait(wait));
-                }
-            }
-            let (queued, _) = queued.get_or_insert_with(|| {
-                request.body.release_permit();
-                self.metrics.waits.inc();
-                (self.waiting.enqueue(request.client.id, resolved.memory_bytes()), InFlight::new(&self.metrics.waiting))
-            });
-            tokio::select! {
-                biased;
-                () = queued.refusal.cancelled() => return Err(Reason::Overloaded.into()),
-                () = admission.stopping.cancelled() => {}
-                () = tokio::time::sleep(Duration::from_micros(wait.retry_us).min(left)) => {}
-            }
+            let waited = waiter.since.elapsed();
+            let chosen = self.choose_or_guess(resolved, Round { waited, is_repeated: true }).await;
+            let Err(NoRoute::Wait(next)) = chosen else {
+                self.metrics.wait_seconds.inc_by(waited.as_secs_f64());
+                return chosen;
+            };
+            wait = next;
         }
     }
 

@@ -43,7 +43,6 @@ struct Entry {
 pub(super) struct Queued<'a> {
     all: &'a WaitingRequests,
     number: u64,
-    pub(super) since: Instant,
     /// Cancelled when the request must give up its memory.
     pub(super) refusal: CancellationToken,
 }
@@ -68,7 +67,7 @@ impl WaitingRequests {
         {
             entry.refusal.cancel();
         }
-        Queued { all: self, number, since: Instant::now(), refusal }
+        Queued { all: self, number, refusal }
     }
 
     /// Records that the caller keeps a request, and will ask again.

@@ -1,4 +1,4 @@
-//! Holds requests until admission control in [`crate::pick`] admits them.
+//! The settings of admission control, and the claim with which a request asks [`crate::pick`] for admission.
 
 use crate::Reason;
 use crate::engines::client_keys::Validity;
@@ -6,11 +6,11 @@ use crate::engines::trace::OUTLINE_BYTES;
 use crate::keys::ClientId;
 use crate::pick::{Claim, HashedPrefix, Wait};
 use crate::request::prompt::{Checkpoint, Digests};
+use crate::router::waiter::WaitTime;
 use axum::http::{HeaderMap, HeaderName};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Notify;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -110,7 +110,7 @@ impl<'a> Holder<'a> {
 pub(crate) struct Notes {
     pub(crate) model: OnceLock<Arc<str>>,
     pub(crate) pool: OnceLock<Arc<str>>,
-    pub(crate) waiting_since: OnceLock<Instant>,
+    pub(crate) wait: WaitTime,
 }
 
 /// Why a request must wait or can't be routed.

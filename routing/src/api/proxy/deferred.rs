@@ -8,17 +8,13 @@ use crate::pick::order::{LOOKAHEAD_TOKENS, MAX_PARTS_IN_FLIGHT, SharedPrefix};
 use crate::pick::{Deferral, Order, Progress};
 use crate::response::correction::Precomputed;
 use crate::router::route::{Plan, Route, Schedule};
+use crate::router::waiter::{WaitReason, Waiter, Wakeup};
 use axum::http::header::ACCEPT_ENCODING;
 use axum::response::Response;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use std::pin::pin;
-use std::time::Duration;
-
-/// Limits of the interval at which a held prompt asks the ledger whether it is due.
-const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(5);
-const MAX_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The work that the proxy has sent ahead of a request.
 #[derive(Default)]
@@ -33,6 +29,7 @@ pub(super) struct DeferredPrompt<'a> {
     exchange: &'a Exchange,
     route: &'a Route,
     schedule: &'a Schedule,
+    waiter: Waiter<'a>,
     /// `None` if no further slice is to be sent.
     slicer: Option<Slicer<'a>>,
     in_flight: FuturesUnordered<BoxFuture<'a, Slice>>,
@@ -46,15 +43,6 @@ pub(super) struct DeferredPrompt<'a> {
     repeated_tokens: u64,
     precomputed: Precomputed,
     sent_ahead: &'a mut SentAhead,
-}
-
-/// What the next part of a prompt waits for.
-#[derive(Copy, Clone)]
-enum Wait {
-    /// An earlier prompt has yet to compute this prefix.
-    SharedPrefix(SharedPrefix),
-    /// The engine has more urgent prompts to compute.
-    Engine,
 }
 
 /// A slice that has ended.
@@ -97,6 +85,7 @@ impl<'a> DeferredPrompt<'a> {
             exchange,
             route,
             schedule,
+            waiter: Waiter::start(exchange.worker.proxy.router.metrics(), Some(&exchange.recorder.notes.wait)),
             slicer,
             in_flight: FuturesUnordered::new(),
             prompt_tokens,
@@ -112,15 +101,14 @@ impl<'a> DeferredPrompt<'a> {
 
     /// Sends all parts, and returns the response with the usage that it would have without slices.
     pub(super) async fn send(mut self, mut step: Step) -> Result<Response, StepError> {
-        self.exchange.recorder.start_hold();
         if let Some(prefix) = self.schedule.shared_prefix {
             self.publish_without_deadline();
-            self.wait(Wait::SharedPrefix(prefix)).await?;
+            self.wait_while(|prompt| prompt.pending_prefix(prefix)).await?;
         }
         self.publish();
         loop {
-            self.wait(Wait::Engine).await?;
-            self.exchange.recorder.end_hold();
+            self.wait_while(Self::pending_turn).await?;
+            self.waiter.record_delivery();
             let Some(slicer) = self.slicer else { break };
             let Some(end) = slicer.next_end(self.sent) else { break };
             self.start_slice(slicer, end);
@@ -148,36 +136,35 @@ impl<'a> DeferredPrompt<'a> {
     }
 
     /// Waits until the next part may be sent. Before the first part, the prompt can still move to another engine.
-    async fn wait(&mut self, reason: Wait) -> Result<(), StepError> {
+    async fn wait_while(&mut self, pending: impl Fn(&Self) -> Option<WaitReason>) -> Result<(), StepError> {
         loop {
             if self.sent_ahead.slices == 0 && self.exchange.should_move_held_prompt(self.route) {
                 return Err(StepError::Withdrawn);
             }
-            let Some(pause) = self.time_to_next_check(reason) else { return Ok(()) };
-            tokio::select! {
-                biased;
-                Some(slice) = self.in_flight.next() => self.record(&slice),
-                () = tokio::time::sleep(pause) => {}
+            let Some(reason) = pending(self) else { return Ok(()) };
+            if let Wakeup::Event(slice) = self.waiter.wait(reason, self.in_flight.next()).await {
+                self.record(&slice);
             }
         }
     }
 
-    /// `None` if the wait is over.
-    fn time_to_next_check(&self, reason: Wait) -> Option<Duration> {
-        match reason {
-            Wait::SharedPrefix(prefix) => {
-                let now_us = self.exchange.worker.proxy.router.index().now_us;
-                let is_pending =
-                    self.route.tenant().ledger.lock().is_prefix_pending(now_us, &self.route.replica.key, prefix);
-                is_pending.then_some(MAX_CHECK_INTERVAL)
-            }
-            Wait::Engine if self.in_flight.len() >= MAX_PARTS_IN_FLIGHT => Some(Duration::MAX),
-            Wait::Engine if self.slicer.is_some() || is_held(self.schedule) => {
-                let hold_time = self.route.assigned.hold_time();
-                (!hold_time.is_zero()).then(|| hold_time.clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL))
-            }
-            Wait::Engine => None,
+    /// `None` once no earlier prompt is computing the prefix.
+    fn pending_prefix(&self, prefix: SharedPrefix) -> Option<WaitReason> {
+        let now_us = self.exchange.worker.proxy.router.index().now_us;
+        let is_pending = self.route.tenant().ledger.lock().is_prefix_pending(now_us, &self.route.replica.key, prefix);
+        is_pending.then_some(WaitReason::SharedPrefix)
+    }
+
+    /// `None` once the next part is due.
+    fn pending_turn(&self) -> Option<WaitReason> {
+        if self.in_flight.len() >= MAX_PARTS_IN_FLIGHT {
+            return Some(WaitReason::Slice);
         }
+        if self.slicer.is_none() && !is_held(self.schedule) {
+            return None;
+        }
+        let hold_time = self.route.assigned.hold_time();
+        (!hold_time.is_zero()).then_some(WaitReason::Turn(hold_time))
     }
 
     fn start_slice(&mut self, slicer: Slicer<'a>, end: u32) {

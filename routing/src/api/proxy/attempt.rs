@@ -5,7 +5,7 @@ use crate::api::proxy::error::ProxyError;
 use crate::api::proxy::exchange::{Delivery, Exchange};
 use crate::api::proxy::prepare::{Transfer, prepare};
 use crate::api::proxy::response_start::{Preamble, ResponseStart};
-use crate::api::proxy::step::{Step, StepError};
+use crate::api::proxy::step::{HEALTH_INTERVAL, Step, StepError};
 use crate::api::proxy::upload::Upload;
 use crate::engines::engine::EngineView;
 use crate::engines::health::Silence;
@@ -151,7 +151,7 @@ impl Exchange {
             }
             (view.silence == Silence::Final).then_some(StepError::TimedOut)
         };
-        self.worker.watch(&route.replica.engine, rule).await
+        self.worker.watch(&route.replica.engine, HEALTH_INTERVAL, rule).await
     }
 
     /// Records the response to the last step. Returns a failure if a retry may help.

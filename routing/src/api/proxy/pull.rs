@@ -88,13 +88,13 @@ impl Exchange {
         let response = tokio::select! {
             biased;
             response = self.worker.send(step) => response?,
-            () = watch.until_deadline() => return Err(StepError::TransferTimedOut),
+            error = self.worker.watch(&route.replica.engine, CHECK_INTERVAL, |_| watch.check()) => return Err(error),
         };
         watch.has_head = true;
         let start = tokio::select! {
             biased;
             start = ResponseStart::read(response, ticket, Preamble::Buffered) => start,
-            () = watch.until_deadline() => return Err(StepError::TransferTimedOut),
+            error = self.worker.watch(&route.replica.engine, CHECK_INTERVAL, |_| watch.check()) => return Err(error),
         };
         let start = start.ok().filter(|start| start.status() != 500).ok_or(StepError::TransferFailed)?;
         if start.status() < 300 {
@@ -141,7 +141,13 @@ impl Exchange {
         tokio::spawn(tokio::time::timeout(OUTCOME_TIMEOUT, async move {
             let router = &worker.proxy.router;
             let answered_us = router.index().now_us;
-            let pulled = next_reading(&replica, answered_us).await.reading.pulled_tokens - pulled_before;
+            let puller = loop {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+                if let Some(puller) = reading_after(&replica, answered_us) {
+                    break puller;
+                }
+            };
+            let pulled = puller.reading.pulled_tokens - pulled_before;
             router.metrics().pulled_tokens.inc_by((pulled as u64).min(tokens.into()));
             let outcome = if pulled > 0.0 { PullOutcome::Ok } else { PullOutcome::Missed };
             outcome.record(router, &source);
@@ -185,16 +191,11 @@ impl<'a> Watch<'a> {
         }
     }
 
-    async fn until_deadline(&mut self) {
-        while !self.is_overdue() {
-            let puller = next_reading(self.replica, self.read_us).await;
-            self.observe(&puller);
-        }
-    }
-
-    fn is_overdue(&self) -> bool {
+    /// The watchdog's rule: returns an error once the pull has been blocked for too long.
+    fn check(&mut self) -> Option<StepError> {
+        self.observe(&reading_after(self.replica, self.read_us)?);
         let deadline_us = MIN_DEADLINE_US + DEADLINE_FACTOR * u64::from(self.pull.time_us);
-        self.blocked_us.is_some_and(|blocked_us| blocked_us >= deadline_us)
+        (self.blocked_us? >= deadline_us).then_some(StepError::TransferTimedOut)
     }
 
     fn observe(&mut self, puller: &Puller) {
@@ -231,12 +232,8 @@ impl Drop for Watch<'_> {
     }
 }
 
-/// Waits for metrics that were requested after a cluster time.
-async fn next_reading(replica: &Replica, after_us: u64) -> Puller {
-    loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
-        if let Some(puller) = replica.engine.puller(replica.rank).filter(|puller| puller.reading.at_us > after_us) {
-            return *puller;
-        }
-    }
+/// The latest metrics, if they were requested after a cluster time.
+fn reading_after(replica: &Replica, after_us: u64) -> Option<Puller> {
+    let puller = *replica.engine.puller(replica.rank)?;
+    (puller.reading.at_us > after_us).then_some(puller)
 }

@@ -101,7 +101,7 @@ impl Exchange {
         let result = tokio::select! {
             biased;
             result = self.send_prefill(route, upload) => result,
-            error = self.worker.watch(engine, |view| has_stopped_computing(view).then_some(StepError::Silent)) => Err(error),
+            error = self.worker.watch(engine, HEALTH_INTERVAL, prefill_rule) => Err(error),
         };
         self.unanswered = None;
         let prefilled = result.inspect_err(|error| self.record_failed_prefill(route, ticket, error))?;
@@ -206,10 +206,11 @@ impl Exchange {
             self.count_separate_prefill("ok");
             Ok(start)
         };
+        let rule = self.decode_rule(route);
         tokio::select! {
             biased;
             result = decoding => result,
-            () = self.until_transfer_hangs(route) => Err(StepError::TransferTimedOut),
+            error = self.worker.watch(&route.computing().engine, HEALTH_INTERVAL, rule) => Err(error),
         }
     }
 
@@ -220,25 +221,24 @@ impl Exchange {
         self.count_separate_prefill("decode_failed");
     }
 
-    /// Waits until the decode engine seems to wait for blocks that won't come. For a non-streaming response, only the
-    /// metrics reveal this: the engine reports a request as waiting until its blocks have arrived.
-    async fn until_transfer_hangs(&self, route: &Route) {
+    /// The watchdog's rule for a decode, given a view of the prefill engine: returns an error if the decode engine
+    /// seems to wait for blocks that won't come. For a non-streaming response, only the metrics reveal this: the engine
+    /// reports a request as waiting until its blocks have arrived.
+    fn decode_rule(&self, route: &Route) -> impl FnMut(EngineView) -> Option<StepError> {
+        let mut has_started = false;
         let mut checks_without_source = 0;
         let mut idle_checks = 0;
         let mut blocked_checks = 0;
         let visible_us = self.worker.proxy.router.index().now_us + VISIBLE_US;
-        while checks_without_source < MAX_CHECKS_WITHOUT_SOURCE
-            && idle_checks < MAX_IDLE_CHECKS
-            && blocked_checks < MAX_BLOCKED_CHECKS
-        {
-            tokio::time::sleep(HEALTH_INTERVAL).await;
+        move |source| {
+            if has_started {
+                return None;
+            }
             let load = route.replica.current_load(self.worker.proxy.router.index().now_us);
             let may_wait = load.is_none_or(|load| load.waiting_requests > 0);
             let is_idle = load.is_some_and(|load| load.running_requests == 0);
-            let source = &route.computing().engine;
-            let view = source.view(None, Instant::now());
-            let is_source_down = is_stuck(view) || view.condition == Condition::Unreachable;
-            let has_no_source = is_source_down || source.features().transfer_problem().is_some();
+            let is_source_down = is_stuck(source) || source.condition == Condition::Unreachable;
+            let has_no_source = is_source_down || route.computing().engine.features().transfer_problem().is_some();
             // A queue for slots is no reason to cancel an answer that may be running.
             let reading = route.replica.engine.puller(route.replica.rank).map(|puller| puller.reading);
             let may_be_blocked = load.is_none() || reading.map_or(may_wait, |reading| reading.has_blocked);
@@ -246,10 +246,11 @@ impl Exchange {
             idle_checks = if may_wait && is_idle { idle_checks + 1 } else { 0 };
             let is_blocked = reading.is_some_and(|reading| reading.has_blocked);
             blocked_checks = if is_blocked { blocked_checks + 1 } else { 0 };
-            let has_started = reading.is_some_and(|reading| reading.at_us >= visible_us && !reading.has_waiting);
-            if has_started {
-                return std::future::pending().await;
-            }
+            has_started = reading.is_some_and(|reading| reading.at_us >= visible_us && !reading.has_waiting);
+            let hangs = checks_without_source >= MAX_CHECKS_WITHOUT_SOURCE
+                || idle_checks >= MAX_IDLE_CHECKS
+                || blocked_checks >= MAX_BLOCKED_CHECKS;
+            (hangs && !has_started).then_some(StepError::TransferTimedOut)
         }
     }
 
@@ -315,6 +316,7 @@ fn is_stuck(engine: EngineView) -> bool {
     matches!(engine.condition, Condition::Hanging | Condition::Unhealthy | Condition::Asleep | Condition::NoProgress)
 }
 
-fn has_stopped_computing(engine: EngineView) -> bool {
-    is_stuck(engine) && !engine.may_be_busy()
+/// The watchdog's rule for a prefill: returns an error if the engine has stopped computing.
+fn prefill_rule(engine: EngineView) -> Option<StepError> {
+    (is_stuck(engine) && !engine.may_be_busy()).then_some(StepError::Silent)
 }

@@ -88,10 +88,16 @@ impl Worker {
     }
 
     /// Waits until a step on an engine is to be cancelled: when `rule` returns an error, or at the response timeout.
-    pub(super) async fn watch(&self, engine: &Engine, rule: impl Fn(EngineView) -> Option<StepError>) -> StepError {
+    /// The rule is applied once per `interval`.
+    pub(super) async fn watch(
+        &self,
+        engine: &Engine,
+        interval: Duration,
+        mut rule: impl FnMut(EngineView) -> Option<StepError>,
+    ) -> StepError {
         let deadline = Instant::now() + self.proxy.config.response_timeout;
         while Instant::now() < deadline {
-            tokio::time::sleep_until(deadline.min(Instant::now() + HEALTH_INTERVAL)).await;
+            tokio::time::sleep_until(deadline.min(Instant::now() + interval)).await;
             if let Some(error) = rule(engine.view(None, Instant::now())) {
                 return error;
             }

@@ -1,11 +1,13 @@
 //! Times the phases of a request, and records the request exactly once, regardless of its outcome.
+//! The recorder also owns the ticket of the response that the client gets, and reads that response for both.
 
 use crate::journal::{
     self, CLIENT_CLOSED, Ended, Evidence, FailedAttempt, Journal, MAX_TEXT_BYTES, RequestRecord, bounded,
 };
-use crate::response::Ending;
+use crate::response::{Ending, Signal};
 use crate::router::request::is_inference_path;
 use crate::router::route::Route;
+use crate::router::ticket::Ticket;
 use crate::router::waiting::Notes;
 use axum::http::header::USER_AGENT;
 use axum::http::request::Parts;
@@ -34,6 +36,8 @@ pub(super) enum Phase {
 pub(super) struct Recorder {
     pub(super) record: RequestRecord,
     pub(super) notes: Notes,
+    /// Set once no other attempt can follow.
+    pub(super) ticket: Option<Ticket>,
     /// True once the whole response has been passed on.
     pub(super) is_complete: bool,
     evidence: Option<Box<Evidence>>,
@@ -42,7 +46,7 @@ pub(super) struct Recorder {
     phase: Phase,
     phase_started: Instant,
     span: Span,
-    journal: Arc<Journal>,
+    journal: Option<Arc<Journal>>,
 }
 
 /// Returns the request id, or generates an id if the request has no valid one. Other ids are removed from the headers.
@@ -70,18 +74,56 @@ impl Recorder {
             session: session.map(|(_, value)| text(value)),
             ..RequestRecord::default()
         };
+        let mut recorder = Self::without_journal();
+        recorder.record = record;
+        recorder.is_inference = head.method == Method::POST && is_inference_path(head.uri.path());
+        recorder.span = Span::current();
+        recorder.journal = Some(journal);
+        recorder
+    }
+
+    /// A recorder that only updates its ticket, for a request whose response may not be visible.
+    pub(super) fn without_journal() -> Self {
         Self {
-            record,
+            record: RequestRecord::default(),
             notes: Notes::default(),
+            ticket: None,
             is_complete: false,
             evidence: None,
-            is_inference: head.method == Method::POST && is_inference_path(head.uri.path()),
+            is_inference: false,
             has_usage: false,
             phase: Phase::Read,
             phase_started: Instant::now(),
-            span: Span::current(),
-            journal,
+            span: Span::none(),
+            journal: None,
         }
+    }
+
+    /// The notes for the router to fill in; `None` without a journal.
+    pub(super) fn wanted_notes(&self) -> Option<&Notes> {
+        self.journal.is_some().then_some(&self.notes)
+    }
+
+    /// Reads a piece of the response's body.
+    pub(super) fn read(&mut self, piece: &[u8]) -> Signal {
+        let signal = self.ticket.as_mut().map_or(Signal::None, |ticket| ticket.read(piece));
+        if signal == Signal::FirstToken {
+            self.first_token();
+        }
+        signal
+    }
+
+    /// Examines the end of the body, and ends the ticket. Returns the status of an error that ended the stream.
+    pub(super) fn finish(&mut self) -> Option<u16> {
+        let ending = self.ticket.take()?.finish();
+        if let Some(status) = ending.error {
+            self.error(&status.to_string());
+            self.fail_attempt(Some(status));
+        }
+        // Clients close the connection after the last event.
+        self.is_complete |= ending.is_complete;
+        self.usage(ending);
+        ending.error
     }
 
     /// Ends the current phase.
@@ -225,6 +267,8 @@ impl Recorder {
 
 impl Drop for Recorder {
     fn drop(&mut self) {
+        self.finish();
+        let Some(journal) = self.journal.take() else { return };
         let was_computed = self.phase == Phase::Output && self.record.is_answered();
         self.enter(Phase::Output);
         if !self.is_complete {
@@ -235,7 +279,7 @@ impl Drop for Recorder {
         if !self.span.is_disabled() {
             self.describe_in_span();
         }
-        self.journal.add(Ended {
+        journal.add(Ended {
             record: std::mem::take(&mut self.record),
             evidence: self.evidence.take().filter(|_| was_computed),
             is_inference: self.is_inference,

@@ -3,7 +3,7 @@
 use crate::Reason;
 use crate::api::ext_proc::channel::{Closed, Incoming, Outgoing};
 use crate::api::ext_proc::messages::{self, Part};
-use crate::api::ext_proc::response::Observation;
+use crate::api::recorder::{Phase, Recorder};
 use crate::engines::filter::Subset;
 use crate::keys::ClientId;
 use crate::request::body::RequestBody;
@@ -50,7 +50,7 @@ pub(super) struct PickerStream {
     /// True until the end of a request's body in full duplex.
     is_echoing_request: bool,
     has_response_begun: bool,
-    observation: Observation,
+    recorder: Box<Recorder>,
     body: RequestBody,
     sanitizer: Sanitizer,
     /// Size of the body, according to the headers.
@@ -108,7 +108,7 @@ impl PickerStream {
             authorization: None,
             reserved_headers: messages::reserved_headers(None, trusts_clients),
             sanitizer: Sanitizer::new(Rules { removes_instructions: !trusts_clients, ..Rules::default() }),
-            observation: Observation::default(),
+            recorder: Box::new(Recorder::without_journal()),
             body,
             content_length: 0,
             client: Client::default(),
@@ -130,7 +130,7 @@ impl PickerStream {
         while self.is_echoing_request {
             self.pass(incoming.next().await?).await?;
         }
-        if self.observation.ticket.is_some() {
+        if self.recorder.ticket.is_some() {
             // The gateway has its own copy of the response, so the picker may leave at any time.
             incoming.timeout = RESPONSE_TIMEOUT;
             draining.run_until_cancelled(self.pass_rest(&mut incoming)).await;
@@ -173,7 +173,7 @@ impl PickerStream {
                 Sanitizer::new(Rules { removes_instructions: true, removes_response_id: true, ..Rules::default() });
         }
         if self.modes.are_announced && self.modes.echoes_response() && !self.is_dry_run {
-            self.observation.record(headers, &self.tenant, self.router.journal());
+            *self.recorder = Recorder::for_gateway(headers, &self.tenant, self.router.journal());
         }
     }
 
@@ -248,7 +248,7 @@ impl PickerStream {
             Ok(piece) => Ok(piece),
             Err(_) if self.has_response_begun => Err(Closed::Aborted("the rest of the request is invalid")),
             Err(violation) => {
-                self.observation.refuse(400, "invalid_body");
+                self.recorder.refuse(400, "invalid_body");
                 self.outgoing.send(messages::invalid_body(violation)).await?;
                 Err(Closed::Cleanly)
             }
@@ -258,19 +258,19 @@ impl PickerStream {
     /// Sends the choice as the answer to a part of the request. `can_fail_open` is true if the gateway would continue
     /// after a crash of this node. Otherwise the picker sees the response only if it must echo it.
     async fn choose(&mut self, part: Part, can_fail_open: bool) -> Result<(), Closed> {
-        self.observation.begin_choice();
+        self.recorder.enter(Phase::Route);
         let mut route = self.route().await?;
-        self.observation.end_choice(&mut route);
+        self.recorder.end_choice(&mut route);
         if let Err(reason) = route
             && let Some(status) = reason.refusal_status()
         {
-            self.observation.refuse(status, reason.as_str());
+            self.recorder.refuse(status, reason.as_str());
             self.outgoing.send(messages::refusal(reason, status)).await?;
             return Err(Closed::Cleanly);
         }
         let sees_response = can_fail_open || self.modes.echoes_response();
         if sees_response && let Ok(route) = &mut route {
-            self.observation.ticket = Some(self.router.ticket(route, self.authorization.take(), Observer::Gateway));
+            self.recorder.ticket = Some(self.router.ticket(route, self.authorization.take(), Observer::Gateway));
         }
         self.outgoing.send(messages::choice(part, &route, std::mem::take(&mut self.reserved_headers))).await
     }
@@ -309,14 +309,14 @@ impl PickerStream {
             is_single_step: false,
             is_retry: false,
             client: self.client,
-            holder: Holder::Picker(&self.waits, self.observation.notes()),
+            holder: Holder::Picker(&self.waits, self.recorder.wanted_notes()),
         }
     }
 
     /// Answers all messages until the end of the response.
     async fn pass_rest(&mut self, incoming: &mut Incoming) -> Result<(), Closed> {
         while !self.pass(incoming.next().await?).await? {}
-        self.observation.complete();
+        self.recorder.is_complete = true;
         Ok(())
     }
 
@@ -338,12 +338,12 @@ impl PickerStream {
             }
             Request::ResponseHeaders(headers) => {
                 self.has_response_begun = true;
-                self.observation.head(&headers, message.metadata_context.as_ref());
+                self.recorder.head(&headers, message.metadata_context.as_ref());
                 has_ended = headers.end_of_stream;
                 self.outgoing.acknowledge(Response::ResponseHeaders).await?;
             }
             Request::ResponseBody(piece) => {
-                self.observation.read(&piece.body);
+                self.recorder.read(&piece.body);
                 has_ended = piece.end_of_stream;
                 if self.modes.echoes_response() {
                     self.outgoing.echo(Response::ResponseBody, piece.body, has_ended).await?;

@@ -157,7 +157,8 @@ impl Exchange {
     /// Records the response to the last step. Returns a failure if a retry may help.
     fn record_response(&mut self, route: &Route, start: &ResponseStart) -> Option<Failure> {
         if start.signal == Signal::FirstToken {
-            self.first_token();
+            self.unanswered = None;
+            self.recorder.first_token();
         }
         let failure = failure_of_status(start.status(), route, self.deliveries == 1)?;
         self.recorder.fail_attempt(Some(start.status()));

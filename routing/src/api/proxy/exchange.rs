@@ -107,12 +107,6 @@ impl Exchange {
         }
     }
 
-    /// Notes the first token of the response.
-    pub(super) fn first_token(&mut self) {
-        self.unanswered = None;
-        self.recorder.first_token();
-    }
-
     /// Notes an engine that has failed the request, with a status or without a response.
     pub(super) fn suspect_engine(&mut self, engine: &Arc<Engine>, status: Option<u16>) {
         let is_likely = status.map(Blame::of_status) == Some(Blame::Likely);

@@ -29,7 +29,6 @@ struct Relay {
     check: Option<Pin<Box<Sleep>>>,
     /// Time of the first check since the last piece.
     silent_since: Option<Instant>,
-    ticket: Ticket,
     route: Route,
     exchange: Box<Exchange>,
 }
@@ -49,8 +48,9 @@ pub(super) fn response(
         exchange.recorder.is_complete = true;
         return Response::from_parts(head, rest);
     }
+    exchange.recorder.ticket = Some(ticket);
     let rest = rest.into_data_stream();
-    let relay = Relay { first, rest, error: None, check: None, silent_since: None, ticket, route, exchange };
+    let relay = Relay { first, rest, error: None, check: None, silent_since: None, route, exchange };
     Response::from_parts(head, Body::from_stream(relay))
 }
 
@@ -66,17 +66,17 @@ impl Stream for Relay {
         }
         let error = match self.rest.poll_next_unpin(context) {
             Poll::Ready(None) => {
-                if self.ticket.is_waiting() && self.ticket.is_inference() {
-                    self.ticket.fail(NO_RESPONSE);
-                    self.fail("incomplete_response", None);
+                let ticket = self.exchange.recorder.ticket.as_ref();
+                if ticket.is_some_and(|ticket| ticket.is_waiting() && ticket.is_inference()) {
+                    self.record_incomplete();
                 }
                 self.exchange.recorder.is_complete = true;
                 return Poll::Ready(None);
             }
             Poll::Ready(Some(Ok(piece))) => {
                 self.silent_since = None;
-                if self.ticket.read(&piece) == Signal::FirstToken {
-                    self.exchange.first_token();
+                if self.exchange.recorder.read(&piece) == Signal::FirstToken {
+                    self.exchange.unanswered = None;
                 }
                 return Poll::Ready(Some(Ok(piece)));
             }
@@ -86,8 +86,7 @@ impl Stream for Relay {
             }
             Poll::Pending => ready!(self.poll_silence(context)),
         };
-        self.ticket.fail(NO_RESPONSE);
-        self.fail("incomplete_response", None);
+        self.record_incomplete();
         self.exchange.worker.proxy.router.metrics().proxy_errors("incomplete_response").inc();
         // The server discards unwritten data when a body fails, so yield first to let it flush.
         self.error = Some(error);
@@ -97,10 +96,14 @@ impl Stream for Relay {
 }
 
 impl Relay {
-    /// Records an error within the body.
-    fn fail(&mut self, code: &str, status: Option<u16>) {
-        self.exchange.recorder.error(code);
-        self.exchange.recorder.fail_attempt(status);
+    /// Records that the body has ended early.
+    fn record_incomplete(&mut self) {
+        let recorder = &mut self.exchange.recorder;
+        if let Some(ticket) = &mut recorder.ticket {
+            ticket.fail(NO_RESPONSE);
+        }
+        recorder.error("incomplete_response");
+        recorder.fail_attempt(None);
     }
 
     /// Returns an error once the body can't be expected to go on.
@@ -127,15 +130,10 @@ impl Relay {
 
 impl Drop for Relay {
     fn drop(&mut self) {
-        let ending = self.ticket.finish();
-        if ending.error.is_some_and(|status| status >= 500 && status != 503) {
+        if self.exchange.recorder.finish().is_some_and(|status| status >= 500 && status != 503) {
             self.exchange.record_failed_delivery(&self.route);
         }
-        if let Some(status) = ending.error {
-            self.fail(&status.to_string(), Some(status));
-        }
-        // The server doesn't ask for the end of a body whose length it knows, and clients close after the last event.
-        self.exchange.recorder.is_complete |= ending.is_complete || self.first.is_empty() && self.rest.is_end_stream();
-        self.exchange.recorder.usage(ending);
+        // The server doesn't ask for the end of a body whose length it knows.
+        self.exchange.recorder.is_complete |= self.first.is_empty() && self.rest.is_end_stream();
     }
 }

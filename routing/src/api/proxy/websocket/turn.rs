@@ -6,10 +6,9 @@ use crate::api::proxy::upload::Received;
 use crate::api::recorder::{Phase, Recorder};
 use crate::engines::filter::Subset;
 use crate::request::prompt::Api;
-use crate::response::{Ending, Form, Signal, usage};
+use crate::response::{Ending, Form, usage};
 use crate::router::request::{EngineIds, RouteRequest};
 use crate::router::route::Route;
-use crate::router::ticket::Ticket;
 use axum::http::StatusCode;
 use bytes::Bytes;
 use serde::Deserialize;
@@ -52,7 +51,6 @@ pub(super) fn record_without_turn(mut recorder: Recorder, last_event: &str) {
 
 /// A response in progress. Its drop reports it.
 pub(super) struct Turn {
-    ticket: Ticket,
     pub(super) recorder: Recorder,
     /// The client's other messages during this turn, each of which the engine may still answer with an error.
     pub(super) other_messages: usize,
@@ -99,7 +97,8 @@ impl Turn {
         recorder.attempt(&mut route);
         recorder.status(StatusCode::OK);
         ticket.head(StatusCode::OK.as_u16(), Form::Events);
-        Ok(Self { ticket, recorder, other_messages: 0, may_have_failed: false })
+        recorder.ticket = Some(ticket);
+        Ok(Self { recorder, other_messages: 0, may_have_failed: false })
     }
 
     /// Reads a message of the engine, whose type is `kind`. Returns true if the message ends the response.
@@ -116,7 +115,9 @@ impl Turn {
             // engine is at fault.
             "error" | "response.failed" => self.recorder.error("error_event"),
             _ if LAST_EVENTS.contains(&kind) => {
-                self.ticket.complete();
+                if let Some(ticket) = &mut self.recorder.ticket {
+                    ticket.complete();
+                }
                 self.read(message);
             }
             _ => {
@@ -130,9 +131,7 @@ impl Turn {
 
     /// Shows a message to the ticket, as the server-sent event that a POST would get.
     fn read(&mut self, message: &str) {
-        if self.ticket.read(format!("data:{message}\n").as_bytes()) == Signal::FirstToken {
-            self.recorder.first_token();
-        }
+        self.recorder.read(format!("data:{message}\n").as_bytes());
     }
 }
 
@@ -141,6 +140,5 @@ impl Drop for Turn {
         if self.may_have_failed {
             self.recorder.error("error_event");
         }
-        self.recorder.usage(self.ticket.finish());
     }
 }

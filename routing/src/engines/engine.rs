@@ -118,7 +118,7 @@ enum RankNumbers {
     Global,
 }
 
-/// The summary of an engine's health that the filters and the proxy's watchdog read.
+/// The summary of an engine's health and load that the filters and the proxy's watchdog read.
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct EngineView {
     pub(crate) condition: Condition,
@@ -127,6 +127,10 @@ pub(crate) struct EngineView {
     /// See [`Health::is_overdue`].
     is_overdue: bool,
     pub(crate) service: Service,
+    /// When the process was last found dead or stuck.
+    pub(super) down_at: Option<Instant>,
+    /// The load according to the metrics, however old.
+    pub(super) load: Option<LoadReport>,
 }
 
 impl EngineView {
@@ -236,6 +240,8 @@ impl Engine {
             is_overdue: state.health.is_overdue(now),
             failures: state.outcomes.failures(self.age_us(now)),
             service: state.service,
+            down_at: state.health.down_at,
+            load: state.load.report(rank),
         }
     }
 

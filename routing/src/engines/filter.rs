@@ -1,7 +1,7 @@
 //! Filters that narrow a pool to the candidates of a request, in the order in which they are applied.
 
 use crate::Reason;
-use crate::engines::engine::Serves;
+use crate::engines::engine::{EngineView, Serves};
 use crate::engines::failures::Failures;
 use crate::engines::health::Condition;
 use crate::engines::pool::{RegisteredModel, Replica, Reports};
@@ -196,31 +196,45 @@ pub(crate) enum Confidence {
     Broken,
 }
 
+/// What the filters have concluded from one view of a replica's engine.
+struct Rated<'r> {
+    replica: &'r Arc<Replica>,
+    confidence: Confidence,
+    failures: Failures,
+    is_below_queue_limit: bool,
+}
+
 impl Filters {
     /// Keeps the replicas that work on a phase, are healthy, and are below the queue limit.
     pub(crate) fn candidates(self, replicas: &[Arc<Replica>], phase: Role) -> Result<Replicas, Reason> {
-        let mut candidates = self.best(replicas, phase, Confidence::NoProgress);
-        if candidates.is_empty() {
+        let best = self.best_rated(replicas, phase, Confidence::NoProgress);
+        if best.is_empty() {
             return Err(Reason::NoHealthyEngine);
         }
-        candidates.retain(|replica| self.is_below_queue_limit(replica));
+        let below_limit = best.iter().filter(|one| one.is_below_queue_limit);
+        let candidates: Replicas = below_limit.map(|one| Arc::clone(one.replica)).collect();
         if candidates.is_empty() { Err(Reason::Busy) } else { Ok(candidates) }
     }
 
     /// Keeps the replicas of a phase that are most likely to work, but none below `worst`. Failed requests and canaries
     /// remove at most half, since clients can cause them.
     pub(crate) fn best(self, replicas: &[Arc<Replica>], phase: Role, worst: Confidence) -> Replicas {
+        self.best_rated(replicas, phase, worst).iter().map(|one| Arc::clone(one.replica)).collect()
+    }
+
+    fn best_rated(self, replicas: &[Arc<Replica>], phase: Role, worst: Confidence) -> Vec<Rated<'_>> {
         let mut rated = self.rate(replicas, phase);
-        rated.sort_by_key(|(confidence, _)| *confidence);
-        let Some(best) = rated.first().map(|(confidence, _)| *confidence).filter(|best| *best <= worst) else {
-            return Replicas::new();
+        rated.sort_by_key(|one| one.confidence);
+        let Some(best) = rated.first().map(|one| one.confidence).filter(|best| *best <= worst) else {
+            return Vec::new();
         };
-        let count = |worst| rated.partition_point(|(confidence, _)| *confidence <= worst);
+        let count = |worst| rated.partition_point(|one| one.confidence <= worst);
         let kept = match count(Confidence::Ejected) {
             0 => count(best),
             answering => count(Confidence::Works).max(answering.div_ceil(2)),
         };
-        rated.into_iter().take(kept).map(|(_, replica)| Arc::clone(replica)).collect()
+        rated.truncate(kept);
+        rated
     }
 
     /// Like [`Filters::best`] for decoding. If no such replica works, prefill replicas generate the answer themselves.
@@ -234,7 +248,7 @@ impl Filters {
         self.best(replicas, Role::Decode, worst)
     }
 
-    fn rate(self, replicas: &[Arc<Replica>], phase: Role) -> Vec<(Confidence, &Arc<Replica>)> {
+    fn rate(self, replicas: &[Arc<Replica>], phase: Role) -> Vec<Rated<'_>> {
         let now = Instant::now();
         let mut all = Vec::with_capacity(replicas.len());
         for replica in replicas.iter().filter(|replica| has_role(replica, phase)) {
@@ -242,30 +256,33 @@ impl Filters {
             if !view.service.allows_requests(self.now_us) {
                 continue;
             }
-            let mut confidence = self.confidence(replica, view.condition);
+            let mut confidence = self.confidence(replica, &view);
             if view.service != Service::Active && !self.ignores_drains {
                 confidence = confidence.max(Confidence::Possible);
             }
-            all.push((confidence, view.failures, replica));
+            let is_below_queue_limit = self.is_below_queue_limit(replica, &view);
+            all.push(Rated { replica, confidence, failures: view.failures, is_below_queue_limit });
         }
-        let working = all.iter().filter(|(confidence, ..)| *confidence == Confidence::Works);
-        let limit = Failures::limit(working.map(|(_, failures, _)| *failures));
-        let mut rated = Vec::with_capacity(all.len());
-        for (confidence, failures, replica) in all {
-            let fails_often = confidence == Confidence::Works && failures.exceed(limit);
-            rated.push((if fails_often { Confidence::FailsOften } else { confidence }, replica));
+        let working = all.iter().filter(|one| one.confidence == Confidence::Works);
+        let limit = Failures::limit(working.map(|one| one.failures));
+        for one in &mut all {
+            if one.confidence == Confidence::Works && one.failures.exceed(limit) {
+                one.confidence = Confidence::FailsOften;
+            }
         }
-        rated
+        all
     }
 
-    fn confidence(self, replica: &Replica, condition: Condition) -> Confidence {
+    fn confidence(self, replica: &Replica, view: &EngineView) -> Confidence {
         let is_vouched_for = self.are_ready || replica.reports == Reports::Current;
-        match condition {
+        match view.condition {
             Condition::Hanging | Condition::Unhealthy | Condition::Asleep => Confidence::Broken,
             Condition::Unreachable => Confidence::Unreachable,
             Condition::NoProgress => Confidence::NoProgress,
             Condition::Ejected => Confidence::Ejected,
-            Condition::Healthy if !self.are_ready && replica.is_shutting_down(self.now_us) => Confidence::Possible,
+            Condition::Healthy if !self.are_ready && replica.is_shutting_down(view, self.now_us) => {
+                Confidence::Possible
+            }
             Condition::Healthy => Confidence::Works,
             Condition::Unknown if is_vouched_for => Confidence::Works,
             Condition::Unknown if replica.model.is_none() => Confidence::Possible,
@@ -278,9 +295,10 @@ impl Filters {
         }
     }
 
-    fn is_below_queue_limit(self, replica: &Replica) -> bool {
+    fn is_below_queue_limit(self, replica: &Replica, view: &EngineView) -> bool {
         let limit = self.max_waiting_requests;
-        limit == 0 || replica.current_load(self.now_us).is_none_or(|load| load.waiting_requests < limit)
+        let scraped = view.load.filter(|load| load.is_valid(self.now_us));
+        limit == 0 || replica.reported_load(self.now_us).or(scraped).is_none_or(|load| load.waiting_requests < limit)
     }
 }
 

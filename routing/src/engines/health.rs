@@ -148,7 +148,7 @@ pub(crate) struct Health {
     probed: Condition,
     timeouts: u32,
     /// When a probe last found the engine's process dead or stuck.
-    down_at: Option<Instant>,
+    pub(super) down_at: Option<Instant>,
     progress_at: Option<Instant>,
     /// Requests whose responses this node sees.
     pub(crate) open_requests: u32,

@@ -2,7 +2,7 @@
 //! registered engines of a tenant. A registration supplies an engine's cache contents and load, but never adds a member
 //! to a list.
 
-use crate::engines::engine::{Engine, Serves};
+use crate::engines::engine::{Engine, EngineView, Serves};
 use crate::engines::health::Condition;
 use crate::engines::load::RankLoad;
 use crate::pick::{LoadReport, Role, capacity_tokens};
@@ -260,13 +260,13 @@ impl Replica {
 
     /// True if the sidecar has announced a shutdown, and the engine hasn't been down since. The announcement doesn't
     /// apply to a restarted engine, whose sidecar may never report again.
-    pub(crate) fn is_shutting_down(&self, now_us: u64) -> bool {
+    pub(crate) fn is_shutting_down(&self, view: &EngineView, now_us: u64) -> bool {
         if self.reports != Reports::Draining {
             return false;
         }
         let age = Duration::from_micros(now_us.saturating_sub(self.last_report_us));
         let since = Instant::now().checked_sub(age + ANNOUNCEMENT_DELAY);
-        since.is_none_or(|since| !self.engine.health().was_down_since(since))
+        since.is_none_or(|since| view.down_at.is_none_or(|at| at < since))
     }
 
     /// False if both the sidecar and the engine have gone, as after scaling down.

@@ -8,6 +8,7 @@
 
 pub mod description;
 pub mod dialect;
+pub mod instructions;
 mod kind;
 mod llamacpp;
 pub mod metrics;
@@ -16,11 +17,13 @@ mod ollama;
 mod pages;
 mod reader;
 mod registry;
+pub mod rendered;
 pub mod settings;
 mod sglang;
 #[cfg(test)]
 mod tests;
 pub mod tokenizer;
+pub mod transfer;
 mod unknown;
 mod usage;
 mod vllm;

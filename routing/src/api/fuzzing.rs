@@ -2,7 +2,7 @@
 
 use crate::request::prompt::Api;
 use crate::response::{Form, Reader};
-use crate::tokenize::rendered::Rendered;
+use prefixd_kinds::rendered::Rendered;
 
 /// Reads a body in pieces of `piece_bytes`, as a response of each API and form.
 pub fn read_response(body: &[u8], piece_bytes: usize) {
@@ -21,5 +21,6 @@ pub fn read_response(body: &[u8], piece_bytes: usize) {
 /// Reads a response of `/render`, and returns the number of its media; `None` if it is refused.
 pub fn rendered_media(body: &[u8]) -> Option<usize> {
     let rendered: Rendered = serde_json::from_slice(body).ok()?;
-    Some(rendered.into_tokens()?.media.len())
+    let (_, media) = rendered.into_parts()?;
+    Some(media.len())
 }

@@ -1,6 +1,7 @@
 //! Requests with which a node examines an engine.
 
 use crate::engines::health::{Canary, Condition};
+use prefixd_kinds::instructions::RANK_HEADER;
 use prefixd_kinds::models::{ServedModel, parse_models};
 use prefixd_kinds::{Kind, PageReader};
 use prefixd_net::BaseUrl;
@@ -12,8 +13,6 @@ use std::time::Duration;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a canary. It waits in the engine's queue like any request, and may make the engine load its model.
 const CANARY_TIMEOUT: Duration = Duration::from_secs(120);
-/// Header with the data-parallel rank that is to compute a request.
-pub(crate) const RANK_HEADER: &str = "x-data-parallel-rank";
 /// Largest list of models, and largest metrics page. An engine chooses their size, and may belong to a tenant.
 pub(crate) const MAX_MODELS_BYTES: usize = 1 << 20;
 const MAX_METRICS_BYTES: usize = 4 << 20;

@@ -2,6 +2,7 @@
 
 use crate::request::memory::ReservedBytes;
 use bytes::Bytes;
+use prefixd_kinds::tokenizer::PromptApi;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::sync::Arc;
@@ -46,6 +47,19 @@ pub(crate) enum Api {
     /// The body fits none.
     #[default]
     Unknown,
+}
+
+impl Api {
+    /// The same API for a dialect; `None` if it has no prompt.
+    pub(crate) fn with_prompt(self) -> Option<PromptApi> {
+        match self {
+            Self::Chat => Some(PromptApi::Chat),
+            Self::Completions => Some(PromptApi::Completions),
+            Self::Responses => Some(PromptApi::Responses),
+            Self::Messages => Some(PromptApi::Messages),
+            Self::Other | Self::Unknown => None,
+        }
+    }
 }
 
 /// A request, with all that decides its tokens and its cache key.

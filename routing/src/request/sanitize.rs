@@ -10,40 +10,9 @@ mod tests;
 use crate::keys;
 use bytes::Bytes;
 use memchr::{memchr2, memmem};
-use serde_json::value::RawValue;
+use prefixd_kinds::instructions::{EXTENSION_INSTRUCTIONS, Field, INSTRUCTIONS};
 use std::sync::Arc;
 
-/// Fields with which a router instructs an engine, and with which a client could affect the requests of other clients.
-const INSTRUCTIONS: [&str; 21] = [
-    // Transfers of caches, priorities and ranks.
-    "kv_transfer_params",
-    "ec_transfer_params",
-    "priority",
-    "data_parallel_rank",
-    "routed_dp_rank",
-    "disagg_prefill_dp_rank",
-    "bootstrap_host",
-    "bootstrap_port",
-    "bootstrap_room",
-    "bootstrap_pair_key",
-    "decode_tp_size",
-    "kv_hints",
-    // When a request is cancelled, SGLang aborts all requests whose ids begin with its id.
-    "rid",
-    // SGLang's internal state, which its native API accepts too: addresses, the adapter's cache key, and a time.
-    "http_worker_ipc",
-    "encoder_urls",
-    "encoder_handoff",
-    "need_wait_for_mm_inputs",
-    "num_items_assigned",
-    "lora_id",
-    "received_time",
-    // The slot of llama.cpp whose cache the request replaces.
-    "id_slot",
-];
-/// The instructions that vLLM and SGLang read from [`Scope::Extensions`].
-const EXTENSION_INSTRUCTIONS: [&str; 4] =
-    ["kv_transfer_params", "ec_transfer_params", "kv_cache_report_mode", "supernode_peer"];
 /// Beginning of the cache salts that prefixd sets.
 const SALT_PREFIX: &str = "prefixd-";
 /// Maximum number of bytes of a name that matters, with all its characters escaped.
@@ -53,14 +22,6 @@ const MAX_FIELD_BYTES: usize = 16 << 10;
 
 /// Whether the client has made the stored response with an id; `None` if that isn't known.
 pub(crate) type IsAuthor = Box<dyn Fn(&str) -> Option<bool> + Send + Sync>;
-
-/// Name and JSON text of a field.
-pub(crate) type Field = (&'static str, Box<RawValue>);
-
-/// A field with this value.
-pub(crate) fn field(name: &'static str, value: &impl serde::Serialize) -> Field {
-    (name, serde_json::value::to_raw_value(value).unwrap_or_default())
-}
 
 /// Bytes by which a JSON object grows with these [`Rules::fields`].
 pub(crate) fn added_bytes(fields: &[Field]) -> usize {

@@ -2,7 +2,6 @@
 
 use crate::Reason;
 use crate::engines::pool::Replica;
-use crate::engines::probe::RANK_HEADER;
 use crate::engines::tenant::Tenant;
 use crate::identify::Placed;
 use crate::journal::Evidence;
@@ -11,36 +10,15 @@ use crate::pick::order::{SharedPrefix, deadline_us, slice_deadline_us};
 use crate::pick::{Estimate, Order};
 use crate::request::prompt::Api;
 use crate::tokenize::tokens::SliceTokens;
+use prefixd_kinds::instructions::{INSTRUCTION_HEADERS, PREFILL_HEADER, RANK_HEADER};
 use std::sync::Arc;
 
 /// Header with the address of the chosen engine.
 pub(crate) const DESTINATION: &str = "x-gateway-destination-endpoint";
-const PREFILL: &str = "x-prefiller-host-port";
-/// Headers with which a router instructs an engine, or the proxy for prefill and decode beside it.
-const INSTRUCTIONS: [&str; 17] = [
-    RANK_HEADER,
-    PREFILL,
-    "x-vllm-priority",
-    "x-encoder-hosts-ports",
-    "x-data-parallel-host-port",
-    "x-kv-cache-source-host-port",
-    "x-override-routed-dp-rank",
-    "x-override-disagg-prefill-dp-rank",
-    "x-override-priority",
-    "x-override-bootstrap-host",
-    "x-override-bootstrap-port",
-    "x-override-bootstrap-room",
-    "x-override-rid",
-    "x-override-conversation-id",
-    "x-override-pd-prefill-received-ts",
-    "x-sgl-supernode-peer",
-    // SGLang would decompress a body whose fields weren't examined.
-    "x-body-compressed",
-];
 
 /// The headers that a client may not send, besides those that begin with `x-prefixd-`.
 pub(crate) fn reserved_headers(trusts_clients: bool) -> impl Iterator<Item = &'static str> {
-    let instructions = if trusts_clients { &[] } else { &INSTRUCTIONS[..] };
+    let instructions = if trusts_clients { &[] } else { &INSTRUCTION_HEADERS[..] };
     std::iter::once(DESTINATION).chain(instructions.iter().copied())
 }
 
@@ -231,7 +209,7 @@ impl Route {
         let mut headers = vec![(DESTINATION, self.replica.engine.address.to_string())];
         headers.extend(self.engine_headers(&self.replica));
         if let Some(prefill) = self.prefill() {
-            headers.push((PREFILL, prefill.engine.address.to_string()));
+            headers.push((PREFILL_HEADER, prefill.engine.address.to_string()));
         }
         headers
     }

@@ -5,7 +5,6 @@ mod cache;
 pub mod check;
 pub mod local;
 mod remote;
-pub(crate) mod rendered;
 pub(crate) mod tokens;
 pub mod workers;
 

@@ -3,10 +3,10 @@
 
 use crate::engines::engine::Engine;
 use crate::request::prompt::{Api, Content, MAX_PROMPTS, Prompt};
-use crate::tokenize::rendered::Rendered;
 use crate::tokenize::tokens::Tokens;
 use crate::tokenize::{Target, text_messages};
 use bytes::Bytes;
+use prefixd_kinds::rendered::Rendered;
 use prefixd_kinds::tokenizer::{Chat, PromptApi, TokenizeCall, Tokenizer};
 use prefixd_net::bounded_json::FirstElements;
 use prefixd_net::environment;
@@ -60,7 +60,7 @@ pub(super) async fn tokenize(to: &Target, prompt: &Prompt) -> Option<Vec<Tokens>
     let able: Vec<_> = able.take(2).collect();
     for (engine, tokenizer) in able {
         let _in_flight = engine.start_tokenizing();
-        let render_path = tokenizer.render_path(prompt_api(prompt)?);
+        let render_path = tokenizer.render_path(prompt.api.with_prompt()?);
         let tokens = match render(to, engine, render_path, prompt).await {
             Some(tokens) => Ok(tokens),
             None => tokenize_each(to, engine, tokenizer, prompt).await,
@@ -74,21 +74,11 @@ pub(super) async fn tokenize(to: &Target, prompt: &Prompt) -> Option<Vec<Tokens>
     None
 }
 
-fn prompt_api(prompt: &Prompt) -> Option<PromptApi> {
-    match prompt.api {
-        Api::Chat => Some(PromptApi::Chat),
-        Api::Completions => Some(PromptApi::Completions),
-        Api::Responses => Some(PromptApi::Responses),
-        Api::Messages => Some(PromptApi::Messages),
-        Api::Other | Api::Unknown => None,
-    }
-}
-
 /// Sends the unchanged body to the path that renders its API, if the engine has that.
 async fn render(to: &Target, engine: &Engine, path: Option<&'static str>, prompt: &Prompt) -> Option<Vec<Tokens>> {
     let path = path.filter(|_| !engine.needs_key())?;
     let question = json!([{"role": "user", "content": ""}]);
-    let (field, empty) = match prompt_api(prompt)? {
+    let (field, empty) = match prompt.api.with_prompt()? {
         PromptApi::Chat | PromptApi::Messages => ("messages", question),
         PromptApi::Responses => ("input", question),
         PromptApi::Completions => ("prompt", json!("")),
@@ -123,7 +113,8 @@ async fn render(to: &Target, engine: &Engine, path: Option<&'static str>, prompt
     let is_exact = prompt.conversation().is_none_or(|chat| !chat.disables_thinking);
     let mut sequences = Vec::new();
     for sequence in rendered.ok()? {
-        sequences.push(Tokens { is_exact, ..sequence.into_tokens()? });
+        let (ids, media) = sequence.into_parts()?;
+        sequences.push(Tokens { ids: ids.into(), media, is_complete: true, is_exact });
     }
     (!sequences.is_empty()).then_some(sequences)
 }
@@ -172,7 +163,7 @@ fn tokenize_call(
     };
     let (messages, is_complete) = text_messages(chat);
     let call = tokenizer.chat_call(&Chat {
-        api: prompt_api(prompt)?,
+        api: prompt.api.with_prompt()?,
         body: &prompt.body,
         model,
         messages,

@@ -2,6 +2,7 @@
 
 use crate::request::memory::ReservedBytes;
 use crate::request::prompt::Truncation;
+use prefixd_kinds::rendered::Media;
 use std::sync::Arc;
 
 /// `<|start|>system<|message|>` in the vocabulary of gpt-oss, whose prompts vLLM renders with code instead of the
@@ -18,16 +19,6 @@ pub(crate) struct Tokens {
     pub(crate) is_complete: bool,
     /// True if these are the ids that the engine computes.
     pub(crate) is_exact: bool,
-}
-
-/// Placeholder tokens of an image.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Media {
-    /// The engine's identifier of the image.
-    pub(crate) id: String,
-    /// Position of the first token.
-    pub(crate) offset: usize,
-    pub(crate) length: usize,
 }
 
 impl Tokens {

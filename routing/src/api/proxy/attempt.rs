@@ -3,7 +3,7 @@
 use crate::api::proxy::deferred::{DeferredPrompt, SentAhead, deferring_schedule};
 use crate::api::proxy::error::ProxyError;
 use crate::api::proxy::exchange::{Delivery, Exchange};
-use crate::api::proxy::prepare::{Transfer, prepare};
+use crate::api::proxy::prepare::prepare;
 use crate::api::proxy::response_start::{Preamble, ResponseStart};
 use crate::api::proxy::step::{HEALTH_INTERVAL, Step, StepError};
 use crate::api::proxy::upload::Upload;
@@ -15,6 +15,7 @@ use crate::router::route::Route;
 use crate::router::ticket::{NO_RESPONSE, Ticket};
 use axum::body::Body;
 use axum::response::Response;
+use prefixd_kinds::transfer::Transfer;
 use tokio::time::Instant;
 
 /// Why another engine may succeed.

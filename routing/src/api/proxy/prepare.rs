@@ -1,76 +1,24 @@
-//! Builds the upstream request of an attempt: its destination, headers and body. Engine-specific edits of the body and
-//! preparatory requests belong here.
+//! Builds the upstream request of an attempt: its destination, headers and body. The fields for transfers between
+//! engines come from [`prefixd_kinds::transfer`].
 
 use crate::api::proxy::call::Call;
 use crate::api::proxy::step::Step;
 use crate::api::recorder::REQUEST_ID;
 use crate::engines::engine::Engine;
 use crate::engines::pool::Replica;
-use crate::engines::probe::RANK_HEADER;
 use crate::engines::responses::tagged_id;
 use crate::request::prompt::Api;
-use crate::request::sanitize::{Field, Rules, Sanitizer, added_bytes, field};
-use crate::router::route::{PullSource, Route};
+use crate::request::sanitize::{Rules, Sanitizer, added_bytes};
+use crate::router::route::Route;
 use axum::body::{Body, HttpBody};
 use axum::extract::Request;
 use axum::http::header::{ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING};
 use axum::http::{HeaderMap, HeaderValue, Uri};
 use futures::StreamExt;
-use prefixd_net::environment;
+use prefixd_kinds::instructions::{Field, RANK_HEADER, field};
+use prefixd_kinds::transfer::{RemoteBlocks, Transfer, release_body};
 use prefixd_net::http_server::FOR_ENGINES_ONLY;
-use serde::Serialize;
-use serde_json::value::RawValue;
-use std::collections::BTreeMap;
 use std::sync::Arc;
-
-/// The location of blocks on a prefill engine, as that engine has described it.
-pub(super) type RemoteBlocks = BTreeMap<String, Box<RawValue>>;
-
-/// The part that a request has in a transfer of blocks between engines.
-#[derive(Copy, Clone)]
-pub(super) enum Transfer<'t> {
-    None,
-    /// The prefill engine of the route computes the blocks, and keeps them.
-    Prefill,
-    /// The decode engine reads them.
-    Decode(&'t RemoteBlocks),
-    /// The same two parts for SGLang, with the room in which the engines meet.
-    ConcurrentPrefill(u64),
-    ConcurrentDecode(u64),
-    /// The engine pulls blocks from a peer.
-    Pull(&'t PullSource),
-    /// The engine uses no offload tier, where it would wait for the blocks of a cancelled pull.
-    AfterFailedPull,
-}
-
-/// The field `kv_transfer_params`.
-#[derive(Default, Serialize)]
-struct TransferParams<'r> {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    do_remote_decode: Option<bool>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    remote_kv_source: Option<RemoteSource<'r>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    max_load_tokens: Option<u32>,
-    #[serde(flatten)]
-    remote_blocks: Option<&'r RemoteBlocks>,
-}
-
-#[derive(Serialize)]
-struct RemoteSource<'r> {
-    kv_request_id: String,
-    remote_host: &'r str,
-    remote_port: u16,
-}
-
-/// A completion that vLLM rejects because of its model name. The rejection makes the prefill engine free the blocks.
-#[derive(Serialize)]
-struct Release<'r> {
-    model: &'static str,
-    prompt: [u32; 1],
-    max_tokens: u32,
-    kv_transfer_params: &'r RemoteBlocks,
-}
 
 /// The request that an engine of a route gets.
 pub(super) fn prepare(call: &Call, route: &Route, body: Body, transfer: Transfer<'_>) -> Step {
@@ -103,38 +51,9 @@ pub(super) fn prepare(call: &Call, route: &Route, body: Body, transfer: Transfer
     {
         fields.push(field(name, &rank));
     }
-    let mut transfer_params = TransferParams::default();
-    match transfer {
-        Transfer::None => {}
-        Transfer::Prefill => {
-            transfer_params.do_remote_decode = Some(true);
-            fields.extend(one_token_fields(route.summary.api));
-        }
-        Transfer::Decode(blocks) => transfer_params.remote_blocks = Some(blocks),
-        Transfer::ConcurrentPrefill(room) => {
-            fields.extend(bootstrap_fields(route.computing(), room));
-            fields.extend([field("stream", &false), field("stream_options", &())]);
-            if route.summary.api == Api::Responses {
-                fields.push(field("store", &false));
-            }
-        }
-        Transfer::ConcurrentDecode(room) => fields.extend(bootstrap_fields(route.computing(), room)),
-        Transfer::Pull(source) => {
-            transfer_params.remote_kv_source = Some(RemoteSource {
-                kv_request_id: format!("{:032x}", environment::random::<u128>()),
-                remote_host: &source.host,
-                remote_port: source.port,
-            });
-        }
-        Transfer::AfterFailedPull => transfer_params.max_load_tokens = Some(0),
-    }
-    let has_transfer = !matches!(transfer, Transfer::None);
-    if has_transfer {
+    if !matches!(transfer, Transfer::None) {
         request.headers_mut().remove(ACCEPT_ENCODING);
-    }
-    let is_concurrent = matches!(transfer, Transfer::ConcurrentPrefill(_) | Transfer::ConcurrentDecode(_));
-    if has_transfer && !is_concurrent && !route.summary.has_transfer_params {
-        fields.push(field("kv_transfer_params", &transfer_params));
+        fields.extend(transfer.fields(route.summary.api.with_prompt(), route.summary.has_transfer_params));
     }
     if !fields.is_empty() {
         // Only a body that was parsed is certain to get the fields.
@@ -144,39 +63,9 @@ pub(super) fn prepare(call: &Call, route: &Route, body: Body, transfer: Transfer
     Step { engine: Arc::clone(engine), request }
 }
 
-/// The fields by which SGLang's engines find each other.
-fn bootstrap_fields(prefill: &Replica, room: u64) -> Vec<Field> {
-    let engine = &prefill.engine;
-    let port = engine.features().settings.bootstrap_port;
-    let mut fields = vec![
-        field("bootstrap_host", &engine.address.ip()),
-        field("bootstrap_port", &port),
-        field("bootstrap_room", &room),
-    ];
-    if let Some(rank) = prefill.rank.and_then(|rank| engine.rank_in_request(rank)) {
-        fields.push(field("disagg_prefill_dp_rank", &rank));
-    }
-    fields
-}
-
-/// The fields that limit a request to one token, which is neither streamed nor stored.
-fn one_token_fields(api: Api) -> Vec<Field> {
-    let mut fields = vec![field("stream", &false)];
-    match api {
-        Api::Responses => fields.extend([field("max_output_tokens", &1), field("store", &false)]),
-        Api::Messages => fields.push(field("max_tokens", &1)),
-        _ => fields.extend([field("max_tokens", &1), field("min_tokens", &0), field("stream_options", &())]),
-    }
-    if api == Api::Chat {
-        fields.push(field("max_completion_tokens", &1));
-    }
-    fields
-}
-
 /// The request with which the decode engine of a route frees blocks without reading them.
 pub(super) fn release_step(call: &Call, route: &Route, blocks: &RemoteBlocks) -> Step {
-    let release = Release { model: "prefixd-release-blocks", prompt: [0], max_tokens: 1, kv_transfer_params: blocks };
-    completion_step(call, route, "release", serde_json::to_vec(&release).unwrap_or_default())
+    completion_step(call, route, "release", release_body(blocks))
 }
 
 /// A completion that the proxy sends on behalf of a client. It has the client's headers, and a suffix in its id.

@@ -4,7 +4,7 @@
 //! stream. The deadline of a pull therefore runs only while the engine's metrics show a blocked request.
 
 use crate::api::proxy::exchange::Exchange;
-use crate::api::proxy::prepare::{Transfer, prepare};
+use crate::api::proxy::prepare::prepare;
 use crate::api::proxy::response_start::{Preamble, ResponseStart};
 use crate::api::proxy::step::StepError;
 use crate::api::proxy::upload::{Repeatable, Upload};
@@ -14,6 +14,8 @@ use crate::engines::pulls::Puller;
 use crate::router::Router;
 use crate::router::route::{Plan, PlannedPull, Route};
 use crate::router::ticket::Ticket;
+use prefixd_kinds::transfer::Transfer;
+use prefixd_net::environment;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -83,7 +85,8 @@ impl Exchange {
         ticket: &mut Ticket,
         body: Repeatable,
     ) -> Result<ResponseStart, StepError> {
-        let step = prepare(&self.call, route, body.body(), Transfer::Pull(&pull.source));
+        let transfer = Transfer::Pull { id: environment::random(), host: &pull.source.host, port: pull.source.port };
+        let step = prepare(&self.call, route, body.body(), transfer);
         let mut watch = Watch::new(&route.replica, pull, self.worker.proxy.router.index().now_us);
         let response = tokio::select! {
             biased;

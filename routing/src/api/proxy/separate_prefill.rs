@@ -8,7 +8,7 @@ mod concurrent;
 
 use crate::api::proxy::Worker;
 use crate::api::proxy::exchange::{Delivery, Exchange};
-use crate::api::proxy::prepare::{RemoteBlocks, Transfer, prepare, release_step};
+use crate::api::proxy::prepare::{prepare, release_step};
 use crate::api::proxy::response_start::{Preamble, ResponseStart};
 use crate::api::proxy::step::{HEALTH_INTERVAL, Step, StepError};
 use crate::api::proxy::upload::{Repeatable, Upload};
@@ -24,19 +24,16 @@ use axum::http::header::CONTENT_LENGTH;
 use axum::response::Response;
 use futures::future::BoxFuture;
 use memchr::memmem;
-use serde::Deserialize;
+use prefixd_kinds::transfer::{PrefillResponse, REMOTE_PREFIX, RemoteBlocks, Transfer};
 use serde_json::Value;
-use serde_json::value::RawValue;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// Maximum number of prefill engines that receive one request.
 const MAX_PREFILL_ATTEMPTS: usize = 2;
-/// Limits of the prefill engine's response, which may repeat the prompt, and of its fields.
+/// Limit of the prefill engine's response, which may repeat the prompt.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
-const MAX_BLOCKS_BYTES: usize = 1 << 20;
-const MAX_USAGE_BYTES: usize = 16 << 10;
 /// Health checks in a row for which a decode engine may wait for a prefill engine that is down, or without other work.
 const MAX_CHECKS_WITHOUT_SOURCE: u32 = 2;
 const MAX_IDLE_CHECKS: u32 = 20;
@@ -58,33 +55,6 @@ pub(super) enum Prefilled {
     Sent(BoxFuture<'static, Result<Response, StepError>>),
     /// The request has ended before its prefill.
     Ended(Result<Response, StepError>),
-}
-
-#[derive(Deserialize)]
-struct PrefillResponse<'a> {
-    #[serde(borrow)]
-    kv_transfer_params: Option<&'a RawValue>,
-    #[serde(borrow)]
-    usage: Option<&'a RawValue>,
-}
-
-/// The fields without which a decode engine fails an assertion, or waits forever.
-#[derive(Deserialize)]
-struct RequiredFields {
-    do_remote_prefill: bool,
-    remote_block_ids: Vec<BlockIds>,
-    remote_request_id: String,
-    remote_engine_id: String,
-    remote_host: String,
-    remote_port: u16,
-}
-
-/// The blocks of one group of layers. Older versions have a flat list.
-#[derive(Deserialize, PartialEq)]
-#[serde(untagged)]
-enum BlockIds {
-    Group(Vec<u32>),
-    Single(u32),
 }
 
 impl Exchange {
@@ -123,10 +93,8 @@ impl Exchange {
         let json = self.worker.fetch(step, MAX_RESPONSE_BYTES).await?;
         let response: PrefillResponse<'_> =
             serde_json::from_slice(&json).map_err(|error| StepError::invalid(&error))?;
-        let blocks = response.kv_transfer_params.and_then(remote_blocks).ok_or(StepError::NoBlocks)?;
-        let usage = response.usage.map(RawValue::get).filter(|usage| usage.len() <= MAX_USAGE_BYTES);
-        let usage = usage.and_then(|usage| serde_json::from_str(usage).ok()).unwrap_or_default();
-        Ok(Prefilled::Blocks { body, blocks, usage })
+        let blocks = response.blocks().ok_or(StepError::NoBlocks)?;
+        Ok(Prefilled::Blocks { body, blocks, usage: response.usage() })
     }
 
     fn record_failed_prefill(&mut self, route: &Route, ticket: &mut Ticket, error: &StepError) {
@@ -192,7 +160,7 @@ impl Exchange {
                     return Err(StepError::TransferFailed);
                 }
                 self.count_separate_prefill("refused");
-                let response = withhold_if_quoting(response, "remote_").await;
+                let response = withhold_if_quoting(response, REMOTE_PREFIX).await;
                 return ResponseStart::read(response, ticket, Preamble::Passed).await;
             }
             let reading = ResponseStart::read(use_prefill_usage(response, usage), ticket, Preamble::Buffered);
@@ -291,25 +259,6 @@ async fn withhold_if_quoting(response: Response, field_prefix: &str) -> Response
         _ => Body::from(WITHHELD_ERROR),
     };
     Response::from_parts(head, body)
-}
-
-/// Validates the field `kv_transfer_params` of a prefill engine's response.
-fn remote_blocks(field: &RawValue) -> Option<RemoteBlocks> {
-    let json = Some(field.get()).filter(|json| json.len() <= MAX_BLOCKS_BYTES)?;
-    let required: RequiredFields = serde_json::from_str(json).ok()?;
-    let has_source = !required.remote_engine_id.is_empty() && !required.remote_host.is_empty();
-    let has_blocks = required.remote_block_ids.iter().any(|ids| *ids != BlockIds::Group(Vec::new()));
-    if !required.do_remote_prefill
-        || !has_blocks
-        || required.remote_request_id.is_empty()
-        || !has_source
-        || required.remote_port == 0
-    {
-        return None;
-    }
-    let mut blocks: RemoteBlocks = serde_json::from_str(json).ok()?;
-    blocks.remove("prompt_token_ids");
-    Some(blocks)
 }
 
 fn is_stuck(engine: EngineView) -> bool {

@@ -1,4 +1,5 @@
 use super::*;
+use prefixd_kinds::instructions::field;
 use prefixd_net::environment;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;

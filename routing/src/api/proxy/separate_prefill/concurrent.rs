@@ -3,7 +3,7 @@
 //! frees the blocks.
 
 use crate::api::proxy::exchange::Exchange;
-use crate::api::proxy::prepare::{Transfer, prepare};
+use crate::api::proxy::prepare::prepare;
 use crate::api::proxy::response_start::{Preamble, ResponseStart};
 use crate::api::proxy::separate_prefill::{MAX_RESPONSE_BYTES, Prefilled, withhold_if_quoting};
 use crate::api::proxy::step::StepError;
@@ -13,22 +13,24 @@ use crate::router::route::Route;
 use crate::router::ticket::Ticket;
 use axum::response::Response;
 use futures::{FutureExt, future};
+use prefixd_kinds::transfer::{BOOTSTRAP_PREFIX, Bootstrap, MAX_ROOM, Transfer};
 use prefixd_net::environment;
 use rand::RngExt;
 use std::pin::pin;
 use std::sync::Arc;
 
-/// SGLang stores rooms as signed integers, and uses the following rooms for the further prompts of a request.
-const MAX_ROOM: u64 = 1 << 62;
-
 impl Exchange {
     /// Sends the request to both engines, and waits for the end of the prefill or the first error.
     pub(super) async fn send_to_both(&self, route: &Route, body: &Repeatable) -> Result<Prefilled, StepError> {
         let room = environment::with_rng(|rng| rng.random_range(1..MAX_ROOM));
-        let decode = prepare(&self.call, route, body.body(), Transfer::ConcurrentDecode(room));
+        let source = route.computing();
+        let port = source.engine.features().settings.bootstrap_port;
+        let rank = source.rank.and_then(|rank| source.engine.rank_in_request(rank));
+        let bootstrap = Bootstrap { host: source.engine.address.ip(), port, rank, room };
+        let decode = prepare(&self.call, route, body.body(), Transfer::ConcurrentDecode(bootstrap));
         let worker = Arc::clone(&self.worker);
         let mut decoding = async move { worker.send(decode).await }.boxed();
-        let prefill = prepare(&self.call, route, body.body(), Transfer::ConcurrentPrefill(room));
+        let prefill = prepare(&self.call, route, body.body(), Transfer::ConcurrentPrefill(bootstrap));
         let mut prefilling = pin!(self.worker.send(prefill));
         let response = tokio::select! {
             biased;
@@ -59,7 +61,7 @@ impl Exchange {
         ticket: &mut Ticket,
     ) -> Result<ResponseStart, StepError> {
         if !response.status().is_success() {
-            response = withhold_if_quoting(response, "bootstrap_").await;
+            response = withhold_if_quoting(response, BOOTSTRAP_PREFIX).await;
         }
         let start = ResponseStart::read(response, ticket, Preamble::Buffered).await?;
         match start.status() {

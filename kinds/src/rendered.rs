@@ -1,6 +1,5 @@
 //! The response of vLLM's `/render` paths.
 
-use crate::tokenize::tokens::{Media, Tokens};
 use prefixd_net::bounded_json::{FirstElements, SmallMap};
 use serde::Deserialize;
 
@@ -15,7 +14,7 @@ type ByModality<T> = SmallMap<FirstElements<T, { MAX_MEDIA + 1 }>, MAX_MODALITIE
 
 /// One sequence.
 #[derive(Deserialize)]
-pub(crate) struct Rendered {
+pub struct Rendered {
     token_ids: Vec<u32>,
     features: Option<Features>,
 }
@@ -33,9 +32,20 @@ struct Placeholder {
     length: usize,
 }
 
+/// Placeholder tokens of an image.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Media {
+    /// The engine's identifier of the image.
+    pub id: String,
+    /// Position of the first token.
+    pub offset: usize,
+    /// Number of tokens.
+    pub length: usize,
+}
+
 impl Rendered {
-    /// Returns `None` if there are no ids, or the media exceed a limit.
-    pub(crate) fn into_tokens(self) -> Option<Tokens> {
+    /// Returns the token ids and the media; `None` if there are no ids, or the media exceed a limit.
+    pub fn into_parts(self) -> Option<(Vec<u32>, Vec<Media>)> {
         let mut media = Vec::new();
         if let Some(Features { mm_hashes, mm_placeholders }) = self.features {
             for (modality, ids) in mm_hashes.0 {
@@ -49,7 +59,7 @@ impl Rendered {
         if self.token_ids.is_empty() || media.len() > MAX_MEDIA || has_long_id || !only_neighbours_overlap(&media) {
             return None;
         }
-        Some(Tokens { media, ..Tokens::exact(self.token_ids.into()) })
+        Some((self.token_ids, media))
     }
 }
 

@@ -9,6 +9,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use std::fmt;
 use std::sync::atomic::AtomicU64;
+use std::time::Duration;
 use strum::{IntoStaticStr, VariantArray};
 
 /// Counters with one label, whose values are known in advance.
@@ -20,9 +21,9 @@ pub struct RouterMetrics {
     requests: Counters,
     prompt_tokens: Counters,
     engine_tokens: Counters,
-    pub(crate) tokenizations: Counter,
-    pub(crate) failed_tokenizations: Counter,
-    pub(crate) tokenization_seconds: Gauge<f64, AtomicU64>,
+    tokenizations: Counter,
+    failed_tokenizations: Counter,
+    tokenization_seconds: Gauge<f64, AtomicU64>,
     responses: Counters,
     usage_tokens: Counters,
     choices: Counters,
@@ -118,6 +119,13 @@ impl RouterMetrics {
         let is_of_engines = matches!(kind, TokenKind::Queried | TokenKind::Found);
         let family = if is_of_engines { &self.engine_tokens } else { &self.prompt_tokens };
         family.get_or_create_owned(&[("kind", kind.into())])
+    }
+
+    /// Counts a tokenization that a request has waited for.
+    pub(crate) fn add_tokenization(&self, waited: Duration, has_failed: bool) {
+        self.tokenizations.inc();
+        self.tokenization_seconds.inc_by(waited.as_secs_f64());
+        self.failed_tokenizations.inc_by(has_failed.into());
     }
 
     /// Adds predicted or reported cache hits.

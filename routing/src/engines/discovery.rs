@@ -1,6 +1,6 @@
 //! Finds the engines that the items of `--engines` and the added URLs stand for.
 
-use crate::engines::config::{DefinedPool, DefinedPools};
+use crate::engines::config::DefinedPools;
 use crate::engines::dns::Hosts;
 use crate::engines::pods::{FoundPods, PodSource};
 use crate::pick::Role;
@@ -43,28 +43,20 @@ pub(super) struct Directories<'a> {
     pub(super) pods: &'a FoundPods,
 }
 
-/// An item of a pool.
-trait Source {
-    /// Returns the engines that the item stands for now. It must not block.
-    fn engines(&self, directories: &Directories<'_>) -> Vec<Discovered>;
-}
+/// Engines by the name of their pool.
+pub(super) type DiscoveredPools = BTreeMap<String, Vec<Discovered>>;
 
-/// A URL stands for each address of its host.
-impl Source for BaseUrl {
-    fn engines(&self, directories: &Directories<'_>) -> Vec<Discovered> {
-        let addresses = directories.hosts.addresses(self);
-        addresses
-            .into_iter()
-            .map(|address| Discovered { url: self.clone(), address, pod: None, is_added: false, role: None })
-            .collect()
+impl Directories<'_> {
+    /// A URL stands for each address of its host.
+    fn at_url(&self, url: &BaseUrl) -> Vec<Discovered> {
+        let engine = |address| Discovered { url: url.clone(), address, pod: None, is_added: false, role: None };
+        self.hosts.addresses(url).into_iter().map(engine).collect()
     }
-}
 
-impl Source for PodSource {
-    fn engines(&self, directories: &Directories<'_>) -> Vec<Discovered> {
-        let found = directories.pods.load();
+    fn in_pods(&self, source: &PodSource) -> Vec<Discovered> {
+        let found = self.pods.load();
         let mut engines = Vec::new();
-        for engine in found.get(&self.text).into_iter().flatten() {
+        for engine in found.get(&source.text).into_iter().flatten() {
             let address = engine.address;
             engines.push(Discovered {
                 url: address.into(),
@@ -76,20 +68,17 @@ impl Source for PodSource {
         }
         engines
     }
-}
 
-/// Engines by the name of their pool.
-pub(super) type DiscoveredPools = BTreeMap<String, Vec<Discovered>>;
-
-impl Directories<'_> {
     /// Returns the engines of the pools in the settings.
     pub(super) fn configured(&self, configured: &DefinedPools) -> DiscoveredPools {
         let mut pools = BTreeMap::new();
         for (name, pool) in &configured.0 {
             let mut engines = Vec::new();
-            for (source, role) in sources(pool) {
+            let pods = pool.pods.iter().map(|item| (self.in_pods(&item.source), item.role));
+            let urls = pool.urls.iter().map(|item| (self.at_url(&item.source), item.role));
+            for (of_item, role) in pods.chain(urls) {
                 let role = role.map(|role| Assignment { role, origin: Origin::Settings });
-                for found in source.engines(self) {
+                for found in of_item {
                     engines.push(Discovered { role: role.or(found.role), ..found });
                 }
             }
@@ -104,14 +93,9 @@ impl Directories<'_> {
             if let Action::Add { pool } = &row.action
                 && let Ok(url) = row.engine.parse::<BaseUrl>()
             {
-                let added = url.engines(self).into_iter().map(|found| Discovered { is_added: true, ..found });
+                let added = self.at_url(&url).into_iter().map(|found| Discovered { is_added: true, ..found });
                 pools.entry(pool.clone()).or_default().extend(added);
             }
         }
     }
-}
-
-fn sources(pool: &DefinedPool) -> impl Iterator<Item = (&dyn Source, Option<Role>)> {
-    let pods = pool.pods.iter().map(|item| (&item.source as &dyn Source, item.role));
-    pods.chain(pool.urls.iter().map(|item| (&item.source as &dyn Source, item.role)))
 }

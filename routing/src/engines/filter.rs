@@ -4,6 +4,7 @@ use crate::Reason;
 use crate::engines::engine::{EngineView, Serves};
 use crate::engines::failures::Failures;
 use crate::engines::health::Condition;
+use crate::engines::networks::items;
 use crate::engines::pool::{RegisteredModel, Replica, Reports};
 use crate::engines::service::Service;
 use crate::pick::Role;
@@ -42,7 +43,7 @@ impl Subset {
 
     /// True if the gateway names nothing at all.
     pub(crate) fn is_empty(&self) -> bool {
-        self.items().next().is_none()
+        items(&self.list).next().is_none()
     }
 
     pub(crate) fn digest(&self) -> u128 {
@@ -52,7 +53,7 @@ impl Subset {
     pub(crate) fn endpoints(&self) -> &Endpoints {
         self.endpoints.get_or_init(|| {
             let mut endpoints = Endpoints::default();
-            for item in self.items() {
+            for item in items(&self.list) {
                 match item.parse() {
                     Ok(address) => _ = endpoints.addresses.insert(address),
                     Err(_) => endpoints.hosts.extend(item.parse::<IpAddr>()),
@@ -60,10 +61,6 @@ impl Subset {
             }
             endpoints
         })
-    }
-
-    fn items(&self) -> impl Iterator<Item = &str> {
-        self.list.split(',').map(str::trim).filter(|item| !item.is_empty())
     }
 }
 

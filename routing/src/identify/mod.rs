@@ -212,14 +212,12 @@ impl Identifier {
         }
         let started = Instant::now();
         let found = tokio::time::timeout(wait, &mut work).await;
-        self.metrics.tokenizations.inc();
-        self.metrics.tokenization_seconds.inc_by(started.elapsed().as_secs_f64());
+        self.metrics.add_tokenization(started.elapsed(), !matches!(found, Ok(Ok(Some(_)))));
         let rest = match found {
             Ok(Ok(Some(found))) => return found,
             Ok(_) => None,
             Err(_) => Some(work),
         };
-        self.metrics.failed_tokenizations.inc();
         Identified { sequences, tokens: None, tokenized: None, rest }
     }
 

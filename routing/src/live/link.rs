@@ -141,6 +141,6 @@ impl<T: Transport> Link<T> {
     }
 
     fn count_peers(&self) {
-        self.metrics.live_peers.set(i64::try_from(self.peers.count()).unwrap_or(i64::MAX));
+        self.metrics.live_peers.set(i64::try_from(self.peers.ids().len()).unwrap_or(i64::MAX));
     }
 }

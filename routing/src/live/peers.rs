@@ -63,10 +63,6 @@ impl Peers {
         }
     }
 
-    pub(super) fn count(&self) -> usize {
-        self.members.read().synced.len()
-    }
-
     /// The owner of a tenant's model, by rendezvous hashing among the nodes that answer; `None` if it is this node.
     pub(super) fn owner(&self, tenant: &str, model: &str) -> Option<Arc<Peer>> {
         let members = self.members.read();

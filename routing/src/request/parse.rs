@@ -39,14 +39,8 @@ pub(crate) fn parse(body: Bytes, api: Api, memory: Option<ReservedBytes>) -> Opt
     let mut prompt = Prompt {
         api,
         model: fields.get("model").ok()?.unwrap_or_default(),
-        sequences: Vec::new(),
-        cache_salt: String::new(),
-        has_extra_key: false,
-        max_cached_tokens: None,
         previous_response_id: fields.get("previous_response_id").ok().flatten(),
         reads_cache: !fields.has("prompt_logprobs"),
-        add_special_tokens: false,
-        truncation: None,
         returns_text: ECHO_FIELDS.iter().any(|name| may_be_true(&mut fields, name)),
         has_transfer_params: fields.has("kv_transfer_params"),
         has_request_id: fields.has("request_id"),
@@ -55,7 +49,7 @@ pub(crate) fn parse(body: Bytes, api: Api, memory: Option<ReservedBytes>) -> Opt
         has_several_answers: !matches!(fields.get::<u32>("n"), Ok(None | Some(1)))
             || may_be_true(&mut fields, "use_beam_search"),
         body: body.clone(),
-        memory: None,
+        ..Prompt::default()
     };
     if api == Api::Other && prompt.model.is_empty() {
         // Ollama's command line names the model of a query in this field.

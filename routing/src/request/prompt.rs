@@ -63,7 +63,7 @@ impl Api {
 }
 
 /// A request, with all that decides its tokens and its cache key.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Prompt {
     pub(crate) api: Api,
     /// The requested model or adapter; empty if unspecified.

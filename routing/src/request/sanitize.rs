@@ -62,6 +62,7 @@ pub(crate) enum Violation {
 }
 
 /// Applies [`Rules`] to one body.
+#[derive(Default)]
 pub(crate) struct Sanitizer {
     rules: Rules,
     position: Position,
@@ -83,8 +84,9 @@ pub(crate) struct Sanitizer {
     client_salt: String,
 }
 
-#[derive(Copy, Clone, PartialEq, Eq)]
+#[derive(Copy, Clone, Default, PartialEq, Eq)]
 enum Position {
+    #[default]
     BeforeObject,
     BeforeName,
     InName,
@@ -171,19 +173,7 @@ impl Rules {
 
 impl Sanitizer {
     pub(crate) fn new(rules: Rules) -> Self {
-        Self {
-            rules,
-            position: Position::BeforeObject,
-            scopes: Vec::new(),
-            depth: 0,
-            is_in_string: false,
-            is_escaped: false,
-            pending: Vec::new(),
-            mark: 0,
-            has_field: false,
-            has_wide_characters: false,
-            client_salt: String::new(),
-        }
+        Self { rules, ..Self::default() }
     }
 
     /// Takes the next piece, which may end anywhere. Returns the bytes that may pass now.

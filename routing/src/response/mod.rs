@@ -161,7 +161,7 @@ impl Reader {
     /// Returns, once, the id under which the engine stores a response of the Responses API.
     pub(crate) fn take_id(&mut self) -> Option<String> {
         let head = self.head.as_ref()?;
-        let id = first_id(head);
+        let id = first_text(head, b"\"id\"");
         if id.is_none() && head.len() < HEAD_BYTES {
             return None;
         }
@@ -220,11 +220,6 @@ impl Reader {
 fn append_up_to(buffer: &mut Vec<u8>, bytes: &[u8], limit: usize) {
     let count = bytes.len().min(limit.saturating_sub(buffer.len()));
     buffer.extend_from_slice(&bytes[..count]);
-}
-
-/// The value of the first field `id`.
-fn first_id(json: &[u8]) -> Option<&str> {
-    first_text(json, b"\"id\"")
 }
 
 /// The text that follows the first occurrence of a quoted key in the beginning of a JSON document.

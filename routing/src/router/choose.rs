@@ -197,13 +197,12 @@ impl Router {
         let filters = self.filters(request.subset);
         let freshness = self.index().freshness;
         let is_usual = resolved.owner.is_none() && request.excluded.is_empty() && model.len() <= MAX_ID_BYTES;
+        let all = || async {
+            let serving = serving(resolved, freshness, round.is_repeated).await?;
+            Candidates::new(Arc::clone(tenant), serving, model, filters)
+        };
         if !is_usual {
-            return Candidates::new(
-                Arc::clone(tenant),
-                serving(resolved, freshness, round.is_repeated).await?,
-                model,
-                filters,
-            );
+            return all().await;
         }
         let pools = tenant.pools();
         let key = PoolKey {
@@ -217,13 +216,7 @@ impl Router {
         if let Some(sample) = Candidates::sample(tenant, &pools, &key, conversation, filters) {
             return Ok(sample);
         }
-        let all = Candidates::new(
-            Arc::clone(tenant),
-            serving(resolved, freshness, round.is_repeated).await?,
-            model,
-            filters,
-        )?;
-        Ok(all.or_sample(&pools, &key, conversation))
+        Ok(all().await?.or_sample(&pools, &key, conversation))
     }
 
     /// Identifies a prompt, matches it in the caches, and chooses among the candidates.

@@ -59,11 +59,7 @@ impl Router {
         let mut pending = PendingRoute { route: Some(route), identifier: &self.identifier };
         let tokens = tokio::time::timeout(LONG_PREFILL_WAIT, tokenize).await.ok().flatten();
         pending.route.take();
-        self.metrics.tokenizations.inc();
-        self.metrics.tokenization_seconds.inc_by(started.elapsed().as_secs_f64());
-        if tokens.is_none() {
-            self.metrics.failed_tokenizations.inc();
-        }
+        self.metrics.add_tokenization(started.elapsed(), tokens.is_none());
         tokens
     }
 }

@@ -135,9 +135,9 @@ impl ProxyError {
             Self::Admin(AdminError::Invalid(_)) => (StatusCode::BAD_REQUEST, "invalid_operation"),
             Self::Admin(AdminError::NotFound(_)) => (StatusCode::NOT_FOUND, "engine_not_found"),
             Self::Admin(AdminError::Unavailable(_)) => (StatusCode::SERVICE_UNAVAILABLE, "not_committed"),
-            Self::TooManyRequests => (StatusCode::TOO_MANY_REQUESTS, "too_many_requests"),
+            Self::TooManyRequests | Self::TooManyTurns => (StatusCode::TOO_MANY_REQUESTS, "too_many_requests"),
             Self::Violation(Violation::ForeignResponse) => (StatusCode::NOT_FOUND, "response_not_found"),
-            Self::Violation(_) | Self::InvalidGzip => (StatusCode::BAD_REQUEST, "invalid_body"),
+            Self::Violation(_) | Self::InvalidGzip | Self::InvalidMessage => (StatusCode::BAD_REQUEST, "invalid_body"),
             Self::UnsupportedCoding => (StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported_encoding"),
             Self::Unsupported => (StatusCode::NOT_IMPLEMENTED, "not_implemented"),
             Self::InvalidPath => (StatusCode::BAD_REQUEST, "invalid_path"),
@@ -153,8 +153,6 @@ impl ProxyError {
             Self::EngineTimeout => (StatusCode::GATEWAY_TIMEOUT, "engine_timeout"),
             Self::CrashesEngines => (StatusCode::UNPROCESSABLE_ENTITY, "crashes_engines"),
             Self::NoWebSocket(_) => (StatusCode::UPGRADE_REQUIRED, "websocket_unavailable"),
-            Self::InvalidMessage => (StatusCode::BAD_REQUEST, "invalid_body"),
-            Self::TooManyTurns => (StatusCode::TOO_MANY_REQUESTS, "too_many_requests"),
         }
     }
 

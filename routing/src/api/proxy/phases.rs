@@ -89,18 +89,18 @@ impl Exchange {
         let proxy = &self.worker.proxy;
         let head = proxy.router.new_body(self.call.account());
         if body.is_end_stream() {
-            return Ok(Received::new(head, None));
+            return Ok(Received { head, rest: None });
         }
         if paths::ignores_body(&self.call.method, self.call.uri.path()) {
             self.call.headers.remove(CONTENT_LENGTH);
-            return Ok(Received::new(head, None));
+            return Ok(Received { head, rest: None });
         }
         let is_gzip = self.call.take_gzip_coding()?;
         let rules = self.call.body_rules();
         let may_change_length = is_gzip || rules.add_fields();
         let protection = if self.call.client.is_doubtful() { Weak::new() } else { Arc::downgrade(&self.protection) };
         let pieces = incoming::pieces(body, is_gzip, rules, proxy.config.read_timeout, protection);
-        let mut received = Received::new(head, Some(pieces));
+        let mut received = Received { head, rest: Some(pieces) };
         let read = async {
             if self.call.may_have_prompt() {
                 received.read_prompt(self.call.content_length().unwrap_or(0)).await?;

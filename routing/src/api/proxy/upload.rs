@@ -22,15 +22,10 @@ pub(super) struct Received {
     /// The part of the body that has been read.
     pub(super) head: RequestBody,
     /// `None` if that is all.
-    rest: Option<Pieces>,
+    pub(super) rest: Option<Pieces>,
 }
 
 impl Received {
-    /// Starts with an empty `head`.
-    pub(super) fn new(head: RequestBody, rest: Option<Pieces>) -> Self {
-        Self { head, rest }
-    }
-
     pub(super) fn is_complete(&self) -> bool {
         self.rest.is_none()
     }

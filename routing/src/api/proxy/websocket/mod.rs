@@ -111,7 +111,7 @@ async fn connect(exchange: &mut Exchange) -> Result<Accepted, ProxyError> {
     // A handshake has a model and no prompt, so it is routed like a request for the model's description.
     let path = format!("/v1/models/{model}");
     set_upgrade(&mut call.headers);
-    let received = Received::new(exchange.worker.proxy.router.new_body(call.account()), None);
+    let received = Received { head: exchange.worker.proxy.router.new_body(call.account()), rest: None };
     while exchange.attempts < MAX_ATTEMPTS {
         exchange.recorder.enter(Phase::Route);
         let request = exchange.call.route_request(&received, &exchange.excluded, &exchange.recorder.notes);

@@ -69,7 +69,7 @@ impl Turn {
         let call = &exchange.call;
         let mut body = exchange.worker.proxy.router.new_body(call.account());
         body.push(message);
-        let received = Received::new(body, None);
+        let received = Received { head: body, rest: None };
         let engine = &socket.replica.engine;
         let subset = Subset::new([engine.address.to_string().as_str()], false);
         let mut excluded = EngineIds::new();

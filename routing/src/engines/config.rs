@@ -6,6 +6,7 @@ use crate::engines::networks::{Networks, items};
 use crate::engines::pods::{FoundPods, PodSource, is_name};
 use crate::engines::trace::TraceRecorder;
 use crate::pick::Role;
+use crate::pick::Tuning;
 use futures::future::join_all;
 use prefixd_net::BaseUrl;
 use std::collections::BTreeMap;
@@ -23,6 +24,8 @@ pub type ReadEngineKey = Arc<dyn Fn() -> Option<Arc<str>> + Send + Sync>;
 /// Settings of the engines.
 #[derive(Clone)]
 pub struct EngineConfig {
+    /// How the engines are chosen.
+    pub tuning: Tuning,
     /// Tenant to which `pools` and `key` belong.
     pub default_tenant: Arc<str>,
     /// The pools of `--engines` at the start of the node.
@@ -52,6 +55,7 @@ pub struct EngineConfig {
 impl Default for EngineConfig {
     fn default() -> Self {
         Self {
+            tuning: Tuning::default(),
             default_tenant: "default".into(),
             pools: DefinedPools::default(),
             pods: Arc::default(),

@@ -61,7 +61,7 @@ impl Tenant {
             name: name.into(),
             inventory,
             client_keys: ClientKeys::default(),
-            ledger: Mutex::new(Ledger::with_reservation_bytes(config.memory.reservation_bytes())),
+            ledger: Mutex::new(Ledger::new(config.tuning, config.memory.reservation_bytes())),
             responses: StoredResponses::new(config.memory.stored_response_bytes()),
             accuracy: Mutex::default(),
             client: HttpClient::default(),

@@ -108,6 +108,8 @@ pub(super) struct EngineWork {
     checked_us: u64,
     /// When the last prompt was added.
     pub(super) used_us: u64,
+    /// Position of its latest request among all requests of the ledger.
+    pub(super) latest_request: u64,
     report: Option<LoadReport>,
     /// Requests that waited at the time of the report, and that the ledger doesn't know.
     unknown_waiting: u32,

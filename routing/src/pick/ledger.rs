@@ -15,8 +15,10 @@ use crate::pick::input::{
     Role, Slots,
 };
 use crate::pick::order::MIN_SLICED_TOKENS;
+use crate::pick::policy::{Policy, Sessions};
 use crate::pick::reservations::{Reservation, Reservations};
 use crate::pick::token_time::TokenTime;
+use crate::pick::tuning::Tuning;
 use hashbrown::HashMap;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashSet};
@@ -167,6 +169,10 @@ struct PoolWork {
 /// Tracks the work in flight on a tenant's engines, by engine name.
 #[derive(Debug, Default)]
 pub struct Ledger {
+    tuning: Tuning,
+    sessions: Sessions,
+    /// Number of the requests that were recorded.
+    recorded: u64,
     engines: BTreeMap<Arc<str>, EngineWork>,
     requests: HashMap<RequestId, Entry>,
     /// By [`EngineWork::pool`].
@@ -180,8 +186,8 @@ pub struct Ledger {
 
 impl Ledger {
     /// Creates a ledger whose reservations take at most `max_bytes` of memory.
-    pub fn with_reservation_bytes(max_bytes: usize) -> Self {
-        let mut ledger = Self::default();
+    pub fn new(tuning: Tuning, max_bytes: usize) -> Self {
+        let mut ledger = Self { tuning, ..Self::default() };
         ledger.reservations.max_bytes = Some(max_bytes);
         ledger
     }
@@ -266,7 +272,8 @@ impl Ledger {
         }
         let prefill_cost = best_prefill.map(|at| costs.prefill(&terms[at]));
         let totals: Vec<f64> = terms.iter().map(|terms| costs.total(terms, prefill_cost)).collect();
-        let engine = cheapest(request, candidates, Role::Prefill, |at| totals[at])?;
+        let engine =
+            cheapest(request, candidates, Role::Prefill, |at| self.score(request, &candidates[at], totals[at]))?;
         self.estimates = estimates(candidates, &terms, &totals, engine);
         self.add_unseen_prefill_to_estimate(&candidates[engine]);
         let prefill = best_prefill.filter(|_| terms[engine].wants_separate_prefill());
@@ -278,6 +285,17 @@ impl Ledger {
             self.insert(now_us, 0, choice.assignment(request, candidates)?, State::Proposed);
         }
         Some(choice)
+    }
+
+    /// The value that the policy minimizes. `cost` is the result of the cost function.
+    fn score(&self, request: &Request, candidate: &Candidate, cost: f64) -> f64 {
+        let engine = || self.engines.get(&candidate.engine);
+        match self.tuning.policy {
+            Policy::LowestCost => cost,
+            Policy::RoundRobin => engine().map_or(0.0, |engine| engine.latest_request as f64),
+            Policy::Sticky if self.sessions.is_home(request, candidate) => f64::NEG_INFINITY,
+            Policy::Sticky | Policy::LeastRequests => engine().map_or(0.0, |engine| engine.slots.observed.into()),
+        }
     }
 
     /// The costs behind the latest choice, beginning with the chosen candidate.
@@ -567,6 +585,11 @@ impl Ledger {
             expires_us: now_us + if state == State::Proposed { CONFIRM_US } else { KNOWN_US },
         };
         if age_us == 0 {
+            self.recorded += 1;
+            self.engine(&entry.holder).latest_request = self.recorded;
+            if self.tuning.policy == Policy::Sticky {
+                self.sessions.record(&assignment.request, &entry.holder);
+            }
             self.queue.remove(&assignment.request.claim);
             self.reservations.occupy(now_us, &entry.holder, assignment.capacity_tokens, id, &assignment.request.claim);
             self.engine(&entry.holder).tokens_since_report += f64::from(entry.tokens);

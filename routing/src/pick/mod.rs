@@ -16,9 +16,11 @@ mod engine;
 mod input;
 mod ledger;
 pub(crate) mod order;
+mod policy;
 mod reservations;
 mod slots;
 mod token_time;
+mod tuning;
 
 pub use admission::{Wait, capacity_tokens};
 pub use cost::HOST_LOAD_SHARE;
@@ -28,7 +30,9 @@ pub use input::{
     RequestId, Role, Slots,
 };
 pub use ledger::{Choice, Estimate, Ledger, Occupancy, OpenRequest, Work};
+pub use policy::Policy;
 pub use reservations::Reservation;
+pub use tuning::Tuning;
 
 #[cfg(test)]
 mod simulation;

@@ -20,7 +20,7 @@ const LOADING_POSITIONS: f64 = 2.5;
 #[derive(Debug, Default)]
 pub(super) struct SlotUse {
     /// Requests whose end a node will see, and their maximum since the last report.
-    observed: u32,
+    pub(super) observed: u32,
     most_observed: u32,
     /// Further requests in the last report.
     unobserved: u32,

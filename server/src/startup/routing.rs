@@ -112,6 +112,7 @@ pub(crate) fn router(
     let settings = &config.settings;
     let router = RouterConfig {
         engines: EngineConfig {
+            tuning: Default::default(),
             default_tenant: settings.default_tenant.as_str().into(),
             pools: settings.engines.clone(),
             pods: Arc::clone(&kubernetes.pods),

@@ -15,6 +15,7 @@ use prefixd_routing::admin::EngineAdmin;
 use prefixd_routing::api::proxy::{InferencePaths, Proxy, ProxyConfig};
 use prefixd_routing::engines::config::{DefinedPools, EngineConfig};
 use prefixd_routing::journal::JournalConfig;
+use prefixd_routing::pick::Tuning;
 use prefixd_routing::router::{AdmissionConfig, Router, RouterConfig};
 use prefixd_routing::tokenize::TokenLimits;
 use prefixd_routing::tokenize::local::LocalModels;
@@ -38,6 +39,7 @@ const MAX_CONNECTIONS: usize = 8_192;
 #[derive(Default)]
 pub struct Cluster {
     index: Arc<SharedIndex>,
+    tuning: Tuning,
 }
 
 /// A node with a proxy.
@@ -55,6 +57,11 @@ pub struct Node {
 }
 
 impl Cluster {
+    /// Creates a cluster whose nodes choose engines in another way than by default.
+    pub fn with_tuning(tuning: Tuning) -> Self {
+        Self { tuning, ..Self::default() }
+    }
+
     /// Starts an engine that restarts after each crash, and whose events reach the index. Its ports must not be 0.
     pub fn start_engine(&self, config: Config, behavior: Behavior) -> Arc<Control> {
         let control = Arc::<Control>::default();
@@ -86,6 +93,7 @@ impl Cluster {
                 default_tenant: index::TENANT.into(),
                 pools: pools.clone(),
                 has_proxy: true,
+                tuning: self.tuning,
                 ..EngineConfig::default()
             },
             tokens: TOKEN_LIMITS,

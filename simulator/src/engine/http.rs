@@ -4,7 +4,7 @@ use super::answer::{Answer, Api, INTERNAL_ERROR};
 use super::behavior::Fault;
 use super::generation::{Generation, Task};
 use super::transfer::{self, Transfer};
-use super::{Engine, MAX_ANSWER_TOKENS, text};
+use super::{DECODE_TIME_HEADER, Engine, MAX_ANSWER_TOKENS, text};
 use crate::model::Sequence;
 use axum::Json;
 use axum::body::Body;
@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
+use tokio::time::Instant;
 
 /// Tokens of an answer unless the request says otherwise.
 const ANSWER_TOKENS: usize = 16;
@@ -177,17 +178,18 @@ async fn generate(engine: Arc<Engine>, api: Api, headers: HeaderMap, request: Va
         return (status, Json(api.error(status, INTERNAL_ERROR))).into_response();
     };
     answer.cached_tokens = cached_tokens;
+    let first_token_at = Instant::now();
     while generation.next_words().await.is_some() {}
     let mut body = answer.body(&generation.finish());
     if keeps_blocks {
         body["kv_transfer_params"] = transfer::offer_blocks(&engine, prompt_tokens, cached_tokens);
     }
-    Json(body).into_response()
+    ([(DECODE_TIME_HEADER, first_token_at.elapsed().as_micros().to_string())], Json(body)).into_response()
 }
 
 /// Returns the length of the answer that a request asks for.
 fn answer_tokens(request: &Value) -> usize {
-    for name in ["max_tokens", "max_completion_tokens", "max_output_tokens"] {
+    for name in ["max_tokens", "max_completion_tokens", "max_output_tokens", "min_tokens"] {
         if let Some(limit) = request[name].as_u64() {
             return limit.clamp(1, MAX_ANSWER_TOKENS as u64) as usize;
         }

@@ -14,6 +14,7 @@ mod text;
 mod transfer;
 
 pub use behavior::{Behavior, Connector, Control, Counters, Fault};
+pub use text::random_text;
 
 use crate::model::{Profile, Scheduler};
 use events::EventPublisher;
@@ -31,6 +32,8 @@ use tokio::sync::{Mutex, Notify, mpsc};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+/// Header of a response that isn't streamed, with the microseconds from its first token to its last.
+pub const DECODE_TIME_HEADER: &str = "x-simulated-decode-us";
 /// Tokens of the longest answer.
 const MAX_ANSWER_TOKENS: usize = 32_768;
 

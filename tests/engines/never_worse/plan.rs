@@ -2,10 +2,10 @@
 //!
 //! To add a behavior, add an entry to [`BEHAVIORS`].
 
-use super::requests::{Clients, Request, text};
+use super::requests::{Clients, Request};
 use super::setup::{DRAIN_REQUEST, ENGINES, SOURCE, Setup};
 use axum::http::StatusCode;
-use prefixd_simulator::engine::{Behavior, Fault};
+use prefixd_simulator::engine::{Behavior, Fault, random_text};
 use prefixd_simulator::model::Profile;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
@@ -210,7 +210,7 @@ fn short_context(plan: &mut Plan, engine: usize) {
 fn long_prefill(plan: &mut Plan, _engine: usize) {
     // A new node needs a moment to subscribe to the events, and only then can it miss those of the prompt.
     let number = EARLY_REQUESTS / 2 + plan.early_request() / 2;
-    plan.requests[number].turns = vec![text(&mut plan.rng, 12 * PREFILL_RATE as usize)];
+    plan.requests[number].turns = vec![random_text(&mut plan.rng, 12 * PREFILL_RATE as usize)];
     plan.impaired_engines += 1;
 }
 
@@ -218,7 +218,7 @@ fn long_prefill(plan: &mut Plan, _engine: usize) {
 fn sliced_documents(plan: &mut Plan, _engine: usize) {
     plan.is_shortest_first = true;
     for number in (EARLY_REQUESTS - 1..REQUESTS).step_by(EARLY_REQUESTS + 1) {
-        plan.requests[number].turns = vec![text(&mut plan.rng, 11_000)];
+        plan.requests[number].turns = vec![random_text(&mut plan.rng, 11_000)];
     }
     plan.impaired_engines += 1;
 }
@@ -284,7 +284,7 @@ fn fatal_request(plan: &mut Plan, _engine: usize) {
     }
     // It comes after the early requests, so that no other behavior changes it.
     let number = EARLY_REQUESTS + ENGINES * FEW_SLOTS + plan.early_request();
-    plan.requests[number].turns = vec![format!("{} {FATAL_WORD}", text(&mut plan.rng, 50))];
+    plan.requests[number].turns = vec![format!("{} {FATAL_WORD}", random_text(&mut plan.rng, 50))];
     plan.requests[number].attempts = 3;
     plan.impaired_engines += 2;
 }

@@ -4,6 +4,7 @@ use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
 use prefixd_net::BaseUrl;
 use prefixd_net::http_stream::StreamingClient;
+use prefixd_simulator::engine::random_text;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
@@ -81,7 +82,7 @@ impl Clients {
     /// Creates the same number of clients for each API.
     pub fn new(seed: u64, document_words: usize) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        let system = text(&mut rng, SYSTEM_WORDS);
+        let system = random_text(&mut rng, SYSTEM_WORDS);
         let mut conversations = Vec::new();
         for api in Api::ALL.into_iter().cycle().take(CONVERSATIONS) {
             conversations.push(Request {
@@ -105,23 +106,10 @@ impl Clients {
             request.turns.clear();
         }
         let extra_words = if request.turns.is_empty() { self.document_words } else { 0 };
-        request.turns.push(text(&mut self.rng, TURN_WORDS + extra_words));
+        request.turns.push(random_text(&mut self.rng, TURN_WORDS + extra_words));
         request.is_stream = self.rng.random();
         request.clone()
     }
-}
-
-/// Returns random words. Each is one token, and has the four bytes that are usual for a token.
-pub fn text(rng: &mut StdRng, words: usize) -> String {
-    let mut text = String::new();
-    for _ in 0..words {
-        let [letters @ .., _] = rng.random::<u32>().to_le_bytes();
-        for letter in letters {
-            text.push(char::from(b'a' + letter % 26));
-        }
-        text.push(' ');
-    }
-    text
 }
 
 impl Request {

@@ -3,13 +3,13 @@
 use super::fleet::{self, Engine};
 use super::outcome::Call;
 use super::plan::EnginePlan;
-use super::requests::{Clients, text};
+use super::requests::Clients;
 use prefixd_net::simulation;
 use prefixd_routing::admin::Caller;
 use prefixd_routing::journal::RequestRecord;
 use prefixd_routing::router::AdmissionConfig;
 use prefixd_simulator::cluster::{Cluster, Node};
-use prefixd_simulator::engine::{Behavior, Connector, Fault};
+use prefixd_simulator::engine::{Behavior, Connector, Fault, random_text};
 use prefixd_simulator::model::Profile;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -64,7 +64,7 @@ impl Site {
     /// Sends a new prompt whose prefill takes this many seconds.
     fn send(&self, id: u64, seconds: u32) -> Call {
         let mut request = Clients::new(id, 0).next_request();
-        request.turns = vec![text(&mut StdRng::seed_from_u64(id), (seconds * PREFILL_RATE) as usize)];
+        request.turns = vec![random_text(&mut StdRng::seed_from_u64(id), (seconds * PREFILL_RATE) as usize)];
         request.is_stream = true;
         let proxy = self.node.addr.into();
         tokio::spawn(async move { request.send(&proxy, &id.to_string()).await })

@@ -1,0 +1,93 @@
+//! Searches for fleets and traffic on which prefixd loses to a simple policy. See docs/SIMULATION.md.
+
+#![expect(clippy::unwrap_used, reason = "a test that cannot go on says so by panicking")]
+
+mod play;
+mod scenario;
+
+use play::{Outcome, play};
+use prefixd_routing::pick::{Policy, Tuning};
+use scenario::{Application, ENGINE, Scenario};
+use std::fmt;
+use std::ops::Range;
+
+const RIVALS: [Policy; 3] = [Policy::RoundRobin, Policy::LeastRequests, Policy::Sticky];
+/// A draw is lost if the share within targets is this much lower than the best rival's, or the end-to-end time is this
+/// much longer.
+const SHARE_MARGIN: f64 = 0.05;
+const TIME_MARGIN: f64 = 0.1;
+/// Number of the worst draws that are printed.
+const PRINTED: usize = 5;
+
+/// The outcomes of one scenario.
+struct Comparison {
+    scenario: Scenario,
+    own: Outcome,
+    rival: Policy,
+    best: Outcome,
+}
+
+impl Comparison {
+    /// Plays all policies. The best rival has the lowest end-to-end time per share within targets.
+    fn play(scenario: Scenario) -> Self {
+        let rating = |outcome: &Outcome| outcome.end_to_end_s / outcome.within_targets.max(0.01);
+        let outcomes = RIVALS.map(|policy| (policy, play(&scenario, Tuning { policy })));
+        let (rival, best) = outcomes.into_iter().min_by(|a, b| rating(&a.1).total_cmp(&rating(&b.1))).unwrap();
+        Self { own: play(&scenario, Tuning::default()), scenario, rival, best }
+    }
+
+    fn time_ratio(&self) -> f64 {
+        self.own.end_to_end_s / self.best.end_to_end_s
+    }
+
+    /// The larger of the two deficits, as a multiple of its margin.
+    fn deficit(&self) -> f64 {
+        let share = (self.best.within_targets - self.own.within_targets) / SHARE_MARGIN;
+        share.max((self.time_ratio() - 1.0) / TIME_MARGIN)
+    }
+
+    fn is_lost(&self) -> bool {
+        self.deficit() > 1.0
+    }
+}
+
+impl fmt::Display for Comparison {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { scenario, own, rival, best } = self;
+        write!(formatter, "seed {}: {scenario}\n    prefixd: {own}\n    {rival:?}: {best}", scenario.seed)
+    }
+}
+
+/// The seeds in PREFIXD_LOSS_SEEDS, which has the form `FIRST..END`.
+fn seeds(default: Range<u64>) -> Range<u64> {
+    let Ok(text) = std::env::var("PREFIXD_LOSS_SEEDS") else { return default };
+    let (first, end) = text.split_once("..").unwrap();
+    first.parse().unwrap()..end.parse().unwrap()
+}
+
+#[test]
+#[ignore = "takes minutes without optimization"]
+fn random_traffic() {
+    let mut all: Vec<Comparison> = seeds(0..10).map(Scenario::draw).map(Comparison::play).collect();
+    all.sort_by(|a, b| b.deficit().total_cmp(&a.deficit()));
+    for comparison in all.iter().take(PRINTED) {
+        println!("{comparison}");
+    }
+}
+
+#[test]
+#[ignore = "takes a minute without optimization"]
+fn one_system_prompt() {
+    let application =
+        Application { systems: 1, system: 6_000, first: 150, answer: 800, turns: 1, ..Application::default() };
+    let comparison = Comparison::play(Scenario {
+        seed: 1,
+        engines: vec![ENGINE; 4],
+        nodes: 1,
+        has_events: true,
+        is_streamed: true,
+        applications: vec![application],
+        conversations_per_s: 1.5,
+    });
+    assert!(comparison.is_lost(), "the cost function ignores answers: {comparison}");
+}

@@ -1,0 +1,217 @@
+//! Plays a scenario through the real proxies in virtual time, and measures what the clients see.
+
+use super::scenario::{Application, DURATION_S, Scenario, TOKEN_TARGET_S};
+use axum::body::Body;
+use axum::http::Request;
+use axum::http::header::CONTENT_TYPE;
+use futures::StreamExt;
+use prefixd_net::http_stream::StreamingClient;
+use prefixd_net::simulation;
+use prefixd_routing::pick::Tuning;
+use prefixd_routing::router::AdmissionConfig;
+use prefixd_simulator::cluster::Cluster;
+use prefixd_simulator::engine::{Behavior, Config, DECODE_TIME_HEADER, random_text};
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+use serde_json::{Value, json};
+use std::fmt;
+use std::net::SocketAddr;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, sleep_until};
+
+const MODEL: &str = "m";
+/// The first token may take this many seconds, plus twice the prefill of the whole prompt.
+const FIRST_TOKEN_TARGET_S: f64 = 2.0;
+/// Requests in this share of the time aren't measured.
+const WARM_UP: f64 = 0.2;
+/// Time for the nodes to probe the engines.
+const START_TIME: Duration = Duration::from_secs(3);
+/// Tokens of an event. Single tokens would take most of the simulation's time.
+const STREAM_INTERVAL: u64 = 128;
+/// Standard deviation of the logarithm of a length, and the largest multiple of the mean.
+const LENGTH_SPREAD: f64 = 0.7;
+const MAX_LENGTH_FACTOR: f64 = 4.0;
+
+/// Means over the measured requests. Times are in seconds.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Outcome {
+    pub within_targets: f64,
+    pub first_token_s: f64,
+    pub between_tokens_s: f64,
+    pub end_to_end_s: f64,
+    pub cached_share: f64,
+    pub requests_per_s: f64,
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            formatter,
+            "{:.0}% within targets, first token {:.2} s, between tokens {:.0} ms, end to end {:.1} s, {:.0}% cached, \
+             {:.2} requests/s",
+            100.0 * self.within_targets,
+            self.first_token_s,
+            1e3 * self.between_tokens_s,
+            self.end_to_end_s,
+            100.0 * self.cached_share,
+            self.requests_per_s,
+        )
+    }
+}
+
+/// What a client saw of one request.
+struct Reply {
+    first_token_s: f64,
+    end_to_end_s: f64,
+    text: String,
+    usage: Value,
+}
+
+/// Plays a scenario. Each conversation has its own random numbers, so all policies get the same traffic.
+pub fn play(scenario: &Scenario, tuning: Tuning) -> Outcome {
+    simulation::run(scenario.seed, Duration::from_millis(1), async {
+        let proxies = start(scenario, tuning).await;
+        let began = Instant::now();
+        let mut rng = StdRng::seed_from_u64(!scenario.seed);
+        let mut conversations = Vec::new();
+        for _ in 0..(scenario.conversations_per_s * DURATION_S) as usize {
+            let application = *scenario.applications.choose(&mut rng).unwrap();
+            conversations.push(tokio::spawn(converse(
+                application,
+                proxies.clone(),
+                scenario.is_streamed,
+                began,
+                rng.random(),
+            )));
+        }
+        let mut replies = Vec::new();
+        for conversation in conversations {
+            replies.extend(conversation.await.unwrap());
+        }
+        summarize(scenario, &replies)
+    })
+}
+
+/// Starts the engines and the nodes, and returns the addresses of the proxies.
+async fn start(scenario: &Scenario, tuning: Tuning) -> Vec<SocketAddr> {
+    let cluster = Cluster::with_tuning(tuning);
+    let adapters = scenario.applications.iter().filter(|one| one.has_adapters).map(|one| one.systems).max();
+    let behavior = Behavior {
+        has_events: scenario.has_events,
+        stream_interval: STREAM_INTERVAL,
+        adapters: (1..=adapters.unwrap_or(0)).map(adapter_name).collect(),
+        ..Behavior::default()
+    };
+    let mut engines = Vec::new();
+    for (profile, host) in scenario.engines.iter().zip(0..) {
+        let addr = SocketAddr::from(([10, 0, 0, host], 8000));
+        cluster.start_engine(Config { addr, model: MODEL.to_owned(), profile: *profile }, behavior.clone());
+        engines.push(addr.to_string());
+    }
+    let pools = engines.join(",").parse().unwrap();
+    let nodes = cluster.start_nodes(scenario.nodes, &pools, &AdmissionConfig::default()).await;
+    sleep(START_TIME).await;
+    nodes.iter().map(|node| node.addr).collect()
+}
+
+fn adapter_name(number: usize) -> String {
+    format!("a{number}")
+}
+
+/// Sends the turns of a conversation until the traffic ends, and returns the replies that are measured.
+async fn converse(
+    application: Application,
+    proxies: Vec<SocketAddr>,
+    is_streamed: bool,
+    began: Instant,
+    seed: u64,
+) -> Vec<Reply> {
+    let rng = &mut StdRng::seed_from_u64(seed);
+    sleep_until(began + Duration::from_secs_f64(rng.random_range(0.0..DURATION_S))).await;
+    let systems: Vec<usize> = (1..=application.systems).collect();
+    let system = *systems.choose_weighted(rng, |rank| 1.0 / *rank as f64).unwrap();
+    let model = if application.has_adapters { adapter_name(system) } else { MODEL.to_owned() };
+    let mut messages = Vec::new();
+    if application.system > 0 {
+        let mut rng = StdRng::seed_from_u64(u64::from(application.first) << 32 | system as u64);
+        messages.push(json!({"role": "system", "content": random_text(&mut rng, application.system as usize)}));
+    }
+    let mut replies = Vec::new();
+    for turn in 0..application.turns {
+        let progress = began.elapsed().as_secs_f64() / DURATION_S;
+        if progress > 1.0 {
+            break;
+        }
+        let words = length(rng, if turn == 0 { application.first } else { application.later });
+        messages.push(json!({"role": "user", "content": random_text(rng, words as usize)}));
+        // The router doesn't read `min_tokens`, so it can't know the length of the answer.
+        let answer_tokens = length(rng, application.answer);
+        let body = json!({"model": model, "messages": messages, "stream": is_streamed, "min_tokens": answer_tokens});
+        let reply = send(*proxies.choose(rng).unwrap(), &body).await;
+        let answer = if application.keeps_answers { &reply.text } else { "Done." };
+        messages.push(json!({"role": "assistant", "content": answer}));
+        if progress >= WARM_UP {
+            replies.push(reply);
+        }
+        sleep(Duration::from_secs_f64(application.pause_s * exponential(rng))).await;
+    }
+    replies
+}
+
+/// Sends a chat request, and panics unless it is answered.
+async fn send(proxy: SocketAddr, body: &Value) -> Reply {
+    let sent_at = Instant::now();
+    let request = Request::post("/v1/chat/completions").header(CONTENT_TYPE, "application/json");
+    let request = request.body(Body::from(body.to_string())).unwrap();
+    let (head, body) = StreamingClient::default().send(&proxy.into(), request).await.unwrap().into_parts();
+    let mut pieces = body.into_data_stream();
+    let mut received = pieces.next().await.unwrap().unwrap().to_vec();
+    let decode_us = head.headers.get(DECODE_TIME_HEADER).map_or(0.0, |value| value.to_str().unwrap().parse().unwrap());
+    let first_token_s = sent_at.elapsed().as_secs_f64() - decode_us / 1e6;
+    while let Some(piece) = pieces.next().await {
+        received.extend_from_slice(&piece.unwrap());
+    }
+    let received = String::from_utf8(received).unwrap();
+    let mut text = String::new();
+    let mut usage = Value::Null;
+    for line in received.lines() {
+        let Ok(mut event) = serde_json::from_str::<Value>(line.trim_start_matches("data: ")) else { continue };
+        text.extend(["delta", "message"].iter().filter_map(|field| event["choices"][0][field]["content"].as_str()));
+        usage = event["usage"].take();
+    }
+    assert!(usage.is_object(), "{}: {received}", head.status);
+    Reply { first_token_s, end_to_end_s: sent_at.elapsed().as_secs_f64(), text, usage }
+}
+
+fn summarize(scenario: &Scenario, replies: &[Reply]) -> Outcome {
+    let token_s = scenario.engines.iter().map(|engine| engine.token).fold(f64::INFINITY, f64::min) / 1e6;
+    let count = replies.len() as f64;
+    let mut outcome = Outcome { requests_per_s: count / (DURATION_S * (1.0 - WARM_UP)), ..Outcome::default() };
+    for Reply { first_token_s, end_to_end_s, usage, .. } in replies {
+        let prompt_tokens = usage["prompt_tokens"].as_f64().unwrap();
+        let between_tokens_s = (end_to_end_s - first_token_s) / (usage["completion_tokens"].as_f64().unwrap() - 1.0);
+        if *first_token_s <= FIRST_TOKEN_TARGET_S + 2.0 * token_s * prompt_tokens && between_tokens_s <= TOKEN_TARGET_S
+        {
+            outcome.within_targets += 1.0 / count;
+        }
+        outcome.first_token_s += first_token_s / count;
+        outcome.between_tokens_s += between_tokens_s / count;
+        outcome.end_to_end_s += end_to_end_s / count;
+        outcome.cached_share +=
+            usage["prompt_tokens_details"]["cached_tokens"].as_f64().unwrap() / prompt_tokens / count;
+    }
+    outcome
+}
+
+/// Draws from a log-normal distribution, by the Box-Muller transform.
+fn length(rng: &mut StdRng, mean: u32) -> u32 {
+    let normal = (2.0 * exponential(rng)).sqrt() * rng.random_range(0.0..std::f64::consts::TAU).cos();
+    let factor = (LENGTH_SPREAD * normal - LENGTH_SPREAD.powi(2) / 2.0).exp();
+    ((f64::from(mean) * factor.min(MAX_LENGTH_FACTOR)) as u32).max(8)
+}
+
+/// Draws from the exponential distribution with the mean 1.
+fn exponential(rng: &mut StdRng) -> f64 {
+    -(1.0 - rng.random::<f64>()).ln()
+}

@@ -34,6 +34,17 @@ pub trait Dialect: Sync {
         "/health"
     }
 
+    /// The page for [`Dialect::is_paused`], given whether the health page has succeeded; `None` if that rules out
+    /// a pause.
+    fn pause_page(&self, _is_ready: bool) -> Option<&'static str> {
+        None
+    }
+
+    /// True if the response shows that the engine was paused on purpose, and keeps its requests.
+    fn is_paused(&self, _status: u16, _body: &[u8]) -> bool {
+        false
+    }
+
     /// False if an idle connection can delay other requests, so that each connection must close after its response.
     fn allows_keep_alive(&self) -> bool {
         true

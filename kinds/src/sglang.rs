@@ -99,6 +99,15 @@ impl Dialect for Sglang {
         "/ready"
     }
 
+    /// `/ping` fails whenever `/ready` does, except during a pause. `/health` would mark a paused engine as unhealthy.
+    fn pause_page(&self, is_ready: bool) -> Option<&'static str> {
+        (!is_ready).then_some("/ping")
+    }
+
+    fn is_paused(&self, status: u16, _body: &[u8]) -> bool {
+        status < 500
+    }
+
     fn load_pages(&self) -> &'static [&'static str] {
         &[METRICS, LOADS]
     }

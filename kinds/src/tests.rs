@@ -70,3 +70,19 @@ fn a_list_of_models_may_be_null_but_not_absent() {
     assert!(parse_models(br#"{"data": null}"#).unwrap().is_empty());
     assert!(parse_models(b"{}").is_none());
 }
+
+#[test]
+fn a_pause_is_distinguished_from_a_failure() {
+    for (kind, is_ready, status, body, expected) in [
+        (Kind::Vllm, true, 200, r#"{"is_paused": true}"#, true),
+        (Kind::Vllm, true, 200, r#"{"is_paused": false}"#, false),
+        (Kind::Vllm, false, 200, r#"{"is_paused": true}"#, false),
+        (Kind::Vllm, true, 404, "", false),
+        (Kind::Sglang, false, 200, "", true),
+        (Kind::Sglang, false, 503, "", false),
+        (Kind::Sglang, true, 200, "", false),
+    ] {
+        let is_paused = kind.pause_page(is_ready).is_some() && kind.is_paused(status, body.as_bytes());
+        assert_eq!(is_paused, expected, "{kind:?}, {is_ready}, {status}, {body}");
+    }
+}

@@ -31,6 +31,12 @@ struct Version {
     version: String,
 }
 
+/// vLLM's `/is_paused`.
+#[derive(Deserialize)]
+struct Pause {
+    is_paused: bool,
+}
+
 /// One rank in vLLM's `/kv_event_sources`.
 #[derive(Deserialize)]
 struct EventSource {
@@ -55,6 +61,15 @@ impl Dialect for Vllm {
 
     fn has_signature(&self, pages: &Pages) -> bool {
         self.load(pages).is_some() || pages.json::<SmallMap<EventSource, MAX_RANKS>>(EVENT_SOURCES).is_some()
+    }
+
+    /// Like `/pause`, the page exists only with `VLLM_SERVER_DEV_MODE=1`.
+    fn pause_page(&self, is_ready: bool) -> Option<&'static str> {
+        is_ready.then_some("/is_paused")
+    }
+
+    fn is_paused(&self, _status: u16, body: &[u8]) -> bool {
+        serde_json::from_slice(body).is_ok_and(|page: Pause| page.is_paused)
     }
 
     fn load_pages(&self) -> &'static [&'static str] {

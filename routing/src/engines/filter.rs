@@ -273,7 +273,7 @@ impl Filters {
     fn confidence(self, replica: &Replica, view: &EngineView) -> Confidence {
         let is_vouched_for = self.are_ready || replica.reports == Reports::Current;
         match view.condition {
-            Condition::Hanging | Condition::Unhealthy | Condition::Asleep => Confidence::Broken,
+            Condition::Hanging | Condition::Unhealthy | Condition::Asleep | Condition::Paused => Confidence::Broken,
             Condition::Unreachable => Confidence::Unreachable,
             Condition::NoProgress => Confidence::NoProgress,
             Condition::Ejected => Confidence::Ejected,

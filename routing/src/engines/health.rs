@@ -70,6 +70,8 @@ pub enum Condition {
     Unhealthy,
     /// The engine is asleep: it accepts requests, but doesn't process them.
     Asleep,
+    /// The engine was paused, usually for new weights. Its requests continue afterwards.
+    Paused,
     /// The engine passes probes, but makes no progress on its requests.
     NoProgress,
     /// It passes probes, but failed a canary.
@@ -78,8 +80,8 @@ pub enum Condition {
 
 impl Condition {
     /// The faults that nodes share with each other.
-    pub(crate) const SHARED: [Self; 5] =
-        [Self::Unreachable, Self::Hanging, Self::Unhealthy, Self::Asleep, Self::Ejected];
+    pub(crate) const SHARED: [Self; 6] =
+        [Self::Unreachable, Self::Hanging, Self::Unhealthy, Self::Asleep, Self::Paused, Self::Ejected];
 
     /// Name in metrics and logs.
     pub fn as_str(self) -> &'static str {
@@ -94,6 +96,7 @@ impl Condition {
             Self::Hanging => Some("doesn't answer health checks"),
             Self::Unhealthy => Some("fails its health check"),
             Self::Asleep => Some("is asleep"),
+            Self::Paused => Some("is paused"),
             Self::NoProgress => Some("makes no progress on its requests"),
             Self::Ejected => Some("fails requests"),
         }
@@ -199,8 +202,8 @@ impl Health {
         if matches!(found, Condition::Unreachable | Condition::Unhealthy) || self.probed == Condition::Hanging {
             self.record_down(now);
         }
-        if found == Condition::Unreachable {
-            // The work has ended with the process.
+        if matches!(found, Condition::Unreachable | Condition::Paused) {
+            // The work has ended with the process, or isn't expected to advance.
             self.is_stalled = false;
             self.silent_since = (self.open_requests > 0).then_some(now);
         }

@@ -117,7 +117,8 @@ impl<'a> Probe<'a> {
         status.is_ok_and(|status| status == StatusCode::OK)
     }
 
-    async fn get(self, path: &str, keep_alive: bool) -> Result<(StatusCode, bytes::Bytes), HttpError> {
+    /// Reads a small page.
+    pub(super) async fn get(self, path: &str, keep_alive: bool) -> Result<(StatusCode, bytes::Bytes), HttpError> {
         let request = self.client.get(self.url, path).authorization(self.authorization).keep_alive(keep_alive);
         request.max_bytes(MAX_MODELS_BYTES).send(TIMEOUT).await.map(|response| (response.status, response.body))
     }

@@ -8,7 +8,7 @@ use crate::api::proxy::response_start::{Preamble, ResponseStart};
 use crate::api::proxy::step::{HEALTH_INTERVAL, Step, StepError};
 use crate::api::proxy::upload::Upload;
 use crate::engines::engine::EngineView;
-use crate::engines::health::Silence;
+use crate::engines::health::{Condition, Silence};
 use crate::response::Signal;
 use crate::router::resolve::has_several_models;
 use crate::router::route::Route;
@@ -16,7 +16,11 @@ use crate::router::ticket::{NO_RESPONSE, Ticket};
 use axum::body::Body;
 use axum::response::Response;
 use prefixd_kinds::transfer::Transfer;
+use std::time::Duration;
 use tokio::time::Instant;
+
+/// Time for which a request without a response stays on a paused engine while another engine works.
+const MAX_PAUSE_WAIT: Duration = Duration::from_secs(45);
 
 /// Why another engine may succeed.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -142,7 +146,13 @@ impl Exchange {
     /// Waits until the step that answers the client is to be cancelled.
     async fn watch_last_step(&self, route: &Route, upload: &Upload, queue_number: Option<u64>) -> StepError {
         let sent_at = Instant::now();
+        let mut movable_since = None;
         let rule = |view: EngineView| {
+            if view.condition != Condition::Paused || !self.can_withdraw(route, upload) {
+                movable_since = None;
+            } else if movable_since.get_or_insert_with(Instant::now).elapsed() >= MAX_PAUSE_WAIT {
+                return Some(StepError::Withdrawn);
+            }
             if view.silence >= Silence::Long && self.reserve_retry_of_silent(route, upload) {
                 return Some(StepError::Silent);
             }

@@ -71,6 +71,11 @@ impl Exchange {
             && self.check_retry(route, upload, Failure::Withdrawn).is_ok()
     }
 
+    /// True if the request can be sent again, and another engine works.
+    pub(super) fn can_withdraw(&self, route: &Route, upload: &Upload) -> bool {
+        !self.substitutes(route).is_empty() && self.check_retry(route, upload, Failure::Withdrawn).is_ok()
+    }
+
     /// True if the engine of a held prompt has failed or left the pool since the choice, and another engine works.
     pub(super) fn should_move_held_prompt(&self, route: &Route) -> bool {
         let router = &self.worker.proxy.router;

@@ -262,7 +262,10 @@ async fn withhold_if_quoting(response: Response, field_prefix: &str) -> Response
 }
 
 fn is_stuck(engine: EngineView) -> bool {
-    matches!(engine.condition, Condition::Hanging | Condition::Unhealthy | Condition::Asleep | Condition::NoProgress)
+    matches!(
+        engine.condition,
+        Condition::Hanging | Condition::Unhealthy | Condition::Asleep | Condition::Paused | Condition::NoProgress
+    )
 }
 
 /// The watchdog's rule for a prefill: returns an error if the engine has stopped computing.

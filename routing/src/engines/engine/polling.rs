@@ -3,7 +3,8 @@
 use crate::accuracy::Comparison;
 use crate::engines::engine::features::Features;
 use crate::engines::engine::{Engine, MODELS_INTERVAL, RankNumbers};
-use crate::engines::health::Condition;
+use crate::engines::health::{Activity, Condition};
+use crate::engines::load::Change;
 use crate::engines::probe::{Probe, TIMEOUT};
 use crate::engines::service::Service;
 use prefixd_kinds::Kind;
@@ -62,19 +63,14 @@ impl Engine {
         if found == Condition::Healthy && are_models_due {
             self.read_models(client, None).await;
         }
-        let mut reported = Comparison::default();
+        let change = metrics.map(|metrics| self.record_metrics(metrics, now_us)).unwrap_or_default();
+        if found == Condition::Healthy && self.state.lock().load.is_asleep {
+            found = Condition::Asleep;
+        }
+        if self.is_paused(probe, found, change.activity).await {
+            found = Condition::Paused;
+        }
         self.update(|state| {
-            let now = Instant::now();
-            if let Some(metrics) = metrics {
-                let has_peer_tier = metrics.ranks.values().any(|rank| rank.pulls.has_peer_tier);
-                self.has_peer_tier.store(has_peer_tier, Ordering::Relaxed);
-                let change = state.load.record(metrics, now_us);
-                if let Some(activity) = change.activity {
-                    state.health.record_activity(activity, now);
-                }
-                state.comparison += change.cache;
-                reported = change.cache;
-            }
             if found == Condition::Unreachable {
                 // The next process at this address may have another model, and another server.
                 state.former_models = state.models.take().map(|(models, _)| models).or(state.former_models.take());
@@ -84,14 +80,47 @@ impl Engine {
                 state.paths.clear();
                 state.features = Features::default();
             }
-            if found == Condition::Healthy && state.load.is_asleep {
-                found = Condition::Asleep;
-            }
-            state.health.record_probe(found, now);
+            state.health.record_probe(found, Instant::now());
             state.is_probing = false;
             state.probed_at = Some(started);
         });
-        reported
+        change.cache
+    }
+
+    /// Stores metrics that were requested at the cluster time `read_us`.
+    fn record_metrics(&self, metrics: Metrics, read_us: u64) -> Change {
+        let has_peer_tier = metrics.ranks.values().any(|rank| rank.pulls.has_peer_tier);
+        self.has_peer_tier.store(has_peer_tier, Ordering::Relaxed);
+        let mut change = Change::default();
+        self.update(|state| {
+            let now = Instant::now();
+            change = state.load.record(metrics, read_us);
+            if let Some(activity) = change.activity {
+                state.health.record_activity(activity, now);
+            }
+            state.comparison += change.cache;
+        });
+        change
+    }
+
+    /// Asks the engine whether it is paused, unless the result of its health page and its metrics rule that out.
+    async fn is_paused(&self, probe: Probe<'_>, found: Condition, activity: Option<Activity>) -> bool {
+        let is_ready = match found {
+            Condition::Healthy if activity.is_none_or(|activity| !activity.has_advanced) => true,
+            Condition::Unhealthy => false,
+            _ => return false,
+        };
+        let kind = self.kind();
+        let Some(page) = kind.pause_page(is_ready) else { return false };
+        if is_ready && self.has_path(page) == Some(false) {
+            return false;
+        }
+        let Ok((status, body)) = probe.get(page, kind.allows_keep_alive()).await else {
+            // An engine may not answer while it loads weights.
+            return self.condition() == Condition::Paused;
+        };
+        self.record_path(page, !status.is_client_error());
+        kind.is_paused(status.as_u16(), &body)
     }
 
     /// Returns the kind of the engine, and examines it first if that is due.

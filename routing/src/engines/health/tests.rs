@@ -308,3 +308,19 @@ fn an_untimed_prefill_on_cpus_may_take_minutes_unless_the_engine_hangs() {
     frozen.pass(30, 2_000, None, None);
     assert_eq!(frozen.verdict(), (Hanging, Silence::Long));
 }
+
+#[test]
+fn a_pause_does_not_count_as_silence() {
+    let mut engine = Watched::with_request();
+    engine.pass(10, 0, Some(STUCK), None);
+    for _ in 0..500 {
+        engine.health.record_probe(Paused, engine.now);
+        engine.pass(1, 0, Some(STUCK), None);
+        assert_eq!(engine.verdict(), (Paused, Silence::Short));
+    }
+    engine.health.record_probe(Healthy, engine.now);
+    assert_eq!(engine.verdict(), (Healthy, Silence::Short));
+    assert_eq!(engine.health.down_at, None);
+    engine.pass(45, 0, Some(STUCK), None);
+    assert_eq!(engine.verdict(), (NoProgress, Silence::Long));
+}

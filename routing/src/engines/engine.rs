@@ -358,9 +358,10 @@ impl Engine {
         self.state.lock().models_asked_at = None;
     }
 
-    /// True if the engine has had its first health check.
+    /// True if the engine has had its first health check, or gets none.
     pub(super) fn is_probed(&self) -> bool {
-        self.state.lock().probed_at.is_some()
+        let state = self.state.lock();
+        state.probed_at.is_some() || state.service == Service::Removed
     }
 
     /// The engine's health, as seen by this node.

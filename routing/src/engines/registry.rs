@@ -20,6 +20,9 @@ use tokio::time::Instant;
 
 /// Time without a request after which a tenant is no longer watched, unless it is the default tenant.
 const IDLE_LIMIT: Duration = Duration::from_secs(600);
+/// Time that a starting node allows for the first probe of each engine, and of all engines.
+const WAIT_PER_ENGINE: Duration = Duration::from_millis(20);
+const MAX_WAIT_FOR_ENGINES: Duration = Duration::from_secs(10);
 
 /// Who reports the cache of an engine.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -111,15 +114,19 @@ impl PoolRegistry {
         self.default_tenant();
     }
 
-    /// Waits until the addresses, health and models of the watched engines are known. The caller must limit the wait.
-    pub async fn wait_for_engines(&self) {
+    /// Waits until the addresses, health and models of the watched engines are known, but at most for `timeout` plus
+    /// an allowance for each engine.
+    pub async fn wait_for_engines(&self, timeout: Duration) {
+        let started = Instant::now();
         for tenant in self.tenants() {
             // The second check covers the engines that the latest DNS answers and log entries have added.
             let mut was_explored = false;
             loop {
                 tenant.maintain();
                 let is_explored = tenant.inventory.is_explored();
-                if was_explored && is_explored {
+                let count = u32::try_from(tenant.inventory.engines().len()).unwrap_or(u32::MAX);
+                let allowance = (WAIT_PER_ENGINE * count).min(MAX_WAIT_FOR_ENGINES);
+                if was_explored && is_explored || started.elapsed() >= timeout + allowance {
                     break;
                 }
                 was_explored = is_explored;

@@ -8,6 +8,7 @@ use crate::metrics::RouterMetrics;
 use crate::outbox::Outbox;
 use prefixd_net::http_client::HttpClient;
 use prefixd_proto::live::update::Kind;
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -18,8 +19,11 @@ pub(super) const TICK: Duration = Duration::from_millis(200);
 /// Minimum interval between probes of an engine. It grows with the number of engines, to limit the total rate.
 const PROBE_INTERVAL: Duration = Duration::from_millis(900);
 const PROBE_INTERVAL_PER_ENGINE: Duration = Duration::from_millis(12);
+/// Limit of that interval. A load is valid for 5 s, and must be replaced before even if a probe is slow.
+const MAX_PROBE_INTERVAL: Duration = Duration::from_millis(2_500);
 /// Maximum number of probes, and of canaries, started per tick.
-const MAX_STARTS: usize = 20;
+const MAX_PROBES: usize = 128;
+const MAX_CANARIES: usize = 20;
 /// How often the roles are examined for the log.
 const ROLES_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -47,9 +51,8 @@ pub(super) async fn watch(
             for fault in engines.iter().filter_map(|engine| engine.take_new_fault()) {
                 outbox.publish(&tenant.name, || Kind::Health(fault));
             }
-            let count = u32::try_from(engines.len()).unwrap_or(u32::MAX);
-            let interval = PROBE_INTERVAL.max(PROBE_INTERVAL_PER_ENGINE * count);
-            for engine in engines.iter().filter(|engine| engine.start_probe(interval)).take(MAX_STARTS) {
+            for engine in due_for_probe(&engines) {
+                engine.start_probe();
                 let engine = Arc::clone(engine);
                 let client = client.clone();
                 let metrics = Arc::clone(&metrics);
@@ -83,16 +86,32 @@ pub(super) async fn watch(
     }
 }
 
+/// The engines to probe in this tick. The oldest results go first, so that a slow node skips no engine.
+fn due_for_probe(engines: &[Arc<Engine>]) -> Vec<&Arc<Engine>> {
+    let count = u32::try_from(engines.len()).unwrap_or(u32::MAX);
+    let interval = (PROBE_INTERVAL_PER_ENGINE * count).clamp(PROBE_INTERVAL, MAX_PROBE_INTERVAL);
+    let now = Instant::now();
+    let mut due = Vec::new();
+    for engine in engines {
+        let Some(age) = engine.probe_age(now) else { continue };
+        if age >= interval {
+            due.push((age, engine));
+        }
+    }
+    due.sort_by_key(|(age, _)| Reverse(*age));
+    due.into_iter().take(MAX_PROBES).map(|(_, engine)| engine).collect()
+}
+
 /// Sends the canaries that are due, for health and for the numbers of ranks.
 fn start_canaries(engines: &[Arc<Engine>], client: &HttpClient, running: &mut JoinSet<()>) {
     let suspects = engines.iter().filter_map(|engine| Some((engine, engine.health().start_canary(Instant::now())?)));
-    for (engine, caller) in suspects.take(MAX_STARTS) {
+    for (engine, caller) in suspects.take(MAX_CANARIES) {
         let engine = Arc::clone(engine);
         let client = client.clone();
         running.spawn(async move { engine.send_canary(&client, &caller).await });
     }
     let untested = engines.iter().filter_map(|engine| Some((engine, engine.start_rank_test()?)));
-    for (engine, first_rank) in untested.take(MAX_STARTS) {
+    for (engine, first_rank) in untested.take(MAX_CANARIES) {
         let engine = Arc::clone(engine);
         let client = client.clone();
         running.spawn(async move { engine.test_rank_numbers(&client, first_rank).await });

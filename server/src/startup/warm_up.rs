@@ -10,7 +10,7 @@ use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Maximum time by which engines that don't answer delay the readiness.
+/// Maximum time by which engines that don't answer delay the readiness. The router extends it for large pools.
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// The same for the first health checks of a successor, whose predecessor serves in the meantime.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,8 +39,8 @@ pub(super) async fn run(router: Arc<Router>, node: Node, tenant: String, is_succ
         }
     };
     // A conversation would leave its engine if only other engines were known to serve its model.
-    let engines_known = tokio::time::timeout(engines_timeout, router.pools().wait_for_engines());
-    let (tokenized, _) = tokio::join!(tokio::time::timeout(TIMEOUT, all), engines_known);
+    let engines_known = router.pools().wait_for_engines(engines_timeout);
+    let (tokenized, ()) = tokio::join!(tokio::time::timeout(TIMEOUT, all), engines_known);
     if tokenized.is_err() {
         tracing::warn!("some engines didn't tokenize a prompt in time; accepting requests anyway");
     }

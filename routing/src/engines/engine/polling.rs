@@ -35,15 +35,18 @@ impl Engine {
         }
     }
 
-    /// Returns true if a probe is due, which the caller must then run.
-    pub(crate) fn start_probe(&self, interval: Duration) -> bool {
-        let mut state = self.state.lock();
-        if state.service == Service::Removed {
-            return false;
+    /// Time since the start of the last probe, or the maximum if a probe is urgent; `None` if no probe may start.
+    pub(crate) fn probe_age(&self, now: Instant) -> Option<Duration> {
+        let state = self.state.lock();
+        if state.is_probing || state.service == Service::Removed {
+            return None;
         }
-        let is_due = !state.is_probing && state.probed_at.is_none_or(|at| at.elapsed() >= interval);
-        state.is_probing |= is_due;
-        is_due
+        Some(state.probed_at.map_or(Duration::MAX, |at| now - at))
+    }
+
+    /// Records that the caller is about to run [`Engine::probe`].
+    pub(crate) fn start_probe(&self) {
+        self.state.lock().is_probing = true;
     }
 
     /// Reads the engine's health and metrics, and its models if they are due. `now_us` is the cluster time. Returns the

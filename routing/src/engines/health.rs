@@ -88,6 +88,11 @@ impl Condition {
         self.into()
     }
 
+    /// True if the engine computes nothing until the operator wakes or resumes it.
+    pub(crate) fn is_suspended(self) -> bool {
+        matches!(self, Self::Asleep | Self::Paused)
+    }
+
     /// Describes the fault as the predicate of a sentence; `None` if no fault is known.
     pub fn problem(self) -> Option<&'static str> {
         match self {

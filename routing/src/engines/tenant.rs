@@ -12,6 +12,7 @@ use crate::engines::responses::StoredResponses;
 use crate::engines::retries::{FailedDeliveries, RetryBudgets};
 use crate::engines::role_warnings::{RoleProblems, UsedFrontends};
 use crate::engines::service::Service;
+use crate::engines::waking::Waking;
 use crate::pick::{Assignment, Candidate, Choice, Estimate, Ledger, Progress, Request, RequestId, Wait};
 use arc_swap::ArcSwap;
 use hashbrown::{HashMap, HashSet};
@@ -41,6 +42,7 @@ pub(crate) struct Tenant {
     pub(crate) failed_deliveries: FailedDeliveries,
     pub(crate) client_keys: ClientKeys,
     pub(crate) models: Models,
+    pub(crate) waking: Waking,
     /// Requests by model and replica id, for the replicas that exist.
     pub(crate) requests: Mutex<HashMap<ModelReplica, u64>>,
     /// Time of the last request.
@@ -68,6 +70,7 @@ impl Tenant {
             retries: RetryBudgets::default(),
             failed_deliveries: FailedDeliveries::default(),
             models: Models::default(),
+            waking: Waking::default(),
             requests: Mutex::default(),
             used_at: Mutex::default(),
             frontends: UsedFrontends::default(),

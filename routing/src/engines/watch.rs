@@ -51,14 +51,19 @@ pub(super) async fn watch(
             for fault in engines.iter().filter_map(|engine| engine.take_new_fault()) {
                 outbox.publish(&tenant.name, || Kind::Health(fault));
             }
-            for engine in due_for_probe(&engines) {
+            for engine in due_for_probe(&engines, tenant.waking.is_active()) {
                 engine.start_probe();
                 let engine = Arc::clone(engine);
                 let client = client.clone();
                 let metrics = Arc::clone(&metrics);
+                let tenant = Arc::clone(&tenant);
                 let now_us = tenant.now_us();
                 running.spawn(async move {
+                    let was_suspended = engine.condition().is_suspended();
                     metrics.add(engine.probe(&client, now_us).await);
+                    if was_suspended && engine.condition().problem().is_none() {
+                        tenant.waking.record();
+                    }
                     engine.read_settings(&client).await;
                 });
             }
@@ -87,14 +92,14 @@ pub(super) async fn watch(
 }
 
 /// The engines to probe in this tick. The oldest results go first, so that a slow node skips no engine.
-fn due_for_probe(engines: &[Arc<Engine>]) -> Vec<&Arc<Engine>> {
+fn due_for_probe(engines: &[Arc<Engine>], are_waking: bool) -> Vec<&Arc<Engine>> {
     let count = u32::try_from(engines.len()).unwrap_or(u32::MAX);
     let interval = (PROBE_INTERVAL_PER_ENGINE * count).clamp(PROBE_INTERVAL, MAX_PROBE_INTERVAL);
     let now = Instant::now();
     let mut due = Vec::new();
     for engine in engines {
         let Some(age) = engine.probe_age(now) else { continue };
-        if age >= interval {
+        if age >= interval || are_waking && engine.condition().is_suspended() {
             due.push((age, engine));
         }
     }

@@ -58,6 +58,10 @@ impl Router {
             notes.model.get_or_init(|| bounded(&resolved.model));
             notes.pool.get_or_init(|| bounded(resolved.pool_name()));
         }
+        let tenant = &resolved.tenant;
+        if tenant.waking.is_active() {
+            Box::pin(tenant.waking.wait_for_probes(tenant.inventory.engines(), &resolved.model)).await;
+        }
         let chosen = self.wait_for_room(&resolved).await;
         self.count_reason(
             request,

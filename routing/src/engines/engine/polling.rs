@@ -44,6 +44,11 @@ impl Engine {
         Some(state.probed_at.map_or(Duration::MAX, |at| now - at))
     }
 
+    /// True if a probe that started at or after this time has ended.
+    pub(crate) fn was_probed_since(&self, since: Instant) -> bool {
+        self.state.lock().probed_at >= Some(since)
+    }
+
     /// Records that the caller is about to run [`Engine::probe`].
     pub(crate) fn start_probe(&self) {
         self.state.lock().is_probing = true;

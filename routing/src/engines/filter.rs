@@ -187,7 +187,7 @@ pub(crate) enum Confidence {
     Possible,
     /// It is stuck, or too full to compute a canary.
     NoProgress,
-    /// This node couldn't connect to it. Trying again costs no time.
+    /// This node couldn't connect to it, or it is stopping. Trying again costs no time.
     Unreachable,
     /// The engine would accept a request, and then fail or never respond.
     Broken,
@@ -274,7 +274,7 @@ impl Filters {
         let is_vouched_for = self.are_ready || replica.reports == Reports::Current;
         match view.condition {
             Condition::Hanging | Condition::Unhealthy | Condition::Asleep | Condition::Paused => Confidence::Broken,
-            Condition::Unreachable => Confidence::Unreachable,
+            Condition::Unreachable | Condition::Stopping => Confidence::Unreachable,
             Condition::NoProgress => Confidence::NoProgress,
             Condition::Ejected => Confidence::Ejected,
             Condition::Healthy if !self.are_ready && replica.is_shutting_down(view, self.now_us) => {

@@ -76,12 +76,14 @@ pub enum Condition {
     NoProgress,
     /// It passes probes, but failed a canary.
     Ejected,
+    /// It finishes its running requests, but has aborted a new request and then failed a canary.
+    Stopping,
 }
 
 impl Condition {
     /// The faults that nodes share with each other.
-    pub(crate) const SHARED: [Self; 6] =
-        [Self::Unreachable, Self::Hanging, Self::Unhealthy, Self::Asleep, Self::Paused, Self::Ejected];
+    pub(crate) const SHARED: [Self; 7] =
+        [Self::Unreachable, Self::Hanging, Self::Unhealthy, Self::Asleep, Self::Paused, Self::Ejected, Self::Stopping];
 
     /// Name in metrics and logs.
     pub fn as_str(self) -> &'static str {
@@ -104,6 +106,7 @@ impl Condition {
             Self::Paused => Some("is paused"),
             Self::NoProgress => Some("makes no progress on its requests"),
             Self::Ejected => Some("fails requests"),
+            Self::Stopping => Some("aborts new requests"),
         }
     }
 }
@@ -115,7 +118,7 @@ pub(crate) enum Canary {
     Passed,
     /// The engine refused it, for instance because its queue is full. That says nothing about its health.
     Refused,
-    /// The engine returned an internal error.
+    /// The engine returned an internal error, or aborted it.
     Failed,
     /// The engine did not respond.
     Unanswered,
@@ -171,6 +174,8 @@ pub(crate) struct Health {
     is_stalled: bool,
     has_failed_request: bool,
     has_lost_request: bool,
+    /// True from an abort without output until canaries have cleared the engine.
+    has_aborted: bool,
     /// Canaries that the engine must still pass; 0 unless it is ejected.
     missing_passes: u32,
     /// When the last real failure led to an ejection.
@@ -186,6 +191,7 @@ impl Health {
     pub(crate) fn condition(&self) -> Condition {
         match self.probed {
             Condition::Healthy if self.is_stalled => Condition::NoProgress,
+            Condition::Healthy if self.missing_passes > 0 && self.has_aborted => Condition::Stopping,
             Condition::Healthy if self.missing_passes > 0 => Condition::Ejected,
             probed => probed,
         }
@@ -227,7 +233,8 @@ impl Health {
     /// Records a fault that a peer has detected. An ejection is adopted, since only the peer may have seen requests
     /// fail. A fault that probes can detect applies only until this node has its own probe result.
     pub(crate) fn record_peer_fault(&mut self, fault: Condition, now: Instant) {
-        if fault == Condition::Ejected {
+        if matches!(fault, Condition::Ejected | Condition::Stopping) {
+            self.has_aborted |= fault == Condition::Stopping;
             self.missing_passes = PASSES_TO_RETURN;
             self.ejected_at = Some(now);
             self.last_canary = Some((now, Canary::Failed));
@@ -297,6 +304,12 @@ impl Health {
     pub(crate) fn record_failure(&mut self, caller: &Caller) {
         self.caller.clone_from(caller);
         self.has_failed_request = true;
+    }
+
+    /// Records a request that the engine aborted before its first token.
+    pub(crate) fn record_abort(&mut self, caller: &Caller) {
+        self.record_failure(caller);
+        self.has_aborted = true;
     }
 
     /// Records a request whose prompt never appeared in the engine's cache.
@@ -387,6 +400,7 @@ impl Health {
             // An engine whose real requests don't fail may only dislike the canary.
             Canary::Failed | Canary::Passed | Canary::Refused => self.missing_passes.saturating_sub(1),
         };
+        self.has_aborted &= self.missing_passes > 0;
         self.has_failed_request = false;
         self.has_lost_request = false;
         self.canary_sent_at = None;

@@ -1,6 +1,7 @@
 //! Requests with which a node examines an engine.
 
 use crate::engines::health::{Canary, Condition};
+use crate::response::is_empty_abort;
 use prefixd_kinds::instructions::RANK_HEADER;
 use prefixd_kinds::models::{ServedModel, parse_models};
 use prefixd_kinds::{Kind, PageReader};
@@ -102,7 +103,7 @@ impl<'a> Probe<'a> {
             match response.status {
                 StatusCode::BAD_REQUEST | StatusCode::NOT_FOUND | StatusCode::NOT_IMPLEMENTED => {}
                 StatusCode::SERVICE_UNAVAILABLE => return Canary::Refused,
-                status if status.is_server_error() => return Canary::Failed,
+                status if status.is_server_error() || is_empty_abort(&response.body) => return Canary::Failed,
                 status if status.is_success() => return Canary::Passed,
                 _ => return Canary::Refused,
             }

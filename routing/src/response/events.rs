@@ -11,6 +11,17 @@ const INTERNAL_ERROR: u16 = 500;
 /// Types of the events that precede the prefill: of the Responses API, and of the Messages API.
 const RESPONSES_PREAMBLE: [&str; 3] = ["response.created", "response.queued", "response.in_progress"];
 const MESSAGES_PREAMBLE: [&str; 2] = ["message_start", "ping"];
+/// Quoted keys whose values show output, unless they begin with one of the empty values.
+const OUTPUT_KEYS: [&str; 7] = [
+    "\"text\"",
+    "\"content\"",
+    "\"reasoning\"",
+    "\"reasoning_content\"",
+    "\"tool_calls\"",
+    "\"token_ids\"",
+    "\"completion_tokens\"",
+];
+const EMPTY_VALUES: [&[u8]; 4] = [b"\"\"", b"[]", b"null", b"0"];
 
 /// Texts without which an event needn't be parsed.
 static ROLE: LazyLock<Finder<'_>> = LazyLock::new(|| Finder::new("\"role\""));
@@ -67,6 +78,23 @@ pub(super) fn is_complete(tail: &[u8]) -> bool {
 /// is only an initial value.
 pub(super) fn has_message_delta(tail: &[u8]) -> bool {
     memmem::find(tail, b"\"message_delta\"").is_some()
+}
+
+/// True for a response or an event that ends a generation with the reason `abort`, and has no output. The JSON may lack
+/// its end.
+pub(crate) fn is_empty_abort(json: &[u8]) -> bool {
+    if first_text(json, b"\"finish_reason\"") != Some("abort") {
+        return false;
+    }
+    for key in OUTPUT_KEYS {
+        for start in memmem::find_iter(json, key) {
+            let Some(value) = json[start + key.len()..].trim_ascii_start().strip_prefix(b":") else { continue };
+            if !EMPTY_VALUES.iter().any(|empty| value.trim_ascii_start().starts_with(empty)) {
+                return false;
+            }
+        }
+    }
+    true
 }
 
 /// True for the chunk that opens a chat: it has the role, and no text yet.

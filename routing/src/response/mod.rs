@@ -16,6 +16,7 @@ mod scanner;
 mod tests;
 pub(crate) mod usage;
 
+pub(crate) use events::is_empty_abort;
 pub(crate) use prefixd_kinds::Usage;
 
 use crate::request::prompt::Api;
@@ -101,6 +102,8 @@ pub(crate) struct Reader {
     form: Form,
     /// True until the first token or an error.
     is_waiting: bool,
+    /// See [`Reader::take_empty_abort`].
+    has_empty_abort: bool,
     /// The incomplete line of a stream.
     line: Vec<u8>,
     /// The first bytes; `None` once the id was taken, or if the API stores no responses.
@@ -120,6 +123,7 @@ impl Reader {
             api,
             form,
             is_waiting: form != Form::Whole,
+            has_empty_abort: false,
             line: Vec::new(),
             head: may_be_stored.then(Vec::new),
             tail: Vec::new(),
@@ -133,6 +137,9 @@ impl Reader {
     pub(crate) fn read(&mut self, piece: &[u8]) -> Signal {
         if let Some(head) = &mut self.head {
             append_up_to(head, piece, HEAD_BYTES);
+        }
+        if self.form == Form::Whole && self.tail.is_empty() {
+            self.has_empty_abort = is_empty_abort(piece);
         }
         self.keep_tail(piece);
         if self.form == Form::Whole || piece.is_empty() {
@@ -170,6 +177,11 @@ impl Reader {
         id
     }
 
+    /// Returns true, once, if the engine has aborted the request before its first token.
+    pub(crate) fn take_empty_abort(&mut self) -> bool {
+        std::mem::take(&mut self.has_empty_abort)
+    }
+
     /// The last bytes of the body.
     pub(crate) fn tail(&self) -> &[u8] {
         &self.tail
@@ -192,7 +204,10 @@ impl Reader {
             append_up_to(&mut self.line, &piece[..end], MAX_LINE_BYTES);
             piece = &piece[end + 1..];
             match Event::of_line(&self.line, prefix, self.api) {
-                Event::Token => return Signal::FirstToken,
+                Event::Token => {
+                    self.has_empty_abort = is_empty_abort(&self.line);
+                    return Signal::FirstToken;
+                }
                 Event::Error(status) => return Signal::Error(status),
                 Event::Preamble => self.early_usage = usage::last_in(&self.line, self.api).or(self.early_usage),
                 Event::None => {}

@@ -165,3 +165,20 @@ fn an_opening_event_is_a_token_only_if_it_has_output() {
         assert_eq!(Reader::new(api, Form::Events).read(stream(&[event]).as_bytes()), expected, "{event}");
     }
 }
+
+#[test]
+fn only_an_abort_without_output_is_empty() {
+    for (json, expected) in [
+        (r#"{"choices":[{"text":"","finish_reason":"abort","prompt_token_ids":[1]}]}"#, true),
+        (r#"{"choices": [{"finish_reason": "abort"}], "usage": {"completion_tokens": 0}}"#, true),
+        (r#"{"choices":[{"text":"","finish_reason":"abort","token_ids":[7]}]}"#, false),
+        (r#"{"choices":[{"text":"","finish_reason":"abort"},{"text":"a"}]}"#, false),
+        (r#"{"choices":[{"text":"","finish_reason":"stop"}]}"#, false),
+    ] {
+        for (form, body) in [(Form::Whole, json.to_owned()), (Form::Events, stream(&[json]))] {
+            let mut reader = Reader::new(Api::Completions, form);
+            reader.read(body.as_bytes());
+            assert_eq!(reader.take_empty_abort(), expected, "{body}");
+        }
+    }
+}

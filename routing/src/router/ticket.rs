@@ -19,6 +19,8 @@ use tokio::time::Instant;
 
 /// A ticket that ends sooner without a response says nothing about the engine: its gateway doesn't show responses.
 const MIN_WAIT: Duration = Duration::from_millis(500);
+/// Time within which an abort without output is a refusal. A later abort was probably requested.
+const MAX_REFUSAL_DELAY: Duration = Duration::from_secs(2);
 /// Status of a delivery that got no response.
 pub(crate) const NO_RESPONSE: u16 = 502;
 
@@ -136,13 +138,17 @@ impl Ticket {
 
     /// Records the head of the response, and prepares to [`Ticket::read`] its body.
     pub(crate) fn head(&mut self, status: u16, form: Form) {
-        self.status(status);
-        if self.state != State::Accepted {
-            return;
-        }
-        self.reader = Some(Reader::new(self.api, form));
-        if form == Form::Whole {
+        self.begin_body(status, form);
+        if self.state == State::Accepted && form == Form::Whole {
             self.complete();
+        }
+    }
+
+    /// Like [`Ticket::head`], but the caller completes a [`Form::Whole`], whose body may still show a refusal.
+    pub(crate) fn begin_body(&mut self, status: u16, form: Form) {
+        self.status(status);
+        if self.state == State::Accepted {
+            self.reader = Some(Reader::new(self.api, form));
         }
     }
 
@@ -163,7 +169,13 @@ impl Ticket {
     /// Reads a piece of the body.
     pub(crate) fn read(&mut self, piece: &[u8]) -> Signal {
         let Some(reader) = &mut self.reader else { return Signal::None };
-        let signal = reader.read(piece);
+        let mut signal = reader.read(piece);
+        if reader.take_empty_abort() && self.is_inference {
+            self.engine.health().record_abort(&self.caller);
+            if self.sent_at.elapsed() < MAX_REFUSAL_DELAY {
+                signal = Signal::Error(503);
+            }
+        }
         if let Some(id) = reader.take_id() {
             self.stored_response(&id);
         }

@@ -47,7 +47,7 @@ impl ResponseStart {
         let (head, rest) = response.into_parts();
         let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
         let form = Form::of(header(CONTENT_TYPE), header(CONTENT_ENCODING));
-        ticket.head(head.status.as_u16(), form);
+        ticket.begin_body(head.status.as_u16(), form);
         let is_stream = form != Form::Whole && head.status.is_success();
         let mut start = Self { head, first: VecDeque::new(), rest, signal: Signal::None };
         let mut deadline = Instant::now() + if start.head.status.is_success() { HEAD_DELAY } else { PREAMBLE_DELAY };
@@ -71,6 +71,9 @@ impl ResponseStart {
             if preamble == Preamble::Passed {
                 deadline = deadline.min(Instant::now() + PREAMBLE_DELAY);
             }
+        }
+        if form == Form::Whole {
+            ticket.complete();
         }
         Ok(start)
     }

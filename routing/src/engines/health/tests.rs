@@ -324,3 +324,15 @@ fn a_pause_does_not_count_as_silence() {
     engine.pass(45, 0, Some(STUCK), None);
     assert_eq!(engine.verdict(), (NoProgress, Silence::Long));
 }
+
+#[test]
+fn an_engine_is_stopping_only_if_a_canary_confirms_an_abort() {
+    for (canary, expected) in [(Canary::Passed, Healthy), (Canary::Failed, Stopping)] {
+        let mut engine = Watched::new();
+        engine.health.record_abort(&Caller::default());
+        engine.pass(5, 0, None, Some(canary));
+        assert_eq!(engine.verdict(), (expected, Silence::Short));
+        engine.pass(3, 0, None, Some(Canary::Passed));
+        assert_eq!(engine.health.condition(), Healthy);
+    }
+}

@@ -183,3 +183,14 @@ async fn a_request_leaves_a_hanging_engine_only_if_another_engine_can_answer() {
     staying.answer(StatusCode::OK).await;
     assert_eq!(staying_call.await.unwrap().status(), StatusCode::OK);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_abort_is_retried_unless_it_has_output() {
+    let mut site = Site::start(&["m"; 2], &[]).await;
+    for (content, attempts) in [("Hi", "1"), ("", "2")] {
+        let call = site.chat("m", &[]);
+        let aborted = json!({"choices": [{"message": {"content": content}, "finish_reason": "abort"}]});
+        site.arrival().await.answer(aborted.to_string()).await;
+        assert_eq!(site.answer_all(call, StatusCode::OK).await.headers()["x-prefixd-attempts"], attempts);
+    }
+}

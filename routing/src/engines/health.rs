@@ -161,6 +161,8 @@ pub(crate) struct Health {
     /// When a probe last found the engine's process dead or stuck.
     pub(super) down_at: Option<Instant>,
     progress_at: Option<Instant>,
+    /// When the metrics last showed progress and an empty queue.
+    pub(crate) all_running_at: Option<Instant>,
     /// Requests whose responses this node sees.
     pub(crate) open_requests: u32,
     /// Time since which the engine has had work and made no progress.

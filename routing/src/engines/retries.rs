@@ -57,20 +57,22 @@ struct Delivery {
     engine: Arc<Engine>,
     failed_at: Instant,
     has_crashed: bool,
+    was_running: bool,
 }
 
 /// The state of the engines that have failed a request.
 #[derive(Default)]
 pub(crate) struct Suspects {
-    /// Number of engines that went down.
+    /// Number of engines that went down. An engine on which the request was already running counts half.
     pub(crate) crashes: usize,
     /// Engines that have just failed the request, and aren't known to be down.
     pub(crate) unconfirmed: Vec<Arc<Engine>>,
 }
 
 impl FailedDeliveries {
-    /// Records that an engine has just failed a request.
-    pub(crate) fn record(&self, fingerprint: u64, engine: &Arc<Engine>) {
+    /// Records that an engine has just failed a request. `was_running` is true if the engine had worked on the request
+    /// for a while, which makes another cause more likely, such as a restart.
+    pub(crate) fn record(&self, fingerprint: u64, engine: &Arc<Engine>, was_running: bool) {
         let mut all = self.0.lock();
         if all.len() >= MAX_REQUESTS && !all.contains_key(&fingerprint) {
             return;
@@ -81,20 +83,27 @@ impl FailedDeliveries {
         let is_same_crash =
             |earlier: &Delivery| earlier.engine.id == engine.id && earlier.failed_at.elapsed() < CRASH_WINDOW;
         if deliveries.len() < MAX_DELIVERIES && !deliveries.iter().any(is_same_crash) {
-            deliveries.push(Delivery { engine: Arc::clone(engine), failed_at: Instant::now(), has_crashed: false });
+            deliveries.push(Delivery {
+                engine: Arc::clone(engine),
+                failed_at: Instant::now(),
+                has_crashed: false,
+                was_running,
+            });
         }
     }
 
     /// The engines that have failed a request.
     pub(crate) fn suspects(&self, fingerprint: u64) -> Suspects {
         let mut suspects = Suspects::default();
+        let mut halves = 0;
         for delivery in self.0.lock().get_mut(&fingerprint).into_iter().flatten() {
             if delivery.has_crashed() {
-                suspects.crashes += 1;
+                halves += if delivery.was_running { 1 } else { 2 };
             } else {
                 suspects.unconfirmed.push(Arc::clone(&delivery.engine));
             }
         }
+        suspects.crashes = halves / 2;
         suspects
     }
 
@@ -161,7 +170,7 @@ mod tests {
         let engine = engine(1);
         for crashes in 1..=2 {
             for _ in 0..3 {
-                failed.record(REQUEST, &engine);
+                failed.record(REQUEST, &engine, false);
                 engine.health().record_down(Instant::now());
             }
             assert_eq!(counts(&failed), (crashes, 0));
@@ -173,8 +182,8 @@ mod tests {
     fn a_crash_is_remembered_longer_than_a_failure() {
         let failed = FailedDeliveries::default();
         let crashing = engine(1);
-        failed.record(REQUEST, &crashing);
-        failed.record(REQUEST, &engine(2));
+        failed.record(REQUEST, &crashing, false);
+        failed.record(REQUEST, &engine(2), false);
         assert_eq!(counts(&failed), (0, 2));
         crashing.health().record_down(Instant::now());
         for (time, expected) in [(Duration::ZERO, (1, 1)), (CRASH_WINDOW, (1, 0)), (CRASH_MEMORY, (0, 0))] {
@@ -188,11 +197,22 @@ mod tests {
     fn the_numbers_of_requests_and_deliveries_are_bounded() {
         let failed = FailedDeliveries::default();
         failed.0.lock().extend((0..MAX_REQUESTS as u64).map(|request| (request, Vec::new())));
-        failed.record(u64::MAX, &engine(1));
+        failed.record(u64::MAX, &engine(1), false);
         assert_eq!(failed.0.lock().len(), MAX_REQUESTS);
         for port in 1..100 {
-            failed.record(REQUEST, &engine(port));
+            failed.record(REQUEST, &engine(port), false);
         }
         assert_eq!(counts(&failed), (0, MAX_DELIVERIES));
+    }
+
+    #[test]
+    fn the_end_of_an_engine_counts_half_against_a_running_request() {
+        let failed = FailedDeliveries::default();
+        for (port, crashes) in [(1, 0), (2, 1), (3, 1), (4, MAX_CRASHES)] {
+            let engine = engine(port);
+            failed.record(REQUEST, &engine, true);
+            engine.health().record_down(Instant::now());
+            assert_eq!(counts(&failed), (crashes, 0));
+        }
     }
 }

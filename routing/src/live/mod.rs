@@ -136,9 +136,15 @@ impl Live {
     }
 
     /// Records on all nodes that an engine has failed a request that may have crashed it.
-    pub(crate) fn record_failed_delivery(&self, tenant: &Tenant, fingerprint: u64, engine: &Arc<Engine>) {
-        tenant.failed_deliveries.record(fingerprint, engine);
-        let delivery = FailedDelivery { fingerprint, engine: engine.id.to_string() };
+    pub(crate) fn record_failed_delivery(
+        &self,
+        tenant: &Tenant,
+        fingerprint: u64,
+        engine: &Arc<Engine>,
+        was_running: bool,
+    ) {
+        tenant.failed_deliveries.record(fingerprint, engine, was_running);
+        let delivery = FailedDelivery { fingerprint, engine: engine.id.to_string(), was_running };
         self.state.outbox.publish(&tenant.name, || Kind::FailedDelivery(delivery));
     }
 

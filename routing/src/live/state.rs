@@ -98,7 +98,8 @@ impl LiveState {
             Kind::Health(fault) => tenant()?.inventory.get(&fault.engine)?.record_peer_fault(&fault),
             Kind::FailedDelivery(delivery) => {
                 let tenant = tenant()?;
-                tenant.failed_deliveries.record(delivery.fingerprint, &tenant.inventory.get(&delivery.engine)?);
+                let engine = tenant.inventory.get(&delivery.engine)?;
+                tenant.failed_deliveries.record(delivery.fingerprint, &engine, delivery.was_running);
             }
             Kind::Placements(placements) => self.identifier.hear_placements(&placements, now_us()),
             Kind::StoredResponse(response) => _ = tenant()?.responses.assign(&response.id, ClientId(response.client)),

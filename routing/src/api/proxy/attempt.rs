@@ -21,6 +21,8 @@ use tokio::time::Instant;
 
 /// Time for which a request without a response stays on a paused engine while another engine works.
 const MAX_PAUSE_WAIT: Duration = Duration::from_secs(45);
+/// Time that an engine may take to parse a request and show it in its metrics.
+const START_DELAY: Duration = Duration::from_secs(3);
 
 /// Why another engine may succeed.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -76,6 +78,7 @@ impl Exchange {
         let pull_body = self.keep_body_for_pull(&mut route, upload);
         self.recorder.attempt(&mut route);
         self.attempts += 1;
+        self.running_at = expected_running_at(&route);
         let mut prefilled = None;
         if route.prefill().is_some() {
             let Ok(first_step) = Box::pin(self.prefill(&route, &mut ticket, upload)).await else {
@@ -224,6 +227,16 @@ impl Exchange {
             None => self.record_failed_decode(route),
         }
     }
+}
+
+/// See [`Exchange::running_at`].
+fn expected_running_at(route: &Route) -> Option<Instant> {
+    if route.schedule.is_some() || route.prefill().is_some() || route.pull().is_some() {
+        return None;
+    }
+    let uncached_tokens = route.prompt_tokens.saturating_sub(route.cached_tokens);
+    let prefill = route.replica.engine.health().time_to_compute(uncached_tokens);
+    (Instant::now() + START_DELAY).checked_add(prefill)
 }
 
 /// The failure that a status shows; `None` for a success, and for an error that any engine would give.

@@ -36,6 +36,8 @@ pub(super) struct Exchange {
     /// The latest delivery, until its engine answers. If the client gives up first, the request may have stopped the
     /// engine.
     pub(super) unanswered: Option<Delivery>,
+    /// When the latest attempt is past its prefill unless the engine queues it; `None` if the proxy may delay it.
+    pub(super) running_at: Option<Instant>,
     /// The source of a pull during which the engine had an internal error.
     pub(super) suspected_source: Option<Arc<Engine>>,
     pub(super) recorder: Box<Recorder>,
@@ -95,6 +97,7 @@ impl Exchange {
             failed_transfer: None,
             suspected_source: None,
             unanswered: None,
+            running_at: None,
             recorder,
             protection: Arc::new(Protection::new(connection)),
         }
@@ -121,8 +124,9 @@ impl Exchange {
         if self.recorder.is_held() {
             return;
         }
+        let was_running = self.running_at.is_some_and(|at| delivery.engine.health().all_running_at > Some(at));
         let live = self.worker.proxy.router.live();
-        live.record_failed_delivery(&self.call.tenant, delivery.fingerprint, &delivery.engine);
+        live.record_failed_delivery(&self.call.tenant, delivery.fingerprint, &delivery.engine, was_running);
     }
 }
 

@@ -99,12 +99,16 @@ impl Engine {
     fn record_metrics(&self, metrics: Metrics, read_us: u64) -> Change {
         let has_peer_tier = metrics.ranks.values().any(|rank| rank.pulls.has_peer_tier);
         self.has_peer_tier.store(has_peer_tier, Ordering::Relaxed);
+        let is_queue_empty = metrics.ranks.values().all(|rank| rank.waiting == Some(0.0));
         let mut change = Change::default();
         self.update(|state| {
             let now = Instant::now();
             change = state.load.record(metrics, read_us);
             if let Some(activity) = change.activity {
                 state.health.record_activity(activity, now);
+                if activity.has_advanced && is_queue_empty {
+                    state.health.all_running_at = Some(now);
+                }
             }
             state.comparison += change.cache;
         });

@@ -7,17 +7,22 @@ use crate::request::prompt::Prompt;
 use axum::body::Body;
 use bytes::Bytes;
 use http_body_util::BodyExt;
+use memchr::memmem;
 use prefixd_net::environment;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Longest body that is read for the choice.
+/// Longest body that is read for the choice, without its base64 data.
 pub(crate) const MAX_BYTES: usize = 10 << 20;
 /// Longest body that is read to its end.
 pub(crate) const MAX_RECEIVED_BYTES: usize = 64 << 20;
 /// Pieces below this size are copied, since they would keep the gateway's whole message in memory.
 const MIN_SHARED_BYTES: usize = 4 << 10;
+/// Size of the chunks that are classified as text or base64 data.
+const CHUNK_BYTES: usize = 256;
+/// Bytes of base64 data that cause about as much work as a byte of text.
+const BASE64_PER_TEXT_BYTE: usize = 256;
 /// Memory of a piece, however short it is.
 const PIECE_BYTES: usize = 64;
 /// Time after which an unfinished body must give its memory back if that is scarce, and how often this is checked.
@@ -36,6 +41,8 @@ pub struct RequestBody {
     reserved: ReservedBytes,
     pieces: Vec<Bytes>,
     bytes: usize,
+    /// The part of `bytes` that is base64 data, such as pictures.
+    base64_bytes: usize,
     is_readable: bool,
     started: Instant,
 }
@@ -44,7 +51,7 @@ impl RequestBody {
     /// Creates an empty body that counts towards an account.
     pub(crate) fn new(memory: &BodyMemory, account: ClientId) -> Self {
         let reserved = ReservedBytes::new(memory.clone(), account);
-        Self { reserved, pieces: Vec::new(), bytes: 0, is_readable: true, started: Instant::now() }
+        Self { reserved, pieces: Vec::new(), bytes: 0, base64_bytes: 0, is_readable: true, started: Instant::now() }
     }
 
     /// Receives a whole body, even if it is too long to be read, since some clients take an early answer for a failure.
@@ -69,7 +76,7 @@ impl RequestBody {
     /// Prepares to read a body of `bytes` bytes. A large body waits while its account has many other large bodies in
     /// flight. If the wait times out while those bodies hold memory, the request is routed without reading its body.
     pub(crate) async fn acquire_permit(&mut self, bytes: usize) {
-        if bytes > MAX_BYTES {
+        if bytes > MAX_RECEIVED_BYTES {
             self.is_readable = false;
         } else if bytes >= LARGE_BYTES {
             let permit = Box::pin(tokio::time::timeout(MAX_PERMIT_WAIT, self.reserved.acquire_permit(bytes))).await;
@@ -86,7 +93,9 @@ impl RequestBody {
     /// Adds a piece. Returns false if the body can't be read for the choice.
     pub(crate) fn push(&mut self, piece: Bytes) -> bool {
         self.bytes += piece.len();
-        self.is_readable &= self.reserved.grow(piece.len().max(PIECE_BYTES)) && self.bytes <= MAX_BYTES;
+        self.base64_bytes += piece.chunks(CHUNK_BYTES).filter(|chunk| is_base64(chunk)).map(<[u8]>::len).sum::<usize>();
+        let is_within_limits = self.bytes <= MAX_RECEIVED_BYTES && self.bytes - self.base64_bytes <= MAX_BYTES;
+        self.is_readable &= self.reserved.grow(piece.len().max(PIECE_BYTES)) && is_within_limits;
         self.pieces.push(if piece.len() < MIN_SHARED_BYTES { Bytes::copy_from_slice(&piece) } else { piece });
         self.is_readable
     }
@@ -140,6 +149,13 @@ impl RequestBody {
         self.bytes
     }
 
+    /// Size of a text that causes as much work as the whole body of `total_bytes`, judging by the received part.
+    pub(crate) fn equivalent_text_bytes(&self, total_bytes: usize) -> usize {
+        let base64_share = self.base64_bytes as f64 / self.bytes.max(1) as f64;
+        let base64_bytes = (base64_share * total_bytes as f64) as usize;
+        total_bytes.saturating_sub(base64_bytes) + base64_bytes / BASE64_PER_TEXT_BYTE
+    }
+
     /// Content of the body; `None` if it can't be read.
     pub(crate) fn content(&self) -> Option<Bytes> {
         self.is_readable.then(|| match self.pieces.as_slice() {
@@ -164,6 +180,15 @@ impl RequestBody {
             false => environment::run_blocking(parse).await?,
         }
     }
+}
+
+/// True if a chunk looks like base64 data rather than words. Some JSON encoders escape the slash.
+fn is_base64(chunk: &[u8]) -> bool {
+    let is_in_alphabet = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/' | b'\\');
+    // Text in other scripts can consist entirely of escapes.
+    !chunk.iter().all(u8::is_ascii_lowercase)
+        && chunk.iter().all(is_in_alphabet)
+        && memmem::find(chunk, b"\\u").is_none()
 }
 
 #[cfg(test)]
@@ -242,5 +267,19 @@ mod tests {
         assert!(stalled.unless_stalled(next_piece()).await.is_some());
         let _others: Vec<_> = (0..7).map(|_| body(&memory, &[&vec![b' '; MAX_BYTES]])).collect();
         assert!(stalled.unless_stalled(next_piece()).await.is_none() && stalled.content().is_none());
+    }
+
+    #[tokio::test]
+    async fn pictures_do_not_count_by_their_bytes() {
+        let data = "iVB0+/Rw".repeat(MAX_BYTES / 7);
+        let part = format!(r#""content": [{{"type": "image_url", "image_url": {{"url": "data:;base64,{data}"}}}}]"#);
+        for field in [part, format!(r#""images": ["{data}"]"#)] {
+            let json = format!(r#"{{"messages": [{{"role": "user", {field}}}], "model": "m"}}"#);
+            let pieces: Vec<&[u8]> = json.as_bytes().chunks(10_000).collect();
+            let body = body(&BodyMemory::new(256 << 20), &pieces);
+            assert!(body.equivalent_text_bytes(json.len()) < 50_000);
+            assert!(body.parse("").await.unwrap().sequences[0].digests.end.bytes < 5_000);
+        }
+        assert!(!is_base64(br"\u4f60\u597d"));
     }
 }

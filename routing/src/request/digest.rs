@@ -186,6 +186,8 @@ impl Hasher {
             for (name, value) in fields {
                 match value {
                     Value::Array(parts) if name == "content" => parts.iter().for_each(|part| self.part(part)),
+                    // Ollama's own API has the pictures beside the content.
+                    Value::Array(images) if name == "images" => images.iter().for_each(|image| self.media(image)),
                     value => self.field(name, value),
                 }
             }
@@ -199,9 +201,10 @@ impl Hasher {
     }
 
     fn part(&mut self, part: &Value) {
-        if !is_media(part) {
-            return self.field("part", part);
-        }
+        if is_media(part) { self.media(part) } else { self.field("part", part) }
+    }
+
+    fn media(&mut self, part: &Value) {
         // Writing to a hash can't fail.
         _ = serde_json::to_writer(&mut *self, part);
         self.state.update([END]);

@@ -62,6 +62,11 @@ fn add_item(messages: &mut Vec<Value>, mut item: Value) -> bool {
                 ("tool_call_id", field("call_id")),
             ]));
         }
+        "computer_call_output" => {
+            let screenshot = object([("type", "input_image".into()), ("image_url", field("output"))]);
+            messages.push(object([("role", "user".into()), ("content", vec![screenshot].into())]));
+            return false;
+        }
         "reasoning" => {
             let text = [field("content"), field("summary")].into_iter().map(first_text).find(Value::is_string);
             add_to_answer(messages, "reasoning", text.unwrap_or_else(|| "".into()));

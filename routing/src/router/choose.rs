@@ -353,7 +353,8 @@ impl Router {
         round: Round,
     ) -> Result<Route, NoRoute> {
         let request = resolved.request;
-        let unknown = [Matches::none(PromptBlocks::of_size(request.size()))];
+        let text_bytes = request.body.equivalent_text_bytes(request.size());
+        let unknown = [Matches::none(PromptBlocks::of_size(text_bytes))];
         let mut wanted = Request { conversation: environment::random(), ..Request::default() };
         let has_admission = self.admission().applies_to(resolved.pool_name());
         if has_admission && resolved.may_generate() && reason != Reason::NoHealthyEngine && !resolved.is_key_doubtful {

@@ -31,5 +31,5 @@ mod vllm;
 pub use dialect::Dialect;
 pub use kind::Kind;
 pub use pages::Pages;
-pub use reader::PageReader;
+pub use reader::{LoadReading, PageReader};
 pub use usage::Usage;

@@ -11,7 +11,7 @@ const MAX_VALUE: f64 = 1e18;
 const MAX_REQUESTS: f64 = 1e6;
 
 /// Metrics of an engine.
-#[derive(Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Metrics {
     /// Values of each data-parallel rank.
     pub ranks: BTreeMap<u32, RankMetrics>,

@@ -7,10 +7,22 @@ use crate::pages::Pages;
 use futures::future::join_all;
 use prefixd_net::BaseUrl;
 use prefixd_net::http_client::{HttpClient, HttpError, StatusCode};
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 /// Timeout for a page.
 const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A result of [`PageReader::load`] that several components of a node share.
+#[derive(Clone, Debug)]
+pub struct LoadReading {
+    /// The kind whose pages were read.
+    pub kind: Kind,
+    /// Their content.
+    pub metrics: Arc<Metrics>,
+    /// When they were received.
+    pub read_at: Instant,
+}
 
 /// Reads the pages of one engine.
 #[derive(Copy, Clone)]

@@ -2,6 +2,7 @@
 //! subscriptions.
 
 use crate::reporter::Identity;
+use prefixd_kinds::LoadReading;
 use prefixd_proto::engine::{
     FindAncestorsRequest, FindAncestorsResponse, HeartbeatRequest, HeartbeatResponse, RegisterRequest,
     RegisterResponse, ReportRequest, ReportResponse,
@@ -44,4 +45,9 @@ pub trait Cluster: Send + Sync {
 
     /// True if the engine stays in use when its reports stop, so that the cluster isn't told that it leaves.
     fn has_successor(&self) -> bool;
+
+    /// The engine's latest metrics, if this process already polls them.
+    fn load_reading(&self) -> Option<LoadReading> {
+        None
+    }
 }

@@ -25,6 +25,8 @@ use tokio_util::sync::CancellationToken;
 
 /// Time between two readings of the engine's metrics.
 const METRICS_PERIOD: Duration = Duration::from_secs(1);
+/// Age up to which the node's reading of the metrics replaces a request.
+const MAX_READING_AGE: Duration = Duration::from_secs(4);
 /// How often to re-read the engine's model, adapters and ranks.
 const DISCOVERY_PERIOD: Duration = Duration::from_secs(30);
 /// Time between two attempts to reach an engine that doesn't answer yet.
@@ -69,6 +71,8 @@ struct Connection {
     lacks_events: bool,
     /// The kind at the last successful discovery.
     kind: Kind,
+    /// Start of the process at that discovery, if the engine stated whether it publishes events.
+    described_start: Option<f64>,
     metrics_at: Instant,
     /// Latest start of the engine's process that its metrics told.
     started_at: Option<f64>,
@@ -92,6 +96,7 @@ pub async fn subscribe(
         problem: String::new(),
         lacks_events: false,
         kind: Kind::Unknown,
+        described_start: None,
         metrics_at: Instant::now(),
         started_at: None,
     };
@@ -123,7 +128,7 @@ impl Connection {
     /// Subscribes to the engine until a task of a rank has failed.
     async fn subscribe(&mut self) {
         while !self.ranks.values().any(Rank::has_failed) {
-            if self.discovered_at.is_none_or(|at| at.elapsed() >= DISCOVERY_PERIOD) {
+            if self.discovered_at.is_none_or(|at| at.elapsed() >= DISCOVERY_PERIOD) && !self.still_lacks_events() {
                 self.discover().await;
             }
             if self.ranks.is_empty() {
@@ -133,6 +138,13 @@ impl Connection {
                 self.read_metrics().await;
             }
         }
+    }
+
+    /// True if the node's reading of the metrics shows that another discovery would find no events either.
+    fn still_lacks_events(&self) -> bool {
+        let Some(reading) = self.cluster.load_reading() else { return false };
+        let is_same_process = self.described_start.is_some() && self.described_start == reading.metrics.started_at;
+        self.lacks_events && reading.kind == self.kind && (is_same_process || self.kind.events_flag().is_none())
     }
 
     /// Time until the next discovery of an engine that isn't reported.
@@ -153,6 +165,7 @@ impl Connection {
         }
         if let Ok(engine) = &found {
             self.kind = engine.kind;
+            self.described_start = engine.started_at.filter(|_| engine.has_told_sockets);
         }
         self.lacks_events = found.as_ref().is_ok_and(|engine| self.settings.sockets(engine).is_empty());
         let problem = match found {
@@ -276,9 +289,14 @@ impl Connection {
 
     /// Reads the load of all ranks. A later start of the process means that the engine was restarted.
     async fn read_metrics(&mut self) {
-        let metrics = self.settings.api.reader().load(self.kind).await.ok();
-        let seconds = self.metrics_at.elapsed().as_secs_f64();
-        self.metrics_at = Instant::now();
+        let shared = self.cluster.load_reading().filter(|reading| reading.read_at.elapsed() < MAX_READING_AGE);
+        let (metrics, read_at) = match shared {
+            Some(reading) if reading.read_at <= self.metrics_at => return,
+            Some(reading) => (Some(reading.metrics), reading.read_at),
+            None => (self.settings.api.reader().load(self.kind).await.ok().map(Arc::new), Instant::now()),
+        };
+        let seconds = read_at.duration_since(self.metrics_at).as_secs_f64();
+        self.metrics_at = read_at;
         for (number, rank) in &mut self.ranks {
             let values = metrics.as_ref().and_then(|metrics| metrics.ranks.get(number));
             rank.stats.send_replace(values.map(|values| rank.tracker.update(values, seconds)));

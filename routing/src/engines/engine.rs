@@ -17,7 +17,7 @@ use crate::pick::LoadReport;
 use features::Features;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use prefixd_kinds::models::ServedModel;
-use prefixd_kinds::{Kind, Usage};
+use prefixd_kinds::{Kind, LoadReading, Usage};
 use prefixd_net::BaseUrl;
 use prefixd_net::http_client::HttpClient;
 use prefixd_proto::live;
@@ -81,6 +81,7 @@ struct State {
     health: Health,
     outcomes: Outcomes,
     load: Load,
+    reading: Option<LoadReading>,
     rank_numbers: RankNumbers,
     /// True if a real request has succeeded since `rank_numbers` was set.
     are_rank_numbers_confirmed: bool,

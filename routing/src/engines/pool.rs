@@ -291,9 +291,12 @@ impl Replica {
         self.load.filter(|load| load.is_valid(now_us))
     }
 
-    /// The replica's load according to its reports, or else to the metrics; `None` if both are too old.
+    /// The replica's load according to its reports or to the metrics; `None` if both are too old.
     pub(crate) fn current_load(&self, now_us: u64) -> Option<LoadReport> {
-        self.reported_load(now_us).or_else(|| self.engine.load_report(self.rank).filter(|load| load.is_valid(now_us)))
+        let reported = self.reported_load(now_us);
+        let scraped = self.engine.load_report(self.rank).filter(|load| load.is_valid(now_us));
+        // A node reports the result of an earlier probe, so the load is older than the report.
+        if self.is_from_node { scraped.or(reported) } else { reported.or(scraped) }
     }
 
     /// True if the engine reports that all slots are busy, and earlier requests occupy all slots.

@@ -3,6 +3,7 @@
 use crate::ReadIndex;
 use crate::engines::addresses::{Addresses, Refusal};
 use crate::engines::config::{DefinedPools, EngineConfig};
+use crate::engines::engine::Engine;
 use crate::engines::inventory::Inventory;
 use crate::engines::pool::Reports;
 use crate::engines::tenant::Tenant;
@@ -142,8 +143,8 @@ impl PoolRegistry {
     }
 
     /// The engines in the operator's pools whose events a node can read, by the replica id that a node gives them, each
-    /// with its URL and who reports it.
-    pub fn listed_engines(&self) -> HashMap<String, (BaseUrl, ReportedBy)> {
+    /// with its URL, its state and who reports it.
+    pub fn listed_engines(&self) -> HashMap<String, (BaseUrl, Arc<Engine>, ReportedBy)> {
         let is_watched = self.tenants.read().contains_key(&self.config.default_tenant);
         if !is_watched && self.config.pools.is_empty() && (self.index)().view.engine_overrides().rows.is_empty() {
             return HashMap::new();
@@ -155,8 +156,9 @@ impl PoolRegistry {
         for replica in
             pools.defined.values().flatten().filter(|replica| tenant.inventory.can_subscribe_to(&replica.engine))
         {
-            let (_, by) =
-                all.entry(replica.engine.name()).or_insert_with(|| (replica.engine.public_url(), ReportedBy::Nobody));
+            let (.., by) = all
+                .entry(replica.engine.name())
+                .or_insert_with(|| (replica.engine.public_url(), Arc::clone(&replica.engine), ReportedBy::Nobody));
             *by = match (*by, replica.reports, replica.is_from_node) {
                 (_, Reports::Current | Reports::Draining, false) => ReportedBy::Sidecar,
                 (ReportedBy::Nobody, Reports::Current, true) => {

@@ -15,6 +15,7 @@ use futures::future::join_all;
 use peer_calls::PeerCalls;
 use prefixd_net::BaseUrl;
 use prefixd_raft::Node;
+use prefixd_routing::engines::engine::Engine;
 use prefixd_routing::router::Router;
 use prefixd_sidecar::budget::Budget;
 use prefixd_sidecar::engine_http::EngineApi;
@@ -127,7 +128,7 @@ impl Subscribers {
         let (listed, now) = (self.router.pools().listed_engines(), Instant::now());
         let (has_leader, key) = (self.context.has_leader(), (self.router.pools().config().key)());
         engines.extract_if(|name, _| !listed.contains_key(name)).for_each(|(_, mut engine)| engine.stop(false));
-        for (name, (url, reported_by)) in &listed {
+        for (name, (url, probed, reported_by)) in &listed {
             let (name, engine) = (name.clone(), engines.entry(name.clone()).or_insert_with(|| Listed::new(now)));
             if engine.subscriber.as_ref().is_some_and(|subscriber| subscriber.key != key) {
                 engine.stop(true);
@@ -137,8 +138,8 @@ impl Subscribers {
             let may_copy = stage.is_none() && situation.rank <= 1 && now >= engine.copied_at + COPY_INTERVAL;
             match engine.failover.next(situation, stage, now) {
                 Step::Start if engine.is_idle() => {
-                    let shares_host = listed.values().any(|(other, _)| other != url && other.host() == url.host());
-                    self.start(engine, name, url, InPool { shares_host }, key.clone());
+                    let shares_host = listed.values().any(|(other, ..)| other != url && other.host() == url.host());
+                    self.start(engine, name, url, probed, InPool { shares_host }, key.clone());
                 }
                 Step::HandOver => {
                     tracing::info!(engine = name, "another node has subscribed to the engine's events");
@@ -158,7 +159,15 @@ impl Subscribers {
         }
     }
 
-    fn start(&self, engine: &mut Listed, name: String, url: &BaseUrl, in_pool: InPool, key: Option<Arc<str>>) {
+    fn start(
+        &self,
+        engine: &mut Listed,
+        name: String,
+        url: &BaseUrl,
+        probed: &Arc<Engine>,
+        in_pool: InPool,
+        key: Option<Arc<str>>,
+    ) {
         let Ok(api) =
             EngineApi::new(&url.to_string(), key.as_deref().and_then(|header| header.strip_prefix("Bearer ")))
         else {
@@ -174,7 +183,7 @@ impl Subscribers {
             ..EngineSettings::new(api)
         };
         let (peers, counters, stop) = (Arc::clone(&self.peers), Arc::clone(&self.counters), CancellationToken::new());
-        let reports = Arc::new(OwnReports::new(Arc::clone(&self.context), Arc::clone(&peers)));
+        let reports = Arc::new(OwnReports::new(Arc::clone(&self.context), Arc::clone(&peers), Arc::clone(probed)));
         engine.subscriber = Some(Subscriber { reports: Arc::clone(&reports), stop: stop.clone(), key });
         engine.task = Some(tokio::spawn(async move {
             stop.run_until_cancelled(peers.fetch_blocks(&name)).await;

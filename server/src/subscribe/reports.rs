@@ -4,10 +4,12 @@ use crate::grpc::{GrpcContext, Registrant};
 use crate::subscribe::failover::Stage;
 use crate::subscribe::peer_calls::PeerCalls;
 use parking_lot::Mutex;
+use prefixd_kinds::LoadReading;
 use prefixd_proto::engine::{
     FindAncestorsRequest, FindAncestorsResponse, HeartbeatRequest, HeartbeatResponse, RegisterRequest,
     RegisterResponse, ReportRequest, ReportResponse,
 };
+use prefixd_routing::engines::engine::Engine;
 use prefixd_sidecar::reporter::Identity;
 use prefixd_sidecar::{CallError, Cluster};
 use std::sync::Arc;
@@ -18,13 +20,14 @@ use tonic::{Code, Status};
 pub(super) struct OwnReports {
     context: Arc<GrpcContext>,
     peers: Arc<PeerCalls>,
+    engine: Arc<Engine>,
     stage: Mutex<Stage>,
     has_successor: AtomicBool,
 }
 
 impl OwnReports {
-    pub(super) fn new(context: Arc<GrpcContext>, peers: Arc<PeerCalls>) -> Self {
-        Self { context, peers, stage: Mutex::new(Stage::Starting), has_successor: AtomicBool::new(false) }
+    pub(super) fn new(context: Arc<GrpcContext>, peers: Arc<PeerCalls>, engine: Arc<Engine>) -> Self {
+        Self { context, peers, engine, stage: Mutex::new(Stage::Starting), has_successor: AtomicBool::new(false) }
     }
 
     pub(super) fn stage(&self) -> Stage {
@@ -79,5 +82,9 @@ impl Cluster for OwnReports {
 
     fn has_successor(&self) -> bool {
         self.has_successor.load(Ordering::Relaxed)
+    }
+
+    fn load_reading(&self) -> Option<LoadReading> {
+        self.engine.load_reading()
     }
 }

@@ -7,9 +7,10 @@ use crate::engines::health::{Activity, Condition};
 use crate::engines::load::Change;
 use crate::engines::probe::{Probe, TIMEOUT};
 use crate::engines::service::Service;
-use prefixd_kinds::Kind;
 use prefixd_kinds::metrics::Metrics;
+use prefixd_kinds::{Kind, LoadReading};
 use prefixd_net::http_client::HttpClient;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -86,6 +87,7 @@ impl Engine {
                 state.rank_numbers = RankNumbers::Untested;
                 state.recognized_at = None;
                 state.paths.clear();
+                state.reading = None;
                 state.features = Features::default();
             }
             state.health.record_probe(found, Instant::now());
@@ -93,6 +95,11 @@ impl Engine {
             state.probed_at = Some(started);
         });
         change.cache
+    }
+
+    /// The latest metrics of the engine's process, however old.
+    pub fn load_reading(&self) -> Option<LoadReading> {
+        self.state.lock().reading.clone()
     }
 
     /// Stores metrics that were requested at the cluster time `read_us`.
@@ -103,6 +110,8 @@ impl Engine {
         let mut change = Change::default();
         self.update(|state| {
             let now = Instant::now();
+            state.reading =
+                Some(LoadReading { kind: state.kind, metrics: Arc::new(metrics.clone()), read_at: now.into_std() });
             change = state.load.record(metrics, read_us);
             if let Some(activity) = change.activity {
                 state.health.record_activity(activity, now);

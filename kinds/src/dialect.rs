@@ -65,6 +65,11 @@ pub trait Dialect: Sync {
         &[]
     }
 
+    /// True if a request for the load pages keeps an idle engine from freeing its memory.
+    fn load_pages_prevent_sleep(&self) -> bool {
+        false
+    }
+
     /// Parses the engine's load; `None` if the pages don't contain it.
     fn load(&self, _pages: &Pages) -> Option<Metrics> {
         None

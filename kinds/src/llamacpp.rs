@@ -79,6 +79,11 @@ impl Dialect for LlamaCpp {
         &[METRICS, SLOTS]
     }
 
+    /// Both pages restart the timer of `--sleep-idle-seconds`.
+    fn load_pages_prevent_sleep(&self) -> bool {
+        true
+    }
+
     fn load(&self, pages: &Pages) -> Option<Metrics> {
         let mut metrics = pages.get(METRICS).and_then(|page| EXPOSITION.parse(page)).unwrap_or_default();
         let rank = metrics.ranks.entry(0).or_default();

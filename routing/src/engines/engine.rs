@@ -95,6 +95,8 @@ struct State {
     needs_key: bool,
     probed_at: Option<Instant>,
     is_probing: bool,
+    /// When the engine last had work or was a candidate for a request, or else when its load was first read.
+    needed_at: Option<Instant>,
     /// Whether the engine has an optional path, and when that was found out.
     paths: BTreeMap<&'static str, (bool, Instant)>,
     features: Features,

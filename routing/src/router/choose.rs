@@ -163,6 +163,11 @@ impl Router {
             None => environment::random(),
         };
         let mut candidates = self.candidates(resolved, conversation, round).await?;
+        if resolved.request.size() > 0 {
+            for replica in candidates.all().filter(|replica| replica.slots > 0) {
+                replica.engine.record_demand();
+            }
+        }
         let mut route = match resolved.prompt.as_ref().filter(|prompt| !prompt.sequences.is_empty()) {
             Some(prompt) => self.choose_by_cache(resolved, prompt, &mut candidates, conversation, round).await?,
             None => self.choose_by_load(resolved, &candidates, resolved.reason_without_prompt(), round).await?,

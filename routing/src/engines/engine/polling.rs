@@ -17,6 +17,8 @@ use tokio::time::Instant;
 
 /// How often an engine of unknown kind is examined again.
 const RECOGNITION_INTERVAL: Duration = Duration::from_secs(60);
+/// Time without demand after which the load is no longer read, if reading it keeps the engine awake.
+const IDLE_LIMIT: Duration = Duration::from_secs(15);
 
 impl Engine {
     /// Has the engine and its models probed again, and waits for the result. The caller must limit the wait.
@@ -62,8 +64,8 @@ impl Engine {
         let probe = Probe { client, url: &self.url, authorization: key.as_deref() };
         let started = Instant::now();
         let kind = self.recognize(probe).await;
-        let (mut found, metrics) = tokio::join!(probe.health(kind), probe.reader().load(kind));
-        let metrics = metrics.ok();
+        let load = async { if self.may_sleep() { None } else { probe.reader().load(kind).await.ok() } };
+        let (mut found, metrics) = tokio::join!(probe.health(kind), load);
         // A slow health page is no fault while the engine answers otherwise.
         if found == Condition::Hanging && metrics.as_ref().is_some_and(Metrics::has_load) {
             found = Condition::Healthy;
@@ -90,11 +92,26 @@ impl Engine {
                 state.reading = None;
                 state.features = Features::default();
             }
+            if found != Condition::Healthy {
+                state.needed_at = None;
+            }
             state.health.record_probe(found, Instant::now());
             state.is_probing = false;
             state.probed_at = Some(started);
         });
         change.cache
+    }
+
+    /// Records that the engine is a candidate for a request, so that its load is needed.
+    pub(crate) fn record_demand(&self) {
+        self.state.lock().needed_at = Some(Instant::now());
+    }
+
+    /// True if the load isn't needed, and reading it would keep the engine awake.
+    fn may_sleep(&self) -> bool {
+        let state = self.state.lock();
+        let is_idle = state.health.open_requests == 0 && state.needed_at.is_some_and(|at| at.elapsed() >= IDLE_LIMIT);
+        is_idle && state.kind.load_pages_prevent_sleep()
     }
 
     /// The latest metrics of the engine's process, however old.
@@ -118,6 +135,10 @@ impl Engine {
                 if activity.has_advanced && is_queue_empty {
                     state.health.all_running_at = Some(now);
                 }
+            }
+            let has_work = change.activity.is_some_and(|activity| activity.has_work || activity.has_advanced);
+            if has_work || state.needed_at.is_none() {
+                state.needed_at = Some(now);
             }
             state.comparison += change.cache;
         });

@@ -23,6 +23,8 @@ pub struct ServedModel {
     pub owned_by: String,
     /// The context length in tokens. Only vLLM and SGLang define it.
     pub max_model_len: Option<u64>,
+    /// Whether the model is in memory or being loaded. Only llama.cpp's router mode defines it.
+    pub is_loaded: Option<bool>,
 }
 
 #[derive(Deserialize)]
@@ -39,6 +41,12 @@ struct Entry {
     parent: Lenient<String>,
     owned_by: Lenient<String>,
     max_model_len: Lenient<u64>,
+    status: Lenient<Status>,
+}
+
+#[derive(Deserialize)]
+struct Status {
+    value: String,
 }
 
 /// Reads the page. Returns `None` if the page is not a list of models.
@@ -57,6 +65,7 @@ pub fn parse_models(page: &[u8]) -> Option<Vec<ServedModel>> {
                 parent: entry.parent.0,
                 owned_by,
                 max_model_len: entry.max_model_len.0,
+                is_loaded: entry.status.0.map(|status| matches!(&*status.value, "loaded" | "loading")),
             });
         }
     }

@@ -430,8 +430,11 @@ impl Engine {
 
     /// True if the engine loads models on demand, and doesn't have this one in memory.
     pub(crate) fn must_load(&self, name: &str) -> bool {
-        let Some(listed) = self.listed_name(name) else { return false };
-        self.state.lock().load.loaded_models.as_ref().is_some_and(|loaded| !loaded.contains(&listed))
+        let state = self.state.lock();
+        let Some((models, _)) = &state.models else { return false };
+        let Some(model) = state.kind.resolve(name, models) else { return false };
+        let is_in_load = state.load.loaded_models.as_ref().map(|loaded| loaded.contains(&model.id));
+        model.is_loaded.or(is_in_load) == Some(false)
     }
 
     /// The detected kind of engine.

@@ -70,8 +70,7 @@ impl Engine {
         if found == Condition::Hanging && metrics.as_ref().is_some_and(Metrics::has_load) {
             found = Condition::Healthy;
         }
-        let are_models_due = self.state.lock().models_asked_at.is_none_or(|at| at.elapsed() >= MODELS_INTERVAL);
-        if found == Condition::Healthy && are_models_due {
+        if found == Condition::Healthy && self.are_models_due() {
             self.read_models(client, None).await;
         }
         let change = metrics.map(|metrics| self.record_metrics(metrics, now_us)).unwrap_or_default();
@@ -100,6 +99,14 @@ impl Engine {
             state.probed_at = Some(started);
         });
         change.cache
+    }
+
+    /// True if the list of models is old. A list that shows the loaded models is read as often as the load.
+    fn are_models_due(&self) -> bool {
+        let state = self.state.lock();
+        let mut models = state.models.iter().flat_map(|(models, _)| models);
+        let shows_loaded = models.any(|model| model.is_loaded.is_some());
+        shows_loaded || state.models_asked_at.is_none_or(|at| at.elapsed() >= MODELS_INTERVAL)
     }
 
     /// Records that the engine is a candidate for a request, so that its load is needed.

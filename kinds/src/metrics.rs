@@ -86,7 +86,10 @@ impl Exposition {
     pub(crate) fn parse(&self, page: &[u8]) -> Option<Metrics> {
         let mut metrics = Metrics::default();
         let text = String::from_utf8_lossy(page);
-        for sample in samples(&text).filter(|sample| (0.0..=MAX_VALUE).contains(&sample.value)) {
+        // The buckets of histograms are most of a page.
+        let lines =
+            text.lines().filter(|line| !line.split_once('{').is_some_and(|(name, _)| name.ends_with("_bucket")));
+        for sample in lines.flat_map(samples).filter(|sample| (0.0..=MAX_VALUE).contains(&sample.value)) {
             if sample.name == "process_start_time_seconds" {
                 metrics.started_at = Some(sample.value);
             }

@@ -122,3 +122,6 @@ fn start_canaries(engines: &[Arc<Engine>], client: &HttpClient, running: &mut Jo
         running.spawn(async move { engine.test_rank_numbers(&client, first_rank).await });
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,103 @@
+use super::*;
+use crate::engines::health::Condition;
+use crate::engines::waking::Waking;
+use axum::http::Uri;
+use futures::future::join_all;
+use parking_lot::Mutex;
+use prefixd_net::simulation;
+use serde_json::json;
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use tokio::time::sleep;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// The bodies that a fake engine serves, by path.
+type Pages = Arc<Mutex<HashMap<&'static str, String>>>;
+
+fn run(test: impl Future<Output = ()>) {
+    simulation::run(0, Duration::from_millis(1), test);
+}
+
+/// Starts a fake engine of a kind, with the model `m`.
+fn start(port: u16, owner: &str) -> (Arc<Engine>, Pages) {
+    let address = SocketAddr::from(([10, 0, 0, 1], port));
+    let pages = Pages::default();
+    pages.lock().insert("/v1/models", json!({"data": [{"id": "m", "owned_by": owner}]}).to_string());
+    let served = Arc::clone(&pages);
+    let answer = move |uri: Uri| std::future::ready(served.lock().get(uri.path()).cloned().unwrap_or_default());
+    tokio::spawn(simulation::serve(address, axum::Router::new().fallback(answer)));
+    (Arc::new(Engine::new(address, &address.into())), pages)
+}
+
+/// Waits, and then runs the probes that are due.
+async fn tick(engines: &[Arc<Engine>], delay: Duration, are_waking: bool) {
+    sleep(delay).await;
+    let client = HttpClient::default();
+    join_all(due_for_probe(engines, are_waking).iter().map(|engine| engine.probe(&client, 0))).await;
+}
+
+#[test]
+fn a_thousand_engines_are_probed_before_their_load_expires() {
+    run(async {
+        let engines: Vec<_> = (1..=1_000).map(|port| start(port, "vllm").0).collect();
+        for delay in [TICK, 2 * TICK] {
+            for _ in 0..25 {
+                tick(&engines, delay, false).await;
+            }
+            assert!(engines.iter().all(|engine| engine.probe_age(Instant::now()).unwrap() < 4 * SECOND));
+        }
+    });
+}
+
+#[test]
+fn a_request_waits_for_the_probe_of_an_engine_that_may_have_resumed() {
+    run(async {
+        let (engine, pages) = start(1, "vllm");
+        let engines = [engine];
+        let waking = Waking::default();
+        waking.record();
+        for (is_paused, expected) in [(true, Condition::Paused), (false, Condition::Healthy)] {
+            pages.lock().insert("/is_paused", json!({"is_paused": true}).to_string());
+            tick(&engines, TICK, true).await;
+            pages.lock().insert("/is_paused", json!({"is_paused": is_paused}).to_string());
+            sleep(TICK / 2).await;
+            let request = async {
+                let started = Instant::now();
+                waking.wait_for_probes(engines.to_vec(), "m").await;
+                assert_eq!(engines[0].condition(), expected);
+                assert!(started.elapsed() < TICK);
+            };
+            tokio::join!(request, tick(&engines, TICK / 2, true));
+        }
+    });
+}
+
+#[test]
+fn the_slots_of_an_idle_llama_cpp_are_read_only_on_demand() {
+    run(async {
+        let engines = [start(1, "llamacpp").0];
+        let read_at = || engines[0].load_reading().unwrap().read_at;
+        tick(&engines, TICK, false).await;
+        let first = read_at();
+        tick(&engines, 20 * SECOND, false).await;
+        assert_eq!(read_at(), first);
+        engines[0].record_demand();
+        tick(&engines, SECOND, false).await;
+        assert!(read_at() > first);
+    });
+}
+
+#[test]
+fn each_probe_finds_the_loaded_models_of_router_mode() {
+    run(async {
+        let (engine, pages) = start(1, "llamacpp");
+        let engines = [engine];
+        for (status, must_load) in [("unloaded", true), ("loading", false), ("loaded", false), ("sleeping", true)] {
+            let model = json!({"id": "m", "owned_by": "llamacpp", "status": {"value": status}});
+            pages.lock().insert("/v1/models", json!({"data": [model]}).to_string());
+            tick(&engines, SECOND, false).await;
+            assert_eq!(engines[0].must_load("m"), must_load, "{status}");
+        }
+    });
+}

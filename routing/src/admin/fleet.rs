@@ -1,5 +1,6 @@
 //! Resolves the engine names that operators use, and lists a tenant's engines.
 
+use crate::admin::exclusive::exclusive_tokens;
 use crate::admin::messages::{AdminError, EngineReport, State};
 use crate::engines::config::DEFAULT_POOL;
 use crate::engines::engine::Engine;
@@ -153,7 +154,13 @@ impl Fleet {
 
     /// Describes the engines with a name, or all engines.
     pub(super) fn reports(&self, name: Option<&str>) -> Vec<EngineReport> {
-        let occupancies = self.tenant.ledger.lock().occupancies();
+        let ledger = self.tenant.ledger.lock();
+        let mut occupancies = ledger.occupancies();
+        let prompts = ledger.reservations().map(|one| (Arc::clone(&one.engine), one.claim.clone())).collect();
+        drop(ledger);
+        for (replica, tokens) in exclusive_tokens(prompts) {
+            occupancies.entry(replica).or_default().exclusive_tokens = tokens;
+        }
         let members: Vec<&Member> = match name {
             Some(name) => self.names.get(name).iter().map(|engine| &self.members[&engine.id]).collect(),
             None => self.members.values().collect(),

@@ -5,6 +5,7 @@
 
 mod changes;
 mod commands;
+mod exclusive;
 mod fleet;
 pub mod messages;
 

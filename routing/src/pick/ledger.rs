@@ -522,7 +522,7 @@ impl Ledger {
         sum
     }
 
-    /// The occupancy of each engine.
+    /// The occupancy of each engine, without its exclusive tokens.
     pub fn occupancies(&self) -> BTreeMap<Arc<str>, Occupancy> {
         let mut all: BTreeMap<Arc<str>, Occupancy> = BTreeMap::new();
         for (name, engine) in &self.engines {
@@ -537,9 +537,6 @@ impl Ledger {
         }
         for reservation in self.reservations.counting() {
             all.entry(Arc::clone(&reservation.engine)).or_default().conversations += 1;
-        }
-        for (name, tokens) in self.reservations.exclusive_tokens() {
-            all.entry(Arc::clone(name)).or_default().exclusive_tokens = tokens;
         }
         all
     }

@@ -174,21 +174,6 @@ impl Reservations {
         self.caches.get(engine).map_or(0, |cache| cache.shared_tokens(claim, 1))
     }
 
-    /// For each engine with reservations, the tokens that no reservation on another engine has.
-    pub(super) fn exclusive_tokens(&self) -> Vec<(&Arc<str>, u64)> {
-        let mut holders: HashMap<u64, u32> = HashMap::new();
-        for hash in self.caches.values().flat_map(|cache| cache.segments.keys()) {
-            *holders.entry(*hash).or_default() += 1;
-        }
-        let mut all = Vec::new();
-        for (engine, cache) in &self.caches {
-            let shared = cache.segments.iter().filter(|(hash, _)| holders[*hash] > 1);
-            let shared_tokens: u64 = shared.map(|(_, (_, tokens))| u64::from(*tokens)).sum();
-            all.push((engine, cache.tokens - shared_tokens));
-        }
-        all
-    }
-
     /// Tokens that only long-running conversations have on an engine.
     pub(super) fn long_running_tokens(&self, now_us: u64, engine: &str) -> f64 {
         let Some(cache) = self.caches.get(engine) else { return 0.0 };

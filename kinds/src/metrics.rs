@@ -42,6 +42,15 @@ pub struct RankMetrics {
     pub work_marker: Option<f64>,
     /// Requests that can run at once, if that number is small.
     pub slots: Option<u32>,
+    /// Requests that can run at once, if the engine shares its memory among them and reports the limit.
+    pub max_running: Option<u32>,
+    /// Adapters that can run at once.
+    pub adapter_places: Option<u32>,
+    /// Steps of the scheduler.
+    pub steps: Option<f64>,
+    /// Tokens of answers, if they are counted as they are generated.
+    pub generated_tokens: Option<f64>,
+    pub(crate) uncached_tokens: Option<f64>,
     pub(crate) prompt_tokens: f64,
     pub(crate) query_tokens: f64,
     pub(crate) second_tier_query_tokens: f64,
@@ -135,6 +144,11 @@ impl RankMetrics {
             return self.second_tier_query_tokens;
         }
         (self.prompt_tokens - self.hit_tokens).max(self.second_tier_hit_tokens)
+    }
+
+    /// Prompt tokens that were computed.
+    pub fn computed_tokens(&self) -> f64 {
+        self.uncached_tokens.unwrap_or(self.queries() - self.hit_tokens - self.second_tier_hit_tokens)
     }
 
     /// Prompt tokens that were looked for in the cache.

@@ -61,8 +61,10 @@ struct RankLoad {
     max_total_num_tokens: Lenient<u32>,
     recent_cache_hit_rate: Lenient<f64>,
     total_prefill_steps: Lenient<u64>,
-    /// The first element is the number of decode steps.
-    decode_moments: Lenient<FirstElements<f64, 1>>,
+    total_prefill_uncached_tokens: Lenient<u64>,
+    max_running_requests: Lenient<u32>,
+    /// The number of decode steps, and the sum of their batch sizes.
+    decode_moments: Lenient<FirstElements<f64, 2>>,
 }
 
 impl RankLoad {
@@ -75,9 +77,14 @@ impl RankLoad {
             rank.kv_usage = self.num_used_tokens.0.map(|used| (f64::from(used) / capacity).min(1.0));
         }
         if let Some(prefill_steps) = self.total_prefill_steps.0 {
-            let decode_steps = self.decode_moments.0.as_ref().and_then(|moments| moments.0.first().copied());
-            rank.work_counter = Some(prefill_steps.saturating_add(decode_steps.unwrap_or(0.0) as u64) as f64);
+            let moment =
+                |at: usize| self.decode_moments.0.as_ref().and_then(|all| all.0.get(at).copied()).unwrap_or(0.0) as u64;
+            rank.steps = Some(prefill_steps.saturating_add(moment(0)) as f64);
+            rank.work_counter = rank.steps;
+            rank.generated_tokens = Some(moment(1) as f64);
         }
+        rank.uncached_tokens = self.total_prefill_uncached_tokens.0.map(|tokens| tokens as f64);
+        rank.max_running = self.max_running_requests.0.filter(|count| *count > 0);
     }
 }
 

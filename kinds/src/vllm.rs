@@ -12,7 +12,7 @@ use crate::pages::Pages;
 use crate::settings::Settings;
 use crate::tokenizer::Tokenizer;
 use prefixd_net::bounded_json::{Lenient, SmallMap};
-use prefixd_net::metrics_text::Sample;
+use prefixd_net::metrics_text::{Sample, samples};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
@@ -77,7 +77,13 @@ impl Dialect for Vllm {
     }
 
     fn load(&self, pages: &Pages) -> Option<Metrics> {
-        EXPOSITION.parse(pages.get(METRICS)?)
+        let page = pages.get(METRICS)?;
+        let mut metrics = EXPOSITION.parse(page)?;
+        let adapter_places = adapter_places(page);
+        for rank in metrics.ranks.values_mut() {
+            rank.adapter_places = adapter_places;
+        }
+        Some(metrics)
     }
 
     fn reports_hit_rate(&self) -> bool {
@@ -181,13 +187,24 @@ impl Dialect for Vllm {
     }
 }
 
+/// Reads `--max-loras`. Its metric has no label for the rank.
+fn adapter_places(page: &[u8]) -> Option<u32> {
+    let start = memchr::memmem::find(page, b"vllm:lora_requests_info{")?;
+    let line = page[start..].split(|byte| *byte == b'\n').next()?;
+    samples(str::from_utf8(line).ok()?).next()?.label("max_lora")?.parse().ok().filter(|places| *places > 0)
+}
+
 fn add_sample(rank: &mut RankMetrics, name: &str, sample: &Sample<'_>) -> bool {
     let value = sample.value;
     match name {
         "num_requests_running" => rank.running = requests(value),
         "num_requests_waiting" => rank.waiting = requests(value),
         "kv_cache_usage_perc" | "gpu_cache_usage_perc" => rank.kv_usage = Some(value.min(1.0)),
-        "generation_tokens_total" => *rank.work_counter.get_or_insert(0.0) += value,
+        "generation_tokens_total" => {
+            *rank.generated_tokens.get_or_insert(0.0) += value;
+            rank.work_counter = rank.generated_tokens;
+        }
+        "iteration_tokens_total_count" => rank.steps = Some(value),
         "prompt_tokens_total" => rank.prompt_tokens += value,
         "prefix_cache_queries_total" | "gpu_prefix_cache_queries_total" => rank.query_tokens = value,
         "prefix_cache_hits_total" | "gpu_prefix_cache_hits_total" => rank.hit_tokens = value,

@@ -13,7 +13,7 @@ use crate::engines::load::{Load, RankLoad};
 use crate::engines::probe::{NoModels, Probe};
 use crate::engines::service::Service;
 use crate::engines::slot_queue::SlotQueue;
-use crate::pick::LoadReport;
+use crate::pick::{LoadReport, Reading};
 use features::Features;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use prefixd_kinds::models::ServedModel;
@@ -324,6 +324,11 @@ impl Engine {
     /// The same for the ledger.
     pub(super) fn load_report(&self, rank: Option<u32>) -> Option<LoadReport> {
         self.state.lock().load.report(rank)
+    }
+
+    /// See [`Load::reading`].
+    pub(super) fn reading(&self, rank: Option<u32>) -> Option<Reading> {
+        self.state.lock().load.reading(rank)
     }
 
     /// The number by which a request names a rank; `None` while that isn't known, so that the engine chooses.

@@ -3,7 +3,7 @@
 use crate::accuracy::Comparison;
 use crate::engines::health::Activity;
 use crate::engines::pulls::Puller;
-use crate::pick::LoadReport;
+use crate::pick::{LoadReport, Reading, WorkCounters};
 use prefixd_kinds::metrics::{Metrics, RankMetrics};
 use std::collections::BTreeMap;
 
@@ -182,10 +182,7 @@ impl Load {
 
     /// The load of a rank, or of the engine's only rank.
     pub(super) fn of_rank(&self, number: Option<u32>) -> Option<RankLoad> {
-        let Rank { metrics, hit_rate, .. } = match number {
-            Some(number) => self.ranks.get(&number)?,
-            None => self.ranks.values().next().filter(|_| self.ranks.len() == 1)?,
-        };
+        let Rank { metrics, hit_rate, .. } = self.rank(number)?;
         Some(RankLoad {
             running: metrics.running.map(|count| count as u32),
             waiting: metrics.waiting.map(|count| count as u32),
@@ -194,6 +191,27 @@ impl Load {
             hit_rate: metrics.hit_rate.and_then(share).or(hit_rate.get()),
             slots: metrics.slots,
         })
+    }
+
+    /// The metrics of a rank from which the ledger learns its capacity.
+    pub(super) fn reading(&self, number: Option<u32>) -> Option<Reading> {
+        let metrics = &self.rank(number)?.metrics;
+        let computed_tokens = metrics.computed_tokens();
+        let work = |generated_tokens| WorkCounters { steps: metrics.steps, generated_tokens, computed_tokens };
+        Some(Reading {
+            load: self.report(number)?,
+            work: metrics.generated_tokens.map(work),
+            cache_tokens: metrics.capacity_tokens.filter(|tokens| *tokens > 0.0),
+            max_running: metrics.max_running,
+            adapter_places: metrics.adapter_places,
+        })
+    }
+
+    fn rank(&self, number: Option<u32>) -> Option<&Rank> {
+        match number {
+            Some(number) => self.ranks.get(&number),
+            None => self.ranks.values().next().filter(|_| self.ranks.len() == 1),
+        }
     }
 
     /// The load of a rank for the ledger.

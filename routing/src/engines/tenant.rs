@@ -234,14 +234,17 @@ impl Tenant {
             let pool = pool_names.get(&*replica.key).copied().unwrap_or(DEFAULT_POOL);
             let model = replica.base_model().unwrap_or_default();
             let pool = xxh3_64_with_seed(model.as_bytes(), xxh3_64(pool.as_bytes()));
-            updates.push((&replica.key, pool, replica.current_load(now_us)));
+            updates.push((&replica.key, pool, replica.current_load(now_us), replica.engine.reading(replica.rank)));
         }
         let mut ledger = self.ledger.lock();
         ledger.retain(now_us, |key| keys.contains(key));
-        for (key, pool, load) in updates {
+        for (key, pool, load, reading) in updates {
             ledger.set_pool(key, pool);
             if let Some(load) = load {
                 ledger.report(key, load);
+            }
+            if let Some(reading) = reading {
+                ledger.read(key, reading);
             }
         }
     }

@@ -74,6 +74,7 @@ fn request(request: &Request) -> wire::Request {
         prefix_kind: prefix_kind.into(),
         adapter: request.adapter.to_string(),
         conversation: request.conversation,
+        answers: request.answers,
         system_prompt_tokens: request.system_prompt_tokens,
         claim: Some(claim(&request.claim)),
     }
@@ -128,6 +129,7 @@ pub(super) fn read_request(request: wire::Request) -> Option<Request> {
         prefixes: read_prefixes(request.prefixes?),
         adapter: request.adapter.into(),
         conversation: request.conversation,
+        answers: request.answers,
         system_prompt_tokens: request.system_prompt_tokens,
         claim: read_claim(request.claim?)?,
     })
@@ -273,13 +275,13 @@ pub(super) fn read_progress(message: wire::Progress) -> Option<(RequestId, Progr
 }
 
 pub(super) fn history(engine: &str, history: &History) -> wire::History {
-    let History { sent_tokens, sent_uncached, token_time_weight, token_time_product } = *history;
-    wire::History { engine: engine.to_owned(), sent_tokens, sent_uncached, token_time_weight, token_time_product }
+    let History { sent_tokens, token_time_weight, token_time_product } = *history;
+    wire::History { engine: engine.to_owned(), sent_tokens, token_time_weight, token_time_product }
 }
 
 pub(super) fn read_history(history: wire::History) -> (Arc<str>, History) {
-    let wire::History { engine, sent_tokens, sent_uncached, token_time_weight, token_time_product } = history;
-    (engine.into(), History { sent_tokens, sent_uncached, token_time_weight, token_time_product })
+    let wire::History { engine, sent_tokens, token_time_weight, token_time_product } = history;
+    (engine.into(), History { sent_tokens, token_time_weight, token_time_product })
 }
 
 fn id(RequestId { origin, number }: RequestId) -> wire::RequestId {
@@ -315,6 +317,7 @@ mod tests {
                 prefix_kind,
                 adapter: "a".into(),
                 conversation: 4,
+                answers: 2,
                 system_prompt_tokens: 2,
                 claim: Claim {
                     outline: prefixes.clone(),

@@ -1,27 +1,21 @@
 //! The cost function, in tokens of a typical engine. docs/ROUTING.md explains its terms.
 
+use crate::pick::capacity::Outlook;
 use crate::pick::input::{Pull, Request, Role};
 use crate::pick::order::Overtaken;
+use crate::pick::tuning::Tuning;
 
 /// Time to load a token from host memory, as a share of the time to compute it. Other routers give this tier 0.75 to
 /// 0.8 of the credit; prefixd hasn't measured it.
 pub const HOST_LOAD_SHARE: f64 = 0.2;
-/// Weight of a token that a running request holds in the KV cache. Each step of the engine reads it.
-const RUNNING_WEIGHT: f64 = 0.03;
-/// Weight of the tokens that were sent to an engine recently. It spreads requests although no engine is busy.
-const SENT_WEIGHT: f64 = 0.03;
-/// Weight of the uncached tokens sent recently, while a candidate doesn't report its cache or its load.
-const BLIND_WEIGHT: f64 = 0.2;
+/// Weight of a token that is transferred to a decode engine, where it occupies the cache.
+const TRANSFERRED_WEIGHT: f64 = 0.03;
 /// Weight of a token of an agent's system prompt that an engine lacks. All later agents there use it too, and an agent
 /// that starts on a crowded engine would have to move with its whole history.
-const SYSTEM_PROMPT_WEIGHT: f64 = SENT_WEIGHT;
+const SYSTEM_PROMPT_WEIGHT: f64 = 0.03;
 /// Weight of a token that a prompt overtakes. Short prompts would otherwise delay the longest ones as often as any
 /// others.
 const OVERTAKEN_WEIGHT: f64 = 0.1;
-/// Cost of computing a rare token again, besides its time.
-const RARE_WEIGHT: f64 = 1.0;
-/// Queued tokens on the least busy engine at which that cost is 1 more.
-const QUEUE_SCALE_TOKENS: f64 = 2_000.0;
 /// Uncached tokens from which a separate prefill is worth the transfer of its result.
 const PREFILL_MIN_TOKENS: f64 = 512.0;
 /// A decode engine also computes a longer rest, up to this share of the prompt and this number of tokens.
@@ -31,7 +25,7 @@ const LOCAL_MAX_TOKENS: f64 = 2_048.0;
 const PULL_MIN_SPEEDUP: f64 = 1.5;
 /// Cost of pulling a token, besides its time. The copy displaces other prefixes from the cache.
 const PULLED_WEIGHT: f64 = 0.1;
-/// Factor for the weights of running and sent tokens while a conversation can be pulled. It can then move once its
+/// Factor for the weights of the answer and of sent tokens while a conversation can be pulled. It can then move once its
 /// engine has a queue, and needn't pay for a pull just to even out the load.
 const PULLABLE_BALANCE: f64 = 0.25;
 
@@ -84,15 +78,9 @@ pub(super) struct Terms {
     pub(super) pulled: Pulled,
     /// The part of `uncached` that is the system prompt of a new agent.
     pub(super) system_prompt: f64,
-    /// True if the engine reports its cache to the index.
-    pub(super) reports_cache: bool,
-    /// Tokens of its running requests, if it reports its load.
-    pub(super) running: Option<f64>,
-    /// Tokens of the requests that gateways show to be in flight there.
-    pub(super) tracked: f64,
-    /// Tokens recently sent to the engine: in total, and uncached.
+    pub(super) outlook: Outlook,
+    /// Tokens recently sent to the engine.
     pub(super) sent: f64,
-    pub(super) sent_uncached: f64,
     /// Its time for a token, relative to a typical engine.
     pub(super) token_time: f64,
 }
@@ -112,68 +100,57 @@ impl Terms {
 
 /// The parts of the cost function that depend on all candidates.
 pub(super) struct Costs {
+    weights: Tuning,
     least_queued: f64,
-    /// Factor for the weights of running and sent tokens.
+    /// Factor for the weights of the answer and of sent tokens.
     balance: f64,
     /// Prompt tokens beyond the second longest match, which at most one engine has cached. A prefix that two engines
     /// have cached is popular, so computing another copy pays off.
     rare: f64,
-    /// Running tokens of the engines that report them, on average; `None` if all report their load and their cache.
-    assumed_running: Option<f64>,
 }
 
 impl Costs {
-    pub(super) fn new(all: &[Terms]) -> Self {
+    pub(super) fn new(weights: Tuning, all: &[Terms]) -> Self {
         let mut least_queued = f64::INFINITY;
         let mut least_own = f64::INFINITY;
         let mut rare = f64::INFINITY;
-        let mut running = 0.0;
-        let mut reporting = 0;
         for terms in all {
             least_queued = least_queued.min((terms.queued + terms.overtaken.tokens) * terms.token_time);
             let lacking = terms.own_tokens() + terms.pulled.own_tokens;
             rare = rare.min(least_own.max(lacking));
             least_own = least_own.min(lacking);
-            if let Some(tokens) = terms.running {
-                running += tokens;
-                reporting += 1;
-            }
         }
-        let is_blind = reporting < all.len() || all.iter().any(|terms| !terms.reports_cache);
-        let assumed_running = is_blind.then(|| running / reporting.max(1) as f64);
         let is_pullable = all.iter().any(|terms| terms.pulled.own_tokens > 0.0);
         let balance = if is_pullable { PULLABLE_BALANCE } else { 1.0 };
-        Self { least_queued, balance, rare, assumed_running }
+        Self { weights, least_queued, balance, rare }
     }
 
     /// Cost of computing the prompt on an engine.
     pub(super) fn prefill(&self, terms: &Terms) -> f64 {
+        let weights = &self.weights;
         let computed = terms.own_tokens() + SYSTEM_PROMPT_WEIGHT * terms.system_prompt;
-        let recomputed = terms.own_tokens().min(self.rare) * (RARE_WEIGHT + self.least_queued / QUEUE_SCALE_TOKENS);
-        let blind = if self.assumed_running.is_some() { BLIND_WEIGHT * terms.sent_uncached } else { 0.0 };
-        let delay_of_others = terms.overtaken.prompts * computed + OVERTAKEN_WEIGHT * terms.overtaken.tokens;
-        let work = terms.queued + computed + delay_of_others + self.balance * SENT_WEIGHT * terms.sent + blind;
+        let recomputed = terms.own_tokens().min(self.rare) * (weights.rare + weights.congestion * self.least_queued);
+        let interrupted = if terms.role == Role::Prefill { 0.0 } else { terms.outlook.other_answers };
+        let delayed_requests = terms.overtaken.prompts + weights.interruption * interrupted;
+        let delay_of_others = delayed_requests * computed + OVERTAKEN_WEIGHT * terms.overtaken.tokens;
+        let work = terms.queued + computed + delay_of_others + self.balance * weights.recent * terms.sent;
         terms.token_time * work + recomputed + terms.pulled.cost
     }
 
-    /// Cost of generating the answer on an engine. Without a load report, the engine's load is assumed to be the
-    /// average plus its tracked requests. Tracked requests are then added for all engines, so that the comparison stays
-    /// unbiased.
+    /// Cost of generating the answer on an engine.
     fn decode(&self, terms: &Terms) -> f64 {
-        let running = match self.assumed_running {
-            Some(assumed) => terms.running.unwrap_or(assumed) + terms.tracked,
-            None => terms.running.unwrap_or(0.0),
-        };
-        self.balance * RUNNING_WEIGHT * terms.token_time * running + terms.slot_wait
+        let Outlook { duration, slowdown, wait, takes_scarce_place, .. } = terms.outlook;
+        let answer = self.balance * self.weights.answer * (duration + slowdown);
+        let place = if takes_scarce_place { self.weights.place * duration } else { 0.0 };
+        terms.token_time * (answer + self.weights.room * wait + place) + terms.slot_wait
     }
 
     /// Cost of sending the request to an engine. `separate_prefill` is the lowest cost of computing the prompt on
     /// another.
     pub(super) fn total(&self, terms: &Terms, separate_prefill: Option<f64>) -> f64 {
         match separate_prefill {
-            // Transferred tokens occupy as much cache as the tokens of running requests.
             Some(prefill) if terms.wants_separate_prefill() => {
-                prefill + self.decode(terms) + RUNNING_WEIGHT * terms.uncached
+                prefill + self.decode(terms) + TRANSFERRED_WEIGHT * terms.uncached
             }
             _ => self.prefill(terms) + self.decode(terms),
         }

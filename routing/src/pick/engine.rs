@@ -5,6 +5,7 @@
 
 mod order;
 
+use crate::pick::capacity::{Capacity, Typical};
 use crate::pick::decaying::DecayingSum;
 use crate::pick::input::{Assignment, HashedPrefix, LoadReport, PrefixKind, Request, RequestId};
 use crate::pick::order::{DeferredPrompts, MAX_PARTS_IN_FLIGHT, deadline_us};
@@ -41,8 +42,6 @@ const OVERDUE_LIMIT_US: u64 = 600_000_000;
 pub struct History {
     /// Tokens of the prompts that were sent there.
     pub sent_tokens: f64,
-    /// Sent tokens that weren't cached.
-    pub sent_uncached: f64,
     /// Squared tokens of the prefills that were timed.
     pub token_time_weight: f64,
     /// Their tokens × microseconds.
@@ -115,8 +114,7 @@ pub(super) struct EngineWork {
     unknown_waiting: u32,
     /// Tokens of the requests that have come since the report, less those that have ended.
     pub(super) tokens_since_report: f64,
-    /// Tokens of the requests whose end a gateway will show.
-    pub(super) tracked_tokens: f64,
+    pub(super) capacity: Capacity,
     /// True if a request was lost since this was last reset.
     pub(super) has_lost_request: bool,
     /// True if the index has shown progress of a prompt since this was last reset.
@@ -124,7 +122,6 @@ pub(super) struct EngineWork {
     pub(super) token_time: TokenTime,
     pub(super) slots: SlotUse,
     pub(super) sent_tokens: DecayingSum<20>,
-    pub(super) sent_uncached: DecayingSum<20>,
     /// Number of prompts in `sent_prefixes` that have each hashed prefix.
     prefix_counts: HashMap<u64, u32>,
     sent_prefixes: VecDeque<SentPrefixes>,
@@ -138,7 +135,7 @@ impl EngineWork {
             return;
         }
         self.report = Some(report);
-        self.slots.report(report);
+        self.capacity.report(report);
         let sent_before = |at_us| self.queue.iter().filter(|queued| queued.sent_us < at_us).count();
         let known = sent_before(report.reported_us);
         let arrived = sent_before(report.reported_us.saturating_sub(TRANSIT_US));
@@ -150,6 +147,12 @@ impl EngineWork {
         for _ in 0..arrived.saturating_sub(report.waiting_requests as usize + 1) {
             self.dequeue(0, report.reported_us);
         }
+    }
+
+    /// The engine's time for any work, relative to a typical engine. Its counters also cover short prompts, and unlike
+    /// its first tokens, they include no wait for room.
+    pub(super) fn pace(&self, now_us: u64, typical: &Typical, typical_token_time: f64) -> f64 {
+        self.capacity.pace(typical).unwrap_or_else(|| self.token_time.relative(now_us, typical_token_time))
     }
 
     fn valid_report(&self, now_us: u64) -> Option<LoadReport> {
@@ -205,7 +208,6 @@ impl EngineWork {
         self.used_us = now_us;
         if is_new {
             self.sent_tokens.add(now_us, f64::from(assignment.request.tokens));
-            self.sent_uncached.add(now_us, uncached);
         }
         self.remember_prefixes(sent_us, &assignment.request);
         let deadline_us = deadline_us(sent_us, assignment.uncached, typical_token_time);
@@ -330,7 +332,6 @@ impl EngineWork {
     fn take_back(&mut self, now_us: u64, id: RequestId, kept_tokens: u32) {
         if let Some(Queued { assignment, sent_us, is_lost: false, .. }) = self.withdraw(now_us, id) {
             self.sent_tokens.remove(now_us, sent_us, assignment.request.tokens.saturating_sub(kept_tokens).into());
-            self.sent_uncached.remove(now_us, sent_us, assignment.uncached.saturating_sub(kept_tokens).into());
         }
         self.forget_prefixes(id);
     }
@@ -426,7 +427,6 @@ impl EngineWork {
     pub(super) fn history(&self, now_us: u64) -> History {
         History {
             sent_tokens: self.sent_tokens.at(now_us),
-            sent_uncached: self.sent_uncached.at(now_us),
             token_time_weight: self.token_time.weight.at(now_us),
             token_time_product: self.token_time.product.at(now_us),
         }
@@ -435,7 +435,6 @@ impl EngineWork {
     /// Takes over the history of a node that has seen more.
     pub(super) fn merge(&mut self, now_us: u64, other: History) {
         self.sent_tokens.raise(now_us, other.sent_tokens);
-        self.sent_uncached.raise(now_us, other.sent_uncached);
         if other.token_time_weight > self.token_time.weight.at(now_us) {
             self.token_time = TokenTime::default();
             self.token_time.weight.raise(now_us, other.token_time_weight);

@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 /// Maximum number of tokens charged for a request until the index confirms that its engine is computing it.
 pub(super) const MAX_UNPROVEN_TOKENS: u32 = 128 << 10;
+/// Most steps or tokens between two readings.
+const MAX_NEW_WORK: f64 = 1e7;
 /// Older reports are ignored.
 const REPORT_VALID_US: u64 = 5_000_000;
 /// Time after which a waiting request is overdue.
@@ -58,6 +60,16 @@ pub struct LoadReport {
 }
 
 impl LoadReport {
+    /// Running and waiting requests.
+    pub(super) fn requests(&self) -> f64 {
+        f64::from(self.running_requests) + f64::from(self.waiting_requests)
+    }
+
+    /// Mean tokens that a running request holds.
+    pub(super) fn tokens_per_request(&self) -> f64 {
+        self.running_tokens / f64::from(self.running_requests.max(1))
+    }
+
     /// True if the engine has nothing to do.
     pub fn is_idle(&self) -> bool {
         self.waiting_requests == 0 && self.running_requests == 0
@@ -66,6 +78,44 @@ impl LoadReport {
     /// False if the report is too old to say anything about the engine.
     pub fn is_valid(&self, now_us: u64) -> bool {
         now_us <= self.reported_us + REPORT_VALID_US
+    }
+}
+
+/// The metrics of an engine, as this node has read them; `None` for values that the engine doesn't report.
+#[derive(Copy, Clone, Debug, PartialEq)]
+pub struct Reading {
+    /// The load, with the time of the reading.
+    pub load: LoadReport,
+    /// The work since the start of the engine.
+    pub work: Option<WorkCounters>,
+    /// Size of the KV cache in tokens.
+    pub cache_tokens: Option<f64>,
+    /// Requests that can run at once.
+    pub max_running: Option<u32>,
+    /// Adapters that can run at once.
+    pub adapter_places: Option<u32>,
+}
+
+/// The work of an engine.
+#[derive(Copy, Clone, Debug, PartialEq)]
+pub struct WorkCounters {
+    /// Steps of its scheduler, if it counts them.
+    pub steps: Option<f64>,
+    /// Tokens of answers.
+    pub generated_tokens: f64,
+    /// Prompt tokens that weren't cached.
+    pub computed_tokens: f64,
+}
+
+impl WorkCounters {
+    /// The work after an earlier reading; `None` if the counters belong to another process, or are implausible.
+    pub(super) fn since(self, earlier: Self) -> Option<Self> {
+        let steps = self.steps.zip(earlier.steps).map(|(now, before)| now - before);
+        let generated_tokens = self.generated_tokens - earlier.generated_tokens;
+        let computed_tokens = (self.computed_tokens - earlier.computed_tokens).max(0.0);
+        let changes = [steps.unwrap_or(0.0), generated_tokens, computed_tokens];
+        let is_plausible = changes.iter().all(|change| (0.0..MAX_NEW_WORK).contains(change));
+        is_plausible.then_some(Self { steps, generated_tokens, computed_tokens })
     }
 }
 
@@ -119,6 +169,8 @@ pub struct Request {
     pub id: RequestId,
     /// Tokens of the prompt, at least 1.
     pub tokens: u32,
+    /// Answers that the engine generates for it; 0 counts as 1.
+    pub answers: u32,
     /// Prefixes of the prompt, the shortest first.
     pub prefixes: Arc<[HashedPrefix]>,
     /// How `prefixes` were hashed.

@@ -7,12 +7,13 @@
 mod order;
 
 use crate::pick::admission::{EngineState, Queue, Wait};
+use crate::pick::capacity::{Footprint, Traffic};
 use crate::pick::cost::{Costs, Pulled, Terms};
 use crate::pick::decaying::DecayingSum;
 use crate::pick::engine::{EngineWork, History, prefixes_after};
 use crate::pick::input::{
-    Assignment, Candidate, Claim, LoadReport, MAX_UNPROVEN_TOKENS, Order, PrefixKind, Progress, Request, RequestId,
-    Role, Slots,
+    Assignment, Candidate, Claim, LoadReport, MAX_UNPROVEN_TOKENS, Order, PrefixKind, Progress, Reading, Request,
+    RequestId, Role, Slots,
 };
 use crate::pick::order::MIN_SLICED_TOKENS;
 use crate::pick::policy::{Policy, Sessions};
@@ -149,6 +150,7 @@ struct Entry {
     engine: Arc<str>,
     holder: Arc<str>,
     tokens: u32,
+    footprint: Footprint,
     sent_us: u64,
     expires_us: u64,
 }
@@ -156,6 +158,7 @@ struct Entry {
 /// State shared by the engines of one pool and model.
 #[derive(Debug, Default)]
 struct PoolWork {
+    traffic: Traffic,
     /// Uncached tokens of a request, as a moving average.
     mean_uncached: f64,
     /// Requests in that average.
@@ -219,6 +222,13 @@ impl Ledger {
         self.engine(engine).report(report);
     }
 
+    /// Learns the capacity of an engine from its newest metrics. Duplicates are ignored.
+    pub fn read(&mut self, engine: &Arc<str>, reading: Reading) {
+        let engine = self.engines.entry(Arc::clone(engine)).or_default();
+        let is_computing_prompt = engine.queue().next().is_some();
+        engine.capacity.read(reading, is_computing_prompt, &mut self.pools.entry(engine.pool).or_default().traffic);
+    }
+
     /// Like [`Ledger::choose`], among the engines that have room for the request.
     ///
     /// # Errors
@@ -261,7 +271,7 @@ impl Ledger {
         is_cached: impl Fn(&str, &str, u64) -> bool,
     ) -> Option<Choice> {
         let terms = self.terms(now_us, request, candidates, is_cached);
-        let costs = Costs::new(&terms);
+        let costs = Costs::new(self.tuning, &terms);
         let has_decoders = candidates.iter().any(|candidate| candidate.role == Role::Decode);
         let mut best_prefill = None;
         if has_decoders {
@@ -294,7 +304,7 @@ impl Ledger {
             Policy::LowestCost => cost,
             Policy::RoundRobin => engine().map_or(0.0, |engine| engine.latest_request as f64),
             Policy::Sticky if self.sessions.is_home(request, candidate) => f64::NEG_INFINITY,
-            Policy::Sticky | Policy::LeastRequests => engine().map_or(0.0, |engine| engine.slots.observed.into()),
+            Policy::Sticky | Policy::LeastRequests => engine().map_or(0.0, |engine| engine.capacity.tracked_answers()),
         }
     }
 
@@ -306,7 +316,7 @@ impl Ledger {
     /// Positions of the `count` best candidates of each role, in their order. The request is not recorded.
     pub fn shortlist(&mut self, now_us: u64, request: &Request, candidates: &[Candidate], count: usize) -> Vec<usize> {
         let terms = self.terms_without_progress(now_us, request, candidates);
-        let costs = Costs::new(&terms);
+        let costs = Costs::new(self.tuning, &terms);
         let mut best = Vec::new();
         for role in [Role::Both, Role::Prefill, Role::Decode] {
             let of_role = terms.iter().enumerate().filter(|(_, terms)| terms.role == role);
@@ -372,19 +382,26 @@ impl Ledger {
             self.reservations.withdraw(&entry.holder, id);
         }
         if let Some(holder) = self.engines.get_mut(&entry.holder) {
-            match (entry.state == State::Tracked, state == State::Tracked) {
-                (false, true) => holder.slots.begin(now_us),
-                (true, false) => holder.slots.end(now_us, entry.sent_us),
+            match (entry.state, state) {
+                (State::Tracked, State::Sent | State::Ended) => {
+                    holder.slots.end(now_us, entry.sent_us);
+                    holder.capacity.untrack(now_us, entry.footprint);
+                }
+                (State::Sent, State::Tracked) => {
+                    if holder.capacity.tracked_answers() == 0.0 {
+                        holder.slots.begin(now_us);
+                    }
+                    holder.capacity.confirm(entry.footprint);
+                    holder.capacity.track(now_us, entry.footprint);
+                }
+                (_, State::Ended) => holder.capacity.confirm(entry.footprint),
                 _ => {}
             }
-            let tokens = f64::from(entry.tokens);
-            if entry.state == State::Tracked {
-                holder.tracked_tokens = (holder.tracked_tokens - tokens).max(0.0);
+            if matches!(progress, Progress::Rejected | Progress::Failed) {
+                holder.capacity.withdraw(entry.footprint);
             }
-            match state {
-                State::Tracked => holder.tracked_tokens += tokens,
-                State::Ended => holder.tokens_since_report -= tokens,
-                State::Proposed | State::Sent => {}
+            if state == State::Ended {
+                holder.tokens_since_report -= f64::from(entry.tokens);
             }
         }
         if state != entry.state {
@@ -416,6 +433,7 @@ impl Ledger {
         }
         let elapsed_us = now_us - std::mem::replace(&mut self.swept_us, now_us);
         self.forget_typical_token_times();
+        self.refresh_traffic(now_us);
         self.queue.sweep(now_us);
         let is_in_flight = |Reservation { request, engine, .. }: &Reservation| {
             let entry = self.requests.get(request);
@@ -557,13 +575,14 @@ impl Ledger {
         let pool = self.pool_of(Some(engine));
         let typical = self.typical_token_time(now_us, pool);
         let mean_uncached = self.pool(pool).mean_uncached;
+        let traffic = self.pool(pool).traffic.typical(now_us);
         let engine = self.engine(engine);
         let queued_tokens =
             engine.queued_tokens(now_us, engine.token_time.us_per_token(now_us, typical), mean_uncached);
         Work {
             queued_tokens,
-            tracked_tokens: engine.tracked_tokens,
-            token_time: engine.token_time.relative(now_us, typical),
+            tracked_tokens: engine.capacity.tracked_tokens(),
+            token_time: engine.pace(now_us, &traffic, typical),
         }
     }
 
@@ -578,6 +597,7 @@ impl Ledger {
             engine: Arc::clone(&assignment.engine),
             holder: Arc::clone(assignment.decoder.as_ref().unwrap_or(&assignment.engine)),
             tokens: assignment.request.tokens,
+            footprint: Footprint::of(&assignment.request),
             sent_us,
             expires_us: now_us + if state == State::Proposed { CONFIRM_US } else { KNOWN_US },
         };
@@ -589,6 +609,7 @@ impl Ledger {
             }
             self.queue.remove(&assignment.request.claim);
             self.reservations.occupy(now_us, &entry.holder, assignment.capacity_tokens, id, &assignment.request.claim);
+            self.engine(&entry.holder).capacity.send(entry.footprint);
             self.engine(&entry.holder).tokens_since_report += f64::from(entry.tokens);
             if let Some(decoder) = &assignment.decoder {
                 self.engine(decoder).used_us = now_us;
@@ -596,6 +617,7 @@ impl Ledger {
                 self.engine(decoder).deferred.repeated_tokens += u64::from(assignment.request.claim.tokens);
             }
             let pool = self.pool(self.pool_of(Some(&entry.engine)));
+            pool.traffic.add(now_us, entry.footprint);
             pool.averaged = (pool.averaged + 1.0).min(MEAN_REQUESTS);
             pool.mean_uncached += (f64::from(assignment.uncached) - pool.mean_uncached) / pool.averaged;
             if assignment.order != Order::Unchanged && assignment.uncached < MIN_SLICED_TOKENS {
@@ -630,6 +652,8 @@ impl Ledger {
         let pool = self.pool_of(candidates.first().map(|first| &*first.engine));
         let typical = self.typical_token_time(now_us, pool);
         let mean_uncached = self.pool(pool).mean_uncached;
+        let traffic = self.pool(pool).traffic.typical(now_us);
+        let footprint = Footprint::of(request);
         let unused = EngineWork::default();
         let terms = |candidate: &Candidate| {
             let engine = self.engines.get(&candidate.engine).unwrap_or(&unused);
@@ -649,12 +673,9 @@ impl Ledger {
                 pulled,
                 uncached: f64::from(uncached) + f64::from(candidate.load_tokens),
                 system_prompt: request.system_prompt_tokens.saturating_sub(cached).min(uncached).into(),
-                reports_cache: candidate.reports_cache,
-                running: engine.running_tokens(now_us),
-                tracked: engine.tracked_tokens,
+                outlook: engine.capacity.outlook(now_us, footprint, uncached.into(), &traffic),
                 sent: engine.sent_tokens.at(now_us),
-                sent_uncached: engine.sent_uncached.at(now_us),
-                token_time: engine.token_time.relative(now_us, typical),
+                token_time: engine.pace(now_us, &traffic, typical),
             }
         };
         candidates.iter().map(terms).collect()
@@ -667,7 +688,7 @@ impl Ledger {
         }
         let entries = engine.queue().filter_map(|queued| self.requests.get(&queued.assignment.request.id));
         let starting = entries.filter(|entry| matches!(entry.state, State::Proposed | State::Sent)).count();
-        engine.slots.cost_us(now_us, slots, starting as u32)
+        engine.slots.cost_us(now_us, slots, engine.capacity.known_answers(), starting as u32)
     }
 
     /// Microseconds for a token on a typical engine of a pool.
@@ -679,6 +700,16 @@ impl Ledger {
             .or_default()
             .typical_token_time
             .get_or_insert_with(|| TokenTime::typical(now_us, token_times))
+    }
+
+    fn refresh_traffic(&mut self, now_us: u64) {
+        let mut samples: BTreeMap<u64, Vec<_>> = BTreeMap::new();
+        for engine in self.engines.values() {
+            samples.entry(engine.pool).or_default().push(&engine.capacity.samples);
+        }
+        for (pool, engines) in samples {
+            self.pools.entry(pool).or_default().traffic.refresh(now_us, &engines);
+        }
     }
 
     fn forget_typical_token_times(&mut self) {

@@ -1,7 +1,8 @@
-//! Chooses the engine that gives a request its first token soonest, without making other requests wait longer.
+//! Chooses the engine that answers a request soonest, without making other requests wait longer.
 //!
 //! A [`Ledger`] tracks each engine's requests in flight (`engine`) and measured prefill time per token (`token_time`).
-//! `cost` combines both with the cached prefixes into the cost of a request on each candidate. docs/ROUTING.md explains
+//! `capacity` predicts the time of an answer and its wait for room, with the `step_time` that the metrics show. `cost`
+//! combines all that with the cached prefixes into the cost of a request on each candidate. docs/ROUTING.md explains
 //! the cost function, and `prefixd replay` compares it with other routing policies.
 //!
 //! The ledger also holds the cache `reservations` of live conversations, and `admission` queues conversations that
@@ -10,6 +11,7 @@
 //! Time is an argument and nothing here does IO, so the simulator runs the same code.
 
 mod admission;
+mod capacity;
 mod cost;
 pub(crate) mod decaying;
 mod engine;
@@ -19,6 +21,7 @@ pub(crate) mod order;
 mod policy;
 mod reservations;
 mod slots;
+mod step_time;
 mod token_time;
 mod tuning;
 
@@ -26,8 +29,8 @@ pub use admission::{Wait, capacity_tokens};
 pub use cost::HOST_LOAD_SHARE;
 pub use engine::History;
 pub use input::{
-    Assignment, Candidate, Claim, Deferral, HashedPrefix, LoadReport, Order, PrefixKind, Progress, Pull, Request,
-    RequestId, Role, Slots,
+    Assignment, Candidate, Claim, Deferral, HashedPrefix, LoadReport, Order, PrefixKind, Progress, Pull, Reading,
+    Request, RequestId, Role, Slots, WorkCounters,
 };
 pub use ledger::{Choice, Estimate, Ledger, Occupancy, OpenRequest, Work};
 pub use policy::Policy;

@@ -3,7 +3,7 @@
 //! A new conversation takes a free slot if there is one, and otherwise the shortest queue. A later turn stays on its
 //! engine unless the expected wait costs more than computing the prompt elsewhere.
 
-use crate::pick::input::{LoadReport, Slots};
+use crate::pick::input::Slots;
 
 /// Assumed duration of a request before one has ended, in microseconds.
 const USUAL_DURATION_US: f64 = 10e6;
@@ -16,14 +16,9 @@ const POSITION_US: f64 = 60e6;
 /// Cost of loading a model, in positions. A second engine loads it once two requests would be ahead in the queue.
 const LOADING_POSITIONS: f64 = 2.5;
 
-/// The requests in flight on one engine.
+/// The times for which requests keep the slots of one engine.
 #[derive(Debug, Default)]
 pub(super) struct SlotUse {
-    /// Requests whose end a node will see, and their maximum since the last report.
-    pub(super) observed: u32,
-    most_observed: u32,
-    /// Further requests in the last report.
-    unobserved: u32,
     /// Moving average of the durations, in microseconds.
     mean_duration_us: Option<f64>,
     /// When a request last ended, or the engine stopped being idle.
@@ -31,31 +26,22 @@ pub(super) struct SlotUse {
 }
 
 impl SlotUse {
+    /// Records the first request of an idle engine.
     pub(super) fn begin(&mut self, now_us: u64) {
-        if self.observed == 0 {
-            self.freed_us = now_us;
-        }
-        self.observed += 1;
-        self.most_observed = self.most_observed.max(self.observed);
+        self.freed_us = now_us;
     }
 
     pub(super) fn end(&mut self, now_us: u64, sent_us: u64) {
-        self.observed = self.observed.saturating_sub(1);
         self.freed_us = now_us;
         let duration_us = now_us.saturating_sub(sent_us) as f64;
         let mean_us = self.mean_duration_us.get_or_insert(duration_us);
         *mean_us += (duration_us - *mean_us) / MEAN_REQUESTS;
     }
 
-    pub(super) fn report(&mut self, report: LoadReport) {
-        let reported = report.running_requests.saturating_add(report.waiting_requests);
-        self.unobserved = reported.saturating_sub(self.most_observed);
-        self.most_observed = self.observed;
-    }
-
-    /// Cost of the wait for a slot, in microseconds. `starting` requests were just routed, and aren't observed yet.
-    pub(super) fn cost_us(&self, now_us: u64, slots: Slots, starting: u32) -> f64 {
-        let busy = f64::from(self.observed) + f64::from(self.unobserved) + f64::from(starting);
+    /// Cost of the wait for a slot, in microseconds. `known` requests are in flight, and `starting` further
+    /// requests were just routed.
+    pub(super) fn cost_us(&self, now_us: u64, slots: Slots, known: f64, starting: u32) -> f64 {
+        let busy = known + f64::from(starting);
         let position = (busy + 1.0 - f64::from(slots.count)).max(0.0);
         if slots.must_load_model {
             return (position + LOADING_POSITIONS) * POSITION_US;
@@ -65,8 +51,7 @@ impl SlotUse {
         }
         let usual_us = self.mean_duration_us.unwrap_or(USUAL_DURATION_US) / f64::from(slots.count);
         // Requests that have run for long are likely to run for as long again.
-        let current_us =
-            if self.observed + self.unobserved > 0 { now_us.saturating_sub(self.freed_us) as f64 } else { 0.0 };
+        let current_us = if known > 0.0 { now_us.saturating_sub(self.freed_us) as f64 } else { 0.0 };
         (position * usual_us.max(current_us).min(POSITION_US) - FREE_WAIT_US).max(0.0)
     }
 }
@@ -84,21 +69,9 @@ mod tests {
         engine.begin(0);
         engine.end(100_000, 0);
         engine.begin(100_000);
-        assert_eq!(engine.cost_us(200_000, NEW, 0), 0.0);
-        assert_eq!(engine.cost_us(200_000, NEW, 1), POSITION_US);
-        assert_eq!(engine.cost_us(200_000, LATER, 1), 0.0);
-        assert_eq!(engine.cost_us(5_100_000, LATER, 1), 4e6);
-    }
-
-    #[test]
-    fn requests_of_other_clients_take_slots() {
-        let mut engine = SlotUse::default();
-        let full = LoadReport { reported_us: 0, running_requests: 2, waiting_requests: 0, running_tokens: 0.0 };
-        engine.begin(0);
-        engine.end(1, 0);
-        engine.report(full);
-        assert_eq!(engine.cost_us(1, NEW, 0), 0.0, "the report may include the request that has ended");
-        engine.report(full);
-        assert_eq!(engine.cost_us(1, NEW, 0), POSITION_US);
+        assert_eq!(engine.cost_us(200_000, NEW, 1.0, 0), 0.0);
+        assert_eq!(engine.cost_us(200_000, NEW, 1.0, 1), POSITION_US);
+        assert_eq!(engine.cost_us(200_000, LATER, 1.0, 1), 0.0);
+        assert_eq!(engine.cost_us(5_100_000, LATER, 1.0, 1), 4e6);
     }
 }

@@ -1,10 +1,40 @@
-//! The parameters of the choice. They have no flags: only simulations vary them.
+//! The parameters of the choice. They have no flags: only simulations vary them. docs/ROUTING.md shows the effect of
+//! each weight.
 
 use crate::pick::policy::Policy;
 
-/// How a ledger chooses.
-#[derive(Copy, Clone, Debug, Default, PartialEq)]
+/// How a ledger chooses. Weights are relative to the time before a request's own first token.
+#[derive(Copy, Clone, Debug, PartialEq)]
 pub struct Tuning {
-    /// The policy.
+    /// The policy. Only [`Policy::LowestCost`] uses the weights.
     pub policy: Policy,
+    /// Weight of the time of the answer, and of the time that the answer adds to the other answers.
+    pub answer: f64,
+    /// Weight of the time for which the prefill interrupts the other answers.
+    pub interruption: f64,
+    /// Weight of the wait for a slot, for memory and for an adapter's place.
+    pub room: f64,
+    /// Cost of taking a free place for an adapter while places are scarce, as a share of the time of an answer.
+    pub place: f64,
+    /// Weight of the tokens that were sent to an engine recently. It spreads requests although no engine is busy.
+    pub recent: f64,
+    /// Cost of computing a rare token again, besides its time.
+    pub rare: f64,
+    /// Increase of that cost for each token that is queued on the least busy engine.
+    pub congestion: f64,
+}
+
+impl Default for Tuning {
+    fn default() -> Self {
+        Self {
+            policy: Policy::default(),
+            answer: 0.3,
+            interruption: 0.15,
+            room: 1.0,
+            place: 0.25,
+            recent: 0.01,
+            rare: 1.0,
+            congestion: 0.000_5,
+        }
+    }
 }

@@ -36,6 +36,7 @@ pub(crate) fn api_of_path(path: &str) -> Api {
 /// Parses a body. Returns `None` if the body is not a JSON object. An unrecognized object yields [`Api::Unknown`].
 pub(crate) fn parse(body: Bytes, api: Api, memory: Option<ReservedBytes>) -> Option<Prompt> {
     let mut fields = Fields::new(&body, memory)?;
+    let answers = fields.get::<u32>("n");
     let mut prompt = Prompt {
         api,
         model: fields.get("model").ok()?.unwrap_or_default(),
@@ -46,8 +47,8 @@ pub(crate) fn parse(body: Bytes, api: Api, memory: Option<ReservedBytes>) -> Opt
         has_request_id: fields.has("request_id"),
         has_priority: fields.has("priority"),
         is_background: may_be_true(&mut fields, "background"),
-        has_several_answers: !matches!(fields.get::<u32>("n"), Ok(None | Some(1)))
-            || may_be_true(&mut fields, "use_beam_search"),
+        has_several_answers: !matches!(answers, Ok(None | Some(1))) || may_be_true(&mut fields, "use_beam_search"),
+        answers: answers.ok().flatten().unwrap_or(0),
         body: body.clone(),
         ..Prompt::default()
     };

@@ -262,6 +262,7 @@ impl Router {
         let claim = self.claim(resolved, candidates, demand, round);
         let wanted = Request {
             conversation,
+            answers: prompt.answers,
             system_prompt_tokens: system_prompt_tokens(prompt, known),
             claim,
             ..Request::default()

@@ -109,7 +109,7 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, router: &Router) -> fm
     )?;
     family(
         "prefixd_replica_pace_ratio",
-        "Time that a replica takes for a prompt token, relative to the others",
+        "Time that a replica takes for the same work, relative to the others",
         |work| work.token_time,
     )?;
     counters(

@@ -172,6 +172,7 @@ pub(super) fn metrics(engine: &Engine) -> String {
     format!(
         "{own_lines}\
          vllm:num_requests_waiting_by_reason{{reason=\"deferred\"}} {deferred}\n\
-         vllm:prompt_tokens_by_source_total{{source=\"external_kv_transfer\"}} {tokens}\n"
+         vllm:prompt_tokens_by_source_total{{source=\"external_kv_transfer\"}} {tokens}\n\
+         vllm:external_prefix_cache_hits_total {tokens}\n"
     )
 }

@@ -72,7 +72,7 @@ pub struct StepResult {
 }
 
 /// Counters since the start of the engine.
-#[derive(Debug, Default, Clone, Copy)]
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Totals {
     pub steps: u64,
     pub preemptions: u64,
@@ -82,6 +82,8 @@ pub struct Totals {
     /// Tokens of the prompts that were admitted, and the part that the GPUs had cached.
     pub queried_tokens: u64,
     pub hit_tokens: u64,
+    /// The part that was neither cached nor transferred.
+    pub uncached_tokens: u64,
 }
 
 /// A sequence and its progress.
@@ -402,6 +404,7 @@ impl Scheduler {
             entry.has_run = true;
             self.totals.queried_tokens += entry.sequence.prompt_tokens;
             self.totals.hit_tokens += entry.held_blocks as u64 * self.profile.block_tokens;
+            self.totals.uncached_tokens += entry.remaining_tokens();
             self.result.admitted.push((entry.sequence.request, entry.allocated_tokens));
         }
         self.running.push(entry);

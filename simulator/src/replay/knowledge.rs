@@ -1,6 +1,6 @@
 //! What gateways know of the engines: an index of their caches, which lags behind, and a report of each engine every second.
 
-use crate::model::CacheChange;
+use crate::model::{CacheChange, Totals};
 use rand::{RngExt, rngs::StdRng};
 use std::collections::HashSet;
 
@@ -22,6 +22,8 @@ pub struct Report {
     pub running_requests: u32,
     /// Tokens in the KV cache that belonged to them.
     pub running_tokens: u64,
+    /// The counters of the engine.
+    pub totals: Totals,
 }
 
 /// Index and reports, the same for all gateways.

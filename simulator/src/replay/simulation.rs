@@ -202,6 +202,7 @@ impl<'a> Simulation<'a> {
                     waiting_tokens: self.engines[engine].waiting().map(|sequence| sequence.prompt_tokens).sum(),
                     running_requests: self.engines[engine].running().count() as u32,
                     running_tokens: self.engines[engine].running_tokens(),
+                    totals: self.engines[engine].totals(),
                 };
                 for gateway in &mut self.gateways {
                     gateway.known[engine].reported(now_us);

@@ -16,6 +16,9 @@ const RIVALS: [Policy; 3] = [Policy::RoundRobin, Policy::LeastRequests, Policy::
 /// much longer.
 const SHARE_MARGIN: f64 = 0.05;
 const TIME_MARGIN: f64 = 0.1;
+/// Share of the draws that may be lost, and the limit of the end-to-end time in every draw.
+const MAX_LOST_SHARE: f64 = 0.02;
+const MAX_TIME_RATIO: f64 = 1.3;
 /// Number of the worst draws that are printed.
 const PRINTED: usize = 5;
 
@@ -31,7 +34,7 @@ impl Comparison {
     /// Plays all policies. The best rival has the lowest end-to-end time per share within targets.
     fn play(scenario: Scenario) -> Self {
         let rating = |outcome: &Outcome| outcome.end_to_end_s / outcome.within_targets.max(0.01);
-        let outcomes = RIVALS.map(|policy| (policy, play(&scenario, Tuning { policy })));
+        let outcomes = RIVALS.map(|policy| (policy, play(&scenario, Tuning { policy, ..Tuning::default() })));
         let (rival, best) = outcomes.into_iter().min_by(|a, b| rating(&a.1).total_cmp(&rating(&b.1))).unwrap();
         Self { own: play(&scenario, Tuning::default()), scenario, rival, best }
     }
@@ -68,11 +71,15 @@ fn seeds(default: Range<u64>) -> Range<u64> {
 #[test]
 #[ignore = "takes minutes without optimization"]
 fn random_traffic() {
-    let mut all: Vec<Comparison> = seeds(0..10).map(Scenario::draw).map(Comparison::play).collect();
+    let mut all: Vec<Comparison> = seeds(0..16).map(Scenario::draw).map(Comparison::play).collect();
     all.sort_by(|a, b| b.deficit().total_cmp(&a.deficit()));
     for comparison in all.iter().take(PRINTED) {
         println!("{comparison}");
     }
+    let lost = all.iter().filter(|comparison| comparison.is_lost()).count();
+    let worst_ratio = all.iter().map(Comparison::time_ratio).fold(0.0, f64::max);
+    println!("LOSSES draws={} lost={lost} worst_time_ratio={worst_ratio:.2}", all.len());
+    assert!(lost as f64 <= (MAX_LOST_SHARE * all.len() as f64).ceil() && worst_ratio <= MAX_TIME_RATIO);
 }
 
 #[test]
@@ -89,5 +96,42 @@ fn one_system_prompt() {
         applications: vec![application],
         conversations_per_s: 1.5,
     });
-    assert!(comparison.is_lost(), "the cost function ignores answers: {comparison}");
+    assert!(!comparison.is_lost(), "{comparison}");
+}
+
+/// Prints the table of docs/ROUTING.md, and checks that each weight has an effect.
+#[test]
+#[ignore = "takes minutes without optimization"]
+fn ablation() {
+    let full = Tuning::default();
+    let variants = [
+        ("answer", Tuning { answer: 0.0, ..full }),
+        ("interruption", Tuning { interruption: 0.0, ..full }),
+        ("room", Tuning { room: 0.0, ..full }),
+        ("place", Tuning { place: 0.0, ..full }),
+        ("recent", Tuning { recent: 0.0, ..full }),
+        ("rare", Tuning { rare: 0.0, ..full }),
+        ("congestion", Tuning { congestion: 0.0, ..full }),
+    ];
+    let scenarios: Vec<Scenario> = seeds(0..40).map(Scenario::draw).collect();
+    let complete: Vec<Outcome> = scenarios.iter().map(|scenario| play(scenario, full)).collect();
+    for (name, tuning) in variants {
+        let mut first_token = Vec::new();
+        let mut end_to_end = Vec::new();
+        for (scenario, with) in scenarios.iter().zip(&complete) {
+            let without = play(scenario, tuning);
+            first_token.push(without.first_token_s / with.first_token_s);
+            end_to_end.push(without.end_to_end_s / with.end_to_end_s);
+        }
+        println!("| {name} | {} | {} |", mean_and_range(&first_token), mean_and_range(&end_to_end));
+        assert!(first_token.iter().any(|ratio| *ratio > 1.0), "no draw needs the weight {name}");
+    }
+}
+
+/// Formats the geometric mean, the minimum and the maximum of some ratios.
+fn mean_and_range(ratios: &[f64]) -> String {
+    let mean = (ratios.iter().map(|ratio| ratio.ln()).sum::<f64>() / ratios.len() as f64).exp();
+    let least = ratios.iter().copied().fold(f64::INFINITY, f64::min);
+    let most = ratios.iter().copied().fold(0.0, f64::max);
+    format!("{mean:.2} ({least:.2} to {most:.2})")
 }

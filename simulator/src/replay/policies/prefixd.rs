@@ -4,8 +4,8 @@
 use super::{Policy, Route, View};
 use crate::replay::knowledge::Knowledge;
 use prefixd_routing::pick::{
-    Candidate, Claim, HOST_LOAD_SHARE, HashedPrefix, Ledger, LoadReport, PrefixKind, Pull, Request, RequestId, Role,
-    Slots, capacity_tokens,
+    Candidate, Claim, HOST_LOAD_SHARE, HashedPrefix, Ledger, LoadReport, PrefixKind, Pull, Reading, Request, RequestId,
+    Role, Slots, WorkCounters, capacity_tokens,
 };
 use rand::rngs::StdRng;
 use std::sync::Arc;
@@ -20,6 +20,8 @@ pub struct Prefixd {
     ledger: Ledger,
     names: Vec<Arc<str>>,
     requests: u64,
+    /// Size of each engine's KV cache; `None` before the first request.
+    cache_tokens: Option<f64>,
     has_admission: bool,
     has_pulls: bool,
 }
@@ -28,7 +30,7 @@ impl Prefixd {
     /// Creates the policy for this number of engines.
     pub fn new(engines: usize, has_admission: bool) -> Self {
         let names = (0..engines).map(|engine| engine.to_string().into()).collect();
-        Self { ledger: Ledger::default(), names, requests: 0, has_admission, has_pulls: false }
+        Self { ledger: Ledger::default(), names, requests: 0, cache_tokens: None, has_admission, has_pulls: false }
     }
 
     /// Lets engines pull from their peers.
@@ -44,6 +46,7 @@ impl Policy for Prefixd {
 
     fn admit(&mut self, view: &View<'_>, _: &mut StdRng) -> Result<Route, u64> {
         self.requests += 1;
+        self.cache_tokens = Some(view.profile.cache_tokens as f64);
         let (prompt, block_tokens) = (view.request, view.profile.block_tokens);
         let stride = OUTLINE_TOKENS.div_ceil(block_tokens) as usize;
         let prefix = |(hash, count): (&u64, u64)| HashedPrefix { tokens: (count * block_tokens) as u32, hash: *hash };
@@ -63,6 +66,7 @@ impl Policy for Prefixd {
             adapter: "".into(),
             conversation: self.requests,
             system_prompt_tokens: 0,
+            answers: 1,
             claim,
         };
         let peer_tokens = if self.has_pulls { view.best_peer().1 } else { 0 };
@@ -90,13 +94,28 @@ impl Policy for Prefixd {
 
     fn tick(&mut self, now_us: u64, knowledge: &Knowledge) {
         for (name, report) in self.names.iter().zip(&knowledge.reports).filter(|(_, report)| report.reported_us > 0) {
-            let report = LoadReport {
+            let load = LoadReport {
                 reported_us: report.reported_us,
                 waiting_requests: report.waiting_requests,
                 running_tokens: report.running_tokens as f64,
                 running_requests: report.running_requests,
             };
-            self.ledger.report(name, report);
+            let work = WorkCounters {
+                steps: Some(report.totals.steps as f64),
+                generated_tokens: report.totals.generated_tokens as f64,
+                computed_tokens: report.totals.uncached_tokens as f64,
+            };
+            self.ledger.report(name, load);
+            self.ledger.read(
+                name,
+                Reading {
+                    load,
+                    work: Some(work),
+                    cache_tokens: self.cache_tokens,
+                    max_running: None,
+                    adapter_places: None,
+                },
+            );
         }
         self.ledger.maintain(now_us, is_cached(knowledge));
     }

@@ -1,0 +1,387 @@
+//! What an engine can take: its decode time, its memory, its slots and its places for adapters.
+//!
+//! [`Capacity`] follows the requests in flight and the metrics of one engine, and [`Traffic`] has what the engines of a
+//! pool have in common. Together they give the [`Outlook`] of a new request. An engine that reports nothing has a
+//! typical speed and no limits, so that only its requests in flight count.
+
+use crate::pick::decaying::DecayingSum;
+use crate::pick::input::{LoadReport, MAX_UNPROVEN_TOKENS, Reading, Request, WorkCounters};
+use crate::pick::step_time::{Samples, StepTime};
+use hashbrown::HashMap;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// Tokens of an answer before anything is known, the weight of that prior in answers, and the cap on the mean.
+const USUAL_ANSWER_TOKENS: f64 = 256.0;
+const PRIOR_ANSWERS: f64 = 2.0;
+const MAX_ANSWER_TOKENS: f64 = 4_096.0;
+/// Most answers that count for one request.
+const MAX_ANSWERS: u32 = 64;
+/// Share of a mean answer by which the memory of each running request is expected to grow before others end.
+const GROWTH_SHARE: f64 = 0.125;
+/// Limits of the busy time in one sample. Engines count a prompt all at once, so a sample ends between two prefills.
+const MIN_PERIOD_US: f64 = 1.5e6;
+const MAX_PERIOD_US: f64 = 10e6;
+/// Readings that are further apart say nothing about the time between them.
+const MAX_GAP_US: u64 = 30_000_000;
+/// A queue shows a limit of slots if the memory is at most this full, and a step takes at most this many times as long
+/// as its answers do.
+const FREE_MEMORY_USAGE: f64 = 0.8;
+const SHORT_STEP_FACTOR: f64 = 3.0;
+/// Time after which a limit of slots is tested again.
+const SLOTS_VALID_US: u64 = 120_000_000;
+/// Time for which an adapter counts as being in use, and the number of adapters that are remembered.
+const ADAPTER_USE_US: u64 = 60_000_000;
+const MAX_ADAPTERS: usize = 1_024;
+
+/// What a request occupies on its engine until it ends.
+#[derive(Copy, Clone, Debug)]
+pub(super) struct Footprint {
+    answers: u32,
+    prompt_tokens: u32,
+    /// Hash of its adapter.
+    adapter: Option<u64>,
+}
+
+impl Footprint {
+    pub(super) fn of(request: &Request) -> Self {
+        Self {
+            answers: request.answers.clamp(1, MAX_ANSWERS),
+            prompt_tokens: request.tokens.max(request.claim.tokens).min(MAX_UNPROVEN_TOKENS),
+            adapter: (!request.adapter.is_empty()).then(|| xxh3_64(request.adapter.as_bytes())),
+        }
+    }
+}
+
+/// Answers, and the sum of their prompt tokens. A prefix that several answers share counts for each.
+#[derive(Copy, Clone, Debug, Default)]
+struct Batch {
+    answers: f64,
+    prompt_tokens: f64,
+}
+
+impl Batch {
+    fn add(&mut self, request: Footprint) {
+        self.answers += f64::from(request.answers);
+        self.prompt_tokens += f64::from(request.answers * request.prompt_tokens);
+    }
+
+    fn remove(&mut self, request: Footprint) {
+        self.answers = (self.answers - f64::from(request.answers)).max(0.0);
+        self.prompt_tokens = (self.prompt_tokens - f64::from(request.answers * request.prompt_tokens)).max(0.0);
+    }
+}
+
+/// The requests and the typical engine of a pool.
+#[derive(Debug, Default)]
+pub(super) struct Traffic {
+    pub(super) step_time: StepTime,
+    /// Recent tokens and answers of the engines that count their tokens.
+    generated_tokens: DecayingSum<60>,
+    finished_answers: DecayingSum<60>,
+    /// Recent requests, and their prompt tokens.
+    requests: DecayingSum<60>,
+    prompt_tokens: DecayingSum<60>,
+    /// Time of the latest request for each adapter.
+    adapters: HashMap<u64, u64>,
+}
+
+/// The current means of a pool.
+#[derive(Copy, Clone, Debug)]
+pub(super) struct Typical {
+    step_time: StepTime,
+    answer_tokens: f64,
+    prompt_tokens: f64,
+    adapters: usize,
+}
+
+impl Traffic {
+    /// Records a new request.
+    pub(super) fn add(&mut self, now_us: u64, request: Footprint) {
+        self.requests.add(now_us, 1.0);
+        self.prompt_tokens.add(now_us, request.prompt_tokens.into());
+        if let Some(adapter) = request.adapter.filter(|_| self.adapters.len() < MAX_ADAPTERS) {
+            self.adapters.insert(adapter, now_us);
+        }
+    }
+
+    /// Fits the time of a step to the samples of the pool's engines, and forgets unused adapters.
+    pub(super) fn refresh(&mut self, now_us: u64, engines: &[&Samples]) {
+        self.step_time = self.step_time.refit(engines);
+        self.adapters.retain(|_, used_us| now_us < *used_us + ADAPTER_USE_US);
+    }
+
+    pub(super) fn typical(&self, now_us: u64) -> Typical {
+        let generated_tokens = self.generated_tokens.at(now_us) + PRIOR_ANSWERS * USUAL_ANSWER_TOKENS;
+        let answers = self.finished_answers.at(now_us).max(0.0) + PRIOR_ANSWERS;
+        Typical {
+            step_time: self.step_time,
+            answer_tokens: (generated_tokens / answers).min(MAX_ANSWER_TOKENS),
+            prompt_tokens: self.prompt_tokens.at(now_us) / self.requests.at(now_us).max(1.0),
+            adapters: self.adapters.len(),
+        }
+    }
+}
+
+impl Typical {
+    /// The time that a batch adds to each step, in computed tokens. Its answers are half done on average.
+    fn step_share(&self, batch: Batch) -> f64 {
+        self.step_time.of_answers(batch.answers, batch.prompt_tokens + batch.answers * self.answer_tokens / 2.0)
+    }
+}
+
+/// What a request can expect of an engine. Times are in tokens that the engine could compute instead.
+#[derive(Copy, Clone, Debug, Default)]
+pub(super) struct Outlook {
+    /// Answers that are in flight.
+    pub(super) other_answers: f64,
+    /// Time from the first token of the request to its last.
+    pub(super) duration: f64,
+    /// Time that its answers add to all other answers.
+    pub(super) slowdown: f64,
+    /// Time until it has a slot, memory and a place for its adapter.
+    pub(super) wait: f64,
+    /// True if its adapter would take a further place, and the pool uses more adapters than the engine has places.
+    pub(super) takes_scarce_place: bool,
+}
+
+/// The requests in flight on one engine, and the limits that the engine has shown.
+#[derive(Debug, Default)]
+pub(super) struct Capacity {
+    /// Requests whose end a node will see, and their number for each adapter.
+    tracked: Batch,
+    adapters: HashMap<u64, u32>,
+    /// Other requests that were sent after the latest report.
+    unreported: Batch,
+    /// The largest number of tracked answers since the latest report.
+    most_tracked: f64,
+    /// Answers in that report beyond the tracked answers, such as those of clients that bypass the router.
+    untracked_answers: f64,
+    report: Option<LoadReport>,
+    reading: Option<Reading>,
+    /// Answers that were sent after that reading.
+    new_answers: f64,
+    /// Since when the engine has had tracked requests, and for how long it had any before, after that reading.
+    busy_since_us: u64,
+    ended_busy_us: u64,
+    /// Busy time and work that aren't in `samples` yet.
+    period_us: f64,
+    period_work: [f64; 3],
+    pub(super) samples: Samples,
+    /// The most requests that have run at once, and when a queue last showed that number to be a limit.
+    most_running: u32,
+    limited_us: Option<u64>,
+}
+
+impl Capacity {
+    /// Records a request that was just sent.
+    pub(super) fn send(&mut self, request: Footprint) {
+        self.unreported.add(request);
+        self.new_answers += f64::from(request.answers);
+    }
+
+    /// Records that a sent request has ended, or is tracked from now on.
+    pub(super) fn confirm(&mut self, request: Footprint) {
+        self.unreported.remove(request);
+    }
+
+    /// Records that the engine hasn't worked on a request.
+    pub(super) fn withdraw(&mut self, request: Footprint) {
+        self.new_answers -= f64::from(request.answers);
+    }
+
+    /// Records that a node will see the end of a request.
+    pub(super) fn track(&mut self, now_us: u64, request: Footprint) {
+        if self.tracked.answers == 0.0 {
+            self.busy_since_us = now_us;
+        }
+        self.tracked.add(request);
+        self.most_tracked = self.most_tracked.max(self.tracked.answers);
+        if let Some(adapter) = request.adapter {
+            *self.adapters.entry(adapter).or_default() += 1;
+        }
+    }
+
+    /// Records that a request is no longer tracked.
+    pub(super) fn untrack(&mut self, now_us: u64, request: Footprint) {
+        self.tracked.remove(request);
+        if self.tracked.answers == 0.0 {
+            self.ended_busy_us += now_us.saturating_sub(self.busy_since_us);
+        }
+        let Some(adapter) = request.adapter else { return };
+        match self.adapters.get_mut(&adapter) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => _ = self.adapters.remove(&adapter),
+        }
+    }
+
+    /// Answers in flight whose end a node will see.
+    pub(super) fn tracked_answers(&self) -> f64 {
+        self.tracked.answers
+    }
+
+    /// Prompt tokens of these answers.
+    pub(super) fn tracked_tokens(&self) -> f64 {
+        self.tracked.prompt_tokens
+    }
+
+    /// Answers that are tracked or reported.
+    pub(super) fn known_answers(&self) -> f64 {
+        self.tracked.answers + self.untracked_answers
+    }
+
+    /// Records a new load report.
+    pub(super) fn report(&mut self, report: LoadReport) {
+        self.untracked_answers = (report.requests() - self.most_tracked).max(0.0);
+        self.most_tracked = self.tracked.answers;
+        self.unreported = Batch::default();
+        self.report = Some(report);
+    }
+
+    /// Learns from the engine's metrics. `is_computing_prompt` is true if a prefill may be in progress.
+    pub(super) fn read(&mut self, reading: Reading, is_computing_prompt: bool, traffic: &mut Traffic) {
+        let now_us = reading.load.reported_us;
+        if self.reading.is_some_and(|before| before.load.reported_us >= now_us) {
+            return;
+        }
+        let before = self.reading.replace(reading).filter(|before| now_us < before.load.reported_us + MAX_GAP_US);
+        let new_answers = std::mem::take(&mut self.new_answers);
+        let busy_us = self.take_busy_us(before.unwrap_or(reading).load, reading.load);
+        self.samples.decay(now_us);
+        let Some((before, work)) = before.and_then(|before| Some((before.load, reading.work?.since(before.work?)?)))
+        else {
+            // The engine may have restarted with other limits.
+            self.most_running = 0;
+            self.limited_us = None;
+            return;
+        };
+        traffic.generated_tokens.add(now_us, work.generated_tokens);
+        traffic.finished_answers.add(now_us, new_answers + before.requests() - reading.load.requests());
+
+        let typical = traffic.typical(now_us);
+        let batch = self.batch(now_us, &typical);
+        let prompt_tokens =
+            if batch.answers > 0.0 { batch.prompt_tokens / batch.answers } else { typical.prompt_tokens };
+        let WorkCounters { steps, generated_tokens, computed_tokens } = work;
+        let read_tokens = generated_tokens * (prompt_tokens + typical.answer_tokens / 2.0);
+        let mean_running = f64::from(before.running_requests).midpoint(reading.load.running_requests.into());
+        let steps = steps.unwrap_or(generated_tokens / mean_running.max(1.0));
+        self.add_work(busy_us, [steps, computed_tokens + generated_tokens, read_tokens], is_computing_prompt);
+
+        let step_time = typical.step_time;
+        let decode_tokens = steps * step_time.fixed() + step_time.of_answers(generated_tokens, read_tokens);
+        let decode_us = decode_tokens * step_time.token_us() * self.pace(&typical).unwrap_or(1.0);
+        self.find_slots(before, reading, SHORT_STEP_FACTOR * decode_us > busy_us);
+    }
+
+    /// The time for which the engine has worked between two readings. Tracked requests show that exactly, if there
+    /// are no others, and if no slow client keeps a request open all the time.
+    fn take_busy_us(&mut self, before: LoadReport, now: LoadReport) -> f64 {
+        let mut tracked_us = std::mem::take(&mut self.ended_busy_us);
+        if self.tracked.answers > 0.0 {
+            tracked_us += now.reported_us.saturating_sub(self.busy_since_us);
+            self.busy_since_us = self.busy_since_us.max(now.reported_us);
+        }
+        let elapsed_us = now.reported_us - before.reported_us;
+        if self.untracked_answers == 0.0 && (1..elapsed_us).contains(&tracked_us) {
+            return tracked_us as f64;
+        }
+        let busy_share = f64::from(before.running_requests > 0).midpoint(f64::from(now.running_requests > 0));
+        busy_share * elapsed_us as f64
+    }
+
+    /// Adds steps, computed tokens and read tokens to the current period, and ends the period if it is long enough.
+    fn add_work(&mut self, busy_us: f64, work: [f64; 3], is_computing_prompt: bool) {
+        self.period_us += busy_us;
+        for (sum, new) in self.period_work.iter_mut().zip(work) {
+            *sum += new;
+        }
+        if self.period_us < if is_computing_prompt { MAX_PERIOD_US } else { MIN_PERIOD_US } {
+            return;
+        }
+        let period_us = std::mem::take(&mut self.period_us);
+        let work @ [steps, ..] = std::mem::take(&mut self.period_work);
+        if steps >= 1.0 {
+            self.samples.add(period_us, work);
+        }
+    }
+
+    /// A lasting queue that neither prefills, memory nor adapters explain shows that all slots are taken.
+    fn find_slots(&mut self, before: LoadReport, now: Reading, has_short_steps: bool) {
+        let running = now.load.running_requests;
+        if running > self.most_running {
+            self.most_running = running;
+            self.limited_us = None;
+        }
+        let is_at_maximum = running > 0 && running == self.most_running && before.running_requests == running;
+        let has_queue = before.waiting_requests > 0 && now.load.waiting_requests > 0;
+        let has_memory = now.cache_tokens.is_none_or(|tokens| now.load.running_tokens < FREE_MEMORY_USAGE * tokens);
+        let has_places = now.adapter_places.is_none_or(|places| self.adapters.len() <= places as usize);
+        let has_no_other_cause = has_short_steps && has_memory && has_places;
+        if is_at_maximum && has_queue && (has_no_other_cause || self.limited_us.is_some()) {
+            self.limited_us = Some(now.load.reported_us);
+        }
+    }
+
+    /// The engine's time for any work, relative to a typical engine; `None` if its counters haven't shown that.
+    pub(super) fn pace(&self, typical: &Typical) -> Option<f64> {
+        self.samples.pace(typical.step_time)
+    }
+
+    /// The outlook of a request.
+    pub(super) fn outlook(&self, now_us: u64, request: Footprint, uncached: f64, typical: &Typical) -> Outlook {
+        let batch = self.batch(now_us, typical);
+        let mut own = Batch::default();
+        own.add(request);
+        let slots = self.slots(now_us);
+        let limit = slots.min(self.answers_that_fit(now_us, batch, own, uncached, typical));
+        let running = batch.answers.min(limit.max(1.0));
+        let running_share = running / batch.answers.max(1.0);
+        let step = typical.step_time.fixed() + running_share * typical.step_share(batch) + typical.step_share(own);
+        let duration = typical.answer_tokens * step;
+
+        let needed_ends = (batch.answers + own.answers - limit).max(0.0).min(batch.answers);
+        let mut wait = needed_ends * duration / running.max(1.0);
+        let mut takes_scarce_place = false;
+        if let Some(places) = self.reading.and_then(|reading| reading.adapter_places)
+            && request.adapter.is_some_and(|adapter| !self.adapters.contains_key(&adapter))
+        {
+            wait += (self.adapters.len() + 1).saturating_sub(places as usize) as f64 * duration;
+            takes_scarce_place = typical.adapters > places as usize;
+        }
+        let slowdown = typical.answer_tokens * batch.answers * typical.step_share(own);
+        Outlook { other_answers: batch.answers, duration, slowdown, wait, takes_scarce_place }
+    }
+
+    /// All answers in flight. Without a current report, only the tracked answers are known.
+    fn batch(&self, now_us: u64, typical: &Typical) -> Batch {
+        let Some(report) = self.report.filter(|report| report.is_valid(now_us)) else { return self.tracked };
+        let untracked_tokens = self.untracked_answers * typical.prompt_tokens.max(report.tokens_per_request());
+        Batch {
+            answers: self.known_answers() + self.unreported.answers,
+            prompt_tokens: self.tracked.prompt_tokens + untracked_tokens + self.unreported.prompt_tokens,
+        }
+    }
+
+    /// Requests that can run at once; infinite if no limit is known.
+    fn slots(&self, now_us: u64) -> f64 {
+        let found = self.limited_us.is_some_and(|at_us| now_us < at_us + SLOTS_VALID_US).then_some(self.most_running);
+        self.reading.and_then(|reading| reading.max_running).or(found).map_or(f64::INFINITY, f64::from)
+    }
+
+    /// Answers for which the memory suffices, if those of a new request are among them; infinite if that isn't known.
+    fn answers_that_fit(&self, now_us: u64, batch: Batch, own: Batch, uncached: f64, typical: &Typical) -> f64 {
+        let Some(cache_tokens) = self.reading.and_then(|reading| reading.cache_tokens) else { return f64::INFINITY };
+        let Some(report) = self.report.filter(|report| report.is_valid(now_us)) else { return f64::INFINITY };
+        let growth = GROWTH_SHARE * typical.answer_tokens;
+        let unshared = batch.prompt_tokens / batch.answers.max(1.0);
+        // The report shows how much of their prompts the requests share.
+        let other_tokens = if report.running_requests == 0 { unshared } else { report.tokens_per_request() };
+        let own_prompt = own.prompt_tokens / own.answers;
+        let shared_tokens = (unshared + typical.answer_tokens / 2.0 - other_tokens).max(0.0);
+        let own_tokens = (own_prompt - shared_tokens).max(uncached) + own.answers * growth;
+        own.answers + (cache_tokens - own_tokens) / (other_tokens + growth)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,90 @@
+use super::*;
+
+const SECOND: u64 = 1_000_000;
+const REQUEST: Footprint = Footprint { answers: 1, prompt_tokens: 1_000, adapter: None };
+
+/// An engine with 100,000 tokens of memory and two places for adapters, which makes 50 steps in a second.
+#[derive(Default)]
+struct Engine {
+    capacity: Capacity,
+    traffic: Traffic,
+    now_us: u64,
+    generated_tokens: f64,
+}
+
+impl Engine {
+    /// Reports the same load for some seconds.
+    fn run(&mut self, seconds: u64, running_requests: u32, waiting_requests: u32, running_tokens: f64) {
+        for _ in 0..seconds {
+            self.now_us += SECOND;
+            self.generated_tokens += f64::from(50 * running_requests);
+            let load = LoadReport { reported_us: self.now_us, running_requests, waiting_requests, running_tokens };
+            let work =
+                Some(WorkCounters { steps: None, generated_tokens: self.generated_tokens, computed_tokens: 0.0 });
+            let reading = Reading { load, work, cache_tokens: Some(1e5), max_running: None, adapter_places: Some(2) };
+            self.capacity.report(load);
+            self.capacity.read(reading, false, &mut self.traffic);
+        }
+    }
+
+    fn outlook(&self, request: Footprint) -> Outlook {
+        self.capacity.outlook(self.now_us, request, request.prompt_tokens.into(), &self.traffic.typical(self.now_us))
+    }
+}
+
+#[test]
+fn a_queue_in_front_of_free_memory_shows_the_slots() {
+    let mut engine = Engine::default();
+    engine.run(3, 16, 5, 95_000.0);
+    assert_eq!(engine.capacity.slots(engine.now_us), f64::INFINITY);
+    engine.run(3, 16, 5, 20_000.0);
+    for (running, must_wait) in [(15, false), (16, true), (17, false)] {
+        engine.run(1, running, 0, 20_000.0);
+        assert_eq!(engine.outlook(REQUEST).wait > 0.0, must_wait, "{running} requests run");
+    }
+}
+
+#[test]
+fn only_a_prompt_that_does_not_fit_waits_for_memory() {
+    let mut engine = Engine::default();
+    engine.run(2, 10, 0, 80_000.0);
+    assert_eq!(engine.outlook(REQUEST).wait, 0.0);
+    assert!(engine.outlook(Footprint { prompt_tokens: 30_000, ..REQUEST }).wait > 0.0);
+}
+
+#[test]
+fn only_a_further_adapter_waits_for_a_place() {
+    let request = |adapter| Footprint { adapter: Some(adapter), ..REQUEST };
+    let mut engine = Engine::default();
+    engine.capacity.track(0, request(1));
+    engine.capacity.track(0, request(2));
+    engine.run(2, 2, 0, 2_000.0);
+    assert_eq!([REQUEST, request(2), request(3)].map(|one| engine.outlook(one).wait > 0.0), [false, false, true]);
+    engine.capacity.untrack(engine.now_us, request(1));
+    assert_eq!(engine.outlook(request(3)).wait, 0.0);
+}
+
+#[test]
+fn the_counters_show_the_length_of_answers_across_a_restart() {
+    let mut engine = Engine::default();
+    for second in 0..100 {
+        if second == 50 {
+            engine.generated_tokens = 0.0;
+        }
+        engine.capacity.send(REQUEST);
+        engine.run(1, 20, 0, 0.0);
+    }
+    let typical = engine.traffic.typical(engine.now_us);
+    assert!((950.0..1_050.0).contains(&typical.answer_tokens), "{typical:?}");
+}
+
+#[test]
+fn requests_of_other_clients_count() {
+    let mut engine = Engine::default();
+    engine.capacity.track(0, REQUEST);
+    engine.capacity.untrack(1, REQUEST);
+    engine.run(1, 2, 0, 0.0);
+    assert_eq!(engine.capacity.known_answers(), 1.0, "the report may include the request that has ended");
+    engine.run(1, 2, 0, 0.0);
+    assert_eq!(engine.capacity.known_answers(), 2.0);
+}

@@ -1,0 +1,156 @@
+//! The time of an engine's steps, learned from the counters in its metrics.
+//!
+//! ```text
+//! busy time = pace × (step × steps + token × computed tokens + read × tokens of context that the answers read)
+//! ```
+//!
+//! The engines of a pool share the three times, and each engine has its own pace. Both are least-squares fits.
+
+use std::array;
+
+/// Microseconds of a step, a token and a read before anything is known.
+const PRIOR_US: [f64; PARTS] = [15_000.0, 100.0, 0.1];
+const PARTS: usize = 3;
+/// Time constant with which samples are forgotten, in microseconds.
+const MEMORY_US: f64 = 60e6;
+/// Weight of the prior proportions between the times, in seconds of samples. It decides what the samples leave open.
+const PROPORTION_WEIGHT_S: f64 = 0.1;
+/// Largest factor between a time and its prior proportion.
+const MAX_DEVIATION: f64 = 20.0;
+/// Rounds of coordinate descent.
+const ROUNDS: usize = 64;
+/// Weight of the assumption that an engine is typical, in seconds of samples.
+const PACE_WEIGHT_S: f64 = 1.0;
+/// Ratio between an engine and its pool that is treated as noise, and the cap on the ratio.
+const NOISE: f64 = 1.1;
+const MAX_PACE: f64 = 8.0;
+
+/// The times of a typical engine, each as a multiple of its prior.
+#[derive(Copy, Clone, Debug)]
+pub(super) struct StepTime([f64; PARTS]);
+
+/// Decaying sums over the periods in which one engine was busy. A *share* is the time that one part of the work would
+/// take according to the prior, divided by the length of the period. Periods are weighted by their length.
+#[derive(Copy, Clone, Debug, Default)]
+pub(super) struct Samples {
+    at_us: u64,
+    seconds: f64,
+    shares: [f64; PARTS],
+    products: [[f64; PARTS]; PARTS],
+}
+
+impl Samples {
+    /// Adds a period with these numbers of steps, computed tokens and read tokens. There is at least one step.
+    pub(super) fn add(&mut self, duration_us: f64, work: [f64; PARTS]) {
+        let shares: [f64; PARTS] = array::from_fn(|part| work[part] * PRIOR_US[part] / duration_us);
+        let products = shares.map(|row| shares.map(|column| row * column));
+        self.merge(&Self { at_us: 0, seconds: 1.0, shares, products }, duration_us / 1e6, 1.0);
+    }
+
+    /// Lets the samples age, so that an engine that has become faster is tried again.
+    pub(super) fn decay(&mut self, now_us: u64) {
+        let kept = (-(now_us.saturating_sub(self.at_us) as f64) / MEMORY_US).exp();
+        let earlier = std::mem::replace(self, Self { at_us: now_us, ..Self::default() });
+        self.merge(&earlier, kept, 1.0);
+    }
+
+    /// The engine's time for any work, relative to a typical engine; `None` without enough samples.
+    pub(super) fn pace(&self, typical: StepTime) -> Option<f64> {
+        let typical_seconds = dot(self.shares, typical.0);
+        let pace = ((self.seconds + PACE_WEIGHT_S) / (typical_seconds + PACE_WEIGHT_S)).clamp(1.0 / MAX_PACE, MAX_PACE);
+        (self.seconds >= PACE_WEIGHT_S).then(|| pace / pace.clamp(1.0 / NOISE, NOISE))
+    }
+
+    /// Binary logarithm of the engine's time, relative to some times; `None` without enough samples.
+    fn log_ratio(&self, times: StepTime) -> Option<f64> {
+        (self.seconds >= PACE_WEIGHT_S).then(|| (self.seconds / dot(self.shares, times.0)).log2())
+    }
+
+    fn merge(&mut self, other: &Self, weight: f64, pace: f64) {
+        self.seconds += weight * other.seconds;
+        for row in 0..PARTS {
+            self.shares[row] += weight * pace * other.shares[row];
+            for column in 0..PARTS {
+                self.products[row][column] += weight * pace * pace * other.products[row][column];
+            }
+        }
+    }
+}
+
+impl Default for StepTime {
+    fn default() -> Self {
+        Self([1.0; PARTS])
+    }
+}
+
+impl StepTime {
+    /// Fits the times to the samples of a pool's engines, whose paces are taken from the current times.
+    pub(super) fn refit(self, engines: &[&Samples]) -> Self {
+        let mut pool = Samples::default();
+        for engine in engines {
+            if let Some(log_ratio) = engine.log_ratio(self) {
+                pool.merge(engine, 1.0, log_ratio.exp2());
+            }
+        }
+        if pool.seconds == 0.0 {
+            return self;
+        }
+        let scale = pool.seconds / pool.shares.iter().sum::<f64>();
+        let prior = PROPORTION_WEIGHT_S / scale.powi(2);
+        let mut times = self.0;
+        for part in (0..PARTS).cycle().take(ROUNDS * PARTS) {
+            let gradient = pool.shares[part] - dot(pool.products[part], times) + prior * (scale - times[part]);
+            let best = times[part] + gradient / (pool.products[part][part] + prior);
+            times[part] = best.max(scale / MAX_DEVIATION).min(scale * MAX_DEVIATION);
+        }
+        // The median engine is typical, so that no single engine can shift the paces of the others.
+        let mut ratios: Vec<f64> = engines.iter().filter_map(|engine| engine.log_ratio(Self(times))).collect();
+        ratios.sort_by(f64::total_cmp);
+        let median = ratios[(ratios.len() - 1) / 2].midpoint(ratios[ratios.len() / 2]).exp2();
+        Self(times.map(|time| time * median))
+    }
+
+    /// Microseconds of a computed token.
+    pub(super) fn token_us(self) -> f64 {
+        self.0[1] * PRIOR_US[1]
+    }
+
+    /// The fixed time of a step, in computed tokens.
+    pub(super) fn fixed(self) -> f64 {
+        self.0[0] * PRIOR_US[0] / self.token_us()
+    }
+
+    /// The time that answers with this much context in total add to each step, in computed tokens.
+    pub(super) fn of_answers(self, answers: f64, context: f64) -> f64 {
+        answers + context * self.0[2] * PRIOR_US[2] / self.token_us()
+    }
+}
+
+fn dot(a: [f64; PARTS], b: [f64; PARTS]) -> f64 {
+    (0..PARTS).map(|part| a[part] * b[part]).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finds_times_that_differ_from_the_prior_and_a_slow_engine() {
+        for times_us in [[6_000.0, 200.0, 0.05], [400_000.0, 1_000.0, 4.0]] {
+            let engines = [1.0, 1.0, 3.0].map(|pace| {
+                let mut samples = Samples::default();
+                for number in 0..300 {
+                    let work = [40.0, f64::from(number % 7) * 1_000.0, f64::from(number % 11) * 1e6];
+                    samples.add(pace * dot(work, times_us), work);
+                }
+                samples
+            });
+            let typical = (0..5).fold(StepTime::default(), |typical, _| typical.refit(&engines.each_ref()));
+            for (part, expected_us) in times_us.into_iter().enumerate() {
+                assert!((0.9..1.1).contains(&(typical.0[part] * PRIOR_US[part] / expected_us)), "{typical:?}");
+            }
+            assert_eq!(engines[0].pace(typical), Some(1.0));
+            assert!((2.6..3.0).contains(&engines[2].pace(typical).unwrap()));
+        }
+    }
+}

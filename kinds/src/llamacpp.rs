@@ -30,6 +30,7 @@ struct Props {
 #[derive(Deserialize)]
 struct Slot {
     is_processing: bool,
+    n_ctx: Lenient<u32>,
     next_token: Lenient<FirstElements<NextToken, 1>>,
 }
 
@@ -90,6 +91,10 @@ impl Dialect for LlamaCpp {
         rank.slots = Some(DEFAULT_SLOTS);
         if let Some(FirstElements(slots)) = pages.json::<FirstElements<Slot, MAX_SLOTS>>(SLOTS) {
             rank.slots = Some(slots.len() as u32);
+            // No page shows `--kv-unified`, which is on unless `--parallel` is given.
+            if rank.slots == Some(DEFAULT_SLOTS) {
+                rank.shared_context_tokens = slots.first().and_then(|slot| slot.n_ctx.0);
+            }
             rank.running = Some(slots.iter().filter(|slot| slot.is_processing).count() as f64);
             rank.work_marker = Some(slots.iter().filter_map(Slot::decoded).sum());
         }

@@ -46,6 +46,8 @@ pub struct RankMetrics {
     pub max_running: Option<u32>,
     /// Adapters that can run at once.
     pub adapter_places: Option<u32>,
+    /// Tokens of the context that all slots share.
+    pub shared_context_tokens: Option<u32>,
     /// Steps of the scheduler.
     pub steps: Option<f64>,
     /// Tokens of answers, if they are counted as they are generated.

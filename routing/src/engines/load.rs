@@ -204,6 +204,7 @@ impl Load {
             cache_tokens: metrics.capacity_tokens.filter(|tokens| *tokens > 0.0),
             max_running: metrics.max_running,
             adapter_places: metrics.adapter_places,
+            shared_context_tokens: metrics.shared_context_tokens,
         })
     }
 

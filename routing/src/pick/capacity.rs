@@ -352,6 +352,16 @@ impl Capacity {
         Outlook { other_answers: batch.answers, duration, slowdown, wait, takes_scarce_place }
     }
 
+    /// True if a request would overflow the context that the slots share. The engine doesn't queue such a
+    /// request, but fails it together with the running requests.
+    pub(super) fn overflows_context(&self, now_us: u64, request: Footprint, typical: &Typical) -> bool {
+        let Some(context_tokens) = self.reading.and_then(|reading| reading.shared_context_tokens) else { return false };
+        let mut batch = self.batch(now_us, typical);
+        let is_alone = batch.answers == 0.0;
+        batch.add(request);
+        !is_alone && batch.prompt_tokens + batch.answers * typical.answer_tokens > f64::from(context_tokens)
+    }
+
     /// All answers in flight. Without a current report, only the tracked answers are known.
     fn batch(&self, now_us: u64, typical: &Typical) -> Batch {
         let Some(report) = self.report.filter(|report| report.is_valid(now_us)) else { return self.tracked };

@@ -94,6 +94,8 @@ pub struct Reading {
     pub max_running: Option<u32>,
     /// Adapters that can run at once.
     pub adapter_places: Option<u32>,
+    /// Tokens of the context that all slots share.
+    pub shared_context_tokens: Option<u32>,
 }
 
 /// The work of an engine.

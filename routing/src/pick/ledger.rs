@@ -18,6 +18,7 @@ use crate::pick::input::{
 use crate::pick::order::MIN_SLICED_TOKENS;
 use crate::pick::policy::{Policy, Sessions};
 use crate::pick::reservations::{Reservation, Reservations};
+use crate::pick::slots::POSITION_US;
 use crate::pick::token_time::TokenTime;
 use crate::pick::tuning::Tuning;
 use hashbrown::HashMap;
@@ -288,6 +289,9 @@ impl Ledger {
         self.add_unseen_prefill_to_estimate(&candidates[engine]);
         let prefill = best_prefill.filter(|_| terms[engine].wants_separate_prefill());
 
+        if candidates[engine].slots.must_load_model && terms[engine].outlook.other_answers == 0.0 {
+            self.engine(&candidates[engine].engine).slots.loading_for = Some(request.id);
+        }
         let Terms { uncached, pulled, .. } = terms[prefill.unwrap_or(engine)];
         let pulls = pulled.tokens > 0;
         let choice = Choice { engine, prefill, uncached: uncached as u32, pulls, waited_us: request.claim.waited_us };
@@ -382,6 +386,7 @@ impl Ledger {
             self.reservations.withdraw(&entry.holder, id);
         }
         if let Some(holder) = self.engines.get_mut(&entry.holder) {
+            holder.slots.time_load(id, progress, now_us.saturating_sub(entry.sent_us));
             match (entry.state, state) {
                 (State::Tracked, State::Sent | State::Ended) => {
                     holder.slots.end(now_us, entry.sent_us);
@@ -664,10 +669,12 @@ impl Ledger {
             // An engine always computes at least the last token.
             let uncached = request.tokens.saturating_sub(cached).max(1);
             let overtaken = engine.overtaken(now_us, uncached, typical, candidate.order);
+            let overflow_us =
+                if engine.capacity.overflows_context(now_us, footprint, &traffic) { POSITION_US } else { 0.0 };
             Terms {
                 role: candidate.role,
                 prompt: request.tokens.into(),
-                slot_wait: self.slot_wait_us(now_us, engine, candidate.slots) / typical,
+                slot_wait: (self.slot_wait_us(now_us, engine, candidate.slots) + overflow_us) / typical,
                 queued: (engine.queued_tokens(now_us, us_per_token, mean_uncached) - overtaken.tokens).max(0.0),
                 overtaken,
                 pulled,

@@ -3,7 +3,7 @@
 //! A new conversation takes a free slot if there is one, and otherwise the shortest queue. A later turn stays on its
 //! engine unless the expected wait costs more than computing the prompt elsewhere.
 
-use crate::pick::input::Slots;
+use crate::pick::input::{Progress, RequestId, Slots};
 
 /// Assumed duration of a request before one has ended, in microseconds.
 const USUAL_DURATION_US: f64 = 10e6;
@@ -12,9 +12,14 @@ const MEAN_REQUESTS: f64 = 8.0;
 /// Wait that a later turn accepts at no cost.
 const FREE_WAIT_US: f64 = 1e6;
 /// Cost of each position in a queue for any other request. It outweighs a shared prefix.
-const POSITION_US: f64 = 60e6;
-/// Cost of loading a model, in positions. A second engine loads it once two requests would be ahead in the queue.
-const LOADING_POSITIONS: f64 = 2.5;
+pub(super) const POSITION_US: f64 = 60e6;
+/// Assumed time to load a model before a load has been timed, and the least time that is charged for a load.
+const USUAL_LOAD_US: u64 = 15_000_000;
+const MIN_LOAD_US: u64 = 5_000_000;
+/// Weight of that time. A load may displace another model, which must then be loaded again.
+const LOAD_WEIGHT: f64 = 2.0;
+/// Cap on the cost of a load, in positions.
+const MAX_LOAD_POSITIONS: f64 = 2.5;
 
 /// The times for which requests keep the slots of one engine.
 #[derive(Debug, Default)]
@@ -23,6 +28,10 @@ pub(super) struct SlotUse {
     mean_duration_us: Option<f64>,
     /// When a request last ended, or the engine stopped being idle.
     freed_us: u64,
+    /// The request for which the idle engine loads a model.
+    pub(super) loading_for: Option<RequestId>,
+    /// Time of the latest load in microseconds.
+    load_us: Option<u64>,
 }
 
 impl SlotUse {
@@ -38,13 +47,28 @@ impl SlotUse {
         *mean_us += (duration_us - *mean_us) / MEAN_REQUESTS;
     }
 
+    /// Times a load by the progress of its request, which was sent `age_us` ago.
+    pub(super) fn time_load(&mut self, id: RequestId, progress: &Progress, age_us: u64) {
+        if self.loading_for != Some(id) {
+            return;
+        }
+        self.load_us = match progress {
+            Progress::FirstToken => Some(age_us),
+            // The time of a whole response is only an upper bound.
+            Progress::Ended => Some(age_us.min(self.load_us.unwrap_or(USUAL_LOAD_US))),
+            _ => return,
+        };
+        self.loading_for = None;
+    }
+
     /// Cost of the wait for a slot, in microseconds. `known` requests are in flight, and `starting` further
     /// requests were just routed.
     pub(super) fn cost_us(&self, now_us: u64, slots: Slots, known: f64, starting: u32) -> f64 {
         let busy = known + f64::from(starting);
         let position = (busy + 1.0 - f64::from(slots.count)).max(0.0);
         if slots.must_load_model {
-            return (position + LOADING_POSITIONS) * POSITION_US;
+            let load_us = self.load_us.unwrap_or(USUAL_LOAD_US).max(MIN_LOAD_US) as f64;
+            return position * POSITION_US + (LOAD_WEIGHT * load_us).min(MAX_LOAD_POSITIONS * POSITION_US);
         }
         if !slots.has_previous_turn {
             return position * POSITION_US;
@@ -62,6 +86,17 @@ mod tests {
 
     const NEW: Slots = Slots { count: 2, has_previous_turn: false, must_load_model: false };
     const LATER: Slots = Slots { has_previous_turn: true, ..NEW };
+
+    #[test]
+    fn a_new_conversation_queues_only_if_loading_the_model_was_slow() {
+        let cold = Slots { must_load_model: true, ..NEW };
+        let id = RequestId::default();
+        let mut engine = SlotUse { loading_for: Some(id), ..SlotUse::default() };
+        let queueing = engine.cost_us(0, NEW, 2.0, 0);
+        assert!((1.0..queueing).contains(&engine.cost_us(0, cold, 0.0, 0)));
+        engine.time_load(id, &Progress::FirstToken, 40_000_000);
+        assert!(engine.cost_us(0, cold, 0.0, 0) > queueing);
+    }
 
     #[test]
     fn only_a_later_turn_waits_and_only_briefly() {

@@ -21,7 +21,14 @@ impl Engine {
             let load = LoadReport { reported_us: self.now_us, running_requests, waiting_requests, running_tokens };
             let work =
                 Some(WorkCounters { steps: None, generated_tokens: self.generated_tokens, computed_tokens: 0.0 });
-            let reading = Reading { load, work, cache_tokens: Some(1e5), max_running: None, adapter_places: Some(2) };
+            let reading = Reading {
+                load,
+                work,
+                cache_tokens: Some(1e5),
+                max_running: None,
+                adapter_places: Some(2),
+                shared_context_tokens: Some(4_096),
+            };
             self.capacity.report(load);
             self.capacity.read(reading, false, &mut self.traffic);
         }
@@ -87,4 +94,15 @@ fn requests_of_other_clients_count() {
     assert_eq!(engine.capacity.known_answers(), 1.0, "the report may include the request that has ended");
     engine.run(1, 2, 0, 0.0);
     assert_eq!(engine.capacity.known_answers(), 2.0);
+}
+
+#[test]
+fn two_long_prompts_overflow_a_shared_context() {
+    let long = Footprint { prompt_tokens: 2_100, ..REQUEST };
+    let mut engine = Engine::default();
+    engine.run(1, 0, 0, 0.0);
+    let typical = engine.traffic.typical(SECOND);
+    assert!(!engine.capacity.overflows_context(SECOND, long, &typical));
+    engine.capacity.track(SECOND, long);
+    assert_eq!([REQUEST, long].map(|one| engine.capacity.overflows_context(SECOND, one, &typical)), [false, true]);
 }

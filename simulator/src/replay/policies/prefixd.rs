@@ -114,6 +114,7 @@ impl Policy for Prefixd {
                     cache_tokens: self.cache_tokens,
                     max_running: None,
                     adapter_places: None,
+                    shared_context_tokens: None,
                 },
             );
         }

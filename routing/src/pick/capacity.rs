@@ -18,6 +18,8 @@ const MAX_ANSWER_TOKENS: f64 = 4_096.0;
 const MAX_ANSWERS: u32 = 64;
 /// Share of a mean answer by which the memory of each running request is expected to grow before others end.
 const GROWTH_SHARE: f64 = 0.125;
+/// Standard deviation of the memory of a request, relative to the mean. One deviation of the batch's sum is kept free.
+const MEMORY_MARGIN: f64 = 0.7;
 /// Limits of the busy time in one sample. Engines count a prompt all at once, so a sample ends between two prefills.
 const MIN_PERIOD_US: f64 = 1.5e6;
 const MAX_PERIOD_US: f64 = 10e6;
@@ -389,7 +391,8 @@ impl Capacity {
         let own_prompt = own.prompt_tokens / own.answers;
         let shared_tokens = (unshared + typical.answer_tokens / 2.0 - other_tokens).max(0.0);
         let own_tokens = (own_prompt - shared_tokens).max(uncached) + own.answers * growth;
-        own.answers + (cache_tokens - own_tokens) / (other_tokens + growth)
+        let margin = MEMORY_MARGIN * batch.answers.sqrt();
+        own.answers + (cache_tokens - own_tokens) / (other_tokens + growth) - margin
     }
 }
 

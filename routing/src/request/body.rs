@@ -174,7 +174,12 @@ impl RequestBody {
         }
         let content = self.content()?;
         let api = api_of_path(path);
-        let parse = move || parse(content, api, Some(reserved)).map(Arc::new);
+        // Text that only looks like a picture has no higher limit.
+        let is_short = self.bytes <= MAX_BYTES;
+        let is_within_limit = move |prompt: &Prompt| {
+            is_short || prompt.sequences.iter().map(|one| one.digests.end.bytes).sum::<usize>() <= MAX_BYTES
+        };
+        let parse = move || parse(content, api, Some(reserved)).filter(is_within_limit).map(Arc::new);
         match self.bytes <= MAX_INLINE_BYTES {
             true => parse(),
             false => environment::run_blocking(parse).await?,
@@ -280,6 +285,8 @@ mod tests {
             assert!(body.equivalent_text_bytes(json.len()) < 50_000);
             assert!(body.parse("").await.unwrap().sequences[0].digests.end.bytes < 5_000);
         }
+        let text = format!(r#"{{"messages": [{{"role": "user", "content": "{data}"}}]}}"#);
+        assert!(body(&BodyMemory::new(256 << 20), &[text.as_bytes()]).parse("").await.is_none());
         assert!(!is_base64(br"\u4f60\u597d"));
     }
 }

@@ -43,9 +43,10 @@ async fn lookup_responses_have_staleness_headers() {
 /// Sends a lookup whose deadline has passed when it arrives. The transport of either side may cancel such a call before
 /// the response arrives, so it is repeated until there is one.
 async fn lookup_past_deadline(server: &Server, message: &wire::LookupRouteRequest) -> wire::LookupRouteResponse {
-    let mut client = server.client().await;
     let end = Instant::now() + TIMEOUT;
     loop {
+        // HTTP/2 closes a connection on which too many calls were cancelled.
+        let mut client = server.client().await;
         let mut late = Request::new(message.clone());
         late.metadata_mut().insert("grpc-timeout", "0n".parse().unwrap());
         match client.lookup_route(late).await {

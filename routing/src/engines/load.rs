@@ -200,6 +200,7 @@ impl Load {
         let work = |generated_tokens| WorkCounters { steps: metrics.steps, generated_tokens, computed_tokens };
         Some(Reading {
             load: self.report(number)?,
+            blocked_requests: metrics.pulls.blocked_requests.unwrap_or(0.0) as u32,
             work: metrics.generated_tokens.map(work),
             cache_tokens: metrics.capacity_tokens.filter(|tokens| *tokens > 0.0),
             max_running: metrics.max_running,

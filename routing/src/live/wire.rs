@@ -276,11 +276,11 @@ pub(super) fn read_progress(message: wire::Progress) -> Option<(RequestId, Progr
 
 pub(super) fn history(engine: &str, history: &History) -> wire::History {
     let History { sent_tokens, token_time_weight, token_time_product } = *history;
-    wire::History { engine: engine.to_owned(), sent_tokens, token_time_weight, token_time_product }
+    wire::History { engine: engine.to_owned(), sent_tokens, sent_uncached: 0.0, token_time_weight, token_time_product }
 }
 
 pub(super) fn read_history(history: wire::History) -> (Arc<str>, History) {
-    let wire::History { engine, sent_tokens, token_time_weight, token_time_product } = history;
+    let wire::History { engine, sent_tokens, token_time_weight, token_time_product, .. } = history;
     (engine.into(), History { sent_tokens, token_time_weight, token_time_product })
 }
 

@@ -23,6 +23,12 @@ const MEMORY_MARGIN: f64 = 0.7;
 /// Limits of the busy time in one sample. Engines count a prompt all at once, so a sample ends between two prefills.
 const MIN_PERIOD_US: f64 = 1.5e6;
 const MAX_PERIOD_US: f64 = 10e6;
+/// Error of a busy time that tracked requests show, since it includes the network and the API server.
+const TRACKING_ERROR_US: f64 = 300_000.0;
+/// Error of a busy time that only two readings show, as a multiple of their distance. With this many running requests
+/// in both, the engine was hardly idle in between.
+const SAMPLING_ERROR: f64 = 1.5;
+const STEADY_REQUESTS: u32 = 3;
 /// Readings that are further apart say nothing about the time between them.
 const MAX_GAP_US: u64 = 30_000_000;
 /// A queue shows a limit of slots if the memory is at most this full, and a step takes at most this many times as long
@@ -94,6 +100,8 @@ pub(super) struct Typical {
     answer_tokens: f64,
     prompt_tokens: f64,
     adapters: usize,
+    /// The answers that no node tracks, on an engine that reports its load.
+    untracked: Batch,
 }
 
 impl Traffic {
@@ -101,7 +109,9 @@ impl Traffic {
     pub(super) fn add(&mut self, now_us: u64, request: Footprint) {
         self.requests.add(now_us, 1.0);
         self.prompt_tokens.add(now_us, request.prompt_tokens.into());
-        if let Some(adapter) = request.adapter.filter(|_| self.adapters.len() < MAX_ADAPTERS) {
+        if let Some(adapter) = request.adapter
+            && (self.adapters.len() < MAX_ADAPTERS || self.adapters.contains_key(&adapter))
+        {
             self.adapters.insert(adapter, now_us);
         }
     }
@@ -120,11 +130,22 @@ impl Traffic {
             answer_tokens: (generated_tokens / answers).min(MAX_ANSWER_TOKENS),
             prompt_tokens: self.prompt_tokens.at(now_us) / self.requests.at(now_us).max(1.0),
             adapters: self.adapters.len(),
+            untracked: Batch::default(),
         }
     }
 }
 
 impl Typical {
+    /// Adds the mean untracked load of some engines, so that an engine without reports doesn't look idle.
+    pub(super) fn with_load_of<'c>(self, now_us: u64, engines: impl Iterator<Item = &'c Capacity>) -> Self {
+        let mut mean = Batch::default();
+        for (batch, count) in engines.filter_map(|engine| engine.untracked(now_us, &self)).zip(1_u32..) {
+            mean.answers += (batch.answers - mean.answers) / f64::from(count);
+            mean.prompt_tokens += (batch.prompt_tokens - mean.prompt_tokens) / f64::from(count);
+        }
+        Self { untracked: mean, ..self }
+    }
+
     /// The time that a batch adds to each step, in computed tokens. Its answers are half done on average.
     fn step_share(&self, batch: Batch) -> f64 {
         self.step_time.of_answers(batch.answers, batch.prompt_tokens + batch.answers * self.answer_tokens / 2.0)
@@ -165,6 +186,8 @@ pub(super) struct Capacity {
     /// Since when the engine has had tracked requests, and for how long it had any before, after that reading.
     busy_since_us: u64,
     ended_busy_us: u64,
+    /// True if tracked requests may be waiting for a prefill engine.
+    pub(super) has_remote_prefills: bool,
     /// Busy time and work that aren't in `samples` yet.
     period_us: f64,
     period_work: [f64; 3],
@@ -231,6 +254,11 @@ impl Capacity {
         self.tracked.answers + self.untracked_answers
     }
 
+    /// See [`Reading::blocked_requests`].
+    pub(super) fn blocked_requests(&self) -> u32 {
+        self.reading.map_or(0, |reading| reading.blocked_requests)
+    }
+
     /// Records a new load report.
     pub(super) fn report(&mut self, report: LoadReport) {
         self.untracked_answers = (report.requests() - self.most_tracked).max(0.0);
@@ -247,8 +275,7 @@ impl Capacity {
         }
         let before = self.reading.replace(reading).filter(|before| now_us < before.load.reported_us + MAX_GAP_US);
         let new_answers = std::mem::take(&mut self.new_answers);
-        let busy_us = self.take_busy_us(before.unwrap_or(reading).load, reading.load);
-        self.samples.decay(now_us);
+        let (busy_us, error_us) = self.take_busy_us(before.unwrap_or(reading).load, reading.load);
         let Some((before, work)) = before.and_then(|before| Some((before.load, reading.work?.since(before.work?)?)))
         else {
             // The engine may have restarted with other limits.
@@ -267,6 +294,9 @@ impl Capacity {
         let read_tokens = generated_tokens * (prompt_tokens + typical.answer_tokens / 2.0);
         let mean_running = f64::from(before.running_requests).midpoint(reading.load.running_requests.into());
         let steps = steps.unwrap_or(generated_tokens / mean_running.max(1.0));
+        if generated_tokens > 0.0 || busy_us > 0.0 {
+            self.samples.add_error(error_us);
+        }
         self.add_work(busy_us, [steps, computed_tokens + generated_tokens, read_tokens], is_computing_prompt);
 
         let step_time = typical.step_time;
@@ -275,20 +305,24 @@ impl Capacity {
         self.find_slots(before, reading, SHORT_STEP_FACTOR * decode_us > busy_us);
     }
 
-    /// The time for which the engine has worked between two readings. Tracked requests show that exactly, if there
-    /// are no others, and if no slow client keeps a request open all the time.
-    fn take_busy_us(&mut self, before: LoadReport, now: LoadReport) -> f64 {
+    /// The time for which the engine has worked between two readings, and the possible error. Tracked requests show
+    /// that time if there are no others, and if no slow client keeps a request open throughout.
+    fn take_busy_us(&mut self, before: LoadReport, now: LoadReport) -> (f64, f64) {
         let mut tracked_us = std::mem::take(&mut self.ended_busy_us);
         if self.tracked.answers > 0.0 {
             tracked_us += now.reported_us.saturating_sub(self.busy_since_us);
             self.busy_since_us = self.busy_since_us.max(now.reported_us);
         }
         let elapsed_us = now.reported_us - before.reported_us;
-        if self.untracked_answers == 0.0 && (1..elapsed_us).contains(&tracked_us) {
-            return tracked_us as f64;
+        let is_tracked = tracked_us > 0 && self.untracked_answers == 0.0 && !self.has_remote_prefills;
+        self.has_remote_prefills &= self.tracked.answers > 0.0;
+        if is_tracked && tracked_us < elapsed_us {
+            return (tracked_us as f64, TRACKING_ERROR_US);
         }
         let busy_share = f64::from(before.running_requests > 0).midpoint(f64::from(now.running_requests > 0));
-        busy_share * elapsed_us as f64
+        let least_running = before.running_requests.min(now.running_requests);
+        let was_always_busy = least_running >= if is_tracked { 1 } else { STEADY_REQUESTS };
+        (busy_share * elapsed_us as f64, if was_always_busy { 0.0 } else { SAMPLING_ERROR * elapsed_us as f64 })
     }
 
     /// Adds steps, computed tokens and read tokens to the current period, and ends the period if it is long enough.
@@ -307,7 +341,7 @@ impl Capacity {
         }
     }
 
-    /// A lasting queue that neither prefills, memory nor adapters explain shows that all slots are taken.
+    /// A lasting queue that neither prefills, transfers, memory nor adapters explain shows that all slots are taken.
     fn find_slots(&mut self, before: LoadReport, now: Reading, has_short_steps: bool) {
         let running = now.load.running_requests;
         if running > self.most_running {
@@ -315,7 +349,7 @@ impl Capacity {
             self.limited_us = None;
         }
         let is_at_maximum = running > 0 && running == self.most_running && before.running_requests == running;
-        let has_queue = before.waiting_requests > 0 && now.load.waiting_requests > 0;
+        let has_queue = before.waiting_requests.min(now.load.waiting_requests) > now.blocked_requests;
         let has_memory = now.cache_tokens.is_none_or(|tokens| now.load.running_tokens < FREE_MEMORY_USAGE * tokens);
         let has_places = now.adapter_places.is_none_or(|places| self.adapters.len() <= places as usize);
         let has_no_other_cause = has_short_steps && has_memory && has_places;
@@ -364,14 +398,23 @@ impl Capacity {
         !is_alone && batch.prompt_tokens + batch.answers * typical.answer_tokens > f64::from(context_tokens)
     }
 
-    /// All answers in flight. Without a current report, only the tracked answers are known.
+    /// All answers in flight.
     fn batch(&self, now_us: u64, typical: &Typical) -> Batch {
-        let Some(report) = self.report.filter(|report| report.is_valid(now_us)) else { return self.tracked };
-        let untracked_tokens = self.untracked_answers * typical.prompt_tokens.max(report.tokens_per_request());
+        let untracked = self.untracked(now_us, typical).unwrap_or(typical.untracked);
         Batch {
-            answers: self.known_answers() + self.unreported.answers,
-            prompt_tokens: self.tracked.prompt_tokens + untracked_tokens + self.unreported.prompt_tokens,
+            answers: self.tracked.answers + untracked.answers,
+            prompt_tokens: self.tracked.prompt_tokens + untracked.prompt_tokens,
         }
+    }
+
+    /// The answers that no node tracks; `None` without a current report.
+    fn untracked(&self, now_us: u64, typical: &Typical) -> Option<Batch> {
+        let report = self.report.filter(|report| report.is_valid(now_us))?;
+        let reported_tokens = self.untracked_answers * typical.prompt_tokens.max(report.tokens_per_request());
+        Some(Batch {
+            answers: self.untracked_answers + self.unreported.answers,
+            prompt_tokens: reported_tokens + self.unreported.prompt_tokens,
+        })
     }
 
     /// Requests that can run at once; infinite if no limit is known.
@@ -382,12 +425,15 @@ impl Capacity {
 
     /// Answers for which the memory suffices, if those of a new request are among them; infinite if that isn't known.
     fn answers_that_fit(&self, now_us: u64, batch: Batch, own: Batch, uncached: f64, typical: &Typical) -> f64 {
-        let Some(cache_tokens) = self.reading.and_then(|reading| reading.cache_tokens) else { return f64::INFINITY };
+        let Some(Reading { cache_tokens: Some(cache_tokens), blocked_requests, .. }) = self.reading else {
+            return f64::INFINITY;
+        };
         let Some(report) = self.report.filter(|report| report.is_valid(now_us)) else { return f64::INFINITY };
         let growth = GROWTH_SHARE * typical.answer_tokens;
         let unshared = batch.prompt_tokens / batch.answers.max(1.0);
         // The report shows how much of their prompts the requests share.
-        let other_tokens = if report.running_requests == 0 { unshared } else { report.tokens_per_request() };
+        let holders = report.running_requests.saturating_add(blocked_requests);
+        let other_tokens = if holders == 0 { unshared } else { report.running_tokens / f64::from(holders) };
         let own_prompt = own.prompt_tokens / own.answers;
         let shared_tokens = (unshared + typical.answer_tokens / 2.0 - other_tokens).max(0.0);
         let own_tokens = (own_prompt - shared_tokens).max(uncached) + own.answers * growth;

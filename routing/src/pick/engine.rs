@@ -160,9 +160,11 @@ impl EngineWork {
     }
 
     /// Tokens that the engine has to compute before it begins a new prompt. `mean_uncached` is the assumed size of each
-    /// waiting request that is missing from the ledger.
+    /// waiting request that is missing from the ledger. A request that waits for a transfer delays no other.
     pub(super) fn queued_tokens(&self, now_us: u64, us_per_token: f64, mean_uncached: f64) -> f64 {
-        let unknown = self.valid_report(now_us).map_or(0, |_| self.unknown_waiting);
+        let unknown = self
+            .valid_report(now_us)
+            .map_or(0, |_| self.unknown_waiting.saturating_sub(self.capacity.blocked_requests()));
         let deferred = self.deferred.remaining_tokens(now_us, us_per_token);
         self.tokens_in_queue(now_us, us_per_token) + deferred + f64::from(unknown) * mean_uncached
     }

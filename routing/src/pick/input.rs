@@ -86,6 +86,8 @@ impl LoadReport {
 pub struct Reading {
     /// The load, with the time of the reading.
     pub load: LoadReport,
+    /// The waiting requests that wait for a transfer instead of room. They may already hold their memory.
+    pub blocked_requests: u32,
     /// The work since the start of the engine.
     pub work: Option<WorkCounters>,
     /// Size of the KV cache in tokens.

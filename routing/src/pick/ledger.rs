@@ -618,6 +618,7 @@ impl Ledger {
             self.engine(&entry.holder).tokens_since_report += f64::from(entry.tokens);
             if let Some(decoder) = &assignment.decoder {
                 self.engine(decoder).used_us = now_us;
+                self.engine(decoder).capacity.has_remote_prefills = true;
                 // Its metrics count the transferred prompt as a cache hit.
                 self.engine(decoder).deferred.repeated_tokens += u64::from(assignment.request.claim.tokens);
             }
@@ -658,6 +659,8 @@ impl Ledger {
         let typical = self.typical_token_time(now_us, pool);
         let mean_uncached = self.pool(pool).mean_uncached;
         let traffic = self.pool(pool).traffic.typical(now_us);
+        let engines = candidates.iter().filter_map(|candidate| self.engines.get(&candidate.engine));
+        let traffic = traffic.with_load_of(now_us, engines.map(|engine| &engine.capacity));
         let footprint = Footprint::of(request);
         let unused = EngineWork::default();
         let terms = |candidate: &Candidate| {
@@ -711,7 +714,8 @@ impl Ledger {
 
     fn refresh_traffic(&mut self, now_us: u64) {
         let mut samples: BTreeMap<u64, Vec<_>> = BTreeMap::new();
-        for engine in self.engines.values() {
+        for engine in self.engines.values_mut() {
+            engine.capacity.samples.decay(now_us);
             samples.entry(engine.pool).or_default().push(&engine.capacity.samples);
         }
         for (pool, engines) in samples {

@@ -17,11 +17,13 @@ const MEMORY_US: f64 = 60e6;
 const PROPORTION_WEIGHT_S: f64 = 0.1;
 /// Largest factor between a time and its prior proportion.
 const MAX_DEVIATION: f64 = 20.0;
+/// Largest factor by which a sample can be faster than the earlier samples, so that a jump of a counter does no harm.
+const MAX_SURPRISE: f64 = 3.0;
 /// Rounds of coordinate descent.
 const ROUNDS: usize = 64;
 /// Weight of the assumption that an engine is typical, in seconds of samples.
 const PACE_WEIGHT_S: f64 = 1.0;
-/// Ratio between an engine and its pool that is treated as noise, and the cap on the ratio.
+/// Ratio between an engine and its pool that is always treated as noise, and the cap on the ratio.
 const NOISE: f64 = 1.1;
 const MAX_PACE: f64 = 8.0;
 
@@ -35,6 +37,8 @@ pub(super) struct StepTime([f64; PARTS]);
 pub(super) struct Samples {
     at_us: u64,
     seconds: f64,
+    /// Variance of the error of `seconds`.
+    variance: f64,
     shares: [f64; PARTS],
     products: [[f64; PARTS]; PARTS],
 }
@@ -42,9 +46,19 @@ pub(super) struct Samples {
 impl Samples {
     /// Adds a period with these numbers of steps, computed tokens and read tokens. There is at least one step.
     pub(super) fn add(&mut self, duration_us: f64, work: [f64; PARTS]) {
-        let shares: [f64; PARTS] = array::from_fn(|part| work[part] * PRIOR_US[part] / duration_us);
+        let mut shares: [f64; PARTS] = array::from_fn(|part| work[part] * PRIOR_US[part] / duration_us);
+        if self.seconds >= PACE_WEIGHT_S {
+            let limit = MAX_SURPRISE * self.shares.iter().sum::<f64>() / self.seconds;
+            let factor = (limit / shares.iter().sum::<f64>()).min(1.0);
+            shares = shares.map(|share| share * factor);
+        }
         let products = shares.map(|row| shares.map(|column| row * column));
-        self.merge(&Self { at_us: 0, seconds: 1.0, shares, products }, duration_us / 1e6, 1.0);
+        self.merge(&Self { at_us: 0, seconds: 1.0, variance: 0.0, shares, products }, duration_us / 1e6, 1.0);
+    }
+
+    /// Records that a part of the busy time is only known within this many microseconds.
+    pub(super) fn add_error(&mut self, error_us: f64) {
+        self.variance += (error_us / 1e6).powi(2);
     }
 
     /// Lets the samples age, so that an engine that has become faster is tried again.
@@ -58,7 +72,8 @@ impl Samples {
     pub(super) fn pace(&self, typical: StepTime) -> Option<f64> {
         let typical_seconds = dot(self.shares, typical.0);
         let pace = ((self.seconds + PACE_WEIGHT_S) / (typical_seconds + PACE_WEIGHT_S)).clamp(1.0 / MAX_PACE, MAX_PACE);
-        (self.seconds >= PACE_WEIGHT_S).then(|| pace / pace.clamp(1.0 / NOISE, NOISE))
+        let noise = NOISE + self.variance.sqrt() / self.seconds;
+        (self.seconds >= PACE_WEIGHT_S).then(|| pace / pace.clamp(1.0 / noise, noise))
     }
 
     /// Binary logarithm of the engine's time, relative to some times; `None` without enough samples.
@@ -68,6 +83,7 @@ impl Samples {
 
     fn merge(&mut self, other: &Self, weight: f64, pace: f64) {
         self.seconds += weight * other.seconds;
+        self.variance += weight * other.variance;
         for row in 0..PARTS {
             self.shares[row] += weight * pace * other.shares[row];
             for column in 0..PARTS {
@@ -133,6 +149,15 @@ fn dot(a: [f64; PARTS], b: [f64; PARTS]) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_jump_of_a_counter_does_not_change_the_pace() {
+        let mut samples = Samples::default();
+        for tokens in [5e3; 30].into_iter().chain([9e6]) {
+            samples.add(2e6, [100.0, tokens, 0.0]);
+        }
+        assert_eq!(samples.pace(StepTime::default()), Some(1.0));
+    }
 
     #[test]
     fn finds_times_that_differ_from_the_prior_and_a_slow_engine() {

@@ -209,7 +209,7 @@ fn a_slow_engine_gets_less_until_it_is_fast_again() {
         sent
     };
     let sent = shares(1, [100, 300]);
-    assert!((20..=35).contains(&sent[1]), "{sent:?}");
+    assert!((1..=10).contains(&sent[1]), "the fast engine is idle, but the slow one must be timed: {sent:?}");
     let sent = shares(1_000, [100, 100]);
     assert!(sent[1] >= 45, "{sent:?}");
 }
@@ -473,4 +473,33 @@ fn agents_with_one_system_prompt_start_on_all_engines() {
         pool.computed(engine, &prompt);
     }
     assert!(started.iter().all(|count| (2..=4).contains(count)), "{started:?}");
+}
+
+#[test]
+fn the_pace_of_an_engine_that_has_lost_its_metrics_is_forgotten() {
+    let mut pool = Pool::new(3);
+    for second in 0..20 {
+        pool.wait(SECOND);
+        for (name, rate) in pool.fleet.names.iter().zip([100, 400, 400]) {
+            let load =
+                LoadReport { reported_us: pool.now_us, waiting_requests: 0, running_requests: 8, running_tokens: 0.0 };
+            let work =
+                Some(WorkCounters { steps: None, generated_tokens: f64::from(second * rate), computed_tokens: 0.0 });
+            pool.ledger.read(
+                name,
+                Reading {
+                    load,
+                    work,
+                    cache_tokens: None,
+                    blocked_requests: 0,
+                    max_running: None,
+                    adapter_places: None,
+                    shared_context_tokens: None,
+                },
+            );
+        }
+    }
+    assert!(pool.ledger.work(pool.now_us, &pool.fleet.names[0]).token_time > 2.5);
+    pool.wait(200 * SECOND);
+    assert_eq!(pool.ledger.work(pool.now_us, &pool.fleet.names[0]).token_time, 1.0);
 }

@@ -16,6 +16,7 @@ use prefixd_proto::ext_proc::{HeaderMap, HeaderValue, HttpBody, HttpHeaders};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 #[derive(Copy, Clone, Debug, Default, PartialEq)]
 enum Fault {
@@ -118,8 +119,10 @@ fn prompt(model: &str, seed: u32) -> Value {
 
 /// The engines that 60 new prompts go to; an empty text if the gateway has to choose.
 async fn chosen(server: &Server, path: &str, model: &str) -> BTreeSet<String> {
+    static NEXT_SEED: AtomicU32 = AtomicU32::new(1_000);
     let mut all = BTreeSet::new();
-    for seed in 0..60 {
+    for _ in 0..60 {
+        let seed = NEXT_SEED.fetch_add(1, Ordering::Relaxed);
         let (_, answer) = post_json(server.bound.route.unwrap(), path, prompt(model, seed).to_string()).await;
         all.insert(answer["endpoint"].as_str().unwrap_or_default().to_owned());
     }

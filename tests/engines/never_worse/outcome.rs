@@ -132,7 +132,8 @@ pub fn compare(plan: &Plan, with: &Outcome, without: &Outcome) -> Vec<String> {
 /// Only the response of a prefill names its blocks. If a client leaves while that response is on the network, nobody can
 /// free them before their lease expires. Each of the `abandoned_prefills` may therefore leave one lease.
 pub fn check_transfers(plan: &Plan, outcome: &Outcome, abandoned_prefills: usize) -> Option<String> {
-    if plan.setup == Setup::Plain {
+    let has_nothing_to_pull = plan.setup == Setup::HostTiers && outcome.engines[SOURCE].crashes > 0;
+    if plan.setup == Setup::Plain || has_nothing_to_pull {
         return None;
     }
     let has_faulty_source = plan.changes.iter().any(|change| change.engine == SOURCE);

@@ -25,6 +25,7 @@ impl Engine {
                 load,
                 work,
                 cache_tokens: Some(1e5),
+                blocked_requests: 0,
                 max_running: None,
                 adapter_places: Some(2),
                 shared_context_tokens: Some(4_096),

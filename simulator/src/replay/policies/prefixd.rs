@@ -112,6 +112,7 @@ impl Policy for Prefixd {
                     load,
                     work: Some(work),
                     cache_tokens: self.cache_tokens,
+                    blocked_requests: 0,
                     max_running: None,
                     adapter_places: None,
                     shared_context_tokens: None,

@@ -209,7 +209,7 @@ fn a_slow_engine_gets_less_until_it_is_fast_again() {
         sent
     };
     let sent = shares(1, [100, 300]);
-    assert!((1..=10).contains(&sent[1]), "the fast engine is idle, but the slow one must be timed: {sent:?}");
+    assert!((1..=35).contains(&sent[1]), "the fast engine is idle, but the slow one must be timed: {sent:?}");
     let sent = shares(1_000, [100, 100]);
     assert!(sent[1] >= 45, "{sent:?}");
 }

@@ -32,7 +32,7 @@ impl Default for Tuning {
             interruption: 0.15,
             room: 1.0,
             place: 0.25,
-            recent: 0.02,
+            recent: 0.03,
             rare: 1.0,
             congestion: 0.000_5,
         }

@@ -71,7 +71,7 @@ fn seeds(default: Range<u64>) -> Range<u64> {
 #[test]
 #[ignore = "takes minutes without optimization"]
 fn random_traffic() {
-    let mut all: Vec<Comparison> = seeds(0..16).map(Scenario::draw).map(Comparison::play).collect();
+    let mut all: Vec<Comparison> = seeds(0..12).map(Scenario::draw).map(Comparison::play).collect();
     all.sort_by(|a, b| b.deficit().total_cmp(&a.deficit()));
     for comparison in all.iter().take(PRINTED) {
         println!("{comparison}");

@@ -100,7 +100,7 @@ pub(super) struct Typical {
     answer_tokens: f64,
     prompt_tokens: f64,
     adapters: usize,
-    /// The answers that no node tracks, on an engine that reports its load.
+    /// The answers that no node tracks, as the mean of the engines that report their load.
     untracked: Batch,
 }
 
@@ -179,12 +179,15 @@ pub(super) struct Capacity {
     most_tracked: f64,
     /// Answers in that report beyond the tracked answers, such as those of clients that bypass the router.
     untracked_answers: f64,
+    /// The latest load, which may come from a sidecar.
     report: Option<LoadReport>,
+    /// The latest metrics that this node has read.
     reading: Option<Reading>,
     /// Answers that were sent after that reading.
     new_answers: f64,
-    /// Since when the engine has had tracked requests, and for how long it had any before, after that reading.
+    /// Start of the current period with tracked requests, or the time of the latest reading if that is later.
     busy_since_us: u64,
+    /// Total length of the periods with tracked requests that have ended since the latest reading.
     ended_busy_us: u64,
     /// True if tracked requests may be waiting for a prefill engine.
     pub(super) has_remote_prefills: bool,
@@ -205,7 +208,7 @@ impl Capacity {
     }
 
     /// Records that a sent request has ended, or is tracked from now on.
-    pub(super) fn confirm(&mut self, request: Footprint) {
+    pub(super) fn remove_unreported(&mut self, request: Footprint) {
         self.unreported.remove(request);
     }
 

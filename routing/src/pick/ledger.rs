@@ -396,10 +396,10 @@ impl Ledger {
                     if holder.capacity.tracked_answers() == 0.0 {
                         holder.slots.begin(now_us);
                     }
-                    holder.capacity.confirm(entry.footprint);
+                    holder.capacity.remove_unreported(entry.footprint);
                     holder.capacity.track(now_us, entry.footprint);
                 }
-                (_, State::Ended) => holder.capacity.confirm(entry.footprint),
+                (_, State::Ended) => holder.capacity.remove_unreported(entry.footprint),
                 _ => {}
             }
             if matches!(progress, Progress::Rejected | Progress::Failed) {

@@ -122,7 +122,9 @@ pub async fn bind_with(
         tokio::select! {
             result = server => result,
             Some(result) = side_server => result,
-            _ = engine.crash.run_until_cancelled(steps::run(&engine, publisher.map(EventSink::Sockets))) => Err(io::Error::other("a request has crashed the engine")),
+            _ = engine.crash.run_until_cancelled(steps::run(&engine, publisher.map(EventSink::Sockets))) => {
+                Err(io::Error::other("a request has crashed the engine"))
+            }
         }
     })
 }

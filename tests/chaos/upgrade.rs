@@ -324,6 +324,15 @@ async fn a_successor_routes_by_conversation_until_it_has_the_events() {
 /// Kills a process that is no child of the test.
 struct KillOnDrop(Pid);
 
+impl KillOnDrop {
+    /// True if no thread of the process has an open file, whether or not the process was reaped.
+    fn has_exited(&self) -> bool {
+        let Ok(threads) = std::fs::read_dir(format!("/proc/{}/task", self.0.as_raw_nonzero())) else { return true };
+        let mut files = threads.flatten().flat_map(|thread| std::fs::read_dir(thread.path().join("fd"))).flatten();
+        files.next().is_none()
+    }
+}
+
 impl Drop for KillOnDrop {
     fn drop(&mut self) {
         _ = kill_process(self.0, Signal::KILL);
@@ -358,4 +367,6 @@ async fn sigusr2_starts_a_successor_that_notifies_systemd() {
 
     kill_process(second.0, Signal::TERM).unwrap();
     assert_eq!(notification().await, "STOPPING=1\nEXTEND_TIMEOUT_USEC=130000000\n");
+    // The process isn't a child of this one, and the next cluster gets the same addresses.
+    cluster.wait("the second process to exit", async || second.has_exited().then_some(()).ok_or("runs")).await;
 }

@@ -127,6 +127,14 @@ impl World {
         }
     }
 
+    /// Delivers the messages that are still on the network.
+    fn deliver_messages(&mut self) {
+        let is_message = |_: &(u64, u64), event: &mut Event| matches!(event, Event::Assigned(..) | Event::Progress(..));
+        for (_, message) in self.events.extract_if(.., is_message).collect::<Vec<_>>() {
+            self.handle(message);
+        }
+    }
+
     fn handle(&mut self, event: Event) {
         match event {
             Event::Assigned(node, assignment) => self.ledgers[node].assign(self.now_us, assignment),
@@ -177,6 +185,7 @@ fn ledgers_agree_after_any_fault_and_keep_nothing() {
         world.run(4, 1.2);
         world.resubscribe();
         world.run(3, 1.2);
+        world.deliver_messages();
         // Simultaneous requests reach the copies in another order, so these may see the end of a prefill later.
         for (copy, owner) in [world.work(1), world.work(2)].concat().into_iter().zip(world.work(0).repeat(2)) {
             assert!(copy.0 >= owner.0 && copy.1 == owner.1, "seed {seed}: {copy:?} instead of {owner:?}");

@@ -184,6 +184,11 @@ impl Tenant {
         self.failed_deliveries.expire();
     }
 
+    /// Has the pools refreshed before their next use.
+    pub(super) fn expire_pools(&self) {
+        *self.refreshed_at.lock() = None;
+    }
+
     /// Pools that reflect all log entries that this node has applied.
     pub(crate) fn fresh_pools(&self) -> Arc<Pools> {
         let mut refreshed_at = self.refreshed_at.lock();

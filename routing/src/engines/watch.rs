@@ -2,6 +2,7 @@
 
 use crate::accuracy::PERIOD;
 use crate::engines::engine::Engine;
+use crate::engines::health::Condition;
 use crate::engines::role_warnings::ProblemLog;
 use crate::engines::tenant::Tenant;
 use crate::metrics::RouterMetrics;
@@ -40,7 +41,7 @@ pub(super) async fn watch(
             tokio::time::sleep(TICK).await;
         }
     };
-    let probe = async {
+    let poll = async {
         let client = HttpClient::default();
         let mut running = JoinSet::new();
         let mut period_started = Instant::now();
@@ -53,19 +54,7 @@ pub(super) async fn watch(
             }
             for engine in due_for_probe(&engines, tenant.waking.is_active()) {
                 engine.start_probe();
-                let engine = Arc::clone(engine);
-                let client = client.clone();
-                let metrics = Arc::clone(&metrics);
-                let tenant = Arc::clone(&tenant);
-                let now_us = tenant.now_us();
-                running.spawn(async move {
-                    let was_suspended = engine.condition().is_suspended();
-                    metrics.add(engine.probe(&client, now_us).await);
-                    if was_suspended && engine.condition().problem().is_none() {
-                        tenant.waking.record();
-                    }
-                    engine.read_settings(&client).await;
-                });
+                running.spawn(probe(Arc::clone(&tenant), Arc::clone(engine), client.clone(), Arc::clone(&metrics)));
             }
             start_canaries(&engines, &client, &mut running);
             if period_started.elapsed() >= PERIOD {
@@ -87,7 +76,23 @@ pub(super) async fn watch(
         biased;
         () = examine_roles => {}
         () = resolve => {}
-        () = probe => {}
+        () = poll => {}
+    }
+}
+
+/// Probes an engine, and passes the changes on to its tenant.
+async fn probe(tenant: Arc<Tenant>, engine: Arc<Engine>, client: HttpClient, metrics: Arc<RouterMetrics>) {
+    let was_suspended = engine.condition().is_suspended();
+    let phase = engine.features().settings.phase;
+    metrics.add(engine.probe(&client, tenant.now_us()).await);
+    if engine.features().settings.phase != phase {
+        tenant.expire_pools();
+    }
+    if engine.condition() == Condition::Healthy {
+        if was_suspended {
+            tenant.waking.record();
+        }
+        engine.read_settings(&client).await;
     }
 }
 

@@ -62,6 +62,11 @@ impl Transfers {
 }
 
 impl Features {
+    /// True if the process hasn't been asked for its settings.
+    pub(super) fn are_unread(&self) -> bool {
+        self.next_read_at.is_none()
+    }
+
     /// Why the engine can't take part in a separate prefill, as the end of a sentence.
     pub(crate) fn transfer_problem(&self) -> Option<&'static str> {
         if self.settings.connector == Connector::Other {
@@ -103,7 +108,7 @@ impl Engine {
     /// Reads the engine's settings, if that is due.
     pub(crate) async fn read_settings(&self, client: &HttpClient) {
         let now = Instant::now();
-        if self.condition() != Condition::Healthy || self.features().next_read_at > Some(now) {
+        if self.features().next_read_at > Some(now) {
             return;
         }
         self.features().next_read_at = Some(now + RETRY_INTERVAL);

@@ -73,6 +73,10 @@ impl Engine {
         if found == Condition::Healthy && self.are_models_due() {
             self.read_models(client, None).await;
         }
+        // The settings show whether a new process can answer alone, so it isn't healthy before they are read.
+        if found == Condition::Healthy && self.features().are_unread() {
+            self.read_settings(client).await;
+        }
         let change = metrics.map(|metrics| self.record_metrics(metrics, now_us)).unwrap_or_default();
         if found == Condition::Healthy && self.state.lock().load.is_asleep {
             found = Condition::Asleep;

@@ -44,6 +44,8 @@ pub struct RankMetrics {
     pub slots: Option<u32>,
     /// Requests that can run at once, if the engine shares its memory among them and reports the limit.
     pub max_running: Option<u32>,
+    /// True if the rank has requests, and all of them wait for room on their decode engines.
+    pub waits_for_decoders: bool,
     /// Adapters that can run at once.
     pub adapter_places: Option<u32>,
     /// Tokens of the context that all slots share.

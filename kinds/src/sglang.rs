@@ -65,6 +65,13 @@ struct RankLoad {
     max_running_requests: Lenient<u32>,
     /// The number of decode steps, and the sum of their batch sizes.
     decode_moments: Lenient<FirstElements<f64, 2>>,
+    disaggregation: Lenient<Disaggregation>,
+}
+
+#[derive(Deserialize)]
+struct Disaggregation {
+    /// The waiting requests for which the decode engine has no room yet.
+    prefill_bootstrap_queue_reqs: u32,
 }
 
 impl RankLoad {
@@ -83,6 +90,8 @@ impl RankLoad {
             rank.work_counter = rank.steps;
             rank.generated_tokens = Some(moment(1) as f64);
         }
+        let unpaired = self.disaggregation.0.as_ref().map_or(0, |queues| queues.prefill_bootstrap_queue_reqs);
+        rank.waits_for_decoders = self.num_running_reqs == 0 && (1..=unpaired).contains(&self.num_waiting_reqs);
         rank.uncached_tokens = self.total_prefill_uncached_tokens.0.map(|tokens| tokens as f64);
         rank.max_running = self.max_running_requests.0.filter(|count| *count > 0);
     }

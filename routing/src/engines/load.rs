@@ -116,7 +116,8 @@ impl Load {
                 rank.puller.record(&before.metrics, &now, read_us);
                 rank.hit_rate = before.hit_rate;
                 rank.hit_rate.add(queried, found);
-                has_advanced = shows_progress(&before.metrics, &now);
+                // A prefill engine isn't stalled because its decode engines are full.
+                has_advanced = shows_progress(&before.metrics, &now) || now.waits_for_decoders;
                 if has_work && !has_advanced && now.work_counter.is_some() {
                     rank.silent_since_us = before.silent_since_us.or(Some(read_us));
                 }

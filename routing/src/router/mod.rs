@@ -23,7 +23,7 @@ pub mod route;
 mod schedule;
 mod select;
 mod serving;
-mod steps;
+pub(crate) mod steps;
 pub(crate) mod ticket;
 pub(crate) mod waiter;
 pub(crate) mod waiting;

@@ -8,6 +8,7 @@ use crate::router::request::Frontend;
 use crate::router::resolve::Resolved;
 use crate::router::route::{Plan, Route};
 use crate::router::select::Candidates;
+use crate::router::serving::may_serve;
 use prefixd_kinds::Kind;
 
 /// Removes the prefill engines that can't transfer their blocks.
@@ -56,6 +57,13 @@ pub(super) fn check_second_engine(resolved: &Resolved<'_>, route: &mut Route) ->
         return Err(Reason::NoHealthyEngine);
     }
     Ok(())
+}
+
+/// True if the pool of a route has another working prefill engine for its model.
+pub(crate) fn has_other_prefill_engine(route: &Route) -> bool {
+    let replicas = may_serve(route.tenant(), route.summary.pool.as_deref(), &route.summary.model).unwrap_or_default();
+    let mut engines = replicas.iter().filter(|replica| replica.role == Role::Prefill).map(|replica| &replica.engine);
+    engines.any(|engine| engine.id != route.computing().engine.id && engine.condition().problem().is_none())
 }
 
 /// True if the engine of a request may be told to pull blocks. Only the proxy can repeat a request whose pull hangs.

@@ -79,6 +79,9 @@ impl Exchange {
         self.recorder.record.prefill_us = started.elapsed().as_micros() as u64;
         if !matches!(prefilled, Prefilled::Ended(_)) {
             ticket.end_prefill();
+        } else if let Some(delivery) = Delivery::of_prefill(route) {
+            // The decode engine may be the first to notice that the prefill engine has crashed.
+            self.publish_failure(&delivery);
         }
         ticket.begin_decode(&route.replica.engine);
         Ok(prefilled)
@@ -110,7 +113,7 @@ impl Exchange {
         };
         ticket.fail(status.unwrap_or(NO_RESPONSE));
         // The client gets the decode engine's opinion of its unchanged request.
-        if status.map(Blame::of_status) == Some(Blame::Unlikely) {
+        if status.map(Blame::of_status) == Some(Blame::Unlikely) && matches!(route.plan, Plan::PrefillThenDecode(_)) {
             self.is_single_step = true;
             return self.count_separate_prefill("refused");
         }
@@ -185,6 +188,10 @@ impl Exchange {
     /// Records that the decode engine didn't get the blocks.
     pub(super) fn record_failed_decode(&mut self, route: &Route) {
         self.failed_transfer = Some([&route.computing().engine, &route.replica.engine].map(Arc::clone));
+        // SGLang's decode engine refuses canaries, so only real requests show that it fails.
+        if matches!(route.plan, Plan::PrefillWithDecode(_)) {
+            self.suspect_engine(&route.replica.engine, None);
+        }
         self.recorder.record.has_failed_transfer = true;
         self.count_separate_prefill("decode_failed");
     }

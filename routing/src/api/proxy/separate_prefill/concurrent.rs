@@ -10,14 +10,19 @@ use crate::api::proxy::step::StepError;
 use crate::api::proxy::upload::Repeatable;
 use crate::engines::failures::Blame;
 use crate::router::route::Route;
+use crate::router::steps::has_other_prefill_engine;
 use crate::router::ticket::Ticket;
+use axum::body::Body;
 use axum::response::Response;
-use futures::{FutureExt, future};
+use futures::{FutureExt, StreamExt, future, stream};
 use prefixd_kinds::transfer::{BOOTSTRAP_PREFIX, Bootstrap, MAX_ROOM, Transfer};
 use prefixd_net::environment;
 use rand::RngExt;
 use std::pin::pin;
 use std::sync::Arc;
+
+/// Limit of the decode engine's stream that is read before the end of the prefill.
+const MAX_EARLY_BYTES: usize = 64 << 10;
 
 impl Exchange {
     /// Sends the request to both engines, and waits for the end of the prefill or the first error.
@@ -36,11 +41,15 @@ impl Exchange {
             biased;
             response = &mut prefilling => response?,
             early = &mut decoding => {
-                if !early.as_ref().is_ok_and(|response| response.status().is_success()) {
-                    return Ok(Prefilled::Ended(early));
-                }
+                let (head, body) = match early {
+                    Ok(response) if response.status().is_success() => response.into_parts(),
+                    failed => return Ok(Prefilled::Ended(failed)),
+                };
+                let (body, prefilled) = buffer_during(body, prefilling).await;
+                let early = Ok(Response::from_parts(head, body));
+                let Some(prefilled) = prefilled else { return Ok(Prefilled::Ended(early)) };
                 decoding = future::ready(early).boxed();
-                prefilling.await?
+                prefilled?
             }
         };
         match response.status().as_u16() {
@@ -48,9 +57,16 @@ impl Exchange {
                 _ = axum::body::to_bytes(response.into_body(), MAX_RESPONSE_BYTES).await;
                 Ok(Prefilled::Sent(decoding))
             }
-            status if Blame::of_status(status) == Blame::Unlikely => Ok(Prefilled::Ended(Ok(response))),
+            status if Blame::of_status(status) == Blame::Unlikely && !self.may_check_refusal(route) => {
+                Ok(Prefilled::Ended(Ok(response)))
+            }
             status => Err(StepError::Status(status)),
         }
+    }
+
+    /// True if a second prefill engine can show whether the request or the first engine is at fault for a refusal.
+    fn may_check_refusal(&self, route: &Route) -> bool {
+        self.suspects.is_empty() && has_other_prefill_engine(route)
     }
 
     /// Reads the response up to its first token. The first internal error counts as a failed transfer, since either
@@ -72,4 +88,25 @@ impl Exchange {
         }
         Ok(start)
     }
+}
+
+/// Reads the decode engine's stream until the prefill ends, and returns the whole stream and the prefill's result. There
+/// is no result if the stream ends first: the decode engine has refused the request, and the prefill would never begin.
+async fn buffer_during<T>(body: Body, prefilling: impl Future<Output = T>) -> (Body, Option<T>) {
+    let mut prefilling = pin!(prefilling);
+    let mut rest = body.into_data_stream().fuse();
+    let mut pieces = Vec::new();
+    let mut bytes = 0;
+    let result = loop {
+        tokio::select! {
+            biased;
+            result = &mut prefilling => break Some(result),
+            piece = rest.next(), if bytes < MAX_EARLY_BYTES => {
+                pieces.extend(piece);
+                let Some(Ok(piece)) = pieces.last().filter(|_| !rest.is_done()) else { break None };
+                bytes += piece.len().max(1);
+            }
+        }
+    };
+    (Body::from_stream(stream::iter(pieces).chain(rest)), result)
 }

@@ -3,19 +3,12 @@
 use crate::pick::capacity::Outlook;
 use crate::pick::input::{Pull, Request, Role};
 use crate::pick::order::Overtaken;
+use crate::pick::popularity::PopularPrefix;
 use crate::pick::tuning::Tuning;
 
 /// Time to load a token from host memory, as a share of the time to compute it. Other routers give this tier 0.75 to
 /// 0.8 of the credit; prefixd hasn't measured it.
 pub const HOST_LOAD_SHARE: f64 = 0.2;
-/// Weight of a token that is transferred to a decode engine, where it occupies the cache.
-const TRANSFERRED_WEIGHT: f64 = 0.03;
-/// Weight of a token of an agent's system prompt that an engine lacks. All later agents there use it too, and an agent
-/// that starts on a crowded engine would have to move with its whole history.
-const SYSTEM_PROMPT_WEIGHT: f64 = 0.03;
-/// Weight of a token that a prompt overtakes. Short prompts would otherwise delay the longest ones as often as any
-/// others.
-const OVERTAKEN_WEIGHT: f64 = 0.1;
 /// Uncached tokens from which a separate prefill is worth the transfer of its result.
 const PREFILL_MIN_TOKENS: f64 = 512.0;
 /// A decode engine also computes a longer rest, up to this share of the prompt and this number of tokens.
@@ -23,19 +16,15 @@ const LOCAL_MAX_SHARE: f64 = 0.25;
 const LOCAL_MAX_TOKENS: f64 = 2_048.0;
 /// Factor by which a pull must be faster than computing, since both times are estimates.
 const PULL_MIN_SPEEDUP: f64 = 1.5;
-/// Cost of pulling a token, besides its time. The copy displaces other prefixes from the cache.
-const PULLED_WEIGHT: f64 = 0.1;
-/// Factor for the weights of the answer and of sent tokens while a conversation can be pulled. It can then move once its
-/// engine has a queue, and needn't pay for a pull just to even out the load.
-const PULLABLE_BALANCE: f64 = 0.25;
 
 /// The part of a prompt that a candidate would pull from a peer.
 #[derive(Copy, Clone, Debug, Default)]
 pub(super) struct Pulled {
     pub(super) tokens: u32,
-    /// The part of `tokens` that serves only this conversation.
+    /// The part of `tokens` that this request pays for.
     own_tokens: f64,
-    cost: f64,
+    /// Time to pull a token, relative to computing it on a typical engine.
+    token_time: f64,
 }
 
 impl Pulled {
@@ -44,6 +33,7 @@ impl Pulled {
     pub(super) fn if_faster(
         pull: Pull,
         request: &Request,
+        popular: PopularPrefix,
         cached: u32,
         token_time: f64,
         typical_token_time: f64,
@@ -53,10 +43,8 @@ impl Pulled {
         if PULL_MIN_SPEEDUP * time_us >= f64::from(tokens) * token_time {
             return Self::default();
         }
-        let system_prompt = f64::from(request.system_prompt_tokens.saturating_sub(cached).min(tokens));
-        let own_tokens = f64::from(tokens) - system_prompt;
-        let token_cost = time_us / f64::from(tokens) / typical_token_time + PULLED_WEIGHT;
-        Self { tokens, own_tokens, cost: token_cost * (own_tokens + SYSTEM_PROMPT_WEIGHT * system_prompt) }
+        let own_tokens = f64::from(tokens) - popular.amortized_tokens(cached, cached + tokens);
+        Self { tokens, own_tokens, token_time: time_us / f64::from(tokens) / typical_token_time }
     }
 }
 
@@ -76,8 +64,8 @@ pub(super) struct Terms {
     pub(super) uncached: f64,
     /// Tokens that the engine would pull instead of computing.
     pub(super) pulled: Pulled,
-    /// The part of `uncached` that is the system prompt of a new agent.
-    pub(super) system_prompt: f64,
+    /// The part of `uncached` that later requests pay for.
+    pub(super) amortized: f64,
     pub(super) outlook: Outlook,
     /// Tokens recently sent to the engine.
     pub(super) sent: f64,
@@ -92,9 +80,9 @@ impl Terms {
         self.role == Role::Decode && self.uncached >= local_tokens
     }
 
-    /// Uncached tokens that serve only this conversation.
+    /// Uncached tokens that this request pays for.
     fn own_tokens(&self) -> f64 {
-        self.uncached - self.system_prompt
+        self.uncached - self.amortized
     }
 }
 
@@ -121,20 +109,21 @@ impl Costs {
             least_own = least_own.min(lacking);
         }
         let is_pullable = all.iter().any(|terms| terms.pulled.own_tokens > 0.0);
-        let balance = if is_pullable { PULLABLE_BALANCE } else { 1.0 };
+        let balance = if is_pullable { 1.0 - weights.pullable } else { 1.0 };
         Self { weights, least_queued, balance, rare }
     }
 
     /// Cost of computing the prompt on an engine.
     pub(super) fn prefill(&self, terms: &Terms) -> f64 {
         let weights = &self.weights;
-        let computed = terms.own_tokens() + SYSTEM_PROMPT_WEIGHT * terms.system_prompt;
-        let recomputed = terms.own_tokens().min(self.rare) * (weights.rare + weights.congestion * self.least_queued);
+        let computed = terms.own_tokens();
+        let recomputed = computed.min(self.rare) * (weights.rare + weights.congestion * self.least_queued);
         let interrupted = if terms.role == Role::Prefill { 0.0 } else { terms.outlook.other_answers };
         let delayed_requests = terms.overtaken.prompts + weights.interruption * interrupted;
-        let delay_of_others = delayed_requests * computed + OVERTAKEN_WEIGHT * terms.overtaken.tokens;
+        let delay_of_others = delayed_requests * computed;
         let work = terms.queued + computed + delay_of_others + self.balance * weights.recent * terms.sent;
-        terms.token_time * work + recomputed + terms.pulled.cost
+        let pull = terms.pulled.own_tokens * (terms.pulled.token_time + weights.pulled);
+        terms.token_time * work + recomputed + pull
     }
 
     /// Cost of generating the answer on an engine.
@@ -150,7 +139,7 @@ impl Costs {
     pub(super) fn total(&self, terms: &Terms, separate_prefill: Option<f64>) -> f64 {
         match separate_prefill {
             Some(prefill) if terms.wants_separate_prefill() => {
-                prefill + self.decode(terms) + TRANSFERRED_WEIGHT * terms.uncached
+                prefill + self.decode(terms) + self.weights.transferred * terms.uncached
             }
             _ => self.prefill(terms) + self.decode(terms),
         }

@@ -17,6 +17,7 @@ use crate::pick::input::{
 };
 use crate::pick::order::MIN_SLICED_TOKENS;
 use crate::pick::policy::{Policy, Sessions};
+use crate::pick::popularity::{PopularPrefix, Popularity};
 use crate::pick::reservations::{Reservation, Reservations};
 use crate::pick::slots::POSITION_US;
 use crate::pick::token_time::TokenTime;
@@ -175,6 +176,7 @@ struct PoolWork {
 pub struct Ledger {
     tuning: Tuning,
     sessions: Sessions,
+    popularity: Popularity,
     /// Number of the requests that were recorded.
     recorded: u64,
     engines: BTreeMap<Arc<str>, EngineWork>,
@@ -226,7 +228,8 @@ impl Ledger {
     /// Learns the capacity of an engine from its newest metrics. Duplicates are ignored.
     pub fn read(&mut self, engine: &Arc<str>, reading: Reading) {
         let engine = self.engines.entry(Arc::clone(engine)).or_default();
-        let is_computing_prompt = engine.queue().next().is_some();
+        // Without events, a long prompt leaves the queue before it is computed.
+        let is_computing_prompt = engine.queue().next().is_some() || engine.longest_prefill(false) > MAX_UNSEEN_TOKENS;
         engine.capacity.read(reading, is_computing_prompt, &mut self.pools.entry(engine.pool).or_default().traffic);
     }
 
@@ -285,6 +288,7 @@ impl Ledger {
         let totals: Vec<f64> = terms.iter().map(|terms| costs.total(terms, prefill_cost)).collect();
         let engine =
             cheapest(request, candidates, Role::Prefill, |at| self.score(request, &candidates[at], totals[at]))?;
+        self.popularity.record(now_us, request, candidates);
         self.estimates = estimates(candidates, &terms, &totals, engine);
         self.add_unseen_prefill_to_estimate(&candidates[engine]);
         let prefill = best_prefill.filter(|_| terms[engine].wants_separate_prefill());
@@ -440,6 +444,7 @@ impl Ledger {
         self.forget_typical_token_times();
         self.refresh_traffic(now_us);
         self.queue.sweep(now_us);
+        self.popularity.sweep(now_us);
         let is_in_flight = |Reservation { request, engine, .. }: &Reservation| {
             let entry = self.requests.get(request);
             let computing = entry.map_or(engine, |entry| &entry.engine);
@@ -662,12 +667,16 @@ impl Ledger {
         let engines = candidates.iter().filter_map(|candidate| self.engines.get(&candidate.engine));
         let traffic = traffic.with_load_of(now_us, engines.map(|engine| &engine.capacity));
         let footprint = Footprint::of(request);
+        let of_agent = PopularPrefix::of_agent(request, self.tuning.agent_turns);
+        let longest_match = self.popularity.of(now_us, request, candidates, self.tuning.popularity);
         let unused = EngineWork::default();
         let terms = |candidate: &Candidate| {
             let engine = self.engines.get(&candidate.engine).unwrap_or(&unused);
             let us_per_token = engine.token_time.us_per_token(now_us, typical);
             let local = engine.with_sent_prefixes(request, candidate.cached_tokens);
-            let pulled = Pulled::if_faster(candidate.pull, request, local, us_per_token, typical);
+            let is_idle = engine.capacity.known_answers() == 0.0;
+            let popular = of_agent.or(is_idle.then_some(longest_match)).unwrap_or_default();
+            let pulled = Pulled::if_faster(candidate.pull, request, popular, local, us_per_token, typical);
             let cached = local + pulled.tokens;
             // An engine always computes at least the last token.
             let uncached = request.tokens.saturating_sub(cached).max(1);
@@ -682,7 +691,7 @@ impl Ledger {
                 overtaken,
                 pulled,
                 uncached: f64::from(uncached) + f64::from(candidate.load_tokens),
-                system_prompt: request.system_prompt_tokens.saturating_sub(cached).min(uncached).into(),
+                amortized: popular.amortized_tokens(cached, request.tokens),
                 outlook: engine.capacity.outlook(now_us, footprint, uncached.into(), &traffic),
                 sent: engine.sent_tokens.at(now_us),
                 token_time: engine.pace(now_us, &traffic, typical),

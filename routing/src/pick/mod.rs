@@ -19,6 +19,7 @@ mod input;
 mod ledger;
 pub(crate) mod order;
 mod policy;
+mod popularity;
 mod reservations;
 mod slots;
 mod step_time;

@@ -248,15 +248,14 @@ fn idle_engines_get_equal_shares_although_one_has_most_system_prompts() {
     let system = |number: u64| blocks(0, number + 1, 25);
     (0..4).for_each(|number| pool.computed(usize::from(number == 3), &system(number)));
     let mut sent = [0; 2];
-    // A minute, since the recent tokens take a while to outweigh the copy of a system prompt.
-    for name in 100..1_300 {
+    for name in 100..500 {
         let chat = [system(name % 4), blocks(0, name, 3)].concat();
         let engine = pool.pick(&chat).engine;
         sent[engine] += 1;
         pool.fleet.store(engine, &chat);
         pool.wait(SECOND / 20);
     }
-    assert!(sent.iter().all(|count| (540..=660).contains(count)), "{sent:?}");
+    assert!(sent.iter().all(|count| (180..=220).contains(count)), "{sent:?}");
 }
 
 #[test]

@@ -22,6 +22,17 @@ pub struct Tuning {
     pub rare: f64,
     /// Increase of that cost for each token that is queued on the least busy engine.
     pub congestion: f64,
+    /// Expected uses of a prefix for each recent use.
+    pub popularity: f64,
+    /// Expected uses of the system prompt and the tools of a new agent.
+    pub agent_turns: f64,
+    /// Weight of a token that is transferred to a decode engine, where it occupies the cache.
+    pub transferred: f64,
+    /// Cost of pulling a token, besides its time. The copy displaces other prefixes from the cache.
+    pub pulled: f64,
+    /// Share by which `answer` and `recent` drop while a conversation can be pulled. It can then move once its engine
+    /// has a queue, and needn't pay for a pull just to even out the load.
+    pub pullable: f64,
 }
 
 impl Default for Tuning {
@@ -35,6 +46,11 @@ impl Default for Tuning {
             recent: 0.03,
             rare: 1.0,
             congestion: 0.000_5,
+            popularity: 1.0,
+            agent_turns: 32.0,
+            transferred: 0.03,
+            pulled: 0.1,
+            pullable: 0.75,
         }
     }
 }

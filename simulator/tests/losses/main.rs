@@ -7,7 +7,7 @@ mod scenario;
 
 use play::{Outcome, play};
 use prefixd_routing::pick::{Policy, Tuning};
-use scenario::{Application, ENGINE, Scenario};
+use scenario::{Application, ENGINE, Scenario, Setup};
 use std::fmt;
 use std::ops::Range;
 
@@ -19,6 +19,8 @@ const TIME_MARGIN: f64 = 0.1;
 /// Share of the draws that may be lost, and the limit of the end-to-end time in every draw.
 const MAX_LOST_SHARE: f64 = 0.02;
 const MAX_TIME_RATIO: f64 = 1.3;
+/// Share by which the times of a draw may change by chance.
+const NOISE: f64 = 0.05;
 /// Number of the worst draws that are printed.
 const PRINTED: usize = 5;
 
@@ -90,6 +92,7 @@ fn one_system_prompt() {
     let comparison = Comparison::play(Scenario {
         seed: 1,
         engines: vec![ENGINE; 4],
+        setup: Setup::Plain,
         nodes: 1,
         has_events: true,
         is_streamed: true,
@@ -104,27 +107,42 @@ fn one_system_prompt() {
 #[ignore = "takes minutes without optimization"]
 fn ablation() {
     let full = Tuning::default();
-    let variants = [
+    let random = [
         ("answer", Tuning { answer: 0.0, ..full }),
         ("interruption", Tuning { interruption: 0.0, ..full }),
         ("room", Tuning { room: 0.0, ..full }),
         ("place", Tuning { place: 0.0, ..full }),
-        ("recent", Tuning { recent: 0.0, ..full }),
-        ("rare", Tuning { rare: 0.0, ..full }),
-        ("congestion", Tuning { congestion: 0.0, ..full }),
     ];
-    let scenarios: Vec<Scenario> = seeds(0..40).map(Scenario::draw).collect();
-    let complete: Vec<Outcome> = scenarios.iter().map(|scenario| play(scenario, full)).collect();
+    ablate("random fleets", (0..40).map(Scenario::draw), &random);
+    let documents = [("rare", Tuning { rare: 0.0, ..full }), ("congestion", Tuning { congestion: 0.0, ..full })];
+    ablate("documents in overload", (0..6).map(Scenario::draw_documents), &documents);
+
+    let idle = |has_tools| (0..12).map(move |seed| Scenario::draw_idle_agents(seed, has_tools));
+    let spread = [("recent", Tuning { recent: 0.0, ..full }), ("popularity", Tuning { popularity: 0.0, ..full })];
+    ablate("idle conversations", idle(false), &spread);
+    ablate("idle agents", idle(true), &[("agent's turns", Tuning { agent_turns: 0.0, ..full })]);
+
+    let agents = |setup| (0..12).map(move |seed| Scenario::draw_agents(seed, setup));
+    ablate("agents, separate prefill", agents(Setup::Roles), &[("transferred", Tuning { transferred: 0.0, ..full })]);
+    let pulls = [("pulled", Tuning { pulled: 0.0, ..full }), ("pullable", Tuning { pullable: 0.0, ..full })];
+    ablate("agents, pulls", agents(Setup::HostTiers), &pulls);
+}
+
+/// Compares each variant with the complete cost function.
+fn ablate(traffic: &str, scenarios: impl Iterator<Item = Scenario>, variants: &[(&str, Tuning)]) {
+    let scenarios: Vec<Scenario> = scenarios.collect();
+    let complete: Vec<Outcome> = scenarios.iter().map(|scenario| play(scenario, Tuning::default())).collect();
     for (name, tuning) in variants {
         let mut first_token = Vec::new();
         let mut end_to_end = Vec::new();
         for (scenario, with) in scenarios.iter().zip(&complete) {
-            let without = play(scenario, tuning);
+            let without = play(scenario, *tuning);
             first_token.push(without.first_token_s / with.first_token_s);
             end_to_end.push(without.end_to_end_s / with.end_to_end_s);
         }
-        println!("| {name} | {} | {} |", mean_and_range(&first_token), mean_and_range(&end_to_end));
-        assert!(first_token.iter().any(|ratio| *ratio > 1.0), "no draw needs the weight {name}");
+        println!("| {name} | {traffic} | {} | {} |", mean_and_range(&first_token), mean_and_range(&end_to_end));
+        let is_needed = first_token.iter().chain(&end_to_end).any(|ratio| *ratio > 1.0 + NOISE);
+        assert!(is_needed, "no draw needs the weight {name}");
     }
 }
 

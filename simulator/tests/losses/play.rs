@@ -1,6 +1,6 @@
 //! Plays a scenario through the real proxies in virtual time, and measures what the clients see.
 
-use super::scenario::{Application, DURATION_S, Scenario, TOKEN_TARGET_S};
+use super::scenario::{Application, DURATION_S, Scenario, Setup, TOKEN_TARGET_S};
 use axum::body::Body;
 use axum::http::Request;
 use axum::http::header::CONTENT_TYPE;
@@ -10,7 +10,7 @@ use prefixd_net::simulation;
 use prefixd_routing::pick::Tuning;
 use prefixd_routing::router::AdmissionConfig;
 use prefixd_simulator::cluster::Cluster;
-use prefixd_simulator::engine::{Behavior, Config, DECODE_TIME_HEADER, random_text};
+use prefixd_simulator::engine::{Behavior, Config, Connector, DECODE_TIME_HEADER, random_text};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -97,7 +97,14 @@ pub fn play(scenario: &Scenario, tuning: Tuning) -> Outcome {
 async fn start(scenario: &Scenario, tuning: Tuning) -> Vec<SocketAddr> {
     let cluster = Cluster::with_tuning(tuning);
     let adapters = scenario.applications.iter().filter(|one| one.has_adapters).map(|one| one.systems).max();
+    let connector = match scenario.setup {
+        Setup::Plain => None,
+        Setup::Roles => Some(Connector::Nixl),
+        Setup::HostTiers => Some(Connector::PeerTier),
+    };
     let behavior = Behavior {
+        connector,
+        side_channel_port: 5600,
         has_events: scenario.has_events,
         stream_interval: STREAM_INTERVAL,
         adapters: (1..=adapters.unwrap_or(0)).map(adapter_name).collect(),
@@ -107,7 +114,8 @@ async fn start(scenario: &Scenario, tuning: Tuning) -> Vec<SocketAddr> {
     for (profile, host) in scenario.engines.iter().zip(0..) {
         let addr = SocketAddr::from(([10, 0, 0, host], 8000));
         cluster.start_engine(Config { addr, model: MODEL.to_owned(), profile: *profile }, behavior.clone());
-        engines.push(addr.to_string());
+        let role = if host % 2 == 0 { "prefill" } else { "decode" };
+        engines.push(if scenario.setup == Setup::Roles { format!("{role}={addr}") } else { addr.to_string() });
     }
     let pools = engines.join(",").parse().unwrap();
     let nodes = cluster.start_nodes(scenario.nodes, &pools, &AdmissionConfig::default()).await;
@@ -147,7 +155,11 @@ async fn converse(
         messages.push(json!({"role": "user", "content": random_text(rng, words as usize)}));
         // The router doesn't read `min_tokens`, so it can't know the length of the answer.
         let answer_tokens = length(rng, application.answer);
-        let body = json!({"model": model, "messages": messages, "stream": is_streamed, "min_tokens": answer_tokens});
+        let mut body =
+            json!({"model": model, "messages": messages, "stream": is_streamed, "min_tokens": answer_tokens});
+        if application.has_tools {
+            body["tools"] = json!([{"type": "function", "function": {"name": "read"}}]);
+        }
         let reply = send(*proxies.choose(rng).unwrap(), &body).await;
         let answer = if application.keeps_answers { &reply.text } else { "Done." };
         messages.push(json!({"role": "assistant", "content": answer}));

@@ -36,6 +36,18 @@ pub struct Application {
     pub keeps_answers: bool,
     /// True if each system prompt has its own adapter.
     pub has_adapters: bool,
+    pub has_tools: bool,
+}
+
+/// An optional feature of a fleet.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Setup {
+    #[default]
+    Plain,
+    /// Half of the engines only compute prompts.
+    Roles,
+    /// The engines can pull from each other's host tiers.
+    HostTiers,
 }
 
 /// A fleet and its traffic.
@@ -43,6 +55,7 @@ pub struct Application {
 pub struct Scenario {
     pub seed: u64,
     pub engines: Vec<Profile>,
+    pub setup: Setup,
     pub nodes: u8,
     pub has_events: bool,
     pub is_streamed: bool,
@@ -63,6 +76,7 @@ impl Application {
             pause_s: one_of(rng, &[0.5, 3.0, 8.0]),
             keeps_answers: rng.random(),
             has_adapters: rng.random_bool(0.12),
+            has_tools: false,
         }
     }
 
@@ -81,6 +95,7 @@ impl Scenario {
             let mut scenario = Self {
                 seed,
                 engines: draw_fleet(rng),
+                setup: Setup::Plain,
                 nodes: one_of(rng, &[1, 1, 1, 3]),
                 has_events: rng.random(),
                 is_streamed: rng.random_bool(0.75),
@@ -92,6 +107,54 @@ impl Scenario {
                 return scenario;
             }
         }
+    }
+
+    /// Draws agents with long prompts and short answers, for four engines that publish events.
+    pub fn draw_agents(seed: u64, setup: Setup) -> Self {
+        let rng = &mut StdRng::seed_from_u64(seed);
+        let agents = Application {
+            systems: one_of(rng, &[1, 4, 16]),
+            system: one_of(rng, &[2_000, 6_000, 12_000]),
+            first: log_uniform(rng, 2_000.0..24_000.0) as u32,
+            later: 1_000,
+            answer: 50,
+            turns: one_of(rng, &[3, 5, 10]),
+            pause_s: 3.0,
+            keeps_answers: true,
+            has_adapters: false,
+            has_tools: rng.random(),
+        };
+        let mut scenario = Self {
+            seed,
+            engines: vec![ENGINE; 4],
+            setup,
+            nodes: 1,
+            has_events: true,
+            is_streamed: true,
+            applications: vec![agents],
+            conversations_per_s: 0.0,
+        };
+        let prefill_share = if setup == Setup::Roles { 0.5 } else { 1.0 };
+        scenario.conversations_per_s = rng.random_range(0.5..1.2) * prefill_share * scenario.capacity();
+        scenario
+    }
+
+    /// Draws agents that mostly pause. They leave the engines idle, but need most of the caches.
+    pub fn draw_idle_agents(seed: u64, has_tools: bool) -> Self {
+        let mut scenario = Self::draw_agents(seed, Setup::Plain);
+        let agents = &mut scenario.applications[0];
+        *agents = Application { systems: 1, first: 200, later: 2_000, turns: 8, pause_s: 10.0, has_tools, ..*agents };
+        scenario.engines.fill(Profile { cache_tokens: 100_000, ..ENGINE });
+        Self { conversations_per_s: 0.25, ..scenario }
+    }
+
+    /// Draws questions about long documents, which overload the engines.
+    pub fn draw_documents(seed: u64) -> Self {
+        let mut scenario = Self::draw_agents(seed, Setup::Plain);
+        let questions =
+            Application { systems: 300, system: 16_000, first: 500, answer: 50, turns: 1, ..Application::default() };
+        scenario.applications = vec![questions];
+        Self { conversations_per_s: 4.5, ..scenario }
     }
 
     fn is_playable(&self) -> bool {

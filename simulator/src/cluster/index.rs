@@ -1,6 +1,6 @@
 //! The index that all nodes of a simulation read. A write takes effect after a delay, in place of its replication.
 
-use crate::engine::{CacheEvent, Config, block_salt};
+use crate::engine::{Behavior, CacheEvent, Config, Connector, block_salt};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prefixd_index::command::{Batch, Command, StampedCommand};
@@ -9,6 +9,7 @@ use prefixd_index::{Index, View, fingerprint};
 use prefixd_net::{environment, simulation};
 use prefixd_proto::engine::{RegisterRequest, RemovedPrefixes, ReportRequest};
 use prefixd_proto::engines;
+use prefixd_proto::inferencecache::registered_replica::Role;
 use prefixd_proto::inferencecache::{CacheStateUpdate, PrefixEntry, RegisteredReplica};
 use prefixd_routing::admin::Propose;
 use prefixd_routing::{Freshness, IndexView, ReadIndex};
@@ -60,17 +61,23 @@ impl SharedIndex {
     pub(super) async fn subscribe(
         self: Arc<Self>,
         config: Config,
-        adapters: Vec<String>,
+        behavior: Behavior,
         mut events: mpsc::UnboundedReceiver<CacheEvent>,
     ) {
         let url = format!("http://{}", config.addr);
+        let role = match behavior.connector {
+            Some(Connector::SglangPrefill) => Role::Prefill,
+            Some(Connector::SglangDecode) => Role::Decode,
+            _ => Role::Both,
+        };
         let replica = RegisteredReplica {
             replica_id: url.clone(),
             address: url.clone(),
             engine: "vllm".into(),
             block_tokens: config.profile.block_tokens as u32,
             hash_scheme: HASH_SCHEME.into(),
-            adapters,
+            adapters: behavior.adapters,
+            role: role.into(),
             ..RegisteredReplica::default()
         };
         let request = RegisterRequest {

@@ -69,7 +69,7 @@ impl Cluster {
         control
     }
 
-    /// Starts all nodes, and waits until they have each other's live state. `pools` is the value of `--engines`.
+    /// Starts all nodes, and waits until they are ready. `pools` is the value of `--engines`.
     pub async fn start_nodes(&self, count: u8, pools: &DefinedPools, admission: &AdmissionConfig) -> Vec<Node> {
         let nodes: Vec<Node> = (0..count).map(|number| self.node(number, pools, admission)).collect();
         let members: Arc<[Member]> =
@@ -83,6 +83,7 @@ impl Cluster {
         }
         for node in &nodes {
             node.router.live().synced().cancelled().await;
+            node.router.pools().wait_for_engines(READ_TIMEOUT).await;
         }
         nodes
     }
@@ -131,7 +132,7 @@ async fn supervise(config: Config, behavior: Behavior, control: Arc<Control>, in
     loop {
         let (events, received) = mpsc::unbounded_channel();
         if behavior.has_events {
-            tokio::spawn(Arc::clone(&index).subscribe(config.clone(), behavior.adapters.clone(), received));
+            tokio::spawn(Arc::clone(&index).subscribe(config.clone(), behavior.clone(), received));
         }
         engine::simulate(&config, behavior.clone(), Arc::clone(&control), events).await;
         tokio::time::sleep(RESTART_DELAY).await;

@@ -25,13 +25,17 @@ pub struct Behavior {
     pub side_channel_port: u16,
 }
 
-/// One of vLLM's KV connectors.
+/// A way to exchange blocks: one of vLLM's KV connectors, or one of SGLang's modes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Connector {
     /// `NixlConnector`, for separate prefill and decode.
     Nixl,
     /// `OffloadingConnector` with the tier `p2p`. The host tier is at least as large as the KV cache.
     PeerTier,
+    /// SGLang with `--disaggregation-mode prefill`.
+    SglangPrefill,
+    /// SGLang with `--disaggregation-mode decode`.
+    SglangDecode,
 }
 
 impl Default for Behavior {
@@ -51,11 +55,13 @@ impl Default for Behavior {
 
 /// A fault of a running engine.
 ///
-/// `/health`, `/metrics` and `/tokenize` keep answering, unless a blocking prefill stalls.
+/// `/health`, `/metrics` and `/tokenize` keep answering, unless the engine is frozen or a blocking prefill stalls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// The engine accepts requests, but computes nothing.
     Stall,
+    /// The engine accepts connections, but neither computes nor responds, as after SIGSTOP.
+    Frozen,
     /// Generations are refused with this status. As with a wrong API key, 401 also applies to `/v1/models`.
     Status(StatusCode),
     /// Streams get the status 200 and an error as their first event. Other generations get 503.
@@ -66,6 +72,13 @@ pub enum Fault {
     SilentSideChannel,
     /// The engine crashes once, when a peer next asks for blocks.
     CrashInTransfer,
+}
+
+impl Fault {
+    /// True if the engine makes no steps.
+    pub fn stops_work(self) -> bool {
+        matches!(self, Self::Stall | Self::Frozen)
+    }
 }
 
 /// What became of an engine's requests. Requests for a single token are left out, because routers probe with them.

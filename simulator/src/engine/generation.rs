@@ -1,7 +1,7 @@
 //! One request on its way through the API server and the scheduler.
 
 use super::steps::{Member, Update};
-use super::transfer::{Transfer, TransferError};
+use super::transfer::{Deferral, Transfer, TransferError};
 use super::{Engine, MAX_ANSWER_TOKENS, text};
 use crate::model::{self, Sequence, Source};
 use prefixd_index::fingerprint;
@@ -54,6 +54,7 @@ impl Generation {
             .members
             .insert(number, Member { tokens, adapter: task.adapter.clone(), is_fatal: task.is_fatal, updates: sender });
         Self {
+            is_awaiting_blocks: engine.is_sglang(),
             engine,
             number,
             task,
@@ -63,7 +64,6 @@ impl Generation {
             returned: 0,
             updates,
             cached_tokens: 0,
-            is_awaiting_blocks: false,
         }
     }
 
@@ -75,6 +75,11 @@ impl Generation {
         let received_us = engine.batch.lock().scheduler.receive(now_us, prompt_tokens);
         if received_us > now_us {
             tokio::time::sleep_until(engine.origin + Duration::from_micros(received_us)).await;
+        }
+        let mut decoder = None;
+        if let Some((channel, room)) = engine.side_channel.as_ref().zip(self.task.transfer.room) {
+            let _deferral = Deferral::begin(engine);
+            decoder = Some(channel.wait_for_decoder(room).await);
         }
         engine.batch.lock().scheduler.submit(Sequence {
             request: self.number,
@@ -88,6 +93,9 @@ impl Generation {
         });
         engine.has_work.notify_one();
         self.wait_for_words().await?;
+        if let Some(decoder) = decoder {
+            _ = decoder.send(self.blocks.len().max(1));
+        }
         Ok(self.task.transfer.remote_cached_tokens.unwrap_or(self.cached_tokens))
     }
 
@@ -135,6 +143,7 @@ impl Generation {
         if transfer.source == Source::Host {
             tokio::time::sleep(Duration::from_micros(engine.config.profile.load_us(new_tokens))).await;
         } else if new_tokens > 0 {
+            tokio::time::sleep(Duration::from_micros(engine.config.profile.transfer_us(new_tokens))).await;
             engine.control.count().transfers_completed += 1;
             engine.metrics.transferred_tokens.fetch_add(new_tokens, Relaxed);
         }

@@ -4,13 +4,14 @@ use super::answer::{Answer, Api, INTERNAL_ERROR};
 use super::behavior::Fault;
 use super::generation::{Generation, Task};
 use super::transfer::{self, Transfer};
-use super::{DECODE_TIME_HEADER, Engine, MAX_ANSWER_TOKENS, text};
+use super::{DECODE_TIME_HEADER, Engine, MAX_ANSWER_TOKENS, sglang, text};
 use crate::model::Sequence;
 use axum::Json;
 use axum::body::Body;
-use axum::extract::{DefaultBodyLimit, State};
+use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, StatusCode};
+use axum::middleware::map_request_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use futures::channel::mpsc;
@@ -34,21 +35,32 @@ pub(super) fn routes(engine: Arc<Engine>) -> axum::Router {
             generate(engine, api, headers, request)
         })
     };
-    axum::Router::new()
+    let own_pages = if engine.is_sglang() { sglang::pages() } else { vllm_pages() };
+    own_pages
         .route("/readyz", get(async || "ready\n"))
         .route("/health", get(health))
-        .route("/version", get(async || Json(json!({"version": env!("CARGO_PKG_VERSION")}))))
         .route("/v1/models", get(models))
-        .route("/kv_event_sources", get(event_sources))
-        .route("/metrics", get(metrics))
-        .route("/server_info", get(server_info))
         .route("/tokenize", post(tokenize))
         .route("/v1/completions", generation(Api::Completions))
         .route("/v1/chat/completions", generation(Api::Chat))
         .route("/v1/responses", generation(Api::Responses))
         .route("/v1/messages", generation(Api::Messages))
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
+        .layer(map_request_with_state(Arc::clone(&engine), wait_while_frozen))
         .with_state(engine)
+}
+
+fn vllm_pages() -> axum::Router<Arc<Engine>> {
+    axum::Router::new()
+        .route("/version", get(async || Json(json!({"version": env!("CARGO_PKG_VERSION")}))))
+        .route("/kv_event_sources", get(event_sources))
+        .route("/metrics", get(metrics))
+        .route("/server_info", get(server_info))
+}
+
+async fn wait_while_frozen(State(engine): State<Arc<Engine>>, request: Request) -> Request {
+    engine.control.wait_for_end_of(Fault::Frozen).await;
+    request
 }
 
 /// Returns the names of the adapters that the engine serves now.
@@ -150,8 +162,12 @@ async fn generate(engine: Arc<Engine>, api: Api, headers: HeaderMap, request: Va
     let is_stream = request["stream"] == true;
     let prompt = text::prompt(&request);
     let prompt_tokens = prompt.len();
-    let answer_tokens = answer_tokens(&request);
-    let transfer = Transfer::parse(engine.behavior.connector, &request["kv_transfer_params"]);
+    let transfer = Transfer::parse(engine.behavior.connector, &request);
+    if engine.is_sglang() && transfer.room.is_none() && transfer.source.is_none() {
+        let status = StatusCode::BAD_REQUEST;
+        return (status, Json(api.error(status, "The request has no bootstrap room."))).into_response();
+    }
+    let answer_tokens = if transfer.room.is_some() { 1 } else { answer_tokens(&request) };
     let keeps_blocks = transfer.keeps_blocks;
 
     if let Some(Refusal { status, message }) = refusal(&engine, &model, prompt_tokens, answer_tokens) {
@@ -211,7 +227,7 @@ fn refusal(engine: &Engine, model: &str, prompt_tokens: usize, answer_tokens: us
             let message = "The request queue is full.".to_owned();
             return Some(Refusal { status: StatusCode::SERVICE_UNAVAILABLE, message });
         }
-        Some(Fault::Stall | Fault::AdapterUnloaded | Fault::SilentSideChannel | Fault::CrashInTransfer) | None => {}
+        _ => {}
     }
     if model != engine.config.model && !loaded_adapters(engine).iter().any(|adapter| adapter == model) {
         let message = format!("The model `{model}` does not exist.");

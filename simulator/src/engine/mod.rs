@@ -8,6 +8,7 @@ mod behavior;
 pub mod events;
 mod generation;
 mod http;
+mod sglang;
 mod side_channel;
 mod steps;
 mod text;
@@ -150,6 +151,10 @@ pub(crate) async fn simulate(
 }
 
 impl Engine {
+    fn is_sglang(&self) -> bool {
+        matches!(self.behavior.connector, Some(Connector::SglangPrefill | Connector::SglangDecode))
+    }
+
     fn block_tokens(&self) -> usize {
         self.config.profile.block_tokens as usize
     }

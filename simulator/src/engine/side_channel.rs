@@ -14,6 +14,7 @@ use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 /// Time for which a prefill engine keeps blocks that nobody reads. Unlike vLLM, a decode engine never extends it.
@@ -26,6 +27,8 @@ pub(super) enum Query {
     EndLease(String),
     /// Asks for the leading blocks of a chain from the host tier.
     Pull(Vec<u64>),
+    /// Waits for the prefill in a room. The reply is 0 if that prefill is cancelled.
+    Enter(u64),
 }
 
 /// Blocks that are kept for a decode engine.
@@ -40,11 +43,32 @@ pub(super) struct SideChannel {
     leases: Mutex<HashMap<String, Lease>>,
     /// Peers that have replied before.
     sessions: Mutex<HashSet<SocketAddr>>,
+    /// The decode engines that wait for a prefill, by room.
+    rooms: Mutex<HashMap<u64, oneshot::Sender<usize>>>,
+    room_entered: Notify,
 }
 
 impl SideChannel {
     pub(super) fn new(addr: SocketAddr) -> Self {
-        Self { addr, leases: Mutex::default(), sessions: Mutex::default() }
+        Self {
+            addr,
+            leases: Mutex::default(),
+            sessions: Mutex::default(),
+            rooms: Mutex::default(),
+            room_entered: Notify::new(),
+        }
+    }
+
+    /// Waits until a decode engine has entered a room, and returns the sender for the number of blocks. SGLang gives up
+    /// after five minutes, which is longer than any test.
+    pub(super) async fn wait_for_decoder(&self, room: u64) -> oneshot::Sender<usize> {
+        loop {
+            let entered = self.room_entered.notified();
+            if let Some(decoder) = self.rooms.lock().remove(&room) {
+                return decoder;
+            }
+            entered.await;
+        }
     }
 
     /// Keeps blocks for a decode engine, and returns the id of the lease.
@@ -86,6 +110,7 @@ async fn reply(engine: Arc<Engine>, query: Query) -> usize {
         engine.crash.cancel();
         return std::future::pending().await;
     }
+    engine.control.wait_for_end_of(Fault::Frozen).await;
     engine.control.wait_for_end_of(Fault::SilentSideChannel).await;
     match query {
         Query::EndLease(id) => end_lease(&engine, &id).unwrap_or(0),
@@ -95,6 +120,13 @@ async fn reply(engine: Arc<Engine>, query: Query) -> usize {
             engine.batch.lock().scheduler.host_tokens(&chain) as usize / engine.block_tokens()
         }
         Query::Pull(_) => 0,
+        Query::Enter(room) => {
+            let Some(channel) = &engine.side_channel else { return 0 };
+            let (sender, blocks) = oneshot::channel();
+            channel.rooms.lock().insert(room, sender);
+            channel.room_entered.notify_waiters();
+            blocks.await.unwrap_or(0)
+        }
     }
 }
 

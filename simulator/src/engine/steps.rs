@@ -1,7 +1,6 @@
 //! The task that runs the steps of the scheduler, and passes their results to the requests and to the events.
 
 use super::Engine;
-use super::behavior::Fault;
 use super::events::EventPublisher;
 use crate::model::{Scheduler, StepResult, StoredBlocks, Transfer};
 use std::collections::BTreeMap;
@@ -67,8 +66,8 @@ pub(super) async fn run(engine: &Engine, mut sink: Option<EventSink>) {
     let mut step_end = Instant::now();
     let mut page_lock = None;
     loop {
-        if engine.control.fault() == Some(Fault::Stall) {
-            engine.control.wait_for_end_of(Fault::Stall).await;
+        if let Some(fault) = engine.control.fault().filter(|fault| fault.stops_work()) {
+            engine.control.wait_for_end_of(fault).await;
             step_end = Instant::now();
         }
         let duration = engine.batch.lock().begin_step();

@@ -1,4 +1,5 @@
-//! What vLLM 0.32 does with a request's `kv_transfer_params`, and how its pages show the connector.
+//! What vLLM 0.32 does with a request's `kv_transfer_params`, and how its pages show the connector. SGLang
+//! has the fields `bootstrap_*` instead.
 
 use super::Engine;
 use super::behavior::Connector;
@@ -21,6 +22,8 @@ pub(super) struct TransferError;
 pub(super) enum Source {
     Prefill(RemotePrefill),
     HostTier(SocketAddr),
+    /// The bootstrap port of SGLang's prefill engine, and the room.
+    Room(SocketAddr, u64),
 }
 
 /// Blocks on a prefill engine. Like vLLM for a refused or cancelled request, dropping the value frees them.
@@ -45,24 +48,32 @@ pub(super) struct Transfer {
     pub(super) source: Option<Source>,
     /// True if the blocks are to be kept for a decode engine.
     pub(super) keeps_blocks: bool,
+    /// The room in which SGLang's prefill engine waits for the decode engine.
+    pub(super) room: Option<u64>,
     /// The cached tokens of the prefill engine, which replace the engine's own in the usage.
     pub(super) remote_cached_tokens: Option<usize>,
 }
 
 impl Transfer {
-    /// Reads `kv_transfer_params`. The keys of other connectors are ignored.
-    pub(super) fn parse(connector: Option<Connector>, params: &Value) -> Self {
+    /// Reads a request. The keys of other connectors are ignored.
+    pub(super) fn parse(connector: Option<Connector>, request: &Value) -> Self {
+        let params = &request["kv_transfer_params"];
+        let room = request["bootstrap_room"].as_u64();
         let mut transfer = Self::default();
         match connector {
             Some(Connector::Nixl) if params["do_remote_prefill"] == true => {
                 let lease = params["remote_request_id"].as_str().map(str::to_owned);
-                transfer.source = peer(params).map(|peer| Source::Prefill(RemotePrefill { peer, lease }));
+                transfer.source = peer(params, "remote").map(|peer| Source::Prefill(RemotePrefill { peer, lease }));
                 transfer.remote_cached_tokens =
                     params["remote_prefill_cached_tokens"].as_u64().map(|tokens| tokens as usize);
             }
             Some(Connector::Nixl) => transfer.keeps_blocks = params["do_remote_decode"] == true,
             Some(Connector::PeerTier) if params["remote_kv_source"]["kv_request_id"].is_string() => {
-                transfer.source = peer(&params["remote_kv_source"]).map(Source::HostTier);
+                transfer.source = peer(&params["remote_kv_source"], "remote").map(Source::HostTier);
+            }
+            Some(Connector::SglangPrefill) => transfer.room = room,
+            Some(Connector::SglangDecode) => {
+                transfer.source = peer(request, "bootstrap").zip(room).map(|(peer, room)| Source::Room(peer, room));
             }
             Some(Connector::PeerTier) | None => {}
         }
@@ -72,27 +83,27 @@ impl Transfer {
     /// The source, as the scheduler sees it.
     pub(super) fn kind(&self) -> model::Source {
         match self.source {
-            Some(Source::Prefill(_)) => model::Source::Prefill,
+            Some(Source::Prefill(_) | Source::Room(..)) => model::Source::Prefill,
             Some(Source::HostTier(_)) => model::Source::Peer,
             None => model::Source::Host,
         }
     }
 }
 
-fn peer(params: &Value) -> Option<SocketAddr> {
-    let host = params["remote_host"].as_str()?.parse().ok()?;
-    let port = params["remote_port"].as_u64()?.try_into().ok()?;
+fn peer(params: &Value, prefix: &str) -> Option<SocketAddr> {
+    let host = params[format!("{prefix}_host")].as_str()?.parse().ok()?;
+    let port = params[format!("{prefix}_port")].as_u64()?.try_into().ok()?;
     Some(SocketAddr::new(host, port))
 }
 
 /// Counts a request as deferred while the value lives.
-struct Deferral<'e> {
+pub(super) struct Deferral<'e> {
     engine: &'e Engine,
     start: Instant,
 }
 
 impl<'e> Deferral<'e> {
-    fn begin(engine: &'e Engine) -> Self {
+    pub(super) fn begin(engine: &'e Engine) -> Self {
         engine.metrics.deferred.fetch_add(1, Relaxed);
         Self { engine, start: Instant::now() }
     }
@@ -113,6 +124,9 @@ impl Source {
         let _deferral = Deferral::begin(engine);
         match self {
             Self::HostTier(peer) => Ok(channel.ask(peer, &Query::Pull(chain.to_vec()), PULL_HANDSHAKE_TIMEOUT).await),
+            Self::Room(peer, room) => {
+                side_channel::send(peer, &Query::Enter(room)).await.filter(|blocks| *blocks > 0).ok_or(TransferError)
+            }
             Self::Prefill(mut prefill) => {
                 let query = Query::EndLease(prefill.lease.take().ok_or(TransferError)?);
                 let blocks = channel.ask(prefill.peer, &query, NIXL_HANDSHAKE_TIMEOUT).await;
@@ -140,6 +154,7 @@ pub(super) fn offer_blocks(engine: &Engine, prompt_tokens: usize, cached_tokens:
 pub(super) fn config(engine: &Engine) -> Option<Value> {
     let addr = engine.side_channel.as_ref()?.addr;
     let config = match engine.behavior.connector? {
+        Connector::SglangPrefill | Connector::SglangDecode => return None,
         Connector::Nixl => {
             json!({"kv_connector": "NixlConnector", "kv_role": "kv_both", "kv_connector_extra_config": {}})
         }
@@ -160,7 +175,7 @@ pub(super) fn metrics(engine: &Engine) -> String {
     let deferred = engine.metrics.deferred.load(Relaxed);
     let pull_seconds = Duration::from_micros(engine.metrics.transfer_us.load(Relaxed)).as_secs_f64();
     let own_lines = match engine.behavior.connector {
-        None => return String::new(),
+        None | Some(Connector::SglangPrefill | Connector::SglangDecode) => return String::new(),
         // A simulated token has one byte.
         Some(Connector::Nixl) => format!("vllm:nixl_bytes_transferred_sum {tokens}\n"),
         Some(Connector::PeerTier) => format!(

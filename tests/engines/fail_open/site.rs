@@ -35,13 +35,16 @@ pub enum Frontend {
 
 impl Frontend {
     /// The faults that it can hide. A proxy can't work without any node, or without the right engines.
+    /// `never_worse` covers a proxy whose engines crash or freeze.
     pub fn faults(self) -> Vec<Fault> {
-        let fatal: &[Fault] = match self {
+        let omitted: &[Fault] = match self {
             Self::Picker => &[],
             Self::Istio => &[Fault::NodeFrozen],
-            Self::Proxy => &[Fault::AllNodesKilled, Fault::NodeWithWrongEngines],
+            Self::Proxy => {
+                &[Fault::AllNodesKilled, Fault::NodeWithWrongEngines, Fault::EngineKilled, Fault::EngineFrozen]
+            }
         };
-        Fault::ALL.into_iter().filter(|fault| !fatal.contains(fault)).collect()
+        Fault::ALL.into_iter().filter(|fault| !omitted.contains(fault)).collect()
     }
 }
 

@@ -43,7 +43,7 @@ impl Outcome {
         for engine in fleet {
             let mut counters = engine.control.counters();
             // The work of an engine that never continues is lost with any router.
-            if engine.control.fault() == Some(Fault::Stall) {
+            if engine.control.fault().is_some_and(Fault::stops_work) {
                 counters.cancelled = 0;
                 counters.cancelled_tokens = 0;
             }
@@ -143,8 +143,8 @@ pub fn check_transfers(plan: &Plan, outcome: &Outcome, abandoned_prefills: usize
     if outcome.total(|engine| engine.transfers_completed) == 0 && !has_faulty_source {
         return Some("no transfer was completed".to_owned());
     }
-    let may_lose_leases =
-        has_faulty_source || plan.has_fault(Fault::Stall) || outcome.total(|engine| engine.crashes) > 0;
+    let has_stopped_engine = plan.has_fault(Fault::Stall) || plan.has_fault(Fault::Frozen);
+    let may_lose_leases = has_faulty_source || has_stopped_engine || outcome.total(|engine| engine.crashes) > 0;
     let open_leases = outcome.total(|engine| engine.open_leases);
     (open_leases > abandoned_prefills && !may_lose_leases)
         .then(|| format!("the blocks of {open_leases} prefills weren't freed"))

@@ -55,6 +55,7 @@ const BEHAVIORS: &[NamedBehavior] = &[
     NamedBehavior::new("full_engines", full_engines),
     NamedBehavior::new("short_stall", short_stall),
     NamedBehavior::new("stall", |plan, engine| plan.fail(engine, Fault::Stall)),
+    NamedBehavior::new("frozen", |plan, engine| plan.fail(engine, Fault::Frozen)),
     NamedBehavior::new("error_event", |plan, engine| plan.fail(engine, Fault::ErrorEvent)),
     NamedBehavior::new("status_401", |plan, engine| plan.refuse(engine, StatusCode::UNAUTHORIZED)),
     NamedBehavior::new("status_429", |plan, engine| plan.refuse(engine, StatusCode::TOO_MANY_REQUESTS)),
@@ -64,6 +65,7 @@ const BEHAVIORS: &[NamedBehavior] = &[
     NamedBehavior::new("fatal_request", fatal_request),
     NamedBehavior::new("sliced_documents", sliced_documents),
     NamedBehavior::new("prefill_crash", prefill_crash).only_with(Setup::Roles),
+    NamedBehavior::new("prefill_crash", prefill_crash).only_with(Setup::SglangRoles),
     NamedBehavior::new("hanging_reads", hanging_reads).only_with(Setup::Roles),
     NamedBehavior::new("hanging_pulls", hanging_pulls).only_with(Setup::HostTiers),
 ];
@@ -119,7 +121,7 @@ impl Plan {
         let mut engines = Vec::new();
         for number in 0..setup.engines() {
             let has_events = number % ENGINES < with_events;
-            let behavior = Behavior { has_events, connector: setup.connector(), ..Behavior::default() };
+            let behavior = Behavior { has_events, connector: setup.connector(number), ..Behavior::default() };
             engines
                 .push(EnginePlan { behavior, profile: Profile::from_rates(CACHE_TOKENS, PREFILL_RATE, DECODE_RATE) });
         }
@@ -147,9 +149,20 @@ impl Plan {
         plan
     }
 
+    /// Returns the engines for round-robin, which answer alone.
+    pub fn plain_engines(&self) -> Vec<EnginePlan> {
+        let mut engines = self.engines.clone();
+        if self.setup == Setup::SglangRoles {
+            for engine in &mut engines {
+                engine.behavior.connector = None;
+            }
+        }
+        engines
+    }
+
     /// Returns the engines among which round-robin chooses for a request.
     pub fn round_robin_engines(&self, request: usize) -> impl Iterator<Item = usize> {
-        let count = if self.setup == Setup::Roles { ENGINES } else { self.setup.engines() };
+        let count = if self.setup.has_roles() { ENGINES } else { self.setup.engines() };
         (0..count).filter(move |engine| request < DRAIN_REQUEST || self.drained_engine != Some(*engine))
     }
 

@@ -20,7 +20,8 @@ const ANSWER_TOKENS: usize = 8;
 /// What the assistant has said in every earlier turn. It is fixed, so that both fleets get the same requests.
 const EARLIER_ANSWER: &str = "Yes.";
 /// Fields that describe a side channel.
-const SIDE_CHANNEL_FIELDS: [&str; 4] = ["remote_host", "remote_port", "remote_block_ids", "remote_request_id"];
+const SIDE_CHANNEL_FIELDS: [&str; 5] =
+    ["bootstrap_", "remote_host", "remote_port", "remote_block_ids", "remote_request_id"];
 
 /// An API that generates text.
 #[derive(Clone, Copy, Debug)]

@@ -16,18 +16,26 @@ pub enum Setup {
     Plain,
     /// Two prefill engines are added. Round-robin can't use them, so their faults must never reach a client.
     Roles,
+    /// SGLang's two concurrent requests. Four prefill engines are added, since no engine can answer alone.
+    SglangRoles,
     /// All engines can pull from each other's host tiers. One engine is added, and drained in the middle of the round.
     HostTiers,
 }
 
 impl Setup {
     /// The setups that a round is drawn from, unless one of its behaviors needs a certain setup.
-    pub const CHOICES: [Self; 4] = [Self::Plain, Self::Plain, Self::Roles, Self::HostTiers];
+    pub const CHOICES: [Self; 5] = [Self::Plain, Self::Plain, Self::Roles, Self::SglangRoles, Self::HostTiers];
 
-    pub fn connector(self) -> Option<Connector> {
+    pub fn has_roles(self) -> bool {
+        matches!(self, Self::Roles | Self::SglangRoles)
+    }
+
+    pub fn connector(self, engine: usize) -> Option<Connector> {
         match self {
             Self::Plain => None,
             Self::Roles => Some(Connector::Nixl),
+            Self::SglangRoles if engine < ENGINES => Some(Connector::SglangDecode),
+            Self::SglangRoles => Some(Connector::SglangPrefill),
             Self::HostTiers => Some(Connector::PeerTier),
         }
     }
@@ -37,6 +45,7 @@ impl Setup {
         match self {
             Self::Plain => ENGINES,
             Self::Roles => ENGINES + 2,
+            Self::SglangRoles => 2 * ENGINES,
             Self::HostTiers => ENGINES + 1,
         }
     }
@@ -44,7 +53,7 @@ impl Setup {
     /// Returns the extra words of a conversation's first turn, which make a transfer worthwhile.
     pub fn document_words(self) -> usize {
         match self {
-            Self::Plain => 0,
+            Self::Plain | Self::SglangRoles => 0,
             Self::Roles | Self::HostTiers => 500,
         }
     }
@@ -54,7 +63,7 @@ impl Setup {
         match self {
             Self::Roles if engine < ENGINES => format!("decode={addr}"),
             Self::Roles => format!("prefill={addr}"),
-            Self::Plain | Self::HostTiers => addr.to_string(),
+            Self::Plain | Self::SglangRoles | Self::HostTiers => addr.to_string(),
         }
     }
 }

@@ -5,7 +5,7 @@ use super::fleet::{self, Engine};
 use super::outcome::{check_transfers, compare};
 use super::plan::Plan;
 use super::round;
-use super::setup::{DRAIN_REQUEST, ENGINES, Setup};
+use super::setup::{DRAIN_REQUEST, ENGINES};
 use prefixd_harness::options::{number, rounds, sized};
 use prefixd_net::environment;
 use prefixd_net::simulation::{self, SentRequest};
@@ -56,7 +56,7 @@ struct Report {
 #[test]
 fn the_proxy_is_never_worse_than_round_robin() {
     let first = number("PREFIXD_ROUTER_SEED").unwrap_or(0);
-    let count = u64::from(rounds(sized(19, 1_000), 3_000));
+    let count = u64::from(rounds(sized(21, 1_000), 3_000));
     let mut failed_seeds = Vec::new();
     for seed in first..first + count {
         let mut report = play(seed);
@@ -140,7 +140,7 @@ fn draw_conditions(plan: &mut Plan, rng: &mut StdRng) -> Conditions {
 async fn simulate(plan: &Plan, conditions: &Conditions) -> Report {
     let cluster = Cluster::default();
     let routed_fleet = fleet::simulate(&plan.engines, &cluster, 0);
-    let plain_fleet = fleet::simulate(&plan.engines, &Cluster::default(), 1);
+    let plain_fleet = fleet::simulate(&plan.plain_engines(), &Cluster::default(), 1);
     let pools_if = |is_on: bool| if is_on { vec!["*".to_owned()] } else { Vec::new() };
     let admission = AdmissionConfig {
         pools: pools_if(conditions.has_admission),
@@ -231,7 +231,7 @@ fn check_allocations(nodes: &[Node]) -> Vec<String> {
 /// Checks that a drained engine gets no request after the deadline, except for the later steps of a delivered request.
 fn check_drain(plan: &Plan, fleet: &[Engine], trace: &[SentRequest], drain_ends: Duration) -> Option<String> {
     let drained = fleet[plan.drained_engine?].addr;
-    let prefill_engines = if plan.setup == Setup::Roles { &fleet[ENGINES..] } else { &[] };
+    let prefill_engines = if plan.setup.has_roles() { &fleet[ENGINES..] } else { &[] };
     let mut delivered = BTreeSet::new();
     for request in trace {
         let Some(id) = client_id(request) else { continue };

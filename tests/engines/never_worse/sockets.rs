@@ -32,7 +32,7 @@ async fn the_proxy_is_never_worse_than_round_robin() {
 /// Plays a round, and returns a description of each way in which prefixd was worse.
 async fn play(number: usize, plan: Plan) -> Vec<String> {
     let routed_fleet = fleet::start(&plan.engines).await;
-    let plain_fleet = fleet::start(&plan.engines).await;
+    let plain_fleet = fleet::start(&plan.plain_engines()).await;
     let cluster = start_node(&routed_fleet, &plan).await;
     let proxy: BaseUrl = format!("{}:{PROXY_PORT}", cluster.nodes[0].host).parse().unwrap();
 

@@ -19,12 +19,14 @@ from long_prompts import LONG_PROMPTS
 from processes import end_with_parent
 from report import report
 from settings import SMALL
-from workloads import WORKLOADS
+from workloads import LONG_ANSWERS, WORKLOADS
 
 PORTS_PER_LANE = 100
 BEST = ["prefixd", "dynamo-tuned", "smg-tuned"]
+DEFAULT_AND_TUNED = ["prefixd-proxy", "dynamo", "dynamo-tuned", "smg", "smg-tuned", "round-robin"]
 # The races without options: scenario, workload and contestants.
 PUBLISHED = [
+    *[("steady", workload, DEFAULT_AND_TUNED) for workload in LONG_ANSWERS],
     ("steady", "bursts", BEST),
     ("replicas", "synthetic", [*BEST, "prefixd-one-picker"]),
     ("replicas", "conversation", [*BEST, "prefixd-one-picker"]),

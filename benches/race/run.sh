@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs the contestants from PyPI (once), and races them. Run it in the root of the repository.
-#   run.sh                   the published races with one seed: 27 minutes
+#   run.sh                   the published races with one seed: about an hour
 #   run.sh --help            other races
 set -euo pipefail
 here=$(dirname "$0")

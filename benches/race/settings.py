@@ -20,10 +20,15 @@ class Settings(NamedTuple):
     policy: str = "priority"
     async_scheduling: bool = True
     long_prefill_token_threshold: int = 0
+    speed: float = 1
 
     @property
     def cache_blocks(self):
         return self.cache_tokens // self.block_tokens
+
+    def prefill_seconds(self, tokens):
+        """Time to compute a whole prompt, without the fixed time of the steps."""
+        return tokens * (self.token_us + self.attention_us * tokens / 2) / 1e6
 
 
 SMALL = Settings("race", 15_000, 0, 100, 0, 0.1, cache_tokens=262_144, block_tokens=16, context_tokens=65_536)
@@ -34,4 +39,10 @@ LARGE = Settings(
 
 
 def settings_for(workload):
+    if workload == "reasoning":
+        return SMALL._replace(cache_tokens=49_152, context_tokens=32_768)
     return LARGE if workload == "coding" else SMALL
+
+
+def speed_of(workload, engine):
+    return 0.5 if workload == "two-speeds" and engine % 2 else 1

@@ -18,9 +18,9 @@ import model
 import numpy
 
 ARMS = {
-    "off": [],
+    "off": ["--queue=false"],
     "on": ["--shortest-first", "default"],
-    "no-slices": ["--shortest-first", "default", "--prefill-slices=false"],
+    "no-slices": [],
 }
 CONVERSATIONS = 6
 HISTORY_TOKENS = 1500

@@ -112,14 +112,14 @@ groups:
           summary: The engines in {{ $labels.namespace }} compute {{ $value | humanizePercentage }} of the prompt tokens again
           description: The label cause of prefixd_computed_tokens_total says why.
           runbook: deploy/statefulset/README.md#tokens-computed-again
-      - alert: PrefixdCachesFull
-        expr: max by (namespace, job, pool, model) (prefixd_pool_working_set_ratio) > 0.7
-        for: 2m
+      - alert: PrefixdRequestsWait
+        expr: sum by (namespace, job) (prefixd_admission_waiting_requests) > 10
+        for: 10m
         labels: { severity: warning }
         annotations:
-          summary: Live conversations need {{ $value | humanizePercentage }} of the caches of the pool {{ $labels.pool }} in {{ $labels.namespace }}
-          description: Near 100% they evict each other and throughput collapses, or with --admission they wait. Add engines or an offload tier, or set --admission.
-          runbook: deploy/statefulset/README.md#caches-full
+          summary: Requests keep waiting for saturated engines in {{ $labels.namespace }}
+          description: prefixd_pool_needed_engines says how many engines each pool needs, and the overview names the scarce resource.
+          runbook: deploy/statefulset/README.md#requests-wait
       - alert: PrefixdIndexFull
         expr: sum by (namespace, job) (rate(inferencecache_index_evictions_total{reason="cap"}[10m])) > 0
         for: 15m

@@ -18,7 +18,7 @@ fullnameOverride: ""
 #     ports: [8000, 8001]             # instead of `port`, if each pod has several engines or data-parallel ranks
 #     namespace: inference            # default: that of the release
 #     shortestFirst: true             # short prefills overtake long ones (docs/schedule-prefills.md)
-#     admission: true                 # new conversations wait until the caches have room (docs/control-admission.md)
+#     admission: true                 # new conversations wait until the caches have room (docs/queue-requests.md)
 #     createInferencePool: true       # also create an InferencePool that names this release as its endpoint picker
 #   qwen:
 #     inferencePool: qwen             # take the labels and the ports from this InferencePool
@@ -38,7 +38,7 @@ gateway:
   namespaces: []
   networks: []
 
-# docs/control-admission.md
+# docs/queue-requests.md
 admission:
   # Longest wait for room, in pools with `admission: true`.
   timeoutSeconds: 540

@@ -54,7 +54,7 @@ impl ClientId {
 }
 
 /// A token's entry in the token file.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Key {
     /// Name in logs and metrics.
     pub name: Arc<str>,
@@ -66,6 +66,10 @@ pub struct Key {
     pub salt: Option<Arc<str>>,
     /// True if the key may use the operator's engines while its tenant has none of its own.
     pub shares_engines: bool,
+    /// The key's share of a saturated pool, relative to other keys; 0 counts as 1.
+    pub weight: u16,
+    /// The priority of its requests, which a header can only lower. With `None`, the header alone decides.
+    pub priority: Option<u8>,
 }
 
 impl Key {
@@ -137,7 +141,7 @@ mod tests {
     fn the_default_tenant_is_the_preferred_one_only_if_the_key_may_use_it() {
         for (tenants, expected) in [(["a", "b"], "a"), (["a", "main"], "main"), (["a", ANY_TENANT], "main")] {
             let tenants = [(Right::Infer, tenants.map(Box::from).into())].into();
-            let key = Key { name: "".into(), client: ClientId::default(), tenants, salt: None, shares_engines: false };
+            let key = Key { tenants, ..Key::default() };
             assert_eq!(key.default_tenant(Right::Infer, "main"), expected);
             assert!(!key.allows(Right::Admin, expected));
         }

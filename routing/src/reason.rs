@@ -46,7 +46,7 @@ pub enum Reason {
     Busy,
     /// The gateway says that the pool has no endpoint.
     EmptyPool,
-    /// The caches have no room for the conversation yet, and the caller is to ask again.
+    /// The request must wait, and the caller is to ask again.
     Waiting,
     /// The request has waited for room too long, or there is no memory to hold it.
     Overloaded,
@@ -123,9 +123,7 @@ impl Reason {
             Self::Busy => {
                 ("All engines have too many waiting requests", "add engines, or raise --max-waiting-requests")
             }
-            Self::Overloaded => {
-                ("The request timed out waiting for cache capacity", "add engines, or raise --admission-timeout")
-            }
+            Self::Overloaded => ("The request timed out in the queue", "add engines, or raise --admission-timeout"),
             Self::EmptyPool => ("The gateway has no ready engine", "check the engines"),
         })
     }

@@ -483,6 +483,12 @@ impl Engine {
         state.models.as_ref()?.0.iter().find(|model| model.parent.is_none()).map(|model| model.id.clone())
     }
 
+    /// The same for the engine's last process, if that has ended.
+    pub(crate) fn former_base_model(&self) -> Option<String> {
+        let state = self.state.lock();
+        state.former_models.as_ref()?.iter().find(|model| model.parent.is_none()).map(|model| model.id.clone())
+    }
+
     /// True if the engine refuses requests with the operator's key, or without a key if there is none.
     pub(crate) fn needs_key(&self) -> bool {
         self.state.lock().needs_key

@@ -21,6 +21,8 @@ const CONCURRENCY: usize = 32;
 /// maximum number of such models.
 const AWAY_LIMIT: Duration = Duration::from_secs(24 * 3_600);
 const MAX_KNOWN_MODELS: usize = 4_096;
+/// Time for which a request without an engine counts as demand. It covers several scrapes.
+const MISSED_LIMIT: Duration = Duration::from_secs(60);
 /// Time for which an unlisted name is considered accepted.
 const ACCEPTED_LIMIT: Duration = Duration::from_secs(900);
 
@@ -28,6 +30,10 @@ const ACCEPTED_LIMIT: Duration = Duration::from_secs(900);
 pub(crate) struct Models {
     /// When an engine last served each base model.
     served_at: Recent<String, Instant>,
+    /// When a request for such a model last found no engine. The empty name stands for all other names.
+    missed_at: Recent<String, Instant>,
+    /// The base model that each pool last had.
+    pub(crate) of_pool: Recent<String, String>,
     /// When an engine last answered a request for a name that it doesn't list.
     accepted_at: Recent<String, Instant>,
     /// Start of the last round of [`Models::read`].
@@ -38,6 +44,8 @@ impl Default for Models {
     fn default() -> Self {
         Self {
             served_at: Recent::new(MAX_KNOWN_MODELS),
+            missed_at: Recent::new(MAX_KNOWN_MODELS),
+            of_pool: Recent::new(MAX_KNOWN_MODELS),
             accepted_at: Recent::new(MAX_KNOWN_MODELS),
             read_at: Mutex::default(),
         }
@@ -67,6 +75,17 @@ impl Models {
     /// True if an engine has served a base model within the last day.
     pub(crate) fn was_served(&self, name: &str) -> bool {
         self.served_at.get(name).is_some_and(|at| at.elapsed() < AWAY_LIMIT)
+    }
+
+    /// Records that a request has found no working engine.
+    pub(crate) fn record_missed(&self, name: &str) {
+        let name = if self.was_served(name) { name } else { "" };
+        self.missed_at.insert(name.to_owned(), Instant::now());
+    }
+
+    /// True if a recent request for a base model has found no engine. An empty name asks for any unknown model.
+    pub(crate) fn is_missed(&self, name: &str) -> bool {
+        self.missed_at.get(name).is_some_and(|at| at.elapsed() < MISSED_LIMIT)
     }
 
     /// Reads the lists of models of these engines now, for instance to find an adapter that was just loaded. Requests

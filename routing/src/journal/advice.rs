@@ -81,7 +81,7 @@ fn remedy(cause: Cause, pattern: Option<Pattern>) -> &'static str {
             "check the size of the host tiers, and that the engines can reach each other's p2p tier"
         }
         (Cause::OtherEngine, _) => "add engines, so that conversations can stay on their engine",
-        (Cause::Evicted, _) => "add engines or an offload tier, or set --admission",
+        (Cause::Evicted, _) => "add engines or an offload tier",
         (Cause::ClientChange, _) => {
             "make the client only append to its prompts, and put values that change, such as the time, at the end"
         }

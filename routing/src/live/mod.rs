@@ -104,6 +104,11 @@ impl Live {
         self.peers.ids()
     }
 
+    /// True if this node chooses for a registered model. An empty name stands for all other models.
+    pub fn is_owner(&self, tenant: &str, model: &str) -> bool {
+        self.peers.owner(tenant, model).is_none()
+    }
+
     /// Position of this node among these, in an order that depends on a name and is the same on all nodes.
     pub fn rank(&self, name: &str) -> usize {
         self.peers.rank(name)

@@ -81,16 +81,35 @@ fn request(request: &Request) -> wire::Request {
 }
 
 fn claim(claim: &Claim) -> wire::Claim {
-    let Claim { tokens, digest, pool, client, priority, may_wait, waited_us, .. } = *claim;
-    let outline = Some(prefixes(&claim.outline));
-    wire::Claim { outline, tokens, digest, pool, client, priority: priority.into(), may_wait, waited_us }
+    wire::Claim {
+        outline: Some(prefixes(&claim.outline)),
+        tokens: claim.tokens,
+        digest: claim.digest,
+        pool: claim.pool,
+        client: claim.client,
+        priority: claim.priority.into(),
+        weight: claim.weight.into(),
+        may_wait: claim.may_wait && claim.has_admission,
+        may_queue: claim.may_wait && !claim.has_admission,
+        has_rivals: claim.has_rivals,
+        waited_us: claim.waited_us,
+    }
 }
 
 fn read_claim(claim: wire::Claim) -> Option<Claim> {
-    let wire::Claim { outline, tokens, digest, pool, client, priority, may_wait, waited_us } = claim;
-    let outline = read_prefixes(outline?);
-    let priority = priority.try_into().ok()?;
-    Some(Claim { outline, tokens, digest, pool, client, priority, may_wait, waited_us })
+    Some(Claim {
+        outline: read_prefixes(claim.outline?),
+        tokens: claim.tokens,
+        digest: claim.digest,
+        pool: claim.pool,
+        client: claim.client,
+        priority: claim.priority.try_into().ok()?,
+        weight: claim.weight.try_into().ok()?,
+        may_wait: claim.may_wait || claim.may_queue,
+        has_admission: claim.may_wait,
+        has_rivals: claim.has_rivals,
+        waited_us: claim.waited_us,
+    })
 }
 
 pub(super) fn reservation(now_us: u64, reservation: &Reservation) -> wire::Reservation {
@@ -112,6 +131,7 @@ pub(super) fn read_reservation(now_us: u64, reservation: wire::Reservation) -> O
         claim: read_claim(reservation.claim?)?,
         request: read_id(reservation.request?),
         since_us: now_us.saturating_sub(reservation.age_us),
+        sent_us: now_us.saturating_sub(reservation.idle_us),
         active_us: now_us.saturating_sub(reservation.idle_us),
         recurs: reservation.recurs,
     })
@@ -320,6 +340,9 @@ mod tests {
                 answers: 2,
                 system_prompt_tokens: 2,
                 claim: Claim {
+                    has_admission: false,
+                    has_rivals: true,
+                    weight: 3,
                     outline: prefixes.clone(),
                     tokens: 1,
                     digest: 2,
@@ -332,7 +355,16 @@ mod tests {
             };
             let engine = "e".into();
             let claim = request.claim.clone();
-            let one = Reservation { engine, capacity: 1, claim, request: id, since_us: 2, active_us: 3, recurs: true };
+            let one = Reservation {
+                engine,
+                capacity: 1,
+                claim,
+                request: id,
+                since_us: 2,
+                sent_us: 3,
+                active_us: 3,
+                recurs: true,
+            };
             assert_eq!(read_reservation(9, reservation(9, &one)), Some(one));
             let engine = "e".into();
             let decoder = Some("d".into());

@@ -4,10 +4,15 @@
 //! pool have in common. Together they give the [`Outlook`] of a new request. An engine that reports nothing has a
 //! typical speed and no limits, so that only its requests in flight count.
 
+mod utilization;
+mod window;
+
 use crate::pick::decaying::DecayingSum;
 use crate::pick::input::{LoadReport, MAX_UNPROVEN_TOKENS, Reading, Request, WorkCounters};
 use crate::pick::step_time::{Samples, StepTime};
 use hashbrown::HashMap;
+use utilization::RecentWork;
+use window::Window;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Tokens of an answer before anything is known, the weight of that prior in answers, and the cap on the mean.
@@ -44,7 +49,7 @@ const MAX_ADAPTERS: usize = 1_024;
 /// What a request occupies on its engine until it ends.
 #[derive(Copy, Clone, Debug)]
 pub(super) struct Footprint {
-    answers: u32,
+    pub(super) answers: u32,
     prompt_tokens: u32,
     /// Hash of its adapter.
     adapter: Option<u64>,
@@ -198,11 +203,15 @@ pub(super) struct Capacity {
     /// The most requests that have run at once, and when a queue last showed that number to be a limit.
     most_running: u32,
     limited_us: Option<u64>,
+    window: Window,
+    recent: RecentWork,
 }
 
 impl Capacity {
     /// Records a request that was just sent.
-    pub(super) fn send(&mut self, request: Footprint) {
+    pub(super) fn send(&mut self, now_us: u64, request: Footprint, uncached_tokens: u32) {
+        self.window.uncached_tokens.add(now_us, uncached_tokens.into());
+        self.window.sent.add(now_us, 1.0);
         self.unreported.add(request);
         self.new_answers += f64::from(request.answers);
     }
@@ -265,6 +274,7 @@ impl Capacity {
     /// Records a new load report.
     pub(super) fn report(&mut self, report: LoadReport) {
         self.untracked_answers = (report.requests() - self.most_tracked).max(0.0);
+        self.window.report(report, self.blocked_requests(), self.tracked.answers);
         self.most_tracked = self.tracked.answers;
         self.unreported = Batch::default();
         self.report = Some(report);
@@ -287,7 +297,8 @@ impl Capacity {
             return;
         };
         traffic.generated_tokens.add(now_us, work.generated_tokens);
-        traffic.finished_answers.add(now_us, new_answers + before.requests() - reading.load.requests());
+        let finished_answers = new_answers + before.requests() - reading.load.requests();
+        traffic.finished_answers.add(now_us, finished_answers);
 
         let typical = traffic.typical(now_us);
         let batch = self.batch(now_us, &typical);
@@ -295,6 +306,10 @@ impl Capacity {
             if batch.answers > 0.0 { batch.prompt_tokens / batch.answers } else { typical.prompt_tokens };
         let WorkCounters { steps, generated_tokens, computed_tokens } = work;
         let read_tokens = generated_tokens * (prompt_tokens + typical.answer_tokens / 2.0);
+        self.recent.computed_tokens.add(now_us, computed_tokens);
+        self.recent.generated_tokens.add(now_us, generated_tokens);
+        self.recent.read_tokens.add(now_us, read_tokens);
+        self.recent.answers.add(now_us, finished_answers);
         let mean_running = f64::from(before.running_requests).midpoint(reading.load.running_requests.into());
         let steps = steps.unwrap_or(generated_tokens / mean_running.max(1.0));
         if generated_tokens > 0.0 || busy_us > 0.0 {

@@ -74,6 +74,16 @@ pub(super) struct Terms {
 }
 
 impl Terms {
+    /// Adds a prompt that waits in the router for this engine.
+    pub(super) fn add_waiting(&mut self, tokens: f64, is_ahead: bool) {
+        if is_ahead {
+            self.queued += tokens;
+        } else {
+            self.overtaken.prompts += 1.0;
+            self.overtaken.tokens += tokens;
+        }
+    }
+
     /// True if another engine should compute the prompt for this candidate.
     pub(super) fn wants_separate_prefill(&self) -> bool {
         let local_tokens = (LOCAL_MAX_SHARE * self.prompt).clamp(PREFILL_MIN_TOKENS, LOCAL_MAX_TOKENS);

@@ -15,6 +15,11 @@ impl<const SECONDS: u64> DecayingSum<SECONDS> {
         self.sum * (-(now_us.saturating_sub(self.at_us) as f64) / (SECONDS as f64 * 1e6)).exp()
     }
 
+    /// The recent amount per second.
+    pub(crate) fn rate(&self, now_us: u64) -> f64 {
+        self.at(now_us) / SECONDS as f64
+    }
+
     pub(crate) fn add(&mut self, now_us: u64, amount: f64) {
         *self = Self { sum: self.at(now_us) + amount, at_us: now_us };
     }

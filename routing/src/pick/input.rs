@@ -189,7 +189,7 @@ pub struct Request {
     pub claim: Claim,
 }
 
-/// A request's claim on cache capacity, for admission control. The default claims nothing.
+/// A request's claim on cache capacity and on a position in the queue. The default claims nothing.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Claim {
     /// Prefixes of the prompt, about 512 tokens apart, the shortest first. Unlike blocks, they need no tokenizer.
@@ -204,8 +204,14 @@ pub struct Claim {
     pub client: u64,
     /// Requests with a higher priority are admitted first.
     pub priority: u8,
-    /// True if admission control is on for it.
+    /// Its client's share of a saturated pool, relative to other clients; 0 counts as 1.
+    pub weight: u16,
+    /// True if the request can be held.
     pub may_wait: bool,
+    /// True if the pool's conversations are protected even before any of them has lost its cache.
+    pub has_admission: bool,
+    /// True if other keys or priorities are to be expected, even if none has been seen.
+    pub has_rivals: bool,
     /// Time that the request has waited, in microseconds.
     pub waited_us: u64,
 }
@@ -213,7 +219,7 @@ pub struct Claim {
 impl Claim {
     /// True if long-running conversations give up their reservation for the request.
     pub(super) fn is_overdue(&self) -> bool {
-        self.priority > 0 || self.waited_us >= OVERDUE_US
+        self.waited_us >= OVERDUE_US
     }
 }
 
@@ -287,7 +293,7 @@ pub enum Order {
     /// The router doesn't influence the order.
     #[default]
     Unchanged,
-    /// The proxy holds long prompts until the engine is about to run out of work.
+    /// The queue holds long prompts until the engine is about to run out of work.
     Held,
     /// The engine orders its queue by the priorities of the requests.
     Priority,

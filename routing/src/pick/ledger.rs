@@ -4,13 +4,15 @@
 //! Updates may be lost, delayed or duplicated. Duplicates have no effect. After a lost update, the ledger infers the
 //! progress from the index, or the entry expires.
 
+pub(super) mod demand;
+mod hold;
 mod order;
 
-use crate::pick::admission::{EngineState, Queue, Wait};
 use crate::pick::capacity::{Footprint, Traffic};
 use crate::pick::cost::{Costs, Pulled, Terms};
 use crate::pick::decaying::DecayingSum;
 use crate::pick::engine::{EngineWork, History, prefixes_after};
+use crate::pick::fairness::Keys;
 use crate::pick::input::{
     Assignment, Candidate, Claim, LoadReport, MAX_UNPROVEN_TOKENS, Order, PrefixKind, Progress, Reading, Request,
     RequestId, Role, Slots,
@@ -18,6 +20,7 @@ use crate::pick::input::{
 use crate::pick::order::MIN_SLICED_TOKENS;
 use crate::pick::policy::{Policy, Sessions};
 use crate::pick::popularity::{PopularPrefix, Popularity};
+use crate::pick::queue::Queue;
 use crate::pick::reservations::{Reservation, Reservations};
 use crate::pick::slots::POSITION_US;
 use crate::pick::token_time::TokenTime;
@@ -64,6 +67,13 @@ pub struct Choice {
     pub pulls: bool,
     /// Time that the request has waited for room, in microseconds.
     pub waited_us: u64,
+}
+
+/// A choice that isn't recorded yet, with the terms and the cost of each candidate.
+struct Decision {
+    choice: Choice,
+    terms: Vec<Terms>,
+    totals: Vec<f64>,
 }
 
 /// The estimated cost of a request on a candidate.
@@ -153,6 +163,9 @@ struct Entry {
     holder: Arc<str>,
     tokens: u32,
     footprint: Footprint,
+    /// The engines' pool, and the key of the request.
+    pool: u64,
+    client: u64,
     sent_us: u64,
     expires_us: u64,
 }
@@ -161,6 +174,11 @@ struct Entry {
 #[derive(Debug, Default)]
 struct PoolWork {
     traffic: Traffic,
+    keys: Keys,
+    /// Prompt tokens that the engines could compute in a second, as of the last sweep.
+    prefill_rate: f64,
+    /// Recent requests, whether they were sent or had to wait.
+    arrivals: DecayingSum<20>,
     /// Uncached tokens of a request, as a moving average.
     mean_uncached: f64,
     /// Requests in that average.
@@ -233,37 +251,6 @@ impl Ledger {
         engine.capacity.read(reading, is_computing_prompt, &mut self.pools.entry(engine.pool).or_default().traffic);
     }
 
-    /// Like [`Ledger::choose`], among the engines that have room for the request.
-    ///
-    /// # Errors
-    /// None has, and the request must wait.
-    pub fn admit(
-        &mut self,
-        now_us: u64,
-        request: &Request,
-        candidates: &[Candidate],
-        is_cached: impl Fn(&str, &str, u64) -> bool,
-    ) -> Result<Option<Choice>, Wait> {
-        let claim = Claim { waited_us: self.queue.waited_us(now_us, &request.claim), ..request.claim.clone() };
-        let state = |candidate: &Candidate| match self.engines.get(&candidate.engine) {
-            Some(engine) => EngineState {
-                cached_tokens: engine.with_sent_prefixes(request, candidate.cached_tokens),
-                is_idle: engine.is_idle(now_us),
-            },
-            None => EngineState { cached_tokens: candidate.cached_tokens, is_idle: false },
-        };
-        let Some(positions) = self.queue.admit(now_us, &self.reservations, &claim, candidates, state)? else {
-            return Ok(self.choose(now_us, request, candidates, is_cached));
-        };
-        let allowed: Vec<_> = positions.iter().map(|at| candidates[*at].clone()).collect();
-        let choice = self.choose(now_us, &Request { claim, ..request.clone() }, &allowed, is_cached);
-        Ok(choice.map(|choice| Choice {
-            engine: positions[choice.engine],
-            prefill: choice.prefill.map(|at| positions[at]),
-            ..choice
-        }))
-    }
-
     /// Chooses the engines for a request, and records the choice provisionally until [`Ledger::assign`] confirms or
     /// replaces it. `is_cached` returns whether an engine has the block of an adapter, according to the index. `None`
     /// if no candidate generates answers.
@@ -275,6 +262,11 @@ impl Ledger {
         is_cached: impl Fn(&str, &str, u64) -> bool,
     ) -> Option<Choice> {
         let terms = self.terms(now_us, request, candidates, is_cached);
+        let decision = self.decide(request, candidates, terms)?;
+        self.propose(now_us, request, candidates, &decision)
+    }
+
+    fn decide(&self, request: &Request, candidates: &[Candidate], terms: Vec<Terms>) -> Option<Decision> {
         let costs = Costs::new(self.tuning, &terms);
         let has_decoders = candidates.iter().any(|candidate| candidate.role == Role::Decode);
         let mut best_prefill = None;
@@ -288,17 +280,29 @@ impl Ledger {
         let totals: Vec<f64> = terms.iter().map(|terms| costs.total(terms, prefill_cost)).collect();
         let engine =
             cheapest(request, candidates, Role::Prefill, |at| self.score(request, &candidates[at], totals[at]))?;
-        self.popularity.record(now_us, request, candidates);
-        self.estimates = estimates(candidates, &terms, &totals, engine);
-        self.add_unseen_prefill_to_estimate(&candidates[engine]);
         let prefill = best_prefill.filter(|_| terms[engine].wants_separate_prefill());
-
-        if candidates[engine].slots.must_load_model && terms[engine].outlook.other_answers == 0.0 {
-            self.engine(&candidates[engine].engine).slots.loading_for = Some(request.id);
-        }
         let Terms { uncached, pulled, .. } = terms[prefill.unwrap_or(engine)];
         let pulls = pulled.tokens > 0;
         let choice = Choice { engine, prefill, uncached: uncached as u32, pulls, waited_us: request.claim.waited_us };
+        Some(Decision { choice, terms, totals })
+    }
+
+    /// Records a decision provisionally.
+    fn propose(
+        &mut self,
+        now_us: u64,
+        request: &Request,
+        candidates: &[Candidate],
+        decision: &Decision,
+    ) -> Option<Choice> {
+        let choice = decision.choice;
+        let chosen = &candidates[choice.engine];
+        self.popularity.record(now_us, request, candidates);
+        self.estimates = estimates(candidates, &decision.terms, &decision.totals, choice.engine);
+        self.add_unseen_prefill_to_estimate(chosen);
+        if chosen.slots.must_load_model && decision.terms[choice.engine].outlook.other_answers == 0.0 {
+            self.engine(&chosen.engine).slots.loading_for = Some(request.id);
+        }
         if !self.requests.contains_key(&request.id) {
             self.insert(now_us, 0, choice.assignment(request, candidates)?, State::Proposed);
         }
@@ -414,6 +418,9 @@ impl Ledger {
             }
         }
         if state != entry.state {
+            let change = f64::from(state == State::Tracked) - f64::from(entry.state == State::Tracked);
+            let answers = change * f64::from(entry.footprint.answers);
+            self.pools.entry(entry.pool).or_default().keys.add_answers(entry.client, answers);
             entry.state = state;
             entry.expires_us = now_us + if state == State::Tracked { TRACK_US } else { KNOWN_US };
         }
@@ -540,14 +547,11 @@ impl Ledger {
     }
 
     /// Tokens of the conversations that have a reservation on some engines, or wait for one.
-    pub fn live_tokens(&self, engines: &HashSet<&str>) -> f64 {
-        let mut sum = engines.iter().map(|engine| self.reservations.tokens(engine)).sum();
-        for (engine, tokens) in self.queue.tokens() {
-            if engines.contains(&**engine) {
-                sum += tokens;
-            }
-        }
-        sum
+    #[cfg(test)]
+    pub(super) fn live_tokens(&self, engines: &HashSet<&str>) -> f64 {
+        let reserved: f64 = engines.iter().map(|engine| self.reservations.tokens(engine)).sum();
+        let pool = self.pool_of(engines.iter().min().copied());
+        reserved + self.queue.of_pool(pool).map(|waiting| waiting.need).sum::<f64>()
     }
 
     /// The occupancy of each engine, without its exclusive tokens.
@@ -608,6 +612,8 @@ impl Ledger {
             holder: Arc::clone(assignment.decoder.as_ref().unwrap_or(&assignment.engine)),
             tokens: assignment.request.tokens,
             footprint: Footprint::of(&assignment.request),
+            pool: self.pool_of(Some(&assignment.engine)),
+            client: assignment.request.claim.client,
             sent_us,
             expires_us: now_us + if state == State::Proposed { CONFIRM_US } else { KNOWN_US },
         };
@@ -617,9 +623,11 @@ impl Ledger {
             if self.tuning.policy == Policy::Sticky {
                 self.sessions.record(&assignment.request, &entry.holder);
             }
-            self.queue.remove(&assignment.request.claim);
-            self.reservations.occupy(now_us, &entry.holder, assignment.capacity_tokens, id, &assignment.request.claim);
-            self.engine(&entry.holder).capacity.send(entry.footprint);
+            self.queue.remove(now_us, &assignment.request.claim);
+            let prefill_rate = self.pool(entry.pool).prefill_rate;
+            self.reservations.occupy(now_us, &entry.holder, &assignment, prefill_rate);
+            let computed_tokens = if assignment.decoder.is_some() { 0 } else { assignment.uncached };
+            self.engine(&entry.holder).capacity.send(now_us, entry.footprint, computed_tokens);
             self.engine(&entry.holder).tokens_since_report += f64::from(entry.tokens);
             if let Some(decoder) = &assignment.decoder {
                 self.engine(decoder).used_us = now_us;
@@ -627,7 +635,11 @@ impl Ledger {
                 // Its metrics count the transferred prompt as a cache hit.
                 self.engine(decoder).deferred.repeated_tokens += u64::from(assignment.request.claim.tokens);
             }
-            let pool = self.pool(self.pool_of(Some(&entry.engine)));
+            let pool = self.pool(entry.pool);
+            pool.keys.send(now_us, &assignment.request.claim, assignment.uncached);
+            if assignment.request.claim.waited_us == 0 {
+                pool.arrivals.add(now_us, 1.0);
+            }
             pool.traffic.add(now_us, entry.footprint);
             pool.averaged = (pool.averaged + 1.0).min(MEAN_REQUESTS);
             pool.mean_uncached += (f64::from(assignment.uncached) - pool.mean_uncached) / pool.averaged;
@@ -728,7 +740,10 @@ impl Ledger {
             samples.entry(engine.pool).or_default().push(&engine.capacity.samples);
         }
         for (pool, engines) in samples {
-            self.pools.entry(pool).or_default().traffic.refresh(now_us, &engines);
+            let pool = self.pools.entry(pool).or_default();
+            pool.traffic.refresh(now_us, &engines);
+            pool.prefill_rate = engines.len() as f64 * 1e6 / pool.traffic.step_time.token_us();
+            pool.keys.sweep(now_us, pool.prefill_rate);
         }
     }
 

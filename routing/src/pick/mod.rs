@@ -5,8 +5,8 @@
 //! combines all that with the cached prefixes into the cost of a request on each candidate. docs/ROUTING.md explains
 //! the cost function, and `prefixd replay` compares it with other routing policies.
 //!
-//! The ledger also holds the cache `reservations` of live conversations, and `admission` queues conversations that
-//! don't fit. `order` lets short prefills overtake long prefills.
+//! The ledger also has the `queue`. A request waits there while another key is owed its share (`fairness`), while
+//! shorter prefills go first (`order`), or while `admission` protects the cache `reservations` of live conversations.
 //!
 //! Time is an argument and nothing here does IO, so the simulator runs the same code.
 
@@ -15,26 +15,31 @@ mod capacity;
 mod cost;
 pub(crate) mod decaying;
 mod engine;
+mod fairness;
 mod input;
 mod ledger;
 pub(crate) mod order;
 mod policy;
 mod popularity;
+mod queue;
 mod reservations;
 mod slots;
 mod step_time;
 mod token_time;
 mod tuning;
 
-pub use admission::{Wait, capacity_tokens};
+pub use admission::capacity_tokens;
 pub use cost::HOST_LOAD_SHARE;
 pub use engine::History;
 pub use input::{
     Assignment, Candidate, Claim, Deferral, HashedPrefix, LoadReport, Order, PrefixKind, Progress, Pull, Reading,
     Request, RequestId, Role, Slots, WorkCounters,
 };
+pub(crate) use ledger::demand::Member;
+pub use ledger::demand::{Demand, Resource};
 pub use ledger::{Choice, Estimate, Ledger, Occupancy, OpenRequest, Work};
 pub use policy::Policy;
+pub use queue::Wait;
 pub use reservations::Reservation;
 pub use tuning::Tuning;
 

@@ -4,8 +4,11 @@
 //! its prompt. A prefix that several reservations on an engine share is counted once. A reservation becomes inactive
 //! when its conversation has been idle for longer than nearly all pauses between turns. Every node derives the same
 //! reservations from the published assignments.
+//!
+//! Reservations hold back other requests only once returning turns lose their cache.
 
-use crate::pick::input::{Claim, HashedPrefix, RequestId};
+use crate::pick::decaying::DecayingSum;
+use crate::pick::input::{Assignment, Claim, HashedPrefix, RequestId};
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
@@ -18,6 +21,9 @@ pub(super) const HIGH_WATERMARK: f64 = 0.9;
 pub(super) const OVERSIZED_SHARE: f64 = 0.25;
 /// Time after which a conversation is long-running. It limits how often the content of a cache is replaced.
 const TENURE_US: u64 = 300_000_000;
+/// Small requests pass the queue, so after this wait a request takes the room of those that are this many times smaller.
+const STARVING_US: u64 = 10_000_000;
+const STARVING_FACTOR: u32 = 8;
 /// Shortest and longest time for which an idle reservation stays active.
 const MIN_IDLE_US: u64 = 3_000_000;
 const MAX_IDLE_US: u64 = 60_000_000;
@@ -34,6 +40,15 @@ const SLOWDOWN: f64 = 8.0;
 /// Share of the later turns that may be the last of their conversation. Above this share the clients are not agents,
 /// and reserving capacity for further turns costs more than it saves.
 const MAX_ENDED: f64 = 0.25;
+/// Conversations are protected once their lost tokens are this share of all uncached tokens, in at least so many turns.
+const LOST_SHARE: f64 = 0.3;
+const MIN_LOST_TURNS: f64 = 4.0;
+/// Share of the engines' time in prefills below which computing a turn again costs less than waiting.
+const BUSY_PREFILL_SHARE: f64 = 0.6;
+/// Time for which the protection outlasts the losses and the waits.
+const PROTECTION_US: u64 = 30_000_000;
+/// First turns that are assumed to have returned, before any is measured.
+const PRIOR_RETURNS: f64 = 2.0;
 /// Time for which an idle conversation is recognized.
 const REMEMBER_US: u64 = 120_000_000;
 /// Time for which the statistics of a pool without reservations are kept.
@@ -58,10 +73,29 @@ pub struct Reservation {
     pub request: RequestId,
     /// Time since which the conversation has had a reservation, in microseconds.
     pub since_us: u64,
+    /// Time at which the latest turn was sent, in microseconds.
+    pub sent_us: u64,
     /// Time of the last activity, in microseconds.
     pub active_us: u64,
     /// True if further turns are expected.
     pub recurs: bool,
+}
+
+impl Reservation {
+    /// True if the conversation gives up its reservation for a new one.
+    fn yields_to(&self, now_us: u64, new: &Claim) -> bool {
+        let is_long_running = now_us >= self.since_us + TENURE_US;
+        let is_starving = new.waited_us >= STARVING_US && new.tokens / STARVING_FACTOR >= self.claim.tokens;
+        new.priority > self.claim.priority || is_starving || new.is_overdue() && is_long_running
+    }
+}
+
+/// The tokens that conversations reuse from turn to turn.
+#[derive(Default)]
+pub(super) struct Reuse {
+    pub(super) tokens_per_second: f64,
+    /// Mean tokens that the caches must keep for that, by Little's law.
+    pub(super) kept_tokens: f64,
 }
 
 /// The active reservations on one engine.
@@ -86,11 +120,20 @@ pub(super) struct Reservations {
     pools: HashMap<u64, Traffic>,
 }
 
-/// The clients of one pool, and how their conversations go on.
+/// How the conversations of one pool go on.
 #[derive(Debug, Default)]
 struct Traffic {
-    /// Prompt tokens of the active reservations, by client.
-    clients: HashMap<u64, u64>,
+    /// Recent uncached tokens, the part that returning turns had lost, and the number of these turns.
+    uncached_tokens: DecayingSum<10>,
+    lost_tokens: DecayingSum<10>,
+    lost_turns: DecayingSum<60>,
+    protected_until_us: u64,
+    /// Recent first turns that had a second turn, and first turns that became idle.
+    returned: DecayingSum<120>,
+    abandoned: DecayingSum<120>,
+    /// Recent tokens that later turns could reuse, and their product with the seconds since the previous turns.
+    reused_tokens: DecayingSum<60>,
+    token_seconds: DecayingSum<120>,
     pauses: VecDeque<u64>,
     /// Share of the recent conversations with further turns expected that had none, as a moving average.
     ended: f64,
@@ -99,6 +142,27 @@ struct Traffic {
 }
 
 impl Traffic {
+    /// Share of the first turns that have a second turn.
+    fn return_rate(&self, now_us: u64) -> f64 {
+        let returned = self.returned.at(now_us) + PRIOR_RETURNS;
+        returned / (returned + self.abandoned.at(now_us))
+    }
+
+    /// Records the uncached tokens of a request, of which a returning turn has lost some.
+    fn record_uncached(&mut self, now_us: u64, uncached: u32, lost: u32, prefill_rate: f64) {
+        self.uncached_tokens.add(now_us, uncached.max(lost).into());
+        if lost == 0 {
+            return;
+        }
+        self.lost_tokens.add(now_us, lost.into());
+        self.lost_turns.add(now_us, 1.0);
+        let is_costly = self.lost_tokens.at(now_us) >= LOST_SHARE * self.uncached_tokens.at(now_us);
+        let is_busy = self.uncached_tokens.rate(now_us) >= BUSY_PREFILL_SHARE * prefill_rate;
+        if is_costly && is_busy && self.lost_turns.at(now_us) >= MIN_LOST_TURNS {
+            self.protected_until_us = now_us + PROTECTION_US;
+        }
+    }
+
     /// Time after which a conversation is idle.
     fn idle_us(&self) -> u64 {
         let mut pauses: Vec<u64> = self.pauses.iter().copied().collect();
@@ -138,10 +202,9 @@ impl Cache {
         self.tokens += tail(claim);
     }
 
-    /// Returns false if the reservation was inactive.
-    fn remove(&mut self, key: u64, claim: &Claim) -> bool {
+    fn remove(&mut self, key: u64, claim: &Claim) {
         if !self.keys.remove(&key) {
-            return false;
+            return;
         }
         for prefix in claim.outline.iter() {
             let Some((reservations, tokens)) = self.segments.get_mut(&prefix.hash) else { continue };
@@ -152,7 +215,6 @@ impl Cache {
             }
         }
         self.tokens -= tail(claim);
-        true
     }
 
     /// Leading tokens of a prompt that are shared by at least the given number of reservations.
@@ -174,22 +236,62 @@ impl Reservations {
         self.caches.get(engine).map_or(0, |cache| cache.shared_tokens(claim, 1))
     }
 
-    /// Tokens that only long-running conversations have on an engine.
-    pub(super) fn long_running_tokens(&self, now_us: u64, engine: &str) -> f64 {
+    /// Tokens that the conversations on an engine would give up for a request.
+    pub(super) fn displaceable_tokens(&self, now_us: u64, engine: &str, claim: &Claim) -> f64 {
+        if claim.priority == 0 && claim.waited_us < STARVING_US {
+            return 0.0;
+        }
         let Some(cache) = self.caches.get(engine) else { return 0.0 };
         let own = |reservation: &Reservation| {
             f64::from(reservation.claim.tokens.saturating_sub(cache.shared_tokens(&reservation.claim, 2)))
         };
         let reservations = cache.keys.iter().filter_map(|key| self.all.get(key));
-        reservations.filter(|reservation| now_us >= reservation.since_us + TENURE_US).map(own).sum()
+        reservations.filter(|reservation| reservation.yields_to(now_us, claim)).map(own).sum()
     }
 
-    /// A client's reserved tokens, in multiples of its fair share. `tokens` is divided equally among the pool's clients
-    /// plus one newcomer.
-    pub(super) fn fair_shares(&self, pool: u64, client: u64, tokens: f64) -> u64 {
-        let Some(Traffic { clients, .. }) = self.pools.get(&pool) else { return 0 };
-        let share = tokens / (clients.len() + 1) as f64;
-        clients.get(&client).map_or(0, |own| (*own as f64 / share) as u64)
+    /// What the later turns of a pool's conversations need of the caches.
+    pub(super) fn reuse(&self, now_us: u64, pool: u64) -> Reuse {
+        let Some(traffic) = self.pools.get(&pool) else { return Reuse::default() };
+        Reuse { tokens_per_second: traffic.reused_tokens.rate(now_us), kept_tokens: traffic.token_seconds.rate(now_us) }
+    }
+
+    /// True if a request must respect the reservations of its pool.
+    pub(super) fn are_protected(&self, now_us: u64, claim: &Claim) -> bool {
+        let has_losses = || self.pools.get(&claim.pool).is_some_and(|traffic| now_us < traffic.protected_until_us);
+        claim.may_wait && (claim.has_admission || has_losses())
+    }
+
+    /// Extends the protection of a pool. It prevents the losses, so only the waits show that it is still needed.
+    pub(super) fn keep_protecting(&mut self, now_us: u64, pool: u64) {
+        if let Some(traffic) = self.pools.get_mut(&pool).filter(|traffic| now_us < traffic.protected_until_us) {
+            traffic.protected_until_us = now_us + PROTECTION_US;
+        }
+    }
+
+    /// Tokens of a conversation that no other reservation on its engine has.
+    fn own_tokens(&self, key: u64, reservation: &Reservation) -> u32 {
+        let holders = 1 + u32::from(self.counts(key, reservation));
+        let shared =
+            self.caches.get(&reservation.engine).map_or(0, |cache| cache.shared_tokens(&reservation.claim, holders));
+        reservation.claim.tokens.saturating_sub(shared)
+    }
+
+    /// Tokens of its previous turn that a request computes again because live conversations fill the cache.
+    fn lost_tokens(&self, assignment: &Assignment) -> u32 {
+        let claim = &assignment.request.claim;
+        let Some((key, previous)) = self.previous(claim) else { return 0 };
+        let Some(cache) = self.caches.get(&previous.engine) else { return 0 };
+        let filled = cache.tokens as f64 / f64::from(previous.capacity);
+        if previous.capacity == 0 || filled < LOW_WATERMARK {
+            return 0;
+        }
+        let own = self.own_tokens(key, previous);
+        if !assignment.reports_cache {
+            return if filled > 1.0 { own } else { 0 };
+        }
+        let new = claim.tokens.saturating_sub(previous.claim.tokens);
+        let lost = assignment.uncached.saturating_sub(new).min(own);
+        if lost > own / 2 { lost } else { 0 }
     }
 
     /// The engine on which the conversation of a prompt has an active reservation.
@@ -204,22 +306,39 @@ impl Reservations {
         self.all.iter().filter(|(key, reservation)| self.counts(**key, reservation)).map(|(_, reservation)| reservation)
     }
 
-    /// Reserves capacity for a request's conversation on an engine, replacing its previous reservation.
-    pub(super) fn occupy(&mut self, now_us: u64, engine: &Arc<str>, capacity: u32, request: RequestId, claim: &Claim) {
+    /// Reserves capacity for a request's conversation on an engine, replacing its previous reservation. The pool could
+    /// compute `prefill_rate` tokens in a second.
+    pub(super) fn occupy(&mut self, now_us: u64, engine: &Arc<str>, assignment: &Assignment, prefill_rate: f64) {
+        let capacity = assignment.capacity_tokens;
+        let request = assignment.request.id;
+        let claim = &assignment.request.claim;
+        let lost_tokens = self.lost_tokens(assignment);
+        let traffic = self.pools.entry(claim.pool).or_default();
+        traffic.record_uncached(now_us, assignment.uncached, lost_tokens, prefill_rate);
+        // Only the owner sees the requests that still wait.
+        if claim.waited_us >= MIN_IDLE_US {
+            self.keep_protecting(now_us, claim.pool);
+        }
         let mut since_us = now_us;
-        let mut recurs = claim.waited_us > 0;
+        let mut recurs = false;
         if let Some((key, previous)) = self.previous(claim) {
             let pause_us = now_us.saturating_sub(previous.active_us + claim.waited_us);
             if self.counts(key, previous) {
                 since_us = previous.since_us;
             }
             recurs = true;
+            let reused_tokens = f64::from(self.own_tokens(key, previous));
+            let kept_us = now_us.saturating_sub(previous.sent_us + claim.waited_us);
             let was_expected = previous.recurs;
             let pool = previous.claim.pool;
             let traffic = self.pools.entry(pool).or_default();
             if was_expected {
                 traffic.ended -= traffic.ended / PAUSES as f64;
+            } else {
+                traffic.returned.add(now_us, 1.0);
             }
+            traffic.reused_tokens.add(now_us, reused_tokens);
+            traffic.token_seconds.add(now_us, reused_tokens * kept_us as f64 / 1e6);
             traffic.pauses.truncate(PAUSES - 1);
             traffic.pauses.push_front(pause_us);
             self.forget(key);
@@ -228,11 +347,14 @@ impl Reservations {
         let mut claim = claim.clone();
         // Admission control needs the size of the cache.
         claim.may_wait &= capacity > 0;
-        if claim.may_wait && claim.tokens > capacity {
+        if self.are_protected(now_us, &claim) && claim.tokens > capacity {
             claim.tokens = (OVERSIZED_SHARE * f64::from(capacity)) as u32;
             claim.outline = Arc::from([HashedPrefix { tokens: 1, hash: claim.digest }]);
         }
-        self.insert(now_us, Reservation { engine, capacity, claim, request, since_us, active_us: now_us, recurs });
+        self.insert(
+            now_us,
+            Reservation { engine, capacity, claim, request, since_us, sent_us: now_us, active_us: now_us, recurs },
+        );
     }
 
     /// Adds a reservation that another node knows, unless this one knows its conversation.
@@ -277,13 +399,16 @@ impl Reservations {
                 reservation.active_us =
                     now_us.min(reservation.active_us + (elapsed_us as f64 * busy.min(1.0 - 1.0 / SLOWDOWN)) as u64);
             }
+            let return_rate = if reservation.recurs { 1.0 } else { traffic.return_rate(now_us) };
+            let limit_us = if persists { idle_us } else { (return_rate * idle_us.min(FIRST_IDLE_US) as f64) as u64 };
             match now_us.saturating_sub(reservation.active_us) {
                 REMEMBER_US.. => {
                     traffic.ended += if reservation.recurs { (1.0 - traffic.ended) / PAUSES as f64 } else { 0.0 };
                     old.push(*key);
                 }
-                pause_us if counts && pause_us >= if persists { idle_us } else { idle_us.min(FIRST_IDLE_US) } => {
-                    idle.push(*key)
+                pause_us if counts && pause_us > limit_us => {
+                    traffic.abandoned.add(now_us, f64::from(!reservation.recurs));
+                    idle.push(*key);
                 }
                 _ => {}
             }
@@ -317,9 +442,8 @@ impl Reservations {
         self.prefixes += reservation.claim.outline.len();
         let traffic = self.pools.entry(reservation.claim.pool).or_default();
         traffic.used_us = now_us;
-        *traffic.clients.entry(reservation.claim.client).or_default() += u64::from(reservation.claim.tokens);
         self.caches.entry(Arc::clone(&reservation.engine)).or_default().add(key, &reservation.claim);
-        if reservation.claim.may_wait {
+        if self.are_protected(now_us, &reservation.claim) {
             self.make_room(now_us, key, &reservation);
         }
         self.all.insert(key, reservation);
@@ -327,13 +451,12 @@ impl Reservations {
 
     /// Takes the reservations of others until the engine of a new one is below its watermark.
     fn make_room(&mut self, now_us: u64, key: u64, new: &Reservation) {
-        let is_overdue = new.claim.is_overdue() && new.since_us == now_us;
-        let is_long_running = |reservation: &Reservation| is_overdue && now_us >= reservation.since_us + TENURE_US;
+        let yields = |reservation: &Reservation| new.since_us == now_us && reservation.yields_to(now_us, &new.claim);
         while let Some(cache) = self.caches.get(&new.engine) {
             let share = cache.tokens as f64 / f64::from(new.capacity);
             let others = cache.keys.iter().filter(|other| **other != key);
             let others = others.filter_map(|other| Some((*other, self.all.get(other)?)));
-            let oldest = || others.clone().filter(|(_, one)| is_long_running(one)).min_by_key(|(_, one)| one.since_us);
+            let oldest = || others.clone().filter(|(_, one)| yields(one)).min_by_key(|(_, one)| one.since_us);
             let idlest = || others.clone().min_by_key(|(_, one)| one.active_us).filter(|_| share > HIGH_WATERMARK);
             let loser = (share > LOW_WATERMARK).then(|| oldest().or_else(idlest)).flatten();
             let Some((loser, _)) = loser else { return };
@@ -344,14 +467,8 @@ impl Reservations {
     /// Deactivates a reservation.
     fn release(&mut self, key: u64) {
         let Some(Reservation { engine, claim, .. }) = self.all.get(&key) else { return };
-        if self.caches.get_mut(engine).is_some_and(|cache| cache.remove(key, claim))
-            && let Some(Traffic { clients, .. }) = self.pools.get_mut(&claim.pool)
-            && let Some(tokens) = clients.get_mut(&claim.client)
-        {
-            *tokens -= u64::from(claim.tokens);
-            if *tokens == 0 {
-                clients.remove(&claim.client);
-            }
+        if let Some(cache) = self.caches.get_mut(engine) {
+            cache.remove(key, claim);
         }
     }
 

@@ -6,7 +6,7 @@ use crate::engines::large_pool::PoolKey;
 use crate::identify::{Identified, Need, PromptBlocks};
 use crate::journal::{Evidence, Outline, bounded};
 use crate::metrics::TokenKind;
-use crate::pick::{Claim, Order, Progress, Request};
+use crate::pick::{Claim, Order, Progress, Request, Wait};
 use crate::request::parse::api_of_path;
 use crate::request::prompt::{Digests, MAX_PROMPTS, Prompt};
 use crate::router::Router;
@@ -32,6 +32,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Factor by which a prompt may have more tokens than estimated, for the comparison with an engine's context length.
 const ESTIMATE_MARGIN: f64 = 1.25;
+/// Interval at which a request checks whether an engine has started.
+const START_POLL_US: u64 = 500_000;
 
 /// One attempt to choose an engine for a request.
 #[derive(Copy, Clone)]
@@ -40,6 +42,8 @@ struct Round {
     waited: Duration,
     /// True if admission control has already queued the request. Engines are not queried for it again.
     is_repeated: bool,
+    /// Distinguishes equal requests in the queue; 0 if the caller holds the request.
+    nonce: u64,
 }
 
 impl Router {
@@ -99,7 +103,8 @@ impl Router {
         let is_polling = matches!(request.holder, Holder::Caller)
             && !self.admission().pools.is_empty()
             && self.waiting.is_polling(resolved.fingerprint());
-        let first = Round { waited: Duration::ZERO, is_repeated: is_polling };
+        let nonce = if matches!(request.holder, Holder::Caller) { 0 } else { environment::random() };
+        let first = Round { waited: Duration::ZERO, is_repeated: is_polling, nonce };
         let mut wait = match self.choose_or_guess(resolved, first).await {
             Err(NoRoute::Wait(wait)) if !request.is_dry_run => wait,
             route => return route,
@@ -112,7 +117,7 @@ impl Router {
         }
         match request.holder {
             Holder::Proxy(_) => {}
-            Holder::Picker(began, _) => began.notify_one(),
+            Holder::Picker { began, .. } => began.notify_one(),
             Holder::Caller => {
                 self.waiting.expect_poll(resolved.fingerprint());
                 return Err(NoRoute::Wait(wait));
@@ -128,7 +133,7 @@ impl Router {
                 return Err(Reason::Overloaded.into());
             }
             let waited = waiter.since.elapsed();
-            let chosen = self.choose_or_guess(resolved, Round { waited, is_repeated: true }).await;
+            let chosen = self.choose_or_guess(resolved, Round { waited, is_repeated: true, nonce }).await;
             let Err(NoRoute::Wait(next)) = chosen else {
                 self.metrics.wait_seconds.inc_by(waited.as_secs_f64());
                 return chosen;
@@ -146,10 +151,26 @@ impl Router {
                 Ok(route)
             }
             Err(NoRoute::Because(reason)) => {
+                if resolved.request.size() > 0 && !resolved.request.is_dry_run {
+                    resolved.tenant.models.record_missed(&resolved.model);
+                }
+                if self.awaits_start(resolved, round) {
+                    return Err(NoRoute::Wait(Wait { retry_us: START_POLL_US, waited_us: 0 }));
+                }
                 Box::pin(self.last_resort(resolved, self.unless_starting(reason), round)).await
             }
             wait => wait,
         }
+    }
+
+    /// True if a request at the proxy is to wait because all engines of its model have gone, and may be starting.
+    fn awaits_start(&self, resolved: &Resolved<'_>, round: Round) -> bool {
+        let request = resolved.request;
+        let admission = self.admission();
+        let may_wait =
+            admission.is_enabled && !admission.stopping.is_cancelled() && round.waited < admission.start_timeout;
+        let is_new = request.frontend == Frontend::Proxy && !request.is_retry && is_inference_path(request.path);
+        may_wait && is_new && !resolved.is_key_doubtful && resolved.have_engines_ended()
     }
 
     /// Filters the pool, and chooses among the candidates by their caches and their load.
@@ -345,7 +366,7 @@ impl Router {
             return Need::Prediction;
         }
         let admission = self.admission();
-        let may_be_queued = admission.applies_to(resolved.pool_name()) || admission.orders(resolved.pool_name());
+        let may_be_queued = admission.applies_to(resolved.pool_name()) || admission.slices(resolved.pool_name());
         let depends_on_caches = prompt.reads_cache && !candidates.is_choice_fixed();
         if depends_on_caches || may_be_queued { Need::Choice } else { Need::Later }
     }
@@ -362,9 +383,13 @@ impl Router {
         let text_bytes = request.body.equivalent_text_bytes(request.size());
         let unknown = [Matches::none(PromptBlocks::of_size(text_bytes))];
         let mut wanted = Request { conversation: environment::random(), ..Request::default() };
-        let has_admission = self.admission().applies_to(resolved.pool_name());
-        if has_admission && resolved.may_generate() && reason != Reason::NoHealthyEngine && !resolved.is_key_doubtful {
-            let bytes = if request.is_size_known { request.size() } else { usize::MAX };
+        let is_inference = resolved.may_generate() || request.size() > 0 && is_inference_path(request.path);
+        if is_inference && reason != Reason::NoHealthyEngine && !resolved.is_key_doubtful {
+            let bytes = match (resolved.may_generate(), request.is_size_known) {
+                (false, _) => 0,
+                (true, false) if self.admission().applies_to(resolved.pool_name()) => usize::MAX,
+                (true, _) => text_bytes,
+            };
             let demand = Demand::of_size(PromptBlocks::of_size(bytes).tokens, resolved.fingerprint());
             wanted.claim = self.claim(resolved, candidates, demand, round);
         }
@@ -372,15 +397,21 @@ impl Router {
         Ok(Route { reason, ..route })
     }
 
-    /// Builds a request's claim for admission control. All names and adapters of a model have the same queue.
+    /// Builds a request's claim on the queue. All names and adapters of a model have the same queue.
     fn claim(&self, resolved: &Resolved<'_>, candidates: &Candidates, demand: Demand, round: Round) -> Claim {
         let pool = resolved.pool_name();
         let model = candidates.all().find_map(|replica| replica.base_model()).unwrap_or_default();
         let admission = self.admission();
+        let request = resolved.request;
+        let has_admission = admission.applies_to(pool);
+        let is_tolerated = has_admission || !request.is_dry_run && request.holder.tolerates(round.waited);
+        let claim = demand.claim(request.client, pool, &model);
         Claim {
-            may_wait: admission.applies_to(pool) && !resolved.request.is_retry && !admission.stopping.is_cancelled(),
+            digest: claim.digest ^ round.nonce,
+            may_wait: admission.is_enabled && is_tolerated && !request.is_retry && !admission.stopping.is_cancelled(),
+            has_admission,
             waited_us: u64::try_from(round.waited.as_micros()).unwrap_or(u64::MAX),
-            ..demand.claim(resolved.request.client, pool, &model)
+            ..claim
         }
     }
 
@@ -396,7 +427,7 @@ impl Router {
         let (request, mut described) =
             candidates.describe(&resolved.model, sequences, Request { id: self.live.next_id(), ..wanted });
         set_effective_roles(resolved, candidates, &mut described);
-        let is_ordered = self.admission().orders(resolved.pool_name());
+        let is_ordered = self.admission().is_enabled;
         if is_ordered {
             for (candidate, replica) in described.iter_mut().zip(candidates.all()) {
                 candidate.order = order_of(replica);
@@ -421,9 +452,9 @@ impl Router {
         }
         if is_ordered {
             route.schedule = self.schedule(resolved, &mut route, &request, uncached_tokens);
-        } else {
-            route.could_be_ordered = order_of(route.computing()) != Order::Unchanged;
         }
+        let is_sliced = self.admission().slices(resolved.pool_name());
+        route.could_be_ordered = !is_sliced && order_of(route.computing()) != Order::Unchanged;
         route.best_candidate_tokens = described.iter().map(|candidate| candidate.cached_tokens).max().unwrap_or(0);
         Ok(route)
     }

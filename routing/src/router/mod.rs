@@ -13,6 +13,7 @@
 //! is refused.
 
 mod choose;
+mod demand;
 mod exact_tokens;
 mod members;
 mod queued;
@@ -28,6 +29,7 @@ pub(crate) mod ticket;
 pub(crate) mod waiter;
 pub(crate) mod waiting;
 
+pub use demand::PoolDemand;
 pub use report::UnregisteredReplica;
 pub use request::PromptRequest;
 pub use waiting::AdmissionConfig;

@@ -7,12 +7,12 @@ use crate::engines::load::RankLoad;
 use crate::engines::pool::Replica;
 use crate::engines::service::Service;
 use crate::journal::{Advice, RECENT};
-use crate::pick::{Role, Work};
-use crate::router::Router;
+use crate::pick::Work;
+use crate::router::{PoolDemand, Router};
 use crate::tokenize::check::TokenizerState;
 use prefixd_index::engine::EngineStatus;
 use prefixd_kinds::Kind;
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,8 +21,6 @@ const NOTABLE_SHARE: f64 = 0.25;
 const MIN_REQUESTS: u64 = 10;
 /// Time after a request to the default tenant for which it counts as being in use.
 const IN_USE: Duration = Duration::from_secs(300);
-/// Share of the caches from which the live conversations are worth a warning.
-const NOTABLE_WORKING_SET: f64 = 0.7;
 /// Maximum number of names in one warning.
 const MAX_NAMES: usize = 5;
 
@@ -49,7 +47,7 @@ impl Router {
         let mut warnings: Vec<String> = [self.other_tenants(), self.failing_engines()].into_iter().flatten().collect();
         warnings.extend(self.pools.tenants().iter().flat_map(|tenant| tenant.role_problems().warnings()));
         warnings.extend(self.blind_requests());
-        warnings.extend(self.full_caches());
+        warnings.extend(self.demands().iter().filter_map(PoolDemand::warning).take(MAX_NAMES));
         warnings.extend(
             self.advice()
                 .filter(|advice| advice.is_notable)
@@ -152,46 +150,6 @@ impl Router {
             }
         }
         all
-    }
-
-    /// Tokens of the live conversations as a share of the caches, by tenant, pool and model. Engines whose capacity
-    /// isn't known or that don't work are left out, and so are prefill engines.
-    pub fn working_sets(&self) -> BTreeMap<(Arc<str>, String, String), f64> {
-        let mut all = BTreeMap::new();
-        for tenant in self.pools.tenants() {
-            let pools = tenant.pools();
-            let mut by_model: BTreeMap<_, (HashSet<&str>, f64)> = BTreeMap::new();
-            for (pool, replica) in pools.members() {
-                let model = replica.base_model();
-                let capacity = replica.capacity_tokens();
-                let is_usable =
-                    replica.engine.condition().problem().is_none() && replica.engine.service() == Service::Active;
-                if capacity > 0 && replica.role != Role::Prefill && is_usable {
-                    let (keys, sum) = by_model.entry((pool, model.unwrap_or_default())).or_default();
-                    *sum += if keys.insert(&replica.key) { f64::from(capacity) } else { 0.0 };
-                }
-            }
-            for ((pool, model), (keys, capacity)) in by_model {
-                let tokens = tenant.ledger.lock().live_tokens(&keys);
-                all.insert((Arc::clone(&tenant.name), pool.to_owned(), model), tokens / capacity);
-            }
-        }
-        all
-    }
-
-    /// Warns of the pool whose conversations are closest to evicting each other.
-    fn full_caches(&self) -> Option<String> {
-        let ((_, pool, model), share) = self.working_sets().into_iter().max_by(|a, b| a.1.total_cmp(&b.1))?;
-        let consequence = match self.admission().applies_to(&pool) {
-            true => "above 75%, new conversations are queued: add engines or an offload tier",
-            false => "near 100% they evict each other: add engines or an offload tier, or set --admission",
-        };
-        (share >= NOTABLE_WORKING_SET).then(|| {
-            format!(
-                "live conversations need {:.0}% of the caches of {model} in the pool {pool}, and {consequence}",
-                100.0 * share
-            )
-        })
     }
 
     /// Requests by model and replica id, for the replicas that still exist.

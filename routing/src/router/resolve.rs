@@ -4,6 +4,7 @@ use crate::engines::client_keys::{PassedKey, Validity};
 use crate::engines::config::{DEFAULT_POOL, DefinedPools};
 use crate::engines::engine::Engine;
 use crate::engines::filter::{self, Replicas};
+use crate::engines::health::Condition;
 use crate::engines::inventory::Pools;
 use crate::engines::large_pool::LARGE;
 use crate::engines::pool::Replica;
@@ -46,6 +47,8 @@ enum Likelihood {
     Serves,
     /// Only draining engines serve it.
     ServesWhileDraining,
+    /// Its engines have left, and had the model.
+    HasServed,
     MayServe,
     Unlikely,
 }
@@ -114,6 +117,16 @@ impl<'a> Resolved<'a> {
             Api::Unknown => self.prompt.as_ref().is_some_and(|prompt| prompt.api != Api::Other),
             Api::Chat | Api::Completions | Api::Responses | Api::Messages => self.request.size() > 0,
         }
+    }
+
+    /// True if the model has had engines, and none of their processes answers any longer.
+    pub(super) fn have_engines_ended(&self) -> bool {
+        let may_answer = |replica: &Arc<Replica>| {
+            let is_listing =
+                replica.engine.model_names().is_some() && replica.engine.condition() != Condition::Unreachable;
+            is_listing && replica.has_served(&self.model) != Some(false)
+        };
+        self.tenant.models.was_served(&self.model) && !self.tenant.pools().all().any(may_answer)
     }
 
     /// Why the request is routed without a prompt.
@@ -233,6 +246,9 @@ fn likeliest_pool(tenant: &Tenant, pools: &Pools, model: &str) -> Option<String>
     for name in pool_names(pools) {
         if let Ok(members) = members(tenant, name, None, Freshness::Current) {
             rated.push((likelihood(&members.replicas, model), name));
+        }
+        if tenant.models.of_pool.get(name.unwrap_or(DEFAULT_POOL)).is_some_and(|latest| latest == model) {
+            rated.push((Likelihood::HasServed, name));
         }
     }
     let (_, name) = rated.into_iter().min_by(|a, b| a.0.cmp(&b.0))?;

@@ -6,8 +6,8 @@ use crate::engines::tenant::Tenant;
 use crate::identify::Placed;
 use crate::journal::Evidence;
 use crate::live::Assigned;
+use crate::pick::Estimate;
 use crate::pick::order::{SharedPrefix, deadline_us, slice_deadline_us};
-use crate::pick::{Estimate, Order};
 use crate::request::prompt::Api;
 use crate::tokenize::tokens::SliceTokens;
 use prefixd_kinds::instructions::{INSTRUCTION_HEADERS, PREFILL_HEADER, RANK_HEADER};
@@ -122,7 +122,6 @@ pub(crate) struct RequestSummary {
 /// The position of a request among the prefills of its engine.
 #[derive(Clone)]
 pub(crate) struct Schedule {
-    pub(crate) order: Order,
     /// Tokens to compute, without those that earlier requests in flight will have computed.
     pub(crate) uncached_tokens: u32,
     /// Set if the request is to wait until another prompt has computed its beginning.
@@ -165,6 +164,12 @@ pub(crate) fn reason_of(route: &Result<Route, Reason>) -> Reason {
 }
 
 impl Route {
+    /// The schedule, if the proxy slices the prompt or holds it for the slices of another prompt.
+    pub(crate) fn deferring_schedule(&self) -> Option<&Schedule> {
+        let schedule = self.schedule.as_ref().filter(|_| self.summary.has_prompt)?;
+        (matches!(self.plan, Plan::Sliced(_)) || schedule.shared_prefix.is_some()).then_some(schedule)
+    }
+
     /// The prefill replica, if the pool has separate roles and a transfer pays off.
     pub fn prefill(&self) -> Option<&Arc<Replica>> {
         match &self.plan {

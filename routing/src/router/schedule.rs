@@ -10,7 +10,7 @@ use crate::router::resolve::Resolved;
 use crate::router::route::{Plan, Route, Schedule, Slicing};
 use prefixd_kinds::settings::Scheduler;
 
-/// How the prefills of a replica are ordered, in a pool for which the setting is on.
+/// How the prefills of a replica are ordered.
 pub(super) fn order_of(replica: &Replica) -> Order {
     let scheduler = replica.engine.features().settings.scheduler;
     match scheduler {
@@ -23,7 +23,7 @@ pub(super) fn order_of(replica: &Replica) -> Order {
 }
 
 impl Router {
-    /// The schedule of a request in a pool for which the setting is on; `None` if its engine is left alone.
+    /// The schedule of a request; `None` if its engine is left alone.
     /// Changes the plan of a prompt that is to be sliced.
     pub(super) fn schedule(
         &self,
@@ -41,23 +41,23 @@ impl Router {
         }
         let arrived_us = self.index().now_us;
         // No later request overtakes a client with a priority.
-        if resolved.request.client.priority > 0 {
-            return Some(Schedule { order, uncached_tokens: 0, shared_prefix: None, arrived_us, us_per_token: 0.0 });
+        if resolved.request.client.priority > Some(0) {
+            return Some(Schedule { uncached_tokens: 0, shared_prefix: None, arrived_us, us_per_token: 0.0 });
         }
         let mut ledger = route.tenant().ledger.lock();
         let us_per_token = ledger.token_time_of_pool(arrived_us, &replica.key);
         let wants_slices = uncached_tokens >= MIN_SLICED_TOKENS
             && resolved.request.frontend == Frontend::Proxy
             && matches!(route.plan, Plan::Direct)
-            && self.admission().slices_prefills
-            && ledger.would_slices_help(arrived_us, &replica.key, uncached_tokens);
+            && self.admission().slices(resolved.pool_name())
+            && ledger.would_yielding_help(arrived_us, &replica.key, uncached_tokens);
         let shared_prefix = ledger.shared_prefix(arrived_us, &replica.key, request);
         drop(ledger);
         let slicing = resolved.prompt.as_ref().filter(|_| wants_slices).and_then(|prompt| slicing(replica, prompt));
         if let Some(slicing) = slicing {
             route.plan = Plan::Sliced(slicing);
         }
-        Some(Schedule { order, uncached_tokens, shared_prefix, arrived_us, us_per_token })
+        Some(Schedule { uncached_tokens, shared_prefix, arrived_us, us_per_token })
     }
 }
 

@@ -104,7 +104,8 @@ impl Router {
             timed_tokens: is_timed.then(|| route.prompt_tokens.saturating_sub(route.cached_tokens)),
             placements: route.placements.take(),
             decoder_placements: route.decoder_placements.take(),
-            may_be_deferred: observer == Observer::Proxy && (route.schedule.is_some() || route.prefill().is_some()),
+            may_be_deferred: observer == Observer::Proxy
+                && (route.deferring_schedule().is_some() || route.prefill().is_some()),
             identifier: Arc::clone(&self.identifier),
             metrics: Arc::clone(&self.metrics),
             reader: None,

@@ -1,9 +1,9 @@
-//! The settings of admission control, and the claim with which a request asks [`crate::pick`] for admission.
+//! The settings of the queue, and the claim with which a request asks [`crate::pick`] for admission.
 
 use crate::Reason;
 use crate::engines::client_keys::Validity;
 use crate::engines::trace::OUTLINE_BYTES;
-use crate::keys::ClientId;
+use crate::keys::{ClientId, Key};
 use crate::pick::{Claim, HashedPrefix, Wait};
 use crate::request::prompt::{Checkpoint, Digests};
 use crate::router::waiter::WaitTime;
@@ -18,24 +18,28 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 const MAX_OUTLINE: usize = 1_024;
 /// Maximum number of tokens of a request without an outline that needs no reservation.
 const MAX_UNRESERVED_TOKENS: u32 = 1_024;
+/// Wait after which a gateway's request is sent with its next poll. Envoy's routes time out after 15 s by default.
+const MAX_GATEWAY_WAIT: Duration = Duration::from_secs(3);
 /// The name that stands for all pools.
 const ALL_POOLS: &str = "*";
 
-/// Settings of admission control, and of the order of prefills.
+/// Settings of the queue. The default holds no request.
 #[derive(Clone, Debug, Default)]
 pub struct AdmissionConfig {
-    /// Names of the pools for which it is on, or `*`.
+    /// False if requests are neither held nor reordered.
+    pub is_enabled: bool,
+    /// Names of the pools whose conversations are always protected, also behind gateways, or `*`.
     pub pools: Vec<String>,
     /// Maximum wait of a request.
     pub timeout: Duration,
+    /// Maximum wait for an engine of a model that has none left.
+    pub start_timeout: Duration,
     /// Header with the priority of a request.
     pub priority_header: Option<HeaderName>,
     /// Waiting requests of an engine from which it gets no more; 0 for no limit.
     pub max_waiting_requests: u32,
-    /// Names of the pools in which the shortest prefill goes first, or `*`.
-    pub ordered_pools: Vec<String>,
-    /// True if long prefills are sliced in these pools.
-    pub slices_prefills: bool,
+    /// Names of the pools in which long prefills are sliced, or `*`.
+    pub sliced_pools: Vec<String>,
     /// Cancelled when the node is about to stop. Requests then pass.
     pub stopping: CancellationToken,
 }
@@ -45,16 +49,17 @@ impl AdmissionConfig {
         includes(&self.pools, pool)
     }
 
-    /// True if the shortest prefill goes first in a pool.
-    pub(super) fn orders(&self, pool: &str) -> bool {
-        includes(&self.ordered_pools, pool)
+    /// True if long prefills are sliced in a pool.
+    pub(super) fn slices(&self, pool: &str) -> bool {
+        includes(&self.sliced_pools, pool)
     }
 
     /// The client of a request, by a function that returns the value of a header.
     pub(crate) fn client<'h>(&self, header: impl Fn(&str) -> Option<&'h str>) -> Client {
         let id = ClientId::of_headers(header("authorization"), header("x-api-key"));
         let priority = self.priority_header.as_ref().and_then(|name| header(name.as_str())?.trim().parse().ok());
-        Client { id, passed_key: None, priority: priority.map_or(0, |given: u64| given.min(255) as u8) }
+        let priority = priority.map(|given: u64| given.min(255) as u8);
+        Client { id, priority, has_rivals: self.priority_header.is_some(), ..Client::default() }
     }
 
     /// The same for the headers of an HTTP request.
@@ -73,10 +78,19 @@ pub(crate) struct Client {
     pub(crate) id: ClientId,
     /// Whether the engines accept the request's key, if the proxy passes the key through.
     pub(crate) passed_key: Option<Validity>,
-    pub(super) priority: u8,
+    pub(super) priority: Option<u8>,
+    weight: u16,
+    /// See [`Claim::has_rivals`].
+    has_rivals: bool,
 }
 
 impl Client {
+    /// Applies a key of the token file. A header can only lower the priority of a key that has one.
+    pub(crate) fn with_key(self, key: &Key) -> Self {
+        let priority = key.priority.into_iter().chain(self.priority).min();
+        Self { id: key.client, priority, weight: key.weight, has_rivals: true, ..self }
+    }
+
     /// True if the engines probably refuse its key. Nothing about its request may then depend on the prompts of others.
     pub(crate) fn is_doubtful(&self) -> bool {
         self.passed_key == Some(Validity::Doubtful)
@@ -89,17 +103,26 @@ pub(crate) enum Holder<'a> {
     /// This node, for its proxy.
     Proxy(&'a Notes),
     /// This node, for a gateway. The picker is notified when the request begins to wait.
-    Picker(&'a Notify, Option<&'a Notes>),
+    Picker { began: &'a Notify, notes: Option<&'a Notes>, has_message_timeout: bool },
     /// The caller, which asks again.
     Caller,
 }
 
 impl<'a> Holder<'a> {
+    /// True if a request may wait on, unless the operator has set up the gateways for longer waits.
+    pub(super) fn tolerates(self, waited: Duration) -> bool {
+        match self {
+            Self::Proxy(_) => true,
+            Self::Picker { has_message_timeout, .. } => !has_message_timeout && waited < MAX_GATEWAY_WAIT,
+            Self::Caller => false,
+        }
+    }
+
     /// The notes of a request that is recorded in the journal.
     pub(super) fn notes(self) -> Option<&'a Notes> {
         match self {
             Self::Proxy(notes) => Some(notes),
-            Self::Picker(_, notes) => notes,
+            Self::Picker { notes, .. } => notes,
             Self::Caller => None,
         }
     }
@@ -175,8 +198,32 @@ impl Demand {
             digest: self.digest ^ client.id.0,
             pool: xxh3_64_with_seed(model.as_bytes(), xxh3_64(pool.as_bytes())),
             client: client.id.0,
-            priority: client.priority,
+            priority: client.priority.unwrap_or(0),
+            weight: client.weight,
+            has_rivals: client.has_rivals,
             ..Claim::default()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_header_cannot_exceed_the_priority_of_its_key() {
+        let key = Key { priority: Some(5), ..Key::default() };
+        for (priority, expected) in [(None, 5), (Some(9), 5), (Some(2), 2)] {
+            assert_eq!(Client { priority, ..Client::default() }.with_key(&key).priority, Some(expected));
+        }
+    }
+
+    #[test]
+    fn a_gateway_waits_briefly_and_only_without_a_message_timeout() {
+        let began = &Notify::new();
+        for (has_message_timeout, seconds, expected) in [(true, 0, false), (false, 2, true), (false, 4, false)] {
+            let picker = Holder::Picker { began, notes: None, has_message_timeout };
+            assert_eq!(picker.tolerates(Duration::from_secs(seconds)), expected);
         }
     }
 }

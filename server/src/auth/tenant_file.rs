@@ -3,7 +3,8 @@
 
 use crate::auth::{TokenHash, check_token, token_hash, token_lines};
 use prefixd_routing::keys::{ANY_TENANT, ClientId, Key, Right};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
+use std::num::NonZeroU16;
 use std::sync::Arc;
 
 /// Maximum tokens in the file.
@@ -32,6 +33,12 @@ impl TenantTable {
                 return Err(format!("contains more than {MAX_TOKENS} tokens or {MAX_TENANTS} tenants"));
             }
         }
+        // A header must not lift a key without a priority above the keys that have one.
+        if table.values().any(|key| key.priority.is_some()) {
+            for key in table.values_mut() {
+                Arc::make_mut(key).priority.get_or_insert(0);
+            }
+        }
         if table.is_empty() { Err("contains no token".into()) } else { Ok(Self(table)) }
     }
 
@@ -46,13 +53,7 @@ impl TenantTable {
 }
 
 fn new_key(token: &str) -> Key {
-    Key {
-        name: Arc::default(),
-        client: ClientId::of_token(token),
-        tenants: BTreeMap::new(),
-        salt: None,
-        shares_engines: true,
-    }
+    Key { client: ClientId::of_token(token), shares_engines: true, ..Key::default() }
 }
 
 /// Adds the tenants and the options of a line to a key, and returns the number of tenants.
@@ -82,7 +83,9 @@ fn set_option(key: &mut Key, option: &str, value: &str) -> Result<(), &'static s
         }
         "salt" if !value.is_empty() => key.salt = Some(value.into()),
         "engines" if value == "own" => key.shares_engines = false,
-        _ => return Err("has an invalid option; expected name=NAME, salt=TEXT or engines=own"),
+        "weight" => key.weight = value.parse().map(NonZeroU16::get).or(Err("has a weight outside 1 to 65535"))?,
+        "priority" => key.priority = Some(value.parse().or(Err("has a priority outside 0 to 255"))?),
+        _ => return Err("has an invalid option; expected name=NAME, salt=TEXT, weight=N, priority=N or engines=own"),
     }
     Ok(())
 }
@@ -128,6 +131,16 @@ mod tests {
             ("c", "t1", None),
         ] {
             assert_eq!(table.allows(&token_hash(token), tenant, Right::Report), allowed, "{token} {tenant}");
+        }
+    }
+
+    #[test]
+    fn a_key_has_a_weight_and_a_priority() {
+        let table = TenantTable::parse(b"a t weight=3 priority=7\nb t").unwrap();
+        let [a, b] = ["a", "b"].map(|token| table.get(&token_hash(token)).unwrap());
+        assert_eq!((a.weight, a.priority, b.priority), (3, Some(7), Some(0)));
+        for option in ["weight=0", "weight=1.5", "priority=256"] {
+            assert!(TenantTable::parse(format!("a t {option}").as_bytes()).unwrap_err().contains("outside"));
         }
     }
 

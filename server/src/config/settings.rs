@@ -199,23 +199,26 @@ settings! {
         /// prompt_text return NO_HINT.
         tokenizer_models_dir: Option<PathBuf> = "", parse::optional(parse::path);
     }
-    "Admission and scheduling": Help {
-        /// Pools with admission control, separated by commas, or `*` for all. In these pools, a new conversation waits
-        /// until a KV cache has room for it. The name of the default pool is `default`.
+    "Queue": Help {
+        /// Hold requests while that helps other keys, shorter prompts or conversations that would be evicted. If
+        /// disabled, each request is sent at once and without a priority.
+        queue: bool = "true", parse::switch;
+        /// Pools whose conversations are protected before any is evicted, and whose gateways wait for the whole
+        /// --admission-timeout, separated by commas, or `*` for all. The name of the default pool is `default`.
         admission: Vec<String> = "", parse::pool_names;
-        /// Maximum time that a request waits for admission before it is rejected with status 429.
+        /// Maximum time that a request waits in the queue before it is rejected with status 429.
         admission_timeout: Duration = "9m", parse::duration(ms(100)..=days(1));
+        /// Maximum time that a request waits at the proxy for an engine to start, after all engines of its model have
+        /// stopped. Raise it if pools scale to zero, or set 0s to fail over to another site at once.
+        engine_start_timeout: Duration = "30s", parse::duration(ms(0)..=days(1));
         /// Header that carries a request's priority, from 0 to 255. Requests with a higher priority are admitted first.
-        /// Set this only if your gateway prevents clients from sending the header.
+        /// Set this only if the token file limits the priorities, or your gateway removes the clients' header.
         priority_header: Option<HeaderName> = "", parse::optional(parse::header_name);
         /// Reject requests with status 429 when every engine has this many waiting requests; 0 for no limit.
         max_waiting_requests: u64 = "0", parse::whole(0..=u32::MAX as u64);
-        /// Pools in which short prefills run before long prefills, separated by commas, or `*` for all. prefixd sends
-        /// priorities to the engines, and the proxy delays long prompts or sends them in slices.
+        /// Pools in which short prefills also interrupt long prefills, separated by commas, or `*` for all. The proxy
+        /// sends long prompts to vLLM in slices, which the engines' metrics count as requests.
         shortest_first: Vec<String> = "", parse::pool_names;
-        /// With --shortest-first, send long prompts to vLLM in slices. If disabled, the engines' metrics count only
-        /// client requests, but a short prefill cannot overtake a prefill that has started.
-        prefill_slices: bool = "true", parse::switch;
     }
     "Gateways": Help {
         /// Address of the endpoint picker (ext_proc), which selects engines for Envoy and for Kubernetes Gateway API

@@ -133,6 +133,7 @@ fn rejects_settings_that_contradict_each_other() {
         ("--engines localhost:8000 --proxy-addr 127.0.0.1:8000", "is the address of the engine"),
         ("--propose-timeout 31s", "--call-timeout: must be at least --propose-timeout"),
         ("--shortest-first true", "--shortest-first: --engines has no pool \"true\""),
+        ("--admission * --queue=false", "--admission: has no effect with --queue=false"),
         ("--admission true", "--admission: --engines has no pool \"true\""),
         ("--policy-source file", "--policy-source: must be file if and only if --policy-file is set"),
         ("--pool-picker-addrs a=127.0.0.1:1", "--pool-picker-addrs: --engines has no pool \"a\""),

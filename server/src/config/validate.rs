@@ -98,6 +98,9 @@ fn check_gateways(settings: &Settings, problems: &mut Vec<Problem>) {
     }
     let is_pool = |name: &&String| ["*", DEFAULT_POOL].contains(&name.as_str()) || settings.engines.contains(name);
     for (key, pools) in [("admission", &settings.admission), ("shortest_first", &settings.shortest_first)] {
+        if !settings.queue && !pools.is_empty() {
+            problems.push(Problem::new(key, "has no effect with --queue=false"));
+        }
         for pool in pools.iter().filter(|name| !is_pool(name)) {
             problems.push(Problem::new(key, &format!("--engines has no pool {pool:?}; * stands for all pools")));
         }

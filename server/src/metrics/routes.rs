@@ -83,13 +83,13 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, router: &Router) -> fm
         "1 for each engine that an operator has drained",
         drained.iter().take(MAX_LABEL_VALUES).map(|(tenant, id)| ([("tenant", &**tenant), ("endpoint", &**id)], 1.0)),
     )?;
-    let working_sets = router.working_sets();
+    let demands = router.demands();
     gauges(
         encoder,
-        "prefixd_pool_working_set_ratio",
-        "Tokens of the live conversations, also of waiting ones, as a share of the caches of a pool",
-        working_sets.iter().take(MAX_LABEL_VALUES).map(|((tenant, pool, model), share)| {
-            ([("tenant", &**tenant), ("pool", pool.as_str()), ("model", model.as_str())], *share)
+        "prefixd_pool_needed_engines",
+        "Engines that a pool needs for its current traffic, whichever resource is short",
+        demands.iter().take(MAX_LABEL_VALUES).map(|one| {
+            ([("tenant", &*one.tenant), ("pool", &*one.pool), ("model", &*one.model), ("role", one.role)], one.needed)
         }),
     )?;
     let work = router.work();

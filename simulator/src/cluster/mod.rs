@@ -15,6 +15,7 @@ use prefixd_routing::admin::EngineAdmin;
 use prefixd_routing::api::proxy::{InferencePaths, Proxy, ProxyConfig};
 use prefixd_routing::engines::config::{DefinedPools, EngineConfig};
 use prefixd_routing::journal::JournalConfig;
+use prefixd_routing::keys::{ClientId, Key, Right};
 use prefixd_routing::pick::Tuning;
 use prefixd_routing::router::{AdmissionConfig, Router, RouterConfig};
 use prefixd_routing::tokenize::TokenLimits;
@@ -106,7 +107,7 @@ impl Cluster {
         let admin = Arc::new(EngineAdmin::new(Arc::clone(&router), Arc::clone(&self.index).proposer()));
         let config = ProxyConfig {
             tenant: index::TENANT.into(),
-            find_key: None,
+            find_key: Some(Arc::new(|token| Some(Arc::new(key(token))))),
             requires_key: false,
             paths: InferencePaths::default(),
             admin: Arc::clone(&admin),
@@ -125,6 +126,17 @@ impl Cluster {
             admin,
             stop: CancellationToken::new(),
         }
+    }
+}
+
+/// Every token is a valid key. A token that is a number has that weight.
+fn key(token: &str) -> Key {
+    Key {
+        name: token.into(),
+        client: ClientId::of_token(token),
+        tenants: [(Right::Infer, [index::TENANT.into()].into())].into(),
+        weight: token.parse().unwrap_or(1),
+        ..Key::default()
     }
 }
 

@@ -2,7 +2,9 @@
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on says so by panicking")]
 
+mod autoscaling;
 mod play;
+mod queue;
 mod scenario;
 
 use play::{Outcome, play};

@@ -5,11 +5,12 @@ use axum::body::Body;
 use axum::http::Request;
 use axum::http::header::CONTENT_TYPE;
 use futures::StreamExt;
+use futures::future::join_all;
 use prefixd_net::http_stream::StreamingClient;
-use prefixd_net::simulation;
-use prefixd_routing::pick::Tuning;
+use prefixd_net::{environment, simulation};
+use prefixd_routing::pick::{Policy, Tuning};
 use prefixd_routing::router::AdmissionConfig;
-use prefixd_simulator::cluster::Cluster;
+use prefixd_simulator::cluster::{Cluster, Node};
 use prefixd_simulator::engine::{Behavior, Config, Connector, DECODE_TIME_HEADER, random_text};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -17,16 +18,19 @@ use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use std::fmt;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
-const MODEL: &str = "m";
+pub const MODEL: &str = "m";
 /// The first token may take this many seconds, plus twice the prefill of the whole prompt.
 const FIRST_TOKEN_TARGET_S: f64 = 2.0;
 /// Requests in this share of the time aren't measured.
 const WARM_UP: f64 = 0.2;
+const DURATION: Duration = Duration::from_secs(DURATION_S as u64);
 /// Time for the nodes to probe the engines.
 const START_TIME: Duration = Duration::from_secs(3);
+const QUEUE_TIMEOUT: Duration = Duration::from_mins(9);
 /// Tokens of an event. Single tokens would take most of the simulation's time.
 const STREAM_INTERVAL: u64 = 128;
 /// Standard deviation of the logarithm of a length, and the largest multiple of the mean.
@@ -61,29 +65,75 @@ impl fmt::Display for Outcome {
 }
 
 /// What a client saw of one request.
-struct Reply {
+pub struct Reply {
+    pub ended_at: Instant,
     first_token_s: f64,
     end_to_end_s: f64,
     text: String,
     usage: Value,
 }
 
+/// How conversations are sent.
+#[derive(Clone)]
+pub struct Client {
+    pub proxies: Vec<SocketAddr>,
+    pub key: Option<&'static str>,
+    pub is_streamed: bool,
+    /// The requests that are sent in this period are measured. No request is sent after it.
+    pub period: Range<Instant>,
+}
+
+impl Client {
+    pub fn new(nodes: &[Node], period: Range<Instant>) -> Self {
+        Self { proxies: nodes.iter().map(|node| node.addr).collect(), key: None, is_streamed: true, period }
+    }
+
+    /// Lets each user begin a new conversation as soon as the previous conversation has ended.
+    pub async fn closed_loop(self, application: Application, users: Range<u64>) -> Vec<Reply> {
+        let user = |seed| {
+            let client = self.clone();
+            tokio::spawn(async move {
+                let mut rng = StdRng::seed_from_u64(seed);
+                let mut replies = Vec::new();
+                while Instant::now() < client.period.end {
+                    replies.extend(converse(application, &client, &mut rng).await);
+                }
+                replies
+            })
+        };
+        join_all(users.map(user)).await.into_iter().flat_map(Result::unwrap).collect()
+    }
+
+    /// Begins conversations at random times, at a mean rate per second.
+    pub async fn open_loop(self, application: Application, rate: f64) -> Vec<Reply> {
+        let mut conversations = Vec::new();
+        while Instant::now() < self.period.end {
+            let mut rng = StdRng::seed_from_u64(environment::random());
+            sleep(Duration::from_secs_f64(exponential(&mut rng) / rate)).await;
+            let client = self.clone();
+            conversations.push(tokio::spawn(async move { converse(application, &client, &mut rng).await }));
+        }
+        join_all(conversations).await.into_iter().flat_map(Result::unwrap).collect()
+    }
+}
+
 /// Plays a scenario. Each conversation has its own random numbers, so all policies get the same traffic.
 pub fn play(scenario: &Scenario, tuning: Tuning) -> Outcome {
     simulation::run(scenario.seed, Duration::from_millis(1), async {
-        let proxies = start(scenario, tuning).await;
+        let nodes = start(scenario, tuning).await;
         let began = Instant::now();
+        let period = began + DURATION.mul_f64(WARM_UP)..began + DURATION;
+        let client = Client { is_streamed: scenario.is_streamed, ..Client::new(&nodes, period) };
         let mut rng = StdRng::seed_from_u64(!scenario.seed);
         let mut conversations = Vec::new();
         for _ in 0..(scenario.conversations_per_s * DURATION_S) as usize {
             let application = *scenario.applications.choose(&mut rng).unwrap();
-            conversations.push(tokio::spawn(converse(
-                application,
-                proxies.clone(),
-                scenario.is_streamed,
-                began,
-                rng.random(),
-            )));
+            let mut rng = StdRng::seed_from_u64(rng.random());
+            let client = client.clone();
+            conversations.push(tokio::spawn(async move {
+                sleep_until(began + Duration::from_secs_f64(rng.random_range(0.0..DURATION_S))).await;
+                converse(application, &client, &mut rng).await
+            }));
         }
         let mut replies = Vec::new();
         for conversation in conversations {
@@ -93,12 +143,12 @@ pub fn play(scenario: &Scenario, tuning: Tuning) -> Outcome {
     })
 }
 
-/// Starts the engines and the nodes, and returns the addresses of the proxies.
-async fn start(scenario: &Scenario, tuning: Tuning) -> Vec<SocketAddr> {
+/// Starts the engines and the nodes.
+pub async fn start(scenario: &Scenario, tuning: Tuning) -> Vec<Node> {
     let cluster = Cluster::with_tuning(tuning);
     let adapters = scenario.applications.iter().filter(|one| one.has_adapters).map(|one| one.systems).max();
     let connector = match scenario.setup {
-        Setup::Plain => None,
+        Setup::Plain | Setup::Admission => None,
         Setup::Roles => Some(Connector::Nixl),
         Setup::HostTiers => Some(Connector::PeerTier),
     };
@@ -118,9 +168,13 @@ async fn start(scenario: &Scenario, tuning: Tuning) -> Vec<SocketAddr> {
         engines.push(if scenario.setup == Setup::Roles { format!("{role}={addr}") } else { addr.to_string() });
     }
     let pools = engines.join(",").parse().unwrap();
-    let nodes = cluster.start_nodes(scenario.nodes, &pools, &AdmissionConfig::default()).await;
+    let is_enabled = tuning.policy == Policy::LowestCost;
+    let admitted_pools = if scenario.setup == Setup::Admission { vec!["*".to_owned()] } else { Vec::new() };
+    let queue =
+        AdmissionConfig { is_enabled, timeout: QUEUE_TIMEOUT, pools: admitted_pools, ..AdmissionConfig::default() };
+    let nodes = cluster.start_nodes(scenario.nodes, &pools, &queue).await;
     sleep(START_TIME).await;
-    nodes.iter().map(|node| node.addr).collect()
+    nodes
 }
 
 fn adapter_name(number: usize) -> String {
@@ -128,15 +182,8 @@ fn adapter_name(number: usize) -> String {
 }
 
 /// Sends the turns of a conversation until the traffic ends, and returns the replies that are measured.
-async fn converse(
-    application: Application,
-    proxies: Vec<SocketAddr>,
-    is_streamed: bool,
-    began: Instant,
-    seed: u64,
-) -> Vec<Reply> {
-    let rng = &mut StdRng::seed_from_u64(seed);
-    sleep_until(began + Duration::from_secs_f64(rng.random_range(0.0..DURATION_S))).await;
+async fn converse(application: Application, client: &Client, rng: &mut StdRng) -> Vec<Reply> {
+    let is_streamed = client.is_streamed;
     let systems: Vec<usize> = (1..=application.systems).collect();
     let system = *systems.choose_weighted(rng, |rank| 1.0 / *rank as f64).unwrap();
     let model = if application.has_adapters { adapter_name(system) } else { MODEL.to_owned() };
@@ -147,8 +194,8 @@ async fn converse(
     }
     let mut replies = Vec::new();
     for turn in 0..application.turns {
-        let progress = began.elapsed().as_secs_f64() / DURATION_S;
-        if progress > 1.0 {
+        let sent_at = Instant::now();
+        if sent_at > client.period.end {
             break;
         }
         let words = length(rng, if turn == 0 { application.first } else { application.later });
@@ -160,10 +207,10 @@ async fn converse(
         if application.has_tools {
             body["tools"] = json!([{"type": "function", "function": {"name": "read"}}]);
         }
-        let reply = send(*proxies.choose(rng).unwrap(), &body).await;
+        let reply = send(*client.proxies.choose(rng).unwrap(), client.key, &body).await;
         let answer = if application.keeps_answers { &reply.text } else { "Done." };
         messages.push(json!({"role": "assistant", "content": answer}));
-        if progress >= WARM_UP {
+        if sent_at >= client.period.start {
             replies.push(reply);
         }
         sleep(Duration::from_secs_f64(application.pause_s * exponential(rng))).await;
@@ -172,13 +219,20 @@ async fn converse(
 }
 
 /// Sends a chat request, and panics unless it is answered.
-async fn send(proxy: SocketAddr, body: &Value) -> Reply {
+async fn send(proxy: SocketAddr, key: Option<&str>, body: &Value) -> Reply {
     let sent_at = Instant::now();
-    let request = Request::post("/v1/chat/completions").header(CONTENT_TYPE, "application/json");
+    let mut request = Request::post("/v1/chat/completions").header(CONTENT_TYPE, "application/json");
+    if let Some(key) = key {
+        request = request.header("x-api-key", key);
+    }
     let request = request.body(Body::from(body.to_string())).unwrap();
     let (head, body) = StreamingClient::default().send(&proxy.into(), request).await.unwrap().into_parts();
     let mut pieces = body.into_data_stream();
-    let mut received = pieces.next().await.unwrap().unwrap().to_vec();
+    let mut received = Vec::new();
+    // A keep-alive is no token.
+    while !received.contains(&b'{') {
+        received.extend_from_slice(&pieces.next().await.unwrap().unwrap());
+    }
     let decode_us = head.headers.get(DECODE_TIME_HEADER).map_or(0.0, |value| value.to_str().unwrap().parse().unwrap());
     let first_token_s = sent_at.elapsed().as_secs_f64() - decode_us / 1e6;
     while let Some(piece) = pieces.next().await {
@@ -193,10 +247,10 @@ async fn send(proxy: SocketAddr, body: &Value) -> Reply {
         usage = event["usage"].take();
     }
     assert!(usage.is_object(), "{}: {received}", head.status);
-    Reply { first_token_s, end_to_end_s: sent_at.elapsed().as_secs_f64(), text, usage }
+    Reply { ended_at: Instant::now(), first_token_s, end_to_end_s: sent_at.elapsed().as_secs_f64(), text, usage }
 }
 
-fn summarize(scenario: &Scenario, replies: &[Reply]) -> Outcome {
+pub fn summarize(scenario: &Scenario, replies: &[Reply]) -> Outcome {
     let token_s = scenario.engines.iter().map(|engine| engine.token).fold(f64::INFINITY, f64::min) / 1e6;
     let count = replies.len() as f64;
     let mut outcome = Outcome { requests_per_s: count / (DURATION_S * (1.0 - WARM_UP)), ..Outcome::default() };

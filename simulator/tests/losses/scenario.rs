@@ -44,6 +44,8 @@ pub struct Application {
 pub enum Setup {
     #[default]
     Plain,
+    /// The nodes have `--admission`.
+    Admission,
     /// Half of the engines only compute prompts.
     Roles,
     /// The engines can pull from each other's host tiers.
@@ -65,6 +67,11 @@ pub struct Scenario {
 }
 
 impl Application {
+    /// Single questions without a system prompt.
+    pub fn questions(first: u32, answer: u32) -> Self {
+        Self { systems: 1, first, answer, turns: 1, ..Self::default() }
+    }
+
     fn draw(rng: &mut StdRng) -> Self {
         Self {
             systems: one_of(rng, &[1, 1, 4, 16]),
@@ -88,6 +95,11 @@ impl Application {
 }
 
 impl Scenario {
+    /// One node with these engines, for traffic that the caller sends.
+    pub fn of_fleet(engines: Vec<Profile>, has_events: bool) -> Self {
+        Self { engines, nodes: 1, has_events, ..Self::default() }
+    }
+
     /// Draws a fleet, and traffic from light load to overload.
     pub fn draw(seed: u64) -> Self {
         let rng = &mut StdRng::seed_from_u64(seed);

@@ -41,11 +41,7 @@ impl Site {
 
     /// Starts two engines that are busy for 13 s, and sends the requests 4 and 5, which the proxy holds.
     async fn with_held_prompts(has_events: bool, contexts: [usize; 2]) -> (Self, [Call; 2]) {
-        let admission = AdmissionConfig {
-            ordered_pools: vec!["*".to_owned()],
-            slices_prefills: false,
-            ..AdmissionConfig::default()
-        };
+        let admission = AdmissionConfig { is_enabled: true, timeout: 300 * SECOND, ..AdmissionConfig::default() };
         let behaviors =
             contexts.map(|tokens| Behavior { has_events, context_tokens: Some(tokens), ..Behavior::default() });
         let site = Self::start(["", ""], behaviors, admission).await;
@@ -130,6 +126,35 @@ fn a_held_prompt_does_not_move_to_a_shorter_context() {
 }
 
 #[test]
+fn a_request_waits_a_bounded_time_for_an_engine_and_counts_as_demand() {
+    run(async |has_events| {
+        let behavior = Behavior { has_events, ..Behavior::default() };
+        let queue = AdmissionConfig {
+            is_enabled: true,
+            timeout: 300 * SECOND,
+            start_timeout: 20 * SECOND,
+            ..AdmissionConfig::default()
+        };
+        let site = Site::start(["", ""], [behavior.clone(), behavior], queue).await;
+        let change = async |operation, engine: &Engine| {
+            let arguments = json!({"engine": format!("http://{}", engine.addr)}).to_string();
+            site.node.admin.run(None, operation, arguments.as_bytes(), Caller::Operator).await.unwrap();
+        };
+        for engine in &site.engines {
+            change("remove", engine).await;
+        }
+        let needed = || site.node.router.demands().iter().map(|demand| demand.needed).collect::<Vec<_>>();
+        assert_eq!(needed(), [0.0]);
+        assert!(site.send(0, 1).await.unwrap().unwrap_err().contains("503"));
+        let call = site.send(1, 1);
+        sleep(10 * SECOND).await;
+        assert_eq!(needed(), [1.0]);
+        change("add", &site.engines[0]).await;
+        finish([call]).await;
+    });
+}
+
+#[test]
 fn a_separate_prefill_that_blocks_health_checks_is_not_cancelled() {
     run(async |has_events| {
         let behavior = Behavior {
@@ -149,8 +174,12 @@ fn a_separate_prefill_that_blocks_health_checks_is_not_cancelled() {
 fn a_failed_transfer_is_not_queued_for_admission_again() {
     run(async |has_events| {
         let behavior = Behavior { has_events, connector: Some(Connector::Nixl), ..Behavior::default() };
-        let admission =
-            AdmissionConfig { pools: vec!["*".to_owned()], timeout: 300 * SECOND, ..AdmissionConfig::default() };
+        let admission = AdmissionConfig {
+            is_enabled: true,
+            pools: vec!["*".to_owned()],
+            timeout: 300 * SECOND,
+            ..AdmissionConfig::default()
+        };
         let site = Site::start(["prefill=", "decode="], [behavior.clone(), behavior], admission).await;
         site.engines[0].control.set_fault(Some(Fault::SilentSideChannel));
         let first = site.send(0, 12);

@@ -145,8 +145,8 @@ async fn simulate(plan: &Plan, conditions: &Conditions) -> Report {
     let admission = AdmissionConfig {
         pools: pools_if(conditions.has_admission),
         timeout: Duration::from_secs(300),
-        ordered_pools: pools_if(plan.is_shortest_first),
-        slices_prefills: true,
+        sliced_pools: pools_if(plan.is_shortest_first),
+        is_enabled: true,
         ..AdmissionConfig::default()
     };
     let pools = fleet::engines_flag(&routed_fleet, plan.setup).parse().unwrap();

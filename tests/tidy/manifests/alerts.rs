@@ -42,7 +42,7 @@ const REQUIRED: [&str; 15] = [
     "audit_mismatches",
     "log_growth_ratio",
     "index_evictions",
-    "working_set",
+    "waiting_requests",
     "quorum_margin",
     "clock_skew",
     "certificate_expiry",

@@ -309,7 +309,11 @@ impl PickerStream {
             is_single_step: false,
             is_retry: false,
             client: self.client,
-            holder: Holder::Picker(&self.waits, self.recorder.wanted_notes()),
+            holder: Holder::Picker {
+                began: &self.waits,
+                notes: self.recorder.wanted_notes(),
+                has_message_timeout: self.modes.request != BodySendMode::FullDuplexStreamed,
+            },
         }
     }
 

@@ -1,6 +1,6 @@
 //! Sends a request to one engine, and observes the response until it is known to succeed or fail.
 
-use crate::api::proxy::deferred::{DeferredPrompt, SentAhead, deferring_schedule};
+use crate::api::proxy::deferred::{DeferredPrompt, SentAhead};
 use crate::api::proxy::error::ProxyError;
 use crate::api::proxy::exchange::{Delivery, Exchange};
 use crate::api::proxy::prepare::prepare;
@@ -135,7 +135,7 @@ impl Exchange {
         upload: &Upload,
         sent_ahead: &mut SentAhead,
     ) -> Result<Response, StepError> {
-        if let Some(schedule) = deferring_schedule(route)
+        if let Some(schedule) = route.deferring_schedule()
             && !self.call.client.is_doubtful()
             && !self.follows_failed_pull(route)
             && upload.try_defer()
@@ -231,7 +231,7 @@ impl Exchange {
 
 /// See [`Exchange::running_at`].
 fn expected_running_at(route: &Route) -> Option<Instant> {
-    if route.schedule.is_some() || route.prefill().is_some() || route.pull().is_some() {
+    if route.deferring_schedule().is_some() || route.prefill().is_some() || route.pull().is_some() {
         return None;
     }
     let uncached_tokens = route.prompt_tokens.saturating_sub(route.cached_tokens);

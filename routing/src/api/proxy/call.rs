@@ -100,7 +100,7 @@ impl Call {
             if key.salt.is_some() && Kind::is_path_without_salts(uri.path()) {
                 return Err(ProxyError::SaltUnsupported);
             }
-            client.id = key.client;
+            client = client.with_key(key);
             share = Some(proxy.shares.take(key.client, config.max_connections).ok_or(ProxyError::TooManyRequests)?);
         }
         let is_trusted = router.pools().config().trusts_clients;

@@ -4,10 +4,10 @@ use crate::api::proxy::exchange::Exchange;
 use crate::api::proxy::prepare::set_priority;
 use crate::api::proxy::slices::Slicer;
 use crate::api::proxy::step::{Step, StepError};
-use crate::pick::order::{LOOKAHEAD_TOKENS, MAX_PARTS_IN_FLIGHT, SharedPrefix};
-use crate::pick::{Deferral, Order, Progress};
+use crate::pick::order::{MAX_PARTS_IN_FLIGHT, SharedPrefix};
+use crate::pick::{Deferral, Progress};
 use crate::response::correction::Precomputed;
-use crate::router::route::{Plan, Route, Schedule};
+use crate::router::route::{Route, Schedule};
 use crate::router::waiter::{WaitReason, Waiter, Wakeup};
 use axum::http::header::ACCEPT_ENCODING;
 use axum::response::Response;
@@ -52,18 +52,6 @@ struct Slice {
     /// Position up to which the prompt was computed when the slice was sent.
     computed_before: u32,
     cached_tokens: Result<Option<u32>, StepError>,
-}
-
-/// The schedule of a route whose request may have to wait in the proxy.
-pub(super) fn deferring_schedule(route: &Route) -> Option<&Schedule> {
-    let schedule = route.schedule.as_ref().filter(|_| route.summary.has_prompt)?;
-    let is_sliced = matches!(route.plan, Plan::Sliced(_));
-    (is_held(schedule) || is_sliced || schedule.shared_prefix.is_some()).then_some(schedule)
-}
-
-/// True if a prompt waits in the proxy even without slices.
-fn is_held(schedule: &Schedule) -> bool {
-    schedule.order == Order::Held && schedule.uncached_tokens > LOOKAHEAD_TOKENS
 }
 
 impl<'a> DeferredPrompt<'a> {
@@ -160,7 +148,7 @@ impl<'a> DeferredPrompt<'a> {
         if self.in_flight.len() >= MAX_PARTS_IN_FLIGHT {
             return Some(WaitReason::Slice);
         }
-        if self.slicer.is_none() && !is_held(self.schedule) {
+        if self.slicer.is_none() {
             return None;
         }
         let hold_time = self.route.assigned.hold_time();

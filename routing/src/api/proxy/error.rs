@@ -104,7 +104,7 @@ fn no_engine_text(reason: Reason) -> &'static str {
         Reason::UnknownModel => "no engine serves this model; /v1/models lists the available models",
         Reason::UnknownPool => "the pool in the header x-prefixd-pool doesn't exist",
         Reason::Busy => "all engines have too many waiting requests",
-        Reason::Overloaded => "the engines have no cache capacity for another conversation",
+        Reason::Overloaded => "the engines are saturated, and the request has waited too long",
         Reason::NoHealthyEngine => "no engine answers",
         _ => "the tenant or its pool has no engine",
     }

@@ -1,4 +1,4 @@
-use super::{EngineState, MAX_WAITING, Queue, Reservations, Room, Wait, Waiting, rooms};
+use super::{EngineState, Reservations, Room, judge, rooms};
 use crate::pick::{Candidate, Claim, HashedPrefix, Ledger, Progress, Request, RequestId, Role, capacity_tokens};
 
 const SECOND: u64 = 1_000_000;
@@ -23,7 +23,7 @@ fn turn(conversation: u64, thousands: u32) -> Claim {
     let prefix =
         |at: u32| HashedPrefix { tokens: at, hash: u64::from(at) + if at > SYSTEM { conversation << 32 } else { 0 } };
     let outline = (500..tokens).step_by(500).map(prefix).collect();
-    Claim { outline, tokens, digest: conversation, may_wait: true, ..Claim::default() }
+    Claim { outline, tokens, digest: conversation, may_wait: true, has_admission: true, ..Claim::default() }
 }
 
 fn candidate(capacity_tokens: u32) -> Candidate {
@@ -122,15 +122,27 @@ fn the_order_is_priority_then_the_share_of_the_client_then_age() {
 }
 
 #[test]
-fn new_clients_overtake_only_clients_above_their_share_and_not_for_ever() {
-    let passes = |client, waited_us| {
+fn small_requests_do_not_starve_a_large_one() {
+    for (waited_us, priority, expected) in [(0, 0, false), (10 * SECOND, 0, true), (0, 1, true)] {
         let mut site = Site::default();
-        site.pass(200, &[]);
-        assert!(site.admits(turn(1, 40)) && site.admits(Claim { client: 7, ..turn(2, 3) }));
-        assert!(!site.admits(Claim { client: 9, ..turn(3, 60) }));
-        site.admits(Claim { client, waited_us, ..turn(4, 10) })
-    };
-    assert_eq!([passes(7, SECOND), passes(0, SECOND), passes(0, 150 * SECOND)], [true, false, true]);
+        for digest in 0..40 {
+            let outline = [HashedPrefix { tokens: 1, hash: digest }].into();
+            assert!(site.admits(Claim { outline, tokens: 2_000, ..turn(digest, 0) }));
+        }
+        assert_eq!(site.admits(Claim { waited_us, priority, ..turn(99, 30) }), expected);
+    }
+}
+
+#[test]
+fn without_the_setting_only_lost_turns_start_the_protection() {
+    let automatic = |conversation, thousands| Claim { has_admission: false, ..turn(conversation, thousands) };
+    let mut site = Site::default();
+    assert!((1..=8).all(|conversation| site.admits(automatic(conversation, 20))), "single questions never wait");
+    assert!((1..=5).all(|conversation| site.admits(automatic(conversation, 21))));
+    std::mem::swap(&mut site.owner, &mut site.other);
+    assert!(!site.admits(automatic(9, 20)));
+    site.pass(31, &[]);
+    assert!(site.admits(automatic(9, 20)));
 }
 
 #[test]
@@ -208,53 +220,6 @@ fn busy(candidate: &Candidate) -> EngineState {
     EngineState { cached_tokens: candidate.cached_tokens, is_idle: false }
 }
 
-/// A queue of requests of client 0, each of which needs the whole cache. Their digests are their times of arrival.
-fn queue_of(requests: u64) -> Queue {
-    let mut queue = Queue::default();
-    for since_us in 0..requests {
-        let need = CAPACITY.into();
-        let waiting =
-            Waiting { pool: 0, client: 0, priority: 0, engine: "e".into(), need, since_us, expires_us: u64::MAX };
-        queue.0.insert(since_us, waiting);
-    }
-    queue
-}
-
-fn ask(queue: &mut Queue, claim: &Claim) -> Result<Option<Vec<usize>>, Wait> {
-    queue.admit(SECOND, &Reservations::default(), claim, &[candidate(CAPACITY)], busy)
-}
-
-#[test]
-fn a_request_asks_less_often_the_more_requests_are_ahead() {
-    for (ahead, retry_us) in [(1, SECOND / 5), (9, SECOND), (50, 2 * SECOND)] {
-        assert_eq!(ask(&mut queue_of(ahead), &turn(100, 20)), Err(Wait { retry_us, waited_us: 0 }));
-    }
-}
-
-#[test]
-fn a_full_queue_drops_the_newest_request_of_the_largest_client() {
-    let last = MAX_WAITING as u64 - 2;
-    let mut queue = queue_of(last + 1);
-    let claims = [1, 2].map(|client| Claim { client, ..turn(last + client, 20) });
-    for claim in &claims {
-        assert!(ask(&mut queue, claim).is_err());
-        assert_eq!(queue.0.len(), MAX_WAITING);
-    }
-    assert!(!queue.0.contains_key(&last));
-    queue.remove(&claims[1]);
-    assert_eq!(queue.0.len(), MAX_WAITING - 1);
-}
-
-#[test]
-fn an_overdue_request_yields_to_a_newer_request_with_a_higher_priority() {
-    let mut queue = queue_of(2);
-    queue.0.remove(&0);
-    let overdue = Claim { waited_us: 200 * SECOND, ..turn(100, 20) };
-    assert!(ask(&mut queue, &overdue).is_ok());
-    queue.0.get_mut(&1).unwrap().priority = 1;
-    assert!(ask(&mut queue, &overdue).is_err());
-}
-
 #[test]
 fn only_moderate_growth_and_cached_prompts_pass_the_queue() {
     for (case, has_reservation, live, cached_tokens, used, expected) in [
@@ -283,14 +248,12 @@ fn a_conversation_that_is_mostly_cached_keeps_its_reservation() {
 }
 
 #[test]
-fn a_request_may_use_engines_with_room_and_all_prefill_engines() {
-    let mut queue = queue_of(1);
-    queue.0.get_mut(&0).unwrap().need = 1_000.0;
+fn a_request_may_use_engines_with_room() {
     let prefill = Candidate { role: Role::Prefill, ..candidate(1_000) };
     let unknown_capacity = candidate(0);
     let candidates = [candidate(1_000), candidate(CAPACITY), unknown_capacity, prefill];
-    let allowed = queue.admit(SECOND, &Reservations::default(), &turn(1, 20), &candidates, busy);
-    assert_eq!(allowed, Ok(Some(vec![1, 2, 3])));
+    let verdict = judge(SECOND, &Reservations::default(), &turn(1, 20), &candidates, vec![1_000.0], busy);
+    assert_eq!(verdict.unwrap().allowed, [1, 2]);
 }
 
 #[test]

@@ -79,7 +79,7 @@ fn the_counters_show_the_length_of_answers_across_a_restart() {
         if second == 50 {
             engine.generated_tokens = 0.0;
         }
-        engine.capacity.send(REQUEST);
+        engine.capacity.send(0, REQUEST, 0);
         engine.run(1, 20, 0, 0.0);
     }
     let typical = engine.traffic.typical(engine.now_us);

@@ -1,11 +1,11 @@
 //! Ledger queries with which the proxy holds and slices prompts.
 
 use crate::pick::input::{Candidate, Order, Request, RequestId};
-use crate::pick::ledger::{Ledger, SHORT_REQUEST_SECONDS};
+use crate::pick::ledger::Ledger;
 use crate::pick::order::SharedPrefix;
 use std::sync::Arc;
 
-/// Fewest short requests that must be expected at an engine during a prefill for it to be sliced.
+/// Fewest short requests that must be expected at an engine during a prefill for it to be held or sliced.
 const MIN_EXPECTED_REQUESTS: f64 = 0.05;
 
 impl Ledger {
@@ -14,12 +14,17 @@ impl Ledger {
         self.typical_token_time(now_us, self.pool_of(Some(engine)))
     }
 
-    /// True if a short request is likely enough to arrive at an engine while it computes `tokens` tokens.
-    pub(crate) fn would_slices_help(&mut self, now_us: u64, engine: &str, tokens: u32) -> bool {
+    /// True if a short request is likely enough to arrive at an engine while it computes `tokens` tokens, and
+    /// would find room there. A prompt that yields must otherwise queue for a slot or for memory again.
+    pub(crate) fn would_yielding_help(&mut self, now_us: u64, engine: &str, tokens: u32) -> bool {
         let pool = self.pool_of(Some(engine));
+        let typical = self.pool(pool).traffic.typical(now_us);
+        if self.engines.get(engine).is_some_and(|engine| engine.capacity.is_full(now_us, &typical)) {
+            return false;
+        }
         let seconds = f64::from(tokens) * self.typical_token_time(now_us, pool) / 1e6;
         let engines = self.engines.values().filter(|engine| engine.pool == pool).count().max(1);
-        let requests_per_second = self.pool(pool).short_requests.at(now_us) / SHORT_REQUEST_SECONDS as f64;
+        let requests_per_second = self.pool(pool).short_requests.rate(now_us);
         seconds * requests_per_second / engines as f64 >= MIN_EXPECTED_REQUESTS
     }
 

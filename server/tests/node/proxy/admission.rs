@@ -16,7 +16,7 @@ use serde_json::Value;
 use tokio::task::JoinHandle;
 
 const WAITING: &str = "prefixd_admission_waiting_requests";
-const WORKING_SET: &str = r#"prefixd_pool_working_set_ratio{tenant="default",pool="default",model="m"}"#;
+const NEEDED: &str = r#"prefixd_pool_needed_engines{tenant="default",pool="default",model="m",role="both"}"#;
 
 fn prompt(conversation: u32, tokens: u32) -> String {
     let ids: Vec<u32> = (0..tokens).map(|at| (at + conversation) % 10).collect();
@@ -35,7 +35,7 @@ async fn start_full(flags: &[(&str, &str)]) -> (Site, (Pieces, Response)) {
 }
 
 async fn fill(site: &mut Site) -> (Pieces, Response) {
-    wait_until("the capacity is known", async || site.server.metric(WORKING_SET).await == Some(0.0)).await;
+    wait_until("the capacity is known", async || site.server.metric(NEEDED).await == Some(0.0)).await;
     let call = send(site, 1, 75_000);
     let pieces = site.arrival().await.stream().await;
     pieces.send(Ok("data".into())).await.unwrap();
@@ -48,10 +48,6 @@ async fn the_proxy_holds_a_conversation_until_there_is_room() {
     let dir = tempfile::tempdir().unwrap();
     let trace = dir.path().join("trace.jsonl");
     let (mut site, running) = start_full(&[("record_trace", trace.to_str().unwrap())]).await;
-    assert_eq!(site.server.metric(WORKING_SET).await, Some(0.75));
-    let node = tonic::transport::Endpoint::from_shared(format!("http://{}", site.server.bound.node)).unwrap();
-    let warnings = AdminClient::new(node.connect_lazy()).status(StatusRequest {}).await.unwrap().into_inner().warnings;
-    assert!(warnings.iter().any(|one| one.contains("need 75% of the caches")), "{warnings:?}");
     let (leaves, stays) = (send(&site, 2, 50_000), send(&site, 3, 50_000));
     wait_until("two wait", async || site.server.metric(WAITING).await == Some(2.0)).await;
     let small = send(&site, 4, 1_000);
@@ -126,4 +122,23 @@ async fn a_reload_turns_admission_on_and_off() {
     wait_until("the request waits", async || site.server.metric(WAITING).await == Some(1.0)).await;
     reload(&site, &files, "admission = ''").await;
     assert_eq!(site.answer_all(held, StatusCode::OK).await.status(), StatusCode::OK);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_queue_can_be_turned_off() {
+    for (flags, has_priority) in [(&[][..], true), (&[("queue", "false")], false)] {
+        let mut site = Site::start(&["m"], flags).await;
+        let _call = send(&site, 1, 100);
+        assert_eq!(site.arrival().await.request.headers().contains_key("x-vllm-priority"), has_priority);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_saturated_pool_names_its_scarce_resource() {
+    let (site, _running) = start_full(&[]).await;
+    let _waiting = [2, 3, 4].map(|conversation| send(&site, conversation, 50_000));
+    wait_until("more engines are needed", async || site.server.metric(NEEDED).await > Some(1.1)).await;
+    let node = tonic::transport::Endpoint::from_shared(format!("http://{}", site.server.bound.node)).unwrap();
+    let warnings = AdminClient::new(node.connect_lazy()).status(StatusRequest {}).await.unwrap().into_inner().warnings;
+    assert!(warnings.iter().any(|one| one.contains("wait for KV cache for live conversations")), "{warnings:?}");
 }

@@ -88,13 +88,12 @@ async fn a_draining_engine_of_either_role_keeps_only_its_conversations() {
 async fn a_conversation_waits_for_room_on_a_decode_engine() {
     let flags = [&FRONTENDS[..], &[("admission", "*")]].concat();
     let site = Site::start(&["a:prefill=long", "a:decode=long", "a:decode=long"], &flags).await;
-    let working_set = r#"prefixd_pool_working_set_ratio{tenant="default",pool="a",model="long"}"#;
-    wait_until("the capacity is known", async || site.server.metric(working_set).await == Some(0.0)).await;
+    let needed = r#"prefixd_pool_needed_engines{tenant="default",pool="a",model="long",role="decode"}"#;
+    wait_until("the capacity is known", async || site.server.metric(needed).await == Some(0.0)).await;
     let first = route(&site, 0, 50_000).await;
     let second = route(&site, 1, 50_000).await;
     assert_ne!(first["endpoint"], second["endpoint"]);
     assert_eq!(second["headers"][PREFILL], site.engines[0].to_string());
-    assert_eq!(site.server.metric(working_set).await, Some(0.5));
     assert_eq!(route(&site, 2, 50_000).await["reason"], "waiting");
     assert_eq!(route(&site, 0, 55_000).await["endpoint"], first["endpoint"]);
 }

@@ -117,7 +117,7 @@ async fn a_prompt_is_not_sliced_without_a_gain() {
     let without_short_requests = Site::start(&[LONG_MODEL], &[("shortest_first", "default")]).await;
     for (mut site, fields) in [
         (without_short_requests, json!({})),
-        (start_busy(&[("prefill_slices", "false")]).await, json!({})),
+        (start_busy(&[("shortest_first", "")]).await, json!({})),
         (start_busy(&[]).await, json!({"prompt_logprobs": 1})),
     ] {
         let _long = send(&site, LONG_TOKENS, fields);

@@ -55,6 +55,7 @@ impl Policy for Prefixd {
             tokens: prompt.tokens as u32,
             digest: prompt.blocks.last().map_or(0, |last| last << 32) ^ prompt.tokens,
             may_wait: self.has_admission,
+            has_admission: self.has_admission,
             waited_us: view.waited_us,
             ..Claim::default()
         };

@@ -1,0 +1,135 @@
+//! How many requests an engine should have while others wait in the router.
+//!
+//! The *window* follows the engine's own queue, so it covers every limit without knowing which limit applies. It keeps a
+//! few requests in that queue, and grows quickly while the queue is empty.
+
+use crate::pick::capacity::{Batch, Capacity, Typical};
+use crate::pick::decaying::DecayingSum;
+use crate::pick::input::LoadReport;
+
+/// The window of an engine that has no queue: at least so many requests, and a multiple of the most that have started.
+const INITIAL_REQUESTS: f64 = 32.0;
+const FAST_GROWTH: f64 = 2.0;
+/// Growth near a known limit, and the time after a lasting queue for which it applies.
+const SLOW_GROWTH: f64 = 1.25;
+const QUEUE_MEMORY_US: u64 = 4_000_000;
+/// Reports in a row after which a queue is more than a burst.
+const LASTING_REPORTS: u32 = 8;
+/// The engine's queue has the requests of this time, or this share of the batch.
+const QUEUED_SECONDS: f64 = 0.3;
+const QUEUED_SHARE: f64 = 0.0625;
+/// Target for the mean time of a step, which leaves a margin below 50 ms. Slower engines get a multiple of their time
+/// for an empty step.
+const STEP_TARGET_US: f64 = 40_000.0;
+const MIN_STEP_FACTOR: f64 = 2.0;
+/// Share of the slots and the memory that can be in use without a notable wait for them.
+pub(super) const USABLE_ROOM: f64 = 0.8;
+
+/// What the reports show of an engine's own queue.
+#[derive(Debug, Default)]
+pub(super) struct Window {
+    /// Recent requests, and their uncached tokens.
+    pub(super) sent: DecayingSum<5>,
+    pub(super) uncached_tokens: DecayingSum<3>,
+    /// Answers that were tracked, and requests that waited, at the latest report.
+    tracked: f64,
+    waiting: u32,
+    /// Requests that had started then, and the maximum of that number.
+    started: f64,
+    most_started: f64,
+    limited_until_us: u64,
+    /// Reports in a row with waiting requests.
+    reports_with_queue: u32,
+}
+
+impl Window {
+    pub(super) fn report(&mut self, report: LoadReport, blocked_requests: u32, tracked: f64) {
+        let waiting = report.waiting_requests.saturating_sub(blocked_requests);
+        // Requests that the engine doesn't count, such as those of slow clients, must not fill the window.
+        let not_waiting = tracked.min(self.tracked) - f64::from(waiting);
+        self.started = not_waiting.max(report.running_requests.into());
+        self.most_started = self.most_started.max(self.started);
+        if waiting.min(self.waiting) > 0 || waiting > report.running_requests {
+            self.limited_until_us = report.reported_us + QUEUE_MEMORY_US;
+        }
+        self.reports_with_queue = if waiting > 0 { self.reports_with_queue.saturating_add(1) } else { 0 };
+        self.tracked = tracked;
+        self.waiting = waiting;
+    }
+}
+
+impl Typical {
+    /// The time of a step at which tokens are still fast enough, in computed tokens of an engine with this pace.
+    pub(super) fn step_target(&self, pace: f64) -> f64 {
+        (STEP_TARGET_US / (pace * self.step_time.token_us())).max(MIN_STEP_FACTOR * self.step_time.fixed())
+    }
+
+    fn request(&self) -> Batch {
+        Batch { answers: 1.0, prompt_tokens: self.prompt_tokens }
+    }
+}
+
+impl Capacity {
+    /// Answers in flight that the router has sent.
+    pub(in crate::pick) fn own_answers(&self) -> f64 {
+        self.tracked.answers + self.unreported.answers
+    }
+
+    /// Requests that were recently sent in a second.
+    pub(in crate::pick) fn request_rate(&self, now_us: u64) -> f64 {
+        self.window.sent.rate(now_us)
+    }
+
+    /// The number of its own answers that keeps the engine busy; infinite without a report. `slots` is the engine's
+    /// announced limit, or 0.
+    pub(in crate::pick) fn window(&self, now_us: u64, slots: u32) -> f64 {
+        let Window { waiting, started, most_started, limited_until_us, .. } = self.window;
+        if !self.report.is_some_and(|report| report.is_valid(now_us)) {
+            return f64::INFINITY;
+        }
+        let mut running = if now_us >= limited_until_us {
+            let slots = if slots > 0 { f64::from(slots) } else { self.last_known_slots() };
+            (FAST_GROWTH * most_started).max(INITIAL_REQUESTS).min(SLOW_GROWTH * slots.max(started))
+        } else {
+            started
+        };
+        if now_us < limited_until_us && waiting == 0 {
+            running *= SLOW_GROWTH;
+        }
+        running + (QUEUED_SECONDS * self.request_rate(now_us)).max(QUEUED_SHARE * started).max(1.0)
+    }
+
+    /// True if the engine would generate tokens within the target beside a prompt of `uncached` tokens, and has room to
+    /// spare.
+    pub(in crate::pick) fn is_within_target(&self, now_us: u64, uncached: f64, typical: &Typical) -> bool {
+        let pace = self.pace(typical).unwrap_or(1.0);
+        let batch = self.batch(now_us, typical);
+        let mut uncached_tokens = self.window.uncached_tokens;
+        // The rate then varies evenly around the limit.
+        uncached_tokens.add(now_us, uncached / 2.0);
+        let prefill_share = uncached_tokens.rate(now_us) * pace * typical.step_time.token_us() / 1e6;
+        let step = typical.step_time.fixed() + typical.step_share(batch);
+        let room = self.last_known_slots().min(self.typical_answers_that_fit(now_us, typical));
+        step < (1.0 - prefill_share) * typical.step_target(pace) && batch.answers < USABLE_ROOM * room
+    }
+
+    /// True if requests have been waiting in the engine for several seconds.
+    pub(in crate::pick) fn has_lasting_queue(&self, now_us: u64) -> bool {
+        self.window.reports_with_queue >= LASTING_REPORTS && now_us < self.window.limited_until_us
+    }
+
+    /// True if a further request would wait for a slot or for memory.
+    pub(in crate::pick) fn is_full(&self, now_us: u64, typical: &Typical) -> bool {
+        let room = self.slots(now_us).min(self.typical_answers_that_fit(now_us, typical));
+        self.batch(now_us, typical).answers >= room
+    }
+
+    pub(super) fn typical_answers_that_fit(&self, now_us: u64, typical: &Typical) -> f64 {
+        self.answers_that_fit(now_us, self.batch(now_us, typical), typical.request(), 0.0, typical)
+    }
+
+    /// The limit of slots, however long ago a queue has shown it.
+    pub(super) fn last_known_slots(&self) -> f64 {
+        self.slots(self.limited_us.unwrap_or(0))
+    }
+}

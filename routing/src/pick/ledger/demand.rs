@@ -1,0 +1,104 @@
+//! The number of engines that a pool needs for its current traffic. See docs/scale-engines.md.
+
+use crate::pick::ledger::Ledger;
+use crate::pick::reservations::HIGH_WATERMARK;
+use std::sync::Arc;
+
+/// Least growth of a pool in which requests wait for every engine, whatever the model of its capacity says.
+const MIN_GROWTH: f64 = 1.25;
+/// Share of an engine's time that prefills can take within the targets.
+const USABLE_PREFILL_SHARE: f64 = 0.5;
+/// Largest factor by which the arrivals are believed to exceed the answers.
+const MAX_OVERLOAD: f64 = 10.0;
+
+/// What limits an engine.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub enum Resource {
+    /// The time for prompts.
+    #[default]
+    Prefill,
+    /// The time for answers.
+    Decode,
+    /// The limit of running requests.
+    Slots,
+    /// The KV cache, for running requests.
+    Memory,
+    /// The KV cache, for conversations between their turns.
+    Cache,
+}
+
+impl Resource {
+    /// The name for operators.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Prefill => "prefill time",
+            Self::Decode => "decode time",
+            Self::Slots => "slots",
+            Self::Memory => "KV memory for running requests",
+            Self::Cache => "KV cache for live conversations",
+        }
+    }
+}
+
+/// The demand on a pool.
+#[derive(Copy, Clone, Debug, Default)]
+pub struct Demand {
+    /// Replicas of the pool's mean size that are needed.
+    pub replicas: f64,
+    /// The resource that needs most replicas.
+    pub resource: Resource,
+    /// True if requests keep waiting for all replicas.
+    pub is_saturated: bool,
+}
+
+/// A working replica of a pool.
+pub(crate) struct Member {
+    pub(crate) name: Arc<str>,
+    /// As in [`crate::pick::Candidate`].
+    pub(crate) slots: u32,
+    pub(crate) capacity_tokens: u32,
+}
+
+impl Ledger {
+    /// The demand on the replicas of one pool and model.
+    pub(crate) fn demand(&self, now_us: u64, members: &[Member]) -> Demand {
+        let key = self.pool_of(members.first().map(|first| &*first.name));
+        let Some(pool) = self.pools.get(&key) else { return Demand::default() };
+        let typical = pool.traffic.typical(now_us);
+        let count = members.len() as f64;
+        let mut demand = Demand { is_saturated: true, ..Demand::default() };
+        let mut largest_use = 0.0;
+        let mut answers_per_s = 0.0;
+        for member in members {
+            let Some(capacity) = self.engines.get(&member.name).map(|engine| &engine.capacity) else { continue };
+            let (used, resource) = capacity.utilization(now_us, &typical, member.slots);
+            if used > largest_use {
+                largest_use = used;
+                demand.resource = resource;
+            }
+            demand.replicas += used;
+            demand.is_saturated &= capacity.has_lasting_queue(now_us);
+            answers_per_s += capacity.answer_rate(now_us);
+        }
+        demand.is_saturated |= self.queue.of_pool(key).count() > 2 * members.len();
+        if demand.is_saturated {
+            // The engines' counters show only the work that they have managed.
+            let overload = if answers_per_s > 0.0 { pool.arrivals.rate(now_us) / answers_per_s } else { 1.0 };
+            demand.replicas = (demand.replicas * overload.clamp(1.0, MAX_OVERLOAD)).max(MIN_GROWTH * count);
+        }
+
+        let capacity_tokens: f64 = members.iter().map(|member| f64::from(member.capacity_tokens)).sum();
+        let reuse = self.reservations.reuse(now_us, key);
+        let waiting_tokens: f64 = self.queue.of_pool(key).map(|waiting| waiting.need).sum();
+        let live_tokens = reuse.kept_tokens + waiting_tokens.min(capacity_tokens);
+        let for_keeping = count * live_tokens / (HIGH_WATERMARK * capacity_tokens);
+        // After long pauses, computing the turns again needs fewer engines than keeping them.
+        let recomputing = reuse.tokens_per_second * pool.traffic.step_time.token_us() / 1e6;
+        let for_cache = for_keeping.min(demand.replicas + recomputing / USABLE_PREFILL_SHARE);
+        if capacity_tokens > 0.0 && (for_cache > demand.replicas || waiting_tokens > 0.0) {
+            demand.replicas = demand.replicas.max(for_cache);
+            demand.resource = Resource::Cache;
+        }
+        demand
+    }
+}

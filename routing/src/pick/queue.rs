@@ -1,0 +1,175 @@
+//! The order of the waiting requests: by priority, then by their key's weighted use of engine time, then by deadline.
+//!
+//! A waiting request stays on its origin node, which polls the owner. The queue stores only the order of the requests,
+//! so a new owner can rebuild it from the next polls. An entry expires when its origin stops polling.
+
+use crate::pick::input::Claim;
+use hashbrown::HashMap;
+use std::sync::Arc;
+
+/// Limits of the time between two polls of a request.
+const MIN_RETRY_US: u64 = 20_000;
+const MAX_RETRY_US: u64 = 2_000_000;
+/// Time by which a request may ask late without losing its position.
+const LATE_US: u64 = 2_000_000;
+/// Time by which it may ask late before an engine's time goes to the requests behind it.
+const ABSENT_US: u64 = 100_000;
+/// Capacity of the queue. On overflow, the client with the most waiting requests loses the position of its newest
+/// request.
+const MAX_WAITING: usize = 10_000;
+
+/// The answer to a request that must wait.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub struct Wait {
+    /// Time after which to ask again, in microseconds.
+    pub retry_us: u64,
+    /// Time that the request has waited so far.
+    pub waited_us: u64,
+}
+
+/// Why a request waits.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Obstacle {
+    /// It would evict a conversation that returns.
+    Cache,
+    /// The engines have all the work that they can start, and another key may be owed the next turn.
+    Backlog,
+    /// A shorter prompt would wait behind its uncached tokens on this engine.
+    Prefill { engine: Arc<str>, tokens: f64 },
+}
+
+/// A request in the queue, or a request that may have to join it.
+#[derive(Clone, Debug)]
+pub(super) struct Waiting {
+    pub(super) obstacle: Obstacle,
+    /// Tokens of a cache that it needs, unless its conversation has a reservation.
+    pub(super) need: f64,
+    pub(super) deadline_us: u64,
+    /// Requests of the same key that are ahead.
+    pub(super) own_ahead: usize,
+    /// The key's use of the pool once these have started, divided by its weight.
+    weighted_use: f64,
+    pool: u64,
+    client: u64,
+    priority: u8,
+    digest: u64,
+    since_us: u64,
+    due_us: u64,
+}
+
+impl Waiting {
+    pub(super) fn new(now_us: u64, claim: &Claim, deadline_us: u64) -> Self {
+        Self {
+            obstacle: Obstacle::Backlog,
+            need: 0.0,
+            deadline_us,
+            own_ahead: 0,
+            weighted_use: 0.0,
+            pool: claim.pool,
+            client: claim.client,
+            priority: claim.priority,
+            digest: claim.digest,
+            since_us: now_us.saturating_sub(claim.waited_us),
+            due_us: now_us,
+        }
+    }
+
+    /// True if the request would take an engine's next free time.
+    pub(super) fn wants_engine(&self, now_us: u64) -> bool {
+        self.obstacle != Obstacle::Cache && now_us < self.due_us + ABSENT_US
+    }
+
+    pub(super) fn precedes(&self, other: &Self) -> bool {
+        if self.priority != other.priority {
+            return self.priority > other.priority;
+        }
+        if self.client != other.client && self.weighted_use != other.weighted_use {
+            return self.weighted_use < other.weighted_use;
+        }
+        (self.deadline_us, self.digest) < (other.deadline_us, other.digest)
+    }
+
+    /// Places the request among its rivals. `used` is its key's use of the pool, in requests.
+    pub(super) fn rank(&mut self, rivals: &[&Self], used: f64, weight: u16) {
+        self.own_ahead = rivals.iter().filter(|rival| rival.client == self.client && rival.precedes(self)).count();
+        // Rounding lets the deadline decide between keys that use almost nothing.
+        self.weighted_use = (used.round() + self.own_ahead as f64) / f64::from(weight.max(1));
+    }
+}
+
+/// The waiting requests of a tenant, by [`Claim::digest`].
+#[derive(Debug, Default)]
+pub(super) struct Queue(HashMap<u64, Waiting>);
+
+impl Queue {
+    /// The requests that wait for a pool, in no order.
+    pub(super) fn of_pool(&self, pool: u64) -> impl Iterator<Item = &Waiting> {
+        self.0.values().filter(move |waiting| waiting.pool == pool)
+    }
+
+    /// Adds a request that is to ask again after about `retry_us`.
+    pub(super) fn insert(&mut self, now_us: u64, waiting: Waiting, retry_us: u64) -> Wait {
+        let retry_us = retry_us.clamp(MIN_RETRY_US, MAX_RETRY_US);
+        let waited_us = now_us - waiting.since_us;
+        self.0.insert(waiting.digest, Waiting { due_us: now_us + retry_us, ..waiting });
+        if self.0.len() > MAX_WAITING {
+            self.remove_newest_of_largest_client();
+        }
+        Wait { retry_us, waited_us }
+    }
+
+    /// Removes a request. Returns the time that it has waited, according to its origin or to this queue.
+    pub(super) fn remove(&mut self, now_us: u64, claim: &Claim) -> u64 {
+        let waited_us = self.0.remove(&claim.digest).map_or(0, |waiting| now_us.saturating_sub(waiting.since_us));
+        waited_us.max(claim.waited_us)
+    }
+
+    /// Removes the requests that are no longer asked for.
+    pub(super) fn sweep(&mut self, now_us: u64) {
+        self.0.retain(|_, waiting| now_us < waiting.due_us + LATE_US);
+    }
+
+    fn remove_newest_of_largest_client(&mut self) {
+        let mut counts: HashMap<u64, usize> = HashMap::new();
+        for waiting in self.0.values() {
+            *counts.entry(waiting.client).or_default() += 1;
+        }
+        let last = self.0.iter().max_by_key(|(digest, one)| (counts[&one.client], one.since_us, **digest));
+        if let Some((&digest, _)) = last {
+            self.0.remove(&digest);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn waiting(client: u64, arrival_us: u64) -> Waiting {
+        Waiting::new(arrival_us, &Claim { client, digest: arrival_us, ..Claim::default() }, arrival_us)
+    }
+
+    #[test]
+    fn a_full_queue_drops_the_newest_request_of_the_largest_client() {
+        let mut queue = Queue::default();
+        let count = MAX_WAITING as u64;
+        for now_us in 0..count {
+            queue.insert(now_us, waiting(0, now_us), 0);
+        }
+        queue.insert(count, waiting(1, count), 0);
+        assert_eq!([count - 2, count - 1, count].map(|digest| queue.0.contains_key(&digest)), [true, false, true]);
+    }
+
+    #[test]
+    fn the_order_is_priority_then_weighted_use_then_deadline() {
+        let mut old = waiting(0, 1);
+        old.rank(&[], 4.0, 1);
+        for (priority, used, weight, expected) in
+            [(0, 4.0, 1, false), (0, 3.0, 1, true), (0, 11.0, 3, true), (0, 13.0, 3, false), (1, 99.0, 1, true)]
+        {
+            let mut new = Waiting { priority, ..waiting(1, 2) };
+            new.rank(&[&old], used, weight);
+            assert_eq!(new.precedes(&old), expected, "{priority} {used} {weight}");
+        }
+    }
+}

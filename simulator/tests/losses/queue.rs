@@ -1,0 +1,117 @@
+//! What the queue does for keys and for agents in a saturated pool. See docs/queue-requests.md.
+
+use super::play::{Client, MODEL, Reply, start, summarize};
+use super::scenario::{Application, ENGINE, Scenario, Setup};
+use prefixd_net::simulation;
+use prefixd_routing::pick::{Policy, Tuning};
+use prefixd_simulator::cluster::Node;
+use prefixd_simulator::model::Profile;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+const WARM_UP: Duration = Duration::from_secs(60);
+const MEASURED: Duration = Duration::from_secs(120);
+
+/// Fleets of four engines, and batch jobs that exhaust different resources.
+fn saturated_pools() -> Vec<(String, Scenario, Application)> {
+    let mut all = Vec::new();
+    for (resource, profile, batch, has_events) in [
+        ("slots", Profile { slots: 16, ..ENGINE }, Application::questions(500, 300), true),
+        ("memory", Profile { cache_tokens: 50_000, ..ENGINE }, Application::questions(1_000, 400), false),
+        ("decode time", Profile { slots: 128, ..ENGINE }, Application::questions(500, 300), false),
+        ("prefill time", ENGINE, Application::questions(3_000, 50), true),
+    ] {
+        all.push((
+            resource.to_owned(),
+            Scenario { nodes: 3, ..Scenario::of_fleet(vec![profile; 4], has_events) },
+            batch,
+        ));
+    }
+    all
+}
+
+/// Runs traffic through all nodes but the owner, which stops in the middle of the measurement.
+fn run<T>(scenario: &Scenario, policy: Policy, traffic: impl AsyncFnOnce(Client) -> T) -> T {
+    simulation::run(0, Duration::from_millis(1), async {
+        let mut nodes = start(scenario, Tuning { policy, ..Tuning::default() }).await;
+        let model = if scenario.has_events { MODEL } else { "" };
+        let is_owner = |node: &Node| node.router.live().is_owner("default", model);
+        let owner = nodes.remove(nodes.iter().position(is_owner).unwrap());
+        tokio::spawn(async move {
+            sleep(WARM_UP + MEASURED / 2).await;
+            owner.stop.cancel();
+        });
+        let now = Instant::now();
+        traffic(Client::new(&nodes, now..now + WARM_UP + MEASURED)).await
+    })
+}
+
+/// Answers per second after the warm-up.
+fn throughput(client: &Client, replies: &[Reply]) -> f64 {
+    let period = client.period.start + WARM_UP..client.period.end;
+    replies.iter().filter(|reply| period.contains(&reply.ended_at)).count() as f64 / MEASURED.as_secs_f64()
+}
+
+fn with_key(client: &Client, key: &'static str) -> Client {
+    Client { key: Some(key), ..client.clone() }
+}
+
+#[test]
+#[ignore = "takes minutes without optimization"]
+fn people_meet_their_targets_beside_a_batch_job() {
+    for (resource, scenario, batch) in saturated_pools() {
+        let play = |policy| {
+            run(&scenario, policy, async |client| {
+                let people =
+                    Client { period: client.period.start + WARM_UP..client.period.end, ..with_key(&client, "people") };
+                let (jobs, questions) = tokio::join!(
+                    with_key(&client, "batch").closed_loop(batch, 0..700),
+                    people.open_loop(Application::questions(500, 200), 0.7)
+                );
+                (summarize(&scenario, &questions), throughput(&client, &jobs) + throughput(&client, &questions))
+            })
+        };
+        let (people, answers) = play(Policy::LowestCost);
+        let (unprotected, most_answers) = play(Policy::LeastRequests);
+        let kept = answers / most_answers;
+        println!("{resource}: {kept:.2} of the throughput\n    queue: {people}\n    least requests: {unprotected}");
+        assert!(people.within_targets >= 0.9 && kept >= 0.9, "{resource}");
+    }
+}
+
+#[test]
+#[ignore = "takes minutes without optimization"]
+fn keys_share_a_pool_by_their_weights() {
+    for (resource, scenario, batch) in saturated_pools() {
+        let ratio = run(&scenario, Policy::LowestCost, async |client| {
+            let (heavy, light) = tokio::join!(
+                with_key(&client, "3").closed_loop(batch, 0..600),
+                with_key(&client, "1").closed_loop(batch, 600..1_000)
+            );
+            throughput(&client, &heavy) / throughput(&client, &light)
+        });
+        println!("{resource}: weights 3 and 1 get {ratio:.2} to 1");
+        assert!((2.4..=3.6).contains(&ratio), "{resource}");
+    }
+}
+
+#[test]
+#[ignore = "takes minutes without optimization"]
+fn agents_are_protected_without_a_flag() {
+    let questions = Application::questions(7_000, 50);
+    let agents = Application { later: 400, turns: 20, pause_s: 3.0, keeps_answers: true, ..questions };
+    for has_events in [true, false] {
+        let fleet = Scenario::of_fleet(vec![Profile { cache_tokens: 130_000, ..ENGINE }; 4], has_events);
+        let play = |setup, policy| {
+            let scenario = Scenario { nodes: 3, setup, ..fleet.clone() };
+            run(&scenario, policy, async |client| throughput(&client, &client.clone().closed_loop(agents, 0..80).await))
+        };
+        let automatic = play(Setup::Plain, Policy::LowestCost);
+        let always = play(Setup::Admission, Policy::LowestCost);
+        let sticky = play(Setup::Plain, Policy::Sticky);
+        println!(
+            "events={has_events}: {automatic:.1} answers/s, {always:.1} with --admission, {sticky:.1} with sticky sessions"
+        );
+        assert!(automatic >= 0.9 * always && automatic >= 1.5 * sticky);
+    }
+}

@@ -159,6 +159,11 @@ pub trait Dialect: Sync {
         false
     }
 
+    /// True if a native path streams lines of JSON, unless the request sets `stream` to false.
+    fn streams_lines(&self, _path: &str) -> bool {
+        false
+    }
+
     /// True if only the latest prompt is certain to be cached.
     fn keeps_only_latest_prompt(&self) -> bool {
         false

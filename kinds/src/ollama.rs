@@ -89,6 +89,10 @@ impl Dialect for Ollama {
         Ok(())
     }
 
+    fn streams_lines(&self, path: &str) -> bool {
+        matches!(path, "/api/chat" | "/api/generate")
+    }
+
     /// A request overwrites the idle slot with the longest common prefix, even if other slots are empty.
     fn keeps_only_latest_prompt(&self) -> bool {
         true

@@ -49,6 +49,7 @@ pub(crate) fn parse(body: Bytes, api: Api, memory: Option<ReservedBytes>) -> Opt
         is_background: may_be_true(&mut fields, "background"),
         has_several_answers: !matches!(answers, Ok(None | Some(1))) || may_be_true(&mut fields, "use_beam_search"),
         answers: answers.ok().flatten().unwrap_or(0),
+        stream: fields.get("stream").ok().flatten(),
         body: body.clone(),
         ..Prompt::default()
     };

@@ -97,6 +97,8 @@ pub(crate) struct Prompt {
     pub(crate) is_background: bool,
     /// True if the engine generates more than one answer for a sequence.
     pub(crate) has_several_answers: bool,
+    /// The field `stream`; `None` if it is missing or invalid.
+    pub(crate) stream: Option<bool>,
     /// The field `n`; 0 if it is missing or invalid.
     pub(crate) answers: u32,
     /// The unchanged body.

@@ -65,6 +65,9 @@ impl<'a> Resolved<'a> {
         };
         let is_key_doubtful = is_key_doubtful(&tenant, request, &model).await;
         let prompt = prompt.filter(|_| !is_key_doubtful);
+        if let Some((notes, prompt)) = request.holder.notes().zip(prompt.as_ref()) {
+            notes.stream.get_or_init(|| prompt.stream);
+        }
         let mut resolved = Self {
             request,
             configured: Arc::clone(&tenant.pools().configured),

@@ -133,6 +133,8 @@ impl<'a> Holder<'a> {
 pub(crate) struct Notes {
     pub(crate) model: OnceLock<Arc<str>>,
     pub(crate) pool: OnceLock<Arc<str>>,
+    /// The field `stream`, once the body is parsed. The proxy reads it while the request waits.
+    pub(crate) stream: Arc<OnceLock<Option<bool>>>,
     pub(crate) wait: WaitTime,
 }
 

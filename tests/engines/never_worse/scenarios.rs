@@ -3,7 +3,10 @@
 use super::fleet::{self, Engine};
 use super::outcome::Call;
 use super::plan::EnginePlan;
-use super::requests::Clients;
+use super::requests::{Clients, MODEL};
+use axum::http::{Request, StatusCode};
+use futures::StreamExt;
+use prefixd_net::http_stream::StreamingClient;
 use prefixd_net::simulation;
 use prefixd_routing::admin::Caller;
 use prefixd_routing::journal::RequestRecord;
@@ -15,7 +18,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serde_json::json;
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 const SECOND: Duration = Duration::from_secs(1);
 const PREFILL_RATE: u32 = 2_000;
@@ -66,6 +69,39 @@ impl Site {
         tokio::spawn(async move { request.send(&proxy, &id.to_string()).await })
     }
 
+    /// Starts two engines whose caches are full for more than a minute.
+    async fn with_full_caches(has_events: bool, timeout: Duration) -> Self {
+        let behavior = Behavior { has_events, ..Behavior::default() };
+        let admission = AdmissionConfig { pools: vec!["*".to_owned()], timeout, ..AdmissionConfig::default() };
+        let site = Self::start(["", ""], [behavior.clone(), behavior], admission).await;
+        for id in 10..12 {
+            tokio::spawn(site.stream(id, 2_000));
+            sleep(SECOND).await;
+        }
+        site
+    }
+
+    /// Returns the stream for a prompt that fills most of a cache. Panics if the stream is silent for more than 30 s.
+    fn stream(&self, id: u64, answer_tokens: u32) -> impl Future<Output = String> + use<> {
+        let prompt = random_text(&mut StdRng::seed_from_u64(id), 24_000);
+        let body = json!({"model": MODEL, "prompt": prompt, "max_tokens": answer_tokens, "stream": true});
+        let request =
+            Request::post("/v1/completions").header("content-type", "application/json").header("x-request-id", id);
+        let request = request.body(body.to_string().into()).unwrap();
+        let proxy = self.node.addr.into();
+        async move {
+            let client = StreamingClient::default();
+            let response = timeout(31 * SECOND, client.send(&proxy, request)).await.unwrap().unwrap();
+            let mut pieces = response.into_body().into_data_stream();
+            let mut text = String::new();
+            while let Some(piece) = timeout(31 * SECOND, pieces.next()).await.unwrap() {
+                text += &String::from_utf8_lossy(&piece.unwrap());
+            }
+            sleep(SECOND).await;
+            text
+        }
+    }
+
     async fn drain_first_engine(&self) {
         let arguments = json!({"engine": self.engines[0].addr, "deadline_seconds": 1}).to_string();
         self.node.admin.run(None, "drain", arguments.as_bytes(), Caller::Operator).await.unwrap();
@@ -100,6 +136,34 @@ fn a_hold_is_not_recorded_as_the_time_of_the_engine() {
         finish(held).await;
         let record = site.record(4);
         assert!(record.engine_us + 2_000_000 < record.wait_us(), "{record:?}");
+    });
+}
+
+#[test]
+fn a_queued_stream_is_kept_alive_until_its_answer_or_its_refusal() {
+    run(async |has_events| {
+        let site = Site::with_full_caches(has_events, 500 * SECOND).await;
+        let text = site.stream(0, 2).await;
+        assert!(text.starts_with(": keep-alive") && text.contains("choices"), "{text}");
+    });
+    run(async |has_events| {
+        let site = Site::with_full_caches(has_events, 40 * SECOND).await;
+        let text = site.stream(0, 2).await;
+        assert!(text.contains(r#"data: {"error""#) && text.contains("overloaded"), "{text}");
+        assert_eq!(site.record(0).status, Some(429));
+    });
+}
+
+#[test]
+fn a_stream_is_retried_after_its_first_keep_alive() {
+    run(async |has_events| {
+        let site = Site::with_full_caches(has_events, 500 * SECOND).await;
+        for engine in &site.engines {
+            engine.control.set_fault(Some(Fault::Status(StatusCode::TOO_MANY_REQUESTS)));
+        }
+        let text = site.stream(0, 2).await;
+        assert!(text.starts_with(": keep-alive") && text.contains("rate_limit_error"), "{text}");
+        assert_eq!(site.record(0).attempts, 2);
     });
 }
 

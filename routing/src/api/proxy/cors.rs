@@ -3,6 +3,7 @@
 use crate::Reason;
 use crate::api::proxy::call::{extend_via, split_tenant};
 use crate::api::proxy::error::ProxyError;
+use crate::api::proxy::exchange::Exchange;
 use crate::api::proxy::prepare::set_connection_headers;
 use crate::api::proxy::{Worker, models};
 use crate::engines::engine::Engine;
@@ -16,7 +17,9 @@ use axum::http::header::{
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use futures::StreamExt;
+use futures::future::{BoxFuture, OptionFuture};
+use futures::{FutureExt, StreamExt};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Maximum number of preflights that a node forwards at a time. They need no key.
@@ -86,6 +89,24 @@ pub(super) async fn forward_preflight(worker: &Worker, head: &Parts, uri: Uri) -
         None if proxy.config.requires_key => Ok(accept_preflight(&head.headers)),
         None => Err(Reason::NoHealthyEngine.into()),
     }
+}
+
+/// Asks the engines for the CORS headers of a head that precedes their response. Yields `None` without an origin.
+pub(super) fn headers_of_engines(exchange: &Exchange) -> OptionFuture<BoxFuture<'static, HeaderMap>> {
+    let call = &exchange.call;
+    let Some(origin) = call.headers.get(ORIGIN) else { return None.into() };
+    let worker = Arc::clone(&exchange.worker);
+    let uri = call.uri.clone();
+    let (mut head, ()) = Request::new(()).into_parts();
+    head.uri = format!("/t/{}/", call.tenant.name).parse().unwrap_or_default();
+    head.headers.insert(ORIGIN, origin.clone());
+    head.headers.insert(ACCESS_CONTROL_REQUEST_METHOD, HeaderValue::from_static("POST"));
+    let ask = async move {
+        let response = forward_preflight(&worker, &head, uri).await.unwrap_or_default();
+        let names = [ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_ALLOW_CREDENTIALS, VARY];
+        names.into_iter().filter_map(|name| response.headers().get(&name).map(|value| (name, value.clone()))).collect()
+    };
+    Some(ask.boxed()).into()
 }
 
 /// The response that allows the request of a preflight with these headers.

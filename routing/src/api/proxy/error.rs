@@ -168,20 +168,7 @@ impl ProxyError {
 
     fn to_json(&self, form: ErrorForm) -> Value {
         let (status, code) = self.status_and_code();
-        let message = format!("prefixd: {self}");
-        let kind = match (status, form) {
-            (StatusCode::UNAUTHORIZED, _) => "authentication_error",
-            (StatusCode::FORBIDDEN, _) => "permission_error",
-            (StatusCode::TOO_MANY_REQUESTS, _) => "rate_limit_error",
-            (StatusCode::NOT_FOUND, ErrorForm::Anthropic) => "not_found_error",
-            _ if status.is_client_error() => "invalid_request_error",
-            (_, ErrorForm::Anthropic) => "api_error",
-            (_, ErrorForm::OpenAi) => "server_error",
-        };
-        match form {
-            ErrorForm::OpenAi => json!({"error": {"message": message, "type": kind, "param": null, "code": code}}),
-            ErrorForm::Anthropic => json!({"type": "error", "error": {"type": kind, "message": message}}),
-        }
+        error_json(form, status, code, &format!("prefixd: {self}"))
     }
 
     pub(super) fn into_response(self, form: ErrorForm) -> Response {
@@ -198,11 +185,39 @@ impl ProxyError {
             Self::NoEngine(reason) => _ = headers.insert(REASON, HeaderValue::from_static(reason.as_str())),
             _ => {}
         }
-        if let (Self::NoEngine(reason), StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) =
-            (self, status)
-        {
+        if matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
+            let reason = if let Self::NoEngine(reason) = self { reason } else { Reason::Busy };
             headers.insert(RETRY_AFTER, HeaderValue::from_static(reason.retry_after()));
         }
         response
+    }
+}
+
+/// The JSON of an error.
+pub(super) fn error_json(form: ErrorForm, status: StatusCode, code: &str, message: &str) -> Value {
+    let kind = match (status, form) {
+        (StatusCode::UNAUTHORIZED, _) => "authentication_error",
+        (StatusCode::FORBIDDEN, _) => "permission_error",
+        (StatusCode::TOO_MANY_REQUESTS, _) => "rate_limit_error",
+        (StatusCode::NOT_FOUND, ErrorForm::Anthropic) => "not_found_error",
+        _ if status.is_client_error() => "invalid_request_error",
+        (_, ErrorForm::Anthropic) => "api_error",
+        (_, ErrorForm::OpenAi) => "server_error",
+    };
+    match form {
+        ErrorForm::OpenAi => json!({"error": {"message": message, "type": kind, "param": null, "code": code}}),
+        ErrorForm::Anthropic => json!({"type": "error", "error": {"type": kind, "message": message}}),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_refusal_says_when_to_retry() {
+        for error in [ProxyError::TooManyRequests, Reason::Overloaded.into(), Reason::NoEngine.into()] {
+            assert!(error.into_response(ErrorForm::OpenAi).headers().contains_key(RETRY_AFTER));
+        }
     }
 }

@@ -11,6 +11,8 @@
 //! | send | `attempt`, `step` | the response up to its first token. After a failure, `retry` may route again |
 //! | observe | `relay` | the rest of the response, on its way to the client |
 //!
+//! From the third phase on, `keep_alive` prevents long silence on a stream.
+//!
 //! A `websocket` request takes a separate path after the first phase, and a browser's preflight (`cors`) before it.
 //!
 //! Steps that few requests take are boxed. Their state would otherwise be part of every request's future.
@@ -25,6 +27,7 @@ mod error;
 mod exchange;
 mod headers;
 mod incoming;
+mod keep_alive;
 mod models;
 mod paths;
 mod phases;

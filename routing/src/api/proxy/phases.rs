@@ -5,8 +5,9 @@ use crate::api::proxy::attempt::{Attempt, Failure};
 use crate::api::proxy::call::Call;
 use crate::api::proxy::error::ProxyError;
 use crate::api::proxy::exchange::Exchange;
+use crate::api::proxy::keep_alive::{self, StreamFormat};
 use crate::api::proxy::upload::{Received, Upload};
-use crate::api::proxy::{headers, incoming, models, paths, relay};
+use crate::api::proxy::{cors, headers, incoming, models, paths, relay};
 use crate::api::recorder::Phase;
 use crate::engines::client_keys::{PassedKey, Validity, checks_keys};
 use crate::engines::engine::Engine;
@@ -18,13 +19,17 @@ use crate::router::route::Route;
 use crate::router::ticket::{Observer, Ticket};
 use crate::router::waiting::NoRoute;
 use axum::body::{Body, HttpBody};
-use axum::http::header::CONTENT_LENGTH;
+use axum::http::header::{ACCEPT_ENCODING, CONTENT_LENGTH};
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use prefixd_kinds::Kind;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 use tokio::time::Instant;
 use tower::retry::budget::Budget;
+
+/// Time after the end of a slow upload by which its body is parsed, and is known to ask for a stream.
+const PARSE_TIME: Duration = Duration::from_secs(10);
 
 impl Exchange {
     /// Runs the phases of the request up to the head of its response.
@@ -40,14 +45,37 @@ impl Exchange {
             let listed = Box::pin(models::list(&self)).await;
             return self.answer(listed);
         }
+        let keep_alive_at = Instant::now() + keep_alive::DELAY;
         self.check_passed_key().await;
-        let attempt = match self.read(body).await {
-            Ok(received) => self.forward(received).await,
-            Err(error) => Err(error),
-        };
-        match attempt {
-            Ok(attempt) => self.respond(*attempt),
+        match self.read(body).await {
+            Ok(received) => self.forward_with_keep_alives(received, keep_alive_at).await,
             Err(error) => self.answer(Err(error)),
+        }
+    }
+
+    /// Runs the phases after reading. A stream that has no response at `keep_alive_at` receives its head early.
+    async fn forward_with_keep_alives(mut self: Box<Self>, received: Received, keep_alive_at: Instant) -> Response {
+        let uri = self.call.uri.clone();
+        let stream = Arc::clone(&self.recorder.notes.stream);
+        let format = || StreamFormat::of(uri.path(), *stream.get()?);
+        let cors_headers = cors::headers_of_engines(&self);
+        let mut exchange = Box::pin(async move {
+            match self.forward(received).await {
+                Ok(attempt) => self.respond(*attempt),
+                Err(error) => self.answer(Err(error)),
+            }
+        });
+        let early_head = async {
+            tokio::time::sleep_until(keep_alive_at.max(Instant::now() + PARSE_TIME)).await;
+            Some((format()?, cors_headers.await.unwrap_or_default()))
+        };
+        tokio::select! {
+            biased;
+            response = &mut exchange => match format() {
+                Some(format) => format.keep_alive(response),
+                None => response,
+            },
+            Some((format, headers)) = early_head => format.respond_early(exchange, headers),
         }
     }
 
@@ -149,6 +177,10 @@ impl Exchange {
         let (mut route, mut ticket) = self.route(request).await?;
         if self.has_crashed_engines(&route).await {
             return Err(ProxyError::CrashesEngines);
+        }
+        // Keep-alives can't be inserted into a compressed stream.
+        if self.recorder.notes.stream.get().and_then(|field| StreamFormat::of(self.call.uri.path(), *field)).is_some() {
+            self.call.headers.remove(ACCEPT_ENCODING);
         }
         let mut earlier: Option<Box<Attempt>> = None;
         loop {

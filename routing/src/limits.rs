@@ -27,19 +27,9 @@ impl MemoryLimits {
         self.node_bytes / 4 / CONNECTION_BYTES
     }
 
-    /// Bytes for the bodies of requests, and for their parsed prompts.
-    pub(crate) fn body_bytes(self) -> usize {
-        self.share(8, 256 * MIB)
-    }
-
-    /// The part of [`MemoryLimits::body_bytes`] for requests that wait for admission.
-    pub(crate) fn waiting_bytes(self) -> usize {
-        self.body_bytes() / 4
-    }
-
-    /// Bytes for the copies of bodies that are kept for retries.
-    pub(crate) fn copy_bytes(self) -> usize {
-        self.share(16, 128 * MIB)
+    /// Bytes for requests while they are read, parsed, queued or kept for a retry, and for the buffers of WebSockets.
+    pub(crate) fn request_bytes(self) -> usize {
+        self.node_bytes / 3
     }
 
     /// Bytes for the blocks of conversations.

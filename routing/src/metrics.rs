@@ -39,6 +39,15 @@ pub struct RouterMetrics {
     pulls: Counters,
     pub(crate) pulled_tokens: Counter,
     unsliced_prompts: Counters,
+    pub(crate) memory: MemoryMetrics,
+}
+
+/// Metrics of the memory budget for requests. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct MemoryMetrics {
+    pub(crate) used_bytes: Gauge,
+    pub(crate) limit_bytes: Gauge,
+    pub(crate) waits: Counter,
 }
 
 /// A guard that counts one request in a gauge.
@@ -227,6 +236,9 @@ impl RouterMetrics {
                 &self.usage_tokens,
             ),
             ("prefixd_route_choices", "Requests of this node by the node that chose their engine", &self.choices),
+            ("prefixd_route_memory_bytes", "Memory that requests have reserved", &self.memory.used_bytes),
+            ("prefixd_route_memory_limit_bytes", "Memory budget for requests", &self.memory.limit_bytes),
+            ("prefixd_route_memory_waits", "Waits for memory to read or parse a body", &self.memory.waits),
             ("prefixd_live_peers", "Other nodes whose live state this node receives", &self.live_peers),
             (
                 "prefixd_proxy_requests_in_flight",

@@ -26,6 +26,8 @@ pub enum Reason {
     UnknownTokens,
     /// The body is no request of a known API, or is too large.
     UnknownBody,
+    /// The node lacked the memory to read or parse the body, so the load decided.
+    LowMemory,
     /// No candidate reports its cache, so the load decided.
     NoCacheReports,
     /// The node knows no engine of the tenant.
@@ -48,8 +50,10 @@ pub enum Reason {
     EmptyPool,
     /// The request must wait, and the caller is to ask again.
     Waiting,
-    /// The request has waited for room too long, or there is no memory to hold it.
+    /// The request has waited for room too long.
     Overloaded,
+    /// The request must wait, and the node has no memory to hold it.
+    OutOfMemory,
 }
 
 impl Reason {
@@ -64,7 +68,7 @@ impl Reason {
     /// HTTP status with which the request is refused. With `None`, a request without an engine is left to the gateway.
     pub fn refusal_status(self) -> Option<u16> {
         match self {
-            Self::Busy | Self::Overloaded => Some(429),
+            Self::Busy | Self::Overloaded | Self::OutOfMemory => Some(429),
             Self::EmptyPool => Some(503),
             _ => None,
         }
@@ -72,7 +76,7 @@ impl Reason {
 
     /// Value of the header `Retry-After` of a refusal, in seconds.
     pub(crate) fn retry_after(self) -> &'static str {
-        if self == Self::Overloaded { "10" } else { "1" }
+        if matches!(self, Self::Overloaded | Self::OutOfMemory) { "10" } else { "1" }
     }
 
     /// The problem that degraded routing, and the suggested fix; `None` if there was no problem.
@@ -96,6 +100,8 @@ impl Reason {
                 "configure the gateway to send the whole JSON body, of at most 10 MiB, in the chat, completions, \
                  Responses or Messages API",
             ),
+            Self::LowMemory => ("The node lacked the memory to read the request", "give the nodes more memory"),
+            Self::OutOfMemory => ("The node lacked the memory to queue the request", "add memory, nodes or engines"),
             Self::NoCacheReports => (
                 "No engine of the model reports its cache",
                 "enable the engines' KV cache events (see docs/connect-engines.md), and list them in --engines or run their \

@@ -18,7 +18,7 @@ use crate::MemoryLimits;
 use crate::engines::pool::Replica;
 use crate::metrics::RouterMetrics;
 use crate::outbox::Outbox;
-use crate::request::prompt::{Content, Digest, Prompt, Sequence};
+use crate::request::prompt::{Content, Digest, Prompt, Role, Sequence};
 use crate::tokenize::tokens::Tokens;
 use crate::tokenize::{PromptTokenizer, Target};
 use ancestors::RecentPrompts;
@@ -188,7 +188,7 @@ impl Identifier {
             sequences.push(recognized.known);
         }
         // An engine has a prefix of a prompt that continues a stored response, and can't render it for others.
-        let is_useless = need == Need::None || prompt.previous_response_id.is_some();
+        let is_useless = need == Need::None || prompt.is_text_released || prompt.previous_response_id.is_some();
         if is_useless || is_enough && sequences.iter().all(|known| known.is_complete) {
             return Identified { sequences, ..Identified::default() };
         }
@@ -254,8 +254,8 @@ impl Identifier {
         let min_bytes = match &sequence.content {
             Content::Chat(chat) => {
                 let mut since_question =
-                    chat.messages().iter().enumerate().skip_while(|(_, message)| message["role"] != "user");
-                let (first_answer, _) = since_question.find(|(_, message)| message["role"] == "assistant")?;
+                    chat.shapes.iter().enumerate().skip_while(|(_, message)| message.role != Role::User);
+                let (first_answer, _) = since_question.find(|(_, message)| message.role == Role::Assistant)?;
                 digests.chain.iter().find(|at| at.messages >= Some(first_answer))?.bytes
             }
             // A text has no turns, so it continues the prompt with which it shares its first half.

@@ -7,10 +7,9 @@
 use crate::identify::{Key, PromptBlocks, read_digest};
 use crate::outbox::Outbox;
 use crate::recent::Recent;
-use crate::request::prompt::{Content, Conversation, Digest, Digests, Prompt, Sequence, has_reasoning};
+use crate::request::prompt::{Content, Conversation, Digest, Digests, MessageShape, Prompt, Role, Sequence};
 use crate::tokenize::tokens::Tokens;
 use prefixd_proto::live::{self, update::Kind};
-use serde_json::Value;
 use std::sync::Arc;
 
 /// Memory of a turn besides its blocks.
@@ -214,13 +213,19 @@ impl Turns {
             let turn = self.turns.get(&key).filter(|turn| turn.is_continuable)?;
             let skipped = skipped_turns(chat, messages);
             let options = (scope, sequence.digests.options);
-            let tail_key = self.first_tail_key(options, chat.messages(), messages, &skipped);
+            let tail_key = self.first_tail_key(options, &chat.shapes, messages, &skipped);
             Some(Previous { key, turn, bytes: at.bytes, tail_key, skipped })
         })
     }
 
     /// The key for the tail of the turn with `old` messages, if each skipped turn is known to be a prefix of the next.
-    fn first_tail_key(&self, options: Key, mut messages: &[Value], old: usize, skipped: &[usize]) -> Option<TailKey> {
+    fn first_tail_key(
+        &self,
+        options: Key,
+        mut messages: &[MessageShape],
+        old: usize,
+        skipped: &[usize],
+    ) -> Option<TailKey> {
         for &length in skipped.iter().rev() {
             self.tails.get(&tail_key(options, messages, length)?).flatten()?;
             messages = &messages[..length];
@@ -280,22 +285,22 @@ pub(super) fn last_key(scope: u64, digests: &Digests) -> Key {
 /// The number of messages of each turn between the turn with `old` messages and the whole chat. A turn ends where an
 /// answer begins.
 fn skipped_turns(chat: &Conversation, old: usize) -> Vec<usize> {
-    let messages = chat.messages();
-    let is_answer = |position: usize| messages[position]["role"] == "assistant";
+    let messages = &chat.shapes;
+    let is_answer = |position: usize| messages[position].role == Role::Assistant;
     (old + 1..messages.len()).filter(|position| is_answer(*position) && !is_answer(position - 1)).collect()
 }
 
 /// The key for the tail of a turn with `old` messages, whose next turn has `messages`. `None` if the new messages may
 /// change how the old messages are rendered: templates drop the reasoning before a new question.
-fn tail_key((scope, options): Key, messages: &[Value], old: usize) -> Option<TailKey> {
+fn tail_key((scope, options): Key, messages: &[MessageShape], old: usize) -> Option<TailKey> {
     let (old, new) = messages.split_at_checked(old)?;
-    let is_by_user = new.iter().any(|message| message["role"] == "user");
-    let mut since_question = old.iter().rev().take_while(|message| message["role"] != "user");
-    if is_by_user && since_question.any(has_reasoning) {
+    let is_by_user = new.iter().any(|message| message.role == Role::User);
+    let mut since_question = old.iter().rev().take_while(|message| message.role != Role::User);
+    if is_by_user && since_question.any(|message| message.has_reasoning) {
         return None;
     }
     // Some templates move a system message to the front, so the tails before such turns are learned separately.
-    let has_system_message = new.iter().any(|message| message["role"] == "system" || message["role"] == "developer");
+    let has_system_message = new.iter().any(|message| message.role == Role::System);
     Some(((scope, options ^ Digest::from(has_system_message)), is_by_user))
 }
 
@@ -304,6 +309,7 @@ mod tests {
     use super::*;
     use crate::request::parse::parse;
     use crate::request::prompt::Api;
+    use serde_json::Value;
     use serde_json::json;
 
     /// A chat with a question and some further turns, each with this answer.
@@ -414,7 +420,8 @@ mod tests {
                 {"role": "assistant", "content": "42."},
                 {"role": "user", "content": "Really?"},
             ]);
-            let key = tail_key((0, 0), messages.as_array().unwrap(), 3);
+            let shapes: Vec<_> = messages.as_array().unwrap().iter().map(MessageShape::of).collect();
+            let key = tail_key((0, 0), &shapes, 3);
             assert_eq!(key.map(|(_, is_by_user)| is_by_user), expected, "{first_part}");
         }
     }

@@ -1,7 +1,6 @@
 //! Bodies of requests.
 
-use crate::keys::ClientId;
-use crate::request::memory::{BodyMemory, ReservedBytes};
+use crate::request::memory::{ParseMemory, Part, ReservedBytes};
 use crate::request::parse::{api_of_path, parse};
 use crate::request::prompt::Prompt;
 use axum::body::Body;
@@ -10,6 +9,7 @@ use http_body_util::BodyExt;
 use memchr::memmem;
 use prefixd_net::environment;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -24,15 +24,19 @@ const CHUNK_BYTES: usize = 256;
 /// Bytes of base64 data that cause about as much work as a byte of text.
 const BASE64_PER_TEXT_BYTE: usize = 256;
 /// Memory of a piece, however short it is.
-const PIECE_BYTES: usize = 64;
-/// Time after which an unfinished body must give its memory back if that is scarce, and how often this is checked.
+pub(crate) const PIECE_BYTES: usize = 64;
+/// While memory is scarce, an upload gives its memory back after a pause or a total time of this length.
 const STALL_LIMIT: Duration = Duration::from_secs(1);
+const UPLOAD_LIMIT: Duration = Duration::from_secs(5);
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Longest body that is parsed on a thread that serves connections.
 const MAX_INLINE_BYTES: usize = 64 << 10;
-/// Size from which a body waits for a permit to be read, and its longest wait.
-pub(crate) const LARGE_BYTES: usize = 1 << 20;
-const MAX_PERMIT_WAIT: Duration = Duration::from_secs(3);
+/// Longest wait for the memory to read a body, and again to parse it. Both end before a load balancer's timeout.
+pub(crate) const MAX_MEMORY_WAIT: Duration = Duration::from_secs(20);
+/// Memory that is reserved at first for a body of unknown length.
+const ASSUMED_BYTES: usize = 512 << 10;
+/// Memory that is reserved at first for parsing, for each byte of a body.
+const PARSED_PER_BYTE: usize = 2;
 
 /// Body of a request, as far as it was received. The pieces of a body that is too long, or for which there is no
 /// memory, are only kept to be sent on.
@@ -43,15 +47,27 @@ pub struct RequestBody {
     bytes: usize,
     /// The part of `bytes` that is base64 data, such as pictures.
     base64_bytes: usize,
+    /// Memory that the pieces need.
+    needed_bytes: usize,
     is_readable: bool,
+    /// True if the body wasn't read or parsed for lack of memory.
+    lacks_memory: AtomicBool,
     started: Instant,
 }
 
 impl RequestBody {
-    /// Creates an empty body that counts towards an account.
-    pub(crate) fn new(memory: &BodyMemory, account: ClientId) -> Self {
-        let reserved = ReservedBytes::new(memory.clone(), account);
-        Self { reserved, pieces: Vec::new(), bytes: 0, base64_bytes: 0, is_readable: true, started: Instant::now() }
+    /// Creates an empty body, which uses the reserved bytes before it reserves more.
+    pub(crate) fn new(reserved: ReservedBytes) -> Self {
+        Self {
+            reserved,
+            pieces: Vec::new(),
+            bytes: 0,
+            base64_bytes: 0,
+            needed_bytes: 0,
+            is_readable: true,
+            lacks_memory: AtomicBool::new(false),
+            started: Instant::now(),
+        }
     }
 
     /// Receives a whole body, even if it is too long to be read, since some clients take an early answer for a failure.
@@ -73,29 +89,48 @@ impl RequestBody {
         Some(self)
     }
 
-    /// Prepares to read a body of `bytes` bytes. A large body waits while its account has many other large bodies in
-    /// flight. If the wait times out while those bodies hold memory, the request is routed without reading its body.
-    pub(crate) async fn acquire_permit(&mut self, bytes: usize) {
-        if bytes > MAX_RECEIVED_BYTES {
+    /// Waits for the memory for a piece that has arrived. The first piece reserves memory for the whole body, since
+    /// many partial bodies could otherwise wait for each other.
+    pub(crate) async fn reserve(&mut self, piece: &[u8], announced_bytes: Option<usize>) {
+        if announced_bytes > Some(MAX_RECEIVED_BYTES) {
             self.is_readable = false;
-        } else if bytes >= LARGE_BYTES {
-            let permit = Box::pin(tokio::time::timeout(MAX_PERMIT_WAIT, self.reserved.acquire_permit(bytes))).await;
-            self.is_readable = permit.is_ok() || !self.reserved.has_most_permits();
+        } else if self.pieces.is_empty() {
+            let bytes = announced_bytes.unwrap_or(ASSUMED_BYTES).max(piece.len());
+            if !self.reserved.wait_for(bytes, Instant::now() + MAX_MEMORY_WAIT).await {
+                self.give_up();
+            }
             self.started = Instant::now();
+        } else {
+            let bytes = self.needed_bytes + piece.len().max(PIECE_BYTES);
+            self.reserved.wait_for(bytes, self.started + UPLOAD_LIMIT).await;
         }
     }
 
-    /// See [`ReservedBytes::release_permit`].
-    pub(crate) fn release_permit(&self) {
-        self.reserved.release_permit();
+    /// Gives back the memory that was reserved for further pieces.
+    pub(crate) fn release_unused(&mut self) {
+        self.reserved.shrink_to(self.needed_bytes);
+    }
+
+    /// Stops reading the body for the choice, for lack of memory.
+    fn give_up(&mut self) {
+        *self.lacks_memory.get_mut() |= self.is_readable;
+        self.is_readable = false;
+    }
+
+    /// True if the body wasn't read or parsed for lack of memory.
+    pub(crate) fn lacks_memory(&self) -> bool {
+        self.lacks_memory.load(Ordering::Relaxed)
     }
 
     /// Adds a piece. Returns false if the body can't be read for the choice.
     pub(crate) fn push(&mut self, piece: Bytes) -> bool {
         self.bytes += piece.len();
         self.base64_bytes += piece.chunks(CHUNK_BYTES).filter(|chunk| is_base64(chunk)).map(<[u8]>::len).sum::<usize>();
-        let is_within_limits = self.bytes <= MAX_RECEIVED_BYTES && self.bytes - self.base64_bytes <= MAX_BYTES;
-        self.is_readable &= self.reserved.grow(piece.len().max(PIECE_BYTES)) && is_within_limits;
+        self.is_readable &= self.bytes <= MAX_RECEIVED_BYTES && self.bytes - self.base64_bytes <= MAX_BYTES;
+        self.needed_bytes += piece.len().max(PIECE_BYTES);
+        if !self.reserved.grow_to(self.needed_bytes) {
+            self.give_up();
+        }
         self.pieces.push(if piece.len() < MIN_SHARED_BYTES { Bytes::copy_from_slice(&piece) } else { piece });
         self.is_readable
     }
@@ -104,7 +139,7 @@ impl RequestBody {
     /// long and memory is scarce: slow clients must not take the memory of all others.
     pub(crate) async fn unless_stalled<T>(&mut self, next: impl Future<Output = T>) -> Option<T> {
         let stalled = async {
-            tokio::time::sleep_until(self.started + STALL_LIMIT).await;
+            tokio::time::sleep_until((Instant::now() + STALL_LIMIT).min(self.started + UPLOAD_LIMIT)).await;
             while !self.reserved.is_scarce() {
                 tokio::time::sleep(STALL_CHECK_INTERVAL).await;
             }
@@ -114,7 +149,9 @@ impl RequestBody {
             next = next => Some(next),
             () = stalled, if self.is_readable && self.bytes > 0 => None,
         };
-        self.is_readable &= next.is_some();
+        if next.is_none() {
+            self.give_up();
+        }
         next
     }
 
@@ -140,7 +177,8 @@ impl RequestBody {
 
     /// Removes all pieces, and gives their memory back.
     pub(crate) fn clear(&mut self) {
-        self.reserved.release();
+        self.reserved.shrink_to(0);
+        self.needed_bytes = 0;
         self.pieces = Vec::new();
     }
 
@@ -156,34 +194,64 @@ impl RequestBody {
         total_bytes.saturating_sub(base64_bytes) + base64_bytes / BASE64_PER_TEXT_BYTE
     }
 
-    /// Content of the body; `None` if it can't be read.
-    pub(crate) fn content(&self) -> Option<Bytes> {
-        self.is_readable.then(|| match self.pieces.as_slice() {
-            [whole] => whole.clone(),
-            pieces => pieces.concat().into(),
-        })
+    /// Reserves the memory to join the pieces, if it is free.
+    pub(crate) fn reserve_copy(&self) -> Option<ReservedBytes> {
+        let mut reserved = self.reserved.for_same_account(Part::Parsing);
+        reserved.grow_to(self.bytes).then_some(reserved)
     }
 
-    /// Parses the body of a request to a path, which is empty if it is unknown. Returns `None` if the body is no JSON
-    /// object, or can't be read.
-    pub(crate) async fn parse(&self, path: &str) -> Option<Arc<Prompt>> {
-        let mut reserved = self.reserved.for_same_account();
-        let needs_copy = self.pieces.len() > 1;
-        if needs_copy && !reserved.grow(self.bytes) {
+    /// Parses the body of a request to a path, which is empty if it is unknown. Waits at most `max_wait` for memory.
+    /// Returns `None` if the body is no JSON object, or can't be read.
+    pub(crate) async fn parse(&self, path: &str, max_wait: Duration) -> Option<Arc<Prompt>> {
+        if !self.is_readable {
             return None;
         }
-        let content = self.content()?;
+        let deadline = Instant::now() + max_wait;
+        let copy_bytes = if self.pieces.len() > 1 { self.bytes } else { 0 };
+        let mut wanted_bytes = copy_bytes + PARSED_PER_BYTE * self.bytes;
+        loop {
+            let mut reserved = self.reserved.for_same_account(Part::Parsing);
+            let max_bytes = reserved.max_bytes();
+            let has_memory = copy_bytes < max_bytes && reserved.wait_for(wanted_bytes.min(max_bytes), deadline).await;
+            self.lacks_memory.store(!has_memory, Ordering::Relaxed);
+            if !has_memory {
+                return None;
+            }
+            let prompt = self.parse_within(path, ParseMemory::new(reserved, copy_bytes)).await?;
+            let refused_bytes = prompt.memory.as_ref().and_then(|memory| memory.refused_bytes);
+            match refused_bytes {
+                // The prompt is dropped first, so that no parser holds memory while it waits.
+                Some(bytes) if bytes <= max_bytes => wanted_bytes = 2 * bytes,
+                _ => {
+                    self.lacks_memory.store(refused_bytes.is_some(), Ordering::Relaxed);
+                    return Some(prompt);
+                }
+            }
+        }
+    }
+
+    async fn parse_within(&self, path: &str, memory: ParseMemory) -> Option<Arc<Prompt>> {
+        let pieces = self.pieces.clone();
+        let content = move || match pieces.as_slice() {
+            [whole] => whole.clone(),
+            pieces => pieces.concat().into(),
+        };
         let api = api_of_path(path);
         // Text that only looks like a picture has no higher limit.
         let is_short = self.bytes <= MAX_BYTES;
         let is_within_limit = move |prompt: &Prompt| {
             is_short || prompt.sequences.iter().map(|one| one.digests.end.bytes).sum::<usize>() <= MAX_BYTES
         };
-        let parse = move || parse(content, api, Some(reserved)).filter(is_within_limit).map(Arc::new);
-        match self.bytes <= MAX_INLINE_BYTES {
-            true => parse(),
-            false => environment::run_blocking(parse).await?,
+        let parse = move || parse(content(), api, Some(memory)).filter(is_within_limit).map(Arc::new);
+        if self.bytes <= MAX_INLINE_BYTES {
+            return parse();
         }
+        let permit = self.reserved.parsers().acquire_owned().await;
+        let parse_with_permit = move || {
+            let _permit = permit;
+            parse()
+        };
+        environment::run_blocking(parse_with_permit).await?
     }
 }
 
@@ -199,15 +267,20 @@ fn is_base64(chunk: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::MemoryLimits;
-    use futures::FutureExt;
+    use crate::keys::ClientId;
+    use crate::metrics::MemoryMetrics;
+    use crate::request::memory::BodyMemory;
+
+    fn memory() -> BodyMemory {
+        BodyMemory::new(256 << 20, MemoryMetrics::default())
+    }
 
     fn body(memory: &BodyMemory, pieces: &[&[u8]]) -> RequestBody {
         body_of("a", memory, pieces)
     }
 
     fn body_of(tenant: &str, memory: &BodyMemory, pieces: &[&[u8]]) -> RequestBody {
-        let mut body = RequestBody::new(memory, ClientId::of_tenant(tenant));
+        let mut body = RequestBody::new(ReservedBytes::new(memory.clone(), ClientId::of_tenant(tenant)));
         for piece in pieces {
             body.push(Bytes::copy_from_slice(piece));
         }
@@ -216,62 +289,67 @@ mod tests {
 
     #[tokio::test]
     async fn parses_bodies_in_pieces() {
-        let request = body(&BodyMemory::new(256 << 20), &[b"{\"model\": ", b"\"m\"}"]).parse("").await.unwrap();
+        let request = body(&memory(), &[b"{\"model\": ", b"\"m\"}"]).parse("", Duration::ZERO).await.unwrap();
         assert_eq!(request.model, "m");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_account_has_its_own_parsers() {
+        let memory = memory();
+        let long: [&[u8]; 2] = [b"{}", &[b' '; MAX_INLINE_BYTES]];
+        let own = body(&memory, &long);
+        let parsers = own.reserved.parsers();
+        parsers.forget_permits(usize::MAX);
+        assert!(tokio::time::timeout(STALL_LIMIT, own.parse("", Duration::ZERO)).await.is_err());
+        assert!(body_of("b", &memory, &long).parse("", Duration::ZERO).await.is_some());
     }
 
     #[tokio::test]
     async fn long_bodies_are_not_parsed() {
         let long = format!("{{\"model\": \"{}\"}}", "m".repeat(MAX_BYTES));
-        assert!(body(&BodyMemory::new(256 << 20), &[long.as_bytes()]).parse("").await.is_none(), "in one piece");
+        assert!(body(&memory(), &[long.as_bytes()]).parse("", Duration::ZERO).await.is_none(), "in one piece");
         let (first, second) = long.as_bytes().split_at(MAX_BYTES / 2);
-        assert!(body(&BodyMemory::new(256 << 20), &[first, second]).parse("").await.is_none(), "in two");
+        assert!(body(&memory(), &[first, second]).parse("", Duration::ZERO).await.is_none(), "in two");
     }
 
     #[tokio::test]
     async fn bodies_of_one_tenant_leave_memory_for_others() {
-        let memory = BodyMemory::new(256 << 20);
+        let memory = memory();
         let reserved: Vec<_> = (0..32).map(|_| body(&memory, &[&vec![b' '; MAX_BYTES]])).collect();
-        let long: [&[u8]; 2] = [b"{\"model\": \"m\"}", &vec![b' '; MAX_BYTES * 3 / 4]];
-        assert!(body(&memory, &long).parse("").await.is_none());
-        assert!(body_of("b", &memory, &long).parse("").await.is_some());
+        let long: [&[u8]; 2] = [b"{\"model\": \"m\"}", &vec![b' '; MAX_BYTES - 100]];
+        assert!(body(&memory, &long).parse("", Duration::ZERO).await.is_none());
+        assert!(body_of("b", &memory, &long).parse("", Duration::ZERO).await.is_some());
         drop(reserved);
-        assert!(body(&memory, &long).parse("").await.is_some());
+        assert!(body(&memory, &long).parse("", Duration::ZERO).await.is_some());
         assert_eq!(memory.used(), 0);
     }
 
     #[tokio::test]
     async fn many_small_values_need_memory_for_each() {
-        let memory = BodyMemory::new(256 << 20);
+        let memory = BodyMemory::new(1 << 40, MemoryMetrics::default());
         let values = |count: usize| format!("{{\"messages\": [{}{{}}]}}", "{},".repeat(count - 1));
-        assert!(body(&memory, &[values(1_000_000).as_bytes()]).parse("").await.unwrap().sequences.is_empty());
-        let parsed = body(&memory, &[values(100_000).as_bytes()]).parse("").await.unwrap();
+        assert!(
+            body(&memory, &[values(1_000_000).as_bytes()])
+                .parse("", Duration::ZERO)
+                .await
+                .unwrap()
+                .sequences
+                .is_empty()
+        );
+        let parsed = body(&memory, &[values(100_000).as_bytes()]).parse("", Duration::ZERO).await.unwrap();
         assert!(memory.used() >= 100_000 * size_of::<serde_json::Value>());
         drop(parsed);
         assert_eq!(memory.used(), 0);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn large_bodies_are_read_one_after_the_other_on_a_small_node() {
-        let memory = BodyMemory::new(MemoryLimits::new(256 << 20).body_bytes());
-        let mut first = body(&memory, &[]);
-        let mut second = body(&memory, &[]);
-        assert!(first.acquire_permit(4 << 20).now_or_never().is_some());
-        assert!(second.acquire_permit(4 << 10).now_or_never().is_some());
-        assert!(second.acquire_permit(4 << 20).now_or_never().is_none());
-        assert!(body_of("b", &memory, &[]).acquire_permit(4 << 20).now_or_never().is_some());
-        drop(first);
-        assert!(second.acquire_permit(4 << 20).now_or_never().is_some());
-    }
-
-    #[tokio::test(start_paused = true)]
     async fn stalled_uploads_give_up_only_when_memory_is_scarce() {
-        let memory = BodyMemory::new(256 << 20);
+        let memory = memory();
         let mut stalled = body(&memory, &[b"{"]);
         let next_piece = || tokio::time::sleep(Duration::from_secs(30));
         assert!(stalled.unless_stalled(next_piece()).await.is_some());
-        let _others: Vec<_> = (0..7).map(|_| body(&memory, &[&vec![b' '; MAX_BYTES]])).collect();
-        assert!(stalled.unless_stalled(next_piece()).await.is_none() && stalled.content().is_none());
+        let _others: Vec<_> = (0..18).map(|_| body(&memory, &[&vec![b' '; MAX_BYTES]])).collect();
+        assert!(stalled.unless_stalled(next_piece()).await.is_none() && stalled.lacks_memory());
     }
 
     #[tokio::test]
@@ -281,12 +359,12 @@ mod tests {
         for field in [part, format!(r#""images": ["{data}"]"#)] {
             let json = format!(r#"{{"messages": [{{"role": "user", {field}}}], "model": "m"}}"#);
             let pieces: Vec<&[u8]> = json.as_bytes().chunks(10_000).collect();
-            let body = body(&BodyMemory::new(256 << 20), &pieces);
+            let body = body(&memory(), &pieces);
             assert!(body.equivalent_text_bytes(json.len()) < 50_000);
-            assert!(body.parse("").await.unwrap().sequences[0].digests.end.bytes < 5_000);
+            assert!(body.parse("", Duration::ZERO).await.unwrap().sequences[0].digests.end.bytes < 5_000);
         }
         let text = format!(r#"{{"messages": [{{"role": "user", "content": "{data}"}}]}}"#);
-        assert!(body(&BodyMemory::new(256 << 20), &[text.as_bytes()]).parse("").await.is_none());
+        assert!(body(&memory(), &[text.as_bytes()]).parse("", Duration::ZERO).await.is_none());
         assert!(!is_base64(br"\u4f60\u597d"));
     }
 }

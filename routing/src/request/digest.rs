@@ -152,6 +152,7 @@ impl Hasher {
         // Names every field, so that a new one can't be forgotten.
         let Conversation {
             messages: _,
+            shapes: _,
             tools: _,
             template_arguments,
             other_options,

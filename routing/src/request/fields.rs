@@ -1,7 +1,7 @@
 //! The body fields that can affect the prompt. Fields are parsed within the memory budget and, except for the messages,
 //! lazily.
 
-use crate::request::memory::ReservedBytes;
+use crate::request::memory::ParseMemory;
 use memchr::memchr;
 use serde::de::{DeserializeOwned, Deserializer, MapAccess, Visitor};
 use serde_json::Value;
@@ -28,7 +28,7 @@ pub(super) struct Invalid;
 /// Fields of a body that aren't null.
 pub(super) struct Fields<'a> {
     all: BTreeMap<String, Field<'a>>,
-    pub(super) memory: Option<ReservedBytes>,
+    pub(super) memory: Option<ParseMemory>,
 }
 
 enum Field<'a> {
@@ -39,7 +39,7 @@ enum Field<'a> {
 
 impl<'a> Fields<'a> {
     /// Finds the fields of a JSON object. Parsed fields are charged to `memory`.
-    pub(super) fn new(body: &'a [u8], memory: Option<ReservedBytes>) -> Option<Self> {
+    pub(super) fn new(body: &'a [u8], memory: Option<ParseMemory>) -> Option<Self> {
         let text = str::from_utf8(body).ok()?;
         let mut fields = Self { all: BTreeMap::new(), memory };
         // The messages are most of a long body, so a second pass over them would cost as much as the first.
@@ -88,7 +88,7 @@ impl<'a> Fields<'a> {
     }
 
     fn reserve(&mut self, bytes: usize) -> Result<(), Invalid> {
-        self.memory.as_mut().is_none_or(|memory| memory.grow(bytes)).then_some(()).ok_or(Invalid)
+        self.memory.as_mut().is_none_or(|memory| memory.take(bytes)).then_some(()).ok_or(Invalid)
     }
 
     fn parse<T: DeserializeOwned>(

@@ -1,8 +1,8 @@
 //! Chooses the parser for a body, by the request's path or else by the body's shape.
 
 use crate::request::fields::{Fields, Invalid};
-use crate::request::memory::ReservedBytes;
-use crate::request::prompt::{Api, Content, Digests, Prompt, Sequence, Truncation};
+use crate::request::memory::ParseMemory;
+use crate::request::prompt::{Api, Content, Conversation, Digests, MessageShape, Prompt, Role, Sequence, Truncation};
 use crate::request::{cache_options, chat, completions, messages, responses};
 use bytes::Bytes;
 use prefixd_kinds::Kind;
@@ -34,12 +34,16 @@ pub(crate) fn api_of_path(path: &str) -> Api {
 }
 
 /// Parses a body. Returns `None` if the body is not a JSON object. An unrecognized object yields [`Api::Unknown`].
-pub(crate) fn parse(body: Bytes, api: Api, memory: Option<ReservedBytes>) -> Option<Prompt> {
+pub(crate) fn parse(body: Bytes, api: Api, memory: Option<ParseMemory>) -> Option<Prompt> {
     let mut fields = Fields::new(&body, memory)?;
+    let Ok(model) = fields.get("model") else {
+        let memory = fields.memory.filter(|memory| memory.refused_bytes.is_some())?;
+        return Some(Prompt { memory: Some(memory), ..Prompt::default() });
+    };
     let answers = fields.get::<u32>("n");
     let mut prompt = Prompt {
         api,
-        model: fields.get("model").ok()?.unwrap_or_default(),
+        model: model.unwrap_or_default(),
         previous_response_id: fields.get("previous_response_id").ok().flatten(),
         reads_cache: !fields.has("prompt_logprobs"),
         returns_text: ECHO_FIELDS.iter().any(|name| may_be_true(&mut fields, name)),
@@ -82,7 +86,10 @@ fn read_sequences(prompt: &mut Prompt, fields: &mut Fields<'_>) -> Result<(), In
     let is_pooling = prompt.api == Api::Unknown && POOLING_FIELDS.iter().any(|name| fields.has(name));
     // A known path decides, whatever other fields the body has.
     let is_possible = |apis: &[Api]| prompt.api == Api::Unknown || apis.contains(&prompt.api);
-    let one = |conversation| vec![Content::Chat(Box::new(conversation))];
+    let one = |mut conversation: Conversation| {
+        conversation.shapes = conversation.messages().iter().map(MessageShape::of).collect();
+        vec![Content::Chat(Box::new(conversation))]
+    };
     let (api, contents) = if prompt.api == Api::Other || is_pooling {
         (Api::Other, Vec::new())
     } else if fields.has("messages") && is_possible(&[Api::Chat, Api::Messages]) {
@@ -121,7 +128,20 @@ fn read_sequences(prompt: &mut Prompt, fields: &mut Fields<'_>) -> Result<(), In
     prompt.truncation = truncation(fields)?;
     let sequence = |content| Sequence { digests: Digests::new(prompt, &content), content };
     prompt.sequences = contents.into_iter().map(sequence).collect();
+    prompt.system_prompt_bytes = system_prompt_bytes(prompt).unwrap_or(0);
     Ok(())
+}
+
+/// See [`Prompt::system_prompt_bytes`].
+fn system_prompt_bytes(prompt: &Prompt) -> Option<usize> {
+    let chat = prompt.conversation()?;
+    let tools = chat.tools.as_ref()?;
+    if chat.shapes.iter().any(|message| message.role == Role::Assistant) {
+        return None;
+    }
+    let instructions = chat.shapes.iter().take_while(|message| message.role != Role::User).count();
+    let end = prompt.sequences.first()?.digests.chain.iter().find(|at| at.messages == Some(instructions));
+    Some(end.map_or_else(|| tools.to_string().len(), |checkpoint| checkpoint.bytes))
 }
 
 fn truncation(fields: &mut Fields<'_>) -> Result<Option<Truncation>, Invalid> {

@@ -1,6 +1,6 @@
 //! The API-independent representation of a request's prompt.
 
-use crate::request::memory::ReservedBytes;
+use crate::request::memory::ParseMemory;
 use bytes::Bytes;
 use prefixd_kinds::tokenizer::PromptApi;
 use serde::{Deserialize, Serialize};
@@ -101,10 +101,14 @@ pub(crate) struct Prompt {
     pub(crate) stream: Option<bool>,
     /// The field `n`; 0 if it is missing or invalid.
     pub(crate) answers: u32,
+    /// Size of the tools and the system prompt if the prompt has tools and no answer yet, and else 0.
+    pub(crate) system_prompt_bytes: usize,
+    /// True after [`Prompt::release_text`].
+    pub(crate) is_text_released: bool,
     /// The unchanged body.
     pub(crate) body: Bytes,
     /// Memory that is reserved for this prompt.
-    pub(crate) memory: Option<ReservedBytes>,
+    pub(crate) memory: Option<ParseMemory>,
 }
 
 /// One sequence of tokens.
@@ -207,6 +211,8 @@ pub(crate) struct Truncation {
 pub(crate) struct Conversation {
     /// List of messages, without what changes between two requests but not their prompts.
     pub(crate) messages: Value,
+    /// One for each message.
+    pub(crate) shapes: Vec<MessageShape>,
     pub(crate) tools: Option<Value>,
     /// True if the prompt ends with the beginning of an answer.
     pub(crate) add_generation_prompt: bool,
@@ -227,7 +233,76 @@ pub(crate) struct Conversation {
     pub(crate) billing_hash: u64,
 }
 
+/// The properties of a message that the choice of an engine depends on.
+#[derive(Copy, Clone, Debug, PartialEq)]
+pub(crate) struct MessageShape {
+    pub(crate) role: Role,
+    pub(crate) has_reasoning: bool,
+    has_media: bool,
+}
+
+/// The author of a message.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Role {
+    System,
+    User,
+    Assistant,
+    Other,
+}
+
+impl MessageShape {
+    pub(crate) fn of(message: &Value) -> Self {
+        let role = match message["role"].as_str() {
+            Some("system" | "developer") => Role::System,
+            Some("user") => Role::User,
+            Some("assistant") => Role::Assistant,
+            _ => Role::Other,
+        };
+        Self {
+            role,
+            has_reasoning: role != Role::User && has_reasoning(message),
+            has_media: parts(message).iter().any(is_media),
+        }
+    }
+}
+
 impl Prompt {
+    /// Frees the parsed text, which takes more memory than the body. The prompt can still be routed, but not tokenized.
+    pub(crate) fn release_text(&mut self) {
+        self.is_text_released = true;
+        self.body = Bytes::new();
+        for Sequence { content, digests } in &mut self.sequences {
+            digests.chain.shrink_to_fit();
+            match content {
+                Content::TokenIds(_) => {}
+                Content::Text(text) => *text = String::new(),
+                Content::Chat(chat) => {
+                    let shapes = std::mem::take(&mut chat.shapes);
+                    **chat = Conversation { shapes, billing_hash: chat.billing_hash, ..Conversation::default() };
+                }
+            }
+        }
+        let bytes = self.bytes_without_text();
+        if let Some(memory) = &mut self.memory {
+            memory.keep(bytes);
+        }
+    }
+
+    /// Memory that remains after [`Prompt::release_text`].
+    pub(crate) fn bytes_without_text(&self) -> usize {
+        let mut bytes =
+            self.model.len() + self.cache_salt.len() + self.previous_response_id.as_ref().map_or(0, String::len);
+        for Sequence { content, digests } in &self.sequences {
+            bytes += size_of_val(&*digests.chain) + size_of_val(&*digests.sections);
+            bytes += match content {
+                Content::TokenIds(ids) => size_of_val(&**ids),
+                Content::Text(_) => 0,
+                Content::Chat(chat) => size_of_val(&*chat.shapes),
+            };
+        }
+        bytes
+    }
+
     /// The conversation, if the request has one.
     pub(crate) fn conversation(&self) -> Option<&Conversation> {
         match &self.sequences.first()?.content {
@@ -248,7 +323,7 @@ impl Conversation {
 
     /// Position of the first message with an image or the like.
     pub(crate) fn first_media(&self) -> Option<usize> {
-        self.messages().iter().position(|message| parts(message).iter().any(is_media))
+        self.shapes.iter().position(|message| message.has_media)
     }
 
     /// True if only the engine's own handling of the request is sure to give the right tokens.
@@ -291,7 +366,7 @@ pub(super) fn is_media(part: &Value) -> bool {
 }
 
 /// True if a message may have reasoning, in any of the forms in which clients send it back.
-pub(crate) fn has_reasoning(message: &Value) -> bool {
+pub(super) fn has_reasoning(message: &Value) -> bool {
     let has_end_tag = |text: &Value| text.as_str().is_some_and(|text| text.contains("</think>"));
     let is_reasoning = |part: &Value| match part["type"].as_str() {
         Some("text" | "input_text" | "output_text") => has_end_tag(&part["text"]),

@@ -57,7 +57,7 @@ impl Router {
         if !request.is_dry_run {
             tenant.frontends.record(request.frontend == Frontend::Proxy);
         }
-        let resolved = Resolved::new(tenant, request).await;
+        let mut resolved = Resolved::new(tenant, request).await;
         if let Some(notes) = request.holder.notes() {
             notes.model.get_or_init(|| bounded(&resolved.model));
             notes.pool.get_or_init(|| bounded(resolved.pool_name()));
@@ -66,7 +66,7 @@ impl Router {
         if tenant.waking.is_active() {
             Box::pin(tenant.waking.wait_for_probes(tenant.inventory.engines(), &resolved.model)).await;
         }
-        let chosen = self.wait_for_room(&resolved).await;
+        let chosen = self.wait_for_room(&mut resolved).await;
         self.count_reason(
             request,
             match &chosen {
@@ -98,7 +98,7 @@ impl Router {
     }
 
     /// Asks for an engine until one has room, if this node holds the request.
-    async fn wait_for_room(&self, resolved: &Resolved<'_>) -> Result<Route, NoRoute> {
+    async fn wait_for_room(&self, resolved: &mut Resolved<'_>) -> Result<Route, NoRoute> {
         let request = resolved.request;
         let is_polling = matches!(request.holder, Holder::Caller)
             && !self.admission().pools.is_empty()
@@ -123,13 +123,16 @@ impl Router {
                 return Err(NoRoute::Wait(wait));
             }
         }
-        request.body.release_permit();
         let queued = self.waiting.enqueue(request.client.id, resolved.memory_bytes());
         let mut waiter = Waiter::start(&self.metrics, request.holder.notes().map(|notes| &notes.wait));
         loop {
+            resolved.release_text();
             let refused_or_stopping = queued.refusal.run_until_cancelled(admission.stopping.cancelled());
             let wakeup = waiter.wait(WaitReason::Room { wait, timeout }, refused_or_stopping.map(Some)).await;
-            if matches!(wakeup, Wakeup::TimedOut) || queued.refusal.is_cancelled() {
+            if queued.refusal.is_cancelled() {
+                return Err(Reason::OutOfMemory.into());
+            }
+            if matches!(wakeup, Wakeup::TimedOut) {
                 return Err(Reason::Overloaded.into());
             }
             let waited = waiter.since.elapsed();
@@ -479,7 +482,7 @@ impl Router {
 
     fn count_tokens(&self, route: &Route) {
         // The size of other bodies says nothing about their prompts.
-        if !matches!(route.reason, Reason::UnknownBody | Reason::NoPrompt) {
+        if !matches!(route.reason, Reason::UnknownBody | Reason::LowMemory | Reason::NoPrompt) {
             let asked = f64::from(route.prompt_tokens);
             let estimated = if route.is_estimate { asked } else { 0.0 };
             let tokens =
@@ -547,17 +550,7 @@ fn needed_context(sequences: &[PromptBlocks]) -> u64 {
 /// tools is all but certain to have further turns, whereas a system prompt alone may be a document that is asked about
 /// once.
 fn system_prompt_tokens(prompt: &Prompt, known: &PromptBlocks) -> u32 {
-    let Some(chat) = prompt.conversation() else { return 0 };
     let Some(sequence) = prompt.sequences.first() else { return 0 };
-    let Some(tools) = &chat.tools else { return 0 };
-    if chat.messages().iter().any(|message| message["role"] == "assistant") {
-        return 0;
-    }
-    let instructions = chat.messages().iter().take_while(|message| message["role"] != "user").count();
-    let bytes = match sequence.digests.chain.iter().find(|at| at.messages == Some(instructions)) {
-        Some(checkpoint) => checkpoint.bytes,
-        None => tools.to_string().len(),
-    };
-    let share = bytes as f64 / sequence.digests.end.bytes.max(1) as f64;
+    let share = prompt.system_prompt_bytes as f64 / sequence.digests.end.bytes.max(1) as f64;
     (f64::from(known.tokens) * share.min(1.0)) as u32
 }

@@ -2,6 +2,7 @@
 
 use crate::identify::{Identified, Identifier};
 use crate::pick::{HashedPrefix, Progress};
+use crate::request::memory::Part;
 use crate::request::prompt::Prompt;
 use crate::router::Router;
 use crate::router::request::Frontend;
@@ -50,9 +51,13 @@ impl Router {
             if let Some(rest) = rest {
                 return rest.await.ok()?;
             }
-            let mut target = candidates.tokenizers(prompt, resolved.pool.as_deref(), resolved.request.authorization);
+            let prompt = match prompt.is_text_released {
+                true => resolved.request.body.parse(resolved.request.path, LONG_PREFILL_WAIT).await?,
+                false => Arc::clone(prompt),
+            };
+            let mut target = candidates.tokenizers(&prompt, resolved.pool.as_deref(), resolved.request.authorization);
             target.engines = vec![Arc::clone(&route.replica.engine)];
-            let (work, _) = self.identifier.tokenizer.tokenize(target, Arc::clone(prompt), true);
+            let (work, _) = self.identifier.tokenizer.tokenize(target, prompt, true);
             work.await?.pop()
         };
         let started = Instant::now();
@@ -70,9 +75,9 @@ pub(super) fn keep_for_slices(resolved: &Resolved<'_>, tokens: Tokens) -> Option
         return None;
     }
     let prompt = proxied_text(resolved)?;
-    let mut memory = prompt.memory.as_ref()?.for_same_account();
+    let mut memory = prompt.memory.as_ref()?.reserved.for_same_account(Part::Bodies);
     // The ids of requests in a queue must leave memory for reading new requests.
-    if memory.is_scarce() || !memory.grow(ID_BYTES * tokens.ids.len()) {
+    if !memory.grow_unless_scarce(ID_BYTES * tokens.ids.len()) {
         return None;
     }
     Some(SliceTokens { ids: tokens.ids, _memory: memory })

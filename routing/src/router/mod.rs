@@ -50,7 +50,7 @@ use crate::outbox::Outbox;
 use crate::pick::Request;
 use crate::reason::RecentReasons;
 use crate::request::body::RequestBody;
-use crate::request::memory::BodyMemory;
+use crate::request::memory::{BodyMemory, ReservedBytes};
 use crate::request::parse::{completion_of, parse};
 use crate::request::prompt::Api;
 use crate::router::resolve::pool_of_model;
@@ -125,6 +125,7 @@ impl Router {
             identifier: Arc::clone(&identifier),
             outbox,
         };
+        let body_memory = BodyMemory::new(memory.request_bytes(), metrics.memory.clone());
         Arc::new(Self {
             index,
             pools,
@@ -132,8 +133,8 @@ impl Router {
             journal,
             live: Live::new(state, Arc::clone(&metrics)),
             admission: ArcSwap::from_pointee(config.admission),
-            body_memory: BodyMemory::new(memory.body_bytes()),
-            waiting: WaitingRequests::new(memory.waiting_bytes()),
+            waiting: WaitingRequests::new(body_memory.queue_bytes()),
+            body_memory,
             metrics,
             recent: Mutex::default(),
         })
@@ -176,7 +177,7 @@ impl Router {
 
     /// Creates the body of a request, whose memory counts towards an account.
     pub(crate) fn new_body(&self, account: ClientId) -> RequestBody {
-        RequestBody::new(&self.body_memory, account)
+        RequestBody::new(ReservedBytes::new(self.body_memory.clone(), account))
     }
 
     /// The index and the cluster time.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Memory of a waiting request besides its body and its prompt.
+/// Minimum memory charged for a waiting request.
 const REQUEST_BYTES: usize = 32 << 10;
 /// Maximum number of requests that are known to wait at their callers, and the time within which the callers must
 /// retry.
@@ -54,7 +54,7 @@ impl WaitingRequests {
 
     /// Adds a request whose body and prompt take `bytes` of memory. This request or others may be refused to make room.
     pub(super) fn enqueue(&self, client: ClientId, bytes: usize) -> Queued<'_> {
-        let bytes = bytes + REQUEST_BYTES;
+        let bytes = bytes.max(REQUEST_BYTES);
         let refusal = CancellationToken::new();
         let mut state = self.state.lock();
         let number = state.next_number;

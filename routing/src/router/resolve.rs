@@ -11,7 +11,7 @@ use crate::engines::pool::Replica;
 use crate::engines::responses;
 use crate::engines::service::Service;
 use crate::engines::tenant::Tenant;
-use crate::request::memory::ReservedBytes;
+use crate::request::body::MAX_MEMORY_WAIT;
 use crate::request::model_field::{find_model, model_in_query};
 use crate::request::parse::api_of_path;
 use crate::request::prompt::{Api, Prompt};
@@ -21,6 +21,10 @@ use crate::{Freshness, Reason};
 use prefixd_index::limits::MAX_ID_BYTES;
 use prefixd_net::environment;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+/// Longest wait for the memory to parse a gateway's request.
+const GATEWAY_MEMORY_WAIT: Duration = Duration::from_secs(1);
 
 /// A request with all that its choice depends on.
 pub(super) struct Resolved<'a> {
@@ -57,7 +61,8 @@ impl<'a> Resolved<'a> {
     /// Parses a request. At the proxy, a request without a pool uses the first pool that has its stored response or its
     /// model.
     pub(super) async fn new(tenant: Arc<Tenant>, request: &'a RouteRequest<'a>) -> Self {
-        let prompt = request.body.parse(request.path).await;
+        let max_wait = if request.frontend == Frontend::Proxy { MAX_MEMORY_WAIT } else { GATEWAY_MEMORY_WAIT };
+        let prompt = request.body.parse(request.path, max_wait).await;
         let model = match &prompt {
             Some(prompt) => prompt.model.clone(),
             None if request.frontend == Frontend::Proxy => model_of_other_request(&tenant, request).await,
@@ -106,10 +111,16 @@ impl<'a> Resolved<'a> {
         *self.fingerprint.get_or_init(|| self.request.fingerprint(self.prompt.as_deref()))
     }
 
-    /// Memory of the body and the prompt.
+    /// Memory of the body and the prompt while the request waits.
     pub(super) fn memory_bytes(&self) -> usize {
-        let parsed = self.prompt.as_ref().and_then(|prompt| prompt.memory.as_ref());
-        self.request.body.len() + parsed.map_or(0, ReservedBytes::bytes)
+        self.request.body.len() + self.prompt.as_deref().map_or(0, Prompt::bytes_without_text)
+    }
+
+    /// Calls [`Prompt::release_text`], unless the prompt is still being tokenized. Call it before each wait.
+    pub(super) fn release_text(&mut self) {
+        if let Some(prompt) = self.prompt.as_mut().and_then(Arc::get_mut) {
+            prompt.release_text();
+        }
     }
 
     /// True if the request may make an engine generate text, whether or not its prompt was understood.
@@ -137,6 +148,8 @@ impl<'a> Resolved<'a> {
         let is_other = self.prompt.as_ref().is_some_and(|prompt| prompt.api == Api::Other);
         if self.request.size() == 0 || is_other || self.is_key_doubtful {
             Reason::NoPrompt
+        } else if self.request.body.lacks_memory() {
+            Reason::LowMemory
         } else {
             Reason::UnknownBody
         }
@@ -207,7 +220,12 @@ async fn model_of_other_request(tenant: &Tenant, request: &RouteRequest<'_>) -> 
     let pools = tenant.pools();
     let pieces = request.body.pieces().to_vec();
     let is_served = move |name: &str| pools.all().any(|replica| replica.has_served(name) == Some(true));
-    let found = environment::run_blocking(move || find_model(&pieces.concat(), is_served)).await;
+    let copy = request.body.reserve_copy();
+    let find = move || match copy {
+        Some(_reserved) => find_model(&pieces.concat(), is_served),
+        None => pieces.iter().find_map(|piece| find_model(piece, &is_served)),
+    };
+    let found = environment::run_blocking(find).await;
     found.flatten().unwrap_or_default()
 }
 

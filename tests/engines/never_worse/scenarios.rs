@@ -72,7 +72,8 @@ impl Site {
     /// Starts two engines whose caches are full for more than a minute.
     async fn with_full_caches(has_events: bool, timeout: Duration) -> Self {
         let behavior = Behavior { has_events, ..Behavior::default() };
-        let admission = AdmissionConfig { pools: vec!["*".to_owned()], timeout, ..AdmissionConfig::default() };
+        let admission =
+            AdmissionConfig { is_enabled: true, pools: vec!["*".to_owned()], timeout, ..AdmissionConfig::default() };
         let site = Self::start(["", ""], [behavior.clone(), behavior], admission).await;
         for id in 10..12 {
             tokio::spawn(site.stream(id, 2_000));
@@ -164,6 +165,33 @@ fn a_stream_is_retried_after_its_first_keep_alive() {
         let text = site.stream(0, 2).await;
         assert!(text.starts_with(": keep-alive") && text.contains("rate_limit_error"), "{text}");
         assert_eq!(site.record(0).attempts, 2);
+    });
+}
+
+#[test]
+fn a_prompt_releases_its_text_in_the_queue_and_is_still_sliced() {
+    run(async |has_events| {
+        let site = Site::with_full_caches(has_events, 500 * SECOND).await;
+        let pools = vec!["*".to_owned()];
+        site.node.router.set_admission(AdmissionConfig {
+            sliced_pools: pools.clone(),
+            pools,
+            is_enabled: true,
+            timeout: 500 * SECOND,
+            ..AdmissionConfig::default()
+        });
+        let queued = tokio::spawn(site.stream(0, 2));
+        sleep(20 * SECOND).await;
+        let (_, held_bytes) =
+            site.node.proxy.allocations().into_iter().find(|(name, _)| *name == "bytes of bodies").unwrap();
+        let text_bytes = random_text(&mut StdRng::seed_from_u64(0), 24_000).len() as f64;
+        assert!((text_bytes..1.1 * text_bytes).contains(&held_bytes), "{held_bytes} for {text_bytes}");
+        // Prompts are sliced only for the sake of short requests.
+        while !queued.is_finished() {
+            site.send(1, 0);
+            sleep(SECOND).await;
+        }
+        assert!(site.record(0).slices > 0, "{:?}", site.record(0));
     });
 }
 

@@ -138,7 +138,7 @@ impl Exchange {
         if let Some(schedule) = route.deferring_schedule()
             && !self.call.client.is_doubtful()
             && !self.follows_failed_pull(route)
-            && upload.try_defer()
+            && upload.may_defer()
         {
             let deferred = async { DeferredPrompt::new(self, route, schedule, sent_ahead).await.send(step).await };
             return Box::pin(deferred).await;
@@ -151,6 +151,7 @@ impl Exchange {
         let sent_at = Instant::now();
         let mut movable_since = None;
         let rule = |view: EngineView| {
+            upload.drop_copy_if_scarce();
             if view.condition != Condition::Paused || !self.can_withdraw(route, upload) {
                 movable_since = None;
             } else if movable_since.get_or_insert_with(Instant::now).elapsed() >= MAX_PAUSE_WAIT {

@@ -105,6 +105,7 @@ fn no_engine_text(reason: Reason) -> &'static str {
         Reason::UnknownPool => "the pool in the header x-prefixd-pool doesn't exist",
         Reason::Busy => "all engines have too many waiting requests",
         Reason::Overloaded => "the engines are saturated, and the request has waited too long",
+        Reason::OutOfMemory => "the proxy has no memory for another waiting request",
         Reason::NoHealthyEngine => "no engine answers",
         _ => "the tenant or its pool has no engine",
     }
@@ -148,6 +149,7 @@ impl ProxyError {
             Self::NoEngine(Reason::UnknownPool) => (StatusCode::NOT_FOUND, "pool_not_found"),
             Self::NoEngine(Reason::Busy) => (StatusCode::TOO_MANY_REQUESTS, "busy"),
             Self::NoEngine(Reason::Overloaded) => (StatusCode::TOO_MANY_REQUESTS, "overloaded"),
+            Self::NoEngine(Reason::OutOfMemory) => (StatusCode::TOO_MANY_REQUESTS, "out_of_memory"),
             Self::NoEngine(_) => (StatusCode::SERVICE_UNAVAILABLE, "no_engine"),
             Self::Engine(_) => (StatusCode::BAD_GATEWAY, "engine_failed"),
             Self::EngineTimeout => (StatusCode::GATEWAY_TIMEOUT, "engine_timeout"),

@@ -49,7 +49,6 @@ pub use paths::InferencePaths;
 use crate::admin::EngineAdmin;
 use crate::api::recorder::{self, REQUEST_ID, Recorder};
 use crate::keys::FindKey;
-use crate::request::memory::BodyMemory;
 use crate::router::Router;
 use axum::extract::Request;
 use axum::http::HeaderValue;
@@ -102,11 +101,6 @@ pub struct ProxyConfig {
 pub struct Proxy {
     router: Arc<Router>,
     config: ProxyConfig,
-    /// Memory budget for the body copies kept for retries. It is separate, so that long responses don't exhaust the
-    /// budget for routing.
-    copies: BodyMemory,
-    /// Memory for the buffers of WebSockets.
-    socket_buffers: BodyMemory,
     shares: Shares,
     preflights: Arc<Semaphore>,
     /// Entry of this process in the header `Via`, by which it recognizes its own requests.
@@ -123,8 +117,6 @@ impl Proxy {
     /// Creates the proxy.
     pub fn new(router: Arc<Router>, config: ProxyConfig) -> Self {
         Self {
-            copies: BodyMemory::new(router.pools().config().memory.copy_bytes()),
-            socket_buffers: BodyMemory::new(router.pools().config().memory.body_bytes()),
             router,
             config,
             shares: Shares::default(),
@@ -134,7 +126,7 @@ impl Proxy {
     }
 
     /// The resources that requests hold on this node, by name. All are 0 some time after the last request.
-    pub fn allocations(&self) -> [(&'static str, f64); 7] {
+    pub fn allocations(&self) -> [(&'static str, f64); 6] {
         let router = &self.router;
         let work = router.work();
         let tenants = router.pools().tenants();
@@ -145,7 +137,6 @@ impl Proxy {
             ("waiting requests", router.metrics().waiting.get() as f64),
             ("open requests of engines", engines.map(|engine| f64::from(engine.health().open_requests)).sum()),
             ("bytes of bodies", router.body_memory.used() as f64),
-            ("bytes of copies", self.copies.used() as f64),
             ("queued prompts", prompts.sum::<usize>() as f64),
             ("tracked tokens", work.values().map(|work| work.tracked_tokens).sum()),
         ]

@@ -28,8 +28,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tower::retry::budget::Budget;
 
-/// Time after the end of a slow upload by which its body is parsed, and is known to ask for a stream.
-const PARSE_TIME: Duration = Duration::from_secs(10);
+/// Interval at which a request that is due for a keep-alive checks whether its body has been parsed.
+const PARSE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Exchange {
     /// Runs the phases of the request up to the head of its response.
@@ -66,7 +66,10 @@ impl Exchange {
             }
         });
         let early_head = async {
-            tokio::time::sleep_until(keep_alive_at.max(Instant::now() + PARSE_TIME)).await;
+            tokio::time::sleep_until(keep_alive_at).await;
+            while stream.get().is_none() {
+                tokio::time::sleep(PARSE_CHECK_INTERVAL).await;
+            }
             Some((format()?, cors_headers.await.unwrap_or_default()))
         };
         tokio::select! {
@@ -131,7 +134,7 @@ impl Exchange {
         let mut received = Received { head, rest: Some(pieces) };
         let read = async {
             if self.call.may_have_prompt() {
-                received.read_prompt(self.call.content_length().unwrap_or(0)).await?;
+                received.read_prompt(self.call.content_length().filter(|_| !is_gzip)).await?;
             }
             if !received.is_complete() && has_several_models(&self.call.tenant) {
                 received.read_more().await?;
@@ -184,7 +187,7 @@ impl Exchange {
         }
         let mut earlier: Option<Box<Attempt>> = None;
         loop {
-            let (upload, body) = Upload::start(received, &self.worker.proxy.copies);
+            let (upload, body) = Upload::start(received);
             let attempt = self.attempt(route, ticket, &upload, body).await;
             let Some(failure) = attempt.failure else {
                 self.assign_blame(&attempt);
@@ -197,7 +200,7 @@ impl Exchange {
                 self.withdraw_blame();
                 return Ok(best);
             }
-            let Some(again) = upload.take_back(&self.worker.proxy.router) else { return Ok(best) };
+            let Some(again) = upload.take_back() else { return Ok(best) };
             self.recorder.enter(Phase::Route);
             let request = self.call.route_request(&again, &self.excluded, &self.recorder.notes);
             let mut next = self.route(request).await;

@@ -1,11 +1,13 @@
 //! Forwards a request body from the client to an engine. The start of the body is buffered for routing, and the rest is
 //! streamed. If memory permits, a copy is kept for retries.
 
+#[cfg(test)]
+mod tests;
+
 use crate::api::proxy::error::ProxyError;
 use crate::api::proxy::incoming::Pieces;
-use crate::request::body::{LARGE_BYTES, MAX_RECEIVED_BYTES, RequestBody};
-use crate::request::memory::{BodyMemory, ReservedBytes};
-use crate::router::Router;
+use crate::request::body::{MAX_RECEIVED_BYTES, PIECE_BYTES, RequestBody};
+use crate::request::memory::{Part, ReservedBytes};
 use axum::body::Body;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
@@ -13,9 +15,6 @@ use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-
-/// Minimum memory charged for each chunk of a copy.
-const MIN_PIECE_BYTES: usize = 256;
 
 /// A body that no engine is getting.
 pub(super) struct Received {
@@ -30,15 +29,18 @@ impl Received {
         self.rest.is_none()
     }
 
-    /// Reads the body as long as it can be parsed. `announced_bytes` is 0 if the client hasn't declared a length.
-    pub(super) async fn read_prompt(&mut self, announced_bytes: usize) -> Result<(), ProxyError> {
-        self.head.acquire_permit(announced_bytes).await;
+    /// Reads the body as long as it can be parsed. Reading pauses while there is no memory for the body.
+    pub(super) async fn read_prompt(&mut self, announced_bytes: Option<usize>) -> Result<(), ProxyError> {
         while self.head.is_readable()
             && let Some(rest) = &mut self.rest
             && let Some(piece) = self.head.unless_stalled(rest.next()).await
         {
+            if let Some(Ok(piece)) = &piece {
+                self.head.reserve(piece, announced_bytes).await;
+            }
             self.add(piece)?;
         }
+        self.head.release_unused();
         Ok(())
     }
 
@@ -76,50 +78,63 @@ impl Repeatable {
 }
 
 struct State {
-    /// Pieces that were read but not sent, and their memory.
+    /// Pieces that were read but not sent.
     unsent: VecDeque<Bytes>,
-    unsent_memory: ReservedBytes,
     rest: Option<Pieces>,
-    /// All pieces that were sent, and their memory; `None` if they aren't kept.
-    copy: Option<(Vec<Bytes>, ReservedBytes)>,
+    /// All pieces that were sent; `None` if they aren't kept.
+    copy: Option<Vec<Bytes>>,
+    /// True if a [`Repeatable`] shares the copy, so that dropping the copy would free nothing.
+    is_copy_shared: bool,
+    /// Memory of `unsent` and `copy`.
+    memory: ReservedBytes,
     /// Why the client's body has failed.
     error: Option<ProxyError>,
 }
 
 impl Upload {
-    /// Returns the body for the engine too. The copy counts towards `copies`.
-    pub(super) fn start(received: Received, copies: &BodyMemory) -> (Self, Body) {
+    /// Returns the body for the engine too.
+    pub(super) fn start(received: Received) -> (Self, Body) {
         let is_empty = received.is_complete() && received.head.len() == 0;
-        let (unsent, unsent_memory) = received.head.into_pieces();
-        let copy = Some((Vec::new(), ReservedBytes::new(copies.clone(), unsent_memory.account())));
-        let state = State { unsent: unsent.into(), unsent_memory, rest: received.rest, copy, error: None };
+        let (unsent, memory) = received.head.into_pieces();
+        let state = State {
+            unsent: unsent.into(),
+            rest: received.rest,
+            copy: Some(Vec::new()),
+            is_copy_shared: false,
+            memory,
+            error: None,
+        };
         let state = Arc::new(Mutex::new(state));
         let upload = Self(Arc::clone(&state));
         let pieces = stream::poll_fn(move |context| state.lock().poll_next(context));
         (upload, if is_empty { Body::empty() } else { Body::from_stream(pieces) })
     }
 
-    /// Returns true if the body may stay in memory for a while, and then lets other large bodies be read.
-    pub(super) fn try_defer(&self) -> bool {
+    /// True if the body may stay in memory for a while.
+    pub(super) fn may_defer(&self) -> bool {
         let state = self.0.lock();
-        let may_wait = state.rest.is_none() && !state.unsent_memory.is_scarce();
-        if may_wait {
-            state.unsent_memory.release_permit();
+        state.rest.is_none() && !state.memory.is_scarce()
+    }
+
+    /// Gives up retries if new requests need the memory.
+    pub(super) fn drop_copy_if_scarce(&self) {
+        let mut state = self.0.lock();
+        if state.copy.is_some() && state.unsent.is_empty() && !state.is_copy_shared && state.memory.is_scarce() {
+            state.copy = None;
+            state.release_if_empty();
         }
-        may_wait
     }
 
     /// Moves the body into the copy, so the body from [`Upload::start`] must no longer be used. `None`, and no change,
-    /// if the body is incomplete or there is no memory for the copy.
+    /// if the body is incomplete or memory is scarce.
     pub(super) fn repeatable(&self) -> Option<Repeatable> {
         let state = &mut *self.0.lock();
-        let (pieces, memory) = state.copy.as_mut()?;
-        let bytes = state.unsent.iter().map(|piece| piece.len().max(MIN_PIECE_BYTES)).sum();
-        if state.rest.is_some() || !memory.grow(bytes) {
+        let pieces = state.copy.as_mut()?;
+        if state.rest.is_some() || state.memory.is_scarce() {
             return None;
         }
         pieces.extend(state.unsent.drain(..));
-        state.unsent_memory.release();
+        state.is_copy_shared = true;
         Some(Repeatable(pieces.clone()))
     }
 
@@ -134,12 +149,12 @@ impl Upload {
     }
 
     /// Ends the upload to this engine, and returns the body for another; `None` without a copy.
-    pub(super) fn take_back(self, router: &Router) -> Option<Received> {
+    pub(super) fn take_back(self) -> Option<Received> {
         let mut state = self.0.lock();
-        let (sent, _) = state.copy.take()?;
+        let sent = state.copy.take()?;
         state.error = Some(ProxyError::BrokenBody);
-        state.unsent_memory.release();
-        let mut head = router.new_body(state.unsent_memory.account());
+        let empty = state.memory.for_same_account(Part::Bodies);
+        let mut head = RequestBody::new(std::mem::replace(&mut state.memory, empty));
         for piece in sent.into_iter().chain(state.unsent.drain(..)) {
             head.push(piece);
         }
@@ -150,7 +165,9 @@ impl Upload {
 /// The engine goes on getting the body, but no copy is kept.
 impl Drop for Upload {
     fn drop(&mut self) {
-        self.0.lock().copy = None;
+        let mut state = self.0.lock();
+        state.copy = None;
+        state.release_if_empty();
     }
 }
 
@@ -159,30 +176,34 @@ impl State {
         if let Some(error) = &self.error {
             return Poll::Ready(Some(Err(error.clone())));
         }
+        let is_reserved = !self.unsent.is_empty();
         let piece = match (self.unsent.pop_front(), &mut self.rest) {
             (Some(piece), _) => Some(Ok(piece)),
             (None, Some(rest)) => ready!(rest.poll_next_unpin(context)),
             (None, None) => None,
         };
-        if self.unsent.is_empty() {
-            self.unsent_memory.release();
-        }
         match &piece {
-            Some(Ok(piece)) => self.keep(piece),
+            Some(Ok(piece)) => self.keep(piece, is_reserved),
             Some(Err(error)) => self.error = Some(error.clone()),
             None => self.rest = None,
         }
+        self.release_if_empty();
         Poll::Ready(piece)
     }
 
-    fn keep(&mut self, piece: &Bytes) {
-        let Some((pieces, memory)) = &mut self.copy else { return };
-        // Large bodies leave half of the memory to the many small ones.
-        let may_grow = memory.bytes() < LARGE_BYTES || !memory.is_scarce();
-        if may_grow && memory.grow(piece.len().max(MIN_PIECE_BYTES)) {
+    fn keep(&mut self, piece: &Bytes, is_reserved: bool) {
+        let Some(pieces) = &mut self.copy else { return };
+        let may_grow = self.memory.bytes() < MAX_RECEIVED_BYTES;
+        if is_reserved || may_grow && self.memory.grow_unless_scarce(piece.len() + PIECE_BYTES) {
             pieces.push(piece.clone());
         } else {
             self.copy = None;
+        }
+    }
+
+    fn release_if_empty(&mut self) {
+        if self.unsent.is_empty() && self.copy.is_none() {
+            self.memory.shrink_to(0);
         }
     }
 }

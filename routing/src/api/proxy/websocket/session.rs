@@ -10,7 +10,7 @@ use crate::api::recorder::{REQUEST_ID, Recorder};
 use crate::engines::health::Silence;
 use crate::engines::service::Service;
 use crate::keys::Right;
-use crate::request::memory::ReservedBytes;
+use crate::request::memory::{Part, ReservedBytes};
 use crate::request::parse::api_of_path;
 use crate::request::prompt::Api;
 use crate::request::sanitize::Sanitizer;
@@ -151,8 +151,9 @@ impl Session {
     pub(super) async fn run(mut self, client: OnUpgrade, engine: OnUpgrade) {
         let Ok((client, engine)) = tokio::try_join!(client, engine) else { return };
         let memory =
-            ReservedBytes::new(self.exchange.worker.proxy.socket_buffers.clone(), self.exchange.call.account());
-        let (mut to_client, mut from_client) = socket::open(client, Role::Server, memory.for_same_account()).await;
+            ReservedBytes::new(self.exchange.worker.proxy.router.body_memory.clone(), self.exchange.call.account());
+        let (mut to_client, mut from_client) =
+            socket::open(client, Role::Server, memory.for_same_account(Part::Bodies)).await;
         let (mut to_engine, mut from_engine) = socket::open(engine, Role::Client, memory).await;
         let end = tokio::select! {
             Err(end) = self.pass_requests(&mut from_client, &mut to_engine) => end,

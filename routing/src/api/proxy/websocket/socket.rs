@@ -65,7 +65,7 @@ impl AsyncRead for MeteredReader {
         let pending = self.pending_bytes.fetch_add(read, Ordering::Relaxed) + read;
         let needed = BUFFERS_PER_MESSAGE * pending.saturating_sub(BUFFER_BYTES);
         let missing = needed.saturating_sub(self.memory.bytes());
-        if missing > 0 && !self.memory.grow(missing) {
+        if missing > 0 && !self.memory.grow_unless_scarce(missing) {
             return Poll::Ready(Err(io::ErrorKind::OutOfMemory.into()));
         }
         Poll::Ready(Ok(()))

@@ -53,7 +53,7 @@ pub(super) struct Waiting {
     client: u64,
     priority: u8,
     digest: u64,
-    since_us: u64,
+    pub(super) since_us: u64,
     due_us: u64,
 }
 

@@ -8,6 +8,8 @@ use std::sync::Arc;
 const MIN_GROWTH: f64 = 1.25;
 /// Share of an engine's time that prefills can take within the targets.
 const USABLE_PREFILL_SHARE: f64 = 0.5;
+/// Wait in the queue that is more than a burst.
+const LONG_WAIT_US: u64 = 5_000_000;
 /// Largest factor by which the arrivals are believed to exceed the answers.
 const MAX_OVERLOAD: f64 = 10.0;
 
@@ -80,7 +82,8 @@ impl Ledger {
             demand.is_saturated &= capacity.has_lasting_queue(now_us);
             answers_per_s += capacity.answer_rate(now_us);
         }
-        demand.is_saturated |= self.queue.of_pool(key).count() > 2 * members.len();
+        let waiting_long = self.queue.of_pool(key).filter(|waiting| now_us >= waiting.since_us + LONG_WAIT_US);
+        demand.is_saturated |= waiting_long.count() > members.len();
         if demand.is_saturated {
             // The engines' counters show only the work that they have managed.
             let overload = if answers_per_s > 0.0 { pool.arrivals.rate(now_us) / answers_per_s } else { 1.0 };

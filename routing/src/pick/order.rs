@@ -2,7 +2,7 @@
 //!
 //! Each prompt has a *deadline*: its arrival, plus a delay that grows with the time that its remaining prefill takes.
 //! The earliest deadline goes first. After a prompt's deadline, only short prompts overtake it, and only for a grace
-//! period. A prompt is *deferred* while the proxy holds it or sends it in slices. Its origin publishes its deadline, so
+//! period. A prompt is *deferred* while the proxy sends it in slices, or holds it for other slices. Its origin publishes its deadline, so
 //! that all nodes keep the same order.
 
 use crate::pick::input::{Deferral, RequestId};

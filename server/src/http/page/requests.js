@@ -19,7 +19,7 @@ const CAUSES = {
 
 const PHASES = {
   read_us: "Reading the request",
-  queue_us: "Waiting for admission",
+  queue_us: "Waiting in the queue",
   choice_us: "Choosing the engine",
   retry_us: "Failed attempts",
   hold_us: "Held in the proxy",

@@ -32,6 +32,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Factor by which a prompt may have more tokens than estimated, for the comparison with an engine's context length.
 const ESTIMATE_MARGIN: f64 = 1.25;
+/// Usual limit of the wait for an engine to start. It ends before the first keep-alive, so that the refusal has a status.
+const MAX_START_WAIT: Duration = Duration::from_secs(25);
 /// Interval at which a request checks whether an engine has started.
 const START_POLL_US: u64 = 500_000;
 
@@ -155,9 +157,12 @@ impl Router {
             }
             Err(NoRoute::Because(reason)) => {
                 if resolved.request.size() > 0 && !resolved.request.is_dry_run {
-                    resolved.tenant.models.record_missed(&resolved.model);
+                    resolved.tenant.models.record_missed(&resolved.former_base_model());
                 }
-                if self.awaits_start(resolved, round) {
+                if self.awaits_start(resolved) {
+                    if round.waited >= MAX_START_WAIT && !self.admission().applies_to(resolved.pool_name()) {
+                        return Err(Reason::NoHealthyEngine.into());
+                    }
                     return Err(NoRoute::Wait(Wait { retry_us: START_POLL_US, waited_us: 0 }));
                 }
                 Box::pin(self.last_resort(resolved, self.unless_starting(reason), round)).await
@@ -167,11 +172,10 @@ impl Router {
     }
 
     /// True if a request at the proxy is to wait because all engines of its model have gone, and may be starting.
-    fn awaits_start(&self, resolved: &Resolved<'_>, round: Round) -> bool {
+    fn awaits_start(&self, resolved: &Resolved<'_>) -> bool {
         let request = resolved.request;
         let admission = self.admission();
-        let may_wait =
-            admission.is_enabled && !admission.stopping.is_cancelled() && round.waited < admission.start_timeout;
+        let may_wait = admission.is_enabled && !admission.stopping.is_cancelled();
         let is_new = request.frontend == Frontend::Proxy && !request.is_retry && is_inference_path(request.path);
         may_wait && is_new && !resolved.is_key_doubtful && resolved.have_engines_ended()
     }

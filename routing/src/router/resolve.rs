@@ -133,6 +133,13 @@ impl<'a> Resolved<'a> {
         }
     }
 
+    /// The base model of an ended engine that served the request's adapter or alias, or else the request's model.
+    pub(super) fn former_base_model(&self) -> String {
+        let pools = self.tenant.pools();
+        let former = pools.all().find(|replica| replica.engine.served_before(&self.model) == Some(true));
+        former.and_then(|replica| replica.engine.former_base_model()).unwrap_or_else(|| self.model.clone())
+    }
+
     /// True if the model has had engines, and none of their processes answers any longer.
     pub(super) fn have_engines_ended(&self) -> bool {
         let may_answer = |replica: &Arc<Replica>| {
@@ -140,7 +147,7 @@ impl<'a> Resolved<'a> {
                 replica.engine.model_names().is_some() && replica.engine.condition() != Condition::Unreachable;
             is_listing && replica.has_served(&self.model) != Some(false)
         };
-        self.tenant.models.was_served(&self.model) && !self.tenant.pools().all().any(may_answer)
+        self.tenant.models.was_served(&self.former_base_model()) && !self.tenant.pools().all().any(may_answer)
     }
 
     /// Why the request is routed without a prompt.

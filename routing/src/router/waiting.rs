@@ -32,8 +32,6 @@ pub struct AdmissionConfig {
     pub pools: Vec<String>,
     /// Maximum wait of a request.
     pub timeout: Duration,
-    /// Maximum wait for an engine of a model that has none left.
-    pub start_timeout: Duration,
     /// Header with the priority of a request.
     pub priority_header: Option<HeaderName>,
     /// Waiting requests of an engine from which it gets no more; 0 for no limit.

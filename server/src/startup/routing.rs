@@ -189,7 +189,6 @@ pub(super) fn admission(settings: &Settings, stopping: &CancellationToken) -> Ad
         sliced_pools: settings.shortest_first.clone(),
         is_enabled: settings.queue,
         timeout: settings.admission_timeout,
-        start_timeout: settings.engine_start_timeout,
         priority_header: settings.priority_header.clone(),
         max_waiting_requests: u32::try_from(settings.max_waiting_requests).unwrap_or(u32::MAX),
         stopping: stopping.clone(),

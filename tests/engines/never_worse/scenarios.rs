@@ -221,12 +221,7 @@ fn a_held_prompt_does_not_move_to_a_shorter_context() {
 fn a_request_waits_a_bounded_time_for_an_engine_and_counts_as_demand() {
     run(async |has_events| {
         let behavior = Behavior { has_events, ..Behavior::default() };
-        let queue = AdmissionConfig {
-            is_enabled: true,
-            timeout: 300 * SECOND,
-            start_timeout: 20 * SECOND,
-            ..AdmissionConfig::default()
-        };
+        let queue = AdmissionConfig { is_enabled: true, timeout: 300 * SECOND, ..AdmissionConfig::default() };
         let site = Site::start(["", ""], [behavior.clone(), behavior], queue).await;
         let change = async |operation, engine: &Engine| {
             let arguments = json!({"engine": format!("http://{}", engine.addr)}).to_string();

@@ -126,11 +126,11 @@ impl Upload {
     }
 
     /// Moves the body into the copy, so the body from [`Upload::start`] must no longer be used. `None`, and no change,
-    /// if the body is incomplete or memory is scarce.
+    /// if the body is incomplete or wasn't kept.
     pub(super) fn repeatable(&self) -> Option<Repeatable> {
         let state = &mut *self.0.lock();
         let pieces = state.copy.as_mut()?;
-        if state.rest.is_some() || state.memory.is_scarce() {
+        if state.rest.is_some() {
             return None;
         }
         pieces.extend(state.unsent.drain(..));

@@ -158,9 +158,11 @@ impl Engine {
 
     /// Asks the engine whether it is paused, unless the result of its health page and its metrics rule that out.
     async fn is_paused(&self, probe: Probe<'_>, found: Condition, activity: Option<Activity>) -> bool {
+        let has_advanced = activity.is_some_and(|activity| activity.has_advanced);
         let is_ready = match found {
-            Condition::Healthy if activity.is_none_or(|activity| !activity.has_advanced) => true,
-            Condition::Unhealthy => false,
+            Condition::Healthy if !has_advanced => true,
+            // An unready engine that keeps computing finishes its answers before it stops.
+            Condition::Unhealthy if !has_advanced || self.condition() == Condition::Healthy => false,
             _ => return false,
         };
         let kind = self.kind();

@@ -82,7 +82,7 @@ impl Exchange {
         let start = ResponseStart::read(response, ticket, Preamble::Buffered).await?;
         match start.status() {
             ..300 => self.count_separate_prefill("ok"),
-            300..500 => self.count_separate_prefill("refused"),
+            300..500 | 503 => self.count_separate_prefill("refused"),
             500.. if self.failed_transfer.is_none() => return Err(StepError::TransferFailed),
             500.. => self.count_separate_prefill("decode_failed"),
         }

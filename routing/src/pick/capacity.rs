@@ -88,6 +88,8 @@ impl Batch {
 #[derive(Debug, Default)]
 pub(super) struct Traffic {
     pub(super) step_time: StepTime,
+    /// The lowest measured pace.
+    fastest_pace: Option<f64>,
     /// Recent tokens and answers of the engines that count their tokens.
     generated_tokens: DecayingSum<60>,
     finished_answers: DecayingSum<60>,
@@ -107,6 +109,9 @@ pub(super) struct Typical {
     adapters: usize,
     /// The answers that no node tracks, as the mean of the engines that report their load.
     untracked: Batch,
+    /// The most slots of these engines.
+    slots: Option<f64>,
+    fastest_pace: f64,
 }
 
 impl Traffic {
@@ -124,6 +129,7 @@ impl Traffic {
     /// Fits the time of a step to the samples of the pool's engines, and forgets unused adapters.
     pub(super) fn refresh(&mut self, now_us: u64, engines: &[&Samples]) {
         self.step_time = self.step_time.refit(engines);
+        self.fastest_pace = engines.iter().filter_map(|samples| samples.pace(self.step_time)).reduce(f64::min);
         self.adapters.retain(|_, used_us| now_us < *used_us + ADAPTER_USE_US);
     }
 
@@ -136,19 +142,24 @@ impl Traffic {
             prompt_tokens: self.prompt_tokens.at(now_us) / self.requests.at(now_us).max(1.0),
             adapters: self.adapters.len(),
             untracked: Batch::default(),
+            slots: None,
+            fastest_pace: self.fastest_pace.unwrap_or(1.0),
         }
     }
 }
 
 impl Typical {
-    /// Adds the mean untracked load of some engines, so that an engine without reports doesn't look idle.
-    pub(super) fn with_load_of<'c>(self, now_us: u64, engines: impl Iterator<Item = &'c Capacity>) -> Self {
+    /// Adds the mean untracked load and the slots of some engines, so that an engine without reports looks neither idle nor
+    /// unlimited.
+    pub(super) fn with_load_of<'c>(self, now_us: u64, engines: impl Iterator<Item = &'c Capacity> + Clone) -> Self {
+        let reporting = engines.clone().filter(|engine| engine.report.is_some());
+        let slots = reporting.map(|engine| engine.slots(now_us)).reduce(f64::max);
         let mut mean = Batch::default();
         for (batch, count) in engines.filter_map(|engine| engine.untracked(now_us, &self)).zip(1_u32..) {
             mean.answers += (batch.answers - mean.answers) / f64::from(count);
             mean.prompt_tokens += (batch.prompt_tokens - mean.prompt_tokens) / f64::from(count);
         }
-        Self { untracked: mean, ..self }
+        Self { untracked: mean, slots, ..self }
     }
 
     /// The time that a batch adds to each step, in computed tokens. Its answers are half done on average.
@@ -381,12 +392,17 @@ impl Capacity {
         self.samples.pace(typical.step_time)
     }
 
+    /// The pace to assume until the counters show it. An engine that looked slow would never get the work to be measured.
+    pub(super) fn prior_pace(&self, typical: &Typical) -> f64 {
+        if self.reading.is_some_and(|reading| reading.work.is_some()) { typical.fastest_pace } else { 1.0 }
+    }
+
     /// The outlook of a request.
     pub(super) fn outlook(&self, now_us: u64, request: Footprint, uncached: f64, typical: &Typical) -> Outlook {
         let batch = self.batch(now_us, typical);
         let mut own = Batch::default();
         own.add(request);
-        let slots = self.slots(now_us);
+        let slots = typical.slots.filter(|_| self.report.is_none()).unwrap_or(self.slots(now_us));
         let limit = slots.min(self.answers_that_fit(now_us, batch, own, uncached, typical));
         let running = batch.answers.min(limit.max(1.0));
         let running_share = running / batch.answers.max(1.0);

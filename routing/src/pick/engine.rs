@@ -152,7 +152,9 @@ impl EngineWork {
     /// The engine's time for any work, relative to a typical engine. Its counters also cover short prompts, and unlike
     /// its first tokens, they include no wait for room.
     pub(super) fn pace(&self, now_us: u64, typical: &Typical, typical_token_time: f64) -> f64 {
-        self.capacity.pace(typical).unwrap_or_else(|| self.token_time.relative(now_us, typical_token_time))
+        let by_first_tokens =
+            || self.capacity.prior_pace(typical) * self.token_time.relative(now_us, typical_token_time);
+        self.capacity.pace(typical).unwrap_or_else(by_first_tokens)
     }
 
     fn valid_report(&self, now_us: u64) -> Option<LoadReport> {

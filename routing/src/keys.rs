@@ -70,6 +70,8 @@ pub struct Key {
     pub weight: u16,
     /// The priority of its requests, which a header can only lower. With `None`, the header alone decides.
     pub priority: Option<u8>,
+    /// True if the file gives the right to infer to other clients too.
+    pub has_rivals: bool,
 }
 
 impl Key {

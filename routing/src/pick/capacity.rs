@@ -380,11 +380,17 @@ impl Capacity {
         let is_at_maximum = running > 0 && running == self.most_running && before.running_requests == running;
         let has_queue = before.waiting_requests.min(now.load.waiting_requests) > now.blocked_requests;
         let has_memory = now.cache_tokens.is_none_or(|tokens| now.load.running_tokens < FREE_MEMORY_USAGE * tokens);
-        let has_places = now.adapter_places.is_none_or(|places| self.adapters.len() <= places as usize);
-        let has_no_other_cause = has_short_steps && has_memory && has_places;
+        let has_no_other_cause = has_short_steps && has_memory && self.has_adapter_places();
         if is_at_maximum && has_queue && (has_no_other_cause || self.limited_us.is_some()) {
             self.limited_us = Some(now.load.reported_us);
         }
+    }
+
+    /// False if some requests wait for a place for their adapter.
+    fn has_adapter_places(&self) -> bool {
+        self.reading
+            .and_then(|reading| reading.adapter_places)
+            .is_none_or(|places| self.adapters.len() <= places as usize)
     }
 
     /// The engine's time for any work, relative to a typical engine; `None` if its counters haven't shown that.

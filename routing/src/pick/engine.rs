@@ -250,6 +250,11 @@ impl EngineWork {
         self.queue.iter().chain(&self.parked)
     }
 
+    /// Number of these prompts and of the overdue prompts.
+    pub(super) fn unanswered_prompts(&self) -> usize {
+        self.queue.len() + self.overdue.iter().filter(|queued| !queued.is_lost).count()
+    }
+
     /// Uncached tokens of the longest prompt that the engine may be computing.
     pub(super) fn longest_prefill(&self, includes_lost: bool) -> u32 {
         let overdue = self.overdue.iter().filter(|queued| includes_lost || !queued.is_lost);

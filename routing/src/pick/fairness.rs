@@ -19,12 +19,15 @@ const BACKLOG_WAIT_US: u64 = 3_000_000;
 /// Time after its latest request for which a key is active, and for which it is expected to return.
 const ACTIVE_US: u64 = 60_000_000;
 const KNOWN_US: u64 = 3_600_000_000;
+/// Recent requests from which keys without a backlog get room. A monitor's request in each minute stays below that.
+const MIN_INTERACTIVE_REQUESTS: f64 = 2.5;
 /// Further keys count as using nothing.
 const MAX_KEYS: usize = 10_000;
 
 #[derive(Copy, Clone, Debug, Default)]
 struct Usage {
     uncached_tokens: DecayingSum<PREFILL_SECONDS>,
+    requests: DecayingSum<60>,
     answers: f64,
     active_until_us: u64,
     backlog_until_us: u64,
@@ -38,14 +41,16 @@ pub(super) struct Keys {
     shared_until_us: u64,
     /// Share of the engines' time that prefills take, as of the last sweep.
     prefill_share: f64,
-    /// Share of that time for the active keys without a backlog; `None` if there are none.
+    /// Share of that time for the active keys without a backlog; `None` if they have hardly any requests.
     pub(super) interactive_share: Option<f64>,
 }
 
 impl Keys {
     /// Records a request that was sent.
     pub(super) fn send(&mut self, now_us: u64, claim: &Claim, uncached_tokens: u32) {
-        self.change(claim.client, |usage| {
+        let Some(key) = claim.key() else { return };
+        self.change(key, |usage| {
+            usage.requests.add(now_us, 1.0);
             if claim.waited_us >= BACKLOG_WAIT_US {
                 usage.backlog_until_us = now_us + BACKLOG_US;
             }
@@ -58,7 +63,8 @@ impl Keys {
     }
 
     /// Adds answers in flight, or removes them with a negative number.
-    pub(super) fn add_answers(&mut self, key: u64, answers: f64) {
+    pub(super) fn add_answers(&mut self, key: Option<u64>, answers: f64) {
+        let Some(key) = key else { return };
         self.change(key, |usage| usage.answers = (usage.answers + answers).max(0.0));
     }
 
@@ -103,14 +109,37 @@ impl Keys {
         self.each.retain(|_, usage| usage.answers > 0.0 || now_us < usage.active_until_us.max(usage.backlog_until_us));
         let prefill_rate = self.all.uncached_tokens.rate(now_us);
         self.prefill_share = (prefill_rate / tokens_per_second).min(1.0);
-        let interactive = self.each.keys().filter(|key| self.is_interactive(now_us, **key));
-        self.interactive_share = interactive.map(|key| self.share(now_us, *key)).reduce(|sum, share| sum + share);
+        let mut share = 0.0;
+        let mut requests = 0.0;
+        for (key, usage) in self.each.iter().filter(|(key, _)| self.is_interactive(now_us, **key)) {
+            share += self.share(now_us, *key);
+            requests += usage.requests.at(now_us);
+        }
+        self.interactive_share = (requests >= MIN_INTERACTIVE_REQUESTS).then_some(share);
     }
 
     fn change(&mut self, key: u64, change: impl Fn(&mut Usage)) {
         change(&mut self.all);
         if self.each.len() < MAX_KEYS || self.each.contains_key(&key) {
             change(self.each.entry(key).or_default());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_repeated_inference_of_a_second_key_gets_room() {
+        let mut keys = Keys::default();
+        keys.wait(0, 1, BACKLOG_REQUESTS);
+        keys.send(0, &Claim::default(), 10);
+        assert!(!keys.are_several(0));
+        for expected in [false, false, true] {
+            keys.send(0, &Claim { client: 2, digest: 1, ..Claim::default() }, 10);
+            keys.sweep(0, 1e4);
+            assert_eq!((keys.are_several(0), keys.interactive_share.is_some()), (true, expected));
         }
     }
 }

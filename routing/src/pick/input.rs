@@ -217,6 +217,11 @@ pub struct Claim {
 }
 
 impl Claim {
+    /// The client; `None` for the default claim of a request that computes nothing.
+    pub(super) fn key(&self) -> Option<u64> {
+        (self.digest != 0).then_some(self.client)
+    }
+
     /// True if long-running conversations give up their reservation for the request.
     pub(super) fn is_overdue(&self) -> bool {
         self.waited_us >= OVERDUE_US

@@ -165,7 +165,7 @@ struct Entry {
     footprint: Footprint,
     /// The engines' pool, and the key of the request.
     pool: u64,
-    client: u64,
+    key: Option<u64>,
     sent_us: u64,
     expires_us: u64,
 }
@@ -420,7 +420,7 @@ impl Ledger {
         if state != entry.state {
             let change = f64::from(state == State::Tracked) - f64::from(entry.state == State::Tracked);
             let answers = change * f64::from(entry.footprint.answers);
-            self.pools.entry(entry.pool).or_default().keys.add_answers(entry.client, answers);
+            self.pools.entry(entry.pool).or_default().keys.add_answers(entry.key, answers);
             entry.state = state;
             entry.expires_us = now_us + if state == State::Tracked { TRACK_US } else { KNOWN_US };
         }
@@ -613,7 +613,7 @@ impl Ledger {
             tokens: assignment.request.tokens,
             footprint: Footprint::of(&assignment.request),
             pool: self.pool_of(Some(&assignment.engine)),
-            client: assignment.request.claim.client,
+            key: assignment.request.claim.key(),
             sent_us,
             expires_us: now_us + if state == State::Proposed { CONFIRM_US } else { KNOWN_US },
         };
@@ -637,7 +637,7 @@ impl Ledger {
             }
             let pool = self.pool(entry.pool);
             pool.keys.send(now_us, &assignment.request.claim, assignment.uncached);
-            if assignment.request.claim.waited_us == 0 {
+            if entry.key.is_some() && assignment.request.claim.waited_us == 0 {
                 pool.arrivals.add(now_us, 1.0);
             }
             pool.traffic.add(now_us, entry.footprint);

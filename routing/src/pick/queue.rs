@@ -3,9 +3,10 @@
 //! A waiting request stays on its origin node, which polls the owner. The queue stores only the order of the requests,
 //! so a new owner can rebuild it from the next polls. An entry expires when its origin stops polling.
 
-use crate::pick::input::Claim;
+use crate::pick::input::{Candidate, Claim};
 use hashbrown::HashMap;
 use std::sync::Arc;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// Limits of the time between two polls of a request.
 const MIN_RETRY_US: u64 = 20_000;
@@ -49,6 +50,8 @@ pub(super) struct Waiting {
     pub(super) own_ahead: usize,
     /// The key's use of the pool once these have started, divided by its weight.
     weighted_use: f64,
+    /// A bit for each candidate, chosen by the hash of its name.
+    pub(super) engines: u64,
     pool: u64,
     client: u64,
     priority: u8,
@@ -58,8 +61,10 @@ pub(super) struct Waiting {
 }
 
 impl Waiting {
-    pub(super) fn new(now_us: u64, claim: &Claim, deadline_us: u64) -> Self {
+    pub(super) fn new(now_us: u64, claim: &Claim, candidates: &[Candidate], deadline_us: u64) -> Self {
+        let bit = |candidate: &Candidate| 1 << (xxh3_64(candidate.engine.as_bytes()) % u64::from(u64::BITS));
         Self {
+            engines: candidates.iter().map(bit).fold(0, |all, bit| all | bit),
             obstacle: Obstacle::Backlog,
             need: 0.0,
             deadline_us,
@@ -146,7 +151,7 @@ mod tests {
     use super::*;
 
     fn waiting(client: u64, arrival_us: u64) -> Waiting {
-        Waiting::new(arrival_us, &Claim { client, digest: arrival_us, ..Claim::default() }, arrival_us)
+        Waiting::new(arrival_us, &Claim { client, digest: arrival_us, ..Claim::default() }, &[], arrival_us)
     }
 
     #[test]

@@ -86,7 +86,7 @@ impl Client {
     /// Applies a key of the token file. A header can only lower the priority of a key that has one.
     pub(crate) fn with_key(self, key: &Key) -> Self {
         let priority = key.priority.into_iter().chain(self.priority).min();
-        Self { id: key.client, priority, weight: key.weight, has_rivals: true, ..self }
+        Self { id: key.client, priority, weight: key.weight, has_rivals: self.has_rivals || key.has_rivals, ..self }
     }
 
     /// True if the engines probably refuse its key. Nothing about its request may then depend on the prompts of others.

@@ -3,7 +3,7 @@
 
 use crate::auth::{TokenHash, check_token, token_hash, token_lines};
 use prefixd_routing::keys::{ANY_TENANT, ClientId, Key, Right};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::num::NonZeroU16;
 use std::sync::Arc;
 
@@ -33,12 +33,7 @@ impl TenantTable {
                 return Err(format!("contains more than {MAX_TOKENS} tokens or {MAX_TENANTS} tenants"));
             }
         }
-        // A header must not lift a key without a priority above the keys that have one.
-        if table.values().any(|key| key.priority.is_some()) {
-            for key in table.values_mut() {
-                Arc::make_mut(key).priority.get_or_insert(0);
-            }
-        }
+        relate_keys(&mut table);
         if table.is_empty() { Err("contains no token".into()) } else { Ok(Self(table)) }
     }
 
@@ -49,6 +44,20 @@ impl TenantTable {
     /// True if the token has a right for the tenant; `None` for an unknown token.
     pub(super) fn allows(&self, token: &TokenHash, tenant: &str, right: Right) -> Option<bool> {
         Some(self.get(token)?.allows(right, tenant))
+    }
+}
+
+/// Sets the fields of each key that depend on the other keys.
+fn relate_keys(table: &mut HashMap<TokenHash, Arc<Key>>) {
+    let has_priorities = table.values().any(|key| key.priority.is_some());
+    let inferring = table.values().filter(|key| key.tenants.contains_key(&Right::Infer));
+    let clients: HashSet<ClientId> = inferring.map(|key| key.client).collect();
+    for key in table.values_mut().map(Arc::make_mut) {
+        key.has_rivals = clients.len() > 1;
+        // A header must not lift a key without a priority above the keys that have one.
+        if has_priorities {
+            key.priority.get_or_insert(0);
+        }
     }
 }
 
@@ -139,6 +148,8 @@ mod tests {
         let table = TenantTable::parse(b"a t weight=3 priority=7\nb t").unwrap();
         let [a, b] = ["a", "b"].map(|token| table.get(&token_hash(token)).unwrap());
         assert_eq!((a.weight, a.priority, b.priority), (3, Some(7), Some(0)));
+        let single = TenantTable::parse(b"a t\nb report:t").unwrap();
+        assert!(a.has_rivals && !single.get(&token_hash("a")).unwrap().has_rivals);
         for option in ["weight=0", "weight=1.5", "priority=256"] {
             assert!(TenantTable::parse(format!("a t {option}").as_bytes()).unwrap_err().contains("outside"));
         }

@@ -136,6 +136,7 @@ fn key(token: &str) -> Key {
         client: ClientId::of_token(token),
         tenants: [(Right::Infer, [index::TENANT.into()].into())].into(),
         weight: token.parse().unwrap_or(1),
+        has_rivals: true,
         ..Key::default()
     }
 }

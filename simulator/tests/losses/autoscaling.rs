@@ -21,7 +21,7 @@ const START_TICKS: usize = 8;
 const STABILIZATION_TICKS: usize = 20;
 const SETTLED_TICKS: usize = 20;
 /// The load relative to the peak, and its ticks.
-const PHASES: [(f64, u32); 3] = [(0.1, 20), (1.0, 80), (0.1, 60)];
+const PHASES: [(f64, u32); 3] = [(0.1, 20), (1.0, 120), (0.1, 60)];
 
 /// The recommendations and the sizes of the fleet in all ticks so far.
 struct Autoscaler {

@@ -10,6 +10,8 @@ use crate::pick::input::LoadReport;
 /// The window of an engine that has no queue: at least so many requests, and a multiple of the most that have started.
 const INITIAL_REQUESTS: f64 = 32.0;
 const FAST_GROWTH: f64 = 2.0;
+/// Least slots that are assumed for an engine that doesn't report their use.
+const MIN_GUESSED_SLOTS: u32 = 8;
 /// Growth near a known limit, and the time after a lasting queue for which it applies.
 const SLOW_GROWTH: f64 = 1.25;
 const QUEUE_MEMORY_US: u64 = 4_000_000;
@@ -22,6 +24,8 @@ const QUEUED_SHARE: f64 = 0.0625;
 /// for an empty step.
 const STEP_TARGET_US: f64 = 40_000.0;
 const MIN_STEP_FACTOR: f64 = 2.0;
+/// Share of a prompt that counts before it is sent, so that the steps vary around their target.
+const LOOKAHEAD_SHARE: f64 = 0.3;
 /// Share of the slots and the memory that can be in use without a notable wait for them.
 pub(super) const USABLE_ROOM: f64 = 0.8;
 
@@ -80,22 +84,23 @@ impl Capacity {
         self.window.sent.rate(now_us)
     }
 
-    /// The number of its own answers that keeps the engine busy; infinite without a report. `slots` is the engine's
+    /// The number of its own answers that keeps the engine busy; infinite if unknown. `slots` is the engine's
     /// announced limit, or 0.
     pub(in crate::pick) fn window(&self, now_us: u64, slots: u32) -> f64 {
-        let Window { waiting, started, most_started, limited_until_us, .. } = self.window;
-        if !self.report.is_some_and(|report| report.is_valid(now_us)) {
-            return f64::INFINITY;
-        }
-        let mut running = if now_us >= limited_until_us {
-            let slots = if slots > 0 { f64::from(slots) } else { self.last_known_slots() };
-            (FAST_GROWTH * most_started).max(INITIAL_REQUESTS).min(SLOW_GROWTH * slots.max(started))
+        let Window { waiting, started, most_started, .. } = self.window;
+        let has_report = self.report.is_some_and(|report| report.is_valid(now_us));
+        let running = if slots > 0 {
+            f64::from(if has_report { slots } else { slots.max(MIN_GUESSED_SLOTS) })
+        } else if !has_report {
+            f64::INFINITY
+        } else if !self.is_limited(now_us) {
+            let grown = INITIAL_REQUESTS.max(FAST_GROWTH * most_started);
+            grown.min(SLOW_GROWTH * self.last_known_slots().max(started))
+        } else if waiting == 0 {
+            SLOW_GROWTH * started
         } else {
             started
         };
-        if now_us < limited_until_us && waiting == 0 {
-            running *= SLOW_GROWTH;
-        }
         running + (QUEUED_SECONDS * self.request_rate(now_us)).max(QUEUED_SHARE * started).max(1.0)
     }
 
@@ -105,12 +110,16 @@ impl Capacity {
         let pace = self.pace(typical).unwrap_or(1.0);
         let batch = self.batch(now_us, typical);
         let mut uncached_tokens = self.window.uncached_tokens;
-        // The rate then varies evenly around the limit.
-        uncached_tokens.add(now_us, uncached / 2.0);
+        uncached_tokens.add(now_us, LOOKAHEAD_SHARE * uncached);
         let prefill_share = uncached_tokens.rate(now_us) * pace * typical.step_time.token_us() / 1e6;
         let step = typical.step_time.fixed() + typical.step_share(batch);
         let room = self.last_known_slots().min(self.typical_answers_that_fit(now_us, typical));
         step < (1.0 - prefill_share) * typical.step_target(pace) && batch.answers < USABLE_ROOM * room
+    }
+
+    /// True if the engine has recently had a queue that a new request would join.
+    pub(in crate::pick) fn is_limited(&self, now_us: u64) -> bool {
+        now_us < self.window.limited_until_us && self.has_adapter_places()
     }
 
     /// True if requests have been waiting in the engine for several seconds.

@@ -69,6 +69,7 @@ impl Ledger {
         let typical = pool.traffic.typical(now_us);
         let count = members.len() as f64;
         let mut demand = Demand { is_saturated: true, ..Demand::default() };
+        let mut is_bottleneck = false;
         let mut largest_use = 0.0;
         let mut answers_per_s = 0.0;
         for member in members {
@@ -78,27 +79,31 @@ impl Ledger {
                 largest_use = used;
                 demand.resource = resource;
             }
-            demand.replicas += used;
+            demand.replicas += used.min(MAX_OVERLOAD);
             demand.is_saturated &= capacity.has_lasting_queue(now_us);
+            is_bottleneck |= member.slots > 0 || capacity.is_limited(now_us);
             answers_per_s += capacity.answer_rate(now_us);
         }
+        let capacity_tokens: f64 = members.iter().map(|member| f64::from(member.capacity_tokens)).sum();
+        let waiting_tokens: f64 = self.queue.of_pool(key).map(|waiting| waiting.need).sum();
+        let is_cache_short = capacity_tokens > 0.0 && waiting_tokens > 0.0;
+        // The engines of another role share the queue, and may be its cause.
         let waiting_long = self.queue.of_pool(key).filter(|waiting| now_us >= waiting.since_us + LONG_WAIT_US);
-        demand.is_saturated |= waiting_long.count() > members.len();
+        demand.is_saturated |= (is_bottleneck || is_cache_short) && waiting_long.count() > members.len();
         if demand.is_saturated {
             // The engines' counters show only the work that they have managed.
             let overload = if answers_per_s > 0.0 { pool.arrivals.rate(now_us) / answers_per_s } else { 1.0 };
             demand.replicas = (demand.replicas * overload.clamp(1.0, MAX_OVERLOAD)).max(MIN_GROWTH * count);
         }
 
-        let capacity_tokens: f64 = members.iter().map(|member| f64::from(member.capacity_tokens)).sum();
         let reuse = self.reservations.reuse(now_us, key);
-        let waiting_tokens: f64 = self.queue.of_pool(key).map(|waiting| waiting.need).sum();
         let live_tokens = reuse.kept_tokens + waiting_tokens.min(capacity_tokens);
         let for_keeping = count * live_tokens / (HIGH_WATERMARK * capacity_tokens);
         // After long pauses, computing the turns again needs fewer engines than keeping them.
         let recomputing = reuse.tokens_per_second * pool.traffic.step_time.token_us() / 1e6;
-        let for_cache = for_keeping.min(demand.replicas + recomputing / USABLE_PREFILL_SHARE);
-        if capacity_tokens > 0.0 && (for_cache > demand.replicas || waiting_tokens > 0.0) {
+        let for_recomputing = demand.replicas + recomputing / USABLE_PREFILL_SHARE;
+        let for_cache = if is_cache_short { for_keeping } else { for_keeping.min(for_recomputing) };
+        if is_cache_short || capacity_tokens > 0.0 && for_cache > demand.replicas {
             demand.replicas = demand.replicas.max(for_cache);
             demand.resource = Resource::Cache;
         }

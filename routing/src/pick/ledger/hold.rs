@@ -13,6 +13,9 @@ const POSITION_US: u64 = 100_000;
 const MAX_PASSING_SHARE: f64 = 0.25;
 /// Engines that keep room for interactive keys, as a multiple of the engines that these keys use.
 const RESERVE_FACTOR: f64 = 1.5;
+/// Prompts that a prefill engine gets at once while it reports a queue, and otherwise.
+const BUSY_PREFILL_PROMPTS: usize = 8;
+const MAX_PREFILL_PROMPTS: usize = 64;
 
 /// A request that is being decided.
 struct Poll<'a> {
@@ -97,7 +100,7 @@ impl Ledger {
         let deadline_us = deadline_us(arrived_us, uncached, self.typical_token_time(now_us, pool));
         Poll {
             now_us,
-            entry: Waiting::new(now_us, &claim, deadline_us),
+            entry: Waiting::new(now_us, &claim, candidates, deadline_us),
             request: Request { claim, ..request.clone() },
             candidates: candidates.into(),
             positions: (0..candidates.len()).collect(),
@@ -133,7 +136,9 @@ impl Ledger {
     fn ahead(&self, poll: &mut Poll<'_>, is_rival: impl Fn(&Waiting) -> bool) -> Vec<&Waiting> {
         let claim = &poll.request.claim;
         let used = self.pools.get(&poll.pool).map_or(0.0, |pool| pool.keys.used_requests(poll.now_us, claim.client));
-        let mut rivals: Vec<&Waiting> = self.queue.of_pool(claim.pool).filter(|rival| is_rival(rival)).collect();
+        let shares_engine = |rival: &Waiting| rival.engines & poll.entry.engines != 0;
+        let mut rivals: Vec<&Waiting> =
+            self.queue.of_pool(claim.pool).filter(|rival| shares_engine(rival) && is_rival(rival)).collect();
         poll.entry.rank(&rivals, used, claim.weight);
         rivals.retain(|rival| rival.precedes(&poll.entry));
         rivals
@@ -199,13 +204,25 @@ impl Ledger {
             is_engine_short_of_work |= capacity.own_answers() < window / 2.0;
             rate += capacity.request_rate(now_us);
         }
-        let missing = ahead as f64 + 1.0 - free.iter().sum::<f64>();
-        if missing > 0.0 && !is_engine_short_of_work {
+        let free_answers = if is_engine_short_of_work { f64::INFINITY } else { free.iter().sum() };
+        let missing = ahead as f64 + 1.0 - free_answers.min(self.free_prefills(poll));
+        if missing > 0.0 {
             let position_us = (1e6 / rate).min(POSITION_US as f64);
             return Err((Obstacle::Backlog, (missing * position_us / 2.0) as u64));
         }
         poll.prefer(|at| free[at] > 0.0);
         Ok(())
+    }
+
+    /// The prompts that the prefill engines can soon start; infinite if the pool has none.
+    fn free_prefills(&self, poll: &Poll<'_>) -> f64 {
+        let prefilling = poll.candidates.iter().filter(|candidate| candidate.role == Role::Prefill);
+        let free = prefilling.filter_map(|candidate| self.engines.get(&candidate.engine)).map(|engine| {
+            let limit =
+                if engine.capacity.is_limited(poll.now_us) { BUSY_PREFILL_PROMPTS } else { MAX_PREFILL_PROMPTS };
+            limit.saturating_sub(engine.unanswered_prompts()) as f64
+        });
+        free.reduce(|sum, free| sum + free).unwrap_or(f64::INFINITY)
     }
 
     /// Holds a long prompt until its engine is about to run out of prompts, or until its deadline.
@@ -239,4 +256,54 @@ fn reserved_engines(candidates: &[Candidate], interactive_share: Option<f64>) ->
     positions.sort_unstable_by_key(|at| &candidates[*at].engine);
     positions.truncate(count.min(positions.len() / 2));
     positions
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pick::tests::Fleet;
+    use crate::pick::{LoadReport, Progress, RequestId};
+
+    /// Offers 100 requests of one key, and returns how many are sent.
+    fn burst(ledger: &mut Ledger, origin: u64, candidates: &[Candidate], has_rivals: bool) -> usize {
+        let mut sent = 0;
+        for number in 1..=100 {
+            let claim = Claim { digest: 100 * origin + number, may_wait: true, has_rivals, ..Claim::default() };
+            let request = Request { id: RequestId { origin, number }, tokens: 1_000, claim, ..Request::default() };
+            let Ok(choice) = ledger.admit(1, &request, candidates, |_, _, _| false) else { continue };
+            ledger.assign(1, choice.unwrap().assignment(&request, candidates).unwrap());
+            ledger.update(1, request.id, &Progress::Tracked);
+            sent += 1;
+        }
+        sent
+    }
+
+    /// A ledger whose engines each run ten requests, and have a queue.
+    fn saturated(engines: &[Candidate]) -> Ledger {
+        let mut ledger = Ledger::default();
+        let report = LoadReport { reported_us: 1, waiting_requests: 11, running_requests: 10, running_tokens: 0.0 };
+        for candidate in engines {
+            ledger.report(&candidate.engine, report);
+        }
+        ledger
+    }
+
+    #[test]
+    fn a_backlog_waits_only_beside_rivals_and_only_for_its_own_engines() {
+        let engines = Fleet::new(2).candidates(&[]);
+        assert_eq!(burst(&mut saturated(&engines), 0, &engines, false), 100);
+        let ledger = &mut saturated(&engines);
+        assert_eq!([burst(ledger, 0, &engines[..1], true), burst(ledger, 1, &engines[1..], true)], [11, 11]);
+    }
+
+    #[test]
+    fn slots_and_prefill_engines_limit_a_backlog() {
+        let mut engines = Fleet::new(2).candidates(&[]);
+        engines[0].slots.count = 4;
+        assert_eq!(burst(&mut saturated(&engines), 0, &engines[..1], true), 5);
+        assert_eq!(burst(&mut Ledger::default(), 0, &engines[..1], true), 9, "the slots may be a guess");
+        engines[0].role = Role::Prefill;
+        engines[1].role = Role::Decode;
+        assert_eq!(burst(&mut saturated(&engines), 0, &engines, true), BUSY_PREFILL_PROMPTS);
+    }
 }

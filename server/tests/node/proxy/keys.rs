@@ -63,7 +63,11 @@ async fn instructions_for_engines_pass_only_from_trusted_clients() {
         let _call = site.chat("m", &[("x-vllm-priority", "-1"), ("x-data-parallel-rank", "1")]);
         let arrival = site.arrival().await;
         assert_eq!(
-            ["x-vllm-priority", "x-data-parallel-rank"].map(|name| arrival.request.headers().contains_key(name)),
+            [("x-vllm-priority", "-1"), ("x-data-parallel-rank", "1")].map(|(name, sent)| arrival
+                .request
+                .headers()
+                .get(name)
+                .is_some_and(|value| value == sent)),
             [is_trusted; 2]
         );
     }

@@ -80,13 +80,17 @@ impl Keys {
         now_us < self.shared_until_us
     }
 
+    pub(super) fn has_any_backlog(&self, now_us: u64) -> bool {
+        now_us < self.all.backlog_until_us
+    }
+
     pub(super) fn has_backlog(&self, now_us: u64, key: u64) -> bool {
         self.each.get(&key).is_some_and(|usage| now_us < usage.backlog_until_us)
     }
 
     /// True if a key has no backlog, while another key has one.
     pub(super) fn is_interactive(&self, now_us: u64, key: u64) -> bool {
-        now_us < self.all.backlog_until_us && !self.has_backlog(now_us, key)
+        self.has_any_backlog(now_us) && !self.has_backlog(now_us, key)
     }
 
     /// A key's share of the engine time, from 0 to 1.

@@ -11,6 +11,8 @@ use std::borrow::Cow;
 const POSITION_US: u64 = 100_000;
 /// Share of the pool up to which the keys without a backlog pass the backlog of other keys.
 const MAX_PASSING_SHARE: f64 = 0.25;
+/// Factor by which the windows may be exceeded before any key has a backlog, since a brief queue needs no order.
+const BURST_TOLERANCE: f64 = 1.25;
 /// Engines that keep room for interactive keys, as a multiple of the engines that these keys use.
 const RESERVE_FACTOR: f64 = 1.5;
 /// Prompts that a prefill engine gets at once while it reports a queue, and otherwise.
@@ -181,6 +183,8 @@ impl Ledger {
             return Ok(());
         }
         let typical = pool.traffic.typical(now_us);
+        let is_saturated = pool.keys.has_any_backlog(now_us);
+        let tolerance = if is_saturated { 1.0 } else { BURST_TOLERANCE };
         let mut free = Vec::new();
         let mut is_engine_short_of_work = false;
         let mut rate = 0.0;
@@ -192,7 +196,7 @@ impl Ledger {
             let Some(capacity) = self.engines.get(&candidate.engine).map(|engine| &engine.capacity) else {
                 return Ok(());
             };
-            let mut window = capacity.window(now_us, candidate.slots.count);
+            let mut window = tolerance * capacity.window(now_us, candidate.slots.count);
             if reserved.contains(&at) && pool.keys.has_backlog(now_us, key) {
                 let uncached = poll.request.tokens.saturating_sub(candidate.cached_tokens);
                 let has_room =
@@ -210,7 +214,9 @@ impl Ledger {
             let position_us = (1e6 / rate).min(POSITION_US as f64);
             return Err((Obstacle::Backlog, (missing * position_us / 2.0) as u64));
         }
-        poll.prefer(|at| free[at] > 0.0);
+        if is_saturated {
+            poll.prefer(|at| free[at] > 0.0);
+        }
         Ok(())
     }
 
@@ -293,15 +299,15 @@ mod tests {
         let engines = Fleet::new(2).candidates(&[]);
         assert_eq!(burst(&mut saturated(&engines), 0, &engines, false), 100);
         let ledger = &mut saturated(&engines);
-        assert_eq!([burst(ledger, 0, &engines[..1], true), burst(ledger, 1, &engines[1..], true)], [11, 11]);
+        assert_eq!([burst(ledger, 0, &engines[..1], true), burst(ledger, 1, &engines[1..], true)], [14, 11]);
     }
 
     #[test]
     fn slots_and_prefill_engines_limit_a_backlog() {
         let mut engines = Fleet::new(2).candidates(&[]);
         engines[0].slots.count = 4;
-        assert_eq!(burst(&mut saturated(&engines), 0, &engines[..1], true), 5);
-        assert_eq!(burst(&mut Ledger::default(), 0, &engines[..1], true), 9, "the slots may be a guess");
+        assert_eq!(burst(&mut saturated(&engines), 0, &engines[..1], true), 7);
+        assert_eq!(burst(&mut Ledger::default(), 0, &engines[..1], true), 12, "the slots may be a guess");
         engines[0].role = Role::Prefill;
         engines[1].role = Role::Decode;
         assert_eq!(burst(&mut saturated(&engines), 0, &engines, true), BUSY_PREFILL_PROMPTS);

@@ -14,7 +14,7 @@ const MIN_REQUESTS: f64 = 32.0;
 /// Waiting requests from which a key has a backlog, and the time for which that is remembered.
 const BACKLOG_REQUESTS: usize = 4;
 const BACKLOG_US: u64 = 30_000_000;
-/// Wait that shows a backlog to the nodes that don't have the queue, and may become the owner.
+/// Several waits of this length show a backlog to the nodes that don't have the queue, and may become the owner.
 const BACKLOG_WAIT_US: u64 = 3_000_000;
 /// Time after its latest request for which a key is active, and for which it is expected to return.
 const ACTIVE_US: u64 = 60_000_000;
@@ -28,6 +28,7 @@ const MAX_KEYS: usize = 10_000;
 struct Usage {
     uncached_tokens: DecayingSum<PREFILL_SECONDS>,
     requests: DecayingSum<60>,
+    long_waits: DecayingSum<10>,
     answers: f64,
     active_until_us: u64,
     backlog_until_us: u64,
@@ -51,7 +52,8 @@ impl Keys {
         let Some(key) = claim.key() else { return };
         self.change(key, |usage| {
             usage.requests.add(now_us, 1.0);
-            if claim.waited_us >= BACKLOG_WAIT_US {
+            usage.long_waits.add(now_us, f64::from(claim.waited_us >= BACKLOG_WAIT_US));
+            if usage.long_waits.at(now_us) >= BACKLOG_REQUESTS as f64 {
                 usage.backlog_until_us = now_us + BACKLOG_US;
             }
             usage.uncached_tokens.add(now_us, uncached_tokens.into());

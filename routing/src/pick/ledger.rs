@@ -185,8 +185,9 @@ struct PoolWork {
     averaged: f64,
     /// Microseconds for a token on a typical engine, as of the last sweep.
     typical_token_time: Option<f64>,
-    /// Recent requests that would overtake a sliced prompt.
+    /// Recent requests that would overtake a sliced prompt, and their uncached tokens.
     short_requests: DecayingSum<SHORT_REQUEST_SECONDS>,
+    short_tokens: DecayingSum<SHORT_REQUEST_SECONDS>,
 }
 
 /// Tracks the work in flight on a tenant's engines, by engine name.
@@ -645,6 +646,7 @@ impl Ledger {
             pool.mean_uncached += (f64::from(assignment.uncached) - pool.mean_uncached) / pool.averaged;
             if assignment.order != Order::Unchanged && assignment.uncached < MIN_SLICED_TOKENS {
                 pool.short_requests.add(now_us, 1.0);
+                pool.short_tokens.add(now_us, assignment.uncached.into());
             }
         }
         if assignment.uncached > 0 {

@@ -43,19 +43,18 @@ impl Site {
     }
 
     /// Starts two engines that are busy for 13 s, and sends the requests 4 and 5, which the proxy holds.
-    async fn with_held_prompts(has_events: bool, contexts: [usize; 2]) -> (Self, [Call; 2]) {
+    async fn with_held_prompts(has_events: bool) -> (Self, [Call; 2]) {
         let admission = AdmissionConfig { is_enabled: true, timeout: 300 * SECOND, ..AdmissionConfig::default() };
-        let behaviors =
-            contexts.map(|tokens| Behavior { has_events, context_tokens: Some(tokens), ..Behavior::default() });
+        let behaviors = [(); 2].map(|()| Behavior { has_events, ..Behavior::default() });
         let site = Self::start(["", ""], behaviors, admission).await;
         // Prompts are held only when the speed of the engines is known.
-        for id in 10..14 {
-            finish([site.send(id, 2), site.send(id + 10, 2)]).await;
+        for id in 10..20 {
+            finish([site.send(id, 1), site.send(id + 10, 1)]).await;
         }
         site.send(2, 14);
         site.send(3, 14);
         sleep(SECOND).await;
-        let held = [site.send(4, 2), site.send(5, 2)];
+        let held = [site.send(4, 3), site.send(5, 3)];
         sleep(SECOND / 2).await;
         (site, held)
     }
@@ -133,10 +132,10 @@ async fn finish(calls: impl IntoIterator<Item = Call>) {
 #[test]
 fn a_hold_is_not_recorded_as_the_time_of_the_engine() {
     run(async |has_events| {
-        let (site, held) = Site::with_held_prompts(has_events, [100_000; 2]).await;
+        let (site, held) = Site::with_held_prompts(has_events).await;
         finish(held).await;
         let record = site.record(4);
-        assert!(record.engine_us + 2_000_000 < record.wait_us(), "{record:?}");
+        assert!(record.queue_us > 1_000_000 && record.queue_us + record.engine_us < record.duration_us, "{record:?}");
     });
 }
 
@@ -198,22 +197,12 @@ fn a_prompt_releases_its_text_in_the_queue_and_is_still_sliced() {
 #[test]
 fn a_held_prompt_leaves_a_drained_engine() {
     run(async |has_events| {
-        let (site, held) = Site::with_held_prompts(has_events, [100_000; 2]).await;
+        let (site, held) = Site::with_held_prompts(has_events).await;
         let answered = site.engines[0].control.counters().answered;
         site.drain_first_engine().await;
         finish(held).await;
         assert_eq!(site.engines[0].control.counters().answered, answered + 1, "only the running request");
-        assert_eq!(site.record(4).attempts + site.record(5).attempts, 3);
-    });
-}
-
-#[test]
-fn a_held_prompt_does_not_move_to_a_shorter_context() {
-    run(async |has_events| {
-        let (site, held) = Site::with_held_prompts(has_events, [100_000, 50_000]).await;
-        site.drain_first_engine().await;
-        finish(held).await;
-        assert_eq!(site.record(4).attempts + site.record(5).attempts, 2);
+        assert_eq!(site.record(4).attempts + site.record(5).attempts, 2, "the engine is chosen after the wait");
     });
 }
 

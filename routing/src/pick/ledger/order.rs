@@ -7,6 +7,8 @@ use std::sync::Arc;
 
 /// Fewest short requests that must be expected at an engine during a prefill for it to be held or sliced.
 const MIN_EXPECTED_REQUESTS: f64 = 0.05;
+/// Least ratio of its length to theirs. Reordering prompts of similar lengths gains less than it costs.
+const MIN_LENGTH_RATIO: f64 = 2.0;
 
 impl Ledger {
     /// Microseconds for a token on a typical engine in the pool of an engine.
@@ -25,7 +27,9 @@ impl Ledger {
         let seconds = f64::from(tokens) * self.typical_token_time(now_us, pool) / 1e6;
         let engines = self.engines.values().filter(|engine| engine.pool == pool).count().max(1);
         let requests_per_second = self.pool(pool).short_requests.rate(now_us);
-        seconds * requests_per_second / engines as f64 >= MIN_EXPECTED_REQUESTS
+        let short_tokens = self.pool(pool).short_tokens.rate(now_us) / requests_per_second;
+        let is_much_longer = f64::from(tokens) >= MIN_LENGTH_RATIO * short_tokens;
+        is_much_longer && seconds * requests_per_second / engines as f64 >= MIN_EXPECTED_REQUESTS
     }
 
     /// Estimated microseconds until the next part of a held prompt is due; 0 if it is due now. `is_cached` is as for

@@ -75,9 +75,7 @@ fn people_meet_their_targets_beside_a_batch_job() {
         let (unprotected, most_answers) = play(Policy::LeastRequests);
         let kept = answers / most_answers;
         println!("{resource}: {kept:.2} of the throughput\n    queue: {people}\n    least requests: {unprotected}");
-        // At the target for a step, an engine has only 60% of its time for prompts. That alone costs a tenth of this fleet.
-        let least_kept = if resource == "prefill time" { 0.85 } else { 0.9 };
-        assert!(people.within_targets >= 0.9 && kept >= least_kept, "{resource}");
+        assert!(people.within_targets >= 0.9 && kept >= 0.9, "{resource}");
     }
 }
 

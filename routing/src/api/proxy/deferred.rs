@@ -148,10 +148,7 @@ impl<'a> DeferredPrompt<'a> {
         if self.in_flight.len() >= MAX_PARTS_IN_FLIGHT {
             return Some(WaitReason::Slice);
         }
-        if self.slicer.is_none() {
-            return None;
-        }
-        let hold_time = self.route.assigned.hold_time();
+        let hold_time = self.slicer.map(|_| self.route.assigned.hold_time())?;
         (!hold_time.is_zero()).then_some(WaitReason::Turn(hold_time))
     }
 

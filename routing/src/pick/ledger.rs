@@ -6,6 +6,7 @@
 
 pub(super) mod demand;
 mod hold;
+pub(super) mod occupancy;
 mod order;
 
 use crate::pick::capacity::{Footprint, Traffic};
@@ -131,19 +132,6 @@ pub struct Work {
     pub tracked_tokens: f64,
     /// Its time for a token, relative to a typical engine.
     pub token_time: f64,
-}
-
-/// The requests and conversations that depend on an engine.
-#[derive(Copy, Clone, Debug, Default)]
-pub struct Occupancy {
-    /// Requests in flight whose responses a node observes.
-    pub requests: u32,
-    /// Live conversations.
-    pub conversations: u32,
-    /// Tokens of these conversations that no live conversation on another engine has.
-    pub exclusive_tokens: u64,
-    /// Time of the latest request in microseconds; 0 if there was none.
-    pub used_us: u64,
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -553,25 +541,6 @@ impl Ledger {
         let reserved: f64 = engines.iter().map(|engine| self.reservations.tokens(engine)).sum();
         let pool = self.pool_of(engines.iter().min().copied());
         reserved + self.queue.of_pool(pool).map(|waiting| waiting.need).sum::<f64>()
-    }
-
-    /// The occupancy of each engine, without its exclusive tokens.
-    pub fn occupancies(&self) -> BTreeMap<Arc<str>, Occupancy> {
-        let mut all: BTreeMap<Arc<str>, Occupancy> = BTreeMap::new();
-        for (name, engine) in &self.engines {
-            all.entry(Arc::clone(name)).or_default().used_us = engine.used_us;
-        }
-        for entry in self.requests.values().filter(|entry| entry.state == State::Tracked) {
-            all.entry(Arc::clone(&entry.holder)).or_default().requests += 1;
-            // The ledger isn't told when the decode engine has read the blocks.
-            if entry.engine != entry.holder {
-                all.entry(Arc::clone(&entry.engine)).or_default().requests += 1;
-            }
-        }
-        for reservation in self.reservations.counting() {
-            all.entry(Arc::clone(&reservation.engine)).or_default().conversations += 1;
-        }
-        all
     }
 
     /// The recent work of each engine.

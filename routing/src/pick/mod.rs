@@ -37,7 +37,8 @@ pub use input::{
 };
 pub(crate) use ledger::demand::Member;
 pub use ledger::demand::{Demand, Resource};
-pub use ledger::{Choice, Estimate, Ledger, Occupancy, OpenRequest, Work};
+pub use ledger::occupancy::Occupancy;
+pub use ledger::{Choice, Estimate, Ledger, OpenRequest, Work};
 pub use policy::Policy;
 pub use queue::Wait;
 pub use reservations::Reservation;

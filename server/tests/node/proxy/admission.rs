@@ -139,6 +139,9 @@ async fn a_saturated_pool_names_its_scarce_resource() {
     let _waiting = [2, 3, 4].map(|conversation| send(&site, conversation, 50_000));
     wait_until("more engines are needed", async || site.server.metric(NEEDED).await > Some(1.1)).await;
     let node = tonic::transport::Endpoint::from_shared(format!("http://{}", site.server.bound.node)).unwrap();
-    let warnings = AdminClient::new(node.connect_lazy()).status(StatusRequest {}).await.unwrap().into_inner().warnings;
-    assert!(warnings.iter().any(|one| one.contains("wait for KV cache for live conversations")), "{warnings:?}");
+    wait_until("the waits have lasted long enough for a warning", async || {
+        let status = AdminClient::new(node.connect_lazy()).status(StatusRequest {}).await.unwrap().into_inner();
+        status.warnings.iter().any(|one| one.contains("wait for KV cache for live conversations"))
+    })
+    .await;
 }

@@ -22,7 +22,7 @@ use crate::pick::order::MIN_SLICED_TOKENS;
 use crate::pick::policy::{Policy, Sessions};
 use crate::pick::popularity::{PopularPrefix, Popularity};
 use crate::pick::queue::Queue;
-use crate::pick::reservations::{Reservation, Reservations};
+use crate::pick::reservations::{PrefillRate, Reservation, Reservations};
 use crate::pick::slots::POSITION_US;
 use crate::pick::token_time::TokenTime;
 use crate::pick::tuning::Tuning;
@@ -163,8 +163,8 @@ struct Entry {
 struct PoolWork {
     traffic: Traffic,
     keys: Keys,
-    /// Prompt tokens that the engines could compute in a second, as of the last sweep.
-    prefill_rate: f64,
+    /// As of the last sweep.
+    prefill_rate: PrefillRate,
     /// Recent requests, whether they were sent or had to wait.
     arrivals: DecayingSum<20>,
     /// Uncached tokens of a request, as a moving average.
@@ -705,16 +705,19 @@ impl Ledger {
     }
 
     fn refresh_traffic(&mut self, now_us: u64) {
+        let mut computed_rates: BTreeMap<u64, f64> = BTreeMap::new();
         let mut samples: BTreeMap<u64, Vec<_>> = BTreeMap::new();
         for engine in self.engines.values_mut() {
+            *computed_rates.entry(engine.pool).or_default() += engine.capacity.computed_rate(now_us);
             engine.capacity.samples.decay(now_us);
             samples.entry(engine.pool).or_default().push(&engine.capacity.samples);
         }
-        for (pool, engines) in samples {
-            let pool = self.pools.entry(pool).or_default();
+        for (key, engines) in samples {
+            let pool = self.pools.entry(key).or_default();
             pool.traffic.refresh(now_us, &engines);
-            pool.prefill_rate = engines.len() as f64 * 1e6 / pool.traffic.step_time.token_us();
-            pool.keys.sweep(now_us, pool.prefill_rate);
+            pool.prefill_rate.counted = computed_rates[&key];
+            pool.prefill_rate.possible = engines.len() as f64 * 1e6 / pool.traffic.step_time.token_us();
+            pool.keys.sweep(now_us, pool.prefill_rate.possible);
         }
     }
 

@@ -90,6 +90,13 @@ impl Reservation {
     }
 }
 
+/// The prompt tokens per second that a pool's counters show, and that its engines could compute.
+#[derive(Copy, Clone, Debug, Default)]
+pub(super) struct PrefillRate {
+    pub(super) counted: f64,
+    pub(super) possible: f64,
+}
+
 /// The tokens that conversations reuse from turn to turn.
 #[derive(Default)]
 pub(super) struct Reuse {
@@ -149,15 +156,17 @@ impl Traffic {
     }
 
     /// Records the uncached tokens of a request, of which a returning turn has lost some.
-    fn record_uncached(&mut self, now_us: u64, uncached: u32, lost: u32, prefill_rate: f64) {
-        self.uncached_tokens.add(now_us, uncached.max(lost).into());
+    fn record_uncached(&mut self, now_us: u64, assignment: &Assignment, lost: u32, prefill_rate: PrefillRate) {
+        self.uncached_tokens.add(now_us, assignment.uncached.max(lost).into());
         if lost == 0 {
             return;
         }
         self.lost_tokens.add(now_us, lost.into());
         self.lost_turns.add(now_us, 1.0);
         let is_costly = self.lost_tokens.at(now_us) >= LOST_SHARE * self.uncached_tokens.at(now_us);
-        let is_busy = self.uncached_tokens.rate(now_us) >= BUSY_PREFILL_SHARE * prefill_rate;
+        // Without events the losses are a guess, so the engines' counters must confirm their cost.
+        let rate = if assignment.reports_cache { self.uncached_tokens.rate(now_us) } else { prefill_rate.counted };
+        let is_busy = rate >= BUSY_PREFILL_SHARE * prefill_rate.possible;
         if is_costly && is_busy && self.lost_turns.at(now_us) >= MIN_LOST_TURNS {
             self.protected_until_us = now_us + PROTECTION_US;
         }
@@ -306,15 +315,20 @@ impl Reservations {
         self.all.iter().filter(|(key, reservation)| self.counts(**key, reservation)).map(|(_, reservation)| reservation)
     }
 
-    /// Reserves capacity for a request's conversation on an engine, replacing its previous reservation. The pool could
-    /// compute `prefill_rate` tokens in a second.
-    pub(super) fn occupy(&mut self, now_us: u64, engine: &Arc<str>, assignment: &Assignment, prefill_rate: f64) {
+    /// Reserves capacity for a request's conversation on an engine, replacing its previous reservation.
+    pub(super) fn occupy(
+        &mut self,
+        now_us: u64,
+        engine: &Arc<str>,
+        assignment: &Assignment,
+        prefill_rate: PrefillRate,
+    ) {
         let capacity = assignment.capacity_tokens;
         let request = assignment.request.id;
         let claim = &assignment.request.claim;
         let lost_tokens = self.lost_tokens(assignment);
         let traffic = self.pools.entry(claim.pool).or_default();
-        traffic.record_uncached(now_us, assignment.uncached, lost_tokens, prefill_rate);
+        traffic.record_uncached(now_us, assignment, lost_tokens, prefill_rate);
         // Only the owner sees the requests that still wait.
         if claim.waited_us >= MIN_IDLE_US {
             self.keep_protecting(now_us, claim.pool);

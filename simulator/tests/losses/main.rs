@@ -106,6 +106,14 @@ fn one_system_prompt() {
     assert!(!comparison.is_lost(), "{comparison}");
 }
 
+/// Without events, ended chats seem to overflow the small caches of this lightly loaded fleet.
+#[test]
+#[ignore = "takes a minute without optimization"]
+fn guessed_evictions_hold_no_request() {
+    let comparison = Comparison::play(Scenario::draw(2_089));
+    assert!(!comparison.is_lost(), "{comparison}");
+}
+
 /// Prints the table of docs/ROUTING.md, and checks that each weight has an effect.
 #[test]
 #[ignore = "takes minutes without optimization"]

@@ -46,6 +46,11 @@ impl Capacity {
         (for_time, if prefill > decode { Resource::Prefill } else { Resource::Decode })
     }
 
+    /// Prompt tokens that the engine has recently computed in a second.
+    pub(in crate::pick) fn computed_rate(&self, now_us: u64) -> f64 {
+        self.recent.computed_tokens.rate(now_us)
+    }
+
     /// Answers that have recently ended in a second.
     pub(in crate::pick) fn answer_rate(&self, now_us: u64) -> f64 {
         self.recent.answers.rate(now_us)

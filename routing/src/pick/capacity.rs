@@ -25,9 +25,11 @@ const MAX_ANSWERS: u32 = 64;
 const GROWTH_SHARE: f64 = 0.125;
 /// Standard deviation of the memory of a request, relative to the mean. One deviation of the batch's sum is kept free.
 const MEMORY_MARGIN: f64 = 0.7;
-/// Limits of the busy time in one sample. Engines count a prompt all at once, so a sample ends between two prefills.
+/// Busy time in one sample. Engines count a prompt all at once, so a sample ends between two prefills. Under constant
+/// prefills, it is longer and ends when a prompt has just been counted.
 const MIN_PERIOD_US: f64 = 1.5e6;
-const MAX_PERIOD_US: f64 = 10e6;
+const PREFILL_PERIOD_US: f64 = 10e6;
+const MAX_PERIOD_US: f64 = 120e6;
 /// Error of a busy time that tracked requests show, since it includes the network and the API server.
 const TRACKING_ERROR_US: f64 = 300_000.0;
 /// Error of a busy time that only two readings show, as a multiple of their distance. With this many running requests
@@ -210,6 +212,8 @@ pub(super) struct Capacity {
     /// Busy time and work that aren't in `samples` yet.
     period_us: f64,
     period_work: [f64; 3],
+    /// True if a prefill may have been in progress at the latest reading.
+    was_computing_prompt: bool,
     pub(super) samples: Samples,
     /// The most requests that have run at once, and when a queue last showed that number to be a limit.
     most_running: u32,
@@ -326,7 +330,16 @@ impl Capacity {
         if generated_tokens > 0.0 || busy_us > 0.0 {
             self.samples.add_error(error_us);
         }
-        self.add_work(busy_us, [steps, computed_tokens + generated_tokens, read_tokens], is_computing_prompt);
+        // The index shows the last block of a prompt before the counters do.
+        let was_computing_prompt = std::mem::replace(&mut self.was_computing_prompt, is_computing_prompt);
+        let full_period_us = if computed_tokens == 0.0 && (is_computing_prompt || was_computing_prompt) {
+            MAX_PERIOD_US
+        } else if is_computing_prompt {
+            PREFILL_PERIOD_US
+        } else {
+            MIN_PERIOD_US
+        };
+        self.add_work(busy_us, [steps, computed_tokens + generated_tokens, read_tokens], full_period_us);
 
         let step_time = typical.step_time;
         let decode_tokens = steps * step_time.fixed() + step_time.of_answers(generated_tokens, read_tokens);
@@ -355,12 +368,12 @@ impl Capacity {
     }
 
     /// Adds steps, computed tokens and read tokens to the current period, and ends the period if it is long enough.
-    fn add_work(&mut self, busy_us: f64, work: [f64; 3], is_computing_prompt: bool) {
+    fn add_work(&mut self, busy_us: f64, work: [f64; 3], full_period_us: f64) {
         self.period_us += busy_us;
         for (sum, new) in self.period_work.iter_mut().zip(work) {
             *sum += new;
         }
-        if self.period_us < if is_computing_prompt { MAX_PERIOD_US } else { MIN_PERIOD_US } {
+        if self.period_us < full_period_us {
             return;
         }
         let period_us = std::mem::take(&mut self.period_us);

@@ -10,6 +10,8 @@ struct Engine {
     traffic: Traffic,
     now_us: u64,
     generated_tokens: f64,
+    computed_tokens: f64,
+    is_computing_prompt: bool,
 }
 
 impl Engine {
@@ -19,8 +21,11 @@ impl Engine {
             self.now_us += SECOND;
             self.generated_tokens += f64::from(50 * running_requests);
             let load = LoadReport { reported_us: self.now_us, running_requests, waiting_requests, running_tokens };
-            let work =
-                Some(WorkCounters { steps: None, generated_tokens: self.generated_tokens, computed_tokens: 0.0 });
+            let work = Some(WorkCounters {
+                steps: None,
+                generated_tokens: self.generated_tokens,
+                computed_tokens: self.computed_tokens,
+            });
             let reading = Reading {
                 load,
                 work,
@@ -31,7 +36,7 @@ impl Engine {
                 shared_context_tokens: Some(4_096),
             };
             self.capacity.report(load);
-            self.capacity.read(reading, false, &mut self.traffic);
+            self.capacity.read(reading, self.is_computing_prompt, &mut self.traffic);
         }
     }
 
@@ -50,6 +55,19 @@ fn a_queue_in_front_of_free_memory_shows_the_slots() {
         engine.run(1, running, 0, 20_000.0);
         assert_eq!(engine.outlook(REQUEST).wait > 0.0, must_wait, "{running} requests run");
     }
+}
+
+#[test]
+fn no_sample_ends_before_a_long_prompt_is_counted() {
+    let mut engine = Engine { is_computing_prompt: true, ..Engine::default() };
+    let typical = engine.traffic.typical(0);
+    engine.run(30, 3, 0, 0.0);
+    engine.is_computing_prompt = false;
+    engine.run(1, 3, 0, 0.0);
+    assert_eq!(engine.capacity.pace(&typical), None);
+    engine.computed_tokens += 200_000.0;
+    engine.run(1, 3, 0, 0.0);
+    assert!(engine.capacity.pace(&typical).is_some());
 }
 
 #[test]

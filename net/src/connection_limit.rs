@@ -10,8 +10,10 @@
 //!
 //! This module doesn't close connections. The task that serves one must watch [`ConnectionSlot::evicted`].
 
+use crate::memory_guard::MemoryGuard;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -27,6 +29,7 @@ pub struct ConnectionLimiter {
     free: Arc<Semaphore>,
     limit: usize,
     rule: Rule,
+    memory: Option<Arc<MemoryGuard>>,
     /// Number of connections closed because of the limit.
     closed: Arc<AtomicU64>,
     connections: Arc<Mutex<Connections>>,
@@ -102,7 +105,7 @@ impl ConnectionLimiter {
     pub fn new(limit: usize) -> Self {
         let limit = limit.min(Semaphore::MAX_PERMITS);
         let free = Arc::new(Semaphore::new(limit));
-        Self { free, limit, rule: Rule::Reject, closed: Arc::default(), connections: Arc::default() }
+        Self { free, limit, rule: Rule::Reject, memory: None, closed: Arc::default(), connections: Arc::default() }
     }
 
     /// Accepts up to `limit` connections and evicts an old one for each further one: the oldest idle connection of the
@@ -116,6 +119,12 @@ impl ConnectionLimiter {
     /// evicts an authorized connection during a request.
     pub fn evicting_unauthorized(limit: usize) -> Self {
         Self { rule: Rule::EvictUnauthorized, ..Self::new(limit) }
+    }
+
+    /// Makes the reads of connections fail that keep sending while `is_exhausted` reports a lack of memory.
+    #[must_use]
+    pub fn with_memory_guard(self, is_exhausted: fn() -> bool) -> Self {
+        Self { memory: Some(Arc::new(MemoryGuard::new(is_exhausted))), ..self }
     }
 
     /// Number of open connections.
@@ -151,7 +160,7 @@ impl ConnectionLimiter {
         });
         connections.unauthorized.insert(state.number, Arc::clone(&state));
         let slot = ConnectionSlot { state, limit: self.limit, connections: Arc::clone(&self.connections) };
-        Some(ConnectionPermit { slot, _free: free })
+        Some(ConnectionPermit { slot, memory: self.memory.clone(), bytes_in_shortage: 0, _free: free })
     }
 
     /// Evicts one connection, or returns `None` if the new one must be rejected.
@@ -260,12 +269,22 @@ impl Drop for RequestGuard {
 #[derive(Debug)]
 pub(crate) struct ConnectionPermit {
     slot: ConnectionSlot,
+    memory: Option<Arc<MemoryGuard>>,
+    bytes_in_shortage: usize,
     _free: OwnedSemaphorePermit,
 }
 
 impl ConnectionPermit {
     pub(crate) fn slot(&self) -> &ConnectionSlot {
         &self.slot
+    }
+
+    /// Records a read, and fails if the connection must close for lack of memory.
+    pub(crate) fn record_read(&mut self, bytes: usize) -> io::Result<()> {
+        match &self.memory {
+            Some(memory) if bytes > 0 => memory.record_read(bytes, &mut self.bytes_in_shortage),
+            _ => Ok(()),
+        }
     }
 }
 

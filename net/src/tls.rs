@@ -5,6 +5,7 @@
 
 use crate::connection_limit::ConnectionPermit;
 pub use crate::connection_limit::{ConnectionLimiter, ConnectionSlot, RequestGuard};
+use crate::failure_log::FailureLog;
 use crate::listener::{AcceptPeriod, Listener};
 use crate::preface::PendingPreface;
 pub use crate::tls_any_name::AnyNameConfig;
@@ -18,7 +19,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
@@ -34,8 +35,6 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPTED_QUEUE: usize = 16;
 /// Pause after a failed accept, usually for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// Minimum interval between log lines about failed connections.
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Returns the current server configuration. Called for each connection, so that renewed certificates take effect.
 pub type ServerTls = Arc<dyn Fn() -> AcceptConfig + Send + Sync>;
@@ -275,19 +274,6 @@ async fn tls_handshake(tcp: TcpStream, tls: &PortTls) -> Result<Socket, String> 
     }
 }
 
-/// Logs failed connections, at most one per [`LOG_INTERVAL`], so that clients can't flood the log.
-#[derive(Default)]
-struct FailureLog(Option<Instant>);
-
-impl FailureLog {
-    fn warn(&mut self, what: &str, why: &str) {
-        if self.0.is_none_or(|last| last.elapsed() >= LOG_INTERVAL) {
-            self.0 = Some(Instant::now());
-            tracing::warn!(why, "{what} (further failures are not logged for {LOG_INTERVAL:?})");
-        }
-    }
-}
-
 /// Connects to host:port with TLS. The server's certificate must be valid for `name`, or for the host if `name` is `None`.
 ///
 /// # Errors
@@ -357,11 +343,13 @@ impl AsyncRead for Connection {
             Socket::Tls(tls) => Pin::new(tls).poll_read(context, buf),
             Socket::AnyNameTls(tls) => Pin::new(tls).poll_read(context, buf),
         };
+        let bytes = buf.filled().len() - filled_before;
+        this.guard.permit.record_read(bytes)?;
         let Some(preface) = &mut this.preface else { return read };
         if read.is_pending() {
             return preface.poll_timeout(context).map(Err);
         }
-        if preface.receive(buf.filled().len() - filled_before) {
+        if preface.receive(bytes) {
             this.preface = None;
         }
         read
@@ -443,6 +431,23 @@ mod tests {
         let _connection = next(&mut accepted).await;
         assert_eq!(silent.read(&mut [0]).await?, 0, "the silent connection is open");
         assert_eq!(limiter.open(), 1);
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn closes_only_long_uploads_and_only_while_memory_is_exhausted() -> io::Result<()> {
+        static IS_EXHAUSTED: std::sync::atomic::AtomicBool = std::sync::atomic::AtomicBool::new(false);
+        let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
+        let addr = listener.local_addr()?;
+        let limiter = ConnectionLimiter::new(8).with_memory_guard(|| IS_EXHAUSTED.load(Ordering::Relaxed));
+        let mut accepted = incoming(listener, None, limiter)?;
+        for (is_exhausted, bytes, is_read) in [(true, 4 << 20, false), (true, 1 << 10, true), (false, 4 << 20, true)] {
+            IS_EXHAUSTED.store(is_exhausted, Ordering::Relaxed);
+            let mut sender = client(addr).await?;
+            tokio::spawn(async move { sender.write_all(&vec![0; bytes]).await });
+            let received = tokio::io::copy(&mut next(&mut accepted).await, &mut tokio::io::sink()).await;
+            assert_eq!(received.is_ok(), is_read, "{bytes} bytes, exhausted: {is_exhausted}");
+        }
         Ok(())
     }
 

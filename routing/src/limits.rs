@@ -22,9 +22,9 @@ impl MemoryLimits {
         Self { node_bytes: usize::try_from(node_bytes).unwrap_or(usize::MAX) }
     }
 
-    /// Connections of a port for clients or gateways.
+    /// Connections of a port for clients or gateways. The port accepts as many further HTTP/2 streams.
     pub fn connections(self) -> usize {
-        self.node_bytes / 4 / CONNECTION_BYTES
+        self.node_bytes / 6 / CONNECTION_BYTES
     }
 
     /// Bytes for requests while they are read, parsed, queued or kept for a retry, and for the buffers of WebSockets.
@@ -74,5 +74,28 @@ impl MemoryLimits {
 
     fn share(self, divisor: usize, max_bytes: usize) -> usize {
         (self.node_bytes / divisor).min(max_bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_limits_together_fit_into_the_node() {
+        let limits = MemoryLimits::new(256 << 20);
+        let parts = [
+            2 * limits.connections() * CONNECTION_BYTES,
+            limits.request_bytes(),
+            limits.turn_bytes(),
+            limits.placement_bytes(),
+            limits.reservation_bytes(),
+            limits.token_cache_bytes(),
+            limits.stored_response_bytes(),
+            limits.history_bytes(),
+            2 * limits.journal_bytes(),
+            2 * limits.outbox_bytes(),
+        ];
+        assert!(parts.iter().sum::<usize>() < limits.node_bytes, "{parts:?}");
     }
 }

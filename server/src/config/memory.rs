@@ -1,17 +1,31 @@
 //! The memory that a node may use.
 
 use prefixd_index::limits::MAX_INDEX_BYTES;
+use procfs::process::Process;
 use std::fs::read_to_string;
 use std::path::Path;
+use std::sync::LazyLock;
 
 /// Memory for the index by default, in percent. A node that gets a snapshot from the leader has two indexes for a while.
 const INDEX_PERCENT: u64 = 40;
+/// Use in percent from which the memory is exhausted.
+const EXHAUSTED_PERCENT: u64 = 90;
 /// Memory that is assumed on systems other than Linux.
 const ASSUMED_BYTES: u64 = 4 << 30;
 
 /// The memory that this process may use.
 pub fn node_bytes() -> u64 {
     limit(Path::new("/")).unwrap_or(ASSUMED_BYTES)
+}
+
+/// True if the process uses almost all of its memory. Pages of files don't count, since the kernel can reclaim them.
+pub(crate) fn is_exhausted() -> bool {
+    static BYTES_AT_START: LazyLock<u64> = LazyLock::new(node_bytes);
+    let Ok(pages) = Process::myself().and_then(|process| process.statm()) else { return false };
+    let used_bytes = pages.resident.saturating_sub(pages.shared) * procfs::page_size();
+    let is_near = |limit: u64| used_bytes > limit / 100 * EXHAUSTED_PERCENT;
+    // The limit may have been raised since the start.
+    is_near(*BYTES_AT_START) && is_near(node_bytes())
 }
 
 /// Default of --max-index-bytes.

@@ -322,7 +322,7 @@ settings! {
         tenant_max_replicas: u64 = "4096", parse::whole(0..=1_000_000);
         /// Maximum number of connections on each of --proxy-addr, --grpc-addr, --route-addr and the endpoint picker's
         /// addresses. At the limit, gRPC ports close new connections, and HTTP ports replace an unauthorized or idle
-        /// connection. Default: one per 512KiB of memory, at most 8192.
+        /// connection. Default: one per 768KiB of memory, at most 8192.
         max_connections: Option<u64> = "", parse::optional(parse::whole(1..=1_000_000));
         /// Maximum number of open ReportCacheState streams. At the limit, a new stream replaces a stream of the caller
         /// with the most streams, or else fails with RESOURCE_EXHAUSTED.

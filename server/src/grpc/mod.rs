@@ -52,6 +52,9 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 
 /// Maximum number of calls of a connection that may be cancelled before the node has read them.
 pub(crate) const MAX_PENDING_RESETS: usize = 1_024;
+
+/// Longest message for the health and reflection services, which need no token.
+pub(crate) const MAX_OPEN_MESSAGE_BYTES: usize = 1 << 10;
 /// HTTP/2 flow-control window of a stream.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 /// HTTP/2 flow-control window of a connection: the most that a node holds of what it doesn't read yet.
@@ -222,9 +225,9 @@ async fn serve_connections(
         .layer(load_shedding::LoadSheddingLayer(context))
         .add_service(service)
         .add_service(engine_reports)
-        .add_service(health)
-        .add_service(reflection().build_v1()?)
-        .add_service(reflection().build_v1alpha()?);
+        .add_service(health.max_decoding_message_size(MAX_OPEN_MESSAGE_BYTES))
+        .add_service(reflection().build_v1()?.max_decoding_message_size(MAX_OPEN_MESSAGE_BYTES))
+        .add_service(reflection().build_v1alpha()?.max_decoding_message_size(MAX_OPEN_MESSAGE_BYTES));
     let incoming = incoming.map_ok(Connection::with_preface_timeout);
     Ok(server.serve_with_incoming_shutdown(incoming, closing.cancelled_owned()).await?)
 }

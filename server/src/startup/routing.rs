@@ -4,8 +4,9 @@
 use crate::auth::TenantTokens;
 use crate::auth::tenants::Right;
 use crate::config::credentials::Credentials;
-use crate::config::memory::node_bytes;
+use crate::config::memory::{self, node_bytes};
 use crate::config::{Config, Settings};
+use crate::grpc::MAX_OPEN_MESSAGE_BYTES;
 use crate::health::{HealthSampler, Readiness, SAMPLE_INTERVAL, STOPPING};
 use crate::http::overview::ExplainedRequest;
 use crate::kubernetes::Kubernetes;
@@ -319,7 +320,7 @@ pub(crate) async fn start(
         let incoming = tls::incoming_balanced(
             accepting.listener(listener),
             tls,
-            ConnectionLimiter::new(max_connections),
+            ConnectionLimiter::new(max_connections).with_memory_guard(memory::is_exhausted),
             &handles,
         )?;
         for (incoming, runtime) in incoming.into_iter().zip(&handles) {
@@ -344,6 +345,7 @@ pub(crate) async fn start(
     };
     if !endpoint_pickers.is_empty() || endpoint_picker_health.is_some() {
         let health = health(readiness.clone(), draining.clone()).await;
+        let health = health.max_decoding_message_size(MAX_OPEN_MESSAGE_BYTES);
         let is_insecure = settings.insecure_anonymous_clients || settings.insecure_endpoint_picker;
         let authorize = authorize(&credentials.tenants, is_insecure);
         for (pool, listener) in endpoint_pickers {
@@ -381,7 +383,7 @@ pub(crate) async fn start(
         let incoming = tls::incoming_balanced(
             accepting.listener(listener),
             credentials.grpc.as_ref().map(PortCertificates::http2_tls),
-            ConnectionLimiter::evicting_unauthorized(max_connections),
+            ConnectionLimiter::evicting_unauthorized(max_connections).with_memory_guard(memory::is_exhausted),
             &handles,
         )?;
         for (incoming, runtime) in incoming.into_iter().zip(&handles) {
@@ -404,7 +406,7 @@ pub(crate) async fn start(
         let incoming = tls::incoming_balanced(
             accepting.listener(listener),
             tls,
-            ConnectionLimiter::evicting_unauthorized(max_connections),
+            ConnectionLimiter::evicting_unauthorized(max_connections).with_memory_guard(memory::is_exhausted),
             &handles,
         )?;
         for (incoming, runtime) in incoming.into_iter().zip(&handles) {

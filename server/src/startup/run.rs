@@ -1,7 +1,7 @@
 //! Starts the parts of a node in order, and stops them in order.
 
 use crate::config::credentials::Credentials;
-use crate::config::{Config, NODE_STOP_TIMEOUT, ServeArgs};
+use crate::config::{Config, NODE_STOP_TIMEOUT, ServeArgs, memory};
 use crate::grpc;
 use crate::health::HealthSampler;
 use crate::http::overview::Overviews;
@@ -141,7 +141,7 @@ impl RunningNode {
             );
         }
 
-        let connections = ConnectionLimiter::new(config.max_connections());
+        let connections = ConnectionLimiter::new(config.max_connections()).with_memory_guard(memory::is_exhausted);
         let _ = metrics.connections.grpc.set(connections.clone());
         let tenants = credentials.tenants.clone();
         let engines_runtime = PortRuntime::start("engines")?;

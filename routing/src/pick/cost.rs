@@ -67,9 +67,13 @@ pub(super) struct Terms {
     /// The part of `uncached` that later requests pay for.
     pub(super) amortized: f64,
     pub(super) outlook: Outlook,
+    /// Saturation of the pool from 0 to 1, multiplied by this request's share of a copy of its longest match.
+    pub(super) saturation: f64,
     /// Tokens recently sent to the engine.
     pub(super) sent: f64,
-    /// Its time for a token, relative to a typical engine.
+    /// Requests that return to the engine's cache in the time of one token.
+    pub(super) turn_rate: f64,
+    /// The engine's time for a token, relative to a typical engine.
     pub(super) token_time: f64,
 }
 
@@ -99,7 +103,8 @@ impl Terms {
 /// The parts of the cost function that depend on all candidates.
 pub(super) struct Costs {
     weights: Tuning,
-    least_queued: f64,
+    /// Answers in flight on the least busy engine.
+    least_answers: f64,
     /// Factor for the weights of the answer and of sent tokens.
     balance: f64,
     /// Prompt tokens beyond the second longest match, which at most one engine has cached. A prefix that two engines
@@ -109,27 +114,33 @@ pub(super) struct Costs {
 
 impl Costs {
     pub(super) fn new(weights: Tuning, all: &[Terms]) -> Self {
-        let mut least_queued = f64::INFINITY;
+        let mut least_answers = f64::INFINITY;
         let mut least_own = f64::INFINITY;
         let mut rare = f64::INFINITY;
         for terms in all {
-            least_queued = least_queued.min((terms.queued + terms.overtaken.tokens) * terms.token_time);
+            if terms.role != Role::Prefill {
+                least_answers = least_answers.min(terms.outlook.other_answers);
+            }
             let lacking = terms.own_tokens() + terms.pulled.own_tokens;
             rare = rare.min(least_own.max(lacking));
             least_own = least_own.min(lacking);
         }
         let is_pullable = all.iter().any(|terms| terms.pulled.own_tokens > 0.0);
         let balance = if is_pullable { 1.0 - weights.pullable } else { 1.0 };
-        Self { weights, least_queued, balance, rare }
+        Self { weights, least_answers, balance, rare }
     }
 
     /// Cost of computing the prompt on an engine.
     pub(super) fn prefill(&self, terms: &Terms) -> f64 {
         let weights = &self.weights;
         let computed = terms.own_tokens();
-        let recomputed = computed.min(self.rare) * (weights.rare + weights.congestion * self.least_queued);
+        let congestion = self.least_answers * terms.saturation;
+        let recomputed = computed.min(self.rare) * (weights.rare + weights.congestion * congestion);
         let interrupted = if terms.role == Role::Prefill { 0.0 } else { terms.outlook.other_answers };
-        let delayed_requests = terms.overtaken.prompts + weights.interruption * interrupted;
+        // A turn that arrives during the prefill waits for half of it on average.
+        let blocked = terms.turn_rate * computed / 2.0;
+        let delayed_requests =
+            terms.overtaken.prompts + weights.interruption * interrupted + weights.blocking * blocked;
         let delay_of_others = delayed_requests * computed;
         let work = terms.queued + computed + delay_of_others + self.balance * weights.recent * terms.sent;
         let pull = terms.pulled.own_tokens * (terms.pulled.token_time + weights.pulled);

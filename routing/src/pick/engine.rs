@@ -122,6 +122,8 @@ pub(super) struct EngineWork {
     pub(super) token_time: TokenTime,
     pub(super) slots: SlotUse,
     pub(super) sent_tokens: DecayingSum<20>,
+    /// Recent requests that were mostly cached. Such requests can hardly go to another engine.
+    pub(super) cached_requests: DecayingSum<20>,
     /// Number of prompts in `sent_prefixes` that have each hashed prefix.
     prefix_counts: HashMap<u64, u32>,
     sent_prefixes: VecDeque<SentPrefixes>,
@@ -212,9 +214,12 @@ impl EngineWork {
         self.used_us = now_us;
         if is_new {
             self.sent_tokens.add(now_us, f64::from(assignment.request.tokens));
+            let is_mostly_cached = assignment.uncached < assignment.request.tokens / 2;
+            self.cached_requests.add(now_us, is_mostly_cached.into());
         }
         self.remember_prefixes(sent_us, &assignment.request);
-        let deadline_us = deadline_us(sent_us, assignment.uncached, typical_token_time);
+        let arrived_us = assignment.request.claim.arrived_us(sent_us);
+        let deadline_us = deadline_us(arrived_us, assignment.uncached, typical_token_time);
         self.enqueue(
             now_us,
             Queued { assignment, sent_us, deadline_us, remaining: uncached, shown: 0, work: None, is_lost: false },

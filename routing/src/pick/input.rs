@@ -47,7 +47,7 @@ impl FromStr for Role {
 }
 
 /// Load that an engine reported.
-#[derive(Copy, Clone, Debug, PartialEq)]
+#[derive(Copy, Clone, Debug, Default, PartialEq)]
 pub struct LoadReport {
     /// Time of the report in microseconds.
     pub reported_us: u64,
@@ -82,7 +82,7 @@ impl LoadReport {
 }
 
 /// The metrics of an engine, as this node has read them; `None` for values that the engine doesn't report.
-#[derive(Copy, Clone, Debug, PartialEq)]
+#[derive(Copy, Clone, Debug, Default, PartialEq)]
 pub struct Reading {
     /// The load, with the time of the reading.
     pub load: LoadReport,
@@ -222,6 +222,11 @@ impl Claim {
         (self.digest != 0).then_some(self.client)
     }
 
+    /// The time at which a request arrived that is decided or sent at `now_us`.
+    pub(crate) fn arrived_us(&self, now_us: u64) -> u64 {
+        now_us.saturating_sub(self.waited_us)
+    }
+
     /// True if long-running conversations give up their reservation for the request.
     pub(super) fn is_overdue(&self) -> bool {
         self.waited_us >= OVERDUE_US
@@ -300,7 +305,7 @@ pub enum Order {
     Unchanged,
     /// The queue holds long prompts until the engine is about to run out of work.
     Held,
-    /// The engine orders its queue by the priorities of the requests.
+    /// In addition, the engine orders its queue by the priorities of the requests.
     Priority,
 }
 

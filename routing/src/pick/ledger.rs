@@ -165,6 +165,8 @@ struct PoolWork {
     keys: Keys,
     /// As of the last sweep.
     prefill_rate: PrefillRate,
+    /// From 0 for a pool with room to 1 for a pool that its counters show to be full, as of the last sweep.
+    saturation: f64,
     /// Recent requests, whether they were sent or had to wait.
     arrivals: DecayingSum<20>,
     /// Uncached tokens of a request, as a moving average.
@@ -645,7 +647,7 @@ impl Ledger {
     fn terms_without_progress(&mut self, now_us: u64, request: &Request, candidates: &[Candidate]) -> Vec<Terms> {
         let pool = self.pool_of(candidates.first().map(|first| &*first.engine));
         let typical = self.typical_token_time(now_us, pool);
-        let mean_uncached = self.pool(pool).mean_uncached;
+        let PoolWork { mean_uncached, saturation, .. } = *self.pool(pool);
         let traffic = self.pool(pool).traffic.typical(now_us);
         let engines = candidates.iter().filter_map(|candidate| self.engines.get(&candidate.engine));
         let traffic = traffic.with_load_of(now_us, engines.map(|engine| &engine.capacity));
@@ -663,7 +665,7 @@ impl Ledger {
             let cached = local + pulled.tokens;
             // An engine always computes at least the last token.
             let uncached = request.tokens.saturating_sub(cached).max(1);
-            let overtaken = engine.overtaken(now_us, uncached, typical, candidate.order);
+            let overtaken = engine.overtaken(now_us, request, uncached, typical, candidate.order);
             let overflow_us =
                 if engine.capacity.overflows_context(now_us, footprint, &traffic) { POSITION_US } else { 0.0 };
             Terms {
@@ -673,10 +675,12 @@ impl Ledger {
                 queued: (engine.queued_tokens(now_us, us_per_token, mean_uncached) - overtaken.tokens).max(0.0),
                 overtaken,
                 pulled,
+                saturation: saturation * longest_match.own_share(),
                 uncached: f64::from(uncached) + f64::from(candidate.load_tokens),
                 amortized: popular.amortized_tokens(cached, request.tokens),
                 outlook: engine.capacity.outlook(now_us, footprint, uncached.into(), &traffic),
                 sent: engine.sent_tokens.at(now_us),
+                turn_rate: engine.cached_requests.rate(now_us) * typical / 1e6,
                 token_time: engine.pace(now_us, &traffic, typical),
             }
         };
@@ -702,23 +706,6 @@ impl Ledger {
             .or_default()
             .typical_token_time
             .get_or_insert_with(|| TokenTime::typical(now_us, token_times))
-    }
-
-    fn refresh_traffic(&mut self, now_us: u64) {
-        let mut computed_rates: BTreeMap<u64, f64> = BTreeMap::new();
-        let mut samples: BTreeMap<u64, Vec<_>> = BTreeMap::new();
-        for engine in self.engines.values_mut() {
-            *computed_rates.entry(engine.pool).or_default() += engine.capacity.computed_rate(now_us);
-            engine.capacity.samples.decay(now_us);
-            samples.entry(engine.pool).or_default().push(&engine.capacity.samples);
-        }
-        for (key, engines) in samples {
-            let pool = self.pools.entry(key).or_default();
-            pool.traffic.refresh(now_us, &engines);
-            pool.prefill_rate.counted = computed_rates[&key];
-            pool.prefill_rate.possible = engines.len() as f64 * 1e6 / pool.traffic.step_time.token_us();
-            pool.keys.sweep(now_us, pool.prefill_rate.possible);
-        }
     }
 
     fn forget_typical_token_times(&mut self) {

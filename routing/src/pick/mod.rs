@@ -23,6 +23,7 @@ mod policy;
 mod popularity;
 mod queue;
 mod reservations;
+mod resource;
 mod slots;
 mod step_time;
 mod token_time;
@@ -35,13 +36,14 @@ pub use input::{
     Assignment, Candidate, Claim, Deferral, HashedPrefix, LoadReport, Order, PrefixKind, Progress, Pull, Reading,
     Request, RequestId, Role, Slots, WorkCounters,
 };
+pub use ledger::demand::Demand;
 pub(crate) use ledger::demand::Member;
-pub use ledger::demand::{Demand, Resource};
 pub use ledger::occupancy::Occupancy;
 pub use ledger::{Choice, Estimate, Ledger, OpenRequest, Work};
 pub use policy::Policy;
 pub use queue::Wait;
 pub use reservations::Reservation;
+pub use resource::Resource;
 pub use tuning::Tuning;
 
 #[cfg(test)]

@@ -31,7 +31,12 @@ impl PopularPrefix {
     /// The tokens between two positions of the prompt that the later requests pay for.
     pub(super) fn amortized_tokens(self, start: u32, end: u32) -> f64 {
         let tokens = f64::from(self.tokens.min(end).saturating_sub(start));
-        tokens - tokens / self.uses.max(1.0)
+        tokens - tokens * self.own_share()
+    }
+
+    /// The share of a copy that this request pays for.
+    pub(super) fn own_share(self) -> f64 {
+        1.0 / self.uses.max(1.0)
     }
 }
 

@@ -74,7 +74,7 @@ impl Waiting {
             client: claim.client,
             priority: claim.priority,
             digest: claim.digest,
-            since_us: now_us.saturating_sub(claim.waited_us),
+            since_us: claim.arrived_us(now_us),
             due_us: now_us,
         }
     }

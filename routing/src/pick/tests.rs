@@ -110,6 +110,21 @@ impl Pool {
         self.wait(SECOND / 10);
     }
 
+    /// Lets all engines run ten requests for a minute, and spend most of that time on prefills.
+    fn saturate(&mut self, has_counters: bool) {
+        for second in (0..60).map(f64::from) {
+            self.wait(SECOND);
+            let load =
+                LoadReport { reported_us: self.now_us, waiting_requests: 0, running_requests: 10, running_tokens: 0.0 };
+            let work = WorkCounters { steps: None, generated_tokens: 10.0 * second, computed_tokens: 8_000.0 * second };
+            let reading = Reading { load, work: has_counters.then_some(work), ..Reading::default() };
+            for name in &self.fleet.names {
+                self.ledger.report(name, load);
+                self.ledger.read(name, reading);
+            }
+        }
+    }
+
     fn report(&mut self, engine: usize, waiting_requests: u32, running_tokens: f64) {
         let report = LoadReport { reported_us: self.now_us, waiting_requests, running_requests: 1, running_tokens };
         self.ledger.report(&self.fleet.names[engine], report);
@@ -170,7 +185,7 @@ fn requests_for_two_adapters_share_nothing() {
 
 #[test]
 fn a_conversation_moves_only_if_that_pays() {
-    for (queued_blocks, stays) in [(150, true), (250, false)] {
+    for (queued_blocks, stays) in [(250, true), (350, false)] {
         let mut pool = Pool::new(2);
         let chat = blocks(0, 1, 100);
         let other = blocks(0, 2, queued_blocks);
@@ -259,16 +274,38 @@ fn idle_engines_get_equal_shares_although_one_has_most_system_prompts() {
 }
 
 #[test]
-fn busy_fleets_recompute_only_what_many_requests_share() {
-    for holders in [1, 2] {
+fn only_a_long_prompt_avoids_the_engine_to_which_conversations_return() {
+    for (length, expected) in [(20, 0), (2_000, 1)] {
+        let mut pool = Pool::new(2);
+        let chat = blocks(0, 1, 10);
+        pool.computed(0, &chat);
+        for _ in 0..20 {
+            pool.send(request(&chat), &pool.fleet.candidates(&chat)[..1]);
+        }
+        let document = blocks(0, 2, 100);
+        pool.send(request(&document), &pool.fleet.candidates(&document)[1..]);
+        assert_eq!(pool.pick(&blocks(0, 3, length)).engine, expected, "{length} blocks");
+    }
+}
+
+#[test]
+fn saturated_fleets_recompute_only_what_many_requests_share() {
+    for (holders, uses, has_counters, stays) in
+        [(1, 0, true, true), (2, 0, true, false), (1, 80, true, false), (1, 0, false, false)]
+    {
         let mut pool = Pool::new(4);
         (0..holders).for_each(|engine| pool.computed(engine, &blocks(100, 0, 0)));
-        for engine in 0..4 {
-            let queued = blocks(0, 10 + engine as u64, if engine < holders { 1_500 } else { 1_000 });
+        pool.saturate(has_counters);
+        for _ in 0..uses {
+            pool.pick(&blocks(100, 2, 50));
+            pool.update(&Progress::Rejected);
+        }
+        for engine in 0..holders {
+            let queued = blocks(0, 10 + engine as u64, 700);
             pool.send(request(&queued), &pool.fleet.candidates(&queued)[engine..=engine]);
         }
         let engine = pool.pick(&blocks(100, 1, 50)).engine;
-        assert_eq!(engine < holders, holders == 1, "{holders} engines have the system prompt: {engine} is chosen");
+        assert_eq!(engine < holders, stays, "{holders} holders, {uses} uses, counters: {has_counters}");
     }
 }
 

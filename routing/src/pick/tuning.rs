@@ -12,6 +12,8 @@ pub struct Tuning {
     pub answer: f64,
     /// Weight of the time for which the prefill interrupts the other answers.
     pub interruption: f64,
+    /// Weight of the time for which later turns of the engine's conversations would wait for the prefill.
+    pub blocking: f64,
     /// Weight of the wait for a slot, for memory and for an adapter's place.
     pub room: f64,
     /// Cost of taking a free place for an adapter while places are scarce, as a share of the time of an answer.
@@ -20,7 +22,7 @@ pub struct Tuning {
     pub recent: f64,
     /// Cost of computing a rare token again, besides its time.
     pub rare: f64,
-    /// Increase of that cost for each token that is queued on the least busy engine.
+    /// Increase of that cost for each answer in flight on the least busy engine of a saturated pool.
     pub congestion: f64,
     /// Expected uses of a prefix for each recent use.
     pub popularity: f64,
@@ -40,12 +42,13 @@ impl Default for Tuning {
         Self {
             policy: Policy::default(),
             answer: 0.3,
-            interruption: 0.15,
+            interruption: 0.2,
+            blocking: 0.5,
             room: 1.0,
             place: 0.25,
             recent: 0.03,
-            rare: 1.0,
-            congestion: 0.000_5,
+            rare: 2.0,
+            congestion: 1.0,
             popularity: 1.0,
             agent_turns: 32.0,
             transferred: 0.03,

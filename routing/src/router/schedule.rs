@@ -39,19 +39,20 @@ impl Router {
         {
             return None;
         }
-        let arrived_us = self.index().now_us;
+        let now_us = self.index().now_us;
+        let arrived_us = request.claim.arrived_us(now_us);
         // No later request overtakes a client with a priority.
         if resolved.request.client.priority > Some(0) {
             return Some(Schedule { uncached_tokens: 0, shared_prefix: None, arrived_us, us_per_token: 0.0 });
         }
         let mut ledger = route.tenant().ledger.lock();
-        let us_per_token = ledger.token_time_of_pool(arrived_us, &replica.key);
+        let us_per_token = ledger.token_time_of_pool(now_us, &replica.key);
         let wants_slices = uncached_tokens >= MIN_SLICED_TOKENS
             && resolved.request.frontend == Frontend::Proxy
             && matches!(route.plan, Plan::Direct)
             && self.admission().slices(resolved.pool_name())
-            && ledger.would_yielding_help(arrived_us, &replica.key, uncached_tokens);
-        let shared_prefix = ledger.shared_prefix(arrived_us, &replica.key, request);
+            && ledger.would_yielding_help(now_us, &replica.key, uncached_tokens);
+        let shared_prefix = ledger.shared_prefix(now_us, &replica.key, request);
         drop(ledger);
         let slicing = resolved.prompt.as_ref().filter(|_| wants_slices).and_then(|prompt| slicing(replica, prompt));
         if let Some(slicing) = slicing {

@@ -23,8 +23,6 @@ const MAX_LOST_SHARE: f64 = 0.02;
 const MAX_TIME_RATIO: f64 = 1.3;
 /// Share by which the times of a draw may change by chance.
 const NOISE: f64 = 0.05;
-/// No traffic here needs this weight. It was chosen on a recorded trace; see docs/ROUTING.md.
-const UNPROVEN_WEIGHT: &str = "congestion";
 /// Number of the worst draws that are printed.
 const PRINTED: usize = 5;
 
@@ -37,11 +35,15 @@ struct Comparison {
 }
 
 impl Comparison {
-    /// Plays all policies. The best rival has the lowest end-to-end time per share within targets.
+    /// Plays all policies. The best rival has the lowest end-to-end time per share within targets. A rival that
+    /// leaves a request unanswered is left out.
     fn play(scenario: Scenario) -> Self {
         let rating = |outcome: &Outcome| outcome.end_to_end_s / outcome.within_targets.max(0.01);
-        let outcomes = RIVALS.map(|policy| (policy, play(&scenario, Tuning { policy, ..Tuning::default() })));
-        let (rival, best) = outcomes.into_iter().min_by(|a, b| rating(&a.1).total_cmp(&rating(&b.1))).unwrap();
+        let outcomes = RIVALS.into_iter().filter_map(|policy| {
+            let outcome = std::panic::catch_unwind(|| play(&scenario, Tuning { policy, ..Tuning::default() }));
+            Some((policy, outcome.ok()?))
+        });
+        let (rival, best) = outcomes.min_by(|a, b| rating(&a.1).total_cmp(&rating(&b.1))).unwrap();
         Self { own: play(&scenario, Tuning::default()), scenario, rival, best }
     }
 
@@ -124,10 +126,11 @@ fn ablation() {
         ("interruption", Tuning { interruption: 0.0, ..full }),
         ("room", Tuning { room: 0.0, ..full }),
         ("place", Tuning { place: 0.0, ..full }),
+        ("congestion", Tuning { congestion: 0.0, ..full }),
     ];
     ablate("random fleets", (0..40).map(Scenario::draw), &random);
-    let documents = [("congestion", Tuning { congestion: 0.0, ..full })];
-    ablate("documents in overload", (0..6).map(Scenario::draw_documents), &documents);
+    let documents = [("blocking", Tuning { blocking: 0.0, ..full })];
+    ablate("documents beside chats", (0..6).map(Scenario::draw_documents), &documents);
 
     let idle = |has_tools| (0..12).map(move |seed| Scenario::draw_idle_agents(seed, has_tools));
     let spread = [("recent", Tuning { recent: 0.0, ..full }), ("popularity", Tuning { popularity: 0.0, ..full })];
@@ -155,7 +158,7 @@ fn ablate(traffic: &str, scenarios: impl Iterator<Item = Scenario>, variants: &[
         }
         println!("| {name} | {traffic} | {} | {} |", mean_and_range(&first_token), mean_and_range(&end_to_end));
         let is_needed = first_token.iter().chain(&end_to_end).any(|ratio| *ratio > 1.0 + NOISE);
-        assert!(is_needed || *name == UNPROVEN_WEIGHT, "no draw needs the weight {name}");
+        assert!(is_needed, "no draw needs the weight {name}");
     }
 }
 

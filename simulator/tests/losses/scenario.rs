@@ -160,13 +160,11 @@ impl Scenario {
         Self { conversations_per_s: 0.25, ..scenario }
     }
 
-    /// Draws questions about long documents, which overload the engines.
+    /// Draws chats beside long documents that are read once.
     pub fn draw_documents(seed: u64) -> Self {
-        let mut scenario = Self::draw_agents(seed, Setup::Plain);
-        let questions =
-            Application { systems: 300, system: 16_000, first: 500, answer: 50, turns: 1, ..Application::default() };
-        scenario.applications = vec![questions];
-        Self { conversations_per_s: 4.5, ..scenario }
+        let chats = Application { later: 500, turns: 8, pause_s: 8.0, ..Application::questions(3_000, 50) };
+        let applications = vec![chats, Application::questions(30_000, 50)];
+        Self { applications, conversations_per_s: 1.3, ..Self::draw_agents(seed, Setup::Plain) }
     }
 
     fn is_playable(&self) -> bool {

@@ -1,7 +1,10 @@
 //! The number of engines that a pool needs for its current traffic. See docs/scale-engines.md.
 
+use crate::pick::capacity::Capacity;
 use crate::pick::ledger::Ledger;
 use crate::pick::reservations::HIGH_WATERMARK;
+use crate::pick::resource::Resource;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Least growth of a pool in which requests wait for every engine, whatever the model of its capacity says.
@@ -12,35 +15,8 @@ const USABLE_PREFILL_SHARE: f64 = 0.5;
 const LONG_WAIT_US: u64 = 5_000_000;
 /// Largest factor by which the arrivals are believed to exceed the answers.
 const MAX_OVERLOAD: f64 = 10.0;
-
-/// What limits an engine.
-#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
-pub enum Resource {
-    /// The time for prompts.
-    #[default]
-    Prefill,
-    /// The time for answers.
-    Decode,
-    /// The limit of running requests.
-    Slots,
-    /// The KV cache, for running requests.
-    Memory,
-    /// The KV cache, for conversations between their turns.
-    Cache,
-}
-
-impl Resource {
-    /// The name for operators.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Prefill => "prefill time",
-            Self::Decode => "decode time",
-            Self::Slots => "slots",
-            Self::Memory => "KV memory for running requests",
-            Self::Cache => "KV cache for live conversations",
-        }
-    }
-}
+/// Further work delays later requests only when the utilization is close to 1.
+const SATURATION_EXPONENT: i32 = 4;
 
 /// The demand on a pool.
 #[derive(Copy, Clone, Debug, Default)]
@@ -62,6 +38,28 @@ pub(crate) struct Member {
 }
 
 impl Ledger {
+    /// Updates what the engines of each pool have in common.
+    pub(super) fn refresh_traffic(&mut self, now_us: u64) {
+        let mut members: BTreeMap<u64, Vec<&Capacity>> = BTreeMap::new();
+        for engine in self.engines.values_mut() {
+            engine.capacity.samples.decay(now_us);
+            members.entry(engine.pool).or_default().push(&engine.capacity);
+        }
+        for (key, engines) in members {
+            let pool = self.pools.entry(key).or_default();
+            let count = engines.len() as f64;
+            let samples: Vec<_> = engines.iter().map(|engine| &engine.samples).collect();
+            pool.traffic.refresh(now_us, &samples);
+            pool.prefill_rate.counted = engines.iter().map(|engine| engine.computed_rate(now_us)).sum();
+            pool.prefill_rate.possible = count * 1e6 / pool.traffic.step_time.token_us();
+            pool.keys.sweep(now_us, pool.prefill_rate.possible);
+            let typical = pool.traffic.typical(now_us);
+            let measured = engines.iter().filter(|engine| engine.pace(&typical).is_some());
+            let used: f64 = measured.map(|engine| engine.utilization(now_us, &typical, 0).0).sum();
+            pool.saturation = (used / count).min(1.0).powi(SATURATION_EXPONENT);
+        }
+    }
+
     /// The demand on the replicas of one pool and model.
     pub(crate) fn demand(&self, now_us: u64, members: &[Member]) -> Demand {
         let key = self.pool_of(members.first().map(|first| &*first.name));

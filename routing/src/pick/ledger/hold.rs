@@ -98,8 +98,7 @@ impl Ledger {
         let pool = self.pool_of(candidates.first().map(|first| &*first.engine));
         let cached_tokens = candidates.iter().map(|candidate| candidate.cached_tokens).max().unwrap_or(0);
         let uncached = request.tokens.saturating_sub(cached_tokens);
-        let arrived_us = now_us.saturating_sub(claim.waited_us);
-        let deadline_us = deadline_us(arrived_us, uncached, self.typical_token_time(now_us, pool));
+        let deadline_us = deadline_us(claim.arrived_us(now_us), uncached, self.typical_token_time(now_us, pool));
         Poll {
             now_us,
             entry: Waiting::new(now_us, &claim, candidates, deadline_us),
@@ -239,7 +238,7 @@ impl Ledger {
         let excess = decision.terms[engine].queued - f64::from(LOOKAHEAD_TOKENS);
         let is_long = uncached > LOOKAHEAD_TOKENS && prefill.is_none() && !pulls;
         let may_yield = now_us < poll.entry.deadline_us && poll.request.claim.priority == 0;
-        if candidate.order != Order::Held || !is_long || !may_yield || excess <= 0.0 {
+        if candidate.order == Order::Unchanged || !is_long || !may_yield || excess <= 0.0 {
             return Ok(());
         }
         // With a guessed time per token, the engine could be idle while prompts are held.

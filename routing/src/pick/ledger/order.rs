@@ -156,6 +156,24 @@ mod tests {
     }
 
     #[test]
+    fn a_prompt_that_was_held_keeps_its_deadline() {
+        for (waited_us, expected_tokens) in [(0, 8_005), (20 * NOW_US, 16_010)] {
+            let ledger = &mut measured();
+            let fleet = Fleet::new(1);
+            for (number, length, waited_us) in [(1, 500, 0), (2, 500, waited_us), (3, 10, 0)] {
+                let prompt = blocks(0, number, length);
+                let mut request = request(&prompt);
+                request.id.number = number;
+                request.claim.waited_us = waited_us;
+                let mut candidates = fleet.candidates(&prompt);
+                candidates[0].order = Order::Priority;
+                ledger.choose(30 * NOW_US, &request, &candidates, fleet.is_cached());
+            }
+            assert_eq!(ledger.take_estimates()[0].queued_tokens, expected_tokens);
+        }
+    }
+
+    #[test]
     fn a_cancelled_prompt_holds_no_other() {
         let ledger = &mut measured();
         let late = defer(ledger, 1, 9 * NOW_US, 0);

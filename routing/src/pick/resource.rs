@@ -1,0 +1,30 @@
+//! The resources of an engine.
+
+/// What limits an engine.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub enum Resource {
+    /// The time for prompts.
+    #[default]
+    Prefill,
+    /// The time for answers.
+    Decode,
+    /// The limit of running requests.
+    Slots,
+    /// The KV cache, for running requests.
+    Memory,
+    /// The KV cache, for conversations between their turns.
+    Cache,
+}
+
+impl Resource {
+    /// The name for operators.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Prefill => "prefill time",
+            Self::Decode => "decode time",
+            Self::Slots => "slots",
+            Self::Memory => "KV memory for running requests",
+            Self::Cache => "KV cache for live conversations",
+        }
+    }
+}

@@ -11,6 +11,8 @@ use std::sync::Arc;
 const MAX_TOKENS: usize = 100_000;
 /// Maximum tenants in the file, summed over its lines.
 const MAX_TENANTS: usize = 1_000_000;
+/// The names of the rights. Without a colon, each would be a tenant with three other rights.
+const KEYWORDS: [&str; 5] = ["infer", "lookup", "report", "admin", "metrics"];
 
 /// Content of the token file. Keyed by hash, so that the time of a lookup reveals nothing about the tokens.
 #[derive(Debug, Default)]
@@ -68,7 +70,7 @@ fn new_key(token: &str) -> Key {
 /// Adds the tenants and the options of a line to a key, and returns the number of tenants.
 fn extend(key: &mut Key, text: &str) -> Result<usize, &'static str> {
     let mut words = Vec::new();
-    for word in text.split_whitespace() {
+    for word in text.split_whitespace().take_while(|word| !word.starts_with('#')) {
         match word.split_once('=') {
             Some((option, value)) => set_option(key, option, value)?,
             None => words.push(word),
@@ -109,10 +111,17 @@ fn grant(key: &mut Key, item: &str) -> Result<(), &'static str> {
         Some(("metrics", _)) => {
             return Err("names a tenant for the metrics, which cover all tenants; expected metrics:*");
         }
-        _ => (&[Right::Infer, Right::Lookup, Right::Report], item),
+        Some(_) => return Err("has an unknown right; expected infer:, lookup:, report:, admin: or metrics:"),
+        None if KEYWORDS.iter().any(|word| word.eq_ignore_ascii_case(item)) => {
+            return Err("has a right without its tenant; expected RIGHT:TENANT");
+        }
+        None => (&[Right::Infer, Right::Lookup, Right::Report], item),
     };
     if tenant.is_empty() {
         return Err("has an empty tenant");
+    }
+    if tenant.contains(' ') {
+        return Err("has a space within a tenant; separate tenants by commas, and write options as NAME=VALUE");
     }
     if key.name.is_empty() {
         key.name = tenant.into();
@@ -129,7 +138,7 @@ mod tests {
 
     #[test]
     fn parses_a_token_and_its_tenants_per_line() {
-        let table = TenantTable::parse(b"# gateways\na t1, t2\nb *\na\tt3\n").unwrap();
+        let table = TenantTable::parse(b"# gateways\na t1, t2 # not, t4\nb *\na\tt3\n").unwrap();
         for (token, tenant, allowed) in [
             ("a", "t1", Some(true)),
             ("a", "t2", Some(true)),
@@ -186,6 +195,11 @@ mod tests {
             ("a t secret=1", "line 1 has an invalid option"),
             ("a t salt=", "line 1 has an invalid option"),
             ("a metrics:t", "metrics:*"),
+            ("a metric:*", "unknown right"),
+            ("a Admin:t", "unknown right"),
+            ("a metrics", "without its tenant"),
+            ("a infer:t salt:secret", "a space within"),
+            ("a # t", "has no tenant"),
         ] {
             let error = TenantTable::parse(content.as_bytes()).unwrap_err();
             assert!(error.contains(part) && !error.contains("secret"), "{error}");

@@ -363,7 +363,8 @@ impl HttpServers {
         servers.spawn_on(serve_http(public_port, None, routes, limits, closing.clone()), runtime.handle());
 
         let (tokens, timeout) = (credentials.http_tokens.clone(), internal_limits.timeout);
-        let routes = http::internal::routes(internal.clone(), overviews, metrics.clone(), tokens, timeout);
+        let is_loopback = config.settings.internal_addr.ip().is_loopback();
+        let routes = http::internal::routes(internal.clone(), overviews, metrics.clone(), tokens, timeout, is_loopback);
         let tls = credentials.internal.as_ref().map(PortCertificates::server_tls);
         servers.spawn_on(serve_http(internal_port, tls, routes, internal_limits, closing.clone()), runtime.handle());
         Self { public, internal }

@@ -3,6 +3,7 @@
 //! Raft log; this module keeps no state of its own.
 
 mod probe;
+mod same_site;
 pub(crate) mod snapshot;
 pub mod time;
 
@@ -58,16 +59,18 @@ struct InternalState {
     body_timeout: Duration,
     metrics: Arc<Metrics>,
     tokens: Arc<HttpTokens>,
+    is_loopback: bool,
 }
 
 /// Routes of the internal port. `node` is set when the node has loaded its state. A request body must arrive within
-/// `body_timeout`.
+/// `body_timeout`. `is_loopback` is true if only this machine can connect.
 pub fn routes(
     node: Arc<OnceLock<Node>>,
     overviews: Arc<Overviews>,
     metrics: Arc<Metrics>,
     tokens: Arc<HttpTokens>,
     body_timeout: Duration,
+    is_loopback: bool,
 ) -> Router {
     Router::new()
         .route("/snapshot", any(get_snapshot))
@@ -87,6 +90,7 @@ pub fn routes(
             body_timeout,
             metrics,
             tokens,
+            is_loopback,
         })
 }
 
@@ -121,7 +125,8 @@ impl InternalState {
             }
         };
         if self.tokens.allows_everyone() {
-            return Ok(());
+            let checked = same_site::check(headers, self.is_loopback);
+            return checked.map_err(|reason| ErrorResponse::new(StatusCode::FORBIDDEN, reason));
         }
         let header = headers.get(AUTHORIZATION).map(|value| value.as_bytes());
         let result = self.tokens.authorize(audience, header).await;

@@ -1,0 +1,57 @@
+//! Keeps the pages of other sites away from a port without tokens, which a browser would reach on their behalf.
+
+use axum::http::HeaderMap;
+use axum::http::header::{HOST, ORIGIN};
+use axum::http::uri::Authority;
+use std::net::IpAddr;
+
+/// Checks that no page of another site has sent a request. Such a page can also point its own host name at a loopback
+/// address (DNS rebinding), so a port that `is_loopback` accepts only names that can't belong to another site.
+pub(super) fn check(headers: &HeaderMap, is_loopback: bool) -> Result<(), &'static str> {
+    let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
+    let host = text(HOST.as_str());
+    let is_foreign = match (text("sec-fetch-site"), text(ORIGIN.as_str())) {
+        (Some(site), _) => !matches!(site, "same-origin" | "none"),
+        (None, Some(origin)) => origin.split_once("://").is_none_or(|(_, authority)| Some(authority) != host),
+        (None, None) => false,
+    };
+    if is_foreign {
+        return Err("pages of other sites may not call this port");
+    }
+    if is_loopback && !host.is_none_or(is_local_name) {
+        return Err("without --controller-token-file, this port must be called by its IP address or as localhost");
+    }
+    Ok(())
+}
+
+/// True for an IP address and for a name without a domain, each with an optional port.
+fn is_local_name(host: &str) -> bool {
+    let Ok(authority) = host.parse::<Authority>() else { return false };
+    let name = authority.host();
+    !name.contains('.') || name.parse::<IpAddr>().is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use axum::http::HeaderValue;
+
+    #[test]
+    fn only_programs_and_the_own_page_pass() {
+        for (host, name, value, on_loopback, elsewhere) in [
+            ("127.0.0.1:8081", "accept", "*/*", true, true),
+            ("[::1]:8081", "sec-fetch-site", "none", true, true),
+            ("localhost:8081", "origin", "http://localhost:8081", true, true),
+            ("localhost:8081", "origin", "http://localhost:3000", false, false),
+            ("localhost:8081", "origin", "null", false, false),
+            ("localhost:8081", "sec-fetch-site", "cross-site", false, false),
+            ("page.test:8081", "sec-fetch-site", "same-origin", false, true),
+        ] {
+            let mut headers = HeaderMap::new();
+            headers.insert(HOST, HeaderValue::from_static(host));
+            headers.insert(name, HeaderValue::from_static(value));
+            let passes = [true, false].map(|is_loopback| check(&headers, is_loopback).is_ok());
+            assert_eq!(passes, [on_loopback, elsewhere], "{headers:?}");
+        }
+    }
+}

@@ -61,6 +61,10 @@ impl Call {
     ) -> Result<Self, ProxyError> {
         let Proxy { router, config, .. } = proxy;
         let Parts { method, uri: given, mut headers, .. } = head;
+        // Any other error would let a stranger into the records of requests.
+        if key.is_none() && config.requires_key {
+            return Err(ProxyError::Unauthenticated);
+        }
         let is_chunked = |coding: &HeaderValue| coding.as_bytes().eq_ignore_ascii_case(b"chunked");
         if method == Method::CONNECT || !headers.get_all(TRANSFER_ENCODING).iter().all(is_chunked) {
             return Err(ProxyError::Unsupported);

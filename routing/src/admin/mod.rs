@@ -220,7 +220,7 @@ impl EngineAdmin {
         Ok(outcome)
     }
 
-    /// Checks the addresses of a new engine. Like `--engines`, an operator isn't limited to `--engine-networks`.
+    /// Checks the addresses of a new engine. An operator may add an IP address outside `--engine-networks`.
     async fn check_url(&self, url: &BaseUrl, caller: Caller<'_>) -> Result<(), AdminError> {
         let addresses = dns::look_up(url).await;
         if addresses.is_empty() {
@@ -229,7 +229,7 @@ impl EngineAdmin {
         for address in addresses {
             match self.router.pools().check_address(address) {
                 Ok(()) => {}
-                Err(Refusal::OutsideNetworks) if caller == Caller::Operator => {}
+                Err(Refusal::OutsideNetworks) if caller == Caller::Operator && url.ip().is_some() => {}
                 Err(refusal) => return Err(AdminError::Invalid(format!("{url} {refusal}"))),
             }
         }

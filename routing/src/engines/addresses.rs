@@ -82,10 +82,19 @@ impl Addresses {
             return Err(Refusal::OtherTenant);
         }
         drop(known);
-        if self.config.own_ports.iter().any(|bound| reaches(address, *bound)) {
+        if self.is_own_port(address) {
             return Err(Refusal::OwnPort);
         }
         Ok(())
+    }
+
+    /// True if an added host name may stand for an address. Whoever controls the name can change its addresses.
+    pub(super) fn allows_added_name(&self, address: SocketAddr) -> bool {
+        self.config.networks.allow(&self.config.default_tenant, address.ip()) && !self.is_own_port(address)
+    }
+
+    fn is_own_port(&self, address: SocketAddr) -> bool {
+        self.config.own_ports.iter().any(|bound| reaches(address, *bound))
     }
 
     /// Checks the address in a new registration. A host name passes, and its addresses are checked before they are

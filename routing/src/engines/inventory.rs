@@ -234,6 +234,15 @@ impl Inventory {
             let directories = Directories { hosts: &self.hosts, pods: &self.config.pods };
             let mut discovered = directories.configured(&configured);
             directories.add(&overrides, &mut discovered);
+            let is_allowed = |found: &Discovered| {
+                let is_added_name = found.is_added && found.url.ip().is_none();
+                !is_added_name
+                    || self.addresses.allows_added_name(found.address)
+                    || configured.urls().any(|url| *url == found.url)
+            };
+            for members in discovered.values_mut() {
+                members.retain(is_allowed);
+            }
             listed = self.listed_engines(&discovered);
         }
         let mut registered = self.registered_replicas(index);

@@ -29,6 +29,19 @@ pub fn detect_other_cluster(cluster_id: u128, reports: &[PeerReport]) -> Option<
     })
 }
 
+/// Returns a warning if any node in --peers belongs to another cluster, as after a restore on every node.
+pub fn split_warning(cluster_id: u128, reports: &[PeerReport]) -> Option<String> {
+    let others = reports.iter().filter(|report| report.cluster_id.is_some_and(|id| id != cluster_id));
+    let names: Vec<&str> = others.map(|report| report.name.as_str()).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "the nodes in --peers belong to different clusters, which share no changes. To keep this node's cluster, \
+             stop {}, move the data directory of each away, and start each with --bootstrap=never",
+            names.join(" and ")
+        )
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -43,6 +56,12 @@ mod tests {
             members: Vec::new(),
         };
         text.split_whitespace().map(report).collect()
+    }
+
+    #[test]
+    fn warns_of_every_peer_in_another_cluster() {
+        assert_eq!(split_warning(7, &reports("b c7*")), None);
+        assert!(split_warning(7, &reports("b8* c9* d7")).is_some_and(|text| text.contains("stop b and c,")));
     }
 
     #[test]

@@ -4,6 +4,7 @@ use crate::disk::directory_monitor;
 use crate::membership::admin_changes::ChangeRequest;
 use crate::membership::admin_forwarding::response_time_limit;
 use crate::membership::member_list::member_status_to_wire;
+use crate::membership::other_cluster::split_warning;
 use crate::node::index_cap;
 use crate::node::{Inner, Node};
 use crate::recovery::backup;
@@ -53,7 +54,9 @@ impl Node {
     pub fn admin_status(&self) -> wire::StatusResponse {
         let status = self.status();
         let totals = self.totals();
-        let mut warnings = self.inner.warnings.get().map(|source| source()).unwrap_or_default();
+        let peers = self.inner.membership.listed_peer_reports();
+        let mut warnings = Vec::from_iter(status.cluster_id.and_then(|id| split_warning(id, &peers)));
+        warnings.extend(self.inner.warnings.get().map(|source| source()).unwrap_or_default());
         warnings.extend(directory_monitor::warning(&self.inner.storage));
         let members = status.members.iter().map(member_status_to_wire);
         wire::StatusResponse {

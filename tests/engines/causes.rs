@@ -5,6 +5,7 @@ use crate::chats::words;
 use crate::engine::{CACHE_TOKENS, Engine, MODEL, Program, get, stream};
 use crate::ports::reserve_addr;
 use prefixd_harness::cluster::Cluster;
+use prefixd_harness::command_line::prefixd;
 use prefixd_harness::options::seeded_rng;
 use prefixd_net::metrics_text::samples;
 use prefixd_routing::journal::{Cause, RequestRecord};
@@ -195,9 +196,15 @@ async fn other_nodes_name_the_client_that_defeats_the_cache() {
         chat.messages[0] = site.message("system", 200);
         site.turn("a", &mut chat, Cause::ClientChange).await;
     }
-    let is_advice = |warning: &String| warning.contains("message 1 (system)") && warning.contains(USER_AGENT);
-    for node in 1..3 {
-        site.cluster.wait_status(node, "the advice", |status| status.warnings.iter().any(is_advice)).await;
+    let is_advice =
+        |line: &str| line.starts_with("advice") && line.contains("message 1 (system)") && line.contains(USER_AGENT);
+    for node in &site.cluster.nodes[1..] {
+        let internal = format!("{}:8081", node.host);
+        let has_advice = async || {
+            let top = prefixd(&["top", "--internal", &internal]).await.stdout;
+            if top.lines().any(is_advice) { Ok(()) } else { Err(top) }
+        };
+        site.cluster.wait("the advice", has_advice).await;
     }
 }
 

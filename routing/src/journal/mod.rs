@@ -10,6 +10,7 @@ mod advice;
 mod cache_model;
 mod changes;
 mod evidence;
+mod failures;
 mod history;
 mod metrics;
 mod record;
@@ -18,6 +19,7 @@ mod summary;
 
 pub use access_log::AccessLog;
 pub(crate) use evidence::{Evidence, Outline};
+pub use failures::FAILING_PREFIX;
 pub(crate) use record::{CLIENT_CLOSED, MAX_TEXT_BYTES, bounded};
 pub use record::{Cause, Computed, FailedAttempt, Pattern, RequestRecord, format_us};
 pub use summary::{Advice, CauseRow, Point, Row, Source, Summary, Totals};
@@ -26,6 +28,7 @@ use crate::MemoryLimits;
 use crate::metrics::{RouterMetrics, TokenKind, counters};
 use crate::outbox::Outbox;
 use bytes::Bytes;
+use failures::RecentFailures;
 use history::{Estimates, History};
 use metrics::RequestMetrics;
 use parking_lot::Mutex;
@@ -101,6 +104,7 @@ struct Queue {
 struct State {
     history: History,
     statistics: Statistics,
+    failures: RecentFailures,
     metrics: RequestMetrics,
     /// The newest first, each with whether it was for inference.
     latest: VecDeque<(Arc<RequestRecord>, bool)>,
@@ -120,6 +124,7 @@ impl Journal {
         let state = Mutex::new(State {
             history: History::new(memory.history_bytes()),
             statistics: Statistics::new(now_s()),
+            failures: RecentFailures::default(),
             metrics: RequestMetrics::default(),
             latest: VecDeque::new(),
             read_s: 0,
@@ -172,6 +177,11 @@ impl Journal {
     /// Summarizes a window of at most an hour. It takes up to some milliseconds.
     pub fn summary(&self, window: Duration) -> Summary {
         self.state.lock().statistics.summary(now_s(), window.as_secs())
+    }
+
+    /// One warning for each model whose requests currently fail, on any node.
+    pub(crate) fn failures(&self) -> Vec<String> {
+        self.state.lock().failures.warnings(now_s())
     }
 
     /// The latest requests for inference, the newest first.
@@ -296,6 +306,7 @@ impl State {
     fn keep(&mut self, now_s: u64, entry: Entry) {
         if let Some(estimates) = entry.estimates {
             self.statistics.add(now_s, &entry.record, estimates);
+            self.failures.add(now_s, &entry.record);
         }
         self.latest.push_front((entry.record, entry.estimates.is_some()));
     }

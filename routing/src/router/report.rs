@@ -1,6 +1,7 @@
 //! Status warnings and per-engine metrics for operators.
 
 use crate::Reason;
+use crate::engines::config::DEFAULT_POOL;
 use crate::engines::health::Condition;
 use crate::engines::inventory::Pools;
 use crate::engines::load::RankLoad;
@@ -44,18 +45,17 @@ pub struct UnregisteredReplica {
 impl Router {
     /// Returns the problems that degrade routing, each with a suggested fix.
     pub fn warnings(&self) -> Vec<String> {
-        let mut warnings: Vec<String> = [self.other_tenants(), self.failing_engines()].into_iter().flatten().collect();
+        let mut warnings = self.journal.failures();
+        warnings.truncate(MAX_NAMES);
+        warnings.extend(self.other_tenants());
+        warnings.extend(self.failing_engines());
         warnings.extend(self.pools.tenants().iter().flat_map(|tenant| tenant.role_problems().warnings()));
         warnings.extend(self.blind_requests());
         warnings.extend(self.demands().iter().filter_map(PoolDemand::warning).take(MAX_NAMES));
-        warnings.extend(
-            self.advice()
-                .filter(|advice| advice.is_notable)
-                .map(|advice| format!("{}: {}", advice.finding, advice.remedy)),
-        );
         for tenant in self.pools.tenants() {
             warnings.extend(tenant.accuracy.lock().warnings());
             warnings.extend(drained_models(&tenant.pools()));
+            warnings.extend(bypassed_pool(&tenant.pools()));
             let refused = tenant.inventory.refused.lock().clone();
             if !refused.is_empty() {
                 warnings.push(format!(
@@ -226,6 +226,19 @@ pub(crate) fn drained_models(pools: &Pools) -> Option<String> {
     Some(format!(
         "all engines of {} are drained, so its requests fail after the deadline: use `prefixd ctl engine undrain` or `add`",
         some_of(models)
+    ))
+}
+
+/// Warns if added engines alone form the default pool, and so take the requests of a pool in the settings.
+fn bypassed_pool(pools: &Pools) -> Option<String> {
+    let default_pool = pools.defined.get(DEFAULT_POOL).filter(|_| !pools.configured.contains(DEFAULT_POOL))?;
+    let models: BTreeSet<String> = default_pool.iter().filter_map(|replica| replica.base_model()).collect();
+    let mut configured = pools.members().filter(|(pool, _)| pools.configured.contains(pool));
+    let (pool, _) =
+        configured.find(|(_, replica)| replica.base_model().is_some_and(|model| models.contains(&model)))?;
+    Some(format!(
+        "the added engines of the default pool get the requests for the model of the pool {pool}: remove them, and add \
+         them again with --pool {pool}"
     ))
 }
 

@@ -2,6 +2,7 @@
 //! `prefixd top`, the doctor and the pages of the HTTP ports all give it.
 
 use prefixd_proto::admin::{EngineCounts, ListMembersResponse, MemberStatus, StatusResponse};
+use prefixd_routing::journal::FAILING_PREFIX;
 use std::fmt;
 
 /// Headline of a node's warning. These name tenants, engines, keys and user agents.
@@ -20,6 +21,8 @@ pub enum Level {
     NotReady,
     /// The cluster accepts no reports.
     WritesDown,
+    /// Requests fail through no fault of their clients.
+    Failing,
 }
 
 impl Level {
@@ -31,13 +34,14 @@ impl Level {
             Self::NoHints => "no_hints",
             Self::NotReady => "not_ready",
             Self::WritesDown => "writes_down",
+            Self::Failing => "failing",
         }
     }
 
-    /// Consequence for engines and gateways; empty if they notice nothing.
+    /// Consequence for engines and gateways; empty if there is nothing to add.
     fn consequence(self) -> &'static str {
         match self {
-            Self::Ok | Self::Degraded => "",
+            Self::Ok | Self::Degraded | Self::Failing => "",
             Self::NoHints => "Gateways can't route by cached prefixes.",
             Self::NotReady => "Use another node meanwhile.",
             Self::WritesDown => "Lookups are still answered, but from increasingly stale data.",
@@ -76,6 +80,9 @@ impl StatusSummary {
 
     /// The status summary of a cluster and its engines. `status` is that of the node that was asked.
     pub fn of(status: &StatusResponse, list: &ListMembersResponse) -> Self {
+        if let Some(failure) = status.warnings.iter().find(|warning| warning.starts_with(FAILING_PREFIX)) {
+            return Self::new(Level::Failing, "Clients get errors", failure, "");
+        }
         let verdict = Self::of_cluster(status, list);
         match &status.engines {
             Some(engines) => verdict.with_engines(engines),
@@ -243,7 +250,7 @@ impl StatusSummary {
 
     /// The explanation for callers without a token.
     pub fn public_explanation(&self) -> String {
-        if self.title == WARNING_TITLE {
+        if self.title == WARNING_TITLE || self.level == Level::Failing {
             "See the overview page on the internal port for details.".to_owned()
         } else {
             self.explanation()
@@ -368,6 +375,14 @@ mod tests {
             let verdict = StatusSummary::of_cluster(&status, &list(leader, "n0+ n1+ n2!")).to_string();
             assert!(verdict.starts_with("WRITES DOWN: no leader, although 2 of 3"), "{verdict}");
         }
+    }
+
+    #[test]
+    fn failures_of_clients_come_first_and_are_not_explained_in_public() {
+        let warnings = vec!["another warning".to_owned(), format!("{FAILING_PREFIX}private")];
+        let verdict = StatusSummary::of(&StatusResponse { warnings, ..Default::default() }, &list(None, "n0+ n1! n2!"));
+        assert_eq!(verdict.to_string(), "FAILING: requests fail: private");
+        assert!(!verdict.public_explanation().contains("private"));
     }
 
     #[test]

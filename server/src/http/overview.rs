@@ -92,7 +92,7 @@ impl From<Arc<RequestRecord>> for ExplainedRequest {
 /// Status summary in whole sentences.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SummaryText {
-    /// Severity: ok, degraded, no_hints, not_ready or writes_down.
+    /// Severity: ok, degraded, no_hints, not_ready, writes_down or failing.
     pub level: String,
     /// Headline.
     pub title: String,

@@ -74,7 +74,7 @@ async fn summary_page(overviews: Arc<Overviews>, headers: HeaderMap) -> Response
     let class = match verdict.level {
         Level::Ok => "ok",
         Level::Degraded | Level::NoHints | Level::NotReady => "warning",
-        Level::WritesDown => "bad",
+        Level::WritesDown | Level::Failing => "bad",
     };
     let page = include_str!("page/summary.html")
         .replace("{class}", class)

@@ -56,8 +56,8 @@ pub struct Args {
 enum Command {
     /// Show the status of the cluster and the node
     ///
-    /// The first line summarizes the status and recommends an action. The exit code is 0 only if the node is ready and
-    /// the cluster accepts writes.
+    /// The first line summarizes the status and recommends an action. The exit code is 0 only if the node is ready,
+    /// the cluster accepts writes, and requests don't fail.
     Status {
         /// Show all nodes of the cluster in one table
         #[arg(long)]
@@ -158,7 +158,7 @@ pub async fn execute(args: &Args) -> Result<bool> {
                 (false, true) => format::status_json(&status, &verdict),
                 (false, false) => format!("{verdict}\n{}", format::status(&status, &list.members)),
             });
-            Ok(is_healthy(&status) && level != Level::WritesDown)
+            Ok(is_healthy(&status) && level < Level::WritesDown)
         }
         Command::Digest { at } => {
             let digest = node.digest(DigestRequest { index: *at }).await.map_err(failed)?.into_inner();

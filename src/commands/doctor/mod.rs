@@ -22,7 +22,8 @@ mod waits;
 
 use crate::error::usage;
 use anyhow::Result;
-use report::{Failed, Report};
+use prefixd_routing::journal::FAILING_PREFIX;
+use report::{Failed, Problem, Report};
 use setup::Setup;
 use std::process::ExitCode;
 
@@ -40,7 +41,7 @@ automatically.
 The command sends no inference requests unless you pass --send-request. If you use a gateway, run the command on the \
 gateway's host with the gateway's settings.
 
-Exit code: 0 if cache hits are possible; 1 if a problem prevents them; 2 for invalid flags.";
+Exit code: 0 if cache hits are possible; 1 if a problem prevents them, or requests fail; 2 for invalid flags.";
 
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\
@@ -76,5 +77,11 @@ async fn check(setup: &mut Setup, report: &mut Report) -> Result<(), Failed> {
     report.add("request", request::check(setup).await)?;
     let recent = setup.recent_requests().await;
     report.add("waits", Ok(waits::check(recent.as_ref())))?;
-    report.add("hit rate", Ok(hit_rate::check(&setup.pages, &setup.model, recent.as_ref())))
+    report.add("hit rate", Ok(hit_rate::check(&setup.pages, &setup.model, recent.as_ref())))?;
+    match setup.warnings.iter().find(|warning| warning.starts_with(FAILING_PREFIX)) {
+        Some(failure) => {
+            report.add("clients", Err(Problem::new(failure, "`prefixd top` shows the errors of each engine.")))
+        }
+        None => Ok(()),
+    }
 }

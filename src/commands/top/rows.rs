@@ -113,9 +113,7 @@ pub(super) fn traffic(overview: &Overview) -> String {
 /// Lines on the advice, the slowest requests and the latest events.
 pub(super) fn details(overview: &Overview) -> String {
     let mut text = String::new();
-    if let Some(advice) = &overview.requests.advice
-        && !overview.verdict.summary.contains(&advice.remedy)
-    {
+    if let Some(advice) = &overview.requests.advice {
         text += &line("advice", &format!("{}: {}", advice.finding, advice.remedy));
     }
     for request in overview.slowest.iter().take(MAX_ROWS) {

@@ -130,7 +130,7 @@ impl Screen {
         }
         let title = match verdict.level.as_str() {
             "ok" => format!("✓ {}", verdict.title).green(),
-            "writes_down" => format!("✕ {}", verdict.title).red(),
+            "writes_down" | "failing" => format!("✕ {}", verdict.title).red(),
             _ => format!("! {}", verdict.title).yellow(),
         };
         let mut lines = vec![Line::from(title.bold()), Line::from(verdict.summary.as_str())];

@@ -44,14 +44,14 @@ async fn all_commands_name_the_client_that_defeats_the_cache_at_another_node() {
         let status = ctl(&cluster, 0, &["status"]).await.stdout;
         let diagnosis = doctor(&cluster, &[]).await.stdout;
         let verdict = line(&diagnosis, "verdict");
-        let is_same = status.starts_with(verdict) && top.contains(verdict.trim_start_matches("DEGRADED: "));
+        let is_same = status.starts_with(verdict) && top.starts_with("Healthy") && top.contains("only append");
         if is_same { Ok((top, diagnosis)) } else { Err([top, status, diagnosis].concat()) }
     };
     let (top, diagnosis) = cluster.wait("one verdict", agree).await;
     for part in ["warning:", "changed by the client", "ureq", "twice the cache"] {
         assert!(line(&diagnosis, "hit rate").contains(part), "{part}:\n{diagnosis}");
     }
-    assert!(line(&diagnosis, "verdict").contains("only append"), "{diagnosis}");
+    assert!(line(&diagnosis, "verdict").starts_with("OK") && diagnosis.contains("only append"), "{diagnosis}");
     assert!(line(&top, "cached").contains("round-robin an estimated"), "{top}");
 
     let id = line(&top, "slowest").split("  ").nth(1).unwrap();

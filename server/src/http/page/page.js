@@ -11,7 +11,14 @@ const TIMEOUT_MS = 10000;
 const FIRST_ENGINES = 12;
 /** Engines that are shown at most, so that the page stays fast. */
 const MOST_ENGINES = 500;
-const SIGNS = { ok: "ok", degraded: "warning", no_hints: "warning", not_ready: "warning", writes_down: "bad" };
+const SIGNS = {
+  ok: "ok",
+  degraded: "warning",
+  no_hints: "warning",
+  not_ready: "warning",
+  writes_down: "bad",
+  failing: "bad",
+};
 
 const byName = new Intl.Collator("en", { numeric: true });
 

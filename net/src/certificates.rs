@@ -5,20 +5,27 @@ use crate::reload::Reloadable;
 use crate::tls::{AcceptConfig, AnyNameConfig, NodeTls, PortTls};
 use crate::{ALPN_GRPC, ALPN_HTTP, FileContent, FlagFile, Identity, client_config, roots, server_config};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+/// A renewal is overdue in this last part of a certificate's lifetime, up to a limit. Tools renew in the last third.
+const NOTICE_DIVISOR: i64 = 10;
+const MAX_NOTICE_SECONDS: i64 = 14 * 24 * 3_600;
+
 /// TLS configurations made from the current files of a port.
 pub struct PortConfigs {
     server: Arc<ServerConfig>,
+    /// For the proxy and `/v1/route`, whose clients need no certificate; only the gRPC port has one.
+    http: Option<Arc<ServerConfig>>,
     /// For the endpoint picker; only the gRPC port has one.
     any_name: Option<AnyNameConfig>,
     /// For connections to other nodes; only the node port has one.
     client: Option<Arc<ClientConfig>>,
-    /// Expiry time of the certificate, in seconds since the Unix epoch.
-    not_after: i64,
+    /// The period in which the certificate is valid, in seconds since the Unix epoch.
+    validity: Range<i64>,
 }
 
 /// Certificates of one port, reloaded when their files change.
@@ -30,7 +37,7 @@ pub struct PortCertificates {
 }
 
 impl PortCertificates {
-    /// Opens the files of the gRPC port. With `client_ca`, clients must present a certificate.
+    /// Opens the files of the gRPC port. With `client_ca`, gRPC clients must present a certificate.
     ///
     /// # Errors
     /// A file that can't be read or parsed, by its flag.
@@ -41,10 +48,11 @@ impl PortCertificates {
         Self::open(files, |contents| {
             let (identity, ca) = parse(contents)?;
             let client_roots = ca.map(parse_ca).transpose()?;
-            let not_after = identity.not_after;
+            let validity = identity.not_before..identity.not_after;
             let any_name = Some(AnyNameConfig::new(identity.clone(), client_roots.clone())?);
+            let http = Some(server_config(identity.clone(), None, ALPN_HTTP)?);
             let server = server_config(identity, client_roots, ALPN_GRPC)?;
-            Ok(PortConfigs { server, any_name, client: None, not_after })
+            Ok(PortConfigs { server, http, any_name, client: None, validity })
         })
     }
 
@@ -59,12 +67,13 @@ impl PortCertificates {
         ];
         Self::open(files, |contents| {
             let (identity, _) = parse(contents)?;
-            let not_after = identity.not_after;
+            let validity = identity.not_before..identity.not_after;
             Ok(PortConfigs {
                 server: server_config(identity, None, ALPN_HTTP)?,
+                http: None,
                 any_name: None,
                 client: None,
-                not_after,
+                validity,
             })
         })
     }
@@ -81,14 +90,18 @@ impl PortCertificates {
         ];
         Self::open(files, |contents| {
             let (identity, ca) = parse(contents)?;
-            let roots = parse_ca(ca.ok_or("no CA")?)?;
+            let ca = ca.ok_or("no CA")?;
+            let roots = parse_ca(ca)?;
+            let refusal = |reason| ca.error(&format!("doesn't accept this node's own certificate: {reason}"));
+            identity.verify(roots.clone()).map_err(refusal)?;
             let client = client_config(roots.clone(), Some(identity.clone()), Some(ALPN_GRPC))?;
-            let not_after = identity.not_after;
+            let validity = identity.not_before..identity.not_after;
             Ok(PortConfigs {
                 server: server_config(identity, Some(roots), ALPN_GRPC)?,
+                http: None,
                 any_name: None,
                 client: Some(client),
-                not_after,
+                validity,
             })
         })
     }
@@ -125,7 +138,7 @@ impl PortCertificates {
 
     fn with_protocols(&self, protocols: &'static [&'static [u8]]) -> PortTls {
         self.port_tls(move |configs| {
-            let mut config = ServerConfig::clone(&configs.server);
+            let mut config = ServerConfig::clone(configs.http.as_ref().unwrap_or(&configs.server));
             config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
             AcceptConfig::Standard(Arc::new(config))
         })
@@ -147,7 +160,14 @@ impl PortCertificates {
 
     /// Returns the expiry time of the certificate, in seconds since the Unix epoch.
     pub fn not_after(&self) -> i64 {
-        self.configs.current().not_after
+        self.configs.current().validity.end
+    }
+
+    /// Returns the seconds until the certificate expires, which may be negative; `None` unless its renewal is overdue.
+    pub fn seconds_until_expiry(&self) -> Option<i64> {
+        let Range { start, end } = self.configs.current().validity;
+        let remaining = end - now_s();
+        (remaining <= MAX_NOTICE_SECONDS.min((end - start) / NOTICE_DIVISOR)).then_some(remaining)
     }
 
     /// Returns the number of failed handshakes since the start.
@@ -160,11 +180,17 @@ impl PortCertificates {
 fn parse(contents: &[FileContent]) -> Result<(Identity, Option<&FileContent>), String> {
     let [cert, key, rest @ ..] = contents else { return Err("no certificate and key".into()) };
     let identity = Identity::parse(cert, key)?;
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs());
-    if i64::try_from(now).is_ok_and(|now| identity.not_after <= now) {
+    if identity.not_after <= now_s() {
         return Err(cert.error("the certificate has expired"));
     }
+    if identity.not_before > now_s() {
+        return Err(cert.error("the certificate isn't valid yet"));
+    }
     Ok((identity, rest.first()))
+}
+
+fn now_s() -> i64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs().cast_signed())
 }
 
 fn parse_ca(ca: &FileContent) -> Result<RootCertStore, String> {
@@ -177,4 +203,44 @@ fn parse_ca(ca: &FileContent) -> Result<RootCertStore, String> {
 /// Content without a CA certificate.
 pub fn client_config_from_ca(ca: &[u8]) -> Result<Arc<ClientConfig>, String> {
     client_config(roots(ca)?, None, None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::reload::Reload;
+    use rcgen::{CertificateParams, KeyPair, date_time_ymd};
+    use std::path::Path;
+    use std::time::Duration;
+
+    /// Writes a self-signed certificate that is valid for a range of hours from now.
+    fn write(dir: &Path, hours: Range<i64>) {
+        let time =
+            |hours: i64| date_time_ymd(1970, 1, 1) + Duration::from_secs((now_s() + 3_600 * hours).unsigned_abs());
+        let mut parameters = CertificateParams::new(["node".to_owned()]).unwrap();
+        parameters.not_before = time(hours.start);
+        parameters.not_after = time(hours.end);
+        let key = KeyPair::generate().unwrap();
+        std::fs::write(dir.join("cert"), parameters.self_signed(&key).unwrap().pem()).unwrap();
+        std::fs::write(dir.join("key"), key.serialize_pem()).unwrap();
+    }
+
+    #[test]
+    fn only_a_usable_certificate_replaces_one_that_expires() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name| dir.path().join(name);
+        let trust = || std::fs::copy(path("cert"), path("ca")).unwrap();
+        write(dir.path(), -100..1);
+        trust();
+        let port = PortCertificates::node(path("cert"), path("key"), path("ca")).unwrap();
+        for (hours, expected) in [(-2..-1, "expired"), (1..9, "isn't valid yet"), (-1..9, "own certificate")] {
+            write(dir.path(), hours);
+            port.configs.reload();
+            assert!(port.configs.error().unwrap().contains(expected), "{expected}");
+            assert!(port.seconds_until_expiry().is_some());
+        }
+        trust();
+        port.configs.reload();
+        assert_eq!((port.configs.error(), port.seconds_until_expiry()), (None, None));
+    }
 }

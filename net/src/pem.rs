@@ -4,8 +4,10 @@ use crate::FileContent;
 use rustls::RootCertStore;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::server::WebPkiClientVerifier;
 use rustls::sign::CertifiedKey;
+use std::ops::Range;
 use std::sync::Arc;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
@@ -18,11 +20,13 @@ pub struct Identity {
     pub(crate) key: PrivateKeyDer<'static>,
     /// The earliest expiry time of the chain's certificates, in seconds since the Unix epoch.
     pub not_after: i64,
+    /// The time from which the leaf certificate is valid.
+    pub(crate) not_before: i64,
 }
 
 impl Clone for Identity {
     fn clone(&self) -> Self {
-        Self { chain: self.chain.clone(), key: self.key.clone_key(), not_after: self.not_after }
+        Self { chain: self.chain.clone(), key: self.key.clone_key(), ..*self }
     }
 }
 
@@ -34,8 +38,9 @@ impl Identity {
     pub fn parse(cert: &FileContent, key: &FileContent) -> Result<Self, String> {
         let cert_error = |reason: String| cert.error(&reason);
         let chain = certificates(&cert.bytes).map_err(cert_error)?;
-        let expiry_times = chain.iter().map(not_after).collect::<Result<Vec<_>, _>>().map_err(cert_error)?;
-        let not_after = expiry_times.into_iter().min().ok_or_else(|| cert.error("no certificate"))?;
+        let periods = chain.iter().map(validity).collect::<Result<Vec<_>, _>>().map_err(cert_error)?;
+        let leaf = periods.first().ok_or_else(|| cert.error("no certificate"))?;
+        let not_after = periods.iter().map(|period| period.end).fold(leaf.end, i64::min);
         let private_key = PrivateKeyDer::from_pem_slice(&key.bytes).map_err(|_| key.error("no private key in PEM"))?;
         CertifiedKey::from_der(chain.clone(), private_key.clone_key(), &crypto_provider()).map_err(
             |error| match error {
@@ -43,7 +48,16 @@ impl Identity {
                 other => key.error(&format!("can't be used with {}: {other}", cert.file)),
             },
         )?;
-        Ok(Self { chain, key: private_key, not_after })
+        Ok(Self { chain, key: private_key, not_after, not_before: leaf.start })
+    }
+
+    /// Checks that a server with these roots accepts the identity of a client.
+    pub(crate) fn verify(&self, roots: RootCertStore) -> Result<(), String> {
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), crypto_provider());
+        let verifier = verifier.build().map_err(|error| error.to_string())?;
+        let (leaf, intermediates) = self.chain.split_first().ok_or("no certificate")?;
+        verifier.verify_client_cert(leaf, intermediates, UnixTime::now()).map_err(|error| error.to_string())?;
+        Ok(())
     }
 
     /// Creates a new key with a certificate that it signs itself, for servers whose clients don't verify it.
@@ -54,7 +68,8 @@ impl Identity {
         let created = rcgen::generate_simple_self_signed([host.to_owned()]).map_err(|error| error.to_string())?;
         let certificate = created.cert.der().clone();
         let key = PrivateKeyDer::Pkcs8(created.signing_key.serialize_der().into());
-        Ok(Self { not_after: not_after(&certificate)?, chain: vec![certificate], key })
+        let period = validity(&certificate)?;
+        Ok(Self { not_before: period.start, not_after: period.end, chain: vec![certificate], key })
     }
 }
 
@@ -85,7 +100,8 @@ fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     }
 }
 
-fn not_after(certificate: &CertificateDer<'_>) -> Result<i64, String> {
+/// The period in which a certificate is valid, in seconds since the Unix epoch.
+fn validity(certificate: &CertificateDer<'_>) -> Result<Range<i64>, String> {
     let (_, parsed) = X509Certificate::from_der(certificate).map_err(|_| "invalid certificate".to_owned())?;
-    Ok(parsed.validity().not_after.timestamp())
+    Ok(parsed.validity().not_before.timestamp()..parsed.validity().not_after.timestamp())
 }

@@ -83,7 +83,9 @@ impl<T: Send + Sync + 'static> Reload for Reloadable<T> {
     fn reload(&self) {
         let mut last_read = self.last_read.lock();
         let contents = read(&self.files());
-        if *last_read == contents {
+        let is_new = *last_read != contents;
+        // Rejected content is tried again, since a certificate becomes valid with time.
+        if !is_new && self.error.lock().is_none() {
             return;
         }
         let built = match &contents {
@@ -93,6 +95,7 @@ impl<T: Send + Sync + 'static> Reload for Reloadable<T> {
         *last_read = contents;
         match built {
             Ok(value) => self.replace(value),
+            Err(_) if !is_new => {}
             Err(error) => {
                 self.failures.fetch_add(1, Ordering::Relaxed);
                 tracing::error!(error, "changed files are invalid, keeping the previous content");

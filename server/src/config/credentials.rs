@@ -1,6 +1,7 @@
 //! All certificates and tokens of a node: opened before a port is bound, reloaded while the node runs. TLS is in
 //! [`prefixd_net::certificates`], the verification of tokens in [`crate::auth`].
 
+use crate::advice::lookup::duration;
 use crate::auth::tenant_file::TenantTable;
 use crate::auth::token_review::{TokenReviewConfig, TokenReviewer};
 use crate::auth::token_set::TokenSet;
@@ -10,6 +11,7 @@ use prefixd_net::certificates::{self, PortCertificates};
 use prefixd_net::reload::{Commit, Reload, Reloadable, reload_periodically};
 use prefixd_net::{FileContent, FlagFile};
 use prefixd_routing::engines::config::ReadEngineKey;
+use prefixd_routing::journal::FAILING_PREFIX;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -118,10 +120,23 @@ impl Credentials {
         Ok(commits)
     }
 
-    /// Warnings for the node's status: the files that are invalid.
+    /// Warnings for the node's status: the certificates that expire, and the files that are invalid.
     pub(crate) fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for (name, port) in self.ports() {
+            let (flag, ..) = port.configs.counts();
+            let Some(seconds) = port.seconds_until_expiry() else { continue };
+            if seconds > 0 {
+                let time = duration(seconds.unsigned_abs() * 1_000_000);
+                warnings.push(format!("the certificate in --{flag} expires in {time}: replace the file"));
+            } else {
+                let prefix = if name == "grpc" { FAILING_PREFIX } else { "" };
+                warnings.push(format!("{prefix}the certificate in --{flag} has expired: replace the file"));
+            }
+        }
         let errors = self.values().filter_map(|value| value.error());
-        errors.map(|error| format!("{error}; the previous content stays in use")).collect()
+        warnings.extend(errors.map(|error| format!("{error}; the previous content stays in use")));
+        warnings
     }
 
     /// Starts a task that reloads changed files until `stopping` is cancelled.

@@ -240,7 +240,8 @@ settings! {
         tls_cert_file: Option<PathBuf> = "", parse::optional(parse::path);
         /// PEM private key for --tls-cert-file.
         tls_key_file: Option<PathBuf> = "", parse::optional(parse::path);
-        /// CA that verifies client certificates on --grpc-addr. If set, clients must present a certificate.
+        /// CA that verifies client certificates on --grpc-addr and the endpoint picker. If set, their clients must
+        /// present a certificate.
         tls_client_ca_file: Option<PathBuf> = "", parse::optional(parse::path);
         /// PEM certificate chain that enables TLS on --internal-addr.
         internal_tls_cert_file: Option<PathBuf> = "", parse::optional(parse::path);

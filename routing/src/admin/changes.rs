@@ -23,13 +23,16 @@ pub(super) enum Change<'a> {
     /// A drain that is in progress can only be shortened.
     Drain {
         deadline_us: u64,
+        is_forced: bool,
     },
     /// Moves the deadline of a drain that is in progress.
     EndDrain {
         deadline_us: u64,
     },
     Undrain,
-    Remove,
+    Remove {
+        is_forced: bool,
+    },
 }
 
 /// The overrides of one tenant while they are changed.
@@ -45,14 +48,14 @@ pub(super) fn apply(fleet: &Fleet, name: &str, change: Change<'_>) -> Result<Vec
     edit.rows.retain(|row| !is_obsolete(fleet, row));
     match change {
         Change::Add { pool, role } => edit.add(pool, role)?,
-        Change::Drain { deadline_us } => edit.drain(deadline_us),
+        Change::Drain { deadline_us, .. } => edit.drain(deadline_us),
         Change::EndDrain { deadline_us } => {
             if edit.engines().iter().all(|engine| engine.service() != Service::Active) {
                 edit.drain(deadline_us);
             }
         }
         Change::Undrain => edit.return_to_service(|action| matches!(action, Action::Drain { .. }))?,
-        Change::Remove => edit.remove(),
+        Change::Remove { .. } => edit.remove(),
     }
     Ok(edit.rows)
 }

@@ -18,6 +18,9 @@ pub struct Arguments {
     pub deadline_seconds: Option<u64>,
     /// True if the response to a drain is delayed until the engine can be stopped.
     pub wait: bool,
+    /// True if a drain or a removal may leave a model without an engine.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
     /// Name of an adapter.
     pub adapter: Option<String>,
     /// Path of an adapter's files, or path and query of a call.
@@ -122,6 +125,9 @@ pub enum AdminError {
     /// The operation, tenant, pool or engine doesn't exist.
     #[error("{0}")]
     NotFound(String),
+    /// The change would leave a model without an engine, but another engine may be starting.
+    #[error("{0}")]
+    NotReplaced(String),
     /// The change wasn't committed in time.
     #[error("{0}; the change may still take effect")]
     Unavailable(String),

@@ -8,6 +8,7 @@ mod commands;
 mod exclusive;
 mod fleet;
 pub mod messages;
+mod replacement;
 
 use crate::Freshness;
 use crate::engines::addresses::Refusal;
@@ -106,9 +107,9 @@ impl EngineAdmin {
                     "{operation} takes no pool: it applies to all pools of an engine"
                 )));
             }
-            "drain" => self.drain(&tenant, engine?, arguments.deadline_seconds).await?,
+            "drain" => self.drain_when_replaced(&tenant, engine?, &arguments).await?,
             "undrain" => self.change(&tenant, engine?, Change::Undrain).await?,
-            "remove" => self.change(&tenant, engine?, Change::Remove).await?,
+            "remove" => self.change(&tenant, engine?, Change::Remove { is_forced: arguments.force }).await?,
             _ => self.send(&tenant, &Command::parse(operation, &arguments)?, &arguments).await?,
         };
         let Arguments { engine, pool, wait, .. } = arguments;
@@ -162,6 +163,9 @@ impl EngineAdmin {
             let rows = changes::apply(&fleet, name, change)?;
             if rows.iter().eq(fleet.rows()) {
                 return Ok(self.describe(tenant, Some(name)));
+            }
+            if matches!(change, Change::Drain { is_forced: false, .. } | Change::Remove { is_forced: false }) {
+                replacement::check(&fleet, name)?;
             }
             let mut overrides = EngineOverrides { revision: fleet.overrides.revision + 1, rows };
             let own_bytes = overrides.bytes();
@@ -236,7 +240,24 @@ impl EngineAdmin {
         Ok(())
     }
 
-    async fn drain(&self, tenant: &Arc<Tenant>, given: &str, seconds: Option<u64>) -> Result<Outcome, AdminError> {
+    /// Begins a drain. A caller that waits for its end also waits for a starting engine that must replace this one.
+    async fn drain_when_replaced(
+        &self,
+        tenant: &Arc<Tenant>,
+        given: &str,
+        arguments: &Arguments,
+    ) -> Result<Outcome, AdminError> {
+        loop {
+            let may_wait = arguments.wait && !self.router.admission().stopping.is_cancelled();
+            match self.drain(tenant, given, arguments).await {
+                Err(AdminError::NotReplaced(_)) if may_wait => tokio::time::sleep(POLL_INTERVAL).await,
+                result => return result,
+            }
+        }
+    }
+
+    async fn drain(&self, tenant: &Arc<Tenant>, given: &str, arguments: &Arguments) -> Result<Outcome, AdminError> {
+        let seconds = arguments.deadline_seconds;
         if seconds > Some(MAX_DRAIN_SECONDS) {
             return Err(AdminError::Invalid("the timeout of a drain must not exceed 24 hours".into()));
         }
@@ -246,7 +267,7 @@ impl EngineAdmin {
             return Ok(self.describe(tenant, Some(&name)));
         }
         let deadline_us = fleet.now_us + seconds.unwrap_or(DEFAULT_DRAIN_SECONDS) * SECOND_US;
-        self.commit(tenant, &name, Change::Drain { deadline_us }).await
+        self.commit(tenant, &name, Change::Drain { deadline_us, is_forced: arguments.force }).await
     }
 
     /// Reports the progress of a drain. The drain of an unused engine is ended, so that no conversation returns to it.

@@ -31,6 +31,7 @@ async fn manage(admin: Option<Arc<EngineAdmin>>, request: ManageEnginesRequest) 
         Ok(outcome) => serde_json::to_string(&outcome).map_err(|error| Status::internal(error.to_string())),
         Err(AdminError::Invalid(message)) => Err(Status::invalid_argument(message)),
         Err(AdminError::NotFound(message)) => Err(Status::not_found(message)),
+        Err(AdminError::NotReplaced(message)) => Err(Status::failed_precondition(message)),
         Err(error @ AdminError::Unavailable(_)) => Err(Status::unavailable(error.to_string())),
     }
 }

@@ -50,9 +50,12 @@ enum EngineCommand {
         /// Time after which the engine receives no more requests [default: 5m]
         #[arg(long, value_name = "DURATION", value_parser = parse::argument(deadline))]
         deadline: Option<Duration>,
-        /// Wait until the engine can be stopped
+        /// Wait for a replacement that is still starting, and then until the engine can be stopped
         #[arg(long)]
         wait: bool,
+        /// Continue even if a model is left without a healthy engine
+        #[arg(long)]
+        force: bool,
     },
     /// Return a drained engine to service
     Undrain {
@@ -63,6 +66,9 @@ enum EngineCommand {
     Remove {
         /// URL, address or replica id of the engine
         engine: String,
+        /// Continue even if a model is left without a healthy engine
+        #[arg(long)]
+        force: bool,
     },
     /// Put engines to sleep, which frees their GPU memory
     Sleep(Target),
@@ -126,11 +132,12 @@ impl EngineCommand {
         match self {
             Self::List => ("list", Arguments::default()),
             Self::Add { url, pool, role } => ("add", Arguments { pool: pool.clone(), role: role.clone(), ..of(url) }),
-            Self::Drain { engine, deadline, .. } => {
-                ("drain", Arguments { deadline_seconds: deadline.map(|time| time.as_secs()), ..of(engine) })
+            Self::Drain { engine, deadline, force, .. } => {
+                let deadline_seconds = deadline.map(|time| time.as_secs());
+                ("drain", Arguments { deadline_seconds, force: *force, ..of(engine) })
             }
             Self::Undrain { engine } => ("undrain", of(engine)),
-            Self::Remove { engine } => ("remove", of(engine)),
+            Self::Remove { engine, force } => ("remove", Arguments { force: *force, ..of(engine) }),
             Self::Sleep(target) => ("sleep", target.arguments()),
             Self::Wake(target) => ("wake", target.arguments()),
             Self::ResetCache(target) => ("reset-cache", target.arguments()),
@@ -162,8 +169,13 @@ impl EngineArgs {
         is_json: bool,
     ) -> Result<bool, Status> {
         let (operation, arguments) = self.command.operation();
-        let mut outcome = self.call(&node, operation, &arguments).await?;
-        if matches!(self.command, EngineCommand::Drain { wait: true, .. }) {
+        let waits = matches!(self.command, EngineCommand::Drain { wait: true, .. });
+        let mut outcome = if waits {
+            self.drain_when_replaced(&node, &arguments, is_json).await?
+        } else {
+            self.call(&node, operation, &arguments).await?
+        };
+        if waits {
             if !is_json {
                 print::text(&text(&outcome));
             }
@@ -172,7 +184,9 @@ impl EngineArgs {
         match &self.command {
             _ if is_json => print::line(&print::pretty_json(&json!(outcome))),
             EngineCommand::Drain { engine, wait: true, .. } => print::line(&format!("{engine} can be stopped")),
-            EngineCommand::Remove { engine } if outcome.engines.is_empty() => print::line(&format!("removed {engine}")),
+            EngineCommand::Remove { engine, .. } if outcome.engines.is_empty() => {
+                print::line(&format!("removed {engine}"))
+            }
             _ => print::text(&text(&outcome)),
         }
         Ok(outcome.is_success())
@@ -191,6 +205,26 @@ impl EngineArgs {
         };
         let document = node.clone().manage_engines(request).await?.into_inner().document;
         serde_json::from_str(&document).map_err(|error| Status::internal(error.to_string()))
+    }
+
+    /// Repeats a drain while the node refuses it because no other engine is healthy yet.
+    async fn drain_when_replaced(
+        &self,
+        node: &AdminClient<Channel>,
+        arguments: &Arguments,
+        is_json: bool,
+    ) -> Result<Outcome, Status> {
+        let mut is_silent = is_json;
+        loop {
+            let refusal = match self.call(node, "drain", arguments).await {
+                Err(status) if status.code() == Code::FailedPrecondition => status,
+                result => return result,
+            };
+            if !std::mem::replace(&mut is_silent, true) {
+                print::line(&format!("Waiting, because {}.", refusal.message()));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Polls the node until the engine can be stopped. The node may be unavailable for up to `timeout`.

@@ -88,7 +88,7 @@ async fn an_override_beats_the_settings_which_beat_the_labels() {
     for role in ["both", "decode"] {
         ctl_ok(&cluster, 0, &["engine", "add", &name, "--role", role]).await;
     }
-    ctl_ok(&cluster, 0, &["engine", "drain", &name]).await;
+    ctl_ok(&cluster, 0, &["engine", "drain", &name, "--force"]).await;
     ctl_ok(&cluster, 0, &["engine", "undrain", &name]).await;
     let added = engine(WITH_NIXL).await;
     ctl_ok(&cluster, 0, &["engine", "add", &format!("localhost:{}", added.port()), "--role=prefill"]).await;
@@ -96,7 +96,7 @@ async fn an_override_beats_the_settings_which_beat_the_labels() {
     cluster.start().await;
     wait_for_role(&cluster, address, "decode").await;
     wait_for_role(&cluster, added, "prefill").await;
-    ctl_ok(&cluster, 0, &["engine", "remove", &name]).await;
+    ctl_ok(&cluster, 0, &["engine", "remove", &name, "--force"]).await;
     ctl_ok(&cluster, 0, &["engine", "add", &name]).await;
     wait_for_role(&cluster, address, "prefill").await;
 }

@@ -213,7 +213,7 @@ fn a_request_waits_a_bounded_time_for_an_engine_and_counts_as_demand() {
         let queue = AdmissionConfig { is_enabled: true, timeout: 300 * SECOND, ..AdmissionConfig::default() };
         let site = Site::start(["", ""], [behavior.clone(), behavior], queue).await;
         let change = async |operation, engine: &Engine| {
-            let arguments = json!({"engine": format!("http://{}", engine.addr)}).to_string();
+            let arguments = json!({"engine": format!("http://{}", engine.addr), "force": true}).to_string();
             site.node.admin.run(None, operation, arguments.as_bytes(), Caller::Operator).await.unwrap();
         };
         for engine in &site.engines {

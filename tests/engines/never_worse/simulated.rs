@@ -159,7 +159,8 @@ async fn simulate(plan: &Plan, conditions: &Conditions) -> Report {
             node.stop.cancel();
         }
         if let Some(engine) = plan.drained_engine.filter(|_| at == DRAIN_REQUEST) {
-            let arguments = json!({"engine": routed_fleet[engine].addr, "deadline_seconds": DRAIN_DEADLINE.as_secs()});
+            let seconds = DRAIN_DEADLINE.as_secs();
+            let arguments = json!({"engine": routed_fleet[engine].addr, "deadline_seconds": seconds, "force": true});
             nodes[0].admin.run(None, "drain", arguments.to_string().as_bytes(), Caller::Operator).await.unwrap();
             drain_ends = environment::unix_time() + DRAIN_DEADLINE;
         }

@@ -40,7 +40,7 @@ async fn play(number: usize, plan: Plan) -> Vec<String> {
         if let Some(engine) = plan.drained_engine.filter(|_| at == DRAIN_REQUEST) {
             let url = format!("http://{}", routed_fleet[engine].addr);
             // With the default deadline, few conversations would move before the round ends.
-            ctl_ok(&cluster, 0, &["engine", "drain", &url, "--deadline", "1s"]).await;
+            ctl_ok(&cluster, 0, &["engine", "drain", &url, "--deadline", "1s", "--force"]).await;
         }
         proxy.clone()
     };

@@ -135,6 +135,7 @@ impl ProxyError {
             Self::UnknownEngine => (StatusCode::NOT_FOUND, "engine_not_found"),
             Self::Admin(AdminError::Invalid(_)) => (StatusCode::BAD_REQUEST, "invalid_operation"),
             Self::Admin(AdminError::NotFound(_)) => (StatusCode::NOT_FOUND, "engine_not_found"),
+            Self::Admin(AdminError::NotReplaced(_)) => (StatusCode::CONFLICT, "not_replaced"),
             Self::Admin(AdminError::Unavailable(_)) => (StatusCode::SERVICE_UNAVAILABLE, "not_committed"),
             Self::TooManyRequests | Self::TooManyTurns => (StatusCode::TOO_MANY_REQUESTS, "too_many_requests"),
             Self::Violation(Violation::ForeignResponse) => (StatusCode::NOT_FOUND, "response_not_found"),

@@ -58,13 +58,26 @@ async fn a_draining_engine_keeps_only_its_conversations() {
     assert!((2_000..2_600).contains(&ended["exclusive_tokens"].as_u64().unwrap()), "the system prompt counts: {ended}");
     assert_eq!(turn(&mut site, "a", 3).await.unwrap(), other);
 
-    run(&site, "drain", json!({"engine": other, "deadline_seconds": 3_600})).await;
+    run(&site, "drain", json!({"engine": other, "deadline_seconds": 3_600, "force": true})).await;
     assert_eq!(turn(&mut site, "d", 0).await.unwrap(), other, "the last engine serves until its deadline");
-    run(&site, "remove", json!({"engine": other})).await;
+    run(&site, "remove", json!({"engine": other, "force": true})).await;
     assert_eq!(turn(&mut site, "d", 1).await, None);
     assert_eq!(run(&site, "undrain", json!({"engine": home})).await["state"], "active");
     assert_eq!(turn(&mut site, "d", 1).await.unwrap(), home);
     assert_eq!(run(&site, "add", json!({"engine": other})).await["source"], "settings");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_healthy_engine_of_a_model_stays() {
+    let site = Site::with_tokens(&["m", "m", "other"], TOKENS, &[]).await;
+    let status = async |operation, engine: usize| {
+        start(&site, "admin", operation, &json!({"engine": site.engines[engine]})).await.unwrap().status()
+    };
+    assert_eq!([status("drain", 2).await, status("remove", 2).await], [400, 400]);
+    site.crash(site.engines[1]);
+    site.wait_for_condition(site.engines[1], "unhealthy").await;
+    assert_eq!([status("drain", 0).await, status("remove", 0).await], [409, 409]);
+    assert_eq!(status("remove", 1).await, 200);
 }
 
 #[tokio::test(flavor = "multi_thread")]

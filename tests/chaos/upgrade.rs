@@ -178,6 +178,21 @@ async fn successors_take_over_while_streams_and_idle_connections_go_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stream_outlasts_the_stop_timeout_and_a_second_upgrade() {
+    static STREAM: LongStream = LongStream::new();
+    let mut cluster = with_proxies(1, &[plain_engine(|| STREAM.answer()).await]);
+    cluster.nodes[0].flags.push("--stop-timeout=100ms".into());
+    start_and_link(&mut cluster).await;
+    let body = STREAM.open(&cluster.nodes[0]).await;
+    for count in 1..=2 {
+        cluster.upgrade(0).await;
+        cluster.wait_log("waiting for the remaining responses", count).await;
+    }
+    STREAM.assert_ends(body).await;
+    wait_predecessors_exit(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_start_right_after_sigterm_refuses_no_connection() {
     static STREAM: LongStream = LongStream::new();
     let mut cluster = start(1, || STREAM.answer()).await;
@@ -244,6 +259,8 @@ async fn failing_successors_and_other_nodes_leave_the_service_running() {
     killed.kill().unwrap();
     killed.wait().unwrap();
     cluster.wait_log("took the data directory back", 2).await;
+    assert_fails("--engines", &format!("{}:9", node.host), "has no healthy engine").await;
+    cluster.wait_log("took the data directory back", 3).await;
     push_policies(&node.host, &policies_for("after")).await.unwrap();
 
     cluster.upgrade(0).await;

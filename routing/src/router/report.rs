@@ -7,7 +7,6 @@ use crate::engines::inventory::Pools;
 use crate::engines::load::RankLoad;
 use crate::engines::pool::Replica;
 use crate::engines::service::Service;
-use crate::journal::{Advice, RECENT};
 use crate::pick::Work;
 use crate::router::{PoolDemand, Router};
 use crate::tokenize::check::TokenizerState;
@@ -77,11 +76,6 @@ impl Router {
         warnings
     }
 
-    /// The largest avoidable cause of computed tokens in the last five minutes, on all nodes.
-    pub fn advice(&self) -> Option<Advice> {
-        self.journal.summary(RECENT).advice
-    }
-
     /// Tenant, id and condition of each engine that this node watches, unless the operator has drained or removed it.
     pub fn conditions(&self) -> Vec<(Arc<str>, Arc<str>, Condition)> {
         let mut all = Vec::new();
@@ -92,6 +86,20 @@ impl Router {
         }
         all.sort();
         all
+    }
+
+    /// The base models of the listed engines that are healthy and in service, and that accept this node's key.
+    pub fn served_models(&self) -> BTreeSet<String> {
+        let mut models = BTreeSet::new();
+        for tenant in self.pools.tenants() {
+            for engine in tenant.inventory.engines() {
+                let is_serving = engine.service() == Service::Active && engine.condition() == Condition::Healthy;
+                if is_serving && engine.is_listed() && !engine.needs_key() {
+                    models.extend(engine.base_model());
+                }
+            }
+        }
+        models
     }
 
     /// Tenant and id of the engines that the operator has drained.

@@ -3,7 +3,7 @@
 use crate::config::Config;
 use crate::config::credentials::Credentials;
 use crate::health::{Readiness, SAMPLE_INTERVAL};
-use crate::startup::handover::{Predecessor, Successor, Successors, spawn_successor, take_ports};
+use crate::startup::handover::{Predecessor, ProcessExit, Successor, Successors, spawn_successor, take_ports};
 use crate::startup::listeners::{BoundAddrs, Listeners, Sockets};
 use crate::startup::routing::wait_for_start;
 use crate::startup::run::RunningNode;
@@ -32,6 +32,8 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 const UNLOCK_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time for which a node that was started again may become ready, before it accepts connections all the same.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time in which a ready successor must reach the engines of its predecessor's models.
+const MODELS_TIMEOUT: Duration = Duration::from_secs(10);
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 type OnBound = fn(&Config, &BoundAddrs);
@@ -68,7 +70,7 @@ async fn run(config: &Config, credentials: Credentials, on_bound: OnBound) -> Re
     let mut process = started?;
     let ended = process.serve(&stop, upgrade).await;
     let node = process.running.node.clone();
-    let stopped = process.end().await;
+    let stopped = process.end(stop).await;
     if let Err(error) = &ended
         && node.is_disk_rejected()
         && config.can_rejoin()
@@ -93,6 +95,7 @@ struct Process<'a> {
     sockets: RefCell<Sockets>,
     successors: Successors,
     is_handed_over: bool,
+    predecessor_exit: ProcessExit,
     /// Earlier instances of the node, which finish their responses after a failed upgrade.
     retiring: JoinSet<()>,
 }
@@ -104,6 +107,7 @@ impl<'a> Process<'a> {
             listeners.bound.write_to(path)?;
         }
         on_bound(config, &listeners.bound);
+        let predecessor_exit = predecessor.as_ref().map(Predecessor::watch).unwrap_or_default();
         let live_state = predecessor.as_mut().and_then(|predecessor| predecessor.live_state.take());
         let running = RunningNode::start_with(config, listeners, Arc::clone(&credentials), live_state).await?;
         let successors = Successors::listen(config).await;
@@ -117,13 +121,23 @@ impl<'a> Process<'a> {
             });
         }
         let sockets = RefCell::new(sockets);
-        Ok(Self { config, credentials, running, sockets, successors, is_handed_over: false, retiring: JoinSet::new() })
+        Ok(Self {
+            config,
+            credentials,
+            running,
+            sockets,
+            successors,
+            is_handed_over: false,
+            predecessor_exit,
+            retiring: JoinSet::new(),
+        })
     }
 
     /// Serves until a successor does, the node fails, or it has drained after `stop`.
     async fn serve(&mut self, stop: &CancellationToken, mut upgrade: Signal) -> Result<(), BoxError> {
         while !self.is_handed_over {
             let node = self.running.node.clone();
+            let router = Arc::clone(&self.running.router);
             tokio::select! {
                 () = stop.cancelled() => {
                     self.drain().await;
@@ -135,10 +149,10 @@ impl<'a> Process<'a> {
                     Ok(()) => tracing::info!("SIGUSR2: starting a successor"),
                     Err(error) => tracing::error!(%error, "SIGUSR2: can't start a successor"),
                 },
-                successor = self.successors.next(self.config, &node, &self.sockets) => {
+                successor = self.successors.next(self.config, &node, Some(&router), &self.sockets) => {
                     self.hand_over(successor).await;
                     if !self.is_handed_over && !stop.is_cancelled() {
-                        self.take_back().await;
+                        self.take_back(stop).await;
                     }
                 }
             }
@@ -162,7 +176,7 @@ impl<'a> Process<'a> {
             };
             let successor = tokio::select! {
                 () = drained => return,
-                successor = self.successors.next(self.config, &self.running.node, &self.sockets) => successor,
+                successor = self.successors.next(self.config, &self.running.node, None, &self.sockets) => successor,
             };
             self.hand_over(successor).await;
         }
@@ -191,11 +205,11 @@ impl<'a> Process<'a> {
     }
 
     /// Starts the node again after a failed upgrade. If that fails too, the stopped node goes on serving from memory.
-    async fn take_back(&mut self) {
+    async fn take_back(&mut self, stop: &CancellationToken) {
         match self.start_again().await {
             Ok(running) => {
                 let former = std::mem::replace(&mut self.running, running);
-                self.retiring.spawn(former.retire(self.config.stop_timeout()));
+                self.retiring.spawn(former.retire(self.config.stop_timeout(), stop.clone(), ProcessExit::default()));
                 tracing::info!("took the data directory back");
             }
             Err(error) => tracing::error!(
@@ -216,14 +230,15 @@ impl<'a> Process<'a> {
         Ok(running)
     }
 
-    async fn end(mut self) -> Result<(), BoxError> {
+    async fn end(mut self, stop: CancellationToken) -> Result<(), BoxError> {
         drop(self.sockets);
         self.successors.hold_until_exit();
         let timeout = self.config.stop_timeout();
         if self.is_handed_over {
-            self.running.retire(timeout).await;
+            self.running.retire(timeout, stop, self.predecessor_exit).await;
         } else {
             self.running.stop(timeout).await?;
+            stop.cancel();
         }
         while self.retiring.join_next().await.is_some() {}
         Ok(())
@@ -239,11 +254,31 @@ async fn take_over_when_ready(running: &RunningNode, predecessor: Predecessor) -
         () = predecessor.exited() => {}
         message = running.node.failed() => return Err(message.into()),
     }
+    tokio::select! {
+        served = wait_for_models(running, &predecessor.models) => served?,
+        () = predecessor.exited() => {}
+    }
     running.accepting.begin();
     // systemd must know the new main process before the previous one exits.
     systemd::notify_ready();
     predecessor.relieve().await;
     Ok(())
+}
+
+/// Waits for a limited time until this process has a healthy engine for each model.
+async fn wait_for_models(running: &RunningNode, models: &[String]) -> Result<(), String> {
+    let deadline = Instant::now() + MODELS_TIMEOUT;
+    loop {
+        let served = running.router.served_models();
+        let Some(missing) = models.iter().find(|model| !served.contains(*model)) else { return Ok(()) };
+        if Instant::now() >= deadline {
+            return Err(format!(
+                "the running process serves {missing:?}, but this one has no healthy engine for it: check --engines \
+                 and --engine-key-file, or remove the model's engines before the upgrade"
+            ));
+        }
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+    }
 }
 
 fn awaits_successor(running: &RunningNode, stop_timeout: Duration) -> bool {

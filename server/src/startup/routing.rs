@@ -285,6 +285,8 @@ pub(crate) struct Lifecycle<'a> {
     pub(crate) stopping: &'a CancellationToken,
     /// Cancelled when the ports are to close, after the calls in progress.
     pub(crate) draining: &'a CancellationToken,
+    /// Cancelled when the time for responses is over.
+    pub(crate) closing: &'a CancellationToken,
     /// The time during which the ports accept connections.
     pub(crate) accepting: AcceptPeriod,
     /// Dropped when the proxy and the endpoint picker have sent their last responses.
@@ -305,7 +307,7 @@ pub(crate) async fn start(
     lifecycle: Lifecycle<'_>,
 ) -> Result<Vec<PortRuntime>, BoxError> {
     let FrontendListeners { endpoint_pickers, endpoint_picker_health, route, proxy } = listeners;
-    let Lifecycle { readiness, pages, stopping, draining, accepting, proxying } = lifecycle;
+    let Lifecycle { readiness, pages, stopping, draining, closing, accepting, proxying } = lifecycle;
     if endpoint_pickers.is_empty() && [&endpoint_picker_health, &route, &proxy].iter().all(|port| port.is_none()) {
         return Ok(Vec::new());
     }
@@ -376,6 +378,7 @@ pub(crate) async fn start(
             read_timeout: timeout,
             response_timeout: settings.proxy_timeout,
             idle_timeout: IDLE_TIMEOUT,
+            closing: closing.clone(),
             stopping: stopping.clone(),
         };
         let proxy = Proxy::new(Arc::clone(router), config);

@@ -10,6 +10,7 @@ use crate::kubernetes::Kubernetes;
 use crate::metrics::{self, Metrics};
 use crate::startup::affinity_file::AffinityFile;
 use crate::startup::engine_admin;
+use crate::startup::handover::ProcessExit;
 use crate::startup::listeners::Listeners;
 use crate::startup::local_models;
 use crate::startup::reload::Reloader;
@@ -183,6 +184,7 @@ impl RunningNode {
             pages,
             stopping: &stopping,
             draining: &draining,
+            closing: &closing,
             accepting: accepting.until(&draining),
             proxying,
         };
@@ -316,11 +318,22 @@ impl RunningNode {
     }
 
     /// Leaves new connections to the successor, and serves the accepted ones until they end or `timeout` has passed.
-    pub(super) async fn retire(mut self, timeout: Duration) {
+    /// Until `stop`, it also waits for the responses of engines and for `earlier_process`, however long they take.
+    pub(super) async fn retire(mut self, timeout: Duration, stop: CancellationToken, earlier_process: ProcessExit) {
         self.accepting.hand_over();
         self.stopping.cancel();
-        self.close(timeout.saturating_sub(self.stopping_for())).await;
+        let left = timeout.saturating_sub(self.stopping_for());
+        _ = tokio::time::timeout(left, async { while self.servers.join_next().await.is_some() {} }).await;
+        // The successor knows only of this process, and no drain may end while an earlier one has responses.
+        let responses = futures::future::join(self.responses_ended.cancelled(), earlier_process.wait());
+        let mut ended = Box::pin(stop.run_until_cancelled(responses));
+        if tokio::time::timeout(CLOSE_TIMEOUT, &mut ended).await.is_err() {
+            tracing::info!("waiting for the remaining responses; SIGTERM ends this process");
+            ended.as_mut().await;
+        }
+        drop(ended);
         self.closing.cancel();
+        self.close(CLOSE_TIMEOUT).await;
     }
 
     /// Waits at most for `timeout` until the servers have ended, and writes the rest of the access log.

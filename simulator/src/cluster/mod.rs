@@ -116,6 +116,7 @@ impl Cluster {
             read_timeout: READ_TIMEOUT,
             response_timeout: RESPONSE_TIMEOUT,
             idle_timeout: RESPONSE_TIMEOUT,
+            closing: CancellationToken::new(),
             stopping: CancellationToken::new(),
         };
         let proxy = Proxy::new(Arc::clone(&router), config);

@@ -94,6 +94,8 @@ pub struct ProxyConfig {
     pub idle_timeout: Duration,
     /// Cancelled when the node is about to stop. Responses then ask their clients to use another connection.
     pub stopping: CancellationToken,
+    /// Cancelled shortly before the process exits. All WebSockets then get a close frame.
+    pub closing: CancellationToken,
 }
 
 /// The proxy of a node. Clones share their limits.

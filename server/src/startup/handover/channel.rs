@@ -28,6 +28,12 @@ pub(super) enum Message {
         node_name: String,
         ports: Vec<Port>,
         is_ready: bool,
+        /// True if clients need a token.
+        #[serde(default)]
+        has_tokens: bool,
+        /// Models that the successor must serve before it takes over.
+        #[serde(default)]
+        models: Vec<String>,
     },
     Refused {
         reason: String,
@@ -129,7 +135,7 @@ mod tests {
         for release in releases() {
             let lines = fs::read_to_string(release.join("handover.jsonl")).unwrap();
             let messages: Vec<Message> = lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-            let Message::Offer { node_name, ports, is_ready: true } = &messages[0] else { panic!("{messages:?}") };
+            let Message::Offer { node_name, ports, is_ready: true, .. } = &messages[0] else { panic!("{messages:?}") };
             let flags: Vec<&str> = ports.iter().map(|port| port.flag.as_str()).collect();
             assert_eq!(node_name, "fixture");
             assert_eq!(flags, ["--grpc-addr", "--http-addr", "--internal-addr", "--node-addr", "--proxy-addr"]);

@@ -14,5 +14,5 @@ mod channel;
 mod predecessor;
 mod successor;
 
-pub(super) use predecessor::{Predecessor, take_ports};
+pub(super) use predecessor::{Predecessor, ProcessExit, take_ports};
 pub(super) use successor::{Successor, Successors, spawn_successor};

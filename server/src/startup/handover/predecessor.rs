@@ -4,6 +4,7 @@ use crate::config::Config;
 use crate::startup::handover::channel::{self, Channel, Message};
 use crate::startup::listeners::{Listeners, Port, Sockets};
 use prefixd_routing::live::Frames;
+use procfs::process::Process;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,10 +20,29 @@ pub(crate) struct Predecessor {
     channel: Channel,
     /// True if the node was ready before the handover.
     pub(crate) was_ready: bool,
+    /// The models that it serves.
+    pub(crate) models: Vec<String>,
     pub(crate) live_state: Option<Frames>,
 }
 
+/// The exit of another process. The default, and a process that can't be watched, count as exited.
+#[derive(Default)]
+pub(crate) struct ProcessExit(Option<Process>);
+
+impl ProcessExit {
+    pub(crate) async fn wait(self) {
+        while self.0.as_ref().is_some_and(Process::is_alive) {
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
 impl Predecessor {
+    /// Watches the process beyond the end of the handover.
+    pub(crate) fn watch(&self) -> ProcessExit {
+        ProcessExit(self.channel.pid.and_then(|pid| Process::new(pid).ok()))
+    }
+
     /// Waits until the predecessor has exited.
     pub(crate) async fn exited(&self) {
         while self.channel.receive().await.is_ok() {}
@@ -68,9 +88,14 @@ async fn connect(config: &Config) -> Option<Channel> {
 
 async fn take_over(config: &Config, channel: Channel) -> io::Result<Taken> {
     let (message, mut fds) = channel.receive().await?;
-    let Message::Offer { node_name, ports, is_ready } = message else { return Err(channel::unexpected(message)) };
+    let Message::Offer { node_name, ports, is_ready, has_tokens, models } = message else {
+        return Err(channel::unexpected(message));
+    };
     if node_name != config.node_name {
         return Err(io::Error::other(format!("its --node-name is {node_name:?}")));
+    }
+    if has_tokens && config.settings.tenant_token_file.is_none() {
+        return Err(io::Error::other("it has --tenant-token-file. To serve without keys, stop the node first"));
     }
     if ports.iter().all(|port| port.addr.port() == 0) {
         return Err(io::Error::other("it has no fixed port"));
@@ -87,5 +112,5 @@ async fn take_over(config: &Config, channel: Channel) -> io::Result<Taken> {
     }
     channel.send(&Message::Release, &[]).await?;
     channel.wait_for(&Message::Released).await?;
-    Ok((listeners, sockets, Some(Predecessor { channel, was_ready: is_ready, live_state })))
+    Ok((listeners, sockets, Some(Predecessor { channel, was_ready: is_ready, models, live_state })))
 }

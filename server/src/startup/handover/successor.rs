@@ -5,6 +5,7 @@ use crate::startup::handover::channel::{self, Channel, Message};
 use crate::startup::listeners::Sockets;
 use prefixd_raft::Node;
 use prefixd_routing::live::Frames;
+use prefixd_routing::router::Router;
 use rustix::process::{Pid, Signal, getpid, kill_process};
 use std::cell::RefCell;
 use std::io;
@@ -20,6 +21,10 @@ const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// Pause after a failed offer, which limits the log lines that another user can cause.
 const FAILURE_PAUSE: Duration = Duration::from_millis(200);
 
+/// Limits of the models in an offer, which must fit into one message.
+const MAX_MODELS: usize = 32;
+const MAX_MODEL_BYTES: usize = 256;
+
 /// The socket to which successors connect. The default has none.
 #[derive(Default)]
 pub(crate) struct Successors(Option<UnixSeqpacketListener>);
@@ -32,14 +37,20 @@ impl Successors {
     }
 
     /// Offers the sockets to each process that connects, until one asks for the data directory. That process listens
-    /// for the next successor, so this one stops listening.
-    pub(crate) async fn next(&mut self, config: &Config, node: &Node, sockets: &RefCell<Sockets>) -> Successor {
+    /// for the next successor, so this one stops listening. It must serve the models of `router`, if there is one.
+    pub(crate) async fn next(
+        &mut self,
+        config: &Config,
+        node: &Node,
+        router: Option<&Router>,
+        sockets: &RefCell<Sockets>,
+    ) -> Successor {
         let Some(listener) = &mut self.0 else { return std::future::pending().await };
         loop {
             let attempt = async {
                 let socket = listener.accept().await?;
                 let sockets = sockets.borrow().clone();
-                tokio::time::timeout(OFFER_TIMEOUT, offer(socket, config, node, sockets)).await?
+                tokio::time::timeout(OFFER_TIMEOUT, offer(socket, config, node, router, sockets)).await?
             };
             match attempt.await {
                 Ok(successor) => {
@@ -60,7 +71,13 @@ impl Successors {
     }
 }
 
-async fn offer(socket: UnixSeqpacket, config: &Config, node: &Node, sockets: Sockets) -> io::Result<Successor> {
+async fn offer(
+    socket: UnixSeqpacket,
+    config: &Config,
+    node: &Node,
+    router: Option<&Router>,
+    sockets: Sockets,
+) -> io::Result<Successor> {
     let channel = Channel::new(socket)?;
     if node.has_disk_problem() {
         let reason =
@@ -72,7 +89,11 @@ async fn offer(socket: UnixSeqpacket, config: &Config, node: &Node, sockets: Soc
     let (ports, mut fds): (Vec<_>, Vec<_>) =
         sockets.0.iter().map(|(port, socket)| (port.clone(), socket.as_fd())).unzip();
     fds.push(reader.as_fd());
-    let offer = Message::Offer { node_name: config.node_name.clone(), ports, is_ready: node.readiness().0 };
+    let served = router.map(Router::served_models).unwrap_or_default();
+    let models = served.into_iter().filter(|name| name.len() <= MAX_MODEL_BYTES).take(MAX_MODELS).collect();
+    let has_tokens = config.settings.tenant_token_file.is_some();
+    let offer =
+        Message::Offer { node_name: config.node_name.clone(), ports, is_ready: node.readiness().0, has_tokens, models };
     channel.send(&offer, &fds).await?;
     channel.wait_for(&Message::Release).await?;
     tracing::info!(successor = channel.pid, "handing over the node");

@@ -159,6 +159,7 @@ impl Session {
             Err(end) = self.pass_requests(&mut from_client, &mut to_engine) => end,
             Err(end) = self.pass_events(&mut from_engine, &mut to_client) => end,
             end = self.watch() => end,
+            () = self.exchange.worker.proxy.config.closing.cancelled() => RECONNECT,
             () = self.exchange.protection.evicted() => return,
         };
         self.record(&end);

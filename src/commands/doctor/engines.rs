@@ -3,6 +3,7 @@
 use super::engine_settings::{Effect, Inspection, inspect};
 use super::report::{Outcome, Problem};
 use super::setup::{Engine, Setup};
+use futures::StreamExt;
 use prefixd_net::BaseUrl;
 use prefixd_proto::admin::{ListReplicasRequest, TenantModel};
 use prefixd_proto::inferencecache::RegisteredReplica;
@@ -13,6 +14,8 @@ use std::collections::BTreeSet;
 
 /// Tenants and models that are shown in a message.
 const SHOWN_NAMES: usize = 5;
+/// Engines that are asked at a time.
+const CONCURRENT_ENGINES: usize = 16;
 /// Reason to skip the checks of engines.
 const NOT_REGISTERED: &str = "no node or sidecar subscribes to an engine's events";
 /// Advice for a tenant without engines, whose requests to the proxy may nevertheless succeed.
@@ -69,6 +72,9 @@ pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem>
             setup.engines.push(Engine { api, found, replicas: Vec::new(), prompt });
         }
     }
+    if warning.is_none() && setup.args.engine.is_empty() {
+        warning = find_engine_without_events(setup).await;
+    }
     let routing = if names.len() == setup.engines.len() {
         " and send events"
     } else {
@@ -76,6 +82,22 @@ pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem>
     };
     let text = format!("{} answer{routing}", names.join(", "));
     Ok(warning.map_or(Outcome::Ok(text), Outcome::Warning))
+}
+
+/// Looks for a member of any pool that could publish events and doesn't. Such an engine is never registered.
+async fn find_engine_without_events(setup: &Setup) -> Option<Problem> {
+    let check = async |url: String| {
+        let api = EngineApi::new(&url, setup.engine_key.as_deref()).ok()?;
+        if setup.inspected.iter().any(|(known, _)| known.url == api.url) {
+            return None;
+        }
+        let Inspection { found, faults, .. } = inspect(&EngineSettings::new(api)).await.ok()?;
+        found.kind.events_flag()?;
+        faults.into_iter().find_map(|(effect, problem)| matches!(effect, Effect::NoEvents).then_some(problem))
+    };
+    let checks = futures::stream::iter(setup.pool_engines()).map(check).buffered(CONCURRENT_ENGINES);
+    let problems: Vec<Option<Problem>> = checks.collect().await;
+    problems.into_iter().flatten().next()
 }
 
 /// URLs of the engines to check: those of the flag, or else those that are registered, or else those in the pools of

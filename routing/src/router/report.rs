@@ -207,8 +207,12 @@ impl Router {
 
     fn blind_requests(&self) -> Option<String> {
         let counts = self.recent.lock().counts();
+        // Listed engines work without events, and every first turn then has this reason.
+        let has_listed_engines = self.pools.tenants().iter().any(|tenant| !tenant.pools().defined.is_empty());
+        let is_expected = |reason| has_listed_engines && reason == Reason::NoCacheReports;
         let with_problem = || {
-            Reason::ALL.into_iter().zip(counts).filter_map(|(reason, count)| Some((count, reason.problem()?, reason)))
+            let unexpected = Reason::ALL.into_iter().zip(counts).filter(|(reason, _)| !is_expected(*reason));
+            unexpected.filter_map(|(reason, count)| Some((count, reason.problem()?, reason)))
         };
         let total: u64 = counts.iter().sum();
         let blind: u64 = with_problem().map(|(count, ..)| count).sum();

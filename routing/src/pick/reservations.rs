@@ -43,6 +43,8 @@ const MAX_ENDED: f64 = 0.25;
 /// Conversations are protected once their lost tokens are this share of all uncached tokens, in at least so many turns.
 const LOST_SHARE: f64 = 0.3;
 const MIN_LOST_TURNS: f64 = 4.0;
+/// Least ratio of reusable to new tokens. The protection leaves engines partly idle, which short conversations don't repay.
+const MIN_REUSE_FACTOR: f64 = 3.0;
 /// Share of the engines' time in prefills below which computing a turn again costs less than waiting.
 const BUSY_PREFILL_SHARE: f64 = 0.6;
 /// Time for which the protection outlasts the losses and the waits.
@@ -134,6 +136,8 @@ struct Traffic {
     uncached_tokens: DecayingSum<10>,
     lost_tokens: DecayingSum<10>,
     lost_turns: DecayingSum<60>,
+    /// The tokens that returning turns could reuse in the same time.
+    reusable_tokens: DecayingSum<10>,
     protected_until_us: u64,
     /// Recent first turns that had a second turn, and first turns that became idle.
     returned: DecayingSum<120>,
@@ -167,7 +171,9 @@ impl Traffic {
         // Without events the losses are a guess, so the engines' counters must confirm their cost.
         let rate = if assignment.reports_cache { self.uncached_tokens.rate(now_us) } else { prefill_rate.counted };
         let is_busy = rate >= BUSY_PREFILL_SHARE * prefill_rate.possible;
-        if is_costly && is_busy && self.lost_turns.at(now_us) >= MIN_LOST_TURNS {
+        let new_tokens = self.uncached_tokens.at(now_us) - self.lost_tokens.at(now_us);
+        let would_pay = self.reusable_tokens.at(now_us) >= MIN_REUSE_FACTOR * new_tokens;
+        if is_costly && is_busy && would_pay && self.lost_turns.at(now_us) >= MIN_LOST_TURNS {
             self.protected_until_us = now_us + PROTECTION_US;
         }
     }
@@ -351,6 +357,7 @@ impl Reservations {
             } else {
                 traffic.returned.add(now_us, 1.0);
             }
+            traffic.reusable_tokens.add(now_us, reused_tokens);
             traffic.reused_tokens.add(now_us, reused_tokens);
             traffic.token_seconds.add(now_us, reused_tokens * kept_us as f64 / 1e6);
             traffic.pauses.truncate(PAUSES - 1);

@@ -116,6 +116,14 @@ fn guessed_evictions_hold_no_request() {
     assert!(!comparison.is_lost(), "{comparison}");
 }
 
+/// Conversations of three turns overflow the caches. Holding them would leave the engines idle.
+#[test]
+#[ignore = "takes a minute without optimization"]
+fn short_conversations_are_not_protected() {
+    let comparison = Comparison::play(Scenario::draw(2_414));
+    assert!(!comparison.is_lost(), "{comparison}");
+}
+
 /// Prints the table of docs/ROUTING.md, and checks that each weight has an effect.
 #[test]
 #[ignore = "takes minutes without optimization"]

@@ -146,7 +146,8 @@ fn ablation() {
     ablate("idle agents", idle(true), &[("agent's turns", Tuning { agent_turns: 0.0, ..full })]);
 
     let agents = |setup| (0..12).map(move |seed| Scenario::draw_agents(seed, setup));
-    ablate("agents", agents(Setup::Plain), &[("rare", Tuning { rare: 0.0, ..full })]);
+    let with_agents = (0..40).map(Scenario::draw).chain(agents(Setup::Plain));
+    ablate("random fleets and agents", with_agents, &[("rare", Tuning { rare: 0.0, ..full })]);
     ablate("agents, separate prefill", agents(Setup::Roles), &[("transferred", Tuning { transferred: 0.0, ..full })]);
     let pulls = [("pulled", Tuning { pulled: 0.0, ..full }), ("pullable", Tuning { pullable: 0.0, ..full })];
     ablate("agents, pulls", agents(Setup::HostTiers), &pulls);

@@ -9,6 +9,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+/// Time from which a transfer counts as hung.
+const HUNG_TRANSFER: Duration = Duration::from_millis(1_800);
+/// Time from reading an engine's metrics until a cancellation arrives that is based on them. Any timeout can expire
+/// within this time after a hung transfer has continued.
+const OBSERVATION_DELAY: Duration = Duration::from_millis(250);
 
 /// What a request asks for.
 pub(super) struct Task {
@@ -36,6 +43,8 @@ pub(super) struct Generation {
     updates: mpsc::UnboundedReceiver<Update>,
     cached_tokens: usize,
     is_awaiting_blocks: bool,
+    /// When a transfer that hung has continued.
+    resumed_at: Option<Instant>,
 }
 
 impl Generation {
@@ -62,6 +71,7 @@ impl Generation {
             words,
             generated: 0,
             returned: 0,
+            resumed_at: None,
             updates,
             cached_tokens: 0,
         }
@@ -133,7 +143,9 @@ impl Generation {
         let reusable = &self.blocks[..self.task.prompt.len().saturating_sub(1) / engine.block_tokens()];
         let tokens = if let Some(source) = self.task.transfer.source.take() {
             self.is_awaiting_blocks = true;
+            let began = Instant::now();
             let blocks = source.fetch(engine, reusable).await?;
+            self.resumed_at = (began.elapsed() >= HUNG_TRANSFER).then(Instant::now);
             self.is_awaiting_blocks = false;
             (blocks.min(reusable.len()) * engine.block_tokens()) as u64
         } else {
@@ -163,10 +175,11 @@ impl Drop for Generation {
         if self.words.len() <= 1 {
             return;
         }
+        let seems_hung = self.is_awaiting_blocks || self.resumed_at.is_some_and(|at| at.elapsed() < OBSERVATION_DELAY);
         let mut counters = engine.control.count();
         if self.returned == self.words.len() {
             counters.answered += 1;
-        } else if !self.is_awaiting_blocks && !engine.crash.is_cancelled() {
+        } else if !seems_hung && !engine.crash.is_cancelled() {
             counters.cancelled += 1;
             counters.cancelled_tokens += computed_tokens as usize;
         }

@@ -4,10 +4,9 @@ use crate::tokenize::local::chat_template::ChatTemplate;
 use crate::tokenize::local::jinja::Clock;
 use crate::tokenize::local::model_files::{DEFAULT, ModelFiles, TOOL_USE};
 use crate::tokenize::local::{Chat, LoadError, RenderError};
-use serde_json::Value;
 use std::fmt;
 use std::path::Path;
-use tokenizers::pipeline::{EncodeOptions, Override, PipelinePatternMatcher, PipelineToken, PipelineTokenizer};
+use tokenizers::pipeline::{EncodeOptions, Override, PatternMatcher, Token, Tokenizer};
 
 /// Longest rendered chat, however small the request was that a template made it from.
 const MAX_TEXT_BYTES: usize = 12 << 20;
@@ -16,9 +15,7 @@ const MAX_WORD_BYTES: usize = 1 << 20;
 
 /// Tokenizer and chat template of a model, in memory.
 pub struct LocalModel {
-    tokenizer: PipelineTokenizer,
-    /// First id that [`with_all_bytes`] has added, and that the engine doesn't have.
-    first_placeholder: Option<u32>,
+    tokenizer: Tokenizer,
     /// False if an added token depends on the characters around it.
     has_independent_pieces: bool,
     template: Option<ChatTemplate>,
@@ -36,12 +33,9 @@ impl LocalModel {
     pub(super) fn load(folder: &Path, clock: Clock) -> Result<Self, LoadError> {
         let path = folder.join("tokenizer.json");
         let json = tokenizers::canonicalize_file(&path).map_err(|error| LoadError::new(&path, error))?;
-        let (tokenizer, first_placeholder) = tokenizers::from_json(&json)
-            .map(|tokenizer| (tokenizer, None))
-            .or_else(|error| with_all_bytes(&path).map(|(tokenizer, id)| (tokenizer, Some(id))).ok_or(error))
-            .map_err(|error| LoadError::new(&path, error))?;
-        let added = tokenizer.get_added_vocabulary().get_added_tokens_decoder();
-        let has_independent_pieces = added.values().all(|token| !token.single_word);
+        let tokenizer = tokenizers::from_json(&json).map_err(|error| LoadError::new(&path, error))?;
+        let has_independent_pieces =
+            tokenizer.get_added_vocabulary().get_added_tokens_decoder().all(|(_, token)| !token.single_word);
         let files = ModelFiles::read(folder)?;
         let template = |name: &str| {
             let source = files.templates.iter().find(|(known, _)| known == name).map(|(_, source)| source);
@@ -50,7 +44,6 @@ impl LocalModel {
         };
         Ok(Self {
             tokenizer,
-            first_placeholder,
             has_independent_pieces,
             template: template(DEFAULT)?,
             template_with_tools: template(TOOL_USE)?,
@@ -83,19 +76,16 @@ impl LocalModel {
         if text.as_bytes().chunks_exact(MAX_WORD_BYTES).any(is_one_word) {
             return Err(RenderError::TooLong(MAX_WORD_BYTES));
         }
+        let mut options = EncodeOptions::default();
+        options.add_special_tokens = add_special_tokens;
         // Some files have the padding and the truncation of a training run.
-        let padding = Override::Off;
-        let truncation = Override::Off;
-        let options = EncodeOptions { add_special_tokens, padding, truncation, ..EncodeOptions::default() };
+        options.padding = Override::Off;
+        options.truncation = Override::Off;
         let mut ids = Vec::new();
         self.tokenizer
             .encode_into(text, &options, &mut ids)
             .map_err(|error| RenderError::Tokenizer(error.to_string()))?;
-        let ids: Vec<u32> = ids.into_iter().map(PipelineToken::id).collect();
-        if self.first_placeholder.is_some_and(|first| ids.iter().any(|id| *id >= first)) {
-            return Err(RenderError::Tokenizer("the vocabulary has no token for a byte of the text".to_owned()));
-        }
-        Ok(ids)
+        Ok(ids.into_iter().map(Token::id).collect())
     }
 
     /// Splits a text into pieces whose ids are together those of the text. All but the last have at least `min_bytes`.
@@ -109,30 +99,15 @@ impl LocalModel {
         let mut searched = 0;
         while self.has_independent_pieces
             && searched < text.len()
-            && let Some(((token_start, token_end), _)) = added.extract_next(text.as_bytes(), searched, false, false)
+            && let Some(((token_start, token_end), _)) = added.extract_next(text, searched, false, false)
         {
             if token_start >= (start + min_bytes).max(searched) {
                 pieces.push(&text[start..token_start]);
                 start = token_start;
             }
-            searched = token_end.max(searched + 1);
+            searched = text.ceil_char_boundary(token_end.max(searched + 1));
         }
         pieces.push(&text[start..]);
         pieces
     }
-}
-
-/// Loads a byte-level tokenizer whose vocabulary lacks some bytes, which `tokenizers` refuses. These bytes get
-/// placeholders above all other ids. Returns the first of them too.
-fn with_all_bytes(path: &Path) -> Option<(PipelineTokenizer, u32)> {
-    let mut file: Value = serde_json::from_slice(&std::fs::read(path).ok()?).ok()?;
-    let added = file["added_tokens"].as_array().into_iter().flatten().filter_map(|token| token["id"].as_u64()).max();
-    let vocabulary = file.pointer_mut("/model/vocab")?.as_object_mut()?;
-    let first = u32::try_from(vocabulary.values().filter_map(Value::as_u64).chain(added).max()? + 1).ok()?;
-    // GPT-2's characters for the 256 bytes.
-    let bytes = ('!'..='~').chain('\u{a1}'..='\u{ac}').chain('\u{ae}'..='\u{143}').map(String::from);
-    let missing: Vec<String> = bytes.filter(|byte| !vocabulary.contains_key(byte)).collect();
-    vocabulary.extend(missing.into_iter().zip((first..).map(Value::from)));
-    let json = tokenizers::canonicalize_str(&file.to_string()).ok()?;
-    Some((tokenizers::from_json(&json).ok()?, first))
 }

@@ -159,5 +159,6 @@ fn a_vocabulary_may_lack_bytes() {
     std::fs::write(dir.path().join("m/tokenizer.json"), tokenizer.to_string()).unwrap();
     let models = LocalModels::load(dir.path()).unwrap();
     let encode = |text| models.get("m").unwrap().encode(text, false).ok();
-    assert_eq!((encode("aba"), encode("abc")), (Some(vec![2, 0]), None));
+    // The engine's tokenizer drops such a byte too.
+    assert_eq!((encode("aba"), encode("abc")), (Some(vec![2, 0]), Some(vec![2])));
 }

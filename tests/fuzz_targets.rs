@@ -32,6 +32,8 @@ mod frames;
 mod log;
 #[path = "../fuzz/bodies/pages.rs"]
 mod pages;
+#[path = "../fuzz/bodies/picker.rs"]
+mod picker;
 #[path = "../fuzz/bodies/policy.rs"]
 mod policy;
 #[path = "../fuzz/bodies/responses.rs"]
@@ -96,6 +98,12 @@ fn policy_documents() {
             "tenants":[{"tenantID":"t","maxIndexEntries":-5},{"tenantID":"t"}]}"#,
     ];
     run_target("policy", documents.map(|text| text.as_bytes().to_vec()).into(), policy::run);
+}
+
+#[test]
+fn connections_to_the_picker() {
+    let headers = b"\x02\0\0\x09\x01\x04\0\0\0\x01\x83\x41\x06a|1||b";
+    run_target("picker", vec![headers.to_vec()], picker::run);
 }
 
 #[test]

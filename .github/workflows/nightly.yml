@@ -19,7 +19,8 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [chaos, loom, miri, fuzz, mutants, advisories, soak]
+        part: [chaos, upgrade, loom, miri, fuzz, mutants, advisories, soak]
     steps:
       - uses: actions/checkout@v5
+        with: { fetch-depth: 0 }
       - run: .ci/nightly ${{ matrix.part }}

@@ -14,7 +14,7 @@ version=$("$binary" --version | cut -d' ' -f2)
 architecture=$(dpkg --print-architecture)
 # The newest version of the C library whose symbols the binary uses.
 glibc=$(readelf --version-info "$binary" | grep --only-matching 'GLIBC_[0-9][0-9.]*' | sort --version-sort | tail -n 1)
-depends="libc6 (>= ${glibc#GLIBC_})"
+depends="passwd, libc6 (>= ${glibc#GLIBC_})"
 if [[ $(readelf --dynamic "$binary") == *libgcc_s* ]]; then
     depends+=", libgcc-s1"
 fi

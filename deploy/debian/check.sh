@@ -74,17 +74,20 @@ check() {
     echo "ok: the node is ready when the start returns"
 
     echo 'engines = ["http://127.0.0.1:8100"]' >>$settings
+    (umask 077; echo secret >/etc/prefixd/engine-key)
+    echo 'engine_key_file = "/etc/prefixd/engine-key"' >>$settings
     systemctl reload prefixd
     wait_for has_logged SIGHUP
     wait_for chat 1
-    echo "ok: a reload adds an engine"
+    echo "ok: a reload adds an engine, and a key that only root could read"
 
     while [ ! -e /run/enough ]; do chat 1 >/dev/null; done &
     load=$!
     main=$(property MainPID)
     echo 'stop_timeout = "soon"' >>$settings
     if systemctl reload prefixd; then return 1; fi
-    sed -i '$c access_log = "/"' $settings
+    ln --symbolic /missing/log /var/lib/prefixd/log
+    sed -i '$c access_log = "/var/lib/prefixd/log"' $settings
     systemctl kill --kill-who=main --signal=USR2 prefixd
     wait_for has_logged "took the data directory back"
     sed -i '$d' $settings

@@ -119,12 +119,22 @@ tests:
         exp_samples:
           - { labels: '{namespace="missed"}', value: 1 }
           - { labels: '{namespace="never"}', value: 1 }
+  - name: requests fail for more than a moment
+    interval: 1m
+    input_series:
+      - { series: 'prefixd_requests_failing{namespace="p"}', values: "1x5" }
+      - { series: 'prefixd_requests_failing{namespace="good"}', values: "0 1 0 0 0 1" }
+    promql_expr_test:
+      - expr: count by (namespace) (ALERTS{alertstate="firing",alertname="PrefixdRequestsFail"})
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{namespace="p"}', value: 1 }
   - name: many requests are routed without their cache
     interval: 1m
     input_series:
       - { series: 'prefixd_route_requests_total{namespace="p",reason="load"}', values: "0+100x30" }
       - { series: 'prefixd_route_requests_total{namespace="p",reason="no_engine"}', values: "0+50x30" }
-      - { series: 'prefixd_route_requests_total{namespace="good",reason="load"}', values: "0+100x30" }
+      - { series: 'prefixd_route_requests_total{namespace="good",reason="conversation"}', values: "0+100x30" }
       - { series: 'prefixd_route_requests_total{namespace="good",reason="no_engine"}', values: "0+5x30" }
     promql_expr_test:
       - expr: count by (namespace) (ALERTS{alertstate="firing",alertname="PrefixdRoutesBlindly"})

@@ -72,9 +72,17 @@ groups:
           summary: Only {{ $value | humanizePercentage }} of the prompt tokens in {{ $labels.namespace }} are cached, less than half of yesterday
           description: Engines compute more of the prompts, so answers begin later.
           runbook: deploy/statefulset/README.md#hits-fell
+      - alert: PrefixdRequestsFail
+        expr: max by (namespace, job) (prefixd_requests_failing) == 1
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: Clients of prefixd in {{ $labels.namespace }} get errors
+          description: More than 5% of a model's requests fail, or clients refuse the certificate.
+          runbook: deploy/statefulset/README.md#requests-fail
       - alert: PrefixdRoutesBlindly
         expr: >-
-          sum by (namespace, job) (rate(prefixd_route_requests_total{reason!~"cached_prefix|load|stored_response|no_prompt"}[10m]))
+          sum by (namespace, job) (rate(prefixd_route_requests_total{reason!~"cached_prefix|conversation|load|no_cache_reports|stored_response|no_prompt"}[10m]))
           / sum by (namespace, job) (rate(prefixd_route_requests_total[10m])) > 0.25
         for: 10m
         labels: { severity: warning }

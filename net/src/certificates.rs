@@ -1,6 +1,7 @@
 //! Certificates of the ports that use TLS: read from files, reloaded when they change. Connections are accepted and
 //! opened in crate::tls.
 
+use crate::handshakes::{FailingHandshakes, Handshakes};
 use crate::reload::Reloadable;
 use crate::tls::{AcceptConfig, AnyNameConfig, NodeTls, PortTls};
 use crate::{ALPN_GRPC, ALPN_HTTP, FileContent, FlagFile, Identity, client_config, roots, server_config};
@@ -8,8 +9,7 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 /// A renewal is overdue in this last part of a certificate's lifetime, up to a limit. Tools renew in the last third.
 const NOTICE_DIVISOR: i64 = 10;
@@ -17,6 +17,7 @@ const MAX_NOTICE_SECONDS: i64 = 14 * 24 * 3_600;
 
 /// TLS configurations made from the current files of a port.
 pub struct PortConfigs {
+    loaded_at: Instant,
     server: Arc<ServerConfig>,
     /// For the proxy and `/v1/route`, whose clients need no certificate; only the gRPC port has one.
     http: Option<Arc<ServerConfig>>,
@@ -33,7 +34,7 @@ pub struct PortConfigs {
 pub struct PortCertificates {
     /// The current configurations.
     pub configs: Arc<Reloadable<PortConfigs>>,
-    failed_handshakes: Arc<AtomicU64>,
+    handshakes: Arc<Handshakes>,
 }
 
 impl PortCertificates {
@@ -52,7 +53,7 @@ impl PortCertificates {
             let any_name = Some(AnyNameConfig::new(identity.clone(), client_roots.clone())?);
             let http = Some(server_config(identity.clone(), None, ALPN_HTTP)?);
             let server = server_config(identity, client_roots, ALPN_GRPC)?;
-            Ok(PortConfigs { server, http, any_name, client: None, validity })
+            Ok(PortConfigs { loaded_at: Instant::now(), server, http, any_name, client: None, validity })
         })
     }
 
@@ -69,6 +70,7 @@ impl PortCertificates {
             let (identity, _) = parse(contents)?;
             let validity = identity.not_before..identity.not_after;
             Ok(PortConfigs {
+                loaded_at: Instant::now(),
                 server: server_config(identity, None, ALPN_HTTP)?,
                 http: None,
                 any_name: None,
@@ -97,6 +99,7 @@ impl PortCertificates {
             let client = client_config(roots.clone(), Some(identity.clone()), Some(ALPN_GRPC))?;
             let validity = identity.not_before..identity.not_after;
             Ok(PortConfigs {
+                loaded_at: Instant::now(),
                 server: server_config(identity, Some(roots), ALPN_GRPC)?,
                 http: None,
                 any_name: None,
@@ -110,7 +113,7 @@ impl PortCertificates {
         files: Vec<FlagFile>,
         build: impl Fn(&[FileContent]) -> Result<PortConfigs, String> + Send + Sync + 'static,
     ) -> Result<Self, String> {
-        Ok(Self { configs: Reloadable::open(files, build)?, failed_handshakes: Arc::default() })
+        Ok(Self { configs: Reloadable::open(files, build)?, handshakes: Arc::default() })
     }
 
     /// Returns the configuration for accepting connections.
@@ -147,7 +150,7 @@ impl PortCertificates {
     /// Applies `choose` to the current configurations for each connection.
     fn port_tls(&self, choose: impl Fn(&PortConfigs) -> AcceptConfig + Send + Sync + 'static) -> PortTls {
         let configs = self.configs.clone();
-        PortTls { server: Arc::new(move || choose(&configs.current())), failures: self.failed_handshakes.clone() }
+        PortTls { server: Arc::new(move || choose(&configs.current())), handshakes: self.handshakes.clone() }
     }
 
     /// Returns the configuration of the node port and of connections to other nodes; `None` for other ports.
@@ -172,7 +175,12 @@ impl PortCertificates {
 
     /// Returns the number of failed handshakes since the start.
     pub fn failed_handshakes(&self) -> u64 {
-        self.failed_handshakes.load(Ordering::Relaxed)
+        self.handshakes.failures()
+    }
+
+    /// Returns the recent handshakes with the current certificate, if many have failed.
+    pub fn failing_handshakes(&self) -> Option<FailingHandshakes> {
+        self.handshakes.failing(self.configs.current().loaded_at)
     }
 }
 

@@ -12,6 +12,7 @@ mod connection_limit;
 pub mod environment;
 mod failure_log;
 mod flag_file;
+pub mod handshakes;
 pub mod http_client;
 mod http_error;
 pub mod http_server;

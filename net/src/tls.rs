@@ -6,6 +6,7 @@
 use crate::connection_limit::ConnectionPermit;
 pub use crate::connection_limit::{ConnectionLimiter, ConnectionSlot, RequestGuard};
 use crate::failure_log::FailureLog;
+use crate::handshakes::Handshakes;
 use crate::listener::{AcceptPeriod, Listener};
 use crate::preface::PendingPreface;
 pub use crate::tls_any_name::AnyNameConfig;
@@ -17,7 +18,7 @@ use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -54,8 +55,8 @@ pub enum AcceptConfig {
 pub struct PortTls {
     /// Current server configuration.
     pub server: ServerTls,
-    /// Number of failed handshakes.
-    pub failures: Arc<AtomicU64>,
+    /// Outcomes of the handshakes.
+    pub handshakes: Arc<Handshakes>,
 }
 
 /// Mutual TLS between nodes.
@@ -253,21 +254,23 @@ async fn open_socket(tcp: std::net::TcpStream, tls: Option<&PortTls>) -> Result<
             Err(_) => Err(("closed a connection", format!("the client sent nothing within {HANDSHAKE_TIMEOUT:?}"))),
         };
     };
-    tls_handshake(tcp, tls).await.map_err(|why| {
-        tls.failures.fetch_add(1, Ordering::Relaxed);
-        ("TLS handshake failed", why)
-    })
+    tls_handshake(tcp, tls).await.map_err(|why| ("TLS handshake failed", why))
 }
 
 async fn tls_handshake(tcp: TcpStream, tls: &PortTls) -> Result<Socket, String> {
     let peer = tcp.peer_addr().map_or_else(|_| "unknown address".to_owned(), |addr| addr.to_string());
+    let mut first_byte = [0];
     let handshake = async {
+        tcp.peek(&mut first_byte).await?;
         io::Result::Ok(match (tls.server)() {
             AcceptConfig::Standard(config) => Socket::Tls(Box::new(TlsAcceptor::from(config).accept(tcp).await?)),
             AcceptConfig::AnyName(config) => Socket::AnyNameTls(Box::new(config.accept(tcp).await?)),
         })
     };
-    match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
+    let result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
+    let speaks_tls = rustls::ContentType::from(first_byte[0]) == rustls::ContentType::Handshake;
+    tls.handshakes.record(speaks_tls, matches!(result, Ok(Ok(_))));
+    match result {
         Ok(Ok(socket)) => Ok(socket),
         Ok(Err(error)) => Err(format!("{peer}: {error}")),
         Err(_) => Err(format!("{peer}: no handshake within {HANDSHAKE_TIMEOUT:?}")),

@@ -51,7 +51,10 @@ impl AnyNameConfig {
     }
 
     /// Does the handshake. The caller limits its duration.
-    pub(crate) async fn accept(self, tcp: TcpStream) -> io::Result<AnyNameStream> {
+    ///
+    /// # Errors
+    /// The connection breaks, or the client violates the protocol.
+    pub async fn accept<T: AsyncRead + AsyncWrite + Unpin>(self, tcp: T) -> io::Result<AnyNameStream<T>> {
         let mut stream = AnyNameStream {
             tcp,
             tls: Connection::<ServerSide, Tcp>::new(self.0).map_err(io::Error::other)?,
@@ -69,8 +72,8 @@ impl AnyNameConfig {
 }
 
 /// An established connection. Written bytes may wait until the next write or flush.
-pub(crate) struct AnyNameStream {
-    pub(crate) tcp: TcpStream,
+pub struct AnyNameStream<T = TcpStream> {
+    pub(crate) tcp: T,
     tls: Connection<ServerSide, Tcp>,
     /// Incomplete records. rustls limits their size.
     received: VecInput,
@@ -81,7 +84,7 @@ pub(crate) struct AnyNameStream {
     has_peer_closed: bool,
 }
 
-impl AnyNameStream {
+impl<T: AsyncRead + AsyncWrite + Unpin> AnyNameStream<T> {
     /// Reads from the socket once, and processes all complete records.
     fn poll_receive(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.unsent.len() > MAX_UNSENT_BYTES {
@@ -119,7 +122,7 @@ impl AnyNameStream {
     }
 }
 
-impl AsyncRead for AnyNameStream {
+impl<T: AsyncRead + AsyncWrite + Unpin> AsyncRead for AnyNameStream<T> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         while self.plaintext.is_empty() && !self.has_peer_closed {
             ready!(self.poll_receive(context))?;
@@ -130,7 +133,7 @@ impl AsyncRead for AnyNameStream {
     }
 }
 
-impl AsyncWrite for AnyNameStream {
+impl<T: AsyncRead + AsyncWrite + Unpin> AsyncWrite for AnyNameStream<T> {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let stream = self.get_mut();
         if stream.unsent.len() >= MAX_WRITE_BYTES {
@@ -156,7 +159,7 @@ impl AsyncWrite for AnyNameStream {
 
 /// Reads a socket for rustls. After `WouldBlock`, the task is woken when more bytes arrive.
 struct PollingReader<'a, 'b> {
-    tcp: &'a mut TcpStream,
+    tcp: &'a mut (dyn AsyncRead + Unpin),
     context: &'a mut Context<'b>,
 }
 

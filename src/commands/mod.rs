@@ -9,6 +9,7 @@ pub mod doctor;
 pub mod generate;
 pub mod help;
 pub mod lookup;
+mod ports;
 pub mod recover;
 pub mod replay;
 pub mod report;

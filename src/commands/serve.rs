@@ -3,8 +3,10 @@
 use crate::error::usage;
 use crate::print;
 use anyhow::{Result, anyhow, bail};
+use prefixd_server::config::validate::missing_frontend;
 use prefixd_server::config::{Config, ServeArgs};
 use prefixd_server::startup::listeners::BoundAddrs;
+use prefixd_server::startup::local_models;
 use prefixd_server::startup::process::{Ended, serve};
 use prefixd_server::startup::reload::catch_hangups;
 use prefixd_server::startup::run::{CLOSE_TIMEOUT, open_config};
@@ -34,13 +36,15 @@ pub(super) async fn run(args: ServeArgs) -> Result<ExitCode> {
     let args = args.with_environment(|name| std::env::var(name).ok());
     let (config, credentials) = open_config(&args).map_err(usage)?;
     if args.check {
-        print::text(&config.to_toml());
-        return Ok(ExitCode::SUCCESS);
+        return check(&config).await;
     }
     let settings = &config.settings;
     let endpoint = settings.otlp_endpoint.as_deref();
     let telemetry = Telemetry::start(settings.log_format, &settings.log_level, endpoint, &config.node_name)
         .map_err(|error| anyhow!("{error}"))?;
+    if let Some(warning) = missing_frontend(settings) {
+        tracing::warn!("{warning}");
+    }
     let mut rejoins = false;
     let code = match serve(&config, credentials, print_addresses).await {
         Ok(Ended::Stopped) => ExitCode::SUCCESS,
@@ -64,6 +68,18 @@ pub(super) async fn run(args: ServeArgs) -> Result<ExitCode> {
         bail!("the node could not restart itself: {error}");
     }
     Ok(code)
+}
+
+/// Prints a valid configuration, and the warnings with which a node would start.
+async fn check(config: &Config) -> Result<ExitCode> {
+    let settings = &config.settings;
+    local_models::load(settings.tokenizer_models_dir.clone()).await.map_err(usage)?;
+    print::text(&config.to_toml());
+    let unresolved = settings.engines.unresolved_hosts().await;
+    for warning in unresolved.iter().map(String::as_str).chain(missing_frontend(settings)) {
+        eprintln!("warning: {warning}");
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Flags that `prefixd ctl` needs on this machine if the node port uses TLS. A certificate for a name isn't valid for

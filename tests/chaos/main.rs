@@ -21,6 +21,8 @@ mod live_state;
 mod lost_disks;
 mod maintenance;
 mod membership_changes;
+mod mixed_versions;
+mod operator;
 mod partitions;
 mod paused_leader;
 mod policy_file;

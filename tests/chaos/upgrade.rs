@@ -248,8 +248,10 @@ async fn failing_successors_and_other_nodes_leave_the_service_running() {
     assert_fails("--proxy-addr", &format!("{}:8001", node.host), "stop the node first").await;
     assert_eq!(node.log_count("handing over"), 0);
 
+    let dangling = cluster.root().join("link");
+    std::os::unix::fs::symlink("missing/log", &dangling).unwrap();
     // The access log is opened after the data directory.
-    assert_fails("--access-log", cluster.root().to_str().unwrap(), "--access-log").await;
+    assert_fails("--access-log", dangling.to_str().unwrap(), "--access-log").await;
     cluster.wait_log("took the data directory back", 1).await;
     // Opening a pipe without a reader blocks, so this successor never becomes ready.
     let pipe = cluster.root().join("pipe");

@@ -228,7 +228,7 @@ impl EngineAdmin {
     async fn check_url(&self, url: &BaseUrl, caller: Caller<'_>) -> Result<(), AdminError> {
         let addresses = dns::look_up(url).await;
         if addresses.is_empty() {
-            return Err(AdminError::Invalid(format!("can't resolve the host of {url}")));
+            return Err(AdminError::Invalid(dns::unresolved_warning(url)));
         }
         for address in addresses {
             match self.router.pools().check_address(address) {

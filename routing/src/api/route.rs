@@ -15,7 +15,7 @@ use crate::router::ticket::Observer;
 use crate::router::waiting::{Holder, NoRoute};
 use axum::body::Body;
 use axum::extract::{Path, RawQuery, State};
-use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH};
+use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, ORIGIN};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
@@ -57,6 +57,13 @@ pub fn routes(router: Arc<Router>, tenant: &str, authorize: Authorize, body_time
         .with_state(Arc::new(api))
 }
 
+/// True if a page has sent a request itself. A gateway may pass on its client's origin, but it also sends a header for
+/// which a browser would need this port's consent.
+fn is_from_page(headers: &HeaderMap) -> bool {
+    let is_json = headers.get(CONTENT_TYPE).is_some_and(|value| value.as_bytes().starts_with(b"application/json"));
+    headers.contains_key(ORIGIN) && !is_json && !headers.contains_key("x-prefixd-path")
+}
+
 async fn route(
     State(api): State<Arc<RouteApi>>,
     Path(names): Path<Names>,
@@ -69,6 +76,9 @@ async fn route(
     let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let authorization = match (api.authorize)(&headers, tenant) {
         Ok(Credential::TenantToken) => None,
+        Ok(Credential::Other) if is_from_page(&headers) => {
+            return error(StatusCode::FORBIDDEN, "pages in a browser may not call this port");
+        }
         Ok(Credential::Other) => header(AUTHORIZATION.as_str()).map(Arc::from),
         Err(status) => return unauthorized(&status),
     };

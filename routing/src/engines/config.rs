@@ -119,21 +119,11 @@ impl DefinedPools {
         named.or_else(|| only().map(String::as_str)).unwrap_or(DEFAULT_POOL)
     }
 
-    /// Checks that these pools can replace the `current` ones.
-    ///
-    /// # Errors
-    /// A pool would be left with only host names that can't be resolved.
-    pub async fn check_replacement(&self, current: &Self) -> Result<(), String> {
-        for (name, pool) in &self.0 {
-            let is_changed = current.0.get(name).is_some_and(|old| old != pool);
-            if is_changed
-                && pool.pods.is_empty()
-                && join_all(pool.urls.iter().map(|item| dns::look_up(&item.source))).await.concat().is_empty()
-            {
-                return Err(format!("engines: no host of the pool {name} can be resolved"));
-            }
-        }
-        Ok(())
+    /// One warning for each host that can't be resolved now.
+    pub async fn unresolved_hosts(&self) -> Vec<String> {
+        let answers = join_all(self.urls().map(dns::look_up)).await;
+        let unresolved = self.urls().zip(answers).filter(|(_, addresses)| addresses.is_empty());
+        unresolved.map(|(url, _)| dns::unresolved_warning(url)).collect()
     }
 
     /// True if there is no pool.

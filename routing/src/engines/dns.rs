@@ -38,6 +38,11 @@ impl Hosts {
         host.addresses.clone()
     }
 
+    /// True if all attempts to resolve the host of a URL have failed.
+    pub(super) fn is_unresolvable(&self, url: &BaseUrl) -> bool {
+        self.0.lock().get(url).is_some_and(|host| host.resolved_at.is_some() && host.addresses.is_empty())
+    }
+
     /// True if each name has had an answer or a failure.
     pub(super) fn are_resolved(&self) -> bool {
         self.0.lock().values().all(|host| host.resolved_at.is_some())
@@ -66,6 +71,11 @@ impl Hosts {
         };
         futures::stream::iter(due).for_each_concurrent(CONCURRENCY, resolve).await;
     }
+}
+
+/// Describes a URL without an address.
+pub(crate) fn unresolved_warning(url: &BaseUrl) -> String {
+    format!("can't resolve the host of {url}: check its spelling")
 }
 
 /// Resolves a URL now. Returns no address after a failure or a timeout.

@@ -78,6 +78,8 @@ struct State {
     recognized_at: Option<Instant>,
     /// Authorization header with the operator's key, which only listed engines get.
     key: Option<Arc<str>>,
+    /// A new key of the operator, which replaces `key` unless the engine accepts only `key`.
+    next_key: Option<Arc<str>>,
     health: Health,
     outcomes: Outcomes,
     load: Load,
@@ -184,10 +186,14 @@ impl Engine {
         let mut state = self.state.lock();
         if is_listed {
             state.listed_at = Some(Instant::now());
-            state.key = key.cloned();
+            if state.key.is_none() || key.is_none() {
+                state.key = key.cloned();
+            }
+            state.next_key = key.filter(|_| key != state.key.as_ref()).cloned();
         } else if state.listed_at.is_some_and(|at| at.elapsed() >= UNLISTED_GRACE) {
             state.listed_at = None;
             state.key = None;
+            state.next_key = None;
         }
     }
 
@@ -502,8 +508,33 @@ impl Engine {
             && state.models.as_ref().is_none_or(|(_, at)| at.elapsed() >= 2 * MODELS_INTERVAL)
     }
 
+    /// True if the engine is healthy, and still gets the operator's previous key.
+    pub(crate) fn has_previous_key(&self) -> bool {
+        self.condition() == Condition::Healthy && self.state.lock().next_key.is_some()
+    }
+
+    /// Switches to the operator's new key, unless the engine accepts only the previous key.
+    async fn rotate_key(&self, client: &HttpClient) {
+        let Some(next) = self.state.lock().next_key.clone() else { return };
+        let previous = self.key();
+        let probe = |authorization| Probe { client, url: &self.url, authorization };
+        let is_due = match probe(Some(&next)).models().await {
+            Ok(_) => true,
+            Err(NoModels::NeedsKey) => matches!(probe(previous.as_deref()).models().await, Err(NoModels::NeedsKey)),
+            // No key can be tested on an engine that has no list of models.
+            Err(NoModels::Unavailable) => self.model_names().is_none(),
+        };
+        if is_due {
+            let mut state = self.state.lock();
+            if state.next_key.as_ref() == Some(&next) {
+                state.key = state.next_key.take();
+            }
+        }
+    }
+
     /// Reads the list of models. `client_key` is only sent if the engine needs a key and has none of the operator.
     pub(crate) async fn read_models(&self, client: &HttpClient, client_key: Option<&str>) {
+        self.rotate_key(client).await;
         let own_key = self.key();
         let probe = |authorization| Probe { client, url: &self.url, authorization };
         let mut models = probe(own_key.as_deref()).models().await;

@@ -4,7 +4,7 @@
 use crate::engines::addresses::Addresses;
 use crate::engines::config::{DEFAULT_POOL, DefinedPools, EngineConfig};
 use crate::engines::discovery::{Directories, Discovered, DiscoveredPools};
-use crate::engines::dns::Hosts;
+use crate::engines::dns::{Hosts, unresolved_warning};
 use crate::engines::engine::Engine;
 use crate::engines::large_pool::{LargePool, Memo, PoolKey};
 use crate::engines::load::RankLoad;
@@ -170,6 +170,11 @@ impl Inventory {
     /// True if all host names were resolved, and all engines probed.
     pub(super) fn is_explored(&self) -> bool {
         self.hosts.are_resolved() && self.engines().iter().all(|engine| engine.is_probed())
+    }
+
+    /// A warning if a host in the settings has never had an address.
+    pub(crate) fn unresolved_host(&self) -> Option<String> {
+        self.configured.load().urls().find(|url| self.hosts.is_unresolvable(url)).map(unresolved_warning)
     }
 
     /// All engines that are in a pool.

@@ -26,6 +26,7 @@ pub mod pool;
 pub mod probe;
 pub(crate) mod pulls;
 pub mod registry;
+mod replacement;
 pub(crate) mod responses;
 pub(crate) mod retries;
 pub mod role_warnings;

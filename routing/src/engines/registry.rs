@@ -6,6 +6,7 @@ use crate::engines::config::{DefinedPools, EngineConfig};
 use crate::engines::engine::Engine;
 use crate::engines::inventory::Inventory;
 use crate::engines::pool::Reports;
+use crate::engines::replacement::Replacement;
 use crate::engines::tenant::Tenant;
 use crate::engines::watch::watch;
 use crate::metrics::RouterMetrics;
@@ -69,6 +70,17 @@ impl PoolRegistry {
     /// Settings of the engines.
     pub fn config(&self) -> &EngineConfig {
         &self.config
+    }
+
+    /// Checks that pools can replace those of the settings. Their new engines are asked with `key`.
+    ///
+    /// # Errors
+    /// A model that is served would be left without a healthy engine.
+    pub async fn check_replacement(&self, pools: &DefinedPools, key: Option<&str>) -> Result<(), String> {
+        let tenant = self.default_tenant();
+        let all = (self.index)().view.engine_overrides();
+        let overrides = all.rows.iter().filter(|row| *row.tenant == *tenant.name).collect();
+        Replacement { tenant: &tenant, config: &self.config, overrides, key }.check(pools).await
     }
 
     /// Replaces the pools of the settings, as soon as their host names are resolved. Requests in flight continue.

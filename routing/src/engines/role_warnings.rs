@@ -41,8 +41,12 @@ impl UsedFrontends {
         }
     }
 
+    pub(crate) fn has_gateways(&self) -> bool {
+        self.gateway.load(Ordering::Relaxed)
+    }
+
     fn has_only_gateways(&self) -> bool {
-        self.gateway.load(Ordering::Relaxed) && !self.proxy.load(Ordering::Relaxed)
+        self.has_gateways() && !self.proxy.load(Ordering::Relaxed)
     }
 }
 

@@ -1,11 +1,15 @@
-//! Finds the models whose requests currently fail through no fault of their clients.
+//! Finds the models whose requests currently fail or wait through no fault of their clients.
 
-use crate::journal::record::RequestRecord;
+use crate::journal::record::{RequestRecord, format_us};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The common prefix of the warnings about failures that clients see.
 pub const FAILING_PREFIX: &str = "requests fail: ";
+/// The common prefix of the warnings about waits that clients see.
+pub const WAITING_PREFIX: &str = "clients wait: ";
+/// A wait that no prompt's own prefill explains is long from this time on.
+const LONG_WAIT_US: u64 = 10_000_000;
 /// The time that is judged, and the length of its intervals.
 const WINDOW_SECONDS: u64 = 30;
 const INTERVAL_SECONDS: u64 = 5;
@@ -23,13 +27,14 @@ pub(super) struct RecentFailures(BTreeMap<u64, BTreeMap<Option<Arc<str>>, Outcom
 struct Outcomes {
     requests: u64,
     failures: u64,
+    long_waits: u64,
     latest_failure: Option<Arc<RequestRecord>>,
 }
 
 impl RecentFailures {
     /// Adds a request for inference.
     pub(super) fn add(&mut self, now_s: u64, record: &Arc<RequestRecord>) {
-        let has_cause = cause(record).is_some();
+        let has_cause = record.failure_cause().is_some();
         if record.has_failed() && !has_cause {
             return;
         }
@@ -38,6 +43,7 @@ impl RecentFailures {
         let has_row = models.len() < MAX_MODELS || models.contains_key(&record.model);
         let outcomes = models.entry(record.model.clone().filter(|_| has_row)).or_default();
         outcomes.requests += 1;
+        outcomes.long_waits += u64::from(has_waited_long(record));
         if has_cause {
             outcomes.failures += 1;
             outcomes.latest_failure = Some(Arc::clone(record));
@@ -46,53 +52,71 @@ impl RecentFailures {
 
     /// One warning for each model that fails.
     pub(super) fn warnings(&self, now_s: u64) -> Vec<String> {
+        self.sums(now_s).into_iter().filter_map(|(model, sum)| sum.warning(model)).collect()
+    }
+
+    /// One warning for each model whose requests wait long.
+    pub(super) fn wait_warnings(&self, now_s: u64) -> Vec<String> {
+        self.sums(now_s).into_iter().filter_map(|(model, sum)| sum.wait_warning(model)).collect()
+    }
+
+    fn sums(&self, now_s: u64) -> BTreeMap<Option<&str>, Outcomes> {
         let mut sums: BTreeMap<Option<&str>, Outcomes> = BTreeMap::new();
         for (_, models) in self.0.iter().filter(|(start_s, _)| is_in_window(now_s, **start_s)) {
             for (model, outcomes) in models {
                 let sum = sums.entry(model.as_deref()).or_default();
                 sum.requests += outcomes.requests;
                 sum.failures += outcomes.failures;
+                sum.long_waits += outcomes.long_waits;
                 sum.latest_failure = outcomes.latest_failure.clone().or(sum.latest_failure.take());
             }
         }
-        sums.into_iter().filter_map(|(model, sum)| sum.warning(model)).collect()
+        sums
     }
 }
 
 impl Outcomes {
-    fn warning(self, model: Option<&str>) -> Option<String> {
-        let Self { requests, failures, latest_failure } = self;
-        if failures < MIN_FAILURES || failures as f64 <= MAX_FAILED_SHARE * requests as f64 {
-            return None;
-        }
-        let latest = latest_failure?;
-        let of_model = model.map(|name| format!(" for the model {name:?}")).unwrap_or_default();
+    fn is_notable(&self, count: u64) -> bool {
+        count >= MIN_FAILURES && count as f64 > MAX_FAILED_SHARE * self.requests as f64
+    }
+
+    fn wait_warning(&self, model: Option<&str>) -> Option<String> {
+        let Self { requests, long_waits, .. } = self;
+        let of_model = describe(model);
+        let limit = format_us(LONG_WAIT_US);
+        self.is_notable(*long_waits).then(|| {
+            format!(
+                "{WAITING_PREFIX}{long_waits} of the last {requests} requests{of_model} waited over {limit} for an \
+                 engine: check the engines, or add more"
+            )
+        })
+    }
+
+    fn warning(&self, model: Option<&str>) -> Option<String> {
+        let Self { requests, failures, latest_failure, .. } = self;
+        let latest = latest_failure.as_ref().filter(|_| self.is_notable(*failures))?;
+        let of_model = describe(model);
         Some(format!(
             "{FAILING_PREFIX}{failures} of the last {requests}{of_model}, most recently with the error {}, because {}",
             latest.error.as_deref()?,
-            cause(&latest)?,
+            latest.failure_cause()?,
         ))
     }
 }
 
-fn is_in_window(now_s: u64, start_s: u64) -> bool {
-    (start_s..=start_s + WINDOW_SECONDS).contains(&now_s)
+fn describe(model: Option<&str>) -> String {
+    model.map(|name| format!(" for the model {name:?}")).unwrap_or_default()
 }
 
-/// The cause of a failure with its remedy; `None` if the request hasn't failed, or its client is at fault.
-fn cause(record: &RequestRecord) -> Option<&'static str> {
-    let error = record.error.as_deref().filter(|_| record.has_failed())?;
-    // The error of an engine is its status, and an error of the proxy is a name.
-    Some(match (error.parse::<u16>(), error) {
-        (Ok(401 | 403), _) if record.key.is_some() => "an engine refuses this node's key: check --engine-key-file",
-        (Ok(429), _) | (_, "busy" | "overloaded") => "the engines are saturated: add engines",
-        (Ok(501), _) => return None,
-        (Ok(500..), _) | (_, "engine_failed" | "incomplete_response") => "an engine failed: see its log",
-        (_, "engine_timeout") => "an engine stopped responding: see its log",
-        (_, "no_engine") if record.tenant.is_some() => "no engine is available: see `prefixd ctl engine list`",
-        (_, "out_of_memory" | "too_many_requests") => "the node is at its limits: give it more memory",
-        _ => return None,
-    })
+/// True if a request has waited long behind other work, or until its client left.
+fn has_waited_long(record: &RequestRecord) -> bool {
+    let is_abandoned = !record.is_answered() && !record.has_failed();
+    let at_engine_us = if is_abandoned { record.hold_us + record.engine_us } else { record.behind_us() };
+    record.queue_us + record.retry_us + at_engine_us >= LONG_WAIT_US
+}
+
+fn is_in_window(now_s: u64, start_s: u64) -> bool {
+    (start_s..=start_s + WINDOW_SECONDS).contains(&now_s)
 }
 
 #[cfg(test)]
@@ -102,6 +126,20 @@ mod tests {
     fn record(model: &str, error: Option<&str>, key: Option<&str>) -> Arc<RequestRecord> {
         let error = error.map(str::to_owned);
         Arc::new(RequestRecord { model: Some(model.into()), error, key: key.map(Arc::from), ..Default::default() })
+    }
+
+    #[test]
+    fn a_long_prefill_is_no_wait_unless_its_client_leaves() {
+        let slow = RequestRecord { engine_us: LONG_WAIT_US, first_token_us: Some(LONG_WAIT_US), ..Default::default() };
+        let queued = RequestRecord { queue_us: LONG_WAIT_US, ..slow.clone() };
+        let abandoned = RequestRecord { first_token_us: None, error: Some("client_closed".into()), ..slow.clone() };
+        for (record, warnings) in [(slow, 0), (queued, 1), (abandoned, 1)] {
+            let mut recent = RecentFailures::default();
+            for now_s in 0..2 {
+                recent.add(now_s, &Arc::new(record.clone()));
+            }
+            assert_eq!(recent.wait_warnings(2).len(), warnings, "{record:?}");
+        }
     }
 
     #[test]

@@ -19,7 +19,7 @@ mod summary;
 
 pub use access_log::AccessLog;
 pub(crate) use evidence::{Evidence, Outline};
-pub use failures::FAILING_PREFIX;
+pub use failures::{FAILING_PREFIX, WAITING_PREFIX};
 pub(crate) use record::{CLIENT_CLOSED, MAX_TEXT_BYTES, bounded};
 pub use record::{Cause, Computed, FailedAttempt, Pattern, RequestRecord, format_us};
 pub use summary::{Advice, CauseRow, Point, Row, Source, Summary, Totals};
@@ -180,8 +180,13 @@ impl Journal {
     }
 
     /// One warning for each model whose requests currently fail, on any node.
-    pub(crate) fn failures(&self) -> Vec<String> {
+    pub fn failures(&self) -> Vec<String> {
         self.state.lock().failures.warnings(now_s())
+    }
+
+    /// One warning for each model whose requests currently wait long, on any node.
+    pub(crate) fn waits(&self) -> Vec<String> {
+        self.state.lock().failures.wait_warnings(now_s())
     }
 
     /// The latest requests for inference, the newest first.
@@ -191,11 +196,11 @@ impl Journal {
         inferences.take(count).map(|(record, _)| Arc::clone(record)).collect()
     }
 
-    /// The latest request with an id, if it is among the latest or the slowest.
+    /// The latest request with an id, if it is among the latest, the slowest or the latest failures.
     pub fn find(&self, id: &str) -> Option<Arc<RequestRecord>> {
         let state = self.state.lock();
         let latest = state.latest.iter().map(|(record, _)| record);
-        latest.chain(state.statistics.slowest()).find(|record| record.id == id).cloned()
+        latest.chain(state.statistics.records()).find(|record| record.id == id).cloned()
     }
 
     /// Writes the queued requests to the access log. It blocks for a limited time.

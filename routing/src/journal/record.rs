@@ -204,6 +204,22 @@ impl RequestRecord {
         self.error.as_deref().is_some_and(|error| error != CLIENT_CLOSED)
     }
 
+    /// The cause of a failure with its remedy; `None` if the request hasn't failed, or its client is at fault.
+    pub(super) fn failure_cause(&self) -> Option<&'static str> {
+        let error = self.error.as_deref().filter(|_| self.has_failed())?;
+        // The error of an engine is its status, and an error of the proxy is a name.
+        Some(match (error.parse::<u16>(), error) {
+            (Ok(401 | 403), _) if self.key.is_some() => "an engine refuses this node's key: check --engine-key-file",
+            (Ok(429), _) | (_, "busy" | "overloaded") => "the engines are saturated: add engines",
+            (Ok(501), _) => return None,
+            (Ok(500..), _) | (_, "engine_failed" | "incomplete_response") => "an engine failed: see its log",
+            (_, "engine_timeout") => "an engine stopped responding: see its log",
+            (_, "no_engine") if self.tenant.is_some() => "no engine is available: see `prefixd ctl engine list`",
+            (_, "out_of_memory" | "too_many_requests") => "the node is at its limits: give it more memory",
+            _ => return None,
+        })
+    }
+
     /// True if the request has succeeded, or got a first token before it ended otherwise.
     pub(crate) fn is_answered(&self) -> bool {
         self.first_token_us.is_some() || self.error.is_none() && matches!(self.status, Some(200..300))
@@ -243,8 +259,11 @@ impl RequestRecord {
         if self.first_token_us.is_some() { (waited_us * queued / (queued + own)) as u64 } else { 0 }
     }
 
-    /// One sentence on what took most of [`RequestRecord::wait_us`].
+    /// One sentence on why the request failed, or on what took most of [`RequestRecord::wait_us`].
     pub fn explanation(&self) -> String {
+        if let Some(cause) = self.failure_cause() {
+            return format!("The request failed because {cause}.");
+        }
         let phases = [self.read_us, self.queue_us, self.choice_us, self.retry_us, self.hold_us];
         let longest = phases.into_iter().fold(self.engine_us, u64::max);
         let time = format_us(longest);

@@ -22,6 +22,7 @@ const MAX_ROWS: usize = 2_048;
 const MAX_SOURCES: usize = 64;
 const SHOWN_SOURCES: usize = 5;
 const MAX_SLOWEST: usize = 10;
+const MAX_FAILED: usize = 20;
 /// Buckets for each doubling of a wait, so that a quantile is within 5%.
 const BUCKETS_PER_DOUBLING: f64 = 8.0;
 
@@ -37,6 +38,7 @@ struct Slot {
     totals: Totals,
     /// Answered requests by the logarithm of their wait.
     waits: BTreeMap<u16, u32>,
+    errors: BTreeMap<u16, u64>,
 }
 
 #[derive(Default)]
@@ -46,6 +48,7 @@ struct Tables {
     causes: [u64; Cause::ALL.len()],
     sources: HashMap<SourceKey, (u64, String)>,
     slowest: Vec<Arc<RequestRecord>>,
+    failed: VecDeque<Arc<RequestRecord>>,
     engines_queried: u64,
     engines_found: u64,
 }
@@ -62,6 +65,9 @@ struct SourceKey {
 impl Slot {
     fn merge(&mut self, other: &Self) {
         self.totals += other.totals;
+        for (status, count) in &other.errors {
+            *self.errors.entry(*status).or_default() += count;
+        }
         for (bucket, count) in &other.waits {
             *self.waits.entry(*bucket).or_default() += count;
         }
@@ -100,6 +106,11 @@ impl Tables {
         }
     }
 
+    fn add_failed(&mut self, record: &Arc<RequestRecord>) {
+        self.failed.push_front(Arc::clone(record));
+        self.failed.truncate(MAX_FAILED);
+    }
+
     /// Adds a later interval.
     fn merge(&mut self, later: &Self) {
         for (own, rows) in [(&mut self.engines, &later.engines), (&mut self.keys, &later.keys)] {
@@ -117,6 +128,9 @@ impl Tables {
         }
         for record in &later.slowest {
             self.add_if_slow(record);
+        }
+        for record in later.failed.iter().rev() {
+            self.add_failed(record);
         }
         self.engines_queried += later.engines_queried;
         self.engines_found += later.engines_found;
@@ -149,6 +163,10 @@ impl Statistics {
                 1;
         }
         let tables = current(&mut self.tables, now_s, TABLE_SECONDS);
+        if record.has_failed() {
+            *slot.errors.entry(record.status.unwrap_or(0)).or_default() += 1;
+            tables.add_failed(record);
+        }
         add_to_row(&mut tables.keys, &record.key.clone().unwrap_or_default(), totals);
         for failure in &record.failures {
             add_to_row(&mut tables.engines, &failure.engine, Totals { requests: 1, errors: 1, ..Totals::default() });
@@ -184,9 +202,9 @@ impl Statistics {
         tables.engines_found += found;
     }
 
-    /// The slowest requests of all intervals.
-    pub(super) fn slowest(&self) -> impl Iterator<Item = &Arc<RequestRecord>> {
-        self.tables.iter().rev().flat_map(|(_, tables)| &tables.slowest)
+    /// The slowest and the failed requests of all intervals.
+    pub(super) fn records(&self) -> impl Iterator<Item = &Arc<RequestRecord>> {
+        self.tables.iter().rev().flat_map(|(_, tables)| tables.slowest.iter().chain(&tables.failed))
     }
 
     /// Summarizes the intervals that overlap the last `seconds`.
@@ -210,6 +228,7 @@ impl Statistics {
             totals: slot.totals,
             wait_p50_us: slot.wait_us(0.5),
             wait_p95_us: slot.wait_us(0.95),
+            errors: slot.errors,
         };
         let mut causes = Vec::new();
         for (cause, tokens) in Cause::ALL.into_iter().zip(tables.causes).filter(|(_, tokens)| *tokens > 0) {
@@ -232,6 +251,7 @@ impl Statistics {
             causes,
             advice: None,
             slowest: tables.slowest,
+            failed: tables.failed.into(),
         };
         summary.advice = advice(&summary, &suspected);
         summary

@@ -2,6 +2,7 @@
 
 use crate::journal::record::{Cause, Pattern, RequestRecord};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::ops::AddAssign;
 use std::sync::Arc;
 
@@ -33,6 +34,9 @@ pub struct Summary {
     /// The requests with the longest [`RequestRecord::wait_us`], the slowest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub slowest: Vec<Arc<RequestRecord>>,
+    /// The latest failed requests, the newest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failed: Vec<Arc<RequestRecord>>,
 }
 
 /// Sums over requests. Only answered prompts have tokens.
@@ -81,6 +85,9 @@ pub struct Point {
     pub wait_p50_us: Option<u64>,
     /// See [`Summary::wait_p95_us`].
     pub wait_p95_us: Option<u64>,
+    /// Failed requests by status. A response that broke off has a status below 400.
+    #[serde(default)]
+    pub errors: BTreeMap<u16, u64>,
 }
 
 /// The sums of one engine or key.

@@ -3,6 +3,7 @@
 use crate::engines::pool::Replica;
 use crate::engines::service::Service;
 use crate::engines::tenant::Tenant;
+use crate::journal::WAITING_PREFIX;
 use crate::pick::{Member, Resource, Role};
 use crate::router::Router;
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,8 +62,8 @@ impl PoolDemand {
         let resource = self.shortage?.as_str();
         let needed = self.needed.ceil();
         Some(format!(
-            "requests for {model} in the pool {pool} wait for {resource}: the traffic needs about {needed} engines instead \
-             of {working}"
+            "{WAITING_PREFIX}requests for {model} in the pool {pool} wait for {resource}: the traffic needs about {needed} \
+             engines instead of {working}"
         ))
     }
 }

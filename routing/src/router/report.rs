@@ -46,15 +46,18 @@ impl Router {
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = self.journal.failures();
         warnings.truncate(MAX_NAMES);
+        warnings.extend(self.demands().iter().filter_map(PoolDemand::warning).take(MAX_NAMES));
+        warnings.extend(self.journal.waits().into_iter().take(MAX_NAMES));
+        warnings.extend(self.pools.tenants().iter().filter_map(|tenant| tenant.inventory.unresolved_host()));
         warnings.extend(self.other_tenants());
         warnings.extend(self.failing_engines());
         warnings.extend(self.pools.tenants().iter().flat_map(|tenant| tenant.role_problems().warnings()));
         warnings.extend(self.blind_requests());
-        warnings.extend(self.demands().iter().filter_map(PoolDemand::warning).take(MAX_NAMES));
         for tenant in self.pools.tenants() {
             warnings.extend(tenant.accuracy.lock().warnings());
             warnings.extend(drained_models(&tenant.pools()));
             warnings.extend(bypassed_pool(&tenant.pools()));
+            warnings.extend(refused_key(&tenant.pools(), self.pools.config().separates_tenants));
             let refused = tenant.inventory.refused.lock().clone();
             if !refused.is_empty() {
                 warnings.push(format!(
@@ -74,6 +77,21 @@ impl Router {
             )
         }));
         warnings
+    }
+
+    /// True if an engine is served with a key that only this router still has.
+    pub fn uses_previous_key(&self) -> bool {
+        self.pools.tenants().iter().any(|tenant| tenant.pools().all().any(|replica| replica.engine.has_previous_key()))
+    }
+
+    /// True if a gateway has asked this node for an engine.
+    pub fn has_gateways(&self) -> bool {
+        self.pools.tenants().iter().any(|tenant| tenant.frontends.has_gateways())
+    }
+
+    /// True if the engines are of use to callers of the gRPC API.
+    pub fn may_serve_lookups(&self) -> bool {
+        self.has_gateways() || self.pools.has_registrations(&self.pools.config().default_tenant)
     }
 
     /// Tenant, id and condition of each engine that this node watches, unless the operator has drained or removed it.
@@ -239,6 +257,24 @@ pub(crate) fn drained_models(pools: &Pools) -> Option<String> {
         "all engines of {} are drained, so its requests fail after the deadline: use `prefixd ctl engine undrain` or `add`",
         some_of(models)
     ))
+}
+
+/// Warns of an engine that refuses the operator's key. If clients have tokens, their requests have no other key.
+fn refused_key(pools: &Pools, have_clients_tokens: bool) -> Option<String> {
+    let mut engines: Vec<_> = pools.all().map(|replica| &replica.engine).filter(|engine| engine.is_listed()).collect();
+    engines.sort_by_key(|engine| !engine.has_previous_key());
+    for engine in engines {
+        if engine.has_previous_key() {
+            return Some(format!(
+                "the engine {} hasn't accepted the new key in --engine-key-file, and still gets the previous key",
+                engine.id
+            ));
+        }
+        if engine.needs_key() && (engine.key().is_some() || have_clients_tokens) {
+            return Some(format!("the engine {} needs another key: check --engine-key-file", engine.id));
+        }
+    }
+    None
 }
 
 /// Warns if added engines alone form the default pool, and so take the requests of a pool in the settings.

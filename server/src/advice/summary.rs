@@ -2,11 +2,12 @@
 //! `prefixd top`, the doctor and the pages of the HTTP ports all give it.
 
 use prefixd_proto::admin::{EngineCounts, ListMembersResponse, MemberStatus, StatusResponse};
-use prefixd_routing::journal::FAILING_PREFIX;
+use prefixd_routing::journal::{FAILING_PREFIX, WAITING_PREFIX};
 use std::fmt;
 
-/// Headline of a node's warning. These name tenants, engines, keys and user agents.
+/// Headlines of a node's warnings. These name tenants, engines, keys and user agents.
 const WARNING_TITLE: &str = "Routing is degraded";
+const WAITING_TITLE: &str = "Clients wait";
 
 /// Severity of a problem.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -84,6 +85,10 @@ impl StatusSummary {
             return Self::new(Level::Failing, "Clients get errors", failure, "");
         }
         let verdict = Self::of_cluster(status, list);
+        let wait = status.warnings.iter().find_map(|warning| warning.strip_prefix(WAITING_PREFIX));
+        if let Some(wait) = wait.filter(|_| verdict.level <= Level::Degraded) {
+            return Self::new(Level::Degraded, WAITING_TITLE, wait, "");
+        }
         match &status.engines {
             Some(engines) => verdict.with_engines(engines),
             None => verdict,
@@ -190,7 +195,7 @@ impl StatusSummary {
 
     /// Returns the worse of this status summary and the problems of the engines.
     fn with_engines(self, engines: &EngineCounts) -> Self {
-        let EngineCounts { total, without_events, events_off, silent, leaving, conflicting } = *engines;
+        let EngineCounts { total, without_events, silent, leaving, conflicting, .. } = *engines;
         let reporting = total.saturating_sub(silent + leaving);
         // Without reports, the reason why there are none comes first.
         let found = if self.level == Level::Degraded && total == 0 {
@@ -200,12 +205,7 @@ impl StatusSummary {
                 return self;
             }
             let summary = format!("{}, and engines are chosen by conversation and load", self.summary);
-            if events_off == 0 {
-                return Self { summary, ..self };
-            }
-            let next_step =
-                "for exact routing, enable the engines' KV cache events; see docs/connect-engines.md".into();
-            return Self { summary, next_step, ..self };
+            return Self { summary, ..self };
         } else if total == 0 {
             let next_step = "list an engine in --engines, or connect it with `prefixd sidecar`";
             let summary = format!("{}, but no engine is known", self.summary);
@@ -250,7 +250,7 @@ impl StatusSummary {
 
     /// The explanation for callers without a token.
     pub fn public_explanation(&self) -> String {
-        if self.title == WARNING_TITLE || self.level == Level::Failing {
+        if [WARNING_TITLE, WAITING_TITLE].contains(&self.title) || self.level == Level::Failing {
             "See the overview page on the internal port for details.".to_owned()
         } else {
             self.explanation()

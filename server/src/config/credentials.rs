@@ -120,7 +120,7 @@ impl Credentials {
         Ok(commits)
     }
 
-    /// Warnings for the node's status: the certificates that expire, and the files that are invalid.
+    /// Warnings for the node's status: the certificates that expire or are refused, and the files that are invalid.
     pub(crate) fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         for (name, port) in self.ports() {
@@ -133,6 +133,15 @@ impl Credentials {
                 let prefix = if name == "grpc" { FAILING_PREFIX } else { "" };
                 warnings.push(format!("{prefix}the certificate in --{flag} has expired: replace the file"));
             }
+        }
+        if let Some(failures) = self.grpc.as_ref().and_then(PortCertificates::failing_handshakes) {
+            // Anybody can fail a handshake, so a certificate that has worked is no reason for an alarm.
+            let prefix = if failures.has_certificate_worked { "" } else { FAILING_PREFIX };
+            warnings.push(format!(
+                "{prefix}{} of the last {} TLS handshakes failed: check that clients trust the certificate in \
+                 --tls-cert-file, and that it has the name that they use",
+                failures.failed, failures.total
+            ));
         }
         let errors = self.values().filter_map(|value| value.error());
         warnings.extend(errors.map(|error| format!("{error}; the previous content stays in use")));
@@ -207,6 +216,12 @@ fn open_token_reviewer(
         url,
     };
     Ok(Some(TokenReviewer::new(config)))
+}
+
+/// Reads the Authorization header for engines that these settings result in. Blocking.
+pub(crate) fn read_engine_key(settings: &Settings) -> Result<Option<String>, String> {
+    let key = Reloadable::open(engine_key_files(settings), parse_engine_key)?.current();
+    Ok(key.as_deref().map(|key| format!("Bearer {key}")))
 }
 
 fn engine_key_files(settings: &Settings) -> Vec<FlagFile> {

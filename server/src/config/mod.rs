@@ -7,6 +7,7 @@ mod limits;
 pub mod memory;
 pub mod node;
 pub mod parse;
+pub(crate) mod paths;
 pub mod policy_file;
 pub mod raw;
 pub mod reload;

@@ -1,6 +1,7 @@
 //! Decides what a changed settings file means for a running node. [`crate::startup::reload`] applies the result.
 
 use crate::config::credentials::Credentials;
+use crate::config::paths::{check_data_dir, check_paths};
 use crate::config::policy_file::PolicyFile;
 use crate::config::raw::RawSettings;
 use crate::config::settings::SPECS;
@@ -124,6 +125,12 @@ impl Config {
 
 /// Opens the files that only the next start would read, so that no restart is advised that would fail.
 fn check_files_for_restart(wanted: &Config, needs_restart: &[&str]) -> Result<(), String> {
+    if !needs_restart.is_empty() {
+        check_paths(&wanted.settings)?;
+    }
+    if needs_restart.contains(&"data_dir") {
+        check_data_dir(&wanted.settings)?;
+    }
     if needs_restart.iter().any(|key| Reloading::of(key) == Reloading::WhileSet) {
         Credentials::open(wanted)?;
     }

@@ -76,7 +76,20 @@ fn check_addresses(settings: &Settings, problems: &mut Vec<Problem>) {
         if !seen.insert(addr) {
             problems.push(Problem::new(key, &format!("{addr} is already used by another port of this node")));
         }
+        let is_here = |url: &BaseUrl| match url.ip() {
+            Some(ip) if !addr.ip().is_unspecified() => ip == addr.ip(),
+            _ => url.is_loopback() && (addr.ip().is_loopback() || addr.ip().is_unspecified()),
+        };
+        if let Some(url) = settings.engines.urls().find(|url| url.port() == addr.port() && is_here(url)) {
+            problems.push(Problem::new(key, &format!("is the address of the engine {url}: use another port")));
+        }
     }
+}
+
+/// A warning if engines are listed, but no port routes requests to them.
+pub fn missing_frontend(settings: &Settings) -> Option<&'static str> {
+    let is_missing = !settings.engines.is_empty() && gateway_addrs(settings).next().is_none();
+    is_missing.then_some("no port accepts requests for --engines, so only gRPC lookups use them: set --proxy-addr")
 }
 
 /// Addresses for gateways that are turned on.
@@ -103,15 +116,6 @@ fn check_gateways(settings: &Settings, problems: &mut Vec<Problem>) {
         }
         for pool in pools.iter().filter(|name| !is_pool(name)) {
             problems.push(Problem::new(key, &format!("--engines has no pool {pool:?}; * stands for all pools")));
-        }
-    }
-    if let Some(proxy) = settings.proxy_addr {
-        let is_here = |url: &BaseUrl| match url.ip() {
-            Some(ip) if !proxy.ip().is_unspecified() => ip == proxy.ip(),
-            _ => url.is_loopback() && (proxy.ip().is_loopback() || proxy.ip().is_unspecified()),
-        };
-        if let Some(url) = settings.engines.urls().find(|url| url.port() == proxy.port() && is_here(url)) {
-            problems.push(Problem::new("proxy_addr", &format!("is the address of the engine {url}: use another port")));
         }
     }
     if settings.insecure_anonymous_clients || settings.tenant_token_file.is_some() {

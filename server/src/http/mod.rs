@@ -7,12 +7,14 @@ pub mod events;
 pub mod internal;
 pub mod overview;
 mod page;
+mod same_site;
 
 use crate::health::{HealthSampler, Readiness};
 use axum::Router;
-use axum::extract::State;
+use axum::extract::{Request, State};
 use axum::http::header::{ACCEPT, CONTENT_TYPE};
 use axum::http::{HeaderMap, StatusCode};
+use axum::middleware::map_request;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use bytes::Bytes;
@@ -49,9 +51,16 @@ struct PublicState {
 /// Metrics pages in one format; `None` if encoding failed.
 type MetricsPages = SingleFlight<Option<Bytes>>;
 
-/// Routes of the public port. `loaded` is set when the node has loaded its state.
-pub fn public(loaded: Arc<OnceLock<LoadedNode>>, overviews: Arc<Overviews>) -> Router {
-    health_and_metrics(loaded).merge(page::summary_routes(overviews)).layer(trace_layer())
+/// Routes of the public port. `loaded` is set when the node has loaded its state. `is_loopback` is true if only this
+/// machine can connect.
+pub fn public(loaded: Arc<OnceLock<LoadedNode>>, overviews: Arc<Overviews>, is_loopback: bool) -> Router {
+    let refuse_other_sites = map_request(move |request: Request| async move {
+        match same_site::check(request.headers(), is_loopback) {
+            Err(reason) if request.uri().path() == "/metrics" => Err((StatusCode::FORBIDDEN, reason)),
+            _ => Ok(request),
+        }
+    });
+    health_and_metrics(loaded).layer(refuse_other_sites).merge(page::summary_routes(overviews)).layer(trace_layer())
 }
 
 /// The routes that the proxy port has too. `/health` is for load balancers that were set up for an engine.

@@ -69,6 +69,12 @@ pub struct Overview {
     pub slowest: Vec<ExplainedRequest>,
     /// The latest requests, the newest first.
     pub latest: Vec<ExplainedRequest>,
+    /// The latest failed requests within the window, the newest first.
+    #[serde(default)]
+    pub failed: Vec<ExplainedRequest>,
+    /// True if gateways have made lookups at this node.
+    #[serde(default)]
+    pub has_lookups: bool,
     /// Recent changes of nodes and engines, the newest first.
     pub events: Vec<Event>,
 }
@@ -264,6 +270,8 @@ fn encode(
         engines,
         engine_count: status.engines.map_or(0, |counts| counts.total + counts.without_events),
         slowest: requests.slowest.drain(..).map(ExplainedRequest::from).collect(),
+        failed: requests.failed.drain(..).map(ExplainedRequest::from).collect(),
+        has_lookups: metrics.has_lookups(),
         latest: latest.into_iter().map(ExplainedRequest::from).collect(),
         requests,
         events,

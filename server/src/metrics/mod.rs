@@ -113,6 +113,7 @@ impl Collector for NodeCollector {
         routes::encode_loads(&mut encoder, &scrape.engine_loads)?;
         if let Some(router) = self.metrics.router.get() {
             routes::encode(&mut encoder, router)?;
+            routes::encode_verdict(&mut encoder, router, &scrape.credentials)?;
         }
         self.metrics.policies.encode(&mut encoder)?;
         process::encode(&mut encoder, scrape.process)?;

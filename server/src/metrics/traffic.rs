@@ -110,6 +110,11 @@ impl TrafficHistory {
 }
 
 impl Metrics {
+    /// True if a gateway has called LookupRoute, or asked for an engine on another port.
+    pub fn has_lookups(&self) -> bool {
+        self.lookups.traffic().lookups > 0 || self.router.get().is_some_and(|router| router.has_gateways())
+    }
+
     /// Traffic of the last hour.
     pub fn last_hour(&self) -> LastHour {
         self.traffic.until(&self.traffic_totals())

@@ -4,7 +4,7 @@
 //! [`crate::config::reload`] decides which settings may change.
 
 use crate::config::Config;
-use crate::config::credentials::Credentials;
+use crate::config::credentials::{Credentials, read_engine_key};
 use crate::config::reload::Change;
 use crate::config::sources::SettingsFile;
 use crate::kubernetes::PodWatches;
@@ -114,7 +114,7 @@ impl Reloader {
     }
 
     /// Applies the file if it has changed or a reload is requested. A rejected file is tried at each check, because a
-    /// file that it names may have appeared since.
+    /// file or an engine that it names may have appeared since.
     async fn check(&mut self, file: SettingsFile, is_requested: bool) {
         let Some(content) = self.read_settled(&file).await else { return };
         let is_new = is_requested || self.last_content.as_ref() != Some(&content);
@@ -164,14 +164,22 @@ impl Reloader {
         let prepare = move || {
             let change = Change::new(&running, &file, &content?)?;
             let commits = credentials.prepare(&change.config)?;
-            Ok::<_, String>((change, commits))
+            let key = read_engine_key(&change.config.settings)?;
+            Ok::<_, String>((change, commits, key))
         };
-        let (change, commits) = blocking(prepare).await??;
+        let (change, commits, key) = blocking(prepare).await??;
         let old = &self.config.load_full().settings;
         let new = &change.config.settings;
         let log_filter = telemetry::log_filter(&new.log_level).map_err(|error| error.to_string())?;
-        new.engines.check_replacement(&old.engines).await?;
         self.pods.prepare(&old.engines, &new.engines).await?;
+        // An empty value is no mistake, since the file must state it.
+        if new.engines != old.engines
+            && !new.engines.is_empty()
+            && let Err(error) = self.router.pools().check_replacement(&new.engines, key.as_deref()).await
+        {
+            self.pods.retain(&[&old.engines]).await;
+            return Err(error);
+        }
 
         for commit in commits {
             blocking(commit).await?;

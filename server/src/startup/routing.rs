@@ -5,6 +5,7 @@ use crate::auth::TenantTokens;
 use crate::auth::tenants::Right;
 use crate::config::credentials::Credentials;
 use crate::config::memory::{self, node_bytes};
+use crate::config::validate::missing_frontend;
 use crate::config::{Config, Settings};
 use crate::grpc::MAX_OPEN_MESSAGE_BYTES;
 use crate::health::{HealthSampler, Readiness, SAMPLE_INTERVAL, STOPPING};
@@ -160,8 +161,11 @@ pub(crate) fn router(
     let router = Router::new(Arc::new(read_index), models, router, runtime.handle().clone());
     let weak = Arc::downgrade(&router);
     let credentials = Arc::clone(credentials);
+    let missing_frontend = missing_frontend(settings);
     node.set_warnings(move || {
-        let of_router = weak.upgrade().map(|router| router.warnings()).unwrap_or_default();
+        let Some(router) = weak.upgrade() else { return Vec::new() };
+        let mut of_router = router.warnings();
+        of_router.extend(missing_frontend.filter(|_| !router.may_serve_lookups()).map(str::to_owned));
         let of_settings = settings_status.lock().warnings();
         [of_settings, credentials.warnings(), kubernetes.warnings(), of_router].concat()
     });
@@ -477,5 +481,5 @@ async fn health(mut readiness: watch::Receiver<Readiness>, draining: Cancellatio
 /// TLS with a new certificate that nobody has signed. Gateways don't verify it, but some insist on TLS.
 fn self_signed() -> Result<PortTls, BoxError> {
     let config = AnyNameConfig::new(Identity::self_signed("prefixd")?, None)?;
-    Ok(PortTls { server: Arc::new(move || AcceptConfig::AnyName(config.clone())), failures: Arc::default() })
+    Ok(PortTls { server: Arc::new(move || AcceptConfig::AnyName(config.clone())), handshakes: Arc::default() })
 }

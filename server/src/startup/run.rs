@@ -1,6 +1,7 @@
 //! Starts the parts of a node in order, and stops them in order.
 
 use crate::config::credentials::Credentials;
+use crate::config::paths::{check_data_dir, check_paths};
 use crate::config::{Config, NODE_STOP_TIMEOUT, ServeArgs, memory};
 use crate::grpc;
 use crate::health::HealthSampler;
@@ -27,8 +28,6 @@ use prefixd_raft::{Node, NodeConfig};
 use prefixd_routing::admin::EngineAdmin;
 use prefixd_routing::live::Frames;
 use prefixd_routing::router::Router;
-use rustix::fs::{Access, access};
-use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
@@ -52,10 +51,9 @@ pub fn open_config(args: &ServeArgs) -> Result<(Config, Credentials), BoxError> 
     let config = Config::resolve(args, host_name().as_deref())?;
     let credentials = Credentials::open(&config)?;
     if args.check || !config.is_standalone() {
-        let mut ancestors = config.settings.data_dir.ancestors();
-        check_directory("--data-dir", ancestors.find(|path| path.as_os_str().is_empty() || path.exists()))?;
+        check_data_dir(&config.settings)?;
     }
-    check_directory("--addr-file", config.settings.addr_file.as_deref().and_then(Path::parent))?;
+    check_paths(&config.settings)?;
     Ok((config, credentials))
 }
 
@@ -372,7 +370,7 @@ impl HttpServers {
         let overviews = Overviews::new(internal.clone(), metrics.clone());
         let recording = Arc::clone(&overviews).record_events();
         runtime.handle().spawn(closing.clone().run_until_cancelled_owned(recording));
-        let routes = http::public(public.clone(), overviews.clone());
+        let routes = http::public(public.clone(), overviews.clone(), config.settings.http_addr.ip().is_loopback());
         servers.spawn_on(serve_http(public_port, None, routes, limits, closing.clone()), runtime.handle());
 
         let (tokens, timeout) = (credentials.http_tokens.clone(), internal_limits.timeout);
@@ -398,16 +396,6 @@ async fn serve_http(
     closing: CancellationToken,
 ) -> Result<(), BoxError> {
     Ok(http_server::serve(listener, tls, routes, limits, closing).await?)
-}
-
-/// Checks that the directory of a flag is writable, without creating anything.
-fn check_directory(flag: &str, dir: Option<&Path>) -> Result<(), String> {
-    let Some(dir) = dir else { return Ok(()) };
-    let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
-    if !dir.is_dir() {
-        return Err(format!("{flag}: {} is not a directory", dir.display()));
-    }
-    access(dir, Access::WRITE_OK | Access::EXEC_OK).map_err(|e| format!("{flag}: {}: {e}", dir.display()))
 }
 
 fn host_name() -> Option<String> {

@@ -12,7 +12,8 @@ mod replicas;
 mod request;
 mod template;
 
-use crate::print;
+use crate::commands::ports::Ports;
+use crate::{print, table};
 use anyhow::{Result, anyhow};
 use backup::Backup;
 use clap::Subcommand;
@@ -20,20 +21,26 @@ use engine::EngineArgs;
 use member::MemberCommand;
 use node_port::NodePort;
 use policy::PolicyCommand;
+use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::{
     DigestRequest, ListMembersRequest, ReadJournalRequest, StatusRequest, StatusResponse, SweepRequest,
 };
 use prefixd_proto::call_failure::CallFailure;
+use prefixd_routing::journal::{Cause, Summary};
 use prefixd_server::advice::summary::{Level, StatusSummary};
 use prefixd_server::config::parse;
 use std::process::ExitCode;
 use std::time::Duration;
 use template::TemplateCommand;
+use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 /// Flags of `prefixd ctl`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
+    /// gRPC address of a node, as for all other commands; its node port then replaces --admin
+    #[arg(long, value_name = "ADDR", global = true)]
+    server: Option<String>,
     #[command(flatten)]
     node_port: NodePort,
     /// Print JSON
@@ -129,7 +136,10 @@ impl Command {
 }
 
 /// Runs the subcommand. Exit code: 0 for success and a healthy node, 1 for a failure, 2 for invalid arguments.
-pub(super) async fn run(args: Args) -> Result<ExitCode> {
+pub(super) async fn run(mut args: Args) -> Result<ExitCode> {
+    if let Some(server) = &args.server {
+        args.node_port.admin = Ports::find(server, "--admin", |ports| ports.node).await?;
+    }
     Ok(if execute(&args).await? { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -158,6 +168,11 @@ pub async fn execute(args: &Args) -> Result<bool> {
                 (false, true) => format::status_json(&status, &verdict),
                 (false, false) => format!("{verdict}\n{}", format::status(&status, &list.members)),
             });
+            if !args.json
+                && let Some(tip) = tip(&mut node, &status).await
+            {
+                print::line(&format!("\nTip: {}", table::escape(&tip)));
+            }
             Ok(is_healthy(&status) && level < Level::WritesDown)
         }
         Command::Digest { at } => {
@@ -224,6 +239,19 @@ fn describe_error(args: &Args, status: &Status) -> String {
         CallFailure::Deadline => format!("{error} (--timeout {})", args.timeout),
         _ => error,
     }
+}
+
+/// Advice on the largest avoidable cause of computed tokens, if it is large.
+async fn tip(node: &mut AdminClient<Channel>, status: &StatusResponse) -> Option<String> {
+    let response = node.read_journal(ReadJournalRequest::default()).await.ok()?;
+    let summary: Summary = serde_json::from_str(&response.get_ref().document).ok()?;
+    let advice = summary.advice.filter(|advice| advice.is_notable)?;
+    let mut tip = format!("{}: {}.", advice.finding, advice.remedy);
+    let has_unknown_cause = summary.causes.iter().any(|row| row.cause == Cause::Unknown);
+    if has_unknown_cause && status.engines.is_some_and(|engines| engines.events_off > 0) {
+        tip += " To enable KV cache events, see docs/connect-engines.md.";
+    }
+    Some(tip)
 }
 
 fn is_healthy(status: &StatusResponse) -> bool {

@@ -72,9 +72,6 @@ pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem>
             setup.engines.push(Engine { api, found, replicas: Vec::new(), prompt });
         }
     }
-    if warning.is_none() && setup.args.engine.is_empty() {
-        warning = find_engine_without_events(setup).await;
-    }
     let routing = if names.len() == setup.engines.len() {
         " and send events"
     } else {
@@ -84,20 +81,28 @@ pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem>
     Ok(warning.map_or(Outcome::Ok(text), Outcome::Warning))
 }
 
-/// Looks for a member of any pool that could publish events and doesn't. Such an engine is never registered.
-async fn find_engine_without_events(setup: &Setup) -> Option<Problem> {
-    let check = async |url: String| {
-        let api = EngineApi::new(&url, setup.engine_key.as_deref()).ok()?;
-        if setup.inspected.iter().any(|(known, _)| known.url == api.url) {
-            return None;
-        }
-        let Inspection { found, faults, .. } = inspect(&EngineSettings::new(api)).await.ok()?;
-        found.kind.events_flag()?;
-        faults.into_iter().find_map(|(effect, problem)| matches!(effect, Effect::NoEvents).then_some(problem))
+/// Inspects the members of all pools that [`check_engines`] has left out: those of other models, and those that
+/// aren't registered. Returns one result for each.
+pub(super) async fn check_other_engines(setup: &Setup) -> Vec<Result<Outcome, Problem>> {
+    if !setup.args.engine.is_empty() {
+        return Vec::new();
+    }
+    let all = setup.pool_engines().into_iter().filter_map(|url| EngineApi::new(&url, setup.engine_key.as_deref()).ok());
+    let others = all.filter(|api| setup.inspected.iter().all(|(known, _)| known.url != api.url));
+    futures::stream::iter(others).map(check_other_engine).buffered(CONCURRENT_ENGINES).collect().await
+}
+
+async fn check_other_engine(api: EngineApi) -> Result<Outcome, Problem> {
+    let Inspection { found, mut faults, .. } = match inspect(&EngineSettings::new(api.clone())).await {
+        Ok(inspection) => inspection,
+        Err(problem) => return Ok(Outcome::Warning(problem)),
     };
-    let checks = futures::stream::iter(setup.pool_engines()).map(check).buffered(CONCURRENT_ENGINES);
-    let problems: Vec<Option<Problem>> = checks.collect().await;
-    problems.into_iter().flatten().next()
+    faults.retain(|(effect, _)| !matches!(effect, Effect::NoEvents) || found.kind.events_flag().is_some());
+    match faults.into_iter().min_by_key(|(effect, _)| !matches!(effect, Effect::NoHits)) {
+        Some((Effect::NoHits, problem)) => Err(problem),
+        Some((_, problem)) => Ok(Outcome::Warning(problem)),
+        None => Ok(Outcome::Ok(format!("{api} ({}) answers", found.kind.name()))),
+    }
 }
 
 /// URLs of the engines to check: those of the flag, or else those that are registered, or else those in the pools of

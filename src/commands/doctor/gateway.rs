@@ -1,8 +1,8 @@
 //! Checks of the ports for gateways: the endpoint picker, POST /v1/route and the proxy.
 
-use super::ports::Ports;
 use super::report::{Outcome, Problem};
 use super::setup::Setup;
+use crate::commands::ports::Ports;
 use prefixd_net::BaseUrl;
 use prefixd_net::http_client::{HttpClient, HttpResponse, StatusCode};
 use prefixd_net::tls;

@@ -11,7 +11,6 @@ mod hit_rate;
 mod lookups;
 mod node_metrics;
 mod nodes;
-mod ports;
 mod report;
 mod request;
 mod roles;
@@ -55,7 +54,10 @@ Examples:
 pub(super) async fn run(args: Args) -> Result<ExitCode> {
     let mut setup = Setup::new(args).map_err(usage)?;
     let mut report = Report::new(setup.args.json);
-    let result = check(&mut setup, &mut report).await;
+    let mut result = check(&mut setup, &mut report).await;
+    if let Some(failure) = setup.warnings.iter().find(|warning| warning.starts_with(FAILING_PREFIX)) {
+        result = report.add("clients", Err(Problem::new(failure, "`prefixd top` shows the errors of each engine.")));
+    }
     Ok(report.finish(result, setup.verdict.as_deref()))
 }
 
@@ -67,6 +69,9 @@ async fn check(setup: &mut Setup, report: &mut Report) -> Result<(), Failed> {
         report.add("roles", Ok(outcome))?;
     }
     report.add("engines", engines::check_engines(setup).await)?;
+    for result in engines::check_other_engines(setup).await {
+        report.add("engines", result)?;
+    }
     report.add("features", Ok(features::check(&setup.inspected).await))?;
     report.add("sidecars", engines::check_sidecars(setup).await)?;
     report.add("tokenizer", tokenizer::check(setup).await)?;
@@ -78,10 +83,5 @@ async fn check(setup: &mut Setup, report: &mut Report) -> Result<(), Failed> {
     let recent = setup.recent_requests().await;
     report.add("waits", Ok(waits::check(recent.as_ref())))?;
     report.add("hit rate", Ok(hit_rate::check(&setup.pages, &setup.model, recent.as_ref())))?;
-    match setup.warnings.iter().find(|warning| warning.starts_with(FAILING_PREFIX)) {
-        Some(failure) => {
-            report.add("clients", Err(Problem::new(failure, "`prefixd top` shows the errors of each engine.")))
-        }
-        None => Ok(()),
-    }
+    Ok(())
 }

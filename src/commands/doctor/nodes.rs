@@ -1,10 +1,10 @@
 //! Checks of the nodes: connections, tokens, quorum and clocks.
 
 use super::node_metrics::MetricsPage;
-use super::ports::Ports;
 use super::report::{Outcome, Problem};
 use super::setup::Setup;
 use crate::commands::ctl::format::hex;
+use crate::commands::ports::Ports;
 use crate::error::UsageError;
 use prefixd_client::{Client, ClientConfig, Error};
 use prefixd_net::tls;
@@ -13,7 +13,6 @@ use prefixd_proto::admin::{ListMembersRequest, StatusRequest};
 use prefixd_proto::call_failure::{CallFailure, ServerPort};
 use prefixd_proto::inferencecache::GetCacheStateRequest;
 use prefixd_server::advice::summary::StatusSummary;
-use prefixd_server::grpc::ADDRESSES_HEADER;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tonic::{Code, Status};
 
@@ -34,8 +33,7 @@ pub(super) async fn check_access(setup: &mut Setup) -> Result<Outcome, Problem> 
         let request = GetCacheStateRequest { tenant_id: tenant.clone(), model_id: String::new() };
         match client.cache_state(request).await {
             Ok(answer) => {
-                let header = answer.headers.get(ADDRESSES_HEADER).and_then(|header| header.to_str().ok());
-                setup.ports.extend(header.and_then(|header| Ports::new(&address, header)));
+                setup.ports.extend(Ports::of_answer(&address, &answer.headers));
                 setup.nodes.push((address, client));
             }
             Err(error) => problems.push(access_problem(setup, &address, &error).await),

@@ -11,25 +11,35 @@ const WORDS: usize = 400;
 /// Time for an answer. An engine may have many requests before this one.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Sends a chat to the first engine, looks it up, and sends it again.
+/// Sends a chat to the first engine, looks it up if the engine has events, and sends it again.
 pub(super) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
     if !setup.args.send_request {
         return Ok(Outcome::Skipped("test requests are only sent with --send-request".to_owned()));
     }
-    let Some(engine) = setup.engines.first() else {
-        return Ok(Outcome::Skipped("no engine with events is known".to_owned()));
-    };
     let words: Vec<String> = (0..WORDS).map(|_| rand::random_range(100..1_000).to_string()).collect();
     let messages = json!([{"role": "user", "content": format!("Say yes. {}", words.join(" "))}]);
+    let Some(engine) = setup.engines.first() else {
+        let Some((api, found)) = setup.inspected.first().cloned() else {
+            return Ok(Outcome::Skipped("no engine is known".to_owned()));
+        };
+        let engine = Engine { api, found, replicas: Vec::new(), prompt: Vec::new() };
+        setup.chat(&engine, &messages).await?;
+        return repeat(setup, &engine, &messages, format!("{} has answered a chat", engine.api)).await;
+    };
     let tokens = match setup.tokenize(engine, &messages).await {
         Ok(tokens) => tokens,
         Err(error) => return Ok(Outcome::Skipped(format!("{} can't tokenize: {error}", engine.api))),
     };
     setup.chat(engine, &messages).await?;
     let found = setup.find(engine, &tokens).await?;
-    match setup.chat(engine, &messages).await? {
+    repeat(setup, engine, &messages, found).await
+}
+
+/// Sends a chat for the second time. `found` describes the first time.
+async fn repeat(setup: &Setup, engine: &Engine, messages: &Value, found: String) -> Result<Outcome, Problem> {
+    match setup.chat(engine, messages).await? {
         Some(0) => Err(Problem::new(
-            format!("{} recomputed a repeated chat of {} tokens", engine.api, tokens.len()),
+            format!("{} recomputed a repeated chat of {WORDS} words", engine.api),
             "Enable prefix caching in the engine's settings.",
         )),
         Some(cached) => Ok(Outcome::Ok(format!("{found}; the engine reused {cached} tokens"))),

@@ -1,9 +1,9 @@
 //! Flags of the command, and what the checks have found out so far.
 
 use super::node_metrics::MetricsPage;
-use super::ports::Ports;
 use super::report::Problem;
 use crate::commands::ctl::node_port::AdminTls;
+use crate::commands::ports::Ports;
 use prefixd_client::flags::Target;
 use prefixd_client::{Client, ClientConfig};
 use prefixd_kinds::description::Description;
@@ -50,7 +50,7 @@ pub struct Args {
     /// URL of the port for POST /v1/route (--route-addr) [default: discovered from the first node]
     #[arg(long, value_name = "URL")]
     pub(super) route: Option<BaseUrl>,
-    /// Send a short chat request to an engine twice, and check that a lookup finds the prompt (needs KV cache events)
+    /// Send a short chat request to an engine twice, and check that the prompt is cached
     #[arg(long)]
     pub(super) send_request: bool,
     /// Addresses of the nodes' HTTP ports (--http-addr) [default: discovered from each node]

@@ -3,6 +3,7 @@
 mod rows;
 mod screen;
 
+use crate::commands::ports::Ports;
 use crate::error::usage;
 use crate::print;
 use anyhow::{Error, Result, anyhow};
@@ -37,6 +38,9 @@ Examples:
 /// Flags of `prefixd top`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
+    /// gRPC address of a node, as for all other commands; its internal port then replaces --internal
+    #[arg(long, value_name = "ADDR")]
+    server: Option<String>,
     /// Address of a node's internal HTTP port (--internal-addr) [default: 127.0.0.1:8081, or 127.0.0.1:19002 for `prefixd dev`]
     #[arg(long, value_name = "HOST:PORT", env = "PREFIXD_INTERNAL", value_parser = parse::argument(parse::host_port))]
     internal: Option<String>,
@@ -52,7 +56,10 @@ pub struct Args {
 }
 
 /// Runs the subcommand. Exit code: 0 if the node answered, 1 if it didn't, 2 for invalid arguments.
-pub(super) async fn run(args: Args) -> Result<ExitCode> {
+pub(super) async fn run(mut args: Args) -> Result<ExitCode> {
+    if let Some(server) = &args.server {
+        args.internal = Some(Ports::find(server, "--internal", |ports| ports.internal).await?);
+    }
     let source = Source::new(&args).map_err(usage)?;
     // The first answer comes before the screen is cleared, so that an error stays readable.
     let overview = source.overview().await.map_err(Error::msg)?;

@@ -110,7 +110,9 @@ impl Engine {
         let state = self.state.lock();
         let mut models = state.models.iter().flat_map(|(models, _)| models);
         let shows_loaded = models.any(|model| model.is_loaded.is_some());
-        shows_loaded || state.models_asked_at.is_none_or(|at| at.elapsed() >= MODELS_INTERVAL)
+        shows_loaded
+            || state.next_key.is_some()
+            || state.models_asked_at.is_none_or(|at| at.elapsed() >= MODELS_INTERVAL)
     }
 
     /// Records that the engine is a candidate for a request, so that its load is needed.

@@ -3,14 +3,13 @@
 //! Raft log; this module keeps no state of its own.
 
 mod probe;
-mod same_site;
 pub(crate) mod snapshot;
 pub mod time;
 
 use crate::advice;
 use crate::auth::{Audience, AuthError, HttpTokens};
 use crate::http::overview::{ExplainedRequest, Overviews, Window};
-use crate::http::page;
+use crate::http::{page, same_site};
 use crate::metrics::Metrics;
 use crate::metrics::auth::InternalPath;
 use axum::Router;

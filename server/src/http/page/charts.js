@@ -55,6 +55,12 @@ export class Chart {
     return { width: this.parent.clientWidth, height: HEIGHT };
   }
 
+  /** Removes the chart from the page. */
+  remove() {
+    this.plot?.destroy();
+    this.plot = null;
+  }
+
   /** `data` has the times in seconds, and then the values of each line. */
   show(data) {
     if (this.plot) this.plot.setData(data);

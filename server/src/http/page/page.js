@@ -103,7 +103,7 @@ function showEngines() {
   $("engines-summary").textContent = engines.length
     ? `${active} of ${count} active${unlisted}. Requests: ${sum("running")} running, ${sum("waiting")} waiting.`
     : "None yet";
-  $("explain").hidden = !engines.some((engine) => engine.hash_scheme);
+  $("explain").hidden = !engines.some((engine) => engine.hash_scheme) || (overview.latest.length > 0 && !overview.has_lookups);
   const words = $("filter").value.toLowerCase().split(/\s+/);
   const text = (engine) => [engine.replica, engine.model, engine.tenant, engine.address, engine.role, engine.state, stateCell(engine).text].join(" ").toLowerCase();
   const found = sorted(engines.filter((engine) => words.every((word) => text(engine).includes(word))));
@@ -202,6 +202,7 @@ function show(received) {
   $("sign-in").hidden = true;
   $("updated").textContent = `${overview.node}, release ${overview.release}`;
   showSummary(overview.verdict);
+  $("lookups").hidden = !overview.has_lookups;
   showTraffic(overview.traffic);
   showRequests(overview);
   showEvents(overview.events);

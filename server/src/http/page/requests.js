@@ -38,6 +38,10 @@ const CACHED_LINES = [
 ];
 const cachedChart = new Chart("cached-chart", percent, CACHED_LINES, 1);
 
+/** One color for each of the most frequent statuses. */
+const ERROR_COLORS = ["--bad", "--warning", "--second", "--muted", "--text"];
+let errorChart;
+
 let overview;
 let showsAll = false;
 
@@ -52,7 +56,8 @@ function showFigure(id, figure, ...note) {
 }
 
 function showFigures({ seconds, totals, wait_p50_us, wait_p95_us, engines_found, engines_queried }) {
-  const failed = element("span", { className: totals.errors ? "failed" : "" }, `${totals.errors ? compact.format(totals.errors) : "none"} failed`);
+  const link = element("button", { type: "button", className: "link failed" }, `${compact.format(totals.errors)} failed`);
+  const failed = totals.errors ? link : "none failed";
   showFigure("count", compact.format(totals.requests), `in ${duration(seconds)}, `, failed);
   const behind = totals.first_token_us ? `; about ${percent(totals.behind_us / totals.first_token_us)} of the wait was behind other prompts` : "";
   showFigure("wait", known(wait_p50_us, latency), `median; 95% within ${known(wait_p95_us, latency)}${behind}`);
@@ -76,6 +81,25 @@ function showCharts(summary) {
   const times = points.map((point) => point.time_s);
   waitChart.show([times, points.map((point) => point.wait_p50_us), points.map((point) => point.wait_p95_us)]);
   cachedChart.show([times, points.map((point) => cachedShare(point.totals)), points.map((point) => roundRobinShare(point.totals))]);
+}
+
+function showErrors({ points }) {
+  const counts = new Map();
+  for (const [status, count] of points.flatMap((point) => Object.entries(point.errors))) {
+    counts.set(status, (counts.get(status) ?? 0) + count);
+  }
+  $("errors").hidden = !counts.size;
+  if (!counts.size) return;
+  const byCount = [...counts.keys()].sort((a, b) => counts.get(b) - counts.get(a));
+  const statuses = byCount.slice(0, ERROR_COLORS.length).sort().reverse();
+  if (errorChart?.statuses !== statuses.join()) {
+    const lines = statuses.map((status, i) => ({ label: status < 400 ? "Broken off" : status, color: ERROR_COLORS[i] }));
+    errorChart?.remove();
+    errorChart = new Chart("error-chart", compact.format, lines);
+    errorChart.statuses = statuses.join();
+  }
+  const values = statuses.map((status) => points.map((point) => point.errors[status] ?? 0));
+  errorChart.show([points.map((point) => point.time_s), ...values]);
 }
 
 function sourceNote({ key, user_agent, tokens, detail }) {
@@ -129,7 +153,7 @@ const REQUEST_COLUMNS = [
   { name: "Status", cell: statusCell },
   { name: "Client", cell: (request) => ({ text: request.key ?? "–", note: request.user_agent }) },
   { name: "Engine", cell: (request) => [request.prefill_engine, request.engine ?? "–"].filter(Boolean).join(" → ") },
-  { name: "Why", cell: (request) => request.explanation },
+  { name: "Why", cell: (request) => request.explanation.replaceAll("`", "") },
 ];
 
 function showList() {
@@ -145,6 +169,7 @@ export function showRequests(received) {
   if (!overview.latest.length) return;
   showFigures(overview.requests);
   showCharts(overview.requests);
+  showErrors(overview.requests);
   showCauses(overview.requests);
   fill($("keys"), KEY_COLUMNS, overview.requests.keys);
   // A row must not change while the user is about to open it.
@@ -212,6 +237,13 @@ export function openRequest(request) {
 
 $("requests").onclick = ({ target }) => {
   if (target.matches("button")) openRequest(target.closest("tr").item);
+};
+$("count").onclick = ({ target }) => {
+  if (!target.matches("button")) return;
+  $("order").value = "failed";
+  showList();
+  $("order").focus();
+  $("requests").scrollIntoView({ block: "center" });
 };
 $("close").onclick = () => $("request").close();
 $("order").onchange = showList;

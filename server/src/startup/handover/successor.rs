@@ -79,9 +79,7 @@ async fn offer(
     sockets: Sockets,
 ) -> io::Result<Successor> {
     let channel = Channel::new(socket)?;
-    if node.has_disk_problem() {
-        let reason =
-            "the running process can't close its files, since its disk is full, stalled or has failed. Stop it first";
+    if let Some(reason) = refusal(node, router) {
         channel.send(&Message::Refused { reason: reason.to_owned() }, &[]).await?;
         return Err(io::Error::other(reason));
     }
@@ -98,6 +96,18 @@ async fn offer(
     channel.wait_for(&Message::Release).await?;
     tracing::info!(successor = channel.pid, "handing over the node");
     Ok(Successor { channel, live_state })
+}
+
+/// The reason why no process may take over now.
+fn refusal(node: &Node, router: Option<&Router>) -> Option<&'static str> {
+    if node.has_disk_problem() {
+        return Some(
+            "the running process can't close its files, since its disk is full, stalled or has failed. Stop it first",
+        );
+    }
+    let reason =
+        "an engine hasn't accepted the key in --engine-key-file, and a new process would lack the previous key";
+    router.is_some_and(Router::uses_previous_key).then_some(reason)
 }
 
 /// A process that has the sockets, and waits for the data directory.

@@ -59,7 +59,7 @@ async fn a_request_needs_a_controller_token() {
 #[ignore = "needs Chromium (Debian package chromium)"]
 async fn the_page_opens_a_request_and_shows_its_names_as_text() {
     let mut browser = Browser::start().await;
-    let site = site_after_a_failure().await;
+    let mut site = site_after_a_failure().await;
     browser.open(&format!("http://{}/", site.server.bound.internal)).await;
     let shows = |id: &str, text: &str| format!("document.getElementById({id:?}).innerText.includes({text:?})");
     for (id, text) in [
@@ -82,5 +82,14 @@ async fn the_page_opens_a_request_and_shows_its_names_as_text() {
     browser.press("Enter").await;
     browser.wait_for("document.getElementById('request').open").await;
     assert_eq!(browser.value("document.images.length").await, 0);
+    assert_eq!(browser.value("document.getElementById('lookups').hidden").await, true);
+
+    let call = site.chat("m", &[("x-api-key", "token-of-a-0123456789"), ("x-request-id", "refused")]);
+    site.arrival().await.answer(axum::http::StatusCode::UNPROCESSABLE_ENTITY).await;
+    bytes(call.await.unwrap().into_body()).await;
+    browser.wait_for(&shows("error-chart", "422")).await;
+    browser.value("document.querySelector('#count button').click()").await;
+    browser.wait_for(&shows("requests", "refused")).await;
+    assert_eq!(browser.value("document.getElementById('requests').tBodies[0].rows.length").await, 1);
     assert_readable(&mut browser).await;
 }

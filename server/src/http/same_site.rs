@@ -19,16 +19,17 @@ pub(super) fn check(headers: &HeaderMap, is_loopback: bool) -> Result<(), &'stat
         return Err("pages of other sites may not call this port");
     }
     if is_loopback && !host.is_none_or(is_local_name) {
-        return Err("without --controller-token-file, this port must be called by its IP address or as localhost");
+        return Err("this port has no tokens, and must be called by its IP address or as localhost");
     }
     Ok(())
 }
 
-/// True for an IP address and for a name without a domain, each with an optional port.
+/// True for an IP address and for a name without a public domain, each with an optional port.
 fn is_local_name(host: &str) -> bool {
     let Ok(authority) = host.parse::<Authority>() else { return false };
     let name = authority.host();
-    !name.contains('.') || name.parse::<IpAddr>().is_ok()
+    let is_private = [".internal", ".localhost"].iter().any(|domain| name.ends_with(domain));
+    is_private || !name.contains('.') || name.parse::<IpAddr>().is_ok()
 }
 
 #[cfg(test)]
@@ -40,6 +41,7 @@ mod tests {
     fn only_programs_and_the_own_page_pass() {
         for (host, name, value, on_loopback, elsewhere) in [
             ("127.0.0.1:8081", "accept", "*/*", true, true),
+            ("host.docker.internal:8080", "accept", "*/*", true, true),
             ("[::1]:8081", "sec-fetch-site", "none", true, true),
             ("localhost:8081", "origin", "http://localhost:8081", true, true),
             ("localhost:8081", "origin", "http://localhost:3000", false, false),

@@ -8,6 +8,7 @@ mod address_change;
 mod backup_restore;
 mod bootstrap;
 mod clock_skew;
+mod comparison;
 mod corrupt_files;
 mod disk_full;
 mod dns_names;

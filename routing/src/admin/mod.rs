@@ -129,6 +129,11 @@ impl EngineAdmin {
         }
     }
 
+    /// The router whose engines are administered.
+    pub fn router(&self) -> &Router {
+        &self.router
+    }
+
     fn fleet(&self, tenant: &Arc<Tenant>) -> Fleet {
         Fleet::new(tenant, &self.router)
     }

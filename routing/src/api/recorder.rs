@@ -8,7 +8,7 @@ use crate::response::{Ending, Signal};
 use crate::router::request::is_inference_path;
 use crate::router::route::Route;
 use crate::router::ticket::Ticket;
-use crate::router::waiting::Notes;
+use crate::router::waiting::{Notes, SESSION_HEADERS};
 use axum::http::header::USER_AGENT;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
@@ -19,9 +19,6 @@ use tracing::Span;
 
 /// Header with the id of a request.
 pub(super) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
-/// Headers in which agents and gateways name a session.
-const SESSION_HEADERS: [&str; 5] =
-    ["x-session-id", "session-id", "session_id", "x-claude-code-session-id", "x-session-affinity"];
 
 /// The current phase of a request.
 #[derive(Copy, Clone, PartialEq, Eq)]
@@ -276,6 +273,7 @@ impl Drop for Recorder {
         }
         self.record.model = self.notes.model.take().filter(|model| !model.is_empty());
         self.record.pool = self.notes.pool.take();
+        self.record.routing = self.notes.policy.take();
         if !self.span.is_disabled() {
             self.describe_in_span();
         }

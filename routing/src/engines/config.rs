@@ -4,7 +4,6 @@ use crate::MemoryLimits;
 use crate::engines::dns;
 use crate::engines::networks::{Networks, items};
 use crate::engines::pods::{FoundPods, PodSource, is_name};
-use crate::engines::trace::TraceRecorder;
 use crate::pick::Role;
 use crate::pick::Tuning;
 use futures::future::join_all;
@@ -48,8 +47,6 @@ pub struct EngineConfig {
     pub key: ReadEngineKey,
     /// Time after which a sidecar is considered silent; zero for never.
     pub replica_timeout: Duration,
-    /// Where the requests to the engines of the default tenant are recorded.
-    pub trace: Option<TraceRecorder>,
 }
 
 impl Default for EngineConfig {
@@ -67,7 +64,6 @@ impl Default for EngineConfig {
             memory: MemoryLimits::default(),
             key: Arc::new(|| None),
             replica_timeout: Duration::ZERO,
-            trace: None,
         }
     }
 }

@@ -34,6 +34,5 @@ pub(crate) mod roles;
 pub(crate) mod service;
 mod slot_queue;
 pub(crate) mod tenant;
-pub mod trace;
 mod waking;
 mod watch;

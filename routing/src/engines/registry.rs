@@ -148,7 +148,7 @@ impl PoolRegistry {
         }
     }
 
-    fn default_tenant(&self) -> Arc<Tenant> {
+    pub(crate) fn default_tenant(&self) -> Arc<Tenant> {
         let name = &self.config.default_tenant;
         let known = self.tenants.read().get(name).cloned();
         known.unwrap_or_else(|| self.watched(name))

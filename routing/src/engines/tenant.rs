@@ -13,7 +13,7 @@ use crate::engines::retries::{FailedDeliveries, RetryBudgets};
 use crate::engines::role_warnings::{RoleProblems, UsedFrontends};
 use crate::engines::service::Service;
 use crate::engines::waking::Waking;
-use crate::pick::{Assignment, Candidate, Choice, Estimate, Ledger, Progress, Request, RequestId, Wait};
+use crate::pick::{Assignment, Candidate, Choice, Estimate, Ledger, Measured, Progress, Request, RequestId, Wait};
 use arc_swap::ArcSwap;
 use hashbrown::{HashMap, HashSet};
 use parking_lot::Mutex;
@@ -139,10 +139,12 @@ impl Tenant {
     /// See [`Ledger::assign`].
     pub(crate) fn assign(&self, assignment: Assignment) {
         let now_us = (self.index)().now_us;
-        if let Some(trace) = self.config.trace.as_ref().filter(|_| self.is_default_tenant()) {
-            trace.record(now_us, &assignment.request.claim);
-        }
         self.ledger.lock().assign(now_us, assignment);
+    }
+
+    /// See [`Ledger::measured`].
+    pub(crate) fn measured(&self, replica: &str) -> Measured {
+        self.ledger.lock().measured((self.index)().now_us, replica).unwrap_or_default()
     }
 
     /// See [`Ledger::update`].

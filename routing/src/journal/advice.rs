@@ -80,6 +80,7 @@ fn remedy(cause: Cause, pattern: Option<Pattern>) -> &'static str {
         (_, Some(Pattern::FailedPull)) => {
             "check the size of the host tiers, and that the engines can reach each other's p2p tier"
         }
+        (Cause::OtherEngine, None) => "use prefixd's routing; `prefixd ctl compare` measures what it gains",
         (Cause::OtherEngine, _) => "add engines, so that conversations can stay on their engine",
         (Cause::Evicted, _) => "add engines or an offload tier",
         (Cause::ClientChange, _) => {

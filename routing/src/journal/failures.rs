@@ -14,7 +14,7 @@ const LONG_WAIT_US: u64 = 10_000_000;
 const WINDOW_SECONDS: u64 = 30;
 const INTERVAL_SECONDS: u64 = 5;
 /// A model fails if more than this share of its requests do, and at least this number.
-const MAX_FAILED_SHARE: f64 = 0.05;
+pub(super) const MAX_FAILED_SHARE: f64 = 0.05;
 const MIN_FAILURES: u64 = 2;
 /// Clients choose the names of models, so further names in an interval count as one.
 const MAX_MODELS: usize = 256;
@@ -110,8 +110,7 @@ fn describe(model: Option<&str>) -> String {
 
 /// True if a request has waited long behind other work, or until its client left.
 fn has_waited_long(record: &RequestRecord) -> bool {
-    let is_abandoned = !record.is_answered() && !record.has_failed();
-    let at_engine_us = if is_abandoned { record.hold_us + record.engine_us } else { record.behind_us() };
+    let at_engine_us = if record.is_abandoned() { record.hold_us + record.engine_us } else { record.behind_us() };
     record.queue_us + record.retry_us + at_engine_us >= LONG_WAIT_US
 }
 

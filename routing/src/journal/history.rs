@@ -10,15 +10,17 @@ use crate::journal::cache_model::CacheModel;
 use crate::journal::changes::{self, EarlierPrompts};
 use crate::journal::evidence::{Evidence, Outline};
 use crate::journal::record::{Cause, Computed, Pattern, RequestRecord, format_us};
+use crate::journal::round_robin::RoundRobin;
 use crate::request::prompt::Section;
 use lru::LruCache;
 use serde::{Deserialize, Serialize};
 use std::hash::Hash;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Memory of a prefix in its table.
+/// Memory of a prefix in its table, and of a copy in [`RoundRobin`].
 const PREFIX_BYTES: usize = 104;
-/// Maximum number of replicas with a model of their cache, and of pools with a round-robin counter.
+const COPY_BYTES: usize = 72;
+/// Maximum number of replicas with a model of their cache.
 const MAX_REPLICAS: usize = 4_096;
 /// Tokens at the end of a prompt that open the answer, and that its next turn may lack.
 const VOLATILE_TOKENS: u32 = 32;
@@ -38,8 +40,8 @@ pub(super) struct History {
     earlier: EarlierPrompts,
     /// By the hash of the replica's key.
     caches: LruCache<u32, CacheModel>,
-    /// Requests so far, by [`Outline::scope`] and model.
-    turns: LruCache<u64, u64>,
+    /// Its pools are given by [`Outline::scope`] and model.
+    round_robin: RoundRobin,
 }
 
 /// A prefix of an earlier prompt.
@@ -122,10 +124,10 @@ impl History {
     pub(super) fn new(max_bytes: usize) -> Self {
         Self {
             prefixes: LruCache::unbounded(),
-            max_prefixes: max_bytes * 3 / 4 / PREFIX_BYTES,
+            max_prefixes: max_bytes * 5 / 8 / PREFIX_BYTES,
             earlier: EarlierPrompts::new(max_bytes / 4),
             caches: LruCache::unbounded(),
-            turns: LruCache::unbounded(),
+            round_robin: RoundRobin::new(max_bytes / 8 / COPY_BYTES),
         }
     }
 
@@ -149,8 +151,12 @@ impl History {
         let offered = record.predicted_tokens.filter(|_| record.pull_source.is_some()).unwrap_or(0);
         let elsewhere = tokens_elsewhere(evidence, &known).max(offered).min(known.prompt_tokens);
         if ranges.is_before(elsewhere, if evidence.is_exact { 0 } else { tolerance }) {
-            let (pattern, detail) = detour(record, evidence);
-            ranges.extend_to(elsewhere, Cause::OtherEngine, Some(pattern), detail);
+            if let Some(policy) = record.routing.filter(|policy| policy.is_simple()) {
+                ranges.extend_to(elsewhere, Cause::OtherEngine, None, format!("the pool used {}", policy.as_str()));
+            } else {
+                let (pattern, detail) = detour(record, evidence);
+                ranges.extend_to(elsewhere, Cause::OtherEngine, Some(pattern), detail);
+            }
         }
         let lost = known.tokens.min(unchanged);
         // The tokens of a shared prefix are far fewer than estimated if denser text follows, such as numbers.
@@ -221,7 +227,7 @@ impl History {
 
     /// Records a prompt, and returns the tokens of it that round-robin would have found cached.
     ///
-    /// The estimate favors round-robin: simulated replicas evict only tokens that all real replicas have evicted, a
+    /// The estimate favors round-robin: caches of unknown size evict only what all real replicas have evicted, a
     /// pool has at most 64 replicas, and a replica with all known text is credited with the best real cache hit.
     fn remember(&mut self, record: &RequestRecord, evidence: &Evidence, known: &SharedPrefix) -> u32 {
         let outline = &evidence.outline;
@@ -233,10 +239,8 @@ impl History {
         }
         let has_lost_tokens = [Cause::Evicted, Cause::TemplateChange].into_iter().any(|cause| tokens_of(cause) > 0);
         let replicas = evidence.replicas.clamp(1, 64) as u64;
-        let turn =
-            self.turns.get_or_insert_mut(outline.scope ^ outline.sections.first().map_or(0, |model| model.hash), || 0);
-        *turn += 1;
-        let round_robin_replica = 1 << (*turn % replicas);
+        let pool = outline.scope ^ outline.sections.first().map_or(0, |model| model.hash);
+        let round_robin_replica = self.round_robin.next_replica(pool, replicas);
         let replica = replica_hash(evidence);
         let first_us = record.start_us + record.wait_us();
         let used_us = record.start_us + record.duration_us;
@@ -266,7 +270,8 @@ impl History {
                 round_robin: holders,
             });
             prefix.round_robin |= earlier_holders.holders;
-            if prefix.round_robin != 0 && prefix.round_robin & round_robin_replica == 0 {
+            let is_known = at < known.prefixes.len() || prefix.round_robin != 0;
+            if is_known && prefix.round_robin & round_robin_replica == 0 {
                 round_robin = round_robin.min(start);
             }
             if has_lost_tokens && start >= available {
@@ -279,6 +284,9 @@ impl History {
                 used_tokens = used_tokens.saturating_add(tokens);
             }
             prefix.round_robin |= round_robin_replica;
+            if evidence.capacity_tokens > 0 {
+                self.round_robin.touch((*hash, round_robin_replica), tokens);
+            }
             prefix.first_us = prefix.first_us.min(first_us);
             prefix.used_us = used_us;
             prefix.replica = replica;
@@ -289,11 +297,21 @@ impl History {
             }
         }
         cache.add(used_us, used_tokens, evidence.capacity_tokens);
+        if evidence.capacity_tokens > 0 {
+            self.evict_from_round_robin(replicas * u64::from(evidence.capacity_tokens));
+        }
         self.earlier.record(evidence);
         truncate(&mut self.prefixes, self.max_prefixes);
         truncate(&mut self.caches, MAX_REPLICAS);
-        truncate(&mut self.turns, MAX_REPLICAS);
         round_robin
+    }
+
+    fn evict_from_round_robin(&mut self, capacity_tokens: u64) {
+        for (hash, replica) in self.round_robin.evict(capacity_tokens) {
+            if let Some(prefix) = self.prefixes.peek_mut(&hash) {
+                prefix.round_robin &= !replica;
+            }
+        }
     }
 
     /// The tokens from `start` to `end` that their replica would still have with twice its cache.

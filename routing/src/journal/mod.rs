@@ -9,13 +9,16 @@ mod access_log;
 mod advice;
 mod cache_model;
 mod changes;
+pub mod comparison;
 mod evidence;
 mod failures;
 mod history;
 mod metrics;
 mod record;
+mod round_robin;
 mod statistics;
 mod summary;
+mod trace;
 
 pub use access_log::AccessLog;
 pub(crate) use evidence::{Evidence, Outline};
@@ -23,11 +26,13 @@ pub use failures::{FAILING_PREFIX, WAITING_PREFIX};
 pub(crate) use record::{CLIENT_CLOSED, MAX_TEXT_BYTES, bounded};
 pub use record::{Cause, Computed, FailedAttempt, Pattern, RequestRecord, format_us};
 pub use summary::{Advice, CauseRow, Point, Row, Source, Summary, Totals};
+pub use trace::{TraceLine, TraceRecorder};
 
-use crate::MemoryLimits;
+use crate::engines::registry::PoolRegistry;
 use crate::metrics::{RouterMetrics, TokenKind, counters};
 use crate::outbox::Outbox;
 use bytes::Bytes;
+use comparison::Comparisons;
 use failures::RecentFailures;
 use history::{Estimates, History};
 use metrics::RequestMetrics;
@@ -61,6 +66,8 @@ pub struct JournalConfig {
     pub node: Arc<str>,
     /// Where this node's requests are logged.
     pub access_log: Option<AccessLog>,
+    /// Where the requests to the engines of the default tenant are recorded.
+    pub trace: Option<TraceRecorder>,
 }
 
 /// A request that has ended at this node.
@@ -88,6 +95,8 @@ pub struct Journal {
     max_bytes: usize,
     queue: Mutex<Queue>,
     state: Mutex<State>,
+    comparisons: Comparisons,
+    pools: Arc<PoolRegistry>,
     router_metrics: Arc<RouterMetrics>,
     outbox: Outbox,
 }
@@ -117,10 +126,11 @@ impl Journal {
     /// Starts the thread, which ends when the journal is dropped.
     pub(crate) fn start(
         config: JournalConfig,
-        memory: MemoryLimits,
+        pools: Arc<PoolRegistry>,
         router_metrics: Arc<RouterMetrics>,
         outbox: Outbox,
     ) -> Arc<Self> {
+        let memory = pools.config().memory;
         let state = Mutex::new(State {
             history: History::new(memory.history_bytes()),
             statistics: Statistics::new(now_s()),
@@ -134,6 +144,8 @@ impl Journal {
             config,
             max_bytes: memory.journal_bytes(),
             queue: Mutex::default(),
+            comparisons: Comparisons::new(outbox.clone()),
+            pools,
             state,
             router_metrics,
             outbox,
@@ -148,6 +160,11 @@ impl Journal {
             tracing::error!(%error, "can't start the thread that records requests");
         }
         journal
+    }
+
+    /// The latest comparison of policies.
+    pub(crate) fn comparisons(&self) -> &Comparisons {
+        &self.comparisons
     }
 
     /// Queues a request of this node.
@@ -240,6 +257,7 @@ impl Journal {
                 if let Some(evidence) = &entry.evidence {
                     state.history.hear(&entry.record, evidence);
                 }
+                self.measure(&entry);
                 state.keep(now_s, entry);
             }
         }
@@ -261,6 +279,7 @@ impl Journal {
                 if has_peers {
                     append_line(&mut for_peers, &entry);
                 }
+                self.measure(&entry);
                 state.keep(now_s, entry);
             }
             if for_log.len().max(for_peers.len()) >= CHUNK_BYTES {
@@ -271,6 +290,16 @@ impl Journal {
         state.latest.truncate(self.max_bytes / RECORD_BYTES);
         if state.read_s != now_s {
             state.begin_second(now_s, &self.router_metrics);
+        }
+    }
+
+    /// Passes a request for inference to the comparison and to the trace.
+    fn measure(&self, entry: &Entry) {
+        if entry.estimates.is_some() {
+            self.comparisons.add(now_us(), &entry.record);
+        }
+        if let Some((trace, evidence)) = self.config.trace.as_ref().zip(entry.evidence.as_ref()) {
+            trace.record(&self.pools.default_tenant(), &entry.record, evidence);
         }
     }
 

@@ -1,6 +1,6 @@
 //! The record of a finished request. docs/inspect-requests.md documents the fields.
 
-use crate::pick::Estimate;
+use crate::pick::{Estimate, Policy};
 use crate::request::parse::api_of_path;
 use crate::request::prompt::Api;
 use serde::{Deserialize, Serialize};
@@ -43,6 +43,8 @@ pub struct RequestRecord {
     pub model: Option<Arc<str>>,
     /// Id of the last engine that received the request.
     pub engine: Option<Arc<str>>,
+    /// The policy of the pool when the request arrived.
+    pub routing: Option<Policy>,
     /// Why that engine was chosen, or none.
     pub reason: Option<Cow<'static, str>>,
     /// Id of the engine that computed the prompt for the last engine, if the prefill was separate.
@@ -218,6 +220,11 @@ impl RequestRecord {
             (_, "out_of_memory" | "too_many_requests") => "the node is at its limits: give it more memory",
             _ => return None,
         })
+    }
+
+    /// True if the client left before any answer.
+    pub(super) fn is_abandoned(&self) -> bool {
+        self.error.as_deref() == Some(CLIENT_CLOSED) && self.first_token_us.is_none()
     }
 
     /// True if the request has succeeded, or got a first token before it ended otherwise.

@@ -54,6 +54,7 @@ impl LiveState {
                 updates.extend(histories.chain(open).chain(faults).map(|kind| encode(&tenant.name, kind)));
             }
             self.for_each_affinity(|tenant, kind| updates.push(encode(tenant, kind)));
+            updates.extend(self.journal.comparisons().update().map(|kind| encode("", kind)));
             updates.push(encode("", Kind::Synced(Synced { origin: self.origin })));
             updates
         })
@@ -105,6 +106,7 @@ impl LiveState {
             Kind::StoredResponse(response) => _ = tenant()?.responses.assign(&response.id, ClientId(response.client)),
             Kind::PredecessorRuns(_) => *self.predecessor_at.lock() = Some(Instant::now()),
             Kind::Journal(entries) => self.journal.hear(entries),
+            Kind::Comparison(json) => self.journal.comparisons().hear(&json)?,
             Kind::Turn(turn) => self.identifier.hear_turn(&turn)?,
             Kind::Synced(_) | Kind::Choice(_) => return None,
         }

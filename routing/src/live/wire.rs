@@ -2,8 +2,8 @@
 //! field is missing.
 
 use crate::pick::{
-    Assignment, Candidate, Choice, Claim, Deferral, Estimate, HashedPrefix, History, OpenRequest, Order, PrefixKind,
-    Progress, Pull, Request, RequestId, Reservation, Role, Slots, Wait,
+    Assignment, Candidate, Choice, Claim, Deferral, Estimate, HashedPrefix, History, OpenRequest, Order, Policy,
+    PrefixKind, Progress, Pull, Request, RequestId, Reservation, Role, Slots, Wait,
 };
 use prefixd_proto::live as wire;
 use prefixd_proto::live::progress::Kind;
@@ -89,6 +89,8 @@ fn claim(claim: &Claim) -> wire::Claim {
         client: claim.client,
         priority: claim.priority.into(),
         weight: claim.weight.into(),
+        policy: claim.policy as u32,
+        session: claim.session,
         may_wait: claim.may_wait && claim.has_admission,
         may_queue: claim.may_wait && !claim.has_admission,
         has_rivals: claim.has_rivals,
@@ -105,6 +107,8 @@ fn read_claim(claim: wire::Claim) -> Option<Claim> {
         client: claim.client,
         priority: claim.priority.try_into().ok()?,
         weight: claim.weight.try_into().ok()?,
+        policy: Policy::ALL.get(claim.policy as usize).copied().unwrap_or_default(),
+        session: claim.session,
         may_wait: claim.may_wait || claim.may_queue,
         has_admission: claim.may_wait,
         has_rivals: claim.has_rivals,
@@ -343,6 +347,8 @@ mod tests {
                     has_admission: false,
                     has_rivals: true,
                     weight: 3,
+                    policy: Policy::Sticky,
+                    session: 9,
                     outline: prefixes.clone(),
                     tokens: 1,
                     digest: 2,

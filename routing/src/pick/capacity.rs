@@ -9,6 +9,7 @@ mod window;
 
 use crate::pick::decaying::DecayingSum;
 use crate::pick::input::{LoadReport, MAX_UNPROVEN_TOKENS, Reading, Request, WorkCounters};
+use crate::pick::measured::Measured;
 use crate::pick::step_time::{Samples, StepTime};
 use hashbrown::HashMap;
 use utilization::RecentWork;
@@ -271,7 +272,25 @@ impl Capacity {
         self.tracked.answers
     }
 
-    /// Prompt tokens of these answers.
+    /// Answers that are tracked, reported, or sent since the latest report.
+    pub(super) fn open_answers(&self) -> f64 {
+        self.tracked.answers + self.untracked_answers + self.unreported.answers
+    }
+
+    /// The speed and the limits that the engine has shown.
+    pub(super) fn measured(&self, now_us: u64, typical: &Typical) -> Measured {
+        let times = typical.step_time;
+        let token_us = self.pace(typical).map(|pace| pace * times.token_us());
+        Measured {
+            step_us: token_us.map(|token_us| token_us * times.fixed()),
+            token_us,
+            read_us: token_us.map(|token_us| token_us * times.of_answers(0.0, 1.0)),
+            cache_tokens: self.reading.and_then(|reading| reading.cache_tokens),
+            slots: Some(self.slots(now_us)).filter(|slots| slots.is_finite()),
+        }
+    }
+
+    /// Prompt tokens of the tracked answers.
     pub(super) fn tracked_tokens(&self) -> f64 {
         self.tracked.prompt_tokens
     }

@@ -1,5 +1,6 @@
 //! Inputs of the ledger: requests, their candidates, their progress, and the load reports of engines.
 
+use crate::pick::policy::Policy;
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -212,6 +213,10 @@ pub struct Claim {
     pub has_admission: bool,
     /// True if other keys or priorities are to be expected, even if none has been seen.
     pub has_rivals: bool,
+    /// How the engine is chosen.
+    pub policy: Policy,
+    /// Hash of its session; 0 unless the pool uses [`Policy::Sticky`] at times.
+    pub session: u64,
     /// Time that the request has waited, in microseconds.
     pub waited_us: u64,
 }

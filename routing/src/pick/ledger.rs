@@ -303,11 +303,11 @@ impl Ledger {
     /// The value that the policy minimizes. `cost` is the result of the cost function.
     fn score(&self, request: &Request, candidate: &Candidate, cost: f64) -> f64 {
         let engine = || self.engines.get(&candidate.engine);
-        match self.tuning.policy {
+        match request.claim.policy {
             Policy::LowestCost => cost,
             Policy::RoundRobin => engine().map_or(0.0, |engine| engine.latest_request as f64),
-            Policy::Sticky if self.sessions.is_home(request, candidate) => f64::NEG_INFINITY,
-            Policy::Sticky | Policy::LeastRequests => engine().map_or(0.0, |engine| engine.capacity.tracked_answers()),
+            Policy::Sticky if self.sessions.is_home(request.claim.session, &candidate.engine) => f64::NEG_INFINITY,
+            Policy::Sticky | Policy::LeastRequests => engine().map_or(0.0, |engine| engine.capacity.open_answers()),
         }
     }
 
@@ -323,7 +323,8 @@ impl Ledger {
         let mut best = Vec::new();
         for role in [Role::Both, Role::Prefill, Role::Decode] {
             let of_role = terms.iter().enumerate().filter(|(_, terms)| terms.role == role);
-            let mut rated: Vec<_> = of_role.map(|(at, terms)| (costs.total(terms, Some(0.0)), at)).collect();
+            let score = |at: usize, terms| self.score(request, &candidates[at], costs.total(terms, Some(0.0)));
+            let mut rated: Vec<_> = of_role.map(|(at, terms)| (score(at, terms), at)).collect();
             if rated.len() > count {
                 rated.select_nth_unstable_by(count, |a, b| a.0.total_cmp(&b.0));
             }
@@ -592,9 +593,7 @@ impl Ledger {
         if age_us == 0 {
             self.recorded += 1;
             self.engine(&entry.holder).latest_request = self.recorded;
-            if self.tuning.policy == Policy::Sticky {
-                self.sessions.record(&assignment.request, &entry.holder);
-            }
+            self.sessions.record(assignment.request.claim.session, &entry.holder);
             self.queue.remove(now_us, &assignment.request.claim);
             let prefill_rate = self.pool(entry.pool).prefill_rate;
             self.reservations.occupy(now_us, &entry.holder, &assignment, prefill_rate);

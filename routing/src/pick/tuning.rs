@@ -1,13 +1,9 @@
 //! The parameters of the choice. They have no flags: only simulations vary them. docs/ROUTING.md shows the effect of
 //! each weight.
 
-use crate::pick::policy::Policy;
-
 /// How a ledger chooses. Weights are relative to the time before a request's own first token.
 #[derive(Copy, Clone, Debug, PartialEq)]
 pub struct Tuning {
-    /// The policy. Only [`Policy::LowestCost`] uses the weights.
-    pub policy: Policy,
     /// Weight of the time of the answer, and of the time that the answer adds to the other answers.
     pub answer: f64,
     /// Weight of the time for which the prefill interrupts the other answers.
@@ -40,7 +36,6 @@ pub struct Tuning {
 impl Default for Tuning {
     fn default() -> Self {
         Self {
-            policy: Policy::default(),
             answer: 0.3,
             interruption: 0.2,
             blocking: 0.5,

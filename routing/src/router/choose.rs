@@ -6,7 +6,7 @@ use crate::engines::large_pool::PoolKey;
 use crate::identify::{Identified, Need, PromptBlocks};
 use crate::journal::{Evidence, Outline, bounded};
 use crate::metrics::TokenKind;
-use crate::pick::{Claim, Order, Progress, Request, Wait};
+use crate::pick::{Claim, Order, Policy, Progress, Request, Wait};
 use crate::request::parse::api_of_path;
 use crate::request::prompt::{Digests, MAX_PROMPTS, Prompt};
 use crate::router::Router;
@@ -46,6 +46,8 @@ struct Round {
     is_repeated: bool,
     /// Distinguishes equal requests in the queue; 0 if the caller holds the request.
     nonce: u64,
+    /// It may change while a request waits.
+    policy: Policy,
 }
 
 impl Router {
@@ -63,6 +65,7 @@ impl Router {
         if let Some(notes) = request.holder.notes() {
             notes.model.get_or_init(|| bounded(&resolved.model));
             notes.pool.get_or_init(|| bounded(resolved.pool_name()));
+            notes.policy.get_or_init(|| self.policy(&resolved));
         }
         let tenant = &resolved.tenant;
         if tenant.waking.is_active() {
@@ -106,7 +109,7 @@ impl Router {
             && !self.admission().pools.is_empty()
             && self.waiting.is_polling(resolved.fingerprint());
         let nonce = if matches!(request.holder, Holder::Caller) { 0 } else { environment::random() };
-        let first = Round { waited: Duration::ZERO, is_repeated: is_polling, nonce };
+        let first = Round { waited: Duration::ZERO, is_repeated: is_polling, nonce, policy: self.policy(resolved) };
         let mut wait = match self.choose_or_guess(resolved, first).await {
             Err(NoRoute::Wait(wait)) if !request.is_dry_run => wait,
             route => return route,
@@ -138,7 +141,8 @@ impl Router {
                 return Err(Reason::Overloaded.into());
             }
             let waited = waiter.since.elapsed();
-            let chosen = self.choose_or_guess(resolved, Round { waited, is_repeated: true, nonce }).await;
+            let round = Round { waited, is_repeated: true, nonce, policy: self.policy(resolved) };
+            let chosen = self.choose_or_guess(resolved, round).await;
             let Err(NoRoute::Wait(next)) = chosen else {
                 self.metrics.wait_seconds.inc_by(waited.as_secs_f64());
                 return chosen;
@@ -238,7 +242,7 @@ impl Router {
             let serving = serving(resolved, freshness, round.is_repeated).await?;
             Candidates::new(Arc::clone(tenant), serving, model, filters)
         };
-        if !is_usual {
+        if !is_usual || round.policy.is_simple() {
             return all().await;
         }
         let pools = tenant.pools();
@@ -306,7 +310,7 @@ impl Router {
             matches.push(candidates.matches(&index, known, placements).with_digests(&sequence.digests));
         }
 
-        let mut route = self.select(resolved, candidates, &matches, wanted).await?;
+        let mut route = self.select(resolved, candidates, &matches, wanted, round.policy).await?;
         let kind = route.replica.engine.kind();
         if kind.keeps_only_latest_prompt() {
             // The conversation stays, since an earlier prompt may have survived. The prediction doesn't rely on that.
@@ -372,6 +376,9 @@ impl Router {
         if request.frontend == Frontend::RouteApi || request.is_dry_run {
             return Need::Prediction;
         }
+        if round.policy.is_simple() {
+            return Need::Later;
+        }
         let admission = self.admission();
         let may_be_queued = admission.applies_to(resolved.pool_name()) || admission.slices(resolved.pool_name());
         let depends_on_caches = prompt.reads_cache && !candidates.is_choice_fixed();
@@ -400,7 +407,7 @@ impl Router {
             let demand = Demand::of_size(PromptBlocks::of_size(bytes).tokens, resolved.fingerprint());
             wanted.claim = self.claim(resolved, candidates, demand, round);
         }
-        let route = self.select(resolved, candidates, &unknown, wanted).await?;
+        let route = self.select(resolved, candidates, &unknown, wanted, round.policy).await?;
         Ok(Route { reason, ..route })
     }
 
@@ -429,19 +436,25 @@ impl Router {
         resolved: &Resolved<'_>,
         candidates: &Candidates,
         sequences: &[Matches],
-        wanted: Request,
+        mut wanted: Request,
+        policy: Policy,
     ) -> Result<Route, NoRoute> {
+        wanted.claim.policy = policy;
+        wanted.claim.may_wait &= !policy.is_simple();
+        if self.may_be_sticky(resolved) {
+            wanted.claim.session = resolved.request.client.session.unwrap_or(wanted.conversation);
+        }
         let (request, mut described) =
             candidates.describe(&resolved.model, sequences, Request { id: self.live.next_id(), ..wanted });
         set_effective_roles(resolved, candidates, &mut described);
-        let is_ordered = self.admission().is_enabled;
+        let is_ordered = self.admission().is_enabled && !policy.is_simple();
         if is_ordered {
             for (candidate, replica) in described.iter_mut().zip(candidates.all()) {
                 candidate.order = order_of(replica);
             }
         }
         let source = match sequences {
-            [sequence] if candidates.has_peers() && allows_pull(resolved) => {
+            [sequence] if candidates.has_peers() && allows_pull(resolved) && !policy.is_simple() => {
                 candidates.offer_pulls(&self.index(), sequence, &mut described)
             }
             _ => None,
@@ -461,7 +474,7 @@ impl Router {
             route.schedule = self.schedule(resolved, &mut route, &request, uncached_tokens);
         }
         let is_sliced = self.admission().slices(resolved.pool_name());
-        route.could_be_ordered = !is_sliced && order_of(route.computing()) != Order::Unchanged;
+        route.could_be_ordered = !is_sliced && !policy.is_simple() && order_of(route.computing()) != Order::Unchanged;
         route.best_candidate_tokens = described.iter().map(|candidate| candidate.cached_tokens).max().unwrap_or(0);
         Ok(route)
     }

@@ -16,6 +16,7 @@ mod choose;
 mod demand;
 mod exact_tokens;
 mod members;
+mod policy;
 mod queued;
 pub(crate) mod report;
 pub(crate) mod request;
@@ -30,6 +31,7 @@ pub(crate) mod waiter;
 pub(crate) mod waiting;
 
 pub use demand::PoolDemand;
+pub use policy::ComparisonCommand;
 pub use report::UnregisteredReplica;
 pub use request::PromptRequest;
 pub use waiting::AdmissionConfig;
@@ -115,7 +117,7 @@ impl Router {
         let identifier = Identifier::new(tokenizer, Arc::clone(&metrics), outbox.clone(), memory);
         let pools = Arc::new(pools);
         let identifier = Arc::new(identifier);
-        let journal = Journal::start(config.journal, memory, Arc::clone(&metrics), outbox.clone());
+        let journal = Journal::start(config.journal, Arc::clone(&pools), Arc::clone(&metrics), outbox.clone());
         let state = LiveState {
             journal: Arc::clone(&journal),
             origin: environment::random(),

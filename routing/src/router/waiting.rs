@@ -2,18 +2,23 @@
 
 use crate::Reason;
 use crate::engines::client_keys::Validity;
-use crate::engines::trace::OUTLINE_BYTES;
 use crate::keys::{ClientId, Key};
-use crate::pick::{Claim, HashedPrefix, Wait};
+use crate::pick::{Claim, HashedPrefix, Policy, Wait};
 use crate::request::prompt::{Checkpoint, Digests};
 use crate::router::waiter::WaitTime;
 use axum::http::{HeaderMap, HeaderName};
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+/// Headers in which agents and gateways name a session.
+pub(crate) const SESSION_HEADERS: [&str; 5] =
+    ["x-session-id", "session-id", "session_id", "x-claude-code-session-id", "x-session-affinity"];
+/// Bytes of text between two hashed prefixes of an outline.
+const OUTLINE_BYTES: usize = 2 << 10;
 /// Maximum number of hashed prefixes of an outline. The rest of a longer prompt is assumed to be unshared.
 const MAX_OUTLINE: usize = 1_024;
 /// Maximum number of tokens of a request without an outline that needs no reservation.
@@ -23,9 +28,11 @@ const MAX_GATEWAY_WAIT: Duration = Duration::from_secs(3);
 /// The name that stands for all pools.
 const ALL_POOLS: &str = "*";
 
-/// Settings of the queue. The default holds no request.
+/// Settings of the policies and the queue. The default holds no request.
 #[derive(Clone, Debug, Default)]
 pub struct AdmissionConfig {
+    /// The policies by the name of their pool, or `*` for all other pools.
+    pub policies: BTreeMap<String, Policy>,
     /// False if requests are neither held nor reordered.
     pub is_enabled: bool,
     /// Names of the pools whose conversations are always protected, also behind gateways, or `*`.
@@ -43,6 +50,10 @@ pub struct AdmissionConfig {
 }
 
 impl AdmissionConfig {
+    pub(super) fn policy_of(&self, pool: &str) -> Policy {
+        self.policies.get(pool).or(self.policies.get(ALL_POOLS)).copied().unwrap_or_default()
+    }
+
     pub(super) fn applies_to(&self, pool: &str) -> bool {
         includes(&self.pools, pool)
     }
@@ -57,7 +68,12 @@ impl AdmissionConfig {
         let id = ClientId::of_headers(header("authorization"), header("x-api-key"));
         let priority = self.priority_header.as_ref().and_then(|name| header(name.as_str())?.trim().parse().ok());
         let priority = priority.map(|given: u64| given.min(255) as u8);
-        Client { id, priority, has_rivals: self.priority_header.is_some(), ..Client::default() }
+        let session = SESSION_HEADERS
+            .into_iter()
+            .find_map(&header)
+            .filter(|name| !name.is_empty())
+            .map(|name| xxh3_64(name.as_bytes()));
+        Client { id, priority, session, has_rivals: self.priority_header.is_some(), ..Client::default() }
     }
 
     /// The same for the headers of an HTTP request.
@@ -77,6 +93,8 @@ pub(crate) struct Client {
     /// Whether the engines accept the request's key, if the proxy passes the key through.
     pub(crate) passed_key: Option<Validity>,
     pub(super) priority: Option<u8>,
+    /// Hash of its session header.
+    pub(super) session: Option<u64>,
     weight: u16,
     /// See [`Claim::has_rivals`].
     has_rivals: bool,
@@ -131,6 +149,8 @@ impl<'a> Holder<'a> {
 pub(crate) struct Notes {
     pub(crate) model: OnceLock<Arc<str>>,
     pub(crate) pool: OnceLock<Arc<str>>,
+    /// The policy at the arrival of the request.
+    pub(crate) policy: OnceLock<Policy>,
     /// The field `stream`, once the body is parsed. The proxy reads it while the request waits.
     pub(crate) stream: Arc<OnceLock<Option<bool>>>,
     pub(crate) wait: WaitTime,

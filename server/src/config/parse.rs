@@ -9,6 +9,8 @@ use prefixd_raft::{BootstrapMode, Peer};
 use prefixd_routing::api::proxy::InferencePaths;
 use prefixd_routing::engines::config::DefinedPools;
 use prefixd_routing::engines::networks::Networks;
+use prefixd_routing::pick::Policy;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -272,6 +274,18 @@ pub fn format_duration(duration: Duration) -> String {
         }
     }
     format!("{us}us")
+}
+
+/// Parses `[POOL=]POLICY` separated by commas. A policy without a pool gets the name `*`.
+pub(super) fn policies(text: &str) -> Parsed<BTreeMap<String, Policy>> {
+    let mut policies = BTreeMap::new();
+    for item in text.split(',').map(str::trim).filter(|item| !item.is_empty()) {
+        let (pool, policy) = item.split_once('=').unwrap_or(("*", item));
+        if policies.insert(pool.to_owned(), policy.parse()?).is_some() {
+            return Err("one policy for each pool".into());
+        }
+    }
+    Ok(policies)
 }
 
 #[cfg(test)]

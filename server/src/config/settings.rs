@@ -15,6 +15,8 @@ use prefixd_raft::{BootstrapMode, Peer};
 use prefixd_routing::api::proxy::InferencePaths;
 use prefixd_routing::engines::config::DefinedPools;
 use prefixd_routing::engines::networks::Networks;
+use prefixd_routing::pick::Policy;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -185,6 +187,10 @@ settings! {
         node_advertise_addr: Option<String> = "", parse::optional(parse::host_port);
     }
     "Proxy and routing": Help {
+        /// How engines are chosen, as `[POOL=]POLICY` separated by commas. The policies are `prefixd`, `round-robin`,
+        /// `least-requests` and `sticky`. A policy without a pool applies to all other pools. Only `prefixd` uses the
+        /// queue.
+        routing: BTreeMap<String, Policy> = "prefixd", parse::policies;
         /// Tenant that owns --engines, and that the proxy, the endpoint picker and --route-addr use by default. An HTTP
         /// request can select another tenant with the path prefix `/t/TENANT`.
         default_tenant: String = "default", parse::text;
@@ -291,8 +297,8 @@ settings! {
         access_log: Option<PathBuf> = "", parse::optional(parse::path);
         /// OTLP collector that receives traces over gRPC, such as `http://127.0.0.1:4317`. Disabled by default.
         otlp_endpoint: Option<String> = "", parse::optional(parse::endpoint);
-        /// File in which to record the requests of all nodes for `prefixd replay`. The trace contains times, lengths
-        /// and keyed hashes, and is limited to 1 GiB.
+        /// File in which to record the requests of all nodes for `prefixd replay`. The trace contains times, lengths,
+        /// keyed hashes and the speed of the engines, and is limited to 1 GiB.
         record_trace: Option<PathBuf> = "", parse::optional(parse::path);
     }
     "Index and policies": Help {
@@ -309,8 +315,6 @@ settings! {
         /// Time without a report after which a registered engine is no longer recommended; 0 to use --default-ttl. The
         /// leader's value applies.
         replica_timeout: Duration = "30s", parse::duration(ms(0)..=days(1));
-        /// Tokens per KV cache block, for lookups by token_ids. The value must match the engines' block size.
-        engine_block_size: u64 = RankConfig::default().block_size, parse::whole(1..=65_536);
     }
     "Limits": Help {
         /// Memory limit of the index entries (the metric prefixd_index_bytes), at most 12GiB; 0 for no limit. The
@@ -379,6 +383,8 @@ settings! {
         tenant_hot: bool = RankConfig::default().strategy.enable_tenant_hot, parse::switch;
     }
     "Lookup API tuning": Reference {
+        /// Tokens per KV cache block, for lookups by token_ids. The value must match the engines' block size.
+        engine_block_size: u64 = RankConfig::default().block_size, parse::whole(1..=65_536);
         /// Weight with which a replica's reported pressure lowers its score; 0 to ignore pressure.
         pressure_weight: f32 = RankConfig::default().pressure_weight, parse::real(0.0..=1e6);
         /// Lookups with a positive slo.ttft_ms below this value prefer replicas with fresher entries; 0 to disable.

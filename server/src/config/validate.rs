@@ -110,6 +110,9 @@ fn check_gateways(settings: &Settings, problems: &mut Vec<Problem>) {
         problems.push(Problem::new("pool_picker_addrs", &format!("--engines has no pool {pool:?}")));
     }
     let is_pool = |name: &&String| ["*", DEFAULT_POOL].contains(&name.as_str()) || settings.engines.contains(name);
+    for pool in settings.routing.keys().filter(|name| *name != "*" && !settings.engines.contains(name)) {
+        problems.push(Problem::new("routing", &format!("--engines has no pool {pool:?}")));
+    }
     for (key, pools) in [("admission", &settings.admission), ("shortest_first", &settings.shortest_first)] {
         if !settings.queue && !pools.is_empty() {
             problems.push(Problem::new(key, "has no effect with --queue=false"));

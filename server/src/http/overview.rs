@@ -10,6 +10,7 @@ use prefixd_index::ReplicaStatus;
 use prefixd_index::engine::EngineStatus;
 use prefixd_proto::admin::{ListMembersResponse, MemberStatus};
 use prefixd_raft::Node;
+use prefixd_routing::journal::comparison::Report;
 use prefixd_routing::journal::{RECENT, RequestRecord, Summary};
 use prefixd_routing::router::UnregisteredReplica;
 use serde::{Deserialize, Serialize};
@@ -75,6 +76,8 @@ pub struct Overview {
     /// True if gateways have made lookups at this node.
     #[serde(default)]
     pub has_lookups: bool,
+    /// The latest comparison of policies.
+    pub comparison: Option<Report>,
     /// Recent changes of nodes and engines, the newest first.
     pub events: Vec<Event>,
 }
@@ -271,6 +274,7 @@ fn encode(
         engine_count: status.engines.map_or(0, |counts| counts.total + counts.without_events),
         slowest: requests.slowest.drain(..).map(ExplainedRequest::from).collect(),
         failed: requests.failed.drain(..).map(ExplainedRequest::from).collect(),
+        comparison: metrics.router.get().and_then(|router| router.comparison()),
         has_lookups: metrics.has_lookups(),
         latest: latest.into_iter().map(ExplainedRequest::from).collect(),
         requests,

@@ -27,11 +27,25 @@ pub(crate) fn start(node: &Node, router: &Arc<Router>) -> Arc<EngineAdmin> {
 async fn manage(admin: Option<Arc<EngineAdmin>>, request: ManageEnginesRequest) -> Result<String, Status> {
     let admin = admin.ok_or_else(|| Status::unavailable("the node is stopping"))?;
     let ManageEnginesRequest { tenant, operation, arguments } = request;
+    if operation == "compare" {
+        return tokio::task::spawn_blocking(move || compare(admin.router(), &arguments)).await.map_err(internal)?;
+    }
     match admin.run(tenant.as_deref(), &operation, arguments.as_bytes(), Caller::Operator).await {
-        Ok(outcome) => serde_json::to_string(&outcome).map_err(|error| Status::internal(error.to_string())),
+        Ok(outcome) => serde_json::to_string(&outcome).map_err(internal),
         Err(AdminError::Invalid(message)) => Err(Status::invalid_argument(message)),
         Err(AdminError::NotFound(message)) => Err(Status::not_found(message)),
         Err(AdminError::NotReplaced(message)) => Err(Status::failed_precondition(message)),
         Err(error @ AdminError::Unavailable(_)) => Err(Status::unavailable(error.to_string())),
     }
+}
+
+/// Runs a command of `prefixd ctl compare`. It may wait for the journal's thread.
+fn compare(router: &Router, arguments: &str) -> Result<String, Status> {
+    let command = serde_json::from_str(arguments).map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let report = router.compare(command).map_err(Status::failed_precondition)?;
+    serde_json::to_string(&report).map_err(internal)
+}
+
+fn internal(error: impl ToString) -> Status {
+    Status::internal(error.to_string())
 }

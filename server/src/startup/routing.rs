@@ -33,8 +33,7 @@ use prefixd_routing::api::ext_proc::EndpointPicker;
 use prefixd_routing::api::proxy::{Proxy, ProxyConfig};
 use prefixd_routing::api::route;
 use prefixd_routing::engines::config::EngineConfig;
-use prefixd_routing::engines::trace::TraceRecorder;
-use prefixd_routing::journal::{AccessLog, JournalConfig, RECENT};
+use prefixd_routing::journal::{AccessLog, JournalConfig, RECENT, TraceRecorder};
 use prefixd_routing::live::{Frames, Transport};
 use prefixd_routing::router::{AdmissionConfig, Router, RouterConfig, UnregisteredReplica};
 use prefixd_routing::tokenize::TokenLimits;
@@ -126,12 +125,12 @@ pub(crate) fn router(
             memory: MemoryLimits::new(node_bytes()),
             key: credentials.engine_key(),
             replica_timeout: settings.replica_timeout,
-            trace: settings.record_trace.as_deref().map(record).transpose()?,
         },
         admission: admission(settings, stopping),
         journal: JournalConfig {
             node: config.node_name.as_str().into(),
             access_log: settings.access_log.as_deref().map(open_log).transpose()?,
+            trace: settings.record_trace.as_deref().map(record).transpose()?,
         },
         tokens: TokenLimits {
             max_bytes: settings.max_prompt_bytes,
@@ -190,6 +189,7 @@ pub(crate) fn router(
 /// The settings of admission control.
 pub(super) fn admission(settings: &Settings, stopping: &CancellationToken) -> AdmissionConfig {
     AdmissionConfig {
+        policies: settings.routing.clone(),
         pools: settings.admission.clone(),
         sliced_pools: settings.shortest_first.clone(),
         is_enabled: settings.queue,

@@ -100,7 +100,7 @@ impl Cluster {
             },
             tokens: TOKEN_LIMITS,
             admission: admission.clone(),
-            journal: JournalConfig { node: format!("n{number}").into(), access_log: None },
+            journal: JournalConfig { node: format!("n{number}").into(), ..JournalConfig::default() },
         };
         let router = Router::new(self.index.reader(), LocalModels::default(), config, Handle::current());
         router.pools().watch_default_tenant();

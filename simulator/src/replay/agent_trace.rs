@@ -62,7 +62,13 @@ pub fn read_conversations(path: &Path, at_once: usize, limit: Option<usize>) -> 
             let blocks = chains.ids(contents(turn, agent, conversation.block_size, number));
             let (input_tokens, output_tokens) =
                 (turn.input_tokens.into(), MAX_OUTPUT_TOKENS.min(turn.output_tokens.into()));
-            requests.push(Request { arrival_ms: (*now_s * 1e3) as u64, input_tokens, output_tokens, blocks });
+            requests.push(Request {
+                arrival_ms: (*now_s * 1e3) as u64,
+                input_tokens,
+                output_tokens,
+                blocks,
+                answer_blocks: Vec::new(),
+            });
         }
         *now_s += NEXT_PAUSE_S;
     }

@@ -48,6 +48,7 @@ mod tests {
             blocks: (4 * number..4 * number + 4).collect(),
             previous: None,
             gateway: 0,
+            ..Request::default()
         };
         let requests: Vec<Request> = (0..2_000).map(request).collect();
         let rate = highest_rate(Setup {

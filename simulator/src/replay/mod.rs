@@ -14,6 +14,7 @@ mod knowledge;
 mod known_requests;
 mod nodes;
 mod policies;
+mod recording;
 mod results;
 mod sidecar;
 mod simulation;
@@ -26,6 +27,7 @@ pub use agent_trace::{is_agent_trace, read_conversations};
 use nodes::Nodes;
 pub use nodes::{Cluster, Lookups};
 use policies::PREFIXD;
+pub use recording::{RecordedFleet, is_recording, read_recording};
 pub use results::{FleetResult, LoadResult, PolicyResult, Results};
 pub use sidecar::Scope;
 use simulation::{Setup, simulate, simulate_with_nodes};
@@ -79,9 +81,9 @@ impl Options {
 #[error("interrupted; the data was removed from the cluster")]
 pub struct Interrupted;
 
-/// Simulates prefixd with each number of engines, without and with admission control. All get the same requests at the same
+/// Simulates each of prefixd's policies with each number of engines. All get the same requests at the same
 /// rate, by default those of the trace; `options.engines` and `options.loads` don't apply. `on_start` gets the number of
-/// engines before each pair of simulations.
+/// engines before the simulations of each fleet.
 pub fn fleets(
     options: &Options,
     trace: &[trace::Request],
@@ -93,24 +95,29 @@ pub fn fleets(
     let fleet = |&engines: &usize| {
         on_start(engines);
         let setup = Setup { requests: &requests, profile, engines, prefill_engines: 0, gateways, seed };
-        let [without_admission, with_admission] = [PREFIXD, policies::ADMISSION]
-            .map(|policy| PolicyResult::new(policy.name, setup, &simulate(setup, policy, rate)));
-        FleetResult { engines, without_admission, with_admission }
+        let all = [PREFIXD, policies::ADMISSION].into_iter().chain(policies::SIMPLE);
+        let results = all.map(|policy| PolicyResult::new(policy.name, setup, &simulate(setup, policy, rate)));
+        FleetResult { engines, policies: results.collect() }
     };
     sizes.iter().map(fleet).collect()
 }
 
-/// Searches for the smallest fleets with which prefixd meets the targets, with and without separate prefill engines. The
+/// Searches for the smallest fleets that meet the targets: for each policy, and with separate prefill engines. The
 /// requests are as for [`fleets`]. `on_start` is called before each simulation.
 pub fn size(options: &Options, trace: &[trace::Request], targets: Targets, mut on_start: impl FnMut(Fleet)) -> Sizing {
     let Options { gateways, profile, seed, .. } = *options;
     let (requests, rate) = options.fixed_workload(trace);
-    sizing::search(rate, |fleet| {
+    let mut trial = |policy, fleet| {
         on_start(fleet);
         let Fleet { engines, prefill_engines } = fleet;
         let setup = Setup { requests: &requests, profile, engines, prefill_engines, gateways, seed };
-        Trial::new(setup, targets, &simulate(setup, PREFIXD, rate))
-    })
+        Trial::new(setup, targets, &simulate(setup, policy, rate))
+    };
+    let mut sizing = sizing::search(rate, |fleet| trial(PREFIXD, fleet));
+    for policy in policies::SIMPLE {
+        sizing.other_policies.insert(policy.name, sizing::fewest_engines(|fleet| trial(policy, fleet)));
+    }
+    sizing
 }
 
 /// Simulates all policies at each load. With a cluster, prefixd's policy asks that for the matches; this must run where

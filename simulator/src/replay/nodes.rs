@@ -140,7 +140,12 @@ mod tests {
 
     async fn run(fault: Fault) -> (Vec<Outcome>, Lookups) {
         let (index, cluster) = start(fault).await;
-        let requests = conversations();
+        let mut requests = conversations();
+        // Only the index then links the turns: they are far apart, and have neither a conversation nor a fixed order.
+        for (number, request) in requests.iter_mut().enumerate() {
+            request.conversation = number;
+            request.arrival_s += 3_000.0 * (number / 20) as f64 + (number * number % 17) as f64;
+        }
         let result = tokio::task::block_in_place(|| {
             let mut nodes = Nodes::new(&cluster, 3, 512);
             (simulate_with_nodes(setup(&requests, 3), PREFIXD, 10.0, &mut nodes), nodes.finish())

@@ -21,6 +21,8 @@ pub struct PolicyResult {
     pub p90_s: f64,
     /// 99th percentile.
     pub p99_s: f64,
+    /// Mean time from the arrival to the last token, in seconds.
+    pub end_to_end_s: f64,
     /// Longest time to the first token of any request.
     pub max_s: f64,
     /// Requests per second, from the first arrival to the last token.
@@ -52,10 +54,8 @@ pub struct LoadResult {
 pub struct FleetResult {
     /// Number of engines.
     pub engines: usize,
-    /// Without admission control.
-    pub without_admission: PolicyResult,
-    /// With it.
-    pub with_admission: PolicyResult,
+    /// One result for each way in which prefixd can route.
+    pub policies: Vec<PolicyResult>,
 }
 
 /// Results of all loads.
@@ -93,6 +93,7 @@ impl PolicyResult {
             cached_tokens += outcome.cached_tokens;
             computed[outcome.prefill_engine] += request.tokens - outcome.cached_tokens;
         }
+        let total_us: u64 = measured().map(|(outcome, _)| outcome.finished_us - outcome.arrived_us).sum();
         let busiest = computed.iter().max().copied().unwrap_or(0);
         let mean = (tokens - cached_tokens) as f64 / setup.engines as f64;
         Self {
@@ -101,6 +102,7 @@ impl PolicyResult {
             p50_s: quantile(0.5),
             p90_s: quantile(0.9),
             p99_s: quantile(0.99),
+            end_to_end_s: total_us as f64 / 1e6 / waits_us.len().max(1) as f64,
             max_s: outcomes.iter().map(|one| one.answered_us - one.arrived_us).max().unwrap_or(0) as f64 / 1e6,
             requests_per_s: outcomes.len() as f64 * 1e6
                 / outcomes.iter().fold(1, |end, one| one.finished_us.max(end)) as f64,

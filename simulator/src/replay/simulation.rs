@@ -9,9 +9,9 @@ use crate::replay::known_requests::KnownRequests;
 use crate::replay::nodes::Nodes;
 use crate::replay::policies::{NamedPolicy, Policy, Route, Sharing, View};
 use crate::replay::workload::Request;
+use prefixd_routing::pick::Progress;
 use rand::{SeedableRng, rngs::StdRng};
 use std::ops::Range;
-use std::sync::Arc;
 use transfers::Link;
 
 /// Time until a gateway hears what another one has broadcast.
@@ -241,6 +241,7 @@ impl<'a> Simulation<'a> {
         let view = View {
             now_us,
             waited_us: now_us - arrived_us,
+            number,
             request,
             cached_blocks: &cached_blocks,
             gpu_blocks: &gpu_blocks,
@@ -274,7 +275,7 @@ impl<'a> Simulation<'a> {
             request: number,
             prompt_tokens: request.tokens,
             answer_tokens: if is_prefill_only { 1 } else { request.answer_tokens },
-            blocks: Arc::clone(&request.blocks),
+            blocks: request.blocks.iter().chain(&request.answer_blocks).copied().collect(),
             source,
             keeps_memory: is_prefill_only,
             ..Sequence::default()
@@ -297,11 +298,18 @@ impl<'a> Simulation<'a> {
 
     fn tell(&mut self, now_us: u64, gateway: usize, number: usize, news: News) {
         let (request, outcome) = (&self.setup.requests[number], &self.outcomes[number]);
-        let known = &mut self.gateways[gateway].known[outcome.engine];
+        let Gateway { policy, known } = &mut self.gateways[gateway];
+        let known = &mut known[outcome.engine];
         match news {
             News::Sent => known.sent(now_us, request, outcome.expected_uncached_tokens),
-            News::Answered => known.answered(outcome.expected_uncached_tokens),
-            News::Finished => known.finished(request),
+            News::Answered => {
+                known.answered(outcome.expected_uncached_tokens);
+                policy.update(now_us, number, &Progress::FirstToken);
+            }
+            News::Finished => {
+                known.finished(request);
+                policy.update(now_us, number, &Progress::Ended);
+            }
         }
     }
 

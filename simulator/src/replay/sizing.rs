@@ -106,7 +106,9 @@ pub struct Sizing {
     pub combined: Option<Fleet>,
     /// The same for prefill and decode engines.
     pub separate: Option<Fleet>,
-    /// All fleets that were simulated: the combined ones first, and then by size.
+    /// Fewest engines with which each simple policy meets the targets, if any number does.
+    pub other_policies: BTreeMap<&'static str, Option<usize>>,
+    /// All fleets that were simulated with prefixd's routing: the combined ones first, and then by size.
     pub trials: Vec<Trial>,
 }
 
@@ -117,7 +119,12 @@ pub(super) fn search(requests_per_s: f64, simulate: impl FnMut(Fleet) -> Trial) 
     let separate = search.separate();
     let mut trials: Vec<_> = search.trials.into_values().collect();
     trials.sort_by_key(|trial| trial.fleet.prefill_engines > 0);
-    Sizing { requests_per_s, combined, separate, trials }
+    Sizing { requests_per_s, combined, separate, other_policies: BTreeMap::new(), trials }
+}
+
+/// Searches only among the fleets whose engines do both phases.
+pub(super) fn fewest_engines(simulate: impl FnMut(Fleet) -> Trial) -> Option<usize> {
+    Search { simulate, trials: BTreeMap::new() }.combined().map(|fleet| fleet.engines)
 }
 
 struct Search<F> {

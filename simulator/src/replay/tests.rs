@@ -17,7 +17,7 @@ fn prefixd_is_not_slower_than_others_on_the_example_trace() {
     assert!((1.0..100.0).contains(&results.full_load_requests_per_s), "{results:#?}");
     let policies = &results.loads[0].policies;
     let mean = |name| policies.iter().find(|policy| policy.name == name).unwrap().mean_s;
-    for other in ["round robin", "least loaded", "longest match"] {
+    for other in ["round robin", "least requests", "sticky", "longest match"] {
         assert!(mean("prefixd") <= mean(other), "{results:#?}");
     }
     assert!(policies.iter().all(|other| mean("prefixd") <= 1.1 * other.mean_s), "{results:#?}");
@@ -30,16 +30,22 @@ fn admission_keeps_an_overloaded_fleet_from_collapsing() {
     let request = |number: u64| {
         let (conversation, blocks) = (number % 30, 100 + number / 30);
         let ids = (0..blocks).map(|block| 1_000 * conversation + block).collect();
-        trace::Request { arrival_ms: 200 * number, input_tokens: 512 * blocks, output_tokens: 50, blocks: ids }
+        trace::Request {
+            arrival_ms: 200 * number,
+            input_tokens: 512 * blocks,
+            output_tokens: 50,
+            blocks: ids,
+            ..Default::default()
+        }
     };
     let profile = Profile { cache_tokens: 500_000, ..PROFILE };
     let options =
         Options { engines: 0, gateways: 3, copies: None, profile, loads: Vec::new(), full_rate: None, seed: 1 };
     let results = fleets(&options, &(0..1_200).map(request).collect::<Vec<_>>(), &[2, 6], |_| {});
-    let [small, large] = [0, 1].map(|at| (&results[at].without_admission, &results[at].with_admission));
-    assert!(small.0.cached < 0.5 && small.1.cached > 0.85, "{results:#?}");
-    assert!(small.1.requests_per_s > 2.0 * small.0.requests_per_s, "{results:#?}");
-    assert!(large.1.mean_s <= 1.1 * large.0.mean_s, "{results:#?}");
+    let [_, with_admission, .., sticky] = results[0].policies.as_slice() else { panic!("{results:#?}") };
+    assert!(sticky.cached < 0.5 && with_admission.cached > 0.85, "{results:#?}");
+    assert!(with_admission.requests_per_s > 2.0 * sticky.requests_per_s, "{results:#?}");
+    assert!(results[1].policies[1].mean_s <= 1.1 * results[1].policies[0].mean_s, "{results:#?}");
 }
 
 #[test]
@@ -59,6 +65,7 @@ fn sizing_finds_enough_engines_for_the_prefills() {
         input_tokens: 8_192,
         output_tokens: 20,
         blocks: (16 * number..16 * number + 16).collect(),
+        ..Default::default()
     };
     let mut profile = PROFILE;
     profile.network_gbps = 400.0;
@@ -67,5 +74,6 @@ fn sizing_finds_enough_engines_for_the_prefills() {
     let targets = Targets { ttft_s: 1.0, tpot_s: 0.015, percentile: 90.0 };
     let sizing = size(&options, &(0..100).map(request).collect::<Vec<_>>(), targets, |_| {});
     assert_eq!(sizing.separate, Some(Fleet { engines: 4, prefill_engines: 3 }), "{sizing:#?}");
+    assert!(sizing.other_policies["round robin"] > Some(4), "{sizing:#?}");
     assert!(sizing.combined.unwrap().engines > 4, "{sizing:#?}");
 }

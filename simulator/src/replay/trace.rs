@@ -1,5 +1,5 @@
-//! Reads and validates request traces with one JSON object per line, optionally compressed with gzip: those of Mooncake, of
-//! Qwen Bailian, and of `--record-trace`. The rest of the replay relies on the result: an id always follows the same block,
+//! Reads and validates request traces with one JSON object per line, optionally compressed with gzip: those of Mooncake and
+//! of Qwen Bailian. The rest of the replay relies on the result: an id always follows the same block,
 //! so that it stands for its block and all blocks before it.
 
 use serde::Deserialize;
@@ -13,8 +13,6 @@ pub const MOONCAKE_BLOCK_TOKENS: u64 = 512;
 
 /// The same for Qwen Bailian.
 const BAILIAN_BLOCK_TOKENS: u64 = 16;
-/// Tokens that are assumed for an answer in a recorded trace, which doesn't have them.
-const RECORDED_OUTPUT_TOKENS: u64 = 256;
 /// Most tokens of an answer.
 pub(super) const MAX_OUTPUT_TOKENS: u64 = 1 << 20;
 /// Longest time without a request. Longer ones, as between two recordings in a file, are shortened.
@@ -32,7 +30,7 @@ pub struct Trace {
 }
 
 /// A request of the trace.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Request {
     /// Arrival time, in milliseconds since the start of the trace.
     pub arrival_ms: u64,
@@ -42,6 +40,8 @@ pub struct Request {
     pub output_tokens: u64,
     /// Blocks of the prompt; the last one may be partial.
     pub blocks: Vec<u64>,
+    /// Blocks after the full blocks of the prompt that the answer completes, and that the next turn repeats.
+    pub answer_blocks: Vec<u64>,
 }
 
 /// A line of the file.
@@ -54,8 +54,6 @@ struct Line {
     hash_ids: Vec<u64>,
     /// Only in the traces of Qwen Bailian. Their times are in seconds, and an id may stand for its block alone.
     chat_id: Option<i64>,
-    /// Only in recorded traces, where an id stands for so many bytes of text, and a partial block has none.
-    block_bytes: Option<u64>,
 }
 
 /// Numbers blocks by their content and the block before them.
@@ -96,6 +94,9 @@ pub enum Error {
         /// The reason.
         reason: String,
     },
+    /// A recorded trace lacks the wanted fleet. The value lists its fleets.
+    #[error("the trace has only these fleets: {0}")]
+    UnknownFleet(String),
     /// The file has no requests.
     #[error("the trace has no requests")]
     Empty,
@@ -107,95 +108,90 @@ pub enum Error {
 /// # Errors
 /// A file that can't be read, and the first invalid line.
 pub fn read(path: &Path, block_tokens: u64, limit: Option<usize>) -> Result<Trace, Error> {
-    let mut file = BufReader::new(File::open(path)?);
-    let is_gzip = file.fill_buf()?.starts_with(&[0x1f, 0x8b]);
-    if is_gzip {
-        parse(BufReader::new(flate2::bufread::MultiGzDecoder::new(file)), block_tokens, limit)
-    } else {
-        parse(file, block_tokens, limit)
-    }
+    parse(open(path)?, block_tokens, limit)
 }
 
-fn parse(mut lines: impl BufRead, block_tokens: u64, limit: Option<usize>) -> Result<Trace, Error> {
-    let mut requests: Vec<Request> = Vec::new();
-    let mut parents: HashMap<u64, Option<u64>> = HashMap::new();
+/// Opens a plain or compressed file.
+pub(super) fn open(path: &Path) -> io::Result<Box<dyn BufRead>> {
+    let mut file = BufReader::new(File::open(path)?);
+    if file.fill_buf()?.starts_with(&[0x1f, 0x8b]) {
+        return Ok(Box::new(BufReader::new(flate2::bufread::MultiGzDecoder::new(file))));
+    }
+    Ok(Box::new(file))
+}
+
+/// Passes at most `limit` lines that aren't blank to a function, and adds the number of the line to its error.
+pub(super) fn for_each_line(
+    mut lines: impl BufRead,
+    limit: Option<usize>,
+    mut read: impl FnMut(&[u8]) -> Result<(), String>,
+) -> Result<(), Error> {
+    let mut remaining = limit.unwrap_or(usize::MAX);
     let mut text = Vec::new();
-    let (mut line, mut chains, mut format) = (0, Chains::default(), None);
-    while requests.len() < limit.unwrap_or(usize::MAX) {
-        line += 1;
-        let fail = |reason: String| Error::Line { line, reason };
+    for line in 1.. {
         text.clear();
-        let read_bytes = (&mut lines).take(LINE_BYTES_MAX).read_until(b'\n', &mut text)?;
-        if read_bytes == 0 {
+        if remaining == 0 || (&mut lines).take(LINE_BYTES_MAX).read_until(b'\n', &mut text)? == 0 {
             break;
         }
-        if read_bytes as u64 == LINE_BYTES_MAX {
-            return Err(fail(format!("longer than {LINE_BYTES_MAX} bytes")));
+        if text.len() as u64 == LINE_BYTES_MAX {
+            return Err(Error::Line { line, reason: format!("longer than {LINE_BYTES_MAX} bytes") });
         }
-        if text.trim_ascii().is_empty() {
-            continue;
+        if !text.trim_ascii().is_empty() {
+            read(&text).map_err(|reason| Error::Line { line, reason })?;
+            remaining -= 1;
         }
-        let raw: Line = serde_json::from_slice(text.trim_ascii_end()).map_err(|error| fail(error.to_string()))?;
-        let kind = (raw.chat_id.is_some(), raw.block_bytes.is_some());
-        if *format.get_or_insert(kind) != kind {
-            return Err(fail("has another format than the first line".into()));
+    }
+    Ok(())
+}
+
+fn parse(lines: impl BufRead, block_tokens: u64, limit: Option<usize>) -> Result<Trace, Error> {
+    let mut requests: Vec<Request> = Vec::new();
+    let mut parents: HashMap<u64, Option<u64>> = HashMap::new();
+    let mut chains = Chains::default();
+    let mut is_bailian = None;
+    for_each_line(lines, limit, |text| {
+        let raw: Line = serde_json::from_slice(text.trim_ascii_end()).map_err(|error| error.to_string())?;
+        if *is_bailian.get_or_insert(raw.chat_id.is_some()) != raw.chat_id.is_some() {
+            return Err("has another format than the first line".into());
         }
-        let request = match kind {
-            (false, false) => validate(raw, Some(block_tokens), &mut parents),
-            (_, true) => {
-                let hash_ids = chains.ids(raw.hash_ids);
-                validate(Line { hash_ids, output_length: RECORDED_OUTPUT_TOKENS, ..raw }, None, &mut parents)
-            }
-            (true, false) => {
-                let (timestamp, hash_ids) = (raw.timestamp * 1e3, chains.ids(raw.hash_ids));
-                validate(Line { timestamp, hash_ids, ..raw }, Some(BAILIAN_BLOCK_TOKENS), &mut parents)
-            }
-        };
-        let request = request.map_err(fail)?;
-        if kind == (false, false) && requests.last().is_some_and(|last| last.arrival_ms > request.arrival_ms) {
-            return Err(fail("timestamp is before the previous one; requests must be in order of arrival".into()));
+        if raw.chat_id.is_some() {
+            let raw = Line { timestamp: raw.timestamp * 1e3, hash_ids: chains.ids(raw.hash_ids), ..raw };
+            requests.push(validate(raw, BAILIAN_BLOCK_TOKENS, &mut parents)?);
+            return Ok(());
+        }
+        let request = validate(raw, block_tokens, &mut parents)?;
+        if requests.last().is_some_and(|last| last.arrival_ms > request.arrival_ms) {
+            return Err("timestamp is before the previous one; requests must be in order of arrival".into());
         }
         requests.push(request);
-    }
+        Ok(())
+    })?;
     requests.sort_by_key(|request| request.arrival_ms);
-    let (mut last_ms, mut skipped_ms) = (requests.first().map_or(0, |first| first.arrival_ms), 0);
-    for request in &mut requests {
+    shorten_gaps(&mut requests);
+    let block_tokens = if is_bailian.ok_or(Error::Empty)? { BAILIAN_BLOCK_TOKENS } else { block_tokens };
+    Ok(Trace { requests, block_tokens })
+}
+
+/// Limits the time between requests, which are in order of arrival.
+pub(super) fn shorten_gaps(requests: &mut [Request]) {
+    let mut last_ms = requests.first().map_or(0, |first| first.arrival_ms);
+    let mut skipped_ms = 0;
+    for request in requests {
         skipped_ms += (request.arrival_ms - last_ms).saturating_sub(MAX_GAP_MS);
         last_ms = request.arrival_ms;
         request.arrival_ms -= skipped_ms;
     }
-    let block_tokens = match format.ok_or(Error::Empty)? {
-        (false, false) => block_tokens,
-        (true, false) => BAILIAN_BLOCK_TOKENS,
-        (_, true) => fit_blocks(&mut requests, &mut chains),
-    };
-    Ok(Trace { requests, block_tokens })
 }
 
-/// Finds the mean tokens of the blocks of a recorded trace, and makes the lengths of its prompts agree with that.
-fn fit_blocks(requests: &mut [Request], chains: &mut Chains) -> u64 {
-    let tokens: f64 = requests.iter().map(|request| request.input_tokens as f64).sum();
-    let blocks: f64 = requests.iter().map(|request| request.blocks.len() as f64 + 0.5).sum();
-    let block_tokens = ((tokens / blocks).round() as u64).clamp(2, 65_536);
-    for (request, number) in requests.iter_mut().zip(1..) {
-        let full = request.blocks.len() as u64 * block_tokens;
-        request.input_tokens = request.input_tokens.clamp(full + 1, full + block_tokens - 1);
-        request.blocks.extend(chains.ids([u64::MAX - number]));
-    }
-    block_tokens
-}
-
-fn validate(raw: Line, block_tokens: Option<u64>, parents: &mut HashMap<u64, Option<u64>>) -> Result<Request, String> {
+fn validate(raw: Line, block_tokens: u64, parents: &mut HashMap<u64, Option<u64>>) -> Result<Request, String> {
     if !(0.0..1e18).contains(&raw.timestamp) {
         return Err("invalid timestamp".into());
     }
     if raw.input_length > i32::MAX as u64 {
         return Err(format!("input_length {} is too large for a lookup", raw.input_length));
     }
-    if let Some(block_tokens) = block_tokens
-        && let blocks = raw.input_length.div_ceil(block_tokens)
-        && blocks != raw.hash_ids.len() as u64
-    {
+    let blocks = raw.input_length.div_ceil(block_tokens);
+    if blocks != raw.hash_ids.len() as u64 {
         return Err(format!(
             "{} hash_ids for {} tokens; expected {blocks}, one per {block_tokens} tokens (--block-tokens)",
             raw.hash_ids.len(),
@@ -219,6 +215,7 @@ fn validate(raw: Line, block_tokens: Option<u64>, parents: &mut HashMap<u64, Opt
         input_tokens: raw.input_length,
         output_tokens: raw.output_length,
         blocks: raw.hash_ids,
+        answer_blocks: Vec::new(),
     })
 }
 
@@ -246,7 +243,10 @@ mod tests {
         let requests = read(&plain, 512, None).unwrap().requests;
         assert_eq!(requests, read(&packed, 512, None).unwrap().requests);
         assert_eq!(requests.len(), 2);
-        assert_eq!(requests[1], Request { arrival_ms: 7, input_tokens: 1024, output_tokens: 5, blocks: vec![1, 3] });
+        assert_eq!(
+            requests[1],
+            Request { arrival_ms: 7, input_tokens: 1024, output_tokens: 5, blocks: vec![1, 3], ..Request::default() }
+        );
         assert_eq!(read(&plain, 512, Some(1)).unwrap().requests.len(), 1);
     }
 
@@ -263,15 +263,6 @@ mod tests {
         let Trace { requests, block_tokens } = parse(text.as_bytes(), 512, None).unwrap();
         assert_eq!((block_tokens, requests[0].arrival_ms, requests[1].arrival_ms), (16, 1_000, 2_500));
         assert_eq!((&*requests[0].blocks, &*requests[1].blocks), (&[1, 3, 4][..], &[1, 2][..]));
-    }
-
-    #[test]
-    fn finds_the_tokens_of_recorded_blocks() {
-        let text = r#"{"timestamp": 1, "input_length": 1500, "block_bytes": 2048, "hash_ids": [7, 8]}
-                      {"timestamp": 2, "input_length": 2100, "block_bytes": 2048, "hash_ids": [7, 8, 9]}"#;
-        let Trace { requests, block_tokens } = parse(text.as_bytes(), 512, None).unwrap();
-        assert_eq!((block_tokens, requests[1].input_tokens, requests[1].blocks.len()), (600, 2_100, 4));
-        assert_eq!(requests[0].blocks[..2], requests[1].blocks[..2]);
     }
 
     #[test]

@@ -13,7 +13,7 @@ const MAX_REQUESTS: usize = 32_000;
 const MAX_SHIFT_MS: u64 = 60_000;
 
 /// A request.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct Request {
     /// Arrival in seconds, if there is one request per second.
     pub arrival_s: f64,
@@ -25,6 +25,10 @@ pub struct Request {
     pub blocks: Arc<[u64]>,
     /// Earlier request whose prompt this one extends. Its answer must be complete before.
     pub previous: Option<usize>,
+    /// See [`trace::Request::answer_blocks`].
+    pub answer_blocks: Vec<u64>,
+    /// Number of the first request of its conversation.
+    pub conversation: usize,
     /// Gateway that gets the request.
     pub gateway: usize,
 }
@@ -60,11 +64,14 @@ pub fn requests(
         let Some(request) = trace.get(at) else { continue };
         let full = (request.input_tokens / block_tokens) as usize;
         let blocks: Arc<[u64]> = request.blocks.iter().take(full).map(|&id| block_id(&mut ids, copy, id)).collect();
+        let previous = previous(&prompts, &blocks);
         requests.push(Request {
             arrival_s: (arrival_ms - first_ms) as f64 * seconds_per_ms,
             tokens: request.input_tokens.max(1),
             answer_tokens: request.output_tokens.max(1),
-            previous: previous(&prompts, &blocks),
+            previous,
+            answer_blocks: request.answer_blocks.iter().map(|&id| block_id(&mut ids, copy, id)).collect(),
+            conversation: previous.map_or(requests.len(), |previous| requests[previous].conversation),
             gateway: rng.random_range(0..gateways),
             blocks: Arc::clone(&blocks),
         });
@@ -93,7 +100,13 @@ mod tests {
     use super::*;
 
     fn request(arrival_ms: u64, input_tokens: u64, blocks: &[u64]) -> trace::Request {
-        trace::Request { arrival_ms, input_tokens, output_tokens: 7, blocks: blocks.to_vec() }
+        trace::Request {
+            arrival_ms,
+            input_tokens,
+            output_tokens: 7,
+            blocks: blocks.to_vec(),
+            answer_blocks: Vec::new(),
+        }
     }
 
     #[test]

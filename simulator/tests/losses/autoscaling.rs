@@ -6,7 +6,7 @@ use super::play::{Client, start, summarize};
 use super::scenario::{Application, ENGINE, Scenario};
 use prefixd_net::simulation;
 use prefixd_routing::admin::Caller;
-use prefixd_routing::pick::Tuning;
+use prefixd_routing::pick::{Policy, Tuning};
 use prefixd_simulator::cluster::Node;
 use prefixd_simulator::model::Profile;
 use serde_json::json;
@@ -53,7 +53,8 @@ async fn resize(node: &Node, before: usize, after: usize) {
 
 /// Returns the sizes of the fleet in each phase.
 async fn follow_load(profile: Profile, application: Application, peak_rate: f64) -> Vec<Vec<usize>> {
-    let nodes = start(&Scenario::of_fleet(vec![profile; MAX_ENGINES], false), Tuning::default()).await;
+    let nodes =
+        start(&Scenario::of_fleet(vec![profile; MAX_ENGINES], false), Policy::LowestCost, Tuning::default()).await;
     let mut autoscaler = Autoscaler { recommended: Vec::new(), sizes: vec![1] };
     let mut running = 1;
     resize(&nodes[0], MAX_ENGINES, running).await;
@@ -76,7 +77,7 @@ async fn follow_load(profile: Profile, application: Application, peak_rate: f64)
 fn meets_targets(profile: Profile, engines: usize, application: Application, rate: f64) -> bool {
     let scenario = Scenario::of_fleet(vec![profile; engines], false);
     simulation::run(0, Duration::from_millis(1), async {
-        let nodes = start(&scenario, Tuning::default()).await;
+        let nodes = start(&scenario, Policy::LowestCost, Tuning::default()).await;
         let period = Instant::now() + Duration::from_mins(3)..Instant::now() + Duration::from_mins(8);
         summarize(&scenario, &Client::new(&nodes, period).open_loop(application, rate).await).within_targets >= 0.9
     })

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on says so by panicking")]
 
 mod autoscaling;
+mod comparison;
 mod play;
 mod queue;
 mod scenario;
@@ -40,11 +41,11 @@ impl Comparison {
     fn play(scenario: Scenario) -> Self {
         let rating = |outcome: &Outcome| outcome.end_to_end_s / outcome.within_targets.max(0.01);
         let outcomes = RIVALS.into_iter().filter_map(|policy| {
-            let outcome = std::panic::catch_unwind(|| play(&scenario, Tuning { policy, ..Tuning::default() }));
+            let outcome = std::panic::catch_unwind(|| play(&scenario, policy, Tuning::default()));
             Some((policy, outcome.ok()?))
         });
         let (rival, best) = outcomes.min_by(|a, b| rating(&a.1).total_cmp(&rating(&b.1))).unwrap();
-        Self { own: play(&scenario, Tuning::default()), scenario, rival, best }
+        Self { own: play(&scenario, Policy::LowestCost, Tuning::default()), scenario, rival, best }
     }
 
     fn time_ratio(&self) -> f64 {
@@ -156,12 +157,13 @@ fn ablation() {
 /// Compares each variant with the complete cost function.
 fn ablate(traffic: &str, scenarios: impl Iterator<Item = Scenario>, variants: &[(&str, Tuning)]) {
     let scenarios: Vec<Scenario> = scenarios.collect();
-    let complete: Vec<Outcome> = scenarios.iter().map(|scenario| play(scenario, Tuning::default())).collect();
+    let complete: Vec<Outcome> =
+        scenarios.iter().map(|scenario| play(scenario, Policy::LowestCost, Tuning::default())).collect();
     for (name, tuning) in variants {
         let mut first_token = Vec::new();
         let mut end_to_end = Vec::new();
         for (scenario, with) in scenarios.iter().zip(&complete) {
-            let without = play(scenario, *tuning);
+            let without = play(scenario, Policy::LowestCost, *tuning);
             first_token.push(without.first_token_s / with.first_token_s);
             end_to_end.push(without.end_to_end_s / with.end_to_end_s);
         }

@@ -45,6 +45,7 @@ pub struct Outcome {
     pub between_tokens_s: f64,
     pub end_to_end_s: f64,
     pub cached_share: f64,
+    pub computed_tokens: f64,
     pub requests_per_s: f64,
 }
 
@@ -118,9 +119,9 @@ impl Client {
 }
 
 /// Plays a scenario. Each conversation has its own random numbers, so all policies get the same traffic.
-pub fn play(scenario: &Scenario, tuning: Tuning) -> Outcome {
+pub fn play(scenario: &Scenario, policy: Policy, tuning: Tuning) -> Outcome {
     simulation::run(scenario.seed, Duration::from_millis(1), async {
-        let nodes = start(scenario, tuning).await;
+        let nodes = start(scenario, policy, tuning).await;
         let began = Instant::now();
         let period = began + DURATION.mul_f64(WARM_UP)..began + DURATION;
         let client = Client { is_streamed: scenario.is_streamed, ..Client::new(&nodes, period) };
@@ -144,7 +145,7 @@ pub fn play(scenario: &Scenario, tuning: Tuning) -> Outcome {
 }
 
 /// Starts the engines and the nodes.
-pub async fn start(scenario: &Scenario, tuning: Tuning) -> Vec<Node> {
+pub async fn start(scenario: &Scenario, policy: Policy, tuning: Tuning) -> Vec<Node> {
     let cluster = Cluster::with_tuning(tuning);
     let adapters = scenario.applications.iter().filter(|one| one.has_adapters).map(|one| one.systems).max();
     let connector = match scenario.setup {
@@ -168,10 +169,15 @@ pub async fn start(scenario: &Scenario, tuning: Tuning) -> Vec<Node> {
         engines.push(if scenario.setup == Setup::Roles { format!("{role}={addr}") } else { addr.to_string() });
     }
     let pools = engines.join(",").parse().unwrap();
-    let is_enabled = tuning.policy == Policy::LowestCost;
+    let policies = [("*".to_owned(), policy)].into();
     let admitted_pools = if scenario.setup == Setup::Admission { vec!["*".to_owned()] } else { Vec::new() };
-    let queue =
-        AdmissionConfig { is_enabled, timeout: QUEUE_TIMEOUT, pools: admitted_pools, ..AdmissionConfig::default() };
+    let queue = AdmissionConfig {
+        is_enabled: true,
+        policies,
+        timeout: QUEUE_TIMEOUT,
+        pools: admitted_pools,
+        ..AdmissionConfig::default()
+    };
     let nodes = cluster.start_nodes(scenario.nodes, &pools, &queue).await;
     sleep(START_TIME).await;
     nodes
@@ -182,7 +188,7 @@ fn adapter_name(number: usize) -> String {
 }
 
 /// Sends the turns of a conversation until the traffic ends, and returns the replies that are measured.
-async fn converse(application: Application, client: &Client, rng: &mut StdRng) -> Vec<Reply> {
+pub async fn converse(application: Application, client: &Client, rng: &mut StdRng) -> Vec<Reply> {
     let is_streamed = client.is_streamed;
     let systems: Vec<usize> = (1..=application.systems).collect();
     let system = *systems.choose_weighted(rng, |rank| 1.0 / *rank as f64).unwrap();
@@ -225,6 +231,10 @@ async fn send(proxy: SocketAddr, key: Option<&str>, body: &Value) -> Reply {
     if let Some(key) = key {
         request = request.header("x-api-key", key);
     }
+    // Sticky sessions then keep each adapter on one engine.
+    if let Some(adapter) = body["model"].as_str().filter(|model| *model != MODEL) {
+        request = request.header("x-session-id", adapter);
+    }
     let request = request.body(Body::from(body.to_string())).unwrap();
     let (head, body) = StreamingClient::default().send(&proxy.into(), request).await.unwrap().into_parts();
     let mut pieces = body.into_data_stream();
@@ -264,8 +274,9 @@ pub fn summarize(scenario: &Scenario, replies: &[Reply]) -> Outcome {
         outcome.first_token_s += first_token_s / count;
         outcome.between_tokens_s += between_tokens_s / count;
         outcome.end_to_end_s += end_to_end_s / count;
-        outcome.cached_share +=
-            usage["prompt_tokens_details"]["cached_tokens"].as_f64().unwrap() / prompt_tokens / count;
+        let cached_tokens = usage["prompt_tokens_details"]["cached_tokens"].as_f64().unwrap();
+        outcome.cached_share += cached_tokens / prompt_tokens / count;
+        outcome.computed_tokens += (prompt_tokens - cached_tokens) / count;
     }
     outcome
 }
@@ -278,6 +289,6 @@ fn length(rng: &mut StdRng, mean: u32) -> u32 {
 }
 
 /// Draws from the exponential distribution with the mean 1.
-fn exponential(rng: &mut StdRng) -> f64 {
+pub fn exponential(rng: &mut StdRng) -> f64 {
     -(1.0 - rng.random::<f64>()).ln()
 }

@@ -33,7 +33,7 @@ fn saturated_pools() -> Vec<(String, Scenario, Application)> {
 /// Runs traffic through all nodes but the owner, which stops in the middle of the measurement.
 fn run<T>(scenario: &Scenario, policy: Policy, traffic: impl AsyncFnOnce(Client) -> T) -> T {
     simulation::run(0, Duration::from_millis(1), async {
-        let mut nodes = start(scenario, Tuning { policy, ..Tuning::default() }).await;
+        let mut nodes = start(scenario, policy, Tuning::default()).await;
         let model = if scenario.has_events { MODEL } else { "" };
         let is_owner = |node: &Node| node.router.live().is_owner("default", model);
         let owner = nodes.remove(nodes.iter().position(is_owner).unwrap());

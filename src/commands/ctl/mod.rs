@@ -2,6 +2,7 @@
 //! opens a data directory.
 
 mod backup;
+mod compare;
 mod engine;
 pub(crate) mod format;
 mod input_file;
@@ -80,6 +81,12 @@ enum Command {
     },
     /// List, add, drain and remove engines, and send them commands
     Engine(EngineArgs),
+    /// Compare prefixd's routing with another policy on live traffic
+    ///
+    /// All nodes alternate between both policies. They return to --routing at the deadline, or as soon as clients are
+    /// harmed, even if this command is killed. The exit code is 1 after such harm. Without flags, the command shows the
+    /// latest report.
+    Compare(compare::Compare),
     /// List the engines (replicas) with their state and load
     Replicas {
         /// List only the replicas of this tenant
@@ -126,6 +133,7 @@ impl Command {
             | Self::Replicas { .. }
             | Self::Request { .. }
             | Self::Backup(_) => false,
+            Self::Compare(command) => command.changes_state(),
             Self::Engine(command) => command.changes_state(),
             Self::Policy(command) => matches!(command, PolicyCommand::Set { .. }),
             Self::Template(command) => !matches!(command, TemplateCommand::List { .. }),
@@ -185,6 +193,7 @@ pub async fn execute(args: &Args) -> Result<bool> {
             print::line(&if args.json { replicas::json(&lists) } else { replicas::text(&lists) });
             Ok(true)
         }
+        Command::Compare(command) => command.run(node, args.timeout(), args.json).await.map_err(failed),
         Command::Engine(command) => command.run(node, args.timeout(), args.json).await.map_err(failed),
         Command::Request { id } => {
             let asked = ReadJournalRequest { request_id: Some(id.clone()) };

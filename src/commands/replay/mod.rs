@@ -12,53 +12,40 @@ use prefixd_client::flags::{Target, with_next_step_for_own_tenants};
 use prefixd_proto::inferencecache as pb;
 use prefixd_server::startup::telemetry::Telemetry;
 use prefixd_simulator::model::{LLAMA_8B, LLAMA_70B, Profile, RACE};
-use prefixd_simulator::replay::{self, Cluster, Lookups, Options, PolicyResult, Results, Scope, trace};
+use prefixd_simulator::replay::{self, Cluster, Lookups, Options, PolicyResult, RecordedFleet, Results, Scope, trace};
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
+const DEFAULT_ENGINES: usize = 8;
+const MAX_ENGINES: usize = 1_024;
+
 /// The description in `--help`.
 pub const LONG_ABOUT: &str = "\
 Replays a request trace against simulated engines, and compares the time to first token of prefixd's routing with \
 other routing policies. The simulation runs in virtual time and needs no cluster.
 
-Engines run in steps of up to --step-tokens tokens. Each step decodes one token per running request and spends the \
-remainder on prompts in arrival order. When the answers outgrow the KV cache, the newest request is preempted. Step \
-times and KV cache sizes are calculated from data sheets for Llama 3.1 on H100 GPUs; --speed and --cache-tokens adapt \
-them to other hardware.
+A trace of `prefixd serve --record-trace` includes the number, speed and cache size of its engines. For other traces, \
+these are calculated from data sheets for Llama 3.1 on H100 GPUs. The engines schedule and preempt as vLLM does, and \
+publish KV cache events.
 
-Each request arrives at a random gateway. With prefixd, llm-d and LMetric, all gateways share one picker. Dynamo's \
-routers exchange their in-flight requests, and the other policies share no state. The index lags by 10 to 100 ms, and \
-engines report their load once per second.
+prefixd, round robin, least requests and sticky run the code of the nodes, with a queue that has no timeout. The other \
+policies are models of published cost functions, and do not predict how the real routers compare.
 
 The trace's timestamps are scaled to the request rate. The next turn of a conversation starts at least one second \
-after the previous response. The trace is copied once for every four engines, up to 32,000 requests. The first 20% of \
-the requests warm the caches and are not measured. Load 1 is the highest rate that the engines sustain with prefixd's \
-routing, meaning that the mean time to first token is at most 1% of the simulated time.
+after the previous response. The first 20% of the requests warm the caches and are not measured. Load 1 is the highest \
+rate at which prefixd's mean time to first token is at most 1% of the simulated time.
 
-The other policies are models of published cost functions, and do not predict how the real routers compare. Policies \
-marked \"tuned\" use the weights that performed best on the Mooncake traces.
+With --target-ttft and --target-tpot, the command finds how many engines each policy needs at the trace's rate.
 
-With --fleet-sizes, the command estimates how many engines the trace needs. It replays the trace once at its original \
-rate for each fleet size, with and without admission control. Requests wait for admission without a timeout.
+With --server, the engines report to a temporary tenant of a real cluster, in which prefixd's policy looks up each \
+prompt. A hint is stale if the engine's cache has changed since the report, and wrong if the engine never had the blocks.
 
-With --target-ttft and --target-tpot, the command searches for the smallest fleets that meet both targets at the \
-trace's rate: a fleet whose engines run both phases, and a fleet with separate prefill and decode engines.
-
-With --host-tokens, engines offload their prompts to a host tier, and additional policies pull prefixes from the host \
-tiers of other engines. The policy marked \"retuned\" uses the weights that performed best with pulls on a trace of \
-coding agents.
-
-With --server, the engines report to a real cluster, and prefixd's policy looks up each prompt in that cluster. A \
-hint is stale if the engine's cache has changed since the report, and wrong if the engine never had the blocks. The \
-data belongs to a temporary tenant and is deleted afterwards.
-
-Traces use the Mooncake format, with one JSON object per line: `{\"timestamp\": ms, \"input_length\": tokens, \
+Other traces use the Mooncake format, with one JSON object per line: `{\"timestamp\": ms, \"input_length\": tokens, \
 \"output_length\": tokens, \"hash_ids\": [id, ...]}`. Each id identifies a block of --block-tokens tokens together \
-with all preceding blocks. Traces from Qwen Bailian, kv-cache-tester and `prefixd serve --record-trace` are also \
-accepted.
+with all preceding blocks. Traces from Qwen Bailian and kv-cache-tester are also accepted.
 
 Exit code: 0 after a complete replay without a wrong hint; 1 otherwise; 2 for an invalid trace or invalid flags.";
 
@@ -79,10 +66,13 @@ pub struct Args {
     /// Replay only the first N requests
     #[arg(long, value_name = "N")]
     limit: Option<usize>,
-    /// Number of simulated engines
-    #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=1024))]
-    engines: u16,
-    /// Compare these numbers of engines, with and without admission control, instead of comparing policies
+    /// Replay the requests for this pool and model of a recorded trace [default: the fleet with the most requests]
+    #[arg(long, value_name = "POOL/MODEL")]
+    fleet: Option<String>,
+    /// Number of simulated engines [default: as recorded, or 8]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
+    engines: Option<u16>,
+    /// Compare the policies of --routing with these numbers of engines, at the trace's rate
     #[arg(long, value_name = "N[,N...]", value_delimiter = ',', num_args = 1, conflicts_with_all = ["engines", "load", "server"], value_parser = clap::value_parser!(u16).range(1..=1024))]
     fleet_sizes: Vec<u16>,
     #[command(flatten)]
@@ -93,10 +83,10 @@ pub struct Args {
     /// Number of gateways
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=256))]
     gateways: u16,
-    /// Copies of the trace [default: one for every four engines]
+    /// Copies of the trace [default: 1 for a recorded trace, otherwise one for every four engines]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     copies: Option<u16>,
-    /// KV cache size of each engine in tokens [default: depends on --engine-model]
+    /// KV cache size of each engine in tokens [default: as recorded, or that of --engine-model]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1 << 40))]
     cache_tokens: Option<u64>,
     /// Size in tokens of each engine's host tier, from which other engines can pull [default: no host tier]
@@ -111,9 +101,9 @@ pub struct Args {
     /// Maximum tokens per engine step. vLLM's default is 2048 on an A100 and 8192 on an H100
     #[arg(long, value_name = "N", default_value_t = LLAMA_70B.step_tokens, value_parser = clap::value_parser!(u64).range(512..=1 << 20))]
     step_tokens: u64,
-    /// Speed and memory of the engines: Llama 3.1 8B on one H100, 70B on eight, or the engine of benches/race
-    #[arg(long, value_enum, default_value_t = EngineModel::Llama70b)]
-    engine_model: EngineModel,
+    /// Speed and memory of the engines: Llama 3.1 8B on one H100, 70B on eight, or the engine of benches/race [default: as recorded, or 70b]
+    #[arg(long, value_enum)]
+    engine_model: Option<EngineModel>,
     /// Speed of the GPUs relative to --engine-model, such as 0.5 for half as many GPUs or a model of twice the size
     #[arg(long, value_name = "FACTOR", default_value_t = 1.0, value_parser = parse_positive)]
     speed: f64,
@@ -136,9 +126,6 @@ pub struct Args {
     /// Print JSON
     #[arg(long)]
     json: bool,
-    /// Has no effect, because every replay is timed. Existing scripts pass it.
-    #[arg(long = "timed", hide = true)]
-    _timed: bool,
     #[command(flatten)]
     target: Target,
 }
@@ -161,21 +148,22 @@ fn parse_positive(text: &str) -> Result<f64, String> {
 /// Runs the subcommand.
 pub(super) async fn run(args: Args) -> Result<ExitCode> {
     Telemetry::start("text", "warn", None, "replay").map_err(usage)?;
-    let trace = match replay::is_agent_trace(&args.trace) {
-        true => replay::read_conversations(&args.trace, args.conversations.into(), args.limit),
-        false => trace::read(&args.trace, args.block_tokens, args.limit),
-    };
-    let trace::Trace { requests: trace, block_tokens } =
-        trace.map_err(|error| usage(format!("{}: {error}", args.trace.display())))?;
+    let (trace, recorded) = read_trace(&args).map_err(|error| usage(format!("{}: {error}", args.trace.display())))?;
+    let trace::Trace { requests: trace, block_tokens } = trace;
     let cluster = match args.target.is_given() {
         true => Some(connect(args.target.client().map_err(usage)?).await?),
         false => None,
     };
-    let preset = match args.engine_model {
-        EngineModel::Llama8b => LLAMA_8B,
-        EngineModel::Llama70b => LLAMA_70B,
-        EngineModel::Race => RACE,
+    let preset = match (args.engine_model, &recorded) {
+        (None, Some(fleet)) => {
+            eprintln!("{}", describe(fleet));
+            fleet.profile(LLAMA_70B)
+        }
+        (Some(EngineModel::Llama8b), _) => LLAMA_8B,
+        (Some(EngineModel::Llama70b) | None, _) => LLAMA_70B,
+        (Some(EngineModel::Race), _) => RACE,
     };
+    let default_engines = recorded.as_ref().map_or(DEFAULT_ENGINES, |fleet| fleet.engines.min(MAX_ENGINES));
     let profile = Profile {
         block_tokens,
         cache_tokens: args.cache_tokens.unwrap_or(preset.cache_tokens),
@@ -185,9 +173,9 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
         ..preset.with_speed(args.speed)
     };
     let options = Options {
-        engines: args.engines.into(),
+        engines: args.engines.map_or(default_engines, usize::from),
         gateways: args.gateways.into(),
-        copies: args.copies.map(usize::from),
+        copies: args.copies.map(usize::from).or(recorded.map(|_| 1)),
         profile,
         loads: args.load,
         full_rate: args.rate,
@@ -227,7 +215,38 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     }
 }
 
-/// Prints a row for each number of engines, without and with admission control.
+/// Reads a trace in any format. Only a recorded trace describes its engines.
+fn read_trace(args: &Args) -> Result<(trace::Trace, Option<RecordedFleet>), trace::Error> {
+    if args.fleet.is_some() || replay::is_recording(&args.trace) {
+        let (trace, fleet) = replay::read_recording(&args.trace, args.fleet.as_deref(), args.limit)?;
+        if !fleet.others.is_empty() {
+            eprintln!("Replaying only {:?}. Select one of {:?} with --fleet.", fleet.name, fleet.others);
+        }
+        return Ok((trace, Some(fleet)));
+    }
+    if replay::is_agent_trace(&args.trace) {
+        return Ok((replay::read_conversations(&args.trace, args.conversations.into(), args.limit)?, None));
+    }
+    Ok((trace::read(&args.trace, args.block_tokens, args.limit)?, None))
+}
+
+/// Says what was measured of the recorded engines, and what is assumed.
+fn describe(fleet: &RecordedFleet) -> String {
+    let RecordedFleet { engines, engine, cached, .. } = fleet;
+    let speed = match engine.step_us.zip(engine.token_us) {
+        Some((step_us, token_us)) => {
+            format!("{:.0} prompt tokens/s, and {:.1} ms for a step", 1e6 / token_us, step_us / 1e3)
+        }
+        None => "NOT MEASURED, so that of 70b is assumed; set --engine-model and --speed".to_owned(),
+    };
+    let cache = match engine.cache_tokens {
+        Some(tokens) => format!("{tokens:.0} tokens"),
+        None => "NOT MEASURED, so that of 70b is assumed; set --cache-tokens".to_owned(),
+    };
+    format!("Recorded on {engines} engines, with {:.0}% cached.\n  speed: {speed}\n  cache: {cache}\n", 100.0 * cached)
+}
+
+/// Prints a row for each number of engines and each policy.
 fn compare_fleets(options: &Options, trace: &[trace::Request], sizes: &[u16], as_json: bool) {
     let (progress, sizes) = (progress_bar(sizes.len()), sizes.iter().copied().map(usize::from).collect::<Vec<_>>());
     let on_start = |engines| {
@@ -239,13 +258,15 @@ fn compare_fleets(options: &Options, trace: &[trace::Request], sizes: &[u16], as
     if as_json {
         return print::line(&serde_json::json!({"seed": options.seed, "fleets": fleets}).to_string());
     }
-    let header = ["engines", "admission", "cached", "requests/s", "first token: mean s", "p50 s", "p99 s", "longest s"];
+    let header =
+        ["engines", "policy", "cached", "requests/s", "first token: mean s", "p99 s", "longest s", "end to end s"];
     let mut rows = vec![header.map(str::to_owned)];
     for fleet in &fleets {
-        for (admission, result) in [("off", &fleet.without_admission), ("on", &fleet.with_admission)] {
-            let [mean, p50, p99, longest] = [result.mean_s, result.p50_s, result.p99_s, result.max_s].map(seconds);
+        for result in &fleet.policies {
+            let [mean, p99, longest, total] =
+                [result.mean_s, result.p99_s, result.max_s, result.end_to_end_s].map(seconds);
             let (cached, rate) = (format!("{:.0}%", 100.0 * result.cached), format!("{:.2}", result.requests_per_s));
-            rows.push([fleet.engines.to_string(), admission.to_owned(), cached, rate, mean, p50, p99, longest]);
+            rows.push([fleet.engines.to_string(), result.name.to_owned(), cached, rate, mean, p99, longest, total]);
         }
     }
     print::text(&table::render(&rows));

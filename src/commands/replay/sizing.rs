@@ -51,7 +51,7 @@ pub(super) fn run(options: &Options, trace: &[trace::Request], targets: Targets,
 fn to_text(sizing: &Sizing, percentile: f64) -> String {
     let ttft = format!("p{percentile} TTFT s");
     let tpot = format!("p{percentile} TPOT ms");
-    let mut rows = vec![["engines", &ttft, &tpot, "cached", "targets"].map(str::to_owned)];
+    let mut rows = vec![["engines with prefixd", &ttft, &tpot, "cached", "targets"].map(str::to_owned)];
     for trial in &sizing.trials {
         rows.push([
             trial.fleet.to_string(),
@@ -63,11 +63,15 @@ fn to_text(sizing: &Sizing, percentile: f64) -> String {
     }
     let answer = |fleet: Option<Fleet>| match fleet {
         Some(fleet) => fleet.to_string(),
-        None => "none; the largest fleet above shows which target is out of reach".to_owned(),
+        None => "no number of engines is enough".to_owned(),
     };
     let mut text = table::render(&rows);
     text += &format!("\nSmallest fleets that meet the targets at {:.2} requests/s:\n", sizing.requests_per_s);
-    text += &format!("  without roles: {}\n", answer(sizing.combined));
-    text += &format!("  with roles:    {}\n", answer(sizing.separate));
+    let mut line = |policy: &str, fleet| text += &format!("  {policy:<20}{}\n", answer(fleet));
+    line("prefixd", sizing.combined);
+    line("prefixd with roles", sizing.separate);
+    for (policy, engines) in &sizing.other_policies {
+        line(policy, engines.map(|engines| Fleet { engines, prefill_engines: 0 }));
+    }
     text
 }

@@ -171,6 +171,21 @@ fn round_robin_has_the_answers_that_its_replicas_generated() {
 }
 
 #[test]
+fn round_robin_evicts_what_its_caches_have_no_room_for() {
+    for (capacity_tokens, expected) in [(100_000, 4_000), (10_000, 0)] {
+        let mut site = Site::new();
+        let mut estimate = 0;
+        for turn in 1..=4 {
+            for conversation in 1..=3 {
+                let resize = |evidence: &mut Evidence| evidence.capacity_tokens = capacity_tokens;
+                estimate = site.send_with(&chat(conversation, turn), 2_000 * (turn - 1), resize).1.round_robin;
+            }
+        }
+        assert_eq!(estimate, expected);
+    }
+}
+
+#[test]
 fn late_events_are_no_eviction() {
     for (pause_us, expected) in [(0, "2000 new"), (EVENT_DELAY_US, "2000 evicted last used 3.0 s before")] {
         let mut site = Site { has_usage: false, ..Site::new() };

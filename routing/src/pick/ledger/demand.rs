@@ -2,6 +2,7 @@
 
 use crate::pick::capacity::Capacity;
 use crate::pick::ledger::Ledger;
+use crate::pick::measured::Measured;
 use crate::pick::reservations::HIGH_WATERMARK;
 use crate::pick::resource::Resource;
 use std::collections::BTreeMap;
@@ -38,6 +39,13 @@ pub(crate) struct Member {
 }
 
 impl Ledger {
+    /// The speed and the limits of an engine; `None` if the engine is unknown.
+    pub(crate) fn measured(&self, now_us: u64, engine: &str) -> Option<Measured> {
+        let engine = self.engines.get(engine)?;
+        let typical = self.pools.get(&engine.pool)?.traffic.typical(now_us);
+        Some(engine.capacity.measured(now_us, &typical))
+    }
+
     /// Updates what the engines of each pool have in common.
     pub(super) fn refresh_traffic(&mut self, now_us: u64) {
         let mut members: BTreeMap<u64, Vec<&Capacity>> = BTreeMap::new();

@@ -156,6 +156,25 @@ function showTraffic({ interval_s, asked, matched, engines_queried: queried, eng
   $("reasons").replaceChildren(...rows);
 }
 
+const decimal = (value) => value.toLocaleString("en", { minimumFractionDigits: 1, maximumFractionDigits: 1 });
+
+const MEASURE_COLUMNS = [
+  { name: "Mean", cell: (row) => capitalized(row.label) },
+  { name: "prefixd", isNumber: true, cell: (row) => known(row.prefixd, decimal) },
+  { name: "Other policy", isNumber: true, cell: (row) => known(row.baseline, decimal) },
+  { name: "Difference, 99% interval", isNumber: true, cell: (row) => known(row.difference, (ends) => ends.map(decimal).join(" to ")) },
+  { name: "Finding", cell: ({ finding }) => ({ text: finding, state: { better: "ok", worse: "bad" }[finding] }) },
+];
+
+function showComparison(report) {
+  $("comparison").hidden = !report;
+  if (!report) return;
+  const time = report.seconds_left ? `${duration(report.seconds_left)} left` : `started ${new Date(report.start_us / 1e3).toLocaleString("en-GB")}`;
+  update("comparison-title", `Comparison with ${report.baseline} in the pool ${report.pool}, ${time}`);
+  update("conclusion", report.conclusion);
+  fill($("measures"), MEASURE_COLUMNS, report.rows);
+}
+
 function showEvents(events) {
   const item = ({ time_s, text, is_problem }) => {
     const date = new Date(time_s * 1000);
@@ -205,6 +224,7 @@ function show(received) {
   $("lookups").hidden = !overview.has_lookups;
   showTraffic(overview.traffic);
   showRequests(overview);
+  showComparison(overview.comparison);
   showEvents(overview.events);
   showNodes(overview);
   showEngines();

@@ -1,7 +1,7 @@
 // The requests to the proxies of all nodes: figures, charts, causes, keys, and single requests.
 
 import { Chart } from "./charts.js";
-import { $, bar, capitalized, clock, compact, duration, element, fill, known, latency, percent, plural, share, update, whole } from "./elements.js";
+import { $, bar, capitalized, clock, compact, duration, element, fill, known, latency, percent, plural, prose, share, update, whole } from "./elements.js";
 
 /** Requests that are shown until the user wants more. */
 const FIRST_REQUESTS = 5;
@@ -122,7 +122,7 @@ function showCauses({ causes, advice, totals }) {
   $("advice").hidden = !advice;
   if (!advice) return;
   $("advice").classList.toggle("notable", advice.is_notable);
-  update("advice", `${capitalized(advice.finding)}. `, element("b", {}, `${capitalized(advice.remedy)}.`));
+  update("advice", `${capitalized(advice.finding)}. `, element("b", {}, ...prose(`${capitalized(advice.remedy)}.`)));
 }
 
 function tokenCount(tokens, estimated) {
@@ -215,6 +215,7 @@ function facts(request) {
     ["Engine", request.engine],
     ["Pulled from", request.pull_source && `${request.pull_source} (${whole(request.pulled_tokens)} tokens)`],
     ["Failed pull from", request.failed_pull_source],
+    ["Routing", request.routing],
     ["Reason", request.reason],
     ["Failed on", request.failures?.map(({ engine, status }) => `${engine} (${status ?? "no response"})`).join("\n")],
     ["Tokens", kinds.map((kind) => `${whole(request[`${kind}_tokens`])} ${kind}`).join(", ")],

@@ -12,7 +12,6 @@ use prefixd_proto::ext_proc::processing_request::Request as Part;
 use prefixd_proto::ext_proc::processing_response::Response as Answer;
 use prefixd_proto::ext_proc::{HeaderMap, HeaderValue, HttpHeaders};
 use prefixd_test_support::certs::TestFiles;
-use serde_json::Value;
 use tokio::task::JoinHandle;
 
 const WAITING: &str = "prefixd_admission_waiting_requests";
@@ -45,9 +44,7 @@ async fn fill(site: &mut Site) -> (Pieces, Response) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_proxy_holds_a_conversation_until_there_is_room() {
-    let dir = tempfile::tempdir().unwrap();
-    let trace = dir.path().join("trace.jsonl");
-    let (mut site, running) = start_full(&[("record_trace", trace.to_str().unwrap())]).await;
+    let (mut site, running) = start_full(&[]).await;
     let (leaves, stays) = (send(&site, 2, 50_000), send(&site, 3, 50_000));
     wait_until("two wait", async || site.server.metric(WAITING).await == Some(2.0)).await;
     let small = send(&site, 4, 1_000);
@@ -58,10 +55,6 @@ async fn the_proxy_holds_a_conversation_until_there_is_room() {
     assert_eq!(site.answer_all(stays, StatusCode::OK).await.status(), StatusCode::OK);
     let queued = r#"prefixd_request_queue_seconds_sum{gen_ai_operation_name="text_completion",gen_ai_request_model="",engine="",error_type="client_closed"}"#;
     wait_until("the wait of the client that left", async || site.server.metric(queued).await > Some(0.0)).await;
-    let lines = || std::fs::read_to_string(&trace).unwrap();
-    wait_until("the trace has the requests", async || lines().matches('\n').count() == 3).await;
-    let first: Value = lines().lines().next().unwrap().parse().unwrap();
-    assert_eq!((first["input_length"].as_u64(), first["hash_ids"].as_array().unwrap().len()), (Some(75_000), 146));
 }
 
 #[tokio::test(flavor = "multi_thread")]

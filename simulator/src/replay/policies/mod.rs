@@ -5,14 +5,16 @@
 mod dynamo;
 mod llm_d;
 mod lmetric;
+mod longest_match;
 mod prefixd;
-mod simple;
 mod smg;
 
 use crate::model::Profile;
 use crate::replay::knowledge::Knowledge;
 use crate::replay::known_requests::KnownRequests;
 use crate::replay::workload::Request;
+use prefixd::Prefixd;
+use prefixd_routing::pick::{self, Progress};
 use rand::{RngExt, rngs::StdRng};
 
 /// What a gateway knows when it gets a request.
@@ -21,6 +23,8 @@ pub struct View<'a> {
     pub now_us: u64,
     /// Time that the request has waited for room.
     pub waited_us: u64,
+    /// Position of the request in the trace.
+    pub number: usize,
     /// The request.
     pub request: &'a Request,
     /// Leading blocks of its prompt on each engine, according to the index.
@@ -101,6 +105,9 @@ pub trait Policy {
         Ok(Route { engine: self.choose(view, rng), ..Route::default() })
     }
 
+    /// Learns of the first token or the end of the request with a number.
+    fn update(&mut self, _now_us: u64, _number: usize, _progress: &Progress) {}
+
     /// Does the periodic work of a router.
     fn tick(&mut self, _now_us: u64, _knowledge: &Knowledge) {}
 }
@@ -134,20 +141,33 @@ impl NamedPolicy {
 }
 
 /// The policy of prefixd. One node chooses for all.
-pub const PREFIXD: NamedPolicy =
-    NamedPolicy::new("prefixd", Sharing::OnePicker, |engines| Box::new(prefixd::Prefixd::new(engines, false)));
+pub const PREFIXD: NamedPolicy = NamedPolicy::new("prefixd", Sharing::OnePicker, |engines| {
+    Box::new(Prefixd::new(engines, pick::Policy::LowestCost))
+});
 
 /// The same with admission control.
 pub const ADMISSION: NamedPolicy = NamedPolicy::new("prefixd, admission", Sharing::OnePicker, |engines| {
-    Box::new(prefixd::Prefixd::new(engines, true))
+    Box::new(Prefixd::new(engines, pick::Policy::LowestCost).with_admission())
 });
 
+/// The other policies of `--routing`.
+pub const SIMPLE: [NamedPolicy; 3] = [
+    NamedPolicy::new("round robin", Sharing::OnePicker, |engines| {
+        Box::new(Prefixd::new(engines, pick::Policy::RoundRobin))
+    }),
+    NamedPolicy::new("least requests", Sharing::OnePicker, |engines| {
+        Box::new(Prefixd::new(engines, pick::Policy::LeastRequests))
+    }),
+    NamedPolicy::new("sticky", Sharing::OnePicker, |engines| Box::new(Prefixd::new(engines, pick::Policy::Sticky))),
+];
+
 /// All policies. Dynamo has `--router-replica-sync`, and llm-d one active picker.
-pub const ALL: [NamedPolicy; 9] = [
+pub const ALL: [NamedPolicy; 10] = [
     PREFIXD,
-    NamedPolicy::new("round robin", Sharing::None, |_| Box::new(simple::RoundRobin::default())),
-    NamedPolicy::new("least loaded", Sharing::None, |_| Box::new(simple::LeastLoaded)),
-    NamedPolicy::new("longest match", Sharing::None, |_| Box::new(simple::LongestMatch)),
+    SIMPLE[0],
+    SIMPLE[1],
+    SIMPLE[2],
+    NamedPolicy::new("longest match", Sharing::None, |_| Box::new(longest_match::LongestMatch)),
     NamedPolicy::new("Dynamo", Sharing::Broadcast, |_| Box::new(dynamo::DEFAULT)),
     NamedPolicy::new("Dynamo, tuned", Sharing::Broadcast, |_| Box::new(dynamo::TUNED)),
     NamedPolicy::new("SMG", Sharing::None, |_| Box::new(smg::Smg)),
@@ -158,7 +178,7 @@ pub const ALL: [NamedPolicy; 9] = [
 /// The policies that pull from the host tiers of peers.
 pub const WITH_PULLS: [NamedPolicy; 4] = [
     NamedPolicy::new("prefixd, pulls", Sharing::OnePicker, |engines| {
-        Box::new(prefixd::Prefixd::new(engines, false).with_pulls())
+        Box::new(Prefixd::new(engines, pick::Policy::LowestCost).with_pulls())
     }),
     NamedPolicy::new("Dynamo, pulls", Sharing::Broadcast, |_| Box::new(dynamo::DEFAULT.with_pulls())),
     NamedPolicy::new("Dynamo, tuned, pulls", Sharing::Broadcast, |_| Box::new(dynamo::TUNED.with_pulls())),

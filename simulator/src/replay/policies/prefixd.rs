@@ -1,11 +1,10 @@
-//! prefixd's choice, made by the same code as in its nodes. As behind Envoy, it sees no responses: only the index and the
-//! load reports show how requests go on.
+//! prefixd's choice and its queue, made by the same code as in its nodes. As the proxy does, it sees all responses.
 
 use super::{Policy, Route, View};
 use crate::replay::knowledge::Knowledge;
 use prefixd_routing::pick::{
-    Candidate, Claim, HOST_LOAD_SHARE, HashedPrefix, Ledger, LoadReport, PrefixKind, Pull, Reading, Request, RequestId,
-    Role, Slots, WorkCounters, capacity_tokens,
+    self, Candidate, Claim, HOST_LOAD_SHARE, HashedPrefix, Ledger, LoadReport, Order, PrefixKind, Progress, Pull,
+    Reading, Request, RequestId, Role, Slots, WorkCounters, capacity_tokens,
 };
 use rand::rngs::StdRng;
 use std::sync::Arc;
@@ -19,7 +18,7 @@ const PULL_DELAY_US: u64 = 100_000;
 pub struct Prefixd {
     ledger: Ledger,
     names: Vec<Arc<str>>,
-    requests: u64,
+    policy: pick::Policy,
     /// Size of each engine's KV cache; `None` before the first request.
     cache_tokens: Option<f64>,
     has_admission: bool,
@@ -28,9 +27,14 @@ pub struct Prefixd {
 
 impl Prefixd {
     /// Creates the policy for this number of engines.
-    pub fn new(engines: usize, has_admission: bool) -> Self {
+    pub fn new(engines: usize, policy: pick::Policy) -> Self {
         let names = (0..engines).map(|engine| engine.to_string().into()).collect();
-        Self { ledger: Ledger::default(), names, requests: 0, cache_tokens: None, has_admission, has_pulls: false }
+        Self { ledger: Ledger::default(), names, policy, cache_tokens: None, has_admission: false, has_pulls: false }
+    }
+
+    /// Protects conversations as `--admission` does.
+    pub fn with_admission(self) -> Self {
+        Self { has_admission: true, ..self }
     }
 
     /// Lets engines pull from their peers.
@@ -45,7 +49,6 @@ impl Policy for Prefixd {
     }
 
     fn admit(&mut self, view: &View<'_>, _: &mut StdRng) -> Result<Route, u64> {
-        self.requests += 1;
         self.cache_tokens = Some(view.profile.cache_tokens as f64);
         let (prompt, block_tokens) = (view.request, view.profile.block_tokens);
         let stride = OUTLINE_TOKENS.div_ceil(block_tokens) as usize;
@@ -53,19 +56,21 @@ impl Policy for Prefixd {
         let claim = Claim {
             outline: prompt.blocks.iter().zip(1..).skip(stride - 1).step_by(stride).map(prefix).collect(),
             tokens: prompt.tokens as u32,
-            digest: prompt.blocks.last().map_or(0, |last| last << 32) ^ prompt.tokens,
-            may_wait: self.has_admission,
+            digest: view.number as u64 + 1,
+            policy: self.policy,
+            session: prompt.conversation as u64 + 1,
+            may_wait: !self.policy.is_simple(),
             has_admission: self.has_admission,
             waited_us: view.waited_us,
             ..Claim::default()
         };
         let request = Request {
-            id: RequestId { origin: 0, number: self.requests },
+            id: id(view.number),
             tokens: view.request.tokens as u32,
             prefixes: HashedPrefix::of_blocks(&view.request.blocks, view.profile.block_tokens as u32),
             prefix_kind: PrefixKind::AllBlocks,
             adapter: "".into(),
-            conversation: self.requests,
+            conversation: claim.session,
             system_prompt_tokens: 0,
             answers: 1,
             claim,
@@ -80,17 +85,21 @@ impl Policy for Prefixd {
             load_tokens: (HOST_LOAD_SHARE * view.offloaded_tokens(at) as f64) as u32,
             pull: pull(view, at, peer_tokens),
             slots: Slots::default(),
-            order: Default::default(),
+            order: if self.policy.is_simple() { Order::Unchanged } else { Order::Held },
             capacity_tokens: capacity_tokens(view.profile.cache_tokens, held_tokens),
         };
         let candidates: Vec<_> = self.names.iter().enumerate().map(candidate).collect();
         let admitted = self.ledger.admit(view.now_us, &request, &candidates, is_cached(view.knowledge));
         let Some(choice) = admitted.map_err(|wait| wait.retry_us)? else { return Ok(Route::default()) };
-        choice
-            .assignment(&request, &candidates)
-            .into_iter()
-            .for_each(|assignment| self.ledger.assign(view.now_us, assignment));
+        if let Some(assignment) = choice.assignment(&request, &candidates) {
+            self.ledger.assign(view.now_us, assignment);
+            self.ledger.update(view.now_us, request.id, &Progress::Tracked);
+        }
         Ok(Route { engine: choice.engine, prefill: choice.prefill, pulls: choice.pulls })
+    }
+
+    fn update(&mut self, now_us: u64, number: usize, progress: &Progress) {
+        self.ledger.update(now_us, id(number), progress);
     }
 
     fn tick(&mut self, now_us: u64, knowledge: &Knowledge) {
@@ -122,6 +131,10 @@ impl Policy for Prefixd {
         }
         self.ledger.maintain(now_us, is_cached(knowledge));
     }
+}
+
+fn id(number: usize) -> RequestId {
+    RequestId { origin: 0, number: number as u64 }
 }
 
 fn role(view: &View<'_>, engine: usize) -> Role {

@@ -16,6 +16,7 @@ pub fn conversations() -> Vec<Request> {
             blocks,
             previous: number.checked_sub(20).map(|number| number as usize),
             gateway: (number * 7 % 3) as usize,
+            ..Request::default()
         }
     };
     (0..100).map(request).collect()
@@ -76,6 +77,7 @@ fn request(arrival_s: f64, first: u64, blocks: u64) -> Request {
         blocks: (first..first + blocks).collect(),
         previous: None,
         gateway: 0,
+        ..Request::default()
     }
 }
 

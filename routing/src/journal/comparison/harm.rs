@@ -1,0 +1,79 @@
+//! Notices that clients are harmed during a comparison.
+
+use crate::journal::comparison::measures::{Measure, Sums};
+use crate::journal::failures::MAX_FAILED_SHARE;
+use crate::journal::record::RequestRecord;
+
+/// Requests are judged together once they span this time and are this many, or enough of them have failed.
+const WINDOW_US: u64 = 10_000_000;
+pub(super) const MIN_REQUESTS: u64 = 20;
+const MIN_FAILURES: u64 = 5;
+/// A request is slow if it takes this multiple of the usual time, plus some milliseconds.
+const SLOW_FACTOR: f64 = 3.0;
+const SLOW_MARGIN_MS: f64 = 2_000.0;
+/// One overloaded engine of a few harms this share of the requests.
+const MAX_SLOW_SHARE: f64 = 0.3;
+
+/// The requests that have ended since the last judgment.
+#[derive(Default)]
+pub(super) struct Window {
+    start_us: Option<u64>,
+    requests: u64,
+    failed: u64,
+    slow: u64,
+}
+
+impl Window {
+    /// Adds a request, and describes the harm if there is any. `usual` has requests without the request's policy.
+    pub(super) fn add(&mut self, now_us: u64, record: &RequestRecord, usual: &Sums) -> Option<String> {
+        self.requests += 1;
+        self.failed += u64::from(record.failure_cause().is_some());
+        self.slow += u64::from(is_slow(record, usual));
+
+        let is_long_enough = now_us >= *self.start_us.get_or_insert(now_us) + WINDOW_US;
+        if !is_long_enough || self.requests < MIN_REQUESTS && self.failed < MIN_FAILURES {
+            return None;
+        }
+        let Self { requests, failed, slow, .. } = std::mem::take(self);
+        if failed >= MIN_FAILURES && failed as f64 > MAX_FAILED_SHARE * requests as f64 {
+            return Some(format!("{failed} of {requests} requests failed"));
+        }
+        let are_many_slow = slow as f64 > MAX_SLOW_SHARE * requests as f64;
+        are_many_slow.then(|| format!("{slow} of {requests} requests took over {SLOW_FACTOR} times as long as before"))
+    }
+}
+
+/// Judges a stream by its first token and its pace, which unlike its duration don't depend on the length of the answer.
+fn is_slow(record: &RequestRecord, usual: &Sums) -> bool {
+    let exceeds = |time_us: u64, measure, count: u32| {
+        let limit_ms = usual.get(measure).mean().map(|mean| SLOW_FACTOR * mean * f64::from(count) + SLOW_MARGIN_MS);
+        limit_ms.is_some_and(|limit_ms| time_us as f64 / 1e3 > limit_ms)
+    };
+    let Some(first_token_us) = record.first_token_us else {
+        let has_given_up = record.is_abandoned() && exceeds(record.duration_us, Measure::FirstToken, 1);
+        return has_given_up || exceeds(record.duration_us, Measure::EndToEnd, 1);
+    };
+    let has_slow_tokens =
+        record.output_tokens.is_some_and(|tokens| exceeds(record.output_us, Measure::BetweenTokens, tokens));
+    has_slow_tokens || exceeds(first_token_us, Measure::FirstToken, 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_answer_is_not_slow_at_the_usual_pace() {
+        let stream = |tokens, output_us| RequestRecord {
+            first_token_us: Some(0),
+            output_tokens: Some(tokens),
+            output_us,
+            duration_us: output_us,
+            ..RequestRecord::default()
+        };
+        let mut usual = Sums::default();
+        usual.add(&stream(50, 1_000_000));
+        assert!(!is_slow(&stream(600, 12_000_000), &usual));
+        assert!(is_slow(&stream(50, 12_000_000), &usual));
+    }
+}

@@ -1,0 +1,163 @@
+//! Compares prefixd's routing with a simple policy on live traffic. See docs/measure-the-gain.md.
+//!
+//! No node coordinates a comparison. Its `plan` is part of the live state, and every node receives all records. Each
+//! node therefore switches policies, adds up the `measures`, watches for `harm` and writes the `report` by itself.
+
+mod harm;
+mod measures;
+mod plan;
+mod report;
+
+pub use measures::Measure;
+pub(crate) use plan::Plan;
+pub use report::{Period, Report, Row};
+
+use crate::journal::record::RequestRecord;
+use crate::outbox::Outbox;
+use arc_swap::ArcSwapOption;
+use measures::Sums;
+use parking_lot::Mutex;
+use prefixd_proto::live::update::Kind;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// The latest comparison that a node knows.
+pub(crate) struct Comparisons {
+    latest: Mutex<Option<Comparison>>,
+    /// A copy of its plan, which requests read without a lock.
+    plan: ArcSwapOption<Plan>,
+    outbox: Outbox,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Comparison {
+    plan: Plan,
+    harm: Option<String>,
+    /// The requests before the start, or else the first requests.
+    before: Sums,
+    /// The measured requests of each period.
+    periods: Vec<Sums>,
+    #[serde(skip)]
+    window: harm::Window,
+}
+
+impl Comparisons {
+    pub(super) fn new(outbox: Outbox) -> Self {
+        Self { latest: Mutex::default(), plan: ArcSwapOption::empty(), outbox }
+    }
+
+    pub(crate) fn plan(&self) -> Option<Arc<Plan>> {
+        self.plan.load_full()
+    }
+
+    /// Starts a comparison on all nodes. The `recent` requests show what clients are used to.
+    pub(crate) fn start(&self, plan: Plan, recent: &[Arc<RequestRecord>]) -> Result<(), String> {
+        let mut latest = self.latest.lock();
+        if latest.as_ref().is_some_and(|latest| plan.start_us < latest.plan.end_us) {
+            return Err("a comparison is running: `prefixd ctl compare` shows it, and --stop ends it".to_owned());
+        }
+        let mut before = Sums::default();
+        for record in recent.iter().filter(|record| plan.covers(record)) {
+            before.add(record);
+        }
+        tracing::info!(pool = plan.pool, baseline = plan.baseline.as_str(), "started a comparison");
+        let periods = vec![Sums::default(); 2 * plan.pairs];
+        self.publish(latest.insert(Comparison { plan, harm: None, before, periods, window: harm::Window::default() }));
+        Ok(())
+    }
+
+    /// Ends the running comparison on all nodes.
+    pub(crate) fn stop(&self, now_us: u64) {
+        if let Some(running) = self.latest.lock().as_mut().filter(|latest| now_us < latest.plan.end_us) {
+            tracing::info!("stopped the comparison");
+            running.plan.end_us = now_us;
+            self.publish(running);
+        }
+    }
+
+    pub(crate) fn report(&self, now_us: u64) -> Option<Report> {
+        let latest = self.latest.lock();
+        let Comparison { plan, periods, harm, .. } = latest.as_ref()?;
+        Some(Report::new(now_us, plan, periods, harm.clone()))
+    }
+
+    /// Adds a request for inference that has ended at any node.
+    pub(super) fn add(&self, now_us: u64, record: &RequestRecord) {
+        let mut latest = self.latest.lock();
+        let Some(comparison) = latest.as_mut() else { return };
+        if let Some(harm) = comparison.add(now_us, record).filter(|_| now_us < comparison.plan.end_us) {
+            tracing::warn!("ended the comparison, because {harm}");
+            comparison.plan.end_us = now_us;
+            comparison.harm = Some(harm);
+            self.publish(comparison);
+        }
+    }
+
+    /// The latest comparison, for a node that has just subscribed.
+    pub(crate) fn update(&self) -> Option<Kind> {
+        self.latest.lock().as_ref().map(Comparison::update)
+    }
+
+    /// Merges the comparison of another node. The later start and the earlier end win. `None` if it is invalid.
+    pub(crate) fn hear(&self, json: &[u8]) -> Option<()> {
+        let heard: Comparison = serde_json::from_slice(json).ok()?;
+        if heard.periods.is_empty() || heard.periods.len() != heard.plan.pairs.checked_mul(2)? {
+            return None;
+        }
+        let order = |comparison: &Comparison| (comparison.plan.start_us, comparison.plan.seed);
+        let mut latest = self.latest.lock();
+        match latest.as_mut() {
+            Some(own) if order(own) > order(&heard) => {}
+            Some(own) if order(own) == order(&heard) => own.merge(heard),
+            _ => *latest = Some(heard),
+        }
+        self.plan.store(latest.as_ref().map(|latest| Arc::new(latest.plan.clone())));
+        Some(())
+    }
+
+    fn publish(&self, comparison: &Comparison) {
+        self.plan.store(Some(Arc::new(comparison.plan.clone())));
+        self.outbox.publish("", || comparison.update());
+    }
+}
+
+impl Comparison {
+    /// Adds a request, and describes the harm that it reveals.
+    fn add(&mut self, now_us: u64, record: &RequestRecord) -> Option<String> {
+        let plan = &self.plan;
+        let period = plan.period_at(record.start_us).filter(|period| *period < self.periods.len())?;
+        let policy = plan.policy_at(record.start_us)?;
+        let is_clients_error = record.has_failed() && record.failure_cause().is_none();
+        if !plan.covers(record) || record.routing != Some(policy) || is_clients_error {
+            return None;
+        }
+        if plan.measured_us(period).contains(&record.start_us) {
+            self.periods[period].add(record);
+        }
+        if self.before.requests() < harm::MIN_REQUESTS {
+            self.before.add(record);
+        }
+        let of_other_policy = (0..period).filter(|earlier| plan.is_baseline(*earlier) != plan.is_baseline(period));
+        let usual =
+            of_other_policy.map(|earlier| &self.periods[earlier]).rfind(|sums| sums.requests() >= harm::MIN_REQUESTS);
+        let harm = self.window.add(now_us, record, usual.unwrap_or(&self.before))?;
+        Some(format!("{harm}, most recently with {}", policy.as_str()))
+    }
+
+    /// Takes over an earlier end, and the periods of which the other node has seen more.
+    fn merge(&mut self, other: Self) {
+        if other.plan.end_us < self.plan.end_us {
+            self.plan.end_us = other.plan.end_us;
+            self.harm = other.harm;
+        }
+        for (own, heard) in self.periods.iter_mut().zip(other.periods) {
+            if heard.requests() > own.requests() {
+                *own = heard;
+            }
+        }
+    }
+
+    fn update(&self) -> Kind {
+        Kind::Comparison(serde_json::to_vec(self).unwrap_or_default())
+    }
+}

@@ -1,0 +1,101 @@
+//! Records the requests of all nodes as a trace for `prefixd replay`: times, lengths and keyed hashes, never text or
+//! tokens.
+
+use crate::engines::tenant::Tenant;
+use crate::journal::evidence::Evidence;
+use crate::journal::record::RequestRecord;
+use crate::pick::Measured;
+use prefixd_net::environment;
+use serde::{Deserialize, Serialize};
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::Path;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+/// Capacity of the write queue. Further requests are dropped from the trace.
+const MAX_QUEUED: usize = 1_024;
+/// Size of the file at which the recording ends.
+const MAX_FILE_BYTES: u64 = 1 << 30;
+
+/// One line of a recorded trace.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct TraceLine {
+    /// Arrival in milliseconds since the Unix epoch.
+    pub timestamp: u64,
+    /// Pool and base model of the engine, as `POOL/MODEL`.
+    pub fleet: String,
+    /// Tokens of the prompt.
+    pub input_length: u32,
+    /// Tokens of the answer; 0 if unknown.
+    pub output_length: u32,
+    /// Prompt tokens that were cached.
+    pub cached_length: u32,
+    /// Keyed hash and size in bytes of the prompt's prefixes, the shortest first.
+    pub prefixes: Vec<(u64, u32)>,
+    /// Number of the engines that could have served the request.
+    pub engines: usize,
+    /// The engine that did.
+    pub engine: Measured,
+}
+
+/// A trace that is being recorded, by a thread of its own.
+#[derive(Clone, Debug)]
+pub struct TraceRecorder(SyncSender<TraceLine>);
+
+impl TraceRecorder {
+    /// Starts to append to a file.
+    ///
+    /// # Errors
+    /// The file can't be opened.
+    pub fn start(path: &Path) -> io::Result<Self> {
+        let file = File::options().create(true).append(true).open(path)?;
+        let (sender, requests) = sync_channel(MAX_QUEUED);
+        std::thread::Builder::new().name("trace".into()).spawn(move || {
+            if let Err(error) = write(file, &requests) {
+                tracing::warn!(%error, "stopped recording the trace");
+            }
+        })?;
+        Ok(Self(sender))
+    }
+
+    /// Records a request that an engine of the tenant has answered, without blocking. Other requests are ignored.
+    pub(super) fn record(&self, tenant: &Tenant, record: &RequestRecord, evidence: &Evidence) {
+        if record.tenant.as_ref() != Some(&tenant.name) {
+            return;
+        }
+        let engine = record.engine.as_ref().and_then(|id| tenant.inventory.get(id));
+        let base_model = engine.and_then(|engine| engine.base_model());
+        let model = base_model.as_deref().or(record.model.as_deref()).unwrap_or_default();
+        let input_length = record.prompt_tokens.unwrap_or(0);
+        _ = self.0.try_send(TraceLine {
+            timestamp: record.start_us / 1_000,
+            fleet: format!("{}/{model}", record.pool.as_deref().unwrap_or_default()),
+            input_length,
+            output_length: record.output_tokens.unwrap_or(0),
+            cached_length: input_length.saturating_sub(record.computed_tokens()),
+            prefixes: evidence.outline.prefixes.clone(),
+            engines: evidence.replicas,
+            engine: tenant.measured(&evidence.replica),
+        });
+    }
+}
+
+fn write(mut file: File, requests: &Receiver<TraceLine>) -> io::Result<()> {
+    // The key is never stored, so nobody can test whether the trace has a given text.
+    let key = environment::random();
+    let mut bytes = file.metadata()?.len();
+    for mut request in requests {
+        for (hash, _) in &mut request.prefixes {
+            // JSON has integers of 53 bits.
+            *hash = xxh3_64_with_seed(&hash.to_le_bytes(), key) >> 11;
+        }
+        let line = serde_json::to_string(&request)? + "\n";
+        bytes += line.len() as u64;
+        if bytes > MAX_FILE_BYTES {
+            return Err(io::Error::other("the file has reached 1 GiB"));
+        }
+        file.write_all(line.as_bytes())?;
+    }
+    Ok(())
+}

@@ -1,0 +1,89 @@
+//! Finds the policy for a request, and starts and stops comparisons of policies.
+
+use crate::engines::config::DEFAULT_POOL;
+use crate::journal::comparison::{Plan, Report};
+use crate::journal::now_us;
+use crate::pick::Policy;
+use crate::router::Router;
+use crate::router::resolve::Resolved;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A request of `prefixd ctl compare`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ComparisonCommand {
+    /// Starts a comparison.
+    Start {
+        /// The policy with which prefixd's routing is compared.
+        baseline: Policy,
+        /// A pool of the default tenant; `None` for its default pool or its only pool.
+        pool: Option<String>,
+        /// Total time.
+        duration: Duration,
+        /// Time for which one policy routes.
+        period: Duration,
+    },
+    /// Changes nothing.
+    Show,
+    /// Ends the running comparison.
+    Stop,
+}
+
+impl Router {
+    /// Runs a command on all nodes, and returns the report of the latest comparison.
+    ///
+    /// # Errors
+    /// The arguments are invalid, a comparison is running already, or none has run.
+    pub fn compare(&self, command: ComparisonCommand) -> Result<Report, String> {
+        let comparisons = self.journal.comparisons();
+        match command {
+            ComparisonCommand::Start { baseline, pool, duration, period } => {
+                let tenant = &self.pools.config().default_tenant;
+                let plan = Plan::new(tenant, &self.compared_pool(pool)?, baseline, now_us(), duration, period)?;
+                comparisons.start(plan, &self.journal.latest(usize::MAX))?;
+            }
+            ComparisonCommand::Show => {}
+            ComparisonCommand::Stop => comparisons.stop(now_us()),
+        }
+        self.comparison().ok_or_else(|| "this node knows no comparison: start one with --with POLICY".to_owned())
+    }
+
+    /// The report of the latest comparison.
+    pub fn comparison(&self) -> Option<Report> {
+        self.journal.comparisons().report(now_us())
+    }
+
+    fn compared_pool(&self, given: Option<String>) -> Result<String, String> {
+        let pools = self.pools.default_tenant().pools();
+        let names = Vec::from_iter(pools.members().map(|(name, _)| name).collect::<BTreeSet<_>>());
+        let implied = if let [only] = names.as_slice() { only } else { DEFAULT_POOL };
+        let name = given.unwrap_or_else(|| implied.to_owned());
+        // The default pool may consist of the subsets that gateways send.
+        if names.contains(&name.as_str()) || names.is_empty() && name == DEFAULT_POOL {
+            return Ok(name);
+        }
+        Err(format!("the pool {name} has no engines; the pools for --pool are: {}", names.join(", ")))
+    }
+
+    /// The policy that applies to a request now.
+    pub(super) fn policy(&self, resolved: &Resolved<'_>) -> Policy {
+        let compared = self.plan_for(resolved).and_then(|plan| plan.policy_at(now_us()));
+        compared.unwrap_or_else(|| self.admission().policy_of(resolved.pool_name()))
+    }
+
+    /// True if sticky sessions need the engine of a request. A session then doesn't move when a period begins.
+    pub(super) fn may_be_sticky(&self, resolved: &Resolved<'_>) -> bool {
+        let is_compared = self.plan_for(resolved).is_some_and(|plan| plan.baseline == Policy::Sticky);
+        is_compared || self.admission().policy_of(resolved.pool_name()) == Policy::Sticky
+    }
+
+    /// The comparison that a request is part of. Harm to a request without a record would go unnoticed.
+    fn plan_for(&self, resolved: &Resolved<'_>) -> Option<Arc<Plan>> {
+        let plan = self.journal.comparisons().plan()?;
+        let is_in_pool = *resolved.tenant.name == *plan.tenant && resolved.pool_name() == plan.pool;
+        (is_in_pool && resolved.request.holder.notes().is_some() && now_us() < plan.end_us).then_some(plan)
+    }
+}

@@ -1,0 +1,123 @@
+//! `prefixd ctl compare`: starts, shows and stops a comparison of prefixd's routing with another policy.
+
+use crate::{print, table};
+use prefixd_proto::admin::ManageEnginesRequest;
+use prefixd_proto::admin::admin_client::AdminClient;
+use prefixd_routing::journal::comparison::Report;
+use prefixd_routing::journal::format_us;
+use prefixd_routing::pick::Policy;
+use prefixd_routing::router::ComparisonCommand;
+use prefixd_server::config::parse;
+use serde_json::json;
+use std::time::{Duration, Instant};
+use tonic::Status;
+use tonic::transport::Channel;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of the periods, unless their length is given.
+const DEFAULT_PERIODS: u32 = 20;
+
+/// Flags of `prefixd ctl compare`.
+#[derive(Debug, clap::Args)]
+pub(super) struct Compare {
+    /// Start a comparison with this policy: round-robin, least-requests or sticky
+    #[arg(long, value_name = "POLICY", value_parser = parse::argument(str::parse::<Policy>))]
+    with: Option<Policy>,
+    /// Pool to compare in [default: the default pool, or the only pool]
+    #[arg(long, value_name = "NAME", requires = "with")]
+    pool: Option<String>,
+    /// Total time
+    #[arg(long, default_value = "2h", requires = "with", value_parser = parse::argument(time))]
+    duration: Duration,
+    /// Time for which one policy routes; its first half isn't measured [default: a twentieth of --duration]
+    #[arg(long, value_name = "DURATION", requires = "with", value_parser = parse::argument(time))]
+    period: Option<Duration>,
+    /// End the running comparison
+    #[arg(long, conflicts_with = "with")]
+    stop: bool,
+}
+
+fn time(text: &str) -> Result<Duration, String> {
+    parse::duration(Duration::from_secs(1)..=Duration::from_hours(7 * 24))(text)
+}
+
+impl Compare {
+    pub(super) fn changes_state(&self) -> bool {
+        self.with.is_some() || self.stop
+    }
+
+    /// Prints the report, after waiting for a comparison that it has started. Returns false if clients were harmed.
+    pub(super) async fn run(
+        &self,
+        mut node: AdminClient<Channel>,
+        timeout: Duration,
+        is_json: bool,
+    ) -> Result<bool, Status> {
+        let command = match self.with {
+            Some(baseline) => ComparisonCommand::Start {
+                baseline,
+                pool: self.pool.clone(),
+                duration: self.duration,
+                period: self.period.unwrap_or(self.duration / DEFAULT_PERIODS),
+            },
+            None if self.stop => ComparisonCommand::Stop,
+            None => ComparisonCommand::Show,
+        };
+        let mut report = call(&mut node, command).await?;
+        let mut waited = Ok(());
+        if self.with.is_some() {
+            eprintln!(
+                "The report is due in {}. Ctrl-C ends the comparison.",
+                format_us(report.seconds_left * 1_000_000)
+            );
+            tokio::select! {
+                result = wait(&mut node, &mut report, timeout) => waited = result,
+                _ = tokio::signal::ctrl_c() => report = call(&mut node, ComparisonCommand::Stop).await?,
+            }
+        }
+        print::line(&if is_json { print::pretty_json(&json!(report)) } else { text(&report) });
+        waited.map(|()| report.harm.is_none())
+    }
+}
+
+async fn call(node: &mut AdminClient<Channel>, command: ComparisonCommand) -> Result<Report, Status> {
+    let request =
+        ManageEnginesRequest { tenant: None, operation: "compare".into(), arguments: json!(command).to_string() };
+    let document = node.manage_engines(request).await?.into_inner().document;
+    serde_json::from_str(&document).map_err(|error| Status::internal(error.to_string()))
+}
+
+/// Updates a report until it is final. The node may be away for `timeout`, as during a restart.
+async fn wait(node: &mut AdminClient<Channel>, report: &mut Report, timeout: Duration) -> Result<(), Status> {
+    let mut answered_at = Instant::now();
+    while report.seconds_left > 0 {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        match call(node, ComparisonCommand::Show).await {
+            Ok(latest) if latest.start_us != report.start_us => {
+                return Err(Status::failed_precondition("another comparison has replaced this one"));
+            }
+            Ok(latest) => {
+                if latest.periods.len() > report.periods.len() {
+                    eprintln!("{} periods have ended", latest.periods.len());
+                }
+                *report = latest;
+                answered_at = Instant::now();
+            }
+            Err(status) if answered_at.elapsed() >= timeout => return Err(status),
+            Err(_) => {}
+        }
+    }
+    Ok(())
+}
+
+fn text(report: &Report) -> String {
+    let header = ["mean", "prefixd", report.baseline.as_str(), "difference, 99% interval", "finding"];
+    let mut rows = vec![header.map(str::to_owned)];
+    for row in &report.rows {
+        let [prefixd, baseline] =
+            [row.prefixd, row.baseline].map(|mean| table::known(mean.map(|mean| format!("{mean:.1}"))));
+        let difference = table::known(row.difference.map(|[low, high]| format!("{low:+.1} to {high:+.1}")));
+        rows.push([row.label.clone(), prefixd, baseline, difference, row.finding.clone()]);
+    }
+    format!("{}\n{}", table::render(&rows), report.conclusion.replace(". ", ".\n"))
+}

@@ -50,7 +50,7 @@ pub struct Args {
     #[arg(long, value_name = "ID", env = "PREFIXD_MODEL")]
     model: Option<String>,
     /// Replica id of each engine, in the order of --engine [default: HOST:PORT of the engine]
-    #[arg(long, alias = "replica", value_name = "ID", env = "PREFIXD_REPLICA_ID", value_delimiter = ',')]
+    #[arg(long, value_name = "ID", env = "PREFIXD_REPLICA_ID", value_delimiter = ',')]
     replica_id: Vec<String>,
     /// URL at which gateways reach each engine, in the order of --engine [default: the URL in --engine]
     #[arg(long, value_name = "URL", env = "PREFIXD_ADDRESS", value_delimiter = ',')]

@@ -42,7 +42,7 @@ impl Process {
             format!("--replay=tcp://127.0.0.1:{}", engine.replay_port),
             server_flag(cluster),
             format!("--tenant={TENANT}"),
-            format!("--replica={}", engine.name),
+            format!("--replica-id={}", engine.name),
         ];
         let mut sidecar = Self::new(format!("{}-sidecar", engine.name), arguments, cluster);
         sidecar.start();

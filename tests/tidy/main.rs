@@ -88,6 +88,21 @@ const VAGUE_NAMES: [&str; 5] = ["utils.rs", "util.rs", "common.rs", "helpers.rs"
 /// The one file that may contain unsafe code.
 const UNSAFE_FILE: &str = "index/src/store/memory.rs";
 
+/// The files at the top level, apart from hidden files. Folders there are crates or listed in ARCHITECTURE.md.
+const TOP_LEVEL_FILES: [&str; 11] = [
+    "ARCHITECTURE.md",
+    "CHANGELOG.md",
+    "CONTRIBUTING.md",
+    "Cargo.lock",
+    "Cargo.toml",
+    "LICENSE",
+    "README.md",
+    "deny.toml",
+    "justfile",
+    "rust-toolchain.toml",
+    "rustfmt.toml",
+];
+
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
@@ -216,4 +231,18 @@ fn the_justfile_lists_every_script() {
         }
     }
     assert!(scripts > 10 && missing.is_empty(), "{scripts} scripts, without a recipe: {missing:?}");
+}
+
+#[test]
+fn the_top_level_has_no_stray_file() {
+    // Only tracked files count, so there is nothing to check in an archive of the sources.
+    let Ok(tracked) = std::process::Command::new("git").arg("ls-files").current_dir(root()).output() else { return };
+    let architecture = std::fs::read_to_string(root().join("ARCHITECTURE.md")).expect("the page exists");
+    for path in String::from_utf8_lossy(&tracked.stdout).lines().filter(|path| !path.starts_with('.')) {
+        let is_expected = match path.split_once('/') {
+            Some((folder, _)) => folder == "docs" || architecture.contains(&format!("`{folder}/")),
+            None => TOP_LEVEL_FILES.contains(&path),
+        };
+        assert!(is_expected, "{path} doesn't belong at the top level");
+    }
 }

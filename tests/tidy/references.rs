@@ -7,7 +7,7 @@ use clap::{Arg, Command, CommandFactory};
 use prefixd::commands::Cli;
 use prefixd::commands::help::GROUPS;
 use prefixd_server::config::reload::Reloading;
-use prefixd_server::config::settings::{SPECS, SettingSpec, Visibility, flag_of};
+use prefixd_server::config::settings::{SPECS, SettingSpec, Visibility};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
@@ -241,10 +241,9 @@ fn every_visible_setting_appears_in_a_guide() {
 }
 
 #[test]
-fn guides_mention_neither_test_settings_nor_former_names() {
+fn guides_mention_no_test_settings() {
     let mentioned = flags_in_guides();
     let for_tests = SPECS.iter().filter(|spec| spec.visibility == Visibility::Tests).map(SettingSpec::flag);
-    let former = SPECS.iter().filter_map(SettingSpec::former_key).map(flag_of);
-    let unsupported: Vec<_> = for_tests.chain(former).filter(|flag| mentioned.contains(flag)).collect();
+    let unsupported: Vec<_> = for_tests.filter(|flag| mentioned.contains(flag)).collect();
     assert!(unsupported.is_empty(), "a guide mentions {unsupported:?}");
 }

@@ -1,7 +1,7 @@
 //! Command-line flags of `prefixd serve`, generated from the table of settings. The help text shows the defaults;
 //! [`crate::config::sources`] applies them.
 
-use crate::config::settings::{SPECS, SettingSpec, Visibility, flag_of, variable_of};
+use crate::config::settings::{SPECS, SettingSpec, Visibility};
 use crate::config::sources::Overrides;
 use clap::builder::PossibleValuesParser;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
@@ -62,8 +62,7 @@ impl ServeArgs {
     pub fn with_environment(mut self, variable: impl Fn(&str) -> Option<String>) -> Self {
         self.config = self.config.or_else(|| variable("PREFIXD_CONFIG").map(PathBuf::from));
         for spec in SPECS {
-            let former = spec.former_key().and_then(|key| variable(&variable_of(key)));
-            if let Some(text) = variable(&spec.variable()).or(former) {
+            if let Some(text) = variable(&spec.variable()) {
                 self.overrides.environment.insert(spec.key.into(), text);
             }
         }
@@ -77,7 +76,6 @@ fn argument(spec: &SettingSpec) -> Arg {
     let summary = spec.help.split_once(". ").map_or(spec.help, |(first, _)| first).trim_end_matches('.');
     let argument = Arg::new(spec.key)
         .long(spec.flag())
-        .aliases(spec.former_key().map(flag_of))
         .value_name(spec.value_name())
         .hide(spec.visibility != Visibility::Help)
         .help_heading(spec.group)

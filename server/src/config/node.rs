@@ -9,6 +9,9 @@ use prefixd_net::tls::ConnectionLimiter;
 use prefixd_raft::{Limits, NodeConfig, Timing};
 use std::time::Duration;
 
+/// Time to live of an idle ingest session. Sessions let the cluster skip updates that it has already applied.
+const SESSION_TTL: Duration = Duration::from_hours(1);
+
 impl Config {
     /// Configuration of the Raft node, without TLS, which [`crate::startup::run`] adds.
     pub fn node(&self) -> NodeConfig {
@@ -85,7 +88,7 @@ impl Config {
             default_ttl_us: micros(settings.default_ttl),
             max_entries: settings.max_index_entries,
             max_bytes: settings.max_index_bytes.map_or_else(memory::default_index_bytes, |bytes| bytes as u64),
-            session_ttl_us: micros(settings.session_ttl),
+            session_ttl_us: micros(SESSION_TTL),
             tenant_limits: TenantLimits {
                 max_replicas: u32::try_from(settings.tenant_max_replicas).unwrap_or(u32::MAX),
                 ..TenantLimits::default()

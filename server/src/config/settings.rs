@@ -57,7 +57,7 @@ impl SettingSpec {
 
     /// The environment variable.
     pub fn variable(&self) -> String {
-        variable_of(self.key)
+        format!("PREFIXD_{}", self.key.to_ascii_uppercase())
     }
 
     /// True for booleans, whose flag needs no value.
@@ -78,26 +78,11 @@ impl SettingSpec {
             _ => "VALUE",
         }
     }
-
-    /// The key before a rename. All sources still accept it, but no help text lists it.
-    pub fn former_key(&self) -> Option<&'static str> {
-        match self.key {
-            "max_connections" => Some("max_grpc_connections"),
-            "default_tenant" => Some("gateway_tenant"),
-            "insecure_anonymous_clients" => Some("insecure_gateway_ports"),
-            _ => None,
-        }
-    }
 }
 
 /// Returns the long flag for a key, without its dashes.
 pub fn flag_of(key: &str) -> String {
     key.replace('_', "-")
-}
-
-/// Returns the environment variable for a key.
-pub(super) fn variable_of(key: &str) -> String {
-    format!("PREFIXD_{}", key.to_ascii_uppercase())
 }
 
 macro_rules! settings {
@@ -423,8 +408,6 @@ settings! {
             parse::optional(parse::path);
         /// Timeout of a token review, after which the request fails with status 503.
         token_review_timeout: Duration = "5s", parse::duration(ms(10)..=ms(60_000));
-        /// Time to live of an idle ingest session. Sessions let the cluster skip updates that it has already applied.
-        session_ttl: Duration = "1h", parse::duration(Duration::from_secs(60)..=days(365));
         /// Maximum size of the unacknowledged updates of an ingest stream. At the limit, the node pauses reading.
         max_unacked_bytes: usize = "8MiB", parse::bytes(64 << 10..=1 << 30);
         /// Maximum number of concurrent calls per gRPC connection.

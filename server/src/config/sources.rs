@@ -52,9 +52,8 @@ pub fn merge(overrides: &Overrides, file: Option<(&Path, &str)>) -> Result<RawSe
     let defaults = SPECS.iter().map(|spec| (spec.key.to_owned(), (spec.default)())).collect();
     let mut figment = Figment::from(Layer { name: "default", values: &defaults });
     if let Some((path, content)) = file {
-        let mut table = Toml::from_str::<Dict>(content)
+        let table = Toml::from_str::<Dict>(content)
             .map_err(|error| ConfigError::File { path: path.into(), reason: error.to_string() })?;
-        rename_former_keys(&mut table);
         reject_unknown_keys(path, &table)?;
         figment = figment.merge(Serialized::defaults(table));
     }
@@ -70,15 +69,6 @@ pub fn merge(overrides: &Overrides, file: Option<(&Path, &str)>) -> Result<RawSe
         }
     }
     if problems.is_empty() { Ok(RawSettings::new(settings)) } else { Err(ConfigError::Problems(problems)) }
-}
-
-/// Moves the values of renamed settings to their current keys. If the file has both keys, the current key wins.
-fn rename_former_keys(table: &mut Dict) {
-    for spec in SPECS {
-        if let Some(value) = spec.former_key().and_then(|key| table.remove(key)) {
-            table.entry(spec.key.to_owned()).or_insert(value);
-        }
-    }
 }
 
 fn reject_unknown_keys(path: &Path, table: &Dict) -> Result<(), ConfigError> {

@@ -132,7 +132,7 @@ fn rejects_settings_that_contradict_each_other() {
         ("--proxy-addr 0.0.0.0:8000", "--proxy-addr: 0.0.0.0:8000 is not a loopback address"),
         ("--engines localhost:8000 --proxy-addr 127.0.0.1:8000", "is the address of the engine"),
         ("--routing random", "one of prefixd, round-robin"),
-        ("--routing other=sticky", "--engines has no pool"),
+        ("--engines chat=a:1 --routing default=sticky", "--engines has no pool"),
         ("--routing sticky,prefixd", "one policy for each pool"),
         ("--propose-timeout 31s", "--call-timeout: must be at least --propose-timeout"),
         ("--shortest-first true", "--shortest-first: --engines has no pool \"true\""),
@@ -212,14 +212,4 @@ fn help_lists_the_flags_and_variables_of_visible_settings_only() {
     assert_eq!(overrides.flags.get("tenant_hot").map(String::as_str), Some("true"));
     assert!(args("--no-such-flag").is_err());
     assert_eq!(Overrides::default().flags.len(), 0);
-}
-
-#[test]
-fn all_sources_accept_the_former_name_of_a_setting() {
-    let limit = |config: Result<Config, ConfigError>| config.unwrap().max_connections();
-    assert_eq!(limit(resolve("--max-grpc-connections 7")), 7);
-    assert_eq!(limit(with_file("", "max_grpc_connections = 7")), 7);
-    assert_eq!(limit(with_file("", "max_grpc_connections = 7\nmax_connections = 8")), 8);
-    let variable = |name: &str| (name == "PREFIXD_MAX_GRPC_CONNECTIONS").then(|| "7".to_owned());
-    assert_eq!(limit(Config::resolve(&ServeArgs::default().with_environment(variable), None)), 7);
 }

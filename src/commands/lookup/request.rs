@@ -59,7 +59,7 @@ pub struct Args {
     #[arg(long, value_name = "HEX", group = "input")]
     prefix_hash: Option<Hash>,
     /// Token ids, hashed by the server
-    #[arg(long, visible_alias = "token-ids", value_name = "N,N", group = "input")]
+    #[arg(long, value_name = "N,N", group = "input")]
     tokens: Option<Tokens>,
     /// Token ids, hashed by this command
     #[arg(long, value_name = "N,N", group = "input")]

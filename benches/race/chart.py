@@ -1,67 +1,59 @@
-"""Draws the picture of the README from a folder of heats, as SVG.
+"""Draws the picture of the README from the table of the races, as SVG.
 
-    chart.py FOLDER >docs/race.svg
+    chart.py docs/BENCHMARKS.md >docs/race.svg
 """
 
 import sys
 from pathlib import Path
 
-from contestants import CONTESTANTS
-from report import read_tables, row
-
-# The races by the title of their table. Races and routers without a heat are left out.
-RACES = {
-    "coding at load 1, long: steady": "Coding agents with long prompts, one router",
-    "mixed at load 1, steady: steady": "Conversations, chats and long documents, one router",
-    "conversation at load 1, replicas: steady": "Conversation trace",
-    "agents at load 1, replicas: steady": "Agents",
-    "agents at load 1, crash: after kill -9": "Agents, after kill -9 of all routers",
+# The color of each router. Other rows are left out.
+ROUTERS = {"prefixd": "#1f6feb", "Dynamo, tuned": "#8c959f", "SMG, tuned": "#8c959f", "round-robin": "#d4a72c"}
+COLUMNS = {
+    "within targets": "requests within targets",
+    "TTFT mean": "first token, ms",
+    "end to end": "end to end, ms",
 }
-# The color and the contestants of each bar, which shows the contestant with the lowest mean.
-ROUTERS = {
-    "prefixd, shortest first": ("#1f6feb", ["prefixd-scheduling"]),
-    "prefixd": ("#54aeff", ["prefixd-proxy"]),
-    "Dynamo": ("#8c959f", [name for name in CONTESTANTS if name.startswith("dynamo")]),
-    "SMG": ("#8c959f", [name for name in CONTESTANTS if name.startswith("smg")]),
-}
-COLUMNS = {"TTFT mean": "mean time to the first token, ms", "CPU ms/request": "CPU time of the routers, ms a request"}
-LEFT, COLUMN_WIDTH, BAR_WIDTH, LINE = 175, 320, 250, 22
+LABELS, LEFT, COLUMN_WIDTH, BAR_WIDTH, LINE = 160, 270, 200, 135, 16
 
 
 def text(x, y, content, style=""):
     return f'<text x="{x:.0f}" y="{y}" {style}>{content}</text>'
 
 
-def best_rows(runs):
-    best = {}
-    for label, (_, names) in ROUTERS.items():
-        if rows := [row(runs[name]) for name in names if name in runs]:
-            best[label] = min(rows, key=lambda columns: columns["TTFT mean"])
-    return best
+def number(cell):
+    return float(cell.rstrip("%").replace(",", ""))
+
+
+def read_tables(page):
+    """The cells of the page's first table, by workload, router and column."""
+    table = next(part for part in page.read_text().split("\n\n") if part.startswith("|"))
+    header, _, *lines = [[cell.strip(" `") for cell in line.split("|")[1:-1]] for line in table.splitlines()]
+    tables = {}
+    for line in lines:
+        if line[0]:
+            rows = tables[line[0]] = {}
+        rows[line[1]] = dict(zip(header, line))
+    return tables
 
 
 def draw(tables):
     parts = [text(LEFT + at * COLUMN_WIDTH, 24, title, 'fill="#59636e"') for at, title in enumerate(COLUMNS.values())]
     y = 24
-    for race, title in RACES.items():
-        rows = best_rows(tables[race])
-        if not rows:
-            print(f"no heats of {race}", file=sys.stderr)
-            continue
-        y += LINE + 8
-        parts.append(text(12, y, title, 'font-weight="600"'))
-        for label in rows:
-            color, _ = ROUTERS[label]
+    for race, runs in sorted(tables.items()):
+        rows = {name: runs[name] for name in ROUTERS if name in runs}
+        y += LINE // 2
+        parts.append(text(12, y + LINE, race, 'font-weight="600"'))
+        for label, cells in rows.items():
+            color = ROUTERS[label]
             y += LINE
-            parts.append(text(24, y, label))
-            # A phase with a restart has no CPU time.
-            for at, column in enumerate(column for column in COLUMNS if column in rows[label]):
-                x, value = LEFT + at * COLUMN_WIDTH, rows[label][column]
-                width = BAR_WIDTH * float(value) / max(float(other[column]) for other in rows.values())
-                parts.append(f'<rect x="{x}" y="{y - 12}" width="{width:.0f}" height="15" rx="2" fill="{color}"/>')
-                parts.append(text(x + width + 6, y, value))
+            parts.append(text(LABELS, y, label))
+            for at, column in enumerate(COLUMNS):
+                x = LEFT + at * COLUMN_WIDTH
+                width = BAR_WIDTH * number(cells[column]) / max(number(other[column]) for other in rows.values())
+                parts.append(f'<rect x="{x}" y="{y - 10}" width="{width:.0f}" height="12" rx="2" fill="{color}"/>')
+                parts.append(text(x + width + 6, y, cells[column]))
     size = f'width="{LEFT + len(COLUMNS) * COLUMN_WIDTH}" height="{y + 16}"'
-    head = f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif" font-size="13" fill="#1f2328">'
+    head = f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif" font-size="12" fill="#1f2328">'
     return "\n".join([head, f'<rect {size} fill="#fff"/>', *parts, "</svg>"])
 
 

@@ -79,9 +79,8 @@ fn script(page: &Page) -> String {
 }
 
 /// Runs the commands of a page in a network of its own, where all ports are free.
-fn run(page: &str) {
-    let page = Page::read(Path::new(page));
-    let (folder, script) = (tempfile::tempdir().expect("a folder"), script(&page));
+fn run(page: &Page) {
+    let (folder, script) = (tempfile::tempdir().expect("a folder"), script(page));
     let binaries = Path::new(BINARY).parent().expect("a folder").display().to_string();
     let output = Command::new("timeout")
         .args([
@@ -109,10 +108,18 @@ fn run(page: &str) {
 
 #[test]
 fn the_commands_of_the_first_page_work() {
-    run("docs/get-started.md");
+    run(&Page::read(Path::new("docs/get-started.md")));
 }
 
 #[test]
 fn the_commands_of_the_contract_work() {
-    run("docs/CONTRACT.md");
+    run(&Page::read(Path::new("docs/CONTRACT.md")));
+}
+
+#[test]
+fn the_commands_for_three_nodes_in_the_readme_work() {
+    let mut page = Page::read(Path::new("README.md"));
+    let first = page.blocks.iter().position(|block| block.text.contains("--peers")).expect("the section exists");
+    page.blocks.drain(..first);
+    run(&page);
 }

@@ -275,7 +275,11 @@ fn likeliest_pool(tenant: &Tenant, pools: &Pools, model: &str) -> Option<String>
         if let Ok(members) = members(tenant, name, None, Freshness::Current) {
             rated.push((likelihood(&members.replicas, model), name));
         }
-        if tenant.models.of_pool.get(name.unwrap_or(DEFAULT_POOL)).is_some_and(|latest| latest == model) {
+        let pool = name.unwrap_or(DEFAULT_POOL);
+        // A reload may have just replaced the default pool by a pool whose models aren't known yet.
+        let is_new = |replica: &Arc<Replica>| replica.engine.condition() == Condition::Unknown;
+        let may_be_replaced = || !pools.defined.contains_key(pool) && pools.all().any(is_new);
+        if tenant.models.of_pool.get(pool).is_some_and(|latest| latest == model) && !may_be_replaced() {
             rated.push((Likelihood::HasServed, name));
         }
     }

@@ -172,7 +172,7 @@ impl Reloader {
         let new = &change.config.settings;
         let log_filter = telemetry::log_filter(&new.log_level).map_err(|error| error.to_string())?;
         self.pods.prepare(&old.engines, &new.engines).await?;
-        // An empty value is no mistake, since the file must state it.
+        // Removing all engines counts as forced, since it takes an explicit empty value.
         if new.engines != old.engines
             && !new.engines.is_empty()
             && let Err(error) = self.router.pools().check_replacement(&new.engines, key.as_deref()).await

@@ -22,7 +22,7 @@ pub(crate) struct Plan {
     pub(crate) tenant: String,
     pub(crate) pool: String,
     pub(crate) baseline: Policy,
-    /// Microseconds since the Unix epoch. The end moves forward if the comparison ends early.
+    /// Microseconds since the Unix epoch. `end_us` is lowered if the comparison ends early.
     pub(super) start_us: u64,
     pub(crate) end_us: u64,
     pub(super) period_us: u64,

@@ -23,15 +23,34 @@ openraft::declare_raft_types!(
 );
 
 type LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>;
+type MembershipEdit = openraft::ChangeMembers<u64, MemberNode>;
 
 /// Any openraft configuration with these types. Code that is generic over it runs in production and in the simulation.
 pub(crate) trait RaftTypes:
-    RaftTypeConfig<D = Proposal, R = Reply, NodeId = u64, Node = MemberNode, Term = u64, LeaderId = LeaderId>
+    RaftTypeConfig<
+        D = Proposal,
+        R = Reply,
+        NodeId = u64,
+        Node = MemberNode,
+        Term = u64,
+        LeaderId = LeaderId,
+        Membership = Membership,
+        MembershipEdit = MembershipEdit,
+    >
 {
 }
 
 impl<C> RaftTypes for C where
-    C: RaftTypeConfig<D = Proposal, R = Reply, NodeId = u64, Node = MemberNode, Term = u64, LeaderId = LeaderId>
+    C: RaftTypeConfig<
+            D = Proposal,
+            R = Reply,
+            NodeId = u64,
+            Node = MemberNode,
+            Term = u64,
+            LeaderId = LeaderId,
+            Membership = Membership,
+            MembershipEdit = MembershipEdit,
+        >
 {
 }
 
@@ -42,6 +61,12 @@ pub(crate) type Payload = openraft::type_config::alias::PayloadOf<TypeConfig>;
 pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type Membership = openraft::Membership<u64, MemberNode>;
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
+
+/// The leader that a voter assumes to have asked for a leadership transfer: the leader that it follows. The message
+/// doesn't name the leader. A late transfer can therefore end a newer leader's lease, on which no read relies.
+pub(crate) fn transferring_leader<C: RaftTypes>(voter: &RaftMetrics<C>) -> C::Vote {
+    voter.vote.clone()
+}
 
 /// An encoded command, as in the log and on the network.
 #[derive(Clone, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use futures::{Stream, StreamExt, stream};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::error::{NetworkError, RPCError};
 use openraft::network::{RPCOption, stream_append_sequential};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use openraft::{AnyError, OptionalSend};
 use prefixd_proto::node as wire;
 use std::collections::VecDeque;
@@ -27,7 +27,7 @@ const IN_FLIGHT: usize = 32;
 /// Name of the call in errors and log lines.
 const WHAT: &str = "append";
 
-type Answer = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+type Answer = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 /// Stream that openraft expects: answers in the order of the requests.
 pub(crate) type Appending<'s> = Result<BoxStream<'s, Answer>, RPCError<TypeConfig>>;
 
@@ -154,11 +154,8 @@ where
         if sent.has_entries {
             self.link.record_accepted();
         }
-        let result = match self.link.append_answer(&message) {
-            Ok(AppendEntriesResponse::Conflict) if sent.prev.is_none() => {
-                return (Err(self.link.failed(WHAT, "conflict without a previous entry").into()), None);
-            }
-            Ok(answer) => answer.into_stream_result(sent.prev, sent.last),
+        let result = match self.link.append_answer(&message, sent.prev, sent.last) {
+            Ok(result) => result,
             Err(error) => return (Err(error.into()), None),
         };
         let goes_on = result.is_ok() && (self.sending.is_some() || !self.pending.is_empty());

@@ -10,7 +10,7 @@ use openraft::base::BoxFuture;
 use openraft::error::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use openraft::{AnyError, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use prefixd_proto::node as wire;
@@ -34,7 +34,7 @@ impl PeerLink {
             vote: Some(wire_vote(&rpc.vote)),
             last: rpc.last_log_id.as_ref().map(wire_pos),
             pre_vote,
-            leadership_transfer: rpc.leadership_transfer,
+            leadership_transfer: rpc.leadership_transfer_from.is_some(),
         };
         let term = request.vote.as_ref().map_or(0, |vote| vote.term);
         // Status requests keep this connection open: an election must not wait for DNS.
@@ -55,7 +55,7 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let limit = match rpc.entries.is_empty() {
             true => option.soft_ttl(),
             false => self.network.append_timeout,
@@ -69,7 +69,8 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
         if !rpc.entries.is_empty() {
             self.record_accepted();
         }
-        self.append_answer(&answer).map_err(Into::into)
+        let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
+        self.append_answer(&answer, rpc.prev_log_id, last).map_err(Into::into)
     }
 
     fn stream_append<'s, S>(&'s mut self, input: S, option: RPCOption) -> BoxFuture<'s, Appending<'s>>

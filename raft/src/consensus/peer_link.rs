@@ -5,10 +5,10 @@ use crate::entry_codec;
 use crate::transport::channels::{Dialer, Purpose, describe_error};
 use crate::transport::disk_history::DiskHistory;
 use crate::transport::peer_identity::PeerIdentity;
-use crate::types::{Entry, MemberNode, TypeConfig, log_pos, pos_from_wire, vote_from_wire, wire_pos, wire_vote};
+use crate::types::{Entry, LogId, MemberNode, TypeConfig, log_pos, pos_from_wire, vote_from_wire, wire_pos, wire_vote};
 use openraft::AnyError;
 use openraft::error::Unreachable;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use parking_lot::{Mutex, MutexGuard};
 use prefixd_proto::node as wire;
 use prefixd_proto::node::node_client::NodeClient;
@@ -147,19 +147,25 @@ impl PeerLink {
         Unreachable::new(&AnyError::error(format!("the answer of {} lacks {what}", self.node.name)))
     }
 
-    /// Decodes the answer to an append.
+    /// Decodes the answer to an append whose entries follow `prev` and end at `last`.
     pub(crate) fn append_answer(
         &self,
         answer: &wire::AppendEntriesResponse,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, Unreachable<TypeConfig>> {
+        prev: Option<LogId>,
+        last: Option<LogId>,
+    ) -> Result<AppendResult<TypeConfig>, Unreachable<TypeConfig>> {
         use wire::append_entries_response::Outcome;
         Ok(match answer.outcome() {
-            Outcome::Success => AppendEntriesResponse::Success,
-            Outcome::Partial => AppendEntriesResponse::PartialSuccess(pos_from_wire(answer.matched)),
-            Outcome::Conflict => AppendEntriesResponse::Conflict,
-            Outcome::HigherVote => AppendEntriesResponse::HigherVote(
-                vote_from_wire(answer.vote).ok_or_else(|| self.missing("the higher vote"))?,
-            ),
+            Outcome::Success => Ok(last),
+            Outcome::Partial => Ok(pos_from_wire(answer.matched)),
+            Outcome::Conflict => {
+                let log_id = prev.ok_or_else(|| self.missing("an entry that could conflict"))?;
+                Err(AppendError::Conflict { log_id, hint: None })
+            }
+            Outcome::HigherVote => {
+                let vote = vote_from_wire(answer.vote).ok_or_else(|| self.missing("the higher vote"))?;
+                Err(AppendError::HigherVote(vote))
+            }
             Outcome::Unspecified => return Err(self.missing("an outcome")),
         })
     }

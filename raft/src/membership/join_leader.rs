@@ -175,7 +175,7 @@ where
     let membership = metrics.membership_config.membership();
     let mut voters: BTreeSet<u64> = membership.voter_ids().filter(|id| !remove.contains(id)).collect();
     voters.insert(add);
-    let dead: BTreeSet<u64> = membership.learner_ids().filter(|id| remove.contains(id)).collect();
+    let dead: BTreeSet<u64> = membership.non_write_voter_ids().filter(|id| remove.contains(id)).collect();
     raft.change_membership(voters, false).await.map_err(change_error)?;
     if !dead.is_empty() {
         raft.change_membership(ChangeMembers::RemoveNodes(dead), true).await.map_err(change_error)?;

@@ -8,14 +8,12 @@ use crate::entry_codec;
 use crate::node::{Inner, live_channel};
 use crate::state::snapshot_codec;
 use crate::transport::channels::MAX_NODE_MESSAGE_BYTES;
-use crate::types::{TypeConfig, log_pos, pos_from_wire, vote_from_wire, wire_pos, wire_vote};
+use crate::types::{TypeConfig, log_pos, pos_from_wire, transferring_leader, vote_from_wire, wire_pos, wire_vote};
 use crate::write::error::{ProposeError, SubmitError};
 use futures::stream::{BoxStream, StreamExt};
 use futures::{FutureExt, stream};
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
-    VoteRequest,
-};
+use openraft::async_runtime::WatchReceiver;
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest};
 use parking_lot::{Mutex, MutexGuard};
 use prefixd_proto::node as wire;
 use prefixd_proto::node::node_server::{Node, NodeServer};
@@ -170,26 +168,11 @@ impl Node for NodeService {
     ) -> Result<Response<wire::AppendEntriesResponse>, Status> {
         let (raft, rpc) = self.admit_append(request.into_inner())?;
         let leader_commit = rpc.leader_commit;
-        let answer = raft.append_entries(rpc).await.map_err(raft_ended)?;
-        use wire::append_entries_response::Outcome;
-        let mut response = wire::AppendEntriesResponse::default();
-        let outcome = match answer {
-            AppendEntriesResponse::Success => Outcome::Success,
-            AppendEntriesResponse::PartialSuccess(matched) => {
-                response.matched = matched.as_ref().map(wire_pos);
-                Outcome::Partial
-            }
-            AppendEntriesResponse::Conflict => Outcome::Conflict,
-            AppendEntriesResponse::HigherVote(vote) => {
-                response.vote = Some(wire_vote(&vote));
-                Outcome::HigherVote
-            }
-        };
-        response.set_outcome(outcome);
-        if response.outcome() != Outcome::HigherVote {
+        let result = raft.append_entries(rpc).await.map_err(raft_ended)?;
+        if !matches!(result, Err(AppendError::HigherVote(_))) {
             self.0.context.record_leader_contact(leader_commit.map(|id| id.index()));
         }
-        Ok(Response::new(response))
+        Ok(Response::new(append_response(result)))
     }
 
     type StreamAppendStream = BoxStream<'static, Result<wire::AppendEntriesResponse, Status>>;
@@ -208,7 +191,9 @@ impl Node for NodeService {
         let raft = self.admit(request.header.as_ref())?;
         let mut rpc: VoteRequest<TypeConfig> =
             VoteRequest::new(vote_from_wire(request.vote).ok_or_else(|| missing("vote"))?, pos_from_wire(request.last));
-        rpc.leadership_transfer = request.leadership_transfer;
+        if request.leadership_transfer {
+            rpc.leadership_transfer_from = Some(transferring_leader(&raft.metrics().borrow_watched()));
+        }
         let answer = match request.pre_vote {
             true => raft.pre_vote(rpc).await,
             false => raft.vote(rpc).await,
@@ -368,7 +353,7 @@ fn serve_append_stream(
     });
     let responses = raft.stream_append(input).map(move |result| {
         let result = result.map_err(raft_ended)?;
-        if !matches!(result, Err(StreamAppendError::HigherVote(_))) {
+        if !matches!(result, Err(AppendError::HigherVote(_))) {
             context.record_leader_contact(lock(&state).commit);
         }
         Ok(append_response(result))
@@ -384,7 +369,7 @@ fn lock(state: &Mutex<AppendStream>) -> MutexGuard<'_, AppendStream> {
     state.lock()
 }
 
-fn append_response(result: StreamAppendResult<TypeConfig>) -> wire::AppendEntriesResponse {
+fn append_response(result: AppendResult<TypeConfig>) -> wire::AppendEntriesResponse {
     use wire::append_entries_response::Outcome;
     let mut response = wire::AppendEntriesResponse::default();
     let outcome = match result {
@@ -392,8 +377,8 @@ fn append_response(result: StreamAppendResult<TypeConfig>) -> wire::AppendEntrie
             response.matched = matched.as_ref().map(wire_pos);
             Outcome::Partial
         }
-        Err(StreamAppendError::Conflict(_)) => Outcome::Conflict,
-        Err(StreamAppendError::HigherVote(vote)) => {
+        Err(AppendError::Conflict { .. }) => Outcome::Conflict,
+        Err(AppendError::HigherVote(vote)) => {
             response.vote = Some(wire_vote(&vote));
             Outcome::HigherVote
         }

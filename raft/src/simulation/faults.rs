@@ -55,8 +55,12 @@ fn disk_fault(world: &Arc<World>, longest: Duration) {
     match executor::random(|rng| rng.random_range(0..4)) {
         0 => disk.fail_sync(),
         1 => disk.fail_read(),
-        _ => {
+        draw => {
             disk.set_full(true);
+            // An append usually meets the full disk first, and ends the log before any snapshot is due.
+            if let Some(node) = world.node(id).filter(|_| draw == 2) {
+                executor::spawn_in(node.group, async move { _ = node.raft().trigger().snapshot().await });
+            }
             let (world, full_for) = (world.clone(), executor::random_duration(Duration::from_millis(50), longest));
             executor::spawn_in(executor::ROOT_GROUP, async move {
                 executor::sleep(full_for).await;

@@ -9,11 +9,14 @@ use crate::simulation::node::Node;
 use crate::simulation::process::Process;
 use crate::simulation::world::World;
 use crate::state::snapshot_codec;
-use crate::types::{MemberNode, RaftVote, log_pos, pos_from_wire, vote_from_wire, wire_pos, wire_vote};
+use crate::types::{
+    MemberNode, RaftVote, log_pos, pos_from_wire, transferring_leader, vote_from_wire, wire_pos, wire_vote,
+};
+use openraft::async_runtime::WatchReceiver;
 use openraft::error::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
     VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
@@ -164,11 +167,13 @@ impl SimClient {
         is_pre_vote: bool,
     ) -> Answer<VoteResponse<SimConfig>> {
         let (vote, last) = (wire_vote(&rpc.vote), rpc.last_log_id.as_ref().map(wire_pos));
-        let (transfer, term) = (rpc.leadership_transfer, rpc.vote.leader_id.term);
+        let (transfer, term) = (rpc.leadership_transfer_from.is_some(), rpc.vote.leader_id.term);
         let answer = self
             .call(limit, move |target| async move {
                 let mut rpc = VoteRequest::new(vote_from_wire(Some(vote)).unwrap(), pos_from_wire(last));
-                rpc.leadership_transfer = transfer;
+                if transfer {
+                    rpc.leadership_transfer_from = Some(transferring_leader(&target.raft().metrics().borrow_watched()));
+                }
                 match is_pre_vote {
                     true => target.raft().pre_vote(rpc).await,
                     false => target.raft().vote(rpc).await,
@@ -192,7 +197,7 @@ impl RaftNetworkV2<SimConfig> for SimClient {
         &mut self,
         rpc: AppendEntriesRequest<SimConfig>,
         option: RPCOption,
-    ) -> Answer<AppendEntriesResponse<SimConfig>> {
+    ) -> Answer<AppendResult<SimConfig>> {
         let limit = if rpc.entries.is_empty() { option.soft_ttl() } else { APPEND_LIMIT };
         self.world.checker.lock().unwrap().leads(&self.world, rpc.vote.leader_id.term, self.ends.0);
         let vote = wire_vote(&rpc.vote);
@@ -216,7 +221,11 @@ impl RaftNetworkV2<SimConfig> for SimClient {
                 target.raft().append_entries(rpc).await
             })
             .await?;
-        Ok(answer)
+        // The messages between nodes have no hints.
+        Ok(answer.map_err(|error| match error {
+            AppendError::Conflict { log_id, .. } => AppendError::Conflict { log_id, hint: None },
+            higher_vote => higher_vote,
+        }))
     }
 
     async fn vote(&mut self, rpc: VoteRequest<SimConfig>, option: RPCOption) -> Answer<VoteResponse<SimConfig>> {

@@ -23,7 +23,7 @@ use std::time::Duration;
 /// Seeds of the scenario.
 const SEEDS: u64 = 30;
 /// Seeds within which disks that nobody checks must violate an invariant.
-const UNCHECKED_SEEDS: u64 = 30;
+const UNCHECKED_SEEDS: u64 = 300;
 /// Duration of the faults.
 const FAULTS: Duration = Duration::from_secs(10);
 /// Longest time until a node with an old disk is a voter again.

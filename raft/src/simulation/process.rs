@@ -10,7 +10,6 @@ use crate::membership::join_member::must_join;
 use crate::membership::peers::{PeerAnswer, PeerState};
 use crate::membership::raft_metrics::announced_members;
 use crate::simulation::bootstrap::{SimFiles, SimPeers};
-use crate::simulation::disk::LogFailure;
 use crate::simulation::executor;
 use crate::simulation::node::{self, Node, timing};
 use crate::simulation::old_disks;
@@ -176,8 +175,8 @@ impl Process {
         let node = match node::start(world, self, bootstrapped.cluster_id).await {
             Ok(node) => node,
             Err(why) => {
-                // A disk that can't be read ends the process, and the next start may succeed.
-                if world.disk(self.id).failure() == Some(LogFailure::Broken) {
+                // As in a real node, a disk that fails or fills up while Raft starts ends the process.
+                if world.disk(self.id).failure().is_some() {
                     restart(world, self.id, self.group, "process ended by a disk failure");
                 } else {
                     world.fail(Invariant::Alive, format!("node {} does not start: {why}", self.id));

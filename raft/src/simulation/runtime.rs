@@ -69,6 +69,14 @@ impl Instant for SimInstant {
     fn now() -> Self {
         Self(executor::now())
     }
+
+    fn checked_add(&self, duration: Duration) -> Option<Self> {
+        self.0.checked_add(duration).map(Self)
+    }
+
+    fn checked_sub(&self, duration: Duration) -> Option<Self> {
+        self.0.checked_sub(duration).map(Self)
+    }
 }
 
 /// Error of a [`JoinHandle`]: the task was dropped because its node crashed.

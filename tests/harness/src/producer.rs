@@ -289,30 +289,38 @@ impl Producer {
         }
     }
 
-    /// Describes how the answer to a lookup differs from what is known of a chain; `None` if it doesn't.
+    /// Describes how the answer to a lookup differs from what is known of a chain; `None` if it doesn't, or if the
+    /// answer states a log index below `min_index`.
     async fn mismatch(
         &self,
         client: &mut InferenceCacheClient<Channel>,
         chain: u64,
         state: ChainState,
+        min_index: u64,
     ) -> Result<Option<String>, Status> {
         let expected = match state {
             ChainState::Present => BLOCK_TOKENS * BLOCKS as i32,
             ChainState::Evicted => 0,
             ChainState::Unknown => return Ok(None),
         };
-        let answer = client.lookup_route(self.lookup(chain)).await?.into_inner();
+        let (headers, answer, _) = client.lookup_route(self.lookup(chain)).await?.into_parts();
+        let index = headers.get("x-prefixd-applied-index").map(|index| index.to_str().unwrap().parse::<u64>().unwrap());
+        // During a handover, the previous process still answers lookups while its successor applies the log.
+        if index.is_some_and(|index| index < min_index) {
+            return Ok(None);
+        }
         let matched = answer.replica_scores.first().map_or(0, |score| score.matched_tokens);
         let number = self.number;
         Ok((matched != expected).then(|| format!("chain {chain} of producer {number} is {state:?}, but: {answer:?}")))
     }
 
-    /// Looks up random chains whose state was known before `until`, on a node that has applied everything acknowledged
+    /// Looks up random chains whose state was known before `until`. The log up to `index` has everything acknowledged
     /// before then. Returns how many were checked, and mismatches. Chains that change meanwhile don't count.
     pub async fn check_samples(
         &self,
         client: &mut InferenceCacheClient<Channel>,
         until: Instant,
+        index: u64,
         count: usize,
         rng: &mut StdRng,
     ) -> (usize, Vec<String>) {
@@ -324,7 +332,7 @@ impl Producer {
         let (mut checked, mut mismatches) = (0, Vec::new());
         for _ in 0..count.min(known.len()) {
             let (chain, before) = known[rng.random_range(0..known.len())];
-            let Ok(mismatch) = self.mismatch(client, chain, before.state).await else { break };
+            let Ok(mismatch) = self.mismatch(client, chain, before.state, index).await else { break };
             let now = self.chains.lock().unwrap().get(&chain).copied();
             let is_unchanged = now.is_some_and(|now| now.state == before.state && now.since == before.since);
             checked += usize::from(is_unchanged);
@@ -342,7 +350,7 @@ impl Producer {
             async move {
                 let mut found = Vec::new();
                 for (chain, known) in chains {
-                    match self.mismatch(&mut client, chain, known.state).await {
+                    match self.mismatch(&mut client, chain, known.state, 0).await {
                         Ok(mismatch) => found.extend(mismatch.map(|mismatch| format!("{name}: {mismatch}"))),
                         Err(status) => found.push(format!("{name}: a lookup failed: {status}")),
                     }

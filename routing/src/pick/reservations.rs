@@ -47,6 +47,8 @@ const MIN_LOST_TURNS: f64 = 4.0;
 const MIN_REUSE_FACTOR: f64 = 3.0;
 /// Share of the engines' time in prefills below which computing a turn again costs less than waiting.
 const BUSY_PREFILL_SHARE: f64 = 0.6;
+/// Ratio of the computed to the predicted tokens from which the index evidently misses losses.
+const UNFORESEEN_FACTOR: f64 = 2.0;
 /// Time for which the protection outlasts the losses and the waits.
 const PROTECTION_US: u64 = 30_000_000;
 /// First turns that are assumed to have returned, before any is measured.
@@ -97,6 +99,14 @@ impl Reservation {
 pub(super) struct PrefillRate {
     pub(super) counted: f64,
     pub(super) possible: f64,
+}
+
+/// Tokens of its previous turn that a request computes again because live conversations fill the cache.
+#[derive(Copy, Clone, Default)]
+struct Loss {
+    tokens: u32,
+    /// True if the loss follows from the size of the cache, and not from events.
+    is_inferred: bool,
 }
 
 /// The tokens that conversations reuse from turn to turn.
@@ -160,16 +170,16 @@ impl Traffic {
     }
 
     /// Records the uncached tokens of a request, of which a returning turn has lost some.
-    fn record_uncached(&mut self, now_us: u64, assignment: &Assignment, lost: u32, prefill_rate: PrefillRate) {
-        self.uncached_tokens.add(now_us, assignment.uncached.max(lost).into());
-        if lost == 0 {
+    fn record_uncached(&mut self, now_us: u64, assignment: &Assignment, loss: Loss, prefill_rate: PrefillRate) {
+        self.uncached_tokens.add(now_us, assignment.uncached.max(loss.tokens).into());
+        if loss.tokens == 0 {
             return;
         }
-        self.lost_tokens.add(now_us, lost.into());
+        self.lost_tokens.add(now_us, loss.tokens.into());
         self.lost_turns.add(now_us, 1.0);
         let is_costly = self.lost_tokens.at(now_us) >= LOST_SHARE * self.uncached_tokens.at(now_us);
-        // Without events the losses are a guess, so the engines' counters must confirm their cost.
-        let rate = if assignment.reports_cache { self.uncached_tokens.rate(now_us) } else { prefill_rate.counted };
+        // The engines' counters must confirm the cost of inferred losses.
+        let rate = if loss.is_inferred { prefill_rate.counted } else { self.uncached_tokens.rate(now_us) };
         let is_busy = rate >= BUSY_PREFILL_SHARE * prefill_rate.possible;
         let new_tokens = self.uncached_tokens.at(now_us) - self.lost_tokens.at(now_us);
         let would_pay = self.reusable_tokens.at(now_us) >= MIN_REUSE_FACTOR * new_tokens;
@@ -291,22 +301,28 @@ impl Reservations {
         reservation.claim.tokens.saturating_sub(shared)
     }
 
-    /// Tokens of its previous turn that a request computes again because live conversations fill the cache.
-    fn lost_tokens(&self, assignment: &Assignment) -> u32 {
+    /// What a returning turn loses of its previous turn, if anything.
+    fn loss(&self, now_us: u64, assignment: &Assignment, prefill_rate: PrefillRate) -> Option<Loss> {
         let claim = &assignment.request.claim;
-        let Some((key, previous)) = self.previous(claim) else { return 0 };
-        let Some(cache) = self.caches.get(&previous.engine) else { return 0 };
-        let filled = cache.tokens as f64 / f64::from(previous.capacity);
+        let (key, previous) = self.previous(claim)?;
+        let filled = self.tokens(&previous.engine) / f64::from(previous.capacity);
         if previous.capacity == 0 || filled < LOW_WATERMARK {
-            return 0;
+            return None;
         }
         let own = self.own_tokens(key, previous);
-        if !assignment.reports_cache {
-            return if filled > 1.0 { own } else { 0 };
+        if assignment.reports_cache {
+            let new = claim.tokens.saturating_sub(previous.claim.tokens);
+            let lost = assignment.uncached.saturating_sub(new).min(own);
+            if lost > own / 2 {
+                return Some(Loss { tokens: lost, is_inferred: false });
+            }
+            // A prefix that is cached now can be evicted while the turn waits in the engine's queue.
+            let predicted_rate = self.pools.get(&claim.pool)?.uncached_tokens.rate(now_us);
+            if prefill_rate.counted <= UNFORESEEN_FACTOR * predicted_rate {
+                return None;
+            }
         }
-        let new = claim.tokens.saturating_sub(previous.claim.tokens);
-        let lost = assignment.uncached.saturating_sub(new).min(own);
-        if lost > own / 2 { lost } else { 0 }
+        (filled > 1.0).then_some(Loss { tokens: own, is_inferred: true })
     }
 
     /// The engine on which the conversation of a prompt has an active reservation.
@@ -332,9 +348,9 @@ impl Reservations {
         let capacity = assignment.capacity_tokens;
         let request = assignment.request.id;
         let claim = &assignment.request.claim;
-        let lost_tokens = self.lost_tokens(assignment);
+        let loss = self.loss(now_us, assignment, prefill_rate).unwrap_or_default();
         let traffic = self.pools.entry(claim.pool).or_default();
-        traffic.record_uncached(now_us, assignment, lost_tokens, prefill_rate);
+        traffic.record_uncached(now_us, assignment, loss, prefill_rate);
         // Only the owner sees the requests that still wait.
         if claim.waited_us >= MIN_IDLE_US {
             self.keep_protecting(now_us, claim.pool);

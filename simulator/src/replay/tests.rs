@@ -42,8 +42,9 @@ fn admission_keeps_an_overloaded_fleet_from_collapsing() {
     let options =
         Options { engines: 0, gateways: 3, copies: None, profile, loads: Vec::new(), full_rate: None, seed: 1 };
     let results = fleets(&options, &(0..1_200).map(request).collect::<Vec<_>>(), &[2, 6], |_| {});
-    let [_, with_admission, .., sticky] = results[0].policies.as_slice() else { panic!("{results:#?}") };
+    let [by_default, with_admission, .., sticky] = results[0].policies.as_slice() else { panic!("{results:#?}") };
     assert!(sticky.cached < 0.5 && with_admission.cached > 0.85, "{results:#?}");
+    assert!(by_default.requests_per_s > 2.0 * sticky.requests_per_s, "{results:#?}");
     assert!(with_admission.requests_per_s > 2.0 * sticky.requests_per_s, "{results:#?}");
     assert!(results[1].policies[1].mean_s <= 1.1 * results[1].policies[0].mean_s, "{results:#?}");
 }

@@ -25,6 +25,8 @@ const MAX_PROBE_INTERVAL: Duration = Duration::from_millis(2_500);
 /// Maximum number of probes, and of canaries, started per tick.
 const MAX_PROBES: usize = 128;
 const MAX_CANARIES: usize = 20;
+/// Maximum number of probes per tick of engines that aren't healthy, while the unreachable engines outnumber the healthy.
+const MAX_PROBES_IN_OUTAGE: usize = 32;
 /// How often the roles are examined for the log.
 const ROLES_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -109,7 +111,21 @@ fn due_for_probe(engines: &[Arc<Engine>], are_waking: bool) -> Vec<&Arc<Engine>>
         }
     }
     due.sort_by_key(|(age, _)| Reverse(*age));
+    if due.len() > MAX_PROBES_IN_OUTAGE && is_outage(engines) {
+        let mut others = 0;
+        due.retain(|(_, engine)| {
+            let is_healthy = engine.condition() == Condition::Healthy;
+            others += usize::from(!is_healthy);
+            is_healthy || others <= MAX_PROBES_IN_OUTAGE
+        });
+    }
     due.into_iter().take(MAX_PROBES).map(|(_, engine)| engine).collect()
+}
+
+/// True if the probes of unreachable engines could displace those that keep the loads of the others known.
+fn is_outage(engines: &[Arc<Engine>]) -> bool {
+    let count = |condition| engines.iter().filter(|engine| engine.condition() == condition).count();
+    count(Condition::NeverReached) + count(Condition::Unreachable) > count(Condition::Healthy)
 }
 
 /// Sends the canaries that are due, for health and for the numbers of ranks.

@@ -51,6 +51,21 @@ fn a_thousand_engines_are_probed_before_their_load_expires() {
 }
 
 #[test]
+fn thousands_of_unreachable_engines_do_not_delay_the_probes_of_a_healthy_one() {
+    run(async {
+        let mut engines = vec![start(1, "vllm").0];
+        for port in 2..4_096 {
+            let address = SocketAddr::from(([10, 0, 0, 1], port));
+            engines.push(Arc::new(Engine::new(address, &address.into())));
+        }
+        for _ in 0..40 {
+            tick(&engines, TICK, false).await;
+            assert!(engines[0].probe_age(Instant::now()).unwrap() < 4 * SECOND);
+        }
+    });
+}
+
+#[test]
 fn a_request_waits_for_the_probe_of_an_engine_that_may_have_resumed() {
     run(async {
         let (engine, pages) = start(1, "vllm");

@@ -230,6 +230,25 @@ async fn a_reload_waits_for_its_new_engine_and_a_refused_key_is_not_used() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reload_that_replaces_the_default_pool_fails_no_request() {
+    let (operator, clients) = Operator::start(1, seeded_rng("operator").1).await;
+    let new = Engine::start(State::Serving).await;
+    operator.files.write("config", &format!("engines = 'renamed={}'", new.url));
+    operator.cluster.wait_log("reloaded the settings file", 1).await;
+    clients.assert_served(&operator.cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_check_names_each_path_that_a_start_could_not_use() {
+    let files = TestFiles::new();
+    let below_a_file = format!("{}/name", files.write("file", ""));
+    for flag in ["--access-log", "--record-trace", "--addr-file", "--tokenizer-models-dir", "--data-dir"] {
+        let output = prefixd(&["serve", "--check", "--proxy-addr=127.0.0.1:0", flag, &below_a_file]).await;
+        output.assert_refused(&[flag, "is not a directory"]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_commands_find_a_node_by_one_flag_and_name_a_missing_proxy() {
     let engine = crate::proxy::plain_engine(axum::body::Body::empty).await;
     let mut cluster = Cluster::new(1, &["--engines", &engine]);

@@ -17,7 +17,7 @@ import model
 
 # Requests per second in the recording. The second run has twice as many users.
 RATE = 1.5
-RUN_SECONDS = 100
+RUN_SECONDS = 240
 COMPARISON_SECONDS = 120
 TURNS = 5
 CACHE_BLOCKS = 256
@@ -27,19 +27,22 @@ MAX_REPORT_ERROR = 0.1
 MAX_CACHED_ERROR = 0.05
 
 
-def write_conversations(path, rng):
+def write_conversations(path, rng, rate, seconds):
+    """Writes a fixed schedule. With --request-rate, AIPerf would also shorten the pauses between turns at a higher rate."""
+    interval_s = TURNS / rate
     with open(path, "w") as file:
-        for _ in range(300):
-            turns = [dict(text=model.text(rng, rng.randrange(500, 1500)))]
-            turns += [dict(text=model.text(rng, 100), delay=rng.randrange(1000, 6000)) for _ in range(TURNS - 1)]
+        for number in range(int(seconds / interval_s)):
+            start_ms = int(1000 * interval_s * (number + rng.random()))
+            turns = [dict(text=model.text(rng, rng.randrange(500, 1500)), timestamp=start_ms)]
+            turns += [dict(text=model.text(rng, 100), delay=rng.randrange(2000, 10000)) for _ in range(TURNS - 1)]
             print(json.dumps(dict(turns=turns)), file=file)
 
 
 def start_load(options, folder, name, url, rate, seconds):
     conversations = folder / f"{name}.jsonl"
-    write_conversations(conversations, random.Random(name))
+    write_conversations(conversations, random.Random(name), rate, seconds)
     flags = f"""profile --model {fleet.MODEL} --tokenizer {folder / "model"} --url {url} --endpoint-type chat --streaming
-        --input-file {conversations} --custom-dataset-type multi_turn --request-rate {rate} --benchmark-duration {seconds}
+        --input-file {conversations} --custom-dataset-type multi_turn --fixed-schedule --benchmark-duration {seconds}
         --extra-inputs max_tokens:16 ignore_eos:true --use-server-token-count --random-seed 1 --workers-max 1
         --record-processors 1 --no-gpu-telemetry --no-server-metrics --ui none --artifact-dir {folder / name}"""
     return fleet.process(folder / f"{name}.log", [options.aiperf, *flags.split()])

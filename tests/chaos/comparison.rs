@@ -28,9 +28,10 @@ async fn engines_of_conversation(host: &str, topic: &str) -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_policy_reloads_and_a_recorded_trace_describes_answers_and_engines() {
     let addresses = [(); 3].map(|()| reserve_addr());
+    let mut engines = tokio::task::JoinSet::new();
     for addr in addresses {
         let config = Config { addr, model: "m".into(), profile: Profile::from_rates(64_000, 100_000, 500) };
-        tokio::spawn(engine::bind(&config).await.unwrap());
+        engines.spawn(engine::bind(&config).await.unwrap());
     }
     let files = TestFiles::new();
     let trace = files.write("trace", "");
@@ -52,6 +53,19 @@ async fn the_policy_reloads_and_a_recorded_trace_describes_answers_and_engines()
     let policies = replayed.json()["fleets"][0]["policies"].take();
     let [round_robin, sticky] = [2, 4].map(|at| policies[at]["cached"].as_f64().unwrap());
     assert!(sticky > round_robin + 0.1, "{policies}");
+
+    // The disk was full within a line, and the node restarts without a working engine.
+    cluster.nodes[0].stop_cleanly().await;
+    files.write("trace", &(read() + r#"{"timestamp":"#));
+    engines.shutdown().await;
+    cluster.start().await;
+    assert!(chat(&cluster.nodes[0].host, &[message("user", "Hello")]).await.status().is_server_error());
+    let warns = async || {
+        let text = prefixd(&["replay", "--trace", &trace, "--fleet-sizes=1", "--engine-model=8b"]).await.text();
+        let expected = ["1 invalid lines", "1 of 13 requests got no answer", "64000 tokens"];
+        if expected.iter().all(|words| text.contains(words)) { Ok(()) } else { Err(text) }
+    };
+    cluster.wait("the warnings", warns).await;
 }
 
 async fn wait_for_report(cluster: &Cluster, node: usize, words: &str) -> Value {
@@ -88,4 +102,21 @@ async fn a_comparison_survives_its_command_and_its_node_and_ends_when_requests_f
     for node in 0..3 {
         assert_eq!(wait_for_report(&cluster, node, "requests failed").await["seconds_left"], 0);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_that_hang_end_a_comparison_and_appear_in_the_status() {
+    let engine = Engine::start(State::Serving).await;
+    let mut cluster = with_proxies(1, std::slice::from_ref(&engine.url));
+    cluster.start().await;
+    let hang = async {
+        wait_for_report(&cluster, 0, "seconds_left").await;
+        *engine.state.lock().unwrap() = State::Hanging;
+        let _clients = [(); 3].map(|()| Clients::start(&cluster, None));
+        wait_for_report(&cluster, 0, "3 requests had no answer").await;
+        ctl(&cluster, 0, &["status"]).await
+    };
+    let (compared, status) = tokio::join!(ctl(&cluster, 0, &["compare", "--with=sticky", "--duration=1h"]), hang);
+    assert!(!compared.succeeded, "{}", compared.text());
+    assert!(status.stdout.starts_with("DEGRADED: 3 of the last 3 requests"), "{}", status.text());
 }

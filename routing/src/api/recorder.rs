@@ -2,7 +2,7 @@
 //! The recorder also owns the ticket of the response that the client gets, and reads that response for both.
 
 use crate::journal::{
-    self, CLIENT_CLOSED, Ended, Evidence, FailedAttempt, Journal, MAX_TEXT_BYTES, RequestRecord, bounded,
+    self, CLIENT_CLOSED, Ended, Evidence, FailedAttempt, Journal, MAX_TEXT_BYTES, RequestRecord, Unanswered, bounded,
 };
 use crate::response::{Ending, Signal};
 use crate::router::request::is_inference_path;
@@ -44,6 +44,8 @@ pub(super) struct Recorder {
     phase_started: Instant,
     span: Span,
     journal: Option<Arc<Journal>>,
+    /// The number of the request among the journal's unanswered requests, while it is one.
+    unanswered_number: Option<u64>,
 }
 
 /// Returns the request id, or generates an id if the request has no valid one. Other ids are removed from the headers.
@@ -93,6 +95,7 @@ impl Recorder {
             phase_started: Instant::now(),
             span: Span::none(),
             journal: None,
+            unanswered_number: None,
         }
     }
 
@@ -145,6 +148,11 @@ impl Recorder {
         }
         self.phase = next;
         self.phase_started = now;
+        if next == Phase::Output
+            && let Some((journal, number)) = self.journal.as_ref().zip(self.unanswered_number.take())
+        {
+            journal.unanswered.remove(number);
+        }
     }
 
     /// Begins an attempt, and moves the journal data out of its route.
@@ -168,6 +176,24 @@ impl Recorder {
             record.predicted_tokens = Some(route.cached_tokens);
             record.is_prompt_estimated = !route.has_exact_length;
             record.is_prediction_estimated = route.is_estimate || evidence.unhashed_part(route.cached_tokens) > 0;
+        }
+        if self.is_inference && self.unanswered_number.is_none() {
+            self.unanswered_number =
+                self.journal.as_ref().map(|journal| journal.unanswered.add(self.as_unanswered(route)));
+        }
+    }
+
+    fn as_unanswered(&self, route: &Route) -> Unanswered {
+        let engine = &route.computing().engine;
+        let may_run_on_cpus = engine.kind().often_runs_on_cpus();
+        let prefill = engine.health().longest_prefill(route.prompt_tokens, may_run_on_cpus);
+        Unanswered {
+            sent_us: journal::now_us(),
+            tenant: self.record.tenant.clone(),
+            pool: self.notes.pool.get().cloned(),
+            model: self.notes.model.get().filter(|model| !model.is_empty()).cloned(),
+            prefill_us: prefill.as_micros() as u64,
+            is_stream: self.notes.stream.get() == Some(&Some(true)),
         }
     }
 
@@ -265,9 +291,9 @@ impl Recorder {
 impl Drop for Recorder {
     fn drop(&mut self) {
         self.finish();
-        let Some(journal) = self.journal.take() else { return };
         let was_computed = self.phase == Phase::Output && self.record.is_answered();
         self.enter(Phase::Output);
+        let Some(journal) = self.journal.take() else { return };
         if !self.is_complete {
             self.error(CLIENT_CLOSED);
         }

@@ -282,6 +282,14 @@ impl Health {
         self.time_per_token.unwrap_or(UNKNOWN_TIME_PER_TOKEN).saturating_mul(tokens)
     }
 
+    /// The longest time that a working engine may need for this number of prompt tokens.
+    pub(crate) fn longest_prefill(&self, tokens: u32, may_run_on_cpus: bool) -> Duration {
+        let may_be_slow = may_run_on_cpus && self.probed == Condition::Healthy;
+        let assumed = if may_be_slow { UNKNOWN_TIME_PER_TOKEN_ON_CPUS } else { UNKNOWN_TIME_PER_TOKEN };
+        let timed = self.time_per_token.map(|time| (time * TOKEN_TIME_MARGIN).max(MIN_TIME_PER_TOKEN));
+        timed.unwrap_or(assumed).saturating_mul(tokens)
+    }
+
     /// Records that the engine has computed something.
     pub(crate) fn record_progress(&mut self, now: Instant) {
         self.progress_at = Some(now);
@@ -330,10 +338,7 @@ impl Health {
     /// Decides whether the engine has stalled, given the uncached tokens of the longest prompt that it may be
     /// computing.
     pub(crate) fn review(&mut self, prefill_tokens: u32, may_run_on_cpus: bool, now: Instant) {
-        let may_be_slow = may_run_on_cpus && self.probed == Condition::Healthy;
-        let assumed = if may_be_slow { UNKNOWN_TIME_PER_TOKEN_ON_CPUS } else { UNKNOWN_TIME_PER_TOKEN };
-        let timed = self.time_per_token.map(|time| (time * TOKEN_TIME_MARGIN).max(MIN_TIME_PER_TOKEN));
-        self.prefill = timed.unwrap_or(assumed).saturating_mul(prefill_tokens).min(MAX_PREFILL);
+        self.prefill = self.longest_prefill(prefill_tokens, may_run_on_cpus).min(MAX_PREFILL);
         let canary_waits = self.canary_sent_at.is_some_and(|at| now >= at + CANARY_PATIENCE);
         let canary_was_refused = self.last_canary.is_some_and(|(at, result)| {
             result == Canary::Refused && self.silent_since.is_some_and(|since| at > since + MAX_SILENCE)

@@ -1,6 +1,7 @@
 //! Finds the models whose requests currently fail or wait through no fault of their clients.
 
 use crate::journal::record::{RequestRecord, format_us};
+use crate::journal::unanswered::Unanswered;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -56,8 +57,14 @@ impl RecentFailures {
     }
 
     /// One warning for each model whose requests wait long.
-    pub(super) fn wait_warnings(&self, now_s: u64) -> Vec<String> {
-        self.sums(now_s).into_iter().filter_map(|(model, sum)| sum.wait_warning(model)).collect()
+    pub(super) fn wait_warnings(&self, now_s: u64, overdue: &[Unanswered]) -> Vec<String> {
+        let mut sums = self.sums(now_s);
+        for request in overdue {
+            let sum = sums.entry(request.model.as_deref()).or_default();
+            sum.requests += 1;
+            sum.long_waits += 1;
+        }
+        sums.into_iter().filter_map(|(model, sum)| sum.wait_warning(model)).collect()
     }
 
     fn sums(&self, now_s: u64) -> BTreeMap<Option<&str>, Outcomes> {
@@ -137,7 +144,7 @@ mod tests {
             for now_s in 0..2 {
                 recent.add(now_s, &Arc::new(record.clone()));
             }
-            assert_eq!(recent.wait_warnings(2).len(), warnings, "{record:?}");
+            assert_eq!(recent.wait_warnings(2, &[]).len(), warnings, "{record:?}");
         }
     }
 

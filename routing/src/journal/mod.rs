@@ -19,6 +19,7 @@ mod round_robin;
 mod statistics;
 mod summary;
 mod trace;
+mod unanswered;
 
 pub use access_log::AccessLog;
 pub(crate) use evidence::{Evidence, Outline};
@@ -27,6 +28,7 @@ pub(crate) use record::{CLIENT_CLOSED, MAX_TEXT_BYTES, bounded};
 pub use record::{Cause, Computed, FailedAttempt, Pattern, RequestRecord, format_us};
 pub use summary::{Advice, CauseRow, Point, Row, Source, Summary, Totals};
 pub use trace::{TraceLine, TraceRecorder};
+pub(crate) use unanswered::Unanswered;
 
 use crate::engines::registry::PoolRegistry;
 use crate::metrics::{RouterMetrics, TokenKind, counters};
@@ -47,6 +49,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+use unanswered::UnansweredRequests;
 
 /// The window of the status summary.
 pub const RECENT: Duration = Duration::from_secs(300);
@@ -96,6 +99,7 @@ pub struct Journal {
     queue: Mutex<Queue>,
     state: Mutex<State>,
     comparisons: Comparisons,
+    pub(crate) unanswered: UnansweredRequests,
     pools: Arc<PoolRegistry>,
     router_metrics: Arc<RouterMetrics>,
     outbox: Outbox,
@@ -145,6 +149,7 @@ impl Journal {
             max_bytes: memory.journal_bytes(),
             queue: Mutex::default(),
             comparisons: Comparisons::new(outbox.clone()),
+            unanswered: UnansweredRequests::default(),
             pools,
             state,
             router_metrics,
@@ -201,9 +206,10 @@ impl Journal {
         self.state.lock().failures.warnings(now_s())
     }
 
-    /// One warning for each model whose requests currently wait long, on any node.
+    /// One warning for each model whose requests have recently waited long on any node, or are overdue on this node.
     pub(crate) fn waits(&self) -> Vec<String> {
-        self.state.lock().failures.wait_warnings(now_s())
+        let overdue = self.unanswered.overdue(now_us());
+        self.state.lock().failures.wait_warnings(now_s(), &overdue)
     }
 
     /// The latest requests for inference, the newest first.
@@ -290,16 +296,18 @@ impl Journal {
         state.latest.truncate(self.max_bytes / RECORD_BYTES);
         if state.read_s != now_s {
             state.begin_second(now_s, &self.router_metrics);
+            self.comparisons.check_unanswered(now_us(), &self.unanswered);
         }
     }
 
     /// Passes a request for inference to the comparison and to the trace.
     fn measure(&self, entry: &Entry) {
-        if entry.estimates.is_some() {
-            self.comparisons.add(now_us(), &entry.record);
+        if entry.estimates.is_none() {
+            return;
         }
-        if let Some((trace, evidence)) = self.config.trace.as_ref().zip(entry.evidence.as_ref()) {
-            trace.record(&self.pools.default_tenant(), &entry.record, evidence);
+        self.comparisons.add(now_us(), &entry.record);
+        if let Some(trace) = &self.config.trace {
+            trace.record(&self.pools.default_tenant(), &entry.record, entry.evidence.as_deref());
         }
     }
 

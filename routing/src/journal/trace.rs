@@ -37,6 +37,16 @@ pub struct TraceLine {
     pub engines: usize,
     /// The engine that did.
     pub engine: Measured,
+    /// Microseconds from the arrival to the end of the response.
+    #[serde(default)]
+    pub duration_us: u64,
+    /// Microseconds from the arrival to the first token of a stream.
+    pub first_token_us: Option<u64>,
+    /// The engine's part of that time, if the engine computed the prompt by itself and had no other prompt.
+    pub prefill_us: Option<u64>,
+    /// True if the request was refused, failed or was abandoned. Only its time and its fleet are known.
+    #[serde(default)]
+    pub is_unserved: bool,
 }
 
 /// A trace that is being recorded, by a thread of its own.
@@ -59,32 +69,54 @@ impl TraceRecorder {
         Ok(Self(sender))
     }
 
-    /// Records a request that an engine of the tenant has answered, without blocking. Other requests are ignored.
-    pub(super) fn record(&self, tenant: &Tenant, record: &RequestRecord, evidence: &Evidence) {
+    /// Records a request of the tenant without blocking. Clients' errors and prompts that weren't understood are ignored.
+    pub(super) fn record(&self, tenant: &Tenant, record: &RequestRecord, evidence: Option<&Evidence>) {
         if record.tenant.as_ref() != Some(&tenant.name) {
             return;
         }
         let engine = record.engine.as_ref().and_then(|id| tenant.inventory.get(id));
         let base_model = engine.and_then(|engine| engine.base_model());
         let model = base_model.as_deref().or(record.model.as_deref()).unwrap_or_default();
+        let timestamp = record.start_us / 1_000;
+        let fleet = format!("{}/{model}", record.pool.as_deref().unwrap_or_default());
+        let Some(evidence) = evidence else {
+            if record.failure_cause().is_some() || record.is_abandoned() {
+                _ = self.0.try_send(TraceLine { timestamp, fleet, is_unserved: true, ..TraceLine::default() });
+            }
+            return;
+        };
         let input_length = record.prompt_tokens.unwrap_or(0);
         _ = self.0.try_send(TraceLine {
-            timestamp: record.start_us / 1_000,
-            fleet: format!("{}/{model}", record.pool.as_deref().unwrap_or_default()),
+            timestamp,
+            fleet,
             input_length,
             output_length: record.output_tokens.unwrap_or(0),
             cached_length: input_length.saturating_sub(record.computed_tokens()),
             prefixes: evidence.outline.prefixes.clone(),
             engines: evidence.replicas,
             engine: tenant.measured(&evidence.replica),
+            duration_us: record.duration_us,
+            first_token_us: record.first_token_us,
+            prefill_us: lone_prefill_us(record),
+            is_unserved: false,
         });
     }
+}
+
+fn lone_prefill_us(record: &RequestRecord) -> Option<u64> {
+    let had_no_queue = record.candidates.first()?.queued_tokens == 0;
+    let was_direct = record.prefill_engine.is_none() && record.pull_source.is_none() && record.slices == 0;
+    (had_no_queue && was_direct && record.first_token_us.is_some()).then_some(record.engine_us)
 }
 
 fn write(mut file: File, requests: &Receiver<TraceLine>) -> io::Result<()> {
     // The key is never stored, so nobody can test whether the trace has a given text.
     let key = environment::random();
     let mut bytes = file.metadata()?.len();
+    // A full disk or a crash may have left half a line.
+    if bytes > 0 {
+        file.write_all(b"\n")?;
+    }
     for mut request in requests {
         for (hash, _) in &mut request.prefixes {
             // JSON has integers of 53 bits.

@@ -18,8 +18,6 @@ use transfers::Link;
 const BROADCAST_US: u64 = 2_000;
 /// Interval of the policies' periodic work.
 const TICK_US: u64 = 100_000;
-/// Time between an answer and the next request of the conversation, at least.
-const THINK_US: u64 = 1_000_000;
 
 /// Engines, and what they get.
 #[derive(Clone, Copy)]
@@ -218,8 +216,8 @@ impl<'a> Simulation<'a> {
         if let Some(previous) = request.previous {
             match self.outcomes[previous].finished_us {
                 0 => return self.next[previous].push(number),
-                finished_us if now_us < finished_us + THINK_US => {
-                    return self.events.add(finished_us + THINK_US, Event::Arrival(number));
+                finished_us if now_us < finished_us + request.think_us => {
+                    return self.events.add(finished_us + request.think_us, Event::Arrival(number));
                 }
                 _ => {}
             }
@@ -350,7 +348,7 @@ impl<'a> Simulation<'a> {
             self.finished += 1;
             self.announce(now_us, number, News::Finished);
             for next in std::mem::take(&mut self.next[number]) {
-                self.events.add(now_us + THINK_US, Event::Arrival(next));
+                self.events.add(now_us + self.setup.requests[next].think_us, Event::Arrival(next));
             }
         }
         if result.cache != CacheChange::default() {

@@ -56,6 +56,8 @@ pub struct Trial {
     pub tpot_s: f64,
     /// Share of the prompt tokens that were cached.
     pub cached: f64,
+    /// Rate at which the requests arrived. It is lower than intended if turns had to wait for earlier answers.
+    pub requests_per_s: f64,
     /// True if both times are within the targets.
     pub meets_targets: bool,
     /// Most requests in flight at once.
@@ -74,11 +76,13 @@ impl Trial {
         tpots_us.sort_unstable();
         let ttft_s = quantile_s(&ttfts_us, targets.percentile / 100.0);
         let tpot_s = quantile_s(&tpots_us, targets.percentile / 100.0);
+        let last_arrival_us = outcomes.iter().map(|outcome| outcome.arrived_us).max().unwrap_or(0);
         Self {
             fleet: Fleet { engines: setup.engines, prefill_engines: setup.prefill_engines },
             ttft_s,
             tpot_s,
             cached: PolicyResult::new("", setup, outcomes).cached,
+            requests_per_s: outcomes.len() as f64 * 1e6 / last_arrival_us.max(1) as f64,
             meets_targets: ttft_s <= targets.ttft_s && tpot_s <= targets.tpot_s,
             peak_requests: peak_requests(outcomes),
         }
@@ -198,7 +202,15 @@ mod tests {
     fn search_for(is_enough: impl Fn(usize, usize) -> bool) -> Sizing {
         search(1.0, |fleet| {
             let meets_targets = is_enough(fleet.prefill_engines, fleet.engines - fleet.prefill_engines);
-            Trial { fleet, ttft_s: 0.0, tpot_s: 0.0, cached: 0.0, meets_targets, peak_requests: 20 }
+            Trial {
+                fleet,
+                ttft_s: 0.0,
+                tpot_s: 0.0,
+                cached: 0.0,
+                requests_per_s: 1.0,
+                meets_targets,
+                peak_requests: 20,
+            }
         })
     }
 

@@ -42,6 +42,25 @@ pub struct Request {
     pub blocks: Vec<u64>,
     /// Blocks after the full blocks of the prompt that the answer completes, and that the next turn repeats.
     pub answer_blocks: Vec<u64>,
+    /// Its place in a conversation.
+    pub turn: Turn,
+}
+
+/// The place of a request in a conversation.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Turn {
+    /// The trace doesn't say, so the previous turn is inferred from the blocks.
+    #[default]
+    Unknown,
+    /// The request continues no other.
+    First,
+    /// The request continues an earlier one.
+    Next {
+        /// Position of the earlier request in the trace.
+        previous: usize,
+        /// Time since the end of its response.
+        pause_us: u64,
+    },
 }
 
 /// A line of the file.
@@ -216,6 +235,7 @@ fn validate(raw: Line, block_tokens: u64, parents: &mut HashMap<u64, Option<u64>
         output_tokens: raw.output_length,
         blocks: raw.hash_ids,
         answer_blocks: Vec::new(),
+        turn: Turn::Unknown,
     })
 }
 

@@ -1,6 +1,6 @@
 //! Requests of a simulation: those of the trace, several times for large fleets.
 
-use crate::replay::trace;
+use crate::replay::trace::{self, Turn};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,6 +11,10 @@ const ENGINES_PER_COPY: usize = 4;
 const MAX_REQUESTS: usize = 32_000;
 /// Most time in the trace by which copies are shifted against each other.
 const MAX_SHIFT_MS: u64 = 60_000;
+/// The same as a share of the trace's duration. The load is lower until the last copy begins and after the first ends.
+const MAX_SHIFT_SHARE: f64 = 0.05;
+/// Least time between an answer and the next turn, unless a shorter pause was recorded.
+pub(super) const THINK_US: u64 = 1_000_000;
 
 /// A request.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -25,6 +29,8 @@ pub struct Request {
     pub blocks: Arc<[u64]>,
     /// Earlier request whose prompt this one extends. Its answer must be complete before.
     pub previous: Option<usize>,
+    /// Least time between that answer and this request.
+    pub think_us: u64,
     /// See [`trace::Request::answer_blocks`].
     pub answer_blocks: Vec<u64>,
     /// Number of the first request of its conversation.
@@ -48,9 +54,12 @@ pub fn requests(
     seed: u64,
 ) -> Vec<Request> {
     let mut rng = StdRng::seed_from_u64(seed);
+    let times_ms = trace.iter().map(|request| request.arrival_ms);
+    let trace_ms = times_ms.clone().max().unwrap_or(0) - times_ms.min().unwrap_or(0);
+    let max_shift_ms = ((MAX_SHIFT_SHARE * trace_ms as f64) as u64).clamp(1, MAX_SHIFT_MS);
     let mut arrivals: Vec<(u64, usize, usize)> = Vec::new();
     for copy in 0..copies {
-        let shift_ms = if copy == 0 { 0 } else { rng.random_range(0..MAX_SHIFT_MS) };
+        let shift_ms = if copy == 0 { 0 } else { rng.random_range(0..max_shift_ms) };
         arrivals.extend(trace.iter().enumerate().map(|(at, request)| (request.arrival_ms + shift_ms, copy, at)));
     }
     arrivals.sort_unstable();
@@ -59,17 +68,24 @@ pub fn requests(
     let seconds_per_ms = arrivals.len() as f64 / duration_ms as f64;
     let mut ids = HashMap::new();
     let mut prompts = HashMap::new();
+    let mut numbers = HashMap::new();
     let mut requests: Vec<Request> = Vec::with_capacity(arrivals.len());
     for (arrival_ms, copy, at) in arrivals {
         let Some(request) = trace.get(at) else { continue };
         let full = (request.input_tokens / block_tokens) as usize;
         let blocks: Arc<[u64]> = request.blocks.iter().take(full).map(|&id| block_id(&mut ids, copy, id)).collect();
-        let previous = previous(&prompts, &blocks);
+        let (previous, think_us) = match request.turn {
+            Turn::Unknown => (previous(&prompts, &blocks), THINK_US),
+            Turn::First => (None, 0),
+            Turn::Next { previous, pause_us } => (numbers.get(&(copy, previous)).copied(), pause_us.min(THINK_US)),
+        };
+        numbers.insert((copy, at), requests.len());
         requests.push(Request {
             arrival_s: (arrival_ms - first_ms) as f64 * seconds_per_ms,
             tokens: request.input_tokens.max(1),
             answer_tokens: request.output_tokens.max(1),
             previous,
+            think_us,
             answer_blocks: request.answer_blocks.iter().map(|&id| block_id(&mut ids, copy, id)).collect(),
             conversation: previous.map_or(requests.len(), |previous| requests[previous].conversation),
             gateway: rng.random_range(0..gateways),
@@ -105,7 +121,7 @@ mod tests {
             input_tokens,
             output_tokens: 7,
             blocks: blocks.to_vec(),
-            answer_blocks: Vec::new(),
+            ..trace::Request::default()
         }
     }
 
@@ -122,6 +138,13 @@ mod tests {
         assert_eq!(requests.iter().map(|r| r.previous).collect::<Vec<_>>(), [None, None, None, Some(1)]);
         assert_eq!(requests.iter().map(|r| r.blocks.len()).collect::<Vec<_>>(), [2, 2, 1, 3], "full blocks only");
         assert_eq!(requests[0].blocks, requests[1].blocks);
+    }
+
+    #[test]
+    fn the_copies_of_a_short_trace_overlap() {
+        let trace = [request(0, 512, &[1]), request(10_000, 600, &[2])];
+        let tokens: Vec<u64> = requests(&trace, 512, 8, 1, 1).iter().map(|request| request.tokens).collect();
+        assert!(tokens.is_sorted(), "{tokens:?}");
     }
 
     #[test]

@@ -35,7 +35,8 @@ prefixd, round robin, least requests and sticky run the code of the nodes, with 
 policies are models of published cost functions, and do not predict how the real routers compare.
 
 The trace's timestamps are scaled to the request rate. The next turn of a conversation starts at least one second \
-after the previous response. The first 20% of the requests warm the caches and are not measured. Load 1 is the highest \
+after the previous response, unless a shorter pause was recorded. The first 20% of the \
+requests warm the caches and are not measured. Load 1 is the highest \
 rate at which prefixd's mean time to first token is at most 1% of the simulated time.
 
 With --target-ttft and --target-tpot, the command finds how many engines each policy needs at the trace's rate.
@@ -101,7 +102,7 @@ pub struct Args {
     /// Maximum tokens per engine step. vLLM's default is 2048 on an A100 and 8192 on an H100
     #[arg(long, value_name = "N", default_value_t = LLAMA_70B.step_tokens, value_parser = clap::value_parser!(u64).range(512..=1 << 20))]
     step_tokens: u64,
-    /// Speed and memory of the engines: Llama 3.1 8B on one H100, 70B on eight, or the engine of benches/race [default: as recorded, or 70b]
+    /// Speed and memory of the engines: Llama 3.1 8B on one H100, 70B on eight, or the engine of benches/race. A recorded cache size still applies [default: as recorded, or 70b]
     #[arg(long, value_enum)]
     engine_model: Option<EngineModel>,
     /// Speed of the GPUs relative to --engine-model, such as 0.5 for half as many GPUs or a model of twice the size
@@ -154,15 +155,16 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
         true => Some(connect(args.target.client().map_err(usage)?).await?),
         false => None,
     };
-    let preset = match (args.engine_model, &recorded) {
-        (None, Some(fleet)) => {
-            eprintln!("{}", describe(fleet));
-            fleet.profile(LLAMA_70B)
-        }
-        (Some(EngineModel::Llama8b), _) => LLAMA_8B,
-        (Some(EngineModel::Llama70b) | None, _) => LLAMA_70B,
-        (Some(EngineModel::Race), _) => RACE,
+    let model = match args.engine_model {
+        Some(EngineModel::Llama8b) => LLAMA_8B,
+        Some(EngineModel::Llama70b) | None => LLAMA_70B,
+        Some(EngineModel::Race) => RACE,
     };
+    let mut preset = model;
+    if let Some(fleet) = &recorded {
+        eprintln!("{}", describe(fleet, &args));
+        preset = fleet.profile(model, args.engine_model.is_some());
+    }
     let default_engines = recorded.as_ref().map_or(DEFAULT_ENGINES, |fleet| fleet.engines.min(MAX_ENGINES));
     let profile = Profile {
         block_tokens,
@@ -219,8 +221,8 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
 fn read_trace(args: &Args) -> Result<(trace::Trace, Option<RecordedFleet>), trace::Error> {
     if args.fleet.is_some() || replay::is_recording(&args.trace) {
         let (trace, fleet) = replay::read_recording(&args.trace, args.fleet.as_deref(), args.limit)?;
-        if !fleet.others.is_empty() {
-            eprintln!("Replaying only {:?}. Select one of {:?} with --fleet.", fleet.name, fleet.others);
+        for warning in &fleet.warnings {
+            eprintln!("prefixd replay: warning: {warning}");
         }
         return Ok((trace, Some(fleet)));
     }
@@ -231,19 +233,30 @@ fn read_trace(args: &Args) -> Result<(trace::Trace, Option<RecordedFleet>), trac
 }
 
 /// Says what was measured of the recorded engines, and what is assumed.
-fn describe(fleet: &RecordedFleet) -> String {
-    let RecordedFleet { engines, engine, cached, .. } = fleet;
+fn describe(fleet: &RecordedFleet, args: &Args) -> String {
+    let RecordedFleet { engines, engine, cached, first_token_s, end_to_end_s, .. } = fleet;
     let speed = match engine.step_us.zip(engine.token_us) {
+        _ if args.engine_model.is_some() => "that of --engine-model".to_owned(),
         Some((step_us, token_us)) => {
-            format!("{:.0} prompt tokens/s, and {:.1} ms for a step", 1e6 / token_us, step_us / 1e3)
+            format!(
+                "{:.0} prompt tokens/s, and {:.1} ms for a step",
+                args.speed * 1e6 / token_us,
+                step_us / args.speed / 1e3
+            )
         }
         None => "NOT MEASURED, so that of 70b is assumed; set --engine-model and --speed".to_owned(),
     };
-    let cache = match engine.cache_tokens {
+    let cache = match args.cache_tokens.map(|tokens| tokens as f64).or(engine.cache_tokens) {
         Some(tokens) => format!("{tokens:.0} tokens"),
-        None => "NOT MEASURED, so that of 70b is assumed; set --cache-tokens".to_owned(),
+        None => "NOT MEASURED, so that of --engine-model is assumed; set --cache-tokens".to_owned(),
     };
-    format!("Recorded on {engines} engines, with {:.0}% cached.\n  speed: {speed}\n  cache: {cache}\n", 100.0 * cached)
+    let first_token = first_token_s.map_or("not streamed".to_owned(), |time| format!("{} s", seconds(time)));
+    format!(
+        "Recorded on {engines} engines: {:.0}% cached, first token {first_token}, end to end {} s.\n  \
+         speed: {speed}\n  cache: {cache}\n",
+        100.0 * cached,
+        seconds(*end_to_end_s),
+    )
 }
 
 /// Prints a row for each number of engines and each policy.

@@ -6,6 +6,9 @@ use prefixd_server::config::parse;
 use prefixd_simulator::replay::{self, Fleet, Options, Sizing, Targets, trace};
 use std::time::Duration;
 
+/// Share of the intended rate below which the result gets a warning.
+const MIN_RATE_SHARE: f64 = 0.8;
+
 /// Flags for the latency targets.
 #[derive(Debug, clap::Args)]
 pub(super) struct TargetFlags {
@@ -40,6 +43,14 @@ pub(super) fn run(options: &Options, trace: &[trace::Request], targets: Targets,
     let on_start = |fleet: Fleet| progress.set_message(format!("simulating {fleet}"));
     let sizing = tokio::task::block_in_place(|| replay::size(options, trace, targets, on_start));
     progress.finish_and_clear();
+    let chosen = sizing.trials.iter().find(|trial| Some(trial.fleet) == sizing.combined);
+    if let Some(trial) = chosen.filter(|trial| trial.requests_per_s < MIN_RATE_SHARE * sizing.requests_per_s) {
+        eprintln!(
+            "prefixd replay: warning: only {:.2} of {:.2} requests/s arrived, because each turn waits for the previous \
+             answer; --copies adds users",
+            trial.requests_per_s, sizing.requests_per_s
+        );
+    }
     match as_json {
         true => {
             print::line(&serde_json::json!({"seed": options.seed, "targets": targets, "sizing": sizing}).to_string())
@@ -51,13 +62,14 @@ pub(super) fn run(options: &Options, trace: &[trace::Request], targets: Targets,
 fn to_text(sizing: &Sizing, percentile: f64) -> String {
     let ttft = format!("p{percentile} TTFT s");
     let tpot = format!("p{percentile} TPOT ms");
-    let mut rows = vec![["engines with prefixd", &ttft, &tpot, "cached", "targets"].map(str::to_owned)];
+    let mut rows = vec![["engines with prefixd", &ttft, &tpot, "cached", "requests/s", "targets"].map(str::to_owned)];
     for trial in &sizing.trials {
         rows.push([
             trial.fleet.to_string(),
             format!("{:.2}", trial.ttft_s),
             format!("{:.1}", 1e3 * trial.tpot_s),
             format!("{:.0}%", 100.0 * trial.cached),
+            format!("{:.2}", trial.requests_per_s),
             if trial.meets_targets { "met" } else { "missed" }.to_owned(),
         ]);
     }

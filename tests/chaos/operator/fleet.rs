@@ -30,6 +30,8 @@ pub(crate) enum State {
     OtherKey,
     /// The health page succeeds, and requests fail.
     Failing,
+    /// The health page succeeds, and requests get no response.
+    Hanging,
 }
 
 pub(crate) struct Engine {
@@ -58,6 +60,7 @@ async fn respond(state: State, request: Request) -> Response {
         ("/health", _) => StatusCode::OK.into_response(),
         _ if !has_key || state == State::OtherKey => StatusCode::UNAUTHORIZED.into_response(),
         ("/v1/models", _) => json!({"data": [{"id": model}]}).to_string().into_response(),
+        ("/v1/chat/completions", State::Hanging) => std::future::pending().await,
         ("/v1/chat/completions", State::Failing) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
         ("/v1/chat/completions" | "/v1/completions", State::Serving) => {
             let events = stream::iter([TOKEN_EVENT, TOKEN_EVENT, LAST_EVENT]).then(async |event| {

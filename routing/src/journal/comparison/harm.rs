@@ -3,6 +3,7 @@
 use crate::journal::comparison::measures::{Measure, Sums};
 use crate::journal::failures::MAX_FAILED_SHARE;
 use crate::journal::record::RequestRecord;
+use crate::journal::unanswered::Unanswered;
 
 /// Requests are judged together once they span this time and are this many, or enough of them have failed.
 const WINDOW_US: u64 = 10_000_000;
@@ -13,6 +14,9 @@ const SLOW_FACTOR: f64 = 3.0;
 const SLOW_MARGIN_MS: f64 = 2_000.0;
 /// One overloaded engine of a few harms this share of the requests.
 const MAX_SLOW_SHARE: f64 = 0.3;
+/// A request hangs if it is overdue, and has waited this multiple of the longest wait that ended with an answer.
+const HANG_FACTOR: u64 = 3;
+const MIN_HANGING: usize = 3;
 
 /// The requests that have ended since the last judgment.
 #[derive(Default)]
@@ -43,19 +47,29 @@ impl Window {
     }
 }
 
+/// Describes the harm if several overdue requests hang.
+pub(super) fn of_overdue(now_us: u64, overdue: &[Unanswered], longest_wait_us: u64) -> Option<String> {
+    let hangs = |request: &&Unanswered| request.wait_us(now_us) / HANG_FACTOR > longest_wait_us;
+    let hanging = overdue.iter().filter(hangs).count();
+    (hanging >= MIN_HANGING).then(|| format!("{hanging} requests had no answer after much longer than usual"))
+}
+
 /// Judges a stream by its first token and its pace, which unlike its duration don't depend on the length of the answer.
+/// Any other response may take longer in proportion to its length.
 fn is_slow(record: &RequestRecord, usual: &Sums) -> bool {
-    let exceeds = |time_us: u64, measure, count: u32| {
-        let limit_ms = usual.get(measure).mean().map(|mean| SLOW_FACTOR * mean * f64::from(count) + SLOW_MARGIN_MS);
+    let exceeds = |time_us: u64, measure, count: f64| {
+        let limit_ms = usual.get(measure).mean().map(|mean| SLOW_FACTOR * mean * count + SLOW_MARGIN_MS);
         limit_ms.is_some_and(|limit_ms| time_us as f64 / 1e3 > limit_ms)
     };
     let Some(first_token_us) = record.first_token_us else {
-        let has_given_up = record.is_abandoned() && exceeds(record.duration_us, Measure::FirstToken, 1);
-        return has_given_up || exceeds(record.duration_us, Measure::EndToEnd, 1);
+        let has_given_up = record.is_abandoned() && exceeds(record.duration_us, Measure::FirstToken, 1.0);
+        let usual_tokens = usual.output_tokens.mean().unwrap_or(f64::INFINITY).max(1.0);
+        let relative_length = f64::from(record.output_tokens.unwrap_or(0)) / usual_tokens;
+        return has_given_up || exceeds(record.duration_us, Measure::EndToEnd, relative_length.max(1.0));
     };
     let has_slow_tokens =
-        record.output_tokens.is_some_and(|tokens| exceeds(record.output_us, Measure::BetweenTokens, tokens));
-    has_slow_tokens || exceeds(first_token_us, Measure::FirstToken, 1)
+        record.output_tokens.is_some_and(|tokens| exceeds(record.output_us, Measure::BetweenTokens, tokens.into()));
+    has_slow_tokens || exceeds(first_token_us, Measure::FirstToken, 1.0)
 }
 
 #[cfg(test)]
@@ -64,16 +78,18 @@ mod tests {
 
     #[test]
     fn a_long_answer_is_not_slow_at_the_usual_pace() {
-        let stream = |tokens, output_us| RequestRecord {
-            first_token_us: Some(0),
-            output_tokens: Some(tokens),
-            output_us,
-            duration_us: output_us,
-            ..RequestRecord::default()
-        };
-        let mut usual = Sums::default();
-        usual.add(&stream(50, 1_000_000));
-        assert!(!is_slow(&stream(600, 12_000_000), &usual));
-        assert!(is_slow(&stream(50, 12_000_000), &usual));
+        for first_token_us in [Some(0), None] {
+            let answer = |tokens, output_us| RequestRecord {
+                first_token_us,
+                output_tokens: Some(tokens),
+                output_us,
+                duration_us: output_us,
+                ..RequestRecord::default()
+            };
+            let mut usual = Sums::default();
+            usual.add(&answer(50, 1_000_000));
+            assert!(!is_slow(&answer(600, 12_000_000), &usual));
+            assert!(is_slow(&answer(50, 12_000_000), &usual));
+        }
     }
 }

@@ -62,6 +62,11 @@ pub(super) struct Sum {
 }
 
 impl Sum {
+    fn add(&mut self, value: f64) {
+        self.total += value;
+        self.count += 1;
+    }
+
     pub(super) fn mean(self) -> Option<f64> {
         (self.count > 0).then(|| self.total / self.count as f64)
     }
@@ -82,15 +87,18 @@ pub(super) struct Sums {
     measures: [Sum; Measure::ALL.len()],
     /// Requests whose cached tokens neither the response nor KV events confirm.
     pub(super) unconfirmed: u64,
+    pub(super) output_tokens: Sum,
 }
 
 impl Sums {
     pub(super) fn add(&mut self, record: &RequestRecord) {
         for (measure, sum) in Measure::ALL.into_iter().zip(&mut self.measures) {
             if let Some(value) = measure.of(record) {
-                sum.total += value;
-                sum.count += 1;
+                sum.add(value);
             }
+        }
+        if let Some(tokens) = record.output_tokens {
+            self.output_tokens.add(tokens.into());
         }
         let is_guessed = record.cached_tokens.is_none() && record.is_prediction_estimated;
         self.unconfirmed += u64::from(is_guessed && record.error.is_none());

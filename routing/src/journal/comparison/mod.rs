@@ -13,6 +13,7 @@ pub(crate) use plan::Plan;
 pub use report::{Period, Report, Row};
 
 use crate::journal::record::RequestRecord;
+use crate::journal::unanswered::UnansweredRequests;
 use crate::outbox::Outbox;
 use arc_swap::ArcSwapOption;
 use measures::Sums;
@@ -37,6 +38,8 @@ struct Comparison {
     before: Sums,
     /// The measured requests of each period.
     periods: Vec<Sums>,
+    /// The longest wait of an answered request, before or since the start.
+    longest_wait_us: u64,
     #[serde(skip)]
     window: harm::Window,
 }
@@ -57,12 +60,15 @@ impl Comparisons {
             return Err("a comparison is running: `prefixd ctl compare` shows it, and --stop ends it".to_owned());
         }
         let mut before = Sums::default();
+        let mut longest_wait_us = 0;
         for record in recent.iter().filter(|record| plan.covers(record)) {
             before.add(record);
+            longest_wait_us = longest_wait_us.max(answered_after_us(record));
         }
         tracing::info!(pool = plan.pool, baseline = plan.baseline.as_str(), "started a comparison");
         let periods = vec![Sums::default(); 2 * plan.pairs];
-        self.publish(latest.insert(Comparison { plan, harm: None, before, periods, window: harm::Window::default() }));
+        let window = harm::Window::default();
+        self.publish(latest.insert(Comparison { plan, harm: None, before, periods, longest_wait_us, window }));
         Ok(())
     }
 
@@ -86,11 +92,26 @@ impl Comparisons {
         let mut latest = self.latest.lock();
         let Some(comparison) = latest.as_mut() else { return };
         if let Some(harm) = comparison.add(now_us, record).filter(|_| now_us < comparison.plan.end_us) {
-            tracing::warn!("ended the comparison, because {harm}");
-            comparison.plan.end_us = now_us;
-            comparison.harm = Some(harm);
-            self.publish(comparison);
+            self.end_for_harm(now_us, comparison, harm);
         }
+    }
+
+    /// Ends the running comparison if requests of this node hang.
+    pub(super) fn check_unanswered(&self, now_us: u64, unanswered: &UnansweredRequests) {
+        let mut latest = self.latest.lock();
+        let Some(running) = latest.as_mut().filter(|latest| now_us < latest.plan.end_us) else { return };
+        let mut overdue = unanswered.overdue(now_us);
+        overdue.retain(|request| running.plan.has_routed(request));
+        if let Some(harm) = harm::of_overdue(now_us, &overdue, running.longest_wait_us) {
+            self.end_for_harm(now_us, running, harm);
+        }
+    }
+
+    fn end_for_harm(&self, now_us: u64, comparison: &mut Comparison, harm: String) {
+        tracing::warn!("ended the comparison, because {harm}");
+        comparison.plan.end_us = now_us;
+        comparison.harm = Some(harm);
+        self.publish(comparison);
     }
 
     /// The latest comparison, for a node that has just subscribed.
@@ -131,6 +152,7 @@ impl Comparison {
         if !plan.covers(record) || record.routing != Some(policy) || is_clients_error {
             return None;
         }
+        self.longest_wait_us = self.longest_wait_us.max(answered_after_us(record));
         if plan.measured_us(period).contains(&record.start_us) {
             self.periods[period].add(record);
         }
@@ -160,4 +182,9 @@ impl Comparison {
     fn update(&self) -> Kind {
         Kind::Comparison(serde_json::to_vec(self).unwrap_or_default())
     }
+}
+
+/// The wait of a request; 0 unless it ended with an answer.
+fn answered_after_us(record: &RequestRecord) -> u64 {
+    if record.is_answered() { record.wait_us() } else { 0 }
 }

@@ -1,6 +1,7 @@
 //! The schedule of a comparison. Every node computes the current policy from it and from its own clock.
 
 use crate::journal::record::RequestRecord;
+use crate::journal::unanswered::Unanswered;
 use crate::pick::Policy;
 use prefixd_net::environment;
 use serde::{Deserialize, Serialize};
@@ -80,8 +81,17 @@ impl Plan {
         start_us + self.period_us / 2..start_us + self.period_us
     }
 
+    /// True if a request was sent to the compared pool since the start.
+    pub(super) fn has_routed(&self, request: &Unanswered) -> bool {
+        request.sent_us >= self.start_us && self.is_for(request.tenant.as_deref(), request.pool.as_deref())
+    }
+
     /// True if a request was for the compared pool.
     pub(super) fn covers(&self, record: &RequestRecord) -> bool {
-        record.pool.as_deref() == Some(&self.pool) && record.tenant.as_deref() == Some(&self.tenant)
+        self.is_for(record.tenant.as_deref(), record.pool.as_deref())
+    }
+
+    fn is_for(&self, tenant: Option<&str>, pool: Option<&str>) -> bool {
+        tenant == Some(&self.tenant) && pool == Some(&self.pool)
     }
 }

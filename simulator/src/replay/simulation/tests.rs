@@ -1,6 +1,7 @@
 use super::*;
 use crate::model::LLAMA_8B;
 use crate::replay::policies;
+use crate::replay::workload::THINK_US;
 
 const PROFILE: Profile = Profile { block_tokens: 512, ..LLAMA_8B };
 
@@ -15,6 +16,7 @@ pub fn conversations() -> Vec<Request> {
             answer_tokens: 50,
             blocks,
             previous: number.checked_sub(20).map(|number| number as usize),
+            think_us: THINK_US,
             gateway: (number * 7 % 3) as usize,
             ..Request::default()
         }

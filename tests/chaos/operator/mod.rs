@@ -154,8 +154,7 @@ impl Operator {
         format!("upgraded n{number}: at first attempt={has_taken_over}")
     }
 
-    /// Causes a fault, and waits until every node names its cause.
-    async fn assert_named(&self, fault: Fault) {
+    async fn inject(&self, fault: Fault) {
         for engine in &self.engines {
             match fault {
                 Fault::EnginesFail => *engine.state.lock().unwrap() = State::Failing,
@@ -164,6 +163,11 @@ impl Operator {
                 Fault::UntrustedCertificate => self.write_certificate(&TestCa::new(), 2100),
             }
         }
+    }
+
+    /// Causes a fault, and waits until every node names its cause.
+    async fn assert_named(&self, fault: Fault) {
+        self.inject(fault).await;
         let cause = match fault {
             Fault::EnginesFail => "an engine failed",
             Fault::EnginesChangeTheirKey => "--engine-key-file",
@@ -175,7 +179,14 @@ impl Operator {
                 let output = ctl(&self.cluster, number, &["status"]).await;
                 let verdict = output.stdout.lines().next().unwrap_or_default();
                 let is_failing = !output.succeeded && metric(node, "prefixd_requests_failing").await == 1.0;
-                if is_failing && verdict.contains(cause) { Ok(()) } else { Err(output.text()) }
+                if is_failing && verdict.contains(cause) {
+                    return Ok(());
+                }
+                // A removal can release a held-back reload, whose engines then serve the clients.
+                if matches!(fault, Fault::ForcedRemoval) {
+                    self.inject(fault).await;
+                }
+                Err(output.text())
             };
             self.cluster.wait(cause, is_named).await;
         }

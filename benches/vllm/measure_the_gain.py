@@ -35,7 +35,8 @@ def write_conversations(path, rng, rate, seconds):
             start_ms = int(1000 * interval_s * (number + rng.random()))
             turns = [dict(text=model.text(rng, rng.randrange(500, 1500)), timestamp=start_ms)]
             turns += [dict(text=model.text(rng, 100), delay=rng.randrange(2000, 10000)) for _ in range(TURNS - 1)]
-            print(json.dumps(dict(turns=turns)), file=file)
+            # AIPerf reads the time from the first turn, but checks that the conversation has one.
+            print(json.dumps(dict(turns=turns, timestamp=start_ms)), file=file)
 
 
 def start_load(options, folder, name, url, rate, seconds):

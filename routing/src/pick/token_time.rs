@@ -4,6 +4,8 @@ use crate::pick::decaying::DecayingSum;
 
 /// Microseconds for a token before anything is known.
 const USUAL_US_PER_TOKEN: f64 = 100.0;
+/// Hardly any GPU computes a token in fewer microseconds. A faster prompt was cached without the router's knowledge.
+const MIN_US_PER_TOKEN: f64 = 2.0;
 /// The prior has the weight of one sample of this many tokens.
 const PRIOR_TOKENS: f64 = 8_000.0;
 /// Minimum sample size at which the time per token is considered measured.
@@ -27,8 +29,11 @@ pub(super) struct TokenTime {
 }
 
 impl TokenTime {
-    /// Records that a number of tokens took a time.
+    /// Records that a number of tokens took a time, unless the time is too short for a prefill.
     pub(super) fn add(&mut self, now_us: u64, tokens: f64, took_us: u64, expected: f64) {
+        if (took_us as f64) < MIN_US_PER_TOKEN * tokens {
+            return;
+        }
         let token_time = (took_us as f64 / tokens.max(1.0)).clamp(expected / MAX_SURPRISE, expected * MAX_SURPRISE);
         let weight = tokens.min(MAX_SAMPLE_TOKENS).powi(2);
         self.weight.add(now_us, weight);
@@ -62,4 +67,20 @@ impl TokenTime {
 fn fit(weight: f64, product: f64, assumed: f64) -> f64 {
     let prior = PRIOR_TOKENS.powi(2);
     (product + prior * assumed) / (weight + prior)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prompts_that_were_not_computed_do_not_make_an_engine_look_fast() {
+        for (took_us, looks_fast) in [(1_000, false), (100_000, true)] {
+            let mut time = TokenTime::default();
+            for _ in 0..100 {
+                time.add(0, 4_000.0, took_us, time.us_per_token(0, USUAL_US_PER_TOKEN));
+            }
+            assert_eq!(time.relative(0, USUAL_US_PER_TOKEN) < 1.0, looks_fast);
+        }
+    }
 }

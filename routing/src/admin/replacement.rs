@@ -40,7 +40,9 @@ fn unreplaced_model(replica: &Replica, others: &[&Replica]) -> Option<String> {
         Role::Decode if !other.requires_two_steps() => true,
         role => role == replica.role,
     };
-    let substitutes: Vec<_> = others.iter().filter(takes_role).collect();
+    // An engine that refuses this node can only replace another such engine, for clients that send their own keys.
+    let accepts_requests = |other: &&&Replica| !other.engine.needs_key() || replica.engine.needs_key();
+    let substitutes: Vec<_> = others.iter().filter(takes_role).filter(accepts_requests).collect();
     let Some(models) = replica.engine.model_names().or_else(|| Some(vec![replica.base_model()?])) else {
         return substitutes.is_empty().then(|| "its model".to_owned());
     };

@@ -250,6 +250,19 @@ async fn a_reload_that_replaces_the_default_pool_fails_no_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_engine_that_refuses_the_key_replaces_no_other() {
+    let (operator, clients) = Operator::start(1, seeded_rng("operator").1).await;
+    let Operator { cluster, engines, files, .. } = &operator;
+    let refusing = Engine::start(State::OtherKey).await;
+    files.write("config", &format!("engines = '{},{}'", engines[0].url, refusing.url));
+    cluster.wait_status(0, "a warning", |status| status.warnings.concat().contains("needs another key")).await;
+    for command in ["drain", "remove"] {
+        ctl(cluster, 0, &["engine", command, &engines[0].url]).await.assert_refused(&["last healthy engine"]);
+    }
+    clients.assert_served(cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_check_names_each_path_that_a_start_could_not_use() {
     let files = TestFiles::new();
     let below_a_file = format!("{}/name", files.write("file", ""));

@@ -40,7 +40,7 @@ fn unreplaced_model(replica: &Replica, others: &[&Replica]) -> Option<String> {
         Role::Decode if !other.requires_two_steps() => true,
         role => role == replica.role,
     };
-    // An engine that refuses this node can only replace another such engine, for clients that send their own keys.
+    // An engine that refuses this node's key is no replacement. If both engines do, clients send their own keys.
     let accepts_requests = |other: &&&Replica| !other.engine.needs_key() || replica.engine.needs_key();
     let substitutes: Vec<_> = others.iter().filter(takes_role).filter(accepts_requests).collect();
     let Some(models) = replica.engine.model_names().or_else(|| Some(vec![replica.base_model()?])) else {

@@ -44,7 +44,7 @@ pub(super) struct Recorder {
     phase_started: Instant,
     span: Span,
     journal: Option<Arc<Journal>>,
-    /// The number of the request among the journal's unanswered requests, while it is one.
+    /// The request's key in the journal's table of unanswered requests, until its response begins.
     unanswered_number: Option<u64>,
 }
 

@@ -122,7 +122,7 @@ fn due_for_probe(engines: &[Arc<Engine>], are_waking: bool) -> Vec<&Arc<Engine>>
     due.into_iter().take(MAX_PROBES).map(|(_, engine)| engine).collect()
 }
 
-/// True if the probes of unreachable engines could displace those that keep the loads of the others known.
+/// True if more engines are unreachable than healthy. Their probes could then delay those of the healthy engines.
 fn is_outage(engines: &[Arc<Engine>]) -> bool {
     let count = |condition| engines.iter().filter(|engine| engine.condition() == condition).count();
     count(Condition::NeverReached) + count(Condition::Unreachable) > count(Condition::Healthy)

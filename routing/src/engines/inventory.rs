@@ -397,6 +397,7 @@ impl Inventory {
         });
         *self.refused.lock() = refused;
         all.retain(|one| !one.is_of_former_pod());
+        Registered::ignore_outdated_announcements(&mut all);
         all
     }
 }

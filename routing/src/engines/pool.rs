@@ -104,6 +104,25 @@ impl Registered {
         self.record.registration.info.is_from_node
     }
 
+    /// Ignores an announced shutdown if a sidecar has since registered another model at the address. The announcement
+    /// was for an earlier process, even if this node never saw the engine down.
+    pub(super) fn ignore_outdated_announcements(all: &mut [Self]) {
+        let mut latest = HashMap::new();
+        for (at, one) in all.iter().enumerate().filter(|(_, one)| !one.is_from_node()) {
+            let latest_at = latest.entry(one.engine.address).or_insert(at);
+            if one.record.epoch > all[*latest_at].record.epoch {
+                *latest_at = at;
+            }
+        }
+        for at in 0..all.len() {
+            let Some(latest_at) = latest.get(&all[at].engine.address) else { continue };
+            let is_outdated = all[at].record.registration.id.model != all[*latest_at].record.registration.id.model;
+            if is_outdated && all[at].reports == Reports::Draining {
+                all[at].reports = Reports::None;
+            }
+        }
+    }
+
     /// True if it may be left over from an earlier pod at the address of the engine.
     pub(super) fn is_of_former_pod(&self) -> bool {
         self.engine.pod.as_ref().is_some_and(|pod| match self.is_from_node() {

@@ -211,22 +211,27 @@ async fn an_engine_that_fails_gets_no_requests_until_it_works_again() {
     server.stop().await;
 }
 
+/// Registers an engine for a model, and announces its shutdown.
+async fn announce_shutdown(server: &Server, leaving: &FakeEngine, model: &str) {
+    let mut sidecar = EngineReportsClient::new(server.channel().await);
+    let registration = RegisterRequest {
+        tenant_id: "t".into(),
+        model_id: model.into(),
+        replica: Some(engine("r1", &leaving.address)),
+        new_cache: true,
+        registration_id: 1,
+    };
+    let epoch = sidecar.register(registration).await.unwrap().into_inner().epoch;
+    let update = Some(wire::CacheStateUpdate { model_id: model.into(), prefixes: Vec::new(), ..update("", 0) });
+    sidecar.report(ReportRequest { epoch, sequence: 1, update, leaving: true, ..Default::default() }).await.unwrap();
+}
+
 #[tokio::test]
 async fn an_announced_shutdown_ends_when_the_engine_has_restarted() {
     let restarting = FakeEngine::start("m").await;
     let other = FakeEngine::start("m").await;
     let server = start(&[("default", &restarting), ("default", &other)], &[]).await;
-    let mut sidecar = EngineReportsClient::new(server.channel().await);
-    let registration = RegisterRequest {
-        tenant_id: "t".into(),
-        model_id: "m".into(),
-        replica: Some(engine("r1", &restarting.address)),
-        new_cache: true,
-        registration_id: 1,
-    };
-    let epoch = sidecar.register(registration).await.unwrap().into_inner().epoch;
-    let update = Some(wire::CacheStateUpdate { prefixes: Vec::new(), ..update("", 0) });
-    sidecar.report(ReportRequest { epoch, sequence: 1, update, leaving: true, ..Default::default() }).await.unwrap();
+    announce_shutdown(&server, &restarting, "m").await;
     wait_until("the engine is avoided", async || chosen(&server, "/v1/route", "m").await == addresses(&[&other])).await;
 
     for (fault, condition) in [(Fault::FailsHealth, "unhealthy"), (Fault::None, "healthy")] {
@@ -239,6 +244,22 @@ async fn an_announced_shutdown_ends_when_the_engine_has_restarted() {
         }
         assert!(seed < 1_100, "the restarted engine receives no requests");
     }
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn an_announced_shutdown_ends_when_another_model_is_registered() {
+    let changing = FakeEngine::start("m").await;
+    let other = FakeEngine::start("m").await;
+    let server = start(&[("default", &changing), ("default", &other)], &[]).await;
+    announce_shutdown(&server, &changing, "m").await;
+    wait_until("the engine is avoided", async || chosen(&server, "/v1/route", "m").await == addresses(&[&other])).await;
+
+    // The engine changes its model and changes it back, between two probes.
+    announce_shutdown(&server, &changing, "interim").await;
+    // The announcement itself expires after 30 s.
+    let is_used = async || chosen(&server, "/v1/route", "m").await.contains(&changing.address);
+    tokio::time::timeout(Duration::from_secs(15), wait_until("the engine is used", is_used)).await.unwrap();
     server.stop().await;
 }
 

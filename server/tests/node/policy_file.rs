@@ -12,7 +12,11 @@ fn minimum_matched_tokens(server: &Server) -> Option<i32> {
 
 fn write_policy(path: &Path, minimum: u32) {
     let text = format!("version: 7\npolicies:\n- {{namespace: t, minimumMatchedTokens: {minimum}}}\n");
-    // Atomically, as editors and Kubernetes do.
+    replace(path, &text);
+}
+
+/// Replaces a file atomically, as editors and Kubernetes do.
+fn replace(path: &Path, text: &str) {
     let draft = path.with_extension("draft");
     std::fs::write(&draft, text).unwrap();
     std::fs::rename(draft, path).unwrap();
@@ -25,13 +29,18 @@ async fn the_policy_file_applies_and_pushes_are_refused() {
     write_policy(&path, 1);
     let server = Server::start_with(&[("policy_file", path.to_str().unwrap())]).await;
     wait_until("the file is applied", async || minimum_matched_tokens(&server) == Some(1)).await;
-    let settled = server.running.node.applied_index();
     write_policy(&path, 2);
     wait_until("the changed file is applied", async || minimum_matched_tokens(&server) == Some(2)).await;
-    assert_eq!(server.running.node.applied_index(), settled + 1, "an unchanged file must not be proposed again");
-    std::fs::write(&path, "version: 9").unwrap();
+    // A check of the file begins only after the proposal of the previous check has been applied.
     let invalid = "prefixd_policy_file_contents_total{result=\"bad\"}";
-    wait_until("the invalid content is counted", async || server.metric(invalid).await == Some(1.0)).await;
+    let mut applied = Vec::new();
+    for checks in 1..=3 {
+        replace(&path, &format!("version: {}", 10 + checks));
+        let is_counted = async || server.metric(invalid).await == Some(f64::from(checks));
+        wait_until("the invalid content is counted", is_counted).await;
+        applied.push(server.running.node.applied_index());
+    }
+    assert_eq!(applied[0], applied[2], "unchanged policies must not be proposed again");
     assert_eq!(minimum_matched_tokens(&server), Some(2));
     let (status, _, body) = server.internal("POST", "/policy", r#"{"version":7}"#).await;
     assert_eq!((status, minimum_matched_tokens(&server)), (409, Some(2)));

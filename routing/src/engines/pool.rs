@@ -20,6 +20,8 @@ use tokio::time::Instant;
 const DRAIN_US: u64 = 30_000_000;
 /// Time by which the last failed probe of a restarting engine may precede its sidecar's shutdown announcement.
 const ANNOUNCEMENT_DELAY: Duration = Duration::from_secs(2);
+/// Time within which several sidecars of one engine announce the same shutdown.
+const STOP_SPREAD_US: u64 = 2_000_000;
 
 /// Latest load and size of the KV cache in tokens, by replica id.
 pub(super) type Loads = HashMap<Arc<str>, (LoadReport, Option<u64>)>;
@@ -104,23 +106,29 @@ impl Registered {
         self.record.registration.info.is_from_node
     }
 
-    /// Ignores an announced shutdown if a sidecar has since registered another model at the address. The announcement
+    /// Ignores an announced shutdown if a sidecar has since reported the engine for another model. The announcement
     /// was for an earlier process, even if this node never saw the engine down.
     pub(super) fn ignore_outdated_announcements(all: &mut [Self]) {
-        let mut latest = HashMap::new();
-        for (at, one) in all.iter().enumerate().filter(|(_, one)| !one.is_from_node()) {
-            let latest_at = latest.entry(one.engine.address).or_insert(at);
-            if one.record.epoch > all[*latest_at].record.epoch {
-                *latest_at = at;
+        let mut by_engine: HashMap<Arc<str>, Vec<usize>> = HashMap::new();
+        for (at, one) in all.iter().enumerate().filter(|(_, one)| one.reports == Reports::Draining) {
+            by_engine.entry(Arc::clone(&one.engine.id)).or_default().push(at);
+        }
+        for other in 0..all.len() {
+            let Some(draining) = by_engine.get(&all[other].engine.id) else { continue };
+            for &at in draining {
+                if all[other].supersedes(&all[at]) {
+                    all[at].reports = Reports::None;
+                }
             }
         }
-        for at in 0..all.len() {
-            let Some(latest_at) = latest.get(&all[at].engine.address) else { continue };
-            let is_outdated = all[at].record.registration.id.model != all[*latest_at].record.registration.id.model;
-            if is_outdated && all[at].reports == Reports::Draining {
-                all[at].reports = Reports::None;
-            }
-        }
+    }
+
+    /// True if this registration is a sidecar's for another model, and began or continued after an announcement.
+    fn supersedes(&self, announced: &Self) -> bool {
+        let is_other_model = self.record.registration.id.model != announced.record.registration.id.model;
+        let began_later = self.record.registered_us > announced.last_report_us;
+        let has_continued = self.last_report_us.saturating_sub(announced.last_report_us) > STOP_SPREAD_US;
+        !self.is_from_node() && is_other_model && (began_later || has_continued)
     }
 
     /// True if it may be left over from an earlier pod at the address of the engine.

@@ -211,8 +211,8 @@ async fn an_engine_that_fails_gets_no_requests_until_it_works_again() {
     server.stop().await;
 }
 
-/// Registers an engine for a model, and announces its shutdown.
-async fn announce_shutdown(server: &Server, leaving: &FakeEngine, model: &str) {
+/// Registers an engine for a model. Returns a function that announces its shutdown.
+async fn start_sidecar(server: &Server, leaving: &FakeEngine, model: &str) -> impl AsyncFnOnce() + use<> {
     let mut sidecar = EngineReportsClient::new(server.channel().await);
     let registration = RegisterRequest {
         tenant_id: "t".into(),
@@ -223,7 +223,13 @@ async fn announce_shutdown(server: &Server, leaving: &FakeEngine, model: &str) {
     };
     let epoch = sidecar.register(registration).await.unwrap().into_inner().epoch;
     let update = Some(wire::CacheStateUpdate { model_id: model.into(), prefixes: Vec::new(), ..update("", 0) });
-    sidecar.report(ReportRequest { epoch, sequence: 1, update, leaving: true, ..Default::default() }).await.unwrap();
+    let report = ReportRequest { epoch, sequence: 1, update, leaving: true, ..Default::default() };
+    async move || _ = sidecar.report(report).await.unwrap()
+}
+
+async fn announce_shutdown(server: &Server, leaving: &FakeEngine, model: &str) {
+    let stop_sidecar = start_sidecar(server, leaving, model).await;
+    stop_sidecar().await;
 }
 
 #[tokio::test]
@@ -252,7 +258,10 @@ async fn an_announced_shutdown_ends_when_another_model_is_registered() {
     let changing = FakeEngine::start("m").await;
     let other = FakeEngine::start("m").await;
     let server = start(&[("default", &changing), ("default", &other)], &[]).await;
-    announce_shutdown(&server, &changing, "m").await;
+    // A registration from before the announcement doesn't end it.
+    let stop_sidecar = start_sidecar(&server, &changing, "m").await;
+    announce_shutdown(&server, &changing, "alias").await;
+    stop_sidecar().await;
     wait_until("the engine is avoided", async || chosen(&server, "/v1/route", "m").await == addresses(&[&other])).await;
 
     // The engine changes its model and changes it back, between two probes.

@@ -1,6 +1,6 @@
 //! Bodies of requests.
 
-use crate::request::memory::{ParseMemory, Part, ReservedBytes};
+use crate::request::memory::{MAX_PARSERS, ParseMemory, Part, ReservedBytes};
 use crate::request::parse::{api_of_path, parse};
 use crate::request::prompt::Prompt;
 use axum::body::Body;
@@ -31,6 +31,8 @@ const UPLOAD_LIMIT: Duration = Duration::from_secs(5);
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Longest body that is parsed on a thread that serves connections.
 const MAX_INLINE_BYTES: usize = 64 << 10;
+/// A body takes one of its account's parser permits for each part of this size, since parsing copies the body twice.
+const BYTES_PER_PERMIT: usize = 2 << 20;
 /// Longest wait for the memory to read a body, and again to parse it. Both end before a load balancer's timeout.
 pub(crate) const MAX_MEMORY_WAIT: Duration = Duration::from_secs(20);
 /// Memory that is reserved at first for a body of unknown length.
@@ -246,7 +248,9 @@ impl RequestBody {
         if self.bytes <= MAX_INLINE_BYTES {
             return parse();
         }
-        let permit = self.reserved.parsers().acquire_owned().await;
+        // One permit remains for shorter bodies.
+        let permits = self.bytes.div_ceil(BYTES_PER_PERMIT).min(MAX_PARSERS - 1);
+        let permit = self.reserved.parsers().acquire_many_owned(permits as u32).await;
         let parse_with_permit = move || {
             let _permit = permit;
             parse()
@@ -302,6 +306,17 @@ mod tests {
         parsers.forget_permits(usize::MAX);
         assert!(tokio::time::timeout(STALL_LIMIT, own.parse("", Duration::ZERO)).await.is_err());
         assert!(body_of("b", &memory, &long).parse("", Duration::ZERO).await.is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_large_body_takes_several_permits() {
+        let memory = memory();
+        let large = body(&memory, &[b"{}", &vec![b' '; BYTES_PER_PERMIT]]);
+        let parsers = large.reserved.parsers();
+        parsers.forget_permits(MAX_PARSERS - 1);
+        assert!(tokio::time::timeout(STALL_LIMIT, large.parse("", Duration::ZERO)).await.is_err());
+        parsers.add_permits(1);
+        assert!(large.parse("", Duration::ZERO).await.is_some());
     }
 
     #[tokio::test]

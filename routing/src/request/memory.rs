@@ -23,7 +23,7 @@ const MIN_FREE_SHARE: usize = 16;
 /// Most memory of one parsed prompt. It also limits the time for parsing.
 const MAX_PROMPT_BYTES: usize = 128 << 20;
 /// Threads that parse the bodies of one account. The allocator keeps freed memory for each thread.
-const MAX_PARSERS: usize = 4;
+pub(super) const MAX_PARSERS: usize = 4;
 
 /// A part of the budget.
 #[derive(Copy, Clone, Debug)]

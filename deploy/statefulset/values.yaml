@@ -177,7 +177,7 @@ backup:
   enabled: false
   schedule: "17 3 * * *"
   keepDays: 14
-  # A backup takes about 20 bytes for each entry of the index.
+  # Allow 20 bytes per backup for each entry of the index.
   storage: { size: 20Gi, class: "" }
 
 # For the commands of the runbook only, never for `helm install` or `helm upgrade`.

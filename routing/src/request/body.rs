@@ -248,7 +248,7 @@ impl RequestBody {
         if self.bytes <= MAX_INLINE_BYTES {
             return parse();
         }
-        // One permit remains for shorter bodies.
+        // No single body takes all permits.
         let permits = self.bytes.div_ceil(BYTES_PER_PERMIT).min(MAX_PARSERS - 1);
         let permit = self.reserved.parsers().acquire_many_owned(permits as u32).await;
         let parse_with_permit = move || {

@@ -8,7 +8,7 @@ mod order;
 use crate::pick::capacity::{Capacity, Typical};
 use crate::pick::decaying::DecayingSum;
 use crate::pick::input::{Assignment, HashedPrefix, LoadReport, PrefixKind, Request, RequestId};
-use crate::pick::order::{DeferredPrompts, MAX_PARTS_IN_FLIGHT, deadline_us};
+use crate::pick::order::{DeferredPrompts, MAX_PARTS_IN_FLIGHT};
 use crate::pick::slots::SlotUse;
 use crate::pick::token_time::TokenTime;
 use hashbrown::HashMap;
@@ -202,14 +202,7 @@ impl EngineWork {
     }
 
     /// Adds a prompt. `is_new` is false for a prompt restored from a peer.
-    pub(super) fn add(
-        &mut self,
-        now_us: u64,
-        sent_us: u64,
-        assignment: Assignment,
-        is_new: bool,
-        typical_token_time: f64,
-    ) {
+    pub(super) fn add(&mut self, now_us: u64, sent_us: u64, assignment: Assignment, is_new: bool, deadline_us: u64) {
         let uncached = f64::from(assignment.uncached);
         self.used_us = now_us;
         if is_new {
@@ -218,8 +211,6 @@ impl EngineWork {
             self.cached_requests.add(now_us, is_mostly_cached.into());
         }
         self.remember_prefixes(sent_us, &assignment.request);
-        let arrived_us = assignment.request.claim.arrived_us(sent_us);
-        let deadline_us = deadline_us(arrived_us, assignment.uncached, typical_token_time);
         self.enqueue(
             now_us,
             Queued { assignment, sent_us, deadline_us, remaining: uncached, shown: 0, work: None, is_lost: false },

@@ -18,7 +18,7 @@ use crate::pick::input::{
     Assignment, Candidate, Claim, LoadReport, MAX_UNPROVEN_TOKENS, Order, PrefixKind, Progress, Reading, Request,
     RequestId, Role, Slots,
 };
-use crate::pick::order::MIN_SLICED_TOKENS;
+use crate::pick::order::{MIN_SLICED_TOKENS, deadline_us};
 use crate::pick::policy::{Policy, Sessions};
 use crate::pick::popularity::{PopularPrefix, Popularity};
 use crate::pick::queue::Queue;
@@ -621,7 +621,9 @@ impl Ledger {
         }
         if assignment.uncached > 0 {
             let typical_token_time = self.token_time_of_pool(now_us, &entry.engine);
-            self.engine(&entry.engine).add(now_us, sent_us, assignment, age_us == 0, typical_token_time);
+            let start_us = self.deadline_start_us(sent_us, &entry.engine, &assignment.request.claim);
+            let deadline_us = deadline_us(start_us, assignment.uncached, typical_token_time);
+            self.engine(&entry.engine).add(now_us, sent_us, assignment, age_us == 0, deadline_us);
         }
         self.requests.insert(id, entry);
     }
@@ -664,7 +666,8 @@ impl Ledger {
             let cached = local + pulled.tokens;
             // An engine always computes at least the last token.
             let uncached = request.tokens.saturating_sub(cached).max(1);
-            let overtaken = engine.overtaken(now_us, request, uncached, typical, candidate.order);
+            let start_us = self.deadline_start_us(now_us, &candidate.engine, &request.claim);
+            let overtaken = engine.overtaken(now_us, start_us, uncached, typical, candidate.order);
             let overflow_us =
                 if engine.capacity.overflows_context(now_us, footprint, &traffic) { POSITION_US } else { 0.0 };
             Terms {

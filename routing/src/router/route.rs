@@ -126,7 +126,8 @@ pub(crate) struct Schedule {
     pub(crate) uncached_tokens: u32,
     /// Set if the request is to wait until another prompt has computed its beginning.
     pub(crate) shared_prefix: Option<SharedPrefix>,
-    pub(super) arrived_us: u64,
+    /// The time from which its deadline counts.
+    pub(super) start_us: u64,
     pub(super) us_per_token: f64,
 }
 
@@ -141,7 +142,7 @@ pub(crate) struct Slicing {
 impl Schedule {
     /// The deadline in cluster time, given the tokens left to compute.
     pub(crate) fn deadline_us(&self, remaining_tokens: u32) -> u64 {
-        deadline_us(self.arrived_us, remaining_tokens, self.us_per_token)
+        deadline_us(self.start_us, remaining_tokens, self.us_per_token)
     }
 
     /// The priority for the engine, while so many tokens remain: the deadline in milliseconds.

@@ -40,12 +40,12 @@ impl Router {
             return None;
         }
         let now_us = self.index().now_us;
-        let arrived_us = request.claim.arrived_us(now_us);
+        let mut ledger = route.tenant().ledger.lock();
+        let start_us = ledger.deadline_start_us(now_us, &replica.key, &request.claim);
         // No later request overtakes a client with a priority.
         if resolved.request.client.priority > Some(0) {
-            return Some(Schedule { uncached_tokens: 0, shared_prefix: None, arrived_us, us_per_token: 0.0 });
+            return Some(Schedule { uncached_tokens: 0, shared_prefix: None, start_us, us_per_token: 0.0 });
         }
-        let mut ledger = route.tenant().ledger.lock();
         let us_per_token = ledger.token_time_of_pool(now_us, &replica.key);
         let wants_slices = uncached_tokens >= MIN_SLICED_TOKENS
             && resolved.request.frontend == Frontend::Proxy
@@ -58,7 +58,7 @@ impl Router {
         if let Some(slicing) = slicing {
             route.plan = Plan::Sliced(slicing);
         }
-        Some(Schedule { uncached_tokens, shared_prefix, arrived_us, us_per_token })
+        Some(Schedule { uncached_tokens, shared_prefix, start_us, us_per_token })
     }
 }
 

@@ -70,11 +70,11 @@ impl EngineWork {
         None
     }
 
-    /// The work that a request with `tokens` uncached tokens would overtake.
+    /// The work that a request with `tokens` uncached tokens would overtake. Its deadline counts from `start_us`.
     pub(in crate::pick) fn overtaken(
         &self,
         now_us: u64,
-        request: &Request,
+        start_us: u64,
         tokens: u32,
         typical_token_time: f64,
         order: Order,
@@ -82,7 +82,7 @@ impl EngineWork {
         if order == Order::Unchanged {
             return Overtaken::default();
         }
-        let deadline_us = deadline_us(request.claim.arrived_us(now_us), tokens, typical_token_time);
+        let deadline_us = deadline_us(start_us, tokens, typical_token_time);
         let mut overtaken = self.deferred.overtaken(now_us, deadline_us, typical_token_time);
         for queued in self.queue.range(self.position_for(deadline_us, order)..) {
             overtaken.prompts += 1.0;

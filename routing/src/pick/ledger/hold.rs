@@ -119,7 +119,7 @@ impl Ledger {
             self.check_caches(poll)?;
         }
         let ahead = self.ahead(poll, |rival| rival.wants_engine(now_us)).len();
-        if poll.request.claim.has_rivals || self.pool(poll.pool).keys.are_several(now_us) {
+        if self.is_shared(now_us, poll.pool, &poll.request.claim) {
             self.check_backlog(poll, ahead)?;
         }
         let mut terms = self.terms(now_us, &poll.request, &poll.candidates, is_cached);

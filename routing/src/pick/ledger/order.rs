@@ -1,6 +1,6 @@
 //! Ledger queries with which the proxy holds and slices prompts.
 
-use crate::pick::input::{Candidate, Order, Request, RequestId};
+use crate::pick::input::{Candidate, Claim, Order, Request, RequestId};
 use crate::pick::ledger::Ledger;
 use crate::pick::order::SharedPrefix;
 use std::sync::Arc;
@@ -14,6 +14,20 @@ impl Ledger {
     /// Microseconds for a token on a typical engine in the pool of an engine.
     pub(crate) fn token_time_of_pool(&mut self, now_us: u64, engine: &str) -> f64 {
         self.typical_token_time(now_us, self.pool_of(Some(engine)))
+    }
+
+    /// True if several keys or priorities compete for a pool.
+    pub(super) fn is_shared(&self, now_us: u64, pool: u64, claim: &Claim) -> bool {
+        claim.has_rivals || self.pools.get(&pool).is_some_and(|pool| pool.keys.are_several(now_us))
+    }
+
+    /// The time from which the deadline of a request counts in its engine. In a shared pool, the wait in the queue
+    /// doesn't count, since an old backlog would overtake the requests that the queue has put first.
+    pub(crate) fn deadline_start_us(&self, sent_us: u64, engine: &str, claim: &Claim) -> u64 {
+        if claim.waited_us == 0 || self.is_shared(sent_us, self.pool_of(Some(engine)), claim) {
+            return sent_us;
+        }
+        claim.arrived_us(sent_us)
     }
 
     /// True if a short request is likely enough to arrive at an engine while it computes `tokens` tokens, and
@@ -156,8 +170,10 @@ mod tests {
     }
 
     #[test]
-    fn a_prompt_that_was_held_keeps_its_deadline() {
-        for (waited_us, expected_tokens) in [(0, 8_005), (20 * NOW_US, 16_010)] {
+    fn a_prompt_that_was_held_keeps_its_deadline_unless_the_pool_is_shared() {
+        for (waited_us, has_rivals, expected_tokens) in
+            [(0, false, 8_005), (20 * NOW_US, false, 16_010), (20 * NOW_US, true, 8_005)]
+        {
             let ledger = &mut measured();
             let fleet = Fleet::new(1);
             for (number, length, waited_us) in [(1, 500, 0), (2, 500, waited_us), (3, 10, 0)] {
@@ -165,6 +181,7 @@ mod tests {
                 let mut request = request(&prompt);
                 request.id.number = number;
                 request.claim.waited_us = waited_us;
+                request.claim.has_rivals = has_rivals;
                 let mut candidates = fleet.candidates(&prompt);
                 candidates[0].order = Order::Priority;
                 ledger.choose(30 * NOW_US, &request, &candidates, fleet.is_cached());

@@ -29,13 +29,13 @@ fn send(site: &Site, conversation: u32, tokens: u32) -> JoinHandle<Response> {
 /// Starts a node, and a response for conversation 1 that goes on until the result is dropped.
 async fn start_full(flags: &[(&str, &str)]) -> (Site, (Pieces, Response)) {
     let mut site = Site::start(&["m"], &[&[("admission", "*")], flags].concat()).await;
-    let running = fill(&mut site).await;
+    let running = fill(&mut site, &[super::JSON]).await;
     (site, running)
 }
 
-async fn fill(site: &mut Site) -> (Pieces, Response) {
+async fn fill(site: &mut Site, headers: &[(&str, &str)]) -> (Pieces, Response) {
     wait_until("the capacity is known", async || site.server.metric(NEEDED).await == Some(0.0)).await;
-    let call = send(site, 1, 75_000);
+    let call = site.send("POST", "/v1/completions", headers, prompt(1, 75_000));
     let pieces = site.arrival().await.stream().await;
     pieces.send(Ok("data".into())).await.unwrap();
     let response = call.await.unwrap();
@@ -109,12 +109,30 @@ async fn a_reload_turns_admission_on_and_off() {
     let files = TestFiles::new();
     let settings = files.write("settings", "");
     let mut site = Site::start(&["m"], &[("config", &settings), ("reload_interval", "20ms")]).await;
-    let _running = fill(&mut site).await;
+    let _running = fill(&mut site, &[super::JSON]).await;
     reload(&site, &files, "admission = '*'").await;
     let held = send(&site, 2, 50_000);
     wait_until("the request waits", async || site.server.metric(WAITING).await == Some(1.0)).await;
     reload(&site, &files, "admission = ''").await;
     assert_eq!(site.answer_all(held, StatusCode::OK).await.status(), StatusCode::OK);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_request_does_not_overtake_in_the_engine_what_the_queue_has_put_first() {
+    let mut site = Site::start(&["m"], &[("admission", "*"), ("priority_header", "x-priority")]).await;
+    // A priority removes the part of the deadline that depends on the length.
+    let headers = [super::JSON, ("x-priority", "9")];
+    let running = fill(&mut site, &headers).await;
+    let _old = site.send("POST", "/v1/completions", &headers, prompt(2, 50_000));
+    wait_until("the request waits", async || site.server.metric(WAITING).await == Some(1.0)).await;
+    let new = site.send("POST", "/v1/completions", &headers, prompt(3, 100));
+    let first = site.arrival().await;
+    new.abort();
+    drop(running);
+    let second = site.arrival().await;
+    let deadlines: [u64; 2] =
+        [first, second].map(|arrival| arrival.request.headers()["x-vllm-priority"].to_str().unwrap().parse().unwrap());
+    assert!(deadlines.is_sorted(), "{deadlines:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

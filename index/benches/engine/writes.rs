@@ -116,8 +116,8 @@ fn turn_over(name: &str, sizes: [Option<u64>; 11]) {
     const CAP: u64 = 500_000;
     let mut log = Log::new(CAP);
     let mut number = 1u64 << 41;
-    let mut first = 0.0;
-    for (round, size) in sizes.into_iter().enumerate() {
+    let mut resident_mb = Vec::new();
+    for size in sizes {
         let mut stored = 0;
         while stored <= CAP {
             number += 1;
@@ -126,14 +126,12 @@ fn turn_over(name: &str, sizes: [Option<u64>; 11]) {
             stored += hashes.len() as u64;
             log.deltas(vec![update(number % 64, vec![chain(&hashes)])]);
         }
-        let resident = resident_bytes() as f64 / 1e6;
-        if round == 0 {
-            first = resident;
-        }
-        let of_what = size.map_or_else(|| "1 to 256 blocks".to_owned(), |blocks| format!("{blocks} blocks"));
-        print_result(&format!("{name} {round}, chains of {of_what}, resident"), resident, "MB");
-        print_result(&format!("{name} {round}, relative to round 0"), resident / first, "");
+        resident_mb.push(resident_bytes() as f64 / 1e6);
     }
+    let peak_mb = resident_mb.iter().copied().fold(0.0, f64::max);
+    print_result(&format!("{name}, resident after the first round"), resident_mb[0], "MB");
+    print_result(&format!("{name}, resident at the peak"), peak_mb, "MB");
+    print_result(&format!("{name}, resident after the last round"), resident_mb[sizes.len() - 1], "MB");
 }
 
 /// 2,048 chains that grow block by block in turn, and are then reported as whole chains.

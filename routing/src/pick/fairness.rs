@@ -21,6 +21,8 @@ const ACTIVE_US: u64 = 60_000_000;
 const KNOWN_US: u64 = 3_600_000_000;
 /// Recent requests from which keys without a backlog get room. A monitor's request in each minute stays below that.
 const MIN_INTERACTIVE_REQUESTS: f64 = 2.5;
+/// Share of the pool up to which the keys without a backlog pass the backlog of other keys.
+const MAX_PASSING_SHARE: f64 = 0.25;
 /// Further keys count as using nothing.
 const MAX_KEYS: usize = 10_000;
 
@@ -91,8 +93,14 @@ impl Keys {
     }
 
     /// True if a key has no backlog, while another key has one.
-    pub(super) fn is_interactive(&self, now_us: u64, key: u64) -> bool {
+    fn is_interactive(&self, now_us: u64, key: u64) -> bool {
         self.has_any_backlog(now_us) && !self.has_backlog(now_us, key)
+    }
+
+    /// True if a key is interactive, and such keys use so little of the pool that they needn't wait for a backlog.
+    pub(super) fn passes_backlogs(&self, now_us: u64, key: u64) -> bool {
+        let share = self.share(now_us, key).max(self.interactive_share.unwrap_or(0.0));
+        self.is_interactive(now_us, key) && share < MAX_PASSING_SHARE
     }
 
     /// A key's share of the engine time, from 0 to 1.

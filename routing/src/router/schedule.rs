@@ -42,8 +42,7 @@ impl Router {
         let now_us = self.index().now_us;
         let mut ledger = route.tenant().ledger.lock();
         let start_us = ledger.deadline_start_us(now_us, &replica.key, &request.claim);
-        // No later request overtakes a client with a priority.
-        if resolved.request.client.priority > Some(0) {
+        if ledger.has_precedence(now_us, &replica.key, &request.claim) {
             return Some(Schedule { uncached_tokens: 0, shared_prefix: None, start_us, us_per_token: 0.0 });
         }
         let us_per_token = ledger.token_time_of_pool(now_us, &replica.key);

@@ -9,8 +9,6 @@ use std::borrow::Cow;
 
 /// Time until the next poll for each position in the queue, unless the queue is known to move faster.
 const POSITION_US: u64 = 100_000;
-/// Share of the pool up to which the keys without a backlog pass the backlog of other keys.
-const MAX_PASSING_SHARE: f64 = 0.25;
 /// Factor by which the windows may be exceeded before any key has a backlog, since a brief queue needs no order.
 const BURST_TOLERANCE: f64 = 1.25;
 /// Engines that keep room for interactive keys, as a multiple of the engines that these keys use.
@@ -176,8 +174,7 @@ impl Ledger {
         let now_us = poll.now_us;
         let key = poll.request.claim.client;
         let reserved = reserved_engines(&poll.candidates, pool.keys.interactive_share);
-        let passing_share = pool.keys.share(now_us, key).max(pool.keys.interactive_share.unwrap_or(0.0));
-        if ahead == 0 && pool.keys.is_interactive(now_us, key) && passing_share < MAX_PASSING_SHARE {
+        if ahead == 0 && pool.keys.passes_backlogs(now_us, key) {
             poll.prefer(|at| reserved.contains(&at));
             return Ok(());
         }
@@ -237,7 +234,8 @@ impl Ledger {
         let candidate = &poll.candidates[engine];
         let excess = decision.terms[engine].queued - f64::from(LOOKAHEAD_TOKENS);
         let is_long = uncached > LOOKAHEAD_TOKENS && prefill.is_none() && !pulls;
-        let may_yield = now_us < poll.entry.deadline_us && poll.request.claim.priority == 0;
+        let may_yield =
+            now_us < poll.entry.deadline_us && !self.has_precedence(now_us, &candidate.engine, &poll.request.claim);
         if candidate.order == Order::Unchanged || !is_long || !may_yield || excess <= 0.0 {
             return Ok(());
         }

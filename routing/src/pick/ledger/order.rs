@@ -30,6 +30,12 @@ impl Ledger {
         claim.arrived_us(sent_us)
     }
 
+    /// True if a request doesn't yield to shorter prompts, because of its priority or of another key's backlog.
+    pub(crate) fn has_precedence(&self, now_us: u64, engine: &str, claim: &Claim) -> bool {
+        let pool = self.pools.get(&self.pool_of(Some(engine)));
+        claim.priority > 0 || pool.is_some_and(|pool| pool.keys.passes_backlogs(now_us, claim.client))
+    }
+
     /// True if a short request is likely enough to arrive at an engine while it computes `tokens` tokens, and
     /// would find room there. A prompt that yields must otherwise queue for a slot or for memory again.
     pub(crate) fn would_yielding_help(&mut self, now_us: u64, engine: &str, tokens: u32) -> bool {
@@ -187,6 +193,27 @@ mod tests {
                 ledger.choose(30 * NOW_US, &request, &candidates, fleet.is_cached());
             }
             assert_eq!(ledger.take_estimates()[0].queued_tokens, expected_tokens);
+        }
+    }
+
+    #[test]
+    fn a_long_prompt_does_not_yield_to_the_backlog_of_another_key() {
+        for (backlog, expects_wait) in [(0, true), (100, false)] {
+            let ledger = &mut measured();
+            let fleet = Fleet::new(1);
+            let mut offer = |client, number, length| {
+                let prompt = blocks(0, number, length);
+                let claim = Claim { client, digest: number, may_wait: true, ..Claim::default() };
+                let request = Request { id: RequestId { origin: 0, number }, claim, ..request(&prompt) };
+                let mut candidates = fleet.candidates(&prompt);
+                candidates[0].order = Order::Held;
+                ledger.pool(0).keys.wait(NOW_US, 1, backlog);
+                ledger.admit(NOW_US, &request, &candidates, fleet.is_cached())
+            };
+            for number in 1..=10 {
+                offer(1, number, 60).unwrap();
+            }
+            assert_eq!(offer(2, 11, 500).is_err(), expects_wait);
         }
     }
 

@@ -42,16 +42,18 @@ impl Router {
         let now_us = self.index().now_us;
         let mut ledger = route.tenant().ledger.lock();
         let start_us = ledger.deadline_start_us(now_us, &replica.key, &request.claim);
-        if ledger.has_precedence(now_us, &replica.key, &request.claim) {
+        if request.claim.priority > 0 {
             return Some(Schedule { uncached_tokens: 0, shared_prefix: None, start_us, us_per_token: 0.0 });
         }
-        let us_per_token = ledger.token_time_of_pool(now_us, &replica.key);
+        // A prompt that passes a backlog is due at once. Its slices still let other such prompts take turns.
+        let is_due = ledger.has_precedence(now_us, &replica.key, &request.claim);
+        let us_per_token = if is_due { 0.0 } else { ledger.token_time_of_pool(now_us, &replica.key) };
         let wants_slices = uncached_tokens >= MIN_SLICED_TOKENS
             && resolved.request.frontend == Frontend::Proxy
             && matches!(route.plan, Plan::Direct)
             && self.admission().slices(resolved.pool_name())
             && ledger.would_yielding_help(now_us, &replica.key, uncached_tokens);
-        let shared_prefix = ledger.shared_prefix(now_us, &replica.key, request);
+        let shared_prefix = ledger.shared_prefix(now_us, &replica.key, request).filter(|_| !is_due);
         drop(ledger);
         let slicing = resolved.prompt.as_ref().filter(|_| wants_slices).and_then(|prompt| slicing(replica, prompt));
         if let Some(slicing) = slicing {

@@ -22,6 +22,7 @@ use tokio_stream::wrappers::ReceiverStream;
 /// The metrics of an engine with a cache of 100,000 tokens.
 const METRICS: &str =
     "vllm:num_requests_running 1\nvllm:cache_config_info{block_size=\"16\",kv_cache_size_tokens=\"100000\"} 1\n";
+const PEER_METRICS: &str = "vllm:kv_offload_tiering_active_promotion_jobs{tier=\"1:p2p\"} 0\n";
 
 /// A model without a limit of its context.
 pub const LONG_MODEL: &str = "long";
@@ -260,14 +261,13 @@ async fn answer(
             let connector = json!({"kv_connector_extra_config": tiers});
             json!({"vllm_config": {"kv_transfer_config": connector}}).to_string().into_response()
         }
-        "/metrics" if PEER_MODELS.contains(&model) => {
+        "/metrics" => {
             let mut metrics = metrics.lock();
             let (text, readings) = metrics.entry(engine).or_default();
             *readings += 1;
-            format!("{METRICS}vllm:kv_offload_tiering_active_promotion_jobs{{tier=\"1:p2p\"}} 0\n{text}")
-                .into_response()
+            let tiers = if PEER_MODELS.contains(&model) { PEER_METRICS } else { "" };
+            format!("{METRICS}{tiers}{text}").into_response()
         }
-        "/metrics" => METRICS.into_response(),
         "/health" | "/v1/completions" | "/kv_event_sources" => "{}".into_response(),
         _ => StatusCode::NOT_FOUND.into_response(),
     }

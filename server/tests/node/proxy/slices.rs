@@ -4,6 +4,7 @@ use super::engine::{Arrival, LONG_MODEL, SELF_ORDERING_MODEL, Site, json};
 use axum::Json;
 use axum::http::StatusCode;
 use axum::response::Response;
+use prefixd_harness::in_process::wait_until;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
@@ -86,6 +87,27 @@ async fn a_short_prompt_overtakes_slices_and_the_usage_leaves_them_out() {
     next.answer(cached_tokens).await;
     assert_eq!(json(long.await.unwrap()).await, completion(LONG_TOKENS, 32));
     assert_eq!(site.server.metric(r#"prefixd_proxy_slices_total{outcome="ok"}"#).await, Some(4.0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_prompt_that_passes_the_backlog_of_another_key_is_sliced() {
+    let mut site = start_busy(&[("priority_header", "x-priority")]).await;
+    // The engine has a queue, but reveals no limit of its slots, which would prevent slices.
+    site.show_metrics(site.engines[0], "vllm:num_requests_running 0\nvllm:num_requests_waiting 100\n", 1).await;
+    let mut batch = Vec::new();
+    let add_to_backlog = async || {
+        let body = json!({"model": LONG_MODEL, "prompt": vec![batch.len(); 50]}).to_string();
+        batch.push(site.send("POST", "/v1/completions", &[super::JSON, ("x-api-key", "batch")], body));
+        site.server.metric("prefixd_admission_waiting_requests").await > Some(10.0)
+    };
+    wait_until("a backlog", add_to_backlog).await;
+    for _ in batch {
+        Part::next(&mut site).await.answer(0).await;
+    }
+
+    let _long = send(&site, LONG_TOKENS, json!({}));
+    let slice = Part::next(&mut site).await;
+    assert!(slice.tokens < LONG_TOKENS);
 }
 
 #[tokio::test(flavor = "multi_thread")]

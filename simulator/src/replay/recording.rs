@@ -46,9 +46,10 @@ impl RecordedFleet {
     /// Returns a profile with the measured values. The others come from `preset`, as does the speed if `keeps_speed`.
     pub fn profile(&self, preset: Profile, keeps_speed: bool) -> Profile {
         let mut profile = preset;
-        if let Measured { step_us: Some(overhead), token_us: Some(token), read_us: Some(kv_read), .. } = self.engine
+        if let Measured { step_us: Some(overhead), token_us: Some(token), read_us, .. } = self.engine
             && !keeps_speed
         {
+            let kv_read = read_us.unwrap_or(0.0);
             profile = Profile { overhead, weights: 0.0, token, attention: 0.0, kv_read, ..preset };
         }
         profile.cache_tokens = self.engine.cache_tokens.map_or(preset.cache_tokens, |tokens| tokens.ceil() as u64);
@@ -57,10 +58,16 @@ impl RecordedFleet {
     }
 }
 
-/// True if a regular file begins like a recorded trace.
+/// True if a regular file begins like a recorded trace. The first line may be incomplete, as after `tail -c`.
 pub fn is_recording(path: &Path) -> bool {
-    let parse = |text: &[u8]| serde_json::from_slice::<TraceLine>(text).map(drop).map_err(|error| error.to_string());
-    path.is_file() && trace::open(path).is_ok_and(|lines| trace::for_each_line(lines, Some(1), parse).is_ok())
+    let mut has_request = false;
+    let parse = |text: &[u8]| {
+        has_request |= serde_json::from_slice::<TraceLine>(text).is_ok();
+        Ok(())
+    };
+    let is_readable =
+        path.is_file() && trace::open(path).is_ok_and(|lines| trace::for_each_line(lines, Some(2), parse).is_ok());
+    is_readable && has_request
 }
 
 /// Reads the requests for a fleet among the first `limit` lines. By default, that is the fleet with the most requests.
@@ -283,6 +290,17 @@ mod tests {
         let replayed = workload::requests(&requests(&[short, other.clone(), other, next], 100), 100, 1, 1, 1);
         assert_eq!(Vec::from_iter(replayed.iter().map(|request| request.previous)), [None, None, None, Some(0)]);
         assert_eq!(replayed[3].think_us, 20_000);
+    }
+
+    #[test]
+    fn a_recording_with_a_torn_first_line_and_no_time_for_context_has_its_measured_speed() {
+        let engine = Measured { step_us: Some(7.0), token_us: Some(3.0), read_us: Some(0.0), ..Measured::default() };
+        let text = serde_json::to_string(&TraceLine { engine, ..line(400, 0, &[(1, 1_600)]) }).unwrap();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, format!("{}\n{text}\n", &text[9..])).unwrap();
+        assert!(is_recording(file.path()));
+        let (_, fleet) = read_recording(file.path(), None, None).unwrap();
+        assert_eq!(fleet.profile(Profile::from_rates(1_000, 1_000, 100), false).token, 3.0);
     }
 
     #[test]

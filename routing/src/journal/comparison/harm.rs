@@ -30,9 +30,11 @@ pub(super) struct Window {
 impl Window {
     /// Adds a request, and describes the harm if there is any. `usual` has requests without the request's policy.
     pub(super) fn add(&mut self, now_us: u64, record: &RequestRecord, usual: &Sums) -> Option<String> {
+        let is_slow = is_slow(record, usual);
+        let has_timed_out = is_slow && record.is_abandoned();
         self.requests += 1;
-        self.failed += u64::from(record.failure_cause().is_some());
-        self.slow += u64::from(is_slow(record, usual));
+        self.failed += u64::from(has_timed_out || record.failure_cause().is_some());
+        self.slow += u64::from(is_slow);
 
         let is_long_enough = now_us >= *self.start_us.get_or_insert(now_us) + WINDOW_US;
         if !is_long_enough || self.requests < MIN_REQUESTS && self.failed < MIN_FAILURES {
@@ -75,6 +77,23 @@ fn is_slow(record: &RequestRecord, usual: &Sums) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::journal::record::CLIENT_CLOSED;
+
+    #[test]
+    fn timeouts_of_clients_are_failures_and_early_cancellations_are_not() {
+        let answered = RequestRecord { first_token_us: Some(100_000), ..RequestRecord::default() };
+        let mut usual = Sums::default();
+        usual.add(&answered);
+        for (duration_us, expected) in [(5_000_000, Some("5 of 51 requests failed")), (50_000, None)] {
+            let abandoned =
+                RequestRecord { error: Some(CLIENT_CLOSED.into()), duration_us, ..RequestRecord::default() };
+            let mut window = Window::default();
+            for number in 0..50 {
+                window.add(0, if number < 5 { &abandoned } else { &answered }, &usual);
+            }
+            assert_eq!(window.add(WINDOW_US, &answered, &usual).as_deref(), expected);
+        }
+    }
 
     #[test]
     fn a_long_answer_is_not_slow_at_the_usual_pace() {

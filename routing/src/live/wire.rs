@@ -3,7 +3,7 @@
 
 use crate::pick::{
     Assignment, Candidate, Choice, Claim, Deferral, Estimate, HashedPrefix, History, OpenRequest, Order, Policy,
-    PrefixKind, Progress, Pull, Request, RequestId, Reservation, Role, Slots, Wait,
+    PrefixKind, Progress, Pull, Request, RequestId, Reservation, Role, Session, Slots, Wait,
 };
 use prefixd_proto::live as wire;
 use prefixd_proto::live::progress::Kind;
@@ -90,7 +90,9 @@ fn claim(claim: &Claim) -> wire::Claim {
         priority: claim.priority.into(),
         weight: claim.weight.into(),
         policy: claim.policy as u32,
-        session: claim.session,
+        session: claim.session.current,
+        session_history: claim.session.history,
+        previous_session: claim.session.previous,
         may_wait: claim.may_wait && claim.has_admission,
         may_queue: claim.may_wait && !claim.has_admission,
         has_rivals: claim.has_rivals,
@@ -108,7 +110,7 @@ fn read_claim(claim: wire::Claim) -> Option<Claim> {
         priority: claim.priority.try_into().ok()?,
         weight: claim.weight.try_into().ok()?,
         policy: Policy::ALL.get(claim.policy as usize).copied().unwrap_or_default(),
-        session: claim.session,
+        session: Session { current: claim.session, history: claim.session_history, previous: claim.previous_session },
         may_wait: claim.may_wait || claim.may_queue,
         has_admission: claim.may_wait,
         has_rivals: claim.has_rivals,
@@ -348,7 +350,7 @@ mod tests {
                     has_rivals: true,
                     weight: 3,
                     policy: Policy::Sticky,
-                    session: 9,
+                    session: Session { current: 9, history: 8, previous: 7 },
                     outline: prefixes.clone(),
                     tokens: 1,
                     digest: 2,

@@ -1,6 +1,6 @@
 //! Inputs of the ledger: requests, their candidates, their progress, and the load reports of engines.
 
-use crate::pick::policy::Policy;
+use crate::pick::policy::{Policy, Session};
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -215,8 +215,8 @@ pub struct Claim {
     pub has_rivals: bool,
     /// How the engine is chosen.
     pub policy: Policy,
-    /// Hash of its session; 0 unless the pool uses [`Policy::Sticky`] at times.
-    pub session: u64,
+    /// Its session; the default unless the pool uses [`Policy::Sticky`] at times.
+    pub session: Session,
     /// Time that the request has waited, in microseconds.
     pub waited_us: u64,
 }

@@ -306,9 +306,16 @@ impl Ledger {
         match request.claim.policy {
             Policy::LowestCost => cost,
             Policy::RoundRobin => engine().map_or(0.0, |engine| engine.latest_request as f64),
-            Policy::Sticky if self.sessions.is_home(request.claim.session, &candidate.engine) => f64::NEG_INFINITY,
+            Policy::Sticky if self.home_of(request.claim.session.previous) == Some(&candidate.engine) => {
+                f64::NEG_INFINITY
+            }
             Policy::Sticky | Policy::LeastRequests => engine().map_or(0.0, |engine| engine.capacity.open_answers()),
         }
+    }
+
+    /// The engine of a session's latest request.
+    pub(crate) fn home_of(&self, session: u64) -> Option<&Arc<str>> {
+        self.sessions.home(session)
     }
 
     /// The costs behind the latest choice, beginning with the chosen candidate.

@@ -42,7 +42,7 @@ pub(crate) use ledger::demand::Member;
 pub use ledger::occupancy::Occupancy;
 pub use ledger::{Choice, Estimate, Ledger, OpenRequest, Work};
 pub use measured::Measured;
-pub use policy::Policy;
+pub use policy::{Policy, Session};
 pub use queue::Wait;
 pub use reservations::Reservation;
 pub use resource::Resource;

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 use std::str::FromStr;
 use std::sync::Arc;
 
-/// Number of sessions in each of the two generations of [`Sessions`].
-const GENERATION_SESSIONS: usize = 1 << 16;
+/// Number of hashes in each of the two generations of [`Sessions`].
+const GENERATION_HASHES: usize = 100_000;
 
 /// A way to choose among the engines that can serve a request.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,6 +53,24 @@ impl FromStr for Policy {
     }
 }
 
+/// The hashes that link a request to the other requests of its session. A hash of 0 is absent.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub struct Session {
+    /// Hash of the session's name, or else of the whole chat.
+    pub current: u64,
+    /// Hash of the chat without its last message, which some clients rewrite in the next turn.
+    pub history: u64,
+    /// One of these hashes of an earlier request, whose engine is to be chosen again.
+    pub previous: u64,
+}
+
+impl Session {
+    /// A session whose requests all have the same hash.
+    pub fn named(hash: u64) -> Self {
+        Self { current: hash, history: 0, previous: hash }
+    }
+}
+
 /// The engines of the sessions under [`Policy::Sticky`].
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
@@ -62,19 +80,20 @@ pub(super) struct Sessions {
 }
 
 impl Sessions {
-    /// True if a session is on an engine.
-    pub(super) fn is_home(&self, session: u64, engine: &Arc<str>) -> bool {
-        self.homes.get(&session).or_else(|| self.former_homes.get(&session)) == Some(engine)
+    /// The engine of a session.
+    pub(super) fn home(&self, session: u64) -> Option<&Arc<str>> {
+        self.homes.get(&session).or_else(|| self.former_homes.get(&session))
     }
 
-    /// Records the engine of a session, unless the session is 0.
-    pub(super) fn record(&mut self, session: u64, engine: &Arc<str>) {
-        if session == 0 {
-            return;
-        }
-        if self.homes.len() >= GENERATION_SESSIONS {
+    /// Records the engine of a session.
+    pub(super) fn record(&mut self, session: Session, engine: &Arc<str>) {
+        if self.homes.len() >= GENERATION_HASHES {
             self.former_homes = std::mem::take(&mut self.homes);
         }
-        self.homes.insert(session, Arc::clone(engine));
+        for hash in [session.current, session.history] {
+            if hash != 0 {
+                self.homes.insert(hash, Arc::clone(engine));
+            }
+        }
     }
 }

@@ -12,6 +12,7 @@ use crate::request::prompt::{Digests, MAX_PROMPTS, Prompt};
 use crate::router::Router;
 use crate::router::exact_tokens::{assign_when_tokenized, keep_for_slices};
 use crate::router::members::members;
+use crate::router::policy::session_of;
 use crate::router::request::{EngineIds, Frontend, RouteRequest, is_inference_path};
 use crate::router::resolve::Resolved;
 use crate::router::route::{Plan, RequestSummary, Route};
@@ -442,7 +443,7 @@ impl Router {
         wanted.claim.policy = policy;
         wanted.claim.may_wait &= !policy.is_simple();
         if self.may_be_sticky(resolved) {
-            wanted.claim.session = resolved.request.client.session.unwrap_or(wanted.conversation);
+            wanted.claim.session = session_of(resolved, wanted.claim.pool);
         }
         let (request, mut described) =
             candidates.describe(&resolved.model, sequences, Request { id: self.live.next_id(), ..wanted });

@@ -3,13 +3,17 @@
 use crate::engines::config::DEFAULT_POOL;
 use crate::journal::comparison::{Plan, Report};
 use crate::journal::now_us;
-use crate::pick::Policy;
+use crate::pick::{Policy, Session};
+use crate::request::prompt::Checkpoint;
 use crate::router::Router;
 use crate::router::resolve::Resolved;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+
+/// Number of a chat's last messages among which the end of its previous turn is searched.
+const SEARCHED_MESSAGES: usize = 512;
 
 /// A request of `prefixd ctl compare`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -86,4 +90,28 @@ impl Router {
         let is_in_pool = *resolved.tenant.name == *plan.tenant && resolved.pool_name() == plan.pool;
         (is_in_pool && resolved.request.holder.notes().is_some() && now_us() < plan.end_us).then_some(plan)
     }
+}
+
+/// Identifies the session of a request for [`Policy::Sticky`]. `pool` is the hash of the pool and the model, for each of
+/// which a session has its own engine.
+///
+/// Without a session header, a chat continues the longest earlier chat that it extends by a turn. A common beginning
+/// isn't enough, because independent prompts may begin with the same examples.
+pub(super) fn session_of(resolved: &Resolved<'_>, pool: u64) -> Session {
+    if let Some(header) = resolved.request.client.session {
+        return Session::named(header ^ pool);
+    }
+    let Some(sequence) = resolved.prompt.as_ref().and_then(|prompt| prompt.sequences.first()) else {
+        return Session::default();
+    };
+    let digests = &sequence.digests;
+    let hash = |at: &Checkpoint| at.digest as u64 ^ pool;
+    let since_question = digests.chain.iter().skip_while(|at| at.digest != digests.conversation);
+    let mut message_ends: Vec<u64> = since_question.filter(|at| at.messages.is_some()).map(hash).collect();
+    let current = message_ends.pop().unwrap_or(0);
+    let history = message_ends.pop().unwrap_or(0);
+
+    let ledger = resolved.tenant.ledger.lock();
+    let previous = message_ends.into_iter().rev().take(SEARCHED_MESSAGES).find(|end| ledger.home_of(*end).is_some());
+    Session { current, history, previous: previous.unwrap_or(0) }
 }

@@ -16,6 +16,7 @@ mod rights;
 mod roles;
 mod separate_prefill;
 mod slices;
+mod sticky;
 mod token_ids;
 mod transparency;
 mod websockets;

@@ -1,0 +1,43 @@
+//! Which requests `--routing sticky` takes for one session.
+
+use super::engine::{Arrival, Site};
+use serde_json::json;
+
+/// Sends a chat in which the user and the assistant alternate. It stays in flight until the result is dropped, so a new
+/// session prefers another engine.
+async fn open(site: &mut Site, model: &str, headers: &[(&str, &str)], texts: &[&str]) -> Arrival {
+    let mut messages = vec![json!({"role": "system", "content": "Be brief."})];
+    for (text, role) in texts.iter().zip(["user", "assistant"].iter().cycle()) {
+        messages.push(json!({"role": role, "content": text}));
+    }
+    site.send("POST", "/v1/chat/completions", headers, json!({"model": model, "messages": messages}).to_string());
+    site.arrival().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn chats_with_the_same_example_are_separate_sessions() {
+    let mut site = Site::start(&["m"; 3], &[("routing", "sticky")]).await;
+    let first = open(&mut site, "m", &[], &["example", "answer", "one"]).await;
+    let other = open(&mut site, "m", &[], &["example", "answer", "two"]).await;
+    let next = open(&mut site, "m", &[], &["example", "answer", "one", "yes", "why"]).await;
+    assert_ne!(other.engine, first.engine);
+    assert_eq!(next.engine, first.engine);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_chat_stays_if_only_its_last_question_has_documents() {
+    let mut site = Site::start(&["m"; 2], &[("routing", "sticky")]).await;
+    let first = open(&mut site, "m", &[], &["one", "yes", "documents, two"]).await;
+    let next = open(&mut site, "m", &[], &["one", "yes", "two", "no", "documents, three"]).await;
+    assert_eq!(next.engine, first.engine);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_has_an_engine_for_each_model() {
+    let mut site = Site::start(&["m", "m", "small"], &[("routing", "sticky")]).await;
+    let session = [("x-session-id", "agent")];
+    let first = open(&mut site, "m", &session, &["one"]).await;
+    let _title = open(&mut site, "small", &session, &["title"]).await;
+    let next = open(&mut site, "m", &session, &["two"]).await;
+    assert_eq!(next.engine, first.engine);
+}

@@ -74,15 +74,16 @@ impl Session {
 /// The engines of the sessions under [`Policy::Sticky`].
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
-    /// The engines of the recent sessions, and of the sessions before them.
-    homes: HashMap<u64, Arc<str>>,
-    former_homes: HashMap<u64, Arc<str>>,
+    /// The engines of the recent sessions, and of the sessions before them. A chat that several engines have received,
+    /// such as a greeting, identifies no session and has `None`.
+    homes: HashMap<u64, Option<Arc<str>>>,
+    former_homes: HashMap<u64, Option<Arc<str>>>,
 }
 
 impl Sessions {
     /// The engine of a session.
     pub(super) fn home(&self, session: u64) -> Option<&Arc<str>> {
-        self.homes.get(&session).or_else(|| self.former_homes.get(&session))
+        self.homes.get(&session).or_else(|| self.former_homes.get(&session))?.as_ref()
     }
 
     /// Records the engine of a session.
@@ -90,10 +91,10 @@ impl Sessions {
         if self.homes.len() >= GENERATION_HASHES {
             self.former_homes = std::mem::take(&mut self.homes);
         }
-        for hash in [session.current, session.history] {
-            if hash != 0 {
-                self.homes.insert(hash, Arc::clone(engine));
-            }
+        let is_named = session == Session::named(session.current);
+        for hash in [session.current, session.history].into_iter().filter(|hash| *hash != 0) {
+            let is_ambiguous = !is_named && self.homes.get(&hash).is_some_and(|home| home.as_ref() != Some(engine));
+            self.homes.insert(hash, (!is_ambiguous).then(|| Arc::clone(engine)));
         }
     }
 }

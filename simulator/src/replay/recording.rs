@@ -209,21 +209,28 @@ fn requests(lines: &[TraceLine], block_tokens: u64) -> Vec<Request> {
     requests
 }
 
-/// A request continues the newest request whose whole prompt is the longest proper prefix of its own.
+/// A request continues the newest request whose whole prompt is the longest proper prefix of its own. Equal
+/// prompts, such as greetings, are continued by different requests.
 fn turns(lines: &[TraceLine]) -> Vec<Turn> {
-    let mut by_end: HashMap<u64, usize> = HashMap::new();
+    let mut by_end: HashMap<u64, Vec<usize>> = HashMap::new();
     let mut turns = Vec::new();
     for (position, line) in lines.iter().enumerate() {
         // The hash of the whole prompt may differ from that of its messages, so a prompt can have several ends.
         let prompt_bytes = line.prefixes.last().map_or(0, |(_, bytes)| *bytes);
         let (proper, ends) = line.prefixes.split_at(line.prefixes.partition_point(|(_, bytes)| *bytes < prompt_bytes));
         let mut turn = Turn::First;
-        if let Some(&previous) = proper.iter().rev().find_map(|(hash, _)| by_end.get(hash)) {
+        let take_newest = |(hash, _): &(u64, u32)| {
+            let equal = by_end.get_mut(hash)?;
+            if equal.len() > 1 { equal.pop() } else { equal.last().copied() }
+        };
+        if let Some(previous) = proper.iter().rev().find_map(take_newest) {
             let interval_us = (line.timestamp - lines[previous].timestamp).saturating_mul(1_000);
             turn = Turn::Next { previous, pause_us: interval_us.saturating_sub(lines[previous].duration_us) };
         }
         turns.push(turn);
-        by_end.extend(ends.iter().map(|(hash, _)| (*hash, position)));
+        for (hash, _) in ends {
+            by_end.entry(*hash).or_default().push(position);
+        }
     }
     turns
 }
@@ -301,6 +308,15 @@ mod tests {
         assert!(is_recording(file.path()));
         let (_, fleet) = read_recording(file.path(), None, None).unwrap();
         assert_eq!(fleet.profile(Profile::from_rates(1_000, 1_000, 100), false).token, 3.0);
+    }
+
+    #[test]
+    fn chats_with_the_same_greeting_are_separate_conversations() {
+        let greeting = line(10, 0, &[(1, 40)]);
+        let lines =
+            [greeting.clone(), greeting, line(200, 0, &[(1, 40), (2, 800)]), line(200, 0, &[(1, 40), (3, 800)])];
+        let replayed = workload::requests(&requests(&lines, 100), 100, 1, 1, 1);
+        assert_ne!(replayed[2].conversation, replayed[3].conversation);
     }
 
     #[test]

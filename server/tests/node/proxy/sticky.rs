@@ -25,6 +25,15 @@ async fn chats_with_the_same_example_are_separate_sessions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn chats_with_the_same_greeting_are_separate_sessions() {
+    let mut site = Site::start(&["m"; 2], &[("routing", "sticky")]).await;
+    let _greetings = [open(&mut site, "m", &[], &["hi"]).await, open(&mut site, "m", &[], &["hi"]).await];
+    let first = open(&mut site, "m", &[], &["hi", "hello", "one"]).await;
+    let other = open(&mut site, "m", &[], &["hi", "hello", "two"]).await;
+    assert_ne!(other.engine, first.engine);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_chat_stays_if_only_its_last_question_has_documents() {
     let mut site = Site::start(&["m"; 2], &[("routing", "sticky")]).await;
     let first = open(&mut site, "m", &[], &["one", "yes", "documents, two"]).await;

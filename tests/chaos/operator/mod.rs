@@ -63,6 +63,12 @@ impl Operator {
         self.write_certificate(&self.ca, 2100);
     }
 
+    /// Lists the engine of the other model beside the serving engines.
+    fn list_both_models(&self) {
+        let urls = [0, 1, 3].map(|number| self.engines[number].url.as_str());
+        self.files.write("config", &format!("engines = '{}'", urls.join(",")));
+    }
+
     fn write_certificate(&self, ca: &TestCa, expiry_year: i32) {
         let hosts: Vec<&str> = self.cluster.nodes.iter().map(|node| node.host.as_str()).collect();
         let certificate = ca.issue_until(&hosts, expiry_year);
@@ -143,6 +149,8 @@ impl Operator {
             let is_back = async || node.status().await.filter(|status| status.ready).ok_or("not ready");
             self.cluster.wait("the previous process", is_back).await;
             self.correct_files();
+            // A reload may have added the other model, and a successor refuses to end its service.
+            self.list_both_models();
             let has_one_key = async || {
                 let status = node.status().await.ok_or("no answer")?;
                 if status.warnings.concat().contains("previous key") { Err("it is pending") } else { Ok(()) }
@@ -238,6 +246,24 @@ async fn a_reload_waits_for_its_new_engine_and_a_refused_key_is_not_used() {
     assert!(!cluster.nodes[0].command().status().unwrap().success());
     cluster.wait_log("would lack the previous key", 1).await;
     clients.assert_served(cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upgrade_waits_for_a_file_that_keeps_the_model_of_a_reload() {
+    let (mut operator, clients) = Operator::start(1, seeded_rng("operator").1).await;
+    operator.list_both_models();
+    let serves_other_model = async || {
+        let list = ctl(&operator.cluster, 0, &["engine", "list", "--json"]).await.json();
+        let mut engines = list["engines"].as_array().unwrap().iter();
+        let is_served = engines.any(|engine| engine["model"] == "other" && engine["condition"] == "healthy");
+        if is_served { Ok(()) } else { Err(list.to_string()) }
+    };
+    operator.cluster.wait("the other model", serves_other_model).await;
+    operator.correct_files();
+    operator.cluster.wait_log("no healthy engine would serve \"other\"", 1).await;
+    operator.upgrade(0).await;
+    operator.cluster.wait_log("the running process serves \"other\"", 1).await;
+    clients.assert_served(&operator.cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 
 class Settings(NamedTuple):
-    """The fields up to `cache_tokens` are those of simulator/src/model/profile.rs."""
+    """The fields up to `cache_tokens` are those of engines/simulator/src/model/profile.rs."""
 
     name: str  # For `prefixd replay --engine-model`.
     overhead_us: float

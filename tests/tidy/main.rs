@@ -18,14 +18,14 @@ const CRATES: [&str; 12] = [
     "index/src",
     "storage/src",
     "net/src",
-    "kinds/src",
+    "engines/kinds/src",
     "proto/src",
     "raft/src",
     "clients/rust/src",
     "routing/src",
-    "sidecar/src",
+    "engines/sidecar/src",
     "server/src",
-    "simulator/src",
+    "engines/simulator/src",
     "src",
 ];
 

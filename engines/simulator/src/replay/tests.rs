@@ -4,7 +4,7 @@ use crate::model::LLAMA_70B;
 const PROFILE: Profile = Profile { block_tokens: 512, ..LLAMA_70B };
 
 fn example(loads: &[f64], full_rate: Option<f64>) -> Results {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/trace.jsonl.gz");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/trace.jsonl.gz");
     let trace = trace::read(std::path::Path::new(path), 512, None).unwrap().requests;
     let options =
         Options { engines: 4, gateways: 3, copies: None, profile: PROFILE, loads: loads.to_vec(), full_rate, seed: 1 };

@@ -32,8 +32,8 @@ PUBLISHED = [
     ("replicas", "conversation", [*BEST, "prefixd-one-picker"]),
     ("crash", "agents", [*BEST, "prefixd-one-picker"]),
     ("restarts", "agents", ["prefixd"]),
-    ("long", "coding", ["prefixd-scheduling", "prefixd-proxy", "dynamo-wspt"]),
-    ("steady", "mixed", ["prefixd-scheduling", "prefixd-proxy", "dynamo-wspt-0"]),
+    ("long", "coding", ["prefixd-proxy", "dynamo-wspt"]),
+    ("steady", "mixed", ["prefixd-proxy", "dynamo-wspt-0"]),
     ("overload", "large-agents", ["prefixd-admission", "prefixd-proxy", *BEST[1:], "vllm-router-programs"]),
 ]
 

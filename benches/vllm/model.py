@@ -15,7 +15,6 @@ WIDTH = 128
 MLP_WIDTH = 768
 HEAD_WIDTH = 32
 LAYERS = 2
-ADAPTER_RANK = 8
 TEMPLATE = (
     "{% for tool in tools or [] %}{{ tool.function.description }} {% endfor %}"
     "{% for message in messages %}{{ message.role }} {{ message.content }} {% endfor %}"
@@ -43,46 +42,6 @@ def weights():
     tensors = {name: rng.normal(0, 1.7 / shape[1] ** 0.5, shape) for name, shape in matrices.items()}
     tensors |= {name: numpy.ones(WIDTH) for name in norms}
     return {f"{name}.weight": values.astype("float32") for name, values in tensors.items()}
-
-
-def write_adapter(folder):
-    """Writes a LoRA adapter that changes the values in the KV cache."""
-    rng = numpy.random.default_rng(2)
-    tensors = {}
-    for number in range(LAYERS):
-        for side, shape in dict(A=(ADAPTER_RANK, WIDTH), B=(HEAD_WIDTH, ADAPTER_RANK)).items():
-            name = f"base_model.model.model.layers.{number}.self_attn.v_proj.lora_{side}.weight"
-            tensors[name] = rng.normal(0, 1.7 / shape[1] ** 0.5, shape).astype("float32")
-    config = dict(peft_type="LORA", r=ADAPTER_RANK, lora_alpha=ADAPTER_RANK, target_modules=["v_proj"])
-    folder.mkdir(parents=True, exist_ok=True)
-    save_file(tensors, folder / "adapter_model.safetensors")
-    (folder / "adapter_config.json").write_text(json.dumps(config))
-
-
-def write_hybrid(folder):
-    """Writes a model with the same words and the architecture of Qwen 3.5. Its first layer has linear attention."""
-    # These imports take several seconds.
-    import torch
-    from transformers import Qwen3_5ForCausalLM, Qwen3_5TextConfig
-
-    config = Qwen3_5TextConfig(
-        vocab_size=WORDS,
-        hidden_size=WIDTH,
-        intermediate_size=WIDTH,
-        num_hidden_layers=2,
-        layer_types=["linear_attention", "full_attention"],
-        num_attention_heads=1,
-        num_key_value_heads=1,
-        head_dim=128,
-        linear_num_key_heads=2,
-        linear_num_value_heads=2,
-        max_position_embeddings=32768,
-        initializer_range=1.7 / WIDTH**0.5,
-        eos_token_id=0,
-    )
-    write(folder)
-    torch.manual_seed(1)
-    Qwen3_5ForCausalLM(config).save_pretrained(folder, save_original_format=False)
 
 
 def write(folder):

@@ -1,4 +1,4 @@
-"""Measures --shortest-first on two real vLLM, with a mix of long documents, short chats and cached conversations."""
+"""Measures the order of prefills on two real vLLM, with a mix of long documents, short chats and cached conversations."""
 
 import argparse
 import asyncio
@@ -19,8 +19,7 @@ import numpy
 
 ARMS = {
     "off": ["--queue=false"],
-    "on": ["--shortest-first", "default"],
-    "no-slices": [],
+    "on": [],
 }
 CONVERSATIONS = 6
 HISTORY_TOKENS = 1500

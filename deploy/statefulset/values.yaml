@@ -17,7 +17,6 @@ fullnameOverride: ""
 #     port: 8000                      # their HTTP port; default: 8000
 #     ports: [8000, 8001]             # instead of `port`, if each pod has several engines or data-parallel ranks
 #     namespace: inference            # default: that of the release
-#     shortestFirst: true             # short prefills interrupt long ones (docs/schedule-prefills.md)
 #     admission: true                 # new conversations wait until the caches have room (docs/queue-requests.md)
 #     createInferencePool: true       # also create an InferencePool that names this release as its endpoint picker
 #   qwen:

@@ -34,11 +34,9 @@ pub struct RouterMetrics {
     pub(crate) wait_seconds: Counter<f64, AtomicU64>,
     proxy_errors: Counters,
     proxy_retries: Counters,
-    slices: Counters,
     separate_prefills: Counters,
     pulls: Counters,
     pub(crate) pulled_tokens: Counter,
-    unsliced_prompts: Counters,
     pub(crate) memory: MemoryMetrics,
 }
 
@@ -182,16 +180,6 @@ impl RouterMetrics {
         self.pulls.get_or_create_owned(&[("outcome", outcome)])
     }
 
-    /// Counter of the slices with an outcome.
-    pub(crate) fn slices(&self, outcome: &'static str) -> Counter {
-        self.slices.get_or_create_owned(&[("outcome", outcome)])
-    }
-
-    /// Counter of the long prompts that couldn't be sliced for a reason.
-    pub(crate) fn unsliced_prompts(&self, reason: &'static str) -> Counter {
-        self.unsliced_prompts.get_or_create_owned(&[("reason", reason)])
-    }
-
     /// Counter of the choices of a node.
     pub(crate) fn choices(&self, chooser: Chooser) -> Counter {
         self.choices.get_or_create_owned(&[("by", chooser.into())])
@@ -257,12 +245,6 @@ impl RouterMetrics {
             ("prefixd_proxy_separate_prefills", "Attempts with a prefill engine, by outcome", &self.separate_prefills),
             ("prefixd_proxy_pulls", "Attempts whose engine was to pull from a peer, by outcome", &self.pulls),
             ("prefixd_proxy_pulled_tokens", "Prompt tokens that engines pulled from peers", &self.pulled_tokens),
-            ("prefixd_proxy_slices", "Slices of long prompts, by outcome", &self.slices),
-            (
-                "prefixd_proxy_unsliced_prompts",
-                "Long prompts that couldn't be sliced, by reason",
-                &self.unsliced_prompts,
-            ),
         ];
         for (name, help, metric) in families {
             metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)?;

@@ -17,6 +17,8 @@ use tempfile::TempDir;
 
 /// Number of variants that [`Command`] had in the first release.
 const FIRST_COMMAND_KINDS: usize = 11;
+/// The protobuf packages from which nothing may be removed.
+const STABLE_PACKAGES: [&str; 2] = ["inferencecache.", "prefixd.engine."];
 
 fn copy_data_dir(release: &Path) -> TempDir {
     let copy = tempfile::tempdir().unwrap();
@@ -106,7 +108,7 @@ async fn a_node_serves_the_restored_backup() {
     }
 }
 
-/// Returns a line for each protobuf method, field and enum value of this version.
+/// Returns a line for each protobuf method, field, enum value and reserved number of this version.
 fn schema() -> BTreeSet<String> {
     let mut lines = BTreeSet::new();
     for file in FileDescriptorSet::decode(prefixd_proto::DESCRIPTORS).unwrap().file {
@@ -135,17 +137,37 @@ fn describe_types(
             let field_type = format!("{:?} {:?}{}", field.label(), field.r#type(), field.type_name());
             lines.insert(format!("{name}.{} = {} {field_type}", field.name(), field.number()));
         }
+        for range in &message.reserved_range {
+            lines.extend((range.start()..range.end()).map(|number| format!("{name} reserves {number}")));
+        }
         describe_types(&name, &message.nested_type, &message.enum_type, lines);
     }
     for enumeration in enums {
         for value in &enumeration.value {
             lines.insert(format!("{scope}.{}.{} = {}", enumeration.name(), value.name(), value.number()));
         }
+        for range in &enumeration.reserved_range {
+            let numbers = range.start()..=range.end();
+            lines.extend(numbers.map(|number| format!("{scope}.{} reserves {number}", enumeration.name())));
+        }
     }
 }
 
+/// True if a line describes a field or an enum value of no stable API, and its number can't be reused: the number is
+/// reserved, or the whole type is gone.
+fn is_retired(line: &str, current: &BTreeSet<String>) -> bool {
+    if STABLE_PACKAGES.iter().any(|package| line.starts_with(package)) {
+        return false;
+    }
+    let Some((path, definition)) = line.split_once(" = ") else { return false };
+    let (type_name, _) = path.rsplit_once('.').unwrap();
+    let number = definition.split(' ').next().unwrap();
+    let is_type_gone = !current.iter().any(|other| other.starts_with(&format!("{type_name}.")));
+    is_type_gone || current.contains(&format!("{type_name} reserves {number}"))
+}
+
 #[test]
-fn the_protobuf_schema_only_grows() {
+fn the_protobuf_schema_stays_compatible() {
     let current = schema();
     for release in releases() {
         let path = release.join("schema.txt");
@@ -153,7 +175,8 @@ fn the_protobuf_schema_only_grows() {
             fs::write(&path, Vec::from_iter(current.clone()).join("\n") + "\n").unwrap();
         }
         for line in fs::read_to_string(&path).unwrap().lines() {
-            assert!(current.contains(line), "changed or removed since {}: {line}", release.display());
+            let is_compatible = current.contains(line) || is_retired(line, &current);
+            assert!(is_compatible, "changed or removed since {}: {line}", release.display());
         }
     }
 }

@@ -70,7 +70,6 @@ metadata:
   inferencePool: {{ $pool.inferencePool | default "" | quote }}
   createInferencePool: {{ $pool.createInferencePool | default false }}
   admission: {{ $pool.admission | default false }}
-  shortestFirst: {{ $pool.shortestFirst | default false }}
   pickerPort: {{ add 9100 $number }}
   pickerPortName: pool-{{ sha256sum $name | trunc 10 }}
   selector:

@@ -3,7 +3,6 @@
 {{- $engines := list }}
 {{- $pickers := list }}
 {{- $admission := list }}
-{{- $shortestFirst := list }}
 {{- range $name, $pool := include "prefixd.pools" . | fromYaml }}
 {{- $urls := $pool.urls }}
 {{- if $pool.inferencePool }}
@@ -21,9 +20,6 @@
 {{- $hasRole := regexMatch "^[a-z]+=" . }}
 {{- $engines = append $engines (print $name ($hasRole | ternary ":" "=") .) }}
 {{- end }}
-{{- if $pool.shortestFirst }}
-{{- $shortestFirst = append $shortestFirst $name }}
-{{- end }}
 {{- if $pool.admission }}
 {{- $admission = append $admission $name }}
 {{- end }}
@@ -32,7 +28,6 @@
 engines = {{ join "," $engines | quote }}
 {{- /* Not reloaded, but a container that restarts during a rollout needs the same pools here as in `engines`. */}}
 pool_picker_addrs = {{ join "," $pickers | quote }}
-shortest_first = {{ join "," $shortestFirst | quote }}
 admission = {{ join "," $admission | quote }}
 admission_timeout = "{{ int .Values.admission.timeoutSeconds }}s"
 priority_header = {{ quote .Values.admission.priorityHeader }}

@@ -108,11 +108,6 @@ pub trait Dialect: Sync {
         None
     }
 
-    /// True if a completion reuses the blocks of an earlier completion that is still being computed.
-    fn supports_slices(&self) -> bool {
-        false
-    }
-
     /// True if the field `kv_transfer_params` lets an ordinary engine of this kind run only prefill or only decode.
     fn supports_separate_prefill(&self) -> bool {
         false

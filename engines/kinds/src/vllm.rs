@@ -131,10 +131,6 @@ impl Dialect for Vllm {
         path.starts_with("/v1/audio/")
     }
 
-    fn supports_slices(&self) -> bool {
-        true
-    }
-
     fn supports_separate_prefill(&self) -> bool {
         true
     }

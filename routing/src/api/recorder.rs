@@ -131,19 +131,15 @@ impl Recorder {
         let now = Instant::now();
         let record = &mut self.record;
         let elapsed_us = (now - self.phase_started).as_micros() as u64;
-        let wait_end = self.notes.wait.end.take().unwrap_or(now);
-        let wait_us = self.notes.wait.start.take().map_or(0, |start| (wait_end - start).as_micros() as u64);
         record.duration_us += elapsed_us;
         match self.phase {
             Phase::Read => record.read_us += elapsed_us,
             Phase::Route => {
+                let wait_us = self.notes.queued_at.take().map_or(0, |since| (now - since).as_micros() as u64);
                 record.queue_us += wait_us;
                 record.choice_us += elapsed_us.saturating_sub(wait_us);
             }
-            Phase::Engine => {
-                record.hold_us += wait_us;
-                record.engine_us += elapsed_us.saturating_sub(wait_us);
-            }
+            Phase::Engine => record.engine_us += elapsed_us,
             Phase::Output => record.output_us += elapsed_us,
         }
         self.phase = next;
@@ -159,13 +155,12 @@ impl Recorder {
     pub(super) fn attempt(&mut self, route: &mut Route) {
         self.enter(Phase::Engine);
         let record = &mut self.record;
-        record.retry_us += std::mem::take(&mut record.hold_us) + std::mem::take(&mut record.engine_us);
+        record.retry_us += std::mem::take(&mut record.engine_us);
         record.attempts += 1;
         record.prefill_engine = None;
         record.prefill_us = 0;
         record.pull_source = route.pull().map(|pull| Arc::clone(&pull.source.replica.engine.id));
         record.pulled_tokens = route.pull().map_or(0, |pull| pull.tokens);
-        record.is_unordered = route.could_be_ordered;
         record.engine = Some(Arc::clone(&route.replica.engine.id));
         record.reason = Some(route.reason.as_str().into());
         record.candidates = std::mem::take(&mut route.estimates);
@@ -195,11 +190,6 @@ impl Recorder {
             prefill_us: prefill.as_micros() as u64,
             is_stream: self.notes.stream.get() == Some(&Some(true)),
         }
-    }
-
-    /// True while the proxy holds the first step of the attempt.
-    pub(super) fn is_held(&self) -> bool {
-        self.phase == Phase::Engine && self.notes.wait.start.get().is_some() && self.notes.wait.end.get().is_none()
     }
 
     /// Records that the engine of the latest attempt has failed or refused it, with a status or without a response.

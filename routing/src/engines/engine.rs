@@ -570,14 +570,9 @@ impl Engine {
         self.state.lock().paths.remove(path);
     }
 
-    /// The engine's settings, and how it has handled slices.
+    /// The engine's settings, and how it has handled transfers.
     pub(crate) fn features(&self) -> MappedMutexGuard<'_, Features> {
         MutexGuard::map(self.state.lock(), |state| &mut state.features)
-    }
-
-    /// See [`Load::block_tokens`].
-    pub(crate) fn block_tokens(&self) -> Option<u32> {
-        self.state.lock().load.block_tokens()
     }
 
     /// See [`Load::discount_hits`].

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 const RANK_SILENCE_US: u64 = 10_000_000;
 /// Maximum number of prompt tokens between two readings. More are a fault of the metrics.
 const MAX_NEW_TOKENS: f64 = 1e9;
-/// Time after which the hits of a slice are no longer expected, because the slice has failed or was cancelled.
+/// Time after which the hits of a transferred prompt are no longer expected, because its request has failed or was cancelled.
 const REPEATED_LIMIT_US: u64 = 60_000_000;
 /// Prompt tokens over which the hit rate is averaged.
 const HIT_RATE_TOKENS: f64 = 200_000.0;
@@ -72,9 +72,9 @@ struct Rank {
     hit_rate: HitRate,
     /// Cluster time since which it has had work, and its counters have shown no progress.
     silent_since_us: Option<u64>,
-    /// Cache hits that the proxy's slices have caused, and that haven't been subtracted from the metrics yet.
+    /// Cache hits that transferred prompts have caused, and that haven't been subtracted from the metrics yet.
     repeated_tokens: f64,
-    /// Cluster time of the reading before the latest slice.
+    /// Cluster time of the reading before the latest transfer.
     repeated_us: u64,
     puller: Puller,
 }
@@ -156,12 +156,6 @@ impl Load {
             Some(number) => self.ranks.get_mut(&number),
             None => self.ranks.values_mut().next(),
         }
-    }
-
-    /// Tokens of a block of the prefix cache; `None` if they aren't known, or that cache is disabled.
-    pub(super) fn block_tokens(&self) -> Option<u32> {
-        let metrics = &self.ranks.values().next()?.metrics;
-        (metrics.block_tokens > 0 && !metrics.is_prefix_caching_off).then_some(metrics.block_tokens)
     }
 
     /// True if a rank has work and computes nothing. The progress of other ranks would hide that from the engine's
@@ -281,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hits_of_slices_are_subtracted_once() {
+    fn the_hits_of_transfers_are_subtracted_once() {
         let mut load = Load::default();
         load.record(page(1, 0.1, 5, 0), 1);
         load.discount_hits(Some(2), 150);

@@ -152,14 +152,6 @@ impl Tenant {
         self.ledger.lock().update((self.index)().now_us, id, progress);
     }
 
-    /// See [`Ledger::hold_us`].
-    pub(crate) fn hold_time(&self, id: RequestId) -> Duration {
-        let pools = self.pools();
-        let index = (self.index)();
-        let is_cached = |key: &str, adapter: &str, block| pools.has_block(&index, key, adapter, block);
-        Duration::from_micros(self.ledger.lock().hold_us(index.now_us, id, is_cached))
-    }
-
     /// Refreshes the pools and the ledger, and judges the progress of the engines. A prompt in the index is progress
     /// too.
     pub(super) fn maintain(&self) {

@@ -117,7 +117,7 @@ fn describe(model: Option<&str>) -> String {
 
 /// True if a request has waited long behind other work, or until its client left.
 fn has_waited_long(record: &RequestRecord) -> bool {
-    let at_engine_us = if record.is_abandoned() { record.hold_us + record.engine_us } else { record.behind_us() };
+    let at_engine_us = if record.is_abandoned() { record.engine_us } else { record.behind_us() };
     record.queue_us + record.retry_us + at_engine_us >= LONG_WAIT_US
 }
 

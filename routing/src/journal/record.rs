@@ -61,10 +61,6 @@ pub struct RequestRecord {
     pub failed_pull_source: Option<Arc<str>>,
     /// Number of engines that were tried.
     pub attempts: u32,
-    /// Slices of the prompt that were sent ahead of the request.
-    pub slices: u32,
-    /// True if `--shortest-first` is off for the pool, and would apply to the engine.
-    pub is_unordered: bool,
     /// The attempts that an engine failed or refused.
     pub failures: Vec<FailedAttempt>,
     /// Status of the response; `None` if the client left before it began.
@@ -93,8 +89,6 @@ pub struct RequestRecord {
     pub choice_us: u64,
     /// Time of the attempts before the last one.
     pub retry_us: u64,
-    /// Time for which the proxy held the last attempt before its first step.
-    pub hold_us: u64,
     /// Time from sending the last attempt to its first token, or to the response if that is no stream.
     pub engine_us: u64,
     /// Time for the rest of the response.
@@ -262,7 +256,7 @@ impl RequestRecord {
     pub(super) fn behind_us(&self) -> u64 {
         let queued = f64::from(self.queued_tokens());
         let own = f64::from(self.computed_tokens().max(MIN_WORK_TOKENS));
-        let waited_us = (self.hold_us + self.engine_us) as f64;
+        let waited_us = self.engine_us as f64;
         if self.first_token_us.is_some() { (waited_us * queued / (queued + own)) as u64 } else { 0 }
     }
 
@@ -271,7 +265,7 @@ impl RequestRecord {
         if let Some(cause) = self.failure_cause() {
             return format!("The request failed because {cause}.");
         }
-        let phases = [self.read_us, self.queue_us, self.choice_us, self.retry_us, self.hold_us];
+        let phases = [self.read_us, self.queue_us, self.choice_us, self.retry_us];
         let longest = phases.into_iter().fold(self.engine_us, u64::max);
         let time = format_us(longest);
         if longest == self.read_us {
@@ -282,9 +276,6 @@ impl RequestRecord {
         }
         if longest == self.choice_us {
             return format!("Tokenizing the prompt and choosing the engine took {time}.");
-        }
-        if longest == self.hold_us {
-            return format!("The proxy held the request for {time}, while the engine computed other prompts.");
         }
         if let Some(source) = self.failed_pull_source.as_ref().filter(|_| longest == self.retry_us) {
             return format!("A failed pull from {source} took {time}.");

@@ -4,7 +4,6 @@ use crate::journal::advice::advice;
 use crate::journal::history::Estimates;
 use crate::journal::record::{Cause, Pattern, RequestRecord};
 use crate::journal::summary::{CauseRow, Point, Row, Source, Summary, Totals};
-use crate::pick::order::{MIN_SLICED_TOKENS, SLICE_TOKENS};
 use hashbrown::HashMap;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -274,15 +273,7 @@ pub(super) fn totals(record: &RequestRecord, estimates: Estimates) -> Totals {
         estimated_output_tokens: record.output_tokens.filter(|_| record.is_output_estimated).unwrap_or(0).into(),
         first_token_us: record.first_token_us.unwrap_or(0),
         behind_us: record.behind_us(),
-        avoidable_us: avoidable_us(record),
-        long_prefills: (record.computed_tokens() >= MIN_SLICED_TOKENS).into(),
     }
-}
-
-/// The wait behind other prompts, if the request is short and they are long enough to be sliced.
-fn avoidable_us(record: &RequestRecord) -> u64 {
-    let would_overtake = record.computed_tokens() < SLICE_TOKENS && record.queued_tokens() > SLICE_TOKENS;
-    if record.is_unordered && would_overtake { record.behind_us() } else { 0 }
 }
 
 /// The interval for a time. Intervals that have become too old, or lie ahead of a clock that was set back, are dropped.

@@ -68,10 +68,6 @@ pub struct Totals {
     pub first_token_us: u64,
     /// Estimate of the part of that time that they spent behind other prompts.
     pub behind_us: u64,
-    /// Estimate of the part that `--shortest-first` would have saved.
-    pub avoidable_us: u64,
-    /// Requests with enough computed tokens to be sliced.
-    pub long_prefills: u64,
 }
 
 /// One interval of a chart.
@@ -150,7 +146,5 @@ impl AddAssign for Totals {
         self.estimated_output_tokens += more.estimated_output_tokens;
         self.first_token_us += more.first_token_us;
         self.behind_us += more.behind_us;
-        self.avoidable_us += more.avoidable_us;
-        self.long_prefills += more.long_prefills;
     }
 }

@@ -105,7 +105,7 @@ impl TraceRecorder {
 
 fn lone_prefill_us(record: &RequestRecord) -> Option<u64> {
     let had_no_queue = record.candidates.first()?.queued_tokens == 0;
-    let was_direct = record.prefill_engine.is_none() && record.pull_source.is_none() && record.slices == 0;
+    let was_direct = record.prefill_engine.is_none() && record.pull_source.is_none();
     (had_no_queue && was_direct && record.first_token_us.is_some()).then_some(record.engine_us)
 }
 

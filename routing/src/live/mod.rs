@@ -31,7 +31,6 @@ use prefixd_proto::live::{FailedDelivery, StoredResponse};
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// Maximum number of candidates per role that are sent to the owner. The local ledger is accurate enough to preselect
@@ -70,11 +69,6 @@ impl Assigned {
             let response = StoredResponse { id: id.to_owned(), client: client.0 };
             self.state.outbox.publish(&self.tenant.name, || Kind::StoredResponse(response));
         }
-    }
-
-    /// See [`Tenant::hold_time`].
-    pub(crate) fn hold_time(&self) -> Duration {
-        self.tenant.hold_time(self.id)
     }
 
     pub(crate) fn update(&self, progress: &Progress) {

@@ -2,8 +2,8 @@
 //! field is missing.
 
 use crate::pick::{
-    Assignment, Candidate, Choice, Claim, Deferral, Estimate, HashedPrefix, History, OpenRequest, Order, Policy,
-    PrefixKind, Progress, Pull, Request, RequestId, Reservation, Role, Session, Slots, Wait,
+    Assignment, Candidate, Choice, Claim, Estimate, HashedPrefix, History, OpenRequest, Order, Policy, PrefixKind,
+    Progress, Pull, Request, RequestId, Reservation, Role, Session, Slots, Wait,
 };
 use prefixd_proto::live as wire;
 use prefixd_proto::live::progress::Kind;
@@ -265,11 +265,6 @@ pub(super) fn progress(request: RequestId, progress: &Progress) -> wire::Progres
             message.prefixes = Some(prefixes(all));
             Kind::Tokenized
         }
-        Progress::Deferred(Deferral { deadline_us, remaining_tokens, unsent_tokens, repeated_tokens }) => {
-            message.deferral = Some(wire::Deferral { deadline_us, remaining_tokens, unsent_tokens, repeated_tokens });
-            Kind::Deferred
-        }
-        Progress::Released => Kind::Released,
         Progress::Tracked => Kind::Tracked,
         Progress::Untracked => Kind::Untracked,
         Progress::FirstToken => Kind::FirstToken,
@@ -285,11 +280,6 @@ pub(super) fn read_progress(message: wire::Progress) -> Option<(RequestId, Progr
     let progress = match message.kind() {
         Kind::Unspecified => return None,
         Kind::Tokenized => Progress::Tokenized(read_prefixes(message.prefixes?)),
-        Kind::Deferred => {
-            let wire::Deferral { deadline_us, remaining_tokens, unsent_tokens, repeated_tokens } = message.deferral?;
-            Progress::Deferred(Deferral { deadline_us, remaining_tokens, unsent_tokens, repeated_tokens })
-        }
-        Kind::Released => Progress::Released,
         Kind::Tracked => Progress::Tracked,
         Kind::Untracked => Progress::Untracked,
         Kind::FirstToken => Progress::FirstToken,
@@ -404,10 +394,7 @@ mod tests {
             assert_eq!(read_candidate(candidate(&one)), one);
         }
         use Progress::*;
-        let deferral = Deferral { deadline_us: 1, remaining_tokens: 2, unsent_tokens: 3, repeated_tokens: 4 };
-        for one in
-            [Tokenized(prefixes), Deferred(deferral), Released, Tracked, Untracked, FirstToken, Rejected, Failed, Ended]
-        {
+        for one in [Tokenized(prefixes), Tracked, Untracked, FirstToken, Rejected, Failed, Ended] {
             assert_eq!(read_progress(progress(id, &one)), Some((id, one)));
         }
         let one = Choice { engine: 1, prefill: Some(0), uncached: 2, pulls: true, waited_us: 3 };

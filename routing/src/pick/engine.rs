@@ -3,12 +3,10 @@
 //! A prefill is complete when its last block appears in the index, or its first token reaches the gateway. If neither
 //! is observable, the prefill is assumed to take its estimated time.
 
-mod order;
-
 use crate::pick::capacity::{Capacity, Typical};
 use crate::pick::decaying::DecayingSum;
-use crate::pick::input::{Assignment, HashedPrefix, LoadReport, PrefixKind, Request, RequestId};
-use crate::pick::order::{DeferredPrompts, MAX_PARTS_IN_FLIGHT};
+use crate::pick::input::{Assignment, HashedPrefix, LoadReport, Order, PrefixKind, Request, RequestId};
+use crate::pick::order::{Overtaken, deadline_us};
 use crate::pick::slots::SlotUse;
 use crate::pick::token_time::TokenTime;
 use hashbrown::HashMap;
@@ -93,9 +91,6 @@ pub(super) struct EngineWork {
     pub(super) pool: u64,
     /// Prompts in the order in which the engine computes them.
     queue: VecDeque<Queued>,
-    pub(super) deferred: DeferredPrompts,
-    /// The entries of the deferred prompts, until they return to the queue.
-    parked: Vec<Queued>,
     /// Recent prompts that have exceeded their estimated time. Their first token can still provide a timing sample.
     overdue: VecDeque<Queued>,
     /// Sum of the remaining tokens in the queue.
@@ -114,6 +109,9 @@ pub(super) struct EngineWork {
     unknown_waiting: u32,
     /// Tokens of the requests that have come since the report, less those that have ended.
     pub(super) tokens_since_report: f64,
+    /// Prompt tokens that prefill engines have transferred to the engine since this was last reset. Its metrics count
+    /// them as cache hits.
+    pub(super) repeated_tokens: u64,
     pub(super) capacity: Capacity,
     /// True if a request was lost since this was last reset.
     pub(super) has_lost_request: bool,
@@ -141,8 +139,7 @@ impl EngineWork {
         let sent_before = |at_us| self.queue.iter().filter(|queued| queued.sent_us < at_us).count();
         let known = sent_before(report.reported_us);
         let arrived = sent_before(report.reported_us.saturating_sub(TRANSIT_US));
-        let slices = MAX_PARTS_IN_FLIGHT * self.deferred.in_engine();
-        self.unknown_waiting = report.waiting_requests.saturating_sub((known + slices) as u32);
+        self.unknown_waiting = report.waiting_requests.saturating_sub(known as u32);
         let later = self.queue.iter().filter(|queued| queued.sent_us >= report.reported_us);
         self.tokens_since_report = later.map(|queued| f64::from(queued.assignment.request.tokens)).sum();
         // Engines work in order: of the prompts that had arrived, only one can be in progress, and those after it wait.
@@ -169,8 +166,7 @@ impl EngineWork {
         let unknown = self
             .valid_report(now_us)
             .map_or(0, |_| self.unknown_waiting.saturating_sub(self.capacity.blocked_requests()));
-        let deferred = self.deferred.remaining_tokens(now_us, us_per_token);
-        self.tokens_in_queue(now_us, us_per_token) + deferred + f64::from(unknown) * mean_uncached
+        self.tokens_in_queue(now_us, us_per_token) + f64::from(unknown) * mean_uncached
     }
 
     fn tokens_in_queue(&self, now_us: u64, us_per_token: f64) -> f64 {
@@ -236,14 +232,34 @@ impl EngineWork {
         // A pull takes time without computing, and a failed pull adds tokens that aren't assigned.
         let has_pull = queued.assignment.pulls || self.pulls > 0;
         self.pulls += usize::from(queued.assignment.pulls);
-        let is_work_known = is_timed && !has_pull && self.unknown_waiting == 0 && self.deferred.in_engine() == 0;
+        let is_work_known = is_timed && !has_pull && self.unknown_waiting == 0;
         queued.work = is_work_known.then_some(work);
         self.queue.insert(position, queued);
     }
 
+    /// Position in the queue for a prompt with this deadline. The first prompt has begun, and is never interrupted.
+    fn position_for(&self, deadline_us: u64, order: Order) -> usize {
+        if order != Order::Priority {
+            return self.queue.len();
+        }
+        let later = self.queue.iter().skip(1).rev().take_while(|queued| queued.deadline_us > deadline_us);
+        self.queue.len() - later.count()
+    }
+
+    /// The work that a request with `tokens` uncached tokens would overtake. Its deadline counts from `start_us`.
+    pub(super) fn overtaken(&self, start_us: u64, tokens: u32, typical_token_time: f64, order: Order) -> Overtaken {
+        let deadline_us = deadline_us(start_us, tokens, typical_token_time);
+        let mut overtaken = Overtaken::default();
+        for queued in self.queue.range(self.position_for(deadline_us, order)..) {
+            overtaken.prompts += 1.0;
+            overtaken.tokens += queued.remaining;
+        }
+        overtaken
+    }
+
     /// The prompts that aren't computed yet.
     pub(super) fn queue(&self) -> impl Iterator<Item = &Queued> {
-        self.queue.iter().chain(&self.parked)
+        self.queue.iter()
     }
 
     /// Number of these prompts and of the overdue prompts.
@@ -262,7 +278,7 @@ impl EngineWork {
             let counted = if assignment.pulls { assignment.request.tokens } else { assignment.uncached };
             counted.saturating_add(uncounted)
         };
-        unanswered.map(uncached).fold(self.deferred.longest_prefill(), u32::max)
+        unanswered.map(uncached).max().unwrap_or(0)
     }
 
     /// True if the prompt of a request is one of them.
@@ -272,10 +288,8 @@ impl EngineWork {
 
     /// Sets all hashed prefixes of a prompt of which only the beginning was known.
     pub(super) fn tokenized(&mut self, id: RequestId, prefixes: &[HashedPrefix]) {
-        let mut all = self.queue.iter_mut().chain(&mut self.parked);
-        let Some(Queued { assignment, sent_us, .. }) = all.find(|queued| queued.assignment.request.id == id) else {
-            return;
-        };
+        let Some(position) = self.position(id) else { return };
+        let Queued { assignment, sent_us, .. } = &mut self.queue[position];
         let cached_tokens = assignment.request.tokens.saturating_sub(assignment.uncached);
         let first =
             (prefixes.len() - prefixes_after(prefixes, cached_tokens).len()).min(prefixes.len().saturating_sub(1));
@@ -303,9 +317,6 @@ impl EngineWork {
     /// Removes a partially computed prompt. The computed share is unknown, so the prompts behind it yield no timing
     /// samples.
     fn withdraw(&mut self, now_us: u64, id: RequestId) -> Option<Queued> {
-        if self.deferred.remove(id).is_some() {
-            return self.unpark(id);
-        }
         let Some(position) = self.position(id) else { return self.take_overdue(id) };
         for later in self.queue.iter_mut().skip(position) {
             later.work = None;
@@ -449,7 +460,6 @@ impl EngineWork {
 
     /// Learns from a prompt that was seen to be computed at a time.
     fn computed(&mut self, now_us: u64, at_us: u64, queued: &Queued, typical_token_time: f64) {
-        self.deferred.other_tokens += queued.remaining;
         if let Some(work) = queued.work {
             let expected = self.token_time.us_per_token(now_us, typical_token_time);
             self.token_time.add(now_us, work, at_us.saturating_sub(queued.sent_us), expected);

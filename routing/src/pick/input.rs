@@ -314,20 +314,6 @@ pub enum Order {
     Priority,
 }
 
-/// The state of a deferred prompt.
-#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
-pub struct Deferral {
-    /// Its deadline in cluster time.
-    pub deadline_us: u64,
-    /// Tokens that aren't known to be computed.
-    pub remaining_tokens: u32,
-    /// The part of the remaining tokens that hasn't been sent.
-    pub unsent_tokens: u32,
-    /// Sum of the lengths of the slices that have been sent. The engine's metrics count that many additional cache
-    /// hits.
-    pub repeated_tokens: u64,
-}
-
 /// A change in the state of a request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Progress {
@@ -338,10 +324,6 @@ pub enum Progress {
     Tracked,
     /// The origin sees no more of the request, which may go on.
     Untracked,
-    /// The proxy holds the request, or sends its prompt in slices.
-    Deferred(Deferral),
-    /// The engine has the request that was deferred.
-    Released,
     /// The first token of a stream has arrived.
     FirstToken,
     /// The engine didn't work on the request.

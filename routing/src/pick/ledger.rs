@@ -18,7 +18,7 @@ use crate::pick::input::{
     Assignment, Candidate, Claim, LoadReport, MAX_UNPROVEN_TOKENS, Order, PrefixKind, Progress, Reading, Request,
     RequestId, Role, Slots,
 };
-use crate::pick::order::{MIN_SLICED_TOKENS, deadline_us};
+use crate::pick::order::{SHORT_REQUEST_TOKENS, deadline_us};
 use crate::pick::policy::{Policy, Sessions};
 use crate::pick::popularity::{PopularPrefix, Popularity};
 use crate::pick::queue::Queue;
@@ -175,7 +175,7 @@ struct PoolWork {
     averaged: f64,
     /// Microseconds for a token on a typical engine, as of the last sweep.
     typical_token_time: Option<f64>,
-    /// Recent requests that would overtake a sliced prompt, and their uncached tokens.
+    /// Recent short requests, and their uncached tokens.
     short_requests: DecayingSum<SHORT_REQUEST_SECONDS>,
     short_tokens: DecayingSum<SHORT_REQUEST_SECONDS>,
 }
@@ -373,9 +373,7 @@ impl Ledger {
             Progress::Tracked => State::Tracked,
             Progress::Untracked => State::Sent,
             Progress::Rejected | Progress::Failed | Progress::Ended => State::Ended,
-            // Only the end of a tracked request is certain to remove its deferral.
-            Progress::Deferred(_) if entry.state != State::Tracked => return,
-            Progress::Tokenized(_) | Progress::Deferred(_) | Progress::Released | Progress::FirstToken => entry.state,
+            Progress::Tokenized(_) | Progress::FirstToken => entry.state,
         };
         if let Some(engine) = self.engines.get_mut(&entry.engine) {
             match progress {
@@ -384,9 +382,7 @@ impl Ledger {
                 Progress::Rejected => engine.cancel(now_us, id),
                 Progress::Failed => engine.fail(now_us, id),
                 Progress::Ended => engine.ended(now_us, id),
-                Progress::Deferred(deferral) => engine.defer(now_us, id, *deferral, typical_token_time),
-                Progress::Released | Progress::Untracked => engine.release(now_us, id),
-                Progress::Tracked => {}
+                Progress::Tracked | Progress::Untracked => {}
             }
         }
         if matches!(progress, Progress::Rejected | Progress::Failed) {
@@ -611,7 +607,7 @@ impl Ledger {
                 self.engine(decoder).used_us = now_us;
                 self.engine(decoder).capacity.has_remote_prefills = true;
                 // Its metrics count the transferred prompt as a cache hit.
-                self.engine(decoder).deferred.repeated_tokens += u64::from(assignment.request.claim.tokens);
+                self.engine(decoder).repeated_tokens += u64::from(assignment.request.claim.tokens);
             }
             let pool = self.pool(entry.pool);
             pool.keys.send(now_us, &assignment.request.claim, assignment.uncached);
@@ -621,7 +617,7 @@ impl Ledger {
             pool.traffic.add(now_us, entry.footprint);
             pool.averaged = (pool.averaged + 1.0).min(MEAN_REQUESTS);
             pool.mean_uncached += (f64::from(assignment.uncached) - pool.mean_uncached) / pool.averaged;
-            if assignment.order != Order::Unchanged && assignment.uncached < MIN_SLICED_TOKENS {
+            if assignment.order != Order::Unchanged && assignment.uncached < SHORT_REQUEST_TOKENS {
                 pool.short_requests.add(now_us, 1.0);
                 pool.short_tokens.add(now_us, assignment.uncached.into());
             }
@@ -674,7 +670,7 @@ impl Ledger {
             // An engine always computes at least the last token.
             let uncached = request.tokens.saturating_sub(cached).max(1);
             let start_us = self.deadline_start_us(now_us, &candidate.engine, &request.claim);
-            let overtaken = engine.overtaken(now_us, start_us, uncached, typical, candidate.order);
+            let overtaken = engine.overtaken(start_us, uncached, typical, candidate.order);
             let overflow_us =
                 if engine.capacity.overflows_context(now_us, footprint, &traffic) { POSITION_US } else { 0.0 };
             Terms {

@@ -34,8 +34,8 @@ pub use admission::capacity_tokens;
 pub use cost::HOST_LOAD_SHARE;
 pub use engine::History;
 pub use input::{
-    Assignment, Candidate, Claim, Deferral, HashedPrefix, LoadReport, Order, PrefixKind, Progress, Pull, Reading,
-    Request, RequestId, Role, Slots, WorkCounters,
+    Assignment, Candidate, Claim, HashedPrefix, LoadReport, Order, PrefixKind, Progress, Pull, Reading, Request,
+    RequestId, Role, Slots, WorkCounters,
 };
 pub use ledger::demand::Demand;
 pub(crate) use ledger::demand::Member;

@@ -5,7 +5,7 @@
 //! the first token (`events`), and then keeps the end of the body, where all APIs have the usage and a late error.
 //! `output` counts the tokens of a stream that ends without a usage.
 //!
-//! Only `correction` changes a response, after the proxy has sent slices or a separate prefill.
+//! Only `correction` changes a response, after the proxy has sent a separate prefill.
 
 pub(crate) mod correction;
 mod editor;

@@ -5,30 +5,29 @@ use crate::engines::filter::{Confidence, Filters, Replicas, Subset};
 use crate::engines::large_pool::PoolKey;
 use crate::identify::{Identified, Need, PromptBlocks};
 use crate::journal::{Evidence, Outline, bounded};
-use crate::metrics::TokenKind;
-use crate::pick::{Claim, Order, Policy, Progress, Request, Wait};
+use crate::metrics::{InFlight, TokenKind};
+use crate::pick::{Claim, HashedPrefix, Policy, Progress, Request, Wait};
 use crate::request::parse::api_of_path;
 use crate::request::prompt::{Digests, MAX_PROMPTS, Prompt};
 use crate::router::Router;
-use crate::router::exact_tokens::{assign_when_tokenized, keep_for_slices};
 use crate::router::members::members;
 use crate::router::policy::session_of;
 use crate::router::request::{EngineIds, Frontend, RouteRequest, is_inference_path};
 use crate::router::resolve::Resolved;
-use crate::router::route::{Plan, RequestSummary, Route};
+use crate::router::route::{RequestSummary, Route};
 use crate::router::schedule::order_of;
 use crate::router::select::{Candidates, Matches};
 use crate::router::serving::{may_serve, serving};
 use crate::router::steps::{allows_pull, check_second_engine, limit_prefill_engines, set_effective_roles};
-use crate::router::waiter::{WaitReason, Waiter, Wakeup};
 use crate::router::waiting::{Demand, Holder, NoRoute};
 use crate::{Freshness, Reason};
-use futures::FutureExt;
 use prefixd_index::limits::MAX_ID_BYTES;
 use prefixd_kinds::Kind;
 use prefixd_net::environment;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Factor by which a prompt may have more tokens than estimated, for the comparison with an engine's context length.
@@ -84,7 +83,7 @@ impl Router {
         if request.is_dry_run {
             route.assigned.update(&Progress::Rejected);
         }
-        route.summary = RequestSummary { slice_tokens: route.summary.slice_tokens.take(), ..summary(resolved) };
+        route.summary = summary(resolved);
         Ok(route)
     }
 
@@ -130,18 +129,31 @@ impl Router {
             }
         }
         let queued = self.waiting.enqueue(request.client.id, resolved.memory_bytes());
-        let mut waiter = Waiter::start(&self.metrics, request.holder.notes().map(|notes| &notes.wait));
+        let queued_at = Instant::now();
+        if let Some(notes) = request.holder.notes() {
+            notes.queued_at.get_or_init(|| queued_at);
+        }
+        self.metrics.waits.inc();
+        let _in_queue = InFlight::new(&self.metrics.waiting);
         loop {
             resolved.release_text();
-            let refused_or_stopping = queued.refusal.run_until_cancelled(admission.stopping.cancelled());
-            let wakeup = waiter.wait(WaitReason::Room { wait, timeout }, refused_or_stopping.map(Some)).await;
+            // The owner may have known the request for longer than this node.
+            let time_left = timeout.saturating_sub(queued_at.elapsed().max(Duration::from_micros(wait.waited_us)));
+            if !time_left.is_zero() {
+                tokio::select! {
+                    biased;
+                    () = queued.refusal.cancelled() => {}
+                    () = admission.stopping.cancelled() => {}
+                    () = tokio::time::sleep(Duration::from_micros(wait.retry_us).min(time_left)) => {}
+                }
+            }
             if queued.refusal.is_cancelled() {
                 return Err(Reason::OutOfMemory.into());
             }
-            if matches!(wakeup, Wakeup::TimedOut) {
+            if time_left.is_zero() {
                 return Err(Reason::Overloaded.into());
             }
-            let waited = waiter.since.elapsed();
+            let waited = queued_at.elapsed();
             let round = Round { waited, is_repeated: true, nonce, policy: self.policy(resolved) };
             let chosen = self.choose_or_guess(resolved, round).await;
             let Err(NoRoute::Wait(next)) = chosen else {
@@ -277,7 +289,7 @@ impl Router {
         let now_us = self.index().now_us;
         let is_cached = |block| candidates.may_be_cached(&self.index(), block);
         let target = || candidates.tokenizers(prompt, resolved.pool.as_deref(), request.authorization);
-        let Identified { sequences, mut tokens, tokenized, rest } =
+        let Identified { sequences, tokens, tokenized, rest } =
             self.identifier.identify(target, scheme, prompt, need, now_us, is_cached).await;
         let known = sequences.first().ok_or(Reason::NoPrompt)?;
         let sequence = prompt.sequences.first().ok_or(Reason::NoPrompt)?;
@@ -355,12 +367,8 @@ impl Router {
                 tokenized: Arc::new(tokenized.map(OnceLock::from).unwrap_or_default()),
             }));
         }
-        let rest = rest.map(|rest| assign_when_tokenized(&route, rest, scheme.block_tokens));
-        if matches!(route.plan, Plan::Sliced(_)) {
-            if tokens.is_none() {
-                tokens = Box::pin(self.tokens_of_long_prefill(resolved, candidates, &route, rest)).await;
-            }
-            route.summary.slice_tokens = tokens.and_then(|tokens| keep_for_slices(resolved, tokens));
+        if let Some(rest) = rest {
+            assign_when_tokenized(&route, rest, scheme.block_tokens);
         }
         Ok(route)
     }
@@ -380,8 +388,7 @@ impl Router {
         if round.policy.is_simple() {
             return Need::Later;
         }
-        let admission = self.admission();
-        let may_be_queued = admission.applies_to(resolved.pool_name()) || admission.slices(resolved.pool_name());
+        let may_be_queued = self.admission().applies_to(resolved.pool_name());
         let depends_on_caches = prompt.reads_cache && !candidates.is_choice_fixed();
         if depends_on_caches || may_be_queued { Need::Choice } else { Need::Later }
     }
@@ -472,10 +479,8 @@ impl Router {
             route.add_pull(source, puller.pull.time_us);
         }
         if is_ordered {
-            route.schedule = self.schedule(resolved, &mut route, &request, uncached_tokens);
+            route.priority = self.engine_priority(resolved, route.computing(), &request, uncached_tokens);
         }
-        let is_sliced = self.admission().slices(resolved.pool_name());
-        route.could_be_ordered = !is_sliced && !policy.is_simple() && order_of(route.computing()) != Order::Unchanged;
         route.best_candidate_tokens = described.iter().map(|candidate| candidate.cached_tokens).max().unwrap_or(0);
         Ok(route)
     }
@@ -514,6 +519,20 @@ impl Router {
     }
 }
 
+/// Completes the assignment of a request in the background, once the rest of its prompt is tokenized.
+fn assign_when_tokenized(route: &Route, rest: JoinHandle<Option<Identified>>, block_tokens: u32) {
+    let assigned = route.assigned.clone();
+    let for_journal = route.evidence.as_ref().map(|evidence| Arc::clone(&evidence.tokenized));
+    tokio::spawn(async move {
+        let Ok(Some(found)) = rest.await else { return };
+        let Some(first) = found.sequences.first().filter(|first| first.is_complete) else { return };
+        if let Some((for_journal, tokenized)) = for_journal.zip(found.tokenized) {
+            _ = for_journal.set(tokenized);
+        }
+        assigned.update(&Progress::Tokenized(HashedPrefix::of_blocks(&first.blocks, block_tokens)));
+    });
+}
+
 /// Extracts the request data that outlives the parsed prompt.
 fn summary(resolved: Resolved<'_>) -> RequestSummary {
     let request = resolved.request;
@@ -525,7 +544,6 @@ fn summary(resolved: Resolved<'_>) -> RequestSummary {
         may_have_request_id: request.size() > 0 && prompt.is_none_or(|prompt| prompt.has_request_id),
         has_prompt: has_sequences,
         cache_salt: prompt.filter(|prompt| prompt.has_extra_key).map(|prompt| prompt.cache_salt.clone()),
-        slice_tokens: None,
         has_transfer_params: prompt.is_some_and(|prompt| prompt.has_transfer_params),
         is_inference: has_sequences || request.size() > 0 && is_inference_path(request.path),
         refers_to_stored_response: resolved.stored_response_id().is_some(),

@@ -5,7 +5,7 @@
 //!    large pool is reduced to a sample ([`crate::engines::large_pool`]).
 //! 3. Identify the prompt: its conversation, its tokens and its blocks.
 //! 4. Match its blocks in the index (`select`), and have the owner of the model pick a replica ([`crate::live`]).
-//!    If no engine has cache capacity, wait and start again at 2 (`waiter`).
+//!    If no engine has cache capacity, wait and start again at 2.
 //! 5. Track the response to its end (`ticket`).
 //!
 //! `choose` runs these steps. If a step fails, the choice is made without its result, left to the gateway, or made
@@ -14,7 +14,6 @@
 
 mod choose;
 mod demand;
-mod exact_tokens;
 mod members;
 mod policy;
 mod queued;
@@ -27,7 +26,6 @@ mod select;
 mod serving;
 pub(crate) mod steps;
 pub(crate) mod ticket;
-pub(crate) mod waiter;
 pub(crate) mod waiting;
 
 pub use demand::PoolDemand;

@@ -7,9 +7,7 @@ use crate::identify::Placed;
 use crate::journal::Evidence;
 use crate::live::Assigned;
 use crate::pick::Estimate;
-use crate::pick::order::{SharedPrefix, deadline_us, slice_deadline_us};
 use crate::request::prompt::Api;
-use crate::tokenize::tokens::SliceTokens;
 use prefixd_kinds::instructions::{INSTRUCTION_HEADERS, PREFILL_HEADER, RANK_HEADER};
 use std::sync::Arc;
 
@@ -42,10 +40,8 @@ pub struct Route {
     /// The engine's token ids of the whole prompt, if the caller wants them and they are known.
     pub token_ids: Option<Arc<[u32]>>,
     pub(crate) summary: RequestSummary,
-    /// Set if the shortest prefill goes first.
-    pub(crate) schedule: Option<Schedule>,
-    /// True if that setting is off, and would apply to the engine.
-    pub(crate) could_be_ordered: bool,
+    /// Priority for the engine's scheduler, if prefixd orders its prefills. The lowest value runs first.
+    pub(super) priority: Option<u64>,
     /// False if the engine was known to have a problem before it received the request.
     pub(crate) was_engine_healthy: bool,
     /// The best candidates with their costs.
@@ -63,10 +59,8 @@ pub struct Route {
 
 /// How the prompt of a request reaches the cache of the route's replica.
 pub(crate) enum Plan {
-    /// The replica computes the prompt in one request.
+    /// The replica computes the prompt itself.
     Direct,
-    /// The replica computes the prompt in slices, provided that the tokens are known.
-    Sliced(Slicing),
     /// The replica pulls a part of the route's cached tokens from a peer.
     Pull(Box<PlannedPull>),
     /// This prefill replica computes the prompt, and the route's replica then reads the blocks, as in vLLM.
@@ -103,8 +97,6 @@ pub(crate) struct RequestSummary {
     pub(crate) api: Api,
     /// Salt that the proxy sets in the body, see [`crate::request::prompt::Prompt::has_extra_key`].
     pub(crate) cache_salt: Option<String>,
-    /// Set for a prompt that is to be sliced until its response begins, unless memory is scarce.
-    pub(crate) slice_tokens: Option<SliceTokens>,
     /// True if the body has the `kv_transfer_params` of a trusted client.
     pub(crate) has_transfer_params: bool,
     /// True if the body has a `request_id`, or wasn't parsed.
@@ -119,43 +111,6 @@ pub(crate) struct RequestSummary {
     pub(crate) fingerprint: u64,
 }
 
-/// The position of a request among the prefills of its engine.
-#[derive(Clone)]
-pub(crate) struct Schedule {
-    /// Tokens to compute, without those that earlier requests in flight will have computed.
-    pub(crate) uncached_tokens: u32,
-    /// Set if the request is to wait until another prompt has computed its beginning.
-    pub(crate) shared_prefix: Option<SharedPrefix>,
-    /// The time from which its deadline counts.
-    pub(super) start_us: u64,
-    pub(super) us_per_token: f64,
-}
-
-/// The parameters that the slices of a prompt need besides its tokens.
-#[derive(Clone)]
-pub(crate) struct Slicing {
-    pub(crate) block_tokens: u32,
-    /// Empty if the prompt has none.
-    pub(crate) cache_salt: String,
-}
-
-impl Schedule {
-    /// The deadline in cluster time, given the tokens left to compute.
-    pub(crate) fn deadline_us(&self, remaining_tokens: u32) -> u64 {
-        deadline_us(self.start_us, remaining_tokens, self.us_per_token)
-    }
-
-    /// The priority for the engine, while so many tokens remain: the deadline in milliseconds.
-    pub(crate) fn priority(&self, remaining_tokens: u32) -> u64 {
-        self.deadline_us(remaining_tokens) / 1_000
-    }
-
-    /// The priority for a part of a sliced prompt that is sent now.
-    pub(crate) fn slice_priority(&self, now_us: u64, remaining_tokens: u32) -> u64 {
-        slice_deadline_us(now_us, self.deadline_us(remaining_tokens), self.us_per_token) / 1_000
-    }
-}
-
 /// Reason of an answer, with or without an engine.
 pub(crate) fn reason_of(route: &Result<Route, Reason>) -> Reason {
     match route {
@@ -165,17 +120,11 @@ pub(crate) fn reason_of(route: &Result<Route, Reason>) -> Reason {
 }
 
 impl Route {
-    /// The schedule, if the proxy slices the prompt or holds it for the slices of another prompt.
-    pub(crate) fn deferring_schedule(&self) -> Option<&Schedule> {
-        let schedule = self.schedule.as_ref().filter(|_| self.summary.has_prompt)?;
-        (matches!(self.plan, Plan::Sliced(_)) || schedule.shared_prefix.is_some()).then_some(schedule)
-    }
-
     /// The prefill replica, if the pool has separate roles and a transfer pays off.
     pub fn prefill(&self) -> Option<&Arc<Replica>> {
         match &self.plan {
             Plan::PrefillThenDecode(replica) | Plan::PrefillWithDecode(replica) => Some(replica),
-            Plan::Direct | Plan::Sliced(_) | Plan::Pull(_) => None,
+            Plan::Direct | Plan::Pull(_) => None,
         }
     }
 
@@ -227,10 +176,10 @@ impl Route {
             headers.push((RANK_HEADER, rank.to_string()));
             headers.extend(replica.engine.kind().second_rank_header().map(|name| (name, rank.to_string())));
         }
-        if let Some(schedule) = &self.schedule
+        if let Some(priority) = self.priority
             && let Some(name) = replica.engine.kind().priority_header()
         {
-            headers.push((name, schedule.priority(schedule.uncached_tokens).to_string()));
+            headers.push((name, priority.to_string()));
         }
         headers
     }

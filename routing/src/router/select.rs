@@ -457,8 +457,7 @@ impl Candidates {
             evidence: None,
             placements: None,
             decoder_placements: None,
-            schedule: None,
-            could_be_ordered: false,
+            priority: None,
         })
     }
 

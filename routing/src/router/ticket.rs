@@ -55,8 +55,8 @@ pub(crate) struct Ticket {
     /// Where the prompt was recorded to be. That is tentative until the first token.
     placements: Option<Placed>,
     decoder_placements: Option<Placed>,
-    /// True if the proxy may hold the prompt, so that the engine lacks it if the client leaves early.
-    may_be_deferred: bool,
+    /// True if the proxy runs a separate prefill, so that the decode engine lacks the prompt if the client leaves early.
+    has_separate_prefill: bool,
     identifier: Arc<Identifier>,
     metrics: Arc<RouterMetrics>,
     /// Set from a successful status until the end of the body.
@@ -104,8 +104,7 @@ impl Router {
             timed_tokens: is_timed.then(|| route.prompt_tokens.saturating_sub(route.cached_tokens)),
             placements: route.placements.take(),
             decoder_placements: route.decoder_placements.take(),
-            may_be_deferred: observer == Observer::Proxy
-                && (route.deferring_schedule().is_some() || route.prefill().is_some()),
+            has_separate_prefill: observer == Observer::Proxy && route.prefill().is_some(),
             identifier: Arc::clone(&self.identifier),
             metrics: Arc::clone(&self.metrics),
             reader: None,
@@ -353,7 +352,7 @@ impl Drop for Ticket {
         if self.state == State::Accepted {
             self.metrics.responses("ok").inc();
         }
-        if self.may_be_deferred {
+        if self.has_separate_prefill {
             self.withdraw_placements();
         }
         let has_waited = self.sent_at.elapsed() >= MIN_WAIT;

@@ -5,12 +5,12 @@ use crate::engines::client_keys::Validity;
 use crate::keys::{ClientId, Key};
 use crate::pick::{Claim, HashedPrefix, Policy, Wait};
 use crate::request::prompt::{Checkpoint, Digests};
-use crate::router::waiter::WaitTime;
 use axum::http::{HeaderMap, HeaderName};
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -43,8 +43,6 @@ pub struct AdmissionConfig {
     pub priority_header: Option<HeaderName>,
     /// Waiting requests of an engine from which it gets no more; 0 for no limit.
     pub max_waiting_requests: u32,
-    /// Names of the pools in which long prefills are sliced, or `*`.
-    pub sliced_pools: Vec<String>,
     /// Cancelled when the node is about to stop. Requests then pass.
     pub stopping: CancellationToken,
 }
@@ -56,11 +54,6 @@ impl AdmissionConfig {
 
     pub(super) fn applies_to(&self, pool: &str) -> bool {
         includes(&self.pools, pool)
-    }
-
-    /// True if long prefills are sliced in a pool.
-    pub(super) fn slices(&self, pool: &str) -> bool {
-        includes(&self.sliced_pools, pool)
     }
 
     /// The client of a request, by a function that returns the value of a header.
@@ -153,7 +146,8 @@ pub(crate) struct Notes {
     pub(crate) policy: OnceLock<Policy>,
     /// The field `stream`, once the body is parsed. The proxy reads it while the request waits.
     pub(crate) stream: Arc<OnceLock<Option<bool>>>,
-    pub(crate) wait: WaitTime,
+    /// When the request entered the queue, if it did in its current phase.
+    pub(crate) queued_at: OnceLock<Instant>,
 }
 
 /// Why a request must wait or can't be routed.

@@ -1,6 +1,5 @@
 //! The tokens of one sequence.
 
-use crate::request::memory::ReservedBytes;
 use crate::request::prompt::Truncation;
 use prefixd_kinds::rendered::Media;
 use std::sync::Arc;
@@ -44,10 +43,4 @@ impl Tokens {
         }
         self
     }
-}
-
-/// The token ids from which the slices of a prompt are cut.
-pub(crate) struct SliceTokens {
-    pub(crate) ids: Arc<[u32]>,
-    pub(crate) _memory: ReservedBytes,
 }

@@ -30,7 +30,7 @@ impl Reloading {
         match key {
             "engines" | "engine_key_file" | "log_level" => Self::Always,
             "admission" | "admission_timeout" | "priority_header" | "max_waiting_requests" => Self::Always,
-            "routing" | "queue" | "shortest_first" => Self::Always,
+            "routing" | "queue" => Self::Always,
             "tenant_token_file" | "policy_token_file" | "controller_token_file" => Self::WhileSet,
             "tls_cert_file" | "tls_key_file" | "tls_client_ca_file" => Self::WhileSet,
             "internal_tls_cert_file" | "internal_tls_key_file" => Self::WhileSet,

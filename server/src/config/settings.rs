@@ -205,9 +205,6 @@ settings! {
         priority_header: Option<HeaderName> = "", parse::optional(parse::header_name);
         /// Reject requests with status 429 when every engine has this many waiting requests; 0 for no limit.
         max_waiting_requests: u64 = "0", parse::whole(0..=u32::MAX as u64);
-        /// Pools in which short prefills also interrupt long prefills, separated by commas, or `*` for all. The proxy
-        /// sends long prompts to vLLM in slices, which the engines' metrics count as requests.
-        shortest_first: Vec<String> = "", parse::pool_names;
     }
     "Gateways": Help {
         /// Address of the endpoint picker (ext_proc), which selects engines for Envoy and for Kubernetes Gateway API

@@ -135,7 +135,6 @@ fn rejects_settings_that_contradict_each_other() {
         ("--engines chat=a:1 --routing default=sticky", "--engines has no pool"),
         ("--routing sticky,prefixd", "one policy for each pool"),
         ("--propose-timeout 31s", "--call-timeout: must be at least --propose-timeout"),
-        ("--shortest-first true", "--shortest-first: --engines has no pool \"true\""),
         ("--admission * --queue=false", "--admission: has no effect with --queue=false"),
         ("--admission true", "--admission: --engines has no pool \"true\""),
         ("--policy-source file", "--policy-source: must be file if and only if --policy-file is set"),

@@ -113,13 +113,11 @@ fn check_gateways(settings: &Settings, problems: &mut Vec<Problem>) {
     for pool in settings.routing.keys().filter(|name| *name != "*" && !settings.engines.contains(name)) {
         problems.push(Problem::new("routing", &format!("--engines has no pool {pool:?}")));
     }
-    for (key, pools) in [("admission", &settings.admission), ("shortest_first", &settings.shortest_first)] {
-        if !settings.queue && !pools.is_empty() {
-            problems.push(Problem::new(key, "has no effect with --queue=false"));
-        }
-        for pool in pools.iter().filter(|name| !is_pool(name)) {
-            problems.push(Problem::new(key, &format!("--engines has no pool {pool:?}; * stands for all pools")));
-        }
+    if !settings.queue && !settings.admission.is_empty() {
+        problems.push(Problem::new("admission", "has no effect with --queue=false"));
+    }
+    for pool in settings.admission.iter().filter(|name| !is_pool(name)) {
+        problems.push(Problem::new("admission", &format!("--engines has no pool {pool:?}; * stands for all pools")));
     }
     if settings.insecure_anonymous_clients || settings.tenant_token_file.is_some() {
         return;

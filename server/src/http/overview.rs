@@ -247,7 +247,7 @@ fn encode(
                 let id = replica.engine.id.to_string();
                 row.engine = Some(id.clone());
                 row.role = Some(replica.role.as_str().to_owned());
-                // Unlike the reported rate, the node's own leaves slices out.
+                // Unlike the reported rate, the node's own leaves transferred prompts out.
                 row.hit_rate = row.hit_rate.and(replica.scraped_load()).and_then(|load| load.hit_rate).or(row.hit_rate);
                 row.problem = replica.engine.condition().problem().map(str::to_owned);
                 if drained.contains(&(row.tenant.clone(), id)) {

@@ -191,7 +191,6 @@ pub(super) fn admission(settings: &Settings, stopping: &CancellationToken) -> Ad
     AdmissionConfig {
         policies: settings.routing.clone(),
         pools: settings.admission.clone(),
-        sliced_pools: settings.shortest_first.clone(),
         is_enabled: settings.queue,
         timeout: settings.admission_timeout,
         priority_header: settings.priority_header.clone(),

@@ -66,7 +66,6 @@ fn timeline(record: &RequestRecord) -> String {
         ("waiting for admission", record.queue_us),
         ("choosing the engine", record.choice_us),
         ("failed attempts", record.retry_us),
-        ("held in the proxy", record.hold_us),
         ("separate prefill", record.prefill_us),
         ("waiting for the engine", record.engine_us.saturating_sub(record.prefill_us)),
         ("rest of the response", record.output_us),

@@ -38,13 +38,10 @@ async fn findings(api: &EngineApi, found: &Description) -> Vec<String> {
     let kind = found.kind;
     let Some(tokenizer) = kind.tokenizer().filter(|_| kind.events_flag().is_some()) else {
         return vec![
-            "exact routing, slices and cache transfers are off: this kind of engine has no support for them".to_owned(),
+            "exact routing and cache transfers are off: this kind of engine has no support for them".to_owned(),
         ];
     };
     let mut findings = Vec::from_iter(tokenizer_finding(api, tokenizer).await);
-    if kind.supports_slices() && found.block_tokens == 0 {
-        findings.push("slices are off: the metrics lack the block size".to_owned());
-    }
     if let Ok(pages) = api.reader().pages(kind, kind.settings_pages()).await
         && let Some(page) = kind.settings_pages().iter().find(|page| !pages.0.contains_key(*page))
     {

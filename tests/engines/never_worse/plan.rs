@@ -63,7 +63,7 @@ const BEHAVIORS: &[NamedBehavior] = &[
     NamedBehavior::new("status_4xx", client_error),
     NamedBehavior::new("adapter_unloaded", adapter_unloaded),
     NamedBehavior::new("fatal_request", fatal_request),
-    NamedBehavior::new("sliced_documents", sliced_documents),
+    NamedBehavior::new("long_documents", long_documents),
     NamedBehavior::new("prefill_crash", prefill_crash).only_with(Setup::Roles),
     NamedBehavior::new("prefill_crash", prefill_crash).only_with(Setup::SglangRoles),
     NamedBehavior::new("hanging_reads", hanging_reads).only_with(Setup::Roles),
@@ -95,8 +95,6 @@ pub struct Plan {
     pub requests: Vec<Request>,
     /// Number of engines that can't take their full share of the requests at some time.
     pub impaired_engines: usize,
-    /// True if the node has `--shortest-first`.
-    pub is_shortest_first: bool,
     /// The engine that is drained before [`DRAIN_REQUEST`], with a deadline of a second.
     pub drained_engine: Option<usize>,
     rng: StdRng,
@@ -136,7 +134,6 @@ impl Plan {
             changes: Vec::new(),
             requests,
             impaired_engines: 0,
-            is_shortest_first: rng.random(),
             drained_engine: (setup == Setup::HostTiers).then_some(SOURCE),
             rng,
         };
@@ -145,7 +142,6 @@ impl Plan {
             plan.description += &format!(" {}@{engine}", behavior.name);
             (behavior.apply)(&mut plan, engine);
         }
-        plan.description += &format!(" shortest_first={}", plan.is_shortest_first);
         plan
     }
 
@@ -227,9 +223,8 @@ fn long_prefill(plan: &mut Plan, _engine: usize) {
     plan.impaired_engines += 1;
 }
 
-/// Some prompts are long enough for slices. They come after enough short ones for slices to be worthwhile.
-fn sliced_documents(plan: &mut Plan, _engine: usize) {
-    plan.is_shortest_first = true;
+/// Some prompts are long enough for the queue to hold them, and come after enough short prompts for that.
+fn long_documents(plan: &mut Plan, _engine: usize) {
     for number in (EARLY_REQUESTS - 1..REQUESTS).step_by(EARLY_REQUESTS + 1) {
         plan.requests[number].turns = vec![random_text(&mut plan.rng, 11_000)];
     }

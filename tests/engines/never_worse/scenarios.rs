@@ -168,29 +168,16 @@ fn a_stream_is_retried_after_its_first_keep_alive() {
 }
 
 #[test]
-fn a_prompt_releases_its_text_in_the_queue_and_is_still_sliced() {
+fn a_prompt_releases_its_text_in_the_queue() {
     run(async |has_events| {
         let site = Site::with_full_caches(has_events, 500 * SECOND).await;
-        let pools = vec!["*".to_owned()];
-        site.node.router.set_admission(AdmissionConfig {
-            sliced_pools: pools.clone(),
-            pools,
-            is_enabled: true,
-            timeout: 500 * SECOND,
-            ..AdmissionConfig::default()
-        });
         let queued = tokio::spawn(site.stream(0, 2));
         sleep(20 * SECOND).await;
         let (_, held_bytes) =
             site.node.proxy.allocations().into_iter().find(|(name, _)| *name == "bytes of bodies").unwrap();
         let text_bytes = random_text(&mut StdRng::seed_from_u64(0), 24_000).len() as f64;
         assert!((text_bytes..1.1 * text_bytes).contains(&held_bytes), "{held_bytes} for {text_bytes}");
-        // Prompts are sliced only for the sake of short requests.
-        while !queued.is_finished() {
-            site.send(1, 0);
-            sleep(SECOND).await;
-        }
-        assert!(site.record(0).slices > 0, "{:?}", site.record(0));
+        assert!(queued.await.unwrap().contains("choices"));
     });
 }
 

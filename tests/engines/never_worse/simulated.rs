@@ -145,7 +145,6 @@ async fn simulate(plan: &Plan, conditions: &Conditions) -> Report {
     let admission = AdmissionConfig {
         pools: pools_if(conditions.has_admission),
         timeout: Duration::from_secs(300),
-        sliced_pools: pools_if(plan.is_shortest_first),
         is_enabled: true,
         ..AdmissionConfig::default()
     };
@@ -183,7 +182,7 @@ async fn simulate(plan: &Plan, conditions: &Conditions) -> Report {
     Report { problems, outcomes, trace, records }
 }
 
-/// The id of the client's request to which a request belongs, without the suffix of a slice.
+/// The id of the client's request to which a request belongs, without the suffix of a release.
 fn client_id(request: &SentRequest) -> Option<&str> {
     request.id.as_ref()?.to_str().ok()?.split('-').next()
 }

@@ -61,9 +61,6 @@ async fn start_node(fleet: &[Engine], plan: &Plan) -> Cluster {
     let mut cluster = Cluster::new(1, &[&format!("--engines={}", fleet::engines_flag(fleet, plan.setup))]);
     let node = &mut cluster.nodes[0];
     node.flags.push(format!("--proxy-addr={}:{PROXY_PORT}", node.host));
-    if plan.is_shortest_first {
-        node.flags.push("--shortest-first=*".to_owned());
-    }
     cluster.start().await;
     cluster
 }

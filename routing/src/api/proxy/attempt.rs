@@ -1,11 +1,10 @@
 //! Sends a request to one engine, and observes the response until it is known to succeed or fail.
 
-use crate::api::proxy::deferred::{DeferredPrompt, SentAhead};
 use crate::api::proxy::error::ProxyError;
 use crate::api::proxy::exchange::{Delivery, Exchange};
 use crate::api::proxy::prepare::prepare;
 use crate::api::proxy::response_start::{Preamble, ResponseStart};
-use crate::api::proxy::step::{HEALTH_INTERVAL, Step, StepError};
+use crate::api::proxy::step::{HEALTH_INTERVAL, StepError};
 use crate::api::proxy::upload::Upload;
 use crate::engines::engine::EngineView;
 use crate::engines::health::{Condition, Silence};
@@ -14,7 +13,6 @@ use crate::router::resolve::has_several_models;
 use crate::router::route::Route;
 use crate::router::ticket::{NO_RESPONSE, Ticket};
 use axum::body::Body;
-use axum::response::Response;
 use prefixd_kinds::transfer::Transfer;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -90,7 +88,6 @@ impl Exchange {
         self.deliveries += 1;
         self.unanswered = Delivery::of(&route);
         let queue_number = ticket.queue_number;
-        let mut sent_ahead = SentAhead::default();
         let last_step = async {
             if let Some(prefilled) = prefilled {
                 return Box::pin(self.decode(&route, &mut ticket, prefilled)).await;
@@ -100,7 +97,7 @@ impl Exchange {
             }
             let transfer = if self.follows_failed_pull(&route) { Transfer::AfterFailedPull } else { Transfer::None };
             let step = prepare(&self.call, &route, body, transfer);
-            let response = self.send(step, &route, upload, &mut sent_ahead).await?;
+            let response = self.worker.send(step).await?;
             ResponseStart::read(response, &mut ticket, Preamble::Passed).await
         };
         let result = tokio::select! {
@@ -108,7 +105,6 @@ impl Exchange {
             result = last_step => result,
             error = self.watch_last_step(&route, upload, queue_number) => Err(error),
         };
-        self.recorder.record.slices += sent_ahead.slices;
         let is_in_prefill = result.is_ok() && ticket.is_waiting();
         if !is_in_prefill {
             self.unanswered = None;
@@ -118,32 +114,13 @@ impl Exchange {
         }
         let failure = match &result {
             Ok(start) => self.record_response(&route, start),
-            Err(error) => self.record_error(&route, &mut ticket, error, &sent_ahead),
+            Err(error) => self.record_error(&route, &mut ticket, error),
         };
         let outcome = result.map_err(|error| match error {
             StepError::Silent | StepError::TimedOut | StepError::Withdrawn => ProxyError::EngineTimeout,
             error => ProxyError::Engine(error.to_string()),
         });
         Box::new(Attempt { route, ticket, outcome, failure })
-    }
-
-    /// Sends a request, at once or when it is due.
-    async fn send(
-        &self,
-        step: Step,
-        route: &Route,
-        upload: &Upload,
-        sent_ahead: &mut SentAhead,
-    ) -> Result<Response, StepError> {
-        if let Some(schedule) = route.deferring_schedule()
-            && !self.call.client.is_doubtful()
-            && !self.follows_failed_pull(route)
-            && upload.may_defer()
-        {
-            let deferred = async { DeferredPrompt::new(self, route, schedule, sent_ahead).await.send(step).await };
-            return Box::pin(deferred).await;
-        }
-        self.worker.send(step).await
     }
 
     /// Waits until the step that answers the client is to be cancelled.
@@ -181,18 +158,8 @@ impl Exchange {
     }
 
     /// Records the error of the last step. Returns a failure if a retry may help.
-    fn record_error(
-        &mut self,
-        route: &Route,
-        ticket: &mut Ticket,
-        error: &StepError,
-        sent_ahead: &SentAhead,
-    ) -> Option<Failure> {
+    fn record_error(&mut self, route: &Route, ticket: &mut Ticket, error: &StepError) -> Option<Failure> {
         tracing::debug!(engine = %route.replica.engine.id, %error, "an attempt has no response");
-        if self.recorder.is_held() {
-            self.deliveries -= 1;
-            ticket.withdraw();
-        }
         let failure = match error {
             StepError::Withdrawn => {
                 ticket.withdraw();
@@ -202,7 +169,7 @@ impl Exchange {
                 self.record_failed_transfer(route, ticket, error);
                 return Some(Failure::Transfer);
             }
-            StepError::NotConnected(_) if !sent_ahead.has_broken_slice => {
+            StepError::NotConnected(_) => {
                 self.deliveries -= 1;
                 Some(Failure::NotConnected)
             }
@@ -232,7 +199,7 @@ impl Exchange {
 
 /// See [`Exchange::running_at`].
 fn expected_running_at(route: &Route) -> Option<Instant> {
-    if route.deferring_schedule().is_some() || route.prefill().is_some() || route.pull().is_some() {
+    if route.prefill().is_some() || route.pull().is_some() {
         return None;
     }
     let uncached_tokens = route.prompt_tokens.saturating_sub(route.cached_tokens);

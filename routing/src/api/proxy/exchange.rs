@@ -36,7 +36,7 @@ pub(super) struct Exchange {
     /// The latest delivery, until its engine answers. If the client gives up first, the request may have stopped the
     /// engine.
     pub(super) unanswered: Option<Delivery>,
-    /// When the latest attempt is past its prefill unless the engine queues it; `None` if the proxy may delay it.
+    /// When the latest attempt is past its prefill unless the engine queues it; `None` if it involves a transfer.
     pub(super) running_at: Option<Instant>,
     /// The source of a pull during which the engine had an internal error.
     pub(super) suspected_source: Option<Arc<Engine>>,
@@ -119,11 +119,8 @@ impl Exchange {
         self.suspects.push(Suspect { engine: Arc::clone(engine), blamed_at: is_likely.then(Instant::now) });
     }
 
-    /// Notifies all nodes that a delivery may have crashed its engine, unless the engine never received it.
+    /// Notifies all nodes that a delivery may have crashed its engine.
     pub(super) fn publish_failure(&self, delivery: &Delivery) {
-        if self.recorder.is_held() {
-            return;
-        }
         let was_running = self.running_at.is_some_and(|at| delivery.engine.health().all_running_at > Some(at));
         let live = self.worker.proxy.router.live();
         live.record_failed_delivery(&self.call.tenant, delivery.fingerprint, &delivery.engine, was_running);

@@ -302,8 +302,7 @@ impl Exchange {
             self.protection.begin();
         }
         let is_not_found = attempt.status() == Some(StatusCode::NOT_FOUND.as_u16());
-        let Attempt { mut route, ticket, outcome, .. } = attempt;
-        route.summary.slice_tokens = None;
+        let Attempt { route, ticket, outcome, .. } = attempt;
         self.recorder.record.engine = Some(Arc::clone(&route.replica.engine.id));
         let attempts = self.attempts;
         let error = match outcome {

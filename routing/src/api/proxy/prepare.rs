@@ -63,13 +63,10 @@ pub(super) fn prepare(call: &Call, route: &Route, body: Body, transfer: Transfer
     Step { engine: Arc::clone(engine), request }
 }
 
-/// The request with which the decode engine of a route frees blocks without reading them.
+/// The request with which the decode engine of a route frees blocks without reading them. It has the client's headers,
+/// and a suffix in its id.
 pub(super) fn release_step(call: &Call, route: &Route, blocks: &RemoteBlocks) -> Step {
-    completion_step(call, route, "release", release_body(blocks))
-}
-
-/// A completion that the proxy sends on behalf of a client. It has the client's headers, and a suffix in its id.
-pub(super) fn completion_step(call: &Call, route: &Route, id_suffix: &str, body: Vec<u8>) -> Step {
+    let body = release_body(blocks);
     let length = body.len();
     let mut request = routed_request(call, route, &route.replica, body.into());
     *request.uri_mut() = Uri::from_static("/v1/completions");
@@ -79,19 +76,10 @@ pub(super) fn completion_step(call: &Call, route: &Route, id_suffix: &str, body:
     headers.insert(CONTENT_LENGTH, length.into());
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     let id = headers.get(REQUEST_ID).and_then(|id| id.to_str().ok()).unwrap_or_default();
-    if let Ok(id) = HeaderValue::try_from(format!("{id}-{id_suffix}")) {
+    if let Ok(id) = HeaderValue::try_from(format!("{id}-release")) {
         headers.insert(REQUEST_ID, id);
     }
     Step { engine: Arc::clone(&route.replica.engine), request }
-}
-
-/// Replaces the priority of a request, unless a trusted client has sent its own.
-pub(super) fn set_priority(request: &mut Request, call: &Call, route: &Route, priority: u64) {
-    if let Some(name) = route.replica.engine.kind().priority_header()
-        && !call.headers.contains_key(name)
-    {
-        request.headers_mut().insert(name, priority.into());
-    }
 }
 
 /// The client's request with the headers for a replica of a route.

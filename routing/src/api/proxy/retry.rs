@@ -10,7 +10,6 @@ use crate::router::route::Route;
 use futures::future::join_all;
 use std::time::Duration;
 use strum::IntoStaticStr;
-use tokio::time::Instant;
 use tower::retry::budget::Budget;
 
 /// Maximum number of engines that receive the same request.
@@ -74,18 +73,6 @@ impl Exchange {
     /// True if the request can be sent again, and another engine works.
     pub(super) fn can_withdraw(&self, route: &Route, upload: &Upload) -> bool {
         !self.substitutes(route).is_empty() && self.check_retry(route, upload, Failure::Withdrawn).is_ok()
-    }
-
-    /// True if the engine of a held prompt has failed or left the pool since the choice, and another engine works.
-    pub(super) fn should_move_held_prompt(&self, route: &Route) -> bool {
-        let router = &self.worker.proxy.router;
-        let engine = &route.replica.engine;
-        let view = engine.view(None, Instant::now());
-        let has_failed = route.was_engine_healthy && view.condition.problem().is_some() && !view.may_be_busy();
-        let is_drained = !view.service.allows_requests(router.index().now_us);
-        let has_left = is_drained || self.call.tenant.inventory.get(&engine.id).is_none();
-        let can_move = self.attempts < MAX_ATTEMPTS && route.reason != Reason::StoredResponse;
-        (has_failed || has_left) && can_move && !self.substitutes(route).is_empty()
     }
 
     /// The other working replicas whose context is at least as long as that of the route's replica.

@@ -1,5 +1,5 @@
-//! A *step* is one request to an engine on behalf of a client: the client's request, a slice, a separate prefill or the
-//! release of its blocks. All steps are sent, watched and fail in the same way.
+//! A *step* is one request to an engine on behalf of a client: the client's request, a separate prefill or the release
+//! of its blocks. All steps are sent, watched and fail in the same way.
 
 use crate::api::proxy::Worker;
 use crate::engines::engine::{Engine, EngineView};

@@ -110,12 +110,6 @@ impl Upload {
         (upload, if is_empty { Body::empty() } else { Body::from_stream(pieces) })
     }
 
-    /// True if the body may stay in memory for a while.
-    pub(super) fn may_defer(&self) -> bool {
-        let state = self.0.lock();
-        state.rest.is_none() && !state.memory.is_scarce()
-    }
-
     /// Gives up retries if new requests need the memory.
     pub(super) fn drop_copy_if_scarce(&self) {
         let mut state = self.0.lock();

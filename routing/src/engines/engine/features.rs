@@ -1,4 +1,4 @@
-//! The optional features of an engine process, derived from its settings and from the outcomes of slices and transfers.
+//! The optional features of an engine process, derived from its settings and from the outcomes of transfers.
 
 use crate::engines::backoff::Backoff;
 use crate::engines::engine::Engine;
@@ -14,8 +14,6 @@ use tokio::time::Instant;
 /// How often the settings are read, and how soon again if the engine didn't answer.
 const READ_INTERVAL: Duration = Duration::from_secs(300);
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// Time for which an engine gets no slices after one was useless.
-type SliceBackoff = Backoff<30>;
 /// Failed transfers in a row after which an engine takes part in none, and for how long.
 const MAX_FAILED_TRANSFERS: u32 = 3;
 type TransferBackoff = Backoff<30>;
@@ -27,9 +25,6 @@ const RECENT_TRANSFER: Duration = Duration::from_secs(30);
 pub(crate) struct Features {
     pub(crate) settings: Settings,
     next_read_at: Option<Instant>,
-    /// Whether the response to a slice has the cached tokens; `None` before the first response.
-    pub(crate) slices_have_usage: Option<bool>,
-    pub(crate) slice_backoff: SliceBackoff,
     pub(crate) transfers: Transfers,
     pub(crate) pull_source: SourceHealth,
 }

@@ -1,11 +1,10 @@
-//! Ledger queries with which the proxy holds and slices prompts.
+//! Ledger queries that decide the order of prefills.
 
-use crate::pick::input::{Candidate, Claim, Order, Request, RequestId};
+use crate::pick::input::{Candidate, Claim, Order};
 use crate::pick::ledger::Ledger;
-use crate::pick::order::SharedPrefix;
 use std::sync::Arc;
 
-/// Fewest short requests that must be expected at an engine during a prefill for it to be held or sliced.
+/// Fewest short requests that must be expected at an engine during a prefill for it to be held.
 const MIN_EXPECTED_REQUESTS: f64 = 0.05;
 /// Least ratio of its length to theirs. Reordering prompts of similar lengths gains less than it costs.
 const MIN_LENGTH_RATIO: f64 = 2.0;
@@ -38,7 +37,7 @@ impl Ledger {
 
     /// True if a short request is likely enough to arrive at an engine while it computes `tokens` tokens, and
     /// would find room there. A prompt that yields must otherwise queue for a slot or for memory again.
-    pub(crate) fn would_yielding_help(&mut self, now_us: u64, engine: &str, tokens: u32) -> bool {
+    pub(super) fn would_yielding_help(&mut self, now_us: u64, engine: &str, tokens: u32) -> bool {
         let pool = self.pool_of(Some(engine));
         let typical = self.pool(pool).traffic.typical(now_us);
         if self.engines.get(engine).is_some_and(|engine| engine.capacity.is_full(now_us, &typical)) {
@@ -50,26 +49,6 @@ impl Ledger {
         let short_tokens = self.pool(pool).short_tokens.rate(now_us) / requests_per_second;
         let is_much_longer = f64::from(tokens) >= MIN_LENGTH_RATIO * short_tokens;
         is_much_longer && seconds * requests_per_second / engines as f64 >= MIN_EXPECTED_REQUESTS
-    }
-
-    /// Estimated microseconds until the next part of a held prompt is due; 0 if it is due now. `is_cached` is as for
-    /// [`Ledger::choose`].
-    pub(crate) fn hold_us(&mut self, now_us: u64, id: RequestId, is_cached: impl Fn(&str, &str, u64) -> bool) -> u64 {
-        let Some(name) = self.requests.get(&id).map(|entry| Arc::clone(&entry.engine)) else { return 0 };
-        let typical_token_time = self.token_time_of_pool(now_us, &name);
-        let engine = self.engine(&name);
-        engine.advance(now_us, typical_token_time, |adapter, block| is_cached(&name, adapter, block));
-        engine.hold_us(now_us, id, typical_token_time)
-    }
-
-    /// The deferred prompt on an engine that has yet to compute a long prefix of a request.
-    pub(crate) fn shared_prefix(&self, now_us: u64, engine: &str, request: &Request) -> Option<SharedPrefix> {
-        self.engines.get(engine)?.shared_prefix(now_us, request)
-    }
-
-    /// True while a request with this prefix would compute it in one piece, ahead of the prompt that it belongs to.
-    pub(crate) fn is_prefix_pending(&self, now_us: u64, engine: &str, prefix: SharedPrefix) -> bool {
-        self.engines.get(engine).is_some_and(|engine| engine.deferred.missing_tokens(now_us, prefix) > 0)
     }
 
     /// Without events, the cost counts only the beginning of a long prompt. The estimate that operators see for the
@@ -84,11 +63,11 @@ impl Ledger {
         }
     }
 
-    /// The lengths of the slices that each engine has got through any node since the last call.
+    /// The prompt tokens that were transferred to each decode engine through any node since the last call.
     pub(crate) fn take_repeated_tokens(&mut self) -> Vec<(Arc<str>, u64)> {
         let mut all = Vec::new();
         for (name, engine) in &mut self.engines {
-            let tokens = std::mem::take(&mut engine.deferred.repeated_tokens);
+            let tokens = std::mem::take(&mut engine.repeated_tokens);
             if tokens > 0 {
                 all.push((Arc::clone(name), tokens));
             }
@@ -101,26 +80,9 @@ impl Ledger {
 mod tests {
     use super::*;
     use crate::pick::tests::{Fleet, blocks, request};
-    use crate::pick::{Deferral, History, Progress};
+    use crate::pick::{History, Request, RequestId};
 
     const NOW_US: u64 = 1_000_000;
-
-    /// Assigns a prompt of 32,000 tokens on the first engine, of which that engine has some.
-    fn defer(ledger: &mut Ledger, origin: u64, deadline_us: u64, sent_tokens: u32) -> RequestId {
-        let fleet = Fleet::new(1);
-        let prompt = blocks(0, origin, 2_000);
-        let id = RequestId { origin, number: 0 };
-        let request = Request { id, ..request(&prompt) };
-        let candidates = fleet.candidates(&prompt);
-        let choice = ledger.choose(NOW_US, &request, &candidates, fleet.is_cached()).unwrap();
-        ledger.assign(NOW_US, choice.assignment(&request, &candidates).unwrap());
-        ledger.update(NOW_US, id, &Progress::Tracked);
-        let unsent_tokens = 32_000 - sent_tokens;
-        let deferral =
-            Deferral { deadline_us, remaining_tokens: 32_000, unsent_tokens, repeated_tokens: sent_tokens.into() };
-        ledger.update(NOW_US, id, &Progress::Deferred(deferral));
-        id
-    }
 
     /// A ledger whose first engine takes 100 µs for a token.
     fn measured() -> Ledger {
@@ -128,51 +90,6 @@ mod tests {
         let history = History { token_time_weight: 1e9, token_time_product: 1e11, ..History::default() };
         ledger.merge_history(NOW_US, &Fleet::new(1).names[0], history);
         ledger
-    }
-
-    fn is_due(ledger: &mut Ledger, now_us: u64, id: RequestId) -> bool {
-        ledger.hold_us(now_us, id, |_, _, _| false) == 0
-    }
-
-    #[test]
-    fn the_earliest_deadline_of_any_node_goes_first_and_no_prompt_is_held_beyond_its_grace_period() {
-        let ledger = &mut measured();
-        let late = defer(ledger, 1, 9 * NOW_US, 0);
-        let early = defer(ledger, 2, 5 * NOW_US, 0);
-        assert!(is_due(ledger, NOW_US, early));
-        assert!(!is_due(ledger, 38 * NOW_US, late));
-        assert!(is_due(ledger, 39 * NOW_US, late));
-    }
-
-    #[test]
-    fn a_prompt_is_held_until_its_engine_is_almost_idle() {
-        let ledger = &mut measured();
-        let id = defer(ledger, 1, 9 * NOW_US, 8_000);
-        assert!(!is_due(ledger, NOW_US + 100_000, id));
-        assert!(is_due(ledger, NOW_US + 700_000, id));
-        assert_eq!(ledger.take_repeated_tokens()[0].1, 8_000);
-        assert_eq!(ledger.take_repeated_tokens(), []);
-    }
-
-    #[test]
-    fn a_stalled_prompt_holds_no_other() {
-        let ledger = &mut measured();
-        let late = defer(ledger, 1, 30 * NOW_US, 0);
-        defer(ledger, 2, 20 * NOW_US, 8_000);
-        assert!(!is_due(ledger, 5 * NOW_US, late));
-        assert!(is_due(ledger, 7 * NOW_US, late));
-    }
-
-    #[test]
-    fn a_request_waits_for_the_deferred_prompt_with_its_prefix() {
-        let ledger = &mut measured();
-        let first = defer(ledger, 1, 9 * NOW_US, 4_096);
-        assert!(ledger.shared_prefix(NOW_US, "engine-0", &request(&blocks(0, 2, 2_000))).is_none());
-        let prefix = ledger.shared_prefix(NOW_US, "engine-0", &request(&blocks(0, 1, 1_000))).unwrap();
-        assert!(ledger.is_prefix_pending(NOW_US, "engine-0", prefix));
-        let deferral = Deferral { remaining_tokens: 15_000, ..Deferral::default() };
-        ledger.update(NOW_US, first, &Progress::Deferred(deferral));
-        assert!(!ledger.is_prefix_pending(NOW_US, "engine-0", prefix));
     }
 
     #[test]
@@ -214,30 +131,6 @@ mod tests {
                 offer(1, number, 60).unwrap();
             }
             assert_eq!(offer(2, 11, 500).is_err(), expects_wait);
-        }
-    }
-
-    #[test]
-    fn a_cancelled_prompt_holds_no_other() {
-        let ledger = &mut measured();
-        let late = defer(ledger, 1, 9 * NOW_US, 0);
-        let early = defer(ledger, 2, 5 * NOW_US, 8_000);
-        ledger.update(NOW_US, early, &Progress::Rejected);
-        assert!(is_due(ledger, NOW_US, late));
-    }
-
-    #[test]
-    fn a_conversation_stays_with_an_overdue_long_prompt_that_it_overtakes() {
-        for (order, expected) in [(Order::Unchanged, 1), (Order::Held, 0), (Order::Priority, 0)] {
-            let ledger = &mut measured();
-            defer(ledger, 1, NOW_US, 4_096);
-            let mut fleet = Fleet::new(2);
-            let conversation = blocks(0, 2, 500);
-            fleet.store(0, &conversation[..490]);
-            let mut candidates = fleet.candidates(&conversation);
-            candidates[0].order = order;
-            let choice = ledger.choose(NOW_US, &request(&conversation), &candidates, fleet.is_cached()).unwrap();
-            assert_eq!(choice.engine, expected, "{order:?}");
         }
     }
 }

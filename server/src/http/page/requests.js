@@ -22,7 +22,6 @@ const PHASES = {
   queue_us: "Waiting in the queue",
   choice_us: "Choosing the engine",
   retry_us: "Failed attempts",
-  hold_us: "Held in the proxy",
   prefill_us: "Separate prefill",
   engine_us: "Waiting for the engine",
   output_us: "Rest of the response",

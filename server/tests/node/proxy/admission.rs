@@ -1,6 +1,6 @@
 //! Admission control at all frontends, before one engine whose cache has room for one large conversation.
 
-use super::engine::{Pieces, Site, json};
+use super::engine::{Pieces, SELF_ORDERING_MODEL, Site, json};
 use super::reload::reload;
 use crate::gateway::{body, part, post_json, process};
 use axum::http::StatusCode;
@@ -142,6 +142,22 @@ async fn the_queue_can_be_turned_off() {
         let _call = send(&site, 1, 100);
         assert_eq!(site.arrival().await.request.headers().contains_key("x-vllm-priority"), has_priority);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_engine_with_its_own_order_is_left_alone() {
+    let mut site = Site::start(&[SELF_ORDERING_MODEL], &[]).await;
+    let until_settings_are_read = async {
+        loop {
+            let _call = site.chat(SELF_ORDERING_MODEL, &[]);
+            let arrival = site.arrival().await;
+            if !arrival.request.headers().contains_key("x-vllm-priority") {
+                break;
+            }
+            arrival.answer(StatusCode::OK).await;
+        }
+    };
+    tokio::time::timeout(super::TIMEOUT, until_settings_are_read).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -15,7 +15,6 @@ mod reload;
 mod rights;
 mod roles;
 mod separate_prefill;
-mod slices;
 mod sticky;
 mod token_ids;
 mod transparency;

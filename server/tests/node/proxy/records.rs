@@ -38,7 +38,7 @@ impl Log {
             assert_eq!(&line[name], value, "{name} in {line}");
         }
         let record: RequestRecord = serde_json::from_value(line).unwrap();
-        let before_engine_us = record.read_us + record.queue_us + record.choice_us + record.retry_us + record.hold_us;
+        let before_engine_us = record.read_us + record.queue_us + record.choice_us + record.retry_us;
         assert_eq!(before_engine_us + record.engine_us + record.output_us, record.duration_us);
         record
     }

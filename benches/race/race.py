@@ -34,7 +34,7 @@ PUBLISHED = [
     ("restarts", "agents", ["prefixd"]),
     ("long", "coding", ["prefixd-proxy", "dynamo-wspt"]),
     ("steady", "mixed", ["prefixd-proxy", "dynamo-wspt-0"]),
-    ("overload", "large-agents", ["prefixd-admission", "prefixd-proxy", *BEST[1:], "vllm-router-programs"]),
+    ("overload", "large-agents", ["prefixd-proxy", *BEST[1:], "vllm-router-programs"]),
 ]
 
 

@@ -100,7 +100,6 @@ data:
   prefixd.toml: |
     engines = "llama=pods://default:8000?app=vllm-llama"
     pool_picker_addrs = "llama=0.0.0.0:9100"
-    admission = ""
     admission_timeout = "540s"
     priority_header = ""
     max_waiting_requests = 0

@@ -17,7 +17,6 @@ fullnameOverride: ""
 #     port: 8000                      # their HTTP port; default: 8000
 #     ports: [8000, 8001]             # instead of `port`, if each pod has several engines or data-parallel ranks
 #     namespace: inference            # default: that of the release
-#     admission: true                 # new conversations wait until the caches have room (docs/queue-requests.md)
 #     createInferencePool: true       # also create an InferencePool that names this release as its endpoint picker
 #   qwen:
 #     inferencePool: qwen             # take the labels and the ports from this InferencePool
@@ -39,7 +38,7 @@ gateway:
 
 # docs/queue-requests.md
 admission:
-  # Longest wait for room, in pools with `admission: true`.
+  # Longest wait in the queue.
   timeoutSeconds: 540
   # Header with a request's priority. Set it only if your gateway keeps clients from sending it.
   priorityHeader: ""

@@ -68,8 +68,6 @@ static_resources:
                 # Asks another node if one has crashed. In full duplex the request would fail otherwise.
                 retry_policy: { retry_on: "connect-failure,refused-stream,reset", num_retries: 5 }
               message_timeout: 1s
-              # With --admission, the node asks for more time while a request waits for room.
-              max_message_timeout: 600s
               # Without an answer, the load balancer of the cluster decides.
               failure_mode_allow: true
               # With SKIP for the headers, Envoy would choose the engine before the picker's answer.

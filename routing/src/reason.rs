@@ -48,8 +48,6 @@ pub enum Reason {
     Busy,
     /// The gateway says that the pool has no endpoint.
     EmptyPool,
-    /// The request must wait, and the caller is to ask again.
-    Waiting,
     /// The request has waited for room too long.
     Overloaded,
     /// The request must wait, and the node has no memory to hold it.
@@ -82,12 +80,7 @@ impl Reason {
     /// The problem that degraded routing, and the suggested fix; `None` if there was no problem.
     pub fn problem(self) -> Option<(&'static str, &'static str)> {
         Some(match self {
-            Self::CachedPrefix
-            | Self::Conversation
-            | Self::Load
-            | Self::StoredResponse
-            | Self::NoPrompt
-            | Self::Waiting => {
+            Self::CachedPrefix | Self::Conversation | Self::Load | Self::StoredResponse | Self::NoPrompt => {
                 return None;
             }
             Self::UnknownTokens => (

@@ -51,7 +51,7 @@ async fn the_policy_reloads_and_a_recorded_trace_describes_answers_and_engines()
     let replayed = prefixd(&["replay", "--trace", &trace, "--fleet-sizes=3", "--json"]).await;
     assert!(replayed.stderr.contains("3 engines") && replayed.stderr.contains("64000 tokens"), "{}", replayed.text());
     let policies = replayed.json()["fleets"][0]["policies"].take();
-    let [round_robin, sticky] = [2, 4].map(|at| policies[at]["cached"].as_f64().unwrap());
+    let [round_robin, sticky] = [1, 3].map(|at| policies[at]["cached"].as_f64().unwrap());
     assert!(sticky > round_robin + 0.1, "{policies}");
 
     // The disk was full within a line, and the node restarts without a working engine.

@@ -69,7 +69,6 @@ metadata:
   urls: {{ $pool.urls | default list | toJson }}
   inferencePool: {{ $pool.inferencePool | default "" | quote }}
   createInferencePool: {{ $pool.createInferencePool | default false }}
-  admission: {{ $pool.admission | default false }}
   pickerPort: {{ add 9100 $number }}
   pickerPortName: pool-{{ sha256sum $name | trunc 10 }}
   selector:

@@ -2,7 +2,6 @@
 {{- define "prefixd.settingsFile" -}}
 {{- $engines := list }}
 {{- $pickers := list }}
-{{- $admission := list }}
 {{- range $name, $pool := include "prefixd.pools" . | fromYaml }}
 {{- $urls := $pool.urls }}
 {{- if $pool.inferencePool }}
@@ -20,15 +19,11 @@
 {{- $hasRole := regexMatch "^[a-z]+=" . }}
 {{- $engines = append $engines (print $name ($hasRole | ternary ":" "=") .) }}
 {{- end }}
-{{- if $pool.admission }}
-{{- $admission = append $admission $name }}
-{{- end }}
 {{- $pickers = append $pickers (printf "%s=%s:%v" $name (include "prefixd.host" $) $pool.pickerPort) }}
 {{- end -}}
 engines = {{ join "," $engines | quote }}
 {{- /* Not reloaded, but a container that restarts during a rollout needs the same pools here as in `engines`. */}}
 pool_picker_addrs = {{ join "," $pickers | quote }}
-admission = {{ join "," $admission | quote }}
 admission_timeout = "{{ int .Values.admission.timeoutSeconds }}s"
 priority_header = {{ quote .Values.admission.priorityHeader }}
 max_waiting_requests = {{ int .Values.admission.maxWaitingRequests }}

@@ -12,7 +12,7 @@ use crate::router::Router;
 use crate::router::request::{Frontend, NO_ENGINES, RouteRequest};
 use crate::router::route::{Route, reason_of};
 use crate::router::ticket::Observer;
-use crate::router::waiting::{Holder, NoRoute};
+use crate::router::waiting::Holder;
 use axum::body::Body;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, ORIGIN};
@@ -106,18 +106,16 @@ async fn route(
         is_single_step: false,
         is_retry: false,
         client: api.router.admission().http_client(&headers),
-        holder: Holder::Caller,
+        holder: Holder::Nobody,
     };
-    let route = api.router.route(&request).await;
-    let retry_after_ms = if let Err(NoRoute::Wait(wait)) = route { Some(wait.retry_us / 1_000) } else { None };
-    let mut route = route.map_err(NoRoute::reason);
+    let mut route = api.router.route(&request).await;
     let mut ticket = None;
     if let Ok(route) = &mut route
         && header("x-prefixd-ticket") == Some("true")
     {
         ticket = api.tickets.open(tenant, api.router.ticket(route, authorization, Observer::Gateway));
     }
-    Json(Answer { retry_after_ms, ..answer(&route, ticket) }).into_response()
+    Json(answer(&route, ticket)).into_response()
 }
 
 async fn report(
@@ -153,9 +151,6 @@ struct Answer<'a> {
     token_ids: Option<&'a [u32]>,
     headers: BTreeMap<&'static str, String>,
     ticket: Option<String>,
-    /// Only with the reason `waiting`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    retry_after_ms: Option<u64>,
 }
 
 fn answer(route: &Result<Route, Reason>, ticket: Option<String>) -> Answer<'_> {
@@ -172,6 +167,5 @@ fn answer(route: &Result<Route, Reason>, ticket: Option<String>) -> Answer<'_> {
         token_ids: route.and_then(|route| route.token_ids.as_deref()),
         headers: route.iter().flat_map(|route| route.headers()).collect(),
         ticket,
-        retry_after_ms: None,
     }
 }

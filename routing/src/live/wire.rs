@@ -93,8 +93,7 @@ fn claim(claim: &Claim) -> wire::Claim {
         session: claim.session.current,
         session_history: claim.session.history,
         previous_session: claim.session.previous,
-        may_wait: claim.may_wait && claim.has_admission,
-        may_queue: claim.may_wait && !claim.has_admission,
+        may_queue: claim.may_wait,
         has_rivals: claim.has_rivals,
         waited_us: claim.waited_us,
     }
@@ -111,8 +110,7 @@ fn read_claim(claim: wire::Claim) -> Option<Claim> {
         weight: claim.weight.try_into().ok()?,
         policy: Policy::ALL.get(claim.policy as usize).copied().unwrap_or_default(),
         session: Session { current: claim.session, history: claim.session_history, previous: claim.previous_session },
-        may_wait: claim.may_wait || claim.may_queue,
-        has_admission: claim.may_wait,
+        may_wait: claim.may_queue,
         has_rivals: claim.has_rivals,
         waited_us: claim.waited_us,
     })
@@ -336,7 +334,6 @@ mod tests {
                 answers: 2,
                 system_prompt_tokens: 2,
                 claim: Claim {
-                    has_admission: false,
                     has_rivals: true,
                     weight: 3,
                     policy: Policy::Sticky,

@@ -209,8 +209,6 @@ pub struct Claim {
     pub weight: u16,
     /// True if the request can be held.
     pub may_wait: bool,
-    /// True if the pool's conversations are protected even before any of them has lost its cache.
-    pub has_admission: bool,
     /// True if other keys or priorities are to be expected, even if none has been seen.
     pub has_rivals: bool,
     /// How the engine is chosen.

@@ -541,6 +541,12 @@ impl Ledger {
         self.reservations.restore(now_us, reservation);
     }
 
+    /// See [`Reservations::protect`].
+    #[cfg(test)]
+    pub(super) fn protect(&mut self, now_us: u64, pool: u64) {
+        self.reservations.protect(now_us, pool);
+    }
+
     /// Tokens of the conversations that have a reservation on some engines, or wait for one.
     #[cfg(test)]
     pub(super) fn live_tokens(&self, engines: &HashSet<&str>) -> f64 {

@@ -282,8 +282,13 @@ impl Reservations {
 
     /// True if a request must respect the reservations of its pool.
     pub(super) fn are_protected(&self, now_us: u64, claim: &Claim) -> bool {
-        let has_losses = || self.pools.get(&claim.pool).is_some_and(|traffic| now_us < traffic.protected_until_us);
-        claim.may_wait && (claim.has_admission || has_losses())
+        claim.may_wait && self.pools.get(&claim.pool).is_some_and(|traffic| now_us < traffic.protected_until_us)
+    }
+
+    /// Starts the protection of a pool, as if its conversations had just lost their caches.
+    #[cfg(test)]
+    pub(super) fn protect(&mut self, now_us: u64, pool: u64) {
+        self.pools.entry(pool).or_default().protected_until_us = now_us + PROTECTION_US;
     }
 
     /// Extends the protection of a pool. It prevents the losses, so only the waits show that it is still needed.

@@ -14,7 +14,7 @@ use crate::router::members::members;
 use crate::router::policy::session_of;
 use crate::router::request::{EngineIds, Frontend, RouteRequest, is_inference_path};
 use crate::router::resolve::Resolved;
-use crate::router::route::{RequestSummary, Route};
+use crate::router::route::{RequestSummary, Route, reason_of};
 use crate::router::schedule::order_of;
 use crate::router::select::{Candidates, Matches};
 use crate::router::serving::{may_serve, serving};
@@ -32,7 +32,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Factor by which a prompt may have more tokens than estimated, for the comparison with an engine's context length.
 const ESTIMATE_MARGIN: f64 = 1.25;
-/// Usual limit of the wait for an engine to start. It ends before the first keep-alive, so that the refusal has a status.
+/// Limit of the wait for an engine to start. It ends before the first keep-alive, so that the refusal has a status.
 const MAX_START_WAIT: Duration = Duration::from_secs(25);
 /// Interval at which a request checks whether an engine has started.
 const START_POLL_US: u64 = 500_000;
@@ -42,9 +42,9 @@ const START_POLL_US: u64 = 500_000;
 struct Round {
     /// Time for which this node has queued the request.
     waited: Duration,
-    /// True if admission control has already queued the request. Engines are not queried for it again.
+    /// True if the request has already waited in the queue. Engines are not queried for it again.
     is_repeated: bool,
-    /// Distinguishes equal requests in the queue; 0 if the caller holds the request.
+    /// Distinguishes equal requests in the queue.
     nonce: u64,
     /// It may change while a request waits.
     policy: Policy,
@@ -52,11 +52,11 @@ struct Round {
 
 impl Router {
     /// Chooses the engine for a request, or returns the reason why no engine is available.
-    pub(crate) async fn route(&self, request: &RouteRequest<'_>) -> Result<Route, NoRoute> {
+    pub(crate) async fn route(&self, request: &RouteRequest<'_>) -> Result<Route, Reason> {
         let Some(tenant) = self.pools.tenant(request.tenant) else {
             let reason = self.unless_starting(Reason::NoEngine);
             self.count_reason(request, reason);
-            return Err(reason.into());
+            return Err(reason);
         };
         if !request.is_dry_run {
             tenant.frontends.record(request.frontend == Frontend::Proxy);
@@ -72,13 +72,7 @@ impl Router {
             Box::pin(tenant.waking.wait_for_probes(tenant.inventory.engines(), &resolved.model)).await;
         }
         let chosen = self.wait_for_room(&mut resolved).await;
-        self.count_reason(
-            request,
-            match &chosen {
-                Ok(route) => route.reason,
-                Err(no_route) => no_route.reason(),
-            },
-        );
+        self.count_reason(request, reason_of(&chosen));
         let mut route = chosen?;
         if request.is_dry_run {
             route.assigned.update(&Progress::Rejected);
@@ -102,31 +96,24 @@ impl Router {
         if may_be_unknown && self.index().freshness == Freshness::Starting { Reason::Starting } else { reason }
     }
 
-    /// Asks for an engine until one has room, if this node holds the request.
-    async fn wait_for_room(&self, resolved: &mut Resolved<'_>) -> Result<Route, NoRoute> {
+    /// Asks for an engine until one has room.
+    async fn wait_for_room(&self, resolved: &mut Resolved<'_>) -> Result<Route, Reason> {
         let request = resolved.request;
-        let is_polling = matches!(request.holder, Holder::Caller)
-            && !self.admission().pools.is_empty()
-            && self.waiting.is_polling(resolved.fingerprint());
-        let nonce = if matches!(request.holder, Holder::Caller) { 0 } else { environment::random() };
-        let first = Round { waited: Duration::ZERO, is_repeated: is_polling, nonce, policy: self.policy(resolved) };
+        let nonce = environment::random();
+        let first = Round { waited: Duration::ZERO, is_repeated: false, nonce, policy: self.policy(resolved) };
         let mut wait = match self.choose_or_guess(resolved, first).await {
-            Err(NoRoute::Wait(wait)) if !request.is_dry_run => wait,
-            route => return route,
+            Ok(route) => return Ok(route),
+            Err(NoRoute::Because(reason)) => return Err(reason),
+            Err(NoRoute::Wait(wait)) => wait,
         };
-        // A gateway is told the timeout once, so a reload must not extend the wait.
+        // A reload doesn't change the timeout of a request that already waits.
         let admission = self.admission.load_full();
         let timeout = admission.timeout;
         if Duration::from_micros(wait.waited_us) >= timeout {
-            return Err(Reason::Overloaded.into());
+            return Err(Reason::Overloaded);
         }
-        match request.holder {
-            Holder::Proxy(_) => {}
-            Holder::Picker { began, .. } => began.notify_one(),
-            Holder::Caller => {
-                self.waiting.expect_poll(resolved.fingerprint());
-                return Err(NoRoute::Wait(wait));
-            }
+        if let Holder::Picker { began, .. } = request.holder {
+            began.notify_one();
         }
         let queued = self.waiting.enqueue(request.client.id, resolved.memory_bytes());
         let queued_at = Instant::now();
@@ -148,19 +135,23 @@ impl Router {
                 }
             }
             if queued.refusal.is_cancelled() {
-                return Err(Reason::OutOfMemory.into());
+                return Err(Reason::OutOfMemory);
             }
             if time_left.is_zero() {
-                return Err(Reason::Overloaded.into());
+                return Err(Reason::Overloaded);
             }
             let waited = queued_at.elapsed();
             let round = Round { waited, is_repeated: true, nonce, policy: self.policy(resolved) };
-            let chosen = self.choose_or_guess(resolved, round).await;
-            let Err(NoRoute::Wait(next)) = chosen else {
-                self.metrics.wait_seconds.inc_by(waited.as_secs_f64());
-                return chosen;
+            let chosen = match self.choose_or_guess(resolved, round).await {
+                Ok(route) => Ok(route),
+                Err(NoRoute::Because(reason)) => Err(reason),
+                Err(NoRoute::Wait(next)) => {
+                    wait = next;
+                    continue;
+                }
             };
-            wait = next;
+            self.metrics.wait_seconds.inc_by(waited.as_secs_f64());
+            return chosen;
         }
     }
 
@@ -177,7 +168,7 @@ impl Router {
                     resolved.tenant.models.record_missed(&resolved.former_base_model());
                 }
                 if self.awaits_start(resolved) {
-                    if round.waited >= MAX_START_WAIT && !self.admission().applies_to(resolved.pool_name()) {
+                    if round.waited >= MAX_START_WAIT {
                         return Err(Reason::NoHealthyEngine.into());
                     }
                     return Err(NoRoute::Wait(Wait { retry_us: START_POLL_US, waited_us: 0 }));
@@ -388,9 +379,8 @@ impl Router {
         if round.policy.is_simple() {
             return Need::Later;
         }
-        let may_be_queued = self.admission().applies_to(resolved.pool_name());
         let depends_on_caches = prompt.reads_cache && !candidates.is_choice_fixed();
-        if depends_on_caches || may_be_queued { Need::Choice } else { Need::Later }
+        if depends_on_caches { Need::Choice } else { Need::Later }
     }
 
     /// Chooses among the candidates for a request of which only the size counts.
@@ -407,11 +397,7 @@ impl Router {
         let mut wanted = Request { conversation: environment::random(), ..Request::default() };
         let is_inference = resolved.may_generate() || request.size() > 0 && is_inference_path(request.path);
         if is_inference && reason != Reason::NoHealthyEngine && !resolved.is_key_doubtful {
-            let bytes = match (resolved.may_generate(), request.is_size_known) {
-                (false, _) => 0,
-                (true, false) if self.admission().applies_to(resolved.pool_name()) => usize::MAX,
-                (true, _) => text_bytes,
-            };
+            let bytes = if resolved.may_generate() { text_bytes } else { 0 };
             let demand = Demand::of_size(PromptBlocks::of_size(bytes).tokens, resolved.fingerprint());
             wanted.claim = self.claim(resolved, candidates, demand, round);
         }
@@ -425,13 +411,11 @@ impl Router {
         let model = candidates.all().find_map(|replica| replica.base_model()).unwrap_or_default();
         let admission = self.admission();
         let request = resolved.request;
-        let has_admission = admission.applies_to(pool);
-        let is_tolerated = has_admission || !request.is_dry_run && request.holder.tolerates(round.waited);
+        let is_tolerated = !request.is_dry_run && request.holder.tolerates(round.waited);
         let claim = demand.claim(request.client, pool, &model);
         Claim {
             digest: claim.digest ^ round.nonce,
             may_wait: admission.is_enabled && is_tolerated && !request.is_retry && !admission.stopping.is_cancelled(),
-            has_admission,
             waited_us: u64::try_from(round.waited.as_micros()).unwrap_or(u64::MAX),
             ..claim
         }

@@ -2,27 +2,18 @@
 //! most loses its newest request.
 
 use crate::keys::ClientId;
-use crate::recent::Recent;
 use parking_lot::Mutex;
 use prefixd_net::caller_usage::CallerUsage;
 use std::collections::BTreeMap;
-use std::time::Duration;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// Minimum memory charged for a waiting request.
 const REQUEST_BYTES: usize = 32 << 10;
-/// Maximum number of requests that are known to wait at their callers, and the time within which the callers must
-/// retry.
-const MAX_POLLING: usize = 10_000;
-const POLL_LIMIT: Duration = Duration::from_secs(5);
 
 /// The waiting requests of all tenants.
 pub(super) struct WaitingRequests {
     max_bytes: usize,
     state: Mutex<State>,
-    /// When a caller was last told to ask again, by the fingerprint of its request.
-    polled_at: Recent<u64, Instant>,
 }
 
 #[derive(Default)]
@@ -49,7 +40,7 @@ pub(super) struct Queued<'a> {
 
 impl WaitingRequests {
     pub(super) fn new(max_bytes: usize) -> Self {
-        Self { max_bytes, state: Mutex::default(), polled_at: Recent::new(MAX_POLLING) }
+        Self { max_bytes, state: Mutex::default() }
     }
 
     /// Adds a request whose body and prompt take `bytes` of memory. This request or others may be refused to make room.
@@ -68,16 +59,6 @@ impl WaitingRequests {
             entry.refusal.cancel();
         }
         Queued { all: self, number, refusal }
-    }
-
-    /// Records that the caller keeps a request, and will ask again.
-    pub(super) fn expect_poll(&self, fingerprint: u64) {
-        self.polled_at.insert(fingerprint, Instant::now());
-    }
-
-    /// True if a caller asks again for a request that it keeps.
-    pub(super) fn is_polling(&self, fingerprint: u64) -> bool {
-        self.polled_at.get(&fingerprint).is_some_and(|at| at.elapsed() < POLL_LIMIT)
     }
 }
 

@@ -35,8 +35,6 @@ pub struct AdmissionConfig {
     pub policies: BTreeMap<String, Policy>,
     /// False if requests are neither held nor reordered.
     pub is_enabled: bool,
-    /// Names of the pools whose conversations are always protected, also behind gateways, or `*`.
-    pub pools: Vec<String>,
     /// Maximum wait of a request.
     pub timeout: Duration,
     /// Header with the priority of a request.
@@ -50,10 +48,6 @@ pub struct AdmissionConfig {
 impl AdmissionConfig {
     pub(super) fn policy_of(&self, pool: &str) -> Policy {
         self.policies.get(pool).or(self.policies.get(ALL_POOLS)).copied().unwrap_or_default()
-    }
-
-    pub(super) fn applies_to(&self, pool: &str) -> bool {
-        includes(&self.pools, pool)
     }
 
     /// The client of a request, by a function that returns the value of a header.
@@ -73,10 +67,6 @@ impl AdmissionConfig {
     pub(crate) fn http_client(&self, headers: &HeaderMap) -> Client {
         self.client(|name| headers.get(name)?.to_str().ok())
     }
-}
-
-fn includes(pools: &[String], pool: &str) -> bool {
-    pools.iter().any(|name| name == pool || name == ALL_POOLS)
 }
 
 /// Who sent a request, for the order of the queue.
@@ -113,17 +103,17 @@ pub(crate) enum Holder<'a> {
     Proxy(&'a Notes),
     /// This node, for a gateway. The picker is notified when the request begins to wait.
     Picker { began: &'a Notify, notes: Option<&'a Notes>, has_message_timeout: bool },
-    /// The caller, which asks again.
-    Caller,
+    /// The request is answered at once, as for `/v1/route`.
+    Nobody,
 }
 
 impl<'a> Holder<'a> {
-    /// True if a request may wait on, unless the operator has set up the gateways for longer waits.
+    /// True if a request that has waited this long may continue to wait.
     pub(super) fn tolerates(self, waited: Duration) -> bool {
         match self {
             Self::Proxy(_) => true,
             Self::Picker { has_message_timeout, .. } => !has_message_timeout && waited < MAX_GATEWAY_WAIT,
-            Self::Caller => false,
+            Self::Nobody => false,
         }
     }
 
@@ -132,7 +122,7 @@ impl<'a> Holder<'a> {
         match self {
             Self::Proxy(notes) => Some(notes),
             Self::Picker { notes, .. } => notes,
-            Self::Caller => None,
+            Self::Nobody => None,
         }
     }
 }
@@ -152,7 +142,7 @@ pub(crate) struct Notes {
 
 /// Why a request must wait or can't be routed.
 #[derive(Copy, Clone, Debug)]
-pub(crate) enum NoRoute {
+pub(super) enum NoRoute {
     Because(Reason),
     Wait(Wait),
 }
@@ -160,15 +150,6 @@ pub(crate) enum NoRoute {
 impl From<Reason> for NoRoute {
     fn from(reason: Reason) -> Self {
         Self::Because(reason)
-    }
-}
-
-impl NoRoute {
-    pub(crate) fn reason(self) -> Reason {
-        match self {
-            Self::Because(reason) => reason,
-            Self::Wait(_) => Reason::Waiting,
-        }
     }
 }
 

@@ -127,12 +127,6 @@ pub fn pool_addrs(given: &str) -> Parsed<Vec<(String, SocketAddr)>> {
     all.ok_or_else(|| "items such as llama=0.0.0.0:9100, separated by commas".into())
 }
 
-/// Parses names of pools, separated by commas.
-pub fn pool_names(given: &str) -> Parsed<Vec<String>> {
-    let names = given.split_terminator(',').map(str::trim).map(|name| (!name.is_empty()).then(|| name.to_owned()));
-    names.collect::<Option<_>>().ok_or_else(|| "names of pools separated by commas, or *".into())
-}
-
 /// Parses the name of an HTTP header.
 pub fn header_name(given: &str) -> Parsed<axum::http::HeaderName> {
     given.parse().map_err(|_| "the name of a header, such as x-priority".into())

@@ -29,7 +29,7 @@ impl Reloading {
     pub fn of(key: &str) -> Self {
         match key {
             "engines" | "engine_key_file" | "log_level" => Self::Always,
-            "admission" | "admission_timeout" | "priority_header" | "max_waiting_requests" => Self::Always,
+            "admission_timeout" | "priority_header" | "max_waiting_requests" => Self::Always,
             "routing" | "queue" => Self::Always,
             "tenant_token_file" | "policy_token_file" | "controller_token_file" => Self::WhileSet,
             "tls_cert_file" | "tls_key_file" | "tls_client_ca_file" => Self::WhileSet,
@@ -166,7 +166,7 @@ mod tests {
 
     #[test]
     fn no_beginning_of_a_file_drops_an_engine() {
-        let content = "# Settings\nadmission = '*'\nengines = [\n'a:1',\n'b:1',\n]\nmax_lag = 10\n";
+        let content = "# Settings\nqueue = false\nengines = [\n'a:1',\n'b:1',\n]\nmax_lag = 10\n";
         for length in 0..=content.len() {
             match change(content, &content[..length]) {
                 Ok(change) => assert_eq!(change.config.settings.engines.urls().count(), 2, "{length}"),
@@ -178,8 +178,8 @@ mod tests {
 
     #[test]
     fn each_changed_setting_is_applied_or_named() {
-        let change = change("tenant_token_file = 'a'", "admission = '*'\nmax_lag = 7\nlog_level = 'info'").unwrap();
-        assert_eq!(change.applied, ["admission"]);
+        let change = change("tenant_token_file = 'a'", "queue = false\nmax_lag = 7\nlog_level = 'info'").unwrap();
+        assert_eq!(change.applied, ["queue"]);
         assert_eq!(change.needs_restart, ["tenant_token_file", "max_lag"]);
         assert_eq!(change.overridden, ["log_level is overridden by PREFIXD_LOG_LEVEL"]);
         assert!(change.config.settings.tenant_token_file.is_some());

@@ -194,10 +194,6 @@ settings! {
         /// Hold requests while that helps other keys, shorter prompts or conversations that would be evicted. If
         /// disabled, each request is sent at once and without a priority.
         queue: bool = "true", parse::switch;
-        /// Pools that accept long waits, separated by commas, or `*` for all. Their conversations are protected before
-        /// any is evicted, and --admission-timeout also applies behind gateways and while no engine runs. The name of the
-        /// default pool is `default`.
-        admission: Vec<String> = "", parse::pool_names;
         /// Maximum time that a request waits in the queue before it is rejected with status 429.
         admission_timeout: Duration = "9m", parse::duration(ms(100)..=days(1));
         /// Header that carries a request's priority, from 0 to 255. Requests with a higher priority are admitted first.

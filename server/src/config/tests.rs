@@ -135,8 +135,6 @@ fn rejects_settings_that_contradict_each_other() {
         ("--engines chat=a:1 --routing default=sticky", "--engines has no pool"),
         ("--routing sticky,prefixd", "one policy for each pool"),
         ("--propose-timeout 31s", "--call-timeout: must be at least --propose-timeout"),
-        ("--admission * --queue=false", "--admission: has no effect with --queue=false"),
-        ("--admission true", "--admission: --engines has no pool \"true\""),
         ("--policy-source file", "--policy-source: must be file if and only if --policy-file is set"),
         ("--pool-picker-addrs a=127.0.0.1:1", "--pool-picker-addrs: --engines has no pool \"a\""),
         ("--policy-file /nonexistent/p.json", "--policy-file: /nonexistent/p.json: No such file"),

@@ -5,7 +5,6 @@ use crate::config::settings::Settings;
 use prefixd_net::BaseUrl;
 use prefixd_proto::policy::PolicySource;
 use prefixd_raft::{BootstrapMode, MEMBERS_MAX};
-use prefixd_routing::engines::config::DEFAULT_POOL;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
@@ -109,15 +108,8 @@ fn check_gateways(settings: &Settings, problems: &mut Vec<Problem>) {
     for (pool, _) in settings.pool_picker_addrs.iter().filter(|(pool, _)| !settings.engines.contains(pool)) {
         problems.push(Problem::new("pool_picker_addrs", &format!("--engines has no pool {pool:?}")));
     }
-    let is_pool = |name: &&String| ["*", DEFAULT_POOL].contains(&name.as_str()) || settings.engines.contains(name);
     for pool in settings.routing.keys().filter(|name| *name != "*" && !settings.engines.contains(name)) {
         problems.push(Problem::new("routing", &format!("--engines has no pool {pool:?}")));
-    }
-    if !settings.queue && !settings.admission.is_empty() {
-        problems.push(Problem::new("admission", "has no effect with --queue=false"));
-    }
-    for pool in settings.admission.iter().filter(|name| !is_pool(name)) {
-        problems.push(Problem::new("admission", &format!("--engines has no pool {pool:?}; * stands for all pools")));
     }
     if settings.insecure_anonymous_clients || settings.tenant_token_file.is_some() {
         return;

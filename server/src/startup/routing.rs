@@ -190,7 +190,6 @@ pub(crate) fn router(
 pub(super) fn admission(settings: &Settings, stopping: &CancellationToken) -> AdmissionConfig {
     AdmissionConfig {
         policies: settings.routing.clone(),
-        pools: settings.admission.clone(),
         is_enabled: settings.queue,
         timeout: settings.admission_timeout,
         priority_header: settings.priority_header.clone(),

@@ -220,10 +220,6 @@ impl Setup {
     }
 
     fn not_chosen(&self, what: &str, reason: &str) -> Result<Outcome, Problem> {
-        if reason == Reason::Waiting.as_str() {
-            let what = format!("{what} is queueing new conversations because the caches are full");
-            return Ok(Outcome::Warning(Problem::new(what, "Add engines or an offload tier.")));
-        }
         let what = format!("{what} chooses no engine: {reason}");
         let known = Reason::ALL.into_iter().find(|known| known.as_str() == reason && *known != Reason::NoEngine);
         Err(match known.and_then(Reason::problem) {

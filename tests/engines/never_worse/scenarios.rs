@@ -4,7 +4,7 @@ use super::fleet::{self, Engine};
 use super::outcome::Call;
 use super::plan::EnginePlan;
 use super::requests::{Clients, MODEL};
-use axum::http::{Request, StatusCode};
+use axum::http::{HeaderName, Request, StatusCode};
 use futures::StreamExt;
 use prefixd_net::http_stream::StreamingClient;
 use prefixd_net::simulation;
@@ -18,7 +18,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serde_json::json;
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 const SECOND: Duration = Duration::from_secs(1);
 const PREFILL_RATE: u32 = 2_000;
@@ -68,14 +68,13 @@ impl Site {
         tokio::spawn(async move { request.send(&proxy, &id.to_string()).await })
     }
 
-    /// Starts two engines whose caches are full for more than a minute.
-    async fn with_full_caches(has_events: bool, timeout: Duration) -> Self {
+    /// Starts two engines with a backlog of requests, whose clients leave after more than a minute.
+    async fn with_backlog(has_events: bool, queue_timeout: Duration) -> Self {
         let behavior = Behavior { has_events, ..Behavior::default() };
-        let admission =
-            AdmissionConfig { is_enabled: true, pools: vec!["*".to_owned()], timeout, ..AdmissionConfig::default() };
-        let site = Self::start(["", ""], [behavior.clone(), behavior], admission).await;
-        for id in 10..12 {
-            tokio::spawn(site.stream(id, 2_000));
+        let site = Self::start(["", ""], [behavior.clone(), behavior], shared_queue(queue_timeout)).await;
+        let clients_leave_at = Instant::now() + 90 * SECOND;
+        for id in 10..26 {
+            tokio::spawn(timeout_at(clients_leave_at, site.stream(id, 4_000)));
             sleep(SECOND).await;
         }
         site
@@ -113,6 +112,12 @@ impl Site {
     }
 }
 
+/// The settings of a queue that expects several priorities, and therefore holds a backlog.
+fn shared_queue(timeout: Duration) -> AdmissionConfig {
+    let priority_header = Some(HeaderName::from_static("x-priority"));
+    AdmissionConfig { is_enabled: true, timeout, priority_header, ..AdmissionConfig::default() }
+}
+
 /// Runs a scenario without and with KV events.
 fn run(scenario: impl AsyncFn(bool)) {
     for has_events in [false, true] {
@@ -142,12 +147,12 @@ fn a_hold_is_not_recorded_as_the_time_of_the_engine() {
 #[test]
 fn a_queued_stream_is_kept_alive_until_its_answer_or_its_refusal() {
     run(async |has_events| {
-        let site = Site::with_full_caches(has_events, 500 * SECOND).await;
+        let site = Site::with_backlog(has_events, 500 * SECOND).await;
         let text = site.stream(0, 2).await;
         assert!(text.starts_with(": keep-alive") && text.contains("choices"), "{text}");
     });
     run(async |has_events| {
-        let site = Site::with_full_caches(has_events, 40 * SECOND).await;
+        let site = Site::with_backlog(has_events, 40 * SECOND).await;
         let text = site.stream(0, 2).await;
         assert!(text.contains(r#"data: {"error""#) && text.contains("overloaded"), "{text}");
         assert_eq!(site.record(0).status, Some(429));
@@ -157,7 +162,7 @@ fn a_queued_stream_is_kept_alive_until_its_answer_or_its_refusal() {
 #[test]
 fn a_stream_is_retried_after_its_first_keep_alive() {
     run(async |has_events| {
-        let site = Site::with_full_caches(has_events, 500 * SECOND).await;
+        let site = Site::with_backlog(has_events, 500 * SECOND).await;
         for engine in &site.engines {
             engine.control.set_fault(Some(Fault::Status(StatusCode::TOO_MANY_REQUESTS)));
         }
@@ -170,11 +175,16 @@ fn a_stream_is_retried_after_its_first_keep_alive() {
 #[test]
 fn a_prompt_releases_its_text_in_the_queue() {
     run(async |has_events| {
-        let site = Site::with_full_caches(has_events, 500 * SECOND).await;
+        let site = Site::with_backlog(has_events, 500 * SECOND).await;
+        let body_bytes = || {
+            let allocations = site.node.proxy.allocations();
+            allocations.into_iter().find(|(name, _)| *name == "bytes of bodies").unwrap().1
+        };
+        sleep(10 * SECOND).await;
+        let backlog_bytes = body_bytes();
         let queued = tokio::spawn(site.stream(0, 2));
         sleep(20 * SECOND).await;
-        let (_, held_bytes) =
-            site.node.proxy.allocations().into_iter().find(|(name, _)| *name == "bytes of bodies").unwrap();
+        let held_bytes = body_bytes() - backlog_bytes;
         let text_bytes = random_text(&mut StdRng::seed_from_u64(0), 24_000).len() as f64;
         assert!((text_bytes..1.1 * text_bytes).contains(&held_bytes), "{held_bytes} for {text_bytes}");
         assert!(queued.await.unwrap().contains("choices"));
@@ -234,22 +244,21 @@ fn a_separate_prefill_that_blocks_health_checks_is_not_cancelled() {
 }
 
 #[test]
-fn a_failed_transfer_is_not_queued_for_admission_again() {
+fn a_failed_transfer_is_not_queued_again() {
     run(async |has_events| {
         let behavior = Behavior { has_events, connector: Some(Connector::Nixl), ..Behavior::default() };
-        let admission = AdmissionConfig {
-            is_enabled: true,
-            pools: vec!["*".to_owned()],
-            timeout: 300 * SECOND,
-            ..AdmissionConfig::default()
-        };
-        let site = Site::start(["prefill=", "decode="], [behavior.clone(), behavior], admission).await;
+        let site = Site::start(["prefill=", "decode="], [behavior.clone(), behavior], shared_queue(300 * SECOND)).await;
         site.engines[0].control.set_fault(Some(Fault::SilentSideChannel));
         let first = site.send(0, 12);
         sleep(SECOND).await;
-        finish([first, site.send(1, 12)]).await;
+        let mut calls = vec![first];
+        for id in 1..=30 {
+            calls.push(site.send(id, 3));
+            sleep(SECOND / 5).await;
+        }
+        finish(calls).await;
         let record = site.record(0);
-        assert!(site.record(1).queue_us > 0);
+        assert!(site.record(30).queue_us > record.retry_us, "the backlog outlasts the first attempt");
         assert!(record.has_failed_transfer && record.queue_us == 0, "{record:?}");
     });
 }

@@ -1,4 +1,4 @@
-//! Rounds in virtual time, which a seed reproduces. They add three nodes, admission, drains, slow networks and clients
+//! Rounds in virtual time, which a seed reproduces. They add three nodes, drains, slow networks and clients
 //! that leave, and check what the nodes have recorded and still hold. See docs/SIMULATION.md.
 
 use super::fleet::{self, Engine};
@@ -36,7 +36,6 @@ thread_local! {
 #[derive(Debug)]
 struct Conditions {
     nodes: u8,
-    has_admission: bool,
     /// Longest time of a message on the network.
     max_delay: Duration,
     /// A node that gets no requests, but may be the owner, stops before the request with this number.
@@ -131,7 +130,6 @@ fn draw_conditions(plan: &mut Plan, rng: &mut StdRng) -> Conditions {
     let nodes = *[1, 3].choose(rng).unwrap();
     Conditions {
         nodes,
-        has_admission: rng.random(),
         max_delay: Duration::from_millis(*[1, 5, 40].choose(rng).unwrap()),
         node_stops_at: (nodes > 1 && rng.random_bool(0.3)).then(|| rng.random_range(..plan.requests.len())),
     }
@@ -141,13 +139,8 @@ async fn simulate(plan: &Plan, conditions: &Conditions) -> Report {
     let cluster = Cluster::default();
     let routed_fleet = fleet::simulate(&plan.engines, &cluster, 0);
     let plain_fleet = fleet::simulate(&plan.plain_engines(), &Cluster::default(), 1);
-    let pools_if = |is_on: bool| if is_on { vec!["*".to_owned()] } else { Vec::new() };
-    let admission = AdmissionConfig {
-        pools: pools_if(conditions.has_admission),
-        timeout: Duration::from_secs(300),
-        is_enabled: true,
-        ..AdmissionConfig::default()
-    };
+    let admission =
+        AdmissionConfig { timeout: Duration::from_secs(300), is_enabled: true, ..AdmissionConfig::default() };
     let pools = fleet::engines_flag(&routed_fleet, plan.setup).parse().unwrap();
     let mut nodes = cluster.start_nodes(conditions.nodes, &pools, &admission).await;
     let stopping = conditions.node_stops_at.map(|at| (at, nodes.remove(at % 3)));

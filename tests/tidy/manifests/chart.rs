@@ -33,7 +33,7 @@ fn everything() -> Value {
     json!({
         "pools": {
             "a": {"selector": {"app": "a", "version": 2}, "ports": [80, 81], "createInferencePool": true},
-            "b": {"inferencePool": "b", "namespace": "ml", "admission": true},
+            "b": {"inferencePool": "b", "namespace": "ml"},
             "c": {"urls": ["https://gpu1", "prefill=https://gpu2"]},
         },
         "image": {"registry": "example.com", "tag": 20_261_227, "pullPolicy": "Always"},
@@ -98,7 +98,7 @@ fn all_optional_parts_are_valid() {
     assert_eq!(engines[2..], ["b=inferencepool://ml/b", "c=https://gpu1", "c:prefill=https://gpu2"]);
     assert_eq!(settings["insecure_endpoint_picker"], "true");
     assert_eq!(settings["insecure_anonymous_clients"], "false");
-    assert_eq!(settings["admission"], "b");
+    assert_eq!(settings["priority_header"], "x-priority");
     assert_eq!((&*settings["max_index_entries"], &*settings["log_format"]), ("20000000", "text"));
 }
 
@@ -133,7 +133,7 @@ fn node_pod(objects: &[Value]) -> &Value {
 fn reloadable_values_replace_no_pod() {
     let old = json!({"pools": {"a": {"selector": {"app": "a"}}}});
     let new = json!({
-        "pools": {"a": {"urls": ["http://gpu1:8000"], "admission": true}},
+        "pools": {"a": {"urls": ["http://gpu1:8000"]}},
         "admission": {"timeoutSeconds": 60, "priorityHeader": "x-priority", "maxWaitingRequests": 8},
         "logLevel": "info,prefixd=debug",
     });

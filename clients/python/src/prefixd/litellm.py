@@ -7,7 +7,6 @@ Environment variables: PREFIXD_ROUTE_URL has the addresses of --route-addr, like
 PREFIXD_TOKEN_FILE are optional. Without an answer, LiteLLM chooses.
 """
 
-import asyncio
 import os
 from pathlib import Path
 from typing import Any
@@ -44,9 +43,6 @@ class PrefixdRouter(CustomLogger):  # type: ignore[misc]
         arguments = {key: value for key, value in (request_kwargs or {}).items() if key in _PROMPT_ARGUMENTS}
         request = {"model": name, "messages": messages, **arguments}
         choice = await self._client.choose_engine(request)
-        while choice.retry_after is not None:
-            await asyncio.sleep(choice.retry_after)
-            choice = await self._client.choose_engine(request)
         chosen = [deployment for deployment in healthy_deployments if _endpoint(deployment) == choice.endpoint]
         return chosen or healthy_deployments
 

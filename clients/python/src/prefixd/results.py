@@ -75,7 +75,7 @@ class Route:
 
 @dataclass(frozen=True, slots=True)
 class EngineChoice:
-    """The engine that should get a request. If `url` and `retry_after` are None, route as you would without prefixd."""
+    """The engine that should get a request. If `url` is None, route as you would without prefixd."""
 
     url: str | None = None
     """URL of the engine."""
@@ -94,15 +94,12 @@ class EngineChoice:
     """Headers to add to the request."""
     error: PrefixdError | None = field(default=None, compare=False)
     """Reason if no node answered."""
-    retry_after: float | None = None
-    """Seconds after which to ask again, if the request must wait for room in the caches."""
 
     @classmethod
     def from_answer(cls, answer: dict[str, Any]) -> "EngineChoice":
         """Converts the JSON of `POST /v1/route`."""
         if answer["endpoint"] is None:
-            wait_ms = answer.get("retry_after_ms")
-            return cls(reason=answer["reason"], retry_after=None if wait_ms is None else wait_ms / 1000)
+            return cls(reason=answer["reason"])
         return cls(
             url=answer["url"],
             endpoint=answer["endpoint"],

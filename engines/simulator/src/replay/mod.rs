@@ -95,7 +95,7 @@ pub fn fleets(
     let fleet = |&engines: &usize| {
         on_start(engines);
         let setup = Setup { requests: &requests, profile, engines, prefill_engines: 0, gateways, seed };
-        let all = [PREFIXD, policies::ADMISSION].into_iter().chain(policies::SIMPLE);
+        let all = [PREFIXD].into_iter().chain(policies::SIMPLE);
         let results = all.map(|policy| PolicyResult::new(policy.name, setup, &simulate(setup, policy, rate)));
         FleetResult { engines, policies: results.collect() }
     };

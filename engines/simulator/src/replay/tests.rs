@@ -25,7 +25,7 @@ fn prefixd_is_not_slower_than_others_on_the_example_trace() {
 }
 
 #[test]
-fn admission_keeps_an_overloaded_fleet_from_collapsing() {
+fn the_queue_keeps_an_overloaded_fleet_from_collapsing() {
     // Thirty conversations of forty turns, each of which grows from 50,000 tokens.
     let request = |number: u64| {
         let (conversation, blocks) = (number % 30, 100 + number / 30);
@@ -41,12 +41,10 @@ fn admission_keeps_an_overloaded_fleet_from_collapsing() {
     let profile = Profile { cache_tokens: 500_000, ..PROFILE };
     let options =
         Options { engines: 0, gateways: 3, copies: None, profile, loads: Vec::new(), full_rate: None, seed: 1 };
-    let results = fleets(&options, &(0..1_200).map(request).collect::<Vec<_>>(), &[2, 6], |_| {});
-    let [by_default, with_admission, .., sticky] = results[0].policies.as_slice() else { panic!("{results:#?}") };
-    assert!(sticky.cached < 0.5 && with_admission.cached > 0.85, "{results:#?}");
-    assert!(by_default.requests_per_s > 2.0 * sticky.requests_per_s, "{results:#?}");
-    assert!(with_admission.requests_per_s > 2.0 * sticky.requests_per_s, "{results:#?}");
-    assert!(results[1].policies[1].mean_s <= 1.1 * results[1].policies[0].mean_s, "{results:#?}");
+    let results = fleets(&options, &(0..1_200).map(request).collect::<Vec<_>>(), &[2], |_| {});
+    let [prefixd, .., sticky] = results[0].policies.as_slice() else { panic!("{results:#?}") };
+    assert!(sticky.cached < 0.5, "{results:#?}");
+    assert!(prefixd.requests_per_s > 2.0 * sticky.requests_per_s, "{results:#?}");
 }
 
 #[test]

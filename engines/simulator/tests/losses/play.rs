@@ -149,7 +149,7 @@ pub async fn start(scenario: &Scenario, policy: Policy, tuning: Tuning) -> Vec<N
     let cluster = Cluster::with_tuning(tuning);
     let adapters = scenario.applications.iter().filter(|one| one.has_adapters).map(|one| one.systems).max();
     let connector = match scenario.setup {
-        Setup::Plain | Setup::Admission => None,
+        Setup::Plain => None,
         Setup::Roles => Some(Connector::Nixl),
         Setup::HostTiers => Some(Connector::PeerTier),
     };
@@ -170,14 +170,7 @@ pub async fn start(scenario: &Scenario, policy: Policy, tuning: Tuning) -> Vec<N
     }
     let pools = engines.join(",").parse().unwrap();
     let policies = [("*".to_owned(), policy)].into();
-    let admitted_pools = if scenario.setup == Setup::Admission { vec!["*".to_owned()] } else { Vec::new() };
-    let queue = AdmissionConfig {
-        is_enabled: true,
-        policies,
-        timeout: QUEUE_TIMEOUT,
-        pools: admitted_pools,
-        ..AdmissionConfig::default()
-    };
+    let queue = AdmissionConfig { is_enabled: true, policies, timeout: QUEUE_TIMEOUT, ..AdmissionConfig::default() };
     let nodes = cluster.start_nodes(scenario.nodes, &pools, &queue).await;
     sleep(START_TIME).await;
     nodes

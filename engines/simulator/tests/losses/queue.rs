@@ -1,7 +1,7 @@
 //! What the queue does for keys and for agents in a saturated pool. See docs/queue-requests.md.
 
 use super::play::{Client, MODEL, Reply, start, summarize};
-use super::scenario::{Application, ENGINE, Scenario, Setup};
+use super::scenario::{Application, ENGINE, Scenario};
 use prefixd_net::simulation;
 use prefixd_routing::pick::{Policy, Tuning};
 use prefixd_simulator::cluster::Node;
@@ -97,21 +97,18 @@ fn keys_share_a_pool_by_their_weights() {
 
 #[test]
 #[ignore = "takes minutes without optimization"]
-fn agents_are_protected_without_a_flag() {
+fn agents_that_overflow_the_caches_are_protected() {
     let questions = Application::questions(7_000, 50);
     let agents = Application { later: 400, turns: 20, pause_s: 3.0, keeps_answers: true, ..questions };
     for has_events in [true, false] {
         let fleet = Scenario::of_fleet(vec![Profile { cache_tokens: 130_000, ..ENGINE }; 4], has_events);
-        let play = |setup, policy| {
-            let scenario = Scenario { nodes: 3, setup, ..fleet.clone() };
+        let play = |policy| {
+            let scenario = Scenario { nodes: 3, ..fleet.clone() };
             run(&scenario, policy, async |client| throughput(&client, &client.clone().closed_loop(agents, 0..80).await))
         };
-        let automatic = play(Setup::Plain, Policy::LowestCost);
-        let always = play(Setup::Admission, Policy::LowestCost);
-        let sticky = play(Setup::Plain, Policy::Sticky);
-        println!(
-            "events={has_events}: {automatic:.1} answers/s, {always:.1} with --admission, {sticky:.1} with sticky sessions"
-        );
-        assert!(automatic >= 0.9 * always && automatic >= 1.5 * sticky);
+        let protected = play(Policy::LowestCost);
+        let sticky = play(Policy::Sticky);
+        println!("events={has_events}: {protected:.1} answers/s, {sticky:.1} with sticky sessions");
+        assert!(protected >= 1.5 * sticky);
     }
 }

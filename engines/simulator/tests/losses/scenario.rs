@@ -44,8 +44,6 @@ pub struct Application {
 pub enum Setup {
     #[default]
     Plain,
-    /// The nodes have `--admission`.
-    Admission,
     /// Half of the engines only compute prompts.
     Roles,
     /// The engines can pull from each other's host tiers.

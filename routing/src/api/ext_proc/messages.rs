@@ -153,12 +153,6 @@ pub(super) fn response(response: Response) -> ProcessingResponse {
     ProcessingResponse { response: Some(response), ..Default::default() }
 }
 
-/// Asks the gateway to wait so long for the answer.
-pub(super) fn more_time(seconds: u64) -> ProcessingResponse {
-    let timeout = prefixd_proto::ext_proc::Duration { seconds: seconds.try_into().unwrap_or(i64::MAX) };
-    ProcessingResponse { override_message_timeout: Some(timeout), ..Default::default() }
-}
-
 fn set_header(name: &str, value: &str) -> HeaderValueOption {
     let raw_value = Bytes::copy_from_slice(value.as_bytes());
     HeaderValueOption {

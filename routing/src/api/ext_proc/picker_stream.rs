@@ -14,7 +14,7 @@ use crate::router::Router;
 use crate::router::request::{Frontend, NO_ENGINES, RouteRequest};
 use crate::router::route::Route;
 use crate::router::ticket::Observer;
-use crate::router::waiting::{Client, Holder, NoRoute};
+use crate::router::waiting::{Client, Holder};
 use bytes::Bytes;
 use prefixd_proto::ext_proc::processing_request::Request;
 use prefixd_proto::ext_proc::processing_response::Response;
@@ -26,8 +26,6 @@ use tokio_util::sync::CancellationToken;
 
 /// Limits the warning about missing headers to one.
 static MISSING_HEADERS: Once = Once::new();
-/// Time that a gateway is asked to wait beyond the longest wait for room.
-const ANSWER_SECONDS: u64 = 5;
 /// Maximum wait for the next message of a response, and for a gateway that has stopped reading.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum wait for a message if giving up would fail the response. The gateway's own timeouts are meant to come first.
@@ -279,15 +277,13 @@ impl PickerStream {
     async fn route(&self) -> Result<Result<Route, Reason>, Closed> {
         let gone = async {
             self.waits.notified().await;
-            let timeout = self.router.admission().timeout;
-            self.outgoing.send(messages::more_time(timeout.as_secs() + ANSWER_SECONDS)).await?;
             self.outgoing.closed().await;
             Err(Closed::Cleanly)
         };
         let request = self.request();
         tokio::select! {
             biased;
-            route = self.router.route(&request) => Ok(route.map_err(NoRoute::reason)),
+            route = self.router.route(&request) => Ok(route),
             gone = gone => gone,
         }
     }

@@ -17,7 +17,6 @@ use crate::router::request::RouteRequest;
 use crate::router::resolve::{has_several_models, is_model_away};
 use crate::router::route::Route;
 use crate::router::ticket::{Observer, Ticket};
-use crate::router::waiting::NoRoute;
 use axum::body::{Body, HttpBody};
 use axum::http::header::{ACCEPT_ENCODING, CONTENT_LENGTH};
 use axum::http::{Method, StatusCode};
@@ -156,7 +155,7 @@ impl Exchange {
         let router = &self.worker.proxy.router;
         let is_single_step = self.is_single_step || request.is_single_step;
         let request = RouteRequest { is_single_step, is_retry: self.attempts > 0, ..request };
-        let mut route = router.route(&request).await.map_err(NoRoute::reason)?;
+        let mut route = router.route(&request).await?;
         let mut ticket = router.ticket(&mut route, self.call.authorization.clone(), Observer::Proxy);
         if let Some((path, _)) = Kind::find_native_path(request.path)
             && let Err(error) = Box::pin(self.call.check_native_path(path, &route.replica.engine)).await

@@ -15,6 +15,8 @@ struct Site {
     requests: u64,
     /// If true, the index shows that the engine has nothing.
     reports_cache: bool,
+    /// If false, the conversations are protected from the start.
+    protects_only_after_losses: bool,
 }
 
 /// A turn of a conversation that has so many thousand tokens after the system prompt.
@@ -23,7 +25,7 @@ fn turn(conversation: u64, thousands: u32) -> Claim {
     let prefix =
         |at: u32| HashedPrefix { tokens: at, hash: u64::from(at) + if at > SYSTEM { conversation << 32 } else { 0 } };
     let outline = (500..tokens).step_by(500).map(prefix).collect();
-    Claim { outline, tokens, digest: conversation, may_wait: true, has_admission: true, ..Claim::default() }
+    Claim { outline, tokens, digest: conversation, may_wait: true, ..Claim::default() }
 }
 
 fn candidate(capacity_tokens: u32) -> Candidate {
@@ -57,6 +59,10 @@ impl Site {
     fn admits_with(&mut self, claim: Claim, capacity_tokens: u32) -> bool {
         self.requests += 1;
         self.now_us += 1_000;
+        if !self.protects_only_after_losses {
+            self.owner.protect(self.now_us, claim.pool);
+            self.other.protect(self.now_us, claim.pool);
+        }
         let id = RequestId { origin: 0, number: self.requests };
         let request = Request { id, tokens: claim.tokens, claim, ..Request::default() };
         let candidates = [Candidate { reports_cache: self.reports_cache, ..candidate(capacity_tokens) }];
@@ -95,7 +101,7 @@ fn a_new_conversation_waits_until_another_is_idle() {
 }
 
 #[test]
-fn requests_pass_if_admission_is_off_or_the_capacity_is_unknown() {
+fn requests_pass_if_they_may_not_wait_or_the_capacity_is_unknown() {
     let mut site = Site::full();
     assert!(site.admits_with(turn(4, 20), 0));
     assert!([6, 7].into_iter().all(|number| site.admits(Claim { may_wait: false, ..turn(number, 20) })));
@@ -134,20 +140,19 @@ fn small_requests_do_not_starve_a_large_one() {
 }
 
 #[test]
-fn without_the_setting_only_lost_turns_start_the_protection() {
-    let automatic = |conversation, thousands| Claim { has_admission: false, ..turn(conversation, thousands) };
-    let mut site = Site::default();
-    assert!((1..=8).all(|conversation| site.admits(automatic(conversation, 20))), "single questions never wait");
+fn only_lost_turns_start_the_protection() {
+    let mut site = Site { protects_only_after_losses: true, ..Site::default() };
+    assert!((1..=8).all(|conversation| site.admits(turn(conversation, 20))), "single questions never wait");
     // The turns must outweigh the new tokens of the first turns.
     for thousands in 21..=30 {
         for conversation in 1..=8 {
-            site.admits(automatic(conversation, thousands));
+            site.admits(turn(conversation, thousands));
         }
     }
     std::mem::swap(&mut site.owner, &mut site.other);
-    assert!(!site.admits(automatic(9, 20)));
+    assert!(!site.admits(turn(9, 20)));
     site.pass(31, &[]);
-    assert!(site.admits(automatic(9, 20)));
+    assert!(site.admits(turn(9, 20)));
 }
 
 #[test]

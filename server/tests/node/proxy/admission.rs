@@ -1,10 +1,11 @@
-//! Admission control at all frontends, before one engine whose cache has room for one large conversation.
+//! The queue at all frontends, before one engine whose cache has room for one large conversation.
 
 use super::engine::{Pieces, SELF_ORDERING_MODEL, Site, json};
 use super::reload::reload;
 use crate::gateway::{body, part, post_json, process};
 use axum::http::StatusCode;
 use axum::response::Response;
+use futures::FutureExt;
 use prefixd_harness::in_process::wait_until;
 use prefixd_proto::admin::StatusRequest;
 use prefixd_proto::admin::admin_client::AdminClient;
@@ -15,11 +16,11 @@ use prefixd_test_support::certs::TestFiles;
 use tokio::task::JoinHandle;
 
 const WAITING: &str = "prefixd_admission_waiting_requests";
+const WAITS: &str = "prefixd_admission_waits_total";
 const NEEDED: &str = r#"prefixd_pool_needed_engines{tenant="default",pool="default",model="m",role="both"}"#;
 
 fn prompt(conversation: u32, tokens: u32) -> String {
-    let ids: Vec<u32> = (0..tokens).map(|at| (at + conversation) % 10).collect();
-    serde_json::json!({"model": "m", "prompt": ids}).to_string()
+    serde_json::json!({"model": "m", "prompt": vec![conversation; tokens as usize]}).to_string()
 }
 
 fn send(site: &Site, conversation: u32, tokens: u32) -> JoinHandle<Response> {
@@ -28,13 +29,48 @@ fn send(site: &Site, conversation: u32, tokens: u32) -> JoinHandle<Response> {
 
 /// Starts a node, and a response for conversation 1 that goes on until the result is dropped.
 async fn start_full(flags: &[(&str, &str)]) -> (Site, (Pieces, Response)) {
-    let mut site = Site::start(&["m"], &[&[("admission", "*")], flags].concat()).await;
+    let mut site = Site::start(&["m"], flags).await;
     let running = fill(&mut site, &[super::JSON]).await;
     (site, running)
 }
 
+/// Lets new conversations evict conversation 1 from a busy engine, until the node protects it.
+async fn start_protection(site: &mut Site, headers: &[(&str, &str)]) {
+    let engine = site.engines[0];
+    for computed_tokens in [0, 5_000_000] {
+        let counters = format!("vllm:generation_tokens_total 0\nvllm:prompt_tokens_total {computed_tokens}\n");
+        site.show_metrics(engine, &format!("vllm:num_requests_waiting 0\n{counters}"), 3).await;
+    }
+    site.show_metrics(engine, "", 1).await;
+    for new_conversation in 100..200 {
+        let turn = site.send("POST", "/v1/completions", headers, prompt(1, 75_000));
+        site.answer_all(turn, StatusCode::OK).await;
+        let new = send(site, new_conversation, 50_000);
+        wait_until("the request is answered or waits", async || {
+            if let Some(arrival) = site.arrival().now_or_never() {
+                arrival.answer(StatusCode::OK).await;
+            }
+            new.is_finished() || site.server.metric(WAITS).await > Some(0.0)
+        })
+        .await;
+        if site.server.metric(WAITS).await > Some(0.0) {
+            new.abort();
+            wait_until("the queue is empty", async || site.server.metric(WAITING).await == Some(0.0)).await;
+            return;
+        }
+    }
+    panic!("no new conversation has waited");
+}
+
+/// Ends the response for conversation 1, after which the engine has no work.
+async fn finish(site: &Site, running: (Pieces, Response)) {
+    drop(running);
+    site.show_metrics(site.engines[0], "vllm:num_requests_running 0\nvllm:num_requests_waiting 0\n", 1).await;
+}
+
 async fn fill(site: &mut Site, headers: &[(&str, &str)]) -> (Pieces, Response) {
     wait_until("the capacity is known", async || site.server.metric(NEEDED).await == Some(0.0)).await;
+    start_protection(site, headers).await;
     let call = site.send("POST", "/v1/completions", headers, prompt(1, 75_000));
     let pieces = site.arrival().await.stream().await;
     pieces.send(Ok("data".into())).await.unwrap();
@@ -51,14 +87,14 @@ async fn the_proxy_holds_a_conversation_until_there_is_room() {
     assert_eq!(site.answer_all(small, StatusCode::OK).await.status(), StatusCode::OK);
     leaves.abort();
     wait_until("one has left", async || site.server.metric(WAITING).await == Some(1.0)).await;
-    drop(running);
+    finish(&site, running).await;
     assert_eq!(site.answer_all(stays, StatusCode::OK).await.status(), StatusCode::OK);
     let queued = r#"prefixd_request_queue_seconds_sum{gen_ai_operation_name="text_completion",gen_ai_request_model="",engine="",error_type="client_closed"}"#;
     wait_until("the wait of the client that left", async || site.server.metric(queued).await > Some(0.0)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_frontend_refuses_a_request_that_has_waited_too_long() {
+async fn a_request_is_refused_after_its_timeout_and_the_route_api_never_waits() {
     let ports =
         [("route_addr", "127.0.0.1:0"), ("endpoint_picker_addr", "127.0.0.1:0"), ("endpoint_picker_tls", "false")];
     let (site, _running) = start_full(&[&ports[..], &[("admission_timeout", "500ms")]].concat()).await;
@@ -70,14 +106,11 @@ async fn every_frontend_refuses_a_request_that_has_waited_too_long() {
     let head = HttpHeaders { headers: Some(HeaderMap { headers: vec![path] }), end_of_stream: false };
     let messages = vec![part(Part::RequestHeaders(head)), body(&prompt(3, 50_000), true)];
     let answers = process(&site.server, messages).await;
-    assert!(answers[0].override_message_timeout.is_some(), "{answers:?}");
-    let Some(Answer::ImmediateResponse(refusal)) = &answers[1].response else { panic!("{answers:?}") };
+    let Some(Answer::ImmediateResponse(refusal)) = &answers[0].response else { panic!("{answers:?}") };
     assert_eq!(refusal.status.unwrap().code, 429);
 
-    let ask = async || post_json(site.server.bound.route.unwrap(), "/v1/route", prompt(4, 50_000)).await.1;
-    let answer = ask().await;
-    assert!(answer["reason"] == "waiting" && answer["retry_after_ms"].as_u64() >= Some(100), "{answer}");
-    wait_until("the caller is told to give up", async || ask().await["reason"] == "overloaded").await;
+    let (_, answer) = post_json(site.server.bound.route.unwrap(), "/v1/route", prompt(4, 50_000)).await;
+    assert_eq!(answer["endpoint"], site.engines[0].to_string());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -105,21 +138,20 @@ async fn no_form_of_a_request_jumps_the_queue() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reload_turns_admission_on_and_off() {
+async fn a_reload_that_turns_the_queue_off_releases_its_requests() {
     let files = TestFiles::new();
     let settings = files.write("settings", "");
     let mut site = Site::start(&["m"], &[("config", &settings), ("reload_interval", "20ms")]).await;
     let _running = fill(&mut site, &[super::JSON]).await;
-    reload(&site, &files, "admission = '*'").await;
     let held = send(&site, 2, 50_000);
     wait_until("the request waits", async || site.server.metric(WAITING).await == Some(1.0)).await;
-    reload(&site, &files, "admission = ''").await;
+    reload(&site, &files, "queue = false").await;
     assert_eq!(site.answer_all(held, StatusCode::OK).await.status(), StatusCode::OK);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_old_request_does_not_overtake_in_the_engine_what_the_queue_has_put_first() {
-    let mut site = Site::start(&["m"], &[("admission", "*"), ("priority_header", "x-priority")]).await;
+    let mut site = Site::start(&["m"], &[("priority_header", "x-priority")]).await;
     // A priority removes the part of the deadline that depends on the length.
     let headers = [super::JSON, ("x-priority", "9")];
     let running = fill(&mut site, &headers).await;
@@ -128,7 +160,7 @@ async fn an_old_request_does_not_overtake_in_the_engine_what_the_queue_has_put_f
     let new = site.send("POST", "/v1/completions", &headers, prompt(3, 100));
     let first = site.arrival().await;
     new.abort();
-    drop(running);
+    finish(&site, running).await;
     let second = site.arrival().await;
     let deadlines: [u64; 2] =
         [first, second].map(|arrival| arrival.request.headers()["x-vllm-priority"].to_str().unwrap().parse().unwrap());

@@ -53,7 +53,7 @@ async fn only_a_valid_file_replaces_an_engine_and_its_stream_continues() {
     expect_text(response.body_mut(), "one").await;
 
     let valid = format!("engines = '{}'\n", site.engines[1]);
-    for invalid in ["", "log_level = 'info'\n", &valid[..15], &format!("{valid}admission = 'unknown'")] {
+    for invalid in ["", "log_level = 'info'\n", &valid[..15], &format!("{valid}routing = 'unknown=sticky'")] {
         write_and_wait(&site, &files, invalid, FAILURES).await;
         assert_eq!(site.server.metric(REJECTED).await, Some(1.0));
         assert_eq!(deliver(&mut site, "any").await.0, site.engines[0], "{invalid}");

@@ -1,10 +1,9 @@
-//! Roles from `--engines` and from operators, at the frontends for gateways, in drains and in admission control.
+//! Roles from `--engines` and from operators, at the frontends for gateways and in drains.
 
 use super::engine::{LONG_MODEL, Site};
 use super::engine_admin::run;
 use crate::gateway::{body, headers, post_json, process_in};
 use crate::overview::overview;
-use prefixd_harness::in_process::wait_until;
 use prefixd_proto::ext_proc::processing_request::Request as Part;
 use prefixd_proto::inferencecache::LookupPdRouteRequest;
 use serde_json::{Value, json};
@@ -82,20 +81,6 @@ async fn a_draining_engine_of_either_role_keeps_only_its_conversations() {
         run(&site, "drain", json!({"engine": home, "deadline_seconds": 0})).await;
         assert_ne!(engine_of(0, 36_000).await, home, "{header}");
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_conversation_waits_for_room_on_a_decode_engine() {
-    let flags = [&FRONTENDS[..], &[("admission", "*")]].concat();
-    let site = Site::start(&["a:prefill=long", "a:decode=long", "a:decode=long"], &flags).await;
-    let needed = r#"prefixd_pool_needed_engines{tenant="default",pool="a",model="long",role="decode"}"#;
-    wait_until("the capacity is known", async || site.server.metric(needed).await == Some(0.0)).await;
-    let first = route(&site, 0, 50_000).await;
-    let second = route(&site, 1, 50_000).await;
-    assert_ne!(first["endpoint"], second["endpoint"]);
-    assert_eq!(second["headers"][PREFILL], site.engines[0].to_string());
-    assert_eq!(route(&site, 2, 50_000).await["reason"], "waiting");
-    assert_eq!(route(&site, 0, 55_000).await["endpoint"], first["endpoint"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -145,11 +145,6 @@ pub const PREFIXD: NamedPolicy = NamedPolicy::new("prefixd", Sharing::OnePicker,
     Box::new(Prefixd::new(engines, pick::Policy::LowestCost))
 });
 
-/// The same with admission control.
-pub const ADMISSION: NamedPolicy = NamedPolicy::new("prefixd, admission", Sharing::OnePicker, |engines| {
-    Box::new(Prefixd::new(engines, pick::Policy::LowestCost).with_admission())
-});
-
 /// The other policies of `--routing`.
 pub const SIMPLE: [NamedPolicy; 3] = [
     NamedPolicy::new("round robin", Sharing::OnePicker, |engines| {

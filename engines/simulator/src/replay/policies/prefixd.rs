@@ -21,7 +21,6 @@ pub struct Prefixd {
     policy: pick::Policy,
     /// Size of each engine's KV cache; `None` before the first request.
     cache_tokens: Option<f64>,
-    has_admission: bool,
     has_pulls: bool,
 }
 
@@ -29,12 +28,7 @@ impl Prefixd {
     /// Creates the policy for this number of engines.
     pub fn new(engines: usize, policy: pick::Policy) -> Self {
         let names = (0..engines).map(|engine| engine.to_string().into()).collect();
-        Self { ledger: Ledger::default(), names, policy, cache_tokens: None, has_admission: false, has_pulls: false }
-    }
-
-    /// Protects conversations as `--admission` does.
-    pub fn with_admission(self) -> Self {
-        Self { has_admission: true, ..self }
+        Self { ledger: Ledger::default(), names, policy, cache_tokens: None, has_pulls: false }
     }
 
     /// Lets engines pull from their peers.
@@ -60,7 +54,6 @@ impl Policy for Prefixd {
             policy: self.policy,
             session: pick::Session::named(prompt.conversation as u64 + 1),
             may_wait: !self.policy.is_simple(),
-            has_admission: self.has_admission,
             waited_us: view.waited_us,
             ..Claim::default()
         };

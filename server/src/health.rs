@@ -18,9 +18,6 @@ pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 /// Time that the index of a ready successor needs for the events that engines sent during the handover.
 const EVENT_BACKLOG_TIME: Duration = Duration::from_secs(3);
 
-/// Reason for which a stopping node isn't ready.
-pub const STOPPING: &str = "stopping";
-
 /// Reasons for which a node whose index has caught up isn't ready yet.
 const LOADING_LIVE_STATE: &str = "loading the live state of its peers";
 const WARMING_UP: &str = "preparing to tokenize prompts";
@@ -32,6 +29,8 @@ pub enum Readiness {
     Ready,
     /// The node isn't ready, with the reason.
     Unready(String),
+    /// The node is stopping, and won't be ready again.
+    Stopping,
 }
 
 /// Periodic samples of the node's health, shared by all ports.
@@ -146,7 +145,7 @@ impl HealthSampler {
             });
         }
         if !self.is_frozen.load(Ordering::Relaxed) {
-            self.readiness.send_replace(Readiness::Unready(STOPPING.into()));
+            self.readiness.send_replace(Readiness::Stopping);
         }
     }
 }
@@ -155,6 +154,7 @@ impl HealthSampler {
 fn readiness(node: &Node, pending: Option<&str>) -> Readiness {
     match node.readiness() {
         (true, _) => pending.map_or(Readiness::Ready, |step| Readiness::Unready(step.into())),
+        (false, _) if node.is_stopping() => Readiness::Stopping,
         (false, reason) => Readiness::Unready(reason),
     }
 }

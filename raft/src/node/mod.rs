@@ -267,6 +267,11 @@ impl Node {
         self.inner.context.readiness()
     }
 
+    /// True once the node has begun to stop, on request or after a failure.
+    pub fn is_stopping(&self) -> bool {
+        self.inner.context.stopping.is_cancelled()
+    }
+
     /// Who sets the policies, according to this node's configuration.
     pub fn policy_source(&self) -> prefixd_proto::policy::PolicySource {
         self.inner.context.config.policy_source

@@ -32,6 +32,6 @@ pub(super) async fn service(
 fn status(readiness: &Readiness) -> ServingStatus {
     match readiness {
         Readiness::Ready => ServingStatus::Serving,
-        Readiness::Unready(_) => ServingStatus::NotServing,
+        Readiness::Unready(_) | Readiness::Stopping => ServingStatus::NotServing,
     }
 }

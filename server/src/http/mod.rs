@@ -92,6 +92,7 @@ async fn ready(State(PublicState { loaded, .. }): State<PublicState>) -> Respons
     match loaded.get().map(|loaded| loaded.health.readiness().borrow().clone()) {
         Some(Readiness::Ready) => "ready\n".into_response(),
         Some(Readiness::Unready(reason)) => unready(&reason),
+        Some(Readiness::Stopping) => unready("stopping"),
         None => unready("loading"),
     }
 }

@@ -8,7 +8,7 @@ use crate::config::memory::{self, node_bytes};
 use crate::config::validate::missing_frontend;
 use crate::config::{Config, Settings};
 use crate::grpc::MAX_OPEN_MESSAGE_BYTES;
-use crate::health::{HealthSampler, Readiness, SAMPLE_INTERVAL, STOPPING};
+use crate::health::{HealthSampler, Readiness, SAMPLE_INTERVAL};
 use crate::http::overview::ExplainedRequest;
 use crate::kubernetes::Kubernetes;
 use crate::metrics::settings::SettingsStatus;
@@ -429,10 +429,7 @@ pub(crate) async fn start(
 ///
 /// Clients that ask no `/readyz` would otherwise be routed by load, away from the engines that have their conversations.
 pub(super) async fn wait_for_start(mut readiness: watch::Receiver<Readiness>) {
-    let has_started = |now: &Readiness| match now {
-        Readiness::Ready => true,
-        Readiness::Unready(reason) => reason == STOPPING,
-    };
+    let has_started = |now: &Readiness| matches!(now, Readiness::Ready | Readiness::Stopping);
     _ = tokio::time::timeout(MAX_PROXY_DELAY, readiness.wait_for(has_started)).await;
 }
 
@@ -459,7 +456,7 @@ async fn health(mut readiness: watch::Receiver<Readiness>, draining: Cancellatio
         reporter.set_service_status(name, NotServing).await;
     }
     tokio::spawn(async move {
-        for (awaited, status) in [(Readiness::Ready, Serving), (Readiness::Unready(STOPPING.into()), NotServing)] {
+        for (awaited, status) in [(Readiness::Ready, Serving), (Readiness::Stopping, NotServing)] {
             let change = async { readiness.wait_for(|now| *now == awaited).await.is_ok() };
             if draining.run_until_cancelled(change).await != Some(true) {
                 break;

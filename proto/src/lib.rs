@@ -7,6 +7,7 @@ pub mod call_failure;
 pub mod codec;
 pub mod engines;
 pub mod explanations;
+pub mod finding;
 pub mod grpc_timeout;
 pub mod ingest;
 pub mod json;

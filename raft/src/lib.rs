@@ -20,6 +20,7 @@ mod context;
 mod disk;
 mod disk_space;
 mod entry_codec;
+pub mod finding_codes;
 mod health;
 mod member;
 mod membership;

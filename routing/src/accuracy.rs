@@ -2,6 +2,8 @@
 //!
 //! The engines' counters include the requests of other nodes, so only the hit rates are compared.
 
+use crate::finding_codes as codes;
+use prefixd_proto::finding::{Finding, Severity};
 use std::collections::BTreeMap;
 use std::ops::AddAssign;
 use std::time::Duration;
@@ -109,14 +111,18 @@ impl Accuracy {
         }
     }
 
-    /// A sentence for each model whose shares have differed for long.
-    pub(crate) fn warnings(&self) -> Vec<String> {
-        let differing = self.0.iter().filter(|(_, history)| history.differing >= MIN_PERIODS);
-        differing
-            .filter_map(|(model, history)| {
-                history.last.problem().map(|(what, cause)| format!("for {model}, {what}; {cause}"))
-            })
-            .collect()
+    /// One finding for each model whose shares have differed for long.
+    pub(crate) fn findings(&self) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        for (model, history) in &self.0 {
+            if history.differing >= MIN_PERIODS
+                && let Some((difference, advice)) = history.last.problem()
+            {
+                let problem = format!("for {model}, {difference}");
+                findings.push(Finding::new(Severity::Degraded, codes::HITS_MISPREDICTED, problem, advice));
+            }
+        }
+        findings
     }
 }
 
@@ -133,7 +139,7 @@ mod tests {
             let engine =
                 Comparison { asked: tokens, predicted: 0.8 * tokens, estimated: 0.0, queried, found: found * queried };
             accuracy.add_period([("m".to_owned(), engine), ("m".to_owned(), engine)].into_iter());
-            accuracy.warnings().concat()
+            accuracy.findings().iter().map(Finding::to_string).collect::<String>()
         };
         assert!((0..20).all(|_| period(1e6, 0.7).is_empty()) && (1..MIN_PERIODS).all(|_| period(1e6, 0.2).is_empty()));
         assert_eq!(period(10.0, 0.2), "", "too few tokens");

@@ -12,6 +12,7 @@ pub mod accuracy;
 pub mod admin;
 pub mod api;
 pub mod engines;
+pub mod finding_codes;
 mod identify;
 mod index_view;
 pub mod journal;

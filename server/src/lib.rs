@@ -6,6 +6,7 @@
 pub mod advice;
 pub mod auth;
 pub mod config;
+pub mod finding_codes;
 pub mod grpc;
 pub mod health;
 pub mod http;

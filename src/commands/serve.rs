@@ -42,8 +42,8 @@ pub(super) async fn run(args: ServeArgs) -> Result<ExitCode> {
     let endpoint = settings.otlp_endpoint.as_deref();
     let telemetry = Telemetry::start(settings.log_format, &settings.log_level, endpoint, &config.node_name)
         .map_err(|error| anyhow!("{error}"))?;
-    if let Some(warning) = missing_frontend(settings) {
-        tracing::warn!("{warning}");
+    if let Some(finding) = missing_frontend(settings) {
+        tracing::warn!("{finding}");
     }
     let mut rejoins = false;
     let code = match serve(&config, credentials, print_addresses).await {
@@ -76,8 +76,8 @@ async fn check(config: &Config) -> Result<ExitCode> {
     local_models::load(settings.tokenizer_models_dir.clone()).await.map_err(usage)?;
     print::text(&config.to_toml());
     let unresolved = settings.engines.unresolved_hosts().await;
-    for warning in unresolved.iter().map(String::as_str).chain(missing_frontend(settings)) {
-        eprintln!("warning: {warning}");
+    for finding in unresolved.into_iter().chain(missing_frontend(settings)) {
+        eprintln!("warning: {finding}");
     }
     Ok(ExitCode::SUCCESS)
 }

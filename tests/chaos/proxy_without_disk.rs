@@ -6,6 +6,7 @@ use axum::body::{Body, to_bytes};
 use futures::{StreamExt, stream};
 use prefixd_harness::cluster::{Cluster, Node};
 use prefixd_harness::command_line::ctl;
+use prefixd_harness::findings::findings_text;
 use prefixd_harness::http::{metric, policies_for, push_policies};
 use prefixd_harness::shim::{FsyncError, FsyncStall, library};
 use prefixd_harness::small_disks::SmallDisks;
@@ -95,7 +96,7 @@ async fn damaged_files_are_moved_aside_three_times() {
         write(&cluster.nodes[0]).await.unwrap();
     }
     wait_routed_by(&cluster, "cached_prefix").await;
-    cluster.wait_status(0, "a warning", |status| status.warnings.concat().contains("damaged-*")).await;
+    cluster.wait_status(0, "a warning", |status| findings_text(status).contains("damaged-*")).await;
     assert_eq!(metric(&cluster.nodes[0], "prefixd_storage_damaged_directories").await, 3.0);
 
     cluster.nodes[0].kill();

@@ -2,6 +2,7 @@
 
 use axum::http::{StatusCode, Uri};
 use prefixd_harness::cluster::Cluster;
+use prefixd_harness::findings::findings_text;
 use prefixd_test_support::certs::TestFiles;
 use rustix::process::Signal;
 use serde_json::json;
@@ -20,7 +21,7 @@ async fn sighup_applies_the_file_and_names_what_it_cannot_apply() {
         cluster.nodes[0].signal(Signal::HUP);
     };
     let wait_warning = async |words: &str| {
-        cluster.wait_status(0, words, |status| status.warnings.concat().contains(words)).await;
+        cluster.wait_status(0, words, |status| findings_text(status).contains(words)).await;
         cluster.wait_log(words, 1).await;
     };
     reload("misspelt", "log_levl = 'info'");
@@ -32,7 +33,7 @@ async fn sighup_applies_the_file_and_names_what_it_cannot_apply() {
     wait_warning("reload_interval is overridden by --reload-interval").await;
 
     reload("reverted", "log_level = 'info'");
-    cluster.wait_status(0, "no warning", |status| !status.warnings.concat().contains("settings")).await;
+    cluster.wait_status(0, "no warning", |status| !findings_text(status).contains("settings")).await;
     cluster.wait_log("received SIGHUP", 1).await;
     cluster.nodes[0].stop_cleanly().await;
 }
@@ -46,7 +47,7 @@ async fn sighup_without_a_settings_file_reloads_keys_and_does_not_disturb_a_stop
     let node = &cluster.nodes[0];
     files.write("key", "");
     node.signal(Signal::HUP);
-    cluster.wait_status(0, "a warning", |status| status.warnings.concat().contains("contains no token")).await;
+    cluster.wait_status(0, "a warning", |status| findings_text(status).contains("contains no token")).await;
     files.write("key", "new");
     node.signal(Signal::HUP);
     cluster.wait_log("reloaded changed files", 1).await;
@@ -93,6 +94,6 @@ async fn watches_of_pods_start_and_end_with_their_sources() {
             warnings.matches("pods://").count() == expected.len()
                 && expected.iter().all(|words| warnings.contains(words))
         };
-        cluster.wait_status(0, namespace, |status| are_expected(status.warnings.concat())).await;
+        cluster.wait_status(0, namespace, |status| are_expected(findings_text(status))).await;
     }
 }

@@ -2,6 +2,7 @@
 //! the layers. The Markdown pages are checked too, in `pages` and `page_commands`, and the Kubernetes manifests in `manifests`.
 
 mod dependencies;
+mod findings;
 mod imports;
 mod manifests;
 mod page_commands;

@@ -1,7 +1,9 @@
 //! Fails a node whose data directory was deleted or replaced, and reports damaged files that were moved aside.
 
 use crate::disk::storage::Storage;
+use crate::finding_codes as codes;
 use crate::runtime::Ticker;
+use prefixd_proto::finding::{Finding, Severity};
 use prefixd_storage::{DataDirWatch, RejoinHelp, count_damaged_dirs};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,16 +12,16 @@ use std::time::Duration;
 /// Interval of the checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Warning for operators, until they remove the damaged files.
-pub(crate) fn warning(storage: &Storage) -> Option<String> {
+/// Reports damaged files until the operator removes them.
+pub(crate) fn finding(storage: &Storage) -> Option<Finding> {
     if storage.damaged_dirs.load(Ordering::Relaxed) == 0 {
         return None;
     }
-    Some(format!(
-        "damaged files were moved to {}, and the node started with an empty index: check the disk, set policies and \
-         templates again, and then remove these files",
-        storage.context.config.data_dir.join("damaged-*").display()
-    ))
+    let moved_to = storage.context.config.data_dir.join("damaged-*");
+    let problem =
+        format!("damaged files were moved to {}, and the node started with an empty index", moved_to.display());
+    let fix = "check the disk, set policies and templates again, and then remove these files";
+    Some(Finding::new(Severity::Degraded, codes::DATA_MOVED_ASIDE, problem, fix))
 }
 
 /// Checks the files of the data directory until the node stops.

@@ -3,7 +3,9 @@
 //! This happens when a node is restored from a backup, or recovered, while its old cluster is still running. Both would
 //! accept writes that the other doesn't know.
 
+use crate::finding_codes as codes;
 use crate::membership::removal::PeerReport;
+use prefixd_proto::finding::{Finding, Severity};
 use std::collections::BTreeMap;
 
 /// Returns why this member of `cluster_id` must not serve: more of the nodes in --peers form another cluster, which has a leader,
@@ -29,17 +31,20 @@ pub fn detect_other_cluster(cluster_id: u128, reports: &[PeerReport]) -> Option<
     })
 }
 
-/// Returns a warning if any node in --peers belongs to another cluster, as after a restore on every node.
-pub fn split_warning(cluster_id: u128, reports: &[PeerReport]) -> Option<String> {
+/// Returns a finding if any node in --peers belongs to another cluster, as after a restore on every node.
+pub fn split_finding(cluster_id: u128, reports: &[PeerReport]) -> Option<Finding> {
     let others = reports.iter().filter(|report| report.cluster_id.is_some_and(|id| id != cluster_id));
     let names: Vec<&str> = others.map(|report| report.name.as_str()).collect();
-    (!names.is_empty()).then(|| {
-        format!(
-            "the nodes in --peers belong to different clusters, which share no changes. To keep this node's cluster, \
-             stop {}, move the data directory of each away, and start each with --bootstrap=never",
-            names.join(" and ")
-        )
-    })
+    if names.is_empty() {
+        return None;
+    }
+    let problem = "the nodes in --peers belong to different clusters, which share no changes";
+    let fix = format!(
+        "to keep this node's cluster, stop {}, move the data directory of each away, and start each with \
+         --bootstrap=never",
+        names.join(" and ")
+    );
+    Some(Finding::new(Severity::Degraded, codes::SPLIT_CLUSTER, problem, fix))
 }
 
 #[cfg(test)]
@@ -60,8 +65,8 @@ mod tests {
 
     #[test]
     fn warns_of_every_peer_in_another_cluster() {
-        assert_eq!(split_warning(7, &reports("b c7*")), None);
-        assert!(split_warning(7, &reports("b8* c9* d7")).is_some_and(|text| text.contains("stop b and c,")));
+        assert_eq!(split_finding(7, &reports("b c7*")), None);
+        assert!(split_finding(7, &reports("b8* c9* d7")).is_some_and(|found| found.fix.contains("stop b and c,")));
     }
 
     #[test]

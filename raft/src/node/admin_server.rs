@@ -4,7 +4,7 @@ use crate::disk::directory_monitor;
 use crate::membership::admin_changes::ChangeRequest;
 use crate::membership::admin_forwarding::response_time_limit;
 use crate::membership::member_list::member_status_to_wire;
-use crate::membership::other_cluster::split_warning;
+use crate::membership::other_cluster::split_finding;
 use crate::node::index_cap;
 use crate::node::{Inner, Node};
 use crate::recovery::backup;
@@ -15,6 +15,7 @@ use prefixd_index::limits::MAX_TEMPLATES;
 use prefixd_index::template::{Template, TemplateChange, TemplateId};
 use prefixd_proto::admin as wire;
 use prefixd_proto::admin::admin_server::{Admin, AdminServer};
+use prefixd_proto::finding::Finding;
 use prefixd_proto::{engines, grpc_timeout, policy};
 use std::collections::BTreeSet;
 use tokio::time::Instant;
@@ -54,10 +55,7 @@ impl Node {
     pub fn admin_status(&self) -> wire::StatusResponse {
         let status = self.status();
         let totals = self.totals();
-        let peers = self.inner.membership.listed_peer_reports();
-        let mut warnings = Vec::from_iter(status.cluster_id.and_then(|id| split_warning(id, &peers)));
-        warnings.extend(self.inner.warnings.get().map(|source| source()).unwrap_or_default());
-        warnings.extend(directory_monitor::warning(&self.inner.storage));
+        let findings = self.findings(status.cluster_id);
         let members = status.members.iter().map(member_status_to_wire);
         wire::StatusResponse {
             members: members.collect(),
@@ -86,9 +84,21 @@ impl Node {
             release: env!("CARGO_PKG_VERSION").into(),
             incarnation: status.incarnation,
             start_id: status.start_id,
-            warnings: index_cap::warning(&self.inner.context).into_iter().chain(warnings).collect(),
+            findings: findings.into_iter().map(wire::Finding::from).collect(),
             engines: Some(self.engine_counts()),
         }
+    }
+
+    fn findings(&self, cluster_id: Option<u128>) -> Vec<Finding> {
+        let mut findings = Vec::from_iter(index_cap::finding(&self.inner.context));
+        if let Some(cluster_id) = cluster_id {
+            findings.extend(split_finding(cluster_id, &self.inner.membership.listed_peer_reports()));
+        }
+        if let Some(source) = self.inner.findings.get() {
+            findings.extend(source());
+        }
+        findings.extend(directory_monitor::finding(&self.inner.storage));
+        findings
     }
 
     fn engine_counts(&self) -> wire::EngineCounts {

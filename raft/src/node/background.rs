@@ -282,9 +282,9 @@ async fn watch_raft(inner: Arc<Inner>) {
             }
         }
         if warned_at.is_none_or(|at| at.elapsed() >= FULL_INDEX_INTERVAL)
-            && let Some(warning) = index_cap::warning(context)
+            && let Some(finding) = index_cap::finding(context)
         {
-            tracing::warn!("{warning}");
+            tracing::warn!("{finding}");
             warned_at = Some(Instant::now());
         }
         inner.health.update_readiness();

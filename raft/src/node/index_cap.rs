@@ -4,9 +4,11 @@
 //! leader measures it, and proposes the number of entries that fit as a parameter of the cluster.
 
 use crate::context::Context;
+use crate::finding_codes as codes;
 use prefixd_index::IndexStatus;
 use prefixd_index::command::ClusterMeta;
 use prefixd_index::limits::MAX_INDEX_BYTES;
+use prefixd_proto::finding::{Finding, Severity};
 use std::time::Duration;
 
 /// Bytes of an entry, as long as the index is too small to measure them.
@@ -30,23 +32,22 @@ pub(super) fn parameters(context: &Context, current: &ClusterMeta) -> ClusterMet
 }
 
 /// Says that the index is full and which setting limits it, if the cap has recently evicted entries.
-pub(super) fn warning(context: &Context) -> Option<String> {
+pub(super) fn finding(context: &Context) -> Option<Finding> {
     let published = &context.state.published;
     let full_us = Some(published.view.load().status().period.full_us).filter(|full_us| *full_us > 0)?;
     if Duration::from_micros(published.now_us().saturating_sub(full_us)) > FULL_FOR {
         return None;
     }
     let ClusterMeta { max_entries, max_bytes, .. } = published.summary().meta;
-    let next_step = if max_entries == context.config.meta.max_entries {
+    let fix = if max_entries == context.config.meta.max_entries {
         "raise --max-index-entries".to_owned()
     } else if max_bytes < MAX_INDEX_BYTES {
         format!("give all nodes more memory, or raise --max-index-bytes, which is {max_bytes}")
     } else {
         "it can't be larger, so divide the engines between several clusters".to_owned()
     };
-    Some(format!(
-        "the index is full at {max_entries} entries, and evicts prefixes that engines still have: {next_step}"
-    ))
+    let problem = format!("the index is full at {max_entries} entries, and evicts prefixes that engines still have");
+    Some(Finding::new(Severity::Degraded, codes::INDEX_FULL, problem, fix))
 }
 
 /// The lower of two limits, of which 0 is none.

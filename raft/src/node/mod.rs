@@ -28,6 +28,7 @@ use prefixd_index::command::Command;
 use prefixd_index::delta::Delta;
 use prefixd_index::{Totals, View};
 use prefixd_proto::admin::{ExplainRouteResponse, ListedReplica, ManageEnginesRequest};
+use prefixd_proto::finding::Finding;
 use prefixd_proto::inferencecache::LookupRouteRequest;
 use prefixd_proto::{explanations, lookups};
 use std::future::Future;
@@ -54,8 +55,8 @@ pub(crate) struct Inner {
     pub(crate) backups: Backups,
     pub(crate) storage: Arc<Storage>,
     pub(crate) health: Arc<Health>,
-    /// See [`Node::set_warnings`].
-    pub(crate) warnings: OnceLock<WarningSource>,
+    /// See [`Node::set_findings`].
+    pub(crate) findings: OnceLock<FindingSource>,
     /// See [`Node::set_listed_replicas`].
     pub(crate) listed_replicas: OnceLock<ListedReplicaSource>,
     /// See [`Node::set_journal`].
@@ -74,8 +75,8 @@ pub(crate) type Responder = Box<dyn Fn(Bytes) -> Option<BoxStream<'static, Bytes
 /// Serves a subscriber.
 pub(crate) type Publisher = Box<dyn Fn(BoxStream<'static, Bytes>) -> Option<BoxStream<'static, Bytes>> + Send + Sync>;
 
-/// Returns problems as sentences without a full stop.
-pub(crate) type WarningSource = Box<dyn Fn() -> Vec<String> + Send + Sync>;
+/// Returns the current findings of the components around the Raft node.
+pub(crate) type FindingSource = Box<dyn Fn() -> Vec<Finding> + Send + Sync>;
 
 /// Returns the replicas that aren't in the index.
 pub(crate) type ListedReplicaSource = Box<dyn Fn() -> Vec<ListedReplica> + Send + Sync>;
@@ -103,9 +104,9 @@ impl Node {
         _ = self.inner.listed_replicas.set(Box::new(source));
     }
 
-    /// Sets the source of the warnings in the status that operators see. Only the first call has an effect.
-    pub fn set_warnings(&self, source: impl Fn() -> Vec<String> + Send + Sync + 'static) {
-        _ = self.inner.warnings.set(Box::new(source));
+    /// Sets the source of further findings in the status. Only the first call has an effect.
+    pub fn set_findings(&self, source: impl Fn() -> Vec<Finding> + Send + Sync + 'static) {
+        _ = self.inner.findings.set(Box::new(source));
     }
 
     /// Queues deltas and returns a future of their log index. It resolves once they are committed and applied on this node. The

@@ -132,7 +132,7 @@ fn assemble(
         backups,
         storage,
         health,
-        warnings: OnceLock::new(),
+        findings: OnceLock::new(),
         listed_replicas: OnceLock::new(),
         journal: OnceLock::new(),
         engine_admin: OnceLock::new(),

@@ -1,5 +1,6 @@
 //! JSON requests and responses of the engine admin API. See docs/manage-engines.md.
 
+use prefixd_proto::finding::Finding;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -38,7 +39,7 @@ pub struct Outcome {
     /// The answers to a command.
     pub results: Vec<CommandResult>,
     /// Consequences that the operator may not expect.
-    pub warnings: Vec<String>,
+    pub findings: Vec<Finding>,
 }
 
 impl Outcome {

@@ -17,9 +17,10 @@ use crate::engines::dns;
 use crate::engines::health::Condition;
 use crate::engines::service::Service;
 use crate::engines::tenant::Tenant;
+use crate::finding_codes as codes;
 use crate::pick::Role;
 use crate::router::Router;
-use crate::router::report::drained_models;
+use crate::router::findings::drained_models;
 use changes::Change;
 use commands::Command;
 use fleet::{Fleet, SECOND_US};
@@ -28,6 +29,7 @@ use messages::{AdminError, Arguments, EngineReport, Outcome, State, required};
 use prefixd_index::limits::MAX_ID_BYTES;
 use prefixd_index::overrides::{EngineOverrides, MAX_OVERRIDE_BYTES};
 use prefixd_net::BaseUrl;
+use prefixd_proto::finding::{Finding, Severity};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
@@ -146,12 +148,14 @@ impl EngineAdmin {
 
     fn describe(&self, tenant: &Arc<Tenant>, name: Option<&str>) -> Outcome {
         let fleet = self.fleet(tenant);
-        let mut warnings = Vec::from_iter(drained_models(&fleet.pools));
-        warnings.extend(tenant.role_problems().warnings());
+        let mut findings = Vec::from_iter(drained_models(&fleet.pools));
+        findings.extend(tenant.role_problems().findings());
         if fleet.has_predecessor {
-            warnings.push("a node's previous process still uses the engines from before its upgrade; no drain ends until it exits".into());
+            let problem = "a node's previous process still uses the engines from before its upgrade";
+            let fix = "wait until it exits, because no drain ends before then";
+            findings.push(Finding::new(Severity::Degraded, codes::UPGRADE_UNFINISHED, problem, fix));
         }
-        Outcome { engines: fleet.reports(name), warnings, results: Vec::new() }
+        Outcome { engines: fleet.reports(name), findings, results: Vec::new() }
     }
 
     async fn change(&self, tenant: &Arc<Tenant>, given: &str, change: Change<'_>) -> Result<Outcome, AdminError> {
@@ -233,7 +237,7 @@ impl EngineAdmin {
     async fn check_url(&self, url: &BaseUrl, caller: Caller<'_>) -> Result<(), AdminError> {
         let addresses = dns::look_up(url).await;
         if addresses.is_empty() {
-            return Err(AdminError::Invalid(dns::unresolved_warning(url)));
+            return Err(AdminError::Invalid(dns::unresolved_finding(url).to_string()));
         }
         for address in addresses {
             match self.router.pools().check_address(address) {

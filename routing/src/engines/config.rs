@@ -8,6 +8,7 @@ use crate::pick::Role;
 use crate::pick::Tuning;
 use futures::future::join_all;
 use prefixd_net::BaseUrl;
+use prefixd_proto::finding::Finding;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::str::FromStr;
@@ -115,11 +116,11 @@ impl DefinedPools {
         named.or_else(|| only().map(String::as_str)).unwrap_or(DEFAULT_POOL)
     }
 
-    /// One warning for each host that can't be resolved now.
-    pub async fn unresolved_hosts(&self) -> Vec<String> {
+    /// One finding for each host that can't be resolved now.
+    pub async fn unresolved_hosts(&self) -> Vec<Finding> {
         let answers = join_all(self.urls().map(dns::look_up)).await;
         let unresolved = self.urls().zip(answers).filter(|(_, addresses)| addresses.is_empty());
-        unresolved.map(|(url, _)| dns::unresolved_warning(url)).collect()
+        unresolved.map(|(url, _)| dns::unresolved_finding(url)).collect()
     }
 
     /// True if there is no pool.

@@ -1,8 +1,10 @@
 //! Resolves the engines' host names in the background. Readers use the latest result and never wait.
 
+use crate::finding_codes as codes;
 use futures::StreamExt;
 use parking_lot::Mutex;
 use prefixd_net::BaseUrl;
+use prefixd_proto::finding::{Finding, Severity};
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -74,8 +76,9 @@ impl Hosts {
 }
 
 /// Describes a URL without an address.
-pub(crate) fn unresolved_warning(url: &BaseUrl) -> String {
-    format!("can't resolve the host of {url}: check its spelling")
+pub(crate) fn unresolved_finding(url: &BaseUrl) -> Finding {
+    let problem = format!("can't resolve the host of {url}");
+    Finding::new(Severity::Degraded, codes::HOST_UNRESOLVED, problem, "check its spelling")
 }
 
 /// Resolves a URL now. Returns no address after a failure or a timeout.

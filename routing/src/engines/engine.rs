@@ -1,6 +1,6 @@
 //! The observed state of one engine: its health, its load, and the models that it serves.
 
-mod features;
+pub(super) mod features;
 mod polling;
 mod tiers;
 

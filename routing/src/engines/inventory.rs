@@ -4,7 +4,7 @@
 use crate::engines::addresses::Addresses;
 use crate::engines::config::{DEFAULT_POOL, DefinedPools, EngineConfig};
 use crate::engines::discovery::{Directories, Discovered, DiscoveredPools};
-use crate::engines::dns::{Hosts, unresolved_warning};
+use crate::engines::dns::{Hosts, unresolved_finding};
 use crate::engines::engine::Engine;
 use crate::engines::large_pool::{LargePool, Memo, PoolKey};
 use crate::engines::load::RankLoad;
@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use prefixd_index::engine::EngineStatus;
 use prefixd_index::{View, fingerprint};
 use prefixd_net::BaseUrl;
+use prefixd_proto::finding::Finding;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -172,9 +173,9 @@ impl Inventory {
         self.hosts.are_resolved() && self.engines().iter().all(|engine| engine.is_probed())
     }
 
-    /// A warning if a host in the settings has never had an address.
-    pub(crate) fn unresolved_host(&self) -> Option<String> {
-        self.configured.load().urls().find(|url| self.hosts.is_unresolvable(url)).map(unresolved_warning)
+    /// A finding if a host in the settings has never had an address.
+    pub(crate) fn unresolved_host(&self) -> Option<Finding> {
+        self.configured.load().urls().find(|url| self.hosts.is_unresolvable(url)).map(unresolved_finding)
     }
 
     /// All engines that are in a pool.

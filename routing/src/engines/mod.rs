@@ -29,7 +29,7 @@ pub mod registry;
 mod replacement;
 pub(crate) mod responses;
 pub(crate) mod retries;
-pub mod role_warnings;
+mod role_problems;
 pub(crate) mod roles;
 pub(crate) mod service;
 mod slot_queue;

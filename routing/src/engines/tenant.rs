@@ -10,7 +10,7 @@ use crate::engines::models::Models;
 use crate::engines::pool::Replica;
 use crate::engines::responses::StoredResponses;
 use crate::engines::retries::{FailedDeliveries, RetryBudgets};
-use crate::engines::role_warnings::{RoleProblems, UsedFrontends};
+use crate::engines::role_problems::{RoleProblems, UsedFrontends};
 use crate::engines::service::Service;
 use crate::engines::waking::Waking;
 use crate::pick::{Assignment, Candidate, Choice, Estimate, Ledger, Measured, Progress, Request, RequestId, Wait};

@@ -3,7 +3,7 @@
 use crate::accuracy::PERIOD;
 use crate::engines::engine::Engine;
 use crate::engines::health::Condition;
-use crate::engines::role_warnings::ProblemLog;
+use crate::engines::role_problems::ProblemLog;
 use crate::engines::tenant::Tenant;
 use crate::metrics::RouterMetrics;
 use crate::outbox::Outbox;

@@ -1,14 +1,12 @@
 //! Finds the models whose requests currently fail or wait through no fault of their clients.
 
+use crate::finding_codes as codes;
 use crate::journal::record::{RequestRecord, format_us};
 use crate::journal::unanswered::Unanswered;
+use prefixd_proto::finding::{Finding, Severity};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The common prefix of the warnings about failures that clients see.
-pub const FAILING_PREFIX: &str = "requests fail: ";
-/// The common prefix of the warnings about waits that clients see.
-pub const WAITING_PREFIX: &str = "clients wait: ";
 /// A wait that no prompt's own prefill explains is long from this time on.
 const LONG_WAIT_US: u64 = 10_000_000;
 /// The time that is judged, and the length of its intervals.
@@ -51,20 +49,20 @@ impl RecentFailures {
         }
     }
 
-    /// One warning for each model that fails.
-    pub(super) fn warnings(&self, now_s: u64) -> Vec<String> {
-        self.sums(now_s).into_iter().filter_map(|(model, sum)| sum.warning(model)).collect()
+    /// One finding for each model that fails.
+    pub(super) fn failure_findings(&self, now_s: u64) -> Vec<Finding> {
+        self.sums(now_s).into_iter().filter_map(|(model, sum)| sum.failure_finding(model)).collect()
     }
 
-    /// One warning for each model whose requests wait long.
-    pub(super) fn wait_warnings(&self, now_s: u64, overdue: &[Unanswered]) -> Vec<String> {
+    /// One finding for each model whose requests wait long.
+    pub(super) fn wait_findings(&self, now_s: u64, overdue: &[Unanswered]) -> Vec<Finding> {
         let mut sums = self.sums(now_s);
         for request in overdue {
             let sum = sums.entry(request.model.as_deref()).or_default();
             sum.requests += 1;
             sum.long_waits += 1;
         }
-        sums.into_iter().filter_map(|(model, sum)| sum.wait_warning(model)).collect()
+        sums.into_iter().filter_map(|(model, sum)| sum.wait_finding(model)).collect()
     }
 
     fn sums(&self, now_s: u64) -> BTreeMap<Option<&str>, Outcomes> {
@@ -87,27 +85,30 @@ impl Outcomes {
         count >= MIN_FAILURES && count as f64 > MAX_FAILED_SHARE * self.requests as f64
     }
 
-    fn wait_warning(&self, model: Option<&str>) -> Option<String> {
+    fn wait_finding(&self, model: Option<&str>) -> Option<Finding> {
         let Self { requests, long_waits, .. } = self;
+        if !self.is_notable(*long_waits) {
+            return None;
+        }
         let of_model = describe(model);
         let limit = format_us(LONG_WAIT_US);
-        self.is_notable(*long_waits).then(|| {
-            format!(
-                "{WAITING_PREFIX}{long_waits} of the last {requests} requests{of_model} waited over {limit} for an \
-                 engine: check the engines, or add more"
-            )
-        })
+        let problem =
+            format!("{long_waits} of the last {requests} requests{of_model} waited over {limit} for an engine");
+        Some(Finding::new(Severity::Degraded, codes::LONG_WAITS, problem, "check the engines, or add more"))
     }
 
-    fn warning(&self, model: Option<&str>) -> Option<String> {
+    fn failure_finding(&self, model: Option<&str>) -> Option<Finding> {
         let Self { requests, failures, latest_failure, .. } = self;
         let latest = latest_failure.as_ref().filter(|_| self.is_notable(*failures))?;
         let of_model = describe(model);
-        Some(format!(
-            "{FAILING_PREFIX}{failures} of the last {requests}{of_model}, most recently with the error {}, because {}",
-            latest.error.as_deref()?,
-            latest.failure_cause()?,
-        ))
+        let error = latest.error.as_deref()?;
+        let cause = latest.failure_cause()?;
+        let problem = format!(
+            "requests fail: {failures} of the last {requests}{of_model}, most recently with the error {error}, \
+             because {}",
+            cause.what
+        );
+        Some(Finding::new(Severity::Failing, codes::REQUESTS_FAILING, problem, cause.fix))
     }
 }
 
@@ -139,12 +140,12 @@ mod tests {
         let slow = RequestRecord { engine_us: LONG_WAIT_US, first_token_us: Some(LONG_WAIT_US), ..Default::default() };
         let queued = RequestRecord { queue_us: LONG_WAIT_US, ..slow.clone() };
         let abandoned = RequestRecord { first_token_us: None, error: Some("client_closed".into()), ..slow.clone() };
-        for (record, warnings) in [(slow, 0), (queued, 1), (abandoned, 1)] {
+        for (record, findings) in [(slow, 0), (queued, 1), (abandoned, 1)] {
             let mut recent = RecentFailures::default();
             for now_s in 0..2 {
                 recent.add(now_s, &Arc::new(record.clone()));
             }
-            assert_eq!(recent.wait_warnings(2, &[]).len(), warnings, "{record:?}");
+            assert_eq!(recent.wait_findings(2, &[]).len(), findings, "{record:?}");
         }
     }
 
@@ -164,9 +165,9 @@ mod tests {
                 recent.add(number / 5, &record("small", (number < failures).then_some(error), key));
                 recent.add(number / 5, &record("large", None, key));
             }
-            let text = recent.warnings(20).concat();
+            let text: String = recent.failure_findings(20).iter().map(Finding::to_string).collect();
             assert!(expected.map_or(text.is_empty(), |part| text.contains(part)), "{error}: {text}");
-            assert!(recent.warnings(60).is_empty());
+            assert!(recent.failure_findings(60).is_empty());
         }
     }
 }

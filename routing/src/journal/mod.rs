@@ -23,7 +23,6 @@ mod unanswered;
 
 pub use access_log::AccessLog;
 pub(crate) use evidence::{Evidence, Outline};
-pub use failures::{FAILING_PREFIX, WAITING_PREFIX};
 pub(crate) use record::{CLIENT_CLOSED, MAX_TEXT_BYTES, bounded};
 pub use record::{Cause, Computed, FailedAttempt, Pattern, RequestRecord, format_us};
 pub use summary::{Advice, CauseRow, Point, Row, Source, Summary, Totals};
@@ -40,6 +39,7 @@ use history::{Estimates, History};
 use metrics::RequestMetrics;
 use parking_lot::Mutex;
 use prefixd_net::environment;
+use prefixd_proto::finding::Finding;
 use prefixd_proto::live::update::Kind;
 use prometheus_client::encoding::DescriptorEncoder;
 use serde::{Deserialize, Serialize};
@@ -201,15 +201,15 @@ impl Journal {
         self.state.lock().statistics.summary(now_s(), window.as_secs())
     }
 
-    /// One warning for each model whose requests currently fail, on any node.
-    pub fn failures(&self) -> Vec<String> {
-        self.state.lock().failures.warnings(now_s())
+    /// One finding for each model whose requests currently fail, on any node.
+    pub fn failures(&self) -> Vec<Finding> {
+        self.state.lock().failures.failure_findings(now_s())
     }
 
-    /// One warning for each model whose requests have recently waited long on any node, or are overdue on this node.
-    pub(crate) fn waits(&self) -> Vec<String> {
+    /// One finding for each model whose requests have recently waited long on any node, or are overdue on this node.
+    pub(crate) fn waits(&self) -> Vec<Finding> {
         let overdue = self.unanswered.overdue(now_us());
-        self.state.lock().failures.wait_warnings(now_s(), &overdue)
+        self.state.lock().failures.wait_findings(now_s(), &overdue)
     }
 
     /// The latest requests for inference, the newest first.

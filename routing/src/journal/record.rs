@@ -189,6 +189,14 @@ impl Cause {
     }
 }
 
+/// Why a request failed through no fault of its client.
+pub(super) struct FailureCause {
+    /// The end of a sentence, after "because".
+    pub(super) what: &'static str,
+    /// What the operator should do.
+    pub(super) fix: &'static str,
+}
+
 impl RequestRecord {
     /// Time that the client waited for the first token, or for a response that is no stream.
     pub fn wait_us(&self) -> u64 {
@@ -201,19 +209,22 @@ impl RequestRecord {
     }
 
     /// The cause of a failure with its remedy; `None` if the request hasn't failed, or its client is at fault.
-    pub(super) fn failure_cause(&self) -> Option<&'static str> {
+    pub(super) fn failure_cause(&self) -> Option<FailureCause> {
         let error = self.error.as_deref().filter(|_| self.has_failed())?;
         // The error of an engine is its status, and an error of the proxy is a name.
-        Some(match (error.parse::<u16>(), error) {
-            (Ok(401 | 403), _) if self.key.is_some() => "an engine refuses this node's key: check --engine-key-file",
-            (Ok(429), _) | (_, "busy" | "overloaded") => "the engines are saturated: add engines",
+        let (what, fix) = match (error.parse::<u16>(), error) {
+            (Ok(401 | 403), _) if self.key.is_some() => {
+                ("an engine refuses this node's key", "check --engine-key-file")
+            }
+            (Ok(429), _) | (_, "busy" | "overloaded") => ("the engines are saturated", "add engines"),
             (Ok(501), _) => return None,
-            (Ok(500..), _) | (_, "engine_failed" | "incomplete_response") => "an engine failed: see its log",
-            (_, "engine_timeout") => "an engine stopped responding: see its log",
-            (_, "no_engine") if self.tenant.is_some() => "no engine is available: see `prefixd ctl engine list`",
-            (_, "out_of_memory" | "too_many_requests") => "the node is at its limits: give it more memory",
+            (Ok(500..), _) | (_, "engine_failed" | "incomplete_response") => ("an engine failed", "see its log"),
+            (_, "engine_timeout") => ("an engine stopped responding", "see its log"),
+            (_, "no_engine") if self.tenant.is_some() => ("no engine is available", "see `prefixd ctl engine list`"),
+            (_, "out_of_memory" | "too_many_requests") => ("the node is at its limits", "give it more memory"),
             _ => return None,
-        })
+        };
+        Some(FailureCause { what, fix })
     }
 
     /// True if the client left before any answer.
@@ -262,8 +273,8 @@ impl RequestRecord {
 
     /// One sentence on why the request failed, or on what took most of [`RequestRecord::wait_us`].
     pub fn explanation(&self) -> String {
-        if let Some(cause) = self.failure_cause() {
-            return format!("The request failed because {cause}.");
+        if let Some(FailureCause { what, fix }) = self.failure_cause() {
+            return format!("The request failed because {what}: {fix}.");
         }
         let phases = [self.read_us, self.queue_us, self.choice_us, self.retry_us];
         let longest = phases.into_iter().fold(self.engine_us, u64::max);

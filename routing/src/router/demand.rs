@@ -3,9 +3,10 @@
 use crate::engines::pool::Replica;
 use crate::engines::service::Service;
 use crate::engines::tenant::Tenant;
-use crate::journal::WAITING_PREFIX;
+use crate::finding_codes as codes;
 use crate::pick::{Member, Resource, Role};
 use crate::router::Router;
+use prefixd_proto::finding::{Finding, Severity};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -57,14 +58,13 @@ impl Router {
 
 impl PoolDemand {
     /// Names the scarce resource of a saturated pool.
-    pub(super) fn warning(&self) -> Option<String> {
+    pub(super) fn finding(&self) -> Option<Finding> {
         let Self { pool, model, working, .. } = self;
         let resource = self.shortage?.as_str();
         let needed = self.needed.ceil();
-        Some(format!(
-            "{WAITING_PREFIX}requests for {model} in the pool {pool} wait for {resource}: the traffic needs about {needed} \
-             engines instead of {working}"
-        ))
+        let problem = format!("requests for {model} in the pool {pool} wait for {resource}");
+        let fix = format!("the traffic needs about {needed} engines instead of {working}");
+        Some(Finding::new(Severity::Degraded, codes::POOL_SATURATED, problem, fix))
     }
 }
 

@@ -14,10 +14,11 @@
 
 mod choose;
 mod demand;
+pub(crate) mod findings;
 mod members;
 mod policy;
 mod queued;
-pub(crate) mod report;
+mod report;
 pub(crate) mod request;
 pub(crate) mod resolve;
 pub mod route;

@@ -1,4 +1,5 @@
 //! Human-readable diagnoses and next steps, for the command line and the overview page.
 
+pub mod findings;
 pub mod lookup;
 pub mod summary;

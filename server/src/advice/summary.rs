@@ -1,270 +1,114 @@
-//! Status summary of a cluster: whether it works, else the worst problem and the next step. `prefixd ctl status`,
-//! `prefixd top`, the doctor and the pages of the HTTP ports all give it.
+//! Status summary of a cluster: its worst finding, or else OK. `prefixd ctl status`, `prefixd top`, the doctor and the
+//! pages of the HTTP ports all show it.
 
-use prefixd_proto::admin::{EngineCounts, ListMembersResponse, MemberStatus, StatusResponse};
-use prefixd_routing::journal::{FAILING_PREFIX, WAITING_PREFIX};
+use crate::advice::findings::{self, describe_quorum};
+use crate::finding_codes as codes;
+use prefixd_proto::admin::{EngineCounts, ListMembersResponse, StatusResponse};
+use prefixd_proto::finding::{Finding, Severity};
 use std::fmt;
-
-/// Headlines of a node's warnings. These name tenants, engines, keys and user agents.
-const WARNING_TITLE: &str = "Routing is degraded";
-const WAITING_TITLE: &str = "Clients wait";
-
-/// Severity of a problem.
-#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Level {
-    /// There is no problem.
-    Ok,
-    /// Everything works, but something must be fixed.
-    Degraded,
-    /// Lookups get no hints.
-    NoHints,
-    /// The node can't tell how the cluster is.
-    NotReady,
-    /// The cluster accepts no reports.
-    WritesDown,
-    /// Requests fail through no fault of their clients.
-    Failing,
-}
-
-impl Level {
-    /// Name in JSON.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Ok => "ok",
-            Self::Degraded => "degraded",
-            Self::NoHints => "no_hints",
-            Self::NotReady => "not_ready",
-            Self::WritesDown => "writes_down",
-            Self::Failing => "failing",
-        }
-    }
-
-    /// Consequence for engines and gateways; empty if there is nothing to add.
-    fn consequence(self) -> &'static str {
-        match self {
-            Self::Ok | Self::Degraded | Self::Failing => "",
-            Self::NoHints => "Gateways can't route by cached prefixes.",
-            Self::NotReady => "Use another node meanwhile.",
-            Self::WritesDown => "Lookups are still answered, but from increasingly stale data.",
-        }
-    }
-}
 
 /// Status summary of a cluster. Its `Display` is the first line of `prefixd ctl status`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StatusSummary {
-    /// Severity of the problem.
-    pub level: Level,
-    /// Headline.
-    pub title: &'static str,
-    summary: String,
-    next_step: String,
+    findings: Vec<Finding>,
+    /// Describes the cluster if there is no finding.
+    when_healthy: String,
 }
 
 impl fmt::Display for StatusSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let level = self.level.as_str().to_uppercase().replace('_', " ");
-        write!(f, "{level}: {}", self.summary)?;
-        if self.next_step.is_empty() { Ok(()) } else { write!(f, "; {}", self.next_step) }
+        let level = self.level().to_uppercase().replace('_', " ");
+        match self.worst() {
+            Some(finding) => write!(f, "{level}: {finding}"),
+            None => write!(f, "{level}: {}", self.when_healthy),
+        }
     }
 }
 
 impl StatusSummary {
-    fn new(level: Level, title: &'static str, summary: impl Into<String>, next_step: impl Into<String>) -> Self {
-        Self { level, title, summary: summary.into(), next_step: next_step.into() }
-    }
-
     /// Status summary of a node that hasn't loaded its state.
     pub fn loading() -> Self {
-        Self::new(Level::NotReady, "The node is starting", "it is loading its state", "")
+        let finding = Finding::new(Severity::NotReady, codes::NODE_STARTING, "it is loading its state", "");
+        Self { findings: vec![finding.public()], when_healthy: String::new() }
     }
 
-    /// The status summary of a cluster and its engines. `status` is that of the node that was asked.
+    /// Status summary of a cluster and its engines. `status` is that of the node that was asked.
     pub fn of(status: &StatusResponse, list: &ListMembersResponse) -> Self {
-        if let Some(failure) = status.warnings.iter().find(|warning| warning.starts_with(FAILING_PREFIX)) {
-            return Self::new(Level::Failing, "Clients get errors", failure, "");
+        let mut when_healthy = describe_quorum(list);
+        if let Some(engines) = &status.engines {
+            when_healthy += &format!(", {}", describe_engines(engines));
         }
-        let verdict = Self::of_cluster(status, list);
-        let wait = status.warnings.iter().find_map(|warning| warning.strip_prefix(WAITING_PREFIX));
-        if let Some(wait) = wait.filter(|_| verdict.level <= Level::Degraded) {
-            return Self::new(Level::Degraded, WAITING_TITLE, wait, "");
-        }
-        match &status.engines {
-            Some(engines) => verdict.with_engines(engines),
-            None => verdict,
-        }
+        Self { findings: findings::all(status, list), when_healthy }
     }
 
-    /// The same without regard to what the engines report.
+    /// Status summary of the quorum and the members alone.
     pub fn of_cluster(status: &StatusResponse, list: &ListMembersResponse) -> Self {
-        let voters: Vec<&MemberStatus> = list.members.iter().filter(|member| member.voter).collect();
-        // A ready node gives a reason if its disk has a problem, and lists no members if Raft has stopped for it.
-        let runs_without_disk = status.ready && !status.unready_reason.is_empty() && status.members.is_empty();
-        if runs_without_disk && voters.len() <= 1 {
-            let summary = format!("{} is ready, but {}", status.node_name, status.unready_reason);
-            return Self::new(Level::WritesDown, "The node is running without its disk", summary, "");
-        }
-        if voters.is_empty() {
-            let summary = format!("{} knows no members yet: {}", status.node_name, status.unready_reason);
-            return Self::new(Level::NotReady, "There is no cluster yet", summary, "");
-        }
-        let total = voters.len();
-        let silent: Vec<&str> =
-            voters.iter().filter(|voter| voter.ready.is_none()).map(|voter| voter.name.as_str()).collect();
-        let answering = total - silent.len();
-        let quorum = total / 2 + 1;
-        let missing = quorum.saturating_sub(answering);
-        let answers = format!("{answering} of {total} voters {}", if answering == 1 { "answers" } else { "answer" });
-        if missing > 0 {
-            let title = "Too few nodes are reachable to accept reports";
-            let wrong: Vec<&MemberStatus> =
-                voters.iter().copied().filter(|voter| voter.ready.is_none() && !voter.wrong_disk.is_empty()).collect();
-            let Some(first) = wrong.first().filter(|_| total - wrong.len() < quorum) else {
-                let stopped: Vec<&str> =
-                    silent.iter().copied().filter(|name| wrong.iter().all(|voter| voter.name != *name)).collect();
-                return Self::new(Level::WritesDown, title, answers, format!("start {}", any_of(&stopped, missing)));
-            };
-            let names: Vec<&str> = wrong.iter().map(|voter| voter.name.as_str()).collect();
-            let summary = format!("{answers}, and {} {}", first.name, first.wrong_disk);
-            let next_step = format!(
-                "start {} with their original data directories; if the directories are lost, stop all nodes and run \
-                 `prefixd recover --data-dir DIR --lost {}` on a surviving node",
-                all_of(&names),
-                names.join(",")
-            );
-            return Self::new(Level::WritesDown, title, summary, next_step);
-        }
-        let low: Vec<&str> =
-            voters.iter().filter(|voter| voter.low_disk_space).map(|voter| voter.name.as_str()).collect();
-        if answering - low.len() < quorum {
-            let disks = if low.len() == 1 { "disk" } else { "disks" };
-            let verb = if low.len() == 1 { "is" } else { "are" };
-            let summary = format!("the {disks} of {} {verb} low on space", all_of(&low));
-            let title = "Too few nodes have enough disk space to accept reports";
-            return Self::new(
-                Level::WritesDown,
-                title,
-                summary,
-                "free disk space on these nodes, or enlarge their volumes",
-            );
-        }
-        // The leader that the node knows may have stopped just now.
-        let is_silent = |id: u64| voters.iter().any(|voter| voter.node_id == id && voter.ready.is_none());
-        let Some(leader) = list.leader.filter(|leader| !is_silent(*leader)) else {
-            return Self::new(
-                Level::WritesDown,
-                "Without a leader, the cluster accepts no reports",
-                format!("no leader, although {answers}"),
-                "if this lasts more than a few seconds, check that the nodes can reach each other's node ports",
-            );
-        };
-        if !silent.is_empty() {
-            let consequence =
-                if answering == total / 2 + 1 { "writes stop if another voter fails" } else { "writes continue" };
-            let next_step = format!("start {}", all_of(&silent));
-            return Self::new(Level::Degraded, "A node is missing", format!("{answers}, {consequence}"), next_step);
-        }
-        let degraded = |title, summary, next_step| Self::new(Level::Degraded, title, summary, next_step);
-        let unready: Vec<&MemberStatus> = list.members.iter().filter(|member| member.ready == Some(false)).collect();
-        if let Some(member) = unready.first() {
-            let (summary, next_step) = match member.node_id == status.node_id {
-                true => (format!("{} is not ready: {}", member.name, status.unready_reason), String::new()),
-                false => (
-                    format!("{} is not ready", member.name),
-                    format!("run `prefixd ctl --admin {} status` for the reason", member.node_addr),
-                ),
-            };
-            return degraded("A node is not ready", summary, next_step);
-        }
-        // A ready node gives a reason if its disk has a problem.
-        if status.ready && !status.unready_reason.is_empty() {
-            let summary = format!("{} is ready, but {}", status.node_name, status.unready_reason);
-            return degraded("A node has a problem with its disk", summary, String::new());
-        }
-        if let Some(name) = low.first() {
-            let summary = format!("{name} answers lookups, but its disk is low on space");
-            return degraded("A node has a problem with its disk", summary, "free disk space on that node".into());
-        }
-        if let Some(warning) = status.warnings.first() {
-            return degraded(WARNING_TITLE, warning.clone(), String::new());
-        }
-        let leader = list.members.iter().find(|member| member.node_id == leader);
-        let leader = leader.map_or("unknown", |leader| &leader.name);
-        Self::new(Level::Ok, "Healthy", format!("{answers}, {leader} leads"), "")
+        Self { findings: findings::of_cluster(status, list), when_healthy: describe_quorum(list) }
     }
 
-    /// Returns the worse of this status summary and the problems of the engines.
-    fn with_engines(self, engines: &EngineCounts) -> Self {
-        let EngineCounts { total, without_events, silent, leaving, conflicting, .. } = *engines;
-        let reporting = total.saturating_sub(silent + leaving);
-        // Without reports, the reason why there are none comes first.
-        let found = if self.level == Level::Degraded && total == 0 {
-            return self;
-        } else if total == 0 && without_events > 0 {
-            if self.level != Level::Ok {
-                return self;
-            }
-            let summary = format!("{}, and engines are chosen by conversation and load", self.summary);
-            return Self { summary, ..self };
-        } else if total == 0 {
-            let next_step = "list an engine in --engines, or connect it with `prefixd sidecar`";
-            let summary = format!("{}, but no engine is known", self.summary);
-            Self::new(Level::NoHints, "No engine has reported its cache yet", summary, next_step)
-        } else if leaving == total {
-            let summary = format!("all {total} engines have shut down");
-            Self::new(Level::NoHints, "All engines have stopped", summary, "start the engines and their sidecars")
-        } else if reporting == 0 {
-            let summary = format!("the last reports of all {total} engines are too old");
-            Self::new(
-                Level::NoHints,
-                "All engines have stopped reporting",
-                summary,
-                "check the engines and their sidecars",
-            )
-        } else if silent > 0 {
-            let summary = format!("{silent} of {total} engines are silent, so routing ignores their caches");
-            Self::new(
-                Level::Degraded,
-                "Some engines are not reporting",
-                summary,
-                "check these engines and their sidecars",
-            )
-        } else if conflicting > 0 {
-            let summary = format!("lookups can't match {conflicting} of {total} engines");
-            let next_step = "run `prefixd ctl replicas` for the reason";
-            Self::new(Level::Degraded, "Some engines have conflicting settings", summary, next_step)
-        } else {
-            let verb = if reporting == 1 { "engine reports" } else { "engines report" };
-            return match self.level {
-                Level::Ok => Self { summary: format!("{}, {reporting} {verb}", self.summary), ..self },
-                _ => self,
-            };
-        };
-        if found.level > self.level { found } else { self }
+    /// All findings, the worst first.
+    pub fn findings(&self) -> &[Finding] {
+        &self.findings
+    }
+
+    fn worst(&self) -> Option<&Finding> {
+        self.findings.first()
+    }
+
+    /// Severity of the worst finding; `None` if the cluster is healthy.
+    pub fn severity(&self) -> Option<Severity> {
+        self.worst().map(|finding| finding.severity)
+    }
+
+    /// Name of the severity, or `ok`.
+    pub fn level(&self) -> &'static str {
+        self.severity().map_or("ok", Severity::as_str)
+    }
+
+    /// Headline of the worst finding, or `Healthy`.
+    pub fn title(&self) -> &str {
+        self.worst().map_or("Healthy", |finding| &finding.code.headline)
     }
 
     /// The problem and what it means, in whole sentences.
     pub fn explanation(&self) -> String {
-        format!("{} {}", sentence(&self.summary), self.level.consequence()).trim_end().to_owned()
+        let Some(finding) = self.worst() else { return sentence(&self.when_healthy) };
+        let problem = sentence(&finding.problem);
+        match finding.severity {
+            Severity::Degraded | Severity::Failing => problem,
+            Severity::NoHints => format!("{problem} Gateways can't route by cached prefixes."),
+            Severity::NotReady => format!("{problem} Use another node meanwhile."),
+            Severity::WritesDown => format!("{problem} Lookups are still answered, but from increasingly stale data."),
+        }
     }
 
     /// The explanation for callers without a token.
     pub fn public_explanation(&self) -> String {
-        if [WARNING_TITLE, WAITING_TITLE].contains(&self.title) || self.level == Level::Failing {
+        if self.worst().is_some_and(|finding| finding.is_private) {
             "See the overview page on the internal port for details.".to_owned()
         } else {
             self.explanation()
         }
     }
 
-    /// Advice as a sentence; empty if there is nothing to do.
+    /// The fix as a sentence; empty if there is nothing to do.
     pub fn next_step(&self) -> String {
-        sentence(&self.next_step)
+        self.worst().map(|finding| sentence(&finding.fix)).unwrap_or_default()
+    }
+}
+
+fn describe_engines(engines: &EngineCounts) -> String {
+    let reporting = engines.total.saturating_sub(engines.silent + engines.leaving);
+    match (reporting, engines.without_events) {
+        (0, 1) => "1 engine runs without KV events".to_owned(),
+        (0, listed) => format!("{listed} engines run without KV events"),
+        (1, _) => "1 engine reports".to_owned(),
+        _ => format!("{reporting} engines report"),
     }
 }
 
 /// Adds a full stop, and begins with a capital letter unless the first word is a name with a digit.
-fn sentence(text: &str) -> String {
+pub fn sentence(text: &str) -> String {
     let is_name = text.split(' ').next().is_some_and(|word| word.contains(|c: char| c.is_ascii_digit()));
     match text.chars().next() {
         Some(first) if !is_name => format!("{}{}.", first.to_uppercase(), &text[first.len_utf8()..]),
@@ -273,26 +117,11 @@ fn sentence(text: &str) -> String {
     }
 }
 
-/// Names nodes: `n0, n1 and n2`.
-fn all_of(names: &[&str]) -> String {
-    match names {
-        [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
-        _ => names.concat(),
-    }
-}
-
-/// Names nodes of which `count` are needed.
-fn any_of(names: &[&str], count: usize) -> String {
-    match count {
-        _ if count >= names.len() => all_of(names),
-        1 => names.join(" or "),
-        _ => format!("{count} of {}", names.join(", ")),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use prefixd_proto::admin::MemberStatus;
+    use prefixd_proto::finding::Code;
 
     /// `n0+` is a ready voter, `n0-` an unready one, `n0!` one that doesn't answer, `n0x!` one whose disk was replaced, `n0f+` one whose
     /// disk is full, `n0?+` a ready learner. The first is asked.
@@ -379,10 +208,29 @@ mod tests {
 
     #[test]
     fn failures_of_clients_come_first_and_are_not_explained_in_public() {
-        let warnings = vec!["another warning".to_owned(), format!("{FAILING_PREFIX}private")];
-        let verdict = StatusSummary::of(&StatusResponse { warnings, ..Default::default() }, &list(None, "n0+ n1! n2!"));
-        assert_eq!(verdict.to_string(), "FAILING: requests fail: private");
+        let finding = |severity, text| Finding::new(severity, Code::new(text, "A headline"), text, "").into();
+        let findings = vec![finding(Severity::Degraded, "minor"), finding(Severity::Failing, "private")];
+        let verdict = StatusSummary::of(&StatusResponse { findings, ..Default::default() }, &list(None, "n0+ n1! n2!"));
+        assert_eq!(verdict.to_string(), "FAILING: private");
         assert!(!verdict.public_explanation().contains("private"));
+        assert_eq!(code_names(&verdict), ["private", "no_quorum", "minor"]);
+    }
+
+    fn code_names(summary: &StatusSummary) -> Vec<&str> {
+        summary.findings().iter().map(|finding| &*finding.code.name).collect()
+    }
+
+    #[test]
+    fn lists_every_problem_but_not_the_lack_of_engines_that_another_may_cause() {
+        let troubled = EngineCounts { total: 3, silent: 1, conflicting: 1, ..Default::default() };
+        for (engines, of_engines) in
+            [(troubled, &["engines_silent", "engines_conflict"][..]), (EngineCounts::default(), &[])]
+        {
+            let status = StatusResponse { engines: Some(engines), ..Default::default() };
+            let verdict = StatusSummary::of(&status, &list(Some(0), "n0+ n1- n2f+ n3+ n4!"));
+            let of_cluster = ["voter_missing", "node_not_ready", "disk_problem"];
+            assert_eq!(code_names(&verdict), [&of_cluster, of_engines].concat());
+        }
     }
 
     #[test]
@@ -428,9 +276,9 @@ mod tests {
                 "Lookups can't match 1 of 3 engines.",
             ),
         ] {
-            let verdict =
-                StatusSummary::of_cluster(&StatusResponse::default(), &list(Some(0), members)).with_engines(&engines);
-            assert_eq!((verdict.title, verdict.explanation().as_str()), (title, explanation));
+            let status = StatusResponse { engines: Some(engines), ..Default::default() };
+            let verdict = StatusSummary::of(&status, &list(Some(0), members));
+            assert_eq!((verdict.title(), verdict.explanation().as_str()), (title, explanation));
         }
     }
 }

@@ -7,11 +7,12 @@ use crate::auth::token_review::{TokenReviewConfig, TokenReviewer};
 use crate::auth::token_set::TokenSet;
 use crate::auth::{HttpTokens, TenantTokens};
 use crate::config::{Config, Settings};
+use crate::finding_codes as codes;
 use prefixd_net::certificates::{self, PortCertificates};
 use prefixd_net::reload::{Commit, Reload, Reloadable, reload_periodically};
 use prefixd_net::{FileContent, FlagFile};
+use prefixd_proto::finding::{Finding, Severity};
 use prefixd_routing::engines::config::ReadEngineKey;
-use prefixd_routing::journal::FAILING_PREFIX;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -120,32 +121,36 @@ impl Credentials {
         Ok(commits)
     }
 
-    /// Warnings for the node's status: the certificates that expire or are refused, and the files that are invalid.
-    pub(crate) fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::new();
+    /// Findings about the certificates that expire or are refused, and the files that are invalid.
+    pub(crate) fn findings(&self) -> Vec<Finding> {
+        let mut findings = Vec::new();
         for (name, port) in self.ports() {
             let (flag, ..) = port.configs.counts();
             let Some(seconds) = port.seconds_until_expiry() else { continue };
+            let fix = "replace the file";
             if seconds > 0 {
                 let time = duration(seconds.unsigned_abs() * 1_000_000);
-                warnings.push(format!("the certificate in --{flag} expires in {time}: replace the file"));
+                let problem = format!("the certificate in --{flag} expires in {time}");
+                findings.push(Finding::new(Severity::Degraded, codes::CERTIFICATE_EXPIRING, problem, fix));
             } else {
-                let prefix = if name == "grpc" { FAILING_PREFIX } else { "" };
-                warnings.push(format!("{prefix}the certificate in --{flag} has expired: replace the file"));
+                let severity = if name == "grpc" { Severity::Failing } else { Severity::Degraded };
+                let problem = format!("the certificate in --{flag} has expired");
+                findings.push(Finding::new(severity, codes::CERTIFICATE_EXPIRED, problem, fix));
             }
         }
         if let Some(failures) = self.grpc.as_ref().and_then(PortCertificates::failing_handshakes) {
             // Anybody can fail a handshake, so a certificate that has worked is no reason for an alarm.
-            let prefix = if failures.has_certificate_worked { "" } else { FAILING_PREFIX };
-            warnings.push(format!(
-                "{prefix}{} of the last {} TLS handshakes failed: check that clients trust the certificate in \
-                 --tls-cert-file, and that it has the name that they use",
-                failures.failed, failures.total
-            ));
+            let severity = if failures.has_certificate_worked { Severity::Degraded } else { Severity::Failing };
+            let problem = format!("{} of the last {} TLS handshakes failed", failures.failed, failures.total);
+            let fix = "check that clients trust the certificate in --tls-cert-file, and that it has the name that \
+                       they use";
+            findings.push(Finding::new(severity, codes::HANDSHAKES_FAILING, problem, fix));
         }
-        let errors = self.values().filter_map(|value| value.error());
-        warnings.extend(errors.map(|error| format!("{error}; the previous content stays in use")));
-        warnings
+        for error in self.values().filter_map(|value| value.error()) {
+            let problem = format!("{error}; the previous content stays in use");
+            findings.push(Finding::new(Severity::Degraded, codes::FILE_REJECTED, problem, ""));
+        }
+        findings
     }
 
     /// Starts a task that reloads changed files until `stopping` is cancelled.

@@ -3,8 +3,10 @@
 use crate::config::Problem;
 use crate::config::settings::Settings;
 use prefixd_net::BaseUrl;
+use prefixd_proto::finding::{Finding, Severity};
 use prefixd_proto::policy::PolicySource;
 use prefixd_raft::{BootstrapMode, MEMBERS_MAX};
+use prefixd_routing::finding_codes::NO_FRONTEND;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
@@ -85,10 +87,11 @@ fn check_addresses(settings: &Settings, problems: &mut Vec<Problem>) {
     }
 }
 
-/// A warning if engines are listed, but no port routes requests to them.
-pub fn missing_frontend(settings: &Settings) -> Option<&'static str> {
+/// A finding if engines are listed, but no port routes requests to them.
+pub fn missing_frontend(settings: &Settings) -> Option<Finding> {
     let is_missing = !settings.engines.is_empty() && gateway_addrs(settings).next().is_none();
-    is_missing.then_some("no port accepts requests for --engines, so only gRPC lookups use them: set --proxy-addr")
+    let problem = "no port accepts requests for --engines, so only gRPC lookups use them";
+    is_missing.then(|| Finding::new(Severity::Degraded, NO_FRONTEND, problem, "set --proxy-addr"))
 }
 
 /// Addresses for gateways that are turned on.

@@ -264,8 +264,8 @@ fn encode(
         node: status.node_name,
         release: status.release,
         verdict: SummaryText {
-            level: verdict.level.as_str().to_owned(),
-            title: verdict.title.to_owned(),
+            level: verdict.level().to_owned(),
+            title: verdict.title().to_owned(),
             summary: verdict.explanation(),
             next_step: verdict.next_step(),
         },

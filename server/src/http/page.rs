@@ -1,7 +1,7 @@
 //! Pages for browsers. The internal port serves the overview, a static page whose script fetches /overview. The public
 //! port serves only the status summary.
 
-use crate::advice::summary::{Level, StatusSummary};
+use crate::advice::summary::StatusSummary;
 use crate::http::overview::{Overviews, Window};
 use axum::Router;
 use axum::http::header::{
@@ -10,6 +10,7 @@ use axum::http::header::{
 use axum::http::{HeaderMap, HeaderName};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use prefixd_proto::finding::Severity;
 use std::sync::Arc;
 
 /// Nothing is loaded from elsewhere, and no script or style may be in the HTML.
@@ -64,21 +65,21 @@ fn file(content_type: &'static str, content: impl IntoResponse) -> Response {
 async fn summary_page(overviews: Arc<Overviews>, headers: HeaderMap) -> Response {
     let verdict =
         overviews.latest(Window::Recent).await.map_or_else(StatusSummary::loading, |overview| overview.verdict);
-    let title = verdict.title;
+    let title = verdict.title();
     let explanation = verdict.public_explanation();
     let accepts_html =
         headers.get(ACCEPT).and_then(|accept| accept.to_str().ok()).is_some_and(|accept| accept.contains("text/html"));
     if !accepts_html {
         return file("text/plain; charset=utf-8", format!("{title}\n{explanation}\n"));
     }
-    let class = match verdict.level {
-        Level::Ok => "ok",
-        Level::Degraded | Level::NoHints | Level::NotReady => "warning",
-        Level::WritesDown | Level::Failing => "bad",
+    let class = match verdict.severity() {
+        None => "ok",
+        Some(Severity::Degraded | Severity::NoHints | Severity::NotReady) => "warning",
+        Some(Severity::WritesDown | Severity::Failing) => "bad",
     };
     let page = include_str!("page/summary.html")
         .replace("{class}", class)
-        .replace("{title}", title)
+        .replace("{title}", &escape(title))
         .replace("{explanation}", &escape(&explanation));
     file(HTML, page)
 }

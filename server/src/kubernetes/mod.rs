@@ -10,9 +10,11 @@ mod watch;
 
 use crate::config::Config;
 pub(crate) use pods::PodWatches;
+use prefixd_proto::finding::{Finding, Severity};
 use prefixd_proto::policy::PolicySource;
 use prefixd_raft::Node;
 use prefixd_routing::engines::pods::FoundPods;
+use prefixd_routing::finding_codes::NO_READY_PODS;
 use std::sync::Arc;
 use tokio::runtime::Handle;
 use watch::Failures;
@@ -41,12 +43,16 @@ impl Kubernetes {
         Ok((found, watches))
     }
 
-    /// Warnings for the node's status: calls that fail, and pools without engines.
-    pub(crate) fn warnings(&self) -> Vec<String> {
-        let pods = self.pods.load();
-        let empty = pods.iter().filter(|(_, engines)| engines.is_empty()).map(|(source, _)| {
-            format!("{source} has no ready pod: check the pods, and the pool's selector or InferencePool")
-        });
-        self.failures.warnings().into_iter().chain(empty).collect()
+    /// Findings about calls that fail, and about pools without engines.
+    pub(crate) fn findings(&self) -> Vec<Finding> {
+        let mut findings = self.failures.findings();
+        for (source, engines) in self.pods.load().iter() {
+            if engines.is_empty() {
+                let problem = format!("{source} has no ready pod");
+                let fix = "check the pods, and the pool's selector or InferencePool";
+                findings.push(Finding::new(Severity::Degraded, NO_READY_PODS, problem, fix));
+            }
+        }
+        findings
     }
 }

@@ -1,10 +1,12 @@
 //! Watches of resources, and their failures.
 
+use crate::finding_codes as codes;
 use futures::{Stream, StreamExt};
 use kube::runtime::reflector::store::Writer;
 use kube::runtime::watcher::{self, Event, watcher};
 use kube::{Api, Client, Resource};
 use parking_lot::Mutex;
+use prefixd_proto::finding::{Finding, Severity};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Display};
@@ -48,14 +50,16 @@ impl Failures {
         self.0.lock().retain(|what, _| !what.ends_with(source));
     }
 
-    /// A warning for the node's status for each failure.
-    pub(super) fn warnings(&self) -> Vec<String> {
+    /// One finding for each failure.
+    pub(super) fn findings(&self) -> Vec<Finding> {
         let mut failures = self.0.lock();
         failures.retain(|_, (_, at)| at.elapsed() < FAILURE_LIMIT);
-        let warning = |(what, (error, _)): (&String, &(String, Instant))| {
-            format!("can't {what}, so the last known state stays in use: {error}")
-        };
-        failures.iter().map(warning).collect()
+        let mut findings = Vec::new();
+        for (what, (error, _)) in failures.iter() {
+            let problem = format!("can't {what}, so the last known state stays in use: {error}");
+            findings.push(Finding::new(Severity::Degraded, codes::KUBERNETES_FAILING, problem, ""));
+        }
+        findings
     }
 }
 

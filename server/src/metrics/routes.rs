@@ -5,7 +5,7 @@ use crate::metrics::MAX_LABEL_VALUES;
 use crate::metrics::sample::{counters, gauge, gauges};
 use prefixd_index::View;
 use prefixd_index::delta::Stats;
-use prefixd_routing::journal::FAILING_PREFIX;
+use prefixd_proto::finding::Severity;
 use prefixd_routing::pick::Work;
 use prefixd_routing::router::Router;
 use prometheus_client::encoding::DescriptorEncoder;
@@ -65,8 +65,8 @@ pub(super) fn encode_verdict(
     router: &Router,
     credentials: &Credentials,
 ) -> fmt::Result {
-    let warnings = [router.journal().failures(), credentials.warnings()].concat();
-    let is_failing = warnings.iter().any(|warning| warning.starts_with(FAILING_PREFIX));
+    let findings = [router.journal().failures(), credentials.findings()].concat();
+    let is_failing = findings.iter().any(|finding| finding.severity == Severity::Failing);
     gauge(encoder, "prefixd_requests_failing", "1 while the status is FAILING", f64::from(is_failing))
 }
 

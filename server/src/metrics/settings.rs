@@ -1,6 +1,8 @@
 //! The results of reloading the settings file, for the metrics and the node's status.
 
+use crate::finding_codes as codes;
 use crate::metrics::sample::gauge;
+use prefixd_proto::finding::{Finding, Severity};
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;
 
@@ -18,19 +20,22 @@ pub(crate) struct SettingsStatus {
 }
 
 impl SettingsStatus {
-    /// Warnings for the log and the node's status.
-    pub(crate) fn warnings(&self) -> Vec<String> {
+    /// Findings for the log and the node's status.
+    pub(crate) fn findings(&self) -> Vec<Finding> {
         if let Some(error) = &self.error {
-            return vec![format!("the settings file was rejected, and the previous settings stay in use: {error}")];
+            let problem = format!("the settings file was rejected, and the previous settings stay in use: {error}");
+            return vec![Finding::new(Severity::Degraded, codes::SETTINGS_REJECTED, problem, "")];
         }
-        let mut warnings = Vec::new();
+        let mut findings = Vec::new();
         if !self.needs_restart.is_empty() {
-            warnings.push(format!("changes in the settings file need a restart: {}", self.needs_restart.join(", ")));
+            let problem = format!("changes in the settings file need a restart: {}", self.needs_restart.join(", "));
+            findings.push(Finding::new(Severity::Degraded, codes::SETTINGS_NEED_RESTART, problem, ""));
         }
         if !self.overridden.is_empty() {
-            warnings.push(format!("changes in the settings file have no effect: {}", self.overridden.join(", ")));
+            let problem = format!("changes in the settings file have no effect: {}", self.overridden.join(", "));
+            findings.push(Finding::new(Severity::Degraded, codes::SETTINGS_OVERRIDDEN, problem, ""));
         }
-        warnings
+        findings
     }
 
     pub(super) fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {

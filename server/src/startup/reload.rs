@@ -131,14 +131,16 @@ impl Reloader {
                 status.needs_restart = change.needs_restart;
                 status.overridden = change.overridden;
                 tracing::info!(changed = change.applied.join(", "), "reloaded the settings file");
-                for warning in status.warnings() {
-                    tracing::warn!("{warning}");
+                for finding in status.findings() {
+                    tracing::warn!("{finding}");
                 }
             }
             Err(error) if is_new || status.error.as_ref() != Some(&error) => {
                 status.failures += 1;
                 status.error = Some(error);
-                tracing::error!("{}", status.warnings().concat());
+                for finding in status.findings() {
+                    tracing::error!("{finding}");
+                }
             }
             Err(_) => {}
         }

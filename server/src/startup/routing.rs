@@ -161,12 +161,12 @@ pub(crate) fn router(
     let weak = Arc::downgrade(&router);
     let credentials = Arc::clone(credentials);
     let missing_frontend = missing_frontend(settings);
-    node.set_warnings(move || {
+    node.set_findings(move || {
         let Some(router) = weak.upgrade() else { return Vec::new() };
-        let mut of_router = router.warnings();
-        of_router.extend(missing_frontend.filter(|_| !router.may_serve_lookups()).map(str::to_owned));
-        let of_settings = settings_status.lock().warnings();
-        [of_settings, credentials.warnings(), kubernetes.warnings(), of_router].concat()
+        let mut of_router = router.findings();
+        of_router.extend(missing_frontend.clone().filter(|_| !router.may_serve_lookups()));
+        let of_settings = settings_status.lock().findings();
+        [of_settings, credentials.findings(), kubernetes.findings(), of_router].concat()
     });
     let weak = Arc::downgrade(&router);
     node.set_listed_replicas(move || {

@@ -2,6 +2,7 @@
 
 use super::*;
 use axum::routing::post;
+use prefixd_harness::findings::findings_text;
 use prefixd_index::fingerprint;
 use prefixd_proto::admin::StatusRequest;
 use prefixd_proto::admin::admin_client::AdminClient;
@@ -347,7 +348,7 @@ async fn a_tokenizer_that_differs_from_the_engine_is_not_used() {
     wait_until("the tokenizers were compared", is_known).await;
     let node = Endpoint::from_shared(format!("http://{}", server.bound.node)).unwrap().connect().await.unwrap();
     let status = AdminClient::new(node).status(StatusRequest {}).await.unwrap().into_inner();
-    assert!(status.warnings.iter().any(|warning| warning.contains("the tokenizer of m ")), "{status:?}");
+    assert!(findings_text(&status).contains("the tokenizer of m "), "{status:?}");
     assert_eq!(route(&server, &chat).await["reason"], "cached_prefix");
     server.stop().await;
 }
@@ -435,7 +436,7 @@ async fn an_index_at_its_memory_limit_says_what_to_change() {
     assert!(server.metric("prefixd_index_entries").await.unwrap() > 5_000.0);
     let node = tonic::transport::Endpoint::from_shared(format!("http://{}", server.bound.node)).unwrap();
     let mut admin = AdminClient::new(node.connect().await.unwrap());
-    let warnings = admin.status(StatusRequest::default()).await.unwrap().into_inner().warnings;
-    assert!(warnings[0].contains("the index is full") && warnings[0].contains("--max-index-bytes"), "{warnings:?}");
+    let findings = admin.status(StatusRequest::default()).await.unwrap().into_inner().findings;
+    assert!(findings[0].code == "index_full" && findings[0].fix.contains("--max-index-bytes"), "{findings:?}");
     server.stop().await;
 }

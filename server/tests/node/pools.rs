@@ -5,6 +5,7 @@ use super::*;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use parking_lot::Mutex;
+use prefixd_harness::findings::findings_text;
 use prefixd_proto::admin::StatusRequest;
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
@@ -155,9 +156,9 @@ async fn report_status(server: &Server, engine: &FakeEngine, status: u16) {
     }
 }
 
-async fn warnings(server: &Server) -> String {
+async fn findings(server: &Server) -> String {
     let node = Endpoint::from_shared(format!("http://{}", server.bound.node)).unwrap().connect().await.unwrap();
-    AdminClient::new(node).status(StatusRequest {}).await.unwrap().into_inner().warnings.join("\n")
+    findings_text(AdminClient::new(node).status(StatusRequest {}).await.unwrap().get_ref())
 }
 
 #[tokio::test]
@@ -203,7 +204,7 @@ async fn an_engine_that_fails_gets_no_requests_until_it_works_again() {
         }
         bad.wait_condition(&server, condition).await;
         assert_eq!(chosen(&server, "/v1/route", "m").await, addresses(&[&good]), "{fault:?}");
-        assert!(warnings(&server).await.contains(&bad.address), "{fault:?}");
+        assert!(findings(&server).await.contains(&bad.address), "{fault:?}");
         bad.behavior.lock().fault = Fault::None;
         bad.wait_condition(&server, "healthy").await;
         assert!(chosen(&server, "/v1/route", "m").await.contains(&bad.address), "{fault:?}");
@@ -446,7 +447,7 @@ async fn checks_addresses_and_names_sidecars_of_another_tenant() {
     client.register(registration("acme", "http://127.0.0.1:9")).await.unwrap();
     wait_until("the node is ready", async || route(&server, &prompt("m", 0)).await["reason"] == "no_engine").await;
     chosen(&server, "/v1/route", "m").await;
-    let warnings = warnings(&server).await;
-    assert!(warnings.contains("sidecars report only for acme") && warnings.contains("no_engine"), "{warnings}");
+    let findings = findings(&server).await;
+    assert!(findings.contains("sidecars report only for acme") && findings.contains("no_engine"), "{findings}");
     server.stop().await;
 }

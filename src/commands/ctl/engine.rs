@@ -269,8 +269,8 @@ fn deadline(text: &str) -> Result<Duration, String> {
 
 fn text(outcome: &Outcome) -> String {
     let mut text = if outcome.results.is_empty() { engines(&outcome.engines) } else { results(&outcome.results) };
-    for warning in &outcome.warnings {
-        text += &format!("Warning: {warning}.\n");
+    for finding in &outcome.findings {
+        text += &format!("Warning: {finding}.\n");
     }
     text
 }

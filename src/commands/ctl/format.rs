@@ -3,12 +3,14 @@
 
 use crate::print::pretty_json;
 use prefixd_proto::admin::{DigestResponse, MemberStatus, StatusResponse, SweepResponse};
+use prefixd_proto::finding::Finding;
+use prefixd_server::advice::summary::StatusSummary;
 use prefixd_server::http::overview::member_role;
 use serde_json::{Value, json};
 use std::fmt::Write;
 
 /// Formats the status of a node as text. `current`: the members with their own answers, to mark those that don't answer.
-pub(super) fn status(s: &StatusResponse, current: &[MemberStatus]) -> String {
+pub(super) fn status(s: &StatusResponse, current: &[MemberStatus], findings: &[Finding]) -> String {
     let mut out = String::new();
     let mut line = |name: &str, text: String| {
         let _ = writeln!(out, "{name:<10}{text}");
@@ -26,7 +28,9 @@ pub(super) fn status(s: &StatusResponse, current: &[MemberStatus]) -> String {
     line("index", format!("{} entries, {} prefixes, {}", s.entries, s.prefixes, bytes(s.index_bytes)));
     line("digest", format!("{} at index {applied}", hex(&s.digest)));
     line("clock", clock(s));
-    s.warnings.iter().for_each(|warning| line("warning", warning.clone()));
+    for finding in findings {
+        line("finding", format!("{} ({}): {finding}", finding.code.name, finding.severity.as_str()));
+    }
     out.push_str("members\n");
     members(&mut out, s, current);
     out.truncate(out.trim_end().len());
@@ -74,14 +78,14 @@ fn members(out: &mut String, s: &StatusResponse, current: &[MemberStatus]) {
 }
 
 /// Formats the status of a node as JSON.
-pub(super) fn status_json(s: &StatusResponse, verdict: &str) -> String {
+pub(super) fn status_json(s: &StatusResponse, verdict: &StatusSummary) -> String {
     pretty_json(&json!({
-        "verdict": verdict,
+        "verdict": verdict.to_string(), "findings": verdict.findings(),
         "node_name": s.node_name, "node_id": id(s.node_id), "incarnation": s.incarnation, "start_id": id(s.start_id),
         "release": s.release,
         "cluster_id": hex(&s.cluster_id), "feature_level": s.feature_level,
         "role": s.role, "term": s.term, "leader": s.leader.map(id),
-        "ready": s.ready, "unready_reason": s.unready_reason, "warnings": s.warnings,
+        "ready": s.ready, "unready_reason": s.unready_reason,
         "last_log_index": s.last_log_index, "committed_index": s.committed_index, "applied_index": s.applied_index,
         "snapshot_index": s.snapshot_index, "purged_index": s.purged_index,
         "entries": s.entries, "prefixes": s.prefixes, "index_bytes": s.index_bytes,
@@ -155,6 +159,8 @@ pub(crate) fn bytes(n: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use prefixd_proto::finding::Severity;
+    use prefixd_raft::finding_codes::INDEX_FULL;
 
     fn sample() -> StatusResponse {
         let member = |name: &str, id, voter, lag| MemberStatus {
@@ -184,7 +190,6 @@ mod tests {
             ready: true,
             cluster_time_us: 1_000,
             wall_us: 6_000,
-            warnings: vec!["the tokenizer of m differs".into()],
             ..Default::default()
         }
     }
@@ -192,7 +197,8 @@ mod tests {
     #[test]
     fn text_shows_the_node_and_its_cluster() {
         let silent = MemberStatus { node_id: sample().members[0].node_id, ..Default::default() };
-        let text = status(&sample(), &[silent]);
+        let finding = Finding::new(Severity::Degraded, INDEX_FULL, "the index is full", "enlarge it");
+        let text = status(&sample(), &[silent], &[finding]);
         assert_eq!(text.matches("no response").count(), 1, "{text}");
         for part in [
             "node      n0 (id 0000000000000007, started once",
@@ -201,7 +207,7 @@ mod tests {
             "1.5 MiB on disk",
             "snapshot  none",
             "clock     offset +5 ms",
-            "warning   the tokenizer of m differs",
+            "finding   index_full (degraded): the index is full; enlarge it",
         ] {
             assert!(text.contains(part), "{part} in\n{text}");
         }
@@ -215,7 +221,8 @@ mod tests {
     fn json_has_ids_as_strings() {
         let mut status = sample();
         status.members[1].node_id = u64::MAX;
-        let value: Value = serde_json::from_str(&status_json(&status, "OK")).unwrap();
+        let value: Value = serde_json::from_str(&status_json(&status, &StatusSummary::loading())).unwrap();
+        assert_eq!(value["findings"][0]["code"], "node_starting");
         assert_eq!(value["cluster_id"].as_str().map(str::len), Some(32));
         assert_eq!((&value["node_id"], &value["leader"]), (&json!("0000000000000007"), &json!("0000000000000007")));
         assert_eq!(

@@ -27,8 +27,9 @@ use prefixd_proto::admin::{
     DigestRequest, ListMembersRequest, ReadJournalRequest, StatusRequest, StatusResponse, SweepRequest,
 };
 use prefixd_proto::call_failure::CallFailure;
+use prefixd_proto::finding::Severity;
 use prefixd_routing::journal::{Cause, Summary};
-use prefixd_server::advice::summary::{Level, StatusSummary};
+use prefixd_server::advice::summary::StatusSummary;
 use prefixd_server::config::parse;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -169,19 +170,18 @@ pub async fn execute(args: &Args) -> Result<bool> {
             let status = node.status(StatusRequest {}).await.map_err(failed)?.into_inner();
             let list = node.list_members(ListMembersRequest::default()).await.map_err(failed)?.into_inner();
             let verdict = StatusSummary::of(&status, &list);
-            let (level, verdict) = (verdict.level, verdict.to_string());
             print::line(&match (cluster, args.json) {
                 (true, true) => member::list_json(&list, Some(&verdict)),
                 (true, false) => format!("{verdict}\n{}", member::list_text(&list)),
                 (false, true) => format::status_json(&status, &verdict),
-                (false, false) => format!("{verdict}\n{}", format::status(&status, &list.members)),
+                (false, false) => format!("{verdict}\n{}", format::status(&status, &list.members, verdict.findings())),
             });
             if !args.json
                 && let Some(tip) = tip(&mut node, &status).await
             {
                 print::line(&format!("\nTip: {}", table::escape(&tip)));
             }
-            Ok(is_healthy(&status) && level < Level::WritesDown)
+            Ok(is_healthy(&status) && verdict.severity().is_none_or(|severity| severity < Severity::WritesDown))
         }
         Command::Digest { at } => {
             let digest = node.digest(DigestRequest { index: *at }).await.map_err(failed)?.into_inner();

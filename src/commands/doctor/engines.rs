@@ -213,9 +213,7 @@ pub(super) async fn check_sidecars(setup: &mut Setup) -> Result<Outcome, Problem
 fn check_registration(setup: &Setup, replica: &RegisteredReplica) -> Result<(), Problem> {
     let RegisteredReplica { replica_id: id, block_tokens, hash_scheme, conflict, .. } = replica;
     if !conflict.is_empty() {
-        let (what, cure) =
-            conflict.split_once("; ").unwrap_or((conflict, "change the settings of one of the conflicting engines"));
-        return Err(Problem::new(format!("{id}: {what}"), format!("To fix it, {cure}.")));
+        return Err(Problem::new(format!("{id}: {conflict}"), "`prefixd ctl replicas` lists all conflicts."));
     }
     if replica.state() != State::Active {
         return Err(Problem::new(

@@ -5,8 +5,10 @@ use super::setup::{Engine, Setup};
 use prefixd_client::HashChain;
 use prefixd_index::Gate;
 use prefixd_proto::admin::{ExplainRouteRequest, ExplainRouteResponse, GetPolicyRequest, StatusRequest};
+use prefixd_proto::finding::Finding;
 use prefixd_proto::inferencecache::{LookupRouteRequest, ReplicaScore};
 use prefixd_proto::policy;
+use prefixd_raft::finding_codes::INDEX_FULL;
 use prefixd_server::advice::lookup::advice;
 use std::time::{Duration, Instant};
 
@@ -15,7 +17,6 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// With the default policy, the lookup API returns no hint for a shorter prompt.
 const MIN_PROMPT_TOKENS: usize = 64;
-const INDEX_IS_FULL: &str = "the index is full";
 const PREFIX_MATCH: &str = "PREFIX_MATCH";
 
 /// Looks up a prompt that an engine has cached, according to its events.
@@ -109,9 +110,9 @@ impl Setup {
             );
         }
         if may_pass(&explained.gate)
-            && let Some(warning) = self.full_index().await
+            && let Some(finding) = self.full_index().await
         {
-            return Problem::new(format!("{what}, and {warning}"), "See docs/size-a-cluster.md for the required size.");
+            return Problem::new(format!("{what}, and {finding}"), "See docs/size-a-cluster.md for the required size.");
         }
         if may_pass(&explained.gate) && prefixes == 0 {
             return Problem::new(
@@ -123,10 +124,10 @@ impl Setup {
         Problem::new(what, advice(request, &explained))
     }
 
-    /// The warning of a node whose index is full.
-    async fn full_index(&self) -> Option<String> {
+    /// The finding of a node whose index is full.
+    async fn full_index(&self) -> Option<Finding> {
         let status = self.admin.clone()?.status(StatusRequest {}).await.ok()?.into_inner();
-        status.warnings.into_iter().find(|warning| warning.starts_with(INDEX_IS_FULL))
+        status.findings.into_iter().map(Finding::from).find(|finding| finding.code == INDEX_FULL)
     }
 
     /// Maximum number of prefixes of the tenant.

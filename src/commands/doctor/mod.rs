@@ -13,7 +13,6 @@ mod node_metrics;
 mod nodes;
 mod report;
 mod request;
-mod roles;
 mod setup;
 mod sidecar;
 mod tokenizer;
@@ -21,8 +20,8 @@ mod waits;
 
 use crate::error::usage;
 use anyhow::Result;
-use prefixd_routing::journal::FAILING_PREFIX;
-use report::{Failed, Problem, Report};
+use prefixd_proto::finding::Severity;
+use report::{Failed, Outcome, Report};
 use setup::Setup;
 use std::process::ExitCode;
 
@@ -55,18 +54,19 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     let mut setup = Setup::new(args).map_err(usage)?;
     let mut report = Report::new(setup.args.json);
     let mut result = check(&mut setup, &mut report).await;
-    if let Some(failure) = setup.warnings.iter().find(|warning| warning.starts_with(FAILING_PREFIX)) {
-        result = report.add("clients", Err(Problem::new(failure, "`prefixd top` shows the errors of each engine.")));
+    // These fail the command, but come last so that the checks can still find their cause.
+    for finding in setup.findings.iter().filter(|finding| finding.severity == Severity::Failing) {
+        result = report.add("clients", Err(finding.into()));
     }
-    Ok(report.finish(result, setup.verdict.as_deref()))
+    Ok(report.finish(result, setup.verdict.as_ref()))
 }
 
 async fn check(setup: &mut Setup, report: &mut Report) -> Result<(), Failed> {
     report.add("nodes", nodes::check_access(setup).await)?;
     report.add("quorum", nodes::check_quorum(setup).await)?;
     report.add("clocks", nodes::check_clocks(setup).await)?;
-    for outcome in roles::check(&setup.warnings) {
-        report.add("roles", Ok(outcome))?;
+    for finding in setup.findings.iter().filter(|finding| finding.severity < Severity::Failing) {
+        report.add("status", Ok(Outcome::Warning(finding.into())))?;
     }
     report.add("engines", engines::check_engines(setup).await)?;
     for result in engines::check_other_engines(setup).await {

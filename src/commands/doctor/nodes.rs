@@ -11,7 +11,9 @@ use prefixd_net::tls;
 use prefixd_net::{ALPN_GRPC, unverified_client_config};
 use prefixd_proto::admin::{ListMembersRequest, StatusRequest};
 use prefixd_proto::call_failure::{CallFailure, ServerPort};
+use prefixd_proto::finding::Severity;
 use prefixd_proto::inferencecache::GetCacheStateRequest;
+use prefixd_server::advice::findings::describe_quorum;
 use prefixd_server::advice::summary::StatusSummary;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tonic::{Code, Status};
@@ -140,7 +142,7 @@ pub(super) async fn check_quorum(setup: &mut Setup) -> Result<Outcome, Problem> 
         let status = admin.status(StatusRequest {}).await?.into_inner();
         Ok::<_, Status>((status, admin.list_members(ListMembersRequest::default()).await?.into_inner()))
     };
-    let (mut status, list) = match answer.await {
+    let (status, list) = match answer.await {
         Ok(answer) => answer,
         Err(status) => return quorum_by_metrics(&setup.pages, &port.describe_error(&status)),
     };
@@ -154,18 +156,19 @@ pub(super) async fn check_quorum(setup: &mut Setup) -> Result<Outcome, Problem> 
         ));
     }
     setup.admin = Some(admin);
-    setup.verdict = Some(StatusSummary::of(&status, &list).to_string());
-    // These say nothing about the quorum.
-    setup.warnings = std::mem::take(&mut status.warnings);
-    let verdict = StatusSummary::of_cluster(&status, &list).to_string();
+    let verdict = StatusSummary::of(&status, &list);
+    let of_cluster = StatusSummary::of_cluster(&status, &list);
+    let reported = of_cluster.findings().first();
+    setup.findings = verdict.findings().iter().filter(|finding| Some(*finding) != reported).cloned().collect();
+    setup.verdict = Some(verdict);
     let details = format!("`prefixd ctl --admin {address} status --cluster` shows all nodes.");
-    if verdict.starts_with("OK: ") {
-        Ok(Outcome::Ok(verdict.trim_start_matches("OK: ").to_owned()))
-    } else if verdict.starts_with("DEGRADED") {
-        Ok(Outcome::Warning(Problem::new(verdict, details)))
-    } else {
-        let cure = format!("Without a quorum the nodes accept no reports, so the index is not updated. {details}");
-        Err(Problem::new(verdict, cure))
+    match of_cluster.severity() {
+        None => Ok(Outcome::Ok(describe_quorum(&list))),
+        Some(Severity::Degraded) => Ok(Outcome::Warning(Problem::new(of_cluster.to_string(), details))),
+        Some(_) => {
+            let cure = format!("Without a quorum the nodes accept no reports, so the index is not updated. {details}");
+            Err(Problem::new(of_cluster.to_string(), cure))
+        }
     }
 }
 

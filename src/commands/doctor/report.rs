@@ -1,6 +1,8 @@
 //! Results of the checks, and their output.
 
 use crate::{print, table};
+use prefixd_proto::finding::Finding;
+use prefixd_server::advice::summary::{StatusSummary, sentence};
 use serde_json::json;
 use std::process::ExitCode;
 
@@ -14,6 +16,13 @@ pub(super) struct Problem {
 impl Problem {
     pub(super) fn new(what: impl Into<String>, cure: impl Into<String>) -> Self {
         Self { what: what.into(), cure: cure.into() }
+    }
+}
+
+impl From<&Finding> for Problem {
+    fn from(finding: &Finding) -> Self {
+        let cure = format!("{} See {} in docs/findings.md.", sentence(&finding.fix), finding.code.name);
+        Self::new(&finding.problem, cure.trim_start())
     }
 }
 
@@ -68,16 +77,19 @@ impl Report {
     }
 
     /// Prints what is left, and returns the exit code.
-    pub(super) fn finish(self, result: Result<(), Failed>, verdict: Option<&str>) -> ExitCode {
+    pub(super) fn finish(self, result: Result<(), Failed>, verdict: Option<&StatusSummary>) -> ExitCode {
         if self.prints_json {
-            print::line(&print::pretty_json(
-                &json!({"hits_possible": result.is_ok(), "verdict": verdict, "checks": self.checks}),
-            ));
+            print::line(&print::pretty_json(&json!({
+                "hits_possible": result.is_ok(),
+                "verdict": verdict.map(StatusSummary::to_string),
+                "findings": verdict.map(StatusSummary::findings),
+                "checks": self.checks,
+            })));
         } else if let Some(verdict) = verdict {
             // The verdict describes the nodes, which can be healthy although a check has failed.
-            let contradicts_checks = result.is_err() && verdict.starts_with("OK");
+            let contradicts_checks = result.is_err() && verdict.severity().is_none();
             if !contradicts_checks {
-                print::line(&format!("{:9}  {}", "verdict", table::escape(verdict)));
+                print::line(&format!("{:9}  {}", "verdict", table::escape(&verdict.to_string())));
             }
         }
         if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }

@@ -10,10 +10,12 @@ use prefixd_kinds::description::Description;
 use prefixd_net::BaseUrl;
 use prefixd_proto::admin::ReadJournalRequest;
 use prefixd_proto::admin::admin_client::AdminClient;
+use prefixd_proto::finding::Finding;
 use prefixd_proto::inferencecache::{
     GetCacheStateRequest, GetCacheStateResponse, LookupRouteRequest, RegisteredReplica,
 };
 use prefixd_routing::journal::Summary;
+use prefixd_server::advice::summary::StatusSummary;
 use prefixd_server::config::parse;
 use prefixd_sidecar::engine_http::EngineApi;
 use std::collections::BTreeSet;
@@ -78,10 +80,10 @@ pub(super) struct Setup {
     pub(super) ports: Vec<Ports>,
     /// Node port of one of them.
     pub(super) admin: Option<AdminClient<Channel>>,
-    /// The first line of `prefixd ctl status`, if a node port answers.
-    pub(super) verdict: Option<String>,
-    /// The warnings in that status.
-    pub(super) warnings: Vec<String>,
+    /// The status summary of that node, with all its findings.
+    pub(super) verdict: Option<StatusSummary>,
+    /// The findings that the check of the quorum hasn't reported.
+    pub(super) findings: Vec<Finding>,
     pub(super) pages: Vec<MetricsPage>,
     pub(super) model: String,
     /// All engines that have answered, and those of them that should have events.
@@ -128,7 +130,7 @@ impl Setup {
             ports: Vec::new(),
             admin: None,
             verdict: None,
-            warnings: Vec::new(),
+            findings: Vec::new(),
             pages: Vec::new(),
             model: String::new(),
             inspected: Vec::new(),

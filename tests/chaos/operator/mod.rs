@@ -7,6 +7,7 @@ use crate::proxy::PROXY_PORT;
 use fleet::{Clients, ENGINE_KEY, Engine, State, TOKEN};
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::command_line::{ctl, prefixd};
+use prefixd_harness::findings::has_finding;
 use prefixd_harness::http::metric;
 use prefixd_harness::options::{is_long, rounds, seeded_rng, sized};
 use prefixd_test_support::certs::{TestCa, TestFiles};
@@ -153,7 +154,7 @@ impl Operator {
             self.list_both_models();
             let has_one_key = async || {
                 let status = node.status().await.ok_or("no answer")?;
-                if status.warnings.concat().contains("previous key") { Err("it is pending") } else { Ok(()) }
+                if has_finding(&status, "engine_key_pending") { Err("it is pending") } else { Ok(()) }
             };
             self.cluster.wait("the corrected key", has_one_key).await;
             self.cluster.upgrade(number).await;
@@ -242,7 +243,7 @@ async fn a_reload_waits_for_its_new_engine_and_a_refused_key_is_not_used() {
     cluster.wait_log("no healthy engine would serve the pool default", 2).await;
     files.write("config", &format!("engines = '{}'", loading.url));
     files.write("engine-key-file", "mistyped");
-    cluster.wait_status(0, "a warning", |status| status.warnings.concat().contains("previous key")).await;
+    cluster.wait_status(0, "a finding", |status| has_finding(status, "engine_key_pending")).await;
     assert!(!cluster.nodes[0].command().status().unwrap().success());
     cluster.wait_log("would lack the previous key", 1).await;
     clients.assert_served(cluster).await;
@@ -281,7 +282,7 @@ async fn an_engine_that_refuses_the_key_replaces_no_other() {
     let Operator { cluster, engines, files, .. } = &operator;
     let refusing = Engine::start(State::OtherKey).await;
     files.write("config", &format!("engines = '{},{}'", engines[0].url, refusing.url));
-    cluster.wait_status(0, "a warning", |status| status.warnings.concat().contains("needs another key")).await;
+    cluster.wait_status(0, "a finding", |status| has_finding(status, "engine_key_refused")).await;
     for command in ["drain", "remove"] {
         ctl(cluster, 0, &["engine", command, &engines[0].url]).await.assert_refused(&["last healthy engine"]);
     }

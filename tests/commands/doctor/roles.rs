@@ -6,6 +6,7 @@ use axum::http::Uri;
 use axum::routing::get;
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::command_line::{ctl, ctl_ok};
+use prefixd_harness::findings::findings_text;
 use prefixd_test_support::certs::TestFiles;
 use serde_json::json;
 use std::net::SocketAddr;
@@ -80,7 +81,7 @@ async fn an_override_beats_the_settings_which_beat_the_labels() {
         list(items);
         wait_for_role(&cluster, address, role).await;
     }
-    cluster.wait_status(0, "a warning", |status| status.warnings.concat().contains("unknown role")).await;
+    cluster.wait_status(0, "a warning", |status| findings_text(status).contains("unknown role")).await;
     list("a:prefill=pods://decode:PORT?a=b");
     wait_for_role(&cluster, address, "prefill").await;
 

@@ -11,6 +11,7 @@ pub mod addresses;
 pub mod cluster;
 pub mod command_line;
 pub mod durations;
+pub mod findings;
 pub mod http;
 pub mod in_process;
 pub mod invariants;

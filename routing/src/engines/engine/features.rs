@@ -20,6 +20,30 @@ type TransferBackoff = Backoff<30>;
 /// Time for which a transfer shows that its prefill engine works.
 const RECENT_TRANSFER: Duration = Duration::from_secs(30);
 
+const NO_CONNECTOR: PrefillProblem = PrefillProblem {
+    what: "has no NixlConnector in its --kv-transfer-config",
+    fix: "add the connector, or remove the role",
+};
+const NO_BLOCKS: PrefillProblem = PrefillProblem {
+    what: "offers no blocks after a prefill",
+    fix: "start it with NixlConnector in --kv-transfer-config",
+};
+const CANNOT_READ: PrefillProblem =
+    PrefillProblem { what: "can't read blocks that other decode engines can", fix: "check its log" };
+const UNREADABLE_BLOCKS: PrefillProblem = PrefillProblem {
+    what: "offers blocks that decode engines can't read",
+    fix: "check its VLLM_NIXL_SIDE_CHANNEL_HOST",
+};
+
+/// Why an engine can't take part in a separate prefill.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct PrefillProblem {
+    /// The end of a sentence that begins with the engine.
+    pub(crate) what: &'static str,
+    /// What the operator should do.
+    pub(crate) fix: &'static str,
+}
+
 /// The detected features of an engine.
 #[derive(Debug, Default)]
 pub(crate) struct Features {
@@ -34,7 +58,7 @@ pub(crate) struct Features {
 pub(crate) struct Transfers {
     failures_in_a_row: u32,
     backoff: TransferBackoff,
-    problem: &'static str,
+    problem: PrefillProblem,
     /// The decode engine that has last read blocks from this engine, and when.
     last_reader: Option<(Arc<str>, Instant)>,
 }
@@ -42,10 +66,10 @@ pub(crate) struct Transfers {
 impl Transfers {
     /// Records a prefill whose response didn't offer its blocks.
     pub(crate) fn record_missing_blocks(&mut self) {
-        self.add_failure("offers no blocks after a prefill: start it with NixlConnector in --kv-transfer-config");
+        self.add_failure(NO_BLOCKS);
     }
 
-    fn add_failure(&mut self, problem: &'static str) {
+    fn add_failure(&mut self, problem: PrefillProblem) {
         self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
         self.backoff.start();
         self.problem = problem;
@@ -62,10 +86,10 @@ impl Features {
         self.next_read_at.is_none()
     }
 
-    /// Why the engine can't take part in a separate prefill, as the end of a sentence.
-    pub(crate) fn transfer_problem(&self) -> Option<&'static str> {
+    /// Why the engine can't take part in a separate prefill.
+    pub(crate) fn transfer_problem(&self) -> Option<PrefillProblem> {
         if self.settings.connector == Connector::Other {
-            return Some("has no NixlConnector in its --kv-transfer-config");
+            return Some(NO_CONNECTOR);
         }
         self.transfers.keep_failing().then_some(self.transfers.problem)
     }
@@ -84,10 +108,9 @@ impl Engine {
         let last_reader = self.features().transfers.last_reader.clone();
         let serves_others = last_reader.is_some_and(|(id, at)| id != decoder.id && at.elapsed() < RECENT_TRANSFER);
         if serves_others && self.condition() == Condition::Healthy {
-            decoder.features().transfers.add_failure("can't read blocks that other decode engines can: check its log");
+            decoder.features().transfers.add_failure(CANNOT_READ);
         } else {
-            let problem = "offers blocks that decode engines can't read: check its VLLM_NIXL_SIDE_CHANNEL_HOST";
-            self.features().transfers.add_failure(problem);
+            self.features().transfers.add_failure(UNREADABLE_BLOCKS);
         }
     }
 

@@ -6,6 +6,7 @@ use crate::gateway::{body, part, post_json, process};
 use axum::http::StatusCode;
 use axum::response::Response;
 use futures::FutureExt;
+use prefixd_harness::findings::findings_text;
 use prefixd_harness::in_process::wait_until;
 use prefixd_proto::admin::StatusRequest;
 use prefixd_proto::admin::admin_client::AdminClient;
@@ -200,7 +201,7 @@ async fn a_saturated_pool_names_its_scarce_resource() {
     let node = tonic::transport::Endpoint::from_shared(format!("http://{}", site.server.bound.node)).unwrap();
     wait_until("the waits have lasted long enough for a warning", async || {
         let status = AdminClient::new(node.connect_lazy()).status(StatusRequest {}).await.unwrap().into_inner();
-        status.warnings.iter().any(|one| one.contains("wait for KV cache for live conversations"))
+        findings_text(&status).contains("wait for KV cache for live conversations")
     })
     .await;
 }

@@ -5,6 +5,7 @@ use crate::pools::registration;
 use crate::tokens::with_token;
 use axum::body::Body;
 use axum::http::StatusCode;
+use prefixd_harness::findings::findings_text;
 use prefixd_harness::in_process::{Server, TIMEOUT, lookup, update, wait_until};
 use prefixd_net::http_client::HttpClient;
 use prefixd_proto::admin::StatusRequest;
@@ -154,7 +155,7 @@ async fn a_tenant_reaches_no_port_of_prefixd_and_no_engine_of_another() {
     assert_eq!(site.answer_all(site.chat("m", &[key]), StatusCode::OK).await.status(), 503);
     wait_until("the status names the address", async || {
         let status = AdminClient::new(channel(site.server.bound.node)).status(StatusRequest {}).await.unwrap();
-        status.into_inner().warnings.concat().contains("is an engine of another tenant")
+        findings_text(status.get_ref()).contains("is an engine of another tenant")
     })
     .await;
     assert_eq!(site.answer_all(site.chat("m", &[key]), StatusCode::OK).await.status(), 503);

@@ -1,29 +1,40 @@
 //! Finds the setups for separate prefill and decode that can't work. See docs/separate-prefill.md.
 
 use crate::engines::config::EngineConfig;
+use crate::engines::engine::features::PrefillProblem;
 use crate::engines::health::Condition;
 use crate::engines::inventory::Pools;
 use crate::engines::pool::Replica;
 use crate::engines::service::Service;
+use crate::finding_codes as codes;
 use crate::pick::Role;
 use prefixd_kinds::description::Phase;
 use prefixd_kinds::settings::Connector;
+use prefixd_proto::finding::{Finding, Severity};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The common prefix of the role warnings.
-pub const PREFIX: &str = "separate prefill: ";
-
-const NO_DECODE_ENGINE: &str = "has the role prefill, but its pool has no decode engine for its model: \
-    give an engine the role decode";
-const NO_ROLE: &str = "has NixlConnector but no role, so it transfers nothing: \
-    list it as prefill=URL or decode=URL in --engines, or as both=URL if that is intended";
-const UNSUPPORTED_KIND: &str = "has a role, but the proxy separates prefill and decode only for vLLM, \
-    and for SGLang with --disaggregation-mode: remove the role";
-const ONE_PHASE_ONLY: &str = "runs in a disaggregation mode, and refuses requests without an engine for the other phase: \
-    add such an engine to its pool, and give each the role of its mode";
-const UNKNOWN_LABEL: &str = "is a pod with an unknown role, which is ignored: \
-    label it prefill, decode or both, or exclude it from the pool";
+const NO_DECODE_ENGINE: PrefillProblem = PrefillProblem {
+    what: "has the role prefill, but its pool has no decode engine for its model",
+    fix: "give an engine the role decode",
+};
+const NO_ROLE: PrefillProblem = PrefillProblem {
+    what: "has NixlConnector but no role, so it transfers nothing",
+    fix: "list it as prefill=URL or decode=URL in --engines, or as both=URL if that is intended",
+};
+const UNSUPPORTED_KIND: PrefillProblem = PrefillProblem {
+    what: "has a role, but the proxy separates prefill and decode only for vLLM, and for SGLang with \
+           --disaggregation-mode",
+    fix: "remove the role",
+};
+const ONE_PHASE_ONLY: PrefillProblem = PrefillProblem {
+    what: "runs in a disaggregation mode, and refuses requests without an engine for the other phase",
+    fix: "add such an engine to its pool, and give each the role of its mode",
+};
+const UNKNOWN_LABEL: PrefillProblem = PrefillProblem {
+    what: "is a pod with an unknown role, which is ignored",
+    fix: "label it prefill, decode or both, or exclude it from the pool",
+};
 
 /// The frontends through which a tenant's requests have arrived.
 #[derive(Default)]
@@ -52,7 +63,7 @@ impl UsedFrontends {
 
 /// Ids of engines, by their problem.
 #[derive(Default)]
-pub(crate) struct RoleProblems(BTreeMap<&'static str, BTreeSet<String>>);
+pub(crate) struct RoleProblems(BTreeMap<PrefillProblem, BTreeSet<String>>);
 
 impl RoleProblems {
     /// Examines the pools of a tenant. Behind a gateway, another program runs the steps, and may support more engines.
@@ -91,18 +102,18 @@ impl RoleProblems {
         problems
     }
 
-    /// One warning for each problem.
-    pub(crate) fn warnings(&self) -> Vec<String> {
-        self.0.iter().map(|(problem, engines)| warning(problem, engines)).collect()
+    /// One finding for each problem.
+    pub(crate) fn findings(&self) -> Vec<Finding> {
+        self.0.iter().map(|(problem, engines)| finding(problem, engines)).collect()
     }
 
-    fn add(&mut self, problem: &'static str, engine: &str) {
+    fn add(&mut self, problem: PrefillProblem, engine: &str) {
         self.0.entry(problem).or_default().insert(engine.to_owned());
     }
 }
 
 /// Why the proxy can't use a replica as its role says. `is_separated` is true if its model has engines for both steps.
-fn proxy_problem(replica: &Replica, is_separated: bool) -> Option<&'static str> {
+fn proxy_problem(replica: &Replica, is_separated: bool) -> Option<PrefillProblem> {
     let engine = &replica.engine;
     let is_supported = engine.kind().supports_separate_prefill();
     let phase = engine.features().settings.phase;
@@ -120,27 +131,28 @@ fn proxy_problem(replica: &Replica, is_separated: bool) -> Option<&'static str> 
     engine.features().transfer_problem()
 }
 
-fn warning(problem: &str, engines: &BTreeSet<String>) -> String {
-    let first = engines.first().map_or("", String::as_str);
-    match engines.len() {
-        0 | 1 => format!("{PREFIX}the engine {first} {problem}"),
-        count => format!("{PREFIX}the engine {first} (and {} more) {problem}", count - 1),
+fn finding(problem: &PrefillProblem, engines: &BTreeSet<String>) -> Finding {
+    let mut subject = engines.first().cloned().unwrap_or_default();
+    if engines.len() > 1 {
+        subject += &format!(" (and {} more)", engines.len() - 1);
     }
+    let text = format!("separate prefill: the engine {subject} {}", problem.what);
+    Finding::new(Severity::Degraded, codes::SEPARATE_PREFILL_BROKEN, text, problem.fix)
 }
 
 /// For each current problem, the number of examinations in a row that have found it.
 #[derive(Default)]
-pub(super) struct ProblemLog(BTreeMap<&'static str, u32>);
+pub(super) struct ProblemLog(BTreeMap<PrefillProblem, u32>);
 
 impl ProblemLog {
     /// Logs each problem once, when it is found for the second time. Engines are discovered one after the other.
     pub(super) fn update(&mut self, tenant: &str, problems: &RoleProblems) {
         self.0.retain(|problem, _| problems.0.contains_key(problem));
         for (problem, engines) in &problems.0 {
-            let count = self.0.entry(problem).or_default();
+            let count = self.0.entry(*problem).or_default();
             *count = count.saturating_add(1);
             if *count == 2 {
-                tracing::warn!(tenant, "{}", warning(problem, engines));
+                tracing::warn!(tenant, "{}", finding(problem, engines));
             }
         }
     }

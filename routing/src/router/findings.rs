@@ -1,0 +1,189 @@
+//! The problems of the router that the node's status reports.
+
+use crate::Reason;
+use crate::engines::config::DEFAULT_POOL;
+use crate::engines::inventory::Pools;
+use crate::engines::service::Service;
+use crate::engines::tenant::Tenant;
+use crate::finding_codes as codes;
+use crate::router::{PoolDemand, Router};
+use crate::tokenize::check::TokenizerState;
+use prefixd_index::engine::EngineStatus;
+use prefixd_proto::finding::{Finding, Severity};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// Share of the recent requests from which their problems are a finding, and the least number of requests.
+const NOTABLE_SHARE: f64 = 0.25;
+const MIN_REQUESTS: u64 = 10;
+/// Time after a request to the default tenant for which it counts as being in use.
+const IN_USE: Duration = Duration::from_secs(300);
+/// Maximum number of names in one finding, and of the models or pools with a finding about their requests.
+const MAX_NAMES: usize = 5;
+
+impl Router {
+    /// Returns the current problems of the router. Those that clients notice come first.
+    pub fn findings(&self) -> Vec<Finding> {
+        let tenants = self.pools.tenants();
+        let mut findings = self.journal.failures();
+        findings.truncate(MAX_NAMES);
+        findings.extend(self.demands().iter().filter_map(PoolDemand::finding).take(MAX_NAMES));
+        findings.extend(self.journal.waits().into_iter().take(MAX_NAMES));
+        findings.extend(tenants.iter().filter_map(|tenant| tenant.inventory.unresolved_host()));
+        findings.extend(self.other_tenants());
+        findings.extend(self.failing_engines());
+        findings.extend(tenants.iter().flat_map(|tenant| tenant.role_problems().findings()));
+        findings.extend(self.blind_requests());
+        for tenant in &tenants {
+            let pools = tenant.pools();
+            findings.extend(tenant.accuracy.lock().findings());
+            findings.extend(drained_models(&pools));
+            findings.extend(bypassed_pool(&pools));
+            findings.extend(refused_key(&pools, self.pools.config().separates_tenants));
+            findings.extend(refused_addresses(tenant));
+        }
+        for ((tenant, model), state) in self.tokenizer().states() {
+            if state == TokenizerState::Different {
+                findings.push(different_tokenizer(&tenant, &model));
+            }
+        }
+        findings
+    }
+
+    /// Reports that gateways ask for a tenant for which no sidecar reports, while sidecars report for others.
+    fn other_tenants(&self) -> Option<Finding> {
+        let own = self.pools.tenants().into_iter().find(|tenant| tenant.is_default_tenant())?;
+        own.used_at.lock().filter(|at| at.elapsed() < IN_USE)?;
+        let engines =
+            self.index().view.engines().into_iter().filter(|engine| engine.state.status == EngineStatus::Active);
+        let tenants: BTreeSet<String> = engines.map(|engine| engine.engine.registration.id.tenant).collect();
+        if tenants.is_empty() || tenants.contains(&*own.name) {
+            return None;
+        }
+        let others = some_of(tenants.into_iter().collect());
+        let problem = format!("gateways are served as the tenant {}, but sidecars report only for {others}", own.name);
+        let fix = "give --default-tenant and the sidecars' --tenant the same name";
+        Some(Finding::new(Severity::Degraded, codes::TENANT_MISMATCH, problem, fix))
+    }
+
+    /// Names the engines that fail, unless they seem to have been shut down: their sidecars have gone too.
+    fn failing_engines(&self) -> Option<Finding> {
+        let mut failing = BTreeSet::new();
+        for tenant in self.pools.tenants() {
+            let pools = tenant.pools();
+            let reporting = pools.registered.iter().filter(|replica| replica.is_expected_to_work());
+            let listed = pools.defined.values().flatten().filter(|replica| replica.engine.is_listed());
+            let engines = reporting.chain(listed).map(|replica| &replica.engine);
+            for engine in engines.filter(|engine| engine.service() == Service::Active) {
+                failing.extend(engine.condition().problem().map(|problem| format!("{} {problem}", engine.id)));
+            }
+        }
+        if failing.is_empty() {
+            return None;
+        }
+        let problem = format!("the engine {}", some_of(failing.into_iter().collect()));
+        let fix = "check it, and this node's connection to it";
+        Some(Finding::new(Severity::Degraded, codes::ENGINES_UNHEALTHY, problem, fix))
+    }
+
+    fn blind_requests(&self) -> Option<Finding> {
+        let counts = self.recent.lock().counts();
+        // Listed engines work without events, and every first turn then has this reason.
+        let has_listed_engines = self.pools.tenants().iter().any(|tenant| !tenant.pools().defined.is_empty());
+        let is_expected = |reason| has_listed_engines && reason == Reason::NoCacheReports;
+        let with_problem = || {
+            let unexpected = Reason::ALL.into_iter().zip(counts).filter(|(reason, _)| !is_expected(*reason));
+            unexpected.filter_map(|(reason, count)| Some((count, reason.problem()?, reason)))
+        };
+        let total: u64 = counts.iter().sum();
+        let blind: u64 = with_problem().map(|(count, ..)| count).sum();
+        if total < MIN_REQUESTS || (blind as f64) < total as f64 * NOTABLE_SHARE {
+            return None;
+        }
+        let (_, (what, fix), reason) = with_problem().max_by_key(|(count, ..)| *count)?;
+        let problem = format!(
+            "{blind} of the last {total} requests were not routed by their cache, most for the reason {} ({what})",
+            reason.as_str()
+        );
+        Some(Finding::new(Severity::Degraded, codes::BLIND_ROUTING, problem, fix))
+    }
+}
+
+/// Reports the models whose engines the operator has all drained.
+pub(crate) fn drained_models(pools: &Pools) -> Option<Finding> {
+    let mut drained = BTreeSet::new();
+    let mut served = BTreeSet::new();
+    for (pool, replica) in pools.members() {
+        let models = if replica.engine.service() == Service::Active { &mut served } else { &mut drained };
+        models.extend(replica.base_model().map(|model| format!("{model} in the pool {pool}")));
+    }
+    let models: Vec<String> = drained.difference(&served).cloned().collect();
+    if models.is_empty() {
+        return None;
+    }
+    let problem = format!("all engines of {} are drained, so its requests fail after the deadline", some_of(models));
+    let fix = "use `prefixd ctl engine undrain` or `add`";
+    Some(Finding::new(Severity::Degraded, codes::ENGINES_DRAINED, problem, fix))
+}
+
+/// Reports an engine that refuses the operator's key. If clients have tokens, their requests have no other key.
+fn refused_key(pools: &Pools, have_clients_tokens: bool) -> Option<Finding> {
+    let mut engines: Vec<_> = pools.all().map(|replica| &replica.engine).filter(|engine| engine.is_listed()).collect();
+    engines.sort_by_key(|engine| !engine.has_previous_key());
+    for engine in engines {
+        if engine.has_previous_key() {
+            let problem = format!(
+                "the engine {} hasn't accepted the new key in --engine-key-file, and still gets the previous key",
+                engine.id
+            );
+            let fix = "restart the engine with the new key";
+            return Some(Finding::new(Severity::Degraded, codes::ENGINE_KEY_PENDING, problem, fix));
+        }
+        if engine.needs_key() && (engine.key().is_some() || have_clients_tokens) {
+            let problem = format!("the engine {} needs another key", engine.id);
+            let fix = "check --engine-key-file";
+            return Some(Finding::new(Severity::Degraded, codes::ENGINE_KEY_REFUSED, problem, fix));
+        }
+    }
+    None
+}
+
+/// Reports that added engines alone form the default pool, and so take the requests of a pool in the settings.
+fn bypassed_pool(pools: &Pools) -> Option<Finding> {
+    let default_pool = pools.defined.get(DEFAULT_POOL).filter(|_| !pools.configured.contains(DEFAULT_POOL))?;
+    let models: BTreeSet<String> = default_pool.iter().filter_map(|replica| replica.base_model()).collect();
+    let mut configured = pools.members().filter(|(pool, _)| pools.configured.contains(pool));
+    let (pool, _) =
+        configured.find(|(_, replica)| replica.base_model().is_some_and(|model| models.contains(&model)))?;
+    let problem = format!("the added engines of the default pool get the requests for the model of the pool {pool}");
+    let fix = format!("remove them, and add them again with --pool {pool}");
+    Some(Finding::new(Severity::Degraded, codes::POOL_BYPASSED, problem, fix))
+}
+
+fn refused_addresses(tenant: &Tenant) -> Option<Finding> {
+    let reasons = tenant.inventory.refused.lock().clone();
+    if reasons.is_empty() {
+        return None;
+    }
+    let problem = format!(
+        "the tenant {} has registered addresses that receive no requests, because {}",
+        tenant.name,
+        some_of(reasons)
+    );
+    Some(Finding::new(Severity::Degraded, codes::ADDRESS_REFUSED, problem, "check its sidecars' --address"))
+}
+
+fn different_tokenizer(tenant: &str, model: &str) -> Finding {
+    let problem = format!(
+        "the tokenizer of {model} in --tokenizer-models-dir produces different token ids than the engine of the \
+         tenant {tenant}, which tokenizes the prompts instead"
+    );
+    let fix = "copy the engine's tokenizer and chat template, and restart this node";
+    Finding::new(Severity::Degraded, codes::TOKENIZER_MISMATCH, problem, fix)
+}
+
+fn some_of(names: Vec<String>) -> String {
+    let more = names.len().saturating_sub(MAX_NAMES);
+    let shown = names[..names.len() - more].join(", ");
+    if more == 0 { shown } else { format!("{shown} and {more} more") }
+}

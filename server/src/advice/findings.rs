@@ -1,0 +1,224 @@
+//! The list of findings that the status, the overview, the doctor and the metrics read. It joins the findings that a
+//! node has sent in its status with those that follow from the answers of the members and the counts of the engines.
+
+use crate::finding_codes as codes;
+use prefixd_proto::admin::{EngineCounts, ListMembersResponse, MemberStatus, StatusResponse};
+use prefixd_proto::finding::{Finding, Severity};
+use std::cmp::Reverse;
+
+/// Returns all findings of the node with this `status`, the worst first. Among findings of equal severity, those of
+/// the cluster come first, and those of the engines' reports last.
+pub fn all(status: &StatusResponse, list: &ListMembersResponse) -> Vec<Finding> {
+    let mut findings = of_cluster(status, list);
+    findings.extend(status.findings.iter().cloned().map(Finding::from));
+    if let Some(engines) = &status.engines {
+        findings.extend(of_reports(engines));
+        // Any other finding may be the reason why no engine reports, and must not be outranked by its consequence.
+        if findings.is_empty() && engines.total == 0 && engines.without_events == 0 {
+            findings.push(no_engines(list));
+        }
+    }
+    findings.sort_by_key(|finding| Reverse(finding.severity));
+    findings
+}
+
+/// Returns the findings about the quorum and the members. While writes are down, the only finding is the cause.
+pub fn of_cluster(status: &StatusResponse, list: &ListMembersResponse) -> Vec<Finding> {
+    let voters = Voters::of(list);
+    if let Some(outage) = outage(status, list, &voters) {
+        return vec![outage.public()];
+    }
+    let mut findings = Vec::from_iter(missing_voters(&voters));
+    for member in &list.members {
+        if member.ready == Some(false) {
+            findings.push(unready_member(status, member));
+        }
+    }
+    for member in &list.members {
+        findings.extend(disk_problem(status, member));
+    }
+    findings.into_iter().map(Finding::public).collect()
+}
+
+/// Describes a cluster that has a leader: `3 of 3 voters answer, n0 leads`.
+pub fn describe_quorum(list: &ListMembersResponse) -> String {
+    let leader = list.members.iter().find(|member| Some(member.node_id) == list.leader);
+    let leader = leader.map_or("unknown", |leader| &leader.name);
+    format!("{}, {leader} leads", Voters::of(list).describe())
+}
+
+/// The voters of a cluster, by whether they answer.
+struct Voters<'a> {
+    answering: Vec<&'a MemberStatus>,
+    silent: Vec<&'a MemberStatus>,
+}
+
+impl<'a> Voters<'a> {
+    fn of(list: &'a ListMembersResponse) -> Self {
+        let voters = list.members.iter().filter(|member| member.voter);
+        let (answering, silent) = voters.partition(|voter| voter.ready.is_some());
+        Self { answering, silent }
+    }
+
+    fn total(&self) -> usize {
+        self.answering.len() + self.silent.len()
+    }
+
+    fn quorum(&self) -> usize {
+        self.total() / 2 + 1
+    }
+
+    fn describe(&self) -> String {
+        let verb = if self.answering.len() == 1 { "answers" } else { "answer" };
+        format!("{} of {} voters {verb}", self.answering.len(), self.total())
+    }
+}
+
+/// Returns the reason why the cluster accepts no writes.
+fn outage(status: &StatusResponse, list: &ListMembersResponse, voters: &Voters<'_>) -> Option<Finding> {
+    // A node lists no members if Raft has stopped because of its disk.
+    if let Some(problem) = own_disk_problem(status)
+        && status.members.is_empty()
+        && voters.total() <= 1
+    {
+        return Some(Finding::new(Severity::WritesDown, codes::DISK_FAILED, problem, ""));
+    }
+    if voters.total() == 0 {
+        let problem = format!("{} knows no members yet: {}", status.node_name, status.unready_reason);
+        return Some(Finding::new(Severity::NotReady, codes::NO_CLUSTER, problem, ""));
+    }
+    if voters.answering.len() < voters.quorum() {
+        return Some(no_quorum(voters));
+    }
+    let low: Vec<&MemberStatus> = voters.answering.iter().copied().filter(|voter| voter.low_disk_space).collect();
+    if voters.answering.len() - low.len() < voters.quorum() {
+        let problem = match low.as_slice() {
+            [voter] => format!("the disk of {} is low on space", voter.name),
+            _ => format!("the disks of {} are low on space", all_of(&low)),
+        };
+        let fix = "free disk space on these nodes, or enlarge their volumes";
+        return Some(Finding::new(Severity::WritesDown, codes::DISKS_FULL, problem, fix));
+    }
+    // The leader that the node knows may have stopped just now.
+    let is_leader_silent = voters.silent.iter().any(|voter| Some(voter.node_id) == list.leader);
+    if list.leader.is_none() || is_leader_silent {
+        let problem = format!("no leader, although {}", voters.describe());
+        let fix = "if this lasts more than a few seconds, check that the nodes can reach each other's node ports";
+        return Some(Finding::new(Severity::WritesDown, codes::NO_LEADER, problem, fix));
+    }
+    None
+}
+
+fn no_quorum(voters: &Voters<'_>) -> Finding {
+    let (stopped, replaced): (Vec<&MemberStatus>, Vec<_>) =
+        voters.silent.iter().partition(|voter| voter.wrong_disk.is_empty());
+    let missing = voters.quorum() - voters.answering.len();
+    let mut problem = voters.describe();
+    let mut fix = format!("start {}", any_of(&stopped, missing));
+    if stopped.len() < missing
+        && let Some(first) = replaced.first()
+    {
+        problem += &format!(", and {} {}", first.name, first.wrong_disk);
+        fix = format!(
+            "start {} with their original data directories; if the directories are lost, stop all nodes and run \
+             `prefixd recover --data-dir DIR --lost {}` on a surviving node",
+            all_of(&replaced),
+            names(&replaced).join(",")
+        );
+    }
+    Finding::new(Severity::WritesDown, codes::NO_QUORUM, problem, fix)
+}
+
+fn missing_voters(voters: &Voters<'_>) -> Option<Finding> {
+    if voters.silent.is_empty() {
+        return None;
+    }
+    let has_margin = voters.answering.len() > voters.quorum();
+    let consequence = if has_margin { "writes continue" } else { "writes stop if another voter fails" };
+    let problem = format!("{}, {consequence}", voters.describe());
+    let fix = format!("start {}", all_of(&voters.silent));
+    Some(Finding::new(Severity::Degraded, codes::VOTER_MISSING, problem, fix))
+}
+
+fn unready_member(status: &StatusResponse, member: &MemberStatus) -> Finding {
+    let mut problem = format!("{} is not ready", member.name);
+    let mut fix = String::new();
+    if member.node_id == status.node_id {
+        problem += &format!(": {}", status.unready_reason);
+    } else {
+        fix = format!("run `prefixd ctl --admin {} status` for the reason", member.node_addr);
+    }
+    Finding::new(Severity::Degraded, codes::NODE_NOT_READY, problem, fix)
+}
+
+fn disk_problem(status: &StatusResponse, member: &MemberStatus) -> Option<Finding> {
+    let (problem, fix) = match own_disk_problem(status) {
+        Some(problem) if member.node_id == status.node_id => (problem, ""),
+        _ if member.voter && member.low_disk_space => {
+            (format!("{} answers lookups, but its disk is low on space", member.name), "free disk space on that node")
+        }
+        _ => return None,
+    };
+    Some(Finding::new(Severity::Degraded, codes::DISK_PROBLEM, problem, fix))
+}
+
+/// A ready node gives a reason only if its disk has a problem.
+fn own_disk_problem(status: &StatusResponse) -> Option<String> {
+    let has_problem = status.ready && !status.unready_reason.is_empty();
+    has_problem.then(|| format!("{} is ready, but {}", status.node_name, status.unready_reason))
+}
+
+fn no_engines(list: &ListMembersResponse) -> Finding {
+    let problem = format!("{}, but no engine is known", describe_quorum(list));
+    let fix = "connect an engine, for example with `prefixd sidecar`";
+    Finding::new(Severity::NoHints, codes::NO_ENGINES, problem, fix).public()
+}
+
+/// Returns the findings about the engines that the index knows.
+fn of_reports(engines: &EngineCounts) -> Vec<Finding> {
+    let EngineCounts { total, silent, leaving, conflicting, .. } = *engines;
+    let mut findings = Vec::new();
+    if total == 0 {
+        return findings;
+    }
+    if leaving == total {
+        let problem = format!("all {total} engines have shut down");
+        let fix = "start the engines and their sidecars";
+        findings.push(Finding::new(Severity::NoHints, codes::ALL_ENGINES_STOPPED, problem, fix));
+    } else if silent + leaving >= total {
+        let problem = format!("the last reports of all {total} engines are too old");
+        let fix = "check the engines and their sidecars";
+        findings.push(Finding::new(Severity::NoHints, codes::ALL_ENGINES_SILENT, problem, fix));
+    } else if silent > 0 {
+        let problem = format!("{silent} of {total} engines are silent, so lookups ignore their caches");
+        let fix = "check these engines and their sidecars";
+        findings.push(Finding::new(Severity::Degraded, codes::ENGINES_SILENT, problem, fix));
+    }
+    if conflicting > 0 {
+        let problem = format!("lookups can't match {conflicting} of {total} engines");
+        let fix = "run `prefixd ctl replicas` for the reason";
+        findings.push(Finding::new(Severity::Degraded, codes::ENGINES_CONFLICT, problem, fix));
+    }
+    findings.into_iter().map(Finding::public).collect()
+}
+
+fn names<'a>(members: &[&'a MemberStatus]) -> Vec<&'a str> {
+    members.iter().map(|member| member.name.as_str()).collect()
+}
+
+/// Names members: `n0, n1 and n2`.
+fn all_of(members: &[&MemberStatus]) -> String {
+    match names(members).as_slice() {
+        [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
+        at_most_one => at_most_one.concat(),
+    }
+}
+
+/// Names members of which `count` are needed.
+fn any_of(members: &[&MemberStatus], count: usize) -> String {
+    match count {
+        _ if count >= members.len() => all_of(members),
+        1 => names(members).join(" or "),
+        _ => format!("{count} of {}", names(members).join(", ")),
+    }
+}

@@ -6,15 +6,18 @@ tests:
   - name: a follower that knows no leader is no alert while another does
     interval: 1m
     input_series:
-      - { series: 'prefixd_raft_leader_known{namespace="p",pod="prefixd-0"}', values: "1x20" }
-      - { series: 'prefixd_raft_leader_known{namespace="p",pod="prefixd-1"}', values: "1x5 0x15" }
+      - { series: 'prefixd_ready{namespace="p",pod="prefixd-0"}', values: "1x20" }
+      - { series: 'prefixd_ready{namespace="p",pod="prefixd-1"}', values: "1x20" }
+      - { series: 'prefixd_findings{namespace="p",pod="prefixd-1",code="no_quorum",severity="writes_down"}', values: "_x5 1x15" }
     alert_rule_test:
       - { eval_time: 15m, alertname: PrefixdNoLeader, exp_alerts: [] }
   - name: nobody knows a leader
     interval: 1m
     input_series:
-      - { series: 'prefixd_raft_leader_known{namespace="p",pod="prefixd-0"}', values: "1x5 0x15" }
-      - { series: 'prefixd_raft_leader_known{namespace="p",pod="prefixd-1"}', values: "1x5 0x15" }
+      - { series: 'prefixd_ready{namespace="p",pod="prefixd-0"}', values: "1x20" }
+      - { series: 'prefixd_ready{namespace="p",pod="prefixd-1"}', values: "1x20" }
+      - { series: 'prefixd_findings{namespace="p",pod="prefixd-0",code="no_leader",severity="writes_down"}', values: "_x5 1x15" }
+      - { series: 'prefixd_findings{namespace="p",pod="prefixd-1",code="no_quorum",severity="writes_down"}', values: "_x5 1x15" }
     promql_expr_test:
       - expr: ALERTS{alertname="PrefixdNoLeader",alertstate="firing"}
         eval_time: 10m
@@ -32,13 +35,13 @@ tests:
         eval_time: 15m
         exp_samples:
           - { labels: 'ALERTS{alertname="PrefixdQuorumMargin",alertstate="firing",namespace="p",severity="warning"}', value: 1 }
-  - name: a log that snapshots shorten and one that they don't; evictions by the cap and by age
+  - name: a log that snapshots shorten and one that they don't; a full index, and one that was full for a moment
     interval: 1m
     input_series:
       - { series: 'prefixd_storage_log_growth_ratio{namespace="p",pod="idle"}', values: "0.9x600" }
       - { series: 'prefixd_storage_log_growth_ratio{namespace="p",pod="busy"}', values: "0+0.01x600" }
-      - { series: 'inferencecache_index_evictions_total{namespace="p",pod="a",reason="cap"}', values: "0+10x600" }
-      - { series: 'inferencecache_index_evictions_total{namespace="q",pod="a",reason="ttl"}', values: "0+10x600" }
+      - { series: 'prefixd_findings{namespace="p",pod="a",code="index_full",severity="degraded"}', values: "1x600" }
+      - { series: 'prefixd_findings{namespace="q",pod="a",code="index_full",severity="degraded"}', values: "_x25 1x5" }
     promql_expr_test:
       - expr: ALERTS{alertname="PrefixdIndexFull",alertstate="firing"}
         eval_time: 30m
@@ -65,7 +68,7 @@ tests:
       - { series: 'prefixd_storage_disk_condition{namespace="p",pod="c",condition="ok"}', values: "0x60" }
       - { series: 'prefixd_storage_disk_condition{namespace="p",pod="c",condition="low"}', values: "1x60" }
       - { series: 'prefixd_storage_disk_condition{namespace="p",pod="d",condition="failed"}', values: "1x60" }
-      - { series: 'prefixd_storage_damaged_directories{namespace="p",pod="d"}', values: "1x60" }
+      - { series: 'prefixd_findings{namespace="p",pod="d",code="data_moved_aside",severity="degraded"}', values: "1x60" }
       - { series: 'prefixd_storage_snapshots_set_aside_total{namespace="p",pod="c"}', values: "0x30 1x30" }
       - { series: 'prefixd_clock_skew_seconds{namespace="p",pod="a"}', values: "-3600x60" }
       - { series: 'prefixd_clock_skew_seconds{namespace="p",pod="b"}', values: "0.2x60" }
@@ -122,25 +125,30 @@ tests:
   - name: requests fail for more than a moment
     interval: 1m
     input_series:
-      - { series: 'prefixd_requests_failing{namespace="p"}', values: "1x5" }
-      - { series: 'prefixd_requests_failing{namespace="good"}', values: "0 1 0 0 0 1" }
+      - { series: 'prefixd_findings{namespace="p",code="requests_failing",severity="failing"}', values: "1x5" }
+      - { series: 'prefixd_findings{namespace="good",code="requests_failing",severity="failing"}', values: "_ 1 stale _ _ 1" }
+      - { series: 'prefixd_findings{namespace="good",code="handshakes_failing",severity="degraded"}', values: "1x5" }
     promql_expr_test:
       - expr: count by (namespace) (ALERTS{alertstate="firing",alertname="PrefixdRequestsFail"})
         eval_time: 5m
         exp_samples:
           - { labels: '{namespace="p"}', value: 1 }
-  - name: many requests are routed without their cache
+  - name: each lasting finding causes one alert
     interval: 1m
     input_series:
-      - { series: 'prefixd_route_requests_total{namespace="p",reason="load"}', values: "0+100x30" }
-      - { series: 'prefixd_route_requests_total{namespace="p",reason="no_engine"}', values: "0+50x30" }
-      - { series: 'prefixd_route_requests_total{namespace="good",reason="conversation"}', values: "0+100x30" }
-      - { series: 'prefixd_route_requests_total{namespace="good",reason="no_engine"}', values: "0+5x30" }
+      - { series: 'prefixd_findings{namespace="blind",code="blind_routing",severity="degraded"}', values: "1x30" }
+      - { series: 'prefixd_findings{namespace="saturated",code="pool_saturated",severity="degraded"}', values: "1x30" }
+      - { series: 'prefixd_findings{namespace="file",code="file_rejected",severity="degraded"}', values: "1x30" }
+      - { series: 'prefixd_findings{namespace="silent",code="all_engines_silent",severity="no_hints"}', values: "1x30" }
+      - { series: 'prefixd_findings{namespace="good",code="engines_silent",severity="degraded"}', values: "_x20 1x10" }
     promql_expr_test:
-      - expr: count by (namespace) (ALERTS{alertstate="firing",alertname="PrefixdRoutesBlindly"})
+      - expr: count by (alertname, namespace) (ALERTS{alertstate="firing"})
         eval_time: 25m
         exp_samples:
-          - { labels: '{namespace="p"}', value: 1 }
+          - { labels: '{alertname="PrefixdRoutesBlindly",namespace="blind"}', value: 1 }
+          - { labels: '{alertname="PrefixdRequestsWait",namespace="saturated"}', value: 1 }
+          - { labels: '{alertname="PrefixdReloadFailed",namespace="file"}', value: 1 }
+          - { labels: '{alertname="PrefixdFinding",namespace="silent"}', value: 1 }
   - name: fewer cached prompts than yesterday, and engines that stopped reporting
     interval: 5m
     input_series:

@@ -4,7 +4,9 @@ groups:
   - name: prefixd-cluster
     rules:
       - alert: PrefixdNoLeader
-        expr: max by (namespace, job) (prefixd_raft_leader_known) == 0
+        expr: >-
+          count by (namespace, job) (prefixd_findings{code=~"no_cluster|no_quorum|no_leader"})
+          == count by (namespace, job) (prefixd_ready)
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -58,6 +60,21 @@ groups:
           summary: prefixd in {{ $labels.namespace }} rejects writes with {{ $labels.code }}
           description: 'unavailable: no leader, or no quorum in time. resource_exhausted: a queue is full, because engines report faster than the disks of a quorum can write.'
           runbook: deploy/statefulset/README.md#writes-fail
+      # Covers every finding that has no alert of its own.
+      - alert: PrefixdFinding
+        expr: >-
+          max by (namespace, job, code) (prefixd_findings{
+          severity=~"degraded|no_hints",
+          code!~"voter_missing|node_not_ready|disk_problem|data_moved_aside|index_full",
+          code!~"certificate_expiring|certificate_expired|file_rejected|settings_rejected",
+          code!~"blind_routing|pool_saturated"
+          }) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: prefixd in {{ $labels.namespace }} reports the finding {{ $labels.code }}
+          description: prefixd ctl status describes the problem and its fix.
+          runbook: deploy/statefulset/README.md#other-findings
   - name: prefixd-routing
     rules:
       - alert: PrefixdHitsFell
@@ -73,7 +90,7 @@ groups:
           description: Engines compute more of the prompts, so answers begin later.
           runbook: deploy/statefulset/README.md#hits-fell
       - alert: PrefixdRequestsFail
-        expr: max by (namespace, job) (prefixd_requests_failing) == 1
+        expr: max by (namespace, job) (prefixd_findings{severity="failing"}) > 0
         for: 2m
         labels: { severity: critical }
         annotations:
@@ -81,13 +98,11 @@ groups:
           description: More than 5% of a model's requests fail, or clients refuse the certificate.
           runbook: deploy/statefulset/README.md#requests-fail
       - alert: PrefixdRoutesBlindly
-        expr: >-
-          sum by (namespace, job) (rate(prefixd_route_requests_total{reason!~"cached_prefix|conversation|load|no_cache_reports|stored_response|no_prompt"}[10m]))
-          / sum by (namespace, job) (rate(prefixd_route_requests_total[10m])) > 0.25
+        expr: max by (namespace, job) (prefixd_findings{code="blind_routing"}) > 0
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: prefixd in {{ $labels.namespace }} refuses {{ $value | humanizePercentage }} of the requests, or routes them without their cache
+          summary: prefixd in {{ $labels.namespace }} refuses many requests, or routes them without their cache
           description: The label reason of prefixd_route_requests_total says why, and prefixd ctl status says what to do.
           runbook: deploy/statefulset/README.md#routes-blindly
       - alert: PrefixdFirstTokenSlow
@@ -121,7 +136,7 @@ groups:
           description: The label cause of prefixd_computed_tokens_total says why.
           runbook: deploy/statefulset/README.md#tokens-computed-again
       - alert: PrefixdRequestsWait
-        expr: sum by (namespace, job) (prefixd_admission_waiting_requests) > 10
+        expr: max by (namespace, job) (prefixd_findings{code="pool_saturated"}) > 0
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -129,7 +144,7 @@ groups:
           description: prefixd_pool_needed_engines says how many engines each pool needs, and the overview names the scarce resource.
           runbook: deploy/statefulset/README.md#requests-wait
       - alert: PrefixdIndexFull
-        expr: sum by (namespace, job) (rate(inferencecache_index_evictions_total{reason="cap"}[10m])) > 0
+        expr: max by (namespace, job) (prefixd_findings{code="index_full"}) > 0
         for: 15m
         labels: { severity: warning }
         annotations:
@@ -193,7 +208,7 @@ groups:
           description: It rejects writes, and routes by conversation and load until it is restarted with a working disk.
           runbook: deploy/statefulset/README.md#disk-failed
       - alert: PrefixdDataMovedAside
-        expr: prefixd_storage_damaged_directories > 0
+        expr: max by (namespace, job, pod) (prefixd_findings{code="data_moved_aside"}) > 0
         labels: { severity: warning }
         annotations:
           summary: prefixd node {{ $labels.pod }} found its data directory damaged
@@ -254,11 +269,11 @@ groups:
           description: After it expires new connections fail; between nodes this stops writes.
           runbook: deploy/statefulset/README.md#certificate-expires
       - alert: PrefixdReloadFailed
-        expr: increase(prefixd_file_reloads_total{result="error"}[15m]) > 0
+        expr: max by (namespace, job, pod, code) (prefixd_findings{code=~"file_rejected|settings_rejected"}) > 0
         labels: { severity: warning }
         annotations:
-          summary: prefixd node {{ $labels.pod }} could not reload {{ $labels.file }}
-          description: It keeps using the old content. Usual causes are a key that doesn't match its certificate, an expired certificate or an invalid file; the node's log has the reason.
+          summary: prefixd node {{ $labels.pod }} could not reload a file
+          description: It keeps using the old content. Usual causes are a key that doesn't match its certificate, an expired certificate or an invalid file; prefixd ctl status names the file and the reason.
           runbook: deploy/statefulset/README.md#certificate-expires
   - name: prefixd-backup
     rules:

@@ -154,8 +154,6 @@ pub struct NodeStatus {
     pub log_reopenings: u64,
     /// Invalid snapshots set aside since the start.
     pub snapshots_set_aside: u64,
-    /// Number of subdirectories of the data directory with damaged files that were moved aside.
-    pub damaged_dirs: u64,
     /// Snapshots fetched from a peer because no local one was valid, since the start.
     pub snapshots_fetched: u64,
     /// Sweeps applied since the start.

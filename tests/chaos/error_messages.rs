@@ -2,6 +2,7 @@
 
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::command_line::{ctl, ctl_ok, prefixd};
+use prefixd_harness::http::metric;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn errors_without_a_leader_say_so() {
@@ -70,9 +71,25 @@ async fn status_begins_with_the_problem_and_the_next_step() {
         cluster.wait(expected, attempt).await
     };
     verdict(0, "NO HINTS: 3 of 3 voters answer, n").await;
+    for node in &cluster.nodes {
+        // Any finding about the members would hide this one.
+        let is_exported = async || {
+            let count = metric(node, r#"prefixd_findings{code="no_engines",severity="no_hints"}"#).await;
+            if count == 1.0 { Ok(()) } else { Err(format!("the metric is {count}")) }
+        };
+        cluster.wait("the finding in the metrics", is_exported).await;
+    }
     cluster.nodes[2].kill();
     let text = verdict(0, "DEGRADED: 2 of 3 voters answer, writes stop if another voter fails; start n2").await;
     assert_eq!(text.matches("no response").count(), 1, "{text}");
+    assert!(text.contains("finding   voter_missing (degraded)"), "{text}");
+    for node in &cluster.nodes[..2] {
+        let is_exported = async || {
+            let count = metric(node, r#"prefixd_findings{code="voter_missing",severity="degraded"}"#).await;
+            if count == 1.0 { Ok(()) } else { Err(format!("the metric is {count}")) }
+        };
+        cluster.wait("the finding in the metrics", is_exported).await;
+    }
     cluster.nodes[1].kill();
     verdict(0, "WRITES DOWN: 1 of 3 voters answers; start n1 or n2").await;
     let table = ctl(&cluster, 0, &["status", "--cluster"]).await.text();

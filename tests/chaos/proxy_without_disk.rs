@@ -97,7 +97,8 @@ async fn damaged_files_are_moved_aside_three_times() {
     }
     wait_routed_by(&cluster, "cached_prefix").await;
     cluster.wait_status(0, "a warning", |status| findings_text(status).contains("damaged-*")).await;
-    assert_eq!(metric(&cluster.nodes[0], "prefixd_storage_damaged_directories").await, 3.0);
+    let series = r#"prefixd_findings{code="data_moved_aside",severity="degraded"}"#;
+    assert_eq!(metric(&cluster.nodes[0], series).await, 1.0);
 
     cluster.nodes[0].kill();
     fs::remove_file(dir.join("log.mark")).unwrap();

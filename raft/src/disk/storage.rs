@@ -36,7 +36,7 @@ pub(crate) struct Storage {
     pub(crate) highest_committed: AtomicU64,
     /// Number of pauses of this process (see [`crate::health::stall_detector`]).
     pub(crate) process_stalls: AtomicU64,
-    /// See [`crate::NodeStatus::damaged_dirs`].
+    /// Number of subdirectories of the data directory with damaged files that were moved aside.
     pub(crate) damaged_dirs: AtomicU64,
     /// Bits of [`crate::NodeStatus::log_growth`].
     pub(crate) log_growth: AtomicU64,

@@ -129,7 +129,6 @@ impl Health {
             disk_condition: context.disk_space.condition(),
             log_reopenings: context.disk_space.reopenings(),
             snapshots_set_aside: storage.snapshot_repairs.set_aside.load(Ordering::Relaxed),
-            damaged_dirs: storage.damaged_dirs.load(Ordering::Relaxed),
             snapshots_fetched: storage.snapshot_repairs.fetched.load(Ordering::Relaxed),
             sweeps: summary.sweeps,
             audit_mismatches: summary.audit_mismatches,

@@ -1,6 +1,7 @@
 //! Membership changes on any node: forwarded to the leader, and repeated while leadership moves, until there is a result or
 //! the caller's time is over.
 
+use crate::member::Member;
 use crate::membership::admin_changes::{ChangeDone, ChangeError, ChangeRequest};
 use crate::membership::member_list::{list_members, member_status_to_wire};
 use crate::membership::no_leader::no_leader_message;
@@ -8,6 +9,7 @@ use crate::membership::raft_metrics::is_changing;
 use crate::membership::state::MembershipState;
 use crate::runtime::resident_bytes;
 use crate::transport::channels::Purpose;
+use crate::types::current_members;
 use prefixd_proto::admin as wire;
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::call_failure::{CallFailure, ServerPort};
@@ -188,11 +190,34 @@ impl MembershipState {
                 return answer.into_inner();
             }
         }
+        let statuses = match context.metrics() {
+            Some(metrics) => self.ask_members(&metrics).await,
+            None => Vec::new(),
+        };
+        self.describe_members(&statuses)
+    }
+
+    /// The members with their answers to this node's periodic polls.
+    pub(crate) fn polled_members(&self) -> wire::ListMembersResponse {
+        let context = &self.context;
+        let addrs = context.peer_addrs();
+        let members = context.metrics().map(|metrics| current_members(&metrics)).unwrap_or_default();
+        let mut statuses = Vec::new();
+        for member in members {
+            let Some(addr) = addrs.get(&member.name) else { continue };
+            let sample = context.peer_statuses.recent(addr).filter(|sample| sample.status.node_id == member.node_id);
+            statuses.push((member, sample.map(|sample| PeerStatusResponse::clone(&sample.status))));
+        }
+        self.describe_members(&statuses)
+    }
+
+    /// Describes all members, given the answers of the other members.
+    fn describe_members(&self, statuses: &[(Member, Option<PeerStatusResponse>)]) -> wire::ListMembersResponse {
+        let context = &self.context;
         let cluster_id =
             self.bootstrap_state.state().cluster_id.map(|id| id.to_be_bytes().to_vec()).unwrap_or_default();
         let mut members = self.members();
         if let Some(metrics) = context.metrics() {
-            let statuses = self.ask_members(&metrics).await;
             for row in &mut members {
                 if row.node_id == metrics.id {
                     row.release = env!("CARGO_PKG_VERSION").into();

@@ -122,6 +122,12 @@ impl Node {
     pub async fn list_members(&self) -> wire::ListMembersResponse {
         self.inner.membership.list_members(false).await
     }
+
+    /// The members of the cluster with their answers to this node's periodic polls. It doesn't wait, and a member
+    /// that has stopped still counts as answering for up to two seconds.
+    pub fn polled_members(&self) -> wire::ListMembersResponse {
+        self.inner.membership.polled_members()
+    }
 }
 
 /// The first of the distinct tenants and models of replicas.

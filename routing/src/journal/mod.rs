@@ -202,7 +202,7 @@ impl Journal {
     }
 
     /// One finding for each model whose requests currently fail, on any node.
-    pub fn failures(&self) -> Vec<Finding> {
+    pub(crate) fn failures(&self) -> Vec<Finding> {
         self.state.lock().failures.failure_findings(now_s())
     }
 

@@ -4,6 +4,7 @@
 
 pub mod auth;
 pub mod connections;
+mod findings;
 pub mod inference_cache;
 pub mod ingest;
 pub mod lookups;
@@ -19,6 +20,7 @@ pub mod texts;
 mod tls;
 pub mod traffic;
 
+use crate::advice;
 use crate::config::credentials::Credentials;
 use auth::AuthCounters;
 use connections::ConnectionCounters;
@@ -28,6 +30,7 @@ use model_labels::ModelLabels;
 use parking_lot::Mutex;
 use policies::PolicyCounters;
 use prefixd_index::IndexStatus;
+use prefixd_proto::finding::Finding;
 use prefixd_raft::{Node, NodeFigures, NodeStatus};
 use prefixd_routing::router::Router;
 use prefixd_sidecar::Replicas;
@@ -74,6 +77,7 @@ pub struct Metrics {
 struct Scrape {
     status: NodeStatus,
     figures: NodeFigures,
+    findings: Vec<Finding>,
     published: IndexStatus,
     models: Vec<(Arc<str>, u64)>,
     is_known_tenant: Box<dyn Fn(&str) -> bool>,
@@ -113,9 +117,9 @@ impl Collector for NodeCollector {
         routes::encode_loads(&mut encoder, &scrape.engine_loads)?;
         if let Some(router) = self.metrics.router.get() {
             routes::encode(&mut encoder, router)?;
-            routes::encode_verdict(&mut encoder, router, &scrape.credentials)?;
         }
         self.metrics.policies.encode(&mut encoder)?;
+        findings::encode(&mut encoder, &scrape.findings)?;
         process::encode(&mut encoder, scrape.process)?;
         node::encode(&mut encoder, &scrape.status, &scrape.figures, &scrape.published)
     }
@@ -131,6 +135,7 @@ pub fn registry(metrics: Arc<Metrics>, node: Node, credentials: Arc<Credentials>
         Scrape {
             status: node.status(),
             figures: node.figures(),
+            findings: advice::findings::all(&node.admin_status(), &node.polled_members()),
             published,
             models: view.models(),
             engine_loads: routes::engine_loads(&view),

@@ -114,8 +114,6 @@ fn disk(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt::Result
         "Times the log was reopened after the disk was full",
         reopenings,
     )?;
-    let help = "Directories with damaged files that were moved aside";
-    gauge(encoder, "prefixd_storage_damaged_directories", help, status.damaged_dirs as f64)?;
     let bad = status.snapshots_set_aside;
     counter(encoder, "prefixd_storage_snapshots_set_aside", "Corrupt snapshots that were renamed", bad)?;
     let fetched = status.snapshots_fetched;

@@ -1,11 +1,9 @@
 //! Metrics of the engines that were chosen for gateways, and of their load.
 
-use crate::config::credentials::Credentials;
 use crate::metrics::MAX_LABEL_VALUES;
-use crate::metrics::sample::{counters, gauge, gauges};
+use crate::metrics::sample::{counters, gauges};
 use prefixd_index::View;
 use prefixd_index::delta::Stats;
-use prefixd_proto::finding::Severity;
 use prefixd_routing::pick::Work;
 use prefixd_routing::router::Router;
 use prometheus_client::encoding::DescriptorEncoder;
@@ -57,17 +55,6 @@ pub(super) fn encode_loads(encoder: &mut DescriptorEncoder<'_>, engines: &[Engin
     family("prefixd_replica_hit_rate_ratio", "Hit rate of the prefix cache of a registered engine", |stats| {
         Some(f64::from(stats.hit_rate))
     })
-}
-
-/// Encodes whether the status summary says that requests fail, so that alerts agree with it.
-pub(super) fn encode_verdict(
-    encoder: &mut DescriptorEncoder<'_>,
-    router: &Router,
-    credentials: &Credentials,
-) -> fmt::Result {
-    let findings = [router.journal().failures(), credentials.findings()].concat();
-    let is_failing = findings.iter().any(|finding| finding.severity == Severity::Failing);
-    gauge(encoder, "prefixd_requests_failing", "1 while the status is FAILING", f64::from(is_failing))
 }
 
 pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, router: &Router) -> fmt::Result {

@@ -1,10 +1,7 @@
 //! The results of reloading the settings file, for the metrics and the node's status.
 
 use crate::finding_codes as codes;
-use crate::metrics::sample::gauge;
 use prefixd_proto::finding::{Finding, Severity};
-use prometheus_client::encoding::DescriptorEncoder;
-use std::fmt;
 
 /// How the settings file differs from the settings in use.
 #[derive(Debug, Default)]
@@ -36,12 +33,5 @@ impl SettingsStatus {
             findings.push(Finding::new(Severity::Degraded, codes::SETTINGS_OVERRIDDEN, problem, ""));
         }
         findings
-    }
-
-    pub(super) fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let rejected = f64::from(u8::from(self.error.is_some()));
-        gauge(encoder, "prefixd_settings_file_rejected", "1 while the settings file can't be applied", rejected)?;
-        let pending = self.needs_restart.len() as f64;
-        gauge(encoder, "prefixd_settings_pending_restart", "Changed settings that need a restart", pending)
     }
 }

@@ -1,7 +1,9 @@
 use super::*;
+use crate::finding_codes::FILE_REJECTED;
 use prefixd_index::command::{Batch, Command, StampedCommand};
 use prefixd_index::delta::{Delta, EntryGroup, Update};
 use prefixd_index::{Gate, Index, LookupRequest, LookupScratch, Prompt, RankConfig, Reason, View};
+use prefixd_proto::finding::Severity;
 use prefixd_proto::ingest::{DropCounts, DropReason};
 use prefixd_raft::{Histogram, MemberStatus};
 use prefixd_routing::router::{Router, RouterConfig};
@@ -27,6 +29,7 @@ fn render(metrics: &Arc<Metrics>) -> String {
             tenant_evictions: vec![("known".into(), 1), ("gone".into(), 2), ("also gone".into(), 3)],
             ..Default::default()
         },
+        findings: vec![Finding::new(Severity::Degraded, FILE_REJECTED, "invalid", ""); 2],
         published: IndexStatus::default(),
         models: vec![("m".into(), 3)],
         is_known_tenant: Box::new(|tenant| tenant == "known"),
@@ -109,6 +112,7 @@ fn exports_counters_and_node_figures() {
         "prefixd_storage_snapshot_age_seconds 9.0",
         "prefixd_raft_member_lag_entries{member=\"n0\"} 4.0",
         "prefixd_raft_quorum_margin -1.0",
+        "prefixd_findings{code=\"file_rejected\",severity=\"degraded\"} 2.0",
     ] {
         assert_line(&shown, line);
     }
@@ -199,6 +203,7 @@ fn limits_the_series_of_100_000_invented_models_and_tenants() {
     let scrape = move || Scrape {
         status: NodeStatus::default(),
         figures: NodeFigures { tenant_evictions: evicted.clone(), ..Default::default() },
+        findings: Vec::new(),
         published: view.status(),
         models: models.clone(),
         is_known_tenant: Box::new({

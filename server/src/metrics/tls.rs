@@ -22,7 +22,6 @@ pub(super) fn encode(
     )?;
     let failures = credentials.ports().map(|(name, port)| ([("port", name)], port.failed_handshakes()));
     counters(encoder, "prefixd_tls_handshake_failures", "Failed TLS handshakes", failures)?;
-    settings.encode(encoder)?;
     let mut reloads = credentials.reloads();
     reloads.push(("config", settings.reloads, settings.failures));
     let reloads = reloads.iter().flat_map(|(file, ok, error)| {

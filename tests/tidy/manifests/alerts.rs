@@ -2,6 +2,7 @@
 //! and tested with the series in deploy/statefulset/alerts.test.yaml.
 
 use super::{at, documents, folder, items, text};
+use crate::findings::declared_codes;
 use crate::pages::Page;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,10 +10,11 @@ use std::path::Path;
 use std::process::Command;
 
 /// Functions and operators of PromQL that the alerts use.
-const PROMQL_WORDS: [&str; 15] = [
+const PROMQL_WORDS: [&str; 16] = [
     "abs",
     "and",
     "by",
+    "count",
     "histogram_quantile",
     "increase",
     "max",
@@ -30,19 +32,19 @@ const PROMQL_WORDS: [&str; 15] = [
 const TARGET_LABELS: [&str; 4] = ["namespace", "pod", "job", "le"];
 /// Series that Prometheus adds for every target.
 const UP: &str = "up";
-/// Parts of metric names; there must be an alert for each.
+/// Parts of metric names, and codes of findings; there must be an alert for each.
 const REQUIRED: [&str; 15] = [
     "route_prompt_tokens",
     "ingest_updates",
-    "leader_known",
+    "no_leader",
     "leader_changes",
     "fsync_seconds",
     "disk_free",
     "lag_entries",
     "audit_mismatches",
     "log_growth_ratio",
-    "index_evictions",
-    "waiting_requests",
+    "index_full",
+    "pool_saturated",
     "quorum_margin",
     "clock_skew",
     "certificate_expiry",
@@ -229,6 +231,22 @@ fn alerts_use_documented_metrics_and_link_to_the_runbook() {
     let has_alert = |word: &&str| rules.iter().any(|rule| rule["expr"].as_str().is_some_and(|e| e.contains(*word)));
     wrong.extend(REQUIRED.iter().filter(|word| !has_alert(word)).map(|word| format!("no alert for {word}")));
     assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
+fn alerts_use_declared_codes_of_findings() {
+    let declared = declared_codes();
+    for rule in rules() {
+        let expression = rule["expr"].as_str().expect("an expression");
+        for selector in expression.split("prefixd_findings{").skip(1) {
+            let (matchers, _) = selector.split_once('}').expect("the end of the selector");
+            for matcher in matchers.split(',').filter(|matcher| matcher.trim().starts_with("code")) {
+                for code in matcher.split('"').nth(1).expect("a value").split('|') {
+                    assert!(declared.iter().any(|name| name == code), "{}: unknown code {code}", rule["alert"]);
+                }
+            }
+        }
+    }
 }
 
 #[test]

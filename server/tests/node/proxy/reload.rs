@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 
 const RELOADS: &str = r#"prefixd_file_reloads_total{file="config",result="ok"}"#;
 const FAILURES: &str = r#"prefixd_file_reloads_total{file="config",result="error"}"#;
-const REJECTED: &str = "prefixd_settings_file_rejected";
+const REJECTED: &str = r#"prefixd_findings{code="settings_rejected",severity="degraded"}"#;
 
 /// Starts two engines, and a node whose settings file has the first engine and these further lines.
 async fn start(files: &TestFiles, lines: &str) -> Site {
@@ -59,7 +59,7 @@ async fn only_a_valid_file_replaces_an_engine_and_its_stream_continues() {
         assert_eq!(deliver(&mut site, "any").await.0, site.engines[0], "{invalid}");
     }
     reload(&site, &files, &valid).await;
-    assert_eq!(site.server.metric(REJECTED).await, Some(0.0));
+    assert_eq!(site.server.metric(REJECTED).await, None);
     site.wait_for_condition(site.engines[1], "healthy").await;
     assert_eq!(deliver(&mut site, "any").await.0, site.engines[1]);
     events.send(Ok("two".into())).await.unwrap();
@@ -80,7 +80,7 @@ async fn new_paths_of_keys_take_effect_together() {
     assert_eq!(deliver(&mut site, OLD).await.1, "");
 
     files.write("key", "secret");
-    wait_until("the next attempt", async || site.server.metric(REJECTED).await == Some(0.0)).await;
+    wait_until("the next attempt", async || site.server.metric(REJECTED).await.is_none()).await;
     wait_until("the engine gets the key", async || deliver(&mut site, NEW).await.1 == "Bearer secret").await;
     assert_eq!(site.chat("m", &[("x-api-key", OLD)]).await.unwrap().status(), StatusCode::UNAUTHORIZED);
 

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use prefixd_index::ReplicaStatus;
 use prefixd_index::engine::EngineStatus;
 use prefixd_proto::admin::{ListMembersResponse, MemberStatus};
+use prefixd_proto::finding::Finding;
 use prefixd_raft::Node;
 use prefixd_routing::journal::comparison::Report;
 use prefixd_routing::journal::{RECENT, RequestRecord, Summary};
@@ -56,6 +57,9 @@ pub struct Overview {
     pub release: String,
     /// Status summary of the cluster and its engines.
     pub verdict: SummaryText,
+    /// All findings of this node, the worst first. `verdict` describes the first.
+    #[serde(default)]
+    pub findings: Vec<Finding>,
     /// Nodes by name.
     pub nodes: Vec<NodeRow>,
     /// Engines by tenant, model and name; at most 4,096.
@@ -269,6 +273,7 @@ fn encode(
             summary: verdict.explanation(),
             next_step: verdict.next_step(),
         },
+        findings: verdict.findings().to_vec(),
         nodes: members.members.iter().map(|member| node_row(member, members.leader)).collect(),
         engines,
         engine_count: status.engines.map_or(0, |counts| counts.total + counts.without_events),

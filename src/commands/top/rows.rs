@@ -154,12 +154,21 @@ fn lookups(overview: &Overview) -> String {
     text
 }
 
+/// One line for each finding that the status summary doesn't describe.
+pub(super) fn further_findings(overview: &Overview) -> Vec<String> {
+    let further = overview.findings.iter().skip(1);
+    further.map(|finding| format!("Also: {}", table::escape(&finding.to_string()))).collect()
+}
+
 /// The whole overview as text.
 pub(super) fn text(overview: &Overview) -> String {
     let verdict = &overview.verdict;
     let mut text = format!("{}\n{}\n", verdict.title, table::escape(&verdict.summary));
     if !verdict.next_step.is_empty() {
         text += &format!("{}\n", table::escape(&verdict.next_step));
+    }
+    for line in further_findings(overview) {
+        text += &format!("{line}\n");
     }
     text += &format!("\n{}{}", traffic(overview), details(overview));
     if !overview.engines.is_empty() {

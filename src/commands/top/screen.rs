@@ -1,6 +1,7 @@
 //! Full-screen view of the overview.
 
 use crate::commands::top::{Source, rows};
+use prefixd_proto::finding::Severity;
 use prefixd_server::http::overview::Overview;
 use ratatui::Frame;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEventKind, KeyModifiers};
@@ -16,6 +17,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Lines by which page up and page down scroll.
 const PAGE: usize = 20;
 const COLUMN_SPACING: u16 = 2;
+/// Maximum number of findings below the status summary, so that the engines stay visible.
+const MAX_FURTHER_FINDINGS: usize = 3;
 
 enum Update {
     Overview(Result<Box<Overview>, String>),
@@ -128,13 +131,19 @@ impl Screen {
             text.extend(error.lines().map(Line::from));
             return text;
         }
-        let title = match verdict.level.as_str() {
-            "ok" => format!("✓ {}", verdict.title).green(),
-            "writes_down" | "failing" => format!("✕ {}", verdict.title).red(),
-            _ => format!("! {}", verdict.title).yellow(),
+        let title = match self.overview.findings.first().map(|finding| finding.severity) {
+            None => format!("✓ {}", verdict.title).green(),
+            Some(Severity::WritesDown | Severity::Failing) => format!("✕ {}", verdict.title).red(),
+            Some(_) => format!("! {}", verdict.title).yellow(),
         };
         let mut lines = vec![Line::from(title.bold()), Line::from(verdict.summary.as_str())];
         lines.extend((!verdict.next_step.is_empty()).then(|| Line::from(verdict.next_step.as_str())));
+        let further = rows::further_findings(&self.overview);
+        let hidden = further.len().saturating_sub(MAX_FURTHER_FINDINGS);
+        lines.extend(further.into_iter().take(MAX_FURTHER_FINDINGS).map(Line::from));
+        if hidden > 0 {
+            lines.push(Line::from(format!("{hidden} more in `prefixd ctl status`")));
+        }
         lines.into()
     }
 
@@ -202,7 +211,9 @@ fn color(text: &str) -> Style {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use prefixd_proto::finding::Finding;
     use prefixd_routing::journal::Summary;
+    use prefixd_server::finding_codes::{ENGINES_SILENT, VOTER_MISSING};
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
     use serde_json::json;
@@ -218,6 +229,10 @@ mod tests {
         let verdict = json!({
             "level": "degraded", "title": "A node is missing", "summary": "2 of 3 voters answer.", "next_step": "Start n2.",
         });
+        let findings = [
+            Finding::new(Severity::Degraded, VOTER_MISSING, "2 of 3 voters answer", "start n2"),
+            Finding::new(Severity::Degraded, ENGINES_SILENT, "engine-\u{1b}[2J is quiet", "check it"),
+        ];
         let traffic = json!({
             "interval_s": 30, "asked": [0, 50, 100], "matched": [0, 25, 80], "lookups": 9,
             "without_hint": [{"reason": "The prompt is shorter than a block", "count": 2}],
@@ -227,7 +242,7 @@ mod tests {
         let overview = json!({
             "node": "n0", "release": "0.1.0", "verdict": verdict, "nodes": [node("n0", Some(true)), node("n2", None)],
             "engines": engines, "engine_count": 3, "traffic": traffic,
-            "requests": Summary::default(), "slowest": [], "latest": [], "events": [],
+            "requests": Summary::default(), "slowest": [], "latest": [], "events": [], "findings": findings,
         });
         serde_json::from_value(overview).unwrap()
     }
@@ -240,8 +255,15 @@ mod tests {
             terminal.draw(|frame| screen.draw(frame)).unwrap();
             let text = terminal.backend().to_string();
             println!("{text}");
-            let parts =
-                ["A node is missing", "Start n2.", "no answer", "engine-2", "silent", "70% of 150 prompt tokens"];
+            let parts = [
+                "A node is missing",
+                "Start n2.",
+                "is quiet; check it",
+                "no answer",
+                "engine-2",
+                "silent",
+                "70% of 150 prompt tokens",
+            ];
             assert!(width < 110 || parts.iter().all(|part| text.contains(part)), "{text}");
         }
     }
@@ -250,6 +272,7 @@ mod tests {
     fn the_text_has_no_control_characters_of_names() {
         let text = rows::text(&sample());
         println!("{text}");
+        assert_eq!(text.matches("Also: ").count(), 1, "{text}");
         assert!(text.contains("engine-2") && !text.contains('\u{1b}'), "{text}");
     }
 

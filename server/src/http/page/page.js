@@ -194,7 +194,15 @@ function showNodes({ nodes, verdict }) {
   if (!isWrong && card.nextElementSibling) $("overview").append(card);
 }
 
-function showSummary({ level, title, summary, next_step: step }) {
+function findingItem({ severity, headline, problem, fix }) {
+  const text = fix ? `${problem}; ${fix}` : problem;
+  const label = element("span", { className: `state ${SIGNS[severity]}` }, `${headline}:`);
+  return element("li", {}, label, " ", ...prose(text));
+}
+
+/** Shows the status summary, and below it the findings that it doesn't describe. */
+function showSummary({ level, title, summary, next_step: step }, furtherFindings = []) {
+  update("findings", ...furtherFindings.map(findingItem));
   $("verdict").className = `verdict ${SIGNS[level] ?? ""}`;
   // Screen readers announce each change of these texts.
   const texts = { title, summary, "next-step": step };
@@ -220,7 +228,7 @@ function show(received) {
   $("overview").hidden = false;
   $("sign-in").hidden = true;
   $("updated").textContent = `${overview.node}, release ${overview.release}`;
-  showSummary(overview.verdict);
+  showSummary(overview.verdict, overview.findings.slice(1));
   $("lookups").hidden = !overview.has_lookups;
   showTraffic(overview.traffic);
   showRequests(overview);

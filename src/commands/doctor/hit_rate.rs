@@ -3,8 +3,6 @@
 use super::node_metrics::MetricsPage;
 use super::report::{Outcome, Problem};
 use prefixd_index::Gate;
-use prefixd_routing::Reason;
-use prefixd_routing::accuracy::Comparison;
 use prefixd_routing::journal::Summary;
 use std::collections::BTreeMap;
 
@@ -45,9 +43,7 @@ pub(super) fn check(pages: &[MetricsPage], model: &str, recent: Option<&Summary>
         }
         text += &format!(": {}", advice.remedy);
     }
-    let problem =
-        misprediction(routed_tokens(pages)).or_else(|| refusals(pages, model)).or_else(|| blind_requests(pages));
-    match problem {
+    match refusals(pages, model) {
         Some(problem) => {
             Outcome::Warning(Problem::new(format!("{text}; since the nodes started, {}", problem.what), problem.cure))
         }
@@ -55,26 +51,14 @@ pub(super) fn check(pages: &[MetricsPage], model: &str, recent: Option<&Summary>
     }
 }
 
-/// The prompt tokens that the nodes have routed since their start, beside the engines' own counts.
-fn routed_tokens(pages: &[MetricsPage]) -> Comparison {
-    let route =
-        |kind| pages.iter().map(|page| page.sum("prefixd_route_prompt_tokens_total", ("kind", kind))).sum::<f64>();
+/// The share of prompt tokens that the engines found in their caches, from 0 to 1; `None` if they counted none.
+fn engines_hit_rate(pages: &[MetricsPage]) -> Option<f64> {
     // Every node reads all engines.
-    let engines = |kind| {
+    let tokens = |kind| {
         pages.iter().map(|page| page.sum("prefixd_engine_prompt_tokens_total", ("kind", kind))).fold(0.0, f64::max)
     };
-    Comparison {
-        asked: route("asked"),
-        predicted: route("cached"),
-        estimated: route("estimated"),
-        queried: engines("queried"),
-        found: engines("found"),
-    }
-}
-
-fn misprediction(tokens: Comparison) -> Option<Problem> {
-    let (what, cause) = tokens.problem()?;
-    Some(Problem::new(what, format!("The likely cause: {cause}.")))
+    let queried = tokens("queried");
+    (queried > 0.0).then(|| tokens("found") / queried)
 }
 
 /// Judges what gateways asked the nodes since their start.
@@ -99,16 +83,11 @@ fn check_metrics(pages: &[MetricsPage], model: &str) -> Outcome {
         ));
     }
     let percent = |tokens: f64| format!("{:.0}%", tokens / asked * 100.0);
-    let text = format!("{} of {asked:.0} prompt tokens were cached on the recommended engine", percent(found));
-    let tokens = Comparison { asked, predicted: found, ..routed_tokens(pages) };
-    if let Some(problem) = misprediction(tokens) {
-        return Outcome::Warning(problem);
+    let mut text = format!("{} of {asked:.0} prompt tokens were cached on the recommended engine", percent(found));
+    if let Some(rate) = engines_hit_rate(pages) {
+        text += &format!(" (the engines found {:.0}%)", rate * 100.0);
     }
-    let text = match tokens.queried > 0.0 {
-        true => format!("{text} (the engines found {:.0}%)", tokens.found / tokens.queried * 100.0),
-        false => text,
-    };
-    match refusals(pages, model).or_else(|| blind_requests(pages)) {
+    match refusals(pages, model) {
         Some(problem) => Outcome::Warning(Problem::new(format!("{text}; {}", problem.what), problem.cure)),
         None if best - found > asked * NOTABLE_SHARE => Outcome::Warning(Problem::new(
             format!("{text}, but {} on another one", percent(best)),
@@ -145,23 +124,6 @@ fn refusals(pages: &[MetricsPage], model: &str) -> Option<Problem> {
     })
 }
 
-/// The most frequent problem of the gateways' requests, if many had one.
-fn blind_requests(pages: &[MetricsPage]) -> Option<Problem> {
-    let requests = |reason: Reason| {
-        pages.iter().map(|page| page.sum("prefixd_route_requests_total", ("reason", reason.as_str()))).sum::<f64>()
-    };
-    let problems =
-        Reason::ALL.into_iter().filter_map(|reason| Some((requests(reason), reason.as_str(), reason.problem()?)));
-    let (count, reason, (what, next_step)) = problems.max_by(|a, b| a.0.total_cmp(&b.0))?;
-    let total: f64 = Reason::ALL.map(requests).iter().sum();
-    (count > total * NOTABLE_SHARE).then(|| {
-        Problem::new(
-            format!("{count:.0} of {total:.0} requests had the reason {reason}"),
-            format!("{what}: {next_step}."),
-        )
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -182,8 +144,6 @@ mod tests {
              prefixd_lookup_refusals_total{model=\"m\",gate=\"no_match\"} 5";
         let counted = "prefixd_engine_prompt_tokens_total{kind=\"queried\"} 300000\n\
              prefixd_engine_prompt_tokens_total{kind=\"found\"} 30000";
-        let untokenized = "prefixd_route_requests_total{reason=\"unknown_tokens\"} 5\n\
-             prefixd_route_requests_total{reason=\"load\"} 5";
         for (lines, expected) in [
             (vec![String::new()], "only 0 tokens"),
             (
@@ -191,12 +151,8 @@ mod tests {
                 "20% of 1000 prompt tokens were cached on the recommended engine, but 70% on another",
             ),
             (vec![route(1000, 10, 20)], "the remaining tokens were not cached on any engine"),
-            (
-                vec![route(100_000, 90_000, 90_000), counted.to_owned()],
-                "90% of the prompt tokens were predicted to be cached, but the engines found 10%",
-            ),
+            (vec![route(1000, 10, 20), counted.to_owned()], "(the engines found 10%)"),
             (vec![refused.to_owned()], "4 of 10 lookups were refused by the gate minimum_matched_tokens"),
-            (vec![route(1000, 10, 20), untokenized.to_owned()], "5 of 10 requests had the reason unknown_tokens"),
         ] {
             let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
             match check_metrics(&[page(&lines)], "m") {

@@ -6,6 +6,7 @@
 mod engine_settings;
 mod engines;
 mod features;
+mod findings;
 mod gateway;
 mod hit_rate;
 mod lookups;
@@ -20,7 +21,6 @@ mod waits;
 
 use crate::error::usage;
 use anyhow::Result;
-use prefixd_proto::finding::Severity;
 use report::{Failed, Outcome, Report};
 use setup::Setup;
 use std::process::ExitCode;
@@ -55,8 +55,8 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     let mut report = Report::new(setup.args.json);
     let mut result = check(&mut setup, &mut report).await;
     // These fail the command, but come last so that the checks can still find their cause.
-    for finding in setup.findings.iter().filter(|finding| finding.severity == Severity::Failing) {
-        result = report.add("clients", Err(finding.into()));
+    for finding in setup.findings.iter().filter(|finding| finding.is_failing) {
+        result = report.add("clients", Err(finding.problem.clone()));
     }
     Ok(report.finish(result, setup.verdict.as_ref()))
 }
@@ -65,8 +65,8 @@ async fn check(setup: &mut Setup, report: &mut Report) -> Result<(), Failed> {
     report.add("nodes", nodes::check_access(setup).await)?;
     report.add("quorum", nodes::check_quorum(setup).await)?;
     report.add("clocks", nodes::check_clocks(setup).await)?;
-    for finding in setup.findings.iter().filter(|finding| finding.severity < Severity::Failing) {
-        report.add("status", Ok(Outcome::Warning(finding.into())))?;
+    for finding in setup.findings.iter().filter(|finding| !finding.is_failing) {
+        report.add("status", Ok(Outcome::Warning(finding.problem.clone())))?;
     }
     report.add("engines", engines::check_engines(setup).await)?;
     for result in engines::check_other_engines(setup).await {

@@ -1,5 +1,6 @@
 //! Checks of the nodes: connections, tokens, quorum and clocks.
 
+use super::findings;
 use super::node_metrics::MetricsPage;
 use super::report::{Outcome, Problem};
 use super::setup::Setup;
@@ -126,6 +127,8 @@ pub(super) async fn check_quorum(setup: &mut Setup) -> Result<Outcome, Problem> 
     for address in pages {
         setup.pages.extend(MetricsPage::read(&address).await.ok());
     }
+    // The status has more details, and replaces these if a node port answers.
+    setup.findings = findings::from_metrics(&setup.pages);
     let first_node = setup.ports.iter().find_map(|ports| ports.node.clone());
     let Some(address) = setup.args.admin.clone().or(first_node) else {
         return quorum_by_metrics(&setup.pages, "the node ports are only reachable from the nodes' own hosts");
@@ -159,7 +162,8 @@ pub(super) async fn check_quorum(setup: &mut Setup) -> Result<Outcome, Problem> 
     let verdict = StatusSummary::of(&status, &list);
     let of_cluster = StatusSummary::of_cluster(&status, &list);
     let reported = of_cluster.findings().first();
-    setup.findings = verdict.findings().iter().filter(|finding| Some(*finding) != reported).cloned().collect();
+    let further = verdict.findings().iter().filter(|finding| Some(*finding) != reported);
+    setup.findings = further.map(findings::from_status).collect();
     setup.verdict = Some(verdict);
     let details = format!("`prefixd ctl --admin {address} status --cluster` shows all nodes.");
     match of_cluster.severity() {

@@ -1,8 +1,7 @@
 //! Results of the checks, and their output.
 
 use crate::{print, table};
-use prefixd_proto::finding::Finding;
-use prefixd_server::advice::summary::{StatusSummary, sentence};
+use prefixd_server::advice::summary::StatusSummary;
 use serde_json::json;
 use std::process::ExitCode;
 
@@ -16,13 +15,6 @@ pub(super) struct Problem {
 impl Problem {
     pub(super) fn new(what: impl Into<String>, cure: impl Into<String>) -> Self {
         Self { what: what.into(), cure: cure.into() }
-    }
-}
-
-impl From<&Finding> for Problem {
-    fn from(finding: &Finding) -> Self {
-        let cure = format!("{} See {} in docs/findings.md.", sentence(&finding.fix), finding.code.name);
-        Self::new(&finding.problem, cure.trim_start())
     }
 }
 

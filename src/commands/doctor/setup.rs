@@ -1,5 +1,6 @@
 //! Flags of the command, and what the checks have found out so far.
 
+use super::findings::NodeProblem;
 use super::node_metrics::MetricsPage;
 use super::report::Problem;
 use crate::commands::ctl::node_port::AdminTls;
@@ -10,7 +11,6 @@ use prefixd_kinds::description::Description;
 use prefixd_net::BaseUrl;
 use prefixd_proto::admin::ReadJournalRequest;
 use prefixd_proto::admin::admin_client::AdminClient;
-use prefixd_proto::finding::Finding;
 use prefixd_proto::inferencecache::{
     GetCacheStateRequest, GetCacheStateResponse, LookupRouteRequest, RegisteredReplica,
 };
@@ -83,7 +83,7 @@ pub(super) struct Setup {
     /// The status summary of that node, with all its findings.
     pub(super) verdict: Option<StatusSummary>,
     /// The findings that the check of the quorum hasn't reported.
-    pub(super) findings: Vec<Finding>,
+    pub(super) findings: Vec<NodeProblem>,
     pub(super) pages: Vec<MetricsPage>,
     pub(super) model: String,
     /// All engines that have answered, and those of them that should have events.

@@ -7,7 +7,6 @@ import argparse
 import asyncio
 import json
 import random
-import re
 import resource
 import statistics
 import time
@@ -128,8 +127,8 @@ async def cap(args):
             for start in range(128, 384, 64):
                 await each(range(10), lambda n: engines[n].report(b"".join(later_blocks(c[start:start + 64], start) for c in chains[n::10])))
             await asyncio.sleep(2)
-            verdict = json.loads((await node.get("internal", "/overview"))[1])["verdict"]["summary"]
-            warns = "index is full" in verdict and re.search(r"WARN.*index is full", open(node.log).read())
+            findings = json.loads((await node.get("internal", "/overview"))[1])["findings"]
+            warns = any(finding["code"] == "index_full" for finding in findings)
             found = sum(max(0, tokens - len(SYSTEM)) for tokens in await found_tokens(node, conversations))
             return found, "yes" if warns else "no", (await node.metrics())["prefixd_index_bytes"]
 
@@ -138,7 +137,7 @@ async def cap(args):
         for flag, whole in (("--max-index-entries", entries), ("--max-index-bytes", int(size))):
             found, warns, _ = await measure(f"{flag}={whole * 100 // percent}")
             row(f"fleet at {percent}% of {flag}: tokens found after the system prompt", found / unlimited * 100, "% of all")
-        row("  the verdict and the log say that the index is full", warns)
+        row("  the node reports the finding index_full", warns)
 
 
 async def decode(engine, blocks):

@@ -124,7 +124,7 @@ generate-python:
 generate-manifests:
     PREFIXD_WRITE_MANIFESTS=1 cargo test --test tidy manifests
 
-# Write docs/CONFIGURATION.md and docs/COMMANDS.md
+# Write docs/CONFIGURATION.md
 [group('generate')]
 generate-references:
     PREFIXD_WRITE_DOCS=1 cargo test --test tidy references

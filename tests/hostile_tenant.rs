@@ -260,7 +260,7 @@ async fn a_hostile_tenant_stays_within_its_limits() {
         "--max-index-entries=50000",
         "--max-message-bytes=4MiB",
         "--max-call-bytes=32MiB",
-        "--queue-bytes=16MiB",
+        "--write-queue-bytes=16MiB",
         "--snapshot-log-entries=1000",
     ];
     let mut cluster = Cluster::new(NODES as u32, &flags);

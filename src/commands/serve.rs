@@ -20,8 +20,7 @@ pub const LONG_ABOUT: &str = "\
 Runs a node. Without flags, the node forms a single-node cluster and listens on 127.0.0.1 only. To route requests, \
 set --engines and --proxy-addr.
 
-Every setting is available as a flag, an environment variable and a key in the --config file. The configuration \
-reference (docs/CONFIGURATION.md) also lists the tuning parameters of the gRPC lookup API.";
+Every setting is available as a flag, an environment variable and a key in the --config file.";
 
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\

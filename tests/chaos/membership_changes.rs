@@ -177,7 +177,7 @@ async fn a_change_can_be_repeated_after_its_leader_was_killed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_removed_while_it_joins_stays_out() {
-    let mut cluster = Cluster::new(4, &["--max-lag=20"]);
+    let mut cluster = Cluster::new(4, &[]);
     // The --peers of the members don't list it, so only a command can add it.
     let peers = cluster.nodes[0].peers[..3].to_vec();
     cluster.nodes[..3].iter_mut().for_each(|node| node.peers = peers.clone());

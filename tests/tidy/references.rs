@@ -7,13 +7,13 @@ use clap::{Command, CommandFactory};
 use prefixd::commands::Cli;
 use prefixd::commands::help::GROUPS;
 use prefixd_server::config::reload::Reloading;
-use prefixd_server::config::settings::{SPECS, SettingSpec, Visibility};
+use prefixd_server::config::settings::{SPECS, SettingSpec};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-/// Maximum number of options in `prefixd serve --help`.
-const MAX_SERVE_OPTIONS: usize = 70;
+/// Maximum number of settings. No setting is hidden, so this limits all that a user of `prefixd serve` may have to read.
+const MAX_SETTINGS: usize = 86;
 
 /// Pages in docs/ that are generated or that describe experiments.
 const NOT_GUIDES: [&str; 3] = ["CONFIGURATION.md", "BENCHMARKS.md", "RELIABILITY.md"];
@@ -43,21 +43,10 @@ A running node [reloads the file](operate-a-cluster.md#reload-the-settings) when
 states whether a new value requires a restart.
 "#;
 
-const REFERENCE_ONLY_NOTICE: &str = "\
-These settings are part of the [gRPC API's contract](CONTRACT.md). Few deployments need them, so `--help` omits them.
-To change the lookup rules of a tenant, use a [policy document](set-policies.md).
-
-";
-
 fn configuration_page() -> String {
     let mut page = CONFIGURATION_INTRO.to_owned();
     for group in SPECS.chunk_by(|a, b| a.group == b.group) {
-        let notice = match group[0].visibility {
-            Visibility::Help => "",
-            Visibility::Reference => REFERENCE_ONLY_NOTICE,
-            Visibility::Tests => continue,
-        };
-        page += &format!("\n## {}\n\n{notice}", group[0].group);
+        page += &format!("\n## {}\n\n", group[0].group);
         page += "| Flag | Default | Applied by | Description |\n|---|---|---|---|\n";
         page.extend(group.iter().map(setting_row));
     }
@@ -131,6 +120,7 @@ fn assert_described(command: &Command) {
     assert!(!command.is_hide_set(), "{name} is hidden");
     assert!(command.get_about().is_some(), "{name} has no description");
     for arg in command.get_arguments() {
+        assert!(!arg.is_hide_set(), "{name}: {} is hidden", arg.get_id());
         assert!(arg.get_help().is_some(), "{name}: {} has no help text", arg.get_id());
     }
     for subcommand in command.get_subcommands() {
@@ -154,26 +144,13 @@ fn every_subcommand_is_in_exactly_one_group() {
 }
 
 #[test]
-fn the_help_of_serve_stays_short() {
-    let mut prefixd = Cli::command();
-    prefixd.build();
-    let serve = prefixd.find_subcommand("serve").expect("a subcommand");
-    let options = serve.get_arguments().filter(|arg| !arg.is_hide_set()).count();
-    assert!(options <= MAX_SERVE_OPTIONS, "{options} options: prefer a good default to a new setting");
+fn the_number_of_settings_is_limited() {
+    assert!(SPECS.len() <= MAX_SETTINGS, "{} settings: prefer a good default to a new setting", SPECS.len());
 }
 
 #[test]
-fn every_visible_setting_appears_in_a_guide() {
+fn every_setting_appears_in_a_guide() {
     let mentioned = flags_in_guides();
-    let visible = SPECS.iter().filter(|spec| spec.visibility == Visibility::Help).map(SettingSpec::flag);
-    let missing: Vec<_> = visible.filter(|flag| !mentioned.contains(flag)).collect();
+    let missing: Vec<_> = SPECS.iter().map(SettingSpec::flag).filter(|flag| !mentioned.contains(flag)).collect();
     assert!(missing.is_empty(), "no guide mentions {missing:?}");
-}
-
-#[test]
-fn guides_mention_no_test_settings() {
-    let mentioned = flags_in_guides();
-    let for_tests = SPECS.iter().filter(|spec| spec.visibility == Visibility::Tests).map(SettingSpec::flag);
-    let unsupported: Vec<_> = for_tests.filter(|flag| mentioned.contains(flag)).collect();
-    assert!(unsupported.is_empty(), "a guide mentions {unsupported:?}");
 }

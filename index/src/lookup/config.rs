@@ -20,10 +20,6 @@ pub struct RankConfig {
     pub minimum_matched_tokens: i32,
     /// Default for the lowest top score of a PREFIX_MATCH; 0 disables the limit.
     pub routing_floor_score: f32,
-    /// Default for the fewest tokens that a request must cover.
-    pub minimum_prefix_tokens: Option<i32>,
-    /// Default for the lookup timeout in milliseconds.
-    pub lookup_timeout_ms: Option<u32>,
     /// Default for affinity routing.
     pub affinity_routing: bool,
     /// Default for the strategy settings.
@@ -45,8 +41,6 @@ impl Default for RankConfig {
             tenant_hot_max_age_us: 5 * 60 * 1_000_000,
             minimum_matched_tokens: 64,
             routing_floor_score: 0.1,
-            minimum_prefix_tokens: None,
-            lookup_timeout_ms: None,
             affinity_routing: true,
             strategy: Strategy::default(),
             block_size: 16,
@@ -70,7 +64,7 @@ impl LookupRules {
     pub(crate) fn of(policy: Option<&TenantPolicy>, config: &RankConfig) -> Self {
         let say = policy.cloned().unwrap_or_default();
         Self {
-            minimum_prefix_tokens: say.minimum_prefix_tokens.or(config.minimum_prefix_tokens),
+            minimum_prefix_tokens: say.minimum_prefix_tokens,
             minimum_matched_tokens: say.minimum_matched_tokens.unwrap_or(config.minimum_matched_tokens),
             routing_floor_score: say.routing_floor_score.unwrap_or(config.routing_floor_score).max(0.0),
             affinity_routing: say.affinity_routing.unwrap_or(config.affinity_routing),

@@ -110,10 +110,10 @@ impl View {
     }
 
     /// Lookup timeout of a tenant in milliseconds.
-    pub fn lookup_timeout_ms(&self, tenant: &str, config: &RankConfig) -> Option<u32> {
+    pub fn lookup_timeout_ms(&self, tenant: &str) -> Option<u32> {
         let settings = self.tables.settings.load();
         let policy = settings.policies.policies.get(tenant);
-        policy.and_then(|policy| policy.lookup_timeout_ms).or(config.lookup_timeout_ms)
+        policy.and_then(|policy| policy.lookup_timeout_ms)
     }
 
     /// Aggregate of a (tenant, model) for GetCacheState; empty for the reserved tenant.

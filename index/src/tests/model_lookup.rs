@@ -126,7 +126,7 @@ impl Model {
                 return early(Reason::NoHint);
             }
         }
-        let short = p.minimum_prefix_tokens.or(c.minimum_prefix_tokens).is_some_and(|least| covered < least);
+        let short = p.minimum_prefix_tokens.is_some_and(|least| covered < least);
         if short && !affinity {
             return early(Reason::NoHint);
         }

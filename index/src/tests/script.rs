@@ -169,5 +169,4 @@ pub(super) fn config(words: &mut Words<'_>, config: &mut RankConfig) {
     config.pressure_weight = words.number("pressure_weight").unwrap_or(config.pressure_weight);
     config.slo_tight_bias = words.number("tight_bias").unwrap_or(config.slo_tight_bias);
     config.block_size = words.number("block_size").unwrap_or(config.block_size);
-    config.minimum_prefix_tokens = words.number("minimum_prefix").or(config.minimum_prefix_tokens);
 }

@@ -1,7 +1,7 @@
 //! Command-line flags of `prefixd serve`, generated from the table of settings. The help text shows the defaults;
 //! [`crate::config::sources`] applies them.
 
-use crate::config::settings::{SPECS, SettingSpec, Visibility};
+use crate::config::settings::{SPECS, SettingSpec};
 use crate::config::sources::Overrides;
 use clap::builder::PossibleValuesParser;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
@@ -77,7 +77,6 @@ fn argument(spec: &SettingSpec) -> Arg {
     let argument = Arg::new(spec.key)
         .long(spec.flag())
         .value_name(spec.value_name())
-        .hide(spec.visibility != Visibility::Help)
         .help_heading(spec.group)
         .hide_short_help(spec.group != SPECS[0].group)
         .help(format!("{summary}{default}"))

@@ -65,7 +65,7 @@ impl Credentials {
         let policy = open("policy-token-file", policy, TokenSet::parse, &mut reloadable)?;
         let controller = settings.controller_token_file.as_ref();
         let controller = open("controller-token-file", controller, TokenSet::parse, &mut reloadable)?;
-        let http_tokens = HttpTokens::new(policy, controller, open_token_reviewer(settings, &mut reloadable)?);
+        let http_tokens = HttpTokens::new(policy, controller, open_token_reviewer(config, &mut reloadable)?);
         let tenants = settings.tenant_token_file.as_ref();
         let tenants = open("tenant-token-file", tenants, TenantTable::parse, &mut reloadable)?;
         Ok(Self {
@@ -207,9 +207,10 @@ fn open<T: Send + Sync + 'static>(
 }
 
 fn open_token_reviewer(
-    settings: &Settings,
+    config: &Config,
     reloadable: &mut Vec<Arc<dyn Reload>>,
 ) -> Result<Option<TokenReviewer>, String> {
+    let settings = &config.settings;
     let Some(url) = settings.token_review_url.clone() else { return Ok(None) };
     let ca = settings.token_review_ca_file.as_ref().filter(|_| url.is_https());
     let own_token = settings.token_review_token_file.as_ref();
@@ -217,7 +218,7 @@ fn open_token_reviewer(
         ca: open("token-review-ca-file", ca, certificates::client_config_from_ca, reloadable)?,
         own_token: open("token-review-token-file", own_token, parse_own_token, reloadable)?,
         users: settings.token_review_users.clone(),
-        timeout: settings.token_review_timeout,
+        timeout: config.limits.token_review_timeout,
         url,
     };
     Ok(Some(TokenReviewer::new(config)))

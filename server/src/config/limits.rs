@@ -1,7 +1,7 @@
-//! The limits whose defaults follow from the node's memory or from other settings.
+//! The limits that aren't settings, and the limits whose defaults follow from the node's memory or from other settings.
 
+use crate::config::Config;
 use crate::config::memory::node_bytes;
-use crate::config::{Config, Settings};
 use prefixd_routing::MemoryLimits;
 use rustix::process::{Resource, getrlimit};
 use std::time::Duration;
@@ -12,6 +12,60 @@ const MAX_CONNECTIONS: usize = 8_192;
 /// File descriptors that a connection counts as: its own, that to its engine, that of one further HTTP/2 stream, and a
 /// reserve for files and other ports.
 const DESCRIPTORS_PER_CONNECTION: u64 = 4;
+/// Timeout of calls on the gRPC port. A call may wait for a write, so this is also the maximum of `--propose-timeout`.
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of `token_ids` in a lookup. Larger lookups return NO_HINT.
+pub(crate) const MAX_TOKEN_IDS: usize = 1 << 20;
+/// Maximum size of `prompt_text` in a lookup, and of a prompt that RenderTemplate returns.
+pub(crate) const MAX_PROMPT_BYTES: usize = MIB;
+
+/// Limits that no setting changes. Tests that run a node in their own process lower them to reach a limit quickly.
+#[derive(Copy, Clone, Debug)]
+pub struct FixedLimits {
+    /// Maximum number of concurrent calls on the gRPC port, excluding ReportCacheState.
+    pub max_concurrent_calls: u64,
+    /// Maximum number of concurrent calls per gRPC connection.
+    pub max_concurrent_streams: u32,
+    /// Timeout of calls on the gRPC port, excluding ReportCacheState.
+    pub call_timeout: Duration,
+    /// Maximum size of the unacknowledged updates of an ingest stream. At the limit, the node pauses reading.
+    pub max_unacked_bytes: usize,
+    /// Maximum time that an ingest stream waits for a complete message.
+    pub ingest_idle_timeout: Duration,
+    /// Idle time of a gRPC connection before a keepalive ping. Pings detect clients that disappeared without closing
+    /// the connection.
+    pub grpc_keepalive_interval: Duration,
+    /// Maximum number of connections on each of `--http-addr` and `--internal-addr`. At the limit, the oldest
+    /// connection is closed.
+    pub max_http_connections: usize,
+    /// Maximum number of running and queued tokenizations, of which one tenant can use half.
+    pub max_tokenizations: usize,
+    /// Timeout of a token review, after which the request fails with status 503.
+    pub token_review_timeout: Duration,
+}
+
+impl Default for FixedLimits {
+    fn default() -> Self {
+        Self {
+            max_concurrent_calls: 16_384,
+            max_concurrent_streams: 1_024,
+            call_timeout: CALL_TIMEOUT,
+            max_unacked_bytes: 8 * MIB,
+            ingest_idle_timeout: Duration::from_secs(60),
+            grpc_keepalive_interval: Duration::from_secs(20),
+            max_http_connections: 512,
+            max_tokenizations: 64,
+            token_review_timeout: Duration::from_secs(5),
+        }
+    }
+}
+
+impl FixedLimits {
+    /// Time within which a gRPC client must respond to a keepalive ping.
+    pub(crate) fn grpc_keepalive_timeout(&self) -> Duration {
+        self.grpc_keepalive_interval / 2
+    }
+}
 
 impl Config {
     /// Connection limit of each port for clients and gateways: the setting, or its default for this machine.
@@ -31,15 +85,8 @@ impl Config {
     }
 
     /// Bytes for the updates that wait for the log: the setting, or its default for this machine.
-    pub fn queue_bytes(&self) -> usize {
-        self.settings.queue_bytes.unwrap_or(saturate(node_bytes() / 16).clamp(16 * MIB, 64 * MIB))
-    }
-}
-
-impl Settings {
-    /// Time within which a gRPC client must respond to a keepalive ping.
-    pub(crate) fn grpc_keepalive_timeout(&self) -> Duration {
-        self.grpc_keepalive_interval / 2
+    pub fn write_queue_bytes(&self) -> usize {
+        self.settings.write_queue_bytes.unwrap_or(saturate(node_bytes() / 16).clamp(16 * MIB, 64 * MIB))
     }
 }
 

@@ -3,7 +3,7 @@
 
 pub mod args;
 pub mod credentials;
-mod limits;
+pub(crate) mod limits;
 pub mod memory;
 pub mod node;
 pub mod parse;
@@ -18,6 +18,7 @@ pub mod validate;
 
 use crate::config::policy_file::PolicyFile;
 pub use args::ServeArgs;
+pub use limits::FixedLimits;
 use prefixd_proto::policy::PolicySource;
 use prefixd_raft::BootstrapMode;
 use raw::{RawSetting, RawSettings};
@@ -36,6 +37,8 @@ const PROXY_STOP_TIMEOUT: Duration = Duration::from_secs(120);
 pub struct Config {
     /// The values of all settings.
     pub settings: Settings,
+    /// The limits that no setting changes.
+    pub limits: FixedLimits,
     /// Start of a node with an empty data directory: the setting, or its default for this configuration.
     pub bootstrap: BootstrapMode,
     /// The name of this node: the setting, or its default for this configuration.
@@ -126,7 +129,15 @@ impl Config {
             first_content: content.to_owned(),
             overrides: args.overrides.clone(),
         });
-        Ok(Self { settings, bootstrap: resolved.bootstrap, node_name: resolved.node_name, policy_file, file, raw })
+        Ok(Self {
+            settings,
+            limits: FixedLimits::default(),
+            bootstrap: resolved.bootstrap,
+            node_name: resolved.node_name,
+            policy_file,
+            file,
+            raw,
+        })
     }
 
     /// Time limit for a graceful shutdown: the setting, or its default for this configuration.

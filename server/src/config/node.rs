@@ -1,9 +1,9 @@
 //! Conversion of the settings to the configuration types of prefixd-raft and prefixd-index.
 
+use crate::config::limits::MAX_TOKEN_IDS;
 use crate::config::{Config, memory};
 use prefixd_index::RankConfig;
 use prefixd_index::command::{ClusterMeta, TenantLimits};
-use prefixd_index::policy::Strategy;
 use prefixd_net::http_server::HttpLimits;
 use prefixd_net::tls::ConnectionLimiter;
 use prefixd_raft::{Limits, NodeConfig, Timing};
@@ -34,15 +34,14 @@ impl Config {
                 replica_timeout: settings.replica_timeout,
             },
             limits: Limits {
-                queue_bytes: self.queue_bytes(),
+                queue_bytes: self.write_queue_bytes(),
                 snapshot_log_entries: settings.snapshot_log_entries,
                 keep_log_entries: settings.keep_log_entries,
-                max_lag_entries: settings.max_lag,
                 disk_reserve_bytes: settings.disk_reserve_bytes.map(|bytes| bytes as u64),
                 ..Limits::default()
             },
             rank: self.rank(),
-            max_token_ids: usize::try_from(settings.max_token_ids).unwrap_or(usize::MAX),
+            max_token_ids: MAX_TOKEN_IDS,
             tls: None,
             feature_max: prefixd_raft::FEATURE_MAX,
             policy_source: self.policy_source(),
@@ -52,14 +51,13 @@ impl Config {
 
     /// Limits of one HTTP port. Ports don't share them: each call returns a new connection limit.
     pub fn http_limits(&self) -> HttpLimits {
-        let connections = usize::try_from(self.settings.max_http_connections).unwrap_or(usize::MAX);
-        HttpLimits { connections: ConnectionLimiter::evicting_oldest(connections), timeout: self.settings.http_timeout }
+        let connections = ConnectionLimiter::evicting_oldest(self.limits.max_http_connections);
+        HttpLimits { connections, timeout: self.settings.http_timeout }
     }
 
     /// Settings for ranking the results of lookups.
     pub fn rank(&self) -> RankConfig {
         let settings = &self.settings;
-        let timeout_ms = u32::try_from(settings.lookup_timeout_ms).unwrap_or(u32::MAX);
         RankConfig {
             pressure_weight: settings.pressure_weight,
             slo_tight_ttft_ms: settings.slo_tight_ttft_ms,
@@ -68,16 +66,9 @@ impl Config {
             tenant_hot_max_age_us: micros(settings.tenant_hot_max_age),
             minimum_matched_tokens: settings.minimum_matched_tokens,
             routing_floor_score: settings.routing_floor_score,
-            minimum_prefix_tokens: (settings.minimum_prefix_tokens > 0).then_some(settings.minimum_prefix_tokens),
-            lookup_timeout_ms: (timeout_ms > 0).then_some(timeout_ms),
-            affinity_routing: settings.affinity_routing,
-            strategy: Strategy {
-                enable_chain_matching: settings.chain_matching,
-                require_chain: settings.require_chain,
-                enable_tenant_hot: settings.tenant_hot,
-            },
             block_size: u32::try_from(settings.engine_block_size).unwrap_or(u32::MAX),
             hides_other_tenants: settings.tenant_token_file.is_some(),
+            ..RankConfig::default()
         }
     }
 

@@ -166,7 +166,7 @@ mod tests {
 
     #[test]
     fn no_beginning_of_a_file_drops_an_engine() {
-        let content = "# Settings\nqueue = false\nengines = [\n'a:1',\n'b:1',\n]\nmax_lag = 10\n";
+        let content = "# Settings\nqueue = false\nengines = [\n'a:1',\n'b:1',\n]\nkeep_log_entries = 10\n";
         for length in 0..=content.len() {
             match change(content, &content[..length]) {
                 Ok(change) => assert_eq!(change.config.settings.engines.urls().count(), 2, "{length}"),
@@ -178,9 +178,10 @@ mod tests {
 
     #[test]
     fn each_changed_setting_is_applied_or_named() {
-        let change = change("tenant_token_file = 'a'", "queue = false\nmax_lag = 7\nlog_level = 'info'").unwrap();
+        let change =
+            change("tenant_token_file = 'a'", "queue = false\nkeep_log_entries = 7\nlog_level = 'info'").unwrap();
         assert_eq!(change.applied, ["queue"]);
-        assert_eq!(change.needs_restart, ["tenant_token_file", "max_lag"]);
+        assert_eq!(change.needs_restart, ["tenant_token_file", "keep_log_entries"]);
         assert_eq!(change.overridden, ["log_level is overridden by PREFIXD_LOG_LEVEL"]);
         assert!(change.config.settings.tenant_token_file.is_some());
     }

@@ -2,8 +2,10 @@
 //! the flag is the key with dashes, the environment variable is `PREFIXD_` and the key in capitals.
 //!
 //! To add a setting, add it to the table below and run `just generate-references`. Values are merged from their sources
-//! in [`crate::config::sources`]; rules between settings are in [`crate::config::validate`].
+//! in [`crate::config::sources`]; rules between settings are in [`crate::config::validate`]. A limit that users don't need
+//! to change belongs in [`FixedLimits`](crate::config::FixedLimits) instead.
 
+use crate::config::limits::CALL_TIMEOUT;
 use crate::config::raw::RawSettings;
 use crate::config::{Problem, parse};
 use axum::http::HeaderName;
@@ -21,17 +23,6 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Where a setting is documented. Flags, variables and the configuration file accept all settings.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum Visibility {
-    /// In `--help`, the configuration reference and at least one guide.
-    Help,
-    /// In the configuration reference only. The contract of the gRPC lookup API requires these settings.
-    Reference,
-    /// Nowhere. Tests and benchmarks use these settings to reach a limit quickly, and any release may change them.
-    Tests,
-}
-
 /// Description of one setting.
 #[derive(Copy, Clone, Debug)]
 pub struct SettingSpec {
@@ -43,8 +34,6 @@ pub struct SettingSpec {
     pub default: fn() -> String,
     /// The help text.
     pub help: &'static str,
-    /// Where the setting is documented.
-    pub visibility: Visibility,
     /// The Rust type of the value, as written in the table.
     type_name: &'static str,
 }
@@ -86,7 +75,7 @@ pub fn flag_of(key: &str) -> String {
 }
 
 macro_rules! settings {
-    ($($group:literal: $visibility:ident {
+    ($($group:literal {
         $($(#[doc = $help:literal])+ $key:ident: $type:ty = $default:expr, $parse:expr;)*
     })*) => {
         /// The values of all settings, each valid on its own.
@@ -101,7 +90,6 @@ macro_rules! settings {
             group: $group,
             default: || $default.to_string(),
             help: concat!($($help),+).trim_ascii(),
-            visibility: Visibility::$visibility,
             type_name: stringify!($type),
         },)*)*];
 
@@ -130,7 +118,7 @@ const NONE: Duration = Duration::ZERO;
 const MAX: u64 = u64::MAX;
 
 settings! {
-    "Common": Help {
+    "Common" {
         /// Engines to route to, as `[POOL=]URL` separated by commas. For example:
         /// `http://gpu1:8000,canary=http://canary.svc:8000`. `prefill=URL`, `decode=URL` and `POOL:ROLE=URL` assign
         /// roles. A host name expands to all its addresses. `pods://NAMESPACE:PORT?LABEL=VALUE&…` and
@@ -163,15 +151,18 @@ settings! {
         /// Log level: error, warn, info, debug or trace. Filters such as `info,prefixd=debug` are also accepted.
         log_level: String = "info", parse::log_level;
     }
-    "Addresses": Help {
+    "Addresses" {
         /// Address of the gRPC API, which serves lookups and receives cache reports from sidecars and other producers.
         grpc_addr: SocketAddr = "127.0.0.1:9090", parse::bind_addr;
         /// Address of /healthz, /readyz and /metrics.
         http_addr: SocketAddr = "127.0.0.1:8080", parse::bind_addr;
         /// Address at which the other nodes reach this node's node port. Default: the bound address of --node-addr.
         node_advertise_addr: Option<String> = "", parse::optional(parse::host_port);
+        /// File to which the node writes its addresses as JSON, once all ports are bound. Use it to find the ports that
+        /// the system chose for addresses with port 0.
+        addr_file: Option<PathBuf> = "", parse::optional(parse::path);
     }
-    "Proxy and routing": Help {
+    "Proxy and routing" {
         /// How engines are chosen, as `[POOL=]POLICY` separated by commas. The policies are `prefixd`, `round-robin`,
         /// `least-requests` and `sticky`. A policy without a pool applies to all other pools. Only `prefixd` uses the
         /// queue.
@@ -190,7 +181,7 @@ settings! {
         /// prompt_text return NO_HINT.
         tokenizer_models_dir: Option<PathBuf> = "", parse::optional(parse::path);
     }
-    "Queue": Help {
+    "Queue" {
         /// Hold requests while that helps other keys, shorter prompts or conversations that would be evicted. If
         /// disabled, each request is sent at once and without a priority.
         queue: bool = "true", parse::switch;
@@ -202,7 +193,7 @@ settings! {
         /// Reject requests with status 429 when every engine has this many waiting requests; 0 for no limit.
         max_waiting_requests: u64 = "0", parse::whole(0..=u32::MAX as u64);
     }
-    "Gateways": Help {
+    "Gateways" {
         /// Address of the endpoint picker (ext_proc), which selects engines for Envoy and for Kubernetes Gateway API
         /// implementations. Disabled by default.
         endpoint_picker_addr: Option<SocketAddr> = "", parse::optional(parse::bind_addr);
@@ -218,7 +209,7 @@ settings! {
         /// default.
         route_addr: Option<SocketAddr> = "", parse::optional(parse::bind_addr);
     }
-    "TLS": Help {
+    "TLS" {
         /// PEM certificate chain that enables TLS on --grpc-addr, --proxy-addr and --route-addr. The leaf certificate
         /// comes first. Certificate, key and token files are reloaded when they change.
         tls_cert_file: Option<PathBuf> = "", parse::optional(parse::path);
@@ -239,7 +230,7 @@ settings! {
         /// that it signs grants full access to the cluster.
         node_tls_ca_file: Option<PathBuf> = "", parse::optional(parse::path);
     }
-    "Access control": Help {
+    "Access control" {
         /// File with the tokens for /policy on --internal-addr, one per line.
         policy_token_file: Option<PathBuf> = "", parse::optional(parse::path);
         /// File with the tokens for /snapshot, /probe, /explain and /overview on --internal-addr, one per line.
@@ -251,6 +242,12 @@ settings! {
         /// Users whose tokens are accepted after a TokenReview, separated by commas, such as
         /// `system:serviceaccount:NAMESPACE:NAME`.
         token_review_users: Vec<String> = "", parse::words;
+        /// CA that verifies the certificate of an https --token-review-url.
+        token_review_ca_file: Option<PathBuf> = "/var/run/secrets/kubernetes.io/serviceaccount/ca.crt",
+            parse::optional(parse::path);
+        /// File with the token that the node sends to --token-review-url. If the value is empty, no token is sent.
+        token_review_token_file: Option<PathBuf> = "/var/run/secrets/kubernetes.io/serviceaccount/token",
+            parse::optional(parse::path);
         /// Networks that are allowed for registered engines and for the engines in a gateway's subset, as CIDR blocks
         /// separated by commas. Nodes send prompts to these engines. `TENANT=CIDR` reserves a network for one tenant,
         /// and `none` allows only the addresses in --engines. Default: all addresses that are not link-local.
@@ -267,7 +264,7 @@ settings! {
         /// Allow non-loopback addresses for --internal-addr without tokens and for --node-addr without mutual TLS.
         insecure_disable_auth: bool = "false", parse::switch;
     }
-    "Logs and traces": Help {
+    "Logs and traces" {
         /// Log format: text or json.
         log_format: &'static str = "text", parse::word(&["text", "json"]);
         /// File to which the proxy appends one JSON line per request, or `-` for standard output. The file is reopened
@@ -279,7 +276,7 @@ settings! {
         /// keyed hashes and the speed of the engines, and is limited to 1 GiB.
         record_trace: Option<PathBuf> = "", parse::optional(parse::path);
     }
-    "Index and policies": Help {
+    "Index and policies" {
         /// File with the policy document, which sets the lookup rules and quotas of tenants. The format is JSON, or
         /// YAML if the name ends in .yaml or .yml. The file is reloaded when it changes.
         policy_file: Option<PathBuf> = "", parse::optional(parse::path);
@@ -293,8 +290,32 @@ settings! {
         /// Time without a report after which a registered engine is no longer recommended; 0 to use --default-ttl. The
         /// leader's value applies.
         replica_timeout: Duration = "30s", parse::duration(ms(0)..=days(1));
+        /// Interval at which expired entries are removed.
+        sweep_interval: Duration = "60s", parse::duration(ms(100)..=days(1));
     }
-    "Limits": Help {
+    "Lookups" {
+        /// Tokens per KV cache block, for lookups by token_ids while no engine is registered. The value must match the
+        /// engines' block size.
+        engine_block_size: u64 = RankConfig::default().block_size, parse::whole(1..=65_536);
+        /// Omit replicas that match fewer tokens; 0 for no minimum. Applies to tenants without a policy.
+        minimum_matched_tokens: i32 = RankConfig::default().minimum_matched_tokens, parse::tokens;
+        /// Minimum score of the best replica for a PREFIX_MATCH; 0 or less for no minimum. The policy field
+        /// `routingFloorScore` overrides this value.
+        routing_floor_score: f32 = RankConfig::default().routing_floor_score, parse::real(-1e9..=1e9);
+        /// Weight with which a replica's reported pressure lowers its score; 0 to ignore pressure.
+        pressure_weight: f32 = RankConfig::default().pressure_weight, parse::real(0.0..=1e6);
+        /// Lookups with a positive slo.ttft_ms below this value prefer replicas with fresher entries; 0 to disable.
+        slo_tight_ttft_ms: i32 = RankConfig::default().slo_tight_ttft_ms, parse::tokens;
+        /// Strength of the preference for fresher entries (see --slo-tight-ttft-ms); 0 to disable.
+        slo_tight_bias: f32 = RankConfig::default().slo_tight_bias, parse::real(0.0..=1e6);
+        /// Minimum cache hit rate of a replica for a TENANT_HOT hint.
+        tenant_hot_min_hit_rate: f32 = RankConfig::default().tenant_hot_min_hit_rate, parse::real(0.0..=1.0);
+        /// Maximum age of a replica's statistics for a TENANT_HOT hint; 0 to disable these hints.
+        tenant_hot_max_age: Duration = "5m", parse::duration(NONE..=days(365));
+        /// Maximum tokenization time for a lookup without a deadline. The lookup then returns TIMEOUT.
+        tokenization_timeout: Duration = "5s", parse::duration(ms(1)..=days(1));
+    }
+    "Limits" {
         /// Memory limit of the index entries (the metric prefixd_index_bytes), at most 12GiB; 0 for no limit. The
         /// lowest value among all nodes applies. Default: 40% of the cgroup's memory limit or of the machine's memory.
         max_index_bytes: Option<usize> = "", parse::optional(parse::bytes(0..=MAX_INDEX_BYTES));
@@ -310,6 +331,14 @@ settings! {
         /// Maximum number of open ReportCacheState streams. At the limit, a new stream replaces a stream of the caller
         /// with the most streams, or else fails with RESOURCE_EXHAUSTED.
         max_ingest_streams: u64 = "4096", parse::whole(1..=1_000_000);
+        /// Maximum size of a message on --grpc-addr. Larger messages are rejected with OUT_OF_RANGE.
+        max_message_bytes: usize = "8MiB", parse::bytes(64 << 10..=1 << 30);
+        /// Memory limit of partly received requests and unsent responses on --grpc-addr, excluding messages up to
+        /// 16KiB. Default: 1/16 of the node's memory up to 256MiB, but at least twice --max-message-bytes.
+        max_call_bytes: Option<usize> = "", parse::optional(parse::bytes(256 << 10..=1 << 40));
+        /// Memory limit of the updates that wait on this node for the Raft log. Default: 1/16 of the node's memory,
+        /// between 16MiB and 64MiB.
+        write_queue_bytes: Option<usize> = "", parse::optional(parse::bytes(1 << 20..=16 << 30));
         /// Timeout for HTTP request headers, request bodies, idle connections and clients that stop reading. On
         /// --proxy-addr, the timeout applies to each chunk of a body, and a client may stop reading for six times as
         /// long. The idle timeout on --proxy-addr and --route-addr is always 620s.
@@ -318,7 +347,7 @@ settings! {
         /// lookups. Default: the size of one snapshot plus 128MiB.
         disk_reserve_bytes: Option<usize> = "", parse::optional(parse::bytes(0..=MAX));
     }
-    "Cluster": Help {
+    "Cluster" {
         /// How a node with an empty data directory becomes a member. `solo` creates a single-node cluster. `peers`
         /// creates a cluster of all --peers, or joins that cluster if it exists. `never` only joins an existing
         /// cluster. Default: `peers` if --peers is set, `solo` if --node-addr is a loopback address; otherwise the
@@ -327,6 +356,8 @@ settings! {
         /// Maximum duration of a graceful shutdown after SIGTERM. Default: 2m if the proxy or the endpoint picker is
         /// enabled, otherwise 10s.
         stop_timeout: Option<Duration> = "", parse::optional(parse::duration(ms(100)..=days(1)));
+        /// Interval at which the configuration, certificate, key and token files are checked for changes.
+        reload_interval: Duration = "2s", parse::duration(ms(10)..=ms(3_600_000));
         /// Interval between the Raft leader's heartbeats.
         heartbeat: Duration = "250ms", parse::duration(ms(10)..=ms(60_000));
         /// Minimum time that a follower waits for a heartbeat before it starts an election.
@@ -336,98 +367,12 @@ settings! {
         /// Time without contact with the leader after which a node becomes unready, provided that other nodes still
         /// reach the leader.
         max_staleness: Duration = "60s", parse::duration(ms(100)..=days(1));
-    }
-    "Policy defaults": Reference {
-        /// Omit replicas that match fewer tokens; 0 for no minimum. Policy field: `minimumMatchedTokens`.
-        minimum_matched_tokens: i32 = RankConfig::default().minimum_matched_tokens, parse::tokens;
-        /// Minimum score of the best replica for a PREFIX_MATCH; 0 or less for no minimum. Policy field:
-        /// `routingFloorScore`.
-        routing_floor_score: f32 = RankConfig::default().routing_floor_score, parse::real(-1e9..=1e9);
-        /// Minimum number of tokens in a lookup for a PREFIX_MATCH or TENANT_HOT; 0 for no minimum. Policy field:
-        /// `minimumPrefixTokens`.
-        minimum_prefix_tokens: i32 = "0", parse::tokens;
-        /// Time in milliseconds after which a lookup returns TIMEOUT; 0 for no limit. Policy field: `lookupTimeoutMs`.
-        lookup_timeout_ms: u64 = "0", parse::whole(0..=3_600_000);
-        /// If nothing matches, always suggest the same replica for the same prompt (AFFINITY_HINT). Policy field:
-        /// `affinityRouting`.
-        affinity_routing: bool = RankConfig::default().affinity_routing, parse::switch;
-        /// Match chains of block hashes. Policy field: `strategy.enableChainMatching`.
-        chain_matching: bool = RankConfig::default().strategy.enable_chain_matching, parse::switch;
-        /// Reject lookups without a valid chain of block hashes (POLICY_REQUIRES_CHAIN). Policy field:
-        /// `strategy.requireChain`.
-        require_chain: bool = RankConfig::default().strategy.require_chain, parse::switch;
-        /// If an exact lookup finds nothing, suggest replicas on which the tenant has a high cache hit rate
-        /// (TENANT_HOT). Policy field: `strategy.enableTenantHot`.
-        tenant_hot: bool = RankConfig::default().strategy.enable_tenant_hot, parse::switch;
-    }
-    "Lookup API tuning": Reference {
-        /// Tokens per KV cache block, for lookups by token_ids. The value must match the engines' block size.
-        engine_block_size: u64 = RankConfig::default().block_size, parse::whole(1..=65_536);
-        /// Weight with which a replica's reported pressure lowers its score; 0 to ignore pressure.
-        pressure_weight: f32 = RankConfig::default().pressure_weight, parse::real(0.0..=1e6);
-        /// Lookups with a positive slo.ttft_ms below this value prefer replicas with fresher entries; 0 to disable.
-        slo_tight_ttft_ms: i32 = RankConfig::default().slo_tight_ttft_ms, parse::tokens;
-        /// Strength of the preference for fresher entries (see --slo-tight-ttft-ms); 0 to disable.
-        slo_tight_bias: f32 = RankConfig::default().slo_tight_bias, parse::real(0.0..=1e6);
-        /// Minimum cache hit rate of a replica for a TENANT_HOT hint.
-        tenant_hot_min_hit_rate: f32 = RankConfig::default().tenant_hot_min_hit_rate, parse::real(0.0..=1.0);
-        /// Maximum age of a replica's statistics for a TENANT_HOT hint; 0 to disable these hints.
-        tenant_hot_max_age: Duration = "5m", parse::duration(NONE..=days(365));
-        /// Interval at which expired entries are removed.
-        sweep_interval: Duration = "60s", parse::duration(ms(100)..=days(1));
-        /// Maximum number of token_ids in a lookup. Larger lookups return NO_HINT.
-        max_token_ids: u64 = "1048576", parse::whole(0..=1 << 20);
-        /// Maximum size of prompt_text in a lookup, and of a prompt that RenderTemplate returns. Larger lookups return
-        /// NO_HINT.
-        max_prompt_bytes: usize = "1MiB", parse::bytes(0..=1 << 30);
-        /// Maximum number of running and queued tokenizations, of which one tenant can use half. Above the limit,
-        /// lookups return NO_HINT, and each engine tokenizes at most two requests at a time.
-        max_tokenizations: u64 = "64", parse::whole(1..=65_536);
-        /// Maximum tokenization time for a lookup without a deadline. The lookup then returns TIMEOUT.
-        tokenization_timeout: Duration = "5s", parse::duration(ms(1)..=days(1));
-        /// Maximum size of a message on --grpc-addr. Larger messages are rejected with OUT_OF_RANGE.
-        max_message_bytes: usize = "8MiB", parse::bytes(64 << 10..=1 << 30);
-    }
-    "For tests only": Tests {
-        /// File to which the bound addresses are written as JSON, once all ports are bound.
-        addr_file: Option<PathBuf> = "", parse::optional(parse::path);
-        /// Interval at which the configuration, certificate, key and token files are checked for changes.
-        reload_interval: Duration = "2s", parse::duration(ms(10)..=ms(3_600_000));
-        /// CA of the Kubernetes API server, for an https URL.
-        token_review_ca_file: Option<PathBuf> = "/var/run/secrets/kubernetes.io/serviceaccount/ca.crt",
-            parse::optional(parse::path);
-        /// File with this node's token for the Kubernetes API server. If unset, no token is sent.
-        token_review_token_file: Option<PathBuf> = "/var/run/secrets/kubernetes.io/serviceaccount/token",
-            parse::optional(parse::path);
-        /// Timeout of a token review, after which the request fails with status 503.
-        token_review_timeout: Duration = "5s", parse::duration(ms(10)..=ms(60_000));
-        /// Maximum size of the unacknowledged updates of an ingest stream. At the limit, the node pauses reading.
-        max_unacked_bytes: usize = "8MiB", parse::bytes(64 << 10..=1 << 30);
-        /// Maximum number of concurrent calls per gRPC connection.
-        max_concurrent_streams: u64 = "1024", parse::whole(1..=1_000_000);
-        /// Maximum number of concurrent calls on --grpc-addr, excluding ReportCacheState.
-        max_concurrent_calls: u64 = "16384", parse::whole(1..=1_000_000);
-        /// Maximum time that an ingest stream waits for a complete message.
-        ingest_idle_timeout: Duration = "60s", parse::duration(ms(100)..=days(1));
-        /// Memory limit of partly received requests and unsent responses on --grpc-addr, excluding messages up to
-        /// 16KiB. The default depends on the node's memory.
-        max_call_bytes: Option<usize> = "", parse::optional(parse::bytes(256 << 10..=1 << 40));
-        /// Timeout of calls on --grpc-addr, excluding ReportCacheState.
-        call_timeout: Duration = "30s", parse::duration(ms(10)..=days(1));
-        /// Idle time of a gRPC connection before a keepalive ping. The client must respond within half this time.
-        grpc_keepalive_interval: Duration = "20s", parse::duration(ms(100)..=days(1));
-        /// Maximum number of connections on each of --http-addr and --internal-addr. At the limit, the oldest
-        /// connection is closed.
-        max_http_connections: u64 = "512", parse::whole(1..=65_536);
-        /// Maximum time for a batch of updates to be committed and applied on this node.
-        propose_timeout: Duration = "10s", parse::duration(ms(50)..=days(1));
-        /// Interval at which the digests of all nodes are compared.
+        /// Maximum time for a write to be committed and applied on this node. The write then fails, but may still take
+        /// effect.
+        propose_timeout: Duration = "10s", parse::duration(ms(50)..=CALL_TIMEOUT);
+        /// Interval at which the nodes compare the digests of their indexes.
         audit_interval: Duration = "60s", parse::duration(ms(100)..=days(1));
-        /// Maximum number of log entries by which a ready node can lag.
-        max_lag: u64 = prefixd_raft::Limits::default().max_lag_entries, parse::whole(1..=MAX);
-        /// Memory limit of the updates that are queued on this node. The default depends on the node's memory.
-        queue_bytes: Option<usize> = "", parse::optional(parse::bytes(1 << 20..=16 << 30));
-        /// Number of log entries that triggers a snapshot, regardless of the size of the log.
+        /// Number of log entries that triggers a snapshot. By default, only the size of the log triggers snapshots.
         snapshot_log_entries: Option<u64> = "", parse::optional(parse::whole(10..=1_000_000_000));
         /// Number of log entries to retain from before a snapshot, so that a node can catch up after a short outage.
         keep_log_entries: u64 = "5000", parse::whole(0..=1_000_000_000);

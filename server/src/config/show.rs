@@ -2,20 +2,16 @@
 
 use crate::config::Config;
 use crate::config::parse::format_duration;
-use crate::config::settings::{SPECS, Visibility};
+use crate::config::settings::SPECS;
 use prefixd_raft::BootstrapMode;
 use std::fmt::Write;
 
 impl Config {
-    /// Returns the configuration as TOML that `--config` accepts. Unset settings are comments, and settings that
-    /// `--help` omits appear only if they are set.
+    /// Returns the configuration as TOML that `--config` accepts. Unset settings are comments.
     pub fn to_toml(&self) -> String {
         let mut out = String::from("# Configuration of prefixd serve\n");
         let mut group = "";
         for spec in SPECS {
-            if spec.visibility != Visibility::Help && self.raw.is_default(spec.key) {
-                continue;
-            }
             if spec.group != group {
                 group = spec.group;
                 let _ = write!(out, "\n# {group}\n");

@@ -1,7 +1,8 @@
 use super::*;
-use crate::config::settings::Visibility;
 use crate::config::sources::Overrides;
 use clap::{Args, FromArgMatches};
+use prefixd_index::RankConfig;
+use prefixd_index::policy::Strategy;
 use std::collections::BTreeMap;
 
 fn args(line: &str) -> Result<ServeArgs, clap::Error> {
@@ -33,29 +34,68 @@ fn defaults_are_valid_and_match_the_contract() {
     assert_eq!((k.sweep_interval.as_secs(), k.max_index_entries), (60, 0));
     assert_eq!((k.pressure_weight, k.slo_tight_ttft_ms, k.slo_tight_bias), (1.0, 200, 1.0));
     assert_eq!((k.tenant_hot_min_hit_rate, k.tenant_hot_max_age.as_secs()), (0.1, 300));
-    assert_eq!((k.minimum_matched_tokens, k.routing_floor_score, k.minimum_prefix_tokens), (64, 0.1, 0));
-    assert_eq!((k.affinity_routing, k.chain_matching, k.require_chain, k.tenant_hot), (true, true, false, true));
-    assert_eq!((k.engine_block_size, k.max_token_ids, k.max_message_bytes), (16, 1_048_576, 8 << 20));
+    assert_eq!((k.minimum_matched_tokens, k.routing_floor_score), (64, 0.1));
+    assert_eq!((k.engine_block_size, config.node().max_token_ids, k.max_message_bytes), (16, 1_048_576, 8 << 20));
+    let strategy = Strategy { enable_chain_matching: true, require_chain: false, enable_tenant_hot: true };
+    assert_eq!((config.rank().affinity_routing, config.rank().strategy), (true, strategy));
     assert_eq!((config.bootstrap, config.node_name.as_str()), (BootstrapMode::Solo, "prefixd"));
     let max_bytes = config.node().meta.max_bytes;
     assert!(max_bytes > 0, "the default follows the memory");
     assert_eq!(config.node().meta, prefixd_index::command::ClusterMeta { max_bytes, ..Default::default() });
-    assert_eq!(config.rank(), prefixd_index::RankConfig::default());
+    assert_eq!(config.rank(), RankConfig::default());
+}
+
+#[test]
+fn the_settings_of_lookups_reach_the_index() {
+    let line = "--engine-block-size 32 --minimum-matched-tokens 8 --routing-floor-score 0.5 --pressure-weight 2 \
+                --slo-tight-ttft-ms 100 --slo-tight-bias 3 --tenant-hot-min-hit-rate 0.25 --tenant-hot-max-age 4s";
+    let expected = RankConfig {
+        block_size: 32,
+        minimum_matched_tokens: 8,
+        routing_floor_score: 0.5,
+        pressure_weight: 2.0,
+        slo_tight_ttft_ms: 100,
+        slo_tight_bias: 3.0,
+        tenant_hot_min_hit_rate: 0.25,
+        tenant_hot_max_age_us: 4_000_000,
+        ..RankConfig::default()
+    };
+    assert_eq!(resolve(line).unwrap().node().rank, expected);
+}
+
+#[test]
+fn intervals_and_timeouts_reach_the_node() {
+    let config = resolve("--audit-interval 3s --sweep-interval 4s --propose-timeout 5s").unwrap();
+    let timing = config.node().timing;
+    assert_eq!(timing.audit_interval, Duration::from_secs(3));
+    assert_eq!(timing.sweep_interval, Duration::from_secs(4));
+    assert_eq!(timing.propose_timeout, Duration::from_secs(5));
 }
 
 #[test]
 fn flags_override_environment_file_and_defaults() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("prefixd.toml");
-    std::fs::write(&path, "default_ttl = \"1m\"\nheartbeat = \"100ms\"\nmax_lag = 7\ntenant_hot = false\n").unwrap();
-    let environment =
-        BTreeMap::from([("PREFIXD_HEARTBEAT", "200ms"), ("PREFIXD_MAX_LAG", "8"), ("PREFIXD_PORT", "tcp://1")]);
-    let given = args("--max-lag 9").unwrap().with_environment(|name| environment.get(name).map(|v| (*v).to_owned()));
+    std::fs::write(
+        &path,
+        "default_ttl = \"1m\"\nheartbeat = \"100ms\"\nkeep_log_entries = 7\nendpoint_picker_tls = false\n",
+    )
+    .unwrap();
+    let environment = BTreeMap::from([
+        ("PREFIXD_HEARTBEAT", "200ms"),
+        ("PREFIXD_KEEP_LOG_ENTRIES", "8"),
+        ("PREFIXD_PORT", "tcp://1"),
+    ]);
+    let given =
+        args("--keep-log-entries 9").unwrap().with_environment(|name| environment.get(name).map(|v| (*v).to_owned()));
     let config = Config::resolve(&ServeArgs { config: Some(path.clone()), ..given }, None).unwrap();
     let k = &config.settings;
-    assert_eq!((k.default_ttl.as_secs(), k.heartbeat.as_millis(), k.max_lag, k.tenant_hot), (60, 200, 9, false));
+    assert_eq!(
+        (k.default_ttl.as_secs(), k.heartbeat.as_millis(), k.keep_log_entries, k.endpoint_picker_tls),
+        (60, 200, 9, false)
+    );
     let shown = config.to_toml();
-    for line in ["max_lag = 9  # flag", "heartbeat = \"200ms\"  # environment", "proxy_timeout = \"30m\"\n"] {
+    for line in ["keep_log_entries = 9  # flag", "heartbeat = \"200ms\"  # environment", "proxy_timeout = \"30m\"\n"] {
         assert!(shown.contains(line), "{line} in {shown}");
     }
     assert!(shown.contains(&format!("default_ttl = \"1m\"  # file {}", path.display())), "{shown}");
@@ -63,7 +103,7 @@ fn flags_override_environment_file_and_defaults() {
 
 #[test]
 fn output_of_check_is_a_valid_config_file() {
-    let line = "--peers a=h:1,b=h:2 --node-name b --routing-floor-score 0.25 --affinity-routing=false --otlp-endpoint http://c:4317";
+    let line = "--peers a=h:1,b=h:2 --node-name b --routing-floor-score 0.25 --endpoint-picker-tls=false --otlp-endpoint http://c:4317";
     let first = resolve(line).unwrap();
     let second = with_file("", &first.to_toml()).unwrap();
     // The file spells out the defaults that depend on other settings.
@@ -90,7 +130,7 @@ fn errors_name_the_value_its_source_and_the_expected_format() {
     );
     assert!(error_of("--max-index-bytes 13GiB").contains(" to 12GiB "));
     assert!(error_of("--log-level warning").starts_with("--log-level: expected error, warn, info"));
-    let error = error_of("--grpc-addr nowhere --max-lag -1 --routing-floor-score nan");
+    let error = error_of("--grpc-addr nowhere --keep-log-entries -1 --routing-floor-score nan");
     assert_eq!(error.lines().count(), 3, "one line per problem: {error}");
     for line in error.lines() {
         assert!(line.contains(": expected a") && line.ends_with("(from flag)"), "{line}");
@@ -127,14 +167,13 @@ fn rejects_settings_that_contradict_each_other() {
     for (line, part) in [
         ("--heartbeat 1s --election-min 1s", "--election-min: must be at least twice --heartbeat"),
         ("--election-min 2s --election-max 2s", "--election-max: must be longer"),
-        ("--require-chain --chain-matching=false", "--require-chain: contradicts --chain-matching=false"),
         ("--internal-addr 0.0.0.0:8081", "--internal-addr: 0.0.0.0:8081 is not a loopback address"),
         ("--proxy-addr 0.0.0.0:8000", "--proxy-addr: 0.0.0.0:8000 is not a loopback address"),
         ("--engines localhost:8000 --proxy-addr 127.0.0.1:8000", "is the address of the engine"),
         ("--routing random", "one of prefixd, round-robin"),
         ("--engines chat=a:1 --routing default=sticky", "--engines has no pool"),
         ("--routing sticky,prefixd", "one policy for each pool"),
-        ("--propose-timeout 31s", "--call-timeout: must be at least --propose-timeout"),
+        ("--propose-timeout 31s", "--propose-timeout: expected a duration"),
         ("--policy-source file", "--policy-source: must be file if and only if --policy-file is set"),
         ("--pool-picker-addrs a=127.0.0.1:1", "--pool-picker-addrs: --engines has no pool \"a\""),
         ("--policy-file /nonexistent/p.json", "--policy-file: /nonexistent/p.json: No such file"),
@@ -197,16 +236,15 @@ fn a_node_without_peers_can_not_rejoin() {
 }
 
 #[test]
-fn help_lists_the_flags_and_variables_of_visible_settings_only() {
+fn help_lists_the_flags_and_variables_of_all_settings() {
     let help = ServeArgs::augment_args(clap::Command::new("serve")).render_long_help().to_string();
     for spec in SPECS {
-        let is_visible = spec.visibility == Visibility::Help;
-        assert_eq!(help.contains(&format!("--{} ", spec.flag())), is_visible, "{}", spec.key);
-        assert_eq!(help.contains(&format!("{}=", spec.variable())), is_visible, "{}", spec.key);
+        assert!(help.contains(&format!("--{} ", spec.flag())), "{}", spec.key);
+        assert!(help.contains(&format!("{}=", spec.variable())), "{}", spec.key);
         assert!(spec.help.ends_with('.'), "{}", spec.key);
     }
-    let overrides = args("--tenant-hot --require-chain=false").unwrap().overrides;
-    assert_eq!(overrides.flags.get("tenant_hot").map(String::as_str), Some("true"));
+    let overrides = args("--trust-clients --endpoint-picker-tls=false").unwrap().overrides;
+    assert_eq!(overrides.flags.get("trust_clients").map(String::as_str), Some("true"));
     assert!(args("--no-such-flag").is_err());
     assert_eq!(Overrides::default().flags.len(), 0);
 }

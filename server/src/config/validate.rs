@@ -35,9 +35,6 @@ pub fn validate(settings: &Settings, host_name: Option<&str>) -> Result<Resolved
     if settings.policy_source.is_some_and(|source| (source == PolicySource::File) != settings.policy_file.is_some()) {
         problems.push(Problem::new("policy_source", "must be file if and only if --policy-file is set"));
     }
-    if settings.require_chain && !settings.chain_matching {
-        problems.push(Problem::new("require_chain", "contradicts --chain-matching=false: no lookup could match"));
-    }
     let node_name = resolve_node_name(settings, host_name, &mut problems);
     let bootstrap = resolve_bootstrap(settings, &mut problems);
     match (node_name, bootstrap) {
@@ -52,10 +49,6 @@ fn check_timing(settings: &Settings, problems: &mut Vec<Problem>) {
     }
     if settings.election_max <= settings.election_min {
         problems.push(Problem::new("election_max", "must be longer than --election-min"));
-    }
-    if settings.call_timeout < settings.propose_timeout {
-        let reason = "must be at least --propose-timeout, which a call may need to commit an event";
-        problems.push(Problem::new("call_timeout", reason));
     }
 }
 

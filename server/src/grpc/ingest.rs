@@ -50,7 +50,7 @@ impl GrpcContext {
         // First contradiction to the registered engines.
         let mut warning = None;
         loop {
-            let may_read = ended.is_none() && unacked_bytes < self.max_unacked_bytes;
+            let may_read = ended.is_none() && unacked_bytes < self.limits.max_unacked_bytes;
             tokio::select! {
                 biased;
                 Some((bytes, result)) = in_flight.next(), if !in_flight.is_empty() => {

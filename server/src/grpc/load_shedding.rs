@@ -97,7 +97,7 @@ where
                 drop(guard);
                 return response;
             }
-            match tokio::time::timeout(guard.context.call_timeout, response).await {
+            match tokio::time::timeout(guard.context.limits.call_timeout, response).await {
                 Ok(response) => response.map(|response| guard.context.finished(kind, response)),
                 Err(_) => Ok(guard.context.timed_out(kind)),
             }
@@ -110,7 +110,7 @@ impl GrpcContext {
     fn admit(&self, kind: CallKind, caller: Caller) -> (bool, Option<OpenStream>) {
         let connections = &self.metrics.connections;
         if kind != CallKind::Stream {
-            return (connections.try_begin_call(kind, self.max_concurrent_calls), None);
+            return (connections.try_begin_call(kind, self.limits.max_concurrent_calls), None);
         }
         let open = self.ingest_streams.open(caller);
         match open {

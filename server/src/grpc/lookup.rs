@@ -101,7 +101,7 @@ impl GrpcContext {
 
     /// Deadline by the tenant's lookup timeout.
     pub(super) fn tenant_deadline(&self, view: &View, tenant: &str, started: Instant) -> Option<Instant> {
-        let timeout_ms = view.lookup_timeout_ms(tenant, &self.rank)?;
+        let timeout_ms = view.lookup_timeout_ms(tenant)?;
         started.checked_add(Duration::from_millis(timeout_ms.into()))
     }
 

@@ -21,7 +21,7 @@ mod templates;
 mod trace_layer;
 
 use crate::auth::TenantTokens;
-use crate::config::Config;
+use crate::config::{Config, FixedLimits};
 use crate::health::HealthSampler;
 use crate::metrics::Metrics;
 use crate::metrics::samples::MetricSamples;
@@ -42,7 +42,6 @@ use prefixd_routing::router::Router;
 use prometheus_client::registry::Registry;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 use streams::OpenStreams;
 use tokio::sync::Semaphore;
 use tokio::task::{JoinError, JoinSet};
@@ -91,16 +90,8 @@ pub struct GrpcContext {
     samples: MetricSamples,
     addresses: String,
     rank: RankConfig,
-    max_token_ids: usize,
-    max_prompt_bytes: usize,
-    max_unacked_bytes: usize,
+    limits: FixedLimits,
     max_message_bytes: usize,
-    max_concurrent_streams: u32,
-    max_concurrent_calls: u64,
-    call_timeout: Duration,
-    /// Idle time before a keepalive ping. Pings detect clients that disappeared without closing the connection.
-    keepalive_interval: Duration,
-    keepalive_timeout: Duration,
     stopping: CancellationToken,
 }
 
@@ -134,7 +125,7 @@ impl GrpcContext {
             call_bytes: ByteBudget::new(config.max_call_bytes(), metrics.clone()),
             cache_states: CacheStates::default(),
             long_lookups: Semaphore::new(MAX_LONG_LOOKUPS),
-            ingest_streams: IngestStreams::new(max_ingest_streams, settings.ingest_idle_timeout, metrics.clone()),
+            ingest_streams: IngestStreams::new(max_ingest_streams, config.limits.ingest_idle_timeout, metrics.clone()),
             open_streams: OpenStreams::default(),
             samples: MetricSamples::new(registry),
             addresses,
@@ -145,15 +136,8 @@ impl GrpcContext {
             tenants,
             access_counts: AccessCounts::default(),
             rank: config.rank(),
-            max_token_ids: usize::try_from(settings.max_token_ids).unwrap_or(usize::MAX),
-            max_prompt_bytes: settings.max_prompt_bytes,
-            max_unacked_bytes: settings.max_unacked_bytes,
+            limits: config.limits,
             max_message_bytes: settings.max_message_bytes,
-            max_concurrent_streams: u32::try_from(settings.max_concurrent_streams).unwrap_or(u32::MAX),
-            max_concurrent_calls: settings.max_concurrent_calls,
-            call_timeout: settings.call_timeout,
-            keepalive_interval: settings.grpc_keepalive_interval,
-            keepalive_timeout: settings.grpc_keepalive_timeout(),
             stopping,
         })
     }
@@ -214,11 +198,11 @@ async fn serve_connections(
     let engine_reports = EngineReportsServer::new(engine_reports::EngineReportsService(context.clone()))
         .max_decoding_message_size(MAX_REPORT_BYTES);
     let server = Server::builder()
-        .http2_keepalive_interval(Some(context.keepalive_interval))
-        .http2_keepalive_timeout(Some(context.keepalive_timeout))
+        .http2_keepalive_interval(Some(context.limits.grpc_keepalive_interval))
+        .http2_keepalive_timeout(Some(context.limits.grpc_keepalive_timeout()))
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_concurrent_streams(context.max_concurrent_streams)
+        .max_concurrent_streams(context.limits.max_concurrent_streams)
         // By default, 20 calls that time out before the node reads them would close the connection with all its calls.
         .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))
         .layer(trace_layer::RpcTraceLayer)

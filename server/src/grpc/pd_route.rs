@@ -1,5 +1,6 @@
 //! LookupPDRoute: the engines for a request where prefill and decode are separate.
 
+use crate::config::limits::MAX_TOKEN_IDS;
 use crate::grpc::GrpcContext;
 use prefixd_kinds::Kind;
 use prefixd_proto::inferencecache::{LookupPdRouteRequest, LookupPdRouteResponse};
@@ -11,7 +12,7 @@ impl GrpcContext {
     /// Chooses both engines. Without an engine for the model, the answer is NO_HINT.
     pub(super) fn pd_route(&self, request: &LookupPdRouteRequest) -> LookupPdRouteResponse {
         let hash = request.prefix_hash.as_ref().try_into().map(u64::from_be_bytes);
-        let token_ids = request.token_ids.get(..self.max_token_ids).unwrap_or(&request.token_ids);
+        let token_ids = request.token_ids.get(..MAX_TOKEN_IDS).unwrap_or(&request.token_ids);
         let prompt = PromptRequest {
             tenant: &request.tenant_id,
             model: &request.model_id,

@@ -3,6 +3,7 @@
 
 use crate::auth::tenants::Right;
 use crate::auth::{ALL_TENANTS, CallerToken};
+use crate::config::limits::MAX_TOKEN_IDS;
 use crate::grpc::call_bytes::Caller;
 use crate::grpc::streams::Responses;
 use crate::grpc::trace_layer::HeadersArrived;
@@ -77,7 +78,7 @@ impl InferenceCache for InferenceCacheService {
         let arrived = request.extensions().get::<HeadersArrived>().map_or(started, |arrived| arrived.0);
         let caller_deadline = deadline::from_metadata(request.metadata(), arrived);
         let message = request.get_ref();
-        let lookup = lookups::request(message, self.0.max_token_ids);
+        let lookup = lookups::request(message, MAX_TOKEN_IDS);
         let (tokens, caller_deadline) = match (&*message.prompt_text, &message.token_ids[..]) {
             ("", _) | (_, [_, ..]) => (None, caller_deadline),
             (prompt, []) => Box::pin(self.0.prompt_tokens(&lookup, prompt, started, caller_deadline)).await,

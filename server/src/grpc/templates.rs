@@ -1,5 +1,6 @@
 //! RenderTemplate: renders the replicated prompt templates of tenants.
 
+use crate::config::limits::MAX_PROMPT_BYTES;
 use crate::grpc::GrpcContext;
 use crate::metrics::texts::Rendering;
 use prefixd_index::template::TemplateId;
@@ -19,11 +20,10 @@ impl GrpcContext {
             None => Rendering::NotFound,
             Some(template) => {
                 response.template_revision = template.revision.to_string();
-                let max_bytes = self.max_prompt_bytes;
                 let rendered = match self.router.tokenizer().workers().admit(&template.id.tenant) {
-                    Some(slot) => slot.run(move || render_prompt(&template.text, variables, max_bytes)).await,
+                    Some(slot) => slot.run(move || render_prompt(&template.text, variables, MAX_PROMPT_BYTES)).await,
                     None => {
-                        response.error = "the tenant has used up its share of --max-tokenizations: retry later".into();
+                        response.error = "the tenant has used up its share of tokenizations: retry later".into();
                         None
                     }
                 };

@@ -97,7 +97,7 @@ impl ConnectionCounters {
         counter_of(&self.running, kind).fetch_sub(1, Relaxed);
     }
 
-    /// Counts a call that exceeded `--call-timeout`.
+    /// Counts a call that exceeded the timeout of calls.
     pub fn call_timed_out(&self, kind: CallKind) {
         counter_of(&self.timed_out, kind).fetch_add(1, Relaxed);
     }

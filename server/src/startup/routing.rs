@@ -4,6 +4,7 @@
 use crate::auth::TenantTokens;
 use crate::auth::tenants::Right;
 use crate::config::credentials::Credentials;
+use crate::config::limits::MAX_PROMPT_BYTES;
 use crate::config::memory::{self, node_bytes};
 use crate::config::validate::missing_frontend;
 use crate::config::{Config, Settings};
@@ -133,8 +134,8 @@ pub(crate) fn router(
             trace: settings.record_trace.as_deref().map(record).transpose()?,
         },
         tokens: TokenLimits {
-            max_bytes: settings.max_prompt_bytes,
-            max_concurrent: usize::try_from(settings.max_tokenizations).unwrap_or(usize::MAX),
+            max_bytes: MAX_PROMPT_BYTES,
+            max_concurrent: config.limits.max_tokenizations,
             timeout: settings.tokenization_timeout,
         },
     };
@@ -329,8 +330,8 @@ pub(crate) async fn start(
         )?;
         for (incoming, runtime) in incoming.into_iter().zip(&handles) {
             let server = Server::builder()
-                .http2_keepalive_interval(Some(settings.grpc_keepalive_interval))
-                .http2_keepalive_timeout(Some(settings.grpc_keepalive_timeout()))
+                .http2_keepalive_interval(Some(config.limits.grpc_keepalive_interval))
+                .http2_keepalive_timeout(Some(config.limits.grpc_keepalive_timeout()))
                 .initial_stream_window_size(STREAM_WINDOW_BYTES)
                 .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
                 .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))

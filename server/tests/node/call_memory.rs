@@ -133,8 +133,12 @@ async fn unread_answers_are_shared_and_counted() {
 
 #[tokio::test]
 async fn ends_ingest_streams_without_a_whole_message() {
-    let flags = [("ingest_idle_timeout", "300ms"), ("max_concurrent_streams", "8")];
-    let server = Server::start_with(&flags).await;
+    let limits = FixedLimits {
+        ingest_idle_timeout: Duration::from_millis(300),
+        max_concurrent_streams: 8,
+        ..FixedLimits::default()
+    };
+    let server = Server::start_with_limits(&[], limits).await;
     let mut client = RawClient::connect(&server, 1 << 20).await;
     let silent = client.begin("ReportCacheState").await;
     let mut unfinished = client.begin("ReportCacheState").await;

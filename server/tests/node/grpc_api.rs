@@ -127,7 +127,8 @@ async fn shutdown_ends_streams_with_unavailable() {
 
 #[tokio::test]
 async fn applies_a_stream_larger_than_max_unacked_bytes_completely_and_in_order() {
-    let server = Server::start_with(&[("max_unacked_bytes", "64KiB")]).await;
+    let limits = FixedLimits { max_unacked_bytes: 64 << 10, ..FixedLimits::default() };
+    let server = Server::start_with_limits(&[], limits).await;
     let mut client = server.client().await;
     let updates: Vec<_> = (0..3_000).map(|i| update(&format!("{:0>200}", i % 1_500), i + 1)).collect();
     let ack = client.report_cache_state(tokio_stream::iter(updates)).await.unwrap().into_inner();

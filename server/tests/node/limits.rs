@@ -37,7 +37,8 @@ async fn running_calls(server: &Server, kind: &str) -> Option<f64> {
 
 #[tokio::test]
 async fn rejects_calls_above_the_limit_and_returns_timeout_for_lookups() {
-    let server = Server::start_with(&[("max_concurrent_calls", "2"), ("max_ingest_streams", "1")]).await;
+    let limits = FixedLimits { max_concurrent_calls: 2, ..FixedLimits::default() };
+    let server = Server::start_with_limits(&[("max_ingest_streams", "1")], limits).await;
     assert_serving(&server).await;
     let held = [begin_call(&server, "LookupRoute").await, begin_call(&server, "PublishEvent").await];
     wait_until("both calls are running", async || {
@@ -79,7 +80,8 @@ async fn rejects_calls_above_the_limit_and_returns_timeout_for_lookups() {
 
 #[tokio::test]
 async fn ends_calls_after_the_call_timeout() {
-    let server = Server::start_with(&[("call_timeout", "300ms"), ("propose_timeout", "200ms")]).await;
+    let limits = FixedLimits { call_timeout: Duration::from_millis(300), ..FixedLimits::default() };
+    let server = Server::start_with_limits(&[("propose_timeout", "200ms")], limits).await;
     let IncompleteCall { response, stream: _kept, _sender } = begin_call(&server, "LookupRoute").await;
     let (head, mut body) = tokio::time::timeout(TIMEOUT, response).await.unwrap().unwrap().into_parts();
     assert_eq!(head.status, 200);
@@ -97,7 +99,8 @@ async fn ends_calls_after_the_call_timeout() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn responds_to_every_lookup_of_a_burst_above_the_limit() {
-    let server = Server::start_with(&[("max_concurrent_calls", "8")]).await;
+    let limits = FixedLimits { max_concurrent_calls: 8, ..FixedLimits::default() };
+    let server = Server::start_with_limits(&[], limits).await;
     assert_serving(&server).await;
     let client = server.client().await;
     let burst = (0..400).map(|_| {
@@ -153,8 +156,8 @@ async fn wait_until_closed(addr: SocketAddr, sent: &'static [u8]) {
 
 #[tokio::test]
 async fn closes_connections_of_unresponsive_clients() {
-    let flags = [("grpc_keepalive_interval", "400ms"), ("http_timeout", "300ms")];
-    let server = Server::start_with(&flags).await;
+    let limits = FixedLimits { grpc_keepalive_interval: Duration::from_millis(400), ..FixedLimits::default() };
+    let server = Server::start_with_limits(&[("http_timeout", "300ms")], limits).await;
     // An HTTP/2 preface and empty settings; keepalive pings get no response.
     wait_until_closed(server.bound.grpc, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await;
     for port in [server.bound.http, server.bound.internal] {
@@ -201,7 +204,8 @@ fn connect_and_send(addr: SocketAddr, text: &str) -> TcpStream {
 
 #[tokio::test]
 async fn responds_to_probes_while_clients_hold_all_http_connections() {
-    let server = Server::start_with(&[("max_http_connections", "8"), ("http_timeout", "1h")]).await;
+    let limits = FixedLimits { max_http_connections: 8, ..FixedLimits::default() };
+    let server = Server::start_with_limits(&[("http_timeout", "1h")], limits).await;
     let bound = server.bound;
     let agent = ureq::Agent::config_builder().http_status_as_error(false).build().new_agent();
     // Reuses its connection. If that was closed in favor of a new one, the request fails and is repeated once.

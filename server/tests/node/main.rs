@@ -29,7 +29,7 @@ mod tokens;
 use prefixd_harness::in_process::*;
 use prefixd_proto::inferencecache as wire;
 use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
-use prefixd_server::config::{Config, ServeArgs};
+use prefixd_server::config::{Config, FixedLimits, ServeArgs};
 use prefixd_server::startup::listeners::BoundAddrs;
 use prefixd_test_support::ports;
 use std::net::SocketAddr;

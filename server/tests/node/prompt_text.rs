@@ -13,7 +13,7 @@ async fn matches_the_tokens_of_a_prompt_text_and_returns_them() {
     let dir = tempfile::tempdir().unwrap();
     write_model(&dir.path().join("m"));
     let dir = dir.path().to_str().unwrap();
-    let server = Server::start_with(&[("tokenizer_models_dir", dir), ("max_prompt_bytes", "1KiB")]).await;
+    let server = Server::start_with(&[("tokenizer_models_dir", dir)]).await;
     let mut client = server.client().await;
 
     let words: Vec<String> = (0..70).map(|number| format!("w{number}")).collect();
@@ -39,7 +39,7 @@ async fn matches_the_tokens_of_a_prompt_text_and_returns_them() {
     // (request, reason, tokens in the response)
     let rows = [
         (text_lookup("w1 w2"), "NO_HINT", 4),
-        (text_lookup(&"w1 ".repeat(400)), "NO_HINT", 0),
+        (text_lookup(&"w1 ".repeat((1 << 20) / 3 + 1)), "NO_HINT", 0),
         (wire::LookupRouteRequest { model_id: "other".into(), ..text_lookup("w1") }, "NO_HINT", 0),
     ];
     for (request, reason, tokens) in rows {

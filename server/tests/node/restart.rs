@@ -40,12 +40,12 @@ impl Restarted {
             ("node_addr", &node_addr),
             ("route_addr", "127.0.0.1:0"),
             ("default_tenant", "t"),
-            ("max_tokenizations", "2"),
         ];
-        let server = Server::start_with(&flags).await;
+        let limits = FixedLimits { max_tokenizations: 2, ..FixedLimits::default() };
+        let server = Server::start_with_limits(&flags, limits).await;
         register(&server, engine("a", &address), &tokens).await;
         server.stop().await;
-        Self { server: Server::start_with(&flags).await, tokenized, _dir: dir }
+        Self { server: Server::start_with_limits(&flags, limits).await, tokenized, _dir: dir }
     }
 }
 

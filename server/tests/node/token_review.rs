@@ -96,13 +96,10 @@ async fn returns_503_when_the_api_server_is_unreachable_or_silent() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let urls = [silent.local_addr().unwrap(), ports::reserve_addr()].map(|addr| format!("http://{addr}"));
     for url in &urls {
-        let server = Server::start_with(&[
-            ("token_review_url", url),
-            ("token_review_token_file", ""),
-            ("token_review_users", "ctl"),
-            ("token_review_timeout", "100ms"),
-        ])
-        .await;
+        let flags =
+            [("token_review_url", url.as_str()), ("token_review_token_file", ""), ("token_review_users", "ctl")];
+        let limits = FixedLimits { token_review_timeout: Duration::from_millis(100), ..FixedLimits::default() };
+        let server = Server::start_with_limits(&flags, limits).await;
         assert_eq!(
             server.status_with_token("GET", "/snapshot", "ctl/inferencecache.io/controller", "").await,
             503,

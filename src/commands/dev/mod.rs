@@ -41,7 +41,8 @@ The nodes are called n0, n1, … and keep their data in DIR/n0, DIR/n1, … Node
 The engines use the next ports, in steps of 10.
 
 Ctrl-C or SIGTERM stops all nodes gracefully, and a second signal kills them. Reuse the same --data-dir to restart \
-the cluster. Nodes that exit are not restarted, so you can kill a node to observe a failover.";
+the cluster. Nodes that exit are not restarted, so you can kill a node to observe a failover. On Linux, the \
+nodes also stop if this command is killed: it passes them its process id in PREFIXD_EXIT_WITH_PARENT.";
 
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\

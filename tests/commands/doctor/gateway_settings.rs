@@ -159,8 +159,10 @@ async fn names_a_tokenizer_that_differs_from_the_engine() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn warns_of_lost_hits_with_the_reason() {
-    let mut cluster = Cluster::new(1, &["--minimum-prefix-tokens=4096"]);
+    let mut cluster = Cluster::new(1, &[]);
     cluster.start().await;
+    let policy = json!({"version": 7, "policies": [{"namespace": TENANT, "minimumPrefixTokens": 4096}]});
+    push_policies(&cluster.nodes[0].host, &policy).await.unwrap();
     let _engine = start_engine(&cluster, 0, TENANT, MODEL).await;
     let mut gateway = cluster.nodes[0].client();
     for first in 0..20 {

@@ -2,7 +2,7 @@
 
 use prefixd_proto::inferencecache as wire;
 use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
-use prefixd_server::config::{Config, ServeArgs};
+use prefixd_server::config::{Config, FixedLimits, ServeArgs};
 use prefixd_server::startup::listeners::{BoundAddrs, Listeners};
 use prefixd_server::startup::run::RunningNode;
 use std::net::SocketAddr;
@@ -28,6 +28,11 @@ impl Server {
         Self::start_unready(flags).await.wait_ready().await
     }
 
+    /// Starts a node with other values for the limits that aren't settings.
+    pub async fn start_with_limits(flags: &[(&str, &str)], limits: FixedLimits) -> Self {
+        Self::launch(flags, limits).await.wait_ready().await
+    }
+
     pub async fn wait_ready(self) -> Self {
         wait_until("the node is ready", async || self.get("/readyz").await.0 == 200).await;
         self
@@ -35,6 +40,10 @@ impl Server {
 
     /// Starts a node without waiting until it is ready.
     pub async fn start_unready(flags: &[(&str, &str)]) -> Self {
+        Self::launch(flags, FixedLimits::default()).await
+    }
+
+    async fn launch(flags: &[(&str, &str)], limits: FixedLimits) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut args = ServeArgs::default();
         let mut set = |key: &str, text: &str| drop(args.overrides.flags.insert(key.into(), text.into()));
@@ -48,7 +57,8 @@ impl Server {
                 _ => set(key, text),
             }
         }
-        let config = Config::resolve(&args, None).unwrap();
+        let mut config = Config::resolve(&args, None).unwrap();
+        config.limits = limits;
         let ports = Listeners::bind(&config).unwrap();
         let bound = ports.bound;
         Self { running: RunningNode::start(&config, ports).await.unwrap(), bound, _dir: dir }

@@ -17,6 +17,7 @@ pub mod http_client;
 mod http_error;
 pub mod http_server;
 pub mod http_stream;
+pub mod keys;
 pub mod listener;
 pub mod log_writer;
 mod memory_guard;

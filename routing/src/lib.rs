@@ -16,7 +16,6 @@ pub mod finding_codes;
 mod identify;
 mod index_view;
 pub mod journal;
-pub mod keys;
 mod limits;
 pub mod live;
 pub mod metrics;

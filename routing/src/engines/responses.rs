@@ -10,11 +10,11 @@
 
 use crate::engines::engine::Engine;
 use crate::engines::probe::Probe;
-use crate::keys::{self, ClientId};
 use crate::recent::Recent;
 use futures::StreamExt;
 use prefixd_net::environment;
 use prefixd_net::http_client::HttpClient;
+use prefixd_net::keys::{self, ClientId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;

@@ -2,9 +2,9 @@
 //! engines.
 
 use crate::engines::engine::Engine;
-use crate::keys::ClientId;
 use crate::recent::Recent;
 use parking_lot::Mutex;
+use prefixd_net::keys::ClientId;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,9 +1,9 @@
 //! Hashes the blocks of a prompt as the sidecars do.
 
 use crate::engines::pool::RegisteredModel;
-use crate::keys;
 use crate::tokenize::tokens::Tokens;
 use prefixd_index::fingerprint;
+use prefixd_net::keys;
 use sha2::{Digest, Sha256};
 use std::sync::Arc;
 

@@ -20,11 +20,11 @@ pub(crate) use state::LiveState;
 
 use crate::engines::engine::Engine;
 use crate::engines::tenant::Tenant;
-use crate::keys::ClientId;
 use crate::metrics::{Chooser, RouterMetrics};
 use crate::pick::{Candidate, Choice, Estimate, Progress, Request, RequestId, Wait};
 use futures::{StreamExt, stream};
 use peers::Peers;
+use prefixd_net::keys::ClientId;
 use prefixd_proto::engine::HeartbeatRequest;
 use prefixd_proto::live::update::Kind;
 use prefixd_proto::live::{FailedDelivery, StoredResponse};

@@ -271,9 +271,9 @@ fn is_base64(chunk: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::keys::ClientId;
     use crate::metrics::MemoryMetrics;
     use crate::request::memory::BodyMemory;
+    use prefixd_net::keys::ClientId;
 
     fn memory() -> BodyMemory {
         BodyMemory::new(256 << 20, MemoryMetrics::default())

@@ -3,10 +3,10 @@
 //! Memory is counted by *account*: a checked key, or else a tenant. An account may hold only a multiple of the memory
 //! that remains free, so it can use most of the budget and still leaves room for the next account.
 
-use crate::keys::ClientId;
 use crate::metrics::MemoryMetrics;
 use parking_lot::Mutex;
 use prefixd_net::caller_usage::CallerUsage;
+use prefixd_net::keys::ClientId;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use tokio::sync::{Semaphore, oneshot};

@@ -7,10 +7,10 @@
 #[cfg(test)]
 mod tests;
 
-use crate::keys;
 use bytes::Bytes;
 use memchr::{memchr2, memmem};
 use prefixd_kinds::instructions::{EXTENSION_INSTRUCTIONS, Field, INSTRUCTIONS};
+use prefixd_net::keys;
 use std::sync::Arc;
 
 /// Beginning of the cache salts that prefixd sets.

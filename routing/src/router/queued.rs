@@ -1,9 +1,9 @@
 //! The requests that wait for admission at this node, within a limit of memory. At the limit, the client that holds
 //! most loses its newest request.
 
-use crate::keys::ClientId;
 use parking_lot::Mutex;
 use prefixd_net::caller_usage::CallerUsage;
+use prefixd_net::keys::ClientId;
 use std::collections::BTreeMap;
 use tokio_util::sync::CancellationToken;
 

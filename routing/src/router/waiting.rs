@@ -2,10 +2,10 @@
 
 use crate::Reason;
 use crate::engines::client_keys::Validity;
-use crate::keys::{ClientId, Key};
 use crate::pick::{Claim, HashedPrefix, Policy, Wait};
 use crate::request::prompt::{Checkpoint, Digests};
 use axum::http::{HeaderMap, HeaderName};
+use prefixd_net::keys::{ClientId, Key};
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

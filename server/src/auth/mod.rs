@@ -9,7 +9,7 @@ pub mod token_review;
 pub mod token_set;
 
 pub use http_tokens::{AuthError, HttpTokens};
-pub use prefixd_routing::keys::{MAX_TOKEN_BYTES, bearer};
+pub use prefixd_net::keys::{MAX_TOKEN_BYTES, bearer};
 pub use tenants::{ALL_TENANTS, CallerToken, TenantTokens};
 pub use token_review::Audience;
 

@@ -2,7 +2,7 @@
 //! has the rights of all. docs/secure-a-cluster.md explains the rights and the options.
 
 use crate::auth::{TokenHash, check_token, token_hash, token_lines};
-use prefixd_routing::keys::{ANY_TENANT, ClientId, Key, Right};
+use prefixd_net::keys::{ANY_TENANT, ClientId, Key, Right};
 use std::collections::{HashMap, HashSet};
 use std::num::NonZeroU16;
 use std::sync::Arc;

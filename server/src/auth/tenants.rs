@@ -1,11 +1,11 @@
 //! Checks the tokens of [`crate::auth::tenant_file`]. Without that file every caller may use every tenant.
 
-pub use prefixd_routing::keys::Right;
+pub use prefixd_net::keys::Right;
 
 use crate::auth::tenant_file::TenantTable;
 use crate::auth::{TokenHash, bearer, token_hash};
+use prefixd_net::keys::FindKey;
 use prefixd_net::reload::Reloadable;
-use prefixd_routing::keys::FindKey;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tonic::Status;

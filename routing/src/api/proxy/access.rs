@@ -4,9 +4,9 @@ use crate::Reason;
 use crate::api::proxy::Proxy;
 use crate::api::proxy::error::ProxyError;
 use crate::engines::tenant::Tenant;
-use crate::keys::{ANY_TENANT, Key, Right, bearer};
 use axum::http::header::AUTHORIZATION;
 use axum::http::{HeaderMap, HeaderName};
+use prefixd_net::keys::{ANY_TENANT, Key, Right, bearer};
 use std::sync::Arc;
 
 /// Header in which Anthropic's clients send their key.

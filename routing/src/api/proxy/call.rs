@@ -10,7 +10,6 @@ use crate::engines::engine::Engine;
 use crate::engines::probe::Probe;
 use crate::engines::responses::{id_in_path, tagged_id};
 use crate::engines::tenant::Tenant;
-use crate::keys::{ClientId, Key, Right};
 use crate::request::parse::api_of_path;
 use crate::request::prompt::Api;
 use crate::request::sanitize::{Rules, Violation};
@@ -21,6 +20,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
 use memchr::memmem;
 use prefixd_kinds::Kind;
+use prefixd_net::keys::{ClientId, Key, Right};
 use std::sync::Arc;
 
 /// Header in which a client names a pool.

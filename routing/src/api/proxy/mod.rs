@@ -46,7 +46,6 @@ pub use paths::InferencePaths;
 
 use crate::admin::EngineAdmin;
 use crate::api::recorder::{self, REQUEST_ID, Recorder};
-use crate::keys::FindKey;
 use crate::router::Router;
 use axum::extract::Request;
 use axum::http::HeaderValue;
@@ -60,6 +59,7 @@ use futures::future::BoxFuture;
 use prefixd_net::environment;
 use prefixd_net::http_server::{Handler, Protocols};
 use prefixd_net::http_stream::StreamingClient;
+use prefixd_net::keys::FindKey;
 use prefixd_net::tls::ConnectionSlot;
 use shares::Shares;
 use std::sync::Arc;

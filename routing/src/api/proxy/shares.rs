@@ -1,8 +1,8 @@
 //! Keeps one key from taking all connections of the port with its requests.
 
-use crate::keys::ClientId;
 use parking_lot::Mutex;
 use prefixd_net::caller_usage::CallerUsage;
+use prefixd_net::keys::ClientId;
 use std::sync::Arc;
 
 /// Requests that a key may have for each connection that no request uses.

@@ -1,11 +1,11 @@
 use super::*;
 use crate::MemoryLimits;
-use crate::keys::ClientId;
 use crate::metrics::MemoryMetrics;
 use crate::request::body::MAX_MEMORY_WAIT;
 use crate::request::memory::BodyMemory;
 use futures::FutureExt;
 use futures::future::join_all;
+use prefixd_net::keys::ClientId;
 use serde_json::json;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};

@@ -28,7 +28,7 @@ pub enum Right {
 /// Identifies a client on all nodes, for its fair share, its retries and its stored responses. The default stands for
 /// all clients without a key.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct ClientId(pub(crate) u64);
+pub struct ClientId(pub u64);
 
 impl ClientId {
     /// The client that has this token.
@@ -42,12 +42,12 @@ impl ClientId {
     }
 
     /// All clients of a tenant whose keys aren't checked, for limits that an invented key must not raise.
-    pub(crate) fn of_tenant(tenant: &str) -> Self {
+    pub fn of_tenant(tenant: &str) -> Self {
         Self(xxh3_64(tenant.as_bytes()))
     }
 
     /// The client with these values of `Authorization` and `x-api-key`, however they are spelled.
-    pub(crate) fn of_headers(authorization: Option<&str>, api_key: Option<&str>) -> Self {
+    pub fn of_headers(authorization: Option<&str>, api_key: Option<&str>) -> Self {
         let Some(value) = authorization.or(api_key) else { return Self::default() };
         Self::of_token(bearer(value.as_bytes()).unwrap_or(value.trim()))
     }
@@ -81,7 +81,7 @@ impl Key {
     }
 
     /// The tenant of a request that names none: `preferred` if the key may use it, or else its first by name.
-    pub(crate) fn default_tenant<'a>(&'a self, right: Right, preferred: &'a str) -> &'a str {
+    pub fn default_tenant<'a>(&'a self, right: Right, preferred: &'a str) -> &'a str {
         match self.tenants.get(&right).and_then(BTreeSet::first) {
             Some(first) if !self.allows(right, preferred) => first,
             _ => preferred,
@@ -93,7 +93,7 @@ impl Key {
 pub type FindKey = Arc<dyn Fn(&str) -> Option<Arc<Key>> + Send + Sync>;
 
 /// The first half of the SHA-256 of some texts, each with its length.
-pub(crate) fn hash(parts: &[&[u8]]) -> u128 {
+pub fn hash(parts: &[&[u8]]) -> u128 {
     let mut hasher = Sha256::new();
     for part in parts {
         hasher.update((part.len() as u64).to_be_bytes());

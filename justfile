@@ -107,7 +107,7 @@ install-gateways:
 # Download the tokenizers that the tests compare with
 [group('install')]
 install-tokenizers:
-    routing/tests/tokenizers/install.sh
+    tokenizer/tests/tokenizers/install.sh
 
 # Write the Go packages from the .proto files
 [group('generate')]

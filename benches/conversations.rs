@@ -1,5 +1,5 @@
 //! CPU time and memory that a node needs to route long conversations with its own tokenizer, that of Qwen 3. Run
-//! `routing/tests/tokenizers/install.sh` first.
+//! `tokenizer/tests/tokenizers/install.sh` first.
 //!
 //! The messages are pieces of this repository's source code, of 4 KB each.
 

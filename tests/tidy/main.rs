@@ -15,10 +15,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 /// Folders with the production code of a crate.
-const CRATES: [&str; 12] = [
+const CRATES: [&str; 13] = [
     "index/src",
     "storage/src",
     "net/src",
+    "tokenizer/src",
     "engines/kinds/src",
     "proto/src",
     "raft/src",

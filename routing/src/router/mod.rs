@@ -54,9 +54,8 @@ use crate::request::memory::{BodyMemory, ReservedBytes};
 use crate::request::parse::{completion_of, parse};
 use crate::request::prompt::Api;
 use crate::router::resolve::pool_of_model;
-use crate::tokenize::local::LocalModels;
+use crate::tokenize::PromptTokenizer;
 use crate::tokenize::tokens::Tokens;
-use crate::tokenize::{PromptTokenizer, TokenLimits};
 use crate::{Freshness, IndexView, ReadIndex, Reason};
 use arc_swap::{ArcSwap, Guard};
 use members::members;
@@ -64,6 +63,7 @@ use parking_lot::Mutex;
 use prefixd_net::environment;
 use prefixd_net::keys::ClientId;
 use prefixd_proto::engine::{Ancestors, FindAncestorsRequest, FindAncestorsResponse, Orphan};
+use prefixd_tokenizer::Tokenizers;
 use queued::WaitingRequests;
 use route::Route;
 use select::Candidates;
@@ -76,8 +76,6 @@ use tokio::runtime::Handle;
 pub struct RouterConfig {
     /// Pools, networks and key of the engines.
     pub engines: EngineConfig,
-    /// Limits for tokenizing.
-    pub tokens: TokenLimits,
     /// Admission control.
     pub admission: AdmissionConfig,
     /// The access log.
@@ -106,13 +104,13 @@ impl fmt::Debug for Router {
 
 impl Router {
     /// Creates a router that reads an index. It watches the engines with tasks on `runtime`, until that ends.
-    pub fn new(index: ReadIndex, local: LocalModels, config: RouterConfig, runtime: Handle) -> Arc<Self> {
+    pub fn new(index: ReadIndex, tokenizers: Arc<Tokenizers>, config: RouterConfig, runtime: Handle) -> Arc<Self> {
         let metrics = Arc::new(RouterMetrics::with_known_series());
         let memory = config.engines.memory;
         let outbox = Outbox::new(memory.outbox_bytes());
         let pools =
             PoolRegistry::new(Arc::clone(&index), config.engines, runtime, Arc::clone(&metrics), outbox.clone());
-        let tokenizer = PromptTokenizer::new(local, config.tokens, memory.token_cache_bytes());
+        let tokenizer = PromptTokenizer::new(tokenizers, memory.token_cache_bytes());
         let identifier = Identifier::new(tokenizer, Arc::clone(&metrics), outbox.clone(), memory);
         let pools = Arc::new(pools);
         let identifier = Arc::new(identifier);

@@ -2,7 +2,7 @@
 //! no text.
 
 use crate::recent::Recent;
-use crate::tokenize::local::{LocalModel, RenderError};
+use prefixd_tokenizer::{LocalModel, RenderError};
 use sha2::{Digest, Sha256};
 use std::sync::Arc;
 

@@ -4,10 +4,10 @@
 use crate::request::parse::parse;
 use crate::request::prompt::{Api, Prompt};
 use crate::tokenize::cache::PieceCache;
-use crate::tokenize::local::LocalModel;
 use crate::tokenize::{Target, local_tokens, remote};
 use parking_lot::Mutex;
 use prefixd_net::environment;
+use prefixd_tokenizer::LocalModel;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,23 +1,20 @@
-//! Tokenizes a request's prompt. The [`local`] tokenizer is used where it agrees with the engine's tokenizer
-//! ([`check`]); otherwise an engine tokenizes the prompt (`remote`). Text is neither stored nor logged.
+//! Tokenizes a request's prompt. The node's own tokenizer ([`Tokenizers`]) is used where it agrees with the engine's
+//! tokenizer ([`check`]); otherwise an engine tokenizes the prompt (`remote`). Text is neither stored nor logged.
 
 mod cache;
 pub mod check;
-pub mod local;
 mod remote;
 pub(crate) mod tokens;
-pub mod workers;
 
 use crate::engines::engine::Engine;
 use crate::request::prompt::{Content, Conversation, Prompt};
 use crate::tokenize::cache::PieceCache;
 use crate::tokenize::check::{Source, TenantModel, TokenizerChecks, TokenizerState};
-use crate::tokenize::local::{Chat, LocalModel, LocalModels};
 use crate::tokenize::tokens::Tokens;
-use crate::tokenize::workers::TextWorkers;
 use futures::future::BoxFuture;
 use prefixd_net::http_client::HttpClient;
-use serde_json::{Value, json};
+use prefixd_tokenizer::{Chat, LocalModel, TextWorkers, Tokenizers};
+use serde_json::Value;
 use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -54,71 +51,35 @@ impl Target {
     }
 }
 
-/// Limits for tokenizing.
-#[derive(Copy, Clone, Debug)]
-pub struct TokenLimits {
-    /// Longest text of a lookup.
-    pub max_bytes: usize,
-    /// Maximum number of prompts that are being tokenized or wait for it. Engines with few such calls take further
-    /// prompts, so that the limit grows with the fleet.
-    pub max_concurrent: usize,
-    /// Timeout of one tokenization.
-    pub timeout: Duration,
-}
-
-/// Reason why a text has no token ids. It never contains a part of the text.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum TokenizeError {
-    /// The node has no tokenizer for the model.
-    UnknownModel,
-    /// The text is longer than [`TokenLimits::max_bytes`].
-    TooLong,
-    /// The tenant has its share of [`TokenLimits::max_concurrent`].
-    TooMany,
-    /// The deadline passed.
-    Late,
-    /// The chat template or the tokenizer refused the text.
-    Failed,
-}
-
-/// Finds the token ids of prompts, for gateways and for lookups, within one set of limits.
+/// Finds the token ids of the prompts that are routed.
 pub struct PromptTokenizer {
-    local: LocalModels,
+    local: Arc<Tokenizers>,
     checks: TokenizerChecks,
     cache: PieceCache,
-    limits: TokenLimits,
-    workers: TextWorkers,
     /// Time of [`PromptTokenizer::record_restart`].
     restarted_at: OnceLock<Instant>,
 }
 
 impl PromptTokenizer {
-    /// Creates a tokenizer that prefers the models of this node to the engines.
-    pub(crate) fn new(local: LocalModels, limits: TokenLimits, cache_bytes: usize) -> Self {
+    /// Creates a tokenizer that prefers the models of this node to the engines. The limits of `local` apply to both.
+    pub(crate) fn new(local: Arc<Tokenizers>, cache_bytes: usize) -> Self {
         Self {
             local,
             checks: TokenizerChecks::default(),
             cache: PieceCache::new(cache_bytes),
-            limits,
-            workers: TextWorkers::new(limits.max_concurrent),
             restarted_at: OnceLock::new(),
         }
     }
 
     /// Threads that tokenize. Other work on texts shares them.
-    pub fn workers(&self) -> &TextWorkers {
-        &self.workers
-    }
-
-    /// Limits for tokenizing.
-    pub fn limits(&self) -> TokenLimits {
-        self.limits
+    pub(crate) fn workers(&self) -> &TextWorkers {
+        self.local.workers()
     }
 
     /// Records that the node has started in front of engines that were already in use.
     ///
     /// Their clients return all at once, and only the tokens tell which engine has each conversation. So for a while,
-    /// prompts above [`TokenLimits::max_concurrent`] are queued instead of being routed by load.
+    /// prompts above the limit of concurrent tokenizations are queued instead of being routed by load.
     pub fn record_restart(&self) {
         self.restarted_at.get_or_init(Instant::now);
     }
@@ -140,28 +101,6 @@ impl PromptTokenizer {
         self.checks.states()
     }
 
-    /// Token ids of a text as the only message of a chat, from the tokenizer of this node.
-    ///
-    /// # Errors
-    /// See [`TokenizeError`].
-    pub async fn message_tokens(
-        &self,
-        tenant: &str,
-        model: &str,
-        text: &str,
-        deadline: Instant,
-    ) -> Result<Vec<u32>, TokenizeError> {
-        let model = Arc::clone(self.local.get(model).ok_or(TokenizeError::UnknownModel)?);
-        if text.len() > self.limits.max_bytes {
-            return Err(TokenizeError::TooLong);
-        }
-        let slot = self.workers.admit(tenant).ok_or(TokenizeError::TooMany)?;
-        let messages = json!([{ "role": "user", "content": text }]);
-        let tokens = slot.run(move || model.chat_tokens(&Chat::of_messages(&messages)).ok());
-        let tokens = tokio::time::timeout_at(deadline, tokens).await.map_err(|_| TokenizeError::Late)?;
-        tokens.flatten().ok_or(TokenizeError::Failed)
-    }
-
     /// Prepares to tokenize a prompt. Returns a future for the tokens of its first sequences, and true if no engine
     /// call is needed. With `wants_exact`, an estimate is only used if exact tokens are unavailable.
     pub(crate) fn tokenize(
@@ -172,16 +111,16 @@ impl PromptTokenizer {
     ) -> (BoxFuture<'static, Option<Vec<Tokens>>>, bool) {
         let local = self
             .local
-            .get(&target.model)
+            .model(&target.model)
             .filter(|_| check::may_tokenize_on_node(&target, &prompt))
             .map(|local| (Arc::clone(local), self.checks.verdict(&target, local, &self.cache)));
         let source = local.as_ref().map_or(Source::Engine, |(_, verdict)| {
             verdict.borrow().map_or(Source::NodeUnchecked, |verdict| verdict.source(&prompt))
         });
         let cache = self.cache.clone();
-        let timeout = self.limits.timeout;
-        let slot = self.workers.admit(&target.tenant);
-        let workers = (slot.is_none() && self.has_just_restarted()).then(|| self.workers.clone());
+        let timeout = self.local.limits().timeout;
+        let slot = self.workers().admit(&target.tenant);
+        let workers = (slot.is_none() && self.has_just_restarted()).then(|| self.workers().clone());
         let work = async move {
             if slot.is_none() && source == Source::Engine && remote::has_spare_engine(&target) {
                 return remote::tokenize(&target, &prompt).await;
@@ -243,31 +182,4 @@ fn local_tokens(
 /// The messages that precede the first image, and whether they are the whole chat.
 fn text_messages(chat: &Conversation) -> (&[Value], bool) {
     chat.first_media().map_or((chat.messages(), true), |first| (&chat.messages()[..first], false))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use prefixd_test_support::model::write_model;
-
-    #[tokio::test]
-    async fn refuses_what_exceeds_a_limit() {
-        let dir = tempfile::tempdir().unwrap();
-        write_model(&dir.path().join("m"));
-        let limited = |max_bytes, max_concurrent| {
-            let limits = TokenLimits { max_bytes, max_concurrent, timeout: Duration::ZERO };
-            PromptTokenizer::new(LocalModels::load(dir.path()).unwrap(), limits, 0)
-        };
-        let later = Instant::now() + Duration::from_secs(60);
-        let busy = PromptTokenizer { workers: TextWorkers::with_threads(1, 0), ..limited(2, 1) };
-        for (tokenizer, model, deadline, expected) in [
-            (limited(2, 1), "m", later, Ok(3)),
-            (limited(1, 1), "m", later, Err(TokenizeError::TooLong)),
-            (limited(2, 0), "m", later, Err(TokenizeError::TooMany)),
-            (limited(2, 1), "../m", later, Err(TokenizeError::UnknownModel)),
-            (busy, "m", Instant::now(), Err(TokenizeError::Late)),
-        ] {
-            assert_eq!(tokenizer.message_tokens("t", model, "w1", deadline).await.map(|tokens| tokens.len()), expected);
-        }
-    }
 }

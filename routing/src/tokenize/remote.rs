@@ -210,11 +210,12 @@ async fn post<T: DeserializeOwned + Send + 'static>(
 mod tests {
     use super::*;
     use crate::request::parse::parse;
-    use crate::tokenize::{PromptTokenizer, TokenLimits};
+    use crate::tokenize::PromptTokenizer;
     use axum::extract::Request;
     use parking_lot::Mutex;
     use prefixd_net::http_client::HttpClient;
     use prefixd_test_support::ports::reserve_addr;
+    use prefixd_tokenizer::{TokenLimits, Tokenizers};
     use serde_json::Value;
     use std::net::SocketAddr;
     use std::sync::Arc;
@@ -325,7 +326,7 @@ mod tests {
     async fn each_engine_takes_some_calls_beyond_the_limit_of_the_node() {
         let engines = [engine(StatusCode::NOT_FOUND, &Calls::default()).await];
         let limits = TokenLimits { max_bytes: 0, max_concurrent: 0, timeout: TIMEOUT };
-        let tokenizer = PromptTokenizer::new(Default::default(), limits, 0);
+        let tokenizer = PromptTokenizer::new(Arc::new(Tokenizers::new(Default::default(), limits)), 0);
         let prompt = Arc::new(parse(r#"{"prompt": "hi"}"#.into(), Api::Completions, None).unwrap());
         let tokens = || tokenizer.tokenize(target(&engines), Arc::clone(&prompt), false).0;
         let _first = engines[0].start_tokenizing();

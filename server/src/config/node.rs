@@ -1,12 +1,13 @@
-//! Conversion of the settings to the configuration types of prefixd-raft and prefixd-index.
+//! Conversion of the settings to the configuration types of the other crates.
 
-use crate::config::limits::MAX_TOKEN_IDS;
+use crate::config::limits::{MAX_PROMPT_BYTES, MAX_TOKEN_IDS};
 use crate::config::{Config, memory};
 use prefixd_index::RankConfig;
 use prefixd_index::command::{ClusterMeta, TenantLimits};
 use prefixd_net::http_server::HttpLimits;
 use prefixd_net::tls::ConnectionLimiter;
 use prefixd_raft::{Limits, NodeConfig, Timing};
+use prefixd_tokenizer::TokenLimits;
 use std::time::Duration;
 
 /// Time to live of an idle ingest session. Sessions let the cluster skip updates that it has already applied.
@@ -53,6 +54,15 @@ impl Config {
     pub fn http_limits(&self) -> HttpLimits {
         let connections = ConnectionLimiter::evicting_oldest(self.limits.max_http_connections);
         HttpLimits { connections, timeout: self.settings.http_timeout }
+    }
+
+    /// Limits of the work on texts.
+    pub fn token_limits(&self) -> TokenLimits {
+        TokenLimits {
+            max_bytes: MAX_PROMPT_BYTES,
+            max_concurrent: self.limits.max_tokenizations,
+            timeout: self.settings.tokenization_timeout,
+        }
     }
 
     /// Settings for ranking the results of lookups.

@@ -65,7 +65,9 @@ fn the_settings_of_lookups_reach_the_index() {
 
 #[test]
 fn intervals_and_timeouts_reach_the_node() {
-    let config = resolve("--audit-interval 3s --sweep-interval 4s --propose-timeout 5s").unwrap();
+    let config =
+        resolve("--audit-interval 3s --sweep-interval 4s --propose-timeout 5s --tokenization-timeout 6s").unwrap();
+    assert_eq!(config.token_limits().timeout, Duration::from_secs(6));
     let timing = config.node().timing;
     assert_eq!(timing.audit_interval, Duration::from_secs(3));
     assert_eq!(timing.sweep_interval, Duration::from_secs(4));

@@ -39,6 +39,7 @@ use prefixd_proto::engines::MAX_REPORT_BYTES;
 use prefixd_proto::server::inference_cache_server::InferenceCacheServer;
 use prefixd_raft::Node;
 use prefixd_routing::router::Router;
+use prefixd_tokenizer::Tokenizers;
 use prometheus_client::registry::Registry;
 use std::io;
 use std::sync::Arc;
@@ -78,6 +79,7 @@ pub(crate) enum Registrant {
 pub struct GrpcContext {
     node: Node,
     router: Arc<Router>,
+    tokenizers: Arc<Tokenizers>,
     health: Arc<HealthSampler>,
     metrics: Arc<Metrics>,
     tenants: Arc<TenantTokens>,
@@ -99,8 +101,10 @@ pub struct GrpcContext {
 pub struct GrpcParts {
     /// The Raft node.
     pub node: Node,
-    /// Chooses engines, and tokenizes.
+    /// Chooses engines.
     pub router: Arc<Router>,
+    /// Tokenizes the texts of lookups, and has the threads that render templates.
+    pub tokenizers: Arc<Tokenizers>,
     /// Health of the node.
     pub health: Arc<HealthSampler>,
     /// Metrics to update.
@@ -118,7 +122,7 @@ pub struct GrpcParts {
 impl GrpcContext {
     /// Creates the state from the configuration of a node.
     pub fn new(config: &Config, parts: GrpcParts) -> Arc<Self> {
-        let GrpcParts { node, router, health, metrics, registry, tenants, addresses, stopping } = parts;
+        let GrpcParts { node, router, tokenizers, health, metrics, registry, tenants, addresses, stopping } = parts;
         let settings = &config.settings;
         let max_ingest_streams = usize::try_from(settings.max_ingest_streams).unwrap_or(usize::MAX);
         Arc::new(Self {
@@ -131,6 +135,7 @@ impl GrpcContext {
             addresses,
             node,
             router,
+            tokenizers,
             health,
             metrics,
             tenants,

@@ -3,7 +3,7 @@
 use crate::grpc::{GrpcContext, deadline};
 use prefixd_index::LookupRequest;
 use prefixd_index::limits::RESERVED_TENANT;
-use prefixd_routing::tokenize::TokenizeError;
+use prefixd_tokenizer::TokenizeError;
 use std::time::Instant;
 use tonic::codegen::Bytes;
 
@@ -24,9 +24,8 @@ impl GrpcContext {
         if !is_needed || deadline::has_passed(deadline) {
             return (None, caller_deadline);
         }
-        let tokenizer = self.router.tokenizer();
-        let deadline = deadline.unwrap_or_else(|| started + tokenizer.limits().timeout);
-        let tokens = tokenizer.message_tokens(request.tenant, request.model, prompt, deadline.into()).await;
+        let deadline = deadline.unwrap_or_else(|| started + self.tokenizers.limits().timeout);
+        let tokens = self.tokenizers.message_tokens(request.tenant, request.model, prompt, deadline.into()).await;
         self.metrics.texts.record_tokenization(tokens.as_ref().err().copied());
         match tokens {
             Ok(tokens) => (Some(tokens), caller_deadline),

@@ -5,7 +5,7 @@ use crate::grpc::GrpcContext;
 use crate::metrics::texts::Rendering;
 use prefixd_index::template::TemplateId;
 use prefixd_proto::inferencecache::{RenderTemplateRequest, RenderTemplateResponse};
-use prefixd_routing::tokenize::local::{RenderedPrompt, render_prompt};
+use prefixd_tokenizer::{RenderedPrompt, render_prompt};
 use sha2::{Digest, Sha256};
 
 impl GrpcContext {
@@ -20,7 +20,7 @@ impl GrpcContext {
             None => Rendering::NotFound,
             Some(template) => {
                 response.template_revision = template.revision.to_string();
-                let rendered = match self.router.tokenizer().workers().admit(&template.id.tenant) {
+                let rendered = match self.tokenizers.workers().admit(&template.id.tenant) {
                     Some(slot) => slot.run(move || render_prompt(&template.text, variables, MAX_PROMPT_BYTES)).await,
                     None => {
                         response.error = "the tenant has used up its share of tokenizations: retry later".into();

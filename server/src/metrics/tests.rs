@@ -7,8 +7,7 @@ use prefixd_proto::finding::Severity;
 use prefixd_proto::ingest::{DropCounts, DropReason};
 use prefixd_raft::{Histogram, MemberStatus};
 use prefixd_routing::router::{Router, RouterConfig};
-use prefixd_routing::tokenize::TokenLimits;
-use prefixd_routing::tokenize::local::LocalModels;
+use prefixd_tokenizer::{LocalModels, TokenLimits, Tokenizers};
 use prometheus_client::encoding::prometheus_text;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -47,13 +46,8 @@ fn render(metrics: &Arc<Metrics>) -> String {
     });
     _ = metrics.router.set(Router::new(
         index,
-        LocalModels::default(),
-        RouterConfig {
-            engines: Default::default(),
-            tokens: limits,
-            admission: Default::default(),
-            journal: Default::default(),
-        },
+        Arc::new(Tokenizers::new(LocalModels::default(), limits)),
+        RouterConfig { engines: Default::default(), admission: Default::default(), journal: Default::default() },
         tokio::runtime::Builder::new_current_thread().build().unwrap().handle().clone(),
     ));
     let registry = registry_of(NodeCollector { metrics: metrics.clone(), scrape: Box::new(scrape) });

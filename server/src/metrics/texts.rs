@@ -1,7 +1,7 @@
 //! Metrics of the work on texts: tokenized prompts and rendered templates.
 
 use crate::metrics::sample::counters;
-use prefixd_routing::tokenize::TokenizeError;
+use prefixd_tokenizer::TokenizeError;
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

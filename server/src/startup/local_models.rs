@@ -1,6 +1,6 @@
 //! Tokenizers and chat templates of --tokenizer-models-dir.
 
-use prefixd_routing::tokenize::local::{Chat, LocalModels};
+use prefixd_tokenizer::{Chat, LocalModels};
 use serde_json::json;
 use std::path::PathBuf;
 

@@ -4,7 +4,6 @@
 use crate::auth::TenantTokens;
 use crate::auth::tenants::Right;
 use crate::config::credentials::Credentials;
-use crate::config::limits::MAX_PROMPT_BYTES;
 use crate::config::memory::{self, node_bytes};
 use crate::config::validate::missing_frontend;
 use crate::config::{Config, Settings};
@@ -37,9 +36,8 @@ use prefixd_routing::engines::config::EngineConfig;
 use prefixd_routing::journal::{AccessLog, JournalConfig, RECENT, TraceRecorder};
 use prefixd_routing::live::{Frames, Transport};
 use prefixd_routing::router::{AdmissionConfig, Router, RouterConfig, UnregisteredReplica};
-use prefixd_routing::tokenize::TokenLimits;
-use prefixd_routing::tokenize::local::LocalModels;
 use prefixd_routing::{Freshness, IndexView, MemoryLimits};
+use prefixd_tokenizer::Tokenizers;
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -103,7 +101,7 @@ pub(crate) fn router(
     config: &Config,
     node: &Node,
     health: Arc<HealthSampler>,
-    models: LocalModels,
+    tokenizers: Arc<Tokenizers>,
     kubernetes: Kubernetes,
     credentials: &Arc<Credentials>,
     process: Process<'_>,
@@ -133,11 +131,6 @@ pub(crate) fn router(
             access_log: settings.access_log.as_deref().map(open_log).transpose()?,
             trace: settings.record_trace.as_deref().map(record).transpose()?,
         },
-        tokens: TokenLimits {
-            max_bytes: MAX_PROMPT_BYTES,
-            max_concurrent: config.limits.max_tokenizations,
-            timeout: settings.tokenization_timeout,
-        },
     };
     let (index, max_staleness) = (node.clone(), settings.max_staleness);
     let is_standalone = config.is_standalone();
@@ -158,7 +151,7 @@ pub(crate) fn router(
             stale_us: sample.stale_ms().saturating_mul(1_000),
         }
     };
-    let router = Router::new(Arc::new(read_index), models, router, runtime.handle().clone());
+    let router = Router::new(Arc::new(read_index), tokenizers, router, runtime.handle().clone());
     let weak = Arc::downgrade(&router);
     let credentials = Arc::clone(credentials);
     let missing_frontend = missing_frontend(settings);

@@ -28,6 +28,7 @@ use prefixd_raft::{Node, NodeConfig};
 use prefixd_routing::admin::EngineAdmin;
 use prefixd_routing::live::Frames;
 use prefixd_routing::router::Router;
+use prefixd_tokenizer::Tokenizers;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
@@ -127,6 +128,7 @@ impl RunningNode {
         let http = HttpServers::start(config, ports, &credentials, &metrics, &http_runtime, &mut servers, &closing);
 
         let models = local_models::load(config.settings.tokenizer_models_dir.clone()).await?;
+        let tokenizers = Arc::new(Tokenizers::new(models, config.token_limits()));
 
         let tls = credentials.node.as_ref().and_then(PortCertificates::node_tls);
         let node = Node::start(NodeConfig { tls, ..config.node() }, listeners.node).await?;
@@ -150,7 +152,7 @@ impl RunningNode {
             config,
             &node,
             health.clone(),
-            models,
+            Arc::clone(&tokenizers),
             kubernetes,
             &credentials,
             routing::Process { runtime: &engines_runtime, stopping: &stopping, own_ports, settings_status },
@@ -192,6 +194,7 @@ impl RunningNode {
         let parts = grpc::GrpcParts {
             node: node.clone(),
             router: Arc::clone(&router),
+            tokenizers,
             health: Arc::clone(&health),
             metrics: metrics.clone(),
             registry,

@@ -8,7 +8,7 @@ use clap::Subcommand;
 use prefixd_index::limits::MAX_TEMPLATE_BYTES;
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::{ChangeTemplateRequest, ListTemplatesRequest, Template};
-use prefixd_routing::tokenize::local::check_prompt_template;
+use prefixd_tokenizer::check_prompt_template;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -18,8 +18,7 @@ use prefixd_routing::engines::config::{DefinedPools, EngineConfig};
 use prefixd_routing::journal::JournalConfig;
 use prefixd_routing::pick::Tuning;
 use prefixd_routing::router::{AdmissionConfig, Router, RouterConfig};
-use prefixd_routing::tokenize::TokenLimits;
-use prefixd_routing::tokenize::local::LocalModels;
+use prefixd_tokenizer::{LocalModels, TokenLimits, Tokenizers};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -98,11 +97,11 @@ impl Cluster {
                 tuning: self.tuning,
                 ..EngineConfig::default()
             },
-            tokens: TOKEN_LIMITS,
             admission: admission.clone(),
             journal: JournalConfig { node: format!("n{number}").into(), ..JournalConfig::default() },
         };
-        let router = Router::new(self.index.reader(), LocalModels::default(), config, Handle::current());
+        let tokenizers = Arc::new(Tokenizers::new(LocalModels::default(), TOKEN_LIMITS));
+        let router = Router::new(self.index.reader(), tokenizers, config, Handle::current());
         router.pools().watch_default_tenant();
         let admin = Arc::new(EngineAdmin::new(Arc::clone(&router), Arc::clone(&self.index).proposer()));
         let config = ProxyConfig {

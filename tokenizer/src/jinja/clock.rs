@@ -6,10 +6,10 @@ use minijinja::{Environment, Error};
 use std::fmt::Write;
 
 /// Returns the local time.
-pub(in crate::tokenize::local) type Clock = fn() -> NaiveDateTime;
+pub(crate) type Clock = fn() -> NaiveDateTime;
 
 /// Lets the templates of an environment use a clock.
-pub(in crate::tokenize::local) fn add_clock(environment: &mut Environment<'_>, clock: Clock) {
+pub(crate) fn add_clock(environment: &mut Environment<'_>, clock: Clock) {
     environment.add_function("strftime_now", move |format: &str| strftime(clock(), format));
 }
 

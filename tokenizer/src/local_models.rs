@@ -1,7 +1,7 @@
 //! Models whose chats and prompts this process can tokenize.
 
-use crate::tokenize::local::jinja::Clock;
-use crate::tokenize::local::{LoadError, LocalModel};
+use crate::jinja::Clock;
+use crate::{LoadError, LocalModel};
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! Files of a model's folder, apart from the tokenizer: chat templates and special tokens.
 
-use crate::tokenize::local::LoadError;
+use crate::LoadError;
 use serde_json::Value;
 use std::path::Path;
 use std::{fs, io};

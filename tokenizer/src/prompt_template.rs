@@ -1,8 +1,8 @@
 //! Prompt templates of tenants. Their text depends only on the template and the variables: there is no clock and
 //! nothing random.
 
-use crate::tokenize::local::RenderError;
-use crate::tokenize::local::jinja;
+use crate::RenderError;
+use crate::jinja;
 use minijinja::value::{Object, Value};
 use minijinja::{Environment, ErrorKind, UndefinedBehavior};
 use std::collections::HashMap;

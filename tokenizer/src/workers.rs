@@ -43,12 +43,12 @@ pub struct Slot {
 
 impl TextWorkers {
     /// Creates workers for at most `max_texts` at a time. They leave one core to Raft and the ports.
-    pub(super) fn new(max_texts: usize) -> Self {
+    pub(crate) fn new(max_texts: usize) -> Self {
         let cores = available_parallelism().map_or(1, usize::from);
         Self::with_threads(max_texts, cores.saturating_sub(1).clamp(1, MAX_THREADS))
     }
 
-    pub(super) fn with_threads(max_texts: usize, thread_count: usize) -> Self {
+    pub(crate) fn with_threads(max_texts: usize, thread_count: usize) -> Self {
         Self(Arc::new(Shared {
             threads: Arc::new(Semaphore::new(thread_count)),
             thread_count,
@@ -73,7 +73,7 @@ impl TextWorkers {
     }
 
     /// Waits until a text is admitted. The caller must limit the wait.
-    pub(super) async fn wait_for_slot(&self, tenant: &str) -> Slot {
+    pub async fn wait_for_slot(&self, tenant: &str) -> Slot {
         loop {
             let released = self.0.released.notified();
             if let Some(slot) = self.admit(tenant) {

@@ -10,7 +10,7 @@ fn is_space(character: char) -> bool {
 }
 
 /// Removes spaces from the end of a text.
-pub(in crate::tokenize::local) fn trim_end(text: &str) -> &str {
+pub(crate) fn trim_end(text: &str) -> &str {
     text.trim_end_matches(is_space)
 }
 
@@ -25,12 +25,7 @@ pub(super) fn trim(text: StringInput<'_>, characters: Option<&str>) -> String {
 }
 
 /// Calls a method.
-pub(in crate::tokenize::local) fn call(
-    state: &mut State,
-    value: &Value,
-    method: &str,
-    arguments: &[Value],
-) -> Result<Value, Error> {
+pub(crate) fn call(state: &mut State, value: &Value, method: &str, arguments: &[Value]) -> Result<Value, Error> {
     let own = value.as_str().and_then(|text| match arguments {
         [] => without_argument(text, method),
         [argument] => with_text(text, method, argument.as_str()?),

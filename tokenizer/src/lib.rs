@@ -4,6 +4,10 @@
 //! Messages are prepared as vLLM does it. Where another engine or a later version differs, the ids differ too, from
 //! there on. Lookups then match a shorter prefix, and never a wrong one. Models whose engine has a renderer of its own
 //! instead of a template (Mistral, gpt-oss, DeepSeek V3.2 and later) can only be rendered by the engine.
+//!
+//! The crate also renders the prompt templates of tenants. Start reading at [`Tokenizers`], which limits all this work.
+
+#![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
 
 mod chat;
 mod chat_template;
@@ -14,11 +18,15 @@ mod local_models;
 mod messages;
 mod model_files;
 mod prompt_template;
+mod service;
 #[cfg(test)]
 mod tests;
+mod workers;
 
 pub use chat::Chat;
 pub use error::{LoadError, RenderError};
 pub use local_model::LocalModel;
 pub use local_models::LocalModels;
 pub use prompt_template::{RenderedPrompt, check_prompt_template, render_prompt};
+pub use service::{TokenLimits, TokenizeError, Tokenizers};
+pub use workers::{Slot, TextWorkers};

@@ -2,7 +2,7 @@
 //! depending on the template. Tool call arguments become objects. The role `developer` becomes `system` unless the
 //! template supports it.
 
-use crate::tokenize::local::RenderError;
+use crate::RenderError;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::borrow::Cow;

@@ -1,6 +1,6 @@
 //! The `tojson` filter, compatible with Python's `json.dumps`.
 
-use crate::tokenize::local::jinja::python_text::{count_text, number, start_nested};
+use crate::jinja::python_text::{count_text, number, start_nested};
 use minijinja::value::{Kwargs, Value, ValueKind};
 use minijinja::{Error, ErrorKind, State};
 use std::fmt::Write;

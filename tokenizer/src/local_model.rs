@@ -1,9 +1,9 @@
 //! Tokenizer and chat template of a model.
 
-use crate::tokenize::local::chat_template::ChatTemplate;
-use crate::tokenize::local::jinja::Clock;
-use crate::tokenize::local::model_files::{DEFAULT, ModelFiles, TOOL_USE};
-use crate::tokenize::local::{Chat, LoadError, RenderError};
+use crate::chat_template::ChatTemplate;
+use crate::jinja::Clock;
+use crate::model_files::{DEFAULT, ModelFiles, TOOL_USE};
+use crate::{Chat, LoadError, RenderError};
 use std::fmt;
 use std::path::Path;
 use tokenizers::pipeline::{EncodeOptions, Override, PatternMatcher, Token, Tokenizer};
@@ -70,7 +70,10 @@ impl LocalModel {
     }
 
     /// Token ids of a text.
-    pub(crate) fn encode(&self, text: &str, add_special_tokens: bool) -> Result<Vec<u32>, RenderError> {
+    ///
+    /// # Errors
+    /// The text has a word that is too long, or the tokenizer fails.
+    pub fn encode(&self, text: &str, add_special_tokens: bool) -> Result<Vec<u32>, RenderError> {
         let is_one_word =
             |bytes: &[u8]| bytes.iter().all(|byte| byte.is_ascii_whitespace() == bytes[0].is_ascii_whitespace());
         if text.as_bytes().chunks_exact(MAX_WORD_BYTES).any(is_one_word) {
@@ -92,7 +95,7 @@ impl LocalModel {
     ///
     /// A tokenizer first splits a text at its added tokens, and then treats each part by itself. So a piece may begin
     /// wherever the tokenizer finds such a token.
-    pub(crate) fn pieces<'t>(&self, text: &'t str, min_bytes: usize) -> Vec<&'t str> {
+    pub fn pieces<'t>(&self, text: &'t str, min_bytes: usize) -> Vec<&'t str> {
         let added = self.tokenizer.get_added_vocabulary();
         let mut pieces = Vec::new();
         let mut start = 0;

@@ -1,7 +1,7 @@
 //! Compares texts and token ids with those of `transformers` 5.27.1 for the conversations in tests/tokenizers.
 
-use crate::tokenize::local::jinja::{self, Clock};
-use crate::tokenize::local::{Chat, LocalModels, RenderError};
+use crate::jinja::{self, Clock};
+use crate::{Chat, LocalModels, RenderError};
 use chrono::NaiveDate;
 use flate2::read::GzDecoder;
 use minijinja::value::{Serde, Value as Jinja};
@@ -24,11 +24,11 @@ fn chat(conversation: &Value) -> Chat<'_> {
 }
 
 #[test]
-#[ignore = "needs real tokenizers: routing/tests/tokenizers/install.sh"]
+#[ignore = "needs real tokenizers: tokenizer/tests/tokenizers/install.sh"]
 fn texts_and_token_ids_are_those_of_transformers() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let models = root.join("../target/tokenizers/models");
-    assert!(models.exists(), "routing/tests/tokenizers/install.sh installs the tokenizers");
+    assert!(models.exists(), "tokenizer/tests/tokenizers/install.sh installs the tokenizers");
     let started = Instant::now();
     let models = LocalModels::load_with_clock(&models, CLOCK).unwrap();
     println!("loaded {} models in {:?}", models.names().count(), started.elapsed());
@@ -103,7 +103,7 @@ fn prepared(template: &str, messages: &Value) -> Result<String, RenderError> {
         continue_final_message: false,
         template_arguments: None,
     };
-    crate::tokenize::local::chat_template::ChatTemplate::new(template, &[], CLOCK).unwrap().render(&chat)
+    crate::chat_template::ChatTemplate::new(template, &[], CLOCK).unwrap().render(&chat)
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn messages_are_prepared_as_engines_do_it() {
     let each = "{% for m in messages %}{{ m.role }} {% endfor %}{# 'developer' #}";
     assert_eq!(prepared(each, &messages).unwrap(), "user assistant developer system ");
     let tools = json!([{ "function": { "strict": true, "parameters": {}, "name": "f" }, "type": "function" }]);
-    let tools = crate::tokenize::local::messages::prepare_tools(&tools).to_string();
+    let tools = crate::messages::prepare_tools(&tools).to_string();
     let fields = r#"{"name":"f","description":null,"parameters":{},"strict":true}"#;
     assert_eq!(tools, format!(r#"[{{"type":"function","function":{fields}}}]"#));
     let parts = "{% for m in messages %}{% for part in m.content %}<{{ part.text }}>{% endfor %}{% endfor %}";

@@ -1,8 +1,8 @@
 //! Chat template of a model.
 
-use crate::tokenize::local::jinja::{self, Clock};
-use crate::tokenize::local::messages::{self, Message, Renderable};
-use crate::tokenize::local::{Chat, RenderError};
+use crate::jinja::{self, Clock};
+use crate::messages::{self, Message, Renderable};
+use crate::{Chat, RenderError};
 use minijinja::Environment;
 use minijinja::value::{Serde, Value};
 use serde_json::json;

@@ -4,7 +4,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
 
-sources=routing/tests/tokenizers
+sources=tokenizer/tests/tokenizers
 folder=target/tokenizers
 # A copy of what was installed, written last.
 installed=$folder/installed.txt

@@ -1,0 +1,113 @@
+//! The tokenizers of a node, with the threads and the limits that all their users share.
+
+use crate::{Chat, LocalModel, LocalModels, TextWorkers};
+use serde_json::json;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Limits for tokenizing.
+#[derive(Copy, Clone, Debug)]
+pub struct TokenLimits {
+    /// Longest text of a lookup.
+    pub max_bytes: usize,
+    /// Maximum number of prompts that are being tokenized or wait for it. Engines with few such calls take further
+    /// prompts, so that the limit grows with the fleet.
+    pub max_concurrent: usize,
+    /// Timeout of one tokenization.
+    pub timeout: Duration,
+}
+
+/// Reason why a text has no token ids. It never contains a part of the text.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum TokenizeError {
+    /// The node has no tokenizer for the model.
+    UnknownModel,
+    /// The text is longer than [`TokenLimits::max_bytes`].
+    TooLong,
+    /// The tenant has its share of [`TokenLimits::max_concurrent`].
+    TooMany,
+    /// The deadline passed.
+    Late,
+    /// The chat template or the tokenizer refused the text.
+    Failed,
+}
+
+/// The models of a node and the threads that tokenize. A node has one such value, so that lookups, prompt templates and
+/// routed requests share one set of limits.
+pub struct Tokenizers {
+    models: LocalModels,
+    limits: TokenLimits,
+    workers: TextWorkers,
+}
+
+impl Tokenizers {
+    /// Creates the tokenizers. Threads start only when there is work.
+    pub fn new(models: LocalModels, limits: TokenLimits) -> Self {
+        Self { models, limits, workers: TextWorkers::new(limits.max_concurrent) }
+    }
+
+    /// Returns the model with this name. Use it only on the [`Self::workers`].
+    pub fn model(&self, name: &str) -> Option<&Arc<LocalModel>> {
+        self.models.get(name)
+    }
+
+    /// Threads that tokenize. Other work on texts shares them.
+    pub fn workers(&self) -> &TextWorkers {
+        &self.workers
+    }
+
+    /// Limits for tokenizing.
+    pub fn limits(&self) -> TokenLimits {
+        self.limits
+    }
+
+    /// Token ids of a text as the only message of a chat, from the tokenizer of this node.
+    ///
+    /// # Errors
+    /// See [`TokenizeError`].
+    pub async fn message_tokens(
+        &self,
+        tenant: &str,
+        model: &str,
+        text: &str,
+        deadline: Instant,
+    ) -> Result<Vec<u32>, TokenizeError> {
+        let model = Arc::clone(self.model(model).ok_or(TokenizeError::UnknownModel)?);
+        if text.len() > self.limits.max_bytes {
+            return Err(TokenizeError::TooLong);
+        }
+        let slot = self.workers.admit(tenant).ok_or(TokenizeError::TooMany)?;
+        let messages = json!([{ "role": "user", "content": text }]);
+        let tokens = slot.run(move || model.chat_tokens(&Chat::of_messages(&messages)).ok());
+        let tokens = tokio::time::timeout_at(deadline, tokens).await.map_err(|_| TokenizeError::Late)?;
+        tokens.flatten().ok_or(TokenizeError::Failed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use prefixd_test_support::model::write_model;
+
+    #[tokio::test]
+    async fn refuses_what_exceeds_a_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        write_model(&dir.path().join("m"));
+        let limited = |max_bytes, max_concurrent| {
+            let limits = TokenLimits { max_bytes, max_concurrent, timeout: Duration::ZERO };
+            Tokenizers::new(LocalModels::load(dir.path()).unwrap(), limits)
+        };
+        let later = Instant::now() + Duration::from_secs(60);
+        let busy = Tokenizers { workers: TextWorkers::with_threads(1, 0), ..limited(2, 1) };
+        for (tokenizer, model, deadline, expected) in [
+            (limited(2, 1), "m", later, Ok(3)),
+            (limited(1, 1), "m", later, Err(TokenizeError::TooLong)),
+            (limited(2, 0), "m", later, Err(TokenizeError::TooMany)),
+            (limited(2, 1), "../m", later, Err(TokenizeError::UnknownModel)),
+            (busy, "m", Instant::now(), Err(TokenizeError::Late)),
+        ] {
+            assert_eq!(tokenizer.message_tokens("t", model, "w1", deadline).await.map(|tokens| tokens.len()), expected);
+        }
+    }
+}

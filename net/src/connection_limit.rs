@@ -23,6 +23,15 @@ use tokio_util::sync::CancellationToken;
 /// One in so many connections may be unauthorized before idle ones are spared. New clients need time for their first request.
 const NEWCOMER_SHARE: usize = 8;
 
+/// Memory charged per client connection, including an upstream connection, buffers and headers.
+pub const CONNECTION_BYTES: usize = 128 << 10;
+
+/// Returns the number of client connections that a port may have on a node with `node_bytes` of memory. The connections
+/// use a sixth of that memory.
+pub fn connections_for_memory(node_bytes: u64) -> usize {
+    usize::try_from(node_bytes).unwrap_or(usize::MAX) / 6 / CONNECTION_BYTES
+}
+
 /// Limits the number of connections of a port.
 #[derive(Clone, Debug)]
 pub struct ConnectionLimiter {

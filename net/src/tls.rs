@@ -4,7 +4,9 @@
 //! connection. Handshakes are limited in time, and count as connections.
 
 use crate::connection_limit::ConnectionPermit;
-pub use crate::connection_limit::{ConnectionLimiter, ConnectionSlot, RequestGuard};
+pub use crate::connection_limit::{
+    CONNECTION_BYTES, ConnectionLimiter, ConnectionSlot, RequestGuard, connections_for_memory,
+};
 use crate::failure_log::FailureLog;
 use crate::handshakes::Handshakes;
 use crate::listener::{AcceptPeriod, Listener};

@@ -1,8 +1,6 @@
 //! The sizes of the router's buffers and tables, as shares of the node's memory. See docs/size-a-cluster.md.
 
 const MIB: usize = 1 << 20;
-/// Memory charged per client connection, including the upstream connection, buffers and headers.
-const CONNECTION_BYTES: usize = 128 << 10;
 
 /// Limits that follow from the memory of a node. The default is for a node with plenty of memory.
 #[derive(Copy, Clone, Debug)]
@@ -20,11 +18,6 @@ impl MemoryLimits {
     /// Limits for a node that may use `node_bytes` of memory.
     pub fn new(node_bytes: u64) -> Self {
         Self { node_bytes: usize::try_from(node_bytes).unwrap_or(usize::MAX) }
-    }
-
-    /// Connections of a port for clients or gateways. The port accepts as many further HTTP/2 streams.
-    pub fn connections(self) -> usize {
-        self.node_bytes / 6 / CONNECTION_BYTES
     }
 
     /// Bytes for requests while they are read, parsed, queued or kept for a retry, and for the buffers of WebSockets.
@@ -80,12 +73,13 @@ impl MemoryLimits {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use prefixd_net::tls::{CONNECTION_BYTES, connections_for_memory};
 
     #[test]
     fn all_limits_together_fit_into_the_node() {
         let limits = MemoryLimits::new(256 << 20);
         let parts = [
-            2 * limits.connections() * CONNECTION_BYTES,
+            2 * connections_for_memory(256 << 20) * CONNECTION_BYTES,
             limits.request_bytes(),
             limits.turn_bytes(),
             limits.placement_bytes(),

@@ -254,10 +254,7 @@ impl RouterMetrics {
 }
 
 /// Encodes a family of counters. The encoder appends `_total` to the name.
-///
-/// # Errors
-/// The encoder fails.
-pub fn counters<'a, const N: usize>(
+pub(crate) fn counters<'a, const N: usize>(
     encoder: &mut DescriptorEncoder<'_>,
     name: &str,
     help: &str,

@@ -2,7 +2,7 @@
 
 use crate::config::Config;
 use crate::config::memory::node_bytes;
-use prefixd_routing::MemoryLimits;
+use prefixd_net::tls::connections_for_memory;
 use rustix::process::{Resource, getrlimit};
 use std::time::Duration;
 
@@ -74,7 +74,7 @@ impl Config {
             return saturate(limit);
         }
         let descriptors = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
-        let by_memory = MemoryLimits::new(node_bytes()).connections();
+        let by_memory = connections_for_memory(node_bytes());
         MAX_CONNECTIONS.min(by_memory).min(saturate(descriptors / DESCRIPTORS_PER_CONNECTION))
     }
 

@@ -30,7 +30,7 @@ class Fleet(NamedTuple):
     flags: str
     prompts: Prompts
     statistic: str
-    # Requests/s, seconds, and the measured output tokens/s and first token in s: without and with a cache-aware router.
+    # Requests/s, seconds, and the measured output tokens/s and first token in s, without cache-aware routing.
     stages: list
 
 
@@ -51,11 +51,11 @@ FLEETS = [
         Prompts(83, 3, 8000, 9000),
         "mean_s",
         [
-            (3, 210, (2518, 0.852), (2580, 0.144)),
-            (4, 180, (2734, 9.475), (3367, 0.182)),
-            (6, 120, (2947, 30.39), (4666, 0.195)),
-            (10, 70, (3120, 41.48), (6457, 0.202)),
-            (20, 50, (3099, 94.95), (9295, 0.201)),
+            (3, 210, 2518, 0.852),
+            (4, 180, 2734, 9.475),
+            (6, 120, 2947, 30.39),
+            (10, 70, 3120, 41.48),
+            (20, 50, 3099, 94.95),
         ],
     ),
     Fleet(
@@ -64,9 +64,9 @@ FLEETS = [
         Prompts(150, 5, 6000, 7200),
         "p90_s",
         [
-            (20, 38, (6339, 34.94), (10907, 0.30)),
-            (35, 21, (5981, 43.77), (12871, 0.19)),
-            (60, 25, (6589, 135.55), (14545, 0.26)),
+            (20, 38, 6339, 34.94),
+            (35, 21, 5981, 43.77),
+            (60, 25, 6589, 135.55),
         ],
     ),
 ]
@@ -120,24 +120,21 @@ def compare_single_engine(rate, prompt_tokens, answer_tokens, token_ms, first_ms
     print_row(f"{rate}, {prompt_tokens}, {answer_tokens}", *cells)
 
 
-def compare_stage(fleet, rate, seconds, *measured):
+def compare_stage(fleet, rate, seconds, tokens_per_s, first_s):
     rng = random.Random(1)
     times = sorted(PERIOD_S * run + rng.uniform(0, seconds) for run in range(REPETITIONS) for _ in range(rate * seconds))
     result = replay(times, fleet.prompts, ANSWER_TOKENS, FLEET_BLOCK_TOKENS, f"{fleet.flags} --load 1 --copies 1")
-    policies = {policy["name"]: policy for policy in result["loads"][0]["policies"]}
-    cells = []
-    for name, (tokens_per_s, first_s) in zip(("round robin", "llm-d"), measured):
-        last_run_s = times[0] + len(times) / policies[name]["requests_per_s"] - (REPETITIONS - 1) * PERIOD_S
-        cells.append(cell(ANSWER_TOKENS * rate * seconds / last_run_s, tokens_per_s))
-        cells.append(cell(policies[name][fleet.statistic], first_s))
-    print_row(f"{fleet.name}, {rate}", *cells)
+    simulated = next(policy for policy in result["loads"][0]["policies"] if policy["name"] == "round robin")
+    last_run_s = times[0] + len(times) / simulated["requests_per_s"] - (REPETITIONS - 1) * PERIOD_S
+    throughput = cell(ANSWER_TOKENS * rate * seconds / last_run_s, tokens_per_s)
+    print_row(f"{fleet.name}, {rate}", throughput, cell(simulated[fleet.statistic], first_s))
 
 
 def main():
     print_header("requests/s, prompt, answer", "cached: ms per token", "TTFT, ms", "uncached: ms per token", "TTFT, ms")
     for run in SINGLE_ENGINE:
         compare_single_engine(*run)
-    print_header("model, requests/s", "blind: tokens/s", "TTFT, s", "cache-aware: tokens/s", "TTFT, s")
+    print_header("model, requests/s", "tokens/s", "TTFT, s")
     for fleet in FLEETS:
         for stage in fleet.stages:
             compare_stage(fleet, *stage)

@@ -1,5 +1,4 @@
-//! `prefixd replay`: simulates engines and gateways on a request trace, and prints the time to the first token of each
-//! policy.
+//! `prefixd replay`: simulates engines on a request trace, and prints the time to the first token of each policy.
 
 mod sizing;
 
@@ -31,8 +30,8 @@ A trace of `prefixd serve --record-trace` includes the number, speed and cache s
 these are calculated from data sheets for Llama 3.1 on H100 GPUs. The engines schedule and preempt as vLLM does, and \
 publish KV cache events.
 
-prefixd, round robin, least requests and sticky run the code of the nodes, with a queue that has no timeout. The other \
-policies are models of published cost functions, and do not predict how the real routers compare.
+The policies are those of `prefixd serve --routing`: prefixd, round robin, least requests and sticky. They run the \
+code of the nodes, with a queue that has no timeout.
 
 The trace's timestamps are scaled to the request rate. The next turn of a conversation starts at least one second \
 after the previous response, unless a shorter pause was recorded. The first 20% of the \
@@ -81,9 +80,6 @@ pub struct Args {
     /// Number of concurrent kv-cache-tester conversations
     #[arg(long, value_name = "N", default_value_t = 80, value_parser = clap::value_parser!(u16).range(1..))]
     conversations: u16,
-    /// Number of gateways
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=256))]
-    gateways: u16,
     /// Copies of the trace [default: 1 for a recorded trace, otherwise one for every four engines]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     copies: Option<u16>,
@@ -176,7 +172,6 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     };
     let options = Options {
         engines: args.engines.map_or(default_engines, usize::from),
-        gateways: args.gateways.into(),
         copies: args.copies.map(usize::from).or(recorded.map(|_| 1)),
         profile,
         loads: args.load,
@@ -325,10 +320,8 @@ fn progress_bar(simulations: usize) -> ProgressBar {
 
 /// Formats a table for each load.
 fn to_text(results: &Results) -> String {
-    let Results { requests, engines, gateways, seed, full_load_requests_per_s: rate, loads, .. } = results;
-    let mut text = format!(
-        "{requests} requests, {engines} engines, {gateways} gateways, seed {seed}. Load 1 is {rate:.2} requests/s.\n"
-    );
+    let Results { requests, engines, seed, full_load_requests_per_s: rate, loads, .. } = results;
+    let mut text = format!("{requests} requests, {engines} engines, seed {seed}. Load 1 is {rate:.2} requests/s.\n");
     for result in loads {
         text += &format!("\nload {}, {:.2} requests/s\n", result.load, result.requests_per_s);
         let header = ["time to first token", "mean s", "p50 s", "p90 s", "p99 s", "cached", "busiest/mean"];
@@ -378,7 +371,7 @@ mod tests {
     #[test]
     fn sizes_loads_and_rates_must_be_positive_numbers() {
         assert!(parse_flags::<Args>("--trace t --engine-model 8b --load 0.5,1 --rate 3").is_ok());
-        for flags in ["--gateways 0", "--copies 0", "--cache-tokens 0", "--block-tokens 0"] {
+        for flags in ["--copies 0", "--cache-tokens 0", "--block-tokens 0"] {
             let error = parse_flags::<Args>(&format!("--trace t {flags}")).unwrap_err();
             assert!(error.contains("0 is not in 1..="), "{flags}: {error}");
         }

@@ -168,11 +168,6 @@ impl Profile {
         (self.server_request + tokens as f64 * self.server_token) as u64
     }
 
-    /// Returns the prompt tokens that an engine computes in a second, at the beginning of a prompt.
-    pub fn prefill_tokens_per_s(&self) -> f64 {
-        self.step_tokens as f64 * 1e6 / self.step_us(&Step { tokens: self.step_tokens, ..Step::default() }) as f64
-    }
-
     /// Returns the microseconds to load tokens from the host tier.
     pub fn load_us(&self, tokens: u64) -> u64 {
         (tokens as f64 * self.host_load) as u64

@@ -47,7 +47,6 @@ mod tests {
             answer_tokens: 1,
             blocks: (4 * number..4 * number + 4).collect(),
             previous: None,
-            gateway: 0,
             ..Request::default()
         };
         let requests: Vec<Request> = (0..2_000).map(request).collect();
@@ -56,7 +55,6 @@ mod tests {
             profile: Profile { block_tokens: 512, ..LLAMA_8B },
             engines: 2,
             prefill_engines: 0,
-            gateways: 1,
             seed: 1,
         });
         // Each prompt fills a step of 64.7 ms.

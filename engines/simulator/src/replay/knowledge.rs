@@ -1,4 +1,5 @@
-//! What gateways know of the engines: an index of their caches, which lags behind, and a report of each engine every second.
+//! What the picker knows of the engines: an index of their caches, which lags behind, and a report of each engine
+//! every second.
 
 use crate::model::{CacheChange, Totals};
 use rand::{RngExt, rngs::StdRng};
@@ -16,8 +17,6 @@ pub struct Report {
     pub reported_us: u64,
     /// Requests that waited.
     pub waiting_requests: u32,
-    /// Prompt tokens of these requests.
-    pub waiting_tokens: u64,
     /// Requests that ran.
     pub running_requests: u32,
     /// Tokens in the KV cache that belonged to them.
@@ -26,7 +25,7 @@ pub struct Report {
     pub totals: Totals,
 }
 
-/// Index and reports, the same for all gateways.
+/// Index and reports.
 pub struct Knowledge {
     /// Blocks on the GPUs of each engine.
     index: Vec<HashSet<u64>>,

@@ -1,7 +1,7 @@
 //! Simulates how long the requests of a trace wait for their first token, for several ways to choose the engine.
 //!
 //! - [`workload`] makes requests of the trace, and the engines of [`crate::model`] serve them.
-//! - [`policies`] choose engines; [`knowledge`] and [`known_requests`] are all that they know.
+//! - The [`picker`] chooses engines with one of the [`policies`], from its [`knowledge`] of the engines.
 //! - [`nodes`] asks a running cluster instead of a simulated index, and [`sidecar`] reports to it.
 //! - [`simulation`] runs all that with the virtual clock of an [`event_queue`], [`full_load`] finds the rate to compare at, and
 //!   [`results`] computes the figures.
@@ -11,8 +11,8 @@ mod agent_trace;
 mod event_queue;
 mod full_load;
 mod knowledge;
-mod known_requests;
 mod nodes;
+mod picker;
 mod policies;
 mod recording;
 mod results;
@@ -38,8 +38,6 @@ pub use sizing::{Fleet, Sizing, Targets, Trial};
 pub struct Options {
     /// Number of engines.
     pub engines: usize,
-    /// Number of gateways, at least 1. Each gets a random part of the requests.
-    pub gateways: usize,
     /// Copies of the trace. `None`: one for every four engines, as far as the limit of requests allows.
     pub copies: Option<usize>,
     /// Speed and memory of the engines.
@@ -61,7 +59,7 @@ impl Options {
     fn policies(&self) -> Vec<policies::NamedPolicy> {
         let mut all = policies::ALL.to_vec();
         if self.profile.host_tokens > 0 {
-            all.extend(policies::WITH_PULLS);
+            all.push(policies::WITH_PULLS);
         }
         all
     }
@@ -69,7 +67,7 @@ impl Options {
     /// Returns the requests for a comparison of fleets, and their rate per second.
     fn fixed_workload(&self, trace: &[trace::Request]) -> (Vec<workload::Request>, f64) {
         let copies = self.copies.unwrap_or(1);
-        let requests = workload::requests(trace, self.profile.block_tokens, copies, self.gateways, self.seed);
+        let requests = workload::requests(trace, self.profile.block_tokens, copies, self.seed);
         let duration_ms = trace.first().zip(trace.last()).map_or(0, |(first, last)| last.arrival_ms - first.arrival_ms);
         let rate = self.full_rate.unwrap_or(requests.len() as f64 * 1e3 / duration_ms.max(1) as f64);
         (requests, rate)
@@ -81,7 +79,7 @@ impl Options {
 #[error("interrupted; the data was removed from the cluster")]
 pub struct Interrupted;
 
-/// Simulates each of prefixd's policies with each number of engines. All get the same requests at the same
+/// Simulates each policy with each number of engines. All get the same requests at the same
 /// rate, by default those of the trace; `options.engines` and `options.loads` don't apply. `on_start` gets the number of
 /// engines before the simulations of each fleet.
 pub fn fleets(
@@ -90,14 +88,13 @@ pub fn fleets(
     sizes: &[usize],
     mut on_start: impl FnMut(usize),
 ) -> Vec<FleetResult> {
-    let Options { gateways, profile, seed, .. } = *options;
+    let Options { profile, seed, .. } = *options;
     let (requests, rate) = options.fixed_workload(trace);
     let fleet = |&engines: &usize| {
         on_start(engines);
-        let setup = Setup { requests: &requests, profile, engines, prefill_engines: 0, gateways, seed };
-        let all = [PREFIXD].into_iter().chain(policies::SIMPLE);
-        let results = all.map(|policy| PolicyResult::new(policy.name, setup, &simulate(setup, policy, rate)));
-        FleetResult { engines, policies: results.collect() }
+        let setup = Setup { requests: &requests, profile, engines, prefill_engines: 0, seed };
+        let results = policies::ALL.map(|policy| PolicyResult::new(policy.name, setup, &simulate(setup, policy, rate)));
+        FleetResult { engines, policies: results.into() }
     };
     sizes.iter().map(fleet).collect()
 }
@@ -105,12 +102,12 @@ pub fn fleets(
 /// Searches for the smallest fleets that meet the targets: for each policy, and with separate prefill engines. The
 /// requests are as for [`fleets`]. `on_start` is called before each simulation.
 pub fn size(options: &Options, trace: &[trace::Request], targets: Targets, mut on_start: impl FnMut(Fleet)) -> Sizing {
-    let Options { gateways, profile, seed, .. } = *options;
+    let Options { profile, seed, .. } = *options;
     let (requests, rate) = options.fixed_workload(trace);
     let mut trial = |policy, fleet| {
         on_start(fleet);
         let Fleet { engines, prefill_engines } = fleet;
-        let setup = Setup { requests: &requests, profile, engines, prefill_engines, gateways, seed };
+        let setup = Setup { requests: &requests, profile, engines, prefill_engines, seed };
         Trial::new(setup, targets, &simulate(setup, policy, rate))
     };
     let mut sizing = sizing::search(rate, |fleet| trial(PREFIXD, fleet));
@@ -131,11 +128,11 @@ pub fn run(
     cluster: Option<&Cluster>,
     mut on_start: impl FnMut(&str, f64),
 ) -> Result<Results, Interrupted> {
-    let Options { engines, gateways, profile, seed, .. } = *options;
+    let Options { engines, profile, seed, .. } = *options;
     let (wanted_copies, copies) =
         options.copies.map_or_else(|| workload::copies(trace.len(), engines), |set| (set, set));
-    let requests = workload::requests(trace, profile.block_tokens, copies, gateways, seed);
-    let setup = Setup { requests: &requests, profile, engines, prefill_engines: 0, gateways, seed };
+    let requests = workload::requests(trace, profile.block_tokens, copies, seed);
+    let setup = Setup { requests: &requests, profile, engines, prefill_engines: 0, seed };
     let full_rate = options.full_rate.unwrap_or_else(|| full_load::highest_rate(setup));
     let mut loads = Vec::new();
     for &load in &options.loads {
@@ -161,7 +158,6 @@ pub fn run(
     }
     Ok(Results {
         engines,
-        gateways,
         copies,
         wanted_copies,
         requests: requests.len(),

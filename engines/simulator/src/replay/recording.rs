@@ -294,7 +294,7 @@ mod tests {
         let short = TraceLine { duration_us: 30_000, ..line(410, 0, &[(1, 1_600), (2, 1_640)]) };
         let other = line(700, 400, &[(1, 1_600), (3, 2_800)]);
         let next = TraceLine { timestamp: 50, ..line(700, 400, &[(1, 1_600), (2, 1_640), (4, 2_800)]) };
-        let replayed = workload::requests(&requests(&[short, other.clone(), other, next], 100), 100, 1, 1, 1);
+        let replayed = workload::requests(&requests(&[short, other.clone(), other, next], 100), 100, 1, 1);
         assert_eq!(Vec::from_iter(replayed.iter().map(|request| request.previous)), [None, None, None, Some(0)]);
         assert_eq!(replayed[3].think_us, 20_000);
     }
@@ -315,7 +315,7 @@ mod tests {
         let greeting = line(10, 0, &[(1, 40)]);
         let lines =
             [greeting.clone(), greeting, line(200, 0, &[(1, 40), (2, 800)]), line(200, 0, &[(1, 40), (3, 800)])];
-        let replayed = workload::requests(&requests(&lines, 100), 100, 1, 1, 1);
+        let replayed = workload::requests(&requests(&lines, 100), 100, 1, 1);
         assert_ne!(replayed[2].conversation, replayed[3].conversation);
     }
 

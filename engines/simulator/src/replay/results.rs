@@ -63,8 +63,6 @@ pub struct FleetResult {
 pub struct Results {
     /// Number of engines.
     pub engines: usize,
-    /// Number of gateways.
-    pub gateways: usize,
     /// Copies of the trace.
     pub copies: usize,
     /// Copies that a fleet of this size should get. With fewer, each engine has fewer conversations.

@@ -1,22 +1,20 @@
-//! Simulation of gateways and engines with a virtual clock.
+//! Simulation of a picker and its engines with a virtual clock.
 
 mod transfers;
 
 use crate::model::{CacheChange, Profile, Scheduler, Sequence, Source, Transfer};
 use crate::replay::event_queue::EventQueue;
 use crate::replay::knowledge::{Knowledge, REPORT_INTERVAL_US, Report};
-use crate::replay::known_requests::KnownRequests;
 use crate::replay::nodes::Nodes;
-use crate::replay::policies::{NamedPolicy, Policy, Route, Sharing, View};
+use crate::replay::picker::{Picker, Route, View};
+use crate::replay::policies::NamedPolicy;
 use crate::replay::workload::Request;
 use prefixd_routing::pick::Progress;
 use rand::{SeedableRng, rngs::StdRng};
 use std::ops::Range;
 use transfers::Link;
 
-/// Time until a gateway hears what another one has broadcast.
-const BROADCAST_US: u64 = 2_000;
-/// Interval of the policies' periodic work.
+/// Interval of the picker's periodic work.
 const TICK_US: u64 = 100_000;
 
 /// Engines, and what they get.
@@ -30,8 +28,6 @@ pub struct Setup<'a> {
     pub engines: usize,
     /// How many of the engines only compute prompts, for the others. 0: all engines do both.
     pub prefill_engines: usize,
-    /// Number of gateways.
-    pub gateways: usize,
     /// Seed of random choices and delays.
     pub seed: u64,
 }
@@ -43,7 +39,7 @@ pub struct Outcome {
     pub engine: usize,
     /// Engine that computed the prompt.
     pub prefill_engine: usize,
-    /// Arrival at the gateway.
+    /// Arrival at the picker.
     pub arrived_us: u64,
     /// Time of the first token.
     pub answered_us: u64,
@@ -55,8 +51,6 @@ pub struct Outcome {
     pub pulled_tokens: u64,
     /// Engine from which the computing engine pulls, if it does.
     peer: usize,
-    /// Prompt tokens that weren't cached, according to the gateway.
-    expected_uncached_tokens: u64,
 }
 
 enum Event {
@@ -73,17 +67,7 @@ enum Event {
     PullAccepted(usize, Transfer),
     /// An engine has received a prompt up to a number of tokens.
     EndOfTransfer(usize, Transfer, u64),
-    /// The other gateways hear of a request.
-    Broadcast(usize, News),
     Tick,
-}
-
-/// What a gateway sees of a request.
-#[derive(Clone, Copy)]
-enum News {
-    Sent,
-    Answered,
-    Finished,
 }
 
 struct Simulation<'a> {
@@ -96,18 +80,12 @@ struct Simulation<'a> {
     steps_us: Vec<Option<Range<u64>>>,
     links: Vec<Link>,
     knowledge: Knowledge,
-    sharing: Sharing,
-    gateways: Vec<Gateway>,
+    picker: Picker,
     outcomes: Vec<Outcome>,
     /// Requests that wait for the answer of an earlier one.
     next: Vec<Vec<usize>>,
     finished: usize,
     rng: StdRng,
-}
-
-struct Gateway {
-    policy: Box<dyn Policy>,
-    known: Vec<KnownRequests>,
 }
 
 /// Simulates a policy at a number of requests per second. Returns the outcome of each request.
@@ -146,10 +124,6 @@ fn run(mut simulation: Simulation<'_>, requests_per_s: f64) -> Vec<Outcome> {
 
 impl<'a> Simulation<'a> {
     fn new(setup: Setup<'a>, policy: NamedPolicy, nodes: Option<&'a mut Nodes>) -> Self {
-        let gateway = |_| Gateway {
-            policy: (policy.create)(setup.engines),
-            known: (0..setup.engines).map(|_| KnownRequests::default()).collect(),
-        };
         Self {
             setup,
             nodes,
@@ -158,8 +132,7 @@ impl<'a> Simulation<'a> {
             steps_us: vec![None; setup.engines],
             links: vec![Link::default(); setup.engines],
             knowledge: Knowledge::new(setup.engines),
-            sharing: policy.sharing,
-            gateways: (0..if policy.sharing == Sharing::OnePicker { 1 } else { setup.gateways }).map(gateway).collect(),
+            picker: Picker::new(setup.engines, policy),
             outcomes: vec![Outcome::default(); setup.requests.len()],
             next: vec![Vec::new(); setup.requests.len()],
             finished: 0,
@@ -185,26 +158,18 @@ impl<'a> Simulation<'a> {
             Event::HostIndexChange(engine, change) => self.knowledge.apply_to_host(engine, &change),
             Event::PullAccepted(engine, transfer) => self.begin_transfer(now_us, engine, transfer),
             Event::EndOfTransfer(engine, transfer, tokens) => self.end_transfer(now_us, engine, transfer, tokens),
-            Event::Broadcast(number, news) => {
-                let origin = self.gateway_of(number);
-                (0..self.gateways.len()).filter(|at| *at != origin).for_each(|at| self.tell(now_us, at, number, news));
-            }
             Event::Tick => {
-                self.gateways.iter_mut().for_each(|gateway| gateway.policy.tick(now_us, &self.knowledge));
+                self.picker.tick(now_us, &self.knowledge);
                 self.events.add(now_us + TICK_US, Event::Tick);
             }
             Event::Report(engine) => {
                 self.knowledge.reports[engine] = Report {
                     reported_us: now_us,
                     waiting_requests: self.engines[engine].waiting().count() as u32,
-                    waiting_tokens: self.engines[engine].waiting().map(|sequence| sequence.prompt_tokens).sum(),
                     running_requests: self.engines[engine].running().count() as u32,
                     running_tokens: self.engines[engine].running_tokens(),
                     totals: self.engines[engine].totals(),
                 };
-                for gateway in &mut self.gateways {
-                    gateway.known[engine].reported(now_us);
-                }
                 self.events.add(now_us + REPORT_INTERVAL_US, Event::Report(engine));
             }
         }
@@ -234,8 +199,6 @@ impl<'a> Simulation<'a> {
         }
         let host_blocks = self.knowledge.host_blocks(&request.blocks);
         let cached_blocks: Vec<u32> = gpu_blocks.iter().zip(&host_blocks).map(|(gpu, host)| *gpu.max(host)).collect();
-        let gateway = self.gateway_of(number);
-        let gateway = &mut self.gateways[gateway];
         let view = View {
             now_us,
             waited_us: now_us - arrived_us,
@@ -246,23 +209,15 @@ impl<'a> Simulation<'a> {
             host_blocks: &host_blocks,
             prefill_engines: self.setup.prefill_engines,
             knowledge: &self.knowledge,
-            known: &gateway.known,
             profile: &self.setup.profile,
         };
-        let Route { engine, prefill, pulls } = match gateway.policy.admit(&view, &mut self.rng) {
+        let Route { engine, prefill, pulls } = match self.picker.admit(&view) {
             Ok(route) => route,
             Err(retry_us) => return self.events.add(now_us + retry_us, Event::Retry(number, arrived_us)),
         };
         let prefill_engine = prefill.unwrap_or(engine);
-        let mut expected_tokens = view.cached_or_sent_tokens(prefill_engine);
-        let (peer, peer_tokens) = view.best_peer();
-        if pulls {
-            expected_tokens = expected_tokens.max(peer_tokens);
-        }
-        let expected_uncached_tokens = request.tokens - expected_tokens;
-        self.outcomes[number] =
-            Outcome { engine, prefill_engine, peer, arrived_us, expected_uncached_tokens, ..Outcome::default() };
-        self.announce(now_us, number, News::Sent);
+        let (peer, _) = view.best_peer();
+        self.outcomes[number] = Outcome { engine, prefill_engine, peer, arrived_us, ..Outcome::default() };
         self.send(now_us, number, prefill_engine, if pulls { Source::Peer } else { Source::Host });
     }
 
@@ -280,35 +235,6 @@ impl<'a> Simulation<'a> {
         };
         let received_us = self.engines[engine].receive(now_us, request.tokens);
         self.events.add(received_us, Event::Received(engine, sequence));
-    }
-
-    fn gateway_of(&self, number: usize) -> usize {
-        self.setup.requests[number].gateway % self.gateways.len()
-    }
-
-    /// Tells the gateway of a request what has become of it, and the others if it broadcasts.
-    fn announce(&mut self, now_us: u64, number: usize, news: News) {
-        self.tell(now_us, self.gateway_of(number), number, news);
-        if self.sharing == Sharing::Broadcast {
-            self.events.add(now_us + BROADCAST_US, Event::Broadcast(number, news));
-        }
-    }
-
-    fn tell(&mut self, now_us: u64, gateway: usize, number: usize, news: News) {
-        let (request, outcome) = (&self.setup.requests[number], &self.outcomes[number]);
-        let Gateway { policy, known } = &mut self.gateways[gateway];
-        let known = &mut known[outcome.engine];
-        match news {
-            News::Sent => known.sent(now_us, request, outcome.expected_uncached_tokens),
-            News::Answered => {
-                known.answered(outcome.expected_uncached_tokens);
-                policy.update(now_us, number, &Progress::FirstToken);
-            }
-            News::Finished => {
-                known.finished(request);
-                policy.update(now_us, number, &Progress::Ended);
-            }
-        }
     }
 
     /// Begins a step, unless the engine is in one.
@@ -341,12 +267,12 @@ impl<'a> Simulation<'a> {
         }
         for number in result.answered {
             self.outcomes[number].answered_us = now_us;
-            self.announce(now_us, number, News::Answered);
+            self.picker.update(now_us, number, &Progress::FirstToken);
         }
         for number in result.finished {
             self.outcomes[number].finished_us = now_us;
             self.finished += 1;
-            self.announce(now_us, number, News::Finished);
+            self.picker.update(now_us, number, &Progress::Ended);
             for next in std::mem::take(&mut self.next[number]) {
                 self.events.add(now_us + self.setup.requests[next].think_us, Event::Arrival(next));
             }

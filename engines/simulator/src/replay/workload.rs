@@ -35,8 +35,6 @@ pub struct Request {
     pub answer_blocks: Vec<u64>,
     /// Number of the first request of its conversation.
     pub conversation: usize,
-    /// Gateway that gets the request.
-    pub gateway: usize,
 }
 
 /// Copies of a trace that a fleet should get, and that it gets within the limit of requests.
@@ -46,13 +44,7 @@ pub fn copies(trace_requests: usize, engines: usize) -> (usize, usize) {
 }
 
 /// Creates the requests of some copies of a trace, in order of arrival.
-pub fn requests(
-    trace: &[trace::Request],
-    block_tokens: u64,
-    copies: usize,
-    gateways: usize,
-    seed: u64,
-) -> Vec<Request> {
+pub fn requests(trace: &[trace::Request], block_tokens: u64, copies: usize, seed: u64) -> Vec<Request> {
     let mut rng = StdRng::seed_from_u64(seed);
     let times_ms = trace.iter().map(|request| request.arrival_ms);
     let trace_ms = times_ms.clone().max().unwrap_or(0) - times_ms.min().unwrap_or(0);
@@ -88,7 +80,6 @@ pub fn requests(
             think_us,
             answer_blocks: request.answer_blocks.iter().map(|&id| block_id(&mut ids, copy, id)).collect(),
             conversation: previous.map_or(requests.len(), |previous| requests[previous].conversation),
-            gateway: rng.random_range(0..gateways),
             blocks: Arc::clone(&blocks),
         });
         if let Some(last) = blocks.last() {
@@ -133,7 +124,7 @@ mod tests {
             request(2_500, 600, &[9, 6]),
             request(5_000, 2_000, &[9, 8, 5, 4]),
         ];
-        let requests = requests(&trace, 512, 1, 1, 1);
+        let requests = requests(&trace, 512, 1, 1);
         assert_eq!(requests.iter().map(|r| r.arrival_s).collect::<Vec<_>>(), [0.0, 1.0, 1.5, 4.0]);
         assert_eq!(requests.iter().map(|r| r.previous).collect::<Vec<_>>(), [None, None, None, Some(1)]);
         assert_eq!(requests.iter().map(|r| r.blocks.len()).collect::<Vec<_>>(), [2, 2, 1, 3], "full blocks only");
@@ -143,7 +134,7 @@ mod tests {
     #[test]
     fn the_copies_of_a_short_trace_overlap() {
         let trace = [request(0, 512, &[1]), request(10_000, 600, &[2])];
-        let tokens: Vec<u64> = requests(&trace, 512, 8, 1, 1).iter().map(|request| request.tokens).collect();
+        let tokens: Vec<u64> = requests(&trace, 512, 8, 1).iter().map(|request| request.tokens).collect();
         assert!(tokens.is_sorted(), "{tokens:?}");
     }
 
@@ -151,7 +142,7 @@ mod tests {
     fn large_fleets_get_copies_with_their_own_blocks() {
         let trace = [request(0, 512, &[1]), request(1_000_000, 512, &[1])];
         assert_eq!([copies(2, 3), copies(2, 13), copies(16_000, 13)], [(1, 1), (3, 3), (3, 2)]);
-        let requests = requests(&trace, 512, 3, 3, 1);
+        let requests = requests(&trace, 512, 3, 1);
         let mut blocks: Vec<u64> = requests.iter().map(|request| request.blocks[0]).collect();
         blocks.sort_unstable();
         assert_eq!(blocks, [0, 0, 1, 1, 2, 2]);

@@ -17,7 +17,6 @@ pub fn conversations() -> Vec<Request> {
             blocks,
             previous: number.checked_sub(20).map(|number| number as usize),
             think_us: THINK_US,
-            gateway: (number * 7 % 3) as usize,
             ..Request::default()
         }
     };
@@ -26,7 +25,7 @@ pub fn conversations() -> Vec<Request> {
 
 /// Setup with these requests.
 pub fn setup(requests: &[Request], engines: usize) -> Setup<'_> {
-    Setup { requests, profile: PROFILE, engines, prefill_engines: 0, gateways: 3, seed: 1 }
+    Setup { requests, profile: PROFILE, engines, prefill_engines: 0, seed: 1 }
 }
 
 #[test]
@@ -78,7 +77,6 @@ fn request(arrival_s: f64, first: u64, blocks: u64) -> Request {
         answer_tokens: 50,
         blocks: (first..first + blocks).collect(),
         previous: None,
-        gateway: 0,
         ..Request::default()
     }
 }
@@ -103,12 +101,12 @@ fn a_prefix_is_pulled_from_a_busy_engine_only_over_a_fast_network() {
     let mut setup = setup(&requests, 2);
     setup.profile.host_tokens = 1_000_000;
     let without = simulate(setup, policies::PREFIXD, 1.0);
-    let pulled = simulate(setup, policies::WITH_PULLS[0], 1.0)[2];
+    let pulled = simulate(setup, policies::WITH_PULLS, 1.0)[2];
     assert_eq!((pulled.pulled_tokens, pulled.cached_tokens), (51_200, 51_200));
     assert!(pulled.answered_us > pulled.arrived_us + setup.profile.transfer_us(51_200));
     assert!(pulled.answered_us < without[2].answered_us);
     setup.profile.network_gbps = 10.0;
-    assert_eq!(simulate(setup, policies::WITH_PULLS[0], 1.0), without);
+    assert_eq!(simulate(setup, policies::WITH_PULLS, 1.0), without);
 }
 
 #[test]
@@ -127,7 +125,6 @@ fn all_requests_finish_on_prefill_and_decode_engines_with_little_memory() {
     let requests = conversations();
     let mut profile = Profile { cache_tokens: 3_000, ..PROFILE };
     profile.host_tokens = 2_000;
-    let outcomes =
-        simulate(Setup { profile, prefill_engines: 2, ..setup(&requests, 3) }, policies::WITH_PULLS[0], 100.0);
+    let outcomes = simulate(Setup { profile, prefill_engines: 2, ..setup(&requests, 3) }, policies::WITH_PULLS, 100.0);
     assert!(outcomes.iter().all(|outcome| outcome.engine == 2 && outcome.finished_us > outcome.answered_us));
 }

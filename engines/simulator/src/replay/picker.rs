@@ -1,12 +1,13 @@
 //! prefixd's choice and its queue, made by the same code as in its nodes. As the proxy does, it sees all responses.
 
-use super::{Policy, Route, View};
+use crate::model::Profile;
 use crate::replay::knowledge::Knowledge;
+use crate::replay::policies::NamedPolicy;
+use crate::replay::workload;
 use prefixd_routing::pick::{
     self, Candidate, Claim, HOST_LOAD_SHARE, HashedPrefix, Ledger, LoadReport, Order, PrefixKind, Progress, Pull,
     Reading, Request, RequestId, Role, Slots, WorkCounters, capacity_tokens,
 };
-use rand::rngs::StdRng;
 use std::sync::Arc;
 
 /// Tokens between two hashed prefixes of an outline.
@@ -14,8 +15,61 @@ const OUTLINE_TOKENS: u64 = 512;
 /// Expected time of a pull besides the transfer, for the steps of both engines.
 const PULL_DELAY_US: u64 = 100_000;
 
+/// What the picker knows when it gets a request.
+pub struct View<'a> {
+    /// Time in microseconds.
+    pub now_us: u64,
+    /// Time that the request has waited for room.
+    pub waited_us: u64,
+    /// Position of the request in the trace.
+    pub number: usize,
+    /// The request.
+    pub request: &'a workload::Request,
+    /// Leading blocks of its prompt on each engine, according to the index.
+    pub cached_blocks: &'a [u32],
+    /// The same for the GPUs alone.
+    pub gpu_blocks: &'a [u32],
+    /// The same for the host tiers alone.
+    pub host_blocks: &'a [u32],
+    /// Number of leading engines that only compute prompts.
+    pub prefill_engines: usize,
+    /// Index and newest reports.
+    pub knowledge: &'a Knowledge,
+    /// Speed and memory of the engines.
+    pub profile: &'a Profile,
+}
+
+impl View<'_> {
+    /// Returns the tokens of the prompt that an engine has cached, according to the index.
+    fn cached_tokens(&self, engine: usize) -> u64 {
+        self.cached_blocks.get(engine).map_or(0, |blocks| u64::from(*blocks) * self.profile.block_tokens)
+    }
+
+    /// Returns the cached tokens that an engine would have to load from its host tier.
+    fn offloaded_tokens(&self, engine: usize) -> u64 {
+        u64::from(self.cached_blocks[engine] - self.gpu_blocks[engine]) * self.profile.block_tokens
+    }
+
+    /// Returns the engine whose host tier has most of the prompt, and these tokens.
+    pub fn best_peer(&self) -> (usize, u64) {
+        let best = self.host_blocks.iter().enumerate().max_by_key(|(_, blocks)| **blocks);
+        best.map_or((0, 0), |(peer, blocks)| (peer, u64::from(*blocks) * self.profile.block_tokens))
+    }
+}
+
+/// Engines for a request.
+#[derive(Debug, Default, Clone, Copy)]
+pub struct Route {
+    /// Engine that generates the answer.
+    pub engine: usize,
+    /// Engine that computes the prompt, if that is another one.
+    pub prefill: Option<usize>,
+    /// True if the computing engine pulls from [`View::best_peer`].
+    pub pulls: bool,
+}
+
 /// Adapter for a [`Ledger`]. The name of an engine is its number.
-pub struct Prefixd {
+pub struct Picker {
     ledger: Ledger,
     names: Vec<Arc<str>>,
     policy: pick::Policy,
@@ -24,25 +78,19 @@ pub struct Prefixd {
     has_pulls: bool,
 }
 
-impl Prefixd {
-    /// Creates the policy for this number of engines.
-    pub fn new(engines: usize, policy: pick::Policy) -> Self {
+impl Picker {
+    /// Creates the picker for this number of engines.
+    pub fn new(engines: usize, policy: NamedPolicy) -> Self {
+        let NamedPolicy { policy, has_pulls, .. } = policy;
         let names = (0..engines).map(|engine| engine.to_string().into()).collect();
-        Self { ledger: Ledger::default(), names, policy, cache_tokens: None, has_pulls: false }
+        Self { ledger: Ledger::default(), names, policy, cache_tokens: None, has_pulls }
     }
 
-    /// Lets engines pull from their peers.
-    pub fn with_pulls(self) -> Self {
-        Self { has_pulls: true, ..self }
-    }
-}
-
-impl Policy for Prefixd {
-    fn choose(&mut self, view: &View<'_>, rng: &mut StdRng) -> usize {
-        self.admit(view, rng).unwrap_or_default().engine
-    }
-
-    fn admit(&mut self, view: &View<'_>, _: &mut StdRng) -> Result<Route, u64> {
+    /// Chooses the engines for a request.
+    ///
+    /// # Errors
+    /// The request must wait. The error is the time in microseconds after which to ask again.
+    pub fn admit(&mut self, view: &View<'_>) -> Result<Route, u64> {
         self.cache_tokens = Some(view.profile.cache_tokens as f64);
         let (prompt, block_tokens) = (view.request, view.profile.block_tokens);
         let stride = OUTLINE_TOKENS.div_ceil(block_tokens) as usize;
@@ -91,11 +139,13 @@ impl Policy for Prefixd {
         Ok(Route { engine: choice.engine, prefill: choice.prefill, pulls: choice.pulls })
     }
 
-    fn update(&mut self, now_us: u64, number: usize, progress: &Progress) {
+    /// Records the first token or the end of the request with this number.
+    pub fn update(&mut self, now_us: u64, number: usize, progress: &Progress) {
         self.ledger.update(now_us, id(number), progress);
     }
 
-    fn tick(&mut self, now_us: u64, knowledge: &Knowledge) {
+    /// Reads the engines' newest reports, and does the periodic work of a router.
+    pub fn tick(&mut self, now_us: u64, knowledge: &Knowledge) {
         for (name, report) in self.names.iter().zip(&knowledge.reports).filter(|(_, report)| report.reported_us > 0) {
             let load = LoadReport {
                 reported_us: report.reported_us,

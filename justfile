@@ -137,7 +137,7 @@ book:
 # Measure this machine, and write docs/benchmarks/results.md
 [group('measure')]
 bench:
-    scripts/bench
+    benches/report/run.sh
 
 # Compare prefixd with the released routers of other projects
 [group('measure')]
@@ -162,12 +162,12 @@ scale *ARGS:
 # Measure the time that the picker adds to a request through Envoy
 [group('measure')]
 picker-latency:
-    scripts/picker-latency
+    benches/picker-latency.sh
 
 # Show the CPU time of a running node by layer
 [group('measure')]
 profile +ARGS:
-    scripts/profile {{ ARGS }}
+    benches/profile.sh {{ ARGS }}
 
 # Build a Debian package around a binary
 [group('release')]

@@ -1,4 +1,4 @@
-//! Runs all benchmarks and writes medians and spreads to docs/benchmarks/results.md. `scripts/bench` runs it.
+//! Runs all benchmarks and writes medians and spreads to docs/benchmarks/results.md. `run.sh` runs it.
 //!
 //! The parts (index, three nodes, backups) alternate, so that other load on the machine affects all of them.
 //!

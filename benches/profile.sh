@@ -1,6 +1,6 @@
 #!/bin/sh
-# Prints the CPU time of a running node by layer: scripts/profile PID [SECONDS]. It needs perf, and load on the node, for instance from
-# `prefixd bench`. An inlined function counts for its caller.
+# Prints the CPU time of a running node by layer: benches/profile.sh PID [SECONDS]. It needs perf, and load on the node,
+# for instance from `prefixd bench`. An inlined function counts for its caller.
 pid=${1:?the process id of a node}
 seconds=${2:-10}
 data=$(mktemp) || exit 1

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Measures how much longer a request takes through Envoy with the endpoint picker than without it. Each prompt has 1,024 token ids, so
-# nothing is tokenized. Use an otherwise idle machine and a release build: PREFIXD=target/release/prefixd scripts/picker-latency
+# Measures how much longer a request takes through Envoy with the endpoint picker than without it. Each prompt has 1,024
+# token ids, so nothing is tokenized. Use an otherwise idle machine and a release build:
+#   PREFIXD=target/release/prefixd benches/picker-latency.sh
 source "$(dirname "$0")/../examples/common.sh"
 envoy=${ENVOY:-target/gateways/envoy}
 [ -x "$envoy" ] || tests/engines/install-envoy.sh

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-/// Maximum number of settings. No setting is hidden, so this limits all that a user of `prefixd serve` may have to read.
+/// Maximum number of settings. No setting is hidden, so this limits all that an operator may have to read.
 const MAX_SETTINGS: usize = 86;
 
 /// Pages in docs/ that are generated or that describe experiments.

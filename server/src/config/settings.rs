@@ -2,8 +2,8 @@
 //! the flag is the key with dashes, the environment variable is `PREFIXD_` and the key in capitals.
 //!
 //! To add a setting, add it to the table below and run `just generate-references`. Values are merged from their sources
-//! in [`crate::config::sources`]; rules between settings are in [`crate::config::validate`]. A limit that users don't need
-//! to change belongs in [`FixedLimits`](crate::config::FixedLimits) instead.
+//! in [`crate::config::sources`]; rules between settings are in [`crate::config::validate`]. A limit that users don't
+//! need to change belongs in [`FixedLimits`](crate::config::FixedLimits) instead.
 
 use crate::config::limits::CALL_TIMEOUT;
 use crate::config::raw::RawSettings;

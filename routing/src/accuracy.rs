@@ -18,9 +18,9 @@ const MIN_TOKENS: f64 = 20_000.0;
 /// together.
 const TOLERANCE: f64 = 0.15;
 
-/// Prompt tokens of some time.
+/// The prompt tokens of a period, with the predicted and the actual cache hits.
 #[derive(Copy, Clone, Debug, Default, PartialEq)]
-pub struct Comparison {
+pub struct HitCounts {
     /// Prompt tokens that were routed.
     pub asked: f64,
     /// Routed tokens that were predicted to be cached.
@@ -33,7 +33,7 @@ pub struct Comparison {
     pub found: f64,
 }
 
-impl AddAssign for Comparison {
+impl AddAssign for HitCounts {
     fn add_assign(&mut self, more: Self) {
         self.asked += more.asked;
         self.predicted += more.predicted;
@@ -43,7 +43,7 @@ impl AddAssign for Comparison {
     }
 }
 
-impl Comparison {
+impl HitCounts {
     /// How the shares differ, and the likely cause with the next step; `None` if they agree, or there were few tokens.
     pub fn problem(&self) -> Option<(String, &'static str)> {
         let predicted = self.predicted / self.asked;
@@ -85,38 +85,38 @@ impl Comparison {
     }
 }
 
-/// The comparisons of a tenant's models.
+/// The accuracy of the predictions for each of a tenant's models.
 #[derive(Debug, Default)]
-pub(crate) struct Accuracy(BTreeMap<String, History>);
+pub(crate) struct Accuracy(BTreeMap<String, ModelAccuracy>);
 
 #[derive(Debug, Default)]
-struct History {
+struct ModelAccuracy {
     /// Sum of the latest periods, while they have too few tokens.
-    open: Comparison,
-    /// The last comparison, and in how many in a row the shares differed.
-    last: Comparison,
+    open: HitCounts,
+    /// The counts that were compared last, and in how many comparisons in a row the shares differed.
+    last: HitCounts,
     differing: u32,
 }
 
 impl Accuracy {
-    /// Adds a period, given each engine's model and comparison.
-    pub(crate) fn add_period(&mut self, engines: impl Iterator<Item = (String, Comparison)>) {
+    /// Adds a period, given each engine's model and counts.
+    pub(crate) fn add_period(&mut self, engines: impl Iterator<Item = (String, HitCounts)>) {
         let mut before = std::mem::take(&mut self.0);
-        for (model, comparison) in engines {
-            self.0.entry(model).or_insert_with_key(|model| before.remove(model).unwrap_or_default()).open += comparison;
+        for (model, counts) in engines {
+            self.0.entry(model).or_insert_with_key(|model| before.remove(model).unwrap_or_default()).open += counts;
         }
-        for history in self.0.values_mut().filter(|history| history.open.has_enough()) {
-            history.last = std::mem::take(&mut history.open);
-            history.differing = if history.last.problem().is_some() { history.differing + 1 } else { 0 };
+        for accuracy in self.0.values_mut().filter(|accuracy| accuracy.open.has_enough()) {
+            accuracy.last = std::mem::take(&mut accuracy.open);
+            accuracy.differing = if accuracy.last.problem().is_some() { accuracy.differing + 1 } else { 0 };
         }
     }
 
     /// One finding for each model whose shares have differed for long.
     pub(crate) fn findings(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
-        for (model, history) in &self.0 {
-            if history.differing >= MIN_PERIODS
-                && let Some((difference, advice)) = history.last.problem()
+        for (model, accuracy) in &self.0 {
+            if accuracy.differing >= MIN_PERIODS
+                && let Some((difference, advice)) = accuracy.last.problem()
             {
                 let problem = format!("for {model}, {difference}");
                 findings.push(Finding::new(Severity::Degraded, codes::HITS_MISPREDICTED, problem, advice));
@@ -137,7 +137,7 @@ mod tests {
         let mut period = |tokens: f64, found: f64| {
             let queried = 3.0 * tokens;
             let engine =
-                Comparison { asked: tokens, predicted: 0.8 * tokens, estimated: 0.0, queried, found: found * queried };
+                HitCounts { asked: tokens, predicted: 0.8 * tokens, estimated: 0.0, queried, found: found * queried };
             accuracy.add_period([("m".to_owned(), engine), ("m".to_owned(), engine)].into_iter());
             accuracy.findings().iter().map(Finding::to_string).collect::<String>()
         };

@@ -1,7 +1,7 @@
 //! Metrics of the router. See docs/METRICS.md.
 
 use crate::Reason;
-use crate::accuracy::Comparison;
+use crate::accuracy::HitCounts;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
@@ -136,7 +136,7 @@ impl RouterMetrics {
     }
 
     /// Adds predicted or reported cache hits.
-    pub(crate) fn add(&self, tokens: Comparison) {
+    pub(crate) fn add(&self, tokens: HitCounts) {
         for (kind, count) in [
             (TokenKind::Asked, tokens.asked),
             (TokenKind::Cached, tokens.predicted),

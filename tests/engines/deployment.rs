@@ -25,7 +25,7 @@ pub struct Deployment {
 
 /// Result of comparing the index with the engines.
 #[derive(Debug, Default)]
-pub struct Comparison {
+pub struct IndexCoverage {
     /// Prompt tokens that the engines had cached.
     pub cached_tokens: usize,
     /// Those of them that the nodes knew.
@@ -56,7 +56,7 @@ impl Deployment {
 
     /// Compares what each running node says about an engine's cache with what the engine says, for each of these chats.
     /// Fails if a node names tokens that the engine doesn't have.
-    pub async fn compare(&self, engine: usize, chats: &[Chat], rng: &mut StdRng, result: &mut Comparison) {
+    pub async fn compare(&self, engine: usize, chats: &[Chat], rng: &mut StdRng, result: &mut IndexCoverage) {
         // Events keep their order. When the nodes know this new prompt, they know all earlier events too. It is long enough
         // for the default of `--minimum-matched-tokens`.
         let marker = Chat::new(words(rng, 5 * self.block_size));
@@ -86,7 +86,7 @@ impl Deployment {
 
     /// Sends a chat request, and waits until all running nodes know that the engine has the prompt. Returns the number of
     /// tokens that were cached before.
-    async fn ask_and_wait(&self, engine: usize, chat: &Chat, result: &mut Comparison) -> usize {
+    async fn ask_and_wait(&self, engine: usize, chat: &Chat, result: &mut IndexCoverage) -> usize {
         let answer = self.engines[engine].ask(chat, 1).await;
         let answered = Instant::now();
         for node in self.running_nodes() {
@@ -134,7 +134,7 @@ impl Deployment {
     }
 }
 
-impl Comparison {
+impl IndexCoverage {
     /// Asserts that the nodes knew at least 99% of what was cached, and in time.
     pub fn assert_good(&self, step: &str) {
         let share = self.known_tokens as f64 / self.cached_tokens.max(1) as f64;

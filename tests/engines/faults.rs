@@ -1,7 +1,7 @@
 //! The index follows the engines through evictions, resets, and kills of engines, sidecars and nodes.
 
 use crate::chats::{Chat, ChatSource};
-use crate::deployment::{Comparison, Deployment};
+use crate::deployment::{Deployment, IndexCoverage};
 use crate::engine::{Engine, Program};
 use futures::future::join_all;
 use prefixd_harness::cluster::WAIT_LIMIT;
@@ -74,7 +74,7 @@ impl Scenario {
 
     /// Compares the index with both engines.
     async fn compare(&mut self, step: &str) {
-        let mut result = Comparison::default();
+        let mut result = IndexCoverage::default();
         for engine in 0..self.deployment.engines.len() {
             let chats = self.traffic.samples(engine);
             self.deployment.compare(engine, &chats, &mut self.traffic.rng, &mut result).await;

@@ -2,7 +2,7 @@
 //! time to the first token. docs/BENCHMARKS.md has results with vLLM.
 
 use crate::chats::{Chat, words};
-use crate::deployment::{Comparison, Deployment, lookup};
+use crate::deployment::{Deployment, IndexCoverage, lookup};
 use crate::engine::Program;
 use prefixd_harness::cluster::Node;
 use prefixd_harness::durations::Durations;
@@ -59,7 +59,7 @@ async fn empty_caches(deployment: &mut Deployment, rng: &mut StdRng) {
         }
     }
     for engine in 0..deployment.engines.len() {
-        deployment.compare(engine, &[], rng, &mut Comparison::default()).await;
+        deployment.compare(engine, &[], rng, &mut IndexCoverage::default()).await;
     }
 }
 

@@ -34,10 +34,10 @@ pub struct LatestChanges {
 
 /// The latest changes.
 #[derive(Default)]
-pub(crate) struct ChangeHistory(Mutex<History>);
+pub(crate) struct ChangeHistory(Mutex<RetainedChanges>);
 
 #[derive(Default)]
-struct History {
+struct RetainedChanges {
     entries: VecDeque<Arc<EntryChanges>>,
     changes: usize,
     /// Log index up to which changes are missing.
@@ -47,7 +47,7 @@ struct History {
 impl ChangeHistory {
     /// Removes all changes, after the state was replaced by that at a log index.
     pub(crate) fn reset(&self, index: u64) {
-        *self.lock() = History { missing_until: index, ..History::default() };
+        *self.lock() = RetainedChanges { missing_until: index, ..RetainedChanges::default() };
     }
 
     pub(crate) fn push(&self, index: u64, recorded: RecordedChanges) {
@@ -74,7 +74,7 @@ impl ChangeHistory {
         }
     }
 
-    fn lock(&self) -> parking_lot::MutexGuard<'_, History> {
+    fn lock(&self) -> parking_lot::MutexGuard<'_, RetainedChanges> {
         self.0.lock()
     }
 }

@@ -4,7 +4,7 @@ pub(super) mod features;
 mod polling;
 mod tiers;
 
-use crate::accuracy::Comparison;
+use crate::accuracy::HitCounts;
 use crate::engines::backoff::Backoff;
 use crate::engines::discovery::Discovered;
 use crate::engines::failures::{Blame, Failures, Outcomes};
@@ -104,7 +104,7 @@ struct State {
     features: Features,
     tokenizations_in_flight: usize,
     tokenizer_backoff: TokenizerBackoff,
-    comparison: Comparison,
+    hit_counts: HitCounts,
 }
 
 /// How an engine whose first rank isn't 0 wants its ranks to be named in a request.
@@ -454,16 +454,16 @@ impl Engine {
     }
 
     /// Counts the cache hits of a response, unless the engine's metrics include them. Returns the counted tokens.
-    pub(crate) fn record_usage(&self, usage: Usage) -> Option<Comparison> {
+    pub(crate) fn record_usage(&self, usage: Usage) -> Option<HitCounts> {
         let queried = f64::from(usage.prompt_tokens.filter(|tokens| *tokens <= MAX_PROMPT_TOKENS)?);
         let found = f64::from(usage.cached_tokens?).min(queried);
         let mut state = self.state.lock();
         if state.kind.reports_hit_rate() {
             return None;
         }
-        let counted = Comparison { queried, found, ..Comparison::default() };
+        let counted = HitCounts { queried, found, ..HitCounts::default() };
         state.load.observed.add(queried, found);
-        state.comparison += counted;
+        state.hit_counts += counted;
         Some(counted)
     }
 
@@ -596,13 +596,13 @@ impl Engine {
     }
 
     /// Adds predicted or reported cache hits.
-    pub(crate) fn compare(&self, more: Comparison) {
-        self.state.lock().comparison += more;
+    pub(crate) fn add_hit_counts(&self, more: HitCounts) {
+        self.state.lock().hit_counts += more;
     }
 
     /// Returns the sum since the last call.
-    pub(super) fn take_comparison(&self) -> Comparison {
-        std::mem::take(&mut self.state.lock().comparison)
+    pub(super) fn take_hit_counts(&self) -> HitCounts {
+        std::mem::take(&mut self.state.lock().hit_counts)
     }
 
     /// Reads the health page now, to find out whether the engine has survived a request.

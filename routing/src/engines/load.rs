@@ -1,6 +1,6 @@
 //! The load of an engine's data-parallel ranks, read from its metrics. KV events are not required.
 
-use crate::accuracy::Comparison;
+use crate::accuracy::HitCounts;
 use crate::engines::health::Activity;
 use crate::engines::pulls::Puller;
 use crate::pick::{LoadReport, Reading, WorkCounters};
@@ -84,7 +84,7 @@ struct Rank {
 pub(super) struct Change {
     /// `None` if the metrics are not recognized.
     pub(super) activity: Option<Activity>,
-    pub(super) cache: Comparison,
+    pub(super) cache: HitCounts,
 }
 
 impl Load {
@@ -111,7 +111,7 @@ impl Load {
                 }
                 let queried = queried - repeated;
                 let found = found - repeated;
-                change.cache += Comparison { queried, found, ..Comparison::default() };
+                change.cache += HitCounts { queried, found, ..HitCounts::default() };
                 rank.puller = before.puller;
                 rank.puller.record(&before.metrics, &now, read_us);
                 rank.hit_rate = before.hit_rate;

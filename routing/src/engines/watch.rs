@@ -61,7 +61,7 @@ pub(super) async fn watch(
             start_canaries(&engines, &client, &mut running);
             if period_started.elapsed() >= PERIOD {
                 period_started = Instant::now();
-                let periods = engines.iter().map(|engine| (engine.base_model(), engine.take_comparison()));
+                let periods = engines.iter().map(|engine| (engine.base_model(), engine.take_hit_counts()));
                 tenant.accuracy.lock().add_period(periods.filter_map(|(model, period)| Some((model?, period))));
             }
             tokio::time::sleep(TICK).await;

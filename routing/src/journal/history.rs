@@ -34,7 +34,7 @@ const MAX_DENSITY_RATIO: u32 = 3;
 const EVENT_DELAY_US: u64 = 2_000_000;
 
 /// The prompts that all nodes have recently sent to engines.
-pub(super) struct History {
+pub(super) struct PromptHistory {
     prefixes: LruCache<u64, Prefix>,
     max_prefixes: usize,
     earlier: EarlierPrompts,
@@ -120,7 +120,7 @@ impl Ranges {
     }
 }
 
-impl History {
+impl PromptHistory {
     pub(super) fn new(max_bytes: usize) -> Self {
         Self {
             prefixes: LruCache::unbounded(),

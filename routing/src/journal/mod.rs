@@ -35,7 +35,7 @@ use crate::outbox::Outbox;
 use bytes::Bytes;
 use comparison::Comparisons;
 use failures::RecentFailures;
-use history::{Estimates, History};
+use history::{Estimates, PromptHistory};
 use metrics::RequestMetrics;
 use parking_lot::Mutex;
 use prefixd_net::environment;
@@ -115,7 +115,7 @@ struct Queue {
 }
 
 struct State {
-    history: History,
+    history: PromptHistory,
     statistics: Statistics,
     failures: RecentFailures,
     metrics: RequestMetrics,
@@ -136,7 +136,7 @@ impl Journal {
     ) -> Arc<Self> {
         let memory = pools.config().memory;
         let state = Mutex::new(State {
-            history: History::new(memory.history_bytes()),
+            history: PromptHistory::new(memory.history_bytes()),
             statistics: Statistics::new(now_s()),
             failures: RecentFailures::default(),
             metrics: RequestMetrics::default(),

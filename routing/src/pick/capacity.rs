@@ -1,6 +1,6 @@
 //! What an engine can take: its decode time, its memory, its slots and its places for adapters.
 //!
-//! [`Capacity`] follows the requests in flight and the metrics of one engine, and [`Traffic`] has what the engines of a
+//! [`Capacity`] follows the requests in flight and the metrics of one engine, and [`PoolStatistics`] has what the engines of a
 //! pool have in common. Together they give the [`Outlook`] of a new request. An engine that reports nothing has a
 //! typical speed and no limits, so that only its requests in flight count.
 
@@ -89,7 +89,7 @@ impl Batch {
 
 /// The requests and the typical engine of a pool.
 #[derive(Debug, Default)]
-pub(super) struct Traffic {
+pub(super) struct PoolStatistics {
     pub(super) step_time: StepTime,
     /// The lowest measured pace.
     fastest_pace: Option<f64>,
@@ -117,7 +117,7 @@ pub(super) struct Typical {
     fastest_pace: f64,
 }
 
-impl Traffic {
+impl PoolStatistics {
     /// Records a new request.
     pub(super) fn add(&mut self, now_us: u64, request: Footprint) {
         self.requests.add(now_us, 1.0);
@@ -315,7 +315,7 @@ impl Capacity {
     }
 
     /// Learns from the engine's metrics. `is_computing_prompt` is true if a prefill may be in progress.
-    pub(super) fn read(&mut self, reading: Reading, is_computing_prompt: bool, traffic: &mut Traffic) {
+    pub(super) fn read(&mut self, reading: Reading, is_computing_prompt: bool, statistics: &mut PoolStatistics) {
         let now_us = reading.load.reported_us;
         if self.reading.is_some_and(|before| before.load.reported_us >= now_us) {
             return;
@@ -330,11 +330,11 @@ impl Capacity {
             self.limited_us = None;
             return;
         };
-        traffic.generated_tokens.add(now_us, work.generated_tokens);
+        statistics.generated_tokens.add(now_us, work.generated_tokens);
         let finished_answers = new_answers + before.requests() - reading.load.requests();
-        traffic.finished_answers.add(now_us, finished_answers);
+        statistics.finished_answers.add(now_us, finished_answers);
 
-        let typical = traffic.typical(now_us);
+        let typical = statistics.typical(now_us);
         let batch = self.batch(now_us, &typical);
         let prompt_tokens =
             if batch.answers > 0.0 { batch.prompt_tokens / batch.answers } else { typical.prompt_tokens };

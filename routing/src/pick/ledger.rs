@@ -9,7 +9,7 @@ mod hold;
 pub(super) mod occupancy;
 mod order;
 
-use crate::pick::capacity::{Footprint, Traffic};
+use crate::pick::capacity::{Footprint, PoolStatistics};
 use crate::pick::cost::{Costs, Pulled, Terms};
 use crate::pick::decaying::DecayingSum;
 use crate::pick::engine::{EngineWork, History, prefixes_after};
@@ -161,7 +161,7 @@ struct Entry {
 /// State shared by the engines of one pool and model.
 #[derive(Debug, Default)]
 struct PoolWork {
-    traffic: Traffic,
+    statistics: PoolStatistics,
     keys: Keys,
     /// As of the last sweep.
     prefill_rate: PrefillRate,
@@ -239,7 +239,7 @@ impl Ledger {
         let engine = self.engines.entry(Arc::clone(engine)).or_default();
         // Without events, a long prompt leaves the queue before it is computed.
         let is_computing_prompt = engine.queue().next().is_some() || engine.longest_prefill(false) > MAX_UNSEEN_TOKENS;
-        engine.capacity.read(reading, is_computing_prompt, &mut self.pools.entry(engine.pool).or_default().traffic);
+        engine.capacity.read(reading, is_computing_prompt, &mut self.pools.entry(engine.pool).or_default().statistics);
     }
 
     /// Chooses the engines for a request, and records the choice provisionally until [`Ledger::assign`] confirms or
@@ -444,7 +444,7 @@ impl Ledger {
         }
         let elapsed_us = now_us - std::mem::replace(&mut self.swept_us, now_us);
         self.forget_typical_token_times();
-        self.refresh_traffic(now_us);
+        self.refresh_pools(now_us);
         self.queue.sweep(now_us);
         self.popularity.sweep(now_us);
         let is_in_flight = |Reservation { request, engine, .. }: &Reservation| {
@@ -571,14 +571,14 @@ impl Ledger {
         let pool = self.pool_of(Some(engine));
         let typical = self.typical_token_time(now_us, pool);
         let mean_uncached = self.pool(pool).mean_uncached;
-        let traffic = self.pool(pool).traffic.typical(now_us);
+        let statistics = self.pool(pool).statistics.typical(now_us);
         let engine = self.engine(engine);
         let queued_tokens =
             engine.queued_tokens(now_us, engine.token_time.us_per_token(now_us, typical), mean_uncached);
         Work {
             queued_tokens,
             tracked_tokens: engine.capacity.tracked_tokens(),
-            token_time: engine.pace(now_us, &traffic, typical),
+            token_time: engine.pace(now_us, &statistics, typical),
         }
     }
 
@@ -620,7 +620,7 @@ impl Ledger {
             if entry.key.is_some() && assignment.request.claim.waited_us == 0 {
                 pool.arrivals.add(now_us, 1.0);
             }
-            pool.traffic.add(now_us, entry.footprint);
+            pool.statistics.add(now_us, entry.footprint);
             pool.averaged = (pool.averaged + 1.0).min(MEAN_REQUESTS);
             pool.mean_uncached += (f64::from(assignment.uncached) - pool.mean_uncached) / pool.averaged;
             if assignment.order != Order::Unchanged && assignment.uncached < SHORT_REQUEST_TOKENS {
@@ -658,9 +658,9 @@ impl Ledger {
         let pool = self.pool_of(candidates.first().map(|first| &*first.engine));
         let typical = self.typical_token_time(now_us, pool);
         let PoolWork { mean_uncached, saturation, .. } = *self.pool(pool);
-        let traffic = self.pool(pool).traffic.typical(now_us);
+        let statistics = self.pool(pool).statistics.typical(now_us);
         let engines = candidates.iter().filter_map(|candidate| self.engines.get(&candidate.engine));
-        let traffic = traffic.with_load_of(now_us, engines.map(|engine| &engine.capacity));
+        let statistics = statistics.with_load_of(now_us, engines.map(|engine| &engine.capacity));
         let footprint = Footprint::of(request);
         let of_agent = PopularPrefix::of_agent(request, self.tuning.agent_turns);
         let longest_match = self.popularity.of(now_us, request, candidates, self.tuning.popularity);
@@ -678,7 +678,7 @@ impl Ledger {
             let start_us = self.deadline_start_us(now_us, &candidate.engine, &request.claim);
             let overtaken = engine.overtaken(start_us, uncached, typical, candidate.order);
             let overflow_us =
-                if engine.capacity.overflows_context(now_us, footprint, &traffic) { POSITION_US } else { 0.0 };
+                if engine.capacity.overflows_context(now_us, footprint, &statistics) { POSITION_US } else { 0.0 };
             Terms {
                 role: candidate.role,
                 prompt: request.tokens.into(),
@@ -689,10 +689,10 @@ impl Ledger {
                 saturation: saturation * longest_match.own_share(),
                 uncached: f64::from(uncached) + f64::from(candidate.load_tokens),
                 amortized: popular.amortized_tokens(cached, request.tokens),
-                outlook: engine.capacity.outlook(now_us, footprint, uncached.into(), &traffic),
+                outlook: engine.capacity.outlook(now_us, footprint, uncached.into(), &statistics),
                 sent: engine.sent_tokens.at(now_us),
                 turn_rate: engine.cached_requests.rate(now_us) * typical / 1e6,
-                token_time: engine.pace(now_us, &traffic, typical),
+                token_time: engine.pace(now_us, &statistics, typical),
             }
         };
         candidates.iter().map(terms).collect()

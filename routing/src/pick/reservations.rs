@@ -136,12 +136,12 @@ pub(super) struct Reservations {
     pub(super) max_bytes: Option<usize>,
     caches: HashMap<Arc<str>, Cache>,
     /// By [`Claim::pool`].
-    pools: HashMap<u64, Traffic>,
+    pools: HashMap<u64, TurnStatistics>,
 }
 
 /// How the conversations of one pool go on.
 #[derive(Debug, Default)]
-struct Traffic {
+struct TurnStatistics {
     /// Recent uncached tokens, the part that returning turns had lost, and the number of these turns.
     uncached_tokens: DecayingSum<10>,
     lost_tokens: DecayingSum<10>,
@@ -162,7 +162,7 @@ struct Traffic {
     used_us: u64,
 }
 
-impl Traffic {
+impl TurnStatistics {
     /// Share of the first turns that have a second turn.
     fn return_rate(&self, now_us: u64) -> f64 {
         let returned = self.returned.at(now_us) + PRIOR_RETURNS;
@@ -276,13 +276,13 @@ impl Reservations {
 
     /// What the later turns of a pool's conversations need of the caches.
     pub(super) fn reuse(&self, now_us: u64, pool: u64) -> Reuse {
-        let Some(traffic) = self.pools.get(&pool) else { return Reuse::default() };
-        Reuse { tokens_per_second: traffic.reused_tokens.rate(now_us), kept_tokens: traffic.token_seconds.rate(now_us) }
+        let Some(turns) = self.pools.get(&pool) else { return Reuse::default() };
+        Reuse { tokens_per_second: turns.reused_tokens.rate(now_us), kept_tokens: turns.token_seconds.rate(now_us) }
     }
 
     /// True if a request must respect the reservations of its pool.
     pub(super) fn are_protected(&self, now_us: u64, claim: &Claim) -> bool {
-        claim.may_wait && self.pools.get(&claim.pool).is_some_and(|traffic| now_us < traffic.protected_until_us)
+        claim.may_wait && self.pools.get(&claim.pool).is_some_and(|turns| now_us < turns.protected_until_us)
     }
 
     /// Starts the protection of a pool, as if its conversations had just lost their caches.
@@ -293,8 +293,8 @@ impl Reservations {
 
     /// Extends the protection of a pool. It prevents the losses, so only the waits show that it is still needed.
     pub(super) fn keep_protecting(&mut self, now_us: u64, pool: u64) {
-        if let Some(traffic) = self.pools.get_mut(&pool).filter(|traffic| now_us < traffic.protected_until_us) {
-            traffic.protected_until_us = now_us + PROTECTION_US;
+        if let Some(turns) = self.pools.get_mut(&pool).filter(|turns| now_us < turns.protected_until_us) {
+            turns.protected_until_us = now_us + PROTECTION_US;
         }
     }
 
@@ -354,8 +354,8 @@ impl Reservations {
         let request = assignment.request.id;
         let claim = &assignment.request.claim;
         let loss = self.loss(now_us, assignment, prefill_rate).unwrap_or_default();
-        let traffic = self.pools.entry(claim.pool).or_default();
-        traffic.record_uncached(now_us, assignment, loss, prefill_rate);
+        let turns = self.pools.entry(claim.pool).or_default();
+        turns.record_uncached(now_us, assignment, loss, prefill_rate);
         // Only the owner sees the requests that still wait.
         if claim.waited_us >= MIN_IDLE_US {
             self.keep_protecting(now_us, claim.pool);
@@ -372,17 +372,17 @@ impl Reservations {
             let kept_us = now_us.saturating_sub(previous.sent_us + claim.waited_us);
             let was_expected = previous.recurs;
             let pool = previous.claim.pool;
-            let traffic = self.pools.entry(pool).or_default();
+            let turns = self.pools.entry(pool).or_default();
             if was_expected {
-                traffic.ended -= traffic.ended / PAUSES as f64;
+                turns.ended -= turns.ended / PAUSES as f64;
             } else {
-                traffic.returned.add(now_us, 1.0);
+                turns.returned.add(now_us, 1.0);
             }
-            traffic.reusable_tokens.add(now_us, reused_tokens);
-            traffic.reused_tokens.add(now_us, reused_tokens);
-            traffic.token_seconds.add(now_us, reused_tokens * kept_us as f64 / 1e6);
-            traffic.pauses.truncate(PAUSES - 1);
-            traffic.pauses.push_front(pause_us);
+            turns.reusable_tokens.add(now_us, reused_tokens);
+            turns.reused_tokens.add(now_us, reused_tokens);
+            turns.token_seconds.add(now_us, reused_tokens * kept_us as f64 / 1e6);
+            turns.pauses.truncate(PAUSES - 1);
+            turns.pauses.push_front(pause_us);
             self.forget(key);
         }
         let engine = Arc::clone(engine);
@@ -424,16 +424,16 @@ impl Reservations {
         is_in_flight: impl Fn(&Reservation) -> bool,
         running_tokens: impl Fn(&str) -> f64,
     ) {
-        let limits: HashMap<u64, u64> = self.pools.iter().map(|(pool, traffic)| (*pool, traffic.idle_us())).collect();
+        let limits: HashMap<u64, u64> = self.pools.iter().map(|(pool, turns)| (*pool, turns.idle_us())).collect();
         let mut idle = Vec::new();
         let mut old = Vec::new();
         for (key, reservation) in &mut self.all {
             let idle_us = limits.get(&reservation.claim.pool).copied().unwrap_or(MAX_IDLE_US);
-            let traffic = self.pools.entry(reservation.claim.pool).or_default();
-            traffic.used_us = now_us;
+            let turns = self.pools.entry(reservation.claim.pool).or_default();
+            turns.used_us = now_us;
             let cache = self.caches.get(&reservation.engine).filter(|cache| cache.keys.contains(key));
             let counts = cache.is_some();
-            let persists = reservation.recurs && traffic.ended <= MAX_ENDED;
+            let persists = reservation.recurs && turns.ended <= MAX_ENDED;
             if counts && is_in_flight(reservation) {
                 reservation.active_us = now_us;
             } else if let Some(cache) = cache.filter(|_| persists) {
@@ -441,15 +441,15 @@ impl Reservations {
                 reservation.active_us =
                     now_us.min(reservation.active_us + (elapsed_us as f64 * busy.min(1.0 - 1.0 / SLOWDOWN)) as u64);
             }
-            let return_rate = if reservation.recurs { 1.0 } else { traffic.return_rate(now_us) };
+            let return_rate = if reservation.recurs { 1.0 } else { turns.return_rate(now_us) };
             let limit_us = if persists { idle_us } else { (return_rate * idle_us.min(FIRST_IDLE_US) as f64) as u64 };
             match now_us.saturating_sub(reservation.active_us) {
                 REMEMBER_US.. => {
-                    traffic.ended += if reservation.recurs { (1.0 - traffic.ended) / PAUSES as f64 } else { 0.0 };
+                    turns.ended += if reservation.recurs { (1.0 - turns.ended) / PAUSES as f64 } else { 0.0 };
                     old.push(*key);
                 }
                 pause_us if counts && pause_us > limit_us => {
-                    traffic.abandoned.add(now_us, f64::from(!reservation.recurs));
+                    turns.abandoned.add(now_us, f64::from(!reservation.recurs));
                     idle.push(*key);
                 }
                 _ => {}
@@ -462,7 +462,7 @@ impl Reservations {
             self.forget(key);
         }
         self.caches.retain(|_, cache| !cache.keys.is_empty());
-        self.pools.retain(|_, traffic| now_us < traffic.used_us + UNUSED_POOL_US);
+        self.pools.retain(|_, turns| now_us < turns.used_us + UNUSED_POOL_US);
     }
 
     /// The reservation of the longest earlier prompt that this one continues.
@@ -482,8 +482,8 @@ impl Reservations {
         let Some(key) = key(&reservation.claim).filter(|_| fits) else { return };
         self.forget(key);
         self.prefixes += reservation.claim.outline.len();
-        let traffic = self.pools.entry(reservation.claim.pool).or_default();
-        traffic.used_us = now_us;
+        let turns = self.pools.entry(reservation.claim.pool).or_default();
+        turns.used_us = now_us;
         self.caches.entry(Arc::clone(&reservation.engine)).or_default().add(key, &reservation.claim);
         if self.are_protected(now_us, &reservation.claim) {
             self.make_room(now_us, key, &reservation);

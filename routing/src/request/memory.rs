@@ -50,11 +50,11 @@ struct State {
     max_bytes: usize,
     used: CallerUsage<ClientId>,
     /// The queue of each account that waits.
-    queues: BTreeMap<u64, BTreeMap<Position, Demand>>,
+    queues: BTreeMap<u64, BTreeMap<Position, Allocation>>,
     next_number: u64,
 }
 
-/// Small demands go first, so that large uploads don't delay other clients of the same account.
+/// Small allocations go first, so that large uploads don't delay other clients of the same account.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Position {
     size_class: u32,
@@ -62,7 +62,7 @@ struct Position {
 }
 
 #[derive(Debug)]
-struct Demand {
+struct Allocation {
     bytes: usize,
     granted: oneshot::Sender<()>,
 }
@@ -104,30 +104,30 @@ impl State {
         (self.used.held_by(&account) + bytes) / MAX_HELD_PER_FREE <= free
     }
 
-    fn dequeue(&mut self, account: ClientId, position: Position) -> Option<Demand> {
+    fn dequeue(&mut self, account: ClientId, position: Position) -> Option<Allocation> {
         let queue = self.queues.get_mut(&account.0)?;
-        let demand = queue.remove(&position);
+        let allocation = queue.remove(&position);
         if queue.is_empty() {
             self.queues.remove(&account.0);
         }
-        demand
+        allocation
     }
 
-    /// Among the first demands of the accounts that fit, the one whose account holds least.
+    /// Among the first allocations of the accounts that fit, the one whose account holds least.
     fn next_grant(&self) -> Option<(ClientId, Position)> {
         let fitting = self.queues.iter().filter_map(|(&id, queue)| {
-            let (position, demand) = queue.first_key_value()?;
-            self.fits(ClientId(id), demand.bytes).then_some((ClientId(id), *position))
+            let (position, allocation) = queue.first_key_value()?;
+            self.fits(ClientId(id), allocation.bytes).then_some((ClientId(id), *position))
         });
         fitting.min_by_key(|(account, position)| (self.used.held_by(account), position.number))
     }
 
     fn grant(&mut self) {
         while let Some((account, position)) = self.next_grant()
-            && let Some(demand) = self.dequeue(account, position)
+            && let Some(allocation) = self.dequeue(account, position)
         {
-            self.used.add(&account, demand.bytes);
-            _ = demand.granted.send(());
+            self.used.add(&account, allocation.bytes);
+            _ = allocation.granted.send(());
         }
     }
 }
@@ -205,8 +205,8 @@ impl ReservedBytes {
         if !self.grow_to(total) && total <= self.max_bytes() {
             self.memory.0.metrics.waits.inc();
             let (granted, grant) = oneshot::channel();
-            let position = self.enqueue(Demand { bytes: total - self.bytes, granted });
-            let _queued = QueuedDemand { reserved: self, position, total };
+            let position = self.enqueue(Allocation { bytes: total - self.bytes, granted });
+            let _queued = QueuedAllocation { reserved: self, position, total };
             _ = Box::pin(timeout_at(deadline, grant)).await;
         }
         self.bytes >= total
@@ -223,11 +223,11 @@ impl ReservedBytes {
         }
     }
 
-    fn enqueue(&self, demand: Demand) -> Position {
+    fn enqueue(&self, allocation: Allocation) -> Position {
         let mut state = self.state().lock();
-        let position = Position { size_class: demand.bytes.ilog2(), number: state.next_number };
+        let position = Position { size_class: allocation.bytes.ilog2(), number: state.next_number };
         state.next_number += 1;
-        state.queues.entry(self.account.0).or_default().insert(position, demand);
+        state.queues.entry(self.account.0).or_default().insert(position, allocation);
         state.grant();
         position
     }
@@ -248,14 +248,14 @@ impl Drop for ReservedBytes {
     }
 }
 
-/// A guard that removes a demand from its queue, or takes its bytes if they were granted.
-struct QueuedDemand<'a> {
+/// A guard that removes an allocation from its queue, or takes its bytes if they were granted.
+struct QueuedAllocation<'a> {
     reserved: &'a mut ReservedBytes,
     position: Position,
     total: usize,
 }
 
-impl Drop for QueuedDemand<'_> {
+impl Drop for QueuedAllocation<'_> {
     fn drop(&mut self) {
         let mut state = self.reserved.state().lock();
         if state.dequeue(self.reserved.account, self.position).is_some() {

@@ -1,6 +1,6 @@
 //! The steps from a request to its route.
 
-use crate::accuracy::Comparison;
+use crate::accuracy::HitCounts;
 use crate::engines::filter::{Confidence, Filters, Replicas, Subset};
 use crate::engines::large_pool::PoolKey;
 use crate::identify::{Identified, Need, PromptBlocks};
@@ -19,7 +19,7 @@ use crate::router::schedule::order_of;
 use crate::router::select::{Candidates, Matches};
 use crate::router::serving::{may_serve, serving};
 use crate::router::steps::{allows_pull, check_second_engine, limit_prefill_engines, set_effective_roles};
-use crate::router::waiting::{Demand, Holder, NoRoute};
+use crate::router::waiting::{CacheNeed, Holder, NoRoute};
 use crate::{Freshness, Reason};
 use prefixd_index::limits::MAX_ID_BYTES;
 use prefixd_kinds::Kind;
@@ -294,8 +294,8 @@ impl Router {
         candidates.keep_long_enough(needed_context(&sequences));
         limit_prefill_engines(resolved, candidates);
 
-        let demand = demand(resolved, &sequence.digests, &sequences);
-        let claim = self.claim(resolved, candidates, demand, round);
+        let cache_need = cache_need(resolved, &sequence.digests, &sequences);
+        let claim = self.claim(resolved, candidates, cache_need, round);
         let wanted = Request {
             conversation,
             answers: prompt.answers,
@@ -398,21 +398,21 @@ impl Router {
         let is_inference = resolved.may_generate() || request.size() > 0 && is_inference_path(request.path);
         if is_inference && reason != Reason::NoHealthyEngine && !resolved.is_key_doubtful {
             let bytes = if resolved.may_generate() { text_bytes } else { 0 };
-            let demand = Demand::of_size(PromptBlocks::of_size(bytes).tokens, resolved.fingerprint());
-            wanted.claim = self.claim(resolved, candidates, demand, round);
+            let cache_need = CacheNeed::of_size(PromptBlocks::of_size(bytes).tokens, resolved.fingerprint());
+            wanted.claim = self.claim(resolved, candidates, cache_need, round);
         }
         let route = self.select(resolved, candidates, &unknown, wanted, round.policy).await?;
         Ok(Route { reason, ..route })
     }
 
     /// Builds a request's claim on the queue. All names and adapters of a model have the same queue.
-    fn claim(&self, resolved: &Resolved<'_>, candidates: &Candidates, demand: Demand, round: Round) -> Claim {
+    fn claim(&self, resolved: &Resolved<'_>, candidates: &Candidates, cache_need: CacheNeed, round: Round) -> Claim {
         let pool = resolved.pool_name();
         let model = candidates.all().find_map(|replica| replica.base_model()).unwrap_or_default();
         let admission = self.admission();
         let request = resolved.request;
         let is_tolerated = !request.is_dry_run && request.holder.tolerates(round.waited);
-        let claim = demand.claim(request.client, pool, &model);
+        let claim = cache_need.claim(request.client, pool, &model);
         Claim {
             digest: claim.digest ^ round.nonce,
             may_wait: admission.is_enabled && is_tolerated && !request.is_retry && !admission.stopping.is_cancelled(),
@@ -492,10 +492,9 @@ impl Router {
         if !matches!(route.reason, Reason::UnknownBody | Reason::LowMemory | Reason::NoPrompt) {
             let asked = f64::from(route.prompt_tokens);
             let estimated = if route.is_estimate { asked } else { 0.0 };
-            let tokens =
-                Comparison { asked, predicted: route.cached_tokens.into(), estimated, ..Comparison::default() };
+            let tokens = HitCounts { asked, predicted: route.cached_tokens.into(), estimated, ..HitCounts::default() };
             self.metrics.add(tokens);
-            route.computing().engine.compare(tokens);
+            route.computing().engine.add_hit_counts(tokens);
         }
         self.metrics.prompt_tokens(TokenKind::BestCached).inc_by(route.best_cached_tokens.into());
         let key = (route.replica.model_name().cloned().unwrap_or_default(), Arc::clone(&route.replica.id));
@@ -538,15 +537,15 @@ fn summary(resolved: Resolved<'_>) -> RequestSummary {
 }
 
 /// The room that a prompt needs. `digests` are those of its first sequence.
-fn demand(resolved: &Resolved<'_>, digests: &Digests, sequences: &[PromptBlocks]) -> Demand {
+fn cache_need(resolved: &Resolved<'_>, digests: &Digests, sequences: &[PromptBlocks]) -> CacheNeed {
     let [known] = sequences else {
-        return Demand::of_size(total_tokens(sequences, resolved.request.size()), resolved.fingerprint());
+        return CacheNeed::of_size(total_tokens(sequences, resolved.request.size()), resolved.fingerprint());
     };
     let mut tokens = known.tokens;
     if !known.is_complete && digests.option_bytes > 0 {
         tokens = tokens.max(PromptBlocks::of_size(digests.end.bytes + digests.option_bytes).tokens);
     }
-    Demand::of_prompt(digests, tokens)
+    CacheNeed::of_prompt(digests, tokens)
 }
 
 /// Tokens of all sequences of a prompt whose body has this size.

@@ -154,15 +154,15 @@ impl From<Reason> for NoRoute {
 }
 
 /// The room that a request needs.
-pub(super) struct Demand {
+pub(super) struct CacheNeed {
     outline: Arc<[HashedPrefix]>,
     tokens: u32,
     /// A hash that is the same when the request is repeated.
     digest: u64,
 }
 
-impl Demand {
-    /// The demand of a prompt with one sequence.
+impl CacheNeed {
+    /// The need of a prompt with one sequence.
     pub(super) fn of_prompt(digests: &Digests, tokens: u32) -> Self {
         let tokens_per_byte = f64::from(tokens) / digests.end.bytes.max(1) as f64;
         // Prompts that consist mostly of deferred tools share their room only if these are equal.
@@ -177,7 +177,7 @@ impl Demand {
         if outline.is_empty() { Self::of_size(tokens, digest) } else { Self { outline, tokens, digest } }
     }
 
-    /// The demand of a request that shares nothing with others, as far as is known.
+    /// The need of a request that shares nothing with others, as far as is known.
     pub(super) fn of_size(tokens: u32, digest: u64) -> Self {
         let needs_reservation = tokens > MAX_UNRESERVED_TOKENS;
         let outline =

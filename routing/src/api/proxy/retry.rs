@@ -24,7 +24,7 @@ const MIN_SLOT_WAIT: Duration = Duration::from_secs(2);
 /// Why a failed attempt isn't retried.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
-enum Obstacle {
+enum NoRetry {
     NoOtherEngine,
     NotRepeatable,
     TooManyAttempts,
@@ -41,13 +41,13 @@ impl Exchange {
             Failure::Silent => Ok(()),
             // The engine has done no work, so the move needs no budget.
             Failure::Withdrawn => return true,
-            Failure::Transfer if self.attempts >= MAX_ATTEMPTS => Err(Obstacle::TooManyAttempts),
-            Failure::Transfer if self.has_crashed_engines(route).await => Err(Obstacle::CrashesEngines),
+            Failure::Transfer if self.attempts >= MAX_ATTEMPTS => Err(NoRetry::TooManyAttempts),
+            Failure::Transfer if self.has_crashed_engines(route).await => Err(NoRetry::CrashesEngines),
             // All requests of a prefill engine fail with it, and each has few such attempts.
             Failure::Transfer => Ok(()),
             _ => self.reserve_retry(route, upload, failure).await,
         };
-        let label = result.err().map_or("retried", Obstacle::into);
+        let label = result.err().map_or("retried", NoRetry::into);
         self.worker.proxy.router.metrics().proxy_retries(label).inc();
         result.is_ok()
     }
@@ -96,38 +96,38 @@ impl Exchange {
         tenant.failed_deliveries.suspects(route.summary.fingerprint).crashes >= MAX_CRASHES
     }
 
-    async fn reserve_retry(&self, route: &Route, upload: &Upload, failure: Failure) -> Result<(), Obstacle> {
+    async fn reserve_retry(&self, route: &Route, upload: &Upload, failure: Failure) -> Result<(), NoRetry> {
         self.check_retry(route, upload, failure)?;
         // A failed connection costs the engine no work and can't have crashed it.
         if failure == Failure::NotConnected {
             return Ok(());
         }
         if !self.budget.withdraw() {
-            return Err(Obstacle::BudgetExhausted);
+            return Err(NoRetry::BudgetExhausted);
         }
         if self.has_crashed_engines(route).await {
-            return Err(Obstacle::CrashesEngines);
+            return Err(NoRetry::CrashesEngines);
         }
         Ok(())
     }
 
     /// Checks the conditions for a retry that cost nothing to check.
-    fn check_retry(&self, route: &Route, upload: &Upload, failure: Failure) -> Result<(), Obstacle> {
+    fn check_retry(&self, route: &Route, upload: &Upload, failure: Failure) -> Result<(), NoRetry> {
         // An engine that this node hasn't reached is worth an attempt, but not the cancellation of another.
         let worst = if failure == Failure::Silent { Confidence::Possible } else { Confidence::Unreachable };
         let router = &self.worker.proxy.router;
         if route.reason == Reason::StoredResponse || router.alternatives(route, &self.excluded, worst).is_empty() {
-            return Err(Obstacle::NoOtherEngine);
+            return Err(NoRetry::NoOtherEngine);
         }
         let was_not_executed = matches!(failure, Failure::NotConnected | Failure::WrongModel);
         if !was_not_executed && !self.call.is_repeatable() {
-            return Err(Obstacle::NotRepeatable);
+            return Err(NoRetry::NotRepeatable);
         }
         if self.attempts >= MAX_ATTEMPTS || self.deliveries >= MAX_DELIVERIES {
-            return Err(Obstacle::TooManyAttempts);
+            return Err(NoRetry::TooManyAttempts);
         }
         if !upload.has_copy() {
-            return Err(Obstacle::BodyNotKept);
+            return Err(NoRetry::BodyNotKept);
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! The periodic probe of an engine: which pages it reads, and how their content changes the engine's state.
 
-use crate::accuracy::Comparison;
+use crate::accuracy::HitCounts;
 use crate::engines::engine::features::Features;
 use crate::engines::engine::{Engine, MODELS_INTERVAL, RankNumbers};
 use crate::engines::health::{Activity, Condition};
@@ -59,7 +59,7 @@ impl Engine {
 
     /// Reads the engine's health and metrics, and its models if they are due. `now_us` is the cluster time. Returns the
     /// increase of the engine's cache counters.
-    pub(crate) async fn probe(&self, client: &HttpClient, now_us: u64) -> Comparison {
+    pub(crate) async fn probe(&self, client: &HttpClient, now_us: u64) -> HitCounts {
         let key = self.key();
         let probe = Probe { client, url: &self.url, authorization: key.as_deref() };
         let started = Instant::now();
@@ -153,7 +153,7 @@ impl Engine {
             if has_work || state.needed_at.is_none() {
                 state.needed_at = Some(now);
             }
-            state.comparison += change.cache;
+            state.hit_counts += change.cache;
         });
         change
     }

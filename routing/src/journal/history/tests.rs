@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 /// Sends one request a second to a replica with a cache of 10,000 tokens.
 struct Site {
-    history: History,
+    history: PromptHistory,
     now_us: u64,
     /// Whether responses have a count of cached tokens.
     has_usage: bool,
@@ -26,7 +26,7 @@ fn chat(conversation: u32, questions: u32) -> Vec<Value> {
 
 impl Site {
     fn new() -> Self {
-        Self { history: History::new(1 << 20), now_us: 0, has_usage: true }
+        Self { history: PromptHistory::new(1 << 20), now_us: 0, has_usage: true }
     }
 
     fn send(&mut self, messages: &[Value], cached: u32) -> (String, Estimates) {

@@ -7,7 +7,7 @@ const REQUEST: Footprint = Footprint { answers: 1, prompt_tokens: 1_000, adapter
 #[derive(Default)]
 struct Engine {
     capacity: Capacity,
-    traffic: Traffic,
+    statistics: PoolStatistics,
     now_us: u64,
     generated_tokens: f64,
     computed_tokens: f64,
@@ -36,12 +36,12 @@ impl Engine {
                 shared_context_tokens: Some(4_096),
             };
             self.capacity.report(load);
-            self.capacity.read(reading, self.is_computing_prompt, &mut self.traffic);
+            self.capacity.read(reading, self.is_computing_prompt, &mut self.statistics);
         }
     }
 
     fn outlook(&self, request: Footprint) -> Outlook {
-        self.capacity.outlook(self.now_us, request, request.prompt_tokens.into(), &self.traffic.typical(self.now_us))
+        self.capacity.outlook(self.now_us, request, request.prompt_tokens.into(), &self.statistics.typical(self.now_us))
     }
 }
 
@@ -60,7 +60,7 @@ fn a_queue_in_front_of_free_memory_shows_the_slots() {
 #[test]
 fn no_sample_ends_before_a_long_prompt_is_counted() {
     let mut engine = Engine { is_computing_prompt: true, ..Engine::default() };
-    let typical = engine.traffic.typical(0);
+    let typical = engine.statistics.typical(0);
     engine.run(30, 3, 0, 0.0);
     engine.is_computing_prompt = false;
     engine.run(1, 3, 0, 0.0);
@@ -100,7 +100,7 @@ fn the_counters_show_the_length_of_answers_across_a_restart() {
         engine.capacity.send(0, REQUEST, 0);
         engine.run(1, 20, 0, 0.0);
     }
-    let typical = engine.traffic.typical(engine.now_us);
+    let typical = engine.statistics.typical(engine.now_us);
     assert!((950.0..1_050.0).contains(&typical.answer_tokens), "{typical:?}");
 }
 
@@ -120,7 +120,7 @@ fn two_long_prompts_overflow_a_shared_context() {
     let long = Footprint { prompt_tokens: 2_100, ..REQUEST };
     let mut engine = Engine::default();
     engine.run(1, 0, 0, 0.0);
-    let typical = engine.traffic.typical(SECOND);
+    let typical = engine.statistics.typical(SECOND);
     assert!(!engine.capacity.overflows_context(SECOND, long, &typical));
     engine.capacity.track(SECOND, long);
     assert_eq!([REQUEST, long].map(|one| engine.capacity.overflows_context(SECOND, one, &typical)), [false, true]);

@@ -42,12 +42,12 @@ impl Ledger {
     /// The speed and the limits of an engine; `None` if the engine is unknown.
     pub(crate) fn measured(&self, now_us: u64, engine: &str) -> Option<Measured> {
         let engine = self.engines.get(engine)?;
-        let typical = self.pools.get(&engine.pool)?.traffic.typical(now_us);
+        let typical = self.pools.get(&engine.pool)?.statistics.typical(now_us);
         Some(engine.capacity.measured(now_us, &typical))
     }
 
     /// Updates what the engines of each pool have in common.
-    pub(super) fn refresh_traffic(&mut self, now_us: u64) {
+    pub(super) fn refresh_pools(&mut self, now_us: u64) {
         let mut members: BTreeMap<u64, Vec<&Capacity>> = BTreeMap::new();
         for engine in self.engines.values_mut() {
             engine.capacity.samples.decay(now_us);
@@ -57,11 +57,11 @@ impl Ledger {
             let pool = self.pools.entry(key).or_default();
             let count = engines.len() as f64;
             let samples: Vec<_> = engines.iter().map(|engine| &engine.samples).collect();
-            pool.traffic.refresh(now_us, &samples);
+            pool.statistics.refresh(now_us, &samples);
             pool.prefill_rate.counted = engines.iter().map(|engine| engine.computed_rate(now_us)).sum();
-            pool.prefill_rate.possible = count * 1e6 / pool.traffic.step_time.token_us();
+            pool.prefill_rate.possible = count * 1e6 / pool.statistics.step_time.token_us();
             pool.keys.sweep(now_us, pool.prefill_rate.possible);
-            let typical = pool.traffic.typical(now_us);
+            let typical = pool.statistics.typical(now_us);
             let measured = engines.iter().filter(|engine| engine.pace(&typical).is_some());
             let used: f64 = measured.map(|engine| engine.utilization(now_us, &typical, 0).0).sum();
             pool.saturation = (used / count).min(1.0).powi(SATURATION_EXPONENT);
@@ -72,7 +72,7 @@ impl Ledger {
     pub(crate) fn demand(&self, now_us: u64, members: &[Member]) -> Demand {
         let key = self.pool_of(members.first().map(|first| &*first.name));
         let Some(pool) = self.pools.get(&key) else { return Demand::default() };
-        let typical = pool.traffic.typical(now_us);
+        let typical = pool.statistics.typical(now_us);
         let count = members.len() as f64;
         let mut demand = Demand { is_saturated: true, ..Demand::default() };
         let mut is_bottleneck = false;
@@ -106,7 +106,7 @@ impl Ledger {
         let live_tokens = reuse.kept_tokens + waiting_tokens.min(capacity_tokens);
         let for_keeping = count * live_tokens / (HIGH_WATERMARK * capacity_tokens);
         // After long pauses, computing the turns again needs fewer engines than keeping them.
-        let recomputing = reuse.tokens_per_second * pool.traffic.step_time.token_us() / 1e6;
+        let recomputing = reuse.tokens_per_second * pool.statistics.step_time.token_us() / 1e6;
         let for_recomputing = demand.replicas + recomputing / USABLE_PREFILL_SHARE;
         let for_cache = if is_cache_short { for_keeping } else { for_keeping.min(for_recomputing) };
         if is_cache_short || capacity_tokens > 0.0 && for_cache > demand.replicas {

@@ -178,7 +178,7 @@ impl Ledger {
             poll.prefer(|at| reserved.contains(&at));
             return Ok(());
         }
-        let typical = pool.traffic.typical(now_us);
+        let typical = pool.statistics.typical(now_us);
         let is_saturated = pool.keys.has_any_backlog(now_us);
         let tolerance = if is_saturated { 1.0 } else { BURST_TOLERANCE };
         let mut free = Vec::new();

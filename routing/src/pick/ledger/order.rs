@@ -39,7 +39,7 @@ impl Ledger {
     /// would find room there. A prompt that yields must otherwise queue for a slot or for memory again.
     pub(super) fn would_yielding_help(&mut self, now_us: u64, engine: &str, tokens: u32) -> bool {
         let pool = self.pool_of(Some(engine));
-        let typical = self.pool(pool).traffic.typical(now_us);
+        let typical = self.pool(pool).statistics.typical(now_us);
         if self.engines.get(engine).is_some_and(|engine| engine.capacity.is_full(now_us, &typical)) {
             return false;
         }

@@ -123,14 +123,14 @@ fn apply(image: &mut Vec<u8>, change: &Change, keep: impl Fn(&mut StdRng) -> boo
 }
 
 /// States of a log since its last start.
-struct History {
+struct LogStates {
     states: Vec<Model>,
     /// Index of the last state that was reported durable.
     acknowledged: usize,
 }
 
 /// Makes random calls until the power fails.
-fn run_until_power_loss(store: &RedbLog, history: &mut History, term: &mut u64, random: &mut StdRng) {
+fn run_until_power_loss(store: &RedbLog, history: &mut LogStates, term: &mut u64, random: &mut StdRng) {
     let (sender, acks) = channel();
     for _ in 0..60 {
         let mut model = history.states.last().unwrap().clone();
@@ -163,12 +163,12 @@ fn run_until_power_loss(store: &RedbLog, history: &mut History, term: &mut u64, 
     collect(&acks, history);
 }
 
-fn collect(acks: &Receiver<usize>, history: &mut History) {
+fn collect(acks: &Receiver<usize>, history: &mut LogStates) {
     acks.try_iter().for_each(|number| history.acknowledged = history.acknowledged.max(number));
 }
 
 /// Checks that the log is in one of the states since the last durable one, and continues from it.
-fn check(store: &RedbLog, history: &mut History, what: &str) {
+fn check(store: &RedbLog, history: &mut LogStates, what: &str) {
     let mut found = Model { purged: store.state().purged, vote: store.state().vote, ..Model::default() };
     let records = store.read(0..u64::MAX, usize::MAX).unwrap();
     found.records = records.iter().map(|record| (record.pos.index, record.pos.term)).collect();
@@ -180,14 +180,14 @@ fn check(store: &RedbLog, history: &mut History, what: &str) {
         "{what}: found state {at:?} of {last}, acknowledged up to {acknowledged}: {found:?}, acknowledged {:?}",
         history.states[acknowledged]
     );
-    *history = History { states: vec![found], acknowledged: 0 };
+    *history = LogStates { states: vec![found], acknowledged: 0 };
 }
 
 fn test_power_losses(seed: u64) -> usize {
     let mut random = StdRng::seed_from_u64(seed);
     let dir = tempfile::tempdir().unwrap();
     create(dir.path());
-    let mut history = History { states: vec![Model::default()], acknowledged: 0 };
+    let mut history = LogStates { states: vec![Model::default()], acknowledged: 0 };
     let mut term = 1;
     let mut losses = 0;
     for loss in 0..6 {

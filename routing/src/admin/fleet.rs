@@ -156,7 +156,7 @@ impl Fleet {
     pub(super) fn reports(&self, name: Option<&str>) -> Vec<EngineReport> {
         let ledger = self.tenant.ledger.lock();
         let mut occupancies = ledger.occupancies();
-        let prompts = ledger.reservations().map(|one| (Arc::clone(&one.engine), one.claim.clone())).collect();
+        let prompts = ledger.reservations().map(|one| (Arc::clone(&one.replica), one.claim.clone())).collect();
         drop(ledger);
         for (replica, tokens) in exclusive_tokens(prompts) {
             occupancies.entry(replica).or_default().exclusive_tokens = tokens;

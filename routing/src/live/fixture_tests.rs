@@ -16,7 +16,7 @@ fn reads_the_live_state_of_released_versions() {
         let mut assignment = None;
         let mut progress = Vec::new();
         let mut placements = Vec::new();
-        let mut used_engines = Vec::new();
+        let mut used_replicas = Vec::new();
         let mut models = Vec::new();
         for frame in live_state_frames(&release) {
             match Update::decode(frame.as_slice()).unwrap().kind.unwrap() {
@@ -24,7 +24,7 @@ fn reads_the_live_state_of_released_versions() {
                 Kind::Assigned(message) => assignment = wire::read_assignment(message),
                 Kind::Progress(message) => progress.push(wire::read_progress(message).unwrap()),
                 Kind::Placements(message) => placements.extend(message.placements),
-                Kind::History(message) if message.sent_tokens > 0.0 => used_engines.push(message.engine),
+                Kind::History(message) if message.sent_tokens > 0.0 => used_replicas.push(message.engine),
                 Kind::Heartbeat(message) => models.push(message.heartbeat.unwrap().model_id),
                 _ => {}
             }
@@ -34,7 +34,7 @@ fn reads_the_live_state_of_released_versions() {
         assert_eq!(Some(request.id.origin), origin);
         assert_eq!(request.tokens, 403);
         assert_eq!(progress, [(request.id, Progress::Tracked), (request.id, Progress::Ended)]);
-        assert_eq!(used_engines, [&*assignment.engine]);
+        assert_eq!(used_replicas, [&*assignment.replica]);
         assert!(models.contains(&"m".to_owned()));
 
         // Session affinity survives an upgrade only if both versions compute the same digest for a prompt.
@@ -42,6 +42,6 @@ fn reads_the_live_state_of_released_versions() {
         let prompt = parse(chat.into(), Api::Chat, None).unwrap();
         let digest = prompt.sequences[0].digests.end.digest.to_be_bytes();
         let placement = placements.iter().find(|placement| placement.digest == digest).unwrap();
-        assert_eq!(placement.replica, &*assignment.engine);
+        assert_eq!(placement.replica, &*assignment.replica);
     }
 }

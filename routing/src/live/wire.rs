@@ -1,5 +1,5 @@
 //! Converts between the types of the ledger and the messages of `live.proto`. A `read_` function returns `None` if a
-//! field is missing.
+//! field is missing. The fields `engine` of these messages identify a replica.
 
 use crate::pick::{
     Assignment, Candidate, Choice, Claim, Estimate, HashedPrefix, History, OpenRequest, Order, Policy, PrefixKind,
@@ -14,11 +14,11 @@ pub(super) fn choose(tenant: &str, own: &Request, candidates: &[Candidate]) -> w
     wire::Choose { tenant: tenant.to_owned(), request: Some(request(own)), candidates }
 }
 
-pub(super) fn choice(Choice { engine, prefill, uncached, pulls, waited_us }: Choice) -> wire::Choice {
+pub(super) fn choice(Choice { replica, prefill, uncached, pulls, waited_us }: Choice) -> wire::Choice {
     let position = |at: usize| u32::try_from(at).ok();
     wire::Choice {
         number: 0,
-        engine: position(engine),
+        engine: position(replica),
         prefill: prefill.and_then(position),
         uncached,
         pulls,
@@ -53,7 +53,7 @@ pub(super) fn read_choice(choice: &wire::Choice, position: impl Fn(usize) -> Opt
         None => None,
     };
     Some(Choice {
-        engine: position(choice.engine? as usize)?,
+        replica: position(choice.engine? as usize)?,
         prefill,
         uncached: choice.uncached,
         pulls: choice.pulls,
@@ -118,7 +118,7 @@ fn read_claim(claim: wire::Claim) -> Option<Claim> {
 
 pub(super) fn reservation(now_us: u64, reservation: &Reservation) -> wire::Reservation {
     wire::Reservation {
-        engine: reservation.engine.to_string(),
+        engine: reservation.replica.to_string(),
         capacity_tokens: reservation.capacity,
         claim: Some(claim(&reservation.claim)),
         request: Some(id(reservation.request)),
@@ -130,7 +130,7 @@ pub(super) fn reservation(now_us: u64, reservation: &Reservation) -> wire::Reser
 
 pub(super) fn read_reservation(now_us: u64, reservation: wire::Reservation) -> Option<Reservation> {
     Some(Reservation {
-        engine: reservation.engine.into(),
+        replica: reservation.engine.into(),
         capacity: reservation.capacity_tokens,
         claim: read_claim(reservation.claim?)?,
         request: read_id(reservation.request?),
@@ -167,7 +167,7 @@ fn candidate(candidate: &Candidate) -> wire::Candidate {
         Role::Decode => wire::candidate::Role::Decode,
     };
     wire::Candidate {
-        engine: candidate.engine.to_string(),
+        engine: candidate.replica.to_string(),
         role: role.into(),
         reports_cache,
         cached_tokens,
@@ -197,7 +197,7 @@ pub(super) fn read_candidate(candidate: wire::Candidate) -> Candidate {
     Candidate {
         order: read_order(candidate.order()),
         pull: Pull { tokens: candidate.pull_tokens, time_us: candidate.pull_time_us },
-        engine: candidate.engine.into(),
+        replica: candidate.engine.into(),
         role,
         slots,
         reports_cache,
@@ -225,7 +225,7 @@ fn read_order(order: wire::Order) -> Order {
 
 pub(super) fn assignment(assignment: &Assignment) -> wire::Assignment {
     let Assignment { uncached, reports_cache, capacity_tokens, .. } = *assignment;
-    let engine = assignment.engine.to_string();
+    let engine = assignment.replica.to_string();
     let decoder = assignment.decoder.as_deref().map(str::to_owned);
     wire::Assignment {
         request: Some(request(&assignment.request)),
@@ -242,10 +242,10 @@ pub(super) fn assignment(assignment: &Assignment) -> wire::Assignment {
 pub(super) fn read_assignment(assignment: wire::Assignment) -> Option<Assignment> {
     let order = read_order(assignment.order());
     let wire::Assignment { request, engine, decoder, uncached, pulls, reports_cache, capacity_tokens, .. } = assignment;
-    let engine = engine.into();
+    let replica = engine.into();
     let decoder = decoder.map(Arc::from);
     let request = read_request(request?)?;
-    Some(Assignment { request, engine, decoder, uncached, pulls, reports_cache, capacity_tokens, order })
+    Some(Assignment { request, replica, decoder, uncached, pulls, reports_cache, capacity_tokens, order })
 }
 
 pub(super) fn open_request(open: &OpenRequest) -> wire::OpenRequest {
@@ -288,9 +288,9 @@ pub(super) fn read_progress(message: wire::Progress) -> Option<(RequestId, Progr
     Some((read_id(message.id?), progress))
 }
 
-pub(super) fn history(engine: &str, history: &History) -> wire::History {
+pub(super) fn history(replica: &str, history: &History) -> wire::History {
     let History { sent_tokens, token_time_weight, token_time_product } = *history;
-    wire::History { engine: engine.to_owned(), sent_tokens, sent_uncached: 0.0, token_time_weight, token_time_product }
+    wire::History { engine: replica.to_owned(), sent_tokens, sent_uncached: 0.0, token_time_weight, token_time_product }
 }
 
 pub(super) fn read_history(history: wire::History) -> (Arc<str>, History) {
@@ -348,10 +348,10 @@ mod tests {
                     waited_us: 6,
                 },
             };
-            let engine = "e".into();
+            let replica = "e".into();
             let claim = request.claim.clone();
             let one = Reservation {
-                engine,
+                replica,
                 capacity: 1,
                 claim,
                 request: id,
@@ -361,11 +361,11 @@ mod tests {
                 recurs: true,
             };
             assert_eq!(read_reservation(9, reservation(9, &one)), Some(one));
-            let engine = "e".into();
+            let replica = "e".into();
             let decoder = Some("d".into());
             let assignment = Assignment {
                 request,
-                engine,
+                replica,
                 decoder,
                 uncached: 5,
                 pulls: true,
@@ -378,7 +378,7 @@ mod tests {
         }
         for role in [Role::Both, Role::Prefill, Role::Decode] {
             let one = Candidate {
-                engine: "e".into(),
+                replica: "e".into(),
                 role,
                 reports_cache: true,
                 cached_tokens: 1,
@@ -394,7 +394,7 @@ mod tests {
         for one in [Tokenized(prefixes), Tracked, Untracked, FirstToken, Rejected, Failed, Ended] {
             assert_eq!(read_progress(progress(id, &one)), Some((id, one)));
         }
-        let one = Choice { engine: 1, prefill: Some(0), uncached: 2, pulls: true, waited_us: 3 };
+        let one = Choice { replica: 1, prefill: Some(0), uncached: 2, pulls: true, waited_us: 3 };
         assert_eq!(read_choice(&choice(one), Some), Some(one));
         assert_eq!(read_choice(&choice(one), |at| [5].get(at).copied()), None, "a position that wasn't sent");
     }

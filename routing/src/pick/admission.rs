@@ -1,4 +1,4 @@
-//! Admission control: finds the engines on which a request evicts no live conversation. See docs/queue-requests.md.
+//! Admission control: finds the replicas on which a request evicts no live conversation. See docs/queue-requests.md.
 
 use crate::pick::input::{Candidate, Claim, Role};
 use crate::pick::reservations::{HIGH_WATERMARK, LOW_WATERMARK, OVERSIZED_SHARE, Reservations};
@@ -23,10 +23,10 @@ pub(super) struct Verdict {
 
 /// The ledger's state of a candidate.
 #[derive(Copy, Clone)]
-pub(super) struct EngineState {
-    /// Leading tokens of the prompt that the engine has cached or has just received.
+pub(super) struct ReplicaState {
+    /// Leading tokens of the prompt that the replica has cached or has just received.
     pub(super) cached_tokens: u32,
-    /// True if the engine has no work.
+    /// True if the replica has no work.
     pub(super) is_idle: bool,
 }
 
@@ -39,15 +39,15 @@ struct Room {
     /// Set aside for the requests that are ahead.
     reserved: f64,
     need: f64,
-    /// Tokens of the prompt that reservations on the engine have.
+    /// Tokens of the prompt that reservations on the replica have.
     live: f64,
-    /// True if the engine has evicted the reserved prefix of the prompt. The conversation is then queued as if it were
+    /// True if the replica has evicted the reserved prefix of the prompt. The conversation is then queued as if it were
     /// new, since recomputing it would evict another conversation.
     was_evicted: bool,
-    state: EngineState,
+    state: ReplicaState,
 }
 
-/// Why a request needn't wait for an engine.
+/// Why a request needn't wait for a replica.
 #[derive(PartialEq)]
 enum Rule {
     /// Its conversation has a reservation there.
@@ -56,8 +56,8 @@ enum Rule {
     IsCheap,
     /// The request and all requests ahead of it fit below the low watermark.
     Fits,
-    /// It is the first in the queue, and the engine is nearly empty or has no work.
-    EngineIsIdle,
+    /// It is the first in the queue, and the replica is nearly empty or has no work.
+    ReplicaIsIdle,
 }
 
 impl Room {
@@ -78,7 +78,7 @@ impl Room {
         }
         let is_nearly_empty = self.used <= (1.0 - LOW_WATERMARK) * self.capacity;
         if ahead == 0 && (is_nearly_empty || self.state.is_idle) {
-            return Some(Rule::EngineIsIdle);
+            return Some(Rule::ReplicaIsIdle);
         }
         None
     }
@@ -95,7 +95,7 @@ pub(super) fn judge(
     claim: &Claim,
     candidates: &[Candidate],
     mut ahead: Vec<f64>,
-    state: impl Fn(&Candidate) -> EngineState,
+    state: impl Fn(&Candidate) -> ReplicaState,
 ) -> Option<Verdict> {
     let mut rooms = rooms(reservations, claim, candidates, state)?;
     ahead.sort_unstable_by(|a, b| b.total_cmp(a));
@@ -103,12 +103,12 @@ pub(super) fn judge(
         let roomiest = rooms.iter_mut().max_by(|a, b| a.free().total_cmp(&b.free()))?;
         roomiest.reserved += need;
     }
-    let own_engine = reservations.engine_of(claim);
+    let own_replica = reservations.replica_of(claim);
     let mut verdict = Verdict { allowed: Vec::new(), need: f64::INFINITY };
     for room in &rooms {
-        let engine = &candidates[room.at].engine;
-        let displaced = reservations.displaceable_tokens(now_us, engine, claim);
-        let rule = room.admits(claim, own_engine == Some(engine), ahead.len(), displaced);
+        let replica = &candidates[room.at].replica;
+        let displaced = reservations.displaceable_tokens(now_us, replica, claim);
+        let rule = room.admits(claim, own_replica == Some(replica), ahead.len(), displaced);
         verdict.need = if rule == Some(Rule::HasReservation) { 0.0 } else { verdict.need.min(room.need) };
         if rule.is_some() {
             verdict.allowed.push(room.at);
@@ -118,26 +118,26 @@ pub(super) fn judge(
 }
 
 /// The cache capacity of each decode candidate; `None` if the request is exempt from waiting, or capacities are
-/// unknown. An engine that hasn't reported its capacity is assumed to be as large as the largest candidate.
+/// unknown. A replica that hasn't reported its capacity is assumed to be as large as the largest candidate.
 fn rooms(
     reservations: &Reservations,
     claim: &Claim,
     candidates: &[Candidate],
-    state: impl Fn(&Candidate) -> EngineState,
+    state: impl Fn(&Candidate) -> ReplicaState,
 ) -> Option<Vec<Room>> {
     let generating = candidates.iter().enumerate().filter(|(_, one)| one.role != Role::Prefill);
     let largest = generating.clone().map(|(_, one)| one.capacity_tokens).max()?;
     let applies = !claim.outline.is_empty() && largest > 0;
     let room = |(at, candidate): (usize, &Candidate)| {
-        let Candidate { engine, capacity_tokens, reports_cache, .. } = candidate;
+        let Candidate { replica, capacity_tokens, reports_cache, .. } = candidate;
         let state = state(candidate);
-        let live = reservations.live_tokens(engine, claim);
+        let live = reservations.live_tokens(replica, claim);
         let was_evicted = *reports_cache && f64::from(state.cached_tokens) < CACHED_SHARE * f64::from(live);
         let lacking = claim.tokens.saturating_sub(if was_evicted { state.cached_tokens } else { live });
         Room {
             at,
             capacity: f64::from(if *capacity_tokens == 0 { largest } else { *capacity_tokens }),
-            used: reservations.tokens(engine),
+            used: reservations.tokens(replica),
             reserved: 0.0,
             need: if claim.tokens > largest { OVERSIZED_SHARE * f64::from(largest) } else { lacking.into() },
             live: live.into(),
@@ -148,7 +148,7 @@ fn rooms(
     applies.then(|| generating.map(room).collect())
 }
 
-/// Tokens that an engine can keep for conversations. Offloaded tokens are weighted by the time that loading saves over
+/// Tokens that a replica can keep for conversations. Offloaded tokens are weighted by the time that loading saves over
 /// recomputing.
 pub fn capacity_tokens(gpu_tokens: u64, indexed_tokens: u64) -> u32 {
     const OFFLOADED_WORTH: f64 = 0.8;

@@ -1,7 +1,7 @@
-//! What an engine can take: its decode time, its memory, its slots and its places for adapters.
+//! What a replica can take: its decode time, its memory, its slots and its places for adapters.
 //!
-//! [`Capacity`] follows the requests in flight and the metrics of one engine, and [`PoolStatistics`] has what the engines of a
-//! pool have in common. Together they give the [`Outlook`] of a new request. An engine that reports nothing has a
+//! [`Capacity`] follows the requests in flight and the metrics of one replica, and [`PoolStatistics`] has what the replicas of a
+//! pool have in common. Together they give the [`Outlook`] of a new request. A replica that reports nothing has a
 //! typical speed and no limits, so that only its requests in flight count.
 
 mod utilization;
@@ -26,7 +26,7 @@ const MAX_ANSWERS: u32 = 64;
 const GROWTH_SHARE: f64 = 0.125;
 /// Standard deviation of the memory of a request, relative to the mean. One deviation of the batch's sum is kept free.
 const MEMORY_MARGIN: f64 = 0.7;
-/// Busy time in one sample. Engines count a prompt all at once, so a sample ends between two prefills. Under constant
+/// Busy time in one sample. Replicas count a prompt all at once, so a sample ends between two prefills. Under constant
 /// prefills, it is longer and ends when a prompt has just been counted.
 const MIN_PERIOD_US: f64 = 1.5e6;
 const PREFILL_PERIOD_US: f64 = 10e6;
@@ -34,7 +34,7 @@ const MAX_PERIOD_US: f64 = 120e6;
 /// Error of a busy time that tracked requests show, since it includes the network and the API server.
 const TRACKING_ERROR_US: f64 = 300_000.0;
 /// Error of a busy time that only two readings show, as a multiple of their distance. With this many running requests
-/// in both, the engine was hardly idle in between.
+/// in both, the replica was hardly idle in between.
 const SAMPLING_ERROR: f64 = 1.5;
 const STEADY_REQUESTS: u32 = 3;
 /// Readings that are further apart say nothing about the time between them.
@@ -49,7 +49,7 @@ const SLOTS_VALID_US: u64 = 120_000_000;
 const ADAPTER_USE_US: u64 = 60_000_000;
 const MAX_ADAPTERS: usize = 1_024;
 
-/// What a request occupies on its engine until it ends.
+/// What a request occupies on its replica until it ends.
 #[derive(Copy, Clone, Debug)]
 pub(super) struct Footprint {
     pub(super) answers: u32,
@@ -87,13 +87,13 @@ impl Batch {
     }
 }
 
-/// The requests and the typical engine of a pool.
+/// The requests and the typical replica of a pool.
 #[derive(Debug, Default)]
 pub(super) struct PoolStatistics {
     pub(super) step_time: StepTime,
     /// The lowest measured pace.
     fastest_pace: Option<f64>,
-    /// Recent tokens and answers of the engines that count their tokens.
+    /// Recent tokens and answers of the replicas that count their tokens.
     generated_tokens: DecayingSum<60>,
     finished_answers: DecayingSum<60>,
     /// Recent requests, and their prompt tokens.
@@ -110,9 +110,9 @@ pub(super) struct Typical {
     answer_tokens: f64,
     prompt_tokens: f64,
     adapters: usize,
-    /// The answers that no node tracks, as the mean of the engines that report their load.
+    /// The answers that no node tracks, as the mean of the replicas that report their load.
     untracked: Batch,
-    /// The most slots of these engines.
+    /// The most slots of these replicas.
     slots: Option<f64>,
     fastest_pace: f64,
 }
@@ -129,10 +129,10 @@ impl PoolStatistics {
         }
     }
 
-    /// Fits the time of a step to the samples of the pool's engines, and forgets unused adapters.
-    pub(super) fn refresh(&mut self, now_us: u64, engines: &[&Samples]) {
-        self.step_time = self.step_time.refit(engines);
-        self.fastest_pace = engines.iter().filter_map(|samples| samples.pace(self.step_time)).reduce(f64::min);
+    /// Fits the time of a step to the samples of the pool's replicas, and forgets unused adapters.
+    pub(super) fn refresh(&mut self, now_us: u64, replicas: &[&Samples]) {
+        self.step_time = self.step_time.refit(replicas);
+        self.fastest_pace = replicas.iter().filter_map(|samples| samples.pace(self.step_time)).reduce(f64::min);
         self.adapters.retain(|_, used_us| now_us < *used_us + ADAPTER_USE_US);
     }
 
@@ -152,13 +152,13 @@ impl PoolStatistics {
 }
 
 impl Typical {
-    /// Adds the mean untracked load and the slots of some engines, so that an engine without reports looks neither idle nor
+    /// Adds the mean untracked load and the slots of some replicas, so that a replica without reports looks neither idle nor
     /// unlimited.
-    pub(super) fn with_load_of<'c>(self, now_us: u64, engines: impl Iterator<Item = &'c Capacity> + Clone) -> Self {
-        let reporting = engines.clone().filter(|engine| engine.report.is_some());
-        let slots = reporting.map(|engine| engine.slots(now_us)).reduce(f64::max);
+    pub(super) fn with_load_of<'c>(self, now_us: u64, replicas: impl Iterator<Item = &'c Capacity> + Clone) -> Self {
+        let reporting = replicas.clone().filter(|replica| replica.report.is_some());
+        let slots = reporting.map(|replica| replica.slots(now_us)).reduce(f64::max);
         let mut mean = Batch::default();
-        for (batch, count) in engines.filter_map(|engine| engine.untracked(now_us, &self)).zip(1_u32..) {
+        for (batch, count) in replicas.filter_map(|replica| replica.untracked(now_us, &self)).zip(1_u32..) {
             mean.answers += (batch.answers - mean.answers) / f64::from(count);
             mean.prompt_tokens += (batch.prompt_tokens - mean.prompt_tokens) / f64::from(count);
         }
@@ -171,7 +171,7 @@ impl Typical {
     }
 }
 
-/// What a request can expect of an engine. Times are in tokens that the engine could compute instead.
+/// What a request can expect of a replica. Times are in tokens that the replica could compute instead.
 #[derive(Copy, Clone, Debug, Default)]
 pub(super) struct Outlook {
     /// Answers that are in flight.
@@ -182,11 +182,11 @@ pub(super) struct Outlook {
     pub(super) slowdown: f64,
     /// Time until it has a slot, memory and a place for its adapter.
     pub(super) wait: f64,
-    /// True if its adapter would take a further place, and the pool uses more adapters than the engine has places.
+    /// True if its adapter would take a further place, and the pool uses more adapters than the replica has places.
     pub(super) takes_scarce_place: bool,
 }
 
-/// The requests in flight on one engine, and the limits that the engine has shown.
+/// The requests in flight on one replica, and the limits that the replica has shown.
 #[derive(Debug, Default)]
 pub(super) struct Capacity {
     /// Requests whose end a node will see, and their number for each adapter.
@@ -208,7 +208,7 @@ pub(super) struct Capacity {
     busy_since_us: u64,
     /// Total length of the periods with tracked requests that have ended since the latest reading.
     ended_busy_us: u64,
-    /// True if tracked requests may be waiting for a prefill engine.
+    /// True if tracked requests may be waiting for a prefill replica.
     pub(super) has_remote_prefills: bool,
     /// Busy time and work that aren't in `samples` yet.
     period_us: f64,
@@ -237,7 +237,7 @@ impl Capacity {
         self.unreported.remove(request);
     }
 
-    /// Records that the engine hasn't worked on a request.
+    /// Records that the replica hasn't worked on a request.
     pub(super) fn withdraw(&mut self, request: Footprint) {
         self.new_answers -= f64::from(request.answers);
     }
@@ -277,7 +277,7 @@ impl Capacity {
         self.tracked.answers + self.untracked_answers + self.unreported.answers
     }
 
-    /// The speed and the limits that the engine has shown.
+    /// The speed and the limits that the replica has shown.
     pub(super) fn measured(&self, now_us: u64, typical: &Typical) -> Measured {
         let times = typical.step_time;
         let token_us = self.pace(typical).map(|pace| pace * times.token_us());
@@ -314,7 +314,7 @@ impl Capacity {
         self.report = Some(report);
     }
 
-    /// Learns from the engine's metrics. `is_computing_prompt` is true if a prefill may be in progress.
+    /// Learns from the replica's metrics. `is_computing_prompt` is true if a prefill may be in progress.
     pub(super) fn read(&mut self, reading: Reading, is_computing_prompt: bool, statistics: &mut PoolStatistics) {
         let now_us = reading.load.reported_us;
         if self.reading.is_some_and(|before| before.load.reported_us >= now_us) {
@@ -325,7 +325,7 @@ impl Capacity {
         let (busy_us, error_us) = self.take_busy_us(before.unwrap_or(reading).load, reading.load);
         let Some((before, work)) = before.and_then(|before| Some((before.load, reading.work?.since(before.work?)?)))
         else {
-            // The engine may have restarted with other limits.
+            // The replica may have restarted with other limits.
             self.most_running = 0;
             self.limited_us = None;
             return;
@@ -366,7 +366,7 @@ impl Capacity {
         self.find_slots(before, reading, SHORT_STEP_FACTOR * decode_us > busy_us);
     }
 
-    /// The time for which the engine has worked between two readings, and the possible error. Tracked requests show
+    /// The time for which the replica has worked between two readings, and the possible error. Tracked requests show
     /// that time if there are no others, and if no slow client keeps a request open throughout.
     fn take_busy_us(&mut self, before: LoadReport, now: LoadReport) -> (f64, f64) {
         let mut tracked_us = std::mem::take(&mut self.ended_busy_us);
@@ -425,12 +425,12 @@ impl Capacity {
             .is_none_or(|places| self.adapters.len() <= places as usize)
     }
 
-    /// The engine's time for any work, relative to a typical engine; `None` if its counters haven't shown that.
+    /// The replica's time for any work, relative to a typical replica; `None` if its counters haven't shown that.
     pub(super) fn pace(&self, typical: &Typical) -> Option<f64> {
         self.samples.pace(typical.step_time)
     }
 
-    /// The pace to assume until the counters show it. An engine that looked slow would never get the work to be measured.
+    /// The pace to assume until the counters show it. A replica that looked slow would never get the work to be measured.
     pub(super) fn prior_pace(&self, typical: &Typical) -> f64 {
         if self.reading.is_some_and(|reading| reading.work.is_some()) { typical.fastest_pace } else { 1.0 }
     }
@@ -460,7 +460,7 @@ impl Capacity {
         Outlook { other_answers: batch.answers, duration, slowdown, wait, takes_scarce_place }
     }
 
-    /// True if a request would overflow the context that the slots share. The engine doesn't queue such a
+    /// True if a request would overflow the context that the slots share. The replica doesn't queue such a
     /// request, but fails it together with the running requests.
     pub(super) fn overflows_context(&self, now_us: u64, request: Footprint, typical: &Typical) -> bool {
         let Some(context_tokens) = self.reading.and_then(|reading| reading.shared_context_tokens) else { return false };

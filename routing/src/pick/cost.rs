@@ -1,4 +1,4 @@
-//! The cost function, in tokens of a typical engine. docs/ROUTING.md explains its terms.
+//! The cost function, in tokens of a typical replica. docs/ROUTING.md explains its terms.
 
 use crate::pick::capacity::Outlook;
 use crate::pick::input::{Pull, Request, Role};
@@ -11,7 +11,7 @@ use crate::pick::tuning::Tuning;
 pub const HOST_LOAD_SHARE: f64 = 0.2;
 /// Uncached tokens from which a separate prefill is worth the transfer of its result.
 const PREFILL_MIN_TOKENS: f64 = 512.0;
-/// A decode engine also computes a longer rest, up to this share of the prompt and this number of tokens.
+/// A decode replica also computes a longer rest, up to this share of the prompt and this number of tokens.
 const LOCAL_MAX_SHARE: f64 = 0.25;
 const LOCAL_MAX_TOKENS: f64 = 2_048.0;
 /// Factor by which a pull must be faster than computing, since both times are estimates.
@@ -23,13 +23,13 @@ pub(super) struct Pulled {
     pub(super) tokens: u32,
     /// The part of `tokens` that this request pays for.
     own_tokens: f64,
-    /// Time to pull a token, relative to computing it on a typical engine.
+    /// Time to pull a token, relative to computing it on a typical replica.
     token_time: f64,
 }
 
 impl Pulled {
-    /// The pull of an engine that has `cached` tokens; nothing unless pulling is faster than computing. The times per
-    /// token of the engine and of its pool are in microseconds for a token.
+    /// The pull of a replica that has `cached` tokens; nothing unless pulling is faster than computing. The times per
+    /// token of the replica and of its pool are in microseconds for a token.
     pub(super) fn if_faster(
         pull: Pull,
         request: &Request,
@@ -56,29 +56,29 @@ pub(super) struct Terms {
     pub(super) prompt: f64,
     /// The wait for a free slot, as the tokens that could be computed in that time.
     pub(super) slot_wait: f64,
-    /// Tokens that the engine must compute before it starts this prompt.
+    /// Tokens that the replica must compute before it starts this prompt.
     pub(super) queued: f64,
     /// The prompts that this request would delay.
     pub(super) overtaken: Overtaken,
-    /// Prompt tokens that the engine must compute, plus the equivalent cost of the tokens that it must load.
+    /// Prompt tokens that the replica must compute, plus the equivalent cost of the tokens that it must load.
     pub(super) uncached: f64,
-    /// Tokens that the engine would pull instead of computing.
+    /// Tokens that the replica would pull instead of computing.
     pub(super) pulled: Pulled,
     /// The part of `uncached` that later requests pay for.
     pub(super) amortized: f64,
     pub(super) outlook: Outlook,
     /// Saturation of the pool from 0 to 1, multiplied by this request's share of a copy of its longest match.
     pub(super) saturation: f64,
-    /// Tokens recently sent to the engine.
+    /// Tokens recently sent to the replica.
     pub(super) sent: f64,
-    /// Requests that return to the engine's cache in the time of one token.
+    /// Requests that return to the replica's cache in the time of one token.
     pub(super) turn_rate: f64,
-    /// The engine's time for a token, relative to a typical engine.
+    /// The replica's time for a token, relative to a typical replica.
     pub(super) token_time: f64,
 }
 
 impl Terms {
-    /// Adds a prompt that waits in the router for this engine.
+    /// Adds a prompt that waits in the router for this replica.
     pub(super) fn add_waiting(&mut self, tokens: f64, is_ahead: bool) {
         if is_ahead {
             self.queued += tokens;
@@ -88,7 +88,7 @@ impl Terms {
         }
     }
 
-    /// True if another engine should compute the prompt for this candidate.
+    /// True if another replica should compute the prompt for this candidate.
     pub(super) fn wants_separate_prefill(&self) -> bool {
         let local_tokens = (LOCAL_MAX_SHARE * self.prompt).clamp(PREFILL_MIN_TOKENS, LOCAL_MAX_TOKENS);
         self.role == Role::Decode && self.uncached >= local_tokens
@@ -103,11 +103,11 @@ impl Terms {
 /// The parts of the cost function that depend on all candidates.
 pub(super) struct Costs {
     weights: Tuning,
-    /// Answers in flight on the least busy engine.
+    /// Answers in flight on the least busy replica.
     least_answers: f64,
     /// Factor for the weights of the answer and of sent tokens.
     balance: f64,
-    /// Prompt tokens beyond the second longest match, which at most one engine has cached. A prefix that two engines
+    /// Prompt tokens beyond the second longest match, which at most one replica has cached. A prefix that two replicas
     /// have cached is popular, so computing another copy pays off.
     rare: f64,
 }
@@ -130,7 +130,7 @@ impl Costs {
         Self { weights, least_answers, balance, rare }
     }
 
-    /// Cost of computing the prompt on an engine.
+    /// Cost of computing the prompt on a replica.
     pub(super) fn prefill(&self, terms: &Terms) -> f64 {
         let weights = &self.weights;
         let computed = terms.own_tokens();
@@ -147,7 +147,7 @@ impl Costs {
         terms.token_time * work + recomputed + pull
     }
 
-    /// Cost of generating the answer on an engine.
+    /// Cost of generating the answer on a replica.
     fn decode(&self, terms: &Terms) -> f64 {
         let Outlook { duration, slowdown, wait, takes_scarce_place, .. } = terms.outlook;
         let answer = self.balance * self.weights.answer * (duration + slowdown);
@@ -155,7 +155,7 @@ impl Costs {
         terms.token_time * (answer + self.weights.room * wait + place) + terms.slot_wait
     }
 
-    /// Cost of sending the request to an engine. `separate_prefill` is the lowest cost of computing the prompt on
+    /// Cost of sending the request to a replica. `separate_prefill` is the lowest cost of computing the prompt on
     /// another.
     pub(super) fn total(&self, terms: &Terms, separate_prefill: Option<f64>) -> f64 {
         match separate_prefill {

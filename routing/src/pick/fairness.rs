@@ -1,4 +1,4 @@
-//! The engine time that each key uses in a pool.
+//! The replica time that each key uses in a pool.
 //!
 //! The time for prefills is divided by the keys' recent uncached tokens, and the rest by their answers in flight. A key
 //! therefore pays for long answers while they run, and an idle key saves up no credit.
@@ -42,7 +42,7 @@ pub(super) struct Keys {
     each: BTreeMap<u64, Usage>,
     all: Usage,
     shared_until_us: u64,
-    /// Share of the engines' time that prefills take, as of the last sweep.
+    /// Share of the replicas' time that prefills take, as of the last sweep.
     prefill_share: f64,
     /// Share of that time for the active keys without a backlog; `None` if they have hardly any requests.
     pub(super) interactive_share: Option<f64>,
@@ -103,7 +103,7 @@ impl Keys {
         self.is_interactive(now_us, key) && share < MAX_PASSING_SHARE
     }
 
-    /// A key's share of the engine time, from 0 to 1.
+    /// A key's share of the replica time, from 0 to 1.
     pub(super) fn share(&self, now_us: u64, key: u64) -> f64 {
         let Some(usage) = self.each.get(&key) else { return 0.0 };
         let of_prefills = usage.uncached_tokens.at(now_us) / self.all.uncached_tokens.at(now_us).max(1.0);

@@ -1,10 +1,10 @@
-//! Inputs of the ledger: requests, their candidates, their progress, and the load reports of engines.
+//! Inputs of the ledger: requests, their candidates, their progress, and the load reports of replicas.
 
 use crate::pick::policy::{Policy, Session};
 use std::str::FromStr;
 use std::sync::Arc;
 
-/// Maximum number of tokens charged for a request until the index confirms that its engine is computing it.
+/// Maximum number of tokens charged for a request until the index confirms that its replica is computing it.
 pub(super) const MAX_UNPROVEN_TOKENS: u32 = 128 << 10;
 /// Most steps or tokens between two readings.
 const MAX_NEW_WORK: f64 = 1e7;
@@ -16,7 +16,7 @@ const OVERDUE_US: u64 = 120_000_000;
 const DENSE_PREFIXES: usize = 32;
 const PREFIX_STRIDE_TOKENS: u32 = 256;
 
-/// Phases of a request that an engine works on.
+/// Phases of a request that a replica works on.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Role {
     /// Prefill and decode.
@@ -47,12 +47,12 @@ impl FromStr for Role {
     }
 }
 
-/// Load that an engine reported.
+/// Load that a replica reported.
 #[derive(Copy, Clone, Debug, Default, PartialEq)]
 pub struct LoadReport {
     /// Time of the report in microseconds.
     pub reported_us: u64,
-    /// Requests that wait in the engine's queue.
+    /// Requests that wait in the replica's queue.
     pub waiting_requests: u32,
     /// Requests that it works on.
     pub running_requests: u32,
@@ -71,25 +71,25 @@ impl LoadReport {
         self.running_tokens / f64::from(self.running_requests.max(1))
     }
 
-    /// True if the engine has nothing to do.
+    /// True if the replica has nothing to do.
     pub fn is_idle(&self) -> bool {
         self.waiting_requests == 0 && self.running_requests == 0
     }
 
-    /// False if the report is too old to say anything about the engine.
+    /// False if the report is too old to say anything about the replica.
     pub fn is_valid(&self, now_us: u64) -> bool {
         now_us <= self.reported_us + REPORT_VALID_US
     }
 }
 
-/// The metrics of an engine, as this node has read them; `None` for values that the engine doesn't report.
+/// The metrics of a replica, as this node has read them; `None` for values that the replica doesn't report.
 #[derive(Copy, Clone, Debug, Default, PartialEq)]
 pub struct Reading {
     /// The load, with the time of the reading.
     pub load: LoadReport,
     /// The waiting requests that wait for a transfer instead of room. They may already hold their memory.
     pub blocked_requests: u32,
-    /// The work since the start of the engine.
+    /// The work since the start of the replica.
     pub work: Option<WorkCounters>,
     /// Size of the KV cache in tokens.
     pub cache_tokens: Option<f64>,
@@ -101,7 +101,7 @@ pub struct Reading {
     pub shared_context_tokens: Option<u32>,
 }
 
-/// The work of an engine.
+/// The work of a replica.
 #[derive(Copy, Clone, Debug, PartialEq)]
 pub struct WorkCounters {
     /// Steps of its scheduler, if it counts them.
@@ -167,14 +167,14 @@ pub enum PrefixKind {
     AllBlocks,
 }
 
-/// A request that needs an engine.
+/// A request that needs a replica.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Request {
     /// Id.
     pub id: RequestId,
     /// Tokens of the prompt, at least 1.
     pub tokens: u32,
-    /// Answers that the engine generates for it; 0 counts as 1.
+    /// Answers that the replica generates for it; 0 counts as 1.
     pub answers: u32,
     /// Prefixes of the prompt, the shortest first.
     pub prefixes: Arc<[HashedPrefix]>,
@@ -211,7 +211,7 @@ pub struct Claim {
     pub may_wait: bool,
     /// True if other keys or priorities are to be expected, even if none has been seen.
     pub has_rivals: bool,
-    /// How the engine is chosen.
+    /// How the replica is chosen.
     pub policy: Policy,
     /// Its session; the default unless the pool uses [`Policy::Sticky`] at times.
     pub session: Session,
@@ -236,20 +236,20 @@ impl Claim {
     }
 }
 
-/// Engine that may receive a request.
+/// Replica that may receive a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
-    /// Name of the engine.
-    pub engine: Arc<str>,
+    /// Name of the replica.
+    pub replica: Arc<str>,
     /// Its role.
     pub role: Role,
-    /// True if the engine reports its cache to the index.
+    /// True if the replica reports its cache to the index.
     pub reports_cache: bool,
-    /// Leading tokens of the prompt that the engine has, in any tier.
+    /// Leading tokens of the prompt that the replica has, in any tier.
     pub cached_tokens: u32,
     /// Time to load the cached tokens that aren't on the GPU, expressed in computed tokens.
     pub load_tokens: u32,
-    /// The prefix that the engine could pull from a peer.
+    /// The prefix that the replica could pull from a peer.
     pub pull: Pull,
     /// Tokens that it can keep for conversations; 0 if that isn't known.
     pub capacity_tokens: u32,
@@ -259,56 +259,56 @@ pub struct Candidate {
     pub order: Order,
 }
 
-/// A prefix that an engine could copy from a peer instead of computing it. The default is no such prefix.
+/// A prefix that a replica could copy from a peer instead of computing it. The default is no such prefix.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pull {
     /// Leading tokens of the prompt that the best peer can provide.
     pub tokens: u32,
-    /// Estimated time to pull the tokens that the engine lacks, in microseconds.
+    /// Estimated time to pull the tokens that the replica lacks, in microseconds.
     pub time_us: u32,
 }
 
-/// The slots of an engine that runs only a few requests at once. The default is an engine without a limit.
+/// The slots of a replica that runs only a few requests at once. The default is a replica without a limit.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Slots {
     /// Requests that can run at once; 0 for no limit.
     pub count: u32,
-    /// True if the engine got the previous turn of the request's conversation.
+    /// True if the replica got the previous turn of the request's conversation.
     pub has_previous_turn: bool,
-    /// True if the engine would first have to load the model.
+    /// True if the replica would first have to load the model.
     pub must_load_model: bool,
 }
 
-/// The assignment of a request to an engine, with all data that peers need for their ledgers.
+/// The assignment of a request to a replica, with all data that peers need for their ledgers.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Assignment {
-    /// The request, with only the hashed prefixes that the engine lacked.
+    /// The request, with only the hashed prefixes that the replica lacked.
     pub request: Request,
-    /// Engine that computes the prompt.
-    pub engine: Arc<str>,
-    /// Engine that generates the answer, if that is another one.
+    /// Replica that computes the prompt.
+    pub replica: Arc<str>,
+    /// Replica that generates the answer, if that is another one.
     pub decoder: Option<Arc<str>>,
-    /// Tokens that the engine has to compute.
+    /// Tokens that the replica has to compute.
     pub uncached: u32,
-    /// True if the engine first pulls a prefix, which isn't part of `uncached`.
+    /// True if the replica first pulls a prefix, which isn't part of `uncached`.
     pub pulls: bool,
-    /// True if the engine reports its cache to the index.
+    /// True if the replica reports its cache to the index.
     pub reports_cache: bool,
-    /// [`Candidate::capacity_tokens`] of the engine that generates the answer.
+    /// [`Candidate::capacity_tokens`] of the replica that generates the answer.
     pub capacity_tokens: u32,
     /// See [`Candidate::order`].
     pub order: Order,
 }
 
-/// How the prefills of an engine are ordered.
+/// How the prefills of a replica are ordered.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub enum Order {
     /// The router doesn't influence the order.
     #[default]
     Unchanged,
-    /// The queue holds long prompts until the engine is about to run out of work.
+    /// The queue holds long prompts until the replica is about to run out of work.
     Held,
-    /// In addition, the engine orders its queue by the priorities of the requests.
+    /// In addition, the replica orders its queue by the priorities of the requests.
     Priority,
 }
 
@@ -324,9 +324,9 @@ pub enum Progress {
     Untracked,
     /// The first token of a stream has arrived.
     FirstToken,
-    /// The engine didn't work on the request.
+    /// The replica didn't work on the request.
     Rejected,
-    /// The engine answered with an error, or not at all. The request still counts as sent there, so that an engine that
+    /// The replica answered with an error, or not at all. The request still counts as sent there, so that a replica that
     /// fails quickly doesn't look idle.
     Failed,
     /// The request is no longer in flight.

@@ -1,4 +1,4 @@
-//! The requests in flight of one tenant, on all its engines and through all nodes.
+//! The requests in flight of one tenant, on all its replicas and through all nodes.
 //!
 //! Every node has a ledger. Only the node that received a request, its *origin*, publishes the request's progress.
 //! Updates may be lost, delayed or duplicated. Duplicates have no effect. After a lost update, the ledger infers the
@@ -12,7 +12,6 @@ mod order;
 use crate::pick::capacity::{Footprint, PoolStatistics};
 use crate::pick::cost::{Costs, Pulled, Terms};
 use crate::pick::decaying::DecayingSum;
-use crate::pick::engine::{EngineWork, History, prefixes_after};
 use crate::pick::fairness::Keys;
 use crate::pick::input::{
     Assignment, Candidate, Claim, LoadReport, MAX_UNPROVEN_TOKENS, Order, PrefixKind, Progress, Reading, Request,
@@ -22,6 +21,7 @@ use crate::pick::order::{SHORT_REQUEST_TOKENS, deadline_us};
 use crate::pick::policy::{Policy, Sessions};
 use crate::pick::popularity::{PopularPrefix, Popularity};
 use crate::pick::queue::Queue;
+use crate::pick::replica::{History, ReplicaWork, prefixes_after};
 use crate::pick::reservations::{PrefillRate, Reservation, Reservations};
 use crate::pick::slots::POSITION_US;
 use crate::pick::token_time::TokenTime;
@@ -46,7 +46,7 @@ const CONFIRM_US: u64 = 1_000_000;
 const KNOWN_US: u64 = 10_000_000;
 /// Maximum time for which a request is tracked as running.
 const TRACK_US: u64 = 1_800_000_000;
-/// Time without a request after which an engine is forgotten that this node has in no pool.
+/// Time without a request after which a replica is forgotten that this node has in no pool.
 const UNUSED_US: u64 = 60_000_000;
 /// Interval at which old requests are removed.
 const SWEEP_INTERVAL_US: u64 = 500_000;
@@ -55,16 +55,16 @@ const MAX_ESTIMATES: usize = 6;
 /// Maximum number of requests in the ledger. Further requests are routed, but not recorded.
 const MAX_REQUESTS: usize = 250_000;
 
-/// Engines for a request.
+/// Replicas for a request.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Choice {
-    /// Position among the candidates of the engine that gets the request.
-    pub engine: usize,
-    /// Position of the engine that computes the prompt for it, if that is another one.
+    /// Position among the candidates of the replica that gets the request.
+    pub replica: usize,
+    /// Position of the replica that computes the prompt for it, if that is another one.
     pub prefill: Option<usize>,
     /// Tokens that have to be computed.
     pub uncached: u32,
-    /// True if the computing engine should make its [`Candidate::pull`]. `uncached` then excludes the pulled tokens.
+    /// True if the computing replica should make its [`Candidate::pull`]. `uncached` then excludes the pulled tokens.
     pub pulls: bool,
     /// Time that the request has waited for room, in microseconds.
     pub waited_us: u64,
@@ -80,21 +80,21 @@ struct Decision {
 /// The estimated cost of a request on a candidate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Estimate {
-    /// The engine and its rank.
+    /// The replica and its rank.
     pub replica: Arc<str>,
     /// Tokens of the prompt that the candidate has cached.
     pub cached_tokens: u32,
     /// Tokens of other prompts that the candidate must compute first.
     pub queued_tokens: u32,
-    /// Result of the cost function, in tokens of a typical engine.
+    /// Result of the cost function, in tokens of a typical replica.
     pub cost: u32,
 }
 
 impl Choice {
     /// Converts the choice to an assignment; `None` if its positions don't match `candidates`.
     pub fn assignment(self, request: &Request, candidates: &[Candidate]) -> Option<Assignment> {
-        let chosen = candidates.get(self.engine)?;
-        let computing = candidates.get(self.prefill.unwrap_or(self.engine))?;
+        let chosen = candidates.get(self.replica)?;
+        let computing = candidates.get(self.prefill.unwrap_or(self.replica))?;
         let is_seen = computing.reports_cache && request.prefix_kind != PrefixKind::Digests;
         let limit = if is_seen { MAX_UNPROVEN_TOKENS } else { MAX_UNSEEN_TOKENS };
         let prefixes = prefixes_after(&request.prefixes, computing.cached_tokens).into();
@@ -102,8 +102,8 @@ impl Choice {
         Some(Assignment {
             capacity_tokens: chosen.capacity_tokens,
             request: Request { prefixes, claim, tokens: request.tokens.min(limit), ..request.clone() },
-            engine: Arc::clone(&computing.engine),
-            decoder: self.prefill.map(|_| Arc::clone(&chosen.engine)),
+            replica: Arc::clone(&computing.replica),
+            decoder: self.prefill.map(|_| Arc::clone(&chosen.replica)),
             uncached: self.uncached.min(limit),
             pulls: self.pulls,
             reports_cache: computing.reports_cache,
@@ -123,20 +123,20 @@ pub struct OpenRequest {
     pub is_tracked: bool,
 }
 
-/// An engine's load according to the ledger.
+/// A replica's load according to the ledger.
 #[derive(Copy, Clone, Debug, PartialEq)]
 pub struct Work {
-    /// Prompt tokens that the engine has yet to compute.
+    /// Prompt tokens that the replica has yet to compute.
     pub queued_tokens: f64,
     /// Prompt tokens of the requests that gateways show to be in flight.
     pub tracked_tokens: f64,
-    /// Its time for a token, relative to a typical engine.
+    /// Its time for a token, relative to a typical replica.
     pub token_time: f64,
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 enum State {
-    /// This ledger has chosen the engine, but the origin may have given up waiting for that.
+    /// This ledger has chosen the replica, but the origin may have given up waiting for that.
     Proposed,
     Sent,
     Tracked,
@@ -146,19 +146,19 @@ enum State {
 #[derive(Debug)]
 struct Entry {
     state: State,
-    /// The engine that computes the prompt, and the one that holds the request until its end.
-    engine: Arc<str>,
+    /// The replica that computes the prompt, and the one that holds the request until its end.
+    replica: Arc<str>,
     holder: Arc<str>,
     tokens: u32,
     footprint: Footprint,
-    /// The engines' pool, and the key of the request.
+    /// The replicas' pool, and the key of the request.
     pool: u64,
     key: Option<u64>,
     sent_us: u64,
     expires_us: u64,
 }
 
-/// State shared by the engines of one pool and model.
+/// State shared by the replicas of one pool and model.
 #[derive(Debug, Default)]
 struct PoolWork {
     statistics: PoolStatistics,
@@ -173,14 +173,14 @@ struct PoolWork {
     mean_uncached: f64,
     /// Requests in that average.
     averaged: f64,
-    /// Microseconds for a token on a typical engine, as of the last sweep.
+    /// Microseconds for a token on a typical replica, as of the last sweep.
     typical_token_time: Option<f64>,
     /// Recent short requests, and their uncached tokens.
     short_requests: DecayingSum<SHORT_REQUEST_SECONDS>,
     short_tokens: DecayingSum<SHORT_REQUEST_SECONDS>,
 }
 
-/// Tracks the work in flight on a tenant's engines, by engine name.
+/// Tracks the work in flight on a tenant's replicas, by replica name.
 #[derive(Debug, Default)]
 pub struct Ledger {
     tuning: Tuning,
@@ -188,9 +188,9 @@ pub struct Ledger {
     popularity: Popularity,
     /// Number of the requests that were recorded.
     recorded: u64,
-    engines: BTreeMap<Arc<str>, EngineWork>,
+    replicas: BTreeMap<Arc<str>, ReplicaWork>,
     requests: HashMap<RequestId, Entry>,
-    /// By [`EngineWork::pool`].
+    /// By [`ReplicaWork::pool`].
     pools: HashMap<u64, PoolWork>,
     swept_us: u64,
     reservations: Reservations,
@@ -207,43 +207,48 @@ impl Ledger {
         ledger
     }
 
-    /// Forgets the engines for whose names `keep` returns false, unless they still get requests through other nodes.
+    /// Forgets the replicas for whose names `keep` returns false, unless they still get requests through other nodes.
     pub fn retain(&mut self, now_us: u64, keep: impl Fn(&str) -> bool) {
-        self.engines.retain(|name, engine| keep(name) || now_us < engine.used_us + UNUSED_US);
-        let used: HashSet<u64> = self.engines.values().map(|engine| engine.pool).collect();
+        self.replicas.retain(|name, replica| keep(name) || now_us < replica.used_us + UNUSED_US);
+        let used: HashSet<u64> = self.replicas.values().map(|replica| replica.pool).collect();
         self.pools.retain(|pool, _| used.contains(pool));
     }
 
-    /// Puts an engine into a pool, given by a hash. Its time per token is compared with that of the other engines
+    /// Puts a replica into a pool, given by a hash. Its time per token is compared with that of the other replicas
     /// there.
-    pub fn set_pool(&mut self, engine: &Arc<str>, pool: u64) {
-        self.engine(engine).pool = pool;
+    pub fn set_pool(&mut self, replica: &Arc<str>, pool: u64) {
+        self.replica(replica).pool = pool;
     }
 
-    /// Uncached tokens of the longest prompt that may be in progress, for any node, on the engines whose names have a
+    /// Uncached tokens of the longest prompt that may be in progress, for any node, on the replicas whose names have a
     /// prefix.
     /// With `includes_lost`, prompts count even if their blocks haven't appeared in time.
     pub fn longest_prefill(&self, prefix: &str, includes_lost: bool) -> u32 {
-        let from_prefix = self.engines.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
-        let engines = from_prefix.take_while(|(name, _)| name.starts_with(prefix));
-        engines.map(|(_, engine)| engine.longest_prefill(includes_lost)).max().unwrap_or(0)
+        let from_prefix = self.replicas.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+        let replicas = from_prefix.take_while(|(name, _)| name.starts_with(prefix));
+        replicas.map(|(_, replica)| replica.longest_prefill(includes_lost)).max().unwrap_or(0)
     }
 
-    /// Records the newest load of an engine.
-    pub fn report(&mut self, engine: &Arc<str>, report: LoadReport) {
-        self.engine(engine).report(report);
+    /// Records the newest load of a replica.
+    pub fn report(&mut self, replica: &Arc<str>, report: LoadReport) {
+        self.replica(replica).report(report);
     }
 
-    /// Learns the capacity of an engine from its newest metrics. Duplicates are ignored.
-    pub fn read(&mut self, engine: &Arc<str>, reading: Reading) {
-        let engine = self.engines.entry(Arc::clone(engine)).or_default();
+    /// Learns the capacity of a replica from its newest metrics. Duplicates are ignored.
+    pub fn read(&mut self, replica: &Arc<str>, reading: Reading) {
+        let replica = self.replicas.entry(Arc::clone(replica)).or_default();
         // Without events, a long prompt leaves the queue before it is computed.
-        let is_computing_prompt = engine.queue().next().is_some() || engine.longest_prefill(false) > MAX_UNSEEN_TOKENS;
-        engine.capacity.read(reading, is_computing_prompt, &mut self.pools.entry(engine.pool).or_default().statistics);
+        let is_computing_prompt =
+            replica.queue().next().is_some() || replica.longest_prefill(false) > MAX_UNSEEN_TOKENS;
+        replica.capacity.read(
+            reading,
+            is_computing_prompt,
+            &mut self.pools.entry(replica.pool).or_default().statistics,
+        );
     }
 
-    /// Chooses the engines for a request, and records the choice provisionally until [`Ledger::assign`] confirms or
-    /// replaces it. `is_cached` returns whether an engine has the block of an adapter, according to the index. `None`
+    /// Chooses the replicas for a request, and records the choice provisionally until [`Ledger::assign`] confirms or
+    /// replaces it. `is_cached` returns whether a replica has the block of an adapter, according to the index. `None`
     /// if no candidate generates answers.
     pub fn choose(
         &mut self,
@@ -269,12 +274,12 @@ impl Ledger {
         }
         let prefill_cost = best_prefill.map(|at| costs.prefill(&terms[at]));
         let totals: Vec<f64> = terms.iter().map(|terms| costs.total(terms, prefill_cost)).collect();
-        let engine =
+        let replica =
             cheapest(request, candidates, Role::Prefill, |at| self.score(request, &candidates[at], totals[at]))?;
-        let prefill = best_prefill.filter(|_| terms[engine].wants_separate_prefill());
-        let Terms { uncached, pulled, .. } = terms[prefill.unwrap_or(engine)];
+        let prefill = best_prefill.filter(|_| terms[replica].wants_separate_prefill());
+        let Terms { uncached, pulled, .. } = terms[prefill.unwrap_or(replica)];
         let pulls = pulled.tokens > 0;
-        let choice = Choice { engine, prefill, uncached: uncached as u32, pulls, waited_us: request.claim.waited_us };
+        let choice = Choice { replica, prefill, uncached: uncached as u32, pulls, waited_us: request.claim.waited_us };
         Some(Decision { choice, terms, totals })
     }
 
@@ -287,12 +292,12 @@ impl Ledger {
         decision: &Decision,
     ) -> Option<Choice> {
         let choice = decision.choice;
-        let chosen = &candidates[choice.engine];
+        let chosen = &candidates[choice.replica];
         self.popularity.record(now_us, request, candidates);
-        self.estimates = estimates(candidates, &decision.terms, &decision.totals, choice.engine);
+        self.estimates = estimates(candidates, &decision.terms, &decision.totals, choice.replica);
         self.add_unseen_prefill_to_estimate(chosen);
-        if chosen.slots.must_load_model && decision.terms[choice.engine].outlook.other_answers == 0.0 {
-            self.engine(&chosen.engine).slots.loading_for = Some(request.id);
+        if chosen.slots.must_load_model && decision.terms[choice.replica].outlook.other_answers == 0.0 {
+            self.replica(&chosen.replica).slots.loading_for = Some(request.id);
         }
         if !self.requests.contains_key(&request.id) {
             self.insert(now_us, 0, choice.assignment(request, candidates)?, State::Proposed);
@@ -302,18 +307,18 @@ impl Ledger {
 
     /// The value that the policy minimizes. `cost` is the result of the cost function.
     fn score(&self, request: &Request, candidate: &Candidate, cost: f64) -> f64 {
-        let engine = || self.engines.get(&candidate.engine);
+        let replica = || self.replicas.get(&candidate.replica);
         match request.claim.policy {
             Policy::LowestCost => cost,
-            Policy::RoundRobin => engine().map_or(0.0, |engine| engine.latest_request as f64),
-            Policy::Sticky if self.home_of(request.claim.session.previous) == Some(&candidate.engine) => {
+            Policy::RoundRobin => replica().map_or(0.0, |replica| replica.latest_request as f64),
+            Policy::Sticky if self.home_of(request.claim.session.previous) == Some(&candidate.replica) => {
                 f64::NEG_INFINITY
             }
-            Policy::Sticky | Policy::LeastRequests => engine().map_or(0.0, |engine| engine.capacity.open_answers()),
+            Policy::Sticky | Policy::LeastRequests => replica().map_or(0.0, |replica| replica.capacity.open_answers()),
         }
     }
 
-    /// The engine of a session's latest request.
+    /// The replica of a session's latest request.
     pub(crate) fn home_of(&self, session: u64) -> Option<&Arc<str>> {
         self.sessions.home(session)
     }
@@ -348,8 +353,8 @@ impl Ledger {
             if entry.state != State::Proposed {
                 return;
             }
-            if entry.engine == assignment.engine
-                && entry.holder == *assignment.decoder.as_ref().unwrap_or(&assignment.engine)
+            if entry.replica == assignment.replica
+                && entry.holder == *assignment.decoder.as_ref().unwrap_or(&assignment.replica)
             {
                 entry.state = State::Sent;
                 entry.expires_us = now_us + KNOWN_US;
@@ -362,33 +367,33 @@ impl Ledger {
 
     /// Records how a request goes on.
     pub fn update(&mut self, now_us: u64, id: RequestId, progress: &Progress) {
-        let engine = self.requests.get(&id).map(|entry| &*entry.engine);
-        let typical_token_time = self.typical_token_time(now_us, self.pool_of(engine));
+        let replica = self.requests.get(&id).map(|entry| &*entry.replica);
+        let typical_token_time = self.typical_token_time(now_us, self.pool_of(replica));
         let Some(entry) = self.requests.get_mut(&id).filter(|entry| entry.state != State::Ended) else {
             return;
         };
         let state = match progress {
-            // The engine isn't certain, so the choice is left to expire.
+            // The replica isn't certain, so the choice is left to expire.
             Progress::Tracked | Progress::Untracked if entry.state == State::Proposed => return,
             Progress::Tracked => State::Tracked,
             Progress::Untracked => State::Sent,
             Progress::Rejected | Progress::Failed | Progress::Ended => State::Ended,
             Progress::Tokenized(_) | Progress::FirstToken => entry.state,
         };
-        if let Some(engine) = self.engines.get_mut(&entry.engine) {
+        if let Some(replica) = self.replicas.get_mut(&entry.replica) {
             match progress {
-                Progress::Tokenized(prefixes) => engine.tokenized(id, prefixes),
-                Progress::FirstToken => engine.first_token(now_us, id, typical_token_time),
-                Progress::Rejected => engine.cancel(now_us, id),
-                Progress::Failed => engine.fail(now_us, id),
-                Progress::Ended => engine.ended(now_us, id),
+                Progress::Tokenized(prefixes) => replica.tokenized(id, prefixes),
+                Progress::FirstToken => replica.first_token(now_us, id, typical_token_time),
+                Progress::Rejected => replica.cancel(now_us, id),
+                Progress::Failed => replica.fail(now_us, id),
+                Progress::Ended => replica.ended(now_us, id),
                 Progress::Tracked | Progress::Untracked => {}
             }
         }
         if matches!(progress, Progress::Rejected | Progress::Failed) {
             self.reservations.withdraw(&entry.holder, id);
         }
-        if let Some(holder) = self.engines.get_mut(&entry.holder) {
+        if let Some(holder) = self.replicas.get_mut(&entry.holder) {
             holder.slots.time_load(id, progress, now_us.saturating_sub(entry.sent_us));
             match (entry.state, state) {
                 (State::Tracked, State::Sent | State::Ended) => {
@@ -429,15 +434,15 @@ impl Ledger {
         }
     }
 
-    /// Tracks the progress of all engines, and forgets old requests. Call it a few times a second. `is_cached` is as
+    /// Tracks the progress of all replicas, and forgets old requests. Call it a few times a second. `is_cached` is as
     /// for [`Ledger::choose`].
     pub fn maintain(&mut self, now_us: u64, is_cached: impl Fn(&str, &str, u64) -> bool) {
-        let pools: HashSet<u64> = self.engines.values().map(|engine| engine.pool).collect();
+        let pools: HashSet<u64> = self.replicas.values().map(|replica| replica.pool).collect();
         let token_times: HashMap<u64, f64> =
             pools.into_iter().map(|pool| (pool, self.typical_token_time(now_us, pool))).collect();
-        for (name, engine) in &mut self.engines {
-            let typical_token_time = token_times[&engine.pool];
-            engine.advance(now_us, typical_token_time, |adapter, block| is_cached(name, adapter, block));
+        for (name, replica) in &mut self.replicas {
+            let typical_token_time = token_times[&replica.pool];
+            replica.advance(now_us, typical_token_time, |adapter, block| is_cached(name, adapter, block));
         }
         if now_us < self.swept_us + SWEEP_INTERVAL_US {
             return;
@@ -447,14 +452,14 @@ impl Ledger {
         self.refresh_pools(now_us);
         self.queue.sweep(now_us);
         self.popularity.sweep(now_us);
-        let is_in_flight = |Reservation { request, engine, .. }: &Reservation| {
+        let is_in_flight = |Reservation { request, replica, .. }: &Reservation| {
             let entry = self.requests.get(request);
-            let computing = entry.map_or(engine, |entry| &entry.engine);
+            let computing = entry.map_or(replica, |entry| &entry.replica);
             entry.is_some_and(|entry| entry.state == State::Tracked)
-                || self.engines.get(computing).is_some_and(|engine| engine.has(*request))
+                || self.replicas.get(computing).is_some_and(|replica| replica.has(*request))
         };
         let running =
-            |name: &str| self.engines.get(name).and_then(|engine| engine.running_tokens(now_us)).unwrap_or(0.0);
+            |name: &str| self.replicas.get(name).and_then(|replica| replica.running_tokens(now_us)).unwrap_or(0.0);
         self.reservations.sweep(now_us, elapsed_us, is_in_flight, running);
         let overdue = self.requests.iter().filter(|(_, entry)| now_us >= entry.expires_us);
         for (id, state) in overdue.map(|(id, entry)| (*id, entry.state)).collect::<Vec<_>>() {
@@ -467,16 +472,16 @@ impl Ledger {
         }
     }
 
-    /// Returns true, once, if a request was lost at an engine: its prompt never appeared in the index.
-    pub fn take_lost(&mut self, engine: &str) -> bool {
-        self.engines.get_mut(engine).is_some_and(|engine| std::mem::take(&mut engine.has_lost_request))
+    /// Returns true, once, if a request was lost at a replica: its prompt never appeared in the index.
+    pub fn take_lost(&mut self, replica: &str) -> bool {
+        self.replicas.get_mut(replica).is_some_and(|replica| std::mem::take(&mut replica.has_lost_request))
     }
 
-    /// The engines at which the index has shown a prompt to be computed since the last call.
+    /// The replicas at which the index has shown a prompt to be computed since the last call.
     pub fn take_working(&mut self) -> Vec<Arc<str>> {
         let mut working = Vec::new();
-        for (name, engine) in &mut self.engines {
-            if std::mem::take(&mut engine.has_computed) {
+        for (name, replica) in &mut self.replicas {
+            if std::mem::take(&mut replica.has_computed) {
                 working.push(Arc::clone(name));
             }
         }
@@ -494,7 +499,7 @@ impl Ledger {
             assignment,
         };
         let mut all = HashMap::new();
-        for queued in self.engines.values().flat_map(EngineWork::queue) {
+        for queued in self.replicas.values().flat_map(ReplicaWork::queue) {
             let id = queued.assignment.request.id;
             if state(&id) != State::Proposed {
                 all.insert(id, open(queued.assignment.clone(), queued.sent_us));
@@ -503,7 +508,7 @@ impl Ledger {
         for (id, entry) in self.requests.iter().filter(|(id, _)| is_tracked(id)) {
             let assignment = || Assignment {
                 request: Request { id: *id, tokens: entry.tokens, ..Request::default() },
-                engine: Arc::clone(&entry.holder),
+                replica: Arc::clone(&entry.holder),
                 decoder: None,
                 uncached: 0,
                 pulls: false,
@@ -547,73 +552,73 @@ impl Ledger {
         self.reservations.protect(now_us, pool);
     }
 
-    /// Tokens of the conversations that have a reservation on some engines, or wait for one.
+    /// Tokens of the conversations that have a reservation on some replicas, or wait for one.
     #[cfg(test)]
-    pub(super) fn live_tokens(&self, engines: &HashSet<&str>) -> f64 {
-        let reserved: f64 = engines.iter().map(|engine| self.reservations.tokens(engine)).sum();
-        let pool = self.pool_of(engines.iter().min().copied());
+    pub(super) fn live_tokens(&self, replicas: &HashSet<&str>) -> f64 {
+        let reserved: f64 = replicas.iter().map(|replica| self.reservations.tokens(replica)).sum();
+        let pool = self.pool_of(replicas.iter().min().copied());
         reserved + self.queue.of_pool(pool).map(|waiting| waiting.need).sum::<f64>()
     }
 
-    /// The recent work of each engine.
+    /// The recent work of each replica.
     pub fn histories(&self, now_us: u64) -> Vec<(Arc<str>, History)> {
-        self.engines.iter().map(|(name, engine)| (Arc::clone(name), engine.history(now_us))).collect()
+        self.replicas.iter().map(|(name, replica)| (Arc::clone(name), replica.history(now_us))).collect()
     }
 
-    /// Takes over what another node knows of an engine, as far as that is more.
-    pub fn merge_history(&mut self, now_us: u64, engine: &Arc<str>, history: History) {
-        self.engine(engine).merge(now_us, history);
+    /// Takes over what another node knows of a replica, as far as that is more.
+    pub fn merge_history(&mut self, now_us: u64, replica: &Arc<str>, history: History) {
+        self.replica(replica).merge(now_us, history);
         self.forget_typical_token_times();
     }
 
-    /// Returns an engine's load.
-    pub fn work(&mut self, now_us: u64, engine: &Arc<str>) -> Work {
-        let pool = self.pool_of(Some(engine));
+    /// Returns a replica's load.
+    pub fn work(&mut self, now_us: u64, replica: &Arc<str>) -> Work {
+        let pool = self.pool_of(Some(replica));
         let typical = self.typical_token_time(now_us, pool);
         let mean_uncached = self.pool(pool).mean_uncached;
         let statistics = self.pool(pool).statistics.typical(now_us);
-        let engine = self.engine(engine);
+        let replica = self.replica(replica);
         let queued_tokens =
-            engine.queued_tokens(now_us, engine.token_time.us_per_token(now_us, typical), mean_uncached);
+            replica.queued_tokens(now_us, replica.token_time.us_per_token(now_us, typical), mean_uncached);
         Work {
             queued_tokens,
-            tracked_tokens: engine.capacity.tracked_tokens(),
-            token_time: engine.pace(now_us, &statistics, typical),
+            tracked_tokens: replica.capacity.tracked_tokens(),
+            token_time: replica.pace(now_us, &statistics, typical),
         }
     }
 
     fn insert(&mut self, now_us: u64, age_us: u64, assignment: Assignment, state: State) {
         let id = assignment.request.id;
         let sent_us = now_us.saturating_sub(age_us);
-        if self.requests.len() >= MAX_REQUESTS || self.engine(&assignment.engine).has(id) {
+        if self.requests.len() >= MAX_REQUESTS || self.replica(&assignment.replica).has(id) {
             return;
         }
         let entry = Entry {
             state,
-            engine: Arc::clone(&assignment.engine),
-            holder: Arc::clone(assignment.decoder.as_ref().unwrap_or(&assignment.engine)),
+            replica: Arc::clone(&assignment.replica),
+            holder: Arc::clone(assignment.decoder.as_ref().unwrap_or(&assignment.replica)),
             tokens: assignment.request.tokens,
             footprint: Footprint::of(&assignment.request),
-            pool: self.pool_of(Some(&assignment.engine)),
+            pool: self.pool_of(Some(&assignment.replica)),
             key: assignment.request.claim.key(),
             sent_us,
             expires_us: now_us + if state == State::Proposed { CONFIRM_US } else { KNOWN_US },
         };
         if age_us == 0 {
             self.recorded += 1;
-            self.engine(&entry.holder).latest_request = self.recorded;
+            self.replica(&entry.holder).latest_request = self.recorded;
             self.sessions.record(assignment.request.claim.session, &entry.holder);
             self.queue.remove(now_us, &assignment.request.claim);
             let prefill_rate = self.pool(entry.pool).prefill_rate;
             self.reservations.occupy(now_us, &entry.holder, &assignment, prefill_rate);
             let computed_tokens = if assignment.decoder.is_some() { 0 } else { assignment.uncached };
-            self.engine(&entry.holder).capacity.send(now_us, entry.footprint, computed_tokens);
-            self.engine(&entry.holder).tokens_since_report += f64::from(entry.tokens);
+            self.replica(&entry.holder).capacity.send(now_us, entry.footprint, computed_tokens);
+            self.replica(&entry.holder).tokens_since_report += f64::from(entry.tokens);
             if let Some(decoder) = &assignment.decoder {
-                self.engine(decoder).used_us = now_us;
-                self.engine(decoder).capacity.has_remote_prefills = true;
+                self.replica(decoder).used_us = now_us;
+                self.replica(decoder).capacity.has_remote_prefills = true;
                 // Its metrics count the transferred prompt as a cache hit.
-                self.engine(decoder).repeated_tokens += u64::from(assignment.request.claim.tokens);
+                self.replica(decoder).repeated_tokens += u64::from(assignment.request.claim.tokens);
             }
             let pool = self.pool(entry.pool);
             pool.keys.send(now_us, &assignment.request.claim, assignment.uncached);
@@ -629,10 +634,10 @@ impl Ledger {
             }
         }
         if assignment.uncached > 0 {
-            let typical_token_time = self.token_time_of_pool(now_us, &entry.engine);
-            let start_us = self.deadline_start_us(sent_us, &entry.engine, &assignment.request.claim);
+            let typical_token_time = self.token_time_of_pool(now_us, &entry.replica);
+            let start_us = self.deadline_start_us(sent_us, &entry.replica, &assignment.request.claim);
             let deadline_us = deadline_us(start_us, assignment.uncached, typical_token_time);
-            self.engine(&entry.engine).add(now_us, sent_us, assignment, age_us == 0, deadline_us);
+            self.replica(&entry.replica).add(now_us, sent_us, assignment, age_us == 0, deadline_us);
         }
         self.requests.insert(id, entry);
     }
@@ -644,73 +649,74 @@ impl Ledger {
         candidates: &[Candidate],
         is_cached: impl Fn(&str, &str, u64) -> bool,
     ) -> Vec<Terms> {
-        let pool = self.pool_of(candidates.first().map(|first| &*first.engine));
+        let pool = self.pool_of(candidates.first().map(|first| &*first.replica));
         let typical_token_time = self.typical_token_time(now_us, pool);
-        for Candidate { engine, .. } in candidates {
-            if let Some(work) = self.engines.get_mut(engine) {
-                work.advance(now_us, typical_token_time, |adapter, block| is_cached(engine, adapter, block));
+        for Candidate { replica, .. } in candidates {
+            if let Some(work) = self.replicas.get_mut(replica) {
+                work.advance(now_us, typical_token_time, |adapter, block| is_cached(replica, adapter, block));
             }
         }
         self.terms_without_progress(now_us, request, candidates)
     }
 
     fn terms_without_progress(&mut self, now_us: u64, request: &Request, candidates: &[Candidate]) -> Vec<Terms> {
-        let pool = self.pool_of(candidates.first().map(|first| &*first.engine));
+        let pool = self.pool_of(candidates.first().map(|first| &*first.replica));
         let typical = self.typical_token_time(now_us, pool);
         let PoolWork { mean_uncached, saturation, .. } = *self.pool(pool);
         let statistics = self.pool(pool).statistics.typical(now_us);
-        let engines = candidates.iter().filter_map(|candidate| self.engines.get(&candidate.engine));
-        let statistics = statistics.with_load_of(now_us, engines.map(|engine| &engine.capacity));
+        let replicas = candidates.iter().filter_map(|candidate| self.replicas.get(&candidate.replica));
+        let statistics = statistics.with_load_of(now_us, replicas.map(|replica| &replica.capacity));
         let footprint = Footprint::of(request);
         let of_agent = PopularPrefix::of_agent(request, self.tuning.agent_turns);
         let longest_match = self.popularity.of(now_us, request, candidates, self.tuning.popularity);
-        let unused = EngineWork::default();
+        let unused = ReplicaWork::default();
         let terms = |candidate: &Candidate| {
-            let engine = self.engines.get(&candidate.engine).unwrap_or(&unused);
-            let us_per_token = engine.token_time.us_per_token(now_us, typical);
-            let local = engine.with_sent_prefixes(request, candidate.cached_tokens);
-            let is_idle = engine.capacity.known_answers() == 0.0;
+            let replica = self.replicas.get(&candidate.replica).unwrap_or(&unused);
+            let us_per_token = replica.token_time.us_per_token(now_us, typical);
+            let local = replica.with_sent_prefixes(request, candidate.cached_tokens);
+            let is_idle = replica.capacity.known_answers() == 0.0;
             let popular = of_agent.or(is_idle.then_some(longest_match)).unwrap_or_default();
             let pulled = Pulled::if_faster(candidate.pull, request, popular, local, us_per_token, typical);
             let cached = local + pulled.tokens;
-            // An engine always computes at least the last token.
+            // A replica always computes at least the last token.
             let uncached = request.tokens.saturating_sub(cached).max(1);
-            let start_us = self.deadline_start_us(now_us, &candidate.engine, &request.claim);
-            let overtaken = engine.overtaken(start_us, uncached, typical, candidate.order);
+            let start_us = self.deadline_start_us(now_us, &candidate.replica, &request.claim);
+            let overtaken = replica.overtaken(start_us, uncached, typical, candidate.order);
             let overflow_us =
-                if engine.capacity.overflows_context(now_us, footprint, &statistics) { POSITION_US } else { 0.0 };
+                if replica.capacity.overflows_context(now_us, footprint, &statistics) { POSITION_US } else { 0.0 };
             Terms {
                 role: candidate.role,
                 prompt: request.tokens.into(),
-                slot_wait: (self.slot_wait_us(now_us, engine, candidate.slots) + overflow_us) / typical,
-                queued: (engine.queued_tokens(now_us, us_per_token, mean_uncached) - overtaken.tokens).max(0.0),
+                slot_wait: (self.slot_wait_us(now_us, replica, candidate.slots) + overflow_us) / typical,
+                queued: (replica.queued_tokens(now_us, us_per_token, mean_uncached) - overtaken.tokens).max(0.0),
                 overtaken,
                 pulled,
                 saturation: saturation * longest_match.own_share(),
                 uncached: f64::from(uncached) + f64::from(candidate.load_tokens),
                 amortized: popular.amortized_tokens(cached, request.tokens),
-                outlook: engine.capacity.outlook(now_us, footprint, uncached.into(), &statistics),
-                sent: engine.sent_tokens.at(now_us),
-                turn_rate: engine.cached_requests.rate(now_us) * typical / 1e6,
-                token_time: engine.pace(now_us, &statistics, typical),
+                outlook: replica.capacity.outlook(now_us, footprint, uncached.into(), &statistics),
+                sent: replica.sent_tokens.at(now_us),
+                turn_rate: replica.cached_requests.rate(now_us) * typical / 1e6,
+                token_time: replica.pace(now_us, &statistics, typical),
             }
         };
         candidates.iter().map(terms).collect()
     }
 
-    /// Cost of the wait for a slot of an engine, in microseconds.
-    fn slot_wait_us(&self, now_us: u64, engine: &EngineWork, slots: Slots) -> f64 {
+    /// Cost of the wait for a slot of a replica, in microseconds.
+    fn slot_wait_us(&self, now_us: u64, replica: &ReplicaWork, slots: Slots) -> f64 {
         if slots.count == 0 {
             return 0.0;
         }
-        let entries = engine.queue().filter_map(|queued| self.requests.get(&queued.assignment.request.id));
+        let entries = replica.queue().filter_map(|queued| self.requests.get(&queued.assignment.request.id));
         let starting = entries.filter(|entry| matches!(entry.state, State::Proposed | State::Sent)).count();
-        engine.slots.cost_us(now_us, slots, engine.capacity.known_answers(), starting as u32)
+        replica.slots.cost_us(now_us, slots, replica.capacity.known_answers(), starting as u32)
     }
 
-    /// Microseconds for a token on a typical engine of a pool.
+    /// Microseconds for a token on a typical replica of a pool.
     fn typical_token_time(&mut self, now_us: u64, pool: u64) -> f64 {
-        let token_times = self.engines.values().filter(|engine| engine.pool == pool).map(|engine| &engine.token_time);
+        let token_times =
+            self.replicas.values().filter(|replica| replica.pool == pool).map(|replica| &replica.token_time);
         *self
             .pools
             .entry(pool)
@@ -725,24 +731,24 @@ impl Ledger {
         }
     }
 
-    /// The pool of an engine; 0 if it is in none.
-    fn pool_of(&self, engine: Option<&str>) -> u64 {
-        engine.and_then(|name| self.engines.get(name)).map_or(0, |engine| engine.pool)
+    /// The pool of a replica; 0 if it is in none.
+    fn pool_of(&self, replica: Option<&str>) -> u64 {
+        replica.and_then(|name| self.replicas.get(name)).map_or(0, |replica| replica.pool)
     }
 
     fn pool(&mut self, pool: u64) -> &mut PoolWork {
         self.pools.entry(pool).or_default()
     }
 
-    fn engine(&mut self, name: &Arc<str>) -> &mut EngineWork {
-        self.engines.entry(Arc::clone(name)).or_default()
+    fn replica(&mut self, name: &Arc<str>) -> &mut ReplicaWork {
+        self.replicas.entry(Arc::clone(name)).or_default()
     }
 }
 
 /// Position of the candidate with the lowest cost, leaving out one role. A hash of the prompt decides ties.
 fn cheapest(request: &Request, candidates: &[Candidate], excluded: Role, cost: impl Fn(usize) -> f64) -> Option<usize> {
     let seed = request.prefixes.last().map_or(request.conversation, |prefix| prefix.hash);
-    let tiebreaker = |at: usize| xxh3_64_with_seed(candidates[at].engine.as_bytes(), seed);
+    let tiebreaker = |at: usize| xxh3_64_with_seed(candidates[at].replica.as_bytes(), seed);
     let mut best = None;
     let mut lowest_cost = f64::INFINITY;
     for at in (0..candidates.len()).filter(|at| candidates[*at].role != excluded) {
@@ -763,7 +769,7 @@ fn estimates(candidates: &[Candidate], terms: &[Terms], totals: &[f64], chosen: 
     positions.truncate(MAX_ESTIMATES);
     positions.extend(longest.filter(|at| !positions.contains(at)));
     let estimate = |at: usize| Estimate {
-        replica: Arc::clone(&candidates[at].engine),
+        replica: Arc::clone(&candidates[at].replica),
         cached_tokens: candidates[at].cached_tokens,
         queued_tokens: terms[at].queued as u32,
         cost: totals[at] as u32,

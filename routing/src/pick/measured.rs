@@ -1,8 +1,8 @@
-//! What the model of capacity has learned about an engine, for recorded traces.
+//! What the model of capacity has learned about a replica, for recorded traces.
 
 use serde::{Deserialize, Serialize};
 
-/// The speed and the limits of an engine, as far as they are known.
+/// The speed and the limits of a replica, as far as they are known.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Measured {
     /// Fixed microseconds of a step.

@@ -1,6 +1,6 @@
-//! Chooses the engine that answers a request soonest, without making other requests wait longer.
+//! Chooses the replica that answers a request soonest, without making other requests wait longer.
 //!
-//! A [`Ledger`] tracks each engine's requests in flight (`engine`) and measured prefill time per token (`token_time`).
+//! A [`Ledger`] tracks each replica's requests in flight (`replica`) and measured prefill time per token (`token_time`).
 //! `capacity` predicts the time of an answer and its wait for room, with the `step_time` that the metrics show. `cost`
 //! combines all that with the cached prefixes into the cost of a request on each candidate. docs/ROUTING.md explains
 //! the cost function, and `prefixd replay` compares it with other routing policies.
@@ -14,7 +14,6 @@ mod admission;
 mod capacity;
 mod cost;
 pub(crate) mod decaying;
-mod engine;
 mod fairness;
 mod input;
 mod ledger;
@@ -23,6 +22,7 @@ pub(crate) mod order;
 mod policy;
 mod popularity;
 mod queue;
+mod replica;
 mod reservations;
 mod resource;
 mod slots;
@@ -32,7 +32,6 @@ mod tuning;
 
 pub use admission::capacity_tokens;
 pub use cost::HOST_LOAD_SHARE;
-pub use engine::History;
 pub use input::{
     Assignment, Candidate, Claim, HashedPrefix, LoadReport, Order, PrefixKind, Progress, Pull, Reading, Request,
     RequestId, Role, Slots, WorkCounters,
@@ -44,6 +43,7 @@ pub use ledger::{Choice, Estimate, Ledger, OpenRequest, Work};
 pub use measured::Measured;
 pub use policy::{Policy, Session};
 pub use queue::Wait;
+pub use replica::History;
 pub use reservations::Reservation;
 pub use resource::Resource;
 pub use tuning::Tuning;

@@ -1,7 +1,7 @@
 //! Shortest prefill first, with aging. See docs/queue-requests.md.
 //!
 //! Each prompt has a *deadline*: its arrival, plus a delay that grows with the time that its prefill takes. The earliest
-//! deadline goes first, both in the router's queue and in an engine that schedules by priority.
+//! deadline goes first, both in the router's queue and in a replica that schedules by priority.
 
 /// Time for which a prompt can be overtaken, as a multiple of the time for its prefill.
 const DELAY_FACTOR: f64 = 20.0;
@@ -11,7 +11,7 @@ const MAX_DELAY_TOKENS: u32 = 8_192;
 const MAX_DELAY_US: f64 = 30e6;
 /// A request with fewer uncached tokens is short. Longer prompts are held only while short requests arrive.
 pub(super) const SHORT_REQUEST_TOKENS: u32 = 6_144;
-/// A held prompt is released when this many tokens remain on the engine, so that the engine is never idle. Shorter
+/// A held prompt is released when this many tokens remain on the replica, so that the replica is never idle. Shorter
 /// prompts aren't held.
 pub(super) const LOOKAHEAD_TOKENS: u32 = 2_048;
 

@@ -1,4 +1,4 @@
-//! The simple ways to choose an engine, with which the cost function is compared.
+//! The simple ways to choose a replica, with which the cost function is compared.
 
 use hashbrown::HashMap;
 use serde::{Deserialize, Serialize};
@@ -8,19 +8,19 @@ use std::sync::Arc;
 /// Number of hashes in each of the two generations of [`Sessions`].
 const GENERATION_HASHES: usize = 100_000;
 
-/// A way to choose among the engines that can serve a request.
+/// A way to choose among the replicas that can serve a request.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Policy {
-    /// The engine with the lowest cost.
+    /// The replica with the lowest cost.
     #[default]
     #[serde(rename = "prefixd")]
     LowestCost,
-    /// The engine that was chosen least recently.
+    /// The replica that was chosen least recently.
     RoundRobin,
-    /// The engine with the fewest requests in flight.
+    /// The replica with the fewest requests in flight.
     LeastRequests,
-    /// A session stays on the engine that had the fewest requests when it first appeared.
+    /// A session stays on the replica that had the fewest requests when it first appeared.
     Sticky,
 }
 
@@ -60,7 +60,7 @@ pub struct Session {
     pub current: u64,
     /// Hash of the chat without its last message, which some clients rewrite in the next turn.
     pub history: u64,
-    /// One of these hashes of an earlier request, whose engine is to be chosen again.
+    /// One of these hashes of an earlier request, whose replica is to be chosen again.
     pub previous: u64,
 }
 
@@ -71,30 +71,30 @@ impl Session {
     }
 }
 
-/// The engines of the sessions under [`Policy::Sticky`].
+/// The replicas of the sessions under [`Policy::Sticky`].
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
-    /// The engines of the recent sessions, and of the sessions before them. A chat that several engines have received,
+    /// The replicas of the recent sessions, and of the sessions before them. A chat that several replicas have received,
     /// such as a greeting, identifies no session and has `None`.
     homes: HashMap<u64, Option<Arc<str>>>,
     former_homes: HashMap<u64, Option<Arc<str>>>,
 }
 
 impl Sessions {
-    /// The engine of a session.
+    /// The replica of a session.
     pub(super) fn home(&self, session: u64) -> Option<&Arc<str>> {
         self.homes.get(&session).or_else(|| self.former_homes.get(&session))?.as_ref()
     }
 
-    /// Records the engine of a session.
-    pub(super) fn record(&mut self, session: Session, engine: &Arc<str>) {
+    /// Records the replica of a session.
+    pub(super) fn record(&mut self, session: Session, replica: &Arc<str>) {
         if self.homes.len() >= GENERATION_HASHES {
             self.former_homes = std::mem::take(&mut self.homes);
         }
         let is_named = session == Session::named(session.current);
         for hash in [session.current, session.history].into_iter().filter(|hash| *hash != 0) {
-            let is_ambiguous = !is_named && self.homes.get(&hash).is_some_and(|home| home.as_ref() != Some(engine));
-            self.homes.insert(hash, (!is_ambiguous).then(|| Arc::clone(engine)));
+            let is_ambiguous = !is_named && self.homes.get(&hash).is_some_and(|home| home.as_ref() != Some(replica));
+            self.homes.insert(hash, (!is_ambiguous).then(|| Arc::clone(replica)));
         }
     }
 }

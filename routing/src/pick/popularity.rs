@@ -1,7 +1,7 @@
 //! The share of a copy that one request pays.
 //!
-//! An engine computes its copy of a prefix once, and the copy serves all later requests with that prefix. A prefix is
-//! expected to be used as often as it has been used recently. Only idle engines get copies for that reason: in a busy
+//! A replica computes its copy of a prefix once, and the copy serves all later requests with that prefix. A prefix is
+//! expected to be used as often as it has been used recently. Only idle replicas get copies for that reason: in a busy
 //! pool, each copy displaces other prefixes.
 
 use crate::pick::decaying::DecayingSum;

@@ -1,4 +1,4 @@
-//! The order of the waiting requests: by priority, then by their key's weighted use of engine time, then by deadline.
+//! The order of the waiting requests: by priority, then by their key's weighted use of replica time, then by deadline.
 //!
 //! A waiting request stays on its origin node, which polls the owner. The queue stores only the order of the requests,
 //! so a new owner can rebuild it from the next polls. An entry expires when its origin stops polling.
@@ -13,7 +13,7 @@ const MIN_RETRY_US: u64 = 20_000;
 const MAX_RETRY_US: u64 = 2_000_000;
 /// Time by which a request may ask late without losing its position.
 const LATE_US: u64 = 2_000_000;
-/// Time by which it may ask late before an engine's time goes to the requests behind it.
+/// Time by which it may ask late before a replica's time goes to the requests behind it.
 const ABSENT_US: u64 = 100_000;
 /// Capacity of the queue. On overflow, the client with the most waiting requests loses the position of its newest
 /// request.
@@ -33,10 +33,10 @@ pub struct Wait {
 pub(super) enum Obstacle {
     /// It would evict a conversation that returns.
     Cache,
-    /// The engines have all the work that they can start, and another key may be owed the next turn.
+    /// The replicas have all the work that they can start, and another key may be owed the next turn.
     Backlog,
-    /// A shorter prompt would wait behind its uncached tokens on this engine.
-    Prefill { engine: Arc<str>, tokens: f64 },
+    /// A shorter prompt would wait behind its uncached tokens on this replica.
+    Prefill { replica: Arc<str>, tokens: f64 },
 }
 
 /// A request in the queue, or a request that may have to join it.
@@ -51,7 +51,7 @@ pub(super) struct Waiting {
     /// The key's use of the pool once these have started, divided by its weight.
     weighted_use: f64,
     /// A bit for each candidate, chosen by the hash of its name.
-    pub(super) engines: u64,
+    pub(super) replicas: u64,
     pool: u64,
     client: u64,
     priority: u8,
@@ -62,9 +62,9 @@ pub(super) struct Waiting {
 
 impl Waiting {
     pub(super) fn new(now_us: u64, claim: &Claim, candidates: &[Candidate], deadline_us: u64) -> Self {
-        let bit = |candidate: &Candidate| 1 << (xxh3_64(candidate.engine.as_bytes()) % u64::from(u64::BITS));
+        let bit = |candidate: &Candidate| 1 << (xxh3_64(candidate.replica.as_bytes()) % u64::from(u64::BITS));
         Self {
-            engines: candidates.iter().map(bit).fold(0, |all, bit| all | bit),
+            replicas: candidates.iter().map(bit).fold(0, |all, bit| all | bit),
             obstacle: Obstacle::Backlog,
             need: 0.0,
             deadline_us,
@@ -79,8 +79,8 @@ impl Waiting {
         }
     }
 
-    /// True if the request would take an engine's next free time.
-    pub(super) fn wants_engine(&self, now_us: u64) -> bool {
+    /// True if the request would take a replica's next free time.
+    pub(super) fn wants_replica(&self, now_us: u64) -> bool {
         self.obstacle != Obstacle::Cache && now_us < self.due_us + ABSENT_US
     }
 

@@ -1,7 +1,7 @@
 //! Reserves cache capacity for live conversations.
 //!
-//! A conversation holds a *reservation* on the engine that served its latest turn, and is recognized by the outline of
-//! its prompt. A prefix that several reservations on an engine share is counted once. A reservation becomes inactive
+//! A conversation holds a *reservation* on the replica that served its latest turn, and is recognized by the outline of
+//! its prompt. A prefix that several reservations on a replica share is counted once. A reservation becomes inactive
 //! when its conversation has been idle for longer than nearly all pauses between turns. Every node derives the same
 //! reservations from the published assignments.
 //!
@@ -43,9 +43,9 @@ const MAX_ENDED: f64 = 0.25;
 /// Conversations are protected once their lost tokens are this share of all uncached tokens, in at least so many turns.
 const LOST_SHARE: f64 = 0.3;
 const MIN_LOST_TURNS: f64 = 4.0;
-/// Least ratio of reusable to new tokens. The protection leaves engines partly idle, which short conversations don't repay.
+/// Least ratio of reusable to new tokens. The protection leaves replicas partly idle, which short conversations don't repay.
 const MIN_REUSE_FACTOR: f64 = 3.0;
-/// Share of the engines' time in prefills below which computing a turn again costs less than waiting.
+/// Share of the replicas' time in prefills below which computing a turn again costs less than waiting.
 const BUSY_PREFILL_SHARE: f64 = 0.6;
 /// Ratio of the computed to the predicted tokens from which the index evidently misses losses.
 const UNFORESEEN_FACTOR: f64 = 2.0;
@@ -67,9 +67,9 @@ const PREFIXES_PER_RESERVATION: usize = 5;
 /// The reservation of one conversation.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Reservation {
-    /// The engine.
-    pub engine: Arc<str>,
-    /// Tokens that the engine can cache; 0 if that isn't known.
+    /// The replica.
+    pub replica: Arc<str>,
+    /// Tokens that the replica can cache; 0 if that isn't known.
     pub capacity: u32,
     /// The latest turn.
     pub claim: Claim,
@@ -94,7 +94,7 @@ impl Reservation {
     }
 }
 
-/// The prompt tokens per second that a pool's counters show, and that its engines could compute.
+/// The prompt tokens per second that a pool's counters show, and that its replicas could compute.
 #[derive(Copy, Clone, Debug, Default)]
 pub(super) struct PrefillRate {
     pub(super) counted: f64,
@@ -117,7 +117,7 @@ pub(super) struct Reuse {
     pub(super) kept_tokens: f64,
 }
 
-/// The active reservations on one engine.
+/// The active reservations on one replica.
 #[derive(Debug, Default)]
 struct Cache {
     keys: BTreeSet<u64>,
@@ -178,7 +178,7 @@ impl TurnStatistics {
         self.lost_tokens.add(now_us, loss.tokens.into());
         self.lost_turns.add(now_us, 1.0);
         let is_costly = self.lost_tokens.at(now_us) >= LOST_SHARE * self.uncached_tokens.at(now_us);
-        // The engines' counters must confirm the cost of inferred losses.
+        // The replicas' counters must confirm the cost of inferred losses.
         let rate = if loss.is_inferred { prefill_rate.counted } else { self.uncached_tokens.rate(now_us) };
         let is_busy = rate >= BUSY_PREFILL_SHARE * prefill_rate.possible;
         let new_tokens = self.uncached_tokens.at(now_us) - self.lost_tokens.at(now_us);
@@ -251,22 +251,22 @@ impl Cache {
 }
 
 impl Reservations {
-    /// Tokens of the reservations on an engine.
-    pub(super) fn tokens(&self, engine: &str) -> f64 {
-        self.caches.get(engine).map_or(0.0, |cache| cache.tokens as f64)
+    /// Tokens of the reservations on a replica.
+    pub(super) fn tokens(&self, replica: &str) -> f64 {
+        self.caches.get(replica).map_or(0.0, |cache| cache.tokens as f64)
     }
 
     /// Leading tokens of a prompt that are among these.
-    pub(super) fn live_tokens(&self, engine: &str, claim: &Claim) -> u32 {
-        self.caches.get(engine).map_or(0, |cache| cache.shared_tokens(claim, 1))
+    pub(super) fn live_tokens(&self, replica: &str, claim: &Claim) -> u32 {
+        self.caches.get(replica).map_or(0, |cache| cache.shared_tokens(claim, 1))
     }
 
-    /// Tokens that the conversations on an engine would give up for a request.
-    pub(super) fn displaceable_tokens(&self, now_us: u64, engine: &str, claim: &Claim) -> f64 {
+    /// Tokens that the conversations on a replica would give up for a request.
+    pub(super) fn displaceable_tokens(&self, now_us: u64, replica: &str, claim: &Claim) -> f64 {
         if claim.priority == 0 && claim.waited_us < STARVING_US {
             return 0.0;
         }
-        let Some(cache) = self.caches.get(engine) else { return 0.0 };
+        let Some(cache) = self.caches.get(replica) else { return 0.0 };
         let own = |reservation: &Reservation| {
             f64::from(reservation.claim.tokens.saturating_sub(cache.shared_tokens(&reservation.claim, 2)))
         };
@@ -298,11 +298,11 @@ impl Reservations {
         }
     }
 
-    /// Tokens of a conversation that no other reservation on its engine has.
+    /// Tokens of a conversation that no other reservation on its replica has.
     fn own_tokens(&self, key: u64, reservation: &Reservation) -> u32 {
         let holders = 1 + u32::from(self.counts(key, reservation));
         let shared =
-            self.caches.get(&reservation.engine).map_or(0, |cache| cache.shared_tokens(&reservation.claim, holders));
+            self.caches.get(&reservation.replica).map_or(0, |cache| cache.shared_tokens(&reservation.claim, holders));
         reservation.claim.tokens.saturating_sub(shared)
     }
 
@@ -310,7 +310,7 @@ impl Reservations {
     fn loss(&self, now_us: u64, assignment: &Assignment, prefill_rate: PrefillRate) -> Option<Loss> {
         let claim = &assignment.request.claim;
         let (key, previous) = self.previous(claim)?;
-        let filled = self.tokens(&previous.engine) / f64::from(previous.capacity);
+        let filled = self.tokens(&previous.replica) / f64::from(previous.capacity);
         if previous.capacity == 0 || filled < LOW_WATERMARK {
             return None;
         }
@@ -321,7 +321,7 @@ impl Reservations {
             if lost > own / 2 {
                 return Some(Loss { tokens: lost, is_inferred: false });
             }
-            // A prefix that is cached now can be evicted while the turn waits in the engine's queue.
+            // A prefix that is cached now can be evicted while the turn waits in the replica's queue.
             let predicted_rate = self.pools.get(&claim.pool)?.uncached_tokens.rate(now_us);
             if prefill_rate.counted <= UNFORESEEN_FACTOR * predicted_rate {
                 return None;
@@ -330,11 +330,11 @@ impl Reservations {
         (filled > 1.0).then_some(Loss { tokens: own, is_inferred: true })
     }
 
-    /// The engine on which the conversation of a prompt has an active reservation.
-    pub(super) fn engine_of(&self, claim: &Claim) -> Option<&Arc<str>> {
+    /// The replica on which the conversation of a prompt has an active reservation.
+    pub(super) fn replica_of(&self, claim: &Claim) -> Option<&Arc<str>> {
         self.previous(claim)
             .filter(|(key, reservation)| self.counts(*key, reservation))
-            .map(|(_, reservation)| &reservation.engine)
+            .map(|(_, reservation)| &reservation.replica)
     }
 
     /// The active reservations.
@@ -342,11 +342,11 @@ impl Reservations {
         self.all.iter().filter(|(key, reservation)| self.counts(**key, reservation)).map(|(_, reservation)| reservation)
     }
 
-    /// Reserves capacity for a request's conversation on an engine, replacing its previous reservation.
+    /// Reserves capacity for a request's conversation on a replica, replacing its previous reservation.
     pub(super) fn occupy(
         &mut self,
         now_us: u64,
-        engine: &Arc<str>,
+        replica: &Arc<str>,
         assignment: &Assignment,
         prefill_rate: PrefillRate,
     ) {
@@ -385,7 +385,7 @@ impl Reservations {
             turns.pauses.push_front(pause_us);
             self.forget(key);
         }
-        let engine = Arc::clone(engine);
+        let replica = Arc::clone(replica);
         let mut claim = claim.clone();
         // Admission control needs the size of the cache.
         claim.may_wait &= capacity > 0;
@@ -395,7 +395,7 @@ impl Reservations {
         }
         self.insert(
             now_us,
-            Reservation { engine, capacity, claim, request, since_us, sent_us: now_us, active_us: now_us, recurs },
+            Reservation { replica, capacity, claim, request, since_us, sent_us: now_us, active_us: now_us, recurs },
         );
     }
 
@@ -406,9 +406,9 @@ impl Reservations {
         }
     }
 
-    /// Removes the reservation of a request that its engine didn't work on.
-    pub(super) fn withdraw(&mut self, engine: &str, request: RequestId) {
-        let keys = self.caches.get(engine).into_iter().flat_map(|cache| &cache.keys);
+    /// Removes the reservation of a request that its replica didn't work on.
+    pub(super) fn withdraw(&mut self, replica: &str, request: RequestId) {
+        let keys = self.caches.get(replica).into_iter().flat_map(|cache| &cache.keys);
         let key = keys.copied().find(|key| self.all.get(key).is_some_and(|reservation| reservation.request == request));
         if let Some(key) = key {
             self.forget(key);
@@ -416,7 +416,7 @@ impl Reservations {
     }
 
     /// Deactivates idle reservations, and removes expired reservations. `elapsed_us` is the time since the last sweep.
-    /// `running_tokens` returns the tokens of an engine's running requests.
+    /// `running_tokens` returns the tokens of a replica's running requests.
     pub(super) fn sweep(
         &mut self,
         now_us: u64,
@@ -431,13 +431,13 @@ impl Reservations {
             let idle_us = limits.get(&reservation.claim.pool).copied().unwrap_or(MAX_IDLE_US);
             let turns = self.pools.entry(reservation.claim.pool).or_default();
             turns.used_us = now_us;
-            let cache = self.caches.get(&reservation.engine).filter(|cache| cache.keys.contains(key));
+            let cache = self.caches.get(&reservation.replica).filter(|cache| cache.keys.contains(key));
             let counts = cache.is_some();
             let persists = reservation.recurs && turns.ended <= MAX_ENDED;
             if counts && is_in_flight(reservation) {
                 reservation.active_us = now_us;
             } else if let Some(cache) = cache.filter(|_| persists) {
-                let busy = running_tokens(&reservation.engine) / (BUSY_SHARE * cache.tokens as f64);
+                let busy = running_tokens(&reservation.replica) / (BUSY_SHARE * cache.tokens as f64);
                 reservation.active_us =
                     now_us.min(reservation.active_us + (elapsed_us as f64 * busy.min(1.0 - 1.0 / SLOWDOWN)) as u64);
             }
@@ -471,7 +471,7 @@ impl Reservations {
     }
 
     fn counts(&self, key: u64, reservation: &Reservation) -> bool {
-        self.caches.get(&reservation.engine).is_some_and(|cache| cache.keys.contains(&key))
+        self.caches.get(&reservation.replica).is_some_and(|cache| cache.keys.contains(&key))
     }
 
     fn insert(&mut self, now_us: u64, reservation: Reservation) {
@@ -484,17 +484,17 @@ impl Reservations {
         self.prefixes += reservation.claim.outline.len();
         let turns = self.pools.entry(reservation.claim.pool).or_default();
         turns.used_us = now_us;
-        self.caches.entry(Arc::clone(&reservation.engine)).or_default().add(key, &reservation.claim);
+        self.caches.entry(Arc::clone(&reservation.replica)).or_default().add(key, &reservation.claim);
         if self.are_protected(now_us, &reservation.claim) {
             self.make_room(now_us, key, &reservation);
         }
         self.all.insert(key, reservation);
     }
 
-    /// Takes the reservations of others until the engine of a new one is below its watermark.
+    /// Takes the reservations of others until the replica of a new one is below its watermark.
     fn make_room(&mut self, now_us: u64, key: u64, new: &Reservation) {
         let yields = |reservation: &Reservation| new.since_us == now_us && reservation.yields_to(now_us, &new.claim);
-        while let Some(cache) = self.caches.get(&new.engine) {
+        while let Some(cache) = self.caches.get(&new.replica) {
             let share = cache.tokens as f64 / f64::from(new.capacity);
             let others = cache.keys.iter().filter(|other| **other != key);
             let others = others.filter_map(|other| Some((*other, self.all.get(other)?)));
@@ -508,8 +508,8 @@ impl Reservations {
 
     /// Deactivates a reservation.
     fn release(&mut self, key: u64) {
-        let Some(Reservation { engine, claim, .. }) = self.all.get(&key) else { return };
-        if let Some(cache) = self.caches.get_mut(engine) {
+        let Some(Reservation { replica, claim, .. }) = self.all.get(&key) else { return };
+        if let Some(cache) = self.caches.get_mut(replica) {
             cache.remove(key, claim);
         }
     }

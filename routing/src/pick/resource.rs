@@ -1,6 +1,6 @@
-//! The resources of an engine.
+//! The resources of a replica.
 
-/// What limits an engine.
+/// What limits a replica.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub enum Resource {
     /// The time for prompts.

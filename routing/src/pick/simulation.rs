@@ -9,10 +9,10 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use std::collections::BTreeMap;
 
 const NODES: usize = 3;
-const ENGINES: usize = 4;
+const REPLICAS: usize = 4;
 const STEP_US: u64 = 10_000;
 const SECOND: u64 = 1_000_000;
-/// Time of an engine for a token, and for an answer.
+/// Time of a replica for a token, and for an answer.
 const US_PER_TOKEN: u64 = 100;
 const ANSWER_US: u64 = SECOND;
 
@@ -23,7 +23,7 @@ enum Event {
     Progress(usize, RequestId, Progress),
     /// A request whose origin has stopped waiting arrives at the owner.
     LateChoose(usize, Request, Vec<Candidate>),
-    /// An engine has computed a prompt.
+    /// A replica has computed a prompt.
     Computed(usize, Vec<u64>),
     /// A gateway shows the origin how its request goes on.
     Seen(RequestId, Progress),
@@ -36,8 +36,8 @@ struct World {
     now_us: u64,
     ledgers: [Ledger; NODES],
     fleet: Fleet,
-    /// Time at which each engine finishes its queued work.
-    busy_until_us: [u64; ENGINES],
+    /// Time at which each replica finishes its queued work.
+    busy_until_us: [u64; REPLICAS],
     events: BTreeMap<(u64, u64), Event>,
     count: u64,
     /// Share of the messages that is lost, late or repeated.
@@ -55,8 +55,8 @@ impl World {
             workload: StdRng::seed_from_u64(!seed),
             now_us: SECOND,
             ledgers: Default::default(),
-            fleet: Fleet::new(ENGINES),
-            busy_until_us: [0; ENGINES],
+            fleet: Fleet::new(REPLICAS),
+            busy_until_us: [0; REPLICAS],
             events: BTreeMap::new(),
             count: 0,
             fault_rate: 0.0,
@@ -101,11 +101,11 @@ impl World {
         self.ledgers[origin].assign(self.now_us, assignment.clone());
         self.broadcast(origin, |to| Event::Assigned(to, assignment.clone()));
 
-        let busy_until_us = &mut self.busy_until_us[choice.engine];
+        let busy_until_us = &mut self.busy_until_us[choice.replica];
         *busy_until_us = self.now_us.max(*busy_until_us) + u64::from(request.tokens) * US_PER_TOKEN;
         let computed_us = *busy_until_us;
         self.waits_us.push(computed_us - self.now_us);
-        self.at(computed_us, Event::Computed(choice.engine, chat));
+        self.at(computed_us, Event::Computed(choice.replica, chat));
         self.at(self.now_us, Event::Seen(id, Progress::Tracked));
         self.at(computed_us + ANSWER_US, Event::Seen(id, Progress::Ended));
     }
@@ -142,7 +142,7 @@ impl World {
             Event::LateChoose(node, request, candidates) => {
                 self.ledgers[node].choose(self.now_us, &request, &candidates, self.fleet.is_cached());
             }
-            Event::Computed(engine, chat) => self.fleet.store(engine, &chat),
+            Event::Computed(replica, chat) => self.fleet.store(replica, &chat),
             Event::Seen(id, progress) => {
                 self.ledgers[id.origin as usize].update(self.now_us, id, &progress);
                 self.broadcast(id.origin as usize, |to| Event::Progress(to, id, progress.clone()));
@@ -160,7 +160,7 @@ impl World {
         }
     }
 
-    /// Queued and tracked tokens of each engine, as a node sees them.
+    /// Queued and tracked tokens of each replica, as a node sees them.
     fn work(&mut self, node: usize) -> Vec<(f64, f64)> {
         let work = |name| self.ledgers[node].work(self.now_us, name);
         self.fleet.names.iter().map(work).map(|work| (work.queued_tokens, work.tracked_tokens)).collect()
@@ -192,7 +192,7 @@ fn ledgers_agree_after_any_fault_and_keep_nothing() {
         }
         world.run(40, 0.0);
         for node in 0..NODES {
-            assert_eq!(world.work(node), [(0.0, 0.0); ENGINES], "seed {seed}, node {node}");
+            assert_eq!(world.work(node), [(0.0, 0.0); REPLICAS], "seed {seed}, node {node}");
             assert_eq!(world.ledgers[node].open_requests(world.now_us, node as u64), [], "seed {seed}, node {node}");
         }
     }

@@ -1,7 +1,7 @@
-//! The wait for a slot, on engines that run only a few requests at once.
+//! The wait for a slot, on replicas that run only a few requests at once.
 //!
 //! A new conversation takes a free slot if there is one, and otherwise the shortest queue. A later turn stays on its
-//! engine unless the expected wait costs more than computing the prompt elsewhere.
+//! replica unless the expected wait costs more than computing the prompt elsewhere.
 
 use crate::pick::input::{Progress, RequestId, Slots};
 
@@ -21,21 +21,21 @@ const LOAD_WEIGHT: f64 = 2.0;
 /// Cap on the cost of a load, in positions.
 const MAX_LOAD_POSITIONS: f64 = 2.5;
 
-/// The times for which requests keep the slots of one engine.
+/// The times for which requests keep the slots of one replica.
 #[derive(Debug, Default)]
 pub(super) struct SlotUse {
     /// Moving average of the durations, in microseconds.
     mean_duration_us: Option<f64>,
-    /// When a request last ended, or the engine stopped being idle.
+    /// When a request last ended, or the replica stopped being idle.
     freed_us: u64,
-    /// The request for which the idle engine loads a model.
+    /// The request for which the idle replica loads a model.
     pub(super) loading_for: Option<RequestId>,
     /// Time of the latest load in microseconds.
     load_us: Option<u64>,
 }
 
 impl SlotUse {
-    /// Records the first request of an idle engine.
+    /// Records the first request of an idle replica.
     pub(super) fn begin(&mut self, now_us: u64) {
         self.freed_us = now_us;
     }
@@ -91,22 +91,22 @@ mod tests {
     fn a_new_conversation_queues_only_if_loading_the_model_was_slow() {
         let cold = Slots { must_load_model: true, ..NEW };
         let id = RequestId::default();
-        let mut engine = SlotUse { loading_for: Some(id), ..SlotUse::default() };
-        let queueing = engine.cost_us(0, NEW, 2.0, 0);
-        assert!((1.0..queueing).contains(&engine.cost_us(0, cold, 0.0, 0)));
-        engine.time_load(id, &Progress::FirstToken, 40_000_000);
-        assert!(engine.cost_us(0, cold, 0.0, 0) > queueing);
+        let mut replica = SlotUse { loading_for: Some(id), ..SlotUse::default() };
+        let queueing = replica.cost_us(0, NEW, 2.0, 0);
+        assert!((1.0..queueing).contains(&replica.cost_us(0, cold, 0.0, 0)));
+        replica.time_load(id, &Progress::FirstToken, 40_000_000);
+        assert!(replica.cost_us(0, cold, 0.0, 0) > queueing);
     }
 
     #[test]
     fn only_a_later_turn_waits_and_only_briefly() {
-        let mut engine = SlotUse::default();
-        engine.begin(0);
-        engine.end(100_000, 0);
-        engine.begin(100_000);
-        assert_eq!(engine.cost_us(200_000, NEW, 1.0, 0), 0.0);
-        assert_eq!(engine.cost_us(200_000, NEW, 1.0, 1), POSITION_US);
-        assert_eq!(engine.cost_us(200_000, LATER, 1.0, 1), 0.0);
-        assert_eq!(engine.cost_us(5_100_000, LATER, 1.0, 1), 4e6);
+        let mut replica = SlotUse::default();
+        replica.begin(0);
+        replica.end(100_000, 0);
+        replica.begin(100_000);
+        assert_eq!(replica.cost_us(200_000, NEW, 1.0, 0), 0.0);
+        assert_eq!(replica.cost_us(200_000, NEW, 1.0, 1), POSITION_US);
+        assert_eq!(replica.cost_us(200_000, LATER, 1.0, 1), 0.0);
+        assert_eq!(replica.cost_us(5_100_000, LATER, 1.0, 1), 4e6);
     }
 }

@@ -1,10 +1,10 @@
-//! The time of an engine's steps, learned from the counters in its metrics.
+//! The time of a replica's steps, learned from the counters in its metrics.
 //!
 //! ```text
 //! busy time = pace × (step × steps + token × computed tokens + read × tokens of context that the answers read)
 //! ```
 //!
-//! The engines of a pool share the three times, and each engine has its own pace. Both are least-squares fits.
+//! The replicas of a pool share the three times, and each replica has its own pace. Both are least-squares fits.
 
 use std::array;
 
@@ -21,17 +21,17 @@ const MAX_DEVIATION: f64 = 20.0;
 const MAX_SURPRISE: f64 = 3.0;
 /// Rounds of coordinate descent.
 const ROUNDS: usize = 64;
-/// Weight of the assumption that an engine is typical, in seconds of samples.
+/// Weight of the assumption that a replica is typical, in seconds of samples.
 const PACE_WEIGHT_S: f64 = 1.0;
-/// Ratio between an engine and its pool that is always treated as noise, and the cap on the ratio.
+/// Ratio between a replica and its pool that is always treated as noise, and the cap on the ratio.
 const NOISE: f64 = 1.1;
 const MAX_PACE: f64 = 8.0;
 
-/// The times of a typical engine, each as a multiple of its prior.
+/// The times of a typical replica, each as a multiple of its prior.
 #[derive(Copy, Clone, Debug)]
 pub(super) struct StepTime([f64; PARTS]);
 
-/// Decaying sums over the periods in which one engine was busy. A *share* is the time that one part of the work would
+/// Decaying sums over the periods in which one replica was busy. A *share* is the time that one part of the work would
 /// take according to the prior, divided by the length of the period. Periods are weighted by their length.
 #[derive(Copy, Clone, Debug, Default)]
 pub(super) struct Samples {
@@ -61,14 +61,14 @@ impl Samples {
         self.variance += (error_us / 1e6).powi(2);
     }
 
-    /// Lets the samples age, so that an engine that has become faster is tried again.
+    /// Lets the samples age, so that a replica that has become faster is tried again.
     pub(super) fn decay(&mut self, now_us: u64) {
         let kept = (-(now_us.saturating_sub(self.at_us) as f64) / MEMORY_US).exp();
         let earlier = std::mem::replace(self, Self { at_us: now_us, ..Self::default() });
         self.merge(&earlier, kept, 1.0);
     }
 
-    /// The engine's time for any work, relative to a typical engine; `None` without enough samples.
+    /// The replica's time for any work, relative to a typical replica; `None` without enough samples.
     pub(super) fn pace(&self, typical: StepTime) -> Option<f64> {
         let typical_seconds = dot(self.shares, typical.0);
         let pace = ((self.seconds + PACE_WEIGHT_S) / (typical_seconds + PACE_WEIGHT_S)).clamp(1.0 / MAX_PACE, MAX_PACE);
@@ -76,7 +76,7 @@ impl Samples {
         (self.seconds >= PACE_WEIGHT_S).then(|| pace / pace.clamp(1.0 / noise, noise))
     }
 
-    /// Binary logarithm of the engine's time, relative to some times; `None` without enough samples.
+    /// Binary logarithm of the replica's time, relative to some times; `None` without enough samples.
     fn log_ratio(&self, times: StepTime) -> Option<f64> {
         (self.seconds >= PACE_WEIGHT_S).then(|| (self.seconds / dot(self.shares, times.0)).log2())
     }
@@ -100,12 +100,12 @@ impl Default for StepTime {
 }
 
 impl StepTime {
-    /// Fits the times to the samples of a pool's engines, whose paces are taken from the current times.
-    pub(super) fn refit(self, engines: &[&Samples]) -> Self {
+    /// Fits the times to the samples of a pool's replicas, whose paces are taken from the current times.
+    pub(super) fn refit(self, replicas: &[&Samples]) -> Self {
         let mut pool = Samples::default();
-        for engine in engines {
-            if let Some(log_ratio) = engine.log_ratio(self) {
-                pool.merge(engine, 1.0, log_ratio.exp2());
+        for replica in replicas {
+            if let Some(log_ratio) = replica.log_ratio(self) {
+                pool.merge(replica, 1.0, log_ratio.exp2());
             }
         }
         if pool.seconds == 0.0 {
@@ -119,8 +119,8 @@ impl StepTime {
             let best = times[part] + gradient / (pool.products[part][part] + prior);
             times[part] = best.max(scale / MAX_DEVIATION).min(scale * MAX_DEVIATION);
         }
-        // The median engine is typical, so that no single engine can shift the paces of the others.
-        let mut ratios: Vec<f64> = engines.iter().filter_map(|engine| engine.log_ratio(Self(times))).collect();
+        // The median replica is typical, so that no single replica can shift the paces of the others.
+        let mut ratios: Vec<f64> = replicas.iter().filter_map(|replica| replica.log_ratio(Self(times))).collect();
         ratios.sort_by(f64::total_cmp);
         let median = ratios[(ratios.len() - 1) / 2].midpoint(ratios[ratios.len() / 2]).exp2();
         Self(times.map(|time| time * median))
@@ -160,9 +160,9 @@ mod tests {
     }
 
     #[test]
-    fn finds_times_that_differ_from_the_prior_and_a_slow_engine() {
+    fn finds_times_that_differ_from_the_prior_and_a_slow_replica() {
         for times_us in [[6_000.0, 200.0, 0.05], [400_000.0, 1_000.0, 4.0]] {
-            let engines = [1.0, 1.0, 3.0].map(|pace| {
+            let replicas = [1.0, 1.0, 3.0].map(|pace| {
                 let mut samples = Samples::default();
                 for number in 0..300 {
                     let work = [40.0, f64::from(number % 7) * 1_000.0, f64::from(number % 11) * 1e6];
@@ -170,12 +170,12 @@ mod tests {
                 }
                 samples
             });
-            let typical = (0..5).fold(StepTime::default(), |typical, _| typical.refit(&engines.each_ref()));
+            let typical = (0..5).fold(StepTime::default(), |typical, _| typical.refit(&replicas.each_ref()));
             for (part, expected_us) in times_us.into_iter().enumerate() {
                 assert!((0.9..1.1).contains(&(typical.0[part] * PRIOR_US[part] / expected_us)), "{typical:?}");
             }
-            assert_eq!(engines[0].pace(typical), Some(1.0));
-            assert!((2.6..3.0).contains(&engines[2].pace(typical).unwrap()));
+            assert_eq!(replicas[0].pace(typical), Some(1.0));
+            assert!((2.6..3.0).contains(&replicas[2].pace(typical).unwrap()));
         }
     }
 }

@@ -7,28 +7,28 @@ use std::sync::Arc;
 const BLOCK: u32 = 16;
 const SECOND: u64 = 1_000_000;
 
-/// Engines with a simple index of what each has.
+/// Replicas with a simple index of what each has.
 pub(super) struct Fleet {
     pub(super) names: Vec<Arc<str>>,
     pub(super) roles: Vec<Role>,
-    /// Engines at and after this position have no sidecar.
+    /// Replicas at and after this position have no sidecar.
     sidecars: usize,
     pub(super) index: HashMap<Arc<str>, HashSet<u64>>,
 }
 
 impl Fleet {
-    pub(super) fn new(engines: usize) -> Self {
-        let names: Vec<Arc<str>> = (0..engines).map(|n| format!("engine-{n}").into()).collect();
+    pub(super) fn new(replicas: usize) -> Self {
+        let names: Vec<Arc<str>> = (0..replicas).map(|n| format!("replica-{n}").into()).collect();
         let index = names.iter().map(|name| (Arc::clone(name), HashSet::new())).collect();
-        Self { names, roles: vec![Role::Both; engines], sidecars: usize::MAX, index }
+        Self { names, roles: vec![Role::Both; replicas], sidecars: usize::MAX, index }
     }
 
     pub(super) fn candidates(&self, blocks: &[u64]) -> Vec<Candidate> {
-        let candidate = |(at, engine): (usize, &Arc<str>)| Candidate {
-            engine: Arc::clone(engine),
+        let candidate = |(at, replica): (usize, &Arc<str>)| Candidate {
+            replica: Arc::clone(replica),
             role: self.roles[at],
             reports_cache: at < self.sidecars,
-            cached_tokens: blocks.iter().take_while(|block| self.index[engine].contains(block)).count() as u32 * BLOCK,
+            cached_tokens: blocks.iter().take_while(|block| self.index[replica].contains(block)).count() as u32 * BLOCK,
             load_tokens: 0,
             pull: Default::default(),
             slots: Default::default(),
@@ -39,11 +39,11 @@ impl Fleet {
     }
 
     pub(super) fn is_cached(&self) -> impl Fn(&str, &str, u64) -> bool {
-        |engine, _, block| self.index[engine].contains(&block)
+        |replica, _, block| self.index[replica].contains(&block)
     }
 
-    pub(super) fn store(&mut self, engine: usize, blocks: &[u64]) {
-        self.index.get_mut(&self.names[engine]).unwrap().extend(blocks);
+    pub(super) fn store(&mut self, replica: usize, blocks: &[u64]) {
+        self.index.get_mut(&self.names[replica]).unwrap().extend(blocks);
     }
 }
 
@@ -56,8 +56,8 @@ struct Pool {
 }
 
 impl Pool {
-    fn new(engines: usize) -> Self {
-        Self { ledger: Ledger::default(), fleet: Fleet::new(engines), now_us: SECOND, last: RequestId::default() }
+    fn new(replicas: usize) -> Self {
+        Self { ledger: Ledger::default(), fleet: Fleet::new(replicas), now_us: SECOND, last: RequestId::default() }
     }
 
     /// Sends a prompt of these blocks.
@@ -83,34 +83,34 @@ impl Pool {
         self.ledger.maintain(self.now_us, self.fleet.is_cached());
     }
 
-    /// Queued tokens of the first engine.
+    /// Queued tokens of the first replica.
     fn queued(&mut self) -> f64 {
         self.ledger.work(self.now_us, &self.fleet.names[0]).queued_tokens
     }
 
-    /// Sends 200 new prompts in 20 s to engines that compute them at once. Returns how many each got.
+    /// Sends 200 new prompts in 20 s to replicas that compute them at once. Returns how many each got.
     fn shares(&mut self) -> Vec<usize> {
         let mut sent = vec![0; self.fleet.names.len()];
         for name in 1_000..1_200 {
-            (0..self.fleet.sidecars.min(sent.len())).for_each(|engine| self.report(engine, 0, 0.0));
+            (0..self.fleet.sidecars.min(sent.len())).for_each(|replica| self.report(replica, 0, 0.0));
             let chat = blocks(0, name, 20);
-            let engine = self.pick(&chat).engine;
-            sent[engine] += 1;
-            if engine < self.fleet.sidecars {
-                self.fleet.store(engine, &chat);
+            let replica = self.pick(&chat).replica;
+            sent[replica] += 1;
+            if replica < self.fleet.sidecars {
+                self.fleet.store(replica, &chat);
             }
             self.wait(SECOND / 10);
         }
         sent
     }
 
-    /// Tells the index that an engine has computed these blocks.
-    fn computed(&mut self, engine: usize, blocks: &[u64]) {
-        self.fleet.store(engine, blocks);
+    /// Tells the index that a replica has computed these blocks.
+    fn computed(&mut self, replica: usize, blocks: &[u64]) {
+        self.fleet.store(replica, blocks);
         self.wait(SECOND / 10);
     }
 
-    /// Lets all engines run ten requests for a minute, and spend most of that time on prefills.
+    /// Lets all replicas run ten requests for a minute, and spend most of that time on prefills.
     fn saturate(&mut self, has_counters: bool) {
         for second in (0..60).map(f64::from) {
             self.wait(SECOND);
@@ -125,9 +125,9 @@ impl Pool {
         }
     }
 
-    fn report(&mut self, engine: usize, waiting_requests: u32, running_tokens: f64) {
+    fn report(&mut self, replica: usize, waiting_requests: u32, running_tokens: f64) {
         let report = LoadReport { reported_us: self.now_us, waiting_requests, running_requests: 1, running_tokens };
-        self.ledger.report(&self.fleet.names[engine], report);
+        self.ledger.report(&self.fleet.names[replica], report);
     }
 }
 
@@ -143,17 +143,17 @@ pub(super) fn blocks(shared: u64, name: u64, own: u64) -> Vec<u64> {
 }
 
 #[test]
-fn prefers_the_engine_that_has_the_prompt() {
+fn prefers_the_replica_that_has_the_prompt() {
     for name in 1..20 {
         let mut pool = Pool::new(8);
         let chat = blocks(0, name, 100);
         pool.computed(3, &chat);
-        assert_eq!(pool.pick(&chat), Choice { engine: 3, prefill: None, uncached: 5, pulls: false, waited_us: 0 });
+        assert_eq!(pool.pick(&chat), Choice { replica: 3, prefill: None, uncached: 5, pulls: false, waited_us: 0 });
     }
 }
 
 #[test]
-fn an_engine_always_computes_one_token() {
+fn a_replica_always_computes_one_token() {
     let mut pool = Pool::new(1);
     let chat = blocks(0, 1, 10);
     pool.computed(0, &chat);
@@ -166,7 +166,7 @@ fn parallel_requests_on_a_new_prefix_stay_together() {
         let mut pool = Pool::new(8);
         let mut ask = |name| {
             let chat = blocks(400, name, 15);
-            pool.send(Request { prefix_kind, ..request(&chat) }, &pool.fleet.candidates(&chat)).engine
+            pool.send(Request { prefix_kind, ..request(&chat) }, &pool.fleet.candidates(&chat)).replica
         };
         assert_eq!((1..=8).map(&mut ask).collect::<HashSet<_>>().len(), 1, "{prefix_kind:?}");
     }
@@ -176,9 +176,9 @@ fn parallel_requests_on_a_new_prefix_stay_together() {
 fn requests_for_two_adapters_share_nothing() {
     let mut pool = Pool::new(2);
     let chat = blocks(0, 1, 100);
-    let first = pool.pick(&chat).engine;
+    let first = pool.pick(&chat).replica;
     assert_ne!(
-        pool.send(Request { adapter: "a".into(), ..request(&chat) }, &pool.fleet.candidates(&chat)).engine,
+        pool.send(Request { adapter: "a".into(), ..request(&chat) }, &pool.fleet.candidates(&chat)).replica,
         first
     );
 }
@@ -191,7 +191,7 @@ fn a_conversation_moves_only_if_that_pays() {
         let other = blocks(0, 2, queued_blocks);
         pool.computed(0, &chat);
         pool.send(request(&other), &pool.fleet.candidates(&other)[..1]);
-        assert_eq!(pool.pick(&chat).engine == 0, stays, "{queued_blocks} blocks are queued");
+        assert_eq!(pool.pick(&chat).replica == 0, stays, "{queued_blocks} blocks are queued");
     }
 }
 
@@ -204,38 +204,41 @@ fn a_tier_counts_for_what_it_saves() {
         pool.computed(1, &chat[..60]);
         let mut candidates = pool.fleet.candidates(&chat);
         candidates[0].load_tokens = load_tokens;
-        assert_eq!(pool.send(request(&chat), &candidates).engine, expected);
+        assert_eq!(pool.send(request(&chat), &candidates).replica, expected);
     }
 }
 
 #[test]
-fn a_slow_engine_gets_less_until_it_is_fast_again() {
+fn a_slow_replica_gets_less_until_it_is_fast_again() {
     let mut pool = Pool::new(2);
     // One request at a time, so that no queue shows the difference.
     let mut shares = |first_name: u64, us_per_token: [u64; 2]| {
         let mut sent = [0; 2];
         for name in first_name..first_name + 600 {
-            let engine = pool.pick(&blocks(0, name, 250)).engine;
-            sent[engine] += usize::from(name >= first_name + 500);
-            pool.now_us += 4_005 * us_per_token[engine];
+            let replica = pool.pick(&blocks(0, name, 250)).replica;
+            sent[replica] += usize::from(name >= first_name + 500);
+            pool.now_us += 4_005 * us_per_token[replica];
             pool.update(&Progress::FirstToken);
             pool.wait(SECOND / 2);
         }
         sent
     };
     let sent = shares(1, [100, 300]);
-    assert!((1..=35).contains(&sent[1]), "the fast engine is idle, but the slow one must be timed: {sent:?}");
+    assert!((1..=35).contains(&sent[1]), "the fast replica is idle, but the slow one must be timed: {sent:?}");
     let sent = shares(1_000, [100, 100]);
     assert!(sent[1] >= 45, "{sent:?}");
 }
 
 #[test]
-fn prefill_engines_count_their_queue_and_decode_engines_their_running_tokens() {
+fn prefill_replicas_count_their_queue_and_decode_replicas_their_running_tokens() {
     let mut pool = Pool::new(4);
     pool.fleet.roles = vec![Role::Prefill, Role::Prefill, Role::Decode, Role::Decode];
-    [900_000.0, 0.0, 50_000.0, 0.0].into_iter().zip(0..).for_each(|(running, engine)| pool.report(engine, 0, running));
+    [900_000.0, 0.0, 50_000.0, 0.0]
+        .into_iter()
+        .zip(0..)
+        .for_each(|(running, replica)| pool.report(replica, 0, running));
     let choices: Vec<Choice> = (1..=8).map(|name| pool.pick(&blocks(0, name, 100))).collect();
-    assert!(choices.iter().all(|choice| choice.engine == 3), "{choices:?}");
+    assert!(choices.iter().all(|choice| choice.replica == 3), "{choices:?}");
     assert_eq!(choices.iter().filter(|choice| choice.prefill == Some(0)).count(), 4, "{choices:?}");
     assert_eq!(pool.ledger.work(pool.now_us, &pool.fleet.names[3]).queued_tokens, 0.0);
 
@@ -243,7 +246,7 @@ fn prefill_engines_count_their_queue_and_decode_engines_their_running_tokens() {
     pool.computed(2, &chat[..1_990]);
     assert_eq!(
         pool.pick(&chat),
-        Choice { engine: 2, prefill: None, uncached: 165, pulls: false, waited_us: 0 },
+        Choice { replica: 2, prefill: None, uncached: 165, pulls: false, waited_us: 0 },
         "a short rest isn't transferred"
     );
 }
@@ -253,28 +256,28 @@ fn new_prompts_are_spread_although_all_begin_alike() {
     let mut pool = Pool::new(4);
     pool.computed(0, &blocks(100, 0, 0));
     let mut sent = [0; 4];
-    (1..=200).for_each(|name| sent[pool.pick(&blocks(100, name, 50)).engine] += 1);
+    (1..=200).for_each(|name| sent[pool.pick(&blocks(100, name, 50)).replica] += 1);
     assert!(sent.iter().all(|count| (40..=60).contains(count)), "{sent:?}");
 }
 
 #[test]
-fn idle_engines_get_equal_shares_although_one_has_most_system_prompts() {
+fn idle_replicas_get_equal_shares_although_one_has_most_system_prompts() {
     let mut pool = Pool::new(2);
     let system = |number: u64| blocks(0, number + 1, 25);
     (0..4).for_each(|number| pool.computed(usize::from(number == 3), &system(number)));
     let mut sent = [0; 2];
     for name in 100..500 {
         let chat = [system(name % 4), blocks(0, name, 3)].concat();
-        let engine = pool.pick(&chat).engine;
-        sent[engine] += 1;
-        pool.fleet.store(engine, &chat);
+        let replica = pool.pick(&chat).replica;
+        sent[replica] += 1;
+        pool.fleet.store(replica, &chat);
         pool.wait(SECOND / 20);
     }
     assert!(sent.iter().all(|count| (180..=220).contains(count)), "{sent:?}");
 }
 
 #[test]
-fn only_a_long_prompt_avoids_the_engine_to_which_conversations_return() {
+fn only_a_long_prompt_avoids_the_replica_to_which_conversations_return() {
     for (length, expected) in [(20, 0), (2_000, 1)] {
         let mut pool = Pool::new(2);
         let chat = blocks(0, 1, 10);
@@ -284,7 +287,7 @@ fn only_a_long_prompt_avoids_the_engine_to_which_conversations_return() {
         }
         let document = blocks(0, 2, 100);
         pool.send(request(&document), &pool.fleet.candidates(&document)[1..]);
-        assert_eq!(pool.pick(&blocks(0, 3, length)).engine, expected, "{length} blocks");
+        assert_eq!(pool.pick(&blocks(0, 3, length)).replica, expected, "{length} blocks");
     }
 }
 
@@ -294,18 +297,18 @@ fn saturated_fleets_recompute_only_what_many_requests_share() {
         [(1, 0, true, true), (2, 0, true, false), (1, 80, true, false), (1, 0, false, false)]
     {
         let mut pool = Pool::new(4);
-        (0..holders).for_each(|engine| pool.computed(engine, &blocks(100, 0, 0)));
+        (0..holders).for_each(|replica| pool.computed(replica, &blocks(100, 0, 0)));
         pool.saturate(has_counters);
         for _ in 0..uses {
             pool.pick(&blocks(100, 2, 50));
             pool.update(&Progress::Rejected);
         }
-        for engine in 0..holders {
-            let queued = blocks(0, 10 + engine as u64, 700);
-            pool.send(request(&queued), &pool.fleet.candidates(&queued)[engine..=engine]);
+        for replica in 0..holders {
+            let queued = blocks(0, 10 + replica as u64, 700);
+            pool.send(request(&queued), &pool.fleet.candidates(&queued)[replica..=replica]);
         }
-        let engine = pool.pick(&blocks(100, 1, 50)).engine;
-        assert_eq!(engine < holders, stays, "{holders} holders, {uses} uses, counters: {has_counters}");
+        let replica = pool.pick(&blocks(100, 1, 50)).replica;
+        assert_eq!(replica < holders, stays, "{holders} holders, {uses} uses, counters: {has_counters}");
     }
 }
 
@@ -324,7 +327,7 @@ fn queued_prompts_count_as_far_as_the_index_lacks_them() {
 }
 
 #[test]
-fn a_huge_prompt_counts_fully_only_once_its_engine_works_on_it() {
+fn a_huge_prompt_counts_fully_only_once_its_replica_works_on_it() {
     let mut pool = Pool::new(1);
     let huge = blocks(0, 1, 64_000);
     pool.pick(&huge);
@@ -334,16 +337,16 @@ fn a_huge_prompt_counts_fully_only_once_its_engine_works_on_it() {
 }
 
 #[test]
-fn the_first_token_shows_the_token_time_of_an_engine_without_a_sidecar() {
+fn the_first_token_shows_the_token_time_of_a_replica_without_a_sidecar() {
     let mut pool = Pool::new(2);
     pool.fleet.sidecars = 0;
-    for (name, engine) in (1..=20).zip([0, 1].into_iter().cycle()) {
+    for (name, replica) in (1..=20).zip([0, 1].into_iter().cycle()) {
         let chat = blocks(0, name, 250);
-        pool.send(request(&chat), &pool.fleet.candidates(&chat)[engine..=engine]);
-        pool.wait([SECOND / 2, 3 * SECOND / 2][engine]);
+        pool.send(request(&chat), &pool.fleet.candidates(&chat)[replica..=replica]);
+        pool.wait([SECOND / 2, 3 * SECOND / 2][replica]);
         pool.update(&Progress::FirstToken);
     }
-    let [fast, slow] = [0, 1].map(|engine| pool.ledger.work(pool.now_us, &pool.fleet.names[engine]).token_time);
+    let [fast, slow] = [0, 1].map(|replica| pool.ledger.work(pool.now_us, &pool.fleet.names[replica]).token_time);
     assert!(slow > 1.3 * fast, "{fast} and {slow}");
 }
 
@@ -369,14 +372,14 @@ fn reports_show_the_load_that_passes_no_node() {
             pool.report(1 - busy, 0, 0.0);
             let chat = blocks(0, pool.now_us, 30);
             pool.ledger.update(pool.now_us, pool.last, &Progress::Ended);
-            let chosen = pool.pick(&chat).engine;
+            let chosen = pool.pick(&chat).replica;
             assert!(chosen == 1 - busy || pool.last.number == 1, "{waiting} {running}");
         }
     }
     // Old reports don't count.
     pool.report(0, 1_000, 0.0);
     pool.wait(60 * SECOND);
-    assert_eq!((1..30).map(|name| pool.pick(&blocks(0, name, 1)).engine).collect::<HashSet<_>>().len(), 2);
+    assert_eq!((1..30).map(|name| pool.pick(&blocks(0, name, 1)).replica).collect::<HashSet<_>>().len(), 2);
 }
 
 #[test]
@@ -406,7 +409,7 @@ fn a_prompt_without_its_last_block_counts_for_the_time_that_it_should_take() {
 }
 
 #[test]
-fn there_is_no_choice_without_an_engine_that_answers() {
+fn there_is_no_choice_without_a_replica_that_answers() {
     let mut pool = Pool::new(1);
     let chat = [1];
     pool.fleet.roles[0] = Role::Prefill;
@@ -416,7 +419,7 @@ fn there_is_no_choice_without_an_engine_that_answers() {
 }
 
 #[test]
-fn the_shortlist_has_the_engine_that_would_be_chosen() {
+fn the_shortlist_has_the_replica_that_would_be_chosen() {
     let mut pool = Pool::new(200);
     let chat = blocks(0, 1, 100);
     pool.computed(150, &chat);
@@ -425,7 +428,7 @@ fn the_shortlist_has_the_engine_that_would_be_chosen() {
 }
 
 #[test]
-fn engines_without_a_sidecar_get_their_share() {
+fn replicas_without_a_sidecar_get_their_share() {
     for sidecars in 0..=4 {
         let mut pool = Pool::new(4);
         pool.fleet.sidecars = sidecars;
@@ -435,7 +438,7 @@ fn engines_without_a_sidecar_get_their_share() {
 }
 
 #[test]
-fn prompts_that_engines_reject_soon_count_no_more() {
+fn prompts_that_replicas_reject_soon_count_no_more() {
     for is_told in [false, true] {
         let mut pool = Pool::new(4);
         for name in 1..=3 {
@@ -474,20 +477,20 @@ fn a_choice_counts_only_if_its_origin_confirms_it() {
     for confirmed in [None, Some(0), Some(1)] {
         let mut ledger = Ledger::default();
         let choice = ledger.choose(SECOND, &request, &candidates, fleet.is_cached()).unwrap();
-        let assigned = confirmed.and_then(|engine| Choice { engine, ..choice }.assignment(&request, &candidates));
+        let assigned = confirmed.and_then(|replica| Choice { replica, ..choice }.assignment(&request, &candidates));
         assigned.into_iter().for_each(|assignment| ledger.assign(SECOND, assignment));
         ledger.maintain(3 * SECOND, fleet.is_cached());
-        let queued = [0, 1].map(|engine| ledger.work(3 * SECOND, &fleet.names[engine]).queued_tokens);
-        assert_eq!(queued, [0, 1].map(|engine| if confirmed == Some(engine) { 165.0 } else { 0.0 }));
+        let queued = [0, 1].map(|replica| ledger.work(3 * SECOND, &fleet.names[replica]).queued_tokens);
+        assert_eq!(queued, [0, 1].map(|replica| if confirmed == Some(replica) { 165.0 } else { 0.0 }));
     }
 }
 
 #[test]
-fn an_engine_that_fails_at_once_gets_no_more_than_its_share() {
+fn a_replica_that_fails_at_once_gets_no_more_than_its_share() {
     let mut pool = Pool::new(4);
     let mut failed = 0;
     for name in 0..200 {
-        if pool.pick(&blocks(0, name, 20)).engine == 0 {
+        if pool.pick(&blocks(0, name, 20)).replica == 0 {
             failed += 1;
             pool.update(&Progress::Failed);
         } else {
@@ -499,21 +502,21 @@ fn an_engine_that_fails_at_once_gets_no_more_than_its_share() {
 }
 
 #[test]
-fn agents_with_one_system_prompt_start_on_all_engines() {
+fn agents_with_one_system_prompt_start_on_all_replicas() {
     let mut pool = Pool::new(4);
     let mut started = [0; 4];
     for agent in 0..12 {
         let prompt: Vec<u64> = (1..=200).chain((1..=20).map(|block| 1_000 * (agent + 1) + block)).collect();
         let first_turn = Request { system_prompt_tokens: 200 * BLOCK, ..request(&prompt) };
-        let engine = pool.send(first_turn, &pool.fleet.candidates(&prompt)).engine;
-        started[engine] += 1;
-        pool.computed(engine, &prompt);
+        let replica = pool.send(first_turn, &pool.fleet.candidates(&prompt)).replica;
+        started[replica] += 1;
+        pool.computed(replica, &prompt);
     }
     assert!(started.iter().all(|count| (2..=4).contains(count)), "{started:?}");
 }
 
 #[test]
-fn the_pace_of_an_engine_that_has_lost_its_metrics_is_forgotten() {
+fn the_pace_of_a_replica_that_has_lost_its_metrics_is_forgotten() {
     let mut pool = Pool::new(3);
     for second in 0..20 {
         pool.wait(SECOND);

@@ -1,4 +1,4 @@
-//! The time that an engine takes for a prompt token, learned from how long its prefills took.
+//! The time that a replica takes for a prompt token, learned from how long its prefills took.
 
 use crate::pick::decaying::DecayingSum;
 
@@ -14,12 +14,12 @@ const MEASURED_TOKENS: f64 = 1_000.0;
 const MAX_SAMPLE_TOKENS: f64 = 16_000.0;
 /// Largest factor between a sample and the estimate before it.
 const MAX_SURPRISE: f64 = 4.0;
-/// Speed ratio between an engine and its pool that is treated as noise, and the cap on the ratio.
+/// Speed ratio between a replica and its pool that is treated as noise, and the cap on the ratio.
 const NOISE: f64 = 1.2;
 const MAX_RATIO: f64 = 8.0;
 
 /// Least-squares fit of `time = token_time × tokens`. Long prefills count most, in which the delays of the network and
-/// of the index hardly matter. Old samples decay, so an engine that has become faster is tried again.
+/// of the index hardly matter. Old samples decay, so a replica that has become faster is tried again.
 #[derive(Copy, Clone, Debug, Default)]
 pub(super) struct TokenTime {
     /// Sum of the squared tokens.
@@ -45,18 +45,18 @@ impl TokenTime {
         self.weight.at(now_us) >= MEASURED_TOKENS.powi(2)
     }
 
-    /// Microseconds for a token, given those of a typical engine of the pool.
+    /// Microseconds for a token, given those of a typical replica of the pool.
     pub(super) fn us_per_token(&self, now_us: u64, typical: f64) -> f64 {
         fit(self.weight.at(now_us), self.product.at(now_us), typical)
     }
 
-    /// Time per token, relative to a typical engine.
+    /// Time per token, relative to a typical replica.
     pub(super) fn relative(&self, now_us: u64, typical: f64) -> f64 {
         let ratio = (self.us_per_token(now_us, typical) / typical).clamp(1.0 / MAX_RATIO, MAX_RATIO);
         ratio / ratio.clamp(1.0 / NOISE, NOISE)
     }
 
-    /// Typical time per token of the given engines, in microseconds.
+    /// Typical time per token of the given replicas, in microseconds.
     pub(super) fn typical<'p>(now_us: u64, all: impl Iterator<Item = &'p Self>) -> f64 {
         let add = |(weight, product), one: &Self| (weight + one.weight.at(now_us), product + one.product.at(now_us));
         let (weight, product) = all.fold((0.0, 0.0), add);
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn prompts_that_were_not_computed_do_not_make_an_engine_look_fast() {
+    fn prompts_that_were_not_computed_do_not_make_a_replica_look_fast() {
         for (took_us, looks_fast) in [(1_000, false), (100_000, true)] {
             let mut time = TokenTime::default();
             for _ in 0..100 {

@@ -8,27 +8,27 @@ pub struct Tuning {
     pub answer: f64,
     /// Weight of the time for which the prefill interrupts the other answers.
     pub interruption: f64,
-    /// Weight of the time for which later turns of the engine's conversations would wait for the prefill.
+    /// Weight of the time for which later turns of the replica's conversations would wait for the prefill.
     pub blocking: f64,
     /// Weight of the wait for a slot, for memory and for an adapter's place.
     pub room: f64,
     /// Cost of taking a free place for an adapter while places are scarce, as a share of the time of an answer.
     pub place: f64,
-    /// Weight of the tokens that were sent to an engine recently. It spreads requests although no engine is busy.
+    /// Weight of the tokens that were sent to a replica recently. It spreads requests although no replica is busy.
     pub recent: f64,
     /// Cost of computing a rare token again, besides its time.
     pub rare: f64,
-    /// Increase of that cost for each answer in flight on the least busy engine of a saturated pool.
+    /// Increase of that cost for each answer in flight on the least busy replica of a saturated pool.
     pub congestion: f64,
     /// Expected uses of a prefix for each recent use.
     pub popularity: f64,
     /// Expected uses of the system prompt and the tools of a new agent.
     pub agent_turns: f64,
-    /// Weight of a token that is transferred to a decode engine, where it occupies the cache.
+    /// Weight of a token that is transferred to a decode replica, where it occupies the cache.
     pub transferred: f64,
     /// Cost of pulling a token, besides its time. The copy displaces other prefixes from the cache.
     pub pulled: f64,
-    /// Share by which `answer` and `recent` drop while a conversation can be pulled. It can then move once its engine
+    /// Share by which `answer` and `recent` drop while a conversation can be pulled. It can then move once its replica
     /// has a queue, and needn't pay for a pull just to even out the load.
     pub pullable: f64,
 }

@@ -456,7 +456,7 @@ impl Router {
         candidates.report_lost_requests(resolved.request.authorization);
         let uncached_tokens = chosen.as_ref().map_or(0, |chosen| chosen.choice.uncached);
         let pulling = chosen.as_ref().filter(|chosen| chosen.choice.pulls);
-        let puller = pulling.and_then(|chosen| described.get(chosen.choice.engine));
+        let puller = pulling.and_then(|chosen| described.get(chosen.choice.replica));
         let mut route = candidates.route(sequences, &request, chosen)?;
         check_second_engine(resolved, &mut route)?;
         if let Some((source, puller)) = source.zip(puller).filter(|_| route.prefill().is_none()) {

@@ -380,7 +380,7 @@ impl Candidates {
         for (at, replica) in self.all().enumerate() {
             let cached = self.cached_in_all(sequences, at, replica);
             candidates.push(Candidate {
-                engine: Arc::clone(&replica.key),
+                replica: Arc::clone(&replica.key),
                 role: replica.role,
                 capacity_tokens: replica.capacity_tokens(),
                 reports_cache: replica.is_cache_known,
@@ -418,7 +418,7 @@ impl Candidates {
         let first = sequences.first().ok_or(Reason::NoPrompt)?;
         let Chosen { mut choice, estimates, assigned } = chosen.ok_or(Reason::NoEngine)?;
         let at = |position: usize| self.all().nth(position).cloned();
-        let replica = at(choice.engine).ok_or(Reason::NoEngine)?;
+        let replica = at(choice.replica).ok_or(Reason::NoEngine)?;
         if choice.prefill.is_none() && replica.requires_two_steps() {
             // The prompt is too short for the choice to matter.
             let position = (request.conversation as usize).checked_rem(self.prefill.len());
@@ -426,7 +426,7 @@ impl Candidates {
         }
         let prefill = choice.prefill.and_then(at);
         let computing = prefill.as_ref().unwrap_or(&replica);
-        let cached = self.cached_in_all(sequences, choice.prefill.unwrap_or(choice.engine), computing);
+        let cached = self.cached_in_all(sequences, choice.prefill.unwrap_or(choice.replica), computing);
         let in_index = first.best_blocks.saturating_mul(self.scheme.block_tokens);
         let is_estimate = !self.is_reported(computing) || !sequences.iter().all(|one| one.known.is_exact);
         let plan = match prefill {

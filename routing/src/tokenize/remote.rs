@@ -1,4 +1,4 @@
-//! Requests token ids from engines. An endpoint that renders the original request is preferred to an endpoint that
+//! Requests token ids from engines. A path that renders the original request is preferred to a path that
 //! tokenizes a text or a chat.
 
 use crate::engines::engine::Engine;

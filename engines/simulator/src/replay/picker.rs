@@ -119,7 +119,7 @@ impl Picker {
         let peer_tokens = if self.has_pulls { view.best_peer().1 } else { 0 };
         let held_tokens = view.profile.cache_tokens.max(view.profile.host_tokens);
         let candidate = |(at, engine): (usize, &Arc<str>)| Candidate {
-            engine: Arc::clone(engine),
+            replica: Arc::clone(engine),
             role: role(view, at),
             reports_cache: true,
             cached_tokens: view.cached_tokens(at) as u32,
@@ -136,7 +136,7 @@ impl Picker {
             self.ledger.assign(view.now_us, assignment);
             self.ledger.update(view.now_us, request.id, &Progress::Tracked);
         }
-        Ok(Route { engine: choice.engine, prefill: choice.prefill, pulls: choice.pulls })
+        Ok(Route { engine: choice.replica, prefill: choice.prefill, pulls: choice.pulls })
     }
 
     /// Records the first token or the end of the request with this number.

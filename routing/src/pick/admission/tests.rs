@@ -1,4 +1,4 @@
-use super::{EngineState, Reservations, Room, judge, rooms};
+use super::{ReplicaState, Reservations, Room, judge, rooms};
 use crate::pick::{Candidate, Claim, HashedPrefix, Ledger, Progress, Request, RequestId, Role, capacity_tokens};
 
 const SECOND: u64 = 1_000_000;
@@ -6,14 +6,14 @@ const SECOND: u64 = 1_000_000;
 const SYSTEM: u32 = 10_000;
 const CAPACITY: u32 = 100_000;
 
-/// One engine, an owner, and another node that hears the assignments.
+/// One replica, an owner, and another node that hears the assignments.
 #[derive(Default)]
 struct Site {
     owner: Ledger,
     other: Ledger,
     now_us: u64,
     requests: u64,
-    /// If true, the index shows that the engine has nothing.
+    /// If true, the index shows that the replica has nothing.
     reports_cache: bool,
     /// If false, the conversations are protected from the start.
     protects_only_after_losses: bool,
@@ -30,7 +30,7 @@ fn turn(conversation: u64, thousands: u32) -> Claim {
 
 fn candidate(capacity_tokens: u32) -> Candidate {
     Candidate {
-        engine: "e".into(),
+        replica: "e".into(),
         role: Role::Both,
         reports_cache: false,
         cached_tokens: 0,
@@ -156,7 +156,7 @@ fn only_lost_turns_start_the_protection() {
 }
 
 #[test]
-fn a_large_request_gets_a_nearly_empty_engine() {
+fn a_large_request_gets_a_nearly_empty_replica() {
     let mut site = Site::default();
     assert!(site.admits(turn(1, 5)) && site.admits(turn(2, 75)));
 }
@@ -225,9 +225,9 @@ fn a_small_first_turn_gives_no_right_to_a_large_second_one() {
     assert!(!site.admits(turn(5, 20)));
 }
 
-/// The state of an engine that has work.
-fn busy(candidate: &Candidate) -> EngineState {
-    EngineState { cached_tokens: candidate.cached_tokens, is_idle: false }
+/// The state of a replica that has work.
+fn busy(candidate: &Candidate) -> ReplicaState {
+    ReplicaState { cached_tokens: candidate.cached_tokens, is_idle: false }
 }
 
 #[test]
@@ -239,7 +239,7 @@ fn only_moderate_growth_and_cached_prompts_pass_the_queue() {
         ("is partly cached", false, 0.0, 23_000, 80_000.0, false),
         ("exceeds the high watermark", false, 0.0, 24_000, 81_000.0, false),
     ] {
-        let state = EngineState { cached_tokens, is_idle: false };
+        let state = ReplicaState { cached_tokens, is_idle: false };
         let capacity = CAPACITY.into();
         let room = Room { at: 0, capacity, used, reserved: 0.0, need: 10_000.0, live, was_evicted: false, state };
         assert_eq!(room.admits(&turn(1, 20), has_reservation, 1, 0.0).is_some(), expected, "{case}");
@@ -258,7 +258,7 @@ fn a_conversation_that_is_mostly_cached_keeps_its_reservation() {
 }
 
 #[test]
-fn a_request_may_use_engines_with_room() {
+fn a_request_may_use_replicas_with_room() {
     let prefill = Candidate { role: Role::Prefill, ..candidate(1_000) };
     let unknown_capacity = candidate(0);
     let candidates = [candidate(1_000), candidate(CAPACITY), unknown_capacity, prefill];

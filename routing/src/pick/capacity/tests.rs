@@ -3,9 +3,9 @@ use super::*;
 const SECOND: u64 = 1_000_000;
 const REQUEST: Footprint = Footprint { answers: 1, prompt_tokens: 1_000, adapter: None };
 
-/// An engine with 100,000 tokens of memory and two places for adapters, which makes 50 steps in a second.
+/// A replica with 100,000 tokens of memory and two places for adapters, which makes 50 steps in a second.
 #[derive(Default)]
-struct Engine {
+struct Replica {
     capacity: Capacity,
     statistics: PoolStatistics,
     now_us: u64,
@@ -14,7 +14,7 @@ struct Engine {
     is_computing_prompt: bool,
 }
 
-impl Engine {
+impl Replica {
     /// Reports the same load for some seconds.
     fn run(&mut self, seconds: u64, running_requests: u32, waiting_requests: u32, running_tokens: f64) {
         for _ in 0..seconds {
@@ -47,81 +47,81 @@ impl Engine {
 
 #[test]
 fn a_queue_in_front_of_free_memory_shows_the_slots() {
-    let mut engine = Engine::default();
-    engine.run(3, 16, 5, 95_000.0);
-    assert_eq!(engine.capacity.slots(engine.now_us), f64::INFINITY);
-    engine.run(3, 16, 5, 20_000.0);
+    let mut replica = Replica::default();
+    replica.run(3, 16, 5, 95_000.0);
+    assert_eq!(replica.capacity.slots(replica.now_us), f64::INFINITY);
+    replica.run(3, 16, 5, 20_000.0);
     for (running, must_wait) in [(15, false), (16, true), (17, false)] {
-        engine.run(1, running, 0, 20_000.0);
-        assert_eq!(engine.outlook(REQUEST).wait > 0.0, must_wait, "{running} requests run");
+        replica.run(1, running, 0, 20_000.0);
+        assert_eq!(replica.outlook(REQUEST).wait > 0.0, must_wait, "{running} requests run");
     }
 }
 
 #[test]
 fn no_sample_ends_before_a_long_prompt_is_counted() {
-    let mut engine = Engine { is_computing_prompt: true, ..Engine::default() };
-    let typical = engine.statistics.typical(0);
-    engine.run(30, 3, 0, 0.0);
-    engine.is_computing_prompt = false;
-    engine.run(1, 3, 0, 0.0);
-    assert_eq!(engine.capacity.pace(&typical), None);
-    engine.computed_tokens += 200_000.0;
-    engine.run(1, 3, 0, 0.0);
-    assert!(engine.capacity.pace(&typical).is_some());
+    let mut replica = Replica { is_computing_prompt: true, ..Replica::default() };
+    let typical = replica.statistics.typical(0);
+    replica.run(30, 3, 0, 0.0);
+    replica.is_computing_prompt = false;
+    replica.run(1, 3, 0, 0.0);
+    assert_eq!(replica.capacity.pace(&typical), None);
+    replica.computed_tokens += 200_000.0;
+    replica.run(1, 3, 0, 0.0);
+    assert!(replica.capacity.pace(&typical).is_some());
 }
 
 #[test]
 fn only_a_prompt_that_does_not_fit_waits_for_memory() {
-    let mut engine = Engine::default();
-    engine.run(2, 10, 0, 80_000.0);
-    assert_eq!(engine.outlook(REQUEST).wait, 0.0);
-    assert!(engine.outlook(Footprint { prompt_tokens: 30_000, ..REQUEST }).wait > 0.0);
+    let mut replica = Replica::default();
+    replica.run(2, 10, 0, 80_000.0);
+    assert_eq!(replica.outlook(REQUEST).wait, 0.0);
+    assert!(replica.outlook(Footprint { prompt_tokens: 30_000, ..REQUEST }).wait > 0.0);
 }
 
 #[test]
 fn only_a_further_adapter_waits_for_a_place() {
     let request = |adapter| Footprint { adapter: Some(adapter), ..REQUEST };
-    let mut engine = Engine::default();
-    engine.capacity.track(0, request(1));
-    engine.capacity.track(0, request(2));
-    engine.run(2, 2, 0, 2_000.0);
-    assert_eq!([REQUEST, request(2), request(3)].map(|one| engine.outlook(one).wait > 0.0), [false, false, true]);
-    engine.capacity.untrack(engine.now_us, request(1));
-    assert_eq!(engine.outlook(request(3)).wait, 0.0);
+    let mut replica = Replica::default();
+    replica.capacity.track(0, request(1));
+    replica.capacity.track(0, request(2));
+    replica.run(2, 2, 0, 2_000.0);
+    assert_eq!([REQUEST, request(2), request(3)].map(|one| replica.outlook(one).wait > 0.0), [false, false, true]);
+    replica.capacity.untrack(replica.now_us, request(1));
+    assert_eq!(replica.outlook(request(3)).wait, 0.0);
 }
 
 #[test]
 fn the_counters_show_the_length_of_answers_across_a_restart() {
-    let mut engine = Engine::default();
+    let mut replica = Replica::default();
     for second in 0..100 {
         if second == 50 {
-            engine.generated_tokens = 0.0;
+            replica.generated_tokens = 0.0;
         }
-        engine.capacity.send(0, REQUEST, 0);
-        engine.run(1, 20, 0, 0.0);
+        replica.capacity.send(0, REQUEST, 0);
+        replica.run(1, 20, 0, 0.0);
     }
-    let typical = engine.statistics.typical(engine.now_us);
+    let typical = replica.statistics.typical(replica.now_us);
     assert!((950.0..1_050.0).contains(&typical.answer_tokens), "{typical:?}");
 }
 
 #[test]
 fn requests_of_other_clients_count() {
-    let mut engine = Engine::default();
-    engine.capacity.track(0, REQUEST);
-    engine.capacity.untrack(1, REQUEST);
-    engine.run(1, 2, 0, 0.0);
-    assert_eq!(engine.capacity.known_answers(), 1.0, "the report may include the request that has ended");
-    engine.run(1, 2, 0, 0.0);
-    assert_eq!(engine.capacity.known_answers(), 2.0);
+    let mut replica = Replica::default();
+    replica.capacity.track(0, REQUEST);
+    replica.capacity.untrack(1, REQUEST);
+    replica.run(1, 2, 0, 0.0);
+    assert_eq!(replica.capacity.known_answers(), 1.0, "the report may include the request that has ended");
+    replica.run(1, 2, 0, 0.0);
+    assert_eq!(replica.capacity.known_answers(), 2.0);
 }
 
 #[test]
 fn two_long_prompts_overflow_a_shared_context() {
     let long = Footprint { prompt_tokens: 2_100, ..REQUEST };
-    let mut engine = Engine::default();
-    engine.run(1, 0, 0, 0.0);
-    let typical = engine.statistics.typical(SECOND);
-    assert!(!engine.capacity.overflows_context(SECOND, long, &typical));
-    engine.capacity.track(SECOND, long);
-    assert_eq!([REQUEST, long].map(|one| engine.capacity.overflows_context(SECOND, one, &typical)), [false, true]);
+    let mut replica = Replica::default();
+    replica.run(1, 0, 0, 0.0);
+    let typical = replica.statistics.typical(SECOND);
+    assert!(!replica.capacity.overflows_context(SECOND, long, &typical));
+    replica.capacity.track(SECOND, long);
+    assert_eq!([REQUEST, long].map(|one| replica.capacity.overflows_context(SECOND, one, &typical)), [false, true]);
 }

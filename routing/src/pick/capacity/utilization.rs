@@ -1,6 +1,6 @@
-//! The share of an engine that its recent work would need if all requests were to meet their targets.
+//! The share of a replica that its recent work would need if all requests were to meet their targets.
 //!
-//! An engine that spends the share *w* of its time on tokens has the rest for the fixed time *f* of its steps, so a step
+//! A replica that spends the share *w* of its time on tokens has the rest for the fixed time *f* of its steps, so a step
 //! takes *f* / (1 − *w*). The target for a step therefore limits *w*. Slots and memory limit the batch, and with it the
 //! number of tokens over which *f* is spread.
 
@@ -12,7 +12,7 @@ use crate::pick::decaying::DecayingSum;
 /// Weight of the time for prompts. Unlike answers, a prompt delays a few steps by much.
 const PREFILL_WEIGHT: f64 = 1.15;
 
-/// The recent increases of an engine's counters.
+/// The recent increases of a replica's counters.
 #[derive(Debug, Default)]
 pub(super) struct RecentWork {
     pub(super) computed_tokens: DecayingSum<20>,
@@ -22,7 +22,7 @@ pub(super) struct RecentWork {
 }
 
 impl Capacity {
-    /// The needed share of the engine, which can exceed 1, and its scarcest resource. `slots` is the engine's announced
+    /// The needed share of the replica, which can exceed 1, and its scarcest resource. `slots` is the replica's announced
     /// limit, or 0.
     pub(in crate::pick) fn utilization(&self, now_us: u64, typical: &Typical, slots: u32) -> (f64, Resource) {
         let answers = self.batch(now_us, typical).answers;
@@ -46,7 +46,7 @@ impl Capacity {
         (for_time, if prefill > decode { Resource::Prefill } else { Resource::Decode })
     }
 
-    /// Prompt tokens that the engine has recently computed in a second.
+    /// Prompt tokens that the replica has recently computed in a second.
     pub(in crate::pick) fn computed_rate(&self, now_us: u64) -> f64 {
         self.recent.computed_tokens.rate(now_us)
     }

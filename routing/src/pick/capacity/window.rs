@@ -1,26 +1,26 @@
-//! How many requests an engine should have while others wait in the router.
+//! How many requests a replica should have while others wait in the router.
 //!
-//! The *window* follows the engine's own queue, so it covers every limit without knowing which limit applies. It keeps a
+//! The *window* follows the replica's own queue, so it covers every limit without knowing which limit applies. It keeps a
 //! few requests in that queue, and grows quickly while the queue is empty.
 
 use crate::pick::capacity::{Batch, Capacity, Typical};
 use crate::pick::decaying::DecayingSum;
 use crate::pick::input::LoadReport;
 
-/// The window of an engine that has no queue: at least so many requests, and a multiple of the most that have started.
+/// The window of a replica that has no queue: at least so many requests, and a multiple of the most that have started.
 const INITIAL_REQUESTS: f64 = 32.0;
 const FAST_GROWTH: f64 = 2.0;
-/// Least slots that are assumed for an engine that doesn't report their use.
+/// Least slots that are assumed for a replica that doesn't report their use.
 const MIN_GUESSED_SLOTS: u32 = 8;
 /// Growth near a known limit, and the time after a lasting queue for which it applies.
 const SLOW_GROWTH: f64 = 1.25;
 const QUEUE_MEMORY_US: u64 = 4_000_000;
 /// Reports in a row after which a queue is more than a burst.
 const LASTING_REPORTS: u32 = 8;
-/// The engine's queue has the requests of this time, or this share of the batch.
+/// The replica's queue has the requests of this time, or this share of the batch.
 const QUEUED_SECONDS: f64 = 0.3;
 const QUEUED_SHARE: f64 = 0.0625;
-/// Target for the mean time of a step, which leaves a margin below 50 ms. Slower engines get a multiple of their time
+/// Target for the mean time of a step, which leaves a margin below 50 ms. Slower replicas get a multiple of their time
 /// for an empty step.
 const STEP_TARGET_US: f64 = 40_000.0;
 const MIN_STEP_FACTOR: f64 = 2.0;
@@ -29,7 +29,7 @@ const LOOKAHEAD_SHARE: f64 = 0.3;
 /// Share of the slots and the memory that can be in use without a notable wait for them.
 pub(super) const USABLE_ROOM: f64 = 0.8;
 
-/// What the reports show of an engine's own queue.
+/// What the reports show of a replica's own queue.
 #[derive(Debug, Default)]
 pub(super) struct Window {
     /// Recent requests, and their uncached tokens.
@@ -49,7 +49,7 @@ pub(super) struct Window {
 impl Window {
     pub(super) fn report(&mut self, report: LoadReport, blocked_requests: u32, tracked: f64) {
         let waiting = report.waiting_requests.saturating_sub(blocked_requests);
-        // Requests that the engine doesn't count, such as those of slow clients, must not fill the window.
+        // Requests that the replica doesn't count, such as those of slow clients, must not fill the window.
         let not_waiting = tracked.min(self.tracked) - f64::from(waiting);
         self.started = not_waiting.max(report.running_requests.into());
         self.most_started = self.most_started.max(self.started);
@@ -63,7 +63,7 @@ impl Window {
 }
 
 impl Typical {
-    /// The time of a step at which tokens are still fast enough, in computed tokens of an engine with this pace.
+    /// The time of a step at which tokens are still fast enough, in computed tokens of a replica with this pace.
     pub(super) fn step_target(&self, pace: f64) -> f64 {
         (STEP_TARGET_US / (pace * self.step_time.token_us())).max(MIN_STEP_FACTOR * self.step_time.fixed())
     }
@@ -84,7 +84,7 @@ impl Capacity {
         self.window.sent.rate(now_us)
     }
 
-    /// The number of its own answers that keeps the engine busy; infinite if unknown. `slots` is the engine's
+    /// The number of its own answers that keeps the replica busy; infinite if unknown. `slots` is the replica's
     /// announced limit, or 0.
     pub(in crate::pick) fn window(&self, now_us: u64, slots: u32) -> f64 {
         let Window { waiting, started, most_started, .. } = self.window;
@@ -104,7 +104,7 @@ impl Capacity {
         running + (QUEUED_SECONDS * self.request_rate(now_us)).max(QUEUED_SHARE * started).max(1.0)
     }
 
-    /// True if the engine would generate tokens within the target beside a prompt of `uncached` tokens, and has room to
+    /// True if the replica would generate tokens within the target beside a prompt of `uncached` tokens, and has room to
     /// spare.
     pub(in crate::pick) fn is_within_target(&self, now_us: u64, uncached: f64, typical: &Typical) -> bool {
         let pace = self.pace(typical).unwrap_or(1.0);
@@ -117,12 +117,12 @@ impl Capacity {
         step < (1.0 - prefill_share) * typical.step_target(pace) && batch.answers < USABLE_ROOM * room
     }
 
-    /// True if the engine has recently had a queue that a new request would join.
+    /// True if the replica has recently had a queue that a new request would join.
     pub(in crate::pick) fn is_limited(&self, now_us: u64) -> bool {
         now_us < self.window.limited_until_us && self.has_adapter_places()
     }
 
-    /// True if requests have been waiting in the engine for several seconds.
+    /// True if requests have been waiting in the replica for several seconds.
     pub(in crate::pick) fn has_lasting_queue(&self, now_us: u64) -> bool {
         self.window.reports_with_queue >= LASTING_REPORTS && now_us < self.window.limited_until_us
     }

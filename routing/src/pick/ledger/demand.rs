@@ -1,4 +1,4 @@
-//! The number of engines that a pool needs for its current traffic. See docs/scale-engines.md.
+//! The number of replicas that a pool needs for its current traffic. See docs/scale-engines.md.
 
 use crate::pick::capacity::Capacity;
 use crate::pick::ledger::Ledger;
@@ -8,9 +8,9 @@ use crate::pick::resource::Resource;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Least growth of a pool in which requests wait for every engine, whatever the model of its capacity says.
+/// Least growth of a pool in which requests wait for every replica, whatever the model of its capacity says.
 const MIN_GROWTH: f64 = 1.25;
-/// Share of an engine's time that prefills can take within the targets.
+/// Share of a replica's time that prefills can take within the targets.
 const USABLE_PREFILL_SHARE: f64 = 0.5;
 /// Wait in the queue that is more than a burst.
 const LONG_WAIT_US: u64 = 5_000_000;
@@ -39,31 +39,31 @@ pub(crate) struct Member {
 }
 
 impl Ledger {
-    /// The speed and the limits of an engine; `None` if the engine is unknown.
-    pub(crate) fn measured(&self, now_us: u64, engine: &str) -> Option<Measured> {
-        let engine = self.engines.get(engine)?;
-        let typical = self.pools.get(&engine.pool)?.statistics.typical(now_us);
-        Some(engine.capacity.measured(now_us, &typical))
+    /// The speed and the limits of a replica; `None` if the replica is unknown.
+    pub(crate) fn measured(&self, now_us: u64, replica: &str) -> Option<Measured> {
+        let replica = self.replicas.get(replica)?;
+        let typical = self.pools.get(&replica.pool)?.statistics.typical(now_us);
+        Some(replica.capacity.measured(now_us, &typical))
     }
 
-    /// Updates what the engines of each pool have in common.
+    /// Updates what the replicas of each pool have in common.
     pub(super) fn refresh_pools(&mut self, now_us: u64) {
         let mut members: BTreeMap<u64, Vec<&Capacity>> = BTreeMap::new();
-        for engine in self.engines.values_mut() {
-            engine.capacity.samples.decay(now_us);
-            members.entry(engine.pool).or_default().push(&engine.capacity);
+        for replica in self.replicas.values_mut() {
+            replica.capacity.samples.decay(now_us);
+            members.entry(replica.pool).or_default().push(&replica.capacity);
         }
-        for (key, engines) in members {
+        for (key, replicas) in members {
             let pool = self.pools.entry(key).or_default();
-            let count = engines.len() as f64;
-            let samples: Vec<_> = engines.iter().map(|engine| &engine.samples).collect();
+            let count = replicas.len() as f64;
+            let samples: Vec<_> = replicas.iter().map(|replica| &replica.samples).collect();
             pool.statistics.refresh(now_us, &samples);
-            pool.prefill_rate.counted = engines.iter().map(|engine| engine.computed_rate(now_us)).sum();
+            pool.prefill_rate.counted = replicas.iter().map(|replica| replica.computed_rate(now_us)).sum();
             pool.prefill_rate.possible = count * 1e6 / pool.statistics.step_time.token_us();
             pool.keys.sweep(now_us, pool.prefill_rate.possible);
             let typical = pool.statistics.typical(now_us);
-            let measured = engines.iter().filter(|engine| engine.pace(&typical).is_some());
-            let used: f64 = measured.map(|engine| engine.utilization(now_us, &typical, 0).0).sum();
+            let measured = replicas.iter().filter(|replica| replica.pace(&typical).is_some());
+            let used: f64 = measured.map(|replica| replica.utilization(now_us, &typical, 0).0).sum();
             pool.saturation = (used / count).min(1.0).powi(SATURATION_EXPONENT);
         }
     }
@@ -79,7 +79,7 @@ impl Ledger {
         let mut largest_use = 0.0;
         let mut answers_per_s = 0.0;
         for member in members {
-            let Some(capacity) = self.engines.get(&member.name).map(|engine| &engine.capacity) else { continue };
+            let Some(capacity) = self.replicas.get(&member.name).map(|replica| &replica.capacity) else { continue };
             let (used, resource) = capacity.utilization(now_us, &typical, member.slots);
             if used > largest_use {
                 largest_use = used;
@@ -93,11 +93,11 @@ impl Ledger {
         let capacity_tokens: f64 = members.iter().map(|member| f64::from(member.capacity_tokens)).sum();
         let waiting_tokens: f64 = self.queue.of_pool(key).map(|waiting| waiting.need).sum();
         let is_cache_short = capacity_tokens > 0.0 && waiting_tokens > 0.0;
-        // The engines of another role share the queue, and may be its cause.
+        // The replicas of another role share the queue, and may be its cause.
         let waiting_long = self.queue.of_pool(key).filter(|waiting| now_us >= waiting.since_us + LONG_WAIT_US);
         demand.is_saturated |= (is_bottleneck || is_cache_short) && waiting_long.count() > members.len();
         if demand.is_saturated {
-            // The engines' counters show only the work that they have managed.
+            // The replicas' counters show only the work that they have managed.
             let overload = if answers_per_s > 0.0 { pool.arrivals.rate(now_us) / answers_per_s } else { 1.0 };
             demand.replicas = (demand.replicas * overload.clamp(1.0, MAX_OVERLOAD)).max(MIN_GROWTH * count);
         }
@@ -105,7 +105,7 @@ impl Ledger {
         let reuse = self.reservations.reuse(now_us, key);
         let live_tokens = reuse.kept_tokens + waiting_tokens.min(capacity_tokens);
         let for_keeping = count * live_tokens / (HIGH_WATERMARK * capacity_tokens);
-        // After long pauses, computing the turns again needs fewer engines than keeping them.
+        // After long pauses, computing the turns again needs fewer replicas than keeping them.
         let recomputing = reuse.tokens_per_second * pool.statistics.step_time.token_us() / 1e6;
         let for_recomputing = demand.replicas + recomputing / USABLE_PREFILL_SHARE;
         let for_cache = if is_cache_short { for_keeping } else { for_keeping.min(for_recomputing) };

@@ -1,6 +1,6 @@
 //! Decides whether a request waits. There are three reasons: see [`Obstacle`] and docs/queue-requests.md.
 
-use crate::pick::admission::{self, EngineState};
+use crate::pick::admission::{self, ReplicaState};
 use crate::pick::input::{Candidate, Claim, Order, Request, Role};
 use crate::pick::ledger::{Choice, Decision, Ledger};
 use crate::pick::order::{LOOKAHEAD_TOKENS, deadline_us};
@@ -11,9 +11,9 @@ use std::borrow::Cow;
 const POSITION_US: u64 = 100_000;
 /// Factor by which the windows may be exceeded before any key has a backlog, since a brief queue needs no order.
 const BURST_TOLERANCE: f64 = 1.25;
-/// Engines that keep room for interactive keys, as a multiple of the engines that these keys use.
+/// Replicas that keep room for interactive keys, as a multiple of the replicas that these keys use.
 const RESERVE_FACTOR: f64 = 1.5;
-/// Prompts that a prefill engine gets at once while it reports a queue, and otherwise.
+/// Prompts that a prefill replica gets at once while it reports a queue, and otherwise.
 const BUSY_PREFILL_PROMPTS: usize = 8;
 const MAX_PREFILL_PROMPTS: usize = 64;
 
@@ -40,7 +40,7 @@ impl Poll<'_> {
         self.keep(|at| is_preferred(at) || Some(cached[at]) > on_preferred);
     }
 
-    /// Keeps the prefill engines, and the other candidates at the positions for which `is_allowed` returns true.
+    /// Keeps the prefill replicas, and the other candidates at the positions for which `is_allowed` returns true.
     fn keep(&mut self, is_allowed: impl Fn(usize) -> bool) {
         let is_kept = |at: &usize| self.candidates[*at].role == Role::Prefill || is_allowed(*at);
         let kept: Vec<usize> = (0..self.candidates.len()).filter(is_kept).collect();
@@ -70,7 +70,7 @@ impl Ledger {
                 let choice =
                     decision.and_then(|decision| self.propose(now_us, &poll.request, &poll.candidates, &decision));
                 Ok(choice.map(|choice| Choice {
-                    engine: poll.positions[choice.engine],
+                    replica: poll.positions[choice.replica],
                     prefill: choice.prefill.map(|at| poll.positions[at]),
                     ..choice
                 }))
@@ -93,7 +93,7 @@ impl Ledger {
 
     fn begin_poll<'a>(&mut self, now_us: u64, request: &Request, candidates: &'a [Candidate]) -> Poll<'a> {
         let claim = Claim { waited_us: self.queue.remove(now_us, &request.claim), ..request.claim.clone() };
-        let pool = self.pool_of(candidates.first().map(|first| &*first.engine));
+        let pool = self.pool_of(candidates.first().map(|first| &*first.replica));
         let cached_tokens = candidates.iter().map(|candidate| candidate.cached_tokens).max().unwrap_or(0);
         let uncached = request.tokens.saturating_sub(cached_tokens);
         let deadline_us = deadline_us(claim.arrived_us(now_us), uncached, self.typical_token_time(now_us, pool));
@@ -116,14 +116,14 @@ impl Ledger {
         if self.reservations.are_protected(now_us, &poll.request.claim) {
             self.check_caches(poll)?;
         }
-        let ahead = self.ahead(poll, |rival| rival.wants_engine(now_us)).len();
+        let ahead = self.ahead(poll, |rival| rival.wants_replica(now_us)).len();
         if self.is_shared(now_us, poll.pool, &poll.request.claim) {
             self.check_backlog(poll, ahead)?;
         }
         let mut terms = self.terms(now_us, &poll.request, &poll.candidates, is_cached);
-        for rival in self.queue.of_pool(poll.request.claim.pool).filter(|rival| rival.wants_engine(now_us)) {
-            let Obstacle::Prefill { engine, tokens } = &rival.obstacle else { continue };
-            let Some(at) = poll.candidates.iter().position(|candidate| candidate.engine == *engine) else { continue };
+        for rival in self.queue.of_pool(poll.request.claim.pool).filter(|rival| rival.wants_replica(now_us)) {
+            let Obstacle::Prefill { replica, tokens } = &rival.obstacle else { continue };
+            let Some(at) = poll.candidates.iter().position(|candidate| candidate.replica == *replica) else { continue };
             terms[at].add_waiting(*tokens, rival.precedes(&poll.entry));
         }
         let Some(decision) = self.decide(&poll.request, &poll.candidates, terms) else { return Ok(None) };
@@ -135,9 +135,9 @@ impl Ledger {
     fn ahead(&self, poll: &mut Poll<'_>, is_rival: impl Fn(&Waiting) -> bool) -> Vec<&Waiting> {
         let claim = &poll.request.claim;
         let used = self.pools.get(&poll.pool).map_or(0.0, |pool| pool.keys.used_requests(poll.now_us, claim.client));
-        let shares_engine = |rival: &Waiting| rival.engines & poll.entry.engines != 0;
+        let shares_replica = |rival: &Waiting| rival.replicas & poll.entry.replicas != 0;
         let mut rivals: Vec<&Waiting> =
-            self.queue.of_pool(claim.pool).filter(|rival| shares_engine(rival) && is_rival(rival)).collect();
+            self.queue.of_pool(claim.pool).filter(|rival| shares_replica(rival) && is_rival(rival)).collect();
         poll.entry.rank(&rivals, used, claim.weight);
         rivals.retain(|rival| rival.precedes(&poll.entry));
         rivals
@@ -147,12 +147,12 @@ impl Ledger {
     fn check_caches(&self, poll: &mut Poll<'_>) -> Result<(), Hold> {
         let ahead: Vec<f64> = self.ahead(poll, |rival| rival.need > 0.0).iter().map(|rival| rival.need).collect();
         let retry_us = POSITION_US * (1 + ahead.len() as u64);
-        let state = |candidate: &Candidate| match self.engines.get(&candidate.engine) {
-            Some(engine) => EngineState {
-                cached_tokens: engine.with_sent_prefixes(&poll.request, candidate.cached_tokens),
-                is_idle: engine.is_idle(poll.now_us),
+        let state = |candidate: &Candidate| match self.replicas.get(&candidate.replica) {
+            Some(replica) => ReplicaState {
+                cached_tokens: replica.with_sent_prefixes(&poll.request, candidate.cached_tokens),
+                is_idle: replica.is_idle(poll.now_us),
             },
-            None => EngineState { cached_tokens: candidate.cached_tokens, is_idle: false },
+            None => ReplicaState { cached_tokens: candidate.cached_tokens, is_idle: false },
         };
         let claim = &poll.request.claim;
         let Some(verdict) = admission::judge(poll.now_us, &self.reservations, claim, &poll.candidates, ahead, state)
@@ -167,13 +167,13 @@ impl Ledger {
         Ok(())
     }
 
-    /// Holds a request unless the engines can soon start it and the requests ahead of it. An engine's own queue can't be
+    /// Holds a request unless the replicas can soon start it and the requests ahead of it. A replica's own queue can't be
     /// reordered, so a backlog must wait here before a second key arrives.
     fn check_backlog(&self, poll: &mut Poll<'_>, ahead: usize) -> Result<(), Hold> {
         let Some(pool) = self.pools.get(&poll.pool) else { return Ok(()) };
         let now_us = poll.now_us;
         let key = poll.request.claim.client;
-        let reserved = reserved_engines(&poll.candidates, pool.keys.interactive_share);
+        let reserved = reserved_replicas(&poll.candidates, pool.keys.interactive_share);
         if ahead == 0 && pool.keys.passes_backlogs(now_us, key) {
             poll.prefer(|at| reserved.contains(&at));
             return Ok(());
@@ -182,14 +182,14 @@ impl Ledger {
         let is_saturated = pool.keys.has_any_backlog(now_us);
         let tolerance = if is_saturated { 1.0 } else { BURST_TOLERANCE };
         let mut free = Vec::new();
-        let mut is_engine_short_of_work = false;
+        let mut is_replica_short_of_work = false;
         let mut rate = 0.0;
         for (at, candidate) in poll.candidates.iter().enumerate() {
             if candidate.role == Role::Prefill {
                 free.push(0.0);
                 continue;
             }
-            let Some(capacity) = self.engines.get(&candidate.engine).map(|engine| &engine.capacity) else {
+            let Some(capacity) = self.replicas.get(&candidate.replica).map(|replica| &replica.capacity) else {
                 return Ok(());
             };
             let mut window = tolerance * capacity.window(now_us, candidate.slots.count);
@@ -200,11 +200,11 @@ impl Ledger {
                 window = window.min(capacity.own_answers() + f64::from(has_room));
             }
             free.push((window - capacity.own_answers()).ceil().max(0.0));
-            // The requests ahead may be unable to use this engine.
-            is_engine_short_of_work |= capacity.own_answers() < window / 2.0;
+            // The requests ahead may be unable to use this replica.
+            is_replica_short_of_work |= capacity.own_answers() < window / 2.0;
             rate += capacity.request_rate(now_us);
         }
-        let free_answers = if is_engine_short_of_work { f64::INFINITY } else { free.iter().sum() };
+        let free_answers = if is_replica_short_of_work { f64::INFINITY } else { free.iter().sum() };
         let missing = ahead as f64 + 1.0 - free_answers.min(self.free_prefills(poll));
         if missing > 0.0 {
             let position_us = (1e6 / rate).min(POSITION_US as f64);
@@ -216,47 +216,47 @@ impl Ledger {
         Ok(())
     }
 
-    /// The prompts that the prefill engines can soon start; infinite if the pool has none.
+    /// The prompts that the prefill replicas can soon start; infinite if the pool has none.
     fn free_prefills(&self, poll: &Poll<'_>) -> f64 {
         let prefilling = poll.candidates.iter().filter(|candidate| candidate.role == Role::Prefill);
-        let free = prefilling.filter_map(|candidate| self.engines.get(&candidate.engine)).map(|engine| {
+        let free = prefilling.filter_map(|candidate| self.replicas.get(&candidate.replica)).map(|replica| {
             let limit =
-                if engine.capacity.is_limited(poll.now_us) { BUSY_PREFILL_PROMPTS } else { MAX_PREFILL_PROMPTS };
-            limit.saturating_sub(engine.unanswered_prompts()) as f64
+                if replica.capacity.is_limited(poll.now_us) { BUSY_PREFILL_PROMPTS } else { MAX_PREFILL_PROMPTS };
+            limit.saturating_sub(replica.unanswered_prompts()) as f64
         });
         free.reduce(|sum, free| sum + free).unwrap_or(f64::INFINITY)
     }
 
-    /// Holds a long prompt until its engine is about to run out of prompts, or until its deadline.
+    /// Holds a long prompt until its replica is about to run out of prompts, or until its deadline.
     fn check_prefills(&mut self, poll: &Poll<'_>, decision: &Decision) -> Result<(), Hold> {
         let now_us = poll.now_us;
-        let Choice { engine, prefill, uncached, pulls, .. } = decision.choice;
-        let candidate = &poll.candidates[engine];
-        let excess = decision.terms[engine].queued - f64::from(LOOKAHEAD_TOKENS);
+        let Choice { replica, prefill, uncached, pulls, .. } = decision.choice;
+        let candidate = &poll.candidates[replica];
+        let excess = decision.terms[replica].queued - f64::from(LOOKAHEAD_TOKENS);
         let is_long = uncached > LOOKAHEAD_TOKENS && prefill.is_none() && !pulls;
         let may_yield =
-            now_us < poll.entry.deadline_us && !self.has_precedence(now_us, &candidate.engine, &poll.request.claim);
+            now_us < poll.entry.deadline_us && !self.has_precedence(now_us, &candidate.replica, &poll.request.claim);
         if candidate.order == Order::Unchanged || !is_long || !may_yield || excess <= 0.0 {
             return Ok(());
         }
-        // With a guessed time per token, the engine could be idle while prompts are held.
-        let is_measured = self.engine(&candidate.engine).token_time.is_measured(now_us);
-        if !is_measured || !self.would_yielding_help(now_us, &candidate.engine, uncached) {
+        // With a guessed time per token, the replica could be idle while prompts are held.
+        let is_measured = self.replica(&candidate.replica).token_time.is_measured(now_us);
+        if !is_measured || !self.would_yielding_help(now_us, &candidate.replica, uncached) {
             return Ok(());
         }
         let retry_us = (excess * self.typical_token_time(now_us, poll.pool) / 2.0) as u64;
-        let obstacle = Obstacle::Prefill { engine: candidate.engine.clone(), tokens: uncached.into() };
+        let obstacle = Obstacle::Prefill { replica: candidate.replica.clone(), tokens: uncached.into() };
         Err((obstacle, retry_us.min(2 * POSITION_US)))
     }
 }
 
-/// Positions of the engines on which backlogs leave room for the keys that use this share of the pool. All other engines
+/// Positions of the replicas on which backlogs leave room for the keys that use this share of the pool. All other replicas
 /// keep their full throughput.
-fn reserved_engines(candidates: &[Candidate], interactive_share: Option<f64>) -> Vec<usize> {
+fn reserved_replicas(candidates: &[Candidate], interactive_share: Option<f64>) -> Vec<usize> {
     let Some(share) = interactive_share else { return Vec::new() };
     let mut positions: Vec<usize> = (0..candidates.len()).filter(|at| candidates[*at].role != Role::Prefill).collect();
     let count = (RESERVE_FACTOR * share * positions.len() as f64).ceil() as usize;
-    positions.sort_unstable_by_key(|at| &candidates[*at].engine);
+    positions.sort_unstable_by_key(|at| &candidates[*at].replica);
     positions.truncate(count.min(positions.len() / 2));
     positions
 }
@@ -281,32 +281,32 @@ mod tests {
         sent
     }
 
-    /// A ledger whose engines each run ten requests, and have a queue.
-    fn saturated(engines: &[Candidate]) -> Ledger {
+    /// A ledger whose replicas each run ten requests, and have a queue.
+    fn saturated(replicas: &[Candidate]) -> Ledger {
         let mut ledger = Ledger::default();
         let report = LoadReport { reported_us: 1, waiting_requests: 11, running_requests: 10, running_tokens: 0.0 };
-        for candidate in engines {
-            ledger.report(&candidate.engine, report);
+        for candidate in replicas {
+            ledger.report(&candidate.replica, report);
         }
         ledger
     }
 
     #[test]
-    fn a_backlog_waits_only_beside_rivals_and_only_for_its_own_engines() {
-        let engines = Fleet::new(2).candidates(&[]);
-        assert_eq!(burst(&mut saturated(&engines), 0, &engines, false), 100);
-        let ledger = &mut saturated(&engines);
-        assert_eq!([burst(ledger, 0, &engines[..1], true), burst(ledger, 1, &engines[1..], true)], [14, 11]);
+    fn a_backlog_waits_only_beside_rivals_and_only_for_its_own_replicas() {
+        let replicas = Fleet::new(2).candidates(&[]);
+        assert_eq!(burst(&mut saturated(&replicas), 0, &replicas, false), 100);
+        let ledger = &mut saturated(&replicas);
+        assert_eq!([burst(ledger, 0, &replicas[..1], true), burst(ledger, 1, &replicas[1..], true)], [14, 11]);
     }
 
     #[test]
-    fn slots_and_prefill_engines_limit_a_backlog() {
-        let mut engines = Fleet::new(2).candidates(&[]);
-        engines[0].slots.count = 4;
-        assert_eq!(burst(&mut saturated(&engines), 0, &engines[..1], true), 7);
-        assert_eq!(burst(&mut Ledger::default(), 0, &engines[..1], true), 12, "the slots may be a guess");
-        engines[0].role = Role::Prefill;
-        engines[1].role = Role::Decode;
-        assert_eq!(burst(&mut saturated(&engines), 0, &engines, true), BUSY_PREFILL_PROMPTS);
+    fn slots_and_prefill_replicas_limit_a_backlog() {
+        let mut replicas = Fleet::new(2).candidates(&[]);
+        replicas[0].slots.count = 4;
+        assert_eq!(burst(&mut saturated(&replicas), 0, &replicas[..1], true), 7);
+        assert_eq!(burst(&mut Ledger::default(), 0, &replicas[..1], true), 12, "the slots may be a guess");
+        replicas[0].role = Role::Prefill;
+        replicas[1].role = Role::Decode;
+        assert_eq!(burst(&mut saturated(&replicas), 0, &replicas, true), BUSY_PREFILL_PROMPTS);
     }
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Sends a prompt of which every engine can pull the first 16,000 tokens. Computing them takes 1.6 s.
+/// Sends a prompt of which every replica can pull the first 16,000 tokens. Computing them takes 1.6 s.
 fn pick(pool: &mut Pool, prompt: &[u64], time_us: u32) -> Choice {
     let mut candidates = pool.fleet.candidates(prompt);
     for candidate in &mut candidates {
@@ -23,11 +23,11 @@ fn a_pull_counts_only_if_it_is_faster_than_computing() {
 fn a_conversation_moves_only_if_pulling_is_faster_than_waiting() {
     for (queued_blocks, time_us, moves) in [(100, 400_000, false), (1_000, 400_000, true), (1_000, 1_700_000, false)] {
         let mut pool = Pool::new(2);
-        let busy = pool.pick(&blocks(0, 2, queued_blocks)).engine;
+        let busy = pool.pick(&blocks(0, 2, queued_blocks)).replica;
         let chat = blocks(0, 1, 1_010);
         pool.fleet.store(busy, &chat[..1_000]);
         let choice = pick(&mut pool, &chat, time_us);
-        assert_eq!((choice.engine != busy, choice.pulls), (moves, moves), "{queued_blocks} blocks, {time_us} µs");
+        assert_eq!((choice.replica != busy, choice.pulls), (moves, moves), "{queued_blocks} blocks, {time_us} µs");
     }
 }
 

@@ -1,4 +1,4 @@
-//! The work of one engine: the prompts that it has yet to compute, and the tokens that its running requests hold.
+//! The work of one replica: the prompts that it has yet to compute, and the tokens that its running requests hold.
 //!
 //! A prefill is complete when its last block appears in the index, or its first token reaches the gateway. If neither
 //! is observable, the prefill is assumed to take its estimated time.
@@ -15,11 +15,11 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// Time after which a request is forgotten whose last block never appeared in the index.
 const EXPIRE_US: u64 = 100_000_000;
-/// A request is considered lost if nothing waits at the engine and none of its blocks appears for this long, plus the
-/// time for its tokens. The engine has probably rejected it.
+/// A request is considered lost if nothing waits at the replica and none of its blocks appears for this long, plus the
+/// time for its tokens. The replica has probably rejected it.
 const LOST_US: u64 = 3_000_000;
 const LOST_US_PER_TOKEN: f64 = 50.0;
-/// Time that a request may need to reach the engine, and its blocks to reach the index.
+/// Time that a request may need to reach the replica, and its blocks to reach the index.
 const TRANSIT_US: u64 = 1_000_000;
 /// Time for which the hashed prefixes of a prompt are assumed to be cached, unless the index confirms them earlier.
 const REMEMBER_US: u64 = 30_000_000;
@@ -35,7 +35,7 @@ const MAX_FAILED_TOKENS: u32 = 8_192;
 const MAX_OVERDUE: usize = 32;
 const OVERDUE_LIMIT_US: u64 = 600_000_000;
 
-/// Decaying sums of an engine's recent work. A starting node copies them from its peers.
+/// Decaying sums of a replica's recent work. A starting node copies them from its peers.
 #[derive(Copy, Clone, Debug, Default, PartialEq)]
 pub struct History {
     /// Tokens of the prompts that were sent there.
@@ -57,7 +57,7 @@ pub(super) struct Queued {
     remaining: f64,
     /// Leading tokens that have appeared in the index, if more than were cached initially.
     shown: u32,
-    /// Tokens that the engine had to compute until this prompt's end when it was sent; `None` if that isn't known.
+    /// Tokens that the replica had to compute until this prompt's end when it was sent; `None` if that isn't known.
     work: Option<f64>,
     /// True once the prompt no longer counts as work, because the index has shown no progress.
     is_lost: bool,
@@ -76,7 +76,7 @@ impl Queued {
     }
 }
 
-/// Hashed prefixes of a prompt that an engine has or will have, although the index may not show them.
+/// Hashed prefixes of a prompt that a replica has or will have, although the index may not show them.
 #[derive(Debug)]
 struct SentPrefixes {
     id: RequestId,
@@ -84,12 +84,12 @@ struct SentPrefixes {
     keys: Box<[u64]>,
 }
 
-/// The ledger's state of one engine.
+/// The ledger's state of one replica.
 #[derive(Debug, Default)]
-pub(super) struct EngineWork {
-    /// Hash of the engine's pool and model. Engines are only compared within a pool.
+pub(super) struct ReplicaWork {
+    /// Hash of the replica's pool and model. Replicas are only compared within a pool.
     pub(super) pool: u64,
-    /// Prompts in the order in which the engine computes them.
+    /// Prompts in the order in which the replica computes them.
     queue: VecDeque<Queued>,
     /// Recent prompts that have exceeded their estimated time. Their first token can still provide a timing sample.
     overdue: VecDeque<Queued>,
@@ -109,7 +109,7 @@ pub(super) struct EngineWork {
     unknown_waiting: u32,
     /// Tokens of the requests that have come since the report, less those that have ended.
     pub(super) tokens_since_report: f64,
-    /// Prompt tokens that prefill engines have transferred to the engine since this was last reset. Its metrics count
+    /// Prompt tokens that prefill replicas have transferred to the replica since this was last reset. Its metrics count
     /// them as cache hits.
     pub(super) repeated_tokens: u64,
     pub(super) capacity: Capacity,
@@ -120,7 +120,7 @@ pub(super) struct EngineWork {
     pub(super) token_time: TokenTime,
     pub(super) slots: SlotUse,
     pub(super) sent_tokens: DecayingSum<20>,
-    /// Recent requests that were mostly cached. Such requests can hardly go to another engine.
+    /// Recent requests that were mostly cached. Such requests can hardly go to another replica.
     pub(super) cached_requests: DecayingSum<20>,
     /// Number of prompts in `sent_prefixes` that have each hashed prefix.
     prefix_counts: HashMap<u64, u32>,
@@ -128,7 +128,7 @@ pub(super) struct EngineWork {
     remembered_prefixes: usize,
 }
 
-impl EngineWork {
+impl ReplicaWork {
     /// Records the newest report. Duplicates are ignored.
     pub(super) fn report(&mut self, report: LoadReport) {
         if self.report.is_some_and(|old| old.reported_us >= report.reported_us) {
@@ -142,13 +142,13 @@ impl EngineWork {
         self.unknown_waiting = report.waiting_requests.saturating_sub(known as u32);
         let later = self.queue.iter().filter(|queued| queued.sent_us >= report.reported_us);
         self.tokens_since_report = later.map(|queued| f64::from(queued.assignment.request.tokens)).sum();
-        // Engines work in order: of the prompts that had arrived, only one can be in progress, and those after it wait.
+        // Replicas work in order: of the prompts that had arrived, only one can be in progress, and those after it wait.
         for _ in 0..arrived.saturating_sub(report.waiting_requests as usize + 1) {
             self.dequeue(0, report.reported_us);
         }
     }
 
-    /// The engine's time for any work, relative to a typical engine. Its counters also cover short prompts, and unlike
+    /// The replica's time for any work, relative to a typical replica. Its counters also cover short prompts, and unlike
     /// its first tokens, they include no wait for room.
     pub(super) fn pace(&self, now_us: u64, typical: &Typical, typical_token_time: f64) -> f64 {
         let by_first_tokens =
@@ -160,7 +160,7 @@ impl EngineWork {
         self.report.filter(|report| report.is_valid(now_us))
     }
 
-    /// Tokens that the engine has to compute before it begins a new prompt. `mean_uncached` is the assumed size of each
+    /// Tokens that the replica has to compute before it begins a new prompt. `mean_uncached` is the assumed size of each
     /// waiting request that is missing from the ledger. A request that waits for a transfer delays no other.
     pub(super) fn queued_tokens(&self, now_us: u64, us_per_token: f64, mean_uncached: f64) -> f64 {
         let unknown = self
@@ -175,7 +175,7 @@ impl EngineWork {
         (self.remaining - computed).max(0.0)
     }
 
-    /// True if the engine has reported being idle, and has received no request since shortly before the report.
+    /// True if the replica has reported being idle, and has received no request since shortly before the report.
     pub(super) fn is_idle(&self, now_us: u64) -> bool {
         self.valid_report(now_us)
             .is_some_and(|report| report.is_idle() && self.used_us + TRANSIT_US < report.reported_us)
@@ -186,7 +186,7 @@ impl EngineWork {
         self.valid_report(now_us).map(|report| (report.running_tokens + self.tokens_since_report).max(0.0))
     }
 
-    /// Leading tokens of a prompt that the engine will have: `cached_tokens`, and those of the prompts in flight.
+    /// Leading tokens of a prompt that the replica will have: `cached_tokens`, and those of the prompts in flight.
     pub(super) fn with_sent_prefixes(&self, request: &Request, cached_tokens: u32) -> u32 {
         if self.prefix_counts.is_empty() {
             return cached_tokens;
@@ -214,7 +214,7 @@ impl EngineWork {
         );
     }
 
-    /// Puts a prompt at its position in the queue. `is_timed` is false if the engine may have begun it earlier.
+    /// Puts a prompt at its position in the queue. `is_timed` is false if the replica may have begun it earlier.
     fn enqueue(&mut self, now_us: u64, mut queued: Queued, is_timed: bool) {
         if self.queue.len() >= MAX_QUEUED {
             return;
@@ -267,14 +267,14 @@ impl EngineWork {
         self.queue.len() + self.overdue.iter().filter(|queued| !queued.is_lost).count()
     }
 
-    /// Uncached tokens of the longest prompt that the engine may be computing.
+    /// Uncached tokens of the longest prompt that the replica may be computing.
     pub(super) fn longest_prefill(&self, includes_lost: bool) -> u32 {
         let overdue = self.overdue.iter().filter(|queued| includes_lost || !queued.is_lost);
         let unanswered = overdue.chain(self.queue.front());
         let uncached = |Queued { assignment, .. }: &Queued| {
             // An assignment counts only the beginning of a very long prompt.
             let uncounted = assignment.request.claim.tokens.saturating_sub(assignment.request.tokens);
-            // After a failed pull, the engine may compute the whole prompt.
+            // After a failed pull, the replica may compute the whole prompt.
             let counted = if assignment.pulls { assignment.request.tokens } else { assignment.uncached };
             counted.saturating_add(uncounted)
         };
@@ -334,12 +334,12 @@ impl EngineWork {
         self.overdue.remove(position)
     }
 
-    /// Forgets a request that the engine didn't work on.
+    /// Forgets a request that the replica didn't work on.
     pub(super) fn cancel(&mut self, now_us: u64, id: RequestId) {
         self.take_back(now_us, id, 0);
     }
 
-    /// Forgets a request that the engine failed, except that it was sent there.
+    /// Forgets a request that the replica failed, except that it was sent there.
     pub(super) fn fail(&mut self, now_us: u64, id: RequestId) {
         self.take_back(now_us, id, MAX_FAILED_TOKENS);
     }
@@ -353,7 +353,7 @@ impl EngineWork {
     }
 
     /// Removes the prompts that are computed or lost, and updates the progress of the first remaining prompt.
-    /// `is_cached` returns whether the engine has the block of an adapter.
+    /// `is_cached` returns whether the replica has the block of an adapter.
     pub(super) fn advance(&mut self, now_us: u64, typical_token_time: f64, is_cached: impl Fn(&str, u64) -> bool) {
         if now_us < self.checked_us + PROGRESS_INTERVAL_US {
             return;
@@ -365,7 +365,7 @@ impl EngineWork {
         while self.overdue.back().is_some_and(|old| now_us > old.sent_us + OVERDUE_LIMIT_US) {
             self.overdue.pop_back();
         }
-        // These prompts have overtaken the first prompt, which the engine may have rejected.
+        // These prompts have overtaken the first prompt, which the replica may have rejected.
         while self.queue.get(1).is_some_and(|next| next.is_computed(&is_cached))
             && self.queue.front().is_some_and(|first| !first.is_computed(&is_cached))
         {

@@ -23,7 +23,7 @@ pub struct StampedCommand {
 /// Content of a log entry. A node that can't decode one stops, it never skips one.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Command {
-    /// Reports of producers. The leader joins the batches of all nodes.
+    /// Deltas from the reports of producers. The leader joins the batches of all nodes.
     Deltas(Vec<Batch>),
     /// Removes a limited number of dead and expired entries, expired stats, prefixes over quota, entries above the cap,
     /// and idle sessions.
@@ -48,14 +48,14 @@ pub enum Command {
     SetEngineOverrides(EngineOverrides),
 }
 
-/// Reports that one node accepted, in order.
+/// The deltas of the reports that one node accepted, in order.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Batch {
     /// Ingest session: a random id, chosen by the node that accepted the reports.
     pub session: u128,
     /// Sequence number, rising within the session. A batch that isn't above the session's last number is skipped.
     pub sequence: u64,
-    /// Reports in the order of arrival.
+    /// Deltas in the order of arrival.
     pub deltas: Vec<Delta>,
 }
 

@@ -1,5 +1,5 @@
-//! Reports of producers: updates with prefix entries, and events. The `proto` crate validates them before they are
-//! logged; applying still accepts any value without a panic.
+//! Deltas: the changes to the index that the log stores. The `proto` crate validates the reports that producers send,
+//! and converts them to deltas. Applying a delta still accepts any value without a panic.
 //!
 //! The derived encodings are part of the log's format, see `raft/src/entry_codec/`.
 
@@ -7,7 +7,7 @@ use crate::engine::ReplicaId;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Report of a producer.
+/// A change to the index, made from a producer's report.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Delta {
     /// Adds or refreshes entries of a replica, and replaces its stats if there are any.
@@ -15,7 +15,7 @@ pub enum Delta {
     /// Removes entries, or confirms that a replica is alive.
     Event(Event),
     /// Changes of a registered engine's cache.
-    Engine(Box<EngineReport>),
+    Engine(Box<EngineDelta>),
 }
 
 /// Entries and stats of one replica in one (tenant, model, hash scheme). Entries that it doesn't name stay as they are.
@@ -249,7 +249,7 @@ impl Delta {
         match self {
             Self::Update(update) => (&update.tenant, &update.model, &update.replica),
             Self::Event(event) => (&event.tenant, &event.model, &event.replica),
-            Self::Engine(report) => (&report.update.tenant, &report.update.model, &report.update.replica),
+            Self::Engine(delta) => (&delta.update.tenant, &delta.update.model, &delta.update.replica),
         }
     }
 }
@@ -384,7 +384,7 @@ pub enum EventKind {
 
 /// Changes of a registered engine's cache. They apply together or not at all.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct EngineReport {
+pub struct EngineDelta {
     /// Epoch of the registration.
     pub epoch: u64,
     /// Number of the report within the epoch, starting at 1.
@@ -429,7 +429,7 @@ pub struct RemovedHashes {
     pub hashes: PackedHashes,
 }
 
-impl EngineReport {
+impl EngineDelta {
     /// Names of the replica.
     pub fn replica_id(&self) -> ReplicaId {
         let Update { tenant, model, replica, .. } = &self.update;

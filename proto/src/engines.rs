@@ -5,7 +5,7 @@ use crate::inferencecache::{CacheStateUpdate, RegisteredReplica, ReplicaStats, r
 use crate::ingest::{self, DropCounts, Report};
 use bytes::Bytes;
 use prefixd_index::EngineSummary;
-use prefixd_index::delta::{EngineReport, Heartbeat, PackedHashes, RemovedHashes, Stats, Update};
+use prefixd_index::delta::{EngineDelta, Heartbeat, PackedHashes, RemovedHashes, Stats, Update};
 use prefixd_index::engine::{EngineInfo, EngineStatus, Registration, ReplicaId};
 use prefixd_index::limits::{MAX_HASH_BYTES, MAX_ID_BYTES, MAX_REGISTRATION_BYTES, RESERVED_TENANT};
 use prost::Message;
@@ -60,14 +60,14 @@ pub fn registration(message: wire::RegisterRequest, cluster_id: u128) -> Result<
 ///
 /// # Errors
 /// The name of the invalid field, and what is wrong with it.
-pub fn report(message: wire::ReportRequest, drops: &mut DropCounts) -> Result<EngineReport, String> {
+pub fn report(message: wire::ReportRequest, drops: &mut DropCounts) -> Result<EngineDelta, String> {
     let wire::ReportRequest { epoch, sequence, cleared, removed, update, leaving, period } = message;
     let fields = update.ok_or("update is missing")?;
     check_ids(&fields.tenant_id, &fields.model_id, &fields.replica_id)?;
     if sequence == 0 {
         return Err("sequence must not be 0".into());
     }
-    Ok(EngineReport {
+    Ok(EngineDelta {
         epoch,
         sequence,
         period_us: period,

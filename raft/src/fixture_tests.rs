@@ -12,7 +12,7 @@ use prefixd_index::SnapshotRecord;
 use prefixd_index::Totals;
 use prefixd_index::command::{Audit, Batch, ClusterMeta, Command, EntryAccesses, Probe, StampedCommand, TenantLimits};
 use prefixd_index::delta::{
-    Chain, Delta, EngineLoad, EngineReport, EntryGroup, Event, EventKind, PackedHashes, RemovedHashes, Stats, Update,
+    Chain, Delta, EngineDelta, EngineLoad, EntryGroup, Event, EventKind, PackedHashes, RemovedHashes, Stats, Update,
 };
 use prefixd_index::engine::{EngineInfo, EngineState, RegisteredEngine, Registration, ReplicaId, SilentEngine};
 use prefixd_index::overrides::{Action, EngineOverride, EngineOverrides};
@@ -82,7 +82,7 @@ fn deltas() -> Vec<Batch> {
     let report = {
         let removed = vec![RemovedHashes { adapter: "sql".into(), hashes: hashes() }];
         let (is_cleared, is_leaving, update) = (true, true, update.clone());
-        Delta::Engine(Box::new(EngineReport {
+        Delta::Engine(Box::new(EngineDelta {
             epoch: 7,
             sequence: 8,
             period_us: 9,

@@ -3,7 +3,7 @@
 use super::meter::{cpu_seconds, print_result};
 use super::sets::{Log, TestRng, singles, update};
 use prefixd_index::command::Command;
-use prefixd_index::delta::{Delta, EngineReport, PackedHashes, RemovedHashes};
+use prefixd_index::delta::{Delta, EngineDelta, PackedHashes, RemovedHashes};
 use prefixd_index::engine::{EngineInfo, Registration, ReplicaId};
 use std::collections::VecDeque;
 
@@ -43,7 +43,7 @@ impl Engine {
             Some(RemovedHashes { adapter: "".into(), hashes: PackedHashes::pack(&hashes)? })
         });
         self.sequence += 1;
-        Delta::Engine(Box::new(EngineReport {
+        Delta::Engine(Box::new(EngineDelta {
             epoch: self.epoch,
             sequence: self.sequence,
             period_us: 0,

@@ -6,7 +6,7 @@ use crate::apply::Index;
 use crate::apply::ingest::{effective_time_us, is_hash, is_id, valid_tier};
 use crate::apply::registry::CatalogGuard;
 use crate::apply::write::EntryOwner;
-use crate::delta::{EngineReport, EntryGroup, RemovedHashes, Update};
+use crate::delta::{EngineDelta, EntryGroup, RemovedHashes, Update};
 use crate::period;
 use crate::store::{Block, ChainTail, EntryAttributes};
 use std::cmp::Reverse;
@@ -43,7 +43,7 @@ impl Index {
     pub(super) fn store_blocks(
         &mut self,
         guard: &CatalogGuard<'_>,
-        report: &EngineReport,
+        report: &EngineDelta,
         block_tokens: u32,
         applied: &mut Applied,
     ) {
@@ -64,7 +64,7 @@ impl Index {
     fn store_group(
         &mut self,
         guard: &CatalogGuard<'_>,
-        report: &EngineReport,
+        report: &EngineDelta,
         group: &EntryGroup,
         block_tokens: i32,
         applied: &mut Applied,

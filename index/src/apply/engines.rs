@@ -7,7 +7,7 @@ use crate::apply::registry::CatalogGuard;
 use crate::catalog::engines::SharedEngine;
 use crate::catalog::names::Replica;
 use crate::catalog::settings;
-use crate::delta::{EngineReport, EventKind, Update};
+use crate::delta::{EngineDelta, EventKind, Update};
 use crate::digest;
 use crate::engine::{EngineState, EngineStatus, RegisteredEngine, Registration, ReplicaId, SilentEngine};
 use crate::limits::{MAX_ENGINES, MAX_ID_BYTES, MAX_REGISTRATION_BYTES, RESERVED_TENANT};
@@ -72,7 +72,7 @@ impl Index {
     pub(crate) fn apply_engine_report(
         &mut self,
         guard: &CatalogGuard<'_>,
-        report: &EngineReport,
+        report: &EngineDelta,
         applied: &mut Applied,
     ) {
         let Some(engine) = self.engine(&report.replica_id()) else {

@@ -2,7 +2,7 @@
 
 use crate::command::{Audit, Batch, ClusterMeta, Command, EntryAccesses, Probe, TenantLimits};
 use crate::delta::{
-    Chain, Delta, EngineLoad, EngineReport, EntryGroup, Event, EventKind, PackedHashes, RemovedHashes, SingleHashes,
+    Chain, Delta, EngineDelta, EngineLoad, EntryGroup, Event, EventKind, PackedHashes, RemovedHashes, SingleHashes,
     Stats, Update,
 };
 use crate::engine::{EngineInfo, Registration, ReplicaId};
@@ -197,7 +197,7 @@ impl CommandGenerator {
         let update = Update { replica, tenant, model, scheme, timestamp_us: 0, entries, stats };
         let (is_cleared, is_leaving) = (self.rng.one_in(8), self.rng.one_in(5));
         let period_us = *self.rng.choose(&[0, 1, 1, self.now / 2, u64::MAX]);
-        Delta::Engine(Box::new(EngineReport {
+        Delta::Engine(Box::new(EngineDelta {
             epoch: 0,
             sequence: 0,
             period_us,

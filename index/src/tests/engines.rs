@@ -1,7 +1,7 @@
 //! What registered engines cost in memory, and what is left of their prompts at the cap.
 
 use crate::command::{Batch, ClusterMeta, Command, StampedCommand};
-use crate::delta::{Delta, EngineReport, EntryGroup, Update};
+use crate::delta::{Delta, EngineDelta, EntryGroup, Update};
 use crate::engine::{EngineInfo, Registration, ReplicaId};
 use crate::tests::TestRng;
 use crate::{Index, LookupRequest, LookupScratch};
@@ -47,7 +47,7 @@ impl Run {
         let update = Update { tenant, model, replica, scheme, timestamp_us: 0, entries, stats: None };
         let (sequence, removed) = (self.index.applied_index(), Vec::new());
         let report =
-            EngineReport { epoch: 1, sequence, period_us, is_cleared: false, removed, update, is_leaving: false };
+            EngineDelta { epoch: 1, sequence, period_us, is_cleared: false, removed, update, is_leaving: false };
         self.apply(Command::Deltas(vec![Batch {
             session: 1,
             sequence,

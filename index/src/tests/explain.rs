@@ -1,7 +1,7 @@
 //! Compares explanations with lookups and with the model, and describes them for the cases.
 
 use crate::command::{Batch, Command, StampedCommand};
-use crate::delta::{Chain, Delta, EngineReport, EntryGroup, SingleHashes, Update};
+use crate::delta::{Chain, Delta, EngineDelta, EntryGroup, SingleHashes, Update};
 use crate::engine::{EngineInfo, EngineStatus, Registration};
 use crate::tests::model::Model;
 use crate::{
@@ -105,7 +105,7 @@ fn names_the_replicas_whose_engines_have_stopped() {
     let tokens: Vec<u32> = (0..100).collect();
     let mut index = Index::new(1);
     let update = report(&tokens, 3);
-    let mut engine = EngineReport {
+    let mut engine = EngineDelta {
         epoch: 1,
         sequence: 1,
         period_us: 0,

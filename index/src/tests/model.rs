@@ -2,7 +2,7 @@
 //! The model shares the command types with the index, but no logic. Lookups are in [`crate::tests::model_lookup`].
 
 use crate::command::{ClusterMeta, Command, EntryAccesses, Probe, StampedCommand};
-use crate::delta::{Delta, EngineReport, Event, EventKind, Stats, Update};
+use crate::delta::{Delta, EngineDelta, Event, EventKind, Stats, Update};
 use crate::engine::{EngineState, EngineStatus, RegisteredEngine, Registration, ReplicaId, SilentEngine};
 use crate::policy::{EvictionPolicy, PolicySet};
 use crate::template::{Template, TemplateChange, TemplateId};
@@ -187,7 +187,7 @@ impl Model {
         }
     }
 
-    fn engine_report(&mut self, report: &EngineReport, out: &mut Applied) {
+    fn engine_report(&mut self, report: &EngineDelta, out: &mut Applied) {
         let id = who(&report.replica_id());
         let current = self.engines.get(&id).cloned();
         let Some((engine, last)) =

@@ -3,7 +3,7 @@
 
 use prefixd_index::command::{Batch, Command};
 use prefixd_index::delta::{
-    Chain, Delta, EngineReport, EntryGroup, Event, EventKind, PackedHashes, RemovedHashes, SingleHashes, Stats, Update,
+    Chain, Delta, EngineDelta, EntryGroup, Event, EventKind, PackedHashes, RemovedHashes, SingleHashes, Stats, Update,
 };
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
@@ -180,7 +180,7 @@ impl StoredDelta<'_> {
                 });
                 let removed = removed.collect::<Option<_>>()?;
                 let update = update.into_update(names)?;
-                Delta::Engine(Box::new(EngineReport {
+                Delta::Engine(Box::new(EngineDelta {
                     epoch,
                     sequence,
                     period_us,

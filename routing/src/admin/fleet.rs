@@ -1,7 +1,7 @@
 //! Resolves the engine names that operators use, and lists a tenant's engines.
 
 use crate::admin::exclusive::exclusive_tokens;
-use crate::admin::messages::{AdminError, EngineReport, State};
+use crate::admin::messages::{AdminError, EngineDescription, State};
 use crate::engines::config::DEFAULT_POOL;
 use crate::engines::engine::Engine;
 use crate::engines::health::Condition;
@@ -153,7 +153,7 @@ impl Fleet {
     }
 
     /// Describes the engines with a name, or all engines.
-    pub(super) fn reports(&self, name: Option<&str>) -> Vec<EngineReport> {
+    pub(super) fn reports(&self, name: Option<&str>) -> Vec<EngineDescription> {
         let ledger = self.tenant.ledger.lock();
         let mut occupancies = ledger.occupancies();
         let prompts = ledger.reservations().map(|one| (Arc::clone(&one.replica), one.claim.clone())).collect();
@@ -166,10 +166,10 @@ impl Fleet {
             None => self.members.values().collect(),
         };
         let mut reports: Vec<_> = members.into_iter().map(|member| self.report(member, &occupancies)).collect();
-        let mut absent: BTreeMap<String, EngineReport> = BTreeMap::new();
+        let mut absent: BTreeMap<String, EngineDescription> = BTreeMap::new();
         for url in self.pools.configured.urls().map(BaseUrl::to_string) {
             if name.is_none_or(|name| name == url) && self.names.get(&url).is_empty() {
-                absent.insert(url.clone(), EngineReport { name: url, ..EngineReport::default() });
+                absent.insert(url.clone(), EngineDescription { name: url, ..EngineDescription::default() });
             }
         }
         for row in self.rows().filter(|row| name.is_none_or(|name| row.engine == name)) {
@@ -189,10 +189,10 @@ impl Fleet {
         reports
     }
 
-    fn report(&self, member: &Member, occupancies: &BTreeMap<Arc<str>, Occupancy>) -> EngineReport {
+    fn report(&self, member: &Member, occupancies: &BTreeMap<Arc<str>, Occupancy>) -> EngineDescription {
         let engine = &member.engine;
         let sidecar = member.sidecar.as_ref().filter(|_| !engine.is_listed());
-        let mut report = EngineReport {
+        let mut report = EngineDescription {
             id: Some(engine.id.to_string()),
             name: sidecar.map_or_else(|| engine.url.to_string(), ToString::to_string),
             pools: member.pools.iter().cloned().collect(),
@@ -201,7 +201,7 @@ impl Fleet {
             kind: Some(engine.kind().name().to_owned()),
             model: member.replicas.values().find_map(|replica| replica.base_model()),
             condition: Some(engine.condition().as_str().to_owned()),
-            ..EngineReport::default()
+            ..EngineDescription::default()
         };
         let mut used_us = 0;
         for (key, replica) in &member.replicas {

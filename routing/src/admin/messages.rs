@@ -35,7 +35,7 @@ pub struct Arguments {
 #[serde(default)]
 pub struct Outcome {
     /// The engines that were listed or changed.
-    pub engines: Vec<EngineReport>,
+    pub engines: Vec<EngineDescription>,
     /// The answers to a command.
     pub results: Vec<CommandResult>,
     /// Consequences that the operator may not expect.
@@ -58,7 +58,7 @@ impl Outcome {
 
 /// One engine, as the called node sees it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct EngineReport {
+pub struct EngineDescription {
     /// Id, as in the header `x-prefixd-engine`; `None` if an override names an engine that the node doesn't find.
     pub id: Option<String>,
     /// URL, or replica id of the sidecar.

@@ -25,7 +25,7 @@ use changes::Change;
 use commands::Command;
 use fleet::{Fleet, SECOND_US};
 use futures::future::{BoxFuture, join_all};
-use messages::{AdminError, Arguments, EngineReport, Outcome, State, required};
+use messages::{AdminError, Arguments, EngineDescription, Outcome, State, required};
 use prefixd_index::limits::MAX_ID_BYTES;
 use prefixd_index::overrides::{EngineOverrides, MAX_OVERRIDE_BYTES};
 use prefixd_net::BaseUrl;
@@ -224,7 +224,7 @@ impl EngineAdmin {
         }
         let mut outcome = self.commit(tenant, &name, Change::Add { pool: Some(pool), role }).await?;
         let is_unprobed =
-            |engine: &EngineReport| engine.condition.as_deref().is_none_or(|it| it == Condition::Unknown.as_str());
+            |engine: &EngineDescription| engine.condition.as_deref().is_none_or(|it| it == Condition::Unknown.as_str());
         let started = Instant::now();
         while outcome.engines.iter().any(is_unprobed) && started.elapsed() < PROBE_TIMEOUT {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -290,7 +290,7 @@ impl EngineAdmin {
         if engines.iter().any(|engine| engine.state == State::Active) {
             return Err(AdminError::Invalid(format!("{name} is not draining")));
         }
-        let is_unused = |engine: &EngineReport| {
+        let is_unused = |engine: &EngineDescription| {
             let is_idle = engine.idle_seconds.unwrap_or(self.started.elapsed().as_secs()) >= UNUSED_SECONDS;
             is_idle && engine.requests == 0 && engine.conversations == 0
         };

@@ -6,7 +6,7 @@ use clap::Subcommand;
 use prefixd_proto::admin::ManageEnginesRequest;
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_routing::admin::POLL_INTERVAL;
-use prefixd_routing::admin::messages::{Arguments, CommandResult, EngineReport, Outcome, State};
+use prefixd_routing::admin::messages::{Arguments, CommandResult, EngineDescription, Outcome, State};
 use prefixd_server::config::parse;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
@@ -252,7 +252,7 @@ impl EngineArgs {
             if !is_json && printed_at.elapsed() >= PROGRESS_INTERVAL {
                 printed_at = Instant::now();
                 for engine in &outcome.engines {
-                    let EngineReport { name, requests, conversations, .. } = engine;
+                    let EngineDescription { name, requests, conversations, .. } = engine;
                     print::line(&format!(
                         "{name}: {}, {requests} requests, {conversations} conversations",
                         state(engine)
@@ -275,7 +275,7 @@ fn text(outcome: &Outcome) -> String {
     text
 }
 
-fn engines(engines: &[EngineReport]) -> String {
+fn engines(engines: &[EngineDescription]) -> String {
     if engines.is_empty() {
         return "There are no engines. `prefixd ctl engine add URL` adds one.\n".to_owned();
     }
@@ -311,7 +311,7 @@ fn engines(engines: &[EngineReport]) -> String {
     table::render(&rows)
 }
 
-fn state(engine: &EngineReport) -> String {
+fn state(engine: &EngineDescription) -> String {
     match engine.state {
         State::Active => "active".to_owned(),
         State::Draining => format!("draining ({} s left)", engine.seconds_left.unwrap_or(0)),

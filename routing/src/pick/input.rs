@@ -300,6 +300,13 @@ pub struct Assignment {
     pub order: Order,
 }
 
+impl Assignment {
+    /// The replica that generates the answer, and therefore holds the request until its end.
+    pub(super) fn holder(&self) -> &Arc<str> {
+        self.decoder.as_ref().unwrap_or(&self.replica)
+    }
+}
+
 /// How the prefills of a replica are ordered.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub enum Order {

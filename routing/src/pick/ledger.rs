@@ -143,6 +143,17 @@ enum State {
     Ended,
 }
 
+impl State {
+    /// How long a request stays in the ledger after it has entered this state.
+    fn lifetime_us(self) -> u64 {
+        match self {
+            Self::Proposed => CONFIRM_US,
+            Self::Tracked => TRACK_US,
+            Self::Sent | Self::Ended => KNOWN_US,
+        }
+    }
+}
+
 #[derive(Debug)]
 struct Entry {
     state: State,
@@ -178,6 +189,25 @@ struct PoolWork {
     /// Recent short requests, and their uncached tokens.
     short_requests: DecayingSum<SHORT_REQUEST_SECONDS>,
     short_tokens: DecayingSum<SHORT_REQUEST_SECONDS>,
+}
+
+impl PoolWork {
+    /// Adds a new request to the statistics.
+    fn record(&mut self, now_us: u64, assignment: &Assignment, footprint: Footprint) {
+        let claim = &assignment.request.claim;
+        self.keys.send(now_us, claim, assignment.uncached);
+        // A request that has waited was counted when it entered the queue.
+        if claim.key().is_some() && claim.waited_us == 0 {
+            self.arrivals.add(now_us, 1.0);
+        }
+        self.statistics.add(now_us, footprint);
+        self.averaged = (self.averaged + 1.0).min(MEAN_REQUESTS);
+        self.mean_uncached += (f64::from(assignment.uncached) - self.mean_uncached) / self.averaged;
+        if assignment.order != Order::Unchanged && assignment.uncached < SHORT_REQUEST_TOKENS {
+            self.short_requests.add(now_us, 1.0);
+            self.short_tokens.add(now_us, assignment.uncached.into());
+        }
+    }
 }
 
 /// Tracks the work in flight on a tenant's replicas, by replica name.
@@ -300,7 +330,7 @@ impl Ledger {
             self.replica(&chosen.replica).slots.loading_for = Some(request.id);
         }
         if !self.requests.contains_key(&request.id) {
-            self.insert(now_us, 0, choice.assignment(request, candidates)?, State::Proposed);
+            self.record_new(now_us, choice.assignment(request, candidates)?, State::Proposed);
         }
         Some(choice)
     }
@@ -353,16 +383,14 @@ impl Ledger {
             if entry.state != State::Proposed {
                 return;
             }
-            if entry.replica == assignment.replica
-                && entry.holder == *assignment.decoder.as_ref().unwrap_or(&assignment.replica)
-            {
+            if entry.replica == assignment.replica && entry.holder == *assignment.holder() {
                 entry.state = State::Sent;
                 entry.expires_us = now_us + KNOWN_US;
                 return;
             }
             self.update(now_us, id, &Progress::Rejected);
         }
-        self.insert(now_us, 0, assignment, State::Sent);
+        self.record_new(now_us, assignment, State::Sent);
     }
 
     /// Records how a request goes on.
@@ -529,7 +557,7 @@ impl Ledger {
         if self.requests.get(&id).is_some_and(|entry| entry.state == State::Proposed) {
             self.assign(now_us, open.assignment);
         } else if !self.requests.contains_key(&id) {
-            self.insert(now_us, open.age_us.max(1), open.assignment, State::Sent);
+            self.record_restored(now_us, open.age_us, open.assignment);
         }
         if open.is_tracked {
             self.update(now_us, id, &Progress::Tracked);
@@ -587,59 +615,80 @@ impl Ledger {
         }
     }
 
-    fn insert(&mut self, now_us: u64, age_us: u64, assignment: Assignment, state: State) {
+    /// Records a request that is being sent now.
+    fn record_new(&mut self, now_us: u64, assignment: Assignment, state: State) {
         let id = assignment.request.id;
-        let sent_us = now_us.saturating_sub(age_us);
-        if self.requests.len() >= MAX_REQUESTS || self.replica(&assignment.replica).has(id) {
-            return;
-        }
-        let entry = Entry {
-            state,
-            replica: Arc::clone(&assignment.replica),
-            holder: Arc::clone(assignment.decoder.as_ref().unwrap_or(&assignment.replica)),
-            tokens: assignment.request.tokens,
-            footprint: Footprint::of(&assignment.request),
-            pool: self.pool_of(Some(&assignment.replica)),
-            key: assignment.request.claim.key(),
-            sent_us,
-            expires_us: now_us + if state == State::Proposed { CONFIRM_US } else { KNOWN_US },
-        };
-        if age_us == 0 {
-            self.recorded += 1;
-            self.replica(&entry.holder).latest_request = self.recorded;
-            self.sessions.record(assignment.request.claim.session, &entry.holder);
-            self.queue.remove(now_us, &assignment.request.claim);
-            let prefill_rate = self.pool(entry.pool).prefill_rate;
-            self.reservations.occupy(now_us, &entry.holder, &assignment, prefill_rate);
-            let computed_tokens = if assignment.decoder.is_some() { 0 } else { assignment.uncached };
-            self.replica(&entry.holder).capacity.send(now_us, entry.footprint, computed_tokens);
-            self.replica(&entry.holder).tokens_since_report += f64::from(entry.tokens);
-            if let Some(decoder) = &assignment.decoder {
-                self.replica(decoder).used_us = now_us;
-                self.replica(decoder).capacity.has_remote_prefills = true;
-                // Its metrics count the transferred prompt as a cache hit.
-                self.replica(decoder).repeated_tokens += u64::from(assignment.request.claim.tokens);
-            }
-            let pool = self.pool(entry.pool);
-            pool.keys.send(now_us, &assignment.request.claim, assignment.uncached);
-            if entry.key.is_some() && assignment.request.claim.waited_us == 0 {
-                pool.arrivals.add(now_us, 1.0);
-            }
-            pool.statistics.add(now_us, entry.footprint);
-            pool.averaged = (pool.averaged + 1.0).min(MEAN_REQUESTS);
-            pool.mean_uncached += (f64::from(assignment.uncached) - pool.mean_uncached) / pool.averaged;
-            if assignment.order != Order::Unchanged && assignment.uncached < SHORT_REQUEST_TOKENS {
-                pool.short_requests.add(now_us, 1.0);
-                pool.short_tokens.add(now_us, assignment.uncached.into());
-            }
-        }
+        let Some(entry) = self.new_entry(now_us, now_us, &assignment, state) else { return };
+        self.charge_holder(now_us, &entry, &assignment);
+        self.pool(entry.pool).record(now_us, &assignment, entry.footprint);
+        self.queue.remove(now_us, &assignment.request.claim);
         if assignment.uncached > 0 {
-            let typical_token_time = self.token_time_of_pool(now_us, &entry.replica);
-            let start_us = self.deadline_start_us(sent_us, &entry.replica, &assignment.request.claim);
-            let deadline_us = deadline_us(start_us, assignment.uncached, typical_token_time);
-            self.replica(&entry.replica).add(now_us, sent_us, assignment, age_us == 0, deadline_us);
+            let deadline_us = self.prefill_deadline_us(now_us, now_us, &assignment);
+            self.replica(&entry.replica).add_new(now_us, assignment, deadline_us);
         }
         self.requests.insert(id, entry);
+    }
+
+    /// Records a request that a peer saw being sent `age_us` ago. The request adds to no statistics and gets no
+    /// reservation, because the peer sends those separately.
+    fn record_restored(&mut self, now_us: u64, age_us: u64, assignment: Assignment) {
+        let id = assignment.request.id;
+        let sent_us = now_us.saturating_sub(age_us);
+        let Some(entry) = self.new_entry(now_us, sent_us, &assignment, State::Sent) else { return };
+        if assignment.uncached > 0 {
+            let deadline_us = self.prefill_deadline_us(now_us, sent_us, &assignment);
+            self.replica(&entry.replica).add_restored(now_us, sent_us, assignment, deadline_us);
+        }
+        self.requests.insert(id, entry);
+    }
+
+    /// The entry for a request; `None` if the ledger is full, or the replica's queue already contains the request.
+    fn new_entry(&mut self, now_us: u64, sent_us: u64, assignment: &Assignment, state: State) -> Option<Entry> {
+        let request = &assignment.request;
+        if self.requests.len() >= MAX_REQUESTS || self.replica(&assignment.replica).has(request.id) {
+            return None;
+        }
+        Some(Entry {
+            state,
+            replica: Arc::clone(&assignment.replica),
+            holder: Arc::clone(assignment.holder()),
+            tokens: request.tokens,
+            footprint: Footprint::of(request),
+            pool: self.pool_of(Some(&assignment.replica)),
+            key: request.claim.key(),
+            sent_us,
+            expires_us: now_us + state.lifetime_us(),
+        })
+    }
+
+    /// Charges a new request to the replica that generates its answer, and reserves cache capacity there.
+    fn charge_holder(&mut self, now_us: u64, entry: &Entry, assignment: &Assignment) {
+        let claim = &assignment.request.claim;
+        self.sessions.record(claim.session, &entry.holder);
+        let prefill_rate = self.pool(entry.pool).prefill_rate;
+        self.reservations.occupy(now_us, &entry.holder, assignment, prefill_rate);
+
+        self.recorded += 1;
+        let request_number = self.recorded;
+        let holder = self.replica(&entry.holder);
+        holder.latest_request = request_number;
+        holder.tokens_since_report += f64::from(entry.tokens);
+        if assignment.decoder.is_none() {
+            holder.capacity.send(now_us, entry.footprint, assignment.uncached);
+            return;
+        }
+        // A decode replica computes nothing of the prompt, and its metrics count the transfer as a cache hit.
+        holder.capacity.send(now_us, entry.footprint, 0);
+        holder.capacity.has_remote_prefills = true;
+        holder.repeated_tokens += u64::from(claim.tokens);
+        holder.used_us = now_us;
+    }
+
+    /// The deadline of a request's prefill in its replica. See [`crate::pick::order`].
+    fn prefill_deadline_us(&mut self, now_us: u64, sent_us: u64, assignment: &Assignment) -> u64 {
+        let typical_token_time = self.token_time_of_pool(now_us, &assignment.replica);
+        let start_us = self.deadline_start_us(sent_us, &assignment.replica, &assignment.request.claim);
+        deadline_us(start_us, assignment.uncached, typical_token_time)
     }
 
     fn terms(

@@ -64,6 +64,11 @@ pub(super) struct Queued {
 }
 
 impl Queued {
+    fn new(assignment: Assignment, sent_us: u64, deadline_us: u64) -> Self {
+        let remaining = f64::from(assignment.uncached);
+        Self { assignment, sent_us, deadline_us, remaining, shown: 0, work: None, is_lost: false }
+    }
+
     /// True if the index will show the end of the prefill.
     fn is_visible(&self) -> bool {
         let Assignment { request, reports_cache, .. } = &self.assignment;
@@ -197,25 +202,28 @@ impl ReplicaWork {
         sent.last().map_or(cached_tokens, |prefix| prefix.tokens)
     }
 
-    /// Adds a prompt. `is_new` is false for a prompt restored from a peer.
-    pub(super) fn add(&mut self, now_us: u64, sent_us: u64, assignment: Assignment, is_new: bool, deadline_us: u64) {
-        let uncached = f64::from(assignment.uncached);
+    /// Adds a prompt that is being sent now.
+    pub(super) fn add_new(&mut self, now_us: u64, assignment: Assignment, deadline_us: u64) {
         self.used_us = now_us;
-        if is_new {
-            self.sent_tokens.add(now_us, f64::from(assignment.request.tokens));
-            let is_mostly_cached = assignment.uncached < assignment.request.tokens / 2;
-            self.cached_requests.add(now_us, is_mostly_cached.into());
-        }
-        self.remember_prefixes(sent_us, &assignment.request);
-        self.enqueue(
-            now_us,
-            Queued { assignment, sent_us, deadline_us, remaining: uncached, shown: 0, work: None, is_lost: false },
-            is_new,
-        );
+        self.sent_tokens.add(now_us, f64::from(assignment.request.tokens));
+        let is_mostly_cached = assignment.uncached < assignment.request.tokens / 2;
+        self.cached_requests.add(now_us, is_mostly_cached.into());
+        self.remember_prefixes(now_us, &assignment.request);
+        // A pull takes time without computing, and a failed pull adds tokens that aren't assigned.
+        let has_pull = assignment.pulls || self.pulls > 0;
+        let can_be_timed = !has_pull && self.unknown_waiting == 0;
+        self.enqueue(now_us, Queued::new(assignment, now_us, deadline_us), can_be_timed);
     }
 
-    /// Puts a prompt at its position in the queue. `is_timed` is false if the replica may have begun it earlier.
-    fn enqueue(&mut self, now_us: u64, mut queued: Queued, is_timed: bool) {
+    /// Adds a prompt from a peer's snapshot. Its prefill isn't timed, because the replica may have begun it.
+    pub(super) fn add_restored(&mut self, now_us: u64, sent_us: u64, assignment: Assignment, deadline_us: u64) {
+        self.used_us = now_us;
+        self.remember_prefixes(sent_us, &assignment.request);
+        self.enqueue(now_us, Queued::new(assignment, sent_us, deadline_us), false);
+    }
+
+    /// Puts a prompt at its position in the queue. If `can_be_timed`, its prefill will yield a timing sample.
+    fn enqueue(&mut self, now_us: u64, mut queued: Queued, can_be_timed: bool) {
         if self.queue.len() >= MAX_QUEUED {
             return;
         }
@@ -229,11 +237,8 @@ impl ReplicaWork {
             work -= later.remaining;
             later.work = later.work.filter(|_| !queued.assignment.pulls).map(|tokens| tokens + queued.remaining);
         }
-        // A pull takes time without computing, and a failed pull adds tokens that aren't assigned.
-        let has_pull = queued.assignment.pulls || self.pulls > 0;
         self.pulls += usize::from(queued.assignment.pulls);
-        let is_work_known = is_timed && !has_pull && self.unknown_waiting == 0;
-        queued.work = is_work_known.then_some(work);
+        queued.work = can_be_timed.then_some(work);
         self.queue.insert(position, queued);
     }
 

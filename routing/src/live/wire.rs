@@ -2,8 +2,8 @@
 //! field is missing. The fields `engine` of these messages identify a replica.
 
 use crate::pick::{
-    Assignment, Candidate, Choice, Claim, Estimate, HashedPrefix, History, OpenRequest, Order, Policy, PrefixKind,
-    Progress, Pull, Request, RequestId, Reservation, Role, Session, Slots, Wait,
+    Assignment, Candidate, Choice, Claim, Estimate, HashedPrefix, History, IdleTime, OpenRequest, Order, Policy,
+    PrefixKind, Progress, Pull, Request, RequestId, Reservation, Role, Session, Slots, Wait,
 };
 use prefixd_proto::live as wire;
 use prefixd_proto::live::progress::Kind;
@@ -123,7 +123,7 @@ pub(super) fn reservation(now_us: u64, reservation: &Reservation) -> wire::Reser
         claim: Some(claim(&reservation.claim)),
         request: Some(id(reservation.request)),
         age_us: now_us.saturating_sub(reservation.since_us),
-        idle_us: now_us.saturating_sub(reservation.active_us),
+        idle_us: reservation.idle.at(now_us),
         recurs: reservation.recurs,
     }
 }
@@ -136,7 +136,7 @@ pub(super) fn read_reservation(now_us: u64, reservation: wire::Reservation) -> O
         request: read_id(reservation.request?),
         since_us: now_us.saturating_sub(reservation.age_us),
         sent_us: now_us.saturating_sub(reservation.idle_us),
-        active_us: now_us.saturating_sub(reservation.idle_us),
+        idle: IdleTime::new(now_us, reservation.idle_us),
         recurs: reservation.recurs,
     })
 }
@@ -357,7 +357,7 @@ mod tests {
                 request: id,
                 since_us: 2,
                 sent_us: 3,
-                active_us: 3,
+                idle: IdleTime::new(9, 6),
                 recurs: true,
             };
             assert_eq!(read_reservation(9, reservation(9, &one)), Some(one));

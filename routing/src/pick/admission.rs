@@ -131,7 +131,7 @@ fn rooms(
     let room = |(at, candidate): (usize, &Candidate)| {
         let Candidate { replica, capacity_tokens, reports_cache, .. } = candidate;
         let state = state(candidate);
-        let live = reservations.live_tokens(replica, claim);
+        let live = reservations.covered_tokens(replica, claim);
         let was_evicted = *reports_cache && f64::from(state.cached_tokens) < CACHED_SHARE * f64::from(live);
         let lacking = claim.tokens.saturating_sub(if was_evicted { state.cached_tokens } else { live });
         Room {

@@ -566,7 +566,7 @@ impl Ledger {
 
     /// The reservations of the live conversations.
     pub fn reservations(&self) -> impl Iterator<Item = &Reservation> {
-        self.reservations.counting()
+        self.reservations.active()
     }
 
     /// Adds a reservation that another node knows, unless this one knows its conversation.

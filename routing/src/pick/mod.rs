@@ -44,7 +44,7 @@ pub use measured::Measured;
 pub use policy::{Policy, Session};
 pub use queue::Wait;
 pub use replica::History;
-pub use reservations::Reservation;
+pub use reservations::{IdleTime, Reservation};
 pub use resource::Resource;
 pub use tuning::Tuning;
 

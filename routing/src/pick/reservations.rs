@@ -1,348 +1,209 @@
 //! Reserves cache capacity for live conversations.
 //!
 //! A conversation holds a *reservation* on the replica that served its latest turn, and is recognized by the outline of
-//! its prompt. A prefix that several reservations on a replica share is counted once. A reservation becomes inactive
-//! when its conversation has been idle for longer than nearly all pauses between turns. Every node derives the same
-//! reservations from the published assignments.
+//! its prompt. A reservation is *active* while it counts towards the replica's `cache`. It becomes inactive when its
+//! conversation has been idle for longer than nearly all pauses between turns, or is displaced by another conversation.
+//! Every node derives the same reservations from the published assignments.
 //!
-//! Reservations hold back other requests only once returning turns lose their cache.
+//! Reservations make other requests wait only while their pool is *protected*. The protection starts when the
+//! statistics of the `turns` show that conversations evict each other.
 
-use crate::pick::decaying::DecayingSum;
+mod cache;
+mod turns;
+
 use crate::pick::input::{Assignment, Claim, HashedPrefix, RequestId};
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use cache::Cache;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use turns::{LaterTurn, Loss, MIN_IDLE_US, TurnStatistics};
 
 /// Share of a cache up to which requests without a reservation are admitted.
 pub(super) const LOW_WATERMARK: f64 = 0.75;
-/// Share to which admitted conversations may grow. Above this share, the least recently used conversations lose their
-/// reservation.
+/// Share of a cache to which admitted conversations may grow. Above this share, the least recently active conversations
+/// lose their reservations.
 pub(super) const HIGH_WATERMARK: f64 = 0.9;
 /// Share of a cache that is reserved for a request that appears larger than any cache. Its size may be overestimated.
 pub(super) const OVERSIZED_SHARE: f64 = 0.25;
-/// Time after which a conversation is long-running. It limits how often the content of a cache is replaced.
+/// A conversation that has held its reservation this long yields it to an overdue request. A shorter time would replace
+/// the content of the caches more often.
 const TENURE_US: u64 = 300_000_000;
-/// Small requests pass the queue, so after this wait a request takes the room of those that are this many times smaller.
+/// Small requests pass the queue, and could starve a large request. After this wait, a request therefore displaces the
+/// conversations that are at least `STARVING_FACTOR` times smaller.
 const STARVING_US: u64 = 10_000_000;
 const STARVING_FACTOR: u32 = 8;
-/// Shortest and longest time for which an idle reservation stays active.
-const MIN_IDLE_US: u64 = 3_000_000;
-const MAX_IDLE_US: u64 = 60_000_000;
-/// The longest for a prompt that isn't known to have further turns.
-const FIRST_IDLE_US: u64 = 10_000_000;
-/// Pauses between turns that are remembered, and the quantile of them after which a conversation is idle.
-const PAUSES: usize = 256;
-const IDLE_QUANTILE: f64 = 0.98;
-/// Share of the reservations' tokens in running requests at which idle time passes slowest, and the factor by which it
-/// does. The end of an answer is often not seen, so a backlog would otherwise make conversations look idle, and admit
-/// more.
+/// A replica is fully busy when its running requests hold this share of its reserved tokens.
 const BUSY_SHARE: f64 = 0.8;
-const SLOWDOWN: f64 = 8.0;
-/// Share of the later turns that may be the last of their conversation. Above this share the clients are not agents,
-/// and reserving capacity for further turns costs more than it saves.
-const MAX_ENDED: f64 = 0.25;
-/// Conversations are protected once their lost tokens are this share of all uncached tokens, in at least so many turns.
-const LOST_SHARE: f64 = 0.3;
-const MIN_LOST_TURNS: f64 = 4.0;
-/// Least ratio of reusable to new tokens. The protection leaves replicas partly idle, which short conversations don't repay.
-const MIN_REUSE_FACTOR: f64 = 3.0;
-/// Share of the replicas' time in prefills below which computing a turn again costs less than waiting.
-const BUSY_PREFILL_SHARE: f64 = 0.6;
-/// Ratio of the computed to the predicted tokens from which the index evidently misses losses.
+/// Largest share of the elapsed time that doesn't count as idle time because the replica is busy.
+const MAX_BUSY_TIME_SHARE: f64 = 0.875;
+/// If the engines compute this many times more tokens than were predicted, the index is missing evictions.
 const UNFORESEEN_FACTOR: f64 = 2.0;
-/// Time for which the protection outlasts the losses and the waits.
-const PROTECTION_US: u64 = 30_000_000;
-/// First turns that are assumed to have returned, before any is measured.
-const PRIOR_RETURNS: f64 = 2.0;
-/// Time for which an idle conversation is recognized.
+/// Idle time after which a conversation is no longer recognized.
 const REMEMBER_US: u64 = 120_000_000;
-/// Time for which the statistics of a pool without reservations are kept.
+/// How long the statistics of a pool are kept after its last reservation.
 const UNUSED_POOL_US: u64 = 600_000_000;
-/// Tokens at the end of a prompt that its next turn may have changed.
+/// Number of tokens at the end of a prompt that its next turn may change.
 const VOLATILE_TOKENS: u32 = 128;
-/// Memory of a hashed prefix in its outline and its cache, and of a reservation besides its hashed prefixes, in hashed
-/// prefixes.
+/// Memory for one hashed prefix, in its outline and in its [`Cache`].
 const PREFIX_BYTES: usize = 48;
-const PREFIXES_PER_RESERVATION: usize = 5;
+/// Memory for one reservation, without its hashed prefixes.
+const RESERVATION_BYTES: usize = 240;
 
 /// The reservation of one conversation.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Reservation {
-    /// The replica.
+    /// The replica that served the latest turn.
     pub replica: Arc<str>,
     /// Tokens that the replica can cache; 0 if that isn't known.
     pub capacity: u32,
-    /// The latest turn.
+    /// The claim of the latest turn.
     pub claim: Claim,
-    /// Its request.
+    /// The id of the latest turn.
     pub request: RequestId,
-    /// Time since which the conversation has had a reservation, in microseconds.
+    /// Time since which the reservation has been active without interruption, in microseconds.
     pub since_us: u64,
     /// Time at which the latest turn was sent, in microseconds.
     pub sent_us: u64,
-    /// Time of the last activity, in microseconds.
-    pub active_us: u64,
-    /// True if further turns are expected.
+    /// How long the conversation has had no request in flight.
+    pub idle: IdleTime,
+    /// True if the conversation has had several turns.
     pub recurs: bool,
 }
 
 impl Reservation {
-    /// True if the conversation gives up its reservation for a new one.
+    /// True if the conversation gives up its reservation for a new request.
     fn yields_to(&self, now_us: u64, new: &Claim) -> bool {
+        let has_lower_priority = self.claim.priority < new.priority;
+        let starves_new = new.waited_us >= STARVING_US && new.tokens / STARVING_FACTOR >= self.claim.tokens;
         let is_long_running = now_us >= self.since_us + TENURE_US;
-        let is_starving = new.waited_us >= STARVING_US && new.tokens / STARVING_FACTOR >= self.claim.tokens;
-        new.priority > self.claim.priority || is_starving || new.is_overdue() && is_long_running
+        has_lower_priority || starves_new || (is_long_running && new.is_overdue())
     }
 }
 
-/// The prompt tokens per second that a pool's counters show, and that its replicas could compute.
+/// A stopwatch for the idle time of a conversation.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub struct IdleTime {
+    /// The idle time up to `counted_at_us`.
+    counted_us: u64,
+    counted_at_us: u64,
+}
+
+impl IdleTime {
+    /// A running stopwatch that shows `idle_us` at `now_us`.
+    pub fn new(now_us: u64, idle_us: u64) -> Self {
+        Self { counted_us: idle_us, counted_at_us: now_us }
+    }
+
+    /// The idle time at `now_us`, in microseconds.
+    pub fn at(self, now_us: u64) -> u64 {
+        self.counted_us.saturating_add(now_us).saturating_sub(self.counted_at_us)
+    }
+
+    /// Counts the time up to `now_us` as idle, except for `busy_us`.
+    fn count(&mut self, now_us: u64, busy_us: u64) {
+        self.counted_us = self.at(now_us).saturating_sub(busy_us);
+        self.counted_at_us = now_us;
+    }
+}
+
+/// The prefill throughput of a pool, in tokens per second.
 #[derive(Copy, Clone, Debug, Default)]
 pub(super) struct PrefillRate {
+    /// The rate that the engines' counters show.
     pub(super) counted: f64,
+    /// The rate at which the replicas would do nothing but prefills.
     pub(super) possible: f64,
 }
 
-/// Tokens of its previous turn that a request computes again because live conversations fill the cache.
-#[derive(Copy, Clone, Default)]
-struct Loss {
-    tokens: u32,
-    /// True if the loss follows from the size of the cache, and not from events.
-    is_inferred: bool,
-}
-
-/// The tokens that conversations reuse from turn to turn.
+/// The tokens that a pool's conversations reuse from turn to turn.
 #[derive(Default)]
 pub(super) struct Reuse {
     pub(super) tokens_per_second: f64,
-    /// Mean tokens that the caches must keep for that, by Little's law.
+    /// Mean number of tokens that the caches must keep for this reuse. By Little's law, it is the rate of the tokens
+    /// multiplied by the time between their uses.
     pub(super) kept_tokens: f64,
-}
-
-/// The active reservations on one replica.
-#[derive(Debug, Default)]
-struct Cache {
-    keys: BTreeSet<u64>,
-    /// For each hashed prefix, the reservations that have it, and the tokens since the hashed prefix before it.
-    segments: HashMap<u64, (u32, u32)>,
-    tokens: u64,
 }
 
 /// The reservations of a tenant.
 #[derive(Debug, Default)]
 pub(super) struct Reservations {
-    /// All reservations by [`key`], including inactive reservations.
+    /// The active and the inactive reservations, by [`conversation_key`].
     all: BTreeMap<u64, Reservation>,
+    /// Number of hashed prefixes in the outlines of all reservations.
     prefixes: usize,
-    /// Memory from which further conversations get no reservation; `None` for no limit.
+    /// Memory limit, beyond which further conversations get no reservation; `None` for no limit.
     pub(super) max_bytes: Option<usize>,
+    /// The active reservations, by replica.
     caches: HashMap<Arc<str>, Cache>,
     /// By [`Claim::pool`].
     pools: HashMap<u64, TurnStatistics>,
 }
 
-/// How the conversations of one pool go on.
-#[derive(Debug, Default)]
-struct TurnStatistics {
-    /// Recent uncached tokens, the part that returning turns had lost, and the number of these turns.
-    uncached_tokens: DecayingSum<10>,
-    lost_tokens: DecayingSum<10>,
-    lost_turns: DecayingSum<60>,
-    /// The tokens that returning turns could reuse in the same time.
-    reusable_tokens: DecayingSum<10>,
-    protected_until_us: u64,
-    /// Recent first turns that had a second turn, and first turns that became idle.
-    returned: DecayingSum<120>,
-    abandoned: DecayingSum<120>,
-    /// Recent tokens that later turns could reuse, and their product with the seconds since the previous turns.
-    reused_tokens: DecayingSum<60>,
-    token_seconds: DecayingSum<120>,
-    pauses: VecDeque<u64>,
-    /// Share of the recent conversations with further turns expected that had none, as a moving average.
-    ended: f64,
-    /// When the pool last had a reservation.
-    used_us: u64,
-}
-
-impl TurnStatistics {
-    /// Share of the first turns that have a second turn.
-    fn return_rate(&self, now_us: u64) -> f64 {
-        let returned = self.returned.at(now_us) + PRIOR_RETURNS;
-        returned / (returned + self.abandoned.at(now_us))
-    }
-
-    /// Records the uncached tokens of a request, of which a returning turn has lost some.
-    fn record_uncached(&mut self, now_us: u64, assignment: &Assignment, loss: Loss, prefill_rate: PrefillRate) {
-        self.uncached_tokens.add(now_us, assignment.uncached.max(loss.tokens).into());
-        if loss.tokens == 0 {
-            return;
-        }
-        self.lost_tokens.add(now_us, loss.tokens.into());
-        self.lost_turns.add(now_us, 1.0);
-        let is_costly = self.lost_tokens.at(now_us) >= LOST_SHARE * self.uncached_tokens.at(now_us);
-        // The replicas' counters must confirm the cost of inferred losses.
-        let rate = if loss.is_inferred { prefill_rate.counted } else { self.uncached_tokens.rate(now_us) };
-        let is_busy = rate >= BUSY_PREFILL_SHARE * prefill_rate.possible;
-        let new_tokens = self.uncached_tokens.at(now_us) - self.lost_tokens.at(now_us);
-        let would_pay = self.reusable_tokens.at(now_us) >= MIN_REUSE_FACTOR * new_tokens;
-        if is_costly && is_busy && would_pay && self.lost_turns.at(now_us) >= MIN_LOST_TURNS {
-            self.protected_until_us = now_us + PROTECTION_US;
-        }
-    }
-
-    /// Time after which a conversation is idle.
-    fn idle_us(&self) -> u64 {
-        let mut pauses: Vec<u64> = self.pauses.iter().copied().collect();
-        if pauses.len() < PAUSES / 16 {
-            return MAX_IDLE_US;
-        }
-        let at = (pauses.len() as f64 * IDLE_QUANTILE) as usize;
-        (*pauses.select_nth_unstable(at).1).clamp(MIN_IDLE_US, MAX_IDLE_US)
-    }
-}
-
-/// The last hashed prefix that the next turn will have too.
-fn key(claim: &Claim) -> Option<u64> {
-    claim
-        .outline
-        .iter()
-        .rev()
-        .find(|prefix| prefix.tokens.saturating_add(VOLATILE_TOKENS) <= claim.tokens)
-        .map(|prefix| prefix.hash)
-}
-
-/// Tokens of a prompt after its last hashed prefix.
-fn tail(claim: &Claim) -> u64 {
-    claim.tokens.saturating_sub(claim.outline.last().map_or(0, |prefix| prefix.tokens)).into()
-}
-
-impl Cache {
-    fn add(&mut self, key: u64, claim: &Claim) {
-        self.keys.insert(key);
-        let mut before = 0;
-        for HashedPrefix { tokens, hash } in claim.outline.iter() {
-            let (reservations, length) = self.segments.entry(*hash).or_insert((0, tokens.saturating_sub(before)));
-            self.tokens += if *reservations == 0 { u64::from(*length) } else { 0 };
-            *reservations += 1;
-            before = *tokens;
-        }
-        self.tokens += tail(claim);
-    }
-
-    fn remove(&mut self, key: u64, claim: &Claim) {
-        if !self.keys.remove(&key) {
-            return;
-        }
-        for prefix in claim.outline.iter() {
-            let Some((reservations, tokens)) = self.segments.get_mut(&prefix.hash) else { continue };
-            *reservations -= 1;
-            if *reservations == 0 {
-                self.tokens -= u64::from(*tokens);
-                self.segments.remove(&prefix.hash);
-            }
-        }
-        self.tokens -= tail(claim);
-    }
-
-    /// Leading tokens of a prompt that are shared by at least the given number of reservations.
-    fn shared_tokens(&self, claim: &Claim, reservations: u32) -> u32 {
-        let is_shared =
-            |prefix: &HashedPrefix| self.segments.get(&prefix.hash).is_some_and(|(count, _)| *count >= reservations);
-        claim.outline[..claim.outline.partition_point(is_shared)].last().map_or(0, |prefix| prefix.tokens)
-    }
-}
-
 impl Reservations {
-    /// Tokens of the reservations on a replica.
+    /// Tokens that the active reservations occupy on a replica.
     pub(super) fn tokens(&self, replica: &str) -> f64 {
         self.caches.get(replica).map_or(0.0, |cache| cache.tokens as f64)
     }
 
-    /// Leading tokens of a prompt that are among these.
-    pub(super) fn live_tokens(&self, replica: &str, claim: &Claim) -> u32 {
+    /// Leading tokens of a prompt that the replica's reservations already cover.
+    pub(super) fn covered_tokens(&self, replica: &str, claim: &Claim) -> u32 {
         self.caches.get(replica).map_or(0, |cache| cache.shared_tokens(claim, 1))
     }
 
-    /// Tokens that the conversations on a replica would give up for a request.
+    /// Tokens that would become free on a replica if all conversations that yield to a request were displaced.
     pub(super) fn displaceable_tokens(&self, now_us: u64, replica: &str, claim: &Claim) -> f64 {
-        if claim.priority == 0 && claim.waited_us < STARVING_US {
+        let can_displace = claim.priority > 0 || claim.waited_us >= STARVING_US;
+        if !can_displace {
             return 0.0;
         }
-        let Some(cache) = self.caches.get(replica) else { return 0.0 };
-        let own = |reservation: &Reservation| {
-            f64::from(reservation.claim.tokens.saturating_sub(cache.shared_tokens(&reservation.claim, 2)))
-        };
-        let reservations = cache.keys.iter().filter_map(|key| self.all.get(key));
-        reservations.filter(|reservation| reservation.yields_to(now_us, claim)).map(own).sum()
+        let mut tokens = 0.0;
+        for (key, reservation) in self.active_on(replica) {
+            if reservation.yields_to(now_us, claim) {
+                tokens += f64::from(self.unshared_tokens(key, reservation));
+            }
+        }
+        tokens
     }
 
-    /// What the later turns of a pool's conversations need of the caches.
+    /// The tokens that the conversations of a pool reuse from turn to turn.
     pub(super) fn reuse(&self, now_us: u64, pool: u64) -> Reuse {
-        let Some(turns) = self.pools.get(&pool) else { return Reuse::default() };
-        Reuse { tokens_per_second: turns.reused_tokens.rate(now_us), kept_tokens: turns.token_seconds.rate(now_us) }
+        self.pools.get(&pool).map(|turns| turns.reuse(now_us)).unwrap_or_default()
     }
 
-    /// True if a request must respect the reservations of its pool.
+    /// True if a request must wait instead of evicting the reservations of its pool.
     pub(super) fn are_protected(&self, now_us: u64, claim: &Claim) -> bool {
-        claim.may_wait && self.pools.get(&claim.pool).is_some_and(|turns| now_us < turns.protected_until_us)
+        claim.may_wait && self.pools.get(&claim.pool).is_some_and(|turns| turns.is_protected(now_us))
     }
 
-    /// Starts the protection of a pool, as if its conversations had just lost their caches.
+    /// Starts the protection of a pool, as if its conversations had just evicted each other.
     #[cfg(test)]
     pub(super) fn protect(&mut self, now_us: u64, pool: u64) {
-        self.pools.entry(pool).or_default().protected_until_us = now_us + PROTECTION_US;
+        self.pools.entry(pool).or_default().protect(now_us);
     }
 
-    /// Extends the protection of a pool. It prevents the losses, so only the waits show that it is still needed.
+    /// Extends the protection of a pool, because a request has had to wait. The protection prevents evictions, so only
+    /// waits show that it is still needed.
     pub(super) fn keep_protecting(&mut self, now_us: u64, pool: u64) {
-        if let Some(turns) = self.pools.get_mut(&pool).filter(|turns| now_us < turns.protected_until_us) {
-            turns.protected_until_us = now_us + PROTECTION_US;
+        if let Some(turns) = self.pools.get_mut(&pool)
+            && turns.is_protected(now_us)
+        {
+            turns.protect(now_us);
         }
-    }
-
-    /// Tokens of a conversation that no other reservation on its replica has.
-    fn own_tokens(&self, key: u64, reservation: &Reservation) -> u32 {
-        let holders = 1 + u32::from(self.counts(key, reservation));
-        let shared =
-            self.caches.get(&reservation.replica).map_or(0, |cache| cache.shared_tokens(&reservation.claim, holders));
-        reservation.claim.tokens.saturating_sub(shared)
-    }
-
-    /// What a returning turn loses of its previous turn, if anything.
-    fn loss(&self, now_us: u64, assignment: &Assignment, prefill_rate: PrefillRate) -> Option<Loss> {
-        let claim = &assignment.request.claim;
-        let (key, previous) = self.previous(claim)?;
-        let filled = self.tokens(&previous.replica) / f64::from(previous.capacity);
-        if previous.capacity == 0 || filled < LOW_WATERMARK {
-            return None;
-        }
-        let own = self.own_tokens(key, previous);
-        if assignment.reports_cache {
-            let new = claim.tokens.saturating_sub(previous.claim.tokens);
-            let lost = assignment.uncached.saturating_sub(new).min(own);
-            if lost > own / 2 {
-                return Some(Loss { tokens: lost, is_inferred: false });
-            }
-            // A prefix that is cached now can be evicted while the turn waits in the replica's queue.
-            let predicted_rate = self.pools.get(&claim.pool)?.uncached_tokens.rate(now_us);
-            if prefill_rate.counted <= UNFORESEEN_FACTOR * predicted_rate {
-                return None;
-            }
-        }
-        (filled > 1.0).then_some(Loss { tokens: own, is_inferred: true })
     }
 
     /// The replica on which the conversation of a prompt has an active reservation.
     pub(super) fn replica_of(&self, claim: &Claim) -> Option<&Arc<str>> {
-        self.previous(claim)
-            .filter(|(key, reservation)| self.counts(*key, reservation))
-            .map(|(_, reservation)| &reservation.replica)
+        let (key, reservation) = self.previous_turn(claim)?;
+        self.is_active(key, reservation).then_some(&reservation.replica)
     }
 
-    /// The active reservations.
-    pub(super) fn counting(&self) -> impl Iterator<Item = &Reservation> {
-        self.all.iter().filter(|(key, reservation)| self.counts(**key, reservation)).map(|(_, reservation)| reservation)
+    /// The active reservations on all replicas.
+    pub(super) fn active(&self) -> impl Iterator<Item = &Reservation> {
+        let active = self.all.iter().filter(|(key, reservation)| self.is_active(**key, reservation));
+        active.map(|(_, reservation)| reservation)
     }
 
-    /// Reserves capacity for a request's conversation on a replica, replacing its previous reservation.
+    /// Reserves capacity for a request's conversation on a replica, and ends the reservation of its previous turn.
     pub(super) fn occupy(
         &mut self,
         now_us: u64,
@@ -350,73 +211,63 @@ impl Reservations {
         assignment: &Assignment,
         prefill_rate: PrefillRate,
     ) {
-        let capacity = assignment.capacity_tokens;
-        let request = assignment.request.id;
         let claim = &assignment.request.claim;
         let loss = self.loss(now_us, assignment, prefill_rate).unwrap_or_default();
-        let turns = self.pools.entry(claim.pool).or_default();
-        turns.record_uncached(now_us, assignment, loss, prefill_rate);
-        // Only the owner sees the requests that still wait.
+        self.pools.entry(claim.pool).or_default().record_uncached(now_us, assignment.uncached, loss, prefill_rate);
+        // Only the owner sees the requests that still wait. The other nodes learn of a wait when it has ended.
         if claim.waited_us >= MIN_IDLE_US {
             self.keep_protecting(now_us, claim.pool);
         }
+
         let mut since_us = now_us;
         let mut recurs = false;
-        if let Some((key, previous)) = self.previous(claim) {
-            let pause_us = now_us.saturating_sub(previous.active_us + claim.waited_us);
-            if self.counts(key, previous) {
+        if let Some((key, previous)) = self.previous_turn(claim) {
+            recurs = true;
+            if self.is_active(key, previous) {
                 since_us = previous.since_us;
             }
-            recurs = true;
-            let reused_tokens = f64::from(self.own_tokens(key, previous));
-            let kept_us = now_us.saturating_sub(previous.sent_us + claim.waited_us);
-            let was_expected = previous.recurs;
+            let turn = LaterTurn {
+                is_second: !previous.recurs,
+                reusable_tokens: self.unshared_tokens(key, previous).into(),
+                kept_us: now_us.saturating_sub(previous.sent_us + claim.waited_us),
+                pause_us: previous.idle.at(now_us).saturating_sub(claim.waited_us),
+            };
             let pool = previous.claim.pool;
-            let turns = self.pools.entry(pool).or_default();
-            if was_expected {
-                turns.ended -= turns.ended / PAUSES as f64;
-            } else {
-                turns.returned.add(now_us, 1.0);
-            }
-            turns.reusable_tokens.add(now_us, reused_tokens);
-            turns.reused_tokens.add(now_us, reused_tokens);
-            turns.token_seconds.add(now_us, reused_tokens * kept_us as f64 / 1e6);
-            turns.pauses.truncate(PAUSES - 1);
-            turns.pauses.push_front(pause_us);
+            self.pools.entry(pool).or_default().record_later_turn(now_us, &turn);
             self.forget(key);
         }
-        let replica = Arc::clone(replica);
-        let mut claim = claim.clone();
-        // Admission control needs the size of the cache.
-        claim.may_wait &= capacity > 0;
-        if self.are_protected(now_us, &claim) && claim.tokens > capacity {
-            claim.tokens = (OVERSIZED_SHARE * f64::from(capacity)) as u32;
-            claim.outline = Arc::from([HashedPrefix { tokens: 1, hash: claim.digest }]);
-        }
-        self.insert(
-            now_us,
-            Reservation { replica, capacity, claim, request, since_us, sent_us: now_us, active_us: now_us, recurs },
-        );
+
+        let reservation = Reservation {
+            replica: Arc::clone(replica),
+            capacity: assignment.capacity_tokens,
+            claim: self.claim_to_reserve(now_us, claim, assignment.capacity_tokens),
+            request: assignment.request.id,
+            since_us,
+            sent_us: now_us,
+            idle: IdleTime::new(now_us, 0),
+            recurs,
+        };
+        self.insert(now_us, reservation);
     }
 
-    /// Adds a reservation that another node knows, unless this one knows its conversation.
+    /// Adds a reservation from a peer's snapshot, unless its conversation is already known.
     pub(super) fn restore(&mut self, now_us: u64, reservation: Reservation) {
-        if self.previous(&reservation.claim).is_none() {
+        if self.previous_turn(&reservation.claim).is_none() {
             self.insert(now_us, reservation);
         }
     }
 
     /// Removes the reservation of a request that its replica didn't work on.
     pub(super) fn withdraw(&mut self, replica: &str, request: RequestId) {
-        let keys = self.caches.get(replica).into_iter().flat_map(|cache| &cache.keys);
-        let key = keys.copied().find(|key| self.all.get(key).is_some_and(|reservation| reservation.request == request));
-        if let Some(key) = key {
+        let found = self.active_on(replica).find(|(_, reservation)| reservation.request == request);
+        if let Some((key, _)) = found {
             self.forget(key);
         }
     }
 
-    /// Deactivates idle reservations, and removes expired reservations. `elapsed_us` is the time since the last sweep.
-    /// `running_tokens` returns the tokens of a replica's running requests.
+    /// Counts the idle time of all conversations, deactivates the reservations that have been idle for too long, and
+    /// forgets old conversations. `elapsed_us` is the time since the last sweep. `running_tokens` returns the tokens
+    /// that a replica's running requests hold.
     pub(super) fn sweep(
         &mut self,
         now_us: u64,
@@ -424,98 +275,208 @@ impl Reservations {
         is_in_flight: impl Fn(&Reservation) -> bool,
         running_tokens: impl Fn(&str) -> f64,
     ) {
-        let limits: HashMap<u64, u64> = self.pools.iter().map(|(pool, turns)| (*pool, turns.idle_us())).collect();
-        let mut idle = Vec::new();
-        let mut old = Vec::new();
+        let mut usual_pauses_us = HashMap::new();
+        let mut expired = Vec::new();
+        let mut forgotten = Vec::new();
         for (key, reservation) in &mut self.all {
-            let idle_us = limits.get(&reservation.claim.pool).copied().unwrap_or(MAX_IDLE_US);
-            let turns = self.pools.entry(reservation.claim.pool).or_default();
+            let pool = reservation.claim.pool;
+            let turns = self.pools.entry(pool).or_default();
             turns.used_us = now_us;
-            let cache = self.caches.get(&reservation.replica).filter(|cache| cache.keys.contains(key));
-            let counts = cache.is_some();
-            let persists = reservation.recurs && turns.ended <= MAX_ENDED;
-            if counts && is_in_flight(reservation) {
-                reservation.active_us = now_us;
-            } else if let Some(cache) = cache.filter(|_| persists) {
-                let busy = running_tokens(&reservation.replica) / (BUSY_SHARE * cache.tokens as f64);
-                reservation.active_us =
-                    now_us.min(reservation.active_us + (elapsed_us as f64 * busy.min(1.0 - 1.0 / SLOWDOWN)) as u64);
+            let usual_pause_us = *usual_pauses_us.entry(pool).or_insert_with(|| turns.longest_usual_pause_us());
+            let limit_us = turns.idle_limit_us(now_us, usual_pause_us, reservation.recurs);
+
+            let mut is_active = false;
+            if let Some(cache) = self.caches.get(&reservation.replica)
+                && cache.keys.contains(key)
+            {
+                is_active = true;
+                if is_in_flight(reservation) {
+                    reservation.idle = IdleTime::new(now_us, 0);
+                } else if reservation.recurs && turns.do_conversations_continue() {
+                    let busy_us = busy_time_us(elapsed_us, running_tokens(&reservation.replica), cache);
+                    reservation.idle.count(now_us, busy_us);
+                }
             }
-            let return_rate = if reservation.recurs { 1.0 } else { turns.return_rate(now_us) };
-            let limit_us = if persists { idle_us } else { (return_rate * idle_us.min(FIRST_IDLE_US) as f64) as u64 };
-            match now_us.saturating_sub(reservation.active_us) {
-                REMEMBER_US.. => {
-                    turns.ended += if reservation.recurs { (1.0 - turns.ended) / PAUSES as f64 } else { 0.0 };
-                    old.push(*key);
+
+            let idle_us = reservation.idle.at(now_us);
+            if idle_us >= REMEMBER_US {
+                if reservation.recurs {
+                    turns.record_end();
                 }
-                pause_us if counts && pause_us > limit_us => {
-                    turns.abandoned.add(now_us, f64::from(!reservation.recurs));
-                    idle.push(*key);
-                }
-                _ => {}
+                forgotten.push(*key);
+            } else if is_active && idle_us > limit_us {
+                turns.record_expiry(now_us, !reservation.recurs);
+                expired.push(*key);
             }
         }
-        for key in idle {
-            self.release(key);
+        for key in expired {
+            self.deactivate(key);
         }
-        for key in old {
+        for key in forgotten {
             self.forget(key);
         }
         self.caches.retain(|_, cache| !cache.keys.is_empty());
         self.pools.retain(|_, turns| now_us < turns.used_us + UNUSED_POOL_US);
     }
 
-    /// The reservation of the longest earlier prompt that this one continues.
-    fn previous(&self, claim: &Claim) -> Option<(u64, &Reservation)> {
-        claim.outline.iter().rev().find_map(|prefix| Some((prefix.hash, self.all.get(&prefix.hash)?)))
+    /// The key and the reservation of the longest earlier prompt that a prompt continues.
+    fn previous_turn(&self, claim: &Claim) -> Option<(u64, &Reservation)> {
+        for prefix in claim.outline.iter().rev() {
+            if let Some(reservation) = self.all.get(&prefix.hash) {
+                return Some((prefix.hash, reservation));
+            }
+        }
+        None
     }
 
-    fn counts(&self, key: u64, reservation: &Reservation) -> bool {
+    fn is_active(&self, key: u64, reservation: &Reservation) -> bool {
         self.caches.get(&reservation.replica).is_some_and(|cache| cache.keys.contains(&key))
     }
 
+    /// The active reservations on a replica, with their keys.
+    fn active_on(&self, replica: &str) -> impl Iterator<Item = (u64, &Reservation)> {
+        let keys = self.caches.get(replica).into_iter().flat_map(|cache| &cache.keys);
+        keys.filter_map(|key| Some((*key, self.all.get(key)?)))
+    }
+
+    /// Tokens of a conversation that no other active reservation on its replica contains.
+    fn unshared_tokens(&self, key: u64, reservation: &Reservation) -> u32 {
+        let Some(cache) = self.caches.get(&reservation.replica) else { return reservation.claim.tokens };
+        // An active reservation is itself one of the reservations that contain its prompt.
+        let min_reservations = if cache.keys.contains(&key) { 2 } else { 1 };
+        reservation.claim.tokens.saturating_sub(cache.shared_tokens(&reservation.claim, min_reservations))
+    }
+
+    /// The tokens of its previous turn that a request must compute again because other conversations fill the cache;
+    /// `None` if the request is a first turn, or has lost little.
+    fn loss(&self, now_us: u64, assignment: &Assignment, prefill_rate: PrefillRate) -> Option<Loss> {
+        let claim = &assignment.request.claim;
+        let (key, previous) = self.previous_turn(claim)?;
+        let reserved_share = self.tokens(&previous.replica) / f64::from(previous.capacity);
+        if previous.capacity == 0 || reserved_share < LOW_WATERMARK {
+            return None;
+        }
+        let unshared_tokens = self.unshared_tokens(key, previous);
+        if assignment.reports_cache {
+            let new_tokens = claim.tokens.saturating_sub(previous.claim.tokens);
+            let lost_tokens = assignment.uncached.saturating_sub(new_tokens).min(unshared_tokens);
+            if lost_tokens > unshared_tokens / 2 {
+                return Some(Loss { tokens: lost_tokens, is_inferred: false });
+            }
+            // The index shows no loss, but the prefix can still be evicted while the turn waits in the engine's queue.
+            // The engines then compute much more than was predicted.
+            let predicted_rate = self.pools.get(&claim.pool)?.uncached_rate(now_us);
+            if prefill_rate.counted <= UNFORESEEN_FACTOR * predicted_rate {
+                return None;
+            }
+        }
+        let is_overcommitted = reserved_share > 1.0;
+        is_overcommitted.then_some(Loss { tokens: unshared_tokens, is_inferred: true })
+    }
+
+    /// The claim that a request's reservation holds in a cache of `capacity` tokens.
+    fn claim_to_reserve(&self, now_us: u64, claim: &Claim, capacity: u32) -> Claim {
+        let mut claim = claim.clone();
+        // A cache of unknown size can't be protected.
+        if capacity == 0 {
+            claim.may_wait = false;
+        }
+        if self.are_protected(now_us, &claim) && claim.tokens > capacity {
+            claim.tokens = (OVERSIZED_SHARE * f64::from(capacity)) as u32;
+            claim.outline = Arc::from([HashedPrefix { tokens: 1, hash: claim.digest }]);
+        }
+        claim
+    }
+
+    /// Adds an active reservation, unless its prompt is too short to be recognized, exceeds the replica's cache, or
+    /// exceeds the memory limit.
     fn insert(&mut self, now_us: u64, reservation: Reservation) {
-        let bytes = (self.prefixes + reservation.claim.outline.len() + PREFIXES_PER_RESERVATION * self.all.len())
-            * PREFIX_BYTES;
-        let fits_cache = reservation.capacity == 0 || reservation.claim.tokens <= reservation.capacity;
-        let fits = fits_cache && self.max_bytes.is_none_or(|max_bytes| bytes <= max_bytes);
-        let Some(key) = key(&reservation.claim).filter(|_| fits) else { return };
+        let claim = &reservation.claim;
+        let Some(key) = conversation_key(claim) else { return };
+        let bytes = (self.prefixes + claim.outline.len()) * PREFIX_BYTES + self.all.len() * RESERVATION_BYTES;
+        let exceeds_memory = self.max_bytes.is_some_and(|max_bytes| bytes > max_bytes);
+        let exceeds_cache = reservation.capacity > 0 && claim.tokens > reservation.capacity;
+        if exceeds_memory || exceeds_cache {
+            return;
+        }
         self.forget(key);
-        self.prefixes += reservation.claim.outline.len();
-        let turns = self.pools.entry(reservation.claim.pool).or_default();
-        turns.used_us = now_us;
-        self.caches.entry(Arc::clone(&reservation.replica)).or_default().add(key, &reservation.claim);
-        if self.are_protected(now_us, &reservation.claim) {
-            self.make_room(now_us, key, &reservation);
+        self.prefixes += claim.outline.len();
+        self.pools.entry(claim.pool).or_default().used_us = now_us;
+        self.caches.entry(Arc::clone(&reservation.replica)).or_default().add(key, claim);
+        if self.are_protected(now_us, claim) {
+            self.make_room(now_us, &reservation);
         }
         self.all.insert(key, reservation);
     }
 
-    /// Takes the reservations of others until the replica of a new one is below its watermark.
-    fn make_room(&mut self, now_us: u64, key: u64, new: &Reservation) {
-        let yields = |reservation: &Reservation| new.since_us == now_us && reservation.yields_to(now_us, &new.claim);
-        while let Some(cache) = self.caches.get(&new.replica) {
-            let share = cache.tokens as f64 / f64::from(new.capacity);
-            let others = cache.keys.iter().filter(|other| **other != key);
-            let others = others.filter_map(|other| Some((*other, self.all.get(other)?)));
-            let oldest = || others.clone().filter(|(_, one)| yields(one)).min_by_key(|(_, one)| one.since_us);
-            let idlest = || others.clone().min_by_key(|(_, one)| one.active_us).filter(|_| share > HIGH_WATERMARK);
-            let loser = (share > LOW_WATERMARK).then(|| oldest().or_else(idlest)).flatten();
-            let Some((loser, _)) = loser else { return };
-            self.release(loser);
+    /// Deactivates other reservations on the replica of a new reservation. Above the low watermark, the conversations
+    /// that yield to the new one lose their reservations. Above the high watermark, any conversation can.
+    ///
+    /// `new` already counts towards its cache, but isn't in `all` yet, so it can't displace itself.
+    fn make_room(&mut self, now_us: u64, new: &Reservation) {
+        loop {
+            let share = self.tokens(&new.replica) / f64::from(new.capacity);
+            if share <= LOW_WATERMARK {
+                return;
+            }
+            let mut loser = self.oldest_that_yields(now_us, new);
+            if loser.is_none() && share > HIGH_WATERMARK {
+                loser = self.least_recently_active(now_us, &new.replica);
+            }
+            let Some(loser) = loser else { return };
+            self.deactivate(loser);
         }
     }
 
-    /// Deactivates a reservation.
-    fn release(&mut self, key: u64) {
-        let Some(Reservation { replica, claim, .. }) = self.all.get(&key) else { return };
-        if let Some(cache) = self.caches.get_mut(replica) {
-            cache.remove(key, claim);
+    /// The key of the oldest reservation that yields to a new reservation on the same replica.
+    fn oldest_that_yields(&self, now_us: u64, new: &Reservation) -> Option<u64> {
+        // Conversations yield to a request that enters the cache, and not to the next turn of an active reservation.
+        let enters_cache = new.since_us == now_us;
+        if !enters_cache {
+            return None;
+        }
+        let yielding = self.active_on(&new.replica).filter(|(_, other)| other.yields_to(now_us, &new.claim));
+        let (key, _) = yielding.min_by_key(|(_, other)| other.since_us)?;
+        Some(key)
+    }
+
+    /// The key of the active reservation on a replica that has been idle for the longest time.
+    fn least_recently_active(&self, now_us: u64, replica: &str) -> Option<u64> {
+        let (key, _) = self.active_on(replica).min_by_key(|(_, reservation)| Reverse(reservation.idle.at(now_us)))?;
+        Some(key)
+    }
+
+    /// Frees the capacity of a reservation. Its conversation is still recognized.
+    fn deactivate(&mut self, key: u64) {
+        if let Some(reservation) = self.all.get(&key)
+            && let Some(cache) = self.caches.get_mut(&reservation.replica)
+        {
+            cache.remove(key, &reservation.claim);
         }
     }
 
+    /// Removes a reservation entirely.
     fn forget(&mut self, key: u64) {
-        self.release(key);
-        self.prefixes -= self.all.remove(&key).map_or(0, |reservation| reservation.claim.outline.len());
+        self.deactivate(key);
+        if let Some(reservation) = self.all.remove(&key) {
+            self.prefixes -= reservation.claim.outline.len();
+        }
     }
+}
+
+/// The part of `elapsed_us` that doesn't count as idle time on a replica whose running requests hold `running_tokens`.
+///
+/// The end of an answer is often not observed, so a conversation that seems idle may be waiting in a busy replica. If
+/// that time counted in full, a backlog would end reservations and admit even more requests.
+fn busy_time_us(elapsed_us: u64, running_tokens: f64, cache: &Cache) -> u64 {
+    let busy_share = running_tokens / (BUSY_SHARE * cache.tokens as f64);
+    (elapsed_us as f64 * busy_share.min(MAX_BUSY_TIME_SHARE)) as u64
+}
+
+/// The key of a prompt's reservation: the hash of the longest prefix that the next turn will also have. `None` if the
+/// prompt is too short to have such a prefix.
+fn conversation_key(claim: &Claim) -> Option<u64> {
+    let is_stable = |prefix: &&HashedPrefix| prefix.tokens.saturating_add(VOLATILE_TOKENS) <= claim.tokens;
+    let prefix = claim.outline.iter().rfind(is_stable)?;
+    Some(prefix.hash)
 }

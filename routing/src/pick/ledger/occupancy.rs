@@ -31,7 +31,7 @@ impl Ledger {
                 all.entry(Arc::clone(&entry.replica)).or_default().requests += 1;
             }
         }
-        for reservation in self.reservations.counting() {
+        for reservation in self.reservations.active() {
             all.entry(Arc::clone(&reservation.replica)).or_default().conversations += 1;
         }
         all

@@ -1,0 +1,177 @@
+//! Statistics of the turns of one pool's conversations. They decide when reservations are *protected*, which means that
+//! other requests must wait instead of evicting them, and how long an idle conversation keeps its reservation.
+
+use crate::pick::decaying::DecayingSum;
+use crate::pick::reservations::{PrefillRate, Reuse};
+use std::collections::VecDeque;
+
+/// Bounds of the idle time after which a conversation loses its reservation.
+pub(super) const MIN_IDLE_US: u64 = 3_000_000;
+const MAX_IDLE_US: u64 = 60_000_000;
+/// Upper bound of that idle time for a conversation that may never have another turn.
+const FIRST_IDLE_US: u64 = 10_000_000;
+/// Number of pauses between turns that are remembered, and the number that is needed to estimate a quantile.
+const PAUSES: usize = 256;
+const MIN_PAUSES: usize = 16;
+/// A conversation loses its reservation once its pause is longer than this share of the remembered pauses.
+const IDLE_QUANTILE: f64 = 0.98;
+/// If more than this share of the later turns end their conversation, the clients are not agents. Reserving capacity
+/// for further turns then costs more than it saves.
+const MAX_ENDED_SHARE: f64 = 0.25;
+/// Number of first turns that are assumed to have had a second turn, before any is observed.
+const PRIOR_RETURNS: f64 = 2.0;
+/// The protection starts only if evictions cause this share of all uncached tokens, and affect this many turns.
+const MIN_LOST_SHARE: f64 = 0.3;
+const MIN_LOST_TURNS: f64 = 4.0;
+/// The protection starts only if turns could reuse this many tokens for each new token. It leaves replicas partly idle,
+/// which short conversations don't repay.
+const MIN_REUSE_FACTOR: f64 = 3.0;
+/// The protection starts only if prefills take this share of the replicas' time. Below it, computing a turn again costs
+/// less than waiting.
+const BUSY_PREFILL_SHARE: f64 = 0.6;
+/// How long the protection lasts after the latest costly eviction or wait.
+const PROTECTION_US: u64 = 30_000_000;
+
+/// Tokens of its previous turn that a request must compute again, because other conversations have evicted them.
+#[derive(Copy, Clone, Default)]
+pub(super) struct Loss {
+    pub(super) tokens: u32,
+    /// True if the eviction is inferred from the size of the cache, and false if the index shows it.
+    pub(super) is_inferred: bool,
+}
+
+/// A turn that continues a known conversation.
+pub(super) struct LaterTurn {
+    /// True if the previous turn was the conversation's first.
+    pub(super) is_second: bool,
+    /// Tokens of the previous turn that no other conversation shares.
+    pub(super) reusable_tokens: f64,
+    /// Time since the previous turn was sent, for which the cache had to keep those tokens.
+    pub(super) kept_us: u64,
+    /// Idle time of the conversation before this turn arrived.
+    pub(super) pause_us: u64,
+}
+
+/// The recent turns of one pool's conversations.
+#[derive(Debug, Default)]
+pub(super) struct TurnStatistics {
+    /// Uncached tokens of all requests.
+    uncached_tokens: DecayingSum<10>,
+    /// The part of `uncached_tokens` that evictions caused, and the number of turns that they affected.
+    lost_tokens: DecayingSum<10>,
+    lost_turns: DecayingSum<60>,
+    /// Tokens that later turns could have reused, with the same decay as `uncached_tokens`.
+    reusable_tokens: DecayingSum<10>,
+    protected_until_us: u64,
+    /// First turns that had a second turn, and first turns whose reservation expired without one.
+    returned: DecayingSum<120>,
+    abandoned: DecayingSum<120>,
+    /// Tokens that later turns could have reused, and those tokens multiplied by the seconds for which they were kept.
+    reused_tokens: DecayingSum<60>,
+    token_seconds: DecayingSum<120>,
+    /// The latest pauses between turns in microseconds, the newest first.
+    pauses: VecDeque<u64>,
+    /// Moving average of the share of later turns that were the last turn of their conversation.
+    ended_share: f64,
+    /// When the pool last had a reservation.
+    pub(super) used_us: u64,
+}
+
+impl TurnStatistics {
+    /// Records the uncached tokens of any request, and starts the protection if evictions have become too costly.
+    pub(super) fn record_uncached(&mut self, now_us: u64, uncached: u32, loss: Loss, prefill_rate: PrefillRate) {
+        self.uncached_tokens.add(now_us, uncached.max(loss.tokens).into());
+        if loss.tokens == 0 {
+            return;
+        }
+        self.lost_tokens.add(now_us, loss.tokens.into());
+        self.lost_turns.add(now_us, 1.0);
+
+        let uncached_tokens = self.uncached_tokens.at(now_us);
+        let lost_tokens = self.lost_tokens.at(now_us);
+        let new_tokens = uncached_tokens - lost_tokens;
+        // An inferred loss may not have happened, so the engines' counters must confirm that the pool is busy.
+        let computed_rate = if loss.is_inferred { prefill_rate.counted } else { self.uncached_rate(now_us) };
+
+        let is_frequent = self.lost_turns.at(now_us) >= MIN_LOST_TURNS;
+        let is_costly = lost_tokens >= MIN_LOST_SHARE * uncached_tokens;
+        let is_busy = computed_rate >= BUSY_PREFILL_SHARE * prefill_rate.possible;
+        let would_pay_off = self.reusable_tokens.at(now_us) >= MIN_REUSE_FACTOR * new_tokens;
+        if is_frequent && is_costly && is_busy && would_pay_off {
+            self.protect(now_us);
+        }
+    }
+
+    /// Records that a conversation has continued.
+    pub(super) fn record_later_turn(&mut self, now_us: u64, turn: &LaterTurn) {
+        if turn.is_second {
+            self.returned.add(now_us, 1.0);
+        } else {
+            self.ended_share -= self.ended_share / PAUSES as f64;
+        }
+        self.reusable_tokens.add(now_us, turn.reusable_tokens);
+        self.reused_tokens.add(now_us, turn.reusable_tokens);
+        self.token_seconds.add(now_us, turn.reusable_tokens * turn.kept_us as f64 / 1e6);
+        self.pauses.truncate(PAUSES - 1);
+        self.pauses.push_front(turn.pause_us);
+    }
+
+    /// Records that a conversation was idle for too long, and has lost its reservation.
+    pub(super) fn record_expiry(&mut self, now_us: u64, was_first_turn: bool) {
+        self.abandoned.add(now_us, f64::from(was_first_turn));
+    }
+
+    /// Records that a conversation with several turns has ended.
+    pub(super) fn record_end(&mut self) {
+        self.ended_share += (1.0 - self.ended_share) / PAUSES as f64;
+    }
+
+    /// Starts or extends the protection.
+    pub(super) fn protect(&mut self, now_us: u64) {
+        self.protected_until_us = now_us + PROTECTION_US;
+    }
+
+    pub(super) fn is_protected(&self, now_us: u64) -> bool {
+        now_us < self.protected_until_us
+    }
+
+    /// Uncached tokens per second, as predicted when the requests were routed.
+    pub(super) fn uncached_rate(&self, now_us: u64) -> f64 {
+        self.uncached_tokens.rate(now_us)
+    }
+
+    pub(super) fn reuse(&self, now_us: u64) -> Reuse {
+        Reuse { tokens_per_second: self.reused_tokens.rate(now_us), kept_tokens: self.token_seconds.rate(now_us) }
+    }
+
+    /// True if conversations that have had several turns usually continue.
+    pub(super) fn do_conversations_continue(&self) -> bool {
+        self.ended_share <= MAX_ENDED_SHARE
+    }
+
+    /// The pause that nearly all turns stay below, in microseconds.
+    pub(super) fn longest_usual_pause_us(&self) -> u64 {
+        if self.pauses.len() < MIN_PAUSES {
+            return MAX_IDLE_US;
+        }
+        let mut pauses: Vec<u64> = self.pauses.iter().copied().collect();
+        let position = (pauses.len() as f64 * IDLE_QUANTILE) as usize;
+        let (_, pause_us, _) = pauses.select_nth_unstable(position);
+        (*pause_us).clamp(MIN_IDLE_US, MAX_IDLE_US)
+    }
+
+    /// The idle time after which a conversation loses its reservation. `usual_pause_us` is the result of
+    /// [`Self::longest_usual_pause_us`], and `recurs` is true if the conversation has had several turns.
+    pub(super) fn idle_limit_us(&self, now_us: u64, usual_pause_us: u64, recurs: bool) -> u64 {
+        if recurs && self.do_conversations_continue() {
+            return usual_pause_us;
+        }
+        let limit_us = usual_pause_us.min(FIRST_IDLE_US);
+        if recurs {
+            return limit_us;
+        }
+        let returned = self.returned.at(now_us) + PRIOR_RETURNS;
+        let return_rate = returned / (returned + self.abandoned.at(now_us));
+        (return_rate * limit_us as f64) as u64
+    }
+}

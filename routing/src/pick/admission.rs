@@ -3,13 +3,13 @@
 use crate::pick::input::{Candidate, Claim, Role};
 use crate::pick::reservations::{HIGH_WATERMARK, LOW_WATERMARK, OVERSIZED_SHARE, Reservations};
 
-/// Share of a cache up to which a request is small, and needn't queue.
+/// A request that needs at most this share of a cache is small, and needn't queue.
 const SMALL_SHARE: f64 = 0.02;
 /// Minimum cached share at which a prompt is considered cached.
 const CACHED_SHARE: f64 = 0.8;
 /// Share of its tokens by which a conversation may grow in one turn while others wait. A larger step queues.
 const MAX_GROWTH: f64 = 0.5;
-/// Maximum number of requests that are admitted before earlier requests have polled again.
+/// A request with this many requests ahead of it waits until they have polled, even if all of them would fit.
 const MAX_AHEAD: usize = 64;
 
 /// Whether the caches have room for a request.
@@ -17,7 +17,7 @@ const MAX_AHEAD: usize = 64;
 pub(super) struct Verdict {
     /// Positions of the candidates that may generate its answer.
     pub(super) allowed: Vec<usize>,
-    /// Tokens that the request needs at least; 0 if it continues with its reservation.
+    /// Tokens that the request needs on its best candidate; 0 if it continues with its reservation.
     pub(super) need: f64,
 }
 
@@ -30,16 +30,18 @@ pub(super) struct ReplicaState {
     pub(super) is_idle: bool,
 }
 
-/// A candidate's cache capacity and the request's demand on it, in tokens.
+/// A candidate's cache capacity and the request's need for it, in tokens.
 struct Room {
     /// Position of the candidate.
     at: usize,
     capacity: f64,
+    /// Tokens that the active reservations occupy.
     used: f64,
-    /// Set aside for the requests that are ahead.
+    /// Tokens that are set aside for the requests ahead.
     reserved: f64,
+    /// Tokens that the request would add.
     need: f64,
-    /// Tokens of the prompt that reservations on the replica have.
+    /// Leading tokens of the prompt that the active reservations already cover.
     live: f64,
     /// True if the replica has evicted the reserved prefix of the prompt. The conversation is then queued as if it were
     /// new, since recomputing it would evict another conversation.
@@ -83,12 +85,14 @@ impl Room {
         None
     }
 
+    /// Tokens below the low watermark that are neither used nor set aside.
     fn free(&self) -> f64 {
         LOW_WATERMARK * self.capacity - self.used - self.reserved
     }
 }
 
-/// Judges a request. `ahead` has the needs of the requests that are ahead of it. `None` if the request is exempt.
+/// Finds the candidates that have room for a request. `ahead` has the tokens that each request ahead of it needs.
+/// Returns `None` if the request needs no reservation, or no candidate's capacity is known.
 pub(super) fn judge(
     now_us: u64,
     reservations: &Reservations,
@@ -98,6 +102,7 @@ pub(super) fn judge(
     state: impl Fn(&Candidate) -> ReplicaState,
 ) -> Option<Verdict> {
     let mut rooms = rooms(reservations, claim, candidates, state)?;
+    // The requests ahead get their room first, beginning with the largest.
     ahead.sort_unstable_by(|a, b| b.total_cmp(a));
     for need in ahead.iter().take(MAX_AHEAD) {
         let roomiest = rooms.iter_mut().max_by(|a, b| a.free().total_cmp(&b.free()))?;
@@ -117,35 +122,43 @@ pub(super) fn judge(
     Some(verdict)
 }
 
-/// The cache capacity of each decode candidate; `None` if the request is exempt from waiting, or capacities are
-/// unknown. A replica that hasn't reported its capacity is assumed to be as large as the largest candidate.
+/// The room on each candidate that generates answers; `None` if the request needs no reservation, or no capacity is
+/// known. A replica that hasn't reported its capacity is assumed to be as large as the largest candidate.
 fn rooms(
     reservations: &Reservations,
     claim: &Claim,
     candidates: &[Candidate],
     state: impl Fn(&Candidate) -> ReplicaState,
 ) -> Option<Vec<Room>> {
-    let generating = candidates.iter().enumerate().filter(|(_, one)| one.role != Role::Prefill);
-    let largest = generating.clone().map(|(_, one)| one.capacity_tokens).max()?;
-    let applies = !claim.outline.is_empty() && largest > 0;
-    let room = |(at, candidate): (usize, &Candidate)| {
-        let Candidate { replica, capacity_tokens, reports_cache, .. } = candidate;
+    let generating = candidates.iter().enumerate().filter(|(_, candidate)| candidate.role != Role::Prefill);
+    let largest = generating.clone().map(|(_, candidate)| candidate.capacity_tokens).max()?;
+    if claim.outline.is_empty() || largest == 0 {
+        return None;
+    }
+    let mut rooms = Vec::new();
+    for (at, candidate) in generating {
         let state = state(candidate);
-        let live = reservations.covered_tokens(replica, claim);
-        let was_evicted = *reports_cache && f64::from(state.cached_tokens) < CACHED_SHARE * f64::from(live);
-        let lacking = claim.tokens.saturating_sub(if was_evicted { state.cached_tokens } else { live });
-        Room {
+        let capacity = if candidate.capacity_tokens == 0 { largest } else { candidate.capacity_tokens };
+        let covered = reservations.covered_tokens(&candidate.replica, claim);
+        let was_evicted = candidate.reports_cache && f64::from(state.cached_tokens) < CACHED_SHARE * f64::from(covered);
+        let present = if was_evicted { state.cached_tokens } else { covered };
+        let need = if claim.tokens > largest {
+            OVERSIZED_SHARE * f64::from(largest)
+        } else {
+            claim.tokens.saturating_sub(present).into()
+        };
+        rooms.push(Room {
             at,
-            capacity: f64::from(if *capacity_tokens == 0 { largest } else { *capacity_tokens }),
-            used: reservations.tokens(replica),
+            capacity: capacity.into(),
+            used: reservations.tokens(&candidate.replica),
             reserved: 0.0,
-            need: if claim.tokens > largest { OVERSIZED_SHARE * f64::from(largest) } else { lacking.into() },
-            live: live.into(),
+            need,
+            live: covered.into(),
             was_evicted,
             state,
-        }
-    };
-    applies.then(|| generating.map(room).collect())
+        });
+    }
+    Some(rooms)
 }
 
 /// Tokens that a replica can keep for conversations. Offloaded tokens are weighted by the time that loading saves over

@@ -6,14 +6,18 @@ use std::sync::Arc;
 
 /// Maximum number of tokens charged for a request until the index confirms that its replica is computing it.
 pub(super) const MAX_UNPROVEN_TOKENS: u32 = 128 << 10;
-/// Most steps or tokens between two readings.
+/// Maximum number of tokens charged for a request whose blocks the index won't show, so that its rejection would go
+/// unnoticed.
+pub(super) const MAX_UNSEEN_TOKENS: u32 = 8_192;
+/// A counter of steps or tokens that rises by more between two readings is considered faulty.
 const MAX_NEW_WORK: f64 = 1e7;
-/// Older reports are ignored.
+/// Age above which a load report is ignored.
 const REPORT_VALID_US: u64 = 5_000_000;
 /// Time after which a waiting request is overdue.
 const OVERDUE_US: u64 = 120_000_000;
-/// Number of leading blocks that are all sampled, and the distance between later samples in tokens.
+/// Each of this many leading blocks of a prompt gets a hashed prefix.
 const DENSE_PREFIXES: usize = 32;
+/// Distance between the later hashed prefixes, in tokens.
 const PREFIX_STRIDE_TOKENS: u32 = 256;
 
 /// Phases of a request that a replica works on.
@@ -54,9 +58,9 @@ pub struct LoadReport {
     pub reported_us: u64,
     /// Requests that wait in the replica's queue.
     pub waiting_requests: u32,
-    /// Requests that it works on.
+    /// Requests that the replica works on.
     pub running_requests: u32,
-    /// Tokens in the KV cache that belong to them.
+    /// Tokens in the KV cache that the running requests hold.
     pub running_tokens: f64,
 }
 
@@ -82,14 +86,15 @@ impl LoadReport {
     }
 }
 
-/// The metrics of a replica, as this node has read them; `None` for values that the replica doesn't report.
+/// The metrics of a replica, as this node has read them; `None` for values that its engine doesn't report.
 #[derive(Copy, Clone, Debug, Default, PartialEq)]
 pub struct Reading {
     /// The load, with the time of the reading.
     pub load: LoadReport,
-    /// The waiting requests that wait for a transfer instead of room. They may already hold their memory.
+    /// Number of the waiting requests that wait for a KV transfer instead of a slot or memory.
+    /// They may already hold their memory.
     pub blocked_requests: u32,
-    /// The work since the start of the replica.
+    /// The counters of the work since the engine started.
     pub work: Option<WorkCounters>,
     /// Size of the KV cache in tokens.
     pub cache_tokens: Option<f64>,
@@ -101,19 +106,19 @@ pub struct Reading {
     pub shared_context_tokens: Option<u32>,
 }
 
-/// The work of a replica.
+/// Cumulative counters of a replica's work.
 #[derive(Copy, Clone, Debug, PartialEq)]
 pub struct WorkCounters {
-    /// Steps of its scheduler, if it counts them.
+    /// Steps of the scheduler, if the engine counts them.
     pub steps: Option<f64>,
-    /// Tokens of answers.
+    /// Output tokens.
     pub generated_tokens: f64,
     /// Prompt tokens that weren't cached.
     pub computed_tokens: f64,
 }
 
 impl WorkCounters {
-    /// The work after an earlier reading; `None` if the counters belong to another process, or are implausible.
+    /// The work since an earlier reading; `None` if the engine has restarted in between, or a counter is implausible.
     pub(super) fn since(self, earlier: Self) -> Option<Self> {
         let steps = self.steps.zip(earlier.steps).map(|(now, before)| now - before);
         let generated_tokens = self.generated_tokens - earlier.generated_tokens;
@@ -129,52 +134,60 @@ impl WorkCounters {
 pub struct RequestId {
     /// Random id of the process that received the request.
     pub origin: u64,
-    /// Number of the request there.
+    /// Sequence number of the request within that process.
     pub number: u64,
 }
 
-/// A prefix of a prompt. Two prompts with an equal hashed prefix are equal up to there.
+/// A prefix of a prompt. Two prompts with an equal hashed prefix are equal up to its end.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct HashedPrefix {
-    /// Its length.
+    /// Length of the prefix in tokens.
     pub tokens: u32,
     /// Hash of its last block, or a digest of its text.
     pub hash: u64,
 }
 
 impl HashedPrefix {
-    /// The hashed prefixes of a prompt with these blocks: a sample that is the same for all prompts, and the last
-    /// block.
+    /// The hashed prefixes of a prompt with these block hashes, the shortest first. They end at the same positions for
+    /// all prompts, and at the prompt's last block.
     pub fn of_blocks(blocks: &[u64], block_tokens: u32) -> Arc<[Self]> {
-        let stride = (PREFIX_STRIDE_TOKENS / block_tokens.max(1)).max(1) as usize;
-        let is_sampled =
-            |count: usize| count <= DENSE_PREFIXES || count.is_multiple_of(stride) || count == blocks.len();
-        let prefix =
-            |(hash, count): (&u64, usize)| Self { tokens: block_tokens.saturating_mul(count as u32), hash: *hash };
-        blocks.iter().zip(1..).filter(|(_, count)| is_sampled(*count)).map(prefix).collect()
+        let stride_blocks = (PREFIX_STRIDE_TOKENS / block_tokens.max(1)).max(1) as usize;
+        let mut prefixes = Vec::new();
+        for (position, hash) in blocks.iter().enumerate() {
+            let length = position + 1;
+            if length <= DENSE_PREFIXES || length.is_multiple_of(stride_blocks) || length == blocks.len() {
+                prefixes.push(Self { tokens: block_tokens.saturating_mul(length as u32), hash: *hash });
+            }
+        }
+        prefixes.into()
     }
+}
+
+/// The hashed prefixes that are longer than `tokens`. `prefixes` must be sorted by length.
+pub(super) fn prefixes_after(prefixes: &[HashedPrefix], tokens: u32) -> &[HashedPrefix] {
+    &prefixes[prefixes.partition_point(|prefix| prefix.tokens <= tokens)..]
 }
 
 /// How the prefixes of a prompt were hashed.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub enum PrefixKind {
-    /// Digests of its text, with estimated lengths.
+    /// Digests of the prompt's text, with estimated lengths.
     #[default]
     Digests,
-    /// The leading blocks of the prompt.
+    /// Hashes of the leading blocks. The rest of the prompt is not tokenized.
     FirstBlocks,
-    /// Blocks up to its last full one, so that the index shows when it is computed.
+    /// Hashes of all full blocks, so that the index shows when the prompt is computed.
     AllBlocks,
 }
 
 /// A request that needs a replica.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Request {
-    /// Id.
+    /// Identifies the request on all nodes.
     pub id: RequestId,
     /// Tokens of the prompt, at least 1.
     pub tokens: u32,
-    /// Answers that the replica generates for it; 0 counts as 1.
+    /// Number of answers that the request asks for, as with `n`; 0 counts as 1.
     pub answers: u32,
     /// Prefixes of the prompt, the shortest first.
     pub prefixes: Arc<[HashedPrefix]>,
@@ -182,11 +195,11 @@ pub struct Request {
     pub prefix_kind: PrefixKind,
     /// Adapter under which the index has the blocks; empty for the base model.
     pub adapter: Arc<str>,
-    /// Decides ties. It is the same for all turns of a conversation.
+    /// A hash that is the same for all turns of a conversation. It decides ties if `prefixes` is empty.
     pub conversation: u64,
     /// Tokens of the system prompt and the tools, if the request is the first turn of an agent; otherwise 0.
     pub system_prompt_tokens: u32,
-    /// The room that it asks for in a cache.
+    /// What the queue and the reservations know of the request.
     pub claim: Claim,
 }
 
@@ -199,49 +212,49 @@ pub struct Claim {
     pub tokens: u32,
     /// Identifies the request while it waits.
     pub digest: u64,
-    /// Hash of its pool and its model, which have one queue.
+    /// Hash of the pool and the model. Requests compete only with requests that have the same hash.
     pub pool: u64,
-    /// Hash of its client.
+    /// Hash of the client's API key.
     pub client: u64,
     /// Requests with a higher priority are admitted first.
     pub priority: u8,
-    /// Its client's share of a saturated pool, relative to other clients; 0 counts as 1.
+    /// The client's share of a saturated pool, relative to other clients; 0 counts as 1.
     pub weight: u16,
     /// True if the request can be held.
     pub may_wait: bool,
-    /// True if other keys or priorities are to be expected, even if none has been seen.
+    /// True if the settings define several keys or priorities, so that the pool counts as shared from the start.
     pub has_rivals: bool,
     /// How the replica is chosen.
     pub policy: Policy,
-    /// Its session; the default unless the pool uses [`Policy::Sticky`] at times.
+    /// The request's session, if [`Policy::Sticky`] is the pool's policy or the baseline of a running comparison.
     pub session: Session,
     /// Time that the request has waited, in microseconds.
     pub waited_us: u64,
 }
 
 impl Claim {
-    /// The client; `None` for the default claim of a request that computes nothing.
+    /// The API key that the request is charged to; `None` for the default claim of a request that computes nothing.
     pub(super) fn key(&self) -> Option<u64> {
         (self.digest != 0).then_some(self.client)
     }
 
-    /// The time at which a request arrived that is decided or sent at `now_us`.
+    /// The arrival time of the request, if its wait ends at `now_us`.
     pub(crate) fn arrived_us(&self, now_us: u64) -> u64 {
         now_us.saturating_sub(self.waited_us)
     }
 
-    /// True if long-running conversations give up their reservation for the request.
+    /// True if the request has waited so long that long-running conversations give up their reservations for it.
     pub(super) fn is_overdue(&self) -> bool {
         self.waited_us >= OVERDUE_US
     }
 }
 
-/// Replica that may receive a request.
+/// A replica that may receive a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
     /// Name of the replica.
     pub replica: Arc<str>,
-    /// Its role.
+    /// The phases that the replica would run for this request.
     pub role: Role,
     /// True if the replica reports its cache to the index.
     pub reports_cache: bool,
@@ -251,11 +264,11 @@ pub struct Candidate {
     pub load_tokens: u32,
     /// The prefix that the replica could pull from a peer.
     pub pull: Pull,
-    /// Tokens that it can keep for conversations; 0 if that isn't known.
+    /// Tokens that the replica can keep cached for conversations; 0 if that isn't known.
     pub capacity_tokens: u32,
-    /// Its limit of concurrent requests.
+    /// The replica's limit of concurrent requests.
     pub slots: Slots,
-    /// How its prefills are ordered.
+    /// How the replica's prefills are ordered.
     pub order: Order,
 }
 
@@ -286,7 +299,7 @@ pub struct Assignment {
     pub request: Request,
     /// Replica that computes the prompt.
     pub replica: Arc<str>,
-    /// Replica that generates the answer, if that is another one.
+    /// Replica that generates the answer, if the prefill is separate.
     pub decoder: Option<Arc<str>>,
     /// Tokens that the replica has to compute.
     pub uncached: u32,
@@ -315,7 +328,7 @@ pub enum Order {
     Unchanged,
     /// The queue holds long prompts until the replica is about to run out of work.
     Held,
-    /// In addition, the replica orders its queue by the priorities of the requests.
+    /// Like [`Order::Held`], and the engine also orders its own queue by the priorities of the requests.
     Priority,
 }
 
@@ -327,7 +340,7 @@ pub enum Progress {
     Tokenized(Arc<[HashedPrefix]>),
     /// The origin tracks the response, and will publish its end.
     Tracked,
-    /// The origin sees no more of the request, which may go on.
+    /// The origin can no longer observe the request, which may still be running.
     Untracked,
     /// The first token of a stream has arrived.
     FirstToken,

@@ -1,11 +1,13 @@
 //! Chooses the replica that answers a request soonest, without making other requests wait longer.
 //!
-//! A [`Ledger`] tracks each replica's requests in flight (`replica`) and measured prefill time per token (`token_time`).
-//! `capacity` predicts the time of an answer and its wait for room, with the `step_time` that the metrics show. `cost`
-//! combines all that with the cached prefixes into the cost of a request on each candidate. docs/ROUTING.md explains
-//! the cost function, and `prefixd replay` compares it with other routing policies.
+//! A *replica* is one KV cache with its own queue. An engine has one replica for each data-parallel rank.
 //!
-//! The ledger also has the `queue`. A request waits there while another key is owed its share (`fairness`), while
+//! The [`Ledger`] tracks the requests in flight, and the prompts that each `replica` has yet to compute. `token_time`
+//! learns the prefill time per token from those prompts. `capacity` predicts the time of an answer and its wait for a
+//! slot or for memory, with the `step_time` that the engines' metrics show. `cost` combines these values and the cached
+//! prefixes into the cost of a request on each candidate. docs/ROUTING.md explains the cost function.
+//!
+//! The ledger also has the `queue`. A request waits there while another API key is owed its share (`fairness`), while
 //! shorter prefills go first (`order`), or while `admission` protects the cache `reservations` of live conversations.
 //!
 //! Time is an argument and nothing here does IO, so the simulator runs the same code.
@@ -36,10 +38,12 @@ pub use input::{
     Assignment, Candidate, Claim, HashedPrefix, LoadReport, Order, PrefixKind, Progress, Pull, Reading, Request,
     RequestId, Role, Slots, WorkCounters,
 };
+pub use ledger::choice::{Choice, Estimate};
 pub use ledger::demand::Demand;
 pub(crate) use ledger::demand::Member;
 pub use ledger::occupancy::Occupancy;
-pub use ledger::{Choice, Estimate, Ledger, OpenRequest, Work};
+pub use ledger::snapshot::OpenRequest;
+pub use ledger::{Ledger, Work};
 pub use measured::Measured;
 pub use policy::{Policy, Session};
 pub use queue::Wait;

@@ -1,4 +1,4 @@
-//! The order of the waiting requests: by priority, then by their key's weighted use of replica time, then by deadline.
+//! The order of the waiting requests: by priority, then by their API key's weighted use of the pool, then by deadline.
 //!
 //! A waiting request stays on its origin node, which polls the owner. The queue stores only the order of the requests,
 //! so a new owner can rebuild it from the next polls. An entry expires when its origin stops polling.
@@ -8,12 +8,12 @@ use hashbrown::HashMap;
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Limits of the time between two polls of a request.
+/// Bounds of the time between two polls of a request.
 const MIN_RETRY_US: u64 = 20_000;
 const MAX_RETRY_US: u64 = 2_000_000;
-/// Time by which a request may ask late without losing its position.
+/// A request whose poll is this late loses its position.
 const LATE_US: u64 = 2_000_000;
-/// Time by which it may ask late before a replica's time goes to the requests behind it.
+/// A request whose poll is this late no longer holds back the requests behind it.
 const ABSENT_US: u64 = 100_000;
 /// Capacity of the queue. On overflow, the client with the most waiting requests loses the position of its newest
 /// request.
@@ -22,20 +22,20 @@ const MAX_WAITING: usize = 10_000;
 /// The answer to a request that must wait.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Wait {
-    /// Time after which to ask again, in microseconds.
+    /// Time until the next poll, in microseconds.
     pub retry_us: u64,
-    /// Time that the request has waited so far.
+    /// Time that the request has waited so far, in microseconds.
     pub waited_us: u64,
 }
 
 /// Why a request waits.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Obstacle {
-    /// It would evict a conversation that returns.
+    /// The request would evict a conversation that is expected to continue.
     Cache,
     /// The replicas have all the work that they can start, and another key may be owed the next turn.
     Backlog,
-    /// A shorter prompt would wait behind its uncached tokens on this replica.
+    /// A shorter prompt would wait behind the request's `tokens` uncached tokens on its chosen replica.
     Prefill { replica: Arc<str>, tokens: f64 },
 }
 
@@ -43,28 +43,35 @@ pub(super) enum Obstacle {
 #[derive(Clone, Debug)]
 pub(super) struct Waiting {
     pub(super) obstacle: Obstacle,
-    /// Tokens of a cache that it needs, unless its conversation has a reservation.
+    /// Tokens of cache capacity that the request needs; 0 if its conversation has a reservation, or if the caches
+    /// aren't protected.
     pub(super) need: f64,
+    /// See [`crate::pick::order`].
     pub(super) deadline_us: u64,
-    /// Requests of the same key that are ahead.
+    /// Number of requests of the same key that are ahead of this request.
     pub(super) own_ahead: usize,
-    /// The key's use of the pool once these have started, divided by its weight.
+    /// The key's use of the pool once its requests ahead have started, divided by the key's weight.
     weighted_use: f64,
-    /// A bit for each candidate, chosen by the hash of its name.
-    pub(super) replicas: u64,
+    /// The candidates as a Bloom filter: each sets one bit, chosen by the hash of its name.
+    replicas: u64,
     pool: u64,
     client: u64,
     priority: u8,
     digest: u64,
+    /// When the request arrived.
     pub(super) since_us: u64,
+    /// When its next poll is due.
     due_us: u64,
 }
 
 impl Waiting {
     pub(super) fn new(now_us: u64, claim: &Claim, candidates: &[Candidate], deadline_us: u64) -> Self {
-        let bit = |candidate: &Candidate| 1 << (xxh3_64(candidate.replica.as_bytes()) % u64::from(u64::BITS));
+        let mut replicas = 0;
+        for candidate in candidates {
+            replicas |= 1 << (xxh3_64(candidate.replica.as_bytes()) % u64::from(u64::BITS));
+        }
         Self {
-            replicas: candidates.iter().map(bit).fold(0, |all, bit| all | bit),
+            replicas,
             obstacle: Obstacle::Backlog,
             need: 0.0,
             deadline_us,
@@ -79,11 +86,17 @@ impl Waiting {
         }
     }
 
-    /// True if the request would take a replica's next free time.
+    /// True if the request waits only for a replica's time, and its origin is still polling.
     pub(super) fn wants_replica(&self, now_us: u64) -> bool {
         self.obstacle != Obstacle::Cache && now_us < self.due_us + ABSENT_US
     }
 
+    /// False if the two requests have no candidate in common.
+    pub(super) fn may_share_replica(&self, other: &Self) -> bool {
+        self.replicas & other.replicas != 0
+    }
+
+    /// True if this request is ahead of another in the queue.
     pub(super) fn precedes(&self, other: &Self) -> bool {
         if self.priority != other.priority {
             return self.priority > other.priority;
@@ -94,7 +107,7 @@ impl Waiting {
         (self.deadline_us, self.digest) < (other.deadline_us, other.digest)
     }
 
-    /// Places the request among its rivals. `used` is its key's use of the pool, in requests.
+    /// Determines the request's position among its rivals. `used` is its key's use of the pool, in average requests.
     pub(super) fn rank(&mut self, rivals: &[&Self], used: f64, weight: u16) {
         self.own_ahead = rivals.iter().filter(|rival| rival.client == self.client && rival.precedes(self)).count();
         // Rounding lets the deadline decide between keys that use almost nothing.
@@ -107,12 +120,12 @@ impl Waiting {
 pub(super) struct Queue(HashMap<u64, Waiting>);
 
 impl Queue {
-    /// The requests that wait for a pool, in no order.
+    /// The requests that wait for a pool, in no particular order.
     pub(super) fn of_pool(&self, pool: u64) -> impl Iterator<Item = &Waiting> {
         self.0.values().filter(move |waiting| waiting.pool == pool)
     }
 
-    /// Adds a request that is to ask again after about `retry_us`.
+    /// Adds a request whose next poll is due after about `retry_us`.
     pub(super) fn insert(&mut self, now_us: u64, waiting: Waiting, retry_us: u64) -> Wait {
         let retry_us = retry_us.clamp(MIN_RETRY_US, MAX_RETRY_US);
         let waited_us = now_us - waiting.since_us;
@@ -123,13 +136,14 @@ impl Queue {
         Wait { retry_us, waited_us }
     }
 
-    /// Removes a request. Returns the time that it has waited, according to its origin or to this queue.
+    /// Removes a request. Returns the time that it has waited, according to its origin or to this queue,
+    /// whichever is longer.
     pub(super) fn remove(&mut self, now_us: u64, claim: &Claim) -> u64 {
         let waited_us = self.0.remove(&claim.digest).map_or(0, |waiting| now_us.saturating_sub(waiting.since_us));
         waited_us.max(claim.waited_us)
     }
 
-    /// Removes the requests that are no longer asked for.
+    /// Removes the requests whose origins have stopped polling.
     pub(super) fn sweep(&mut self, now_us: u64) {
         self.0.retain(|_, waiting| now_us < waiting.due_us + LATE_US);
     }
@@ -139,8 +153,8 @@ impl Queue {
         for waiting in self.0.values() {
             *counts.entry(waiting.client).or_default() += 1;
         }
-        let last = self.0.iter().max_by_key(|(digest, one)| (counts[&one.client], one.since_us, **digest));
-        if let Some((&digest, _)) = last {
+        let newest = self.0.values().max_by_key(|waiting| (counts[&waiting.client], waiting.since_us, waiting.digest));
+        if let Some(digest) = newest.map(|waiting| waiting.digest) {
             self.0.remove(&digest);
         }
     }

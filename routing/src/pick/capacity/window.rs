@@ -75,7 +75,7 @@ impl Typical {
 
 impl Capacity {
     /// Answers in flight that the router has sent.
-    pub(in crate::pick) fn own_answers(&self) -> f64 {
+    pub(in crate::pick) fn routed_answers(&self) -> f64 {
         self.tracked.answers + self.unreported.answers
     }
 

@@ -1,30 +1,31 @@
 //! The number of replicas that a pool needs for its current traffic. See docs/scale-engines.md.
 
 use crate::pick::capacity::Capacity;
-use crate::pick::ledger::Ledger;
+use crate::pick::ledger::{Ledger, PoolWork};
 use crate::pick::measured::Measured;
 use crate::pick::reservations::HIGH_WATERMARK;
 use crate::pick::resource::Resource;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Least growth of a pool in which requests wait for every replica, whatever the model of its capacity says.
+/// A saturated pool needs at least this many times its current replicas, whatever the capacity model says.
 const MIN_GROWTH: f64 = 1.25;
-/// Share of a replica's time that prefills can take within the targets.
+/// Share of a replica's time that prefills can take while requests still meet their targets.
 const USABLE_PREFILL_SHARE: f64 = 0.5;
-/// Wait in the queue that is more than a burst.
+/// A request that has waited this long in the queue shows an overload instead of a burst.
 const LONG_WAIT_US: u64 = 5_000_000;
-/// Largest factor by which the arrivals are believed to exceed the answers.
+/// Cap on the utilization of a replica, and on the ratio of arriving to answered requests.
 const MAX_OVERLOAD: f64 = 10.0;
-/// Further work delays later requests only when the utilization is close to 1.
+/// The saturation of a pool is this power of its utilization, since further work delays later requests only when the
+/// utilization is close to 1.
 const SATURATION_EXPONENT: i32 = 4;
 
 /// The demand on a pool.
 #[derive(Copy, Clone, Debug, Default)]
 pub struct Demand {
-    /// Replicas of the pool's mean size that are needed.
+    /// Number of replicas that the pool needs, if they have the mean size of its current replicas.
     pub replicas: f64,
-    /// The resource that needs most replicas.
+    /// The resource that needs the most replicas.
     pub resource: Resource,
     /// True if requests keep waiting for all replicas.
     pub is_saturated: bool,
@@ -33,8 +34,9 @@ pub struct Demand {
 /// A working replica of a pool.
 pub(crate) struct Member {
     pub(crate) name: Arc<str>,
-    /// As in [`crate::pick::Candidate`].
+    /// See [`crate::pick::Slots::count`].
     pub(crate) slots: u32,
+    /// See [`crate::pick::Candidate::capacity_tokens`].
     pub(crate) capacity_tokens: u32,
 }
 
@@ -46,73 +48,109 @@ impl Ledger {
         Some(replica.capacity.measured(now_us, &typical))
     }
 
-    /// Updates what the replicas of each pool have in common.
+    /// Updates the statistics of each pool from those of its replicas.
     pub(super) fn refresh_pools(&mut self, now_us: u64) {
         let mut members: BTreeMap<u64, Vec<&Capacity>> = BTreeMap::new();
         for replica in self.replicas.values_mut() {
             replica.capacity.samples.decay(now_us);
             members.entry(replica.pool).or_default().push(&replica.capacity);
         }
-        for (key, replicas) in members {
-            let pool = self.pools.entry(key).or_default();
-            let count = replicas.len() as f64;
-            let samples: Vec<_> = replicas.iter().map(|replica| &replica.samples).collect();
-            pool.statistics.refresh(now_us, &samples);
-            pool.prefill_rate.counted = replicas.iter().map(|replica| replica.computed_rate(now_us)).sum();
-            pool.prefill_rate.possible = count * 1e6 / pool.statistics.step_time.token_us();
-            pool.keys.sweep(now_us, pool.prefill_rate.possible);
-            let typical = pool.statistics.typical(now_us);
-            let measured = replicas.iter().filter(|replica| replica.pace(&typical).is_some());
-            let used: f64 = measured.map(|replica| replica.utilization(now_us, &typical, 0).0).sum();
-            pool.saturation = (used / count).min(1.0).powi(SATURATION_EXPONENT);
+        for (hash, replicas) in members {
+            self.pools.entry(hash).or_default().refresh(now_us, &replicas);
         }
     }
 
     /// The demand on the replicas of one pool and model.
     pub(crate) fn demand(&self, now_us: u64, members: &[Member]) -> Demand {
-        let key = self.pool_of(members.first().map(|first| &*first.name));
-        let Some(pool) = self.pools.get(&key) else { return Demand::default() };
-        let typical = pool.statistics.typical(now_us);
-        let count = members.len() as f64;
-        let mut demand = Demand { is_saturated: true, ..Demand::default() };
-        let mut is_bottleneck = false;
-        let mut largest_use = 0.0;
-        let mut answers_per_s = 0.0;
-        for member in members {
-            let Some(capacity) = self.replicas.get(&member.name).map(|replica| &replica.capacity) else { continue };
-            let (used, resource) = capacity.utilization(now_us, &typical, member.slots);
-            if used > largest_use {
-                largest_use = used;
-                demand.resource = resource;
-            }
-            demand.replicas += used.min(MAX_OVERLOAD);
-            demand.is_saturated &= capacity.has_lasting_queue(now_us);
-            is_bottleneck |= member.slots > 0 || capacity.is_limited(now_us);
-            answers_per_s += capacity.answer_rate(now_us);
-        }
+        let hash = self.pool_of(members.first().map(|first| &*first.name));
+        let Some(pool) = self.pools.get(&hash) else { return Demand::default() };
+        let pool_size = members.len() as f64;
         let capacity_tokens: f64 = members.iter().map(|member| f64::from(member.capacity_tokens)).sum();
-        let waiting_tokens: f64 = self.queue.of_pool(key).map(|waiting| waiting.need).sum();
+        let waiting_tokens: f64 = self.queue.of_pool(hash).map(|waiting| waiting.need).sum();
         let is_cache_short = capacity_tokens > 0.0 && waiting_tokens > 0.0;
-        // The replicas of another role share the queue, and may be its cause.
-        let waiting_long = self.queue.of_pool(key).filter(|waiting| now_us >= waiting.since_us + LONG_WAIT_US);
-        demand.is_saturated |= (is_bottleneck || is_cache_short) && waiting_long.count() > members.len();
-        if demand.is_saturated {
-            // The replicas' counters show only the work that they have managed.
-            let overload = if answers_per_s > 0.0 { pool.arrivals.rate(now_us) / answers_per_s } else { 1.0 };
-            demand.replicas = (demand.replicas * overload.clamp(1.0, MAX_OVERLOAD)).max(MIN_GROWTH * count);
-        }
+        let mut demand = self.demand_for_work(now_us, hash, pool, members, is_cache_short);
 
-        let reuse = self.reservations.reuse(now_us, key);
+        let reuse = self.reservations.reuse(now_us, hash);
         let live_tokens = reuse.kept_tokens + waiting_tokens.min(capacity_tokens);
-        let for_keeping = count * live_tokens / (HIGH_WATERMARK * capacity_tokens);
-        // After long pauses, computing the turns again needs fewer replicas than keeping them.
-        let recomputing = reuse.tokens_per_second * pool.statistics.step_time.token_us() / 1e6;
-        let for_recomputing = demand.replicas + recomputing / USABLE_PREFILL_SHARE;
-        let for_cache = if is_cache_short { for_keeping } else { for_keeping.min(for_recomputing) };
-        if is_cache_short || capacity_tokens > 0.0 && for_cache > demand.replicas {
-            demand.replicas = demand.replicas.max(for_cache);
+        let replicas_to_keep_turns = pool_size * live_tokens / (HIGH_WATERMARK * capacity_tokens);
+        // With long pauses between turns, computing the turns again needs fewer replicas than keeping them cached.
+        let recomputing_time_share = reuse.tokens_per_second * pool.statistics.step_time.token_us() / 1e6;
+        let replicas_to_recompute_turns = demand.replicas + recomputing_time_share / USABLE_PREFILL_SHARE;
+        let replicas_for_cache = if is_cache_short {
+            replicas_to_keep_turns
+        } else {
+            replicas_to_keep_turns.min(replicas_to_recompute_turns)
+        };
+        if is_cache_short || (capacity_tokens > 0.0 && replicas_for_cache > demand.replicas) {
+            demand.replicas = demand.replicas.max(replicas_for_cache);
             demand.resource = Resource::Cache;
         }
         demand
+    }
+
+    /// The demand for computing time, slots and memory, without the cache that conversations need between their turns.
+    /// `is_cache_short` is true if requests wait for that cache.
+    fn demand_for_work(
+        &self,
+        now_us: u64,
+        hash: u64,
+        pool: &PoolWork,
+        members: &[Member],
+        is_cache_short: bool,
+    ) -> Demand {
+        let typical = pool.statistics.typical(now_us);
+        let mut demand = Demand::default();
+        let mut highest_utilization = 0.0;
+        let mut do_all_have_queues = true;
+        let mut is_any_limited = false;
+        let mut answers_per_second = 0.0;
+        for member in members {
+            let Some(replica) = self.replicas.get(&member.name) else { continue };
+            let (utilization, resource) = replica.capacity.utilization(now_us, &typical, member.slots);
+            if utilization > highest_utilization {
+                highest_utilization = utilization;
+                demand.resource = resource;
+            }
+            demand.replicas += utilization.min(MAX_OVERLOAD);
+            do_all_have_queues &= replica.capacity.has_lasting_queue(now_us);
+            is_any_limited |= member.slots > 0 || replica.capacity.is_limited(now_us);
+            answers_per_second += replica.capacity.answer_rate(now_us);
+        }
+
+        let long_waits = self.queue.of_pool(hash).filter(|waiting| now_us >= waiting.since_us + LONG_WAIT_US).count();
+        // The replicas of all roles share the router's queue, so long waits count only if these replicas are at a limit.
+        let causes_long_waits = (is_any_limited || is_cache_short) && long_waits > members.len();
+        demand.is_saturated = do_all_have_queues || causes_long_waits;
+        if demand.is_saturated {
+            // The engines' counters show only the work that was done, and not the work that is waiting.
+            let arrivals_per_second = pool.arrivals.rate(now_us);
+            let overload = if answers_per_second > 0.0 { arrivals_per_second / answers_per_second } else { 1.0 };
+            let min_replicas = MIN_GROWTH * members.len() as f64;
+            demand.replicas = (demand.replicas * overload.clamp(1.0, MAX_OVERLOAD)).max(min_replicas);
+        }
+        demand
+    }
+}
+
+impl PoolWork {
+    /// Updates the step time, the prefill rate, the shares of the keys and the saturation.
+    fn refresh(&mut self, now_us: u64, replicas: &[&Capacity]) {
+        let pool_size = replicas.len() as f64;
+        let samples: Vec<_> = replicas.iter().map(|replica| &replica.samples).collect();
+        self.statistics.refresh(now_us, &samples);
+        self.prefill_rate.counted = replicas.iter().map(|replica| replica.computed_rate(now_us)).sum();
+        self.prefill_rate.possible = pool_size * 1e6 / self.statistics.step_time.token_us();
+        self.keys.sweep(now_us, self.prefill_rate.possible);
+
+        let typical = self.statistics.typical(now_us);
+        let mut total_utilization = 0.0;
+        for replica in replicas {
+            let is_measured = replica.pace(&typical).is_some();
+            if is_measured {
+                let (utilization, _) = replica.utilization(now_us, &typical, 0);
+                total_utilization += utilization;
+            }
+        }
+        self.saturation = (total_utilization / pool_size).min(1.0).powi(SATURATION_EXPONENT);
     }
 }

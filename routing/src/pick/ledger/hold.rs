@@ -1,59 +1,95 @@
-//! Decides whether a request waits. There are three reasons: see [`Obstacle`] and docs/queue-requests.md.
+//! Decides whether a request waits in the queue. See docs/queue-requests.md.
+//!
+//! Each [`Obstacle`] has one check, which can hold the request or narrow its candidates. The checks run in this order:
+//! `check_caches`, `check_backlog`, and after the choice `check_prefills`. A held request is checked again at each
+//! *poll* of its origin.
 
 use crate::pick::admission::{self, ReplicaState};
 use crate::pick::input::{Candidate, Claim, Order, Request, Role};
-use crate::pick::ledger::{Choice, Decision, Ledger};
+use crate::pick::ledger::choice::{Choice, Decision};
+use crate::pick::ledger::{Ledger, PoolWork};
 use crate::pick::order::{LOOKAHEAD_TOKENS, deadline_us};
 use crate::pick::queue::{Obstacle, Wait, Waiting};
 use std::borrow::Cow;
 
 /// Time until the next poll for each position in the queue, unless the queue is known to move faster.
 const POSITION_US: u64 = 100_000;
-/// Factor by which the windows may be exceeded before any key has a backlog, since a brief queue needs no order.
+/// Factor by which the replicas' windows may be exceeded until some key has a backlog. A brief burst needn't be ordered.
 const BURST_TOLERANCE: f64 = 1.25;
-/// Replicas that keep room for interactive keys, as a multiple of the replicas that these keys use.
+/// Number of replicas that keep room for interactive keys, as a multiple of the replicas that those keys would fill.
 const RESERVE_FACTOR: f64 = 1.5;
-/// Prompts that a prefill replica gets at once while it reports a queue, and otherwise.
+/// Maximum number of unanswered prompts on a prefill replica that reports a queue, and on one that doesn't.
 const BUSY_PREFILL_PROMPTS: usize = 8;
 const MAX_PREFILL_PROMPTS: usize = 64;
 
-/// A request that is being decided.
+/// One check of whether a request must wait.
 struct Poll<'a> {
     now_us: u64,
     request: Request,
-    /// The candidates that the rules have left, and their positions among all candidates.
+    /// The candidates that the checks so far have left.
     candidates: Cow<'a, [Candidate]>,
+    /// The position of each remaining candidate among the original candidates.
     positions: Vec<usize>,
-    /// Key of the ledger's state for these candidates.
+    /// Hash of the candidates' pool.
     pool: u64,
+    /// The entry that the request gets in the queue if it must wait.
     entry: Waiting,
 }
 
-/// A reason to wait, and the microseconds until it is to be checked again.
-type Hold = (Obstacle, u64);
+/// The result of a check that holds a request.
+struct Hold {
+    obstacle: Obstacle,
+    /// Time until the request should be checked again.
+    retry_us: u64,
+}
+
+/// How many more requests the candidates can start soon.
+struct FreeWindows {
+    /// The free part of each candidate's window; 0 for prefill replicas.
+    answers: Vec<f64>,
+    /// True if the window of some candidate is less than half full.
+    is_any_short_of_work: bool,
+    /// Requests per second that the candidates have recently received.
+    request_rate: f64,
+}
 
 impl Poll<'_> {
-    /// Keeps the preferred candidates, and those with a longer match, to which a conversation may return.
+    /// Keeps the preferred candidates. Also keeps any candidate with a longer match than all of those, so that a
+    /// conversation can return to its replica.
     fn prefer(&mut self, is_preferred: impl Fn(usize) -> bool) {
-        let cached: Vec<u32> = self.candidates.iter().map(|candidate| candidate.cached_tokens).collect();
-        let on_preferred = (0..cached.len()).filter(|at| is_preferred(*at)).map(|at| cached[at]).max();
-        self.keep(|at| is_preferred(at) || Some(cached[at]) > on_preferred);
+        let cached_tokens: Vec<u32> = self.candidates.iter().map(|candidate| candidate.cached_tokens).collect();
+        let preferred = (0..cached_tokens.len()).filter(|position| is_preferred(*position));
+        let Some(longest_preferred) = preferred.map(|position| cached_tokens[position]).max() else { return };
+        self.keep(|position| is_preferred(position) || cached_tokens[position] > longest_preferred);
     }
 
     /// Keeps the prefill replicas, and the other candidates at the positions for which `is_allowed` returns true.
     fn keep(&mut self, is_allowed: impl Fn(usize) -> bool) {
-        let is_kept = |at: &usize| self.candidates[*at].role == Role::Prefill || is_allowed(*at);
-        let kept: Vec<usize> = (0..self.candidates.len()).filter(is_kept).collect();
-        self.positions = kept.iter().map(|at| self.positions[*at]).collect();
-        self.candidates = kept.iter().map(|at| self.candidates[*at].clone()).collect();
+        let mut candidates = Vec::new();
+        let mut positions = Vec::new();
+        for (position, candidate) in self.candidates.iter().enumerate() {
+            if candidate.role == Role::Prefill || is_allowed(position) {
+                candidates.push(candidate.clone());
+                positions.push(self.positions[position]);
+            }
+        }
+        self.candidates = candidates.into();
+        self.positions = positions;
+    }
+
+    /// Converts a choice among the remaining candidates to a choice among the original candidates.
+    fn with_original_positions(&self, choice: Choice) -> Choice {
+        let replica = self.positions[choice.replica];
+        let prefill = choice.prefill.map(|position| self.positions[position]);
+        Choice { replica, prefill, ..choice }
     }
 }
 
 impl Ledger {
-    /// Like [`Ledger::choose`], unless holding the request helps other requests.
+    /// Like [`Ledger::choose`], but holds the request if that helps other requests.
     ///
     /// # Errors
-    /// The request must wait.
+    /// The request must wait, and has a position in the queue. Call this method again after [`Wait::retry_us`].
     pub fn admit(
         &mut self,
         now_us: u64,
@@ -65,35 +101,20 @@ impl Ledger {
             return Ok(self.choose(now_us, request, candidates, is_cached));
         }
         let mut poll = self.begin_poll(now_us, request, candidates);
-        match self.decide_or_hold(&mut poll, is_cached) {
-            Ok(decision) => {
-                let choice =
-                    decision.and_then(|decision| self.propose(now_us, &poll.request, &poll.candidates, &decision));
-                Ok(choice.map(|choice| Choice {
-                    replica: poll.positions[choice.replica],
-                    prefill: choice.prefill.map(|at| poll.positions[at]),
-                    ..choice
-                }))
-            }
-            Err((obstacle, retry_us)) => {
-                let pool = self.pool(poll.pool);
-                if poll.request.claim.waited_us == 0 {
-                    pool.arrivals.add(now_us, 1.0);
-                }
-                match obstacle {
-                    Obstacle::Backlog => pool.keys.wait(now_us, request.claim.client, poll.entry.own_ahead),
-                    Obstacle::Cache => self.reservations.keep_protecting(now_us, request.claim.pool),
-                    Obstacle::Prefill { .. } => {}
-                }
-                poll.entry.obstacle = obstacle;
-                Err(self.queue.insert(now_us, poll.entry, retry_us))
-            }
-        }
+        let decision = match self.decide_or_hold(&mut poll, is_cached) {
+            Ok(Some(decision)) => decision,
+            Ok(None) => return Ok(None),
+            Err(hold) => return Err(self.enqueue(poll, hold)),
+        };
+        let choice = self.propose(now_us, &poll.request, &poll.candidates, &decision);
+        Ok(choice.map(|choice| poll.with_original_positions(choice)))
     }
 
+    /// Takes a request out of the queue, if it is there, and prepares its checks.
     fn begin_poll<'a>(&mut self, now_us: u64, request: &Request, candidates: &'a [Candidate]) -> Poll<'a> {
-        let claim = Claim { waited_us: self.queue.remove(now_us, &request.claim), ..request.claim.clone() };
-        let pool = self.pool_of(candidates.first().map(|first| &*first.replica));
+        let waited_us = self.queue.remove(now_us, &request.claim);
+        let claim = Claim { waited_us, ..request.claim.clone() };
+        let pool = self.pool_of_candidates(candidates);
         let cached_tokens = candidates.iter().map(|candidate| candidate.cached_tokens).max().unwrap_or(0);
         let uncached = request.tokens.saturating_sub(cached_tokens);
         let deadline_us = deadline_us(claim.arrived_us(now_us), uncached, self.typical_token_time(now_us, pool));
@@ -107,6 +128,23 @@ impl Ledger {
         }
     }
 
+    /// Puts a held request into the queue.
+    fn enqueue(&mut self, poll: Poll<'_>, hold: Hold) -> Wait {
+        let Poll { now_us, request, pool, mut entry, .. } = poll;
+        let pool = self.pool(pool);
+        if request.claim.waited_us == 0 {
+            pool.arrivals.add(now_us, 1.0);
+        }
+        match hold.obstacle {
+            Obstacle::Backlog => pool.keys.wait(now_us, request.claim.client, entry.own_ahead),
+            Obstacle::Cache => self.reservations.keep_protecting(now_us, request.claim.pool),
+            Obstacle::Prefill { .. } => {}
+        }
+        entry.obstacle = hold.obstacle;
+        self.queue.insert(now_us, entry, hold.retry_us)
+    }
+
+    /// Runs the three checks. Returns `Ok(None)` if no candidate generates answers.
     fn decide_or_hold(
         &mut self,
         poll: &mut Poll<'_>,
@@ -116,148 +154,170 @@ impl Ledger {
         if self.reservations.are_protected(now_us, &poll.request.claim) {
             self.check_caches(poll)?;
         }
-        let ahead = self.ahead(poll, |rival| rival.wants_replica(now_us)).len();
+        let ahead = self.rank(poll, |rival| rival.wants_replica(now_us)).len();
         if self.is_shared(now_us, poll.pool, &poll.request.claim) {
             self.check_backlog(poll, ahead)?;
         }
-        let mut terms = self.terms(now_us, &poll.request, &poll.candidates, is_cached);
-        for rival in self.queue.of_pool(poll.request.claim.pool).filter(|rival| rival.wants_replica(now_us)) {
-            let Obstacle::Prefill { replica, tokens } = &rival.obstacle else { continue };
-            let Some(at) = poll.candidates.iter().position(|candidate| candidate.replica == *replica) else { continue };
-            terms[at].add_waiting(*tokens, rival.precedes(&poll.entry));
+
+        self.advance_candidates(now_us, &poll.candidates, is_cached);
+        let mut terms = self.terms(now_us, &poll.request, &poll.candidates);
+        // The long prompts that are held for a candidate count as part of its queue.
+        for rival in self.queue.of_pool(poll.request.claim.pool) {
+            if rival.wants_replica(now_us)
+                && let Obstacle::Prefill { replica, tokens } = &rival.obstacle
+                && let Some(position) = poll.candidates.iter().position(|candidate| candidate.replica == *replica)
+            {
+                terms[position].add_waiting(*tokens, rival.precedes(&poll.entry));
+            }
         }
         let Some(decision) = self.decide(&poll.request, &poll.candidates, terms) else { return Ok(None) };
         self.check_prefills(poll, &decision)?;
         Ok(Some(decision))
     }
 
-    /// Ranks a request among its rivals, and returns the rivals that are ahead, in no order.
-    fn ahead(&self, poll: &mut Poll<'_>, is_rival: impl Fn(&Waiting) -> bool) -> Vec<&Waiting> {
+    /// Ranks a request among its rivals, and returns the rivals that are ahead of it, in no particular order. A rival is
+    /// a waiting request that shares a candidate with the request, and for which `is_rival` returns true.
+    fn rank(&self, poll: &mut Poll<'_>, is_rival: impl Fn(&Waiting) -> bool) -> Vec<&Waiting> {
         let claim = &poll.request.claim;
+        let mut rivals = Vec::new();
+        for waiting in self.queue.of_pool(claim.pool) {
+            if waiting.may_share_replica(&poll.entry) && is_rival(waiting) {
+                rivals.push(waiting);
+            }
+        }
         let used = self.pools.get(&poll.pool).map_or(0.0, |pool| pool.keys.used_requests(poll.now_us, claim.client));
-        let shares_replica = |rival: &Waiting| rival.replicas & poll.entry.replicas != 0;
-        let mut rivals: Vec<&Waiting> =
-            self.queue.of_pool(claim.pool).filter(|rival| shares_replica(rival) && is_rival(rival)).collect();
         poll.entry.rank(&rivals, used, claim.weight);
         rivals.retain(|rival| rival.precedes(&poll.entry));
         rivals
     }
 
-    /// Keeps the candidates on which the request evicts no live conversation.
+    /// Keeps the candidates on which the request evicts no live conversation, and holds the request if there is none.
     fn check_caches(&self, poll: &mut Poll<'_>) -> Result<(), Hold> {
-        let ahead: Vec<f64> = self.ahead(poll, |rival| rival.need > 0.0).iter().map(|rival| rival.need).collect();
+        let ahead = self.rank(poll, |rival| rival.need > 0.0);
         let retry_us = POSITION_US * (1 + ahead.len() as u64);
+        let needs_ahead = ahead.iter().map(|rival| rival.need).collect();
         let state = |candidate: &Candidate| match self.replicas.get(&candidate.replica) {
             Some(replica) => ReplicaState {
-                cached_tokens: replica.with_sent_prefixes(&poll.request, candidate.cached_tokens),
+                cached_tokens: replica.sent_prefixes.extend_match(&poll.request, candidate.cached_tokens),
                 is_idle: replica.is_idle(poll.now_us),
             },
             None => ReplicaState { cached_tokens: candidate.cached_tokens, is_idle: false },
         };
         let claim = &poll.request.claim;
-        let Some(verdict) = admission::judge(poll.now_us, &self.reservations, claim, &poll.candidates, ahead, state)
-        else {
-            return Ok(());
-        };
+        let verdict = admission::judge(poll.now_us, &self.reservations, claim, &poll.candidates, needs_ahead, state);
+        let Some(verdict) = verdict else { return Ok(()) };
         poll.entry.need = verdict.need;
         if verdict.allowed.is_empty() {
-            return Err((Obstacle::Cache, retry_us));
+            return Err(Hold { obstacle: Obstacle::Cache, retry_us });
         }
-        poll.keep(|at| verdict.allowed.contains(&at));
+        poll.keep(|position| verdict.allowed.contains(&position));
         Ok(())
     }
 
-    /// Holds a request unless the replicas can soon start it and the requests ahead of it. A replica's own queue can't be
-    /// reordered, so a backlog must wait here before a second key arrives.
+    /// Holds a request unless the replicas can soon start both the request and the `ahead` requests before it. An
+    /// engine's own queue can't be reordered, so a backlog must wait here even before a second key arrives.
     fn check_backlog(&self, poll: &mut Poll<'_>, ahead: usize) -> Result<(), Hold> {
         let Some(pool) = self.pools.get(&poll.pool) else { return Ok(()) };
-        let now_us = poll.now_us;
-        let key = poll.request.claim.client;
         let reserved = reserved_replicas(&poll.candidates, pool.keys.interactive_share);
-        if ahead == 0 && pool.keys.passes_backlogs(now_us, key) {
-            poll.prefer(|at| reserved.contains(&at));
+        if ahead == 0 && pool.keys.passes_backlogs(poll.now_us, poll.request.claim.client) {
+            poll.prefer(|position| reserved.contains(&position));
             return Ok(());
         }
-        let typical = pool.statistics.typical(now_us);
-        let is_saturated = pool.keys.has_any_backlog(now_us);
-        let tolerance = if is_saturated { 1.0 } else { BURST_TOLERANCE };
-        let mut free = Vec::new();
-        let mut is_replica_short_of_work = false;
-        let mut rate = 0.0;
-        for (at, candidate) in poll.candidates.iter().enumerate() {
-            if candidate.role == Role::Prefill {
-                free.push(0.0);
-                continue;
-            }
-            let Some(capacity) = self.replicas.get(&candidate.replica).map(|replica| &replica.capacity) else {
-                return Ok(());
-            };
-            let mut window = tolerance * capacity.window(now_us, candidate.slots.count);
-            if reserved.contains(&at) && pool.keys.has_backlog(now_us, key) {
-                let uncached = poll.request.tokens.saturating_sub(candidate.cached_tokens);
-                let has_room =
-                    capacity.own_answers() == 0.0 || capacity.is_within_target(now_us, uncached.into(), &typical);
-                window = window.min(capacity.own_answers() + f64::from(has_room));
-            }
-            free.push((window - capacity.own_answers()).ceil().max(0.0));
-            // The requests ahead may be unable to use this replica.
-            is_replica_short_of_work |= capacity.own_answers() < window / 2.0;
-            rate += capacity.request_rate(now_us);
+        let Some(free) = self.free_windows(poll, pool, &reserved) else { return Ok(()) };
+        // A replica that is short of work takes any request, because the requests ahead may be unable to use it.
+        let free_answers = if free.is_any_short_of_work { f64::INFINITY } else { free.answers.iter().sum() };
+        let missing_places = ahead as f64 + 1.0 - free_answers.min(self.free_prefills(poll));
+        if missing_places > 0.0 {
+            // The next poll is due after half of the expected wait.
+            let position_us = (1e6 / free.request_rate).min(POSITION_US as f64);
+            let retry_us = (missing_places * position_us / 2.0) as u64;
+            return Err(Hold { obstacle: Obstacle::Backlog, retry_us });
         }
-        let free_answers = if is_replica_short_of_work { f64::INFINITY } else { free.iter().sum() };
-        let missing = ahead as f64 + 1.0 - free_answers.min(self.free_prefills(poll));
-        if missing > 0.0 {
-            let position_us = (1e6 / rate).min(POSITION_US as f64);
-            return Err((Obstacle::Backlog, (missing * position_us / 2.0) as u64));
-        }
-        if is_saturated {
-            poll.prefer(|at| free[at] > 0.0);
+        if pool.keys.has_any_backlog(poll.now_us) {
+            poll.prefer(|position| free.answers[position] > 0.0);
         }
         Ok(())
     }
 
-    /// The prompts that the prefill replicas can soon start; infinite if the pool has none.
+    /// The free windows of the candidates; `None` if the ledger doesn't know some candidate yet. `reserved` has the
+    /// positions of the candidates that keep room for interactive keys.
+    fn free_windows(&self, poll: &Poll<'_>, pool: &PoolWork, reserved: &[usize]) -> Option<FreeWindows> {
+        let now_us = poll.now_us;
+        let typical = pool.statistics.typical(now_us);
+        let tolerance = if pool.keys.has_any_backlog(now_us) { 1.0 } else { BURST_TOLERANCE };
+        let is_part_of_backlog = pool.keys.has_backlog(now_us, poll.request.claim.client);
+        let mut free = FreeWindows { answers: Vec::new(), is_any_short_of_work: false, request_rate: 0.0 };
+        for (position, candidate) in poll.candidates.iter().enumerate() {
+            if candidate.role == Role::Prefill {
+                free.answers.push(0.0);
+                continue;
+            }
+            let capacity = &self.replicas.get(&candidate.replica)?.capacity;
+            let in_flight = capacity.routed_answers();
+            let mut window = tolerance * capacity.window(now_us, candidate.slots.count);
+            // A reserved replica takes one request of a backlog at a time, and only while its tokens stay fast.
+            if is_part_of_backlog && reserved.contains(&position) {
+                let uncached = poll.request.tokens.saturating_sub(candidate.cached_tokens);
+                let has_room = in_flight == 0.0 || capacity.is_within_target(now_us, uncached.into(), &typical);
+                window = window.min(if has_room { in_flight + 1.0 } else { in_flight });
+            }
+            free.answers.push((window - in_flight).ceil().max(0.0));
+            free.is_any_short_of_work |= in_flight < window / 2.0;
+            free.request_rate += capacity.request_rate(now_us);
+        }
+        Some(free)
+    }
+
+    /// Number of further prompts that the prefill replicas can start soon; infinite if no candidate is a known prefill
+    /// replica.
     fn free_prefills(&self, poll: &Poll<'_>) -> f64 {
-        let prefilling = poll.candidates.iter().filter(|candidate| candidate.role == Role::Prefill);
-        let free = prefilling.filter_map(|candidate| self.replicas.get(&candidate.replica)).map(|replica| {
-            let limit =
-                if replica.capacity.is_limited(poll.now_us) { BUSY_PREFILL_PROMPTS } else { MAX_PREFILL_PROMPTS };
-            limit.saturating_sub(replica.unanswered_prompts()) as f64
-        });
-        free.reduce(|sum, free| sum + free).unwrap_or(f64::INFINITY)
+        let mut has_prefill_replica = false;
+        let mut free_prompts = 0;
+        for candidate in poll.candidates.iter().filter(|candidate| candidate.role == Role::Prefill) {
+            let Some(replica) = self.replicas.get(&candidate.replica) else { continue };
+            let is_busy = replica.capacity.is_limited(poll.now_us);
+            let limit = if is_busy { BUSY_PREFILL_PROMPTS } else { MAX_PREFILL_PROMPTS };
+            has_prefill_replica = true;
+            free_prompts += limit.saturating_sub(replica.unanswered_prompts());
+        }
+        if has_prefill_replica { free_prompts as f64 } else { f64::INFINITY }
     }
 
     /// Holds a long prompt until its replica is about to run out of prompts, or until its deadline.
     fn check_prefills(&mut self, poll: &Poll<'_>, decision: &Decision) -> Result<(), Hold> {
         let now_us = poll.now_us;
-        let Choice { replica, prefill, uncached, pulls, .. } = decision.choice;
-        let candidate = &poll.candidates[replica];
-        let excess = decision.terms[replica].queued - f64::from(LOOKAHEAD_TOKENS);
-        let is_long = uncached > LOOKAHEAD_TOKENS && prefill.is_none() && !pulls;
-        let may_yield =
-            now_us < poll.entry.deadline_us && !self.has_precedence(now_us, &candidate.replica, &poll.request.claim);
-        if candidate.order == Order::Unchanged || !is_long || !may_yield || excess <= 0.0 {
+        let choice = decision.choice;
+        let chosen = &poll.candidates[choice.replica];
+        let excess_tokens = decision.terms[choice.replica].queued - f64::from(LOOKAHEAD_TOKENS);
+        let has_enough_work = excess_tokens > 0.0;
+        let is_long_local_prefill = choice.uncached > LOOKAHEAD_TOKENS && choice.prefill.is_none() && !choice.pulls;
+        let is_due = now_us >= poll.entry.deadline_us;
+        let may_yield = !is_due && !self.has_precedence(now_us, &chosen.replica, &poll.request.claim);
+        if chosen.order == Order::Unchanged || !has_enough_work || !is_long_local_prefill || !may_yield {
             return Ok(());
         }
-        // With a guessed time per token, the replica could be idle while prompts are held.
-        let is_measured = self.replica(&candidate.replica).token_time.is_measured(now_us);
-        if !is_measured || !self.would_yielding_help(now_us, &candidate.replica, uncached) {
+        // With a guessed time per token, the replica could run idle while prompts are held.
+        let is_measured = self.replica(&chosen.replica).token_time.is_measured(now_us);
+        if !is_measured || !self.would_yielding_help(now_us, &chosen.replica, choice.uncached) {
             return Ok(());
         }
-        let retry_us = (excess * self.typical_token_time(now_us, poll.pool) / 2.0) as u64;
-        let obstacle = Obstacle::Prefill { replica: candidate.replica.clone(), tokens: uncached.into() };
-        Err((obstacle, retry_us.min(2 * POSITION_US)))
+        // The next poll is due after half of the expected wait.
+        let retry_us = (excess_tokens * self.typical_token_time(now_us, poll.pool) / 2.0) as u64;
+        let obstacle = Obstacle::Prefill { replica: chosen.replica.clone(), tokens: choice.uncached.into() };
+        Err(Hold { obstacle, retry_us: retry_us.min(2 * POSITION_US) })
     }
 }
 
-/// Positions of the replicas on which backlogs leave room for the keys that use this share of the pool. All other replicas
-/// keep their full throughput.
+/// Positions of the candidates on which backlogs leave room for the interactive keys, which use `interactive_share` of
+/// the pool. These are at most half of the candidates, so the others keep their full throughput. All nodes reserve the
+/// same replicas, because they are taken in the order of their names.
 fn reserved_replicas(candidates: &[Candidate], interactive_share: Option<f64>) -> Vec<usize> {
     let Some(share) = interactive_share else { return Vec::new() };
-    let mut positions: Vec<usize> = (0..candidates.len()).filter(|at| candidates[*at].role != Role::Prefill).collect();
-    let count = (RESERVE_FACTOR * share * positions.len() as f64).ceil() as usize;
-    positions.sort_unstable_by_key(|at| &candidates[*at].replica);
-    positions.truncate(count.min(positions.len() / 2));
+    let generates_answers = |position: &usize| candidates[*position].role != Role::Prefill;
+    let mut positions: Vec<usize> = (0..candidates.len()).filter(generates_answers).collect();
+    let wanted = (RESERVE_FACTOR * share * positions.len() as f64).ceil() as usize;
+    positions.sort_unstable_by_key(|position| &candidates[*position].replica);
+    positions.truncate(wanted.min(positions.len() / 2));
     positions
 }
 

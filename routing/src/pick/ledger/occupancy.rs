@@ -1,4 +1,4 @@
-//! What depends on each replica, for drains and for the list of replicas.
+//! Counts the requests and conversations on each replica, for drains and for the list of engines.
 
 use crate::pick::ledger::{Ledger, State};
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 pub struct Occupancy {
     /// Requests in flight whose responses a node observes.
     pub requests: u32,
-    /// Live conversations.
+    /// Conversations with an active reservation.
     pub conversations: u32,
     /// Tokens of these conversations that no live conversation on another replica has.
     pub exclusive_tokens: u64,
@@ -18,7 +18,7 @@ pub struct Occupancy {
 }
 
 impl Ledger {
-    /// The occupancy of each replica, without its exclusive tokens.
+    /// The occupancy of each replica. [`Occupancy::exclusive_tokens`] is left at 0, because it is expensive to compute.
     pub fn occupancies(&self) -> BTreeMap<Arc<str>, Occupancy> {
         let mut all: BTreeMap<Arc<str>, Occupancy> = BTreeMap::new();
         for (name, replica) in &self.replicas {
@@ -26,7 +26,8 @@ impl Ledger {
         }
         for entry in self.requests.values().filter(|entry| entry.state == State::Tracked) {
             all.entry(Arc::clone(&entry.holder)).or_default().requests += 1;
-            // The ledger isn't told when the decode replica has read the blocks.
+            // A prefill replica is needed until its blocks are transferred. The ledger doesn't learn when that happens, so
+            // the request counts there until its end.
             if entry.replica != entry.holder {
                 all.entry(Arc::clone(&entry.replica)).or_default().requests += 1;
             }

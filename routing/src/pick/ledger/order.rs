@@ -1,27 +1,27 @@
 //! Ledger queries that decide the order of prefills.
 
-use crate::pick::input::{Candidate, Claim, Order};
+use crate::pick::input::Claim;
 use crate::pick::ledger::Ledger;
-use std::sync::Arc;
 
-/// Fewest short requests that must be expected at a replica during a prefill for it to be held.
+/// A prompt is held only if at least this many short requests are expected on its replica during its prefill.
 const MIN_EXPECTED_REQUESTS: f64 = 0.05;
-/// Least ratio of its length to theirs. Reordering prompts of similar lengths gains less than it costs.
+/// A prompt is held only if it is this many times as long as the mean short request. Reordering prompts of similar
+/// lengths gains less than it costs.
 const MIN_LENGTH_RATIO: f64 = 2.0;
 
 impl Ledger {
-    /// Microseconds for a token on a typical replica in the pool of a replica.
+    /// Microseconds per token on a typical member of a replica's pool.
     pub(crate) fn token_time_of_pool(&mut self, now_us: u64, replica: &str) -> f64 {
         self.typical_token_time(now_us, self.pool_of(Some(replica)))
     }
 
-    /// True if several keys or priorities compete for a pool.
+    /// True if several API keys or priorities compete for a pool.
     pub(super) fn is_shared(&self, now_us: u64, pool: u64, claim: &Claim) -> bool {
         claim.has_rivals || self.pools.get(&pool).is_some_and(|pool| pool.keys.are_several(now_us))
     }
 
-    /// The time from which the deadline of a request counts in its replica. In a shared pool, the wait in the queue
-    /// doesn't count, since an old backlog would overtake the requests that the queue has put first.
+    /// The time from which the deadline of a request counts in its replica. That is normally its arrival. In a shared
+    /// pool it is `sent_us`, since an old backlog would otherwise overtake the requests that the queue has put first.
     pub(crate) fn deadline_start_us(&self, sent_us: u64, replica: &str, claim: &Claim) -> u64 {
         if claim.waited_us == 0 || self.is_shared(sent_us, self.pool_of(Some(replica)), claim) {
             return sent_us;
@@ -29,50 +29,26 @@ impl Ledger {
         claim.arrived_us(sent_us)
     }
 
-    /// True if a request doesn't yield to shorter prompts, because of its priority or of another key's backlog.
+    /// True if a request doesn't yield to shorter prompts, because it has a priority or passes another key's backlog.
     pub(crate) fn has_precedence(&self, now_us: u64, replica: &str, claim: &Claim) -> bool {
         let pool = self.pools.get(&self.pool_of(Some(replica)));
         claim.priority > 0 || pool.is_some_and(|pool| pool.keys.passes_backlogs(now_us, claim.client))
     }
 
-    /// True if a short request is likely enough to arrive at a replica while it computes `tokens` tokens, and
-    /// would find room there. A prompt that yields must otherwise queue for a slot or for memory again.
+    /// True if holding a prompt of `tokens` uncached tokens is likely to help: a much shorter request is expected on the
+    /// replica during that prefill, and would find a slot and memory there.
     pub(super) fn would_yielding_help(&mut self, now_us: u64, replica: &str, tokens: u32) -> bool {
         let pool = self.pool_of(Some(replica));
         let typical = self.pool(pool).statistics.typical(now_us);
         if self.replicas.get(replica).is_some_and(|replica| replica.capacity.is_full(now_us, &typical)) {
             return false;
         }
-        let seconds = f64::from(tokens) * self.typical_token_time(now_us, pool) / 1e6;
-        let replicas = self.replicas.values().filter(|replica| replica.pool == pool).count().max(1);
-        let requests_per_second = self.pool(pool).short_requests.rate(now_us);
-        let short_tokens = self.pool(pool).short_tokens.rate(now_us) / requests_per_second;
-        let is_much_longer = f64::from(tokens) >= MIN_LENGTH_RATIO * short_tokens;
-        is_much_longer && seconds * requests_per_second / replicas as f64 >= MIN_EXPECTED_REQUESTS
-    }
-
-    /// Without events, the cost counts only the beginning of a long prompt. The estimate that operators see for the
-    /// chosen replica assumes that half of an unanswered prompt is left.
-    pub(super) fn add_unseen_prefill_to_estimate(&mut self, chosen: &Candidate) {
-        if !chosen.reports_cache
-            && chosen.order == Order::Unchanged
-            && let Some(replica) = self.replicas.get(&chosen.replica)
-            && let Some(estimate) = self.estimates.first_mut()
-        {
-            estimate.queued_tokens = estimate.queued_tokens.max(replica.longest_prefill(false) / 2);
-        }
-    }
-
-    /// The prompt tokens that were transferred to each decode replica through any node since the last call.
-    pub(crate) fn take_repeated_tokens(&mut self) -> Vec<(Arc<str>, u64)> {
-        let mut all = Vec::new();
-        for (name, replica) in &mut self.replicas {
-            let tokens = std::mem::take(&mut replica.repeated_tokens);
-            if tokens > 0 {
-                all.push((Arc::clone(name), tokens));
-            }
-        }
-        all
+        let prefill_seconds = f64::from(tokens) * self.typical_token_time(now_us, pool) / 1e6;
+        let pool_size = self.replicas.values().filter(|replica| replica.pool == pool).count().max(1);
+        let short_requests_per_second = self.pool(pool).short_requests.rate(now_us);
+        let mean_short_tokens = self.pool(pool).short_tokens.rate(now_us) / short_requests_per_second;
+        let expected_requests = prefill_seconds * short_requests_per_second / pool_size as f64;
+        f64::from(tokens) >= MIN_LENGTH_RATIO * mean_short_tokens && expected_requests >= MIN_EXPECTED_REQUESTS
     }
 }
 
@@ -80,7 +56,7 @@ impl Ledger {
 mod tests {
     use super::*;
     use crate::pick::tests::{Fleet, blocks, request};
-    use crate::pick::{History, Request, RequestId};
+    use crate::pick::{History, Order, Request, RequestId};
 
     const NOW_US: u64 = 1_000_000;
 

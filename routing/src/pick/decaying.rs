@@ -8,11 +8,13 @@ pub(crate) struct DecayingSum<const SECONDS: u64> {
 }
 
 impl<const SECONDS: u64> DecayingSum<SECONDS> {
+    /// The decayed sum at a time.
     pub(crate) fn at(&self, now_us: u64) -> f64 {
         if self.sum == 0.0 {
             return 0.0;
         }
-        self.sum * (-(now_us.saturating_sub(self.at_us) as f64) / (SECONDS as f64 * 1e6)).exp()
+        let elapsed_us = now_us.saturating_sub(self.at_us) as f64;
+        self.sum * (-elapsed_us / (SECONDS as f64 * 1e6)).exp()
     }
 
     /// The recent amount per second.
@@ -24,7 +26,7 @@ impl<const SECONDS: u64> DecayingSum<SECONDS> {
         *self = Self { sum: self.at(now_us) + amount, at_us: now_us };
     }
 
-    /// Takes back what is left of an amount that was added earlier.
+    /// Subtracts the decayed remainder of an amount that was added at `added_us`.
     pub(crate) fn remove(&mut self, now_us: u64, added_us: u64, amount: f64) {
         let remaining = Self { sum: amount, at_us: added_us }.at(now_us);
         *self = Self { sum: (self.at(now_us) - remaining).max(0.0), at_us: now_us };

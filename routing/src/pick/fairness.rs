@@ -1,7 +1,10 @@
-//! The replica time that each key uses in a pool.
+//! Measures the share of a pool's time that each API key uses.
 //!
-//! The time for prefills is divided by the keys' recent uncached tokens, and the rest by their answers in flight. A key
-//! therefore pays for long answers while they run, and an idle key saves up no credit.
+//! The time for prefills is divided among the keys by their recent uncached tokens, and the remaining time by their
+//! answers in flight. A key is therefore charged for long answers while they run, and an idle key saves up no credit.
+//!
+//! A key has a *backlog* if several of its requests wait at once. While any key has a backlog, the other keys are
+//! *interactive*.
 
 use crate::pick::decaying::DecayingSum;
 use crate::pick::input::Claim;
@@ -9,28 +12,36 @@ use std::collections::BTreeMap;
 
 /// Time over which prefills are averaged.
 const PREFILL_SECONDS: u64 = 10;
-/// Least number of requests into which a pool is divided, so that weights also apply to small pools.
+/// A share of the pool is expressed in requests as if at least this many were in flight, so that weights also take
+/// effect in small pools.
 const MIN_REQUESTS: f64 = 32.0;
-/// Waiting requests from which a key has a backlog, and the time for which that is remembered.
+/// A key has a backlog if one of its requests waits behind this many others of the same key.
 const BACKLOG_REQUESTS: usize = 4;
+/// How long a backlog is remembered.
 const BACKLOG_US: u64 = 30_000_000;
-/// Several waits of this length show a backlog to the nodes that don't have the queue, and may become the owner.
+/// Only the owner sees the queue. The other nodes, which may become the owner, infer a backlog when `BACKLOG_REQUESTS`
+/// recent requests have waited this long.
 const BACKLOG_WAIT_US: u64 = 3_000_000;
-/// Time after its latest request for which a key is active, and for which it is expected to return.
+/// How long a key is remembered after its latest request.
 const ACTIVE_US: u64 = 60_000_000;
-const KNOWN_US: u64 = 3_600_000_000;
-/// Recent requests from which keys without a backlog get room. A monitor's request in each minute stays below that.
+/// How long a pool counts as shared after several keys have used it.
+const SHARED_US: u64 = 3_600_000_000;
+/// Replicas keep room for the interactive keys only if those have sent this many recent requests. A monitor that sends
+/// one request per minute stays below this number.
 const MIN_INTERACTIVE_REQUESTS: f64 = 2.5;
-/// Share of the pool up to which the keys without a backlog pass the backlog of other keys.
+/// Interactive keys pass the backlogs while they use less than this share of the pool.
 const MAX_PASSING_SHARE: f64 = 0.25;
-/// Further keys count as using nothing.
+/// Maximum number of keys whose use is measured. Further keys count as using nothing.
 const MAX_KEYS: usize = 10_000;
 
+/// The recent use of a pool by one key, or by all keys.
 #[derive(Copy, Clone, Debug, Default)]
 struct Usage {
     uncached_tokens: DecayingSum<PREFILL_SECONDS>,
     requests: DecayingSum<60>,
+    /// Recent requests that waited for at least [`BACKLOG_WAIT_US`].
     long_waits: DecayingSum<10>,
+    /// Number of tracked answers in flight.
     answers: f64,
     active_until_us: u64,
     backlog_until_us: u64,
@@ -40,11 +51,12 @@ struct Usage {
 #[derive(Debug, Default)]
 pub(super) struct Keys {
     each: BTreeMap<u64, Usage>,
+    /// The sum over all keys.
     all: Usage,
     shared_until_us: u64,
     /// Share of the replicas' time that prefills take, as of the last sweep.
     prefill_share: f64,
-    /// Share of that time for the active keys without a backlog; `None` if they have hardly any requests.
+    /// Share of the pool that the interactive keys use, as of the last sweep; `None` if they send hardly any requests.
     pub(super) interactive_share: Option<f64>,
 }
 
@@ -62,7 +74,7 @@ impl Keys {
             usage.active_until_us = now_us + ACTIVE_US;
         });
         if self.each.len() > 1 {
-            self.shared_until_us = now_us + KNOWN_US;
+            self.shared_until_us = now_us + SHARED_US;
         }
     }
 
@@ -103,7 +115,7 @@ impl Keys {
         self.is_interactive(now_us, key) && share < MAX_PASSING_SHARE
     }
 
-    /// A key's share of the replica time, from 0 to 1.
+    /// A key's share of the pool's time, from 0 to 1.
     pub(super) fn share(&self, now_us: u64, key: u64) -> f64 {
         let Some(usage) = self.each.get(&key) else { return 0.0 };
         let of_prefills = usage.uncached_tokens.at(now_us) / self.all.uncached_tokens.at(now_us).max(1.0);
@@ -113,12 +125,13 @@ impl Keys {
         self.prefill_share * of_prefills + (1.0 - self.prefill_share) * usage.answers / self.all.answers
     }
 
-    /// The same as a number of average requests.
+    /// A key's share of the pool, expressed as a number of average requests.
     pub(super) fn used_requests(&self, now_us: u64, key: u64) -> f64 {
         self.share(now_us, key) * self.all.answers.max(MIN_REQUESTS)
     }
 
-    /// Forgets idle keys. The pool could compute `tokens_per_second` if it did nothing else.
+    /// Forgets idle keys, and updates the shares. `tokens_per_second` is the rate at which the pool would compute prompts
+    /// if it did nothing else.
     pub(super) fn sweep(&mut self, now_us: u64, tokens_per_second: f64) {
         self.each.retain(|_, usage| usage.answers > 0.0 || now_us < usage.active_until_us.max(usage.backlog_until_us));
         let prefill_rate = self.all.uncached_tokens.rate(now_us);
@@ -132,6 +145,7 @@ impl Keys {
         self.interactive_share = (requests >= MIN_INTERACTIVE_REQUESTS).then_some(share);
     }
 
+    /// Applies a change to a key's usage and to the sum over all keys.
     fn change(&mut self, key: u64, change: impl Fn(&mut Usage)) {
         change(&mut self.all);
         if self.each.len() < MAX_KEYS || self.each.contains_key(&key) {

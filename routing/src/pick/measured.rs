@@ -1,4 +1,4 @@
-//! What the model of capacity has learned about a replica, for recorded traces.
+//! What the capacity model has learned about a replica, for recorded traces.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,11 +1,11 @@
 //! Shortest prefill first, with aging. See docs/queue-requests.md.
 //!
 //! Each prompt has a *deadline*: its arrival, plus a delay that grows with the time that its prefill takes. The earliest
-//! deadline goes first, both in the router's queue and in a replica that schedules by priority.
+//! deadline goes first, both in the router's queue and in an engine that schedules by priority.
 
 /// Time for which a prompt can be overtaken, as a multiple of the time for its prefill.
 const DELAY_FACTOR: f64 = 20.0;
-/// Limits of the tokens that count for that time, and of the time itself. Long prompts therefore keep the order of
+/// Caps on the tokens that count towards the delay, and on the delay itself. Long prompts therefore keep the order of
 /// their arrival: among them, shortest first would gain little and lengthen the longest waits.
 const MAX_DELAY_TOKENS: u32 = 8_192;
 const MAX_DELAY_US: f64 = 30e6;
@@ -24,7 +24,8 @@ pub(crate) fn deadline_us(arrived_us: u64, uncached_tokens: u32, us_per_token: f
 /// The prompts that a new prompt would overtake.
 #[derive(Copy, Clone, Debug, Default)]
 pub(super) struct Overtaken {
+    /// Number of the prompts.
     pub(super) prompts: f64,
-    /// Their tokens that the new prompt needn't wait for.
+    /// Their remaining tokens, which the new prompt needn't wait for.
     pub(super) tokens: f64,
 }

@@ -1,11 +1,11 @@
-//! The simple ways to choose a replica, with which the cost function is compared.
+//! The routing policies: the cost function, and the simple policies with which it is compared.
 
 use hashbrown::HashMap;
 use serde::{Deserialize, Serialize};
 use std::str::FromStr;
 use std::sync::Arc;
 
-/// Number of hashes in each of the two generations of [`Sessions`].
+/// Number of hashes after which [`Sessions`] starts a new generation, and drops the generation before the last.
 const GENERATION_HASHES: usize = 100_000;
 
 /// A way to choose among the replicas that can serve a request.
@@ -56,11 +56,11 @@ impl FromStr for Policy {
 /// The hashes that link a request to the other requests of its session. A hash of 0 is absent.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Session {
-    /// Hash of the session's name, or else of the whole chat.
+    /// Hash of the session header, or of the whole chat if there is no such header.
     pub current: u64,
     /// Hash of the chat without its last message, which some clients rewrite in the next turn.
     pub history: u64,
-    /// One of these hashes of an earlier request, whose replica is to be chosen again.
+    /// The `current` or `history` hash of an earlier request, whose replica is to be chosen again.
     pub previous: u64,
 }
 
@@ -74,9 +74,10 @@ impl Session {
 /// The replicas of the sessions under [`Policy::Sticky`].
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
-    /// The replicas of the recent sessions, and of the sessions before them. A chat that several replicas have received,
-    /// such as a greeting, identifies no session and has `None`.
+    /// The replica of each recent session. A chat that several replicas have received, such as a greeting, identifies no
+    /// session and has `None`.
     homes: HashMap<u64, Option<Arc<str>>>,
+    /// The previous generation of `homes`.
     former_homes: HashMap<u64, Option<Arc<str>>>,
 }
 
@@ -92,9 +93,14 @@ impl Sessions {
             self.former_homes = std::mem::take(&mut self.homes);
         }
         let is_named = session == Session::named(session.current);
-        for hash in [session.current, session.history].into_iter().filter(|hash| *hash != 0) {
-            let is_ambiguous = !is_named && self.homes.get(&hash).is_some_and(|home| home.as_ref() != Some(replica));
-            self.homes.insert(hash, (!is_ambiguous).then(|| Arc::clone(replica)));
+        for hash in [session.current, session.history] {
+            if hash == 0 {
+                continue;
+            }
+            let had_other_home = self.homes.get(&hash).is_some_and(|home| home.as_ref() != Some(replica));
+            let is_ambiguous = had_other_home && !is_named;
+            let home = if is_ambiguous { None } else { Some(Arc::clone(replica)) };
+            self.homes.insert(hash, home);
         }
     }
 }

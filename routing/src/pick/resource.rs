@@ -3,10 +3,10 @@
 /// What limits a replica.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub enum Resource {
-    /// The time for prompts.
+    /// The time to compute prompts.
     #[default]
     Prefill,
-    /// The time for answers.
+    /// The time to generate answers.
     Decode,
     /// The limit of running requests.
     Slots,

@@ -9,19 +9,20 @@ use crate::pick::input::{Progress, RequestId, Slots};
 const USUAL_DURATION_US: f64 = 10e6;
 /// Requests over which the duration is averaged.
 const MEAN_REQUESTS: f64 = 8.0;
-/// Wait that a later turn accepts at no cost.
+/// Part of the wait that costs nothing for a later turn on the replica of its previous turn.
 const FREE_WAIT_US: f64 = 1e6;
-/// Cost of each position in a queue for any other request. It outweighs a shared prefix.
+/// Cost of each position in a replica's queue, for a request whose previous turn wasn't there. It is high enough to
+/// outweigh a cached prefix.
 pub(super) const POSITION_US: f64 = 60e6;
 /// Assumed time to load a model before a load has been timed, and the least time that is charged for a load.
 const USUAL_LOAD_US: u64 = 15_000_000;
 const MIN_LOAD_US: u64 = 5_000_000;
-/// Weight of that time. A load may displace another model, which must then be loaded again.
+/// Weight of the time to load a model. A load may displace another model, which must then be loaded again.
 const LOAD_WEIGHT: f64 = 2.0;
-/// Cap on the cost of a load, in positions.
+/// Cap on the cost of loading a model, in multiples of [`POSITION_US`].
 const MAX_LOAD_POSITIONS: f64 = 2.5;
 
-/// The times for which requests keep the slots of one replica.
+/// Measures how long requests occupy the slots of one replica, and how long it takes to load a model.
 #[derive(Debug, Default)]
 pub(super) struct SlotUse {
     /// Moving average of the durations, in microseconds.
@@ -30,7 +31,7 @@ pub(super) struct SlotUse {
     freed_us: u64,
     /// The request for which the idle replica loads a model.
     pub(super) loading_for: Option<RequestId>,
-    /// Time of the latest load in microseconds.
+    /// Duration of the latest load of a model, in microseconds.
     load_us: Option<u64>,
 }
 
@@ -40,6 +41,7 @@ impl SlotUse {
         self.freed_us = now_us;
     }
 
+    /// Records the end of a request that was sent at `sent_us`.
     pub(super) fn end(&mut self, now_us: u64, sent_us: u64) {
         self.freed_us = now_us;
         let duration_us = now_us.saturating_sub(sent_us) as f64;
@@ -47,7 +49,8 @@ impl SlotUse {
         *mean_us += (duration_us - *mean_us) / MEAN_REQUESTS;
     }
 
-    /// Times a load by the progress of its request, which was sent `age_us` ago.
+    /// If a request has made the replica load a model, measures that load by the progress of the request, which was sent
+    /// `age_us` ago.
     pub(super) fn time_load(&mut self, id: RequestId, progress: &Progress, age_us: u64) {
         if self.loading_for != Some(id) {
             return;
@@ -73,10 +76,11 @@ impl SlotUse {
         if !slots.has_previous_turn {
             return position * POSITION_US;
         }
-        let usual_us = self.mean_duration_us.unwrap_or(USUAL_DURATION_US) / f64::from(slots.count);
-        // Requests that have run for long are likely to run for as long again.
-        let current_us = if known > 0.0 { now_us.saturating_sub(self.freed_us) as f64 } else { 0.0 };
-        (position * usual_us.max(current_us).min(POSITION_US) - FREE_WAIT_US).max(0.0)
+        let usual_interval_us = self.mean_duration_us.unwrap_or(USUAL_DURATION_US) / f64::from(slots.count);
+        // If no slot has become free for a long time, the next one is likely to take as long again.
+        let current_interval_us = if known > 0.0 { now_us.saturating_sub(self.freed_us) as f64 } else { 0.0 };
+        let us_per_position = usual_interval_us.max(current_interval_us).min(POSITION_US);
+        (position * us_per_position - FREE_WAIT_US).max(0.0)
     }
 }
 

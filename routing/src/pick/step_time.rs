@@ -8,14 +8,16 @@
 
 use std::array;
 
-/// Microseconds of a step, a token and a read before anything is known.
+/// Assumed microseconds of a step, of a computed token, and of reading one token of context.
 const PRIOR_US: [f64; PARTS] = [15_000.0, 100.0, 0.1];
+/// Number of these parts of the work.
 const PARTS: usize = 3;
 /// Time constant with which samples are forgotten, in microseconds.
 const MEMORY_US: f64 = 60e6;
-/// Weight of the prior proportions between the times, in seconds of samples. It decides what the samples leave open.
+/// Weight of the prior ratios between the three times, in seconds of samples. The prior decides when the samples can't
+/// separate the times, as when all requests have the same shape.
 const PROPORTION_WEIGHT_S: f64 = 0.1;
-/// Largest factor between a time and its prior proportion.
+/// Largest factor by which the fit may move one time away from the prior ratios.
 const MAX_DEVIATION: f64 = 20.0;
 /// Largest factor by which a sample can be faster than the earlier samples, so that a jump of a counter does no harm.
 const MAX_SURPRISE: f64 = 3.0;
@@ -23,8 +25,9 @@ const MAX_SURPRISE: f64 = 3.0;
 const ROUNDS: usize = 64;
 /// Weight of the assumption that a replica is typical, in seconds of samples.
 const PACE_WEIGHT_S: f64 = 1.0;
-/// Ratio between a replica and its pool that is always treated as noise, and the cap on the ratio.
+/// A pace within this factor of 1 is always treated as noise.
 const NOISE: f64 = 1.1;
+/// Cap on the pace and on its inverse.
 const MAX_PACE: f64 = 8.0;
 
 /// The times of a typical replica, each as a multiple of its prior.
@@ -36,15 +39,17 @@ pub(super) struct StepTime([f64; PARTS]);
 #[derive(Copy, Clone, Debug, Default)]
 pub(super) struct Samples {
     at_us: u64,
+    /// Total length of the periods.
     seconds: f64,
     /// Variance of the error of `seconds`.
     variance: f64,
+    /// Weighted sums of the shares and of their pairwise products: the normal equations of the least-squares fit.
     shares: [f64; PARTS],
     products: [[f64; PARTS]; PARTS],
 }
 
 impl Samples {
-    /// Adds a period with these numbers of steps, computed tokens and read tokens. There is at least one step.
+    /// Adds a period with these numbers of steps, computed tokens and read tokens. It must have at least one step.
     pub(super) fn add(&mut self, duration_us: f64, work: [f64; PARTS]) {
         let mut shares: [f64; PARTS] = array::from_fn(|part| work[part] * PRIOR_US[part] / duration_us);
         if self.seconds >= PACE_WEIGHT_S {
@@ -56,31 +61,37 @@ impl Samples {
         self.merge(&Self { at_us: 0, seconds: 1.0, variance: 0.0, shares, products }, duration_us / 1e6, 1.0);
     }
 
-    /// Records that a part of the busy time is only known within this many microseconds.
+    /// Records the possible error of a measured busy time, in microseconds.
     pub(super) fn add_error(&mut self, error_us: f64) {
         self.variance += (error_us / 1e6).powi(2);
     }
 
     /// Lets the samples age, so that a replica that has become faster is tried again.
     pub(super) fn decay(&mut self, now_us: u64) {
-        let kept = (-(now_us.saturating_sub(self.at_us) as f64) / MEMORY_US).exp();
+        let elapsed_us = now_us.saturating_sub(self.at_us) as f64;
+        let kept = (-elapsed_us / MEMORY_US).exp();
         let earlier = std::mem::replace(self, Self { at_us: now_us, ..Self::default() });
         self.merge(&earlier, kept, 1.0);
     }
 
     /// The replica's time for any work, relative to a typical replica; `None` without enough samples.
     pub(super) fn pace(&self, typical: StepTime) -> Option<f64> {
+        if self.seconds < PACE_WEIGHT_S {
+            return None;
+        }
         let typical_seconds = dot(self.shares, typical.0);
         let pace = ((self.seconds + PACE_WEIGHT_S) / (typical_seconds + PACE_WEIGHT_S)).clamp(1.0 / MAX_PACE, MAX_PACE);
+        // The pace is moved towards 1 by the factor that noise could explain.
         let noise = NOISE + self.variance.sqrt() / self.seconds;
-        (self.seconds >= PACE_WEIGHT_S).then(|| pace / pace.clamp(1.0 / noise, noise))
+        Some(pace / pace.clamp(1.0 / noise, noise))
     }
 
-    /// Binary logarithm of the replica's time, relative to some times; `None` without enough samples.
+    /// Binary logarithm of the replica's busy time divided by the time that `times` predict; `None` without enough samples.
     fn log_ratio(&self, times: StepTime) -> Option<f64> {
         (self.seconds >= PACE_WEIGHT_S).then(|| (self.seconds / dot(self.shares, times.0)).log2())
     }
 
+    /// Adds other samples with a weight. Their shares are multiplied by `pace`, which converts them to a typical replica.
     fn merge(&mut self, other: &Self, weight: f64, pace: f64) {
         self.seconds += weight * other.seconds;
         self.variance += weight * other.variance;
@@ -100,7 +111,8 @@ impl Default for StepTime {
 }
 
 impl StepTime {
-    /// Fits the times to the samples of a pool's replicas, whose paces are taken from the current times.
+    /// Fits the times to the samples of a pool's replicas. Each replica's pace is held at the value that the current times
+    /// imply, so repeated calls alternate between fitting the paces and fitting the times.
     pub(super) fn refit(self, replicas: &[&Samples]) -> Self {
         let mut pool = Samples::default();
         for replica in replicas {
@@ -111,6 +123,7 @@ impl StepTime {
         if pool.seconds == 0.0 {
             return self;
         }
+        // `scale` is the best common factor of the prior times. Each time is pulled towards it with the weight `prior`.
         let scale = pool.seconds / pool.shares.iter().sum::<f64>();
         let prior = PROPORTION_WEIGHT_S / scale.powi(2);
         let mut times = self.0;
@@ -136,7 +149,8 @@ impl StepTime {
         self.0[0] * PRIOR_US[0] / self.token_us()
     }
 
-    /// The time that answers with this much context in total add to each step, in computed tokens.
+    /// The time that a number of answers add to each step, in computed tokens. `context` is the sum of their lengths,
+    /// including their prompts.
     pub(super) fn of_answers(self, answers: f64, context: f64) -> f64 {
         answers + context * self.0[2] * PRIOR_US[2] / self.token_us()
     }

@@ -2,24 +2,25 @@
 
 use crate::pick::decaying::DecayingSum;
 
-/// Microseconds for a token before anything is known.
+/// Assumed microseconds per token before any prefill is timed.
 const USUAL_US_PER_TOKEN: f64 = 100.0;
 /// Hardly any GPU computes a token in fewer microseconds. A faster prompt was cached without the router's knowledge.
 const MIN_US_PER_TOKEN: f64 = 2.0;
 /// The prior has the weight of one sample of this many tokens.
 const PRIOR_TOKENS: f64 = 8_000.0;
-/// Minimum sample size at which the time per token is considered measured.
+/// The time per token counts as measured once the samples have the weight of one prefill of this many tokens.
 const MEASURED_TOKENS: f64 = 1_000.0;
 /// Cap on the weight of a sample, in tokens, so that no single request dominates.
 const MAX_SAMPLE_TOKENS: f64 = 16_000.0;
-/// Largest factor between a sample and the estimate before it.
+/// Largest factor by which a sample may differ from the current estimate. An outlier is clamped to it.
 const MAX_SURPRISE: f64 = 4.0;
-/// Speed ratio between a replica and its pool that is treated as noise, and the cap on the ratio.
+/// A ratio between a replica's time and its pool's within this factor of 1 is treated as noise.
 const NOISE: f64 = 1.2;
+/// Cap on that ratio and on its inverse.
 const MAX_RATIO: f64 = 8.0;
 
-/// Least-squares fit of `time = token_time × tokens`. Long prefills count most, in which the delays of the network and
-/// of the index hardly matter. Old samples decay, so a replica that has become faster is tried again.
+/// Least-squares fit of `time = token_time × tokens`. Long prefills count most, because the delays of the network and
+/// of the index hardly affect them. Old samples decay, so a replica that has become faster is tried again.
 #[derive(Copy, Clone, Debug, Default)]
 pub(super) struct TokenTime {
     /// Sum of the squared tokens.
@@ -29,7 +30,8 @@ pub(super) struct TokenTime {
 }
 
 impl TokenTime {
-    /// Records that a number of tokens took a time, unless the time is too short for a prefill.
+    /// Records that computing `tokens` took `took_us`, unless that is too fast for a prefill. `expected` is the current
+    /// estimate in microseconds per token.
     pub(super) fn add(&mut self, now_us: u64, tokens: f64, took_us: u64, expected: f64) {
         if (took_us as f64) < MIN_US_PER_TOKEN * tokens {
             return;
@@ -45,7 +47,7 @@ impl TokenTime {
         self.weight.at(now_us) >= MEASURED_TOKENS.powi(2)
     }
 
-    /// Microseconds for a token, given those of a typical replica of the pool.
+    /// Microseconds per token. With few samples, the result stays close to `typical`, the value of the pool.
     pub(super) fn us_per_token(&self, now_us: u64, typical: f64) -> f64 {
         fit(self.weight.at(now_us), self.product.at(now_us), typical)
     }
@@ -58,12 +60,17 @@ impl TokenTime {
 
     /// Typical time per token of the given replicas, in microseconds.
     pub(super) fn typical<'p>(now_us: u64, all: impl Iterator<Item = &'p Self>) -> f64 {
-        let add = |(weight, product), one: &Self| (weight + one.weight.at(now_us), product + one.product.at(now_us));
-        let (weight, product) = all.fold((0.0, 0.0), add);
+        let mut weight = 0.0;
+        let mut product = 0.0;
+        for replica in all {
+            weight += replica.weight.at(now_us);
+            product += replica.product.at(now_us);
+        }
         fit(weight, product, USUAL_US_PER_TOKEN)
     }
 }
 
+/// The weighted mean of the samples and of an `assumed` time per token, which has the weight of [`PRIOR_TOKENS`].
 fn fit(weight: f64, product: f64, assumed: f64) -> f64 {
     let prior = PRIOR_TOKENS.powi(2);
     (product + prior * assumed) / (weight + prior)

@@ -14,13 +14,13 @@ pub struct Tuning {
     pub room: f64,
     /// Cost of taking a free place for an adapter while places are scarce, as a share of the time of an answer.
     pub place: f64,
-    /// Weight of the tokens that were sent to a replica recently. It spreads requests although no replica is busy.
+    /// Weight of the tokens that were sent to a replica recently. It spreads requests even if no replica is busy.
     pub recent: f64,
-    /// Cost of computing a rare token again, besides its time.
+    /// Extra cost of computing a token that at most one replica has cached, besides its time.
     pub rare: f64,
-    /// Increase of that cost for each answer in flight on the least busy replica of a saturated pool.
+    /// Increase of `rare` for each answer in flight on the least busy replica of a saturated pool.
     pub congestion: f64,
-    /// Expected uses of a prefix for each recent use.
+    /// Number of expected future uses of a prefix for each of its recent uses.
     pub popularity: f64,
     /// Expected uses of the system prompt and the tools of a new agent.
     pub agent_turns: f64,
@@ -29,7 +29,7 @@ pub struct Tuning {
     /// Cost of pulling a token, besides its time. The copy displaces other prefixes from the cache.
     pub pulled: f64,
     /// Share by which `answer` and `recent` drop while a conversation can be pulled. It can then move once its replica
-    /// has a queue, and needn't pay for a pull just to even out the load.
+    /// has a queue, and isn't pulled just to even out the load.
     pub pullable: f64,
 }
 

@@ -1,4 +1,5 @@
 use super::*;
+use crate::pick::input::WorkCounters;
 
 const SECOND: u64 = 1_000_000;
 const REQUEST: Footprint = Footprint { answers: 1, prompt_tokens: 1_000, adapter: None };

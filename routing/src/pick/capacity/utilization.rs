@@ -9,7 +9,7 @@ use crate::pick::capacity::window::USABLE_ROOM;
 use crate::pick::capacity::{Capacity, Typical};
 use crate::pick::decaying::DecayingSum;
 
-/// Weight of the time for prompts. Unlike answers, a prompt delays a few steps by much.
+/// Weight of the prefill time. It counts more than decode time, because it is concentrated in a few long steps.
 const PREFILL_WEIGHT: f64 = 1.15;
 
 /// The recent increases of a replica's counters.
@@ -22,8 +22,8 @@ pub(super) struct RecentWork {
 }
 
 impl Capacity {
-    /// The needed share of the replica, which can exceed 1, and its scarcest resource. `slots` is the replica's announced
-    /// limit, or 0.
+    /// The share of the replica that its recent work needs, which can exceed 1, and the scarcest resource. `slots` is
+    /// [`crate::pick::Slots::count`].
     pub(in crate::pick) fn utilization(&self, now_us: u64, typical: &Typical, slots: u32) -> (f64, Resource) {
         let answers = self.batch(now_us, typical).answers;
         if slots > 0 {
@@ -31,27 +31,34 @@ impl Capacity {
         }
         let Some(pace) = self.pace(typical) else { return (answers.min(1.0), Resource::Decode) };
         let step_time = typical.step_time;
-        let token_s = pace * step_time.token_us() / 1e6;
-        let generated_tokens = self.recent.generated_tokens.rate(now_us);
-        let prefill = token_s * self.recent.computed_tokens.rate(now_us);
-        let decode = token_s * step_time.of_answers(generated_tokens, self.recent.read_tokens.rate(now_us));
-        let for_time = (PREFILL_WEIGHT * prefill + decode) / (1.0 - step_time.fixed() / typical.step_target(pace));
+        let seconds_per_token = pace * step_time.token_us() / 1e6;
+        let output_rate = self.recent.generated_tokens.rate(now_us);
+        let read_rate = self.recent.read_tokens.rate(now_us);
+        let prefill_share = seconds_per_token * self.recent.computed_tokens.rate(now_us);
+        let decode_share = seconds_per_token * step_time.of_answers(output_rate, read_rate);
+        let max_token_share = 1.0 - step_time.fixed() / typical.step_target(pace);
+        let limited_by_time = (PREFILL_WEIGHT * prefill_share + decode_share) / max_token_share;
 
         let memory = self.typical_answers_that_fit(now_us, typical).max(1.0);
-        let batch = USABLE_ROOM * memory.min(self.last_known_slots());
-        let for_room = prefill + decode + token_s * step_time.fixed() * generated_tokens / batch;
-        if for_room > for_time {
-            return (for_room, if memory < self.last_known_slots() { Resource::Memory } else { Resource::Slots });
+        let slots = self.last_known_slots();
+        let largest_batch = USABLE_ROOM * memory.min(slots);
+        let fixed_share = seconds_per_token * step_time.fixed() * output_rate / largest_batch;
+        let limited_by_batch = prefill_share + decode_share + fixed_share;
+
+        if limited_by_batch > limited_by_time {
+            let resource = if memory < slots { Resource::Memory } else { Resource::Slots };
+            return (limited_by_batch, resource);
         }
-        (for_time, if prefill > decode { Resource::Prefill } else { Resource::Decode })
+        let resource = if prefill_share > decode_share { Resource::Prefill } else { Resource::Decode };
+        (limited_by_time, resource)
     }
 
-    /// Prompt tokens that the replica has recently computed in a second.
+    /// Prompt tokens per second that the replica has recently computed.
     pub(in crate::pick) fn computed_rate(&self, now_us: u64) -> f64 {
         self.recent.computed_tokens.rate(now_us)
     }
 
-    /// Answers that have recently ended in a second.
+    /// Answers per second that the replica has recently finished.
     pub(in crate::pick) fn answer_rate(&self, now_us: u64) -> f64 {
         self.recent.answers.rate(now_us)
     }

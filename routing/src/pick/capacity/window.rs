@@ -1,59 +1,66 @@
 //! How many requests a replica should have while others wait in the router.
 //!
-//! The *window* follows the replica's own queue, so it covers every limit without knowing which limit applies. It keeps a
-//! few requests in that queue, and grows quickly while the queue is empty.
+//! This number is the *window*. It is derived from the length of the engine's own queue, so it respects every limit
+//! without knowing which limit applies. It keeps a few requests in that queue, and grows quickly while the queue is empty.
 
 use crate::pick::capacity::{Batch, Capacity, Typical};
 use crate::pick::decaying::DecayingSum;
 use crate::pick::input::LoadReport;
 
-/// The window of a replica that has no queue: at least so many requests, and a multiple of the most that have started.
+/// A replica without a queue gets at least `INITIAL_REQUESTS`, or `FAST_GROWTH` times the most that it has ever started.
 const INITIAL_REQUESTS: f64 = 32.0;
 const FAST_GROWTH: f64 = 2.0;
-/// Least slots that are assumed for a replica that doesn't report their use.
+/// Minimum number of slots that are assumed for a replica without load reports, whose number of slots may be a guess.
 const MIN_GUESSED_SLOTS: u32 = 8;
-/// Growth near a known limit, and the time after a lasting queue for which it applies.
+/// Factor by which the window may exceed a known limit, in order to test that limit.
 const SLOW_GROWTH: f64 = 1.25;
+/// How long a replica counts as limited after it has reported a queue.
 const QUEUE_MEMORY_US: u64 = 4_000_000;
-/// Reports in a row after which a queue is more than a burst.
+/// Number of consecutive reports with waiting requests after which a queue is more than a burst.
 const LASTING_REPORTS: u32 = 8;
-/// The replica's queue has the requests of this time, or this share of the batch.
+/// The engine's own queue gets the requests that arrive in this time, or this share of the started requests if that is
+/// more.
 const QUEUED_SECONDS: f64 = 0.3;
 const QUEUED_SHARE: f64 = 0.0625;
-/// Target for the mean time of a step, which leaves a margin below 50 ms. Slower replicas get a multiple of their time
-/// for an empty step.
+/// Target for the mean time of a step, which leaves a margin below 50 ms between tokens.
 const STEP_TARGET_US: f64 = 40_000.0;
+/// The target of a slow replica is at least this multiple of the time of an empty step.
 const MIN_STEP_FACTOR: f64 = 2.0;
-/// Share of a prompt that counts before it is sent, so that the steps vary around their target.
+/// Share of a new prompt that counts when the step time is compared with its target. Counting all of it would keep the
+/// steps below the target, and counting none of it would keep them above.
 const LOOKAHEAD_SHARE: f64 = 0.3;
 /// Share of the slots and the memory that can be in use without a notable wait for them.
 pub(super) const USABLE_ROOM: f64 = 0.8;
 
-/// What the reports show of a replica's own queue.
+/// The state of the engine's own queue, according to a replica's load reports.
 #[derive(Debug, Default)]
 pub(super) struct Window {
     /// Recent requests, and their uncached tokens.
     pub(super) sent: DecayingSum<5>,
     pub(super) uncached_tokens: DecayingSum<3>,
-    /// Answers that were tracked, and requests that waited, at the latest report.
+    /// Number of tracked answers and of waiting requests at the latest report.
     tracked: f64,
     waiting: u32,
-    /// Requests that had started then, and the maximum of that number.
+    /// Number of requests that were past the queue at the latest report, and the maximum over all reports.
     started: f64,
     most_started: f64,
+    /// See [`Capacity::is_limited`].
     limited_until_us: u64,
-    /// Reports in a row with waiting requests.
+    /// Number of consecutive reports with waiting requests.
     reports_with_queue: u32,
 }
 
 impl Window {
     pub(super) fn report(&mut self, report: LoadReport, blocked_requests: u32, tracked: f64) {
         let waiting = report.waiting_requests.saturating_sub(blocked_requests);
-        // Requests that the replica doesn't count, such as those of slow clients, must not fill the window.
+        // A request that is tracked but that the engine doesn't count, such as that of a slow client, counts as started.
+        // It would otherwise take the place of a waiting request in the window.
         let not_waiting = tracked.min(self.tracked) - f64::from(waiting);
         self.started = not_waiting.max(report.running_requests.into());
         self.most_started = self.most_started.max(self.started);
-        if waiting.min(self.waiting) > 0 || waiting > report.running_requests {
+        let has_queue_twice = waiting > 0 && self.waiting > 0;
+        let has_long_queue = waiting > report.running_requests;
+        if has_queue_twice || has_long_queue {
             self.limited_until_us = report.reported_us + QUEUE_MEMORY_US;
         }
         self.reports_with_queue = if waiting > 0 { self.reports_with_queue.saturating_add(1) } else { 0 };
@@ -63,11 +70,12 @@ impl Window {
 }
 
 impl Typical {
-    /// The time of a step at which tokens are still fast enough, in computed tokens of a replica with this pace.
+    /// The longest acceptable time of a step, in computed tokens of a replica with this pace.
     pub(super) fn step_target(&self, pace: f64) -> f64 {
         (STEP_TARGET_US / (pace * self.step_time.token_us())).max(MIN_STEP_FACTOR * self.step_time.fixed())
     }
 
+    /// A request of the mean size.
     fn request(&self) -> Batch {
         Batch { answers: 1.0, prompt_tokens: self.prompt_tokens }
     }
@@ -79,13 +87,13 @@ impl Capacity {
         self.tracked.answers + self.unreported.answers
     }
 
-    /// Requests that were recently sent in a second.
+    /// Requests per second that were recently sent to the replica.
     pub(in crate::pick) fn request_rate(&self, now_us: u64) -> f64 {
         self.window.sent.rate(now_us)
     }
 
-    /// The number of its own answers that keeps the replica busy; infinite if unknown. `slots` is the replica's
-    /// announced limit, or 0.
+    /// The number of [routed answers](Self::routed_answers) that keeps the replica busy; infinite if unknown. `slots` is
+    /// [`crate::pick::Slots::count`].
     pub(in crate::pick) fn window(&self, now_us: u64, slots: u32) -> f64 {
         let Window { waiting, started, most_started, .. } = self.window;
         let has_report = self.report.is_some_and(|report| report.is_valid(now_us));
@@ -101,11 +109,12 @@ impl Capacity {
         } else {
             started
         };
-        running + (QUEUED_SECONDS * self.request_rate(now_us)).max(QUEUED_SHARE * started).max(1.0)
+        let queued = (QUEUED_SECONDS * self.request_rate(now_us)).max(QUEUED_SHARE * started).max(1.0);
+        running + queued
     }
 
-    /// True if the replica would generate tokens within the target beside a prompt of `uncached` tokens, and has room to
-    /// spare.
+    /// True if the replica's steps would stay within their target with a further prompt of `uncached` tokens, and the
+    /// replica has slots and memory to spare.
     pub(in crate::pick) fn is_within_target(&self, now_us: u64, uncached: f64, typical: &Typical) -> bool {
         let pace = self.pace(typical).unwrap_or(1.0);
         let batch = self.batch(now_us, typical);
@@ -114,7 +123,8 @@ impl Capacity {
         let prefill_share = uncached_tokens.rate(now_us) * pace * typical.step_time.token_us() / 1e6;
         let step = typical.step_time.fixed() + typical.step_share(batch);
         let room = self.last_known_slots().min(self.typical_answers_that_fit(now_us, typical));
-        step < (1.0 - prefill_share) * typical.step_target(pace) && batch.answers < USABLE_ROOM * room
+        let is_fast_enough = step < (1.0 - prefill_share) * typical.step_target(pace);
+        is_fast_enough && batch.answers < USABLE_ROOM * room
     }
 
     /// True if the replica has recently had a queue that a new request would join.
@@ -133,11 +143,12 @@ impl Capacity {
         self.batch(now_us, typical).answers >= room
     }
 
+    /// [`Capacity::answers_that_fit`] for a request of the mean size.
     pub(super) fn typical_answers_that_fit(&self, now_us: u64, typical: &Typical) -> f64 {
         self.answers_that_fit(now_us, self.batch(now_us, typical), typical.request(), 0.0, typical)
     }
 
-    /// The limit of slots, however long ago a queue has shown it.
+    /// The limit of slots, even if it was observed too long ago for [`Capacity::slots`].
     pub(super) fn last_known_slots(&self) -> f64 {
         self.slots(self.limited_us.unwrap_or(0))
     }

@@ -3,35 +3,31 @@
 use crate::accuracy::HitCounts;
 use crate::engines::filter::{Confidence, Filters, Replicas, Subset};
 use crate::engines::large_pool::PoolKey;
-use crate::identify::{Identified, Need, PromptBlocks};
-use crate::journal::{Evidence, Outline, bounded};
+use crate::identify::PromptBlocks;
+use crate::journal::bounded;
 use crate::metrics::{InFlight, TokenKind};
-use crate::pick::{Claim, HashedPrefix, Policy, Progress, Request, Wait};
+use crate::pick::{Claim, Policy, Progress, Request, Wait};
 use crate::request::parse::api_of_path;
-use crate::request::prompt::{Digests, MAX_PROMPTS, Prompt};
 use crate::router::Router;
 use crate::router::members::members;
 use crate::router::policy::session_of;
 use crate::router::request::{EngineIds, Frontend, RouteRequest, is_inference_path};
 use crate::router::resolve::Resolved;
-use crate::router::route::{RequestSummary, Route, reason_of};
+use crate::router::route::{PromptRecords, RequestSummary, Route, reason_of};
 use crate::router::schedule::order_of;
 use crate::router::select::{Candidates, Matches};
+use crate::router::selection::Selection;
 use crate::router::serving::{may_serve, serving};
-use crate::router::steps::{allows_pull, check_second_engine, limit_prefill_engines, set_effective_roles};
+use crate::router::steps::{allows_pull, check_second_engine, set_effective_roles};
 use crate::router::waiting::{CacheNeed, Holder, NoRoute};
 use crate::{Freshness, Reason};
 use prefixd_index::limits::MAX_ID_BYTES;
 use prefixd_kinds::Kind;
 use prefixd_net::environment;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// Factor by which a prompt may have more tokens than estimated, for the comparison with an engine's context length.
-const ESTIMATE_MARGIN: f64 = 1.25;
 /// Limit of the wait for an engine to start. It ends before the first keep-alive, so that the refusal has a status.
 const MAX_START_WAIT: Duration = Duration::from_secs(25);
 /// Interval at which a request checks whether an engine has started.
@@ -39,15 +35,15 @@ const START_POLL_US: u64 = 500_000;
 
 /// One attempt to choose an engine for a request.
 #[derive(Copy, Clone)]
-struct Round {
+pub(super) struct Round {
     /// Time for which this node has queued the request.
     waited: Duration,
     /// True if the request has already waited in the queue. Engines are not queried for it again.
-    is_repeated: bool,
+    pub(super) is_repeated: bool,
     /// Distinguishes equal requests in the queue.
     nonce: u64,
-    /// It may change while a request waits.
-    policy: Policy,
+    /// The pool's policy, which may change while a request waits.
+    pub(super) policy: Policy,
 }
 
 impl Router {
@@ -73,11 +69,10 @@ impl Router {
         }
         let chosen = self.wait_for_room(&mut resolved).await;
         self.count_reason(request, reason_of(&chosen));
-        let mut route = chosen?;
+        let route = chosen?;
         if request.is_dry_run {
             route.assigned.update(&Progress::Rejected);
         }
-        route.summary = summary(resolved);
         Ok(route)
     }
 
@@ -204,14 +199,24 @@ impl Router {
                 replica.engine.record_demand();
             }
         }
-        let mut route = match resolved.prompt.as_ref().filter(|prompt| !prompt.sequences.is_empty()) {
-            Some(prompt) => self.choose_by_cache(resolved, prompt, &mut candidates, conversation, round).await?,
-            None => self.choose_by_load(resolved, &candidates, resolved.reason_without_prompt(), round).await?,
+        let (mut selection, records) = match &resolved.prompt {
+            Some(prompt) if !prompt.sequences.is_empty() => {
+                self.choose_by_cache(resolved, prompt, &mut candidates, round).await?
+            }
+            _ => {
+                let reason = resolved.reason_without_prompt();
+                (self.choose_by_load(resolved, &candidates, reason, round).await?, PromptRecords::default())
+            }
         };
         if resolved.owner.is_some() {
-            route.reason = Reason::StoredResponse;
+            selection.reason = Reason::StoredResponse;
         }
-        Ok(route)
+        Ok(self.build_route(resolved, selection, records))
+    }
+
+    fn build_route(&self, resolved: &Resolved<'_>, selection: Selection, records: PromptRecords) -> Route {
+        let priority = self.engine_priority(resolved, &selection);
+        Route::new(selection, summary(resolved), priority, records)
     }
 
     /// Chooses among the engines that are most likely to serve a request, for a frontend that has no other way to
@@ -233,7 +238,8 @@ impl Router {
         }
         let filters = self.filters(request.subset);
         let candidates = Candidates::last_resort(Arc::clone(tenant), &replicas, filters)?;
-        self.choose_by_load(resolved, &candidates, reason, round).await
+        let selection = self.choose_by_load(resolved, &candidates, reason, round).await?;
+        Ok(self.build_route(resolved, selection, PromptRecords::default()))
     }
 
     /// The replicas that pass all filters, or a sample of them if they are many.
@@ -264,125 +270,6 @@ impl Router {
         Ok(all().await?.or_sample(&pools, &key, conversation))
     }
 
-    /// Identifies a prompt, matches it in the caches, and chooses among the candidates.
-    async fn choose_by_cache(
-        &self,
-        resolved: &Resolved<'_>,
-        prompt: &Arc<Prompt>,
-        candidates: &mut Candidates,
-        conversation: u64,
-        round: Round,
-    ) -> Result<Route, NoRoute> {
-        let request = resolved.request;
-        let scheme = &candidates.scheme_for(prompt);
-        let has_reports = candidates.all().any(|replica| replica.is_cache_known);
-        let need = self.need_for_tokens(resolved, prompt, candidates, round);
-        let now_us = self.index().now_us;
-        let is_cached = |block| candidates.may_be_cached(&self.index(), block);
-        let target = || candidates.tokenizers(prompt, resolved.pool.as_deref(), request.authorization);
-        let Identified { sequences, tokens, tokenized, rest } =
-            self.identifier.identify(target, scheme, prompt, need, now_us, is_cached).await;
-        let known = sequences.first().ok_or(Reason::NoPrompt)?;
-        let sequence = prompt.sequences.first().ok_or(Reason::NoPrompt)?;
-        let wants_tokens = need != Need::Later && request.can_be_tokenized();
-        let lacks_tokens = wants_tokens && !known.is_complete && !known.is_exact && known.blocks.is_empty();
-        let hashed_tokens = (!known.is_complete).then(|| scheme.block_tokens.saturating_mul(known.blocks.len() as u32));
-        let index = self.index();
-        candidates.add_holders(&index, known, || self.identifier.placements(scheme, sequence, index.now_us));
-        candidates
-            .find_previous_turn(&sequence.digests, || self.identifier.previous_turn(scheme, sequence, index.now_us));
-        candidates.keep_long_enough(needed_context(&sequences));
-        limit_prefill_engines(resolved, candidates);
-
-        let cache_need = cache_need(resolved, &sequence.digests, &sequences);
-        let claim = self.claim(resolved, candidates, cache_need, round);
-        let wanted = Request {
-            conversation,
-            answers: prompt.answers,
-            system_prompt_tokens: system_prompt_tokens(prompt, known),
-            claim,
-            ..Request::default()
-        };
-        let mut matches = Vec::with_capacity(sequences.len());
-        for (known, sequence) in sequences.into_iter().zip(&prompt.sequences) {
-            let known = known.for_lookup(prompt, scheme, request.frontend == Frontend::Proxy);
-            if !prompt.reads_cache {
-                matches.push(Matches::none(known));
-                continue;
-            }
-            let placements = || self.identifier.placements(scheme, sequence, index.now_us);
-            matches.push(candidates.matches(&index, known, placements).with_digests(&sequence.digests));
-        }
-
-        let mut route = self.select(resolved, candidates, &matches, wanted, round.policy).await?;
-        let kind = route.replica.engine.kind();
-        if kind.keeps_only_latest_prompt() {
-            // The conversation stays, since an earlier prompt may have survived. The prediction doesn't rely on that.
-            let is_loaded = !candidates.slots(&route.replica, &resolved.model).must_load_model;
-            let share =
-                if is_loaded { self.identifier.share_of_latest(scheme, sequence, &route.replica.key) } else { 0.0 };
-            route.limit_prediction(share);
-        }
-        if !request.is_dry_run {
-            if route.prefill().is_some() {
-                route.decoder_placements = Some(self.identifier.record(scheme, prompt, &route.replica, index.now_us));
-            }
-            route.placements = Some(self.identifier.record(scheme, prompt, route.computing(), index.now_us));
-        }
-        route.reason = match route.reason {
-            Reason::Load if !has_reports && kind.events_flag().is_none() => Reason::Load,
-            Reason::Load if !has_reports => Reason::NoCacheReports,
-            Reason::Load if lacks_tokens => Reason::UnknownTokens,
-            reason => reason,
-        };
-        route.token_ids = tokens.as_ref().filter(|_| request.wants_token_ids).map(|tokens| Arc::clone(&tokens.ids));
-        if request.holder.notes().is_some() {
-            route.evidence = Some(Box::new(Evidence {
-                outline: Outline::new(
-                    &sequence.digests,
-                    xxh3_64_with_seed(resolved.pool_name().as_bytes(), xxh3_64(request.tenant.as_bytes())),
-                ),
-                client: request.client.id.0,
-                replica: Arc::clone(&route.computing().key),
-                replicas: candidates.pool_size(),
-                capacity_tokens: route.computing().capacity_tokens(),
-                block_tokens: scheme.block_tokens,
-                is_irregular: prompt.sequences.len() > 1
-                    || prompt.previous_response_id.is_some()
-                    || !prompt.reads_cache,
-                is_exact: !route.is_estimate,
-                hashed_tokens,
-                chosen_tokens: route.cached_tokens,
-                best_tokens: route.best_cached_tokens.max(route.best_candidate_tokens),
-                best_candidate_tokens: route.best_candidate_tokens,
-                tokenized: Arc::new(tokenized.map(OnceLock::from).unwrap_or_default()),
-            }));
-        }
-        if let Some(rest) = rest {
-            assign_when_tokenized(&route, rest, scheme.block_tokens);
-        }
-        Ok(route)
-    }
-
-    /// How much the tokens of a request matter.
-    fn need_for_tokens(&self, resolved: &Resolved<'_>, prompt: &Prompt, candidates: &Candidates, round: Round) -> Need {
-        let request = resolved.request;
-        if request.wants_token_ids {
-            return Need::TokenIds;
-        }
-        if round.is_repeated || !request.can_be_tokenized() || !candidates.all().any(|replica| replica.is_cache_known) {
-            return Need::None;
-        }
-        if request.frontend == Frontend::RouteApi || request.is_dry_run {
-            return Need::Prediction;
-        }
-        if round.policy.is_simple() {
-            return Need::Later;
-        }
-        let depends_on_caches = prompt.reads_cache && !candidates.is_choice_fixed();
-        if depends_on_caches { Need::Choice } else { Need::Later }
-    }
-
     /// Chooses among the candidates for a request of which only the size counts.
     async fn choose_by_load(
         &self,
@@ -390,7 +277,7 @@ impl Router {
         candidates: &Candidates,
         reason: Reason,
         round: Round,
-    ) -> Result<Route, NoRoute> {
+    ) -> Result<Selection, NoRoute> {
         let request = resolved.request;
         let text_bytes = request.body.equivalent_text_bytes(request.size());
         let unknown = [Matches::none(PromptBlocks::of_size(text_bytes))];
@@ -401,12 +288,18 @@ impl Router {
             let cache_need = CacheNeed::of_size(PromptBlocks::of_size(bytes).tokens, resolved.fingerprint());
             wanted.claim = self.claim(resolved, candidates, cache_need, round);
         }
-        let route = self.select(resolved, candidates, &unknown, wanted, round.policy).await?;
-        Ok(Route { reason, ..route })
+        let selection = self.select(resolved, candidates, &unknown, wanted, round.policy).await?;
+        Ok(Selection { reason, ..selection })
     }
 
     /// Builds a request's claim on the queue. All names and adapters of a model have the same queue.
-    fn claim(&self, resolved: &Resolved<'_>, candidates: &Candidates, cache_need: CacheNeed, round: Round) -> Claim {
+    pub(super) fn claim(
+        &self,
+        resolved: &Resolved<'_>,
+        candidates: &Candidates,
+        cache_need: CacheNeed,
+        round: Round,
+    ) -> Claim {
         let pool = resolved.pool_name();
         let model = candidates.all().find_map(|replica| replica.base_model()).unwrap_or_default();
         let admission = self.admission();
@@ -421,16 +314,16 @@ impl Router {
         }
     }
 
-    /// Has the owner of the model pick among the candidates. `wanted` has the fields of the request that the sequences
-    /// don't give.
-    async fn select(
+    /// Describes the candidates for the ledger, and has the model's owner choose among them. `wanted` has the fields of
+    /// the request that don't follow from its sequences.
+    pub(super) async fn select(
         &self,
         resolved: &Resolved<'_>,
         candidates: &Candidates,
         sequences: &[Matches],
         mut wanted: Request,
         policy: Policy,
-    ) -> Result<Route, NoRoute> {
+    ) -> Result<Selection, NoRoute> {
         wanted.claim.policy = policy;
         wanted.claim.may_wait &= !policy.is_simple();
         if self.may_be_sticky(resolved) {
@@ -439,8 +332,7 @@ impl Router {
         let (request, mut described) =
             candidates.describe(&resolved.model, sequences, Request { id: self.live.next_id(), ..wanted });
         set_effective_roles(resolved, candidates, &mut described);
-        let is_ordered = self.admission().is_enabled && !policy.is_simple();
-        if is_ordered {
+        if self.orders_prefills(policy) {
             for (candidate, replica) in described.iter_mut().zip(candidates.all()) {
                 candidate.order = order_of(replica);
             }
@@ -454,19 +346,18 @@ impl Router {
         let model = candidates.model.as_ref().map(|model| &*model.name).unwrap_or_default();
         let chosen = self.live.choose(&candidates.tenant, model, &request, &described).await.map_err(NoRoute::Wait)?;
         candidates.report_lost_requests(resolved.request.authorization);
-        let uncached_tokens = chosen.as_ref().map_or(0, |chosen| chosen.choice.uncached);
-        let pulling = chosen.as_ref().filter(|chosen| chosen.choice.pulls);
-        let puller = pulling.and_then(|chosen| described.get(chosen.choice.replica));
-        let mut route = candidates.route(sequences, &request, chosen)?;
-        check_second_engine(resolved, &mut route)?;
-        if let Some((source, puller)) = source.zip(puller).filter(|_| route.prefill().is_none()) {
-            route.add_pull(source, puller.pull.time_us);
+        let choice = chosen.as_ref().map(|chosen| chosen.choice);
+        let mut selection = candidates.selection(sequences, request, &described, chosen)?;
+        check_second_engine(resolved, &mut selection)?;
+        if let Some(choice) = choice
+            && choice.pulls
+            && selection.plan.prefill().is_none()
+            && let Some(source) = source
+            && let Some(puller) = described.get(choice.replica)
+        {
+            selection.add_pull(source, puller.pull.time_us);
         }
-        if is_ordered {
-            route.priority = self.engine_priority(resolved, route.computing(), &request, uncached_tokens);
-        }
-        route.best_candidate_tokens = described.iter().map(|candidate| candidate.cached_tokens).max().unwrap_or(0);
-        Ok(route)
+        Ok(selection)
     }
 
     /// The filters for a request with this subset of a gateway.
@@ -502,27 +393,17 @@ impl Router {
     }
 }
 
-/// Completes the assignment of a request in the background, once the rest of its prompt is tokenized.
-fn assign_when_tokenized(route: &Route, rest: JoinHandle<Option<Identified>>, block_tokens: u32) {
-    let assigned = route.assigned.clone();
-    let for_journal = route.evidence.as_ref().map(|evidence| Arc::clone(&evidence.tokenized));
-    tokio::spawn(async move {
-        let Ok(Some(found)) = rest.await else { return };
-        let Some(first) = found.sequences.first().filter(|first| first.is_complete) else { return };
-        if let Some((for_journal, tokenized)) = for_journal.zip(found.tokenized) {
-            _ = for_journal.set(tokenized);
-        }
-        assigned.update(&Progress::Tokenized(HashedPrefix::of_blocks(&first.blocks, block_tokens)));
-    });
-}
-
 /// Extracts the request data that outlives the parsed prompt.
-fn summary(resolved: Resolved<'_>) -> RequestSummary {
+fn summary(resolved: &Resolved<'_>) -> RequestSummary {
     let request = resolved.request;
     let prompt = resolved.prompt.as_deref();
     let has_sequences = prompt.is_some_and(|prompt| !prompt.sequences.is_empty());
+    let api = match prompt {
+        Some(prompt) if has_sequences => prompt.api,
+        _ => api_of_path(request.path),
+    };
     RequestSummary {
-        api: prompt.map(|prompt| prompt.api).filter(|_| has_sequences).unwrap_or_else(|| api_of_path(request.path)),
+        api,
         has_body: request.size() > 0,
         may_have_request_id: request.size() > 0 && prompt.is_none_or(|prompt| prompt.has_request_id),
         has_prompt: has_sequences,
@@ -531,45 +412,7 @@ fn summary(resolved: Resolved<'_>) -> RequestSummary {
         is_inference: has_sequences || request.size() > 0 && is_inference_path(request.path),
         refers_to_stored_response: resolved.stored_response_id().is_some(),
         fingerprint: resolved.fingerprint(),
-        model: resolved.model.into(),
-        pool: resolved.pool,
+        model: resolved.model.as_str().into(),
+        pool: resolved.pool.clone(),
     }
-}
-
-/// The room that a prompt needs. `digests` are those of its first sequence.
-fn cache_need(resolved: &Resolved<'_>, digests: &Digests, sequences: &[PromptBlocks]) -> CacheNeed {
-    let [known] = sequences else {
-        return CacheNeed::of_size(total_tokens(sequences, resolved.request.size()), resolved.fingerprint());
-    };
-    let mut tokens = known.tokens;
-    if !known.is_complete && digests.option_bytes > 0 {
-        tokens = tokens.max(PromptBlocks::of_size(digests.end.bytes + digests.option_bytes).tokens);
-    }
-    CacheNeed::of_prompt(digests, tokens)
-}
-
-/// Tokens of all sequences of a prompt whose body has this size.
-fn total_tokens(sequences: &[PromptBlocks], body_bytes: usize) -> u32 {
-    let sum = sequences.iter().fold(0, |sum: u32, known| sum.saturating_add(known.tokens));
-    let may_have_more = sequences.len() == MAX_PROMPTS;
-    if may_have_more { sum.max(PromptBlocks::of_size(body_bytes).tokens) } else { sum }
-}
-
-/// Context length that the longest sequence of a prompt needs, with one token of its answer.
-fn needed_context(sequences: &[PromptBlocks]) -> u64 {
-    let mut longest = 0;
-    for known in sequences {
-        let margin = if known.is_complete { 1.0 } else { ESTIMATE_MARGIN };
-        longest = longest.max((f64::from(known.tokens) * margin) as u64);
-    }
-    longest + 1
-}
-
-/// Tokens of the tools and the system prompt if a prompt is the first turn of an agent, and else 0. A request with
-/// tools is all but certain to have further turns, whereas a system prompt alone may be a document that is asked about
-/// once.
-fn system_prompt_tokens(prompt: &Prompt, known: &PromptBlocks) -> u32 {
-    let Some(sequence) = prompt.sequences.first() else { return 0 };
-    let share = prompt.system_prompt_bytes as f64 / sequence.digests.end.bytes.max(1) as f64;
-    (f64::from(known.tokens) * share.min(1.0)) as u32
 }

@@ -8,10 +8,11 @@
 //!    If no engine has cache capacity, wait and start again at 2.
 //! 5. Track the response to its end (`ticket`).
 //!
-//! `choose` runs these steps. If a step fails, the choice is made without its result, left to the gateway, or made
-//! among the engines that are most likely to work. [`Reason::refusal_status`] lists the only cases in which a request
-//! is refused.
+//! `choose` runs these steps, and `by_cache` has steps 3 and 4. If a step fails, the choice is made without its result,
+//! left to the gateway, or made among the engines that are most likely to work. [`Reason::refusal_status`] lists the
+//! only cases in which a request is refused.
 
+mod by_cache;
 mod choose;
 mod demand;
 pub(crate) mod findings;
@@ -24,6 +25,7 @@ pub(crate) mod resolve;
 pub mod route;
 mod schedule;
 mod select;
+mod selection;
 mod serving;
 pub(crate) mod steps;
 pub(crate) mod ticket;
@@ -65,7 +67,7 @@ use prefixd_net::keys::ClientId;
 use prefixd_proto::engine::{Ancestors, FindAncestorsRequest, FindAncestorsResponse, Orphan};
 use prefixd_tokenizer::Tokenizers;
 use queued::WaitingRequests;
-use route::Route;
+use route::{PromptRecords, RequestSummary, Route};
 use select::Candidates;
 use std::fmt;
 use std::sync::Arc;
@@ -269,13 +271,13 @@ impl Router {
         let (request, described) = candidates.describe(request.model, &sequences, wanted);
         let chosen = self.live.choose_here(&candidates.tenant, &request, &described);
         candidates.report_lost_requests(None);
-        let route = candidates.route(&sequences, &request, chosen)?;
+        let selection = candidates.selection(&sequences, request, &described, chosen)?;
         if let Some(prompt) = &prompt {
-            for replica in [&route.replica].into_iter().chain(route.prefill()) {
+            for replica in [&selection.replica].into_iter().chain(selection.plan.prefill()) {
                 self.identifier.record(&scheme, prompt, replica, index.now_us);
             }
         }
-        Ok(route)
+        Ok(Route::new(selection, RequestSummary::default(), None, PromptRecords::default()))
     }
 }
 

@@ -8,6 +8,7 @@ use crate::journal::Evidence;
 use crate::live::Assigned;
 use crate::pick::Estimate;
 use crate::request::prompt::Api;
+use crate::router::selection::Selection;
 use prefixd_kinds::instructions::{INSTRUCTION_HEADERS, PREFILL_HEADER, RANK_HEADER};
 use std::sync::Arc;
 
@@ -46,14 +47,12 @@ pub struct Route {
     pub(crate) was_engine_healthy: bool,
     /// The best candidates with their costs.
     pub(crate) estimates: Vec<Estimate>,
-    /// The most tokens of the prompt that any candidate has.
-    pub(super) best_candidate_tokens: u32,
     /// For the journal, if the request is recorded and has a prompt.
     pub(crate) evidence: Option<Box<Evidence>>,
     pub(crate) assigned: Assigned,
-    /// Where the prompt was recorded to be, until a ticket takes that over.
+    /// The session affinity records for the computing replica. A ticket takes them, and withdraws them on a failure.
     pub(super) placements: Option<Placed>,
-    /// The same for the decode engine, if the prefill is separate.
+    /// The session affinity records for the decode replica, if the prefill is separate.
     pub(super) decoder_placements: Option<Placed>,
 }
 
@@ -67,6 +66,25 @@ pub(crate) enum Plan {
     PrefillThenDecode(Arc<Replica>),
     /// This prefill replica and the route's replica receive the request concurrently, as in SGLang.
     PrefillWithDecode(Arc<Replica>),
+}
+
+impl Plan {
+    /// The prefill replica, if the prefill is separate.
+    pub(super) fn prefill(&self) -> Option<&Arc<Replica>> {
+        match self {
+            Self::PrefillThenDecode(replica) | Self::PrefillWithDecode(replica) => Some(replica),
+            Self::Direct | Self::Pull(_) => None,
+        }
+    }
+}
+
+/// The fields of a [`Route`] that only a request with a parsed prompt has. The default is a request without one.
+#[derive(Default)]
+pub(super) struct PromptRecords {
+    pub(super) token_ids: Option<Arc<[u32]>>,
+    pub(super) evidence: Option<Box<Evidence>>,
+    pub(super) placements: Option<Placed>,
+    pub(super) decoder_placements: Option<Placed>,
 }
 
 /// A replica that has offloaded a prefix of a prompt.
@@ -120,12 +138,36 @@ pub(crate) fn reason_of(route: &Result<Route, Reason>) -> Reason {
 }
 
 impl Route {
+    pub(super) fn new(
+        selection: Selection,
+        summary: RequestSummary,
+        priority: Option<u64>,
+        records: PromptRecords,
+    ) -> Self {
+        Self {
+            was_engine_healthy: selection.replica.engine.condition().problem().is_none(),
+            replica: selection.replica,
+            plan: selection.plan,
+            reason: selection.reason,
+            prompt_tokens: selection.prompt_tokens,
+            cached_tokens: selection.cached_tokens,
+            best_cached_tokens: selection.best_cached_tokens,
+            is_estimate: selection.is_estimate,
+            has_exact_length: selection.has_exact_length,
+            estimates: selection.estimates,
+            assigned: selection.assigned,
+            summary,
+            priority,
+            token_ids: records.token_ids,
+            evidence: records.evidence,
+            placements: records.placements,
+            decoder_placements: records.decoder_placements,
+        }
+    }
+
     /// The prefill replica, if the pool has separate roles and a transfer pays off.
     pub fn prefill(&self) -> Option<&Arc<Replica>> {
-        match &self.plan {
-            Plan::PrefillThenDecode(replica) | Plan::PrefillWithDecode(replica) => Some(replica),
-            Plan::Direct | Plan::Pull(_) => None,
-        }
+        self.plan.prefill()
     }
 
     /// The pull of the plan, if any.
@@ -136,22 +178,6 @@ impl Route {
     /// The replica that computes the prompt.
     pub(crate) fn computing(&self) -> &Replica {
         self.prefill().unwrap_or(&self.replica)
-    }
-
-    /// Adds a pull, whose tokens then count as cached.
-    pub(super) fn add_pull(&mut self, source: PullSource, time_us: u32) {
-        let tokens = source.tokens.saturating_sub(self.cached_tokens);
-        self.cached_tokens += tokens;
-        self.best_cached_tokens = self.best_cached_tokens.max(self.cached_tokens);
-        self.is_estimate |= !source.replica.is_cache_known;
-        self.plan = Plan::Pull(Box::new(PlannedPull { source, tokens, time_us }));
-    }
-
-    /// Lowers the predicted cached tokens to at most a share of the prompt.
-    pub(super) fn limit_prediction(&mut self, share: f64) {
-        self.cached_tokens = self.cached_tokens.min((share * f64::from(self.prompt_tokens)) as u32);
-        self.best_cached_tokens = self.cached_tokens;
-        self.best_candidate_tokens = self.cached_tokens;
     }
 
     /// The tenant whose engine was chosen.

@@ -16,7 +16,8 @@ use crate::live::Chosen;
 use crate::pick::{Candidate, HOST_LOAD_SHARE, HashedPrefix, Order, PrefixKind, Request, Role, Slots};
 use crate::request::prompt::{Checkpoint, Digests, MAX_PROMPTS, Prompt};
 use crate::router::members::engines_of;
-use crate::router::route::{Plan, RequestSummary, Route};
+use crate::router::route::Plan;
+use crate::router::selection::Selection;
 use crate::tokenize::Target;
 use crate::{IndexView, Reason};
 use prefixd_index::fingerprint;
@@ -408,13 +409,14 @@ impl Candidates {
         }
     }
 
-    /// The route for a choice among the candidates of [`Candidates::describe`].
-    pub(super) fn route(
+    /// Converts the ledger's choice to replicas. `request` and `described` are the results of [`Candidates::describe`].
+    pub(super) fn selection(
         &self,
         sequences: &[Matches],
-        request: &Request,
+        request: Request,
+        described: &[Candidate],
         chosen: Option<Chosen>,
-    ) -> Result<Route, Reason> {
+    ) -> Result<Selection, Reason> {
         let first = sequences.first().ok_or(Reason::NoPrompt)?;
         let Chosen { mut choice, estimates, assigned } = chosen.ok_or(Reason::NoEngine)?;
         let at = |position: usize| self.all().nth(position).cloned();
@@ -434,30 +436,26 @@ impl Candidates {
             Some(prefill) => Plan::PrefillThenDecode(prefill),
             None => Plan::Direct,
         };
-        Ok(Route {
-            reason: match cached.tokens {
-                0 => Reason::Load,
-                _ if cached.is_in_index => Reason::CachedPrefix,
-                _ => Reason::Conversation,
-            },
-            is_estimate,
-            was_engine_healthy: replica.engine.condition().problem().is_none(),
+        let reason = match cached.tokens {
+            0 => Reason::Load,
+            _ if cached.is_in_index => Reason::CachedPrefix,
+            _ => Reason::Conversation,
+        };
+        let has_all_tokens = sequences.iter().all(|one| one.known.is_exact && one.known.is_complete);
+        Ok(Selection {
             replica,
             plan,
+            reason,
             prompt_tokens: request.tokens,
             cached_tokens: cached.tokens,
             best_cached_tokens: in_index.max(cached.tokens),
-            has_exact_length: sequences.len() < MAX_PROMPTS
-                && sequences.iter().all(|one| one.known.is_exact && one.known.is_complete),
-            token_ids: None,
-            summary: RequestSummary::default(),
-            assigned,
+            is_estimate,
+            has_exact_length: sequences.len() < MAX_PROMPTS && has_all_tokens,
             estimates,
-            best_candidate_tokens: 0,
-            evidence: None,
-            placements: None,
-            decoder_placements: None,
-            priority: None,
+            assigned,
+            best_candidate_tokens: described.iter().map(|candidate| candidate.cached_tokens).max().unwrap_or(0),
+            uncached_tokens: choice.uncached,
+            claim: request.claim,
         })
     }
 

@@ -8,6 +8,7 @@ use crate::router::request::Frontend;
 use crate::router::resolve::Resolved;
 use crate::router::route::{Plan, Route};
 use crate::router::select::Candidates;
+use crate::router::selection::Selection;
 use crate::router::serving::may_serve;
 use prefixd_kinds::Kind;
 
@@ -42,18 +43,18 @@ pub(super) fn set_effective_roles(resolved: &Resolved<'_>, candidates: &Candidat
     }
 }
 
-/// Checks the route of the proxy to an engine that can't answer alone.
+/// Checks a selection for the proxy whose engine can't answer alone.
 ///
 /// # Errors
 /// The request needs a second engine, and there is none. The choice is then withdrawn.
-pub(super) fn check_second_engine(resolved: &Resolved<'_>, route: &mut Route) -> Result<(), Reason> {
-    if resolved.request.frontend != Frontend::Proxy || !route.replica.requires_two_steps() {
+pub(super) fn check_second_engine(resolved: &Resolved<'_>, selection: &mut Selection) -> Result<(), Reason> {
+    if resolved.request.frontend != Frontend::Proxy || !selection.replica.requires_two_steps() {
         return Ok(());
     }
     if !resolved.may_generate() || resolved.owner.is_some() {
-        route.plan = Plan::Direct;
-    } else if route.prefill().is_none() {
-        route.assigned.update(&Progress::Rejected);
+        selection.plan = Plan::Direct;
+    } else if selection.plan.prefill().is_none() {
+        selection.assigned.update(&Progress::Rejected);
         return Err(Reason::NoHealthyEngine);
     }
     Ok(())

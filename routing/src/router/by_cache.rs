@@ -1,0 +1,272 @@
+//! Routes a request by the caches, in three steps: *identify* its prompt, *match* the prompt in the caches of the
+//! candidates, and *choose* among the candidates. The choice is then recorded for session affinity and for the journal.
+
+use crate::identify::blocks::BlockScheme;
+use crate::identify::{Identified, Need, PromptBlocks};
+use crate::journal::{Evidence, Outline};
+use crate::pick::{HashedPrefix, Progress, Request};
+use crate::request::prompt::{MAX_PROMPTS, Prompt, Sequence};
+use crate::router::Router;
+use crate::router::choose::Round;
+use crate::router::request::Frontend;
+use crate::router::resolve::Resolved;
+use crate::router::route::PromptRecords;
+use crate::router::select::{Candidates, Matches};
+use crate::router::selection::Selection;
+use crate::router::steps::limit_prefill_engines;
+use crate::router::waiting::{CacheNeed, NoRoute};
+use crate::{IndexView, Reason};
+use std::sync::{Arc, OnceLock};
+use tokio::task::JoinHandle;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+/// Factor by which a prompt may have more tokens than estimated, for the comparison with an engine's context length.
+const ESTIMATE_MARGIN: f64 = 1.25;
+
+/// A prompt with its blocks.
+struct IdentifiedPrompt<'a> {
+    prompt: &'a Prompt,
+    /// The first sequence of the prompt, which stands for its conversation, and the blocks of that sequence.
+    first: &'a Sequence,
+    first_blocks: PromptBlocks,
+    /// How the blocks were hashed.
+    scheme: BlockScheme,
+    /// True if any of the initial candidates reports its cache.
+    has_cache_reports: bool,
+    /// True if the tokens would have helped the choice, but none are known.
+    lacks_tokens: bool,
+    found: Identified,
+}
+
+impl Router {
+    /// Chooses among the candidates by their caches and their load.
+    pub(super) async fn choose_by_cache(
+        &self,
+        resolved: &Resolved<'_>,
+        prompt: &Arc<Prompt>,
+        candidates: &mut Candidates,
+        round: Round,
+    ) -> Result<(Selection, PromptRecords), NoRoute> {
+        let identified = self.identify_prompt(resolved, prompt, candidates, round).await?;
+        let index = self.index();
+        let matches = self.match_prompt(resolved, &identified, candidates, &index);
+        let selection = self.choose_for_prompt(resolved, &identified, candidates, &matches, round).await?;
+        let records = self.record_choice(resolved, identified, candidates, &selection, index.now_us);
+        Ok((selection, records))
+    }
+
+    /// Finds the blocks of a prompt, by recognizing its conversation or by tokenizing it.
+    async fn identify_prompt<'a>(
+        &self,
+        resolved: &Resolved<'_>,
+        prompt: &'a Arc<Prompt>,
+        candidates: &Candidates,
+        round: Round,
+    ) -> Result<IdentifiedPrompt<'a>, Reason> {
+        let request = resolved.request;
+        let scheme = candidates.scheme_for(prompt);
+        let has_cache_reports = candidates.all().any(|replica| replica.is_cache_known);
+        let need = need_for_tokens(resolved, prompt, candidates, round);
+        let now_us = self.index().now_us;
+        let is_cached = |block| candidates.may_be_cached(&self.index(), block);
+        let tokenizers = || candidates.tokenizers(prompt, resolved.pool.as_deref(), request.authorization);
+        let found = self.identifier.identify(tokenizers, &scheme, prompt, need, now_us, is_cached).await;
+
+        let first = prompt.sequences.first().ok_or(Reason::NoPrompt)?;
+        let first_blocks = found.sequences.first().ok_or(Reason::NoPrompt)?.clone();
+        let wants_tokens = need != Need::Later && request.can_be_tokenized();
+        let knows_no_tokens = !first_blocks.is_complete && !first_blocks.is_exact && first_blocks.blocks.is_empty();
+        let lacks_tokens = wants_tokens && knows_no_tokens;
+        Ok(IdentifiedPrompt { prompt, first, first_blocks, scheme, has_cache_reports, lacks_tokens, found })
+    }
+
+    /// Adjusts the candidates to a prompt, and finds each candidate's match for each of its sequences.
+    fn match_prompt(
+        &self,
+        resolved: &Resolved<'_>,
+        identified: &IdentifiedPrompt<'_>,
+        candidates: &mut Candidates,
+        index: &IndexView,
+    ) -> Vec<Matches> {
+        let IdentifiedPrompt { prompt, first, first_blocks, scheme, found, .. } = identified;
+        let now_us = index.now_us;
+        candidates.add_holders(index, first_blocks, || self.identifier.placements(scheme, first, now_us));
+        candidates.find_previous_turn(&first.digests, || self.identifier.previous_turn(scheme, first, now_us));
+        candidates.keep_long_enough(needed_context(&found.sequences));
+        limit_prefill_engines(resolved, candidates);
+
+        let is_proxied = resolved.request.frontend == Frontend::Proxy;
+        let mut matches = Vec::with_capacity(found.sequences.len());
+        for (blocks, sequence) in found.sequences.iter().zip(&prompt.sequences) {
+            let blocks = blocks.clone().for_lookup(prompt, scheme, is_proxied);
+            if prompt.reads_cache {
+                let placements = || self.identifier.placements(scheme, sequence, now_us);
+                matches.push(candidates.matches(index, blocks, placements).with_digests(&sequence.digests));
+            } else {
+                matches.push(Matches::none(blocks));
+            }
+        }
+        matches
+    }
+
+    /// Has the model's owner choose among the candidates, and refines the prediction and the reason of its choice.
+    async fn choose_for_prompt(
+        &self,
+        resolved: &Resolved<'_>,
+        identified: &IdentifiedPrompt<'_>,
+        candidates: &Candidates,
+        matches: &[Matches],
+        round: Round,
+    ) -> Result<Selection, NoRoute> {
+        let IdentifiedPrompt { prompt, first, scheme, .. } = identified;
+        let wanted = Request {
+            conversation: first.digests.conversation as u64,
+            answers: prompt.answers,
+            system_prompt_tokens: identified.system_prompt_tokens(),
+            claim: self.claim(resolved, candidates, identified.cache_need(resolved), round),
+            ..Request::default()
+        };
+        let mut selection = self.select(resolved, candidates, matches, wanted, round.policy).await?;
+
+        let kind = selection.replica.engine.kind();
+        if kind.keeps_only_latest_prompt() {
+            // The conversation stays on its replica, where an earlier prompt may have survived. The prediction counts
+            // only what the prompt shares with the replica's latest prompt.
+            let is_loaded = !candidates.slots(&selection.replica, &resolved.model).must_load_model;
+            let key = &selection.replica.key;
+            let share = if is_loaded { self.identifier.share_of_latest(scheme, first, key) } else { 0.0 };
+            selection.limit_prediction(share);
+        }
+        if selection.reason == Reason::Load {
+            let could_report_cache = kind.events_flag().is_some();
+            if !identified.has_cache_reports && could_report_cache {
+                selection.reason = Reason::NoCacheReports;
+            } else if identified.has_cache_reports && identified.lacks_tokens {
+                selection.reason = Reason::UnknownTokens;
+            }
+        }
+        Ok(selection)
+    }
+
+    /// Records where a prompt goes, for session affinity and for the journal.
+    fn record_choice(
+        &self,
+        resolved: &Resolved<'_>,
+        identified: IdentifiedPrompt<'_>,
+        candidates: &Candidates,
+        selection: &Selection,
+        now_us: u64,
+    ) -> PromptRecords {
+        let request = resolved.request;
+        let IdentifiedPrompt { prompt, first, first_blocks, scheme, found, .. } = identified;
+        let place_on = |replica| self.identifier.record(&scheme, prompt, replica, now_us);
+        let will_be_sent = !request.is_dry_run;
+        let has_decoder = selection.plan.prefill().is_some();
+        let decoder_placements = (will_be_sent && has_decoder).then(|| place_on(&selection.replica));
+        let placements = will_be_sent.then(|| place_on(selection.computing()));
+
+        let mut evidence = None;
+        if request.holder.notes().is_some() {
+            let scope = xxh3_64_with_seed(resolved.pool_name().as_bytes(), xxh3_64(request.tenant.as_bytes()));
+            let hashed_tokens = scheme.block_tokens.saturating_mul(first_blocks.blocks.len() as u32);
+            let continues_response = prompt.previous_response_id.is_some();
+            evidence = Some(Box::new(Evidence {
+                outline: Outline::new(&first.digests, scope),
+                client: request.client.id.0,
+                replica: Arc::clone(&selection.computing().key),
+                replicas: candidates.pool_size(),
+                capacity_tokens: selection.computing().capacity_tokens(),
+                block_tokens: scheme.block_tokens,
+                is_irregular: prompt.sequences.len() > 1 || continues_response || !prompt.reads_cache,
+                is_exact: !selection.is_estimate,
+                hashed_tokens: (!first_blocks.is_complete).then_some(hashed_tokens),
+                chosen_tokens: selection.cached_tokens,
+                best_tokens: selection.best_cached_tokens.max(selection.best_candidate_tokens),
+                best_candidate_tokens: selection.best_candidate_tokens,
+                tokenized: Arc::new(found.tokenized.map(OnceLock::from).unwrap_or_default()),
+            }));
+        }
+        if let Some(rest) = found.rest {
+            assign_when_tokenized(selection, evidence.as_deref(), rest, scheme.block_tokens);
+        }
+        let token_ids = found.tokens.filter(|_| request.wants_token_ids).map(|tokens| tokens.ids);
+        PromptRecords { token_ids, evidence, placements, decoder_placements }
+    }
+}
+
+impl IdentifiedPrompt<'_> {
+    /// The cache capacity that the prompt needs.
+    fn cache_need(&self, resolved: &Resolved<'_>) -> CacheNeed {
+        let sequences = &self.found.sequences;
+        if sequences.len() > 1 {
+            return CacheNeed::of_size(total_tokens(sequences, resolved.request.size()), resolved.fingerprint());
+        }
+        let digests = &self.first.digests;
+        let mut tokens = self.first_blocks.tokens;
+        // An estimated length omits the options that the chat template may print.
+        if !self.first_blocks.is_complete && digests.option_bytes > 0 {
+            tokens = tokens.max(PromptBlocks::of_size(digests.end.bytes + digests.option_bytes).tokens);
+        }
+        CacheNeed::of_prompt(digests, tokens)
+    }
+
+    /// Tokens of the tools and the system prompt if the prompt is the first turn of an agent, and otherwise 0. A request
+    /// with tools is all but certain to have further turns, whereas a system prompt alone may be a document that is asked
+    /// about once.
+    fn system_prompt_tokens(&self) -> u32 {
+        let share = self.prompt.system_prompt_bytes as f64 / self.first.digests.end.bytes.max(1) as f64;
+        (f64::from(self.first_blocks.tokens) * share.min(1.0)) as u32
+    }
+}
+
+/// How much the tokens of a request matter.
+fn need_for_tokens(resolved: &Resolved<'_>, prompt: &Prompt, candidates: &Candidates, round: Round) -> Need {
+    let request = resolved.request;
+    if request.wants_token_ids {
+        return Need::TokenIds;
+    }
+    if round.is_repeated || !request.can_be_tokenized() || !candidates.all().any(|replica| replica.is_cache_known) {
+        return Need::None;
+    }
+    if request.frontend == Frontend::RouteApi || request.is_dry_run {
+        return Need::Prediction;
+    }
+    let depends_on_caches = !round.policy.is_simple() && prompt.reads_cache && !candidates.is_choice_fixed();
+    if depends_on_caches { Need::Choice } else { Need::Later }
+}
+
+/// Completes the assignment of a request in the background, once the `rest` of its prompt is tokenized.
+fn assign_when_tokenized(
+    selection: &Selection,
+    evidence: Option<&Evidence>,
+    rest: JoinHandle<Option<Identified>>,
+    block_tokens: u32,
+) {
+    let assigned = selection.assigned.clone();
+    let for_journal = evidence.map(|evidence| Arc::clone(&evidence.tokenized));
+    tokio::spawn(async move {
+        let Ok(Some(found)) = rest.await else { return };
+        let Some(first) = found.sequences.first().filter(|first| first.is_complete) else { return };
+        if let Some((for_journal, tokenized)) = for_journal.zip(found.tokenized) {
+            _ = for_journal.set(tokenized);
+        }
+        assigned.update(&Progress::Tokenized(HashedPrefix::of_blocks(&first.blocks, block_tokens)));
+    });
+}
+
+/// Tokens of all sequences of a prompt whose body has this size.
+fn total_tokens(sequences: &[PromptBlocks], body_bytes: usize) -> u32 {
+    let sum = sequences.iter().fold(0, |sum: u32, known| sum.saturating_add(known.tokens));
+    let may_have_more = sequences.len() == MAX_PROMPTS;
+    if may_have_more { sum.max(PromptBlocks::of_size(body_bytes).tokens) } else { sum }
+}
+
+/// Context length that the longest sequence of a prompt needs, with one token of its answer.
+fn needed_context(sequences: &[PromptBlocks]) -> u64 {
+    let mut longest = 0;
+    for known in sequences {
+        let margin = if known.is_complete { 1.0 } else { ESTIMATE_MARGIN };
+        longest = longest.max((f64::from(known.tokens) * margin) as u64);
+    }
+    longest + 1
+}

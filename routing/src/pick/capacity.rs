@@ -32,7 +32,8 @@ const MAX_ANSWERS: u32 = 64;
 const GROWTH_SHARE: f64 = 0.125;
 /// Standard deviation of the memory of an answer, relative to the mean.
 const MEMORY_DEVIATION: f64 = 0.7;
-/// How long an observed limit of slots is trusted. Afterwards the replica receives more requests, which tests the limit.
+/// How long an observed limit of slots is trusted. Afterwards the replica receives more requests, which tests the
+/// limit.
 const SLOTS_VALID_US: u64 = 120_000_000;
 /// How long an adapter counts as being in use after its latest request.
 const ADAPTER_USE_US: u64 = 60_000_000;
@@ -201,7 +202,8 @@ pub(super) struct Capacity {
     reading: Option<Reading>,
     /// Answers that were sent after the latest reading.
     new_answers: f64,
-    /// Since when the replica has had tracked requests without interruption, or the time of the latest reading if that is later.
+    /// Since when the replica has had tracked requests without interruption, or the time of the latest reading if that
+    /// is later.
     busy_since_us: u64,
     /// Time since the latest reading in which the replica had tracked requests, up to when it last had none.
     ended_busy_us: u64,

@@ -11,7 +11,8 @@ use crate::pick::tuning::Tuning;
 pub const HOST_LOAD_SHARE: f64 = 0.2;
 /// A decode replica always computes fewer uncached tokens than this itself, since they aren't worth a transfer.
 const PREFILL_MIN_TOKENS: f64 = 512.0;
-/// A decode replica also computes more uncached tokens, if they are below both this share of the prompt and this number.
+/// A decode replica also computes more uncached tokens, if they are below both this share of the prompt and this
+/// number.
 const LOCAL_MAX_SHARE: f64 = 0.25;
 const LOCAL_MAX_TOKENS: f64 = 2_048.0;
 /// Factor by which a pull must be faster than computing, since both times are estimates.
@@ -68,8 +69,8 @@ pub(super) struct Terms {
     pub(super) amortized: f64,
     /// The time of the answer, and its wait for room.
     pub(super) outlook: Outlook,
-    /// Saturation of the pool from 0 to 1, multiplied by the share of a copy of its longest match that is charged to this
-    /// request.
+    /// Saturation of the pool from 0 to 1, multiplied by the share of a copy of its longest match that is charged to
+    /// this request.
     pub(super) saturation: f64,
     /// Tokens recently sent to the replica.
     pub(super) sent: f64,

@@ -130,8 +130,8 @@ impl Keys {
         self.share(now_us, key) * self.all.answers.max(MIN_REQUESTS)
     }
 
-    /// Forgets idle keys, and updates the shares. `tokens_per_second` is the rate at which the pool would compute prompts
-    /// if it did nothing else.
+    /// Forgets idle keys, and updates the shares. `tokens_per_second` is the rate at which the pool would compute
+    /// prompts if it did nothing else.
     pub(super) fn sweep(&mut self, now_us: u64, tokens_per_second: f64) {
         self.each.retain(|_, usage| usage.answers > 0.0 || now_us < usage.active_until_us.max(usage.backlog_until_us));
         let prefill_rate = self.all.uncached_tokens.rate(now_us);

@@ -346,8 +346,8 @@ pub enum Progress {
     FirstToken,
     /// The replica didn't work on the request.
     Rejected,
-    /// The replica answered with an error, or not at all. The request still counts as sent there, so that a replica that
-    /// fails quickly doesn't look idle.
+    /// The replica answered with an error, or not at all. The request still counts as sent there, so that a replica
+    /// that fails quickly doesn't look idle.
     Failed,
     /// The request is no longer in flight.
     Ended,

@@ -4,7 +4,8 @@
 //! Updates may be lost, delayed or duplicated. Duplicates have no effect. After a lost update, the ledger infers the
 //! progress from the index, or the entry expires.
 //!
-//! This file records requests and their progress. `choice` chooses their replicas, and `hold` decides whether they wait.
+//! This file records requests and their progress. `choice` chooses their replicas, and `hold` decides whether they
+//! wait.
 
 pub(super) mod choice;
 pub(super) mod demand;

@@ -74,8 +74,8 @@ impl Session {
 /// The replicas of the sessions under [`Policy::Sticky`].
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
-    /// The replica of each recent session. A chat that several replicas have received, such as a greeting, identifies no
-    /// session and has `None`.
+    /// The replica of each recent session. A chat that several replicas have received, such as a greeting, identifies
+    /// no session and has `None`.
     homes: HashMap<u64, Option<Arc<str>>>,
     /// The previous generation of `homes`.
     former_homes: HashMap<u64, Option<Arc<str>>>,

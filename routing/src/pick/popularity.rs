@@ -23,7 +23,8 @@ pub(super) struct PopularPrefix {
 
 impl PopularPrefix {
     /// The system prompt and the tools of an agent's first turn, which are assumed to get `uses` uses; `None` for other
-    /// requests. Agents must spread over the replicas from the start, or they would later move with their whole history.
+    /// requests. Agents must spread over the replicas from the start, or they would later move with their whole
+    /// history.
     pub(super) fn of_agent(request: &Request, uses: f64) -> Option<Self> {
         let is_first_turn_of_agent = request.system_prompt_tokens > 0;
         (is_first_turn_of_agent && uses > 0.0).then_some(Self { tokens: request.system_prompt_tokens, uses })
@@ -55,8 +56,8 @@ impl Popularity {
         }
     }
 
-    /// The longest cached prefix of a request, with its expected uses on one replica. `weight` is the number of expected
-    /// uses for each recent use.
+    /// The longest cached prefix of a request, with its expected uses on one replica. `weight` is the number of
+    /// expected uses for each recent use.
     pub(super) fn of(&self, now_us: u64, request: &Request, candidates: &[Candidate], weight: f64) -> PopularPrefix {
         let Some(prefix) = longest_match(request, candidates) else { return PopularPrefix::default() };
         let recent_uses = self.0.get(&prefix.hash).map_or(0.0, |uses| uses.at(now_us));

@@ -156,8 +156,8 @@ impl ReplicaWork {
             }
         }
         self.unknown_waiting = report.waiting_requests.saturating_sub(sent_before_report);
-        // Engines compute prompts in order. Of the prompts that had arrived, one was in progress and the reported number
-        // were waiting, so the earlier prompts were finished.
+        // Engines compute prompts in order. Of the prompts that had arrived, one was in progress and the reported
+        // number were waiting, so the earlier prompts were finished.
         let finished = arrived_before_report.saturating_sub(report.waiting_requests).saturating_sub(1);
         for _ in 0..finished {
             self.dequeue(0, report.reported_us);

@@ -49,8 +49,8 @@ impl SlotUse {
         *mean_us += (duration_us - *mean_us) / MEAN_REQUESTS;
     }
 
-    /// If a request has made the replica load a model, measures that load by the progress of the request, which was sent
-    /// `age_us` ago.
+    /// If a request has made the replica load a model, measures that load by the progress of the request, which was
+    /// sent `age_us` ago.
     pub(super) fn time_load(&mut self, id: RequestId, progress: &Progress, age_us: u64) {
         if self.loading_for != Some(id) {
             return;

@@ -86,12 +86,14 @@ impl Samples {
         Some(pace / pace.clamp(1.0 / noise, noise))
     }
 
-    /// Binary logarithm of the replica's busy time divided by the time that `times` predict; `None` without enough samples.
+    /// Binary logarithm of the replica's busy time divided by the time that `times` predict; `None` without enough
+    /// samples.
     fn log_ratio(&self, times: StepTime) -> Option<f64> {
         (self.seconds >= PACE_WEIGHT_S).then(|| (self.seconds / dot(self.shares, times.0)).log2())
     }
 
-    /// Adds other samples with a weight. Their shares are multiplied by `pace`, which converts them to a typical replica.
+    /// Adds other samples with a weight. Their shares are multiplied by `pace`, which converts them to a typical
+    /// replica.
     fn merge(&mut self, other: &Self, weight: f64, pace: f64) {
         self.seconds += weight * other.seconds;
         self.variance += weight * other.variance;
@@ -111,8 +113,8 @@ impl Default for StepTime {
 }
 
 impl StepTime {
-    /// Fits the times to the samples of a pool's replicas. Each replica's pace is held at the value that the current times
-    /// imply, so repeated calls alternate between fitting the paces and fitting the times.
+    /// Fits the times to the samples of a pool's replicas. Each replica's pace is held at the value that the current
+    /// times imply, so repeated calls alternate between fitting the paces and fitting the times.
     pub(super) fn refit(self, replicas: &[&Samples]) -> Self {
         let mut pool = Samples::default();
         for replica in replicas {

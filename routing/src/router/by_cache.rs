@@ -210,9 +210,9 @@ impl IdentifiedPrompt<'_> {
         CacheNeed::of_prompt(digests, tokens)
     }
 
-    /// Tokens of the tools and the system prompt if the prompt is the first turn of an agent, and otherwise 0. A request
-    /// with tools is all but certain to have further turns, whereas a system prompt alone may be a document that is asked
-    /// about once.
+    /// Tokens of the tools and the system prompt if the prompt is the first turn of an agent, and otherwise 0. A
+    /// request with tools is all but certain to have further turns, whereas a system prompt alone may be a document
+    /// that is asked about once.
     fn system_prompt_tokens(&self) -> u32 {
         let share = self.prompt.system_prompt_bytes as f64 / self.first.digests.end.bytes.max(1) as f64;
         (f64::from(self.first_blocks.tokens) * share.min(1.0)) as u32

@@ -92,8 +92,8 @@ impl Router {
     }
 }
 
-/// Identifies the session of a request for [`Policy::Sticky`]. `pool` is the hash of the pool and the model, for each of
-/// which a session has its own engine.
+/// Identifies the session of a request for [`Policy::Sticky`]. `pool` is the hash of the pool and the model, for each
+/// of which a session has its own engine.
 ///
 /// Without a session header, a chat continues the longest earlier chat that it extends by a turn. A common beginning
 /// isn't enough, because independent prompts may begin with the same examples.

@@ -55,7 +55,8 @@ pub(crate) struct Ticket {
     /// Where the prompt was recorded to be. That is tentative until the first token.
     placements: Option<Placed>,
     decoder_placements: Option<Placed>,
-    /// True if the proxy runs a separate prefill, so that the decode engine lacks the prompt if the client leaves early.
+    /// True if the proxy runs a separate prefill, so that the decode engine lacks the prompt if the client leaves
+    /// early.
     has_separate_prefill: bool,
     identifier: Arc<Identifier>,
     metrics: Arc<RouterMetrics>,

@@ -126,7 +126,8 @@ impl Capacity {
     /// Turns the current period into a sample if it is long enough. `counted_tokens` are the prompt tokens by which the
     /// counters have just risen.
     fn end_period_if_complete(&mut self, is_computing_prompt: bool, counted_tokens: f64) {
-        // The index shows the last block of a prompt before the counters include it, so the previous reading matters too.
+        // The index shows the last block of a prompt before the counters include it, so the previous reading matters
+        // too.
         let has_uncounted_prompt = counted_tokens == 0.0 && (is_computing_prompt || self.was_computing_prompt);
         self.was_computing_prompt = is_computing_prompt;
         let complete_us = if has_uncounted_prompt {

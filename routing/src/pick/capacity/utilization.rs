@@ -1,8 +1,8 @@
 //! The share of a replica that its recent work would need if all requests were to meet their targets.
 //!
-//! A replica that spends the share *w* of its time on tokens has the rest for the fixed time *f* of its steps, so a step
-//! takes *f* / (1 − *w*). The target for a step therefore limits *w*. Slots and memory limit the batch, and with it the
-//! number of tokens over which *f* is spread.
+//! A replica that spends the share *w* of its time on tokens has the rest for the fixed time *f* of its steps, so a
+//! step takes *f* / (1 − *w*). The target for a step therefore limits *w*. Slots and memory limit the batch, and with
+//! it the number of tokens over which *f* is spread.
 
 use crate::pick::Resource;
 use crate::pick::capacity::window::USABLE_ROOM;

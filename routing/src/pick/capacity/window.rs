@@ -1,13 +1,15 @@
 //! How many requests a replica should have while others wait in the router.
 //!
 //! This number is the *window*. It is derived from the length of the engine's own queue, so it respects every limit
-//! without knowing which limit applies. It keeps a few requests in that queue, and grows quickly while the queue is empty.
+//! without knowing which limit applies. It keeps a few requests in that queue, and grows quickly while the queue is
+//! empty.
 
 use crate::pick::capacity::{Batch, Capacity, Typical};
 use crate::pick::decaying::DecayingSum;
 use crate::pick::input::LoadReport;
 
-/// A replica without a queue gets at least `INITIAL_REQUESTS`, or `FAST_GROWTH` times the most that it has ever started.
+/// A replica without a queue gets at least `INITIAL_REQUESTS`, or `FAST_GROWTH` times the most that it has ever
+/// started.
 const INITIAL_REQUESTS: f64 = 32.0;
 const FAST_GROWTH: f64 = 2.0;
 /// Minimum number of slots that are assumed for a replica without load reports, whose number of slots may be a guess.
@@ -53,8 +55,8 @@ pub(super) struct Window {
 impl Window {
     pub(super) fn report(&mut self, report: LoadReport, blocked_requests: u32, tracked: f64) {
         let waiting = report.waiting_requests.saturating_sub(blocked_requests);
-        // A request that is tracked but that the engine doesn't count, such as that of a slow client, counts as started.
-        // It would otherwise take the place of a waiting request in the window.
+        // A request that is tracked but that the engine doesn't count, such as that of a slow client, counts as
+        // started. It would otherwise take the place of a waiting request in the window.
         let not_waiting = tracked.min(self.tracked) - f64::from(waiting);
         self.started = not_waiting.max(report.running_requests.into());
         self.most_started = self.most_started.max(self.started);
@@ -92,8 +94,8 @@ impl Capacity {
         self.window.sent.rate(now_us)
     }
 
-    /// The number of [routed answers](Self::routed_answers) that keeps the replica busy; infinite if unknown. `slots` is
-    /// [`crate::pick::Slots::count`].
+    /// The number of [routed answers](Self::routed_answers) that keeps the replica busy; infinite if unknown. `slots`
+    /// is [`crate::pick::Slots::count`].
     pub(in crate::pick) fn window(&self, now_us: u64, slots: u32) -> f64 {
         let Window { waiting, started, most_started, .. } = self.window;
         let has_report = self.report.is_some_and(|report| report.is_valid(now_us));

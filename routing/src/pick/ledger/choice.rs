@@ -309,8 +309,9 @@ impl Ledger {
         Some(choice)
     }
 
-    /// Corrects the queued tokens that operators see for the chosen replica. Without KV events, the cost function counts
-    /// only the beginning of a long prompt. The estimate instead assumes that half of an unanswered prompt is left.
+    /// Corrects the queued tokens that operators see for the chosen replica. Without KV events, the cost function
+    /// counts only the beginning of a long prompt. The estimate instead assumes that half of an unanswered prompt is
+    /// left.
     fn add_unseen_prefill_to_estimate(&mut self, chosen: &Candidate) {
         if !chosen.reports_cache
             && chosen.order == Order::Unchanged

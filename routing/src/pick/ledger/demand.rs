@@ -118,7 +118,8 @@ impl Ledger {
         }
 
         let long_waits = self.queue.of_pool(hash).filter(|waiting| now_us >= waiting.since_us + LONG_WAIT_US).count();
-        // The replicas of all roles share the router's queue, so long waits count only if these replicas are at a limit.
+        // The replicas of all roles share the router's queue, so long waits count only if these replicas are at a
+        // limit.
         let causes_long_waits = (is_any_limited || is_cache_short) && long_waits > members.len();
         demand.is_saturated = do_all_have_queues || causes_long_waits;
         if demand.is_saturated {

@@ -14,7 +14,8 @@ use std::borrow::Cow;
 
 /// Time until the next poll for each position in the queue, unless the queue is known to move faster.
 const POSITION_US: u64 = 100_000;
-/// Factor by which the replicas' windows may be exceeded until some key has a backlog. A brief burst needn't be ordered.
+/// Factor by which the replicas' windows may be exceeded until some key has a backlog. A brief burst needn't be
+/// ordered.
 const BURST_TOLERANCE: f64 = 1.25;
 /// Number of replicas that keep room for interactive keys, as a multiple of the replicas that those keys would fill.
 const RESERVE_FACTOR: f64 = 1.5;
@@ -175,8 +176,8 @@ impl Ledger {
         Ok(Some(decision))
     }
 
-    /// Ranks a request among its rivals, and returns the rivals that are ahead of it, in no particular order. A rival is
-    /// a waiting request that shares a candidate with the request, and for which `is_rival` returns true.
+    /// Ranks a request among its rivals, and returns the rivals that are ahead of it, in no particular order. A rival
+    /// is a waiting request that shares a candidate with the request, and for which `is_rival` returns true.
     fn rank(&self, poll: &mut Poll<'_>, is_rival: impl Fn(&Waiting) -> bool) -> Vec<&Waiting> {
         let claim = &poll.request.claim;
         let mut rivals = Vec::new();

@@ -26,8 +26,8 @@ impl Ledger {
         }
         for entry in self.requests.values().filter(|entry| entry.state == State::Tracked) {
             all.entry(Arc::clone(&entry.holder)).or_default().requests += 1;
-            // A prefill replica is needed until its blocks are transferred. The ledger doesn't learn when that happens, so
-            // the request counts there until its end.
+            // A prefill replica is needed until its blocks are transferred. The ledger doesn't learn when that happens,
+            // so the request counts there until its end.
             if entry.replica != entry.holder {
                 all.entry(Arc::clone(&entry.replica)).or_default().requests += 1;
             }

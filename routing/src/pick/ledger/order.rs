@@ -35,8 +35,8 @@ impl Ledger {
         claim.priority > 0 || pool.is_some_and(|pool| pool.keys.passes_backlogs(now_us, claim.client))
     }
 
-    /// True if holding a prompt of `tokens` uncached tokens is likely to help: a much shorter request is expected on the
-    /// replica during that prefill, and would find a slot and memory there.
+    /// True if holding a prompt of `tokens` uncached tokens is likely to help: a much shorter request is expected on
+    /// the replica during that prefill, and would find a slot and memory there.
     pub(super) fn would_yielding_help(&mut self, now_us: u64, replica: &str, tokens: u32) -> bool {
         let pool = self.pool_of(Some(replica));
         let typical = self.pool(pool).statistics.typical(now_us);

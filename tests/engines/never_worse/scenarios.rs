@@ -258,7 +258,9 @@ fn a_failed_transfer_is_not_queued_again() {
         }
         finish(calls).await;
         let record = site.record(0);
-        assert!(site.record(30).queue_us > record.retry_us, "the backlog outlasts the first attempt");
+        let last = site.record(30);
+        let failed_us = record.start_us + record.retry_us;
+        assert!(last.start_us < failed_us && failed_us < last.start_us + last.queue_us, "no backlog: {last:?}");
         assert!(record.has_failed_transfer && record.queue_us == 0, "{record:?}");
     });
 }

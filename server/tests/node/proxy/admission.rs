@@ -18,6 +18,8 @@ use tokio::task::JoinHandle;
 
 const WAITING: &str = "prefixd_admission_waiting_requests";
 const WAITS: &str = "prefixd_admission_waits_total";
+/// The metrics of an engine without work.
+const IDLE: &str = "vllm:num_requests_running 0\nvllm:num_requests_waiting 0\n";
 const NEEDED: &str = r#"prefixd_pool_needed_engines{tenant="default",pool="default",model="m",role="both"}"#;
 
 fn prompt(conversation: u32, tokens: u32) -> String {
@@ -35,12 +37,13 @@ async fn start_full(flags: &[(&str, &str)]) -> (Site, (Pieces, Response)) {
     (site, running)
 }
 
-/// Lets new conversations evict conversation 1 from a busy engine, until the node protects it.
+/// Lets new conversations evict conversation 1 until the node protects it. That requires counters that
+/// show many computed tokens.
 async fn start_protection(site: &mut Site, headers: &[(&str, &str)]) {
     let engine = site.engines[0];
     for computed_tokens in [0, 5_000_000] {
         let counters = format!("vllm:generation_tokens_total 0\nvllm:prompt_tokens_total {computed_tokens}\n");
-        site.show_metrics(engine, &format!("vllm:num_requests_waiting 0\n{counters}"), 3).await;
+        site.show_metrics(engine, &format!("{IDLE}{counters}"), 2).await;
     }
     site.show_metrics(engine, "", 1).await;
     for new_conversation in 100..200 {
@@ -66,7 +69,7 @@ async fn start_protection(site: &mut Site, headers: &[(&str, &str)]) {
 /// Ends the response for conversation 1, after which the engine has no work.
 async fn finish(site: &Site, running: (Pieces, Response)) {
     drop(running);
-    site.show_metrics(site.engines[0], "vllm:num_requests_running 0\nvllm:num_requests_waiting 0\n", 1).await;
+    site.show_metrics(site.engines[0], IDLE, 1).await;
 }
 
 async fn fill(site: &mut Site, headers: &[(&str, &str)]) -> (Pieces, Response) {

@@ -1,7 +1,7 @@
 //! The steps of docs/measure-the-gain.md: simple policies, a recorded trace, and comparisons that lose
 //! their command, a node or their engines.
 
-use crate::operator::fleet::{Clients, ENGINE_KEY, Engine, State};
+use crate::operator::fleet::{Clients, ENGINE_KEY, State, set_state, start_engine};
 use crate::proxy::{chat, message, with_proxies};
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::command_line::{ctl, prefixd};
@@ -78,8 +78,8 @@ async fn wait_for_report(cluster: &Cluster, node: usize, words: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_comparison_survives_its_command_and_its_node_and_ends_when_requests_fail() {
-    let engines = [Engine::start(State::Serving).await, Engine::start(State::Serving).await];
-    let mut cluster = with_proxies(3, &engines.each_ref().map(|engine| engine.url.clone()));
+    let engines = [start_engine(State::Serving), start_engine(State::Serving)];
+    let mut cluster = with_proxies(3, &engines.each_ref().map(|engine| engine.url()));
     cluster.start().await;
     let clients = Clients::start(&cluster, None);
     let start = ["compare", "--with=sticky", "--duration=500s", "--period=1s"];
@@ -97,7 +97,7 @@ async fn a_comparison_survives_its_command_and_its_node_and_ends_when_requests_f
     clients.assert_served(&cluster).await;
 
     for engine in &engines {
-        *engine.state.lock().unwrap() = State::Failing;
+        set_state(engine, State::Failing);
     }
     for node in 0..3 {
         assert_eq!(wait_for_report(&cluster, node, "requests failed").await["seconds_left"], 0);
@@ -106,12 +106,12 @@ async fn a_comparison_survives_its_command_and_its_node_and_ends_when_requests_f
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_that_hang_end_a_comparison_and_appear_in_the_status() {
-    let engine = Engine::start(State::Serving).await;
-    let mut cluster = with_proxies(1, std::slice::from_ref(&engine.url));
+    let engine = start_engine(State::Serving);
+    let mut cluster = with_proxies(1, &[engine.url()]);
     cluster.start().await;
     let hang = async {
         wait_for_report(&cluster, 0, "seconds_left").await;
-        *engine.state.lock().unwrap() = State::Hanging;
+        set_state(&engine, State::Hanging);
         let _clients = [(); 3].map(|()| Clients::start(&cluster, None));
         wait_for_report(&cluster, 0, "3 requests had no answer").await;
         ctl(&cluster, 0, &["status"]).await

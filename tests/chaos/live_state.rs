@@ -10,6 +10,7 @@ use prefixd_harness::proxy::{LinkFaults, Proxy};
 use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
 use prefixd_proto::engine::{HeartbeatRequest, RegisterRequest, ReportRequest};
 use prefixd_proto::inferencecache::{CacheStateUpdate, GetCacheStateRequest, RegisteredReplica, ReplicaStats};
+use prefixd_test_support::stub_engine::StubEngine;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -41,14 +42,11 @@ impl Fleet {
         cluster.start().await;
         let (mut client, mut epochs) = (EngineReportsClient::new(channel(&cluster.nodes[0].host, 9090)), Vec::new());
         for engine in 0..ENGINES {
-            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let address = listener.local_addr().unwrap();
-            tokio::spawn(axum::serve(listener, axum::Router::new()).into_future());
             let [tenant_id, model_id, hash_scheme] = ["default", "m", "vllm"].map(str::to_owned);
             let update = CacheStateUpdate { tenant_id, model_id, replica_id: replica(engine), ..Default::default() };
             let replica = Some(RegisteredReplica {
                 replica_id: replica(engine),
-                address: format!("http://{address}"),
+                address: StubEngine::start().url(),
                 block_tokens: 16,
                 hash_scheme,
                 ..Default::default()

@@ -1,6 +1,6 @@
 //! Nodes of an earlier version are replaced one by one, under streams and reports, and its backup is restored.
 
-use crate::operator::fleet::{Clients, ENGINE_KEY, Engine, State};
+use crate::operator::fleet::{Clients, ENGINE_KEY, State, start_engine};
 use crate::proxy::with_proxies;
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::command_line::prefixd;
@@ -12,7 +12,7 @@ const NODES: [usize; 3] = [0, 1, 2];
 
 /// Starts three nodes of the binary in PREFIXD_PREVIOUS_BINARY.
 async fn start_previous(files: &TestFiles) -> Cluster {
-    let engines = [Engine::start(State::Serving).await.url, Engine::start(State::Serving).await.url];
+    let engines = [start_engine(State::Serving).url(), start_engine(State::Serving).url()];
     let mut cluster = with_proxies(NODES.len(), &engines);
     for node in &mut cluster.nodes {
         node.binary = std::env::var_os("PREFIXD_PREVIOUS_BINARY").expect("see `.ci/nightly upgrade`").into();

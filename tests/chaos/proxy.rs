@@ -3,7 +3,7 @@
 use axum::body::Body;
 use axum::http::Request;
 use axum::response::Response;
-use axum::routing::{get, post};
+use axum::routing::post;
 use futures::future::join_all;
 use futures::{StreamExt, stream};
 use prefixd_harness::cluster::{Cluster, Node};
@@ -12,6 +12,7 @@ use prefixd_net::http_stream::StreamingClient;
 use prefixd_simulator::engine::{self, Config};
 use prefixd_simulator::model::Profile;
 use prefixd_test_support::ports::reserve_addr;
+use prefixd_test_support::stub_engine::StubEngine;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -40,18 +41,12 @@ pub(crate) async fn chat(host: &str, messages: &[Value]) -> Response {
     StreamingClient::default().send(&proxy, request.body(Body::from(body)).unwrap()).await.unwrap()
 }
 
-/// Starts a server that lists the model, and answers chats with bodies of its own.
-pub(crate) async fn plain_engine(answer: fn() -> Body) -> String {
-    let routes = axum::Router::new()
-        .route("/v1/models", get(async || json!({"data": [{"id": "m"}]}).to_string()))
-        .route("/kv_event_sources", get(async || "{}"))
-        .route("/v1/chat/completions", post(async move |_: bytes::Bytes| answer()));
-    let socket = tokio::net::TcpSocket::new_v4().unwrap();
-    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
-    let listener = socket.listen(4_096).unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    tokio::spawn(axum::serve(listener, routes).into_future());
-    address
+/// Starts an engine without events that answers chats with the given bodies, and returns its address.
+pub(crate) fn plain_engine(answer: fn() -> Body) -> String {
+    let engine = StubEngine::with_model("m");
+    engine.set_page("/kv_event_sources", "{}");
+    engine.route("/v1/chat/completions", post(async move |_: bytes::Bytes| answer()));
+    engine.address.to_string()
 }
 
 pub(crate) fn message(role: &str, content: &str) -> Value {
@@ -120,7 +115,7 @@ async fn a_rolling_restart_fails_no_request_and_keeps_the_hits() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn engines_without_events_keep_their_conversations() {
-    let cluster = start(1, &join_all((0..3).map(|_| plain_engine(Body::empty))).await).await;
+    let cluster = start(1, &[(); 3].map(|()| plain_engine(Body::empty))).await;
     let node = &cluster.nodes[0];
     for conversation in 0..6 {
         let mut messages = vec![message("user", &format!("{conversation} ").repeat(2_000))];
@@ -149,7 +144,7 @@ async fn two_thousand_streams_and_stalled_readers_take_little_memory() {
             Ok::<_, std::convert::Infallible>(bytes::Bytes::from(vec![b'x'; if pieces == 1 { 100 } else { 1 << 20 }]));
         Body::from_stream(stream::repeat(piece).take(pieces).chain(stream::pending()))
     };
-    let cluster = start(1, &[plain_engine(answer).await]).await;
+    let cluster = start(1, &[plain_engine(answer)]).await;
     let (node, messages) = (&cluster.nodes[0], [message("user", "Hello")]);
     let before = node.resident_bytes();
     let open: Vec<_> =

@@ -208,7 +208,7 @@ async fn a_full_disk_while_running_and_at_start() {
 async fn streams_outlive_the_data_directory() {
     static END: Notify = Notify::const_new();
     for nodes in [1, 3] {
-        let mut cluster = with_proxies(nodes, &[plain_engine(|| open_stream(&END)).await]);
+        let mut cluster = with_proxies(nodes, &[plain_engine(|| open_stream(&END))]);
         cluster.start().await;
         let node = &cluster.nodes[0];
         let response = chat(&node.host, &[message("user", "Hello")]).await;

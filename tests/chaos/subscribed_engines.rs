@@ -1,12 +1,12 @@
 //! Nodes that subscribe to the engines of `--engines` themselves. Each engine has one, and what is known of its cache survives
 //! the loss of that node and of all nodes, even if the engine can't repeat its old events.
 
-use axum::routing::get;
 use futures::future::join_all;
 use prefixd_harness::cluster::{Cluster, Node};
 use prefixd_harness::http::metric;
 use prefixd_proto::inferencecache::LookupRouteRequest;
 use prefixd_simulator::engine::events::EventPublisher;
+use prefixd_test_support::stub_engine::StubEngine;
 use serde_json::json;
 
 /// So many that all belong to one node in one of 20,000 runs.
@@ -28,13 +28,9 @@ impl Engine {
         let events = EventPublisher::bind("tcp://127.0.0.1:0", "tcp://127.0.0.1:0").await.unwrap();
         let [endpoint, replay] = events.ports().map(|port| format!("tcp://*:{port}"));
         let source = json!({"0": {"enable_kv_cache_events": true, "endpoint": endpoint, "replay_endpoint": replay}});
-        let routes = axum::Router::new()
-            .route("/v1/models", get(async || json!({"data": [{"id": "m"}]}).to_string()))
-            .route("/kv_event_sources", get(async move || source.to_string()));
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap());
-        tokio::spawn(axum::serve(listener, routes).into_future());
-        Self { number, url, events, blocks: 0 }
+        let stub = StubEngine::with_model("m");
+        stub.set_page("/kv_event_sources", source);
+        Self { number, url: stub.url(), events, blocks: 0 }
     }
 
     fn tokens(&self) -> Vec<u32> {

@@ -24,7 +24,7 @@ const SECRET: &str = "confidential";
 
 /// Ready nodes in front of three engines without events.
 async fn start(nodes: usize, answer: fn() -> Body) -> Cluster {
-    let mut engines = join_all((0..3).map(|_| plain_engine(answer))).await;
+    let mut engines = [(); 3].map(|()| plain_engine(answer));
     // A successor must have resolved this name before it serves.
     engines[0] = engines[0].replace("127.0.0.1", "localhost");
     let mut cluster = with_proxies(nodes, &engines);
@@ -180,7 +180,7 @@ async fn successors_take_over_while_streams_and_idle_connections_go_on() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_outlasts_the_stop_timeout_and_a_second_upgrade() {
     static STREAM: LongStream = LongStream::new();
-    let mut cluster = with_proxies(1, &[plain_engine(|| STREAM.answer()).await]);
+    let mut cluster = with_proxies(1, &[plain_engine(|| STREAM.answer())]);
     cluster.nodes[0].flags.push("--stop-timeout=100ms".into());
     start_and_link(&mut cluster).await;
     let body = STREAM.open(&cluster.nodes[0]).await;
@@ -360,7 +360,7 @@ impl Drop for KillOnDrop {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sigusr2_starts_a_successor_that_notifies_systemd() {
-    let mut cluster = with_proxies(1, &[plain_engine(Body::empty).await]);
+    let mut cluster = with_proxies(1, &[plain_engine(Body::empty)]);
     let path = cluster.root().join("notify");
     let systemd = UnixDatagram::bind(&path).unwrap();
     let notification = async || {

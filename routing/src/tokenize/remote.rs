@@ -215,6 +215,7 @@ mod tests {
     use parking_lot::Mutex;
     use prefixd_net::http_client::HttpClient;
     use prefixd_test_support::ports::reserve_addr;
+    use prefixd_test_support::stub_engine::StubEngine;
     use prefixd_tokenizer::{TokenLimits, Tokenizers};
     use serde_json::Value;
     use std::net::SocketAddr;
@@ -226,10 +227,8 @@ mod tests {
     type Calls = Arc<Mutex<Vec<(String, Value)>>>;
 
     /// Starts an engine that gives the id 1 at `/tokenize`, and 2 at the other paths, with this status.
-    async fn engine(render_status: StatusCode, calls: &Calls) -> Arc<Engine> {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    fn engine(render_status: StatusCode, calls: &Calls) -> Arc<Engine> {
         let calls = Arc::clone(calls);
-        let address = listener.local_addr().unwrap();
         let answer = async move |request: Request| {
             let path = request.uri().path().to_owned();
             let body = axum::body::to_bytes(request.into_body(), usize::MAX).await.unwrap();
@@ -239,8 +238,9 @@ mod tests {
                 json!({"tokens": [1], "token_ids": [2]}).to_string(),
             )
         };
-        tokio::spawn(axum::serve(listener, axum::Router::new().fallback(answer)).into_future());
-        at(address)
+        let stub = StubEngine::start();
+        stub.route_other_paths(axum::routing::any(answer));
+        at(stub.address)
     }
 
     fn at(address: SocketAddr) -> Arc<Engine> {
@@ -272,13 +272,13 @@ mod tests {
         let chat = json!({"messages": messages, "reasoning_effort": "none"});
         let anthropic = json!({"system": "s", "messages": messages});
         let calls = Calls::default();
-        let with_render = [engine(StatusCode::OK, &calls).await];
+        let with_render = [engine(StatusCode::OK, &calls)];
         assert_eq!(ask(&with_render, &anthropic).await, Some((2, true)));
         assert_eq!(calls.lock().pop().unwrap(), ("/v1/messages/render".to_owned(), anthropic.clone()));
         let no_thinking = json!({"system": "s", "messages": [], "thinking": {"type": "disabled"}});
         assert_eq!(ask(&with_render, &no_thinking).await, Some((2, false)));
 
-        let without = [engine(StatusCode::FORBIDDEN, &calls).await];
+        let without = [engine(StatusCode::FORBIDDEN, &calls)];
         assert_eq!(ask(&without, &anthropic).await, Some((1, false)));
         assert_eq!(ask(&without, &chat).await, Some((1, true)));
         let (_, sent) = calls.lock().pop().unwrap();
@@ -324,7 +324,7 @@ mod tests {
 
     #[tokio::test]
     async fn each_engine_takes_some_calls_beyond_the_limit_of_the_node() {
-        let engines = [engine(StatusCode::NOT_FOUND, &Calls::default()).await];
+        let engines = [engine(StatusCode::NOT_FOUND, &Calls::default())];
         let limits = TokenLimits { max_bytes: 0, max_concurrent: 0, timeout: TIMEOUT };
         let tokenizer = PromptTokenizer::new(Arc::new(Tokenizers::new(Default::default(), limits)), 0);
         let prompt = Arc::new(parse(r#"{"prompt": "hi"}"#.into(), Api::Completions, None).unwrap());
@@ -340,11 +340,11 @@ mod tests {
         let calls = Calls::default();
         let busy_calls = Calls::default();
         let text = json!({"prompt": "hi"});
-        let engines = [engine(StatusCode::NOT_FOUND, &calls).await, at(reserve_addr())];
+        let engines = [engine(StatusCode::NOT_FOUND, &calls), at(reserve_addr())];
         for _ in 0..20 {
             assert_eq!(ask(&engines, &text).await, Some((1, true)));
         }
-        let engines = [Arc::clone(&engines[0]), engine(StatusCode::NOT_FOUND, &busy_calls).await];
+        let engines = [Arc::clone(&engines[0]), engine(StatusCode::NOT_FOUND, &busy_calls)];
         let _in_flight = engines[1].start_tokenizing();
         for _ in 0..20 {
             ask(&engines, &text).await;

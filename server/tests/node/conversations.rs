@@ -1,7 +1,7 @@
 //! What a node makes of conversations and their tokens.
 
 use super::gateway::{engine, register, route};
-use super::pools::{FakeEngine, post, start};
+use super::pools::{post, start, start_engine, wait_condition};
 use super::*;
 use prefixd_index::fingerprint::{self, HYBRID_MARKER, resume_point};
 use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
@@ -14,7 +14,7 @@ type Form<'a> = &'a dyn Fn(&[Value]) -> Value;
 
 #[tokio::test]
 async fn a_conversation_stays_on_its_engine_without_tokens_or_reports() {
-    let engines = futures::future::join_all(["m"; 3].map(FakeEngine::start)).await;
+    let engines = ["m"; 3].map(start_engine);
     let server = start(&engines.iter().map(|engine| ("default", engine)).collect::<Vec<_>>(), &[]).await;
     let image = json!({"type": "image", "source": {"type": "base64", "media_type": "image/png", "data": "AAAA"}});
     let forms: [Form<'_>; 4] = [
@@ -46,14 +46,14 @@ async fn a_conversation_stays_on_its_engine_without_tokens_or_reports() {
             "API {api}"
         );
     }
-    assert!(engines.iter().all(|engine| engine.keys_at("/tokenize").is_empty()));
+    assert!(engines.iter().all(|engine| engine.request_count("/tokenize") == 0));
     server.stop().await;
 }
 
 #[tokio::test]
 async fn token_ids_are_exact_or_null() {
-    let fake = FakeEngine::start("m").await;
-    let server = start(&[("default", &fake)], &[]).await;
+    let stub = start_engine("m");
+    let server = start(&[("default", &stub)], &[]).await;
     let messages = json!([{"role": "user", "content": "hi"}]);
     let image = json!([{"role": "user", "content": [{"type": "image_url", "image_url": {"url": "u"}}]}]);
     for (mut body, ids) in [
@@ -77,9 +77,10 @@ async fn token_ids_are_exact_or_null() {
 
 #[tokio::test]
 async fn a_node_tells_a_sidecar_the_blocks_before_an_orphan() {
-    let (fake, server) = (FakeEngine::start("m").await, start(&[], &[]).await);
-    register(&server, engine("a", &fake.address), &[]).await;
-    fake.wait_condition(&server, "healthy").await;
+    let stub = start_engine("m");
+    let server = start(&[], &[]).await;
+    register(&server, engine("a", &stub.address.to_string()), &[]).await;
+    wait_condition(&server, &stub, "healthy").await;
     let prompt: Vec<u32> = (0..40).collect();
     route(&server, &json!({"model": "m", "prompt": prompt})).await;
     let orphan = |adapter: &str| Orphan {

@@ -1,7 +1,7 @@
 //! Ports for gateways: a node with two registered engines, asked in every protocol.
 
 use super::*;
-use axum::routing::post;
+use axum::routing::any;
 use prefixd_harness::findings::findings_text;
 use prefixd_index::fingerprint;
 use prefixd_proto::admin::StatusRequest;
@@ -17,6 +17,7 @@ use prefixd_proto::ext_proc::{
 };
 use prefixd_proto::inferencecache::RegisteredReplica;
 use prefixd_proto::inferencecache::registered_replica::Role;
+use prefixd_test_support::stub_engine::StubEngine;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -30,7 +31,7 @@ pub(super) async fn start(flags: &[(&str, &str)]) -> (Server, [String; 2]) {
     all.extend([("default_tenant", "t"), ("endpoint_picker_tls", "false")]);
     all.extend(flags);
     let server = Server::start_with(&all).await;
-    let addresses = [start_tokenizer().await, "127.0.0.1:9".to_owned()];
+    let addresses = [start_tokenizer(), "127.0.0.1:9".to_owned()];
     for (name, address) in ["a", "b"].iter().zip(&addresses) {
         let tokens = if *name == "a" { TOKENS.collect() } else { Vec::new() };
         register(&server, engine(name, address), &tokens).await;
@@ -41,12 +42,10 @@ pub(super) async fn start(flags: &[(&str, &str)]) -> (Server, [String; 2]) {
 }
 
 /// Starts an engine that serves only /tokenize, and returns its address.
-async fn start_tokenizer() -> String {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
-    let tokenize = async || json!({"tokens": TOKENS.collect::<Vec<_>>()}).to_string();
-    tokio::spawn(axum::serve(listener, axum::Router::new().route("/tokenize", post(tokenize))).into_future());
-    address.to_string()
+fn start_tokenizer() -> String {
+    let stub = StubEngine::start();
+    stub.set_page("/tokenize", json!({"tokens": TOKENS.collect::<Vec<_>>()}));
+    stub.address.to_string()
 }
 
 pub(super) fn engine(name: &str, address: &str) -> RegisteredReplica {
@@ -153,7 +152,7 @@ async fn a_tier_counts_for_what_it_saves() {
     let on_gpu: Vec<_> = prompts.iter().map(|prompt| (&prompt[..2_400], T1)).collect();
     let offloaded =
         cases.iter().zip(&prompts).flat_map(|((tier, gpu, _), prompt)| [(&prompt[..], *tier), (&prompt[..*gpu], T1)]);
-    let addresses = [start_tokenizer().await, start_tokenizer().await];
+    let addresses = [start_tokenizer(), start_tokenizer()];
     register_in_tiers(&server, engine("gpu", &addresses[0]), &on_gpu).await;
     register_in_tiers(&server, engine("offloaded", &addresses[1]), &offloaded.collect::<Vec<_>>()).await;
     let url = format!("http://{}/v1/route", server.bound.route.unwrap());
@@ -403,9 +402,9 @@ async fn a_sample_of_a_large_pool_has_the_engine_with_the_prompt() {
     let prompt = |number: u32| TOKENS.take(8).chain(1_000 * number..1_000 * number + 401).collect::<Vec<_>>();
     let mut addresses = Vec::new();
     for _ in 0..=200 {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        addresses.push(listener.local_addr().unwrap().to_string());
-        tokio::spawn(axum::serve(listener, axum::Router::new().fallback(async || "")).into_future());
+        let stub = StubEngine::start();
+        stub.route_other_paths(any(async || ""));
+        addresses.push(stub.address.to_string());
     }
     let (address, server_ref) = (|number: u32| addresses[number as usize].clone(), &server);
     let add = |number| async move {

@@ -2,9 +2,7 @@
 
 use super::gateway::{body, describe, engine, headers, part, post_json, process, process_in, register, route};
 use super::*;
-use axum::extract::{Request, State};
 use axum::http::StatusCode;
-use parking_lot::Mutex;
 use prefixd_harness::findings::findings_text;
 use prefixd_proto::admin::StatusRequest;
 use prefixd_proto::admin::admin_client::AdminClient;
@@ -14,14 +12,13 @@ use prefixd_proto::ext_proc::BodySendMode::Buffered;
 use prefixd_proto::ext_proc::processing_request::Request as Part;
 use prefixd_proto::ext_proc::processing_response::Response as Answer;
 use prefixd_proto::ext_proc::{HeaderMap, HeaderValue, HttpBody, HttpHeaders};
+use prefixd_test_support::stub_engine::{self, StubEngine};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-#[derive(Copy, Clone, Debug, Default, PartialEq)]
+#[derive(Copy, Clone, Debug, PartialEq)]
 enum Fault {
-    #[default]
     None,
     FailsHealth,
     FailsRequests,
@@ -29,75 +26,34 @@ enum Fault {
     Sleeps,
 }
 
-/// What an engine does, and what it has received.
-#[derive(Default)]
-struct Behavior {
-    fault: Fault,
-    model: &'static str,
-    adapter: Option<&'static str>,
-    stored_response: &'static str,
-    /// Path and Authorization header of each request.
-    received: Vec<(String, String)>,
+/// Starts an engine with the pages of vLLM that a node reads.
+pub(super) fn start_engine(model: &str) -> StubEngine {
+    let engine = StubEngine::with_model(model);
+    engine.set_page("/tokenize", json!({"tokens": [1, 2, 3]}));
+    set_fault(&engine, Fault::None);
+    engine
 }
 
-/// Server with the pages of vLLM that a node reads.
-pub(super) struct FakeEngine {
-    pub(super) address: String,
-    behavior: Arc<Mutex<Behavior>>,
+/// Replaces the current fault of an engine.
+fn set_fault(engine: &StubEngine, fault: Fault) {
+    let health = if fault == Fault::FailsHealth { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
+    engine.set_status("/health", health);
+    let completion = if fault == Fault::FailsRequests { StatusCode::INTERNAL_SERVER_ERROR } else { StatusCode::OK };
+    engine.set_status("/v1/completions", completion);
+    let awake = u8::from(fault != Fault::Sleeps);
+    engine.set_page("/metrics", format!("vllm:engine_sleep_state{{sleep_state=\"awake\"}} {awake}\n"));
+    engine.set_fault((fault == Fault::Hangs).then_some(stub_engine::Fault::Hanging));
 }
 
-impl FakeEngine {
-    pub(super) async fn start(model: &'static str) -> Self {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let behavior = Arc::new(Mutex::new(Behavior { model, ..Behavior::default() }));
-        tokio::spawn(
-            axum::serve(listener, axum::Router::new().fallback(answer).with_state(behavior.clone())).into_future(),
-        );
-        Self { address, behavior }
-    }
-
-    pub(super) fn keys_at(&self, path: &str) -> Vec<String> {
-        self.behavior.lock().received.iter().filter(|(at, _)| at == path).map(|(_, key)| key.clone()).collect()
-    }
-
-    pub(super) async fn wait_condition(&self, server: &Server, condition: &str) {
-        let series =
-            format!("prefixd_engine_condition{{tenant=\"t\",endpoint=\"{}\",condition=\"{condition}\"}}", self.address);
-        wait_until(&series, async || server.metric(&series).await.is_some()).await;
-    }
-}
-
-async fn answer(State(behavior): State<Arc<Mutex<Behavior>>>, request: Request) -> (StatusCode, String) {
-    while behavior.lock().fault == Fault::Hangs {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    let (mut behavior, path) = (behavior.lock(), request.uri().path());
-    let key = request.headers().get("authorization").map_or("", |key| key.to_str().unwrap());
-    behavior.received.push((path.to_owned(), key.to_owned()));
-    let Behavior { fault, model, adapter, stored_response, .. } = *behavior;
-    let page = match path {
-        "/health" if fault == Fault::FailsHealth => return (StatusCode::SERVICE_UNAVAILABLE, String::new()),
-        "/v1/completions" if fault == Fault::FailsRequests => {
-            return (StatusCode::INTERNAL_SERVER_ERROR, String::new());
-        }
-        "/health" | "/v1/completions" => String::new(),
-        "/metrics" => {
-            format!("vllm:engine_sleep_state{{sleep_state=\"awake\"}} {}\n", u8::from(fault != Fault::Sleeps))
-        }
-        "/tokenize" => json!({"tokens": [1, 2, 3]}).to_string(),
-        "/v1/models" => {
-            let adapters = adapter.iter().map(|id| json!({"id": id, "parent": model}));
-            json!({"data": adapters.chain([json!({"id": model})]).collect::<Vec<_>>()}).to_string()
-        }
-        _ if path.strip_prefix("/v1/responses/") == Some(stored_response) => String::new(),
-        _ => return (StatusCode::NOT_FOUND, String::new()),
-    };
-    (StatusCode::OK, page)
+/// Waits until the node has found an engine in a condition.
+pub(super) async fn wait_condition(server: &Server, engine: &StubEngine, condition: &str) {
+    let address = engine.address;
+    let series = format!("prefixd_engine_condition{{tenant=\"t\",endpoint=\"{address}\",condition=\"{condition}\"}}");
+    wait_until(&series, async || server.metric(&series).await.is_some()).await;
 }
 
 /// Starts a node with these pools, and waits until it has probed the engines in them.
-pub(super) async fn start(pools: &[(&str, &FakeEngine)], flags: &[(&str, &str)]) -> Server {
+pub(super) async fn start(pools: &[(&str, &StubEngine)], flags: &[(&str, &str)]) -> Server {
     let engines: Vec<_> = pools.iter().map(|(pool, engine)| format!("{pool}={}", engine.address)).collect();
     let (engines, any) = (engines.join(","), "127.0.0.1:0");
     let own = [
@@ -109,7 +65,7 @@ pub(super) async fn start(pools: &[(&str, &FakeEngine)], flags: &[(&str, &str)])
     ];
     let server = Server::start_with(&[&own, flags].concat()).await;
     for (_, engine) in pools {
-        engine.wait_condition(&server, "healthy").await;
+        wait_condition(&server, engine, "healthy").await;
     }
     server
 }
@@ -130,8 +86,8 @@ async fn chosen(server: &Server, path: &str, model: &str) -> BTreeSet<String> {
     all
 }
 
-fn addresses(engines: &[&FakeEngine]) -> BTreeSet<String> {
-    engines.iter().map(|engine| engine.address.clone()).collect()
+fn addresses(engines: &[&StubEngine]) -> BTreeSet<String> {
+    engines.iter().map(|engine| engine.address.to_string()).collect()
 }
 
 /// Sends a request with more headers to the port of /v1/route.
@@ -146,8 +102,9 @@ pub(super) async fn post(server: &Server, path: &str, headers: &[(&'static str, 
 }
 
 /// Routes a request to an engine, and reports its status.
-async fn report_status(server: &Server, engine: &FakeEngine, status: u16) {
-    let headers = [("x-prefixd-ticket", "true"), ("x-prefixd-endpoints", &engine.address)];
+async fn report_status(server: &Server, engine: &StubEngine, status: u16) {
+    let endpoint = engine.address.to_string();
+    let headers = [("x-prefixd-ticket", "true"), ("x-prefixd-endpoints", &endpoint)];
     let answer = post(server, "/v1/route", &headers, &prompt("m", 0)).await;
     let path = format!("/v1/tickets/{}", answer["ticket"].as_str().unwrap());
     for expected in [204, 404] {
@@ -163,15 +120,14 @@ async fn findings(server: &Server) -> String {
 
 #[tokio::test]
 async fn a_request_stays_in_its_pool_and_with_its_model() {
-    let [a, b, other, canary, stranger] =
-        futures::future::join_all(["m", "m", "other", "m", "m"].map(FakeEngine::start)).await.try_into().ok().unwrap();
-    let by_name = canary.address.replace("127.0.0.1", "localhost");
+    let [a, b, other, canary, stranger] = ["m", "m", "other", "m", "m"].map(start_engine);
+    let by_name = format!("localhost:{}", canary.address.port());
     let engines = format!("{},{},{},canary={}", a.address, b.address, other.address, by_name);
     let server = start(&[], &[("engines", &engines)]).await;
-    register(&server, engine("a", &a.address), &[]).await;
-    register(&server, engine("stranger", &stranger.address), &[]).await;
+    register(&server, engine("a", &a.address.to_string()), &[]).await;
+    register(&server, engine("stranger", &stranger.address.to_string()), &[]).await;
     for engine in [&a, &b, &other, &canary, &stranger] {
-        engine.wait_condition(&server, "healthy").await;
+        wait_condition(&server, engine, "healthy").await;
     }
     assert_eq!(chosen(&server, "/v1/route", "m").await, addresses(&[&a, &b]), "with and without a sidecar");
     assert_eq!(chosen(&server, "/v1/route", "other").await, addresses(&[&other]));
@@ -179,18 +135,20 @@ async fn a_request_stays_in_its_pool_and_with_its_model() {
     let request = vec![headers(false, Some(Buffered), None), body(&prompt("m", 0).to_string(), true)];
     assert_eq!(describe(&process_in(&server, Some("canary"), request).await[1]), format!("body {}", canary.address));
     assert_eq!(post(&server, "/v1/route?pool=none", &[], &prompt("m", 0)).await["reason"], "unknown_pool");
-    let outside = [("x-prefixd-endpoints", &*stranger.address)];
+    let endpoint = stranger.address.to_string();
+    let outside = [("x-prefixd-endpoints", &*endpoint)];
     assert_eq!(post(&server, "/v1/route", &outside, &prompt("m", 0)).await["reason"], "none_allowed");
 
-    other.behavior.lock().fault = Fault::FailsHealth;
-    other.wait_condition(&server, "unhealthy").await;
+    set_fault(&other, Fault::FailsHealth);
+    wait_condition(&server, &other, "unhealthy").await;
     assert_eq!(route(&server, &prompt("other", 0)).await["reason"], "no_healthy_engine");
     server.stop().await;
 }
 
 #[tokio::test]
 async fn an_engine_that_fails_gets_no_requests_until_it_works_again() {
-    let (good, bad) = (FakeEngine::start("m").await, FakeEngine::start("m").await);
+    let good = start_engine("m");
+    let bad = start_engine("m");
     let server = start(&[("default", &good), ("default", &bad)], &[]).await;
     for (fault, condition) in [
         (Fault::FailsHealth, "unhealthy"),
@@ -198,27 +156,27 @@ async fn an_engine_that_fails_gets_no_requests_until_it_works_again() {
         (Fault::Hangs, "hanging"),
         (Fault::FailsRequests, "ejected"),
     ] {
-        bad.behavior.lock().fault = fault;
+        set_fault(&bad, fault);
         if fault == Fault::FailsRequests {
             report_status(&server, &bad, 500).await;
         }
-        bad.wait_condition(&server, condition).await;
+        wait_condition(&server, &bad, condition).await;
         assert_eq!(chosen(&server, "/v1/route", "m").await, addresses(&[&good]), "{fault:?}");
-        assert!(findings(&server).await.contains(&bad.address), "{fault:?}");
-        bad.behavior.lock().fault = Fault::None;
-        bad.wait_condition(&server, "healthy").await;
-        assert!(chosen(&server, "/v1/route", "m").await.contains(&bad.address), "{fault:?}");
+        assert!(findings(&server).await.contains(&bad.address.to_string()), "{fault:?}");
+        set_fault(&bad, Fault::None);
+        wait_condition(&server, &bad, "healthy").await;
+        assert!(chosen(&server, "/v1/route", "m").await.contains(&bad.address.to_string()), "{fault:?}");
     }
     server.stop().await;
 }
 
 /// Registers an engine for a model. Returns a function that announces its shutdown.
-async fn start_sidecar(server: &Server, leaving: &FakeEngine, model: &str) -> impl AsyncFnOnce() + use<> {
+async fn start_sidecar(server: &Server, leaving: &StubEngine, model: &str) -> impl AsyncFnOnce() + use<> {
     let mut sidecar = EngineReportsClient::new(server.channel().await);
     let registration = RegisterRequest {
         tenant_id: "t".into(),
         model_id: model.into(),
-        replica: Some(engine("r1", &leaving.address)),
+        replica: Some(engine("r1", &leaving.address.to_string())),
         new_cache: true,
         registration_id: 1,
     };
@@ -228,25 +186,25 @@ async fn start_sidecar(server: &Server, leaving: &FakeEngine, model: &str) -> im
     async move || _ = sidecar.report(report).await.unwrap()
 }
 
-async fn announce_shutdown(server: &Server, leaving: &FakeEngine, model: &str) {
+async fn announce_shutdown(server: &Server, leaving: &StubEngine, model: &str) {
     let stop_sidecar = start_sidecar(server, leaving, model).await;
     stop_sidecar().await;
 }
 
 #[tokio::test]
 async fn an_announced_shutdown_ends_when_the_engine_has_restarted() {
-    let restarting = FakeEngine::start("m").await;
-    let other = FakeEngine::start("m").await;
+    let restarting = start_engine("m");
+    let other = start_engine("m");
     let server = start(&[("default", &restarting), ("default", &other)], &[]).await;
     announce_shutdown(&server, &restarting, "m").await;
     wait_until("the engine is avoided", async || chosen(&server, "/v1/route", "m").await == addresses(&[&other])).await;
 
     for (fault, condition) in [(Fault::FailsHealth, "unhealthy"), (Fault::None, "healthy")] {
-        restarting.behavior.lock().fault = fault;
-        restarting.wait_condition(&server, condition).await;
+        set_fault(&restarting, fault);
+        wait_condition(&server, &restarting, condition).await;
     }
     for seed in 1_000.. {
-        if route(&server, &prompt("m", seed)).await["endpoint"] == restarting.address {
+        if route(&server, &prompt("m", seed)).await["endpoint"] == restarting.address.to_string() {
             break;
         }
         assert!(seed < 1_100, "the restarted engine receives no requests");
@@ -256,8 +214,8 @@ async fn an_announced_shutdown_ends_when_the_engine_has_restarted() {
 
 #[tokio::test]
 async fn an_announced_shutdown_ends_when_another_model_is_registered() {
-    let changing = FakeEngine::start("m").await;
-    let other = FakeEngine::start("m").await;
+    let changing = start_engine("m");
+    let other = start_engine("m");
     let server = start(&[("default", &changing), ("default", &other)], &[]).await;
     // A registration from before the announcement doesn't end it.
     let stop_sidecar = start_sidecar(&server, &changing, "m").await;
@@ -268,24 +226,25 @@ async fn an_announced_shutdown_ends_when_another_model_is_registered() {
     // The engine changes its model and changes it back, between two probes.
     announce_shutdown(&server, &changing, "interim").await;
     // The announcement itself expires after 30 s.
-    let is_used = async || chosen(&server, "/v1/route", "m").await.contains(&changing.address);
+    let is_used = async || chosen(&server, "/v1/route", "m").await.contains(&changing.address.to_string());
     tokio::time::timeout(Duration::from_secs(15), wait_until("the engine is used", is_used)).await.unwrap();
     server.stop().await;
 }
 
 #[tokio::test]
 async fn failed_requests_eject_no_engine_that_works_and_at_most_half() {
-    let (a, b) = (FakeEngine::start("m").await, FakeEngine::start("m").await);
+    let a = start_engine("m");
+    let b = start_engine("m");
     let server = start(&[("default", &a), ("default", &b)], &[]).await;
     for _ in 0..20 {
         report_status(&server, &a, 500).await;
     }
-    wait_until("a canary", async || !a.keys_at("/v1/completions").is_empty()).await;
+    wait_until("a canary", async || a.request_count("/v1/completions") > 0).await;
     assert_eq!(chosen(&server, "/v1/route", "m").await, addresses(&[&a, &b]));
     for engine in [&a, &b] {
-        engine.behavior.lock().fault = Fault::FailsRequests;
+        set_fault(engine, Fault::FailsRequests);
         report_status(&server, engine, 500).await;
-        engine.wait_condition(&server, "ejected").await;
+        wait_condition(&server, engine, "ejected").await;
     }
     let chosen = chosen(&server, "/v1/route", "m").await;
     assert!(chosen.len() == 1 && chosen.is_subset(&addresses(&[&a, &b])), "{chosen:?}");
@@ -294,14 +253,15 @@ async fn failed_requests_eject_no_engine_that_works_and_at_most_half() {
 
 #[tokio::test]
 async fn the_picker_learns_from_the_responses_that_a_gateway_shows() {
-    let (good, bad) = (FakeEngine::start("m").await, FakeEngine::start("m").await);
+    let good = start_engine("m");
+    let bad = start_engine("m");
     let server = start(&[("default", &good), ("default", &bad)], &[]).await;
-    bad.behavior.lock().fault = Fault::FailsRequests;
+    set_fault(&bad, Fault::FailsRequests);
     for (engine, status) in [(&good, "200"), (&bad, "500")] {
         let status = HeaderValue { key: ":status".into(), value: status.into(), ..Default::default() };
         let response = HttpHeaders { headers: Some(HeaderMap { headers: vec![status] }), end_of_stream: false };
         let messages = vec![
-            headers(false, Some(Buffered), Some(&engine.address)),
+            headers(false, Some(Buffered), Some(&engine.address.to_string())),
             body(&prompt("m", 0).to_string(), true),
             part(Part::ResponseHeaders(response)),
             part(Part::ResponseBody(HttpBody { body: r#"{"id": "resp_1"}"#.into(), end_of_stream: true })),
@@ -310,16 +270,17 @@ async fn the_picker_learns_from_the_responses_that_a_gateway_shows() {
     }
     let next = route(&server, &json!({"model": "m", "input": "go on", "previous_response_id": "resp_1"})).await;
     assert_eq!((&next["endpoint"], &next["reason"]), (&json!(good.address), &json!("stored_response")));
-    bad.wait_condition(&server, "ejected").await;
+    wait_condition(&server, &bad, "ejected").await;
     server.stop().await;
 }
 
 #[tokio::test]
 async fn a_report_of_a_full_queue_expires() {
-    let (fake, server) = (FakeEngine::start("m").await, start(&[], &[("max_waiting_requests", "5")]).await);
+    let stub = start_engine("m");
+    let server = start(&[], &[("max_waiting_requests", "5")]).await;
     let mut client = EngineReportsClient::new(server.channel().await);
-    let epoch = client.register(registration("t", &format!("http://{}", fake.address))).await.unwrap().get_ref().epoch;
-    fake.wait_condition(&server, "healthy").await;
+    let epoch = client.register(registration("t", &stub.url())).await.unwrap().get_ref().epoch;
+    wait_condition(&server, &stub, "healthy").await;
     let stats = Some(wire::ReplicaStats { waiting_requests: Some(5), ..Default::default() });
     let update = Some(wire::CacheStateUpdate { replica_id: "e".into(), stats, prefixes: Vec::new(), ..update("", 0) });
     client.report(ReportRequest { epoch, sequence: 1, update, ..Default::default() }).await.unwrap();
@@ -331,33 +292,33 @@ async fn a_report_of_a_full_queue_expires() {
 
 #[tokio::test]
 async fn a_request_that_only_one_engine_can_answer_goes_there() {
-    let (a, b) = (FakeEngine::start("m").await, FakeEngine::start("m").await);
+    let a = start_engine("m");
+    let b = start_engine("m");
     let server = start(&[("default", &a), ("default", &b)], &[]).await;
-    b.behavior.lock().adapter = Some("new");
+    b.set_page("/v1/models", json!({"data": [{"id": "new", "parent": "m"}, {"id": "m"}]}));
     assert_eq!(chosen(&server, "/v1/route", "new").await, addresses(&[&b]));
     for (engine, id) in [(&a, "resp_a"), (&b, "resp_b")] {
-        engine.behavior.lock().stored_response = id;
+        engine.set_page(&format!("/v1/responses/{id}"), "");
         let next = route(&server, &json!({"model": "m", "input": "go on", "previous_response_id": id})).await;
         assert_eq!((&next["endpoint"], &next["reason"]), (&json!(engine.address), &json!("stored_response")));
         let path = format!("/v1/responses/{id}/cancel");
         assert_eq!(
             post(&server, "/v1/route", &[("x-prefixd-path", &path)], &json!({})).await["endpoint"],
-            engine.address
+            engine.address.to_string()
         );
     }
     route(&server, &json!({"model": "m", "previous_response_id": "../../sleep"})).await;
-    assert!(a.keys_at("/sleep").is_empty());
+    assert_eq!(a.request_count("/sleep"), 0);
     server.stop().await;
 }
 
 #[tokio::test]
 async fn the_subset_of_a_gateway_is_its_pool_and_only_its_members_get_prompts() {
-    let [registered, new, stranger] =
-        futures::future::join_all(["m"; 3].map(FakeEngine::start)).await.try_into().ok().unwrap();
+    let [registered, new, stranger] = ["m"; 3].map(start_engine);
     let server = start(&[], &[]).await;
-    for (name, fake) in [("a", &registered), ("stranger", &stranger)] {
-        register(&server, engine(name, &fake.address), &[]).await;
-        fake.wait_condition(&server, "healthy").await;
+    for (name, stub) in [("a", &registered), ("stranger", &stranger)] {
+        register(&server, engine(name, &stub.address.to_string()), &[]).await;
+        wait_condition(&server, stub, "healthy").await;
     }
     let (subset, mut answers) = (format!("{},{}", registered.address, new.address), BTreeSet::new());
     for number in 0..60 {
@@ -369,7 +330,7 @@ async fn the_subset_of_a_gateway_is_its_pool_and_only_its_members_get_prompts() 
         assert!(removed.contains(&"x-prefiller-host-port".to_owned()), "{removed:?}");
     }
     assert_eq!(answers, addresses(&[&registered, &new]));
-    assert!(!registered.keys_at("/tokenize").is_empty() && stranger.keys_at("/tokenize").is_empty());
+    assert!(registered.request_count("/tokenize") > 0 && stranger.request_count("/tokenize") == 0);
     server.stop().await;
 }
 
@@ -389,13 +350,13 @@ async fn listed_engines_get_the_key_of_the_operator_and_others_that_of_the_clien
         ),
     ];
     for (flags, is_listed, sent, expected) in rows {
-        let fake = FakeEngine::start("m").await;
-        let listed = is_listed.then_some(("default", &fake));
+        let stub = start_engine("m");
+        let listed = is_listed.then_some(("default", &stub));
         let server = start(listed.as_slice(), flags).await;
-        let mut request = tonic::Request::new(registration("t", &format!("http://{}", fake.address)));
+        let mut request = tonic::Request::new(registration("t", &stub.url()));
         request.metadata_mut().insert("authorization", sent.parse().unwrap());
         EngineReportsClient::new(server.channel().await).register(request).await.unwrap();
-        fake.wait_condition(&server, "healthy").await;
+        wait_condition(&server, &stub, "healthy").await;
         post(
             &server,
             "/v1/route",
@@ -403,7 +364,7 @@ async fn listed_engines_get_the_key_of_the_operator_and_others_that_of_the_clien
             &json!({"model": "m", "prompt": "hi"}),
         )
         .await;
-        assert_eq!(fake.keys_at("/tokenize"), [expected]);
+        assert_eq!(stub.authorizations("/tokenize"), [expected]);
         server.stop().await;
     }
 }
@@ -412,12 +373,12 @@ async fn listed_engines_get_the_key_of_the_operator_and_others_that_of_the_clien
 async fn an_insecure_endpoint_picker_leaves_the_other_ports_protected() {
     let files = prefixd_test_support::certs::TestFiles::new();
     let tokens = files.write("tokens", "token-0123456789abcdef t");
-    let fake = FakeEngine::start("m").await;
+    let stub = start_engine("m");
     let flags = [("tenant_token_file", &*tokens), ("insecure_endpoint_picker", "true"), ("proxy_addr", "127.0.0.1:0")];
-    let server = start(&[("default", &fake)], &flags).await;
+    let server = start(&[("default", &stub)], &flags).await;
     let request = prompt("m", 0).to_string();
     let answers = process(&server, vec![headers(false, Some(Buffered), None), body(&request, true)]).await;
-    assert_eq!(describe(&answers[1]), format!("body {}", fake.address));
+    assert_eq!(describe(&answers[1]), format!("body {}", stub.address));
     for (addr, path) in [(server.bound.proxy, "/v1/completions"), (server.bound.route, "/v1/route")] {
         let (status, _) = post_json(addr.unwrap(), path, request.clone()).await;
         assert_eq!(status, 401, "{path}");

@@ -6,7 +6,7 @@ use super::*;
 use axum::Json;
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
-use axum::routing::get;
+use axum::routing::any;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use flate2::read::GzDecoder;
@@ -15,6 +15,7 @@ use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
 use prefixd_sidecar::decode::decode;
 use prefixd_sidecar::reporter::{Identity, REPORT_INTERVAL, Reporter, Step};
 use prefixd_sidecar::subscription::{Position, Update};
+use prefixd_test_support::stub_engine::StubEngine;
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader};
 use std::sync::Arc;
@@ -53,11 +54,11 @@ async fn flush(server: &Server, reporter: &mut Reporter, now: &mut Instant) {
 
 /// Plays a case under a tenant of its own. Returns the wrong predictions.
 async fn play(server: &Server, case: Value) -> Vec<String> {
-    let (case, listener) = (Arc::new(case), tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap());
-    let (tenant, address) = (case["name"].as_str().unwrap(), listener.local_addr().unwrap());
-    let models = json!({"data": case["models"]}).to_string();
-    let routes = axum::Router::new().route("/v1/models", get(async || models)).fallback(render);
-    tokio::spawn(axum::serve(listener, routes.with_state(Arc::clone(&case))).into_future());
+    let case = Arc::new(case);
+    let tenant = case["name"].as_str().unwrap();
+    let stub = StubEngine::start();
+    stub.set_page("/v1/models", json!({"data": case["models"]}));
+    stub.route_other_paths(any(render).with_state(Arc::clone(&case)));
     let pages = Pages::repeated(Kind::Vllm.load_pages(), case["metrics"].as_str().unwrap());
     let metrics = Kind::Vllm.load(&pages).unwrap();
     let mut now = Instant::now();
@@ -66,7 +67,7 @@ async fn play(server: &Server, case: Value) -> Vec<String> {
             block_tokens: metrics.ranks[&0].block_tokens,
             data_parallel_rank: rank,
             adapters: vec!["lora1".into()],
-            ..super::gateway::engine(&format!("rank-{rank}"), &address.to_string())
+            ..super::gateway::engine(&format!("rank-{rank}"), &stub.address.to_string())
         };
         let mut reporter = Reporter::new(
             Identity { tenant_id: tenant.into(), model_id: "m".into(), replica, ..Identity::default() },

@@ -4,6 +4,7 @@ use super::gateway::{engine, register, route};
 use super::*;
 use axum::routing::post;
 use futures::future::join_all;
+use prefixd_test_support::stub_engine::StubEngine;
 use serde_json::json;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -29,9 +30,8 @@ impl Restarted {
             counter.fetch_add(1, Ordering::Relaxed);
             answer
         };
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        tokio::spawn(axum::serve(listener, axum::Router::new().route("/tokenize", post(tokenize))).into_future());
+        let stub = StubEngine::start();
+        stub.route("/tokenize", post(tokenize));
 
         let dir = tempfile::tempdir().unwrap();
         let node_addr = ports::reserve_addr().to_string();
@@ -43,7 +43,7 @@ impl Restarted {
         ];
         let limits = FixedLimits { max_tokenizations: 2, ..FixedLimits::default() };
         let server = Server::start_with_limits(&flags, limits).await;
-        register(&server, engine("a", &address), &tokens).await;
+        register(&server, engine("a", &stub.address.to_string()), &tokens).await;
         server.stop().await;
         Self { server: Server::start_with_limits(&flags, limits).await, tokenized, _dir: dir }
     }

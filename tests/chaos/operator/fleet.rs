@@ -1,14 +1,15 @@
 //! Engines whose state a test sets, and clients that stream from them without a pause.
 
 use crate::proxy::{PROXY_PORT, message};
-use axum::body::Body;
-use axum::extract::Request;
-use axum::http::StatusCode;
+use axum::body::{Body, Bytes};
+use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
+use axum::routing::post;
 use futures::{StreamExt, stream};
 use prefixd_harness::cluster::{Cluster, WAIT_LIMIT};
 use prefixd_net::BaseUrl;
 use prefixd_net::http_client::HttpClient;
+use prefixd_test_support::stub_engine::{Fault, StubEngine};
 use serde_json::json;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
@@ -34,35 +35,31 @@ pub(crate) enum State {
     Hanging,
 }
 
-pub(crate) struct Engine {
-    pub(crate) url: String,
-    pub(crate) state: Arc<Mutex<State>>,
+/// Starts an engine that requires [`ENGINE_KEY`].
+pub(crate) fn start_engine(state: State) -> StubEngine {
+    let engine = StubEngine::start();
+    engine.set_page("/health", "");
+    set_state(&engine, state);
+    engine
 }
 
-impl Engine {
-    pub(crate) async fn start(state: State) -> Self {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let engine = Self { url: format!("http://{}", listener.local_addr().unwrap()), state: Arc::new(state.into()) };
-        let shared = Arc::clone(&engine.state);
-        let routes = axum::Router::new().fallback(move |request| respond(*shared.lock().unwrap(), request));
-        tokio::spawn(axum::serve(listener, routes).into_future());
-        engine
-    }
-}
-
-async fn respond(state: State, request: Request) -> Response {
-    let (head, body) = request.into_parts();
-    _ = axum::body::to_bytes(body, usize::MAX).await;
-    let has_key = head.headers.get("authorization").is_some_and(|key| *key == format!("Bearer {ENGINE_KEY}"));
+/// Replaces the state of an engine.
+pub(crate) fn set_state(engine: &StubEngine, state: State) {
     let model = if state == State::OtherModel { "other" } else { "m" };
-    match (head.uri.path(), state) {
-        (_, State::Loading) => StatusCode::SERVICE_UNAVAILABLE.into_response(),
-        ("/health", _) => StatusCode::OK.into_response(),
-        _ if !has_key || state == State::OtherKey => StatusCode::UNAUTHORIZED.into_response(),
-        ("/v1/models", _) => json!({"data": [{"id": model}]}).to_string().into_response(),
-        ("/v1/chat/completions", State::Hanging) => std::future::pending().await,
-        ("/v1/chat/completions", State::Failing) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
-        ("/v1/chat/completions" | "/v1/completions", State::Serving) => {
+    engine.set_page("/v1/models", json!({"data": [{"id": model}]}));
+    engine.route("/v1/chat/completions", post(move |uri, _: Bytes| complete(state, uri)));
+    engine.route("/v1/completions", post(move |uri, _: Bytes| complete(state, uri)));
+    engine.require_key(if state == State::OtherKey { "another-key" } else { ENGINE_KEY });
+    engine.set_fault((state == State::Loading).then_some(Fault::Unavailable));
+}
+
+/// Answers a chat or a completion.
+async fn complete(state: State, uri: Uri) -> Response {
+    let is_chat = uri.path() == "/v1/chat/completions";
+    match state {
+        State::Hanging if is_chat => std::future::pending().await,
+        State::Failing if is_chat => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+        State::Serving => {
             let events = stream::iter([TOKEN_EVENT, TOKEN_EVENT, LAST_EVENT]).then(async |event| {
                 tokio::time::sleep(Duration::from_millis(30)).await;
                 Ok::<_, Infallible>(event)

@@ -4,13 +4,14 @@
 pub(crate) mod fleet;
 
 use crate::proxy::PROXY_PORT;
-use fleet::{Clients, ENGINE_KEY, Engine, State, TOKEN};
+use fleet::{Clients, ENGINE_KEY, State, TOKEN, set_state, start_engine};
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::command_line::{ctl, prefixd};
 use prefixd_harness::findings::has_finding;
 use prefixd_harness::http::metric;
 use prefixd_harness::options::{is_long, rounds, seeded_rng, sized};
 use prefixd_test_support::certs::{TestCa, TestFiles};
+use prefixd_test_support::stub_engine::StubEngine;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -31,7 +32,7 @@ enum Fault {
 
 struct Operator {
     cluster: Cluster,
-    engines: Vec<Engine>,
+    engines: Vec<StubEngine>,
     files: TestFiles,
     ca: TestCa,
     rng: StdRng,
@@ -39,7 +40,7 @@ struct Operator {
 
 impl Operator {
     async fn start(nodes: u32, rng: StdRng) -> (Self, Clients) {
-        let engines = futures::future::join_all(STATES.map(Engine::start)).await;
+        let engines = STATES.map(start_engine).to_vec();
         let files = TestFiles::new();
         let mut cluster = Cluster::new(nodes, &["--reload-interval=200ms"]);
         for node in &mut cluster.nodes {
@@ -58,7 +59,7 @@ impl Operator {
     }
 
     fn correct_files(&self) {
-        self.files.write("config", &format!("engines = '{},{}'", self.engines[0].url, self.engines[1].url));
+        self.files.write("config", &format!("engines = '{},{}'", self.engines[0].url(), self.engines[1].url()));
         self.files.write("engine-key-file", ENGINE_KEY);
         self.files.write("tenant-token-file", &format!("{TOKEN} default"));
         self.write_certificate(&self.ca, 2100);
@@ -66,7 +67,7 @@ impl Operator {
 
     /// Lists the engine of the other model beside the serving engines.
     fn list_both_models(&self) {
-        let urls = [0, 1, 3].map(|number| self.engines[number].url.as_str());
+        let urls = [0, 1, 3].map(|number| self.engines[number].url());
         self.files.write("config", &format!("engines = '{}'", urls.join(",")));
     }
 
@@ -79,8 +80,9 @@ impl Operator {
 
     fn any_url(&mut self) -> String {
         let serving = self.engines[..2].iter();
-        let urls: Vec<&str> = serving.chain(&self.engines).map(|engine| engine.url.as_str()).chain(TYPOS).collect();
-        urls.choose(&mut self.rng).unwrap().to_string()
+        let urls: Vec<String> =
+            serving.chain(&self.engines).map(StubEngine::url).chain(TYPOS.map(str::to_owned)).collect();
+        urls.choose(&mut self.rng).unwrap().clone()
     }
 
     /// Makes one change, and describes it.
@@ -166,9 +168,11 @@ impl Operator {
     async fn inject(&self, fault: Fault) {
         for engine in &self.engines {
             match fault {
-                Fault::EnginesFail => *engine.state.lock().unwrap() = State::Failing,
-                Fault::EnginesChangeTheirKey => *engine.state.lock().unwrap() = State::OtherKey,
-                Fault::ForcedRemoval => _ = ctl(&self.cluster, 0, &["engine", "remove", "--force", &engine.url]).await,
+                Fault::EnginesFail => set_state(engine, State::Failing),
+                Fault::EnginesChangeTheirKey => set_state(engine, State::OtherKey),
+                Fault::ForcedRemoval => {
+                    _ = ctl(&self.cluster, 0, &["engine", "remove", "--force", &engine.url()]).await
+                }
                 Fault::UntrustedCertificate => self.write_certificate(&TestCa::new(), 2100),
             }
         }
@@ -235,13 +239,13 @@ async fn a_reload_waits_for_its_new_engine_and_a_refused_key_is_not_used() {
     let (operator, clients) = Operator::start(1, seeded_rng("operator").1).await;
     let Operator { cluster, engines, files, .. } = &operator;
     let loading = &engines[2];
-    files.write("config", &format!("engines = '{}'", loading.url));
+    files.write("config", &format!("engines = '{}'", loading.url()));
     cluster.wait_log("no healthy engine would serve", 1).await;
-    *loading.state.lock().unwrap() = State::Serving;
+    set_state(loading, State::Serving);
     cluster.wait_log("reloaded the settings file", 1).await;
-    files.write("config", &format!("engines = '{},other={}'", TYPOS[0], loading.url));
+    files.write("config", &format!("engines = '{},other={}'", TYPOS[0], loading.url()));
     cluster.wait_log("no healthy engine would serve the pool default", 2).await;
-    files.write("config", &format!("engines = '{}'", loading.url));
+    files.write("config", &format!("engines = '{}'", loading.url()));
     files.write("engine-key-file", "mistyped");
     cluster.wait_status(0, "a finding", |status| has_finding(status, "engine_key_pending")).await;
     assert!(!cluster.nodes[0].command().status().unwrap().success());
@@ -270,8 +274,8 @@ async fn an_upgrade_waits_for_a_file_that_keeps_the_model_of_a_reload() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reload_that_replaces_the_default_pool_fails_no_request() {
     let (operator, clients) = Operator::start(1, seeded_rng("operator").1).await;
-    let new = Engine::start(State::Serving).await;
-    operator.files.write("config", &format!("engines = 'renamed={}'", new.url));
+    let new = start_engine(State::Serving);
+    operator.files.write("config", &format!("engines = 'renamed={}'", new.url()));
     operator.cluster.wait_log("reloaded the settings file", 1).await;
     clients.assert_served(&operator.cluster).await;
 }
@@ -280,11 +284,11 @@ async fn a_reload_that_replaces_the_default_pool_fails_no_request() {
 async fn an_engine_that_refuses_the_key_replaces_no_other() {
     let (operator, clients) = Operator::start(1, seeded_rng("operator").1).await;
     let Operator { cluster, engines, files, .. } = &operator;
-    let refusing = Engine::start(State::OtherKey).await;
-    files.write("config", &format!("engines = '{},{}'", engines[0].url, refusing.url));
+    let refusing = start_engine(State::OtherKey);
+    files.write("config", &format!("engines = '{},{}'", engines[0].url(), refusing.url()));
     cluster.wait_status(0, "a finding", |status| has_finding(status, "engine_key_refused")).await;
     for command in ["drain", "remove"] {
-        ctl(cluster, 0, &["engine", command, &engines[0].url]).await.assert_refused(&["last healthy engine"]);
+        ctl(cluster, 0, &["engine", command, &engines[0].url()]).await.assert_refused(&["last healthy engine"]);
     }
     clients.assert_served(cluster).await;
 }
@@ -301,7 +305,7 @@ async fn a_check_names_each_path_that_a_start_could_not_use() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_commands_find_a_node_by_one_flag_and_name_a_missing_proxy() {
-    let engine = crate::proxy::plain_engine(axum::body::Body::empty).await;
+    let engine = crate::proxy::plain_engine(axum::body::Body::empty);
     let mut cluster = Cluster::new(1, &["--engines", &engine]);
     cluster.start().await;
     let server = format!("--server={}:9090", cluster.nodes[0].host);

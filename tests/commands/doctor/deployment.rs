@@ -1,15 +1,13 @@
 //! Nodes, simulated engines with their sidecars, and runs of the command.
 
-use axum::Router;
-use axum::routing::get;
 use prefixd_harness::cluster::{Cluster, Node};
 use prefixd_harness::command_line::{Output, prefixd};
 use prefixd_proto::inferencecache::{GetCacheStateRequest, GetCacheStateResponse};
+use prefixd_test_support::stub_engine::StubEngine;
 use serde_json::{Value, json};
 use std::fs::File;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
-use tokio::net::TcpListener;
 
 /// Tenant of the engines and the gateway.
 pub const TENANT: &str = "acme";
@@ -112,16 +110,12 @@ pub async fn post(url: String, body: Value) -> Result<Value, String> {
 }
 
 /// Serves the pages of an engine that has no other function, and returns its URL.
-pub async fn serve_engine_pages(model: &str, event_sources: Value, metrics: &'static str) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("http://{}", listener.local_addr().unwrap());
-    let models = json!({"data": [{"id": model, "owned_by": "vllm"}]}).to_string();
-    let routes = Router::new()
-        .route("/v1/models", get(async move || models))
-        .route("/kv_event_sources", get(async move || event_sources.to_string()))
-        .route("/metrics", get(async move || metrics));
-    tokio::spawn(axum::serve(listener, routes).into_future());
-    url
+pub fn serve_engine_pages(model: &str, event_sources: Value, metrics: &str) -> String {
+    let engine = StubEngine::start();
+    engine.set_page("/v1/models", json!({"data": [{"id": model, "owned_by": "vllm"}]}));
+    engine.set_page("/kv_event_sources", event_sources);
+    engine.set_page("/metrics", metrics);
+    engine.url()
 }
 
 /// Runs the command for the test's tenant with these flags.

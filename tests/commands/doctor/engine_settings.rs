@@ -38,7 +38,7 @@ async fn names_each_wrong_setting_of_an_engine() {
         (event_sources(&events, &replay), "", "sidecars", &["no sidecar has registered", "prefixd sidecar --engine"]),
     ];
     for (sources, metrics, check, parts) in rows {
-        let engine = serve_engine_pages(MODEL, sources, metrics).await;
+        let engine = serve_engine_pages(MODEL, sources, metrics);
         assert_names(&doctor(&cluster, &["--engine", &engine]).await, check, parts);
     }
     let output = doctor(&cluster, &["--engine", &engine_url(&cluster, 0)]).await;
@@ -95,7 +95,7 @@ async fn names_a_sidecar_that_has_stopped() {
     cluster.start().await;
     let publisher = EventPublisher::bind("tcp://127.0.0.1:0", "tcp://127.0.0.1:0").await.unwrap();
     let [events, replay] = publisher.ports().map(|port| format!("tcp://*:{port}"));
-    let engine = serve_engine_pages(MODEL, event_sources(&events, &replay), "").await;
+    let engine = serve_engine_pages(MODEL, event_sources(&events, &replay), "");
     let servers = servers(&cluster);
     let mut sidecar =
         Process::start(&cluster, &["sidecar", "--engine", &engine, "--server", &servers, "--tenant", TENANT]);
@@ -125,7 +125,7 @@ async fn names_a_sidecar_that_subscribes_to_the_events_of_another_engine() {
     let tokens: Vec<u32> = (0..160).collect();
     publisher.store(None, &(1..=10).collect::<Vec<_>>(), &tokens).await;
     let [events, replay] = publisher.ports().map(|port| format!("tcp://*:{port}"));
-    let engine = serve_engine_pages(MODEL, event_sources(&events, &replay), "").await;
+    let engine = serve_engine_pages(MODEL, event_sources(&events, &replay), "");
     let [events, replay] = other.ports().map(|port| format!("tcp://127.0.0.1:{port}"));
     let servers = servers(&cluster);
     let sockets = ["--tenant", TENANT, "--events", &events, "--replay", &replay];

@@ -118,7 +118,7 @@ async fn warns_of_a_wrong_clock() {
 async fn prints_json_for_scripts() {
     let mut cluster = Cluster::new(1, &[]);
     cluster.start().await;
-    let engine = serve_engine_pages("m", json!({}), "").await;
+    let engine = serve_engine_pages("m", json!({}), "");
     let output = doctor(&cluster, &["--engine", &engine, "--json"]).await;
     let result: serde_json::Value = serde_json::from_str(&output.stdout).unwrap();
     assert_eq!((output.succeeded, &result["hits_possible"]), (false, &json!(false)));
@@ -129,7 +129,7 @@ async fn prints_json_for_scripts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn finds_the_other_ports_and_the_engines_without_events() {
-    let (engine, any) = (serve_engine_pages("m", json!({}), "").await, "127.0.0.1:0");
+    let (engine, any) = (serve_engine_pages("m", json!({}), ""), "127.0.0.1:0");
     let flags = [("engines", &*engine), ("proxy_addr", any), ("route_addr", any), ("endpoint_picker_addr", any)];
     let server = crate::Server::start_with(&flags).await;
     let output = prefixd(&["doctor", "--server", &server.bound.grpc.to_string()]).await;

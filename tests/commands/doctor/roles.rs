@@ -8,6 +8,7 @@ use prefixd_harness::cluster::Cluster;
 use prefixd_harness::command_line::{ctl, ctl_ok};
 use prefixd_harness::findings::findings_text;
 use prefixd_test_support::certs::TestFiles;
+use prefixd_test_support::stub_engine::StubEngine;
 use serde_json::json;
 use std::net::SocketAddr;
 
@@ -15,7 +16,9 @@ const WITH_NIXL: &str = "vllm:num_requests_running 0\nvllm:nixl_num_failed_trans
 const WITHOUT_NIXL: &str =
     "vllm:num_requests_running 0\nvllm:prompt_tokens_by_source_total 0\nvllm:iteration_tokens_total_count 0\n";
 
-async fn serve(routes: axum::Router) -> SocketAddr {
+/// Starts a Kubernetes API that lists pods.
+async fn start_kubernetes_api() -> SocketAddr {
+    let routes = axum::Router::new().route("/api/v1/namespaces/{name}/pods", get(list_pods));
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(axum::serve(listener, routes).into_future());
@@ -23,12 +26,11 @@ async fn serve(routes: axum::Router) -> SocketAddr {
 }
 
 /// Serves the pages of an engine. Its metrics decide its kind, and only SGLang has a disaggregation mode.
-async fn engine(metrics: &'static str) -> SocketAddr {
-    let routes = axum::Router::new()
-        .route("/v1/models", get(async || r#"{"data": [{"id": "m"}]}"#))
-        .route("/server_info", get(async || r#"{"disaggregation_mode": "decode"}"#))
-        .route("/metrics", get(move || async move { metrics }));
-    serve(routes).await
+fn engine(metrics: &str) -> SocketAddr {
+    let engine = StubEngine::with_model("m");
+    engine.set_page("/server_info", json!({"disaggregation_mode": "decode"}));
+    engine.set_page("/metrics", metrics);
+    engine.address
 }
 
 /// Lists one pod, whose labels depend on the namespace.
@@ -57,7 +59,7 @@ async fn wait_for_role(cluster: &Cluster, engine: SocketAddr, role: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_override_beats_the_settings_which_beat_the_labels() {
-    let api = serve(axum::Router::new().route("/api/v1/namespaces/{name}/pods", get(list_pods))).await;
+    let api = start_kubernetes_api().await;
     let kubeconfig = json!({
         "current-context": "test",
         "contexts": [{"name": "test", "context": {"cluster": "test"}}],
@@ -67,7 +69,7 @@ async fn an_override_beats_the_settings_which_beat_the_labels() {
     let mut cluster = Cluster::new(1, &["--config", &files.write("settings", ""), "--reload-interval", "20ms"]);
     cluster.nodes[0].env.push(("KUBECONFIG".into(), files.write("kubeconfig", &kubeconfig.to_string())));
     cluster.start().await;
-    let address = engine(WITH_NIXL).await;
+    let address = engine(WITH_NIXL);
     let list = |items: &str| {
         files.write("settings", &format!("engines = '{items}'").replace("PORT", &address.port().to_string()))
     };
@@ -91,7 +93,7 @@ async fn an_override_beats_the_settings_which_beat_the_labels() {
     }
     ctl_ok(&cluster, 0, &["engine", "drain", &name, "--force"]).await;
     ctl_ok(&cluster, 0, &["engine", "undrain", &name]).await;
-    let added = engine(WITH_NIXL).await;
+    let added = engine(WITH_NIXL);
     ctl_ok(&cluster, 0, &["engine", "add", &format!("localhost:{}", added.port()), "--role=prefill"]).await;
     cluster.kill_all();
     cluster.start().await;
@@ -117,7 +119,7 @@ async fn each_setup_that_cannot_work_is_reported_once() {
         ("d", "sglang:num_running_reqs 0\n", Some("runs in a disaggregation mode")),
         ("e:decode", WITHOUT_NIXL, None),
     ] {
-        let address = engine(metrics).await;
+        let address = engine(metrics);
         items.push(format!("{prefix}={address}"));
         expected.extend(problem.map(|problem| format!("{address} {problem}")));
     }

@@ -1,20 +1,19 @@
 //! An engine whose responses follow from a seed, and a client that compares each byte.
 
+use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, Request, Response};
-use axum::routing::{get, post};
-use axum::serve::ListenerExt;
-use axum::{Json, Router};
+use axum::routing::post;
 use futures::{StreamExt, stream};
 use prefixd_harness::cluster::WAIT_LIMIT;
 use prefixd_net::BaseUrl;
 use prefixd_net::http_stream::StreamingClient;
+use prefixd_test_support::stub_engine::StubEngine;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::convert::Infallible;
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -101,16 +100,11 @@ impl OpenResponse {
 }
 
 /// Starts an engine, and returns its port.
-pub async fn start_engine(is_gate_open: watch::Receiver<bool>) -> u16 {
-    let routes = Router::new()
-        .route("/health", get(async || ()))
-        .route("/v1/models", get(async || Json(json!({"object": "list", "data": [{"id": "model"}]}))))
-        .route("/v1/completions", post(respond))
-        .with_state(is_gate_open);
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let port = listener.local_addr().unwrap().port();
-    tokio::spawn(axum::serve(listener.tap_io(|tcp| _ = tcp.set_nodelay(true)), routes).into_future());
-    port
+pub fn start_engine(is_gate_open: watch::Receiver<bool>) -> u16 {
+    let engine = StubEngine::with_model("model");
+    engine.set_page("/health", "");
+    engine.route("/v1/completions", post(respond).with_state(is_gate_open));
+    engine.address.port()
 }
 
 async fn respond(

@@ -59,7 +59,7 @@ impl Site {
         let is_gate_open = watch::Sender::new(true);
         let mut engines = [0; 2];
         for port in &mut engines {
-            *port = exchange::start_engine(is_gate_open.subscribe()).await;
+            *port = exchange::start_engine(is_gate_open.subscribe());
         }
         let engines_flag = format!("--engines={}", engines.map(|port| format!("127.0.0.1:{port}")).join(","));
         let size = if let Pickers::Direct(size) = pickers { size } else { 1 };

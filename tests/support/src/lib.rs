@@ -1,4 +1,4 @@
-//! Ports, certificates and files for the tests of all crates. It depends on none of them.
+//! Ports, certificates, files and a stub engine for the tests of all crates. It depends on none of them.
 
 #![expect(clippy::unwrap_used, missing_docs, reason = "only tests use this crate, and they may panic")]
 
@@ -6,3 +6,4 @@ pub mod certs;
 pub mod fixtures;
 pub mod model;
 pub mod ports;
+pub mod stub_engine;

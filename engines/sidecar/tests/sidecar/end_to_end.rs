@@ -1,6 +1,6 @@
 //! The whole sidecar between an engine's sockets and a node, both of which are simple ones.
 
-use crate::fake_engine::{BLOCK, publish_events, reserve_socket_addrs, serve_http};
+use crate::engine::{BLOCK, publish_events, reserve_socket_addrs, serve_http};
 use crate::fake_node::{Cluster, Replica};
 use clap::Parser;
 use prefixd_client::flags::Target;
@@ -74,7 +74,7 @@ fn hashes(prompts: &[&[u32]]) -> BTreeSet<u64> {
 async fn the_index_follows_the_engine() {
     let sockets = reserve_socket_addrs();
     let sockets = [sockets[0].as_str(), sockets[1].as_str()];
-    let url = serve_http(sockets, true).await;
+    let url = serve_http(sockets, true);
     let (cluster, server) = Cluster::start().await;
     let mut engine = publish_events(sockets).await;
     let (first, second): (Vec<u32>, Vec<u32>) = ((0..12).collect(), (50..58).collect());
@@ -127,7 +127,7 @@ async fn the_index_follows_the_engine() {
 async fn after_lost_events_only_what_is_certain_is_reported() {
     let sockets = reserve_socket_addrs();
     let sockets = [sockets[0].as_str(), sockets[1].as_str()];
-    let url = serve_http(sockets, false).await;
+    let url = serve_http(sockets, false);
     let (cluster, server) = Cluster::start().await;
     let mut engine = publish_events(sockets).await;
     let sidecar = Sidecar::start(&url, server);
@@ -152,7 +152,7 @@ async fn after_lost_events_only_what_is_certain_is_reported() {
 async fn an_invalid_report_does_not_block_later_ones() {
     let sockets = reserve_socket_addrs();
     let sockets = [sockets[0].as_str(), sockets[1].as_str()];
-    let url = serve_http(sockets, true).await;
+    let url = serve_http(sockets, true);
     let (cluster, server) = Cluster::start().await;
     cluster.0.lock().unwrap().invalid_sequence = Some(1);
     let mut engine = publish_events(sockets).await;
@@ -167,7 +167,7 @@ async fn an_invalid_report_does_not_block_later_ones() {
 async fn a_restarted_sidecar_continues_with_the_blocks_that_it_saved() {
     let sockets = reserve_socket_addrs();
     let sockets = [sockets[0].as_str(), sockets[1].as_str()];
-    let (url, dir) = (serve_http(sockets, true).await, tempfile::tempdir().unwrap());
+    let (url, dir) = (serve_http(sockets, true), tempfile::tempdir().unwrap());
     let (cluster, server) = Cluster::start().await;
     let mut engine = publish_events(sockets).await;
     let (first, second): (Vec<u32>, Vec<u32>) = ((0..12).collect(), (50..58).collect());
@@ -199,7 +199,7 @@ async fn a_restarted_sidecar_continues_with_the_blocks_that_it_saved() {
 async fn a_late_sidecar_asks_the_nodes_for_unknown_parents() {
     let sockets = reserve_socket_addrs();
     let sockets = [sockets[0].as_str(), sockets[1].as_str()];
-    let url = serve_http(sockets, true).await;
+    let url = serve_http(sockets, true);
     let (cluster, server) = Cluster::start().await;
     let (mut engine, prompt): (_, Vec<u32>) = (publish_events(sockets).await, (0..16).collect());
     cluster.0.lock().unwrap().ancestors = fingerprint::chain(&prompt[..8], BLOCK).collect();

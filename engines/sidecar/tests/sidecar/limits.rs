@@ -1,6 +1,6 @@
 //! Engines that exceed the limits, and tasks that fail.
 
-use crate::fake_engine::{BLOCK, publish_events, reserve_socket_addrs, serve_http};
+use crate::engine::{BLOCK, publish_events, reserve_socket_addrs, serve_http};
 use parking_lot::Mutex;
 use prefixd_proto::engine::{
     FindAncestorsRequest, FindAncestorsResponse, HeartbeatRequest, HeartbeatResponse, RegisterRequest,
@@ -64,7 +64,7 @@ impl Subscribed {
         let sockets = reserve_socket_addrs();
         let sockets = [sockets[0].as_str(), sockets[1].as_str()];
         let events = publish_events(sockets).await;
-        let api = EngineApi::new(&serve_http(sockets, true).await, None).unwrap();
+        let api = EngineApi::new(&serve_http(sockets, true), None).unwrap();
         let settings = EngineSettings { budget: Arc::clone(budget), ..EngineSettings::new(api) };
         let replicas = Arc::new(Replicas::default());
         let mut metrics = Registry::default();

@@ -1,9 +1,9 @@
-//! Tests of the sidecar with recorded and random events, and between a fake engine and a fake node.
+//! Tests of the sidecar with recorded and random events, and between a stub engine and a fake node.
 
 #![expect(clippy::unwrap_used, reason = "a test may panic")]
 
 mod end_to_end;
-mod fake_engine;
+mod engine;
 mod fake_node;
 mod index_model;
 mod index_node;

@@ -1,33 +1,28 @@
 use super::*;
 use crate::engines::health::Condition;
 use crate::engines::waking::Waking;
-use axum::http::Uri;
+use axum::routing::any;
 use futures::future::join_all;
-use parking_lot::Mutex;
 use prefixd_net::simulation;
+use prefixd_test_support::stub_engine::StubEngine;
 use serde_json::json;
-use std::collections::HashMap;
 use std::net::SocketAddr;
 use tokio::time::sleep;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The bodies that a fake engine serves, by path.
-type Pages = Arc<Mutex<HashMap<&'static str, String>>>;
-
 fn run(test: impl Future<Output = ()>) {
     simulation::run(0, Duration::from_millis(1), test);
 }
 
-/// Starts a fake engine of a kind, with the model `m`.
-fn start(port: u16, owner: &str) -> (Arc<Engine>, Pages) {
+/// Starts a stub engine of a kind, with the model `m`.
+fn start(port: u16, owner: &str) -> (Arc<Engine>, StubEngine) {
     let address = SocketAddr::from(([10, 0, 0, 1], port));
-    let pages = Pages::default();
-    pages.lock().insert("/v1/models", json!({"data": [{"id": "m", "owned_by": owner}]}).to_string());
-    let served = Arc::clone(&pages);
-    let answer = move |uri: Uri| std::future::ready(served.lock().get(uri.path()).cloned().unwrap_or_default());
-    tokio::spawn(simulation::serve(address, axum::Router::new().fallback(answer)));
-    (Arc::new(Engine::new(address, &address.into())), pages)
+    let stub = StubEngine::unbound(address);
+    stub.set_page("/v1/models", json!({"data": [{"id": "m", "owned_by": owner}]}));
+    stub.route_other_paths(any(async || ""));
+    tokio::spawn(simulation::serve(address, stub.service()));
+    (Arc::new(Engine::new(address, &address.into())), stub)
 }
 
 /// Waits, and then runs the probes that are due.
@@ -68,14 +63,14 @@ fn thousands_of_unreachable_engines_do_not_delay_the_probes_of_a_healthy_one() {
 #[test]
 fn a_request_waits_for_the_probe_of_an_engine_that_may_have_resumed() {
     run(async {
-        let (engine, pages) = start(1, "vllm");
+        let (engine, stub) = start(1, "vllm");
         let engines = [engine];
         let waking = Waking::default();
         waking.record();
         for (is_paused, expected) in [(true, Condition::Paused), (false, Condition::Healthy)] {
-            pages.lock().insert("/is_paused", json!({"is_paused": true}).to_string());
+            stub.set_page("/is_paused", json!({"is_paused": true}));
             tick(&engines, TICK, true).await;
-            pages.lock().insert("/is_paused", json!({"is_paused": is_paused}).to_string());
+            stub.set_page("/is_paused", json!({"is_paused": is_paused}));
             sleep(TICK / 2).await;
             let request = async {
                 let started = Instant::now();
@@ -106,11 +101,11 @@ fn the_slots_of_an_idle_llama_cpp_are_read_only_on_demand() {
 #[test]
 fn each_probe_finds_the_loaded_models_of_router_mode() {
     run(async {
-        let (engine, pages) = start(1, "llamacpp");
+        let (engine, stub) = start(1, "llamacpp");
         let engines = [engine];
         for (status, must_load) in [("unloaded", true), ("loading", false), ("loaded", false), ("sleeping", true)] {
             let model = json!({"id": "m", "owned_by": "llamacpp", "status": {"value": status}});
-            pages.lock().insert("/v1/models", json!({"data": [model]}).to_string());
+            stub.set_page("/v1/models", json!({"data": [model]}));
             tick(&engines, SECOND, false).await;
             assert_eq!(engines[0].must_load("m"), must_load, "{status}");
         }

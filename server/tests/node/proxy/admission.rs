@@ -1,7 +1,7 @@
 //! The queue at all frontends, before one engine whose cache has room for one large conversation.
 
-use super::engine::{Pieces, SELF_ORDERING_MODEL, Site, json};
 use super::reload::reload;
+use super::site::{SELF_ORDERING_MODEL, Site, json};
 use crate::gateway::{body, part, post_json, process};
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -14,6 +14,7 @@ use prefixd_proto::ext_proc::processing_request::Request as Part;
 use prefixd_proto::ext_proc::processing_response::Response as Answer;
 use prefixd_proto::ext_proc::{HeaderMap, HeaderValue, HttpHeaders};
 use prefixd_test_support::certs::TestFiles;
+use prefixd_test_support::stub_engine::Pieces;
 use tokio::task::JoinHandle;
 
 const WAITING: &str = "prefixd_admission_waiting_requests";

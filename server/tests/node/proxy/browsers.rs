@@ -1,13 +1,15 @@
 //! Pages of other origins that call the proxy.
 
-use super::engine::Site;
+use super::site::Site;
 use crate::browser::Browser;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse, Response};
+use axum::routing::any;
 use prefixd_harness::in_process::Server;
 use prefixd_net::http_stream::StreamingClient;
 use prefixd_test_support::certs::TestFiles;
+use prefixd_test_support::stub_engine::StubEngine;
 use serde_json::json;
 use std::net::SocketAddr;
 
@@ -37,9 +39,9 @@ async fn engine(request: Request) -> Response {
 
 /// Starts a node that requires the key `key`, and returns the address of its engine too.
 async fn start() -> (Server, SocketAddr) {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
-    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(engine)).into_future());
+    let stub = StubEngine::start();
+    stub.route_other_paths(any(engine));
+    let address = stub.address;
     let files = TestFiles::new();
     let server = Server::start_with(&[
         ("engines", &address.to_string()),

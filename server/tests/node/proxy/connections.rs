@@ -1,6 +1,6 @@
 //! The proxy port at its connection limit.
 
-use super::engine::{Site, expect_text};
+use super::site::{Site, expect_text};
 use axum::http::StatusCode;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

@@ -1,7 +1,7 @@
 //! The operations on engines over HTTP.
 
-use super::engine::{Site, json};
 use super::rights::register;
+use super::site::{Site, json};
 use axum::body::Body;
 use axum::http::StatusCode;
 use axum::response::Response;

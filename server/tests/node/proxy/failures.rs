@@ -1,6 +1,6 @@
 //! What the proxy does after an engine has refused or failed a request.
 
-use super::engine::{Site, bytes, json};
+use super::site::{Site, bytes, json};
 use axum::body::Body;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use prefixd_harness::in_process::{Server, TIMEOUT, wait_until};
 use prefixd_net::http_client::HttpClient;
 use prefixd_net::http_stream::StreamingClient;
+use prefixd_test_support::stub_engine::StubEngine;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -141,12 +142,12 @@ async fn each_client_has_its_own_budget_of_retries() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_paths_behind_one_ingress_are_two_engines() {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let host = format!("localhost:{}", listener.local_addr().unwrap().port());
+    let ingress = StubEngine::start();
+    let host = format!("localhost:{}", ingress.address.port());
     let echo = async |request: axum::extract::Request<Body>| {
         format!("{}{}", request.headers()["host"].to_str().unwrap(), request.uri().path())
     };
-    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(echo)).into_future());
+    ingress.route_other_paths(axum::routing::any(echo));
     let engines = format!("http://{host}/a,http://{host}/b");
     let server = Server::start_with(&[("engines", &engines), ("proxy_addr", "127.0.0.1:0")]).await;
     let client = HttpClient::default();

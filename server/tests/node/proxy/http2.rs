@@ -1,6 +1,6 @@
 //! HTTP/2 at the proxy port.
 
-use super::engine::{Pieces, Site};
+use super::site::Site;
 use axum::http::{Request, StatusCode, Version};
 use bytes::Bytes;
 use h2::RecvStream;
@@ -8,6 +8,7 @@ use h2::client::{ResponseFuture, SendRequest};
 use prefixd_harness::in_process::{TIMEOUT, wait_until};
 use prefixd_net::{ALPN_GRPC, client_config, roots};
 use prefixd_test_support::certs::{TestCa, TestFiles};
+use prefixd_test_support::stub_engine::Pieces;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 

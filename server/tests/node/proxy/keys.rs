@@ -1,6 +1,6 @@
 //! What an engine gets of a client's request, and what one client can learn about another.
 
-use super::engine::{PRIVATE_MODEL, Site, bytes};
+use super::site::{PRIVATE_MODEL, Site, bytes};
 use crate::gateway::{body, process};
 use axum::body::Body;
 use axum::http::StatusCode;

@@ -3,7 +3,6 @@
 mod admission;
 mod browsers;
 mod connections;
-mod engine;
 mod engine_admin;
 mod failures;
 mod http2;
@@ -15,6 +14,7 @@ mod reload;
 mod rights;
 mod roles;
 mod separate_prefill;
+mod site;
 mod sticky;
 mod token_ids;
 mod transparency;
@@ -23,12 +23,13 @@ mod websockets;
 use axum::body::Body;
 use axum::http::StatusCode;
 use bytes::Bytes;
-use engine::{Site, bytes, channel, expect_text, json};
 use prefixd_harness::in_process::{Server, TIMEOUT, wait_until};
 use prefixd_net::http_client::HttpClient;
 use prefixd_net::{ALPN_HTTP, client_config, roots};
 use prefixd_test_support::certs::{TestCa, TestFiles};
 use prefixd_test_support::ports::reserve_addr;
+use prefixd_test_support::stub_engine::body_channel;
+use site::{Site, bytes, expect_text, json};
 use std::collections::BTreeSet;
 use std::io;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -96,7 +97,7 @@ async fn passes_all_methods_and_bodies_unchanged() {
 #[tokio::test(flavor = "multi_thread")]
 async fn streams_both_ways_and_cancels_when_the_client_goes() {
     let mut site = Site::start(&["m"], &[("proxy_paths", "/upload")]).await;
-    let (upload, body) = channel();
+    let (upload, body) = body_channel();
     let call = site.send("GET", "/upload", &[("transfer-encoding", "chunked")], body);
     upload.send(Ok("up".into())).await.unwrap();
     let mut arrival = site.arrival().await;

@@ -1,6 +1,6 @@
 //! The proxy's requests in the overview and on the page.
 
-use super::engine::{Site, bytes};
+use super::site::{Site, bytes};
 use crate::browser::Browser;
 use crate::overview::overview;
 use crate::page::{MARKUP, assert_readable};

@@ -1,14 +1,15 @@
 //! A conversation that moves pulls its blocks from its former engine, and is answered even if the pull hangs.
 
-use super::engine::{Arrival, PEER_MODELS, Site, expect_text};
 use super::engine_admin::run;
 use super::records::Log;
+use super::site::{PEER_MODELS, Site, expect_text};
 use axum::Json;
 use axum::http::StatusCode;
 use axum::response::Response;
 use futures::future::join_all;
 use prefixd_harness::in_process::wait_until;
 use prefixd_routing::journal::Pattern;
+use prefixd_test_support::stub_engine::Arrival;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
@@ -110,7 +111,7 @@ async fn neither_a_queue_nor_a_long_answer_is_a_hung_pull() {
     pair.show(1, 1, TOKENS, 5).await;
     let usage = json!({"prompt_tokens": 8_200, "prompt_tokens_details": {"cached_tokens": 8_000}});
     turn.arrival.answer(Json(json!({"usage": usage}))).await;
-    super::engine::json(turn.call.await.unwrap()).await;
+    super::site::json(turn.call.await.unwrap()).await;
     let fields = json!({"attempts": 1, "pull_source": pair.site.engines[0], "pulled_tokens": 8_000});
     pair.log.expect("0-8200", fields).await;
     pair.expect_outcomes("ok", 1.0).await;

@@ -1,7 +1,7 @@
 //! The access log, request ids, and the metrics of requests. `tests/engines/causes.rs` has engines with KV events.
 
 use super::JSON;
-use super::engine::{Site, bytes, expect_text};
+use super::site::{Site, bytes, expect_text};
 use axum::http::StatusCode;
 use prefixd_harness::in_process::wait_until;
 use prefixd_routing::journal::{Cause, RequestRecord};

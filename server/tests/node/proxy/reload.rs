@@ -1,6 +1,6 @@
 //! Changes of the settings file while the proxy serves.
 
-use super::engine::{Site, expect_text};
+use super::site::{Site, expect_text};
 use axum::http::StatusCode;
 use prefixd_harness::in_process::{Server, wait_until};
 use prefixd_test_support::certs::TestFiles;

@@ -1,6 +1,6 @@
 //! Who may do what on which port, and which addresses a tenant may register.
 
-use super::engine::{Site, bytes};
+use super::site::{Site, bytes};
 use crate::pools::registration;
 use crate::tokens::with_token;
 use axum::body::Body;

@@ -1,7 +1,7 @@
 //! Roles from `--engines` and from operators, at the frontends for gateways and in drains.
 
-use super::engine::{LONG_MODEL, Site};
 use super::engine_admin::run;
+use super::site::{LONG_MODEL, Site};
 use crate::gateway::{body, headers, post_json, process_in};
 use crate::overview::overview;
 use prefixd_proto::ext_proc::processing_request::Request as Part;

@@ -1,9 +1,10 @@
 //! The proxy runs prefill and decode on separate engines, and answers the request when either step fails.
 
-use super::engine::{Arrival, LONG_MODEL, Site, expect_text, json};
+use super::site::{LONG_MODEL, Site, expect_text, json};
 use axum::Json;
 use axum::http::StatusCode;
 use axum::response::Response;
+use prefixd_test_support::stub_engine::Arrival;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 

@@ -1,6 +1,7 @@
 //! Which requests `--routing sticky` takes for one session.
 
-use super::engine::{Arrival, Site};
+use super::site::Site;
+use prefixd_test_support::stub_engine::Arrival;
 use serde_json::json;
 
 /// Sends a chat in which the user and the assistant alternate. It stays in flight until the result is dropped, so a new

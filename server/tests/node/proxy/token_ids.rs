@@ -3,9 +3,10 @@
 use crate::gateway::{engine, register};
 use axum::Json;
 use axum::http::Uri;
-use axum::routing::{get, post};
+use axum::routing::post;
 use prefixd_harness::in_process::{Server, TIMEOUT, wait_until};
 use prefixd_net::http_client::HttpClient;
+use prefixd_test_support::stub_engine::StubEngine;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -45,7 +46,6 @@ impl Fleet {
         let server = Server::start_with(&[("proxy_addr", "127.0.0.1:0"), ("default_tenant", "t")]).await;
         let rendered_tokens = Arc::new(AtomicUsize::new(0));
         for (number, cache) in caches.iter().enumerate() {
-            let models = json!({"data": [{"id": "m", "owned_by": "vllm"}]});
             let rendered_tokens = Arc::clone(&rendered_tokens);
             let answer = async move |uri: Uri, body: String| {
                 let body: Value = serde_json::from_str(&body).unwrap();
@@ -56,13 +56,11 @@ impl Fleet {
                 rendered_tokens.fetch_add(tokens.len(), Ordering::Relaxed);
                 Json(json!({"token_ids": tokens}))
             };
-            let routes = axum::Router::new()
-                .route("/health", get(async || ()))
-                .route("/v1/models", get(async || Json(models)))
-                .fallback(post(answer));
-            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let address = listener.local_addr().unwrap().to_string();
-            tokio::spawn(axum::serve(listener, routes).into_future());
+            let stub = StubEngine::start();
+            stub.set_page("/health", "");
+            stub.set_page("/v1/models", json!({"data": [{"id": "m", "owned_by": "vllm"}]}));
+            stub.route_other_paths(post(answer));
+            let address = stub.address.to_string();
             register(&server, engine(&address, &address), cache).await;
             let series = format!(r#"prefixd_engine_condition{{tenant="t",endpoint="{address}",condition="healthy"}}"#);
             wait_until(&series, async || server.metric(&series).await.is_some()).await;

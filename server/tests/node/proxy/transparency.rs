@@ -1,7 +1,7 @@
 //! A request through the proxy equals a direct request, unless it could affect other clients.
 //! `tests/engines/differential/` checks this with real engines.
 
-use super::engine::{PRIVATE_MODEL, SGLANG_MODEL, Site, json};
+use super::site::{PRIVATE_MODEL, SGLANG_MODEL, Site, json};
 use super::{FORM, JSON, form};
 use axum::http::StatusCode;
 use serde_json::{Value, json};

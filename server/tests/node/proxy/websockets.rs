@@ -1,8 +1,8 @@
 //! WebSockets through the proxy.
 
-use super::engine::Site;
 use super::engine_admin::run;
 use super::records::Log;
+use super::site::Site;
 use axum::http::StatusCode;
 use axum::response::Response;
 use futures::{SinkExt, StreamExt};

@@ -1,12 +1,10 @@
-use prefixd_test_support::ports;
-
 use super::*;
 use crate::commands::sidecar::Args;
 use crate::input::parse_flags;
-use axum::Router;
 use axum::http::StatusCode;
-use axum::routing::get;
 use prefixd_client::ClientConfig;
+use prefixd_test_support::ports;
+use prefixd_test_support::stub_engine::StubEngine;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use tokio::net::TcpListener;
@@ -16,22 +14,21 @@ use tonic::Status;
 type Case<'c> = (&'c [(&'static str, Value)], &'c [&'c str], &'c [&'c str]);
 
 /// Serves pages of an engine, and returns its URL. Other pages don't exist.
-async fn serve(pages: &[(&'static str, Value)]) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("http://{}", listener.local_addr().unwrap());
-    let mut router = Router::new();
+fn serve(pages: &[(&'static str, Value)]) -> String {
+    let engine = StubEngine::start();
     for (path, page) in pages {
-        let page = page.as_str().map_or_else(|| page.to_string(), str::to_owned);
-        let status = if page == "401" { StatusCode::UNAUTHORIZED } else { StatusCode::OK };
-        router = router.route(path, get(async move || (status, page)));
+        match page.as_str() {
+            Some("401") => engine.set_status(path, StatusCode::UNAUTHORIZED),
+            Some(text) => engine.set_page(path, text),
+            None => engine.set_page(path, page),
+        }
     }
-    tokio::spawn(axum::serve(listener, router).into_future());
-    url
+    engine.url()
 }
 
 /// Checks an engine with these pages, and returns what is missing. There is no cluster.
 async fn missing(pages: &[(&'static str, Value)], flags: &[&str]) -> String {
-    let url = serve(pages).await;
+    let url = serve(pages);
     let settings =
         parse_flags::<Args>(&format!("--engine {url} {}", flags.join(" "))).unwrap().engines().unwrap().remove(0);
     let mut config = ClientConfig::new([ports::reserve_addr().to_string()]);

@@ -1,23 +1,21 @@
-//! An engine whose responses the test writes itself, and a client of the proxy.
+//! A node with a proxy in front of stub engines. The test is the proxy's client, and answers for the engines.
 
 use axum::body::Body;
-use axum::extract::{ConnectInfo, Request, State};
-use axum::http::StatusCode;
+use axum::extract::Request;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
+use axum::routing::get;
 use bytes::Bytes;
 use futures::StreamExt;
-use parking_lot::Mutex;
 use prefixd_harness::in_process::{Server, TIMEOUT, wait_until};
 use prefixd_net::http_stream::StreamingClient;
 use prefixd_test_support::certs::TestFiles;
+use prefixd_test_support::stub_engine::{Arrival, Fault, StubEngine};
 use serde_json::{Value, json};
 use std::collections::HashMap;
-use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
-use tokio_stream::wrappers::ReceiverStream;
 
 /// The metrics of an engine with a cache of 100,000 tokens.
 const METRICS: &str =
@@ -34,42 +32,6 @@ pub const PEER_MODELS: [&str; 3] = ["peer", "foreign-peer", "silent-peer"];
 pub const PRIVATE_MODEL: &str = "private";
 /// A model whose engine is SGLang.
 pub const SGLANG_MODEL: &str = "sglang";
-
-/// A request that has reached an engine.
-pub struct Arrival {
-    pub engine: SocketAddr,
-    /// Address of the proxy's connection.
-    pub from: SocketAddr,
-    pub request: Request,
-    pub respond: oneshot::Sender<Response>,
-}
-
-impl Arrival {
-    pub async fn body(&mut self) -> Bytes {
-        bytes(std::mem::take(self.request.body_mut())).await
-    }
-
-    /// Reads the body, and answers.
-    pub async fn answer(mut self, response: impl IntoResponse) {
-        self.body().await;
-        self.respond.send(response.into_response()).unwrap();
-    }
-
-    /// Answers with a stream of events, and returns the sender of its pieces.
-    pub async fn stream(self) -> Pieces {
-        let (pieces, body) = channel();
-        self.answer(([("content-type", "text/event-stream")], body)).await;
-        pieces
-    }
-}
-
-/// Sender of a body.
-pub type Pieces = mpsc::Sender<io::Result<Bytes>>;
-
-pub fn channel() -> (Pieces, Body) {
-    let (pieces, received) = mpsc::channel(1);
-    (pieces, Body::from_stream(ReceiverStream::new(received)))
-}
 
 pub async fn bytes(body: Body) -> Bytes {
     axum::body::to_bytes(body, usize::MAX).await.unwrap()
@@ -94,60 +56,29 @@ pub struct Site {
     pub server: Server,
     pub engines: Vec<SocketAddr>,
     arrivals: mpsc::UnboundedReceiver<Arrival>,
-    faults: Faults,
-    metrics: MoreMetrics,
-}
-
-/// The engines that don't work.
-type Faults = Arc<Mutex<HashMap<SocketAddr, Fault>>>;
-
-#[derive(Copy, Clone, PartialEq)]
-enum Fault {
-    Crash,
-    Hang,
-}
-
-/// Further metrics of each engine, and how often they have been read.
-type MoreMetrics = Arc<Mutex<HashMap<SocketAddr, (String, usize)>>>;
-
-/// State of one engine.
-#[derive(Clone)]
-struct Engine {
-    address: SocketAddr,
-    model: &'static str,
-    arrived: mpsc::UnboundedSender<Arrival>,
-    faults: Faults,
-    metrics: MoreMetrics,
+    /// The stub and the model of each engine.
+    stubs: HashMap<SocketAddr, (StubEngine, &'static str)>,
 }
 
 impl Site {
     /// Starts an engine for each `POOL=MODEL` or `MODEL`, and waits until the node has probed them.
     pub async fn start(models: &[&'static str], flags: &[(&str, &str)]) -> Self {
-        let ((arrived, arrivals), mut engines, mut listed) = (mpsc::unbounded_channel(), Vec::new(), Vec::new());
-        let faults = Faults::default();
-        let metrics = MoreMetrics::default();
+        let (arrived, arrivals) = mpsc::unbounded_channel();
+        let mut engines = Vec::new();
+        let mut listed = Vec::new();
+        let mut stubs = HashMap::new();
         for model in models {
             let (pool, model) = model.split_once('=').unwrap_or(("default", model));
-            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let address = listener.local_addr().unwrap();
-            let engine = Engine {
-                address,
-                model,
-                arrived: arrived.clone(),
-                faults: Arc::clone(&faults),
-                metrics: Arc::clone(&metrics),
-            };
-            let routes = axum::Router::new().fallback(answer).with_state(engine);
-            tokio::spawn(
-                axum::serve(listener, routes.into_make_service_with_connect_info::<SocketAddr>()).into_future(),
-            );
-            engines.push(address);
-            listed.push(format!("{pool}={address}"));
+            let stub = start_engine(model);
+            stub.intercept(is_answered_by_test, arrived.clone());
+            engines.push(stub.address);
+            listed.push(format!("{pool}={}", stub.address));
+            stubs.insert(stub.address, (stub, model));
         }
         let server =
             Server::start_with(&[&[("engines", &*listed.join(",")), ("proxy_addr", "127.0.0.1:0")], flags].concat())
                 .await;
-        let site = Self { server, engines, arrivals, faults, metrics };
+        let site = Self { server, engines, arrivals, stubs };
         for engine in &site.engines {
             site.wait_for_condition(*engine, "healthy").await;
         }
@@ -172,18 +103,20 @@ impl Site {
 
     /// Sets further metrics of an engine, and waits until the node has read them so often.
     pub async fn show_metrics(&self, engine: SocketAddr, text: &str, readings: usize) {
-        self.metrics.lock().insert(engine, (text.to_owned(), 0));
-        wait_until("the readings", async || self.metrics.lock()[&engine].1 >= readings).await;
+        let (stub, model) = &self.stubs[&engine];
+        stub.set_page("/metrics", base_metrics(model) + text);
+        let expected = stub.request_count("/metrics") + readings;
+        wait_until("the readings", async || stub.request_count("/metrics") >= expected).await;
     }
 
     /// Lets the `/health` of an engine fail, as after the end of vLLM's core.
     pub fn crash(&self, engine: SocketAddr) {
-        self.faults.lock().insert(engine, Fault::Crash);
+        self.stubs[&engine].0.set_status("/health", StatusCode::SERVICE_UNAVAILABLE);
     }
 
     /// Stops an engine from answering the node's own requests.
     pub fn hang(&self, engine: SocketAddr) {
-        self.faults.lock().insert(engine, Fault::Hang);
+        self.stubs[&engine].0.set_fault(Some(Fault::Hanging));
     }
 
     /// Sends a request to the proxy, on a connection of its own.
@@ -223,52 +156,56 @@ impl Site {
     }
 }
 
-async fn answer(
-    State(Engine { address: engine, model, arrived, faults, metrics }): State<Engine>,
-    ConnectInfo(from): ConnectInfo<SocketAddr>,
-    request: Request,
-) -> Response {
+/// True for the requests of the test's client, and for commands and preflights. The stub answers the node's probes.
+fn is_answered_by_test(request: &Request) -> bool {
     let is_command = ["/wake_up", "/reset_prefix_cache"].contains(&request.uri().path());
     let lists_models = request.method() == "GET" && request.uri().path() == "/v1/models";
-    if request.headers().contains_key("x-test") && !lists_models || is_command || request.method() == "OPTIONS" {
-        let (respond, response) = oneshot::channel();
-        _ = arrived.send(Arrival { engine, from, request, respond });
-        return response.await.unwrap_or_default();
+    request.headers().contains_key("x-test") && !lists_models || is_command || request.method() == "OPTIONS"
+}
+
+/// Starts an engine with the pages that a node probes.
+fn start_engine(model: &'static str) -> StubEngine {
+    let stub = StubEngine::start();
+    for path in ["/health", "/v1/completions", "/kv_event_sources"] {
+        stub.set_page(path, "{}");
     }
-    let authorization = request.headers().get("authorization");
-    let has_key = |key: &str| authorization.is_some_and(|value| value == key);
-    let fault = faults.lock().get(&engine).copied();
-    if fault == Some(Fault::Hang) || has_key("Bearer slow") {
+    stub.set_page("/metrics", base_metrics(model));
+    stub.route("/v1/models", get(move |headers| list_models(model, headers)));
+    if model == SELF_ORDERING_MODEL {
+        let scheduler = json!({"long_prefill_token_threshold": 512});
+        let settings = json!({"vllm_config": {"scheduler_config": scheduler}}).to_string();
+        let describe = async move |uri: axum::http::Uri| {
+            if uri.query() == Some("config_format=json") { Ok(settings) } else { Err(StatusCode::NOT_FOUND) }
+        };
+        stub.route("/server_info", get(describe));
+    }
+    if PEER_MODELS[..2].contains(&model) {
+        let host = if model == PEER_MODELS[0] { "127.0.0.1" } else { "192.0.2.1" };
+        let tiers = json!({"secondary_tiers": [{"type": "p2p", "host": host, "port": stub.address.port()}]});
+        let connector = json!({"kv_connector_extra_config": tiers});
+        stub.set_page("/server_info", json!({"vllm_config": {"kv_transfer_config": connector}}));
+    }
+    stub
+}
+
+fn base_metrics(model: &str) -> String {
+    let tiers = if PEER_MODELS.contains(&model) { PEER_METRICS } else { "" };
+    format!("{METRICS}{tiers}")
+}
+
+/// Answers `/v1/models`, where a node also checks keys. The key `wrong` is refused, and `slow` is never answered.
+async fn list_models(model: &str, headers: HeaderMap) -> Response {
+    let has_key = |key: &str| headers.get("authorization").is_some_and(|value| value == key);
+    if has_key("Bearer slow") {
         return std::future::pending().await;
     }
-    match request.uri().path() {
-        "/v1/models" if has_key("Bearer wrong") => StatusCode::UNAUTHORIZED.into_response(),
-        "/v1/models" if model == PRIVATE_MODEL && !has_key("Bearer secret") => StatusCode::UNAUTHORIZED.into_response(),
-        "/v1/models" if model == SGLANG_MODEL => {
-            json!({"data": [{"id": model, "owned_by": model}]}).to_string().into_response()
-        }
-        "/v1/models" if model == LONG_MODEL => json!({"data": [{"id": model}]}).to_string().into_response(),
-        "/v1/models" => json!({"data": [{"id": model, "max_model_len": 7}]}).to_string().into_response(),
-        "/health" if fault == Some(Fault::Crash) => StatusCode::SERVICE_UNAVAILABLE.into_response(),
-        "/server_info" if model == SELF_ORDERING_MODEL && request.uri().query() == Some("config_format=json") => {
-            json!({"vllm_config": {"scheduler_config": {"long_prefill_token_threshold": 512}}})
-                .to_string()
-                .into_response()
-        }
-        "/server_info" if PEER_MODELS[..2].contains(&model) => {
-            let host = if model == PEER_MODELS[0] { "127.0.0.1" } else { "192.0.2.1" };
-            let tiers = json!({"secondary_tiers": [{"type": "p2p", "host": host, "port": engine.port()}]});
-            let connector = json!({"kv_connector_extra_config": tiers});
-            json!({"vllm_config": {"kv_transfer_config": connector}}).to_string().into_response()
-        }
-        "/metrics" => {
-            let mut metrics = metrics.lock();
-            let (text, readings) = metrics.entry(engine).or_default();
-            *readings += 1;
-            let tiers = if PEER_MODELS.contains(&model) { PEER_METRICS } else { "" };
-            format!("{METRICS}{tiers}{text}").into_response()
-        }
-        "/health" | "/v1/completions" | "/kv_event_sources" => "{}".into_response(),
-        _ => StatusCode::NOT_FOUND.into_response(),
+    if has_key("Bearer wrong") || model == PRIVATE_MODEL && !has_key("Bearer secret") {
+        return StatusCode::UNAUTHORIZED.into_response();
     }
+    let entry = match model {
+        SGLANG_MODEL => json!({"id": model, "owned_by": model}),
+        LONG_MODEL => json!({"id": model}),
+        _ => json!({"id": model, "max_model_len": 7}),
+    };
+    json!({"data": [entry]}).to_string().into_response()
 }

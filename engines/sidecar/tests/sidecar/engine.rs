@@ -1,11 +1,9 @@
-//! An engine with the HTTP pages and the sockets of vLLM.
+//! A stub engine with the HTTP pages and the sockets of vLLM.
 
-use axum::Router;
-use axum::routing::get;
 use prefixd_simulator::engine::events::EventPublisher;
+use prefixd_test_support::stub_engine::StubEngine;
 use serde_json::json;
 use std::io::ErrorKind;
-use tokio::net::TcpListener;
 use zeromq::ZmqError;
 
 /// Tokens of a block.
@@ -13,9 +11,7 @@ pub const BLOCK: usize = 4;
 
 /// Serves the HTTP pages, and returns their URL. `sockets` are the addresses of events and replay. Without `has_replay`, the
 /// engine says that it can't repeat events.
-pub async fn serve_http(sockets: [&str; 2], has_replay: bool) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
+pub fn serve_http(sockets: [&str; 2], has_replay: bool) -> String {
     let models = json!({"data": [
         {"id": "model", "owned_by": "vllm", "parent": null},
         {"id": "sql", "owned_by": "vllm", "parent": "model"},
@@ -28,13 +24,12 @@ pub async fn serve_http(sockets: [&str; 2], has_replay: bool) -> String {
         "replay_endpoint": has_replay.then(|| wildcard(sockets[1])),
     }});
     let metrics = "vllm:num_requests_running{engine=\"0\",model_name=\"model\"} 3.0\n";
-    let router = Router::new()
-        .route("/v1/models", get(async move || models.to_string()))
-        .route("/version", get(async || json!({"version": "0.32.0"}).to_string()))
-        .route("/kv_event_sources", get(async move || sources.to_string()))
-        .route("/metrics", get(async move || metrics));
-    tokio::spawn(axum::serve(listener, router).into_future());
-    format!("http://{address}")
+    let engine = StubEngine::start();
+    engine.set_page("/v1/models", models);
+    engine.set_page("/version", json!({"version": "0.32.0"}));
+    engine.set_page("/kv_event_sources", sources);
+    engine.set_page("/metrics", metrics);
+    engine.url()
 }
 
 /// Reserves the addresses of the ZeroMQ sockets for events and replay.

@@ -3,9 +3,9 @@
 use super::plan::EnginePlan;
 use super::requests::MODEL;
 use super::setup::Setup;
-use crate::ports::reserve_addr;
 use prefixd_simulator::cluster::{Cluster, RESTART_DELAY};
 use prefixd_simulator::engine::{self, Behavior, Config, Control};
+use prefixd_test_support::ports::reserve_addr;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::sync::oneshot;
